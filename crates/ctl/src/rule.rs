@@ -189,7 +189,7 @@ async fn check_copies(client: &RawClient, form: Form, name: &str, new: Option<&P
     let before = RuleSet::compile(rules.iter(), wanted)?;
     rules.retain(|rule| name_of(rule) != name);
     rules.extend(new.cloned());
-    match RuleSet::compile(rules.iter(), wanted)?.first_lacking(wanted as usize, &before) {
+    match RuleSet::compile(rules.iter(), wanted)?.first_with_fewer_voters(wanted as usize, &before) {
         None => Ok(()),
         Some((key, then, now)) => bail!(
             "regions from \"{}\" on would have {then} instead of {now} voters: pass --yes to delete the other replicas",
@@ -245,7 +245,7 @@ async fn check(client: &RawClient, out: &mut Output<impl Write>, strict: bool) -
     // Removed stores count, so that a cluster that has lost its other stores does not pass.
     let is_standalone = !strict && client.pd().stores(false).await?.len() == 1;
     let PlacementRule { group, id, .. } = default_rule(1);
-    let lacks_replica = pd::Fault::LacksPeer {
+    let lacks_replica = pd::Fault::MissingPeer {
         rule: format!("{group}/{id}"),
     }
     .to_string();

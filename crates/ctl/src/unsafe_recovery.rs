@@ -16,7 +16,7 @@ use proto::ferrite_rescue::rescue_client::RescueClient;
 use proto::ferrite_rescue::{GoOnRequest, ReportRequest};
 use proto::metapb::{Store, StoreState};
 use raftstore::offline::Facts;
-use raftstore::rescue::{Choice, Plan, Step};
+use raftstore::unsafe_recovery::{Choice, Plan, Step};
 use tonic::transport::Channel;
 
 use super::offline::recover::{Loss, row, tell};

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use pd::gc::{GcStates, Scope};
 use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, StoreView};
 use pd_server::health::{Faults, LatestSurvey};
-use pd_server::peers::told;
+use pd_server::peers::convert;
 use pd_server::service::{ask, gc_states};
 use proto::metapb::StoreState;
 use serde::{Deserialize, Serialize};
@@ -99,7 +99,7 @@ impl Reader {
             Err(pd::Error::NotBootstrapped) => return Ok(Topology::default()),
             Err(error) => return Err(error),
         };
-        let mut operators = told::operators(ask(pd, ClusterRequest::Operators).await?).operators;
+        let mut operators = convert::operators(ask(pd, ClusterRequest::Operators).await?).operators;
         operators.sort_by_key(|operator| std::cmp::Reverse(operator.age_seconds));
         let gc_stall = self.gc_stall(&gc_states(pd).await?, MonoTime::now());
         let survey = self.survey.lock().clone();
@@ -148,7 +148,7 @@ impl Reader {
         *known = current.collect();
         let (scope, (_, since)) = known.iter().find(|(_, (_, since))| now.since(*since) >= GC_STALL)?;
         let gc = states.of(*scope);
-        let cause = match gc.living_pins(states.now_seconds).find(|pin| Ts(pin.ts) <= gc.txn_safe_point) {
+        let cause = match gc.live_pins(states.now_seconds).find(|pin| Ts(pin.ts) <= gc.txn_safe_point) {
             _ if gc.gc_safe_point < gc.txn_safe_point => "old locks cannot be resolved".to_owned(),
             Some(pin) => format!("the barrier {:?} holds it", pin.name),
             None if gc.client_until_seconds.is_some() => "the client that runs GC does not advance it".to_owned(),
@@ -182,7 +182,7 @@ fn store(view: StoreView) -> Store {
 /// Keys stay out of the message, so that the gateway can hide them.
 fn region_fault(region: u64, fault: &Fault) -> RegionFault {
     let (message, start_key) = match fault {
-        Fault::Untold { start, .. } => (
+        Fault::Unreported { start, .. } => (
             "no leader reports the range starting at".to_owned(),
             Some(keys::region_key(start)),
         ),

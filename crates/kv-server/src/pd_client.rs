@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::{ClusterId, MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pd::{ClusterRequest, Lookup, Operator, RegionInfo, Reply, Request, Wanted};
+use pd::{ClusterRequest, HeartbeatRequest, Lookup, Operator, RegionInfo, Reply, Request};
 use proto::metapb::{Peer, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
 use tls::Dialer;
@@ -134,11 +134,11 @@ impl StorePd {
     /// A link to the placement driver of this process.
     pub fn local(pd: pd::Handle, on_news: OnNews) -> StorePd {
         let listener = Arc::downgrade(&on_news);
-        pd.on_want_reports(Box::new(move |wanted| {
+        pd.on_heartbeat_requests(Box::new(move |wanted| {
             listener.upgrade().is_some_and(|on_news| {
                 on_news(match wanted {
-                    Wanted::AllRegions => News::Forgotten,
-                    Wanted::Region(region) => News::Wanted(region),
+                    HeartbeatRequest::AllRegions => News::Forgotten,
+                    HeartbeatRequest::Region(region) => News::Wanted(region),
                 });
                 true
             })
@@ -323,7 +323,7 @@ async fn ask_local(pd: &pd::Handle, request: Request) -> Result<Reply, Failure> 
             pd::Error::NotBootstrapped => Failure::Final(Error::NotBootstrapped),
             pd::Error::StoreTombstone { .. } => Failure::Final(Error::StoreTombstone),
             pd::Error::Invalid { .. }
-            | pd::Error::MembersStay { .. }
+            | pd::Error::MembershipRejected { .. }
             | pd::Error::MemberNotFound { .. }
             | pd::Error::StoreNotFound { .. }
             | pd::Error::AddressTaken { .. }

@@ -78,13 +78,13 @@ impl Splitter {
             .started
             .get()
             .ok_or(AdminError::Region(kv::Error::RegionNotFound { region: id }))?;
-        let borders = split::borders(&region, keys).map_err(AdminError::from)?;
+        let borders = split::split_keys(&region, keys).map_err(AdminError::from)?;
         if borders.is_empty() {
             return Ok(vec![region]);
         }
-        let count = split::ids_wanted(&region, borders.len());
+        let count = split::ids_needed(&region, borders.len());
         let first = self.link.alloc_ids(count as u32, deadline).await.map_err(Error::Ids)?;
-        let ones = split::ones(&region, borders, first);
+        let ones = split::new_regions(&region, borders, first);
         let epoch = region.region_epoch.unwrap_or_default();
         let parts = split::split(&region, epoch, &ones)?;
         running.store_locks(id).await;

@@ -47,7 +47,10 @@ async fn questions(link: &dyn PdLink, question: &RaftMessage) -> Result<Vec<Raft
     match questions.is_empty() {
         true => {
             let stores = link.stores(deadline()).await?;
-            Ok(store::questions_to(question, stores.iter().map(|store| StoreId(store.id))))
+            Ok(store::membership_queries_to(
+                question,
+                stores.iter().map(|store| StoreId(store.id)),
+            ))
         }
         false => Ok(questions),
     }

@@ -1,7 +1,7 @@
 //! Tells an operator's command what this store has of its regions, and lets a replica go on whose fellow voters are lost for good. Has replicas
 //! compared.
 //!
-//! The command decides ([`raftstore::rescue::plan`]), as it alone hears of all stores. This store holds it to two things: the placement
+//! The command decides ([`raftstore::unsafe_recovery::plan`]), as it alone hears of all stores. This store holds it to two things: the placement
 //! driver has removed the stores that are named as lost, so that they can never come back; and without them the region has no majority.
 
 use std::collections::BTreeSet;
@@ -18,9 +18,9 @@ use proto::metapb::StoreState;
 use raftstore::digest;
 use raftstore::merge::Merging;
 use raftstore::offline::{self, Facts, LogFacts, State};
-use raftstore::rescue::{Order, lost_voters};
 use raftstore::shell::RaftStore;
 use raftstore::storage::LogPosition;
+use raftstore::unsafe_recovery::{RecoveryStep, lost_voters};
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, async_trait};
 use tracing::warn;
@@ -88,15 +88,15 @@ impl RescueService {
     async fn carry_out(&self, request: &GoOnRequest) -> Result<(), String> {
         self.check(request).await?;
         let order = match request.above {
-            None => Order::ApplyLog,
-            Some(above) => Order::OnlyVoter {
+            None => RecoveryStep::ApplyLog,
+            Some(above) => RecoveryStep::OnlyVoter {
                 above,
                 rolls_back: request.rolls_back,
             },
         };
         warn!(region_id = request.region_id, ?order, lost_stores = ?request.lost_stores, "region recovered without its lost voters");
         let (answer, answered) = oneshot::channel();
-        self.raft.rescue(
+        self.raft.unsafe_recovery(
             RegionId(request.region_id),
             order,
             Box::new(move |done| drop(answer.send(done))),
@@ -138,7 +138,7 @@ impl Rescue for RescueService {
             return Err(Status::invalid_argument("the digest number must not be zero"));
         }
         let region = RegionId(request.region_id);
-        let wanted = digest::Wanted {
+        let wanted = digest::Request {
             number: request.number,
             safe_point: base::Ts(request.safe_point),
         };
@@ -169,7 +169,7 @@ impl Rescue for RescueService {
 
 impl RescueService {
     /// Returns once the entry that asks for the digest is applied here.
-    async fn begin_digest(&self, region: RegionId, wanted: digest::Wanted) -> Result<(), String> {
+    async fn begin_digest(&self, region: RegionId, wanted: digest::Request) -> Result<(), String> {
         let (answer, answered) = oneshot::channel();
         self.raft
             .begin_digest(region, wanted, Box::new(move |done| drop(answer.send(done))));

@@ -33,13 +33,13 @@ const AGING_MAX: Duration = Duration::from_secs(3600);
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// How to connect to the local PD member as a client.
-pub struct Reach {
+pub struct LocalPdEndpoint {
     pub address: String,
     pub tls: Option<TlsOptions>,
 }
 
 /// Advances the safe points until aborted. `life` is the retention of old versions. Zero leaves the txn safe point to clients.
-pub async fn run(handle: Handle, reach: Reach, life: Duration) {
+pub async fn run(handle: Handle, reach: LocalPdEndpoint, life: Duration) {
     let mut collector = Collector {
         handle,
         reach,
@@ -68,7 +68,7 @@ pub async fn run(handle: Handle, reach: Reach, life: Duration) {
 
 struct Collector {
     handle: Handle,
-    reach: Reach,
+    reach: LocalPdEndpoint,
     life: Duration,
     /// When the txn safe point is next advanced by age.
     aging: MonoTime,
@@ -162,7 +162,7 @@ impl GcPolicy for Policy {
 
 /// Connects one client for API V2 and one for API V1. Any keyspace will do for V2, because lock scans use complete keys. Only the
 /// stores know which API is in use, and this process may not run one.
-async fn connect(reach: &Reach) -> Result<Vec<TxnClient>, client::Error> {
+async fn connect(reach: &LocalPdEndpoint) -> Result<Vec<TxnClient>, client::Error> {
     let mut clients = Vec::new();
     for api in [Api::V2(Keyspace::Id(0)), Api::V1] {
         let options = ClientOptions {

@@ -112,8 +112,8 @@ async fn survey(handle: &Handle) -> Result<(Vec<StoreView>, Survey), pd::Error> 
         };
         for (region, fault) in report.faults {
             match fault {
-                Fault::NoMajority | Fault::Untold { .. } => found.down.add(region, fault),
-                Fault::LacksPeer { .. } | Fault::Lags { .. } => found.lacking.add(region, fault),
+                Fault::NoMajority | Fault::Unreported { .. } => found.down.add(region, fault),
+                Fault::MissingPeer { .. } | Fault::Lags { .. } => found.lacking.add(region, fault),
                 // These regions are available and fully replicated.
                 Fault::SpansRuleBoundary | Fault::SurplusPeer { .. } | Fault::Learner | Fault::Leader { .. } => {}
             }

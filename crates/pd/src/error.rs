@@ -12,7 +12,7 @@ pub enum Error {
     NotLeader,
     /// A membership change is invalid, or is unsafe at the moment.
     #[error("membership change rejected: {reason}")]
-    MembersStay { reason: String },
+    MembershipRejected { reason: String },
     #[error("PD member {} does not exist", .member.0)]
     MemberNotFound { member: MemberId },
     #[error("cluster is not bootstrapped")]

@@ -193,7 +193,7 @@ impl Gc {
     }
 
     /// Pins that have not expired.
-    pub fn living_pins(&self, now_seconds: u64) -> impl Iterator<Item = &Pin> {
+    pub fn live_pins(&self, now_seconds: u64) -> impl Iterator<Item = &Pin> {
         self.pins.values().filter(move |pin| !is_expired(pin, now_seconds))
     }
 
@@ -334,7 +334,7 @@ impl Gc {
             ts: self.txn_safe_point,
             ttl_seconds: TTL_FOREVER,
         };
-        self.living_pins(now_seconds)
+        self.live_pins(now_seconds)
             .map(of_pin)
             .chain([gc_worker])
             .min_by_key(|lowest| lowest.ts)

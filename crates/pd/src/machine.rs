@@ -77,7 +77,7 @@ pub struct Effects<T> {
     /// May be sent immediately.
     pub reply: Vec<(T, Result<Reply, Error>)>,
     /// Heartbeats to request from region leaders.
-    pub want_reports: Vec<Wanted>,
+    pub heartbeat_requests: Vec<HeartbeatRequest>,
     /// For the log: the state at this index, which replaces the commands up to it.
     pub snapshot: Option<(u64, Box<record::State>)>,
     /// For the group: transfer leadership to this member.
@@ -88,7 +88,7 @@ pub struct Effects<T> {
 
 /// The regions whose leaders should send a heartbeat immediately, because PD may have an operator for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum HeartbeatRequest {
     AllRegions,
     Region(RegionId),
 }
@@ -124,7 +124,7 @@ impl<T> Default for Effects<T> {
         Effects {
             propose: Vec::new(),
             reply: Vec::new(),
-            want_reports: Vec::new(),
+            heartbeat_requests: Vec::new(),
             snapshot: None,
             transfer: None,
             status_changed: false,

@@ -89,9 +89,9 @@ pub enum ClusterRequest {
         group: String,
     },
     /// Starts a manual operator.
-    Want(RegionId, Want),
+    ManualRequest(RegionId, ManualRequest),
     /// Cancels a region's operator.
-    GiveUp(RegionId),
+    CancelOperator(RegionId),
     /// Lists the running operators.
     Operators,
     /// Returns a region's running operator, or the result of its last one.
@@ -125,7 +125,7 @@ impl From<ClusterRequest> for Request {
 
 /// A manual operator to start.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Want {
+pub enum ManualRequest {
     /// Transfers leadership to the peer on this store.
     Leader(StoreId),
     /// Moves the peer on the first store to the second.
@@ -155,7 +155,7 @@ pub enum Fault {
     #[error("it spans a rule boundary and must be split")]
     SpansRuleBoundary,
     #[error("{rule} is missing a peer")]
-    LacksPeer { rule: String },
+    MissingPeer { rule: String },
     #[error("the peer on store {store} matches no rule")]
     SurplusPeer { store: StoreId },
     #[error("a learner must be promoted to voter")]
@@ -169,7 +169,7 @@ pub enum Fault {
     NoMajority,
     /// Most of the range's stores may be down, or this PD leader may be new.
     #[error("no region leader reports the keys from \"{}\" to \"{}\"", .start.escape_ascii(), .end.escape_ascii())]
-    Untold { start: Bytes, end: Bytes },
+    Unreported { start: Bytes, end: Bytes },
 }
 
 /// The result of checking a range of regions against the placement rules.

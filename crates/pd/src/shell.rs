@@ -24,7 +24,7 @@ use base::{ClusterId, MonoTime, WallTime};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use proto::ferrite_pd::{self as record, GroupBatch, GroupMessage};
 
-use crate::machine::{Effects, Event, Machine, Options, Status, Wanted};
+use crate::machine::{Effects, Event, HeartbeatRequest, Machine, Options, Status};
 use crate::raft::group::{self, Group, TICK};
 use crate::raft::log::file::FileLog;
 use crate::raft::log::{self, LogEvent, Proposal};
@@ -50,7 +50,7 @@ type Submitted = (Request, Callback);
 pub type Listener = Box<dyn FnMut() -> bool + Send>;
 
 /// Like [`Listener`], but receives the regions whose heartbeats are requested.
-pub type ReportListener = Box<dyn FnMut(Wanted) -> bool + Send>;
+pub type ReportListener = Box<dyn FnMut(HeartbeatRequest) -> bool + Send>;
 
 /// Called with a fatal log error, after the member has stopped serving. It must end the process, because only a restart can find
 /// out what is durable.
@@ -105,7 +105,7 @@ impl Handle {
     }
 
     /// Registers a listener that is called whenever region leaders should send heartbeats immediately.
-    pub fn on_want_reports(&self, listener: ReportListener) {
+    pub fn on_heartbeat_requests(&self, listener: ReportListener) {
         self.inbox.report_listeners.lock().push(listener);
     }
 
@@ -373,7 +373,7 @@ impl Driver {
         let Effects {
             propose,
             reply,
-            want_reports,
+            heartbeat_requests,
             snapshot,
             transfer,
             status_changed,
@@ -391,7 +391,7 @@ impl Driver {
         if status_changed {
             inbox.publish(&self.machine);
         }
-        for wanted in want_reports {
+        for wanted in heartbeat_requests {
             inbox.report_listeners.lock().retain_mut(|listener| listener(wanted));
         }
         reply

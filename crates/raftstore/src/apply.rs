@@ -23,7 +23,7 @@ use crate::command::{self, AdminError};
 use crate::merge::Merging;
 use crate::peer::AdminReply;
 use crate::planted::{self, Bug};
-use crate::registry::{Born, Registry};
+use crate::registry::{NewSplitPeer, Registry};
 use crate::snapshot::{Generate, Key, Snapshots};
 use crate::space::{Need, Space};
 use crate::split::{self, Parts};
@@ -107,7 +107,7 @@ pub enum MergeStep {
     /// The target has absorbed this source region.
     Committed(RegionId),
     /// The target has aborted the merges that were prepared under its epoch.
-    GivenUp,
+    Aborted,
     /// The source has rolled back and serves requests again.
     RolledBack,
 }
@@ -151,7 +151,7 @@ pub struct Outcome {
     /// Digests to compute on another thread.
     pub digests: Vec<digest::Job>,
     /// The new regions of a split. Their peers must be created before the parent's peer learns of the split.
-    pub born: Vec<Born>,
+    pub created: Vec<NewSplitPeer>,
     /// The source of a committed merge. Its peer and log must be destroyed, but its data now belongs to the target.
     pub merged: Option<RegionId>,
     /// A region that may be waiting for this one. Its applier must [resume](ApplyTask::Resume).
@@ -347,7 +347,7 @@ impl Applier {
                 let (number, safe_point) = (command.digest, Ts(command.digest_safe_point));
                 outcome
                     .digests
-                    .push(self.digest(position, digest::Wanted { number, safe_point })?);
+                    .push(self.digest(position, digest::Request { number, safe_point })?);
             } else if let Some(ingest) = command.ingest {
                 let Some(ingested) = self.apply_ingest(position, epoch, ingest)? else {
                     applied.is_ingest_paused = true;
@@ -378,7 +378,7 @@ impl Applier {
         Ok(None)
     }
 
-    fn digest(&mut self, position: LogPosition, wanted: digest::Wanted) -> Result<digest::Job> {
+    fn digest(&mut self, position: LogPosition, wanted: digest::Request) -> Result<digest::Job> {
         self.write_batch()?;
         Ok(digest::Job {
             wanted,
@@ -489,8 +489,8 @@ impl Applier {
         self.write_batch()?;
         self.put_own_state(&parts.region);
         self.applied = position;
-        let (born, written) = registry.split(&parts, &me, |born| {
-            for child in born {
+        let (created, written) = registry.split(&parts, &me, |created| {
+            for child in created {
                 self.put_region_state(RegionState {
                     state: region_state::State::Normal as i32,
                     region: Some(child.region.clone()),
@@ -506,7 +506,7 @@ impl Applier {
         self.sync()?;
         self.region = parts.region.clone();
         self.siblings.clone_from(&parts.children);
-        outcome.born.extend(born);
+        outcome.created.extend(created);
         applied.changes.push(Change::Split(parts));
         Ok(())
     }

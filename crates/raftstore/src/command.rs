@@ -130,7 +130,7 @@ pub fn encode_ingest(epoch: RegionEpoch, ingest: Ingest) -> Vec<u8> {
 }
 
 /// Encodes a command that makes every replica compute a digest at this entry.
-pub fn encode_digest(wanted: digest::Wanted) -> Vec<u8> {
+pub fn encode_digest(wanted: digest::Request) -> Vec<u8> {
     Command {
         digest: wanted.number,
         digest_safe_point: wanted.safe_point.0,

@@ -94,7 +94,7 @@ impl Config {
     }
 
     /// Returns the ticks between two periodic events of a hibernated peer.
-    pub fn doze_ticks(&self) -> u64 {
+    pub fn hibernated_tick_interval(&self) -> u64 {
         let ticks = self.region_heartbeat.0.as_nanos() / self.tick.0.as_nanos();
         ticks.try_into().unwrap_or(u64::MAX).max(1)
     }

@@ -24,7 +24,7 @@ pub const NO_GARBAGE: Garbage = |_, _| Box::new(|_, _| false);
 
 /// A request for a digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct Request {
     /// The nonzero ID under which the result is kept.
     pub number: u64,
     /// A timestamp at or above the GC safe point of every store.
@@ -85,7 +85,7 @@ pub fn sum(families: &[FamilyDigest]) -> u64 {
 
 /// A digest to compute. This scans the region, so run it on a background thread.
 pub struct Job {
-    pub wanted: Wanted,
+    pub wanted: Request,
     pub index: u64,
     pub region: Region,
     pub data: Arc<dyn Snapshot>,

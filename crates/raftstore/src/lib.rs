@@ -20,13 +20,13 @@
 //! rules and the reasons why they are safe.
 
 pub mod apply;
-pub mod beats;
 pub mod command;
 pub mod config;
 pub mod delegate;
 pub mod digest;
 pub mod lease;
 pub mod legacy;
+pub mod liveness;
 pub mod log;
 pub mod merge;
 pub mod message;
@@ -37,7 +37,6 @@ pub mod planted;
 pub mod region;
 pub mod registry;
 pub mod repair;
-pub mod rescue;
 pub mod shell;
 pub mod size;
 pub mod snapshot;
@@ -45,6 +44,7 @@ pub mod space;
 pub mod split;
 pub mod storage;
 pub mod store;
+pub mod unsafe_recovery;
 
 use base::{RegionId, StoreId};
 

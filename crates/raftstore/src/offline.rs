@@ -13,7 +13,7 @@ use crate::merge::Merging;
 use crate::snapshot::{Key, Snapshots};
 use crate::storage::LogPosition;
 use crate::store::{self, INITIAL};
-use crate::{Error, Result, region, rescue};
+use crate::{Error, Result, region, unsafe_recovery};
 
 /// The state of this store's peer of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,7 +172,7 @@ fn with_members(mut region: Region, applied: u64, commit: u64, log: &dyn RaftLog
         }
         done += entries.len() as u64;
         for entry in entries {
-            if let Some(next) = rescue::members_after(&region, &entry)? {
+            if let Some(next) = unsafe_recovery::members_after(&region, &entry)? {
                 region = next;
             }
         }

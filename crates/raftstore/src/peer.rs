@@ -47,11 +47,11 @@ mod rebuild;
 mod rejection;
 mod remotes;
 mod report;
-mod rescue;
 mod size;
 mod snapshot;
 mod split;
 mod tick;
+mod unsafe_recovery;
 
 use std::sync::Arc;
 
@@ -219,20 +219,20 @@ impl Peer {
             Event::Split { epoch, parts, reply } => self.on_split(now, epoch, parts, reply, fx),
             Event::Merge { epoch, target, reply } => self.on_merge(epoch, *target, reply, fx),
             Event::CatchUp { at } => self.on_catch_up(at),
-            Event::Left => self.on_merge_aborted(),
+            Event::MergeAborted => self.on_merge_aborted(),
             Event::SourceGone => self.rebuild.lacks_source = true,
             Event::Corrupt(is_corrupt) => self.on_corrupt(now, is_corrupt, fx),
             Event::Begin(region) => self.on_begin(now, *region, fx),
             Event::TransferLeader { to, reply } => self.on_transfer_leader(now, to, reply, fx),
-            Event::Rescue { order, reply } => self.on_unsafe_recovery(order, reply, fx),
+            Event::UnsafeRecovery { order, reply } => self.on_unsafe_recovery(order, reply, fx),
             Event::Digest { wanted, reply } => self.on_digest(now, wanted, reply, fx),
             Event::Campaign => self.on_campaign(),
             Event::Lead if self.node.raft.leader_id == raft::INVALID_ID => self.on_campaign(),
             Event::Lead => {}
             Event::Report if self.is_leader() => self.report(now, fx),
             Event::Report => {}
-            Event::Doze => self.on_hibernated_tick(now, fx),
-            Event::StoreSilent(store) => self.on_store_silent(now, store, fx),
+            Event::HibernatedTick => self.on_hibernated_tick(now, fx),
+            Event::StoreUnreachable(store) => self.on_store_unreachable(now, store, fx),
             Event::Persisted { ready } => self.on_persisted(ready, fx),
             Event::Applied(applied) => self.on_applied(now, applied, fx),
             Event::Fetched { fetch, entries } => self.on_fetched(fetch, entries),
@@ -298,7 +298,7 @@ impl Peer {
             self.reject_snapshot(position, fx);
         } else if is_snapshot {
             // An earlier snapshot may have been rejected in the same step.
-            fx.snapshot_refused = false;
+            fx.snapshot_rejected = false;
             fx.snapshots_unwanted.retain(|unwanted| *unwanted != position);
         }
         if self.node.raft.leader_id == from && !asks_for_vote {
@@ -395,7 +395,7 @@ fn reject(event: Event, region: RegionId, fx: &mut Effects) {
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }
         | Event::Merge { reply, .. }
-        | Event::Rescue { reply, .. }
+        | Event::UnsafeRecovery { reply, .. }
         | Event::Digest { reply, .. }
         | Event::TransferLeader { reply, .. } => fx.admin_answers.push((reply, Err(error.into()))),
         _ => {}

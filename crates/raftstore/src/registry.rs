@@ -95,7 +95,7 @@ pub enum Source {
 
 /// The peer of a new region that a split creates on this store.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Born {
+pub struct NewSplitPeer {
     pub region: Region,
     pub me: Peer,
     /// A message from another store has already created the peer, which is uninitialized.
@@ -472,12 +472,12 @@ impl Registry {
 
     /// Registers a split, and returns the peers to create. It omits those that have already been destroyed or replaced. `write`
     /// persists the change. No peer is created or destroyed until it returns.
-    pub fn split<T>(&self, parts: &Parts, me: &Peer, write: impl FnOnce(&[Born]) -> T) -> (Vec<Born>, T) {
+    pub fn split<T>(&self, parts: &Parts, me: &Peer, write: impl FnOnce(&[NewSplitPeer]) -> T) -> (Vec<NewSplitPeer>, T) {
         let mut inner = self.0.lock();
         if let Some(held) = inner.held.get_mut(&RegionId(parts.region.id)) {
             held.region = Some(parts.region.clone());
         }
-        let mut born = Vec::with_capacity(parts.children.len());
+        let mut created = Vec::with_capacity(parts.children.len());
         for child in &parts.children {
             let id = RegionId(child.id);
             let Some(peer) = child.peers.iter().find(|peer| peer.store_id == me.store_id) else {
@@ -497,14 +497,14 @@ impl Registry {
                 ..RegionEntry::new(PeerId(peer.id), Some(child.clone()))
             };
             inner.held.insert(id, held);
-            born.push(Born {
+            created.push(NewSplitPeer {
                 region: child.clone(),
                 me: *peer,
                 was_waiting,
             });
         }
-        let written = write(&born);
-        (born, written)
+        let written = write(&created);
+        (created, written)
     }
 
     /// Buffers a message for a peer that a split has not created yet. Only the newest message per sender is kept.
@@ -575,8 +575,8 @@ mod tests {
             !registry.reserve(&range(2, "", "f", 2), AT),
             "the old region is still whole here"
         );
-        let (born, ()) = registry.split(&parts(), &peer(10), |_| ());
-        let made: Vec<_> = born.iter().map(|b| (b.region.id, b.me.id, b.was_waiting)).collect();
+        let (created, ()) = registry.split(&parts(), &peer(10), |_| ());
+        let made: Vec<_> = created.iter().map(|b| (b.region.id, b.me.id, b.was_waiting)).collect();
         assert_eq!(made, [(2, 20, true), (3, 30, false)]);
         registry.on_region_changed(&range(1, "", "", 1));
         assert!(
@@ -620,8 +620,8 @@ mod tests {
             !registry.try_register(PeerId(20), &asked),
             "the range still belongs to the parent"
         );
-        let (born, ()) = registry.split(&parts(), &peer(10), |_| ());
-        assert!(born.iter().all(|born| !born.was_waiting));
+        let (created, ()) = registry.split(&parts(), &peer(10), |_| ());
+        assert!(created.iter().all(|created| !created.was_waiting));
         assert!(!registry.is_taken(&asked), "its range is its own");
         assert!(!registry.try_register(PeerId(20), &asked));
         assert_eq!(registry.held(RegionId(2)), Some((PeerId(20), Some(asked))));
@@ -653,8 +653,8 @@ mod tests {
         let registry = whole();
         registry.mark_destroyed(RegionId(2), PeerId(20), LogPosition::default());
         registry.hold(RegionId(3), PeerId(35), None);
-        let (born, ()) = registry.split(&parts(), &peer(10), |_| ());
-        assert_eq!(born, []);
+        let (created, ()) = registry.split(&parts(), &peer(10), |_| ());
+        assert_eq!(created, []);
         assert_eq!(registry.held(RegionId(3)), Some((PeerId(35), None)));
     }
 

@@ -45,19 +45,19 @@ use proto::metapb;
 pub use self::ballast::Ballast;
 use self::mailbox::{Refused, Router};
 use crate::apply::{Applier, ApplyTask};
-use crate::beats::Beats;
 use crate::command::ConfOne;
 use crate::config::Config;
 use crate::delegate::Delegate;
 use crate::digest::{self, Digest, Digests};
+use crate::liveness::StoreLiveness;
 use crate::log::{self, RaftLog};
 use crate::peer::{AdminReply, Effects, Event, Peer, Report, SplitWanted};
-use crate::registry::{Born, Registry};
-use crate::rescue::Order;
+use crate::registry::{NewSplitPeer, Registry};
 use crate::snapshot::{FileSnapshots, Receiving};
 use crate::space::{DiskSpace, Space};
 use crate::split::SplitOne;
 use crate::store::{Decision, Store};
+use crate::unsafe_recovery::RecoveryStep;
 use crate::{Error, RaftMessage, Result, Transport};
 
 /// Reports regions to PD. Its methods never block.
@@ -116,8 +116,8 @@ pub(crate) struct Shared {
     answer: Answerer,
     fatal: Box<dyn Fn(&Error) + Send + Sync>,
     store: Mutex<Store>,
-    beats: Mutex<Beats>,
-    /// Whether `beats` knows of a store that lacks disk space. Every write checks this.
+    liveness: Mutex<StoreLiveness>,
+    /// Whether `liveness` knows of a store that lacks disk space. Every write checks this.
     any_full: AtomicBool,
     registry: Arc<Registry>,
     peers: PeerRouter,
@@ -174,7 +174,7 @@ impl RaftStore {
             parts.seed,
         )
         .with_space(parts.space);
-        let beats = Beats::new(parts.store, &config);
+        let liveness = StoreLiveness::new(parts.store, &config);
         let shared = Arc::new(Shared {
             store_id: parts.store,
             cluster: parts.cluster,
@@ -188,7 +188,7 @@ impl RaftStore {
             fatal: parts.fatal,
             registry: store.registry().clone(),
             store: Mutex::new(store),
-            beats: Mutex::new(beats),
+            liveness: Mutex::new(liveness),
             any_full: AtomicBool::new(false),
             peers,
             appliers,
@@ -254,9 +254,9 @@ impl RaftStore {
         self.shared.peers.count_hibernating()
     }
 
-    /// Sets the state of this store's disk. See [`crate::beats`] for the effect.
+    /// Sets the state of this store's disk. See [`crate::liveness`] for the effect.
     pub fn set_disk_space(&self, space: DiskSpace) {
-        self.shared.with_beats(|beats| beats.set_space(space));
+        self.shared.with_liveness(|liveness| liveness.set_space(space));
     }
 
     /// Returns the regions that this store leads.
@@ -314,7 +314,8 @@ impl RaftStore {
             if self.shared.is_for_peer(&message) {
                 self.shared.deliver(RegionId(message.region_id), message);
             } else if message.is_beat {
-                self.shared.with_beats(|beats| beats.on_message(&message, MonoTime::now()));
+                self.shared
+                    .with_liveness(|liveness| liveness.on_message(&message, MonoTime::now()));
             } else if crate::message::is_snapshot(&message) || self.shared.is_first_vote(&message) {
                 self.shared.on_message(&mut self.shared.store.lock(), message);
             } else if let Some(mut store) = self.shared.store.try_lock_for(lock_timeout) {
@@ -380,12 +381,12 @@ impl RaftStore {
     }
 
     /// Runs a step of unsafe recovery on this store's replica of a region.
-    pub fn rescue(&self, region: RegionId, order: Order, reply: AdminReply) {
-        self.shared.send_request(region, Event::Rescue { order, reply });
+    pub fn unsafe_recovery(&self, region: RegionId, order: RecoveryStep, reply: AdminReply) {
+        self.shared.send_request(region, Event::UnsafeRecovery { order, reply });
     }
 
     /// Makes every replica of a region that this store leads compute a digest at the same log index.
-    pub fn begin_digest(&self, region: RegionId, wanted: digest::Wanted, reply: AdminReply) {
+    pub fn begin_digest(&self, region: RegionId, wanted: digest::Request, reply: AdminReply) {
         self.shared.send_request(region, Event::Digest { wanted, reply });
     }
 
@@ -455,20 +456,20 @@ impl Shared {
         self.store.lock().clone()
     }
 
-    fn with_beats<T>(&self, change: impl FnOnce(&mut Beats) -> T) -> T {
-        let mut beats = self.beats.lock();
-        let changed = change(&mut beats);
-        self.any_full.store(beats.is_any_full(), Ordering::Release);
+    fn with_liveness<T>(&self, change: impl FnOnce(&mut StoreLiveness) -> T) -> T {
+        let mut liveness = self.liveness.lock();
+        let changed = change(&mut liveness);
+        self.any_full.store(liveness.is_any_full(), Ordering::Release);
         changed
     }
 
     /// Notifies a region that has just hibernated of the stores that are already unreachable.
     fn notify_of_unreachable_stores(&self, region: &metapb::Region) {
-        let beats = self.beats.lock();
+        let liveness = self.liveness.lock();
         let stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
-        for store in stores.filter(|store| beats.is_silent(*store)) {
+        for store in stores.filter(|store| liveness.is_silent(*store)) {
             // The region may have been destroyed.
-            let _gone = self.peers.send(RegionId(region.id), Event::StoreSilent(store));
+            let _gone = self.peers.send(RegionId(region.id), Event::StoreUnreachable(store));
         }
     }
 
@@ -551,14 +552,14 @@ impl Shared {
     }
 
     /// Starts the peers of the regions that a split created.
-    fn bear(&self, born: Vec<Born>) -> Result<()> {
-        for born in born {
-            let region = RegionId(born.region.id);
-            let made = self.store.lock().bear(&born, MonoTime::now())?;
+    fn create_split_peer(&self, created: Vec<NewSplitPeer>) -> Result<()> {
+        for created in created {
+            let region = RegionId(created.region.id);
+            let made = self.store.lock().create_split_peer(&created, MonoTime::now())?;
             match made {
                 Some((peer, applier)) => self.install(peer, applier),
                 // The uninitialized peer may have been destroyed in the meantime.
-                None => drop(self.peers.send(region, Event::Begin(Box::new(born.region)))),
+                None => drop(self.peers.send(region, Event::Begin(Box::new(created.region)))),
             }
             // Take the store lock first. A thread that found no mailbox holds it until it has buffered its message.
             let mut store = self.store.lock();
@@ -599,7 +600,7 @@ pub(crate) fn answer_error(event: Event, error: KvError) {
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }
         | Event::Merge { reply, .. }
-        | Event::Rescue { reply, .. }
+        | Event::UnsafeRecovery { reply, .. }
         | Event::Digest { reply, .. }
         | Event::TransferLeader { reply, .. } => reply(Err(error.into())),
         _ => {}

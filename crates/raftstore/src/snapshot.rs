@@ -43,7 +43,7 @@ use proto::ferrite_raft::snapshot_part::Part as WirePart;
 use proto::ferrite_raft::{SnapshotChunk, SnapshotTail};
 use proto::metapb::Region;
 
-pub use file::{FileSnapshots, Made, Receiving};
+pub use file::{FileSnapshots, OutgoingSnapshot, Receiving};
 pub use memory::MemSnapshots;
 
 use crate::storage::LogPosition;

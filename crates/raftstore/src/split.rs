@@ -55,7 +55,7 @@ pub fn safe_boundary(mut key: Bytes) -> Bytes {
 }
 
 /// Returns the valid split keys among `keys`, in ascending order. The region's start key is already a boundary, and is omitted.
-pub fn borders(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
+pub fn split_keys(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
     let mut keys: Vec<Bytes> = keys.into_iter().map(safe_boundary).collect();
     keys.sort();
     keys.dedup();
@@ -71,20 +71,20 @@ pub fn borders(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
 }
 
 /// Returns the number of region and peer IDs that a split at this many keys needs.
-pub fn ids_wanted(region: &Region, borders: usize) -> u64 {
-    borders as u64 * (1 + region.peers.len() as u64)
+pub fn ids_needed(region: &Region, split_keys: usize) -> u64 {
+    split_keys as u64 * (1 + region.peers.len() as u64)
 }
 
-/// Describes the new regions that end at these split keys. It uses [`ids_wanted`] consecutive IDs, starting at `first`.
-pub fn ones(region: &Region, borders: Vec<Bytes>, first: u64) -> Vec<SplitOne> {
-    let each = ids_wanted(region, 1);
+/// Describes the new regions that end at these split keys. It uses [`ids_needed`] consecutive IDs, starting at `first`.
+pub fn new_regions(region: &Region, split_keys: Vec<Bytes>, first: u64) -> Vec<SplitOne> {
+    let each = ids_needed(region, 1);
     let one = |(key, first): (Bytes, u64)| SplitOne {
         key,
         region_id: first,
         peer_ids: (first + 1..first + each).collect(),
     };
     let firsts = (first..).step_by(each as usize);
-    borders.into_iter().zip(firsts).map(one).collect()
+    split_keys.into_iter().zip(firsts).map(one).collect()
 }
 
 /// The result of a split.
@@ -98,7 +98,7 @@ pub struct Parts {
 
 /// Validates a split that was proposed under `epoch` and returns the resulting regions. The result depends only on the arguments,
 /// so the proposing leader and every applier agree.
-pub fn split(region: &Region, epoch: RegionEpoch, ones: &[SplitOne]) -> Result<Parts, AdminError> {
+pub fn split(region: &Region, epoch: RegionEpoch, new_regions: &[SplitOne]) -> Result<Parts, AdminError> {
     let reject = |reason| {
         Err(AdminError::Refused {
             region: base::RegionId(region.id),
@@ -111,33 +111,33 @@ pub fn split(region: &Region, epoch: RegionEpoch, ones: &[SplitOne]) -> Result<P
         }
         .into());
     }
-    if ones.is_empty() || ones.len() > SPLIT_MAX {
+    if new_regions.is_empty() || new_regions.len() > SPLIT_MAX {
         return reject("it creates no new region, or too many regions");
     }
-    let ids: BTreeSet<u64> = ones.iter().flat_map(|one| &one.peer_ids).copied().collect();
-    let regions: BTreeSet<u64> = ones.iter().map(|one| one.region_id).chain([region.id, 0]).collect();
-    if ids.len() != ones.len() * region.peers.len() || ids.contains(&0) || regions.len() != ones.len() + 2 {
+    let ids: BTreeSet<u64> = new_regions.iter().flat_map(|one| &one.peer_ids).copied().collect();
+    let regions: BTreeSet<u64> = new_regions.iter().map(|one| one.region_id).chain([region.id, 0]).collect();
+    if ids.len() != new_regions.len() * region.peers.len() || ids.contains(&0) || regions.len() != new_regions.len() + 2 {
         return reject("it needs an id for each new region, and one for each of their peers");
     }
-    if ones.iter().any(|one| one.peer_ids.len() != region.peers.len()) {
+    if new_regions.iter().any(|one| one.peer_ids.len() != region.peers.len()) {
         return reject("each new region needs as many peers as the region has");
     }
     let inside = |key: &Bytes| *key > region.start_key && (region.end_key.is_empty() || *key < region.end_key);
-    let ascending = ones.windows(2).all(|pair| pair[0].key < pair[1].key);
-    if !ascending || !ones.iter().all(|one| inside(&one.key)) {
+    let ascending = new_regions.windows(2).all(|pair| pair[0].key < pair[1].key);
+    if !ascending || !new_regions.iter().all(|one| inside(&one.key)) {
         return reject("its split keys must be ascending, inside the region, and greater than its start key");
     }
-    Ok(cut(region, ones))
+    Ok(cut(region, new_regions))
 }
 
-fn cut(region: &Region, ones: &[SplitOne]) -> Parts {
+fn cut(region: &Region, new_regions: &[SplitOne]) -> Parts {
     let epoch = Some(RegionEpoch {
-        version: region::epoch(region).version + ones.len() as u64,
+        version: region::epoch(region).version + new_regions.len() as u64,
         ..region::epoch(region)
     });
     let mut start = region.start_key.clone();
-    let mut children = Vec::with_capacity(ones.len());
-    for one in ones {
+    let mut children = Vec::with_capacity(new_regions.len());
+    for one in new_regions {
         let peer = |(peer, id): (&Peer, &u64)| Peer { id: *id, ..*peer };
         // Copy the key, because a slice would keep the whole message in memory.
         let key = Bytes::copy_from_slice(&one.key);
@@ -194,14 +194,14 @@ mod tests {
     fn requested_keys_become_valid_split() {
         let r = region("a", "t");
         let keys = |keys: &[&str]| keys.iter().map(|key| Bytes::from(key.to_string())).collect::<Vec<_>>();
-        assert!(matches!(borders(&r, keys(&["f", "t"])), Err(Error::KeyNotInRegion { .. })));
-        let borders = borders(&r, keys(&["m", "a", "f", "m"])).expect("all inside");
-        assert_eq!(borders, keys(&["f", "m"]));
-        assert_eq!(ids_wanted(&r, 2), 6);
-        let ones = ones(&r, borders, 20);
-        let ids: Vec<_> = ones.iter().map(|one| (one.region_id, &one.peer_ids[..])).collect();
+        assert!(matches!(split_keys(&r, keys(&["f", "t"])), Err(Error::KeyNotInRegion { .. })));
+        let split_keys = split_keys(&r, keys(&["m", "a", "f", "m"])).expect("all inside");
+        assert_eq!(split_keys, keys(&["f", "m"]));
+        assert_eq!(ids_needed(&r, 2), 6);
+        let new_regions = new_regions(&r, split_keys, 20);
+        let ids: Vec<_> = new_regions.iter().map(|one| (one.region_id, &one.peer_ids[..])).collect();
         assert_eq!(ids, [(20, &[21, 22][..]), (23, &[24, 25])]);
-        split(&r, NOW, &ones).expect("a good split");
+        split(&r, NOW, &new_regions).expect("a good split");
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
             peer_ids: vec![7],
             ..one("f", 2)
         };
-        for ones in [
+        for new_regions in [
             vec![],
             vec![one("a", 2)],
             vec![one("t", 2)],
@@ -242,7 +242,10 @@ mod tests {
             vec![one("f", 0)],
             vec![short],
         ] {
-            assert!(matches!(split(&r, NOW, &ones), Err(AdminError::Refused { .. })), "{ones:?}");
+            assert!(
+                matches!(split(&r, NOW, &new_regions), Err(AdminError::Refused { .. })),
+                "{new_regions:?}"
+            );
         }
     }
 

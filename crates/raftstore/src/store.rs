@@ -20,7 +20,7 @@ use crate::config::Config;
 use crate::log::{Found, RaftLog};
 use crate::merge::Merging;
 use crate::peer::{Peer, Start};
-use crate::registry::{Born, Registry, Tombstone};
+use crate::registry::{NewSplitPeer, Registry, Tombstone};
 use crate::snapshot::{Key, Snapshots};
 use crate::space::{Need, Space};
 use crate::storage::{LogCache, LogPosition};
@@ -295,12 +295,17 @@ impl Store {
 
     /// Creates the peer of a region that a split created. Returns `None` if an uninitialized peer exists and only needs
     /// notifying.
-    pub fn bear(&mut self, born: &Born, now: MonoTime) -> Result<Option<(Peer, Applier)>> {
-        if born.was_waiting {
+    pub fn create_split_peer(&mut self, created: &NewSplitPeer, now: MonoTime) -> Result<Option<(Peer, Applier)>> {
+        if created.was_waiting {
             Ok(None)
         } else {
-            self.load(born.me, born.region.clone(), StoredState::begins_with(&born.region), now)
-                .map(Some)
+            self.load(
+                created.me,
+                created.region.clone(),
+                StoredState::begins_with(&created.region),
+                now,
+            )
+            .map(Some)
         }
     }
 
@@ -652,7 +657,7 @@ pub fn questions(question: &RaftMessage, region: Option<&Region>) -> Vec<RaftMes
 
 /// Addresses a membership query to all of `stores`, for a region that no longer exists. Only a store that applied its merge has
 /// the tombstone, and the current owners of its keys may not.
-pub fn questions_to(question: &RaftMessage, stores: impl IntoIterator<Item = StoreId>) -> Vec<RaftMessage> {
+pub fn membership_queries_to(question: &RaftMessage, stores: impl IntoIterator<Item = StoreId>) -> Vec<RaftMessage> {
     let asker = question.from.unwrap_or_default();
     let ask = |store: StoreId| RaftMessage {
         to: Some(PeerMeta {

@@ -26,10 +26,10 @@ use bytes::Bytes;
 use engine::kv::RegionView;
 use proto::metapb::Region;
 use raftstore::apply::{Applier, ApplyTask, Change, MergeStep, Outcome};
-use raftstore::beats::Beats;
+use raftstore::liveness::StoreLiveness;
 use raftstore::log::RaftLog;
 use raftstore::peer::{Effects, Event, Peer, RaftWrite};
-use raftstore::registry::Born;
+use raftstore::registry::NewSplitPeer;
 use raftstore::size::{self, Limits};
 use raftstore::snapshot::{Key, Snapshots};
 use raftstore::storage::LogPosition;
@@ -174,7 +174,7 @@ pub struct Store {
     orders: Orders,
     poll_due: bool,
     ticks: u64,
-    beats: Beats,
+    liveness: StoreLiveness,
     integrity: Integrity,
     /// Raft log writes that wait for the sync under way to end.
     writes: Vec<RaftWrite>,
@@ -213,7 +213,7 @@ impl Store {
         out.wake.push((now + rng.span(Duration::ZERO, config.tick.0), Timer::Tick));
         out.wake
             .push((now + rng.span(Duration::ZERO, pace.flush_interval), Timer::Flush));
-        let beats = Beats::new(id, &config);
+        let liveness = StoreLiveness::new(id, &config);
         let host = Host::new(id, data.engine.clone(), rng.seed() >> 1);
         let task_rng = Rng::stream(rng.seed(), "tasks");
         let service = Service::start(host, &data, &pace, now, task_rng);
@@ -229,7 +229,7 @@ impl Store {
             cells,
             poll_due: false,
             ticks: 0,
-            beats,
+            liveness,
             integrity: Integrity::default(),
             writes: Vec::new(),
             syncing: Vec::new(),
@@ -299,7 +299,7 @@ impl Store {
 
     pub fn on_message(&mut self, now: MonoTime, from: Node, message: Message, out: &mut Out) {
         match message {
-            Message::Raft(message) if message.is_beat => self.beats.on_message(&message, now),
+            Message::Raft(message) if message.is_beat => self.liveness.on_message(&message, now),
             Message::Raft(message) => drop(self.on_raft(now, message, None, out)),
             Message::Snapshot { message, file } => {
                 let region = RegionId(message.region_id);
@@ -404,16 +404,19 @@ impl Store {
     }
 
     /// Puts the peers of regions to work that a split made.
-    fn bear(&mut self, now: MonoTime, born: Vec<Born>, out: &mut Out) {
-        for born in born {
-            let region = RegionId(born.region.id);
+    fn create_split_peer(&mut self, now: MonoTime, created: Vec<NewSplitPeer>, out: &mut Out) {
+        for created in created {
+            let region = RegionId(created.region.id);
             self.counts.add("region_born");
             self.counts
-                .add_many("region_born_over_waiting_peer", u64::from(born.was_waiting));
-            let made = self.control.bear(&born, now).unwrap_or_else(|error| self.stop(&error));
+                .add_many("region_born_over_waiting_peer", u64::from(created.was_waiting));
+            let made = self
+                .control
+                .create_split_peer(&created, now)
+                .unwrap_or_else(|error| self.stop(&error));
             match made {
                 Some(made) => self.install(made),
-                None => self.post(now, region, Event::Begin(Box::new(born.region)), out),
+                None => self.post(now, region, Event::Begin(Box::new(created.region)), out),
             }
             for message in self.control.registry().take_early(region) {
                 self.counts.add("message_came_early");
@@ -536,7 +539,7 @@ impl Store {
             self.control.on_region_changed(&changed);
         }
         for position in fx.snapshots_unwanted {
-            if fx.snapshot_refused {
+            if fx.snapshot_rejected {
                 self.control.registry().release(region, position);
             }
             self.data.snapshots.remove(Key { region, position });
@@ -582,7 +585,7 @@ impl Store {
             None => {}
         }
         for left in &outcome.leaves {
-            self.post(now, *left, Event::Left, out);
+            self.post(now, *left, Event::MergeAborted, out);
         }
     }
 
@@ -676,7 +679,7 @@ impl Store {
             }
         }
         // Before the region's peer hears of the split, which may let them stand for election.
-        self.bear(now, outcome.born, out);
+        self.create_split_peer(now, outcome.created, out);
         self.post(now, region, Event::Applied(applied), out);
     }
 
@@ -685,7 +688,7 @@ impl Store {
             MergeStep::Prepared { left: false, .. } => ("merge_prepared", true),
             MergeStep::Prepared { left: true, .. } => ("merge_prepared_too_late", true),
             MergeStep::Committed(_) => ("merge_committed", true),
-            MergeStep::GivenUp => ("merge_given_up", false),
+            MergeStep::Aborted => ("merge_given_up", false),
             MergeStep::RolledBack => ("merge_rolled_back", false),
         };
         self.counts.add(count);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use base::{PeerId, RegionId, StoreId};
 use common::{Chaos, must_get, must_put, world};
 use history::{Kind, Op, Record};
-use pd::{ClusterRequest, Want};
+use pd::{ClusterRequest, ManualRequest};
 use proto::metapb::{Peer, PeerRole, Region};
 use raftstore::command::ConfKind;
 use sim::network::{Cut, Node};
@@ -465,8 +465,8 @@ fn a_region_outlives_both_stores_of_a_move() {
         },
     );
     must_put(&mut world, "ar0", "1");
-    let want = Want::Move(StoreId(1), StoreId(4));
-    let asked = world.ask_placement(ClusterRequest::Want(REGION, want));
+    let want = ManualRequest::Move(StoreId(1), StoreId(4));
+    let asked = world.ask_placement(ClusterRequest::ManualRequest(REGION, want));
     assert!(asked.is_some(), "nobody leads the placement driver");
     let has_moved = (0..30_000).any(|_| {
         world.run_for(Duration::from_millis(1)).expect("promises kept");

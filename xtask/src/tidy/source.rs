@@ -34,7 +34,7 @@ const SHELLS: &[&str] = &[
     "crates/raftstore/src/shell",
     "crates/raftstore/src/log/engine.rs",
     "crates/raftstore/src/log/files.rs",
-    "crates/raftstore/src/log/witness.rs",
+    "crates/raftstore/src/log/synced_marker.rs",
     "crates/raftstore/src/snapshot/file.rs",
     "crates/txn/src/scheduler/map.rs",
     "crates/pd/src/shell",

@@ -30,7 +30,7 @@ impl RuleChanges {
         let changed = backup.rules.iter().filter(|rule| !cluster.rules.contains(rule));
         let mut changes = RuleChanges {
             names: changed.map(|rule| format!("{}/{}", rule.group, rule.id)).collect(),
-            risk: after.first_lacking(usize::MAX, &before).map(|(key, new, old)| {
+            risk: after.first_with_fewer_voters(usize::MAX, &before).map(|(key, new, old)| {
                 format!(
                     "its {} would lower the number of replicas from {old} to {new}",
                     describe(after.at(key))
@@ -44,7 +44,7 @@ impl RuleChanges {
         starts.extend(
             [&before, &after]
                 .into_iter()
-                .flat_map(|set| set.borders(&unbounded, &unbounded)),
+                .flat_map(|set| set.boundaries(&unbounded, &unbounded)),
         );
         for (old, new) in starts.into_iter().map(|key| (before.at(key), after.at(key))) {
             if old == new {

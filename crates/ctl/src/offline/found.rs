@@ -7,7 +7,7 @@ use base::{Ts, WallTime, codec};
 use engine::{Cf, Engine, keys};
 use net::random_id;
 use pd::log::file::FileLog;
-use pd::{MemberId, rescue};
+use pd::{MemberId, recovery};
 use raftstore::offline::Facts;
 
 use super::Disk;
@@ -34,7 +34,7 @@ pub fn found(args: &FoundArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>, rep
         );
     }
     let facts = disk.facts()?;
-    let seen = rescue::Seen {
+    let seen = recovery::Seen {
         cluster: disk.cluster,
         id: facts.iter().flat_map(ids).max().unwrap_or_default(),
         ts: newest(&*disk.engine)?,
@@ -46,7 +46,7 @@ pub fn found(args: &FoundArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>, rep
             .collect(),
     };
     let count = seen.regions.len();
-    let begun = rescue::anew(member, seen, replicas as u32, WallTime::now());
+    let begun = recovery::rebuild_from_store(member, seen, replicas as u32, WallTime::now());
     let begun = begun.context("the store holds no region: use another store's directory")?;
     if !args.yes {
         eprintln!(

@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use base::WallTime;
 use net::random_id;
 use pd::log::file::FileLog;
-use pd::{MemberId, rescue};
+use pd::{MemberId, recovery};
 use serde_json::json;
 
 use super::hold;
@@ -36,9 +36,9 @@ pub fn recover(out: &mut Output<impl Write>, args: &MemberArgs) -> anyhow::Resul
     let _held = hold(&args.data_dir)?;
     let mut log = FileLog::open(&dir, MemberId(random_id()))?;
     let stored = log.stored();
-    let alone = rescue::alone(stored, WallTime::now())?;
+    let alone = recovery::alone(stored, WallTime::now())?;
     let alone = alone.context("this member's log shows that it was removed: use another member's data")?;
-    let last = rescue::last(stored);
+    let last = recovery::last(stored);
     let me = alone.identity.founders.first().map_or("", |me| me.name.as_str());
     out.card(vec![
         ("name", me.into()),

@@ -1,5 +1,5 @@
 //! `offline`: works on the data directory of a stopped store. It shows, checks and compares regions. It also recovers regions
-//! that have permanently lost a majority of their voters ([`raftstore::rescue`]), and recovers PD ([`pd::rescue`]).
+//! that have permanently lost a majority of their voters ([`raftstore::unsafe_recovery`]), and recovers PD ([`pd::recovery`]).
 
 mod found;
 mod member;

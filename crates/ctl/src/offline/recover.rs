@@ -11,7 +11,7 @@ use net::random_id;
 use proto::metapb::{Peer, Region};
 use raftstore::offline::Facts;
 use raftstore::region;
-use raftstore::rescue::{Choice, Plan, Rescue, RescueError, Step, plan};
+use raftstore::unsafe_recovery::{Choice, Plan, Step, UnsafeRecovery, UnsafeRecoveryError, plan};
 use serde_json::json;
 
 use super::report::{Report, told};
@@ -182,15 +182,15 @@ fn carry_out(survivors: &Survivors, plan: &Plan, failed: &mut BTreeSet<RegionId>
         if steps.is_empty() {
             continue;
         }
-        let mut rescue = disk.rescue()?;
+        let mut unsafe_recovery = disk.unsafe_recovery()?;
         for step in steps {
             let id = step.best.id();
-            match carry_out_one(&mut rescue, step) {
+            match carry_out_one(&mut unsafe_recovery, step) {
                 Ok(told) => {
                     eprintln!("region {id} on store {}: {told}", disk.id);
                     changed = true;
                 }
-                Err(RescueError::Refused { reason, .. }) => {
+                Err(UnsafeRecoveryError::Refused { reason, .. }) => {
                     eprintln!("region {id} on store {}: rejected: {reason}", disk.id);
                     failed.insert(id);
                     changed = true;
@@ -202,18 +202,18 @@ fn carry_out(survivors: &Survivors, plan: &Plan, failed: &mut BTreeSet<RegionId>
     Ok(changed)
 }
 
-fn carry_out_one(rescue: &mut Rescue, step: &Step) -> Result<String, RescueError> {
+fn carry_out_one(unsafe_recovery: &mut UnsafeRecovery, step: &Step) -> Result<String, UnsafeRecoveryError> {
     let id = step.best.id();
     match step.choice {
         Choice::OnlyVoter { above, rolls_back, .. } => {
-            let region = rescue.make_only_voter(id, above, rolls_back)?;
+            let region = unsafe_recovery.make_only_voter(id, above, rolls_back)?;
             let epoch = region::epoch(&region);
             Ok(format!(
                 "is the only voter, of version {} and conf_ver {}",
                 epoch.version, epoch.conf_ver
             ))
         }
-        Choice::ApplyLog { .. } => Ok(format!("applied its log up to entry {}", rescue.apply_log(id)?)),
+        Choice::ApplyLog { .. } => Ok(format!("applied its log up to entry {}", unsafe_recovery.apply_log(id)?)),
         Choice::Refused(_) => Ok("left unchanged".to_owned()),
     }
 }
@@ -286,8 +286,8 @@ fn farewell(left: &Plan, form: Form) -> bool {
 }
 
 impl Disk {
-    fn rescue(&self) -> Result<Rescue, RescueError> {
-        Rescue::open(
+    fn unsafe_recovery(&self) -> Result<UnsafeRecovery, UnsafeRecoveryError> {
+        UnsafeRecovery::open(
             self.id,
             self.engine(),
             self.log(),
@@ -314,7 +314,7 @@ pub fn destroy(args: &DestroyArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>)
             disk.id
         );
     }
-    disk.rescue()?.destroy(&facts)?;
+    disk.unsafe_recovery()?.destroy(&facts)?;
     eprintln!("store {}'s replica of region {id} is destroyed", disk.id);
     Ok(true)
 }
@@ -345,7 +345,7 @@ pub fn create(form: Form, args: &CreateArgs, open: impl Fn(&Path) -> anyhow::Res
             disk.id
         );
     }
-    let made = disk.rescue()?.create(region, &disk.facts()?)?;
+    let made = disk.unsafe_recovery()?.create(region, &disk.facts()?)?;
     let epoch = region::epoch(&made);
     eprintln!(
         "store {} holds region {}, empty, of version {} and conf_ver {}",

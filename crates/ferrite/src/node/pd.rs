@@ -72,7 +72,7 @@ impl PdNode {
         let log = relocate::open_at(config, security, dir, peer_port.as_ref().unwrap_or(&port), &me).await?;
         me.id = log.stored().identity.member.0;
         if config.pd.name.is_empty()
-            && let Some(known) = pd::rescue::state(log.stored())?.members.remove(&MemberId(me.id))
+            && let Some(known) = pd::recovery::state(log.stored())?.members.remove(&MemberId(me.id))
         {
             me.name = known.name;
         }
@@ -87,7 +87,7 @@ impl PdNode {
             .map(|port| serve_peers(config, security, port, &handle, &peers))
             .transpose()?;
         let with = with_whom(config);
-        let log = take_part(log, &with, &me, &peers, dialer).await?;
+        let log = enter_group(log, &with, &me, &peers, dialer).await?;
         let group = log.stored().identity.group;
         let options = Options {
             member: MemberId(me.id),
@@ -114,7 +114,7 @@ impl PdNode {
         }
         report(&handle, &address, status);
         status.part_ready(PD);
-        let reach = gc_driver::Reach {
+        let reach = gc_driver::LocalPdEndpoint {
             address: address.clone(),
             tls: security.client.clone(),
         };
@@ -207,25 +207,25 @@ fn serve_peers(
 fn with_whom(config: &Config) -> With {
     let founders = config.pd.founders();
     match config.pd.join.is_empty() {
-        true if founders.len() < 2 => With::Nobody,
+        true if founders.len() < 2 => With::Alone,
         true => With::Founders(founders),
         false => With::Group(config.pd.join.iter().map(|addr| strip_scheme(addr).to_owned()).collect()),
     }
 }
 
 /// Makes a new member one of its group; waits for those with which it begins.
-async fn take_part(mut log: FileLog, with: &With, me: &Member, peers: &Peers, dialer: &Dialer) -> anyhow::Result<FileLog> {
+async fn enter_group(mut log: FileLog, with: &With, me: &Member, peers: &Peers, dialer: &Dialer) -> anyhow::Result<FileLog> {
     if log.stored().identity.group != 0 {
         return Ok(log);
     }
     let member = MemberId(me.id);
-    if !matches!(with, With::Nobody) && log.is_new() {
+    if !matches!(with, With::Alone) && log.is_new() {
         // Others will count on this id.
         log = write(log, Stored::joining(member, 0, Vec::new())).await?;
     }
     let stored = begin::begin(with, me, dialer).await;
     let log = write(log, stored).await?;
-    peers.take_part(log.stored().identity.clone());
+    peers.enter_group(log.stored().identity.clone());
     Ok(log)
 }
 

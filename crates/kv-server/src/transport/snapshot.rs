@@ -9,7 +9,7 @@ use futures::StreamExt;
 use proto::ferrite_raft::snapshot_part::Part as WirePart;
 use proto::ferrite_raft::store_transport_client::StoreTransportClient;
 use proto::ferrite_raft::{RaftMessage, SnapshotHead, SnapshotPart, SnapshotTransfer};
-use raftstore::snapshot::{Key, Made, Part};
+use raftstore::snapshot::{Key, OutgoingSnapshot, Part};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -100,7 +100,13 @@ impl Outgoing {
 }
 
 /// Sends one and returns how many bytes of pairs it had. `Ok` only when the receiver has it whole and durable.
-async fn send(network: &Network, to: StoreId, message: RaftMessage, made: &Arc<Made>, pace: &Arc<Pace>) -> Result<u64, String> {
+async fn send(
+    network: &Network,
+    to: StoreId,
+    message: RaftMessage,
+    made: &Arc<OutgoingSnapshot>,
+    pace: &Arc<Pace>,
+) -> Result<u64, String> {
     let mut waits = RETRY_WAITS.iter();
     loop {
         let status = match send_rest(network, to, message.clone(), made, pace).await {
@@ -123,7 +129,7 @@ async fn send_rest(
     network: &Network,
     to: StoreId,
     message: RaftMessage,
-    made: &Arc<Made>,
+    made: &Arc<OutgoingSnapshot>,
     pace: &Arc<Pace>,
 ) -> Result<u64, Status> {
     let channel = network

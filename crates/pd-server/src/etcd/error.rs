@@ -11,7 +11,7 @@ pub fn to_status(error: pd::Error) -> Status {
     match error {
         pd::Error::Etcd(rejected) => of_store(rejected),
         // The request may still take effect.
-        pd::Error::NotLeader | pd::Error::MembersStay { .. } => Status::unavailable("etcdserver: leader changed"),
+        pd::Error::NotLeader | pd::Error::MembershipRejected { .. } => Status::unavailable("etcdserver: leader changed"),
         pd::Error::Stopped => Status::unavailable("etcdserver: server stopped"),
         pd::Error::Busy => Status::resource_exhausted(TOO_MANY),
         other => crate::service::error::to_status(other),

@@ -71,7 +71,7 @@ fn error_response(error: pd::Error) -> Response {
     let code = match error {
         pd::Error::StoreNotFound { .. } | pd::Error::MemberNotFound { .. } => StatusCode::NOT_FOUND,
         pd::Error::StoreTombstone { .. } => StatusCode::GONE,
-        pd::Error::Invalid { .. } | pd::Error::MembersStay { .. } => StatusCode::BAD_REQUEST,
+        pd::Error::Invalid { .. } | pd::Error::MembershipRejected { .. } => StatusCode::BAD_REQUEST,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     (code, Json(error.to_string())).into_response()

@@ -8,7 +8,7 @@ use axum::{Json, Router};
 use base::{RegionId, StoreId};
 use bytes::Bytes;
 use pd::request::RunningOperator;
-use pd::{ClusterRequest, Handle, Lookup, Reply, Want};
+use pd::{ClusterRequest, Handle, Lookup, ManualRequest, Reply};
 use serde::Deserialize;
 
 use super::regions::look_up;
@@ -95,19 +95,19 @@ async fn status(State(handle): State<Handle>, Path(region): Path<u64>) -> Page {
 }
 
 async fn cancel(State(handle): State<Handle>, Path(region): Path<u64>) -> Page {
-    ask(&handle, ClusterRequest::GiveUp(RegionId(region))).await?;
+    ask(&handle, ClusterRequest::CancelOperator(RegionId(region))).await?;
     done("The operator was canceled.")
 }
 
 async fn add(State(handle): State<Handle>, body: Bytes) -> Page {
-    let want = |region, want| ClusterRequest::Want(RegionId(region), want);
+    let want = |region, want| ClusterRequest::ManualRequest(RegionId(region), want);
     let request = match parse_body(&body)? {
-        OperatorBody::TransferLeader { region_id, to_store_id } => want(region_id, Want::Leader(StoreId(to_store_id))),
+        OperatorBody::TransferLeader { region_id, to_store_id } => want(region_id, ManualRequest::Leader(StoreId(to_store_id))),
         OperatorBody::TransferPeer {
             region_id,
             from_store_id,
             to_store_id,
-        } => want(region_id, Want::Move(StoreId(from_store_id), StoreId(to_store_id))),
+        } => want(region_id, ManualRequest::Move(StoreId(from_store_id), StoreId(to_store_id))),
         OperatorBody::TransferRegion {
             region_id,
             to_store_ids,
@@ -118,15 +118,18 @@ async fn add(State(handle): State<Handle>, body: Bytes) -> Page {
                     "only the role voter is supported; use transfer-leader or a placement rule",
                 ));
             }
-            want(region_id, Want::Stores(to_store_ids.into_iter().map(StoreId).collect()))
+            want(
+                region_id,
+                ManualRequest::Stores(to_store_ids.into_iter().map(StoreId).collect()),
+            )
         }
-        OperatorBody::RemovePeer { region_id, store_id } => want(region_id, Want::Evict(StoreId(store_id))),
+        OperatorBody::RemovePeer { region_id, store_id } => want(region_id, ManualRequest::Evict(StoreId(store_id))),
         OperatorBody::MergeRegion {
             source_region_id,
             target_region_id,
-        } => want(source_region_id, Want::Merge(RegionId(target_region_id))),
+        } => want(source_region_id, ManualRequest::Merge(RegionId(target_region_id))),
         OperatorBody::SplitRegion { region_id, policy, keys } => match policy {
-            SplitPolicy::Scan | SplitPolicy::Approximate => want(region_id, Want::Halve),
+            SplitPolicy::Scan | SplitPolicy::Approximate => want(region_id, ManualRequest::Halve),
             SplitPolicy::UseKey => ClusterRequest::SplitAt(split_keys(&handle, region_id, &keys.unwrap_or_default()).await?),
         },
         OperatorBody::ScatterRegion { region_id, group } => ClusterRequest::Scatter {

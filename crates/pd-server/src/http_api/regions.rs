@@ -259,7 +259,7 @@ async fn check(State(handle): State<Handle>, Path(what): Path<String>) -> Result
             let leaves = move |info: &RegionInfo| info.region.peers.iter().any(|peer| leaving.contains(&peer.store_id));
             list(walk, usize::MAX, leaves).await
         }
-        "miss-peer" => with_fault(walk, |fault| matches!(fault, Fault::LacksPeer { .. })).await,
+        "miss-peer" => with_fault(walk, |fault| matches!(fault, Fault::MissingPeer { .. })).await,
         "extra-peer" => with_fault(walk, |fault| matches!(fault, Fault::SurplusPeer { .. })).await,
         _ => Err(bad_request(
             "expected miss-peer, extra-peer, down-peer, pending-peer, learner-peer, offline-peer or empty-region",

@@ -98,7 +98,7 @@ async fn hottest(handle: &Handle, flow: fn(&Rates) -> (u64, u64)) -> Page {
 async fn safe_points(State(handle): State<Handle>) -> Page {
     let states = crate::service::gc_states(&handle).await.map_err(super::error_response)?;
     let gc_safe_point = states.lowest_gc_safe_point();
-    let pins = states.scopes().flat_map(|(_, gc)| gc.living_pins(states.now_seconds));
+    let pins = states.scopes().flat_map(|(_, gc)| gc.live_pins(states.now_seconds));
     let pins: Vec<_> = pins.cloned().collect();
     let service = |pin: &proto::ferrite_pd::Pin| {
         // TiKV's PD represents "never" as the largest integer.

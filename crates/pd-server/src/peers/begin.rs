@@ -30,7 +30,7 @@ pub(super) const LOG_EVERY: u32 = 25;
 /// The members that a new member starts with.
 #[derive(Clone, Debug)]
 pub enum With {
-    Nobody,
+    Alone,
     /// All initial members, including this one.
     Founders(Vec<NamedAddr>),
     /// An existing group at these addresses.
@@ -41,7 +41,7 @@ impl With {
     /// Returns the URLs at which other members may be running.
     pub fn urls(&self, dialer: &Dialer) -> Vec<String> {
         match self {
-            With::Nobody => Vec::new(),
+            With::Alone => Vec::new(),
             With::Founders(all) => all.iter().map(|one| dialer.url(&one.addr)).collect(),
             With::Group(addrs) => addrs.iter().map(|addr| dialer.url(addr)).collect(),
         }
@@ -51,7 +51,7 @@ impl With {
 /// Returns the initial log of `me`, whose directory is empty. Waits for the other members indefinitely.
 pub async fn begin(with: &With, me: &Member, dialer: &Dialer) -> Stored {
     let id = MemberId(me.id);
-    if let With::Nobody = with {
+    if let With::Alone = with {
         return Stored::founding(id, vec![me.clone()]);
     }
     for round in 0_u32.. {

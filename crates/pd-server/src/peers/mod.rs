@@ -8,7 +8,7 @@ use base::{RegionId, StoreId};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use pd::log::Identity;
-use pd::{ClusterRequest, Handle, MemberId, Reply, Request, Want};
+use pd::{ClusterRequest, Handle, ManualRequest, MemberId, Reply, Request};
 use proto::ferrite_pd::pd_peers_server::{PdPeers, PdPeersServer};
 use proto::ferrite_pd::*;
 use tonic::{Request as Call, Response, Status, Streaming};
@@ -18,7 +18,6 @@ pub mod convert;
 pub mod relocate;
 mod transport;
 
-pub use convert as told;
 pub(crate) use transport::endpoint;
 pub use transport::{Links, connect};
 
@@ -54,7 +53,7 @@ impl Peers {
     }
 
     /// Records that the member has entered a group.
-    pub fn take_part(&self, identity: Identity) {
+    pub fn enter_group(&self, identity: Identity) {
         *self.identity.lock() = identity;
     }
 
@@ -154,9 +153,11 @@ impl PdPeers for Peers {
             .kind
             .ok_or_else(|| Status::invalid_argument("this version does not support that request"))?
         {
-            add_operator_request::Kind::TransferLeader(store) => ClusterRequest::Want(region, Want::Leader(StoreId(store))),
+            add_operator_request::Kind::TransferLeader(store) => {
+                ClusterRequest::ManualRequest(region, ManualRequest::Leader(StoreId(store)))
+            }
             add_operator_request::Kind::MovePeer(MovePeer { from_store, to_store }) => {
-                ClusterRequest::Want(region, Want::Move(StoreId(from_store), StoreId(to_store)))
+                ClusterRequest::ManualRequest(region, ManualRequest::Move(StoreId(from_store), StoreId(to_store)))
             }
             add_operator_request::Kind::Scatter(group) => {
                 let regions = vec![region];
@@ -169,7 +170,7 @@ impl PdPeers for Peers {
     async fn remove_operator(&self, call: Call<RemoveOperatorRequest>) -> Result<Response<Done>, Status> {
         let RemoveOperatorRequest { cluster_id, region_id } = call.into_inner();
         self.check_cluster(cluster_id)?;
-        self.done(ClusterRequest::GiveUp(RegionId(region_id))).await
+        self.done(ClusterRequest::CancelOperator(RegionId(region_id))).await
     }
 
     async fn get_scheduling(&self, call: Call<SchedulingRequest>) -> Result<Response<SchedulingAnswer>, Status> {

@@ -13,7 +13,7 @@ pub fn to_wire(error: pd::Error) -> Result<pdpb::Error, Status> {
         E::NotBootstrapped => ErrorType::NotBootstrapped,
         E::AlreadyBootstrapped => ErrorType::AlreadyBootstrapped,
         E::Invalid { .. }
-        | E::MembersStay { .. }
+        | E::MembershipRejected { .. }
         | E::MemberNotFound { .. }
         | E::SafePointBehind { .. }
         | E::TxnSafePointBehind { .. }

@@ -131,7 +131,7 @@ pub(super) fn state(states: &GcStates, scope: Scope) -> GcState {
     let (gc, now_seconds) = (states.of(scope), states.now_seconds);
     let has_own_state = scope.is_none_or(|id| states.keyspaces.contains_key(&id));
     let is_listed = |pin: &&Pin| has_own_state && (scope.is_some() || !is_global(pin));
-    let pins = gc.living_pins(now_seconds).filter(is_listed);
+    let pins = gc.live_pins(now_seconds).filter(is_listed);
     GcState {
         keyspace_scope: Some(KeyspaceScope {
             keyspace_id: scope.unwrap_or(NULL_KEYSPACE),
@@ -144,7 +144,7 @@ pub(super) fn state(states: &GcStates, scope: Scope) -> GcState {
 }
 
 pub(super) fn all_states(states: &GcStates) -> GetAllKeyspacesGcStatesResponse {
-    let global = states.shared.living_pins(states.now_seconds).filter(|pin| is_global(pin));
+    let global = states.shared.live_pins(states.now_seconds).filter(|pin| is_global(pin));
     GetAllKeyspacesGcStatesResponse {
         gc_states: states.scopes().map(|(scope, _)| state(states, scope)).collect(),
         global_gc_barriers: global

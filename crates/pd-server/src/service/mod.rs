@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use base::ClusterId;
-use pd::{Handle, Reply, Request, Wanted};
+use pd::{Handle, HeartbeatRequest, Reply, Request};
 use proto::keyspacepb::keyspace_server::KeyspaceServer;
 use proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use proto::pdpb::pd_server::PdServer;
@@ -52,7 +52,7 @@ pub fn routes(handle: Handle) -> Router {
 pub fn services(handle: Handle) -> tonic::service::Routes {
     let reports_wanted = Arc::new(broadcast::Sender::new(REPORTS_WANTED_MAX));
     let listener = Arc::downgrade(&reports_wanted);
-    handle.on_want_reports(Box::new(move |wanted| {
+    handle.on_heartbeat_requests(Box::new(move |wanted| {
         listener.upgrade().is_some_and(|streams| {
             // There may be no open stream.
             drop(streams.send(wanted));
@@ -96,7 +96,7 @@ pub async fn ask(handle: &Handle, request: impl Into<Request>) -> Result<Reply, 
 struct PdService {
     handle: Handle,
     /// Broadcasts heartbeat requests to all region heartbeat streams.
-    reports_wanted: Arc<broadcast::Sender<Wanted>>,
+    reports_wanted: Arc<broadcast::Sender<HeartbeatRequest>>,
     /// Changes whenever the leader may have changed.
     role_changed: Arc<watch::Sender<()>>,
 }

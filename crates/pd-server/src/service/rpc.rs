@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base::{RegionId, StoreId, Ts};
 use futures::{StreamExt, stream};
 use pd::wire::{heartbeat_of_wire, operator_to_wire};
-use pd::{ClusterRequest, KeyRange, Lookup, RegionInfo, Reply, Request, Wanted};
+use pd::{ClusterRequest, HeartbeatRequest, KeyRange, Lookup, RegionInfo, Reply, Request};
 use proto::metapb;
 use proto::pdpb::pd_server::Pd;
 use proto::pdpb::*;
@@ -183,8 +183,8 @@ impl Pd for PdService {
         let header = self.header(None);
         let requested = BroadcastStream::new(self.reports_wanted.subscribe()).map(move |requested| {
             let region_id = match requested {
-                Ok(Wanted::Region(region)) => region.0,
-                Ok(Wanted::AllRegions) | Err(BroadcastStreamRecvError::Lagged(_)) => 0,
+                Ok(HeartbeatRequest::Region(region)) => region.0,
+                Ok(HeartbeatRequest::AllRegions) | Err(BroadcastStreamRecvError::Lagged(_)) => 0,
             };
             Ok(RegionHeartbeatResponse {
                 header: Some(header.clone()),

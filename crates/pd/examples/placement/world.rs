@@ -9,7 +9,9 @@ use std::time::Duration;
 use base::{MonoTime, StoreId, WallTime};
 use bytes::Bytes;
 use pd::machine::memory_log::MemoryLog;
-use pd::{ClusterRequest, Effects, Event, Machine, MemberId, Operator, Options, RegionInfo, Reply, Request, State, Wanted};
+use pd::{
+    ClusterRequest, Effects, Event, HeartbeatRequest, Machine, MemberId, Operator, Options, RegionInfo, Reply, Request, State,
+};
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{LocationLabels, Schedule, StoreLimit};
 use proto::metapb::{Peer, Region, RegionEpoch, Store, StoreLabel};
@@ -199,7 +201,7 @@ impl World {
         if let Some((index, state)) = &effects.snapshot {
             self.log.snapshot(*index, state);
         }
-        self.reports_wanted |= effects.want_reports.contains(&Wanted::AllRegions);
+        self.reports_wanted |= effects.heartbeat_requests.contains(&HeartbeatRequest::AllRegions);
         for (asker, reply) in effects.reply {
             if let (Asker::Region(at), Reply::Operator(Some(operator))) = (asker, reply.expect("no request is rejected")) {
                 self.on_operator(at, operator);

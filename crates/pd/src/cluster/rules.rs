@@ -93,10 +93,10 @@ impl RuleSet {
         peers: u32,
     ) -> Result<RuleSet, Error> {
         let ends = rules.clone().map(|rule| &rule.end_key).filter(|end| !end.is_empty());
-        let borders: BTreeSet<Bytes> = rules.clone().map(|rule| &rule.start_key).chain(ends).cloned().collect();
+        let boundaries: BTreeSet<Bytes> = rules.clone().map(|rule| &rule.start_key).chain(ends).cloned().collect();
         let first = std::iter::once(Bytes::new());
         let mut segments = BTreeMap::new();
-        for boundary in first.chain(borders) {
+        for boundary in first.chain(boundaries) {
             let covers = |rule: &&record::PlacementRule| rule.start_key <= boundary && ends_after(&rule.end_key, &boundary);
             let mut held: Vec<_> = rules.clone().filter(covers).collect();
             held.sort_by_key(|rule| {
@@ -125,9 +125,9 @@ impl RuleSet {
 
     /// Returns the first key at which this set has fewer voters than both `wanted` and `other`, and the voter counts of both
     /// sets.
-    pub fn first_lacking<'a>(&'a self, wanted: usize, other: &'a RuleSet) -> Option<(&'a Bytes, usize, usize)> {
-        let borders: BTreeSet<&Bytes> = self.segments.keys().chain(other.segments.keys()).collect();
-        let mut counts = borders.into_iter().map(|key| (key, self.voters(key), other.voters(key)));
+    pub fn first_with_fewer_voters<'a>(&'a self, wanted: usize, other: &'a RuleSet) -> Option<(&'a Bytes, usize, usize)> {
+        let boundaries: BTreeSet<&Bytes> = self.segments.keys().chain(other.segments.keys()).collect();
+        let mut counts = boundaries.into_iter().map(|key| (key, self.voters(key), other.voters(key)));
         counts.find(|(_, own, others)| own < others && *own < wanted)
     }
 
@@ -137,7 +137,7 @@ impl RuleSet {
     }
 
     /// Returns the segment boundaries strictly inside a range, ascending.
-    pub fn borders<'a>(&'a self, start: &'a Bytes, end: &'a Bytes) -> impl Iterator<Item = &'a Bytes> {
+    pub fn boundaries<'a>(&'a self, start: &'a Bytes, end: &'a Bytes) -> impl Iterator<Item = &'a Bytes> {
         let inside = self.segments.range::<Bytes, _>((Bound::Excluded(start), Bound::Unbounded));
         inside
             .map(|(boundary, _)| boundary)
@@ -320,10 +320,11 @@ mod tests {
         ] {
             assert_eq!(names(&set, key), wanted, "{key}");
         }
-        let borders =
-            |start: &'static str, end: &'static str| -> Vec<Bytes> { set.borders(&start.into(), &end.into()).cloned().collect() };
-        assert_eq!(borders("", ""), ["b", "c", "d", "f", "k"]);
-        assert_eq!(borders("b", "d"), ["c"], "a region's own boundaries do not split it");
+        let boundaries = |start: &'static str, end: &'static str| -> Vec<Bytes> {
+            set.boundaries(&start.into(), &end.into()).cloned().collect()
+        };
+        assert_eq!(boundaries("", ""), ["b", "c", "d", "f", "k"]);
+        assert_eq!(boundaries("b", "d"), ["c"], "a region's own boundaries do not split it");
     }
 
     #[test]
@@ -352,9 +353,9 @@ mod tests {
             assert_eq!(names(&compile(rules, peers), "k"), wanted);
         }
         let (three, two) = (compile(&[&leader], 3), compile(&[&leader, &rest], 3));
-        assert_eq!(two.first_lacking(3, &three), Some((&Bytes::from("b"), 2, 3)));
-        assert_eq!(two.first_lacking(2, &three), None, "the target is met");
-        assert_eq!(two.first_lacking(3, &two), None, "no fewer than before");
+        assert_eq!(two.first_with_fewer_voters(3, &three), Some((&Bytes::from("b"), 2, 3)));
+        assert_eq!(two.first_with_fewer_voters(2, &three), None, "the target is met");
+        assert_eq!(two.first_with_fewer_voters(3, &two), None, "no fewer than before");
     }
 
     #[test]

@@ -124,7 +124,7 @@ impl Planner<'_> {
             )));
         }
         let scopes = self.scopes.keyspaces.values().chain([&self.scopes.shared]);
-        if scopes.flat_map(|gc| gc.living_pins(now_seconds)).count() >= PINS_MAX {
+        if scopes.flat_map(|gc| gc.live_pins(now_seconds)).count() >= PINS_MAX {
             return Err(invalid(format!(
                 "the limit of {PINS_MAX} GC barriers and service safe points is reached; delete unused ones"
             )));

@@ -60,7 +60,7 @@ impl Scopes {
     fn lowest_unscoped_pin(&self, scope: Scope, now_seconds: u64) -> Option<&record::Pin> {
         scope?;
         self.shared
-            .living_pins(now_seconds)
+            .live_pins(now_seconds)
             .filter(|pin| !pin.scoped)
             .min_by_key(|pin| pin.ts)
     }

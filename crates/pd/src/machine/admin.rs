@@ -5,7 +5,7 @@ use proto::metapb::{Peer, PeerRole, Region};
 
 use super::*;
 use crate::cluster::stores::Liveness;
-use crate::request::{Fault, HotReport, RuleReport, RunningOperator, Want};
+use crate::request::{Fault, HotReport, ManualRequest, RuleReport, RunningOperator};
 use crate::schedule::config::SCHEDULERS;
 use crate::schedule::fit::Fit;
 use crate::schedule::manual::LastStep;
@@ -35,7 +35,9 @@ impl<T> Machine<T> {
     pub(super) fn on_split_at(&mut self, now: MonoTime, keys: Vec<Bytes>, effects: &mut Effects<T>) -> Result<Reply, Error> {
         self.check_boundaries(&keys)?;
         let holding = keys.iter().filter_map(|key| self.regions.get(&Lookup::Key(key.clone())));
-        effects.want_reports.extend(holding.map(|info| Wanted::Region(info.id())));
+        effects
+            .heartbeat_requests
+            .extend(holding.map(|info| HeartbeatRequest::Region(info.id())));
         if self.splits.request(now, keys) {
             Ok(Reply::Done)
         } else {
@@ -78,16 +80,16 @@ impl<T> Machine<T> {
         Ok(act(&mut self.manual, &fit))
     }
 
-    pub(super) fn on_manual_operator(&mut self, now: MonoTime, region: RegionId, want: &Want) -> Result<Reply, Error> {
+    pub(super) fn on_manual_operator(&mut self, now: MonoTime, region: RegionId, want: &ManualRequest) -> Result<Reply, Error> {
         let outcome = match want {
-            Want::Leader(to) => self.with_fit(now, region, |manual, fit| manual.lead(now, fit, *to)),
-            Want::Move(from, to) => self.with_fit(now, region, |manual, fit| manual.transfer(now, fit, *from, *to)),
-            Want::Evict(from) => self.with_fit(now, region, |manual, fit| manual.evict(now, fit, *from)),
-            Want::Stores(stores) => self.with_fit(now, region, |manual, fit| manual.place(now, fit, stores)),
-            Want::Halve => self.with_fit(now, region, |manual, fit| {
+            ManualRequest::Leader(to) => self.with_fit(now, region, |manual, fit| manual.lead(now, fit, *to)),
+            ManualRequest::Move(from, to) => self.with_fit(now, region, |manual, fit| manual.transfer(now, fit, *from, *to)),
+            ManualRequest::Evict(from) => self.with_fit(now, region, |manual, fit| manual.evict(now, fit, *from)),
+            ManualRequest::Stores(stores) => self.with_fit(now, region, |manual, fit| manual.place(now, fit, stores)),
+            ManualRequest::Halve => self.with_fit(now, region, |manual, fit| {
                 manual.reshape(now, fit, &fit.info.region, LastStep::Halve)
             }),
-            Want::Merge(target) => {
+            ManualRequest::Merge(target) => {
                 let (step, target) = (LastStep::MergeInto(*target), self.merge_target(region, *target)?);
                 self.with_fit(now, region, |manual, fit| manual.reshape(now, fit, &target, step))
             }
@@ -193,7 +195,7 @@ impl<T> Machine<T> {
 
 fn unreported(start: &Bytes, end: &Bytes) -> Fault {
     let (start, end) = (start.clone(), end.clone());
-    Fault::Untold { start, end }
+    Fault::Unreported { start, end }
 }
 
 /// Returns true if the peer's store sends heartbeats.
@@ -213,7 +215,11 @@ fn fault(info: &RegionInfo, fleet: &Fleet, rules: &RuleSet) -> Option<Fault> {
     if info.term == 0 {
         return Some(unreported(&info.region.start_key, &info.region.end_key));
     }
-    if rules.borders(&info.region.start_key, &info.region.end_key).next().is_some() {
+    if rules
+        .boundaries(&info.region.start_key, &info.region.end_key)
+        .next()
+        .is_some()
+    {
         return Some(Fault::SpansRuleBoundary);
     }
     let fit = Fit::new(info, fleet, held, None);
@@ -221,7 +227,7 @@ fn fault(info: &RegionInfo, fleet: &Fleet, rules: &RuleSet) -> Option<Fault> {
         return Some(Fault::NoMajority);
     }
     if let Some(rule) = fit.unsatisfied_rule() {
-        return Some(Fault::LacksPeer { rule: rule.name() });
+        return Some(Fault::MissingPeer { rule: rule.name() });
     }
     if let Some((_, peer)) = fit.surplus().next() {
         let store = StoreId(peer.store_id);

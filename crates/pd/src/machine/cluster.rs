@@ -35,14 +35,16 @@ impl<T> Machine<T> {
             ClusterRequest::Scan { ranges, limit, no_gaps } => self.scan(&ranges, limit.unwrap_or(usize::MAX), no_gaps)?,
             ClusterRequest::SplitAt(keys) => self.on_split_at(now, keys, effects)?,
             ClusterRequest::Scatter { regions, group } => {
-                effects.want_reports.extend(regions.iter().copied().map(Wanted::Region));
+                effects
+                    .heartbeat_requests
+                    .extend(regions.iter().copied().map(HeartbeatRequest::Region));
                 self.on_scatter(now, &regions, &group)
             }
-            ClusterRequest::Want(region, want) => {
-                effects.want_reports.push(Wanted::Region(region));
+            ClusterRequest::ManualRequest(region, want) => {
+                effects.heartbeat_requests.push(HeartbeatRequest::Region(region));
                 self.on_manual_operator(now, region, &want)?
             }
-            ClusterRequest::GiveUp(region) => self.on_cancel_operator(region)?,
+            ClusterRequest::CancelOperator(region) => self.on_cancel_operator(region)?,
             ClusterRequest::Operators => self.running_operators(now),
             ClusterRequest::OperatorOf(region) => Reply::OperatorOf(self.operator_of(region)),
             ClusterRequest::Scheduling => self.scheduling(wall),

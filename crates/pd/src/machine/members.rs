@@ -33,7 +33,7 @@ impl<T> Machine<T> {
             Some(lost) => (Kind::RemoveLost, by_id(lost.id)),
             None if members.len() >= MEMBERS_MAX => {
                 let reason = format!("the limit of {MEMBERS_MAX} members is reached");
-                return Err(Error::MembersStay { reason });
+                return Err(Error::MembershipRejected { reason });
             }
             None => (Kind::AddLearner, member),
         };
@@ -50,7 +50,7 @@ impl<T> Machine<T> {
         let member = self.state.members.get(&to).ok_or(Error::MemberNotFound { member: to })?;
         if member.is_learner {
             let reason = format!("member {} is a learner; retry when it has caught up", member.name);
-            return Err(Error::MembersStay { reason });
+            return Err(Error::MembershipRejected { reason });
         }
         effects.transfer = Some(to).filter(|to| to.0 != self.member.id);
         Ok(Reply::Done)

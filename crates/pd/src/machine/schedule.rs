@@ -219,7 +219,7 @@ impl<T> Machine<T> {
             }
             return Due::Plan(plan, why);
         }
-        let boundaries = self.rules.borders(&info.region.start_key, &info.region.end_key);
+        let boundaries = self.rules.boundaries(&info.region.start_key, &info.region.end_key);
         let mut cuts: Vec<_> = boundaries.take(crate::schedule::splits::AT_ONCE).cloned().collect();
         if cuts.is_empty() {
             cuts.extend(
@@ -326,7 +326,7 @@ impl<T> Machine<T> {
         self.reports_due = now.since(self.reports_asked) < pause;
         if !self.reports_due {
             self.reports_asked = now;
-            effects.want_reports.push(Wanted::AllRegions);
+            effects.heartbeat_requests.push(HeartbeatRequest::AllRegions);
         }
     }
 

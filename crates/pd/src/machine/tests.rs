@@ -26,7 +26,7 @@ struct Bench {
     wall: WallTime,
     tokens: u64,
     replies: Vec<(u64, Result<Reply, Error>)>,
-    want_reports: Vec<Wanted>,
+    heartbeat_requests: Vec<HeartbeatRequest>,
 }
 
 fn options() -> Options {
@@ -51,7 +51,7 @@ impl Bench {
             wall: WallTime(1_000_000),
             tokens: 0,
             replies: Vec::new(),
-            want_reports: Vec::new(),
+            heartbeat_requests: Vec::new(),
         };
         bench.settle();
         bench
@@ -68,7 +68,7 @@ impl Bench {
         let effects = self.machine.step(self.now, self.wall, events);
         self.log.propose(effects.propose);
         self.replies.extend(effects.reply);
-        self.want_reports.extend(effects.want_reports);
+        self.heartbeat_requests.extend(effects.heartbeat_requests);
     }
 
     /// Syncs the log and delivers its events until there are none.
@@ -599,11 +599,11 @@ fn regions_are_brought_to_their_number_of_peers() {
 #[test]
 fn leaders_should_report_when_a_store_joins_and_not_when_it_comes_back() {
     let mut bench = Bench::bootstrapped();
-    bench.want_reports.clear();
+    bench.heartbeat_requests.clear();
     bench.must_ask(Request::PutStore(store(2)));
-    assert_eq!(std::mem::take(&mut bench.want_reports), [Wanted::AllRegions]);
+    assert_eq!(std::mem::take(&mut bench.heartbeat_requests), [HeartbeatRequest::AllRegions]);
     bench.must_ask(Request::PutStore(store(2)));
-    assert_eq!(bench.want_reports, []);
+    assert_eq!(bench.heartbeat_requests, []);
 }
 
 #[test]
@@ -618,15 +618,15 @@ fn heartbeats_are_requested_once_all_regions_are_known() {
         })
     };
     bench.must_ask(beat(1, 2));
-    bench.want_reports.clear();
+    bench.heartbeat_requests.clear();
     bench.must_ask(beat(2, 0));
     assert_eq!(
-        std::mem::take(&mut bench.want_reports),
-        [Wanted::AllRegions],
+        std::mem::take(&mut bench.heartbeat_requests),
+        [HeartbeatRequest::AllRegions],
         "nothing moved before"
     );
     bench.must_ask(beat(2, 0));
-    assert_eq!(bench.want_reports, []);
+    assert_eq!(bench.heartbeat_requests, []);
 }
 
 #[test]

@@ -629,7 +629,7 @@ fn number_of(origin: u64, context: &[u8]) -> Option<u64> {
 /// Returns the error for a rejected membership change.
 fn reject_change(reason: &str) -> Result<(), crate::Error> {
     let reason = reason.to_owned();
-    Err(crate::Error::MembersStay { reason })
+    Err(crate::Error::MembershipRejected { reason })
 }
 
 fn conf_change(change: &record::ChangeMember) -> ConfChangeV2 {

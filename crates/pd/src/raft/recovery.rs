@@ -86,7 +86,7 @@ pub struct Seen {
 /// stores and regions as they start and report. Returns `None` if the store has no region.
 ///
 /// `now` must not be earlier than the loss of the old group.
-pub fn anew(member: MemberId, seen: Seen, max_peer_count: u32, now: WallTime) -> Option<Stored> {
+pub fn rebuild_from_store(member: MemberId, seen: Seen, max_peer_count: u32, now: WallTime) -> Option<Stored> {
     let mut known = Directory::default();
     for region in seen.regions {
         // A region that a newer one has replaced is left out.
@@ -236,9 +236,9 @@ mod tests {
             ts: Ts::compose(9_000, 3),
             keyspace: 70_000,
         };
-        assert_eq!(anew(MemberId(1), seen(Vec::new()), 3, WallTime(1)), None);
+        assert_eq!(rebuild_from_store(MemberId(1), seen(Vec::new()), 3, WallTime(1)), None);
         let regions = vec![region(10, "a", "m", 3), region(12, "c", "f", 2), region(14, "m", "", 2)];
-        let begun = anew(MemberId(1), seen(regions), 3, WallTime(2_000)).expect("there are regions");
+        let begun = rebuild_from_store(MemberId(1), seen(regions), 3, WallTime(2_000)).expect("there are regions");
         let state = State::from_record(begun.snapshot.state);
         assert_eq!(
             state.first_regions.iter().map(|region| region.id).collect::<Vec<_>>(),

@@ -127,7 +127,7 @@ impl Applier {
             Step::Commit(source) => self.commit_merge(at, &region, &source, outcome)?,
             Step::Abort => {
                 self.put_own_state(&region);
-                MergeStep::GivenUp
+                MergeStep::Aborted
             }
             Step::RollBack => {
                 self.merging = None;

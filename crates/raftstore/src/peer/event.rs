@@ -14,11 +14,11 @@ use crate::RaftMessage;
 use crate::apply::{Applied, ApplyTask};
 use crate::command::{AdminError, ConfOne};
 use crate::delegate::Delegate;
-use crate::rescue::Order;
 use crate::size::Measured;
 use crate::snapshot::Generated;
 use crate::split::SplitOne;
 use crate::storage::{Fetch, LogPosition};
+use crate::unsafe_recovery::RecoveryStep;
 
 /// Receives the result of an administrative request.
 pub type AdminReply = Box<dyn FnOnce(Result<(), AdminError>) + Send>;
@@ -68,7 +68,7 @@ pub enum Event {
         at: LogPosition,
     },
     /// The merge target has changed its epoch, so the merge can no longer commit.
-    Left,
+    MergeAborted,
     /// The source of a merge into this region is no longer on this store.
     SourceGone,
     /// Whether the engine reports corruption in the region's range. See [`crate::repair`].
@@ -80,14 +80,14 @@ pub enum Event {
         to: PeerId,
         reply: AdminReply,
     },
-    /// A step of unsafe recovery. The reply confirms its start, or its completion for [`Order::OnlyVoter`].
-    Rescue {
-        order: Order,
+    /// A step of unsafe recovery. The reply confirms its start, or its completion for [`RecoveryStep::OnlyVoter`].
+    UnsafeRecovery {
+        order: RecoveryStep,
         reply: AdminReply,
     },
     /// Make every replica compute a digest of its data at one log entry. The reply is sent when this peer applies the entry.
     Digest {
-        wanted: crate::digest::Wanted,
+        wanted: crate::digest::Request,
         reply: AdminReply,
     },
     /// Start an election without waiting for the timeout.
@@ -97,9 +97,9 @@ pub enum Event {
     /// Send a region heartbeat to PD.
     Report,
     /// Replaces ticks for a hibernated peer, once per `raft.region-heartbeat`.
-    Doze,
+    HibernatedTick,
     /// Notifies a hibernated peer that a store has been unreachable for an election timeout.
-    StoreSilent(StoreId),
+    StoreUnreachable(StoreId),
     /// The log write with this number and all earlier ones are durable.
     Persisted {
         ready: u64,
@@ -224,7 +224,7 @@ pub struct Effects {
     /// The region is too large.
     pub split_wanted: Option<SplitWanted>,
     /// A received Raft snapshot will not be installed, so its range can be released.
-    pub snapshot_refused: bool,
+    pub snapshot_rejected: bool,
     /// Received Raft snapshots whose files can be deleted.
     pub snapshots_unwanted: Vec<LogPosition>,
     /// `Some(true)` stops [`Event::Tick`], and `Some(false)` resumes it.

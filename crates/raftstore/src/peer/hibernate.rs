@@ -11,8 +11,8 @@
 //! agreed. Otherwise it resumes after a third of an election timeout.
 //!
 //! A peer wakes on a request, on a Raft message, or when a store with a peer of the region becomes unreachable
-//! ([`crate::beats`]). A leader that wakes sends heartbeats, which wake the followers. A follower that wakes and finds no leader
-//! campaigns, which wakes the leader. A learner cannot campaign, so it sends a membership query instead.
+//! ([`crate::liveness`]). A leader that wakes sends heartbeats, which wake the followers. A follower that wakes and finds no
+//! leader campaigns, which wakes the leader. A learner cannot campaign, so it sends a membership query instead.
 //!
 //! # Why this is safe
 //!
@@ -81,7 +81,7 @@ impl Peer {
 
     fn should_wake(&self, event: &Event) -> bool {
         match event {
-            Event::Tick | Event::Doze | Event::Report | Event::StoreSilent(_) | Event::Durable { .. } => false,
+            Event::Tick | Event::HibernatedTick | Event::Report | Event::StoreUnreachable(_) | Event::Durable { .. } => false,
             Event::Raft(message) if message.hibernate.is_some() => false,
             Event::Raft(message) if message.asks_membership => self.is_leader(),
             Event::Raft(message) => !(self.is_leader() && message::is_follower_response(message)),
@@ -275,7 +275,7 @@ impl Peer {
     }
 
     /// Wakes the peer if `store`, which has been unreachable for an election timeout, holds a replica of the region.
-    pub(super) fn on_store_silent(&mut self, now: MonoTime, store: StoreId, fx: &mut Effects) {
+    pub(super) fn on_store_unreachable(&mut self, now: MonoTime, store: StoreId, fx: &mut Effects) {
         if self.is_awake() || region::peer_on(&self.region, store).is_none() {
             return;
         }

@@ -223,7 +223,7 @@ impl Peer {
                 self.size.on_merged();
                 self.rebuild.lacks_source = false;
             }
-            MergeStep::GivenUp => {}
+            MergeStep::Aborted => {}
             MergeStep::RolledBack => {
                 fx.transitions.push(Transition::MergeRolledBack);
                 self.merge.prepared = None;

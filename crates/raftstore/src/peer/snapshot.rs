@@ -85,7 +85,7 @@ impl Peer {
             Some(incoming) => Some(incoming.position),
             None => self.is_installing().then(|| self.node.store().truncated()),
         };
-        fx.snapshot_refused |= kept.is_none();
+        fx.snapshot_rejected |= kept.is_none();
         if kept != Some(position) {
             fx.snapshots_unwanted.push(position);
         }

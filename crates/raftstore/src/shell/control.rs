@@ -118,22 +118,22 @@ impl Shared {
     /// Ticks the peers that are awake, and sends store heartbeats.
     fn tick(&self, number: u64, now: MonoTime) {
         self.peers.broadcast_awake(|| Event::Tick);
-        let (beat, silent) = self.with_beats(|beats| (beats.on_tick(now, || self.registry.stores()), beats.silent()));
+        let (beat, silent) = self.with_liveness(|liveness| (liveness.on_tick(now, || self.registry.stores()), liveness.silent()));
         crate::metrics::SILENT.set(silent as i64);
         self.stall.on_tick(stall::ELECTIONS_MAX * self.config.election_ticks);
         self.send(beat.send);
         for store in beat.silent {
             tracing::warn!(store_id = store.0, "a store has sent no message for an election timeout");
-            self.peers.broadcast_hibernating(|_| true, || Event::StoreSilent(store));
+            self.peers.broadcast_hibernating(|_| true, || Event::StoreUnreachable(store));
         }
         if number.is_multiple_of(HIBERNATED_PASS_TICKS) {
             crate::metrics::HIBERNATING.set(self.peers.count_hibernating() as i64);
             self.yield_leaderships_if_full(number / HIBERNATED_PASS_TICKS);
             // Spread the events over time, so that PD does not receive thousands of reports at once.
-            let turns = (self.config.doze_ticks() / HIBERNATED_PASS_TICKS).max(1);
+            let turns = (self.config.hibernated_tick_interval() / HIBERNATED_PASS_TICKS).max(1);
             let turn = number / HIBERNATED_PASS_TICKS % turns;
             self.peers
-                .broadcast_hibernating(|region| region.0 % turns == turn, || Event::Doze);
+                .broadcast_hibernating(|region| region.0 % turns == turn, || Event::HibernatedTick);
         }
     }
 }

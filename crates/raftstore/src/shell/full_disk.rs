@@ -1,4 +1,4 @@
-//! Applies the policy of [`crate::beats`] for full disks to requests and messages.
+//! Applies the policy of [`crate::liveness`] for full disks to requests and messages.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use crate::space::DiskSpace;
 impl Shared {
     pub(super) fn disk_space(&self) -> DiskSpace {
         if self.any_full.load(Ordering::Acquire) {
-            self.beats.lock().space(self.store_id)
+            self.liveness.lock().space(self.store_id)
         } else {
             DiskSpace::Enough
         }
@@ -24,18 +24,18 @@ impl Shared {
     /// The store because of whose disk this write must be rejected.
     pub(super) fn full_store(&self, ctx: &Context, changes: &[Modify]) -> Option<StoreId> {
         let region = self.led_region_if_any_full(ctx.region)?;
-        self.beats.lock().rejects_write(&region, ctx, changes)
+        self.liveness.lock().rejects_write(&region, ctx, changes)
     }
 
     /// The store because of whose disk a region must not split, merge or ingest. Their syncs would hold up the apply threads.
     pub(super) fn full_store_for_change(&self, region: RegionId) -> Option<StoreId> {
         let region = self.led_region_if_any_full(region)?;
-        self.beats.lock().blocking_store(&region, DiskSpace::Full)
+        self.liveness.lock().blocking_store(&region, DiskSpace::Full)
     }
 
     pub(super) fn full_store_for_transfer(&self, region: RegionId, to: PeerId) -> Option<StoreId> {
         let region = self.led_region_if_any_full(region)?;
-        self.beats.lock().rejects_transfer(&region, to)
+        self.liveness.lock().rejects_transfer(&region, to)
     }
 
     /// Transfers leaderships away from a full disk. Each `attempt` tries another successor.
@@ -50,7 +50,7 @@ impl Shared {
             .map(|delegate| delegate.region.clone())
             .collect();
         for region in led {
-            let successors = self.beats.lock().successors(&region);
+            let successors = self.liveness.lock().successors(&region);
             if let Some(turn) = attempt.checked_rem(successors.len() as u64) {
                 let (to, reply): (_, AdminReply) = (successors[turn as usize], Box::new(drop));
                 self.send_request(RegionId(region.id), Event::TransferLeader { to, reply });
@@ -61,7 +61,7 @@ impl Shared {
     pub(super) fn withhold_from_full_stores(&self, messages: &mut Vec<RaftMessage>) {
         messages.retain(|message| {
             let region = self.led_region_if_any_full(RegionId(message.region_id));
-            !region.is_some_and(|region| self.beats.lock().withholds(&region, message))
+            !region.is_some_and(|region| self.liveness.lock().withholds(&region, message))
         });
     }
 

@@ -98,7 +98,7 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
         shared.registry.on_region_changed(&changed);
     }
     for position in fx.snapshots_unwanted.drain(..) {
-        if fx.snapshot_refused {
+        if fx.snapshot_rejected {
             shared.registry.release(region, position);
         }
         shared.snapshots.remove(Key { region, position });
@@ -190,7 +190,7 @@ fn merge(tasks: impl IntoIterator<Item = ApplyTask>) -> Vec<ApplyTask> {
 
 fn finish(shared: &Shared, region: RegionId, outcome: Outcome) -> crate::Result<()> {
     // Create the new peers before the parent learns of the split and asks them to campaign.
-    shared.bear(outcome.born)?;
+    shared.create_split_peer(outcome.created)?;
     if let Some(merged) = outcome.merged {
         // The control thread runs for as long as there are senders.
         drop(shared.control.send(control::Control::Merged { region: merged }));
@@ -207,7 +207,7 @@ fn finish(shared: &Shared, region: RegionId, outcome: Outcome) -> crate::Result<
         };
     }
     for left in outcome.leaves {
-        let _gone = shared.peers.send(left, Event::Left);
+        let _gone = shared.peers.send(left, Event::MergeAborted);
     }
     let mut answers = outcome.answers;
     if answers.len() == 1 {

@@ -333,7 +333,7 @@ fn region_splits_on_all_stores_and_keeps_serving() {
 fn digests(cluster: &Cluster, region: RegionId, number: u64) -> Vec<Digest> {
     must("an entry that asks for digests", || {
         let (store, _) = cluster.leader_of(region)?;
-        let request = digest::Wanted {
+        let request = digest::Request {
             number,
             ..Default::default()
         };
@@ -676,9 +676,9 @@ fn unsafe_recovery_keeps_one_survivor_and_removes_the_other() {
     cluster.must_put("x", "1");
     let all = cluster.stores();
     let order = |store: usize, region, order| {
-        wait::<std::result::Result<(), AdminError>>(|reply| all[store].rescue(RegionId(region), order, reply))
+        wait::<std::result::Result<(), AdminError>>(|reply| all[store].unsafe_recovery(RegionId(region), order, reply))
     };
-    let only_voter = Order::OnlyVoter {
+    let only_voter = RecoveryStep::OnlyVoter {
         above: RegionEpoch { conf_ver: 5, version: 5 },
         rolls_back: false,
     };
@@ -690,7 +690,7 @@ fn unsafe_recovery_keeps_one_survivor_and_removes_the_other() {
     }
     // Recovery commits entries that Raft never would.
     for region in [1, 2] {
-        must("the whole log", || order(1, region, Order::ApplyLog)?.ok());
+        must("the whole log", || order(1, region, RecoveryStep::ApplyLog)?.ok());
         must("one voter", || order(1, region, only_voter)?.ok());
     }
     must("the other survivor's removal", || (all[0].counts().0 == 0).then_some(()));
@@ -703,7 +703,7 @@ fn unsafe_recovery_keeps_one_survivor_and_removes_the_other() {
     let (leader, region) = must("a leader", || cluster.leader_of(RegionId(1)));
     assert_eq!((leader.store_id(), region.peers.len()), (StoreId(2), 1));
     let epoch = region.region_epoch.expect("it has one");
-    assert_eq!(epoch.conf_ver, 5 + crate::rescue::RAISE);
+    assert_eq!(epoch.conf_ver, 5 + crate::unsafe_recovery::RAISE);
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub struct FileSnapshots {
     dir: PathBuf,
     /// The newest outgoing snapshot of each region. The reference is weak, because a snapshot pins overwritten data in the
     /// engine.
-    made: Mutex<HashMap<RegionId, (Key, Weak<Made>)>>,
+    made: Mutex<HashMap<RegionId, (Key, Weak<OutgoingSnapshot>)>>,
     space: Arc<Reservations>,
 }
 
@@ -52,7 +52,7 @@ fn parse(name: &str) -> Option<Key> {
 }
 
 /// An outgoing Raft snapshot, backed by an engine snapshot.
-pub struct Made {
+pub struct OutgoingSnapshot {
     number: u64,
     region: Region,
     data: Arc<dyn Snapshot>,
@@ -60,7 +60,7 @@ pub struct Made {
     checksums: Mutex<Vec<u32>>,
 }
 
-impl Made {
+impl OutgoingSnapshot {
     /// Returns a random ID that distinguishes this snapshot from all others, on any store.
     pub fn number(&self) -> u64 {
         self.number
@@ -138,7 +138,7 @@ impl FileSnapshots {
     }
 
     /// Returns an outgoing snapshot, unless it has been dropped.
-    pub fn made(&self, key: Key) -> Option<Arc<Made>> {
+    pub fn made(&self, key: Key) -> Option<Arc<OutgoingSnapshot>> {
         let made = self.made.lock();
         let (_, found) = made.get(&key.region).filter(|(of, _)| *of == key)?;
         found.upgrade()
@@ -258,7 +258,7 @@ impl Drop for Receiving {
 
 impl Snapshots for FileSnapshots {
     fn generate(&self, job: &Generate) -> Result<Generated> {
-        let data = Arc::new(Made {
+        let data = Arc::new(OutgoingSnapshot {
             number: RandomState::new().hash_one((job.key.region, job.key.position.index)),
             region: job.region.clone(),
             data: job.data.clone(),

@@ -303,7 +303,7 @@ fn membership_query_reports_removal_or_merge() {
 
     // The stores that now hold the keys may not have applied the merge, so all stores are queried.
     assert!(questions(&query(5), None).is_empty());
-    let asked = questions_to(&query(5), [1, 2, 3].map(StoreId));
+    let asked = membership_queries_to(&query(5), [1, 2, 3].map(StoreId));
     assert_eq!(asked.len(), 2);
     let answered = tombstone_store.on_message(&asked[0], MonoTime(0)).expect("memory reads");
     assert!(matches!(answered, Decision::Answer(answer) if answer.merged_into == 9));

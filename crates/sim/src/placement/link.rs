@@ -282,7 +282,7 @@ fn answer(asked: Message, reply: Reply) -> Option<Message> {
         }
         (Message::AskWitnesses(question), Reply::Stores(views)) => {
             let stores = views.iter().map(|view| StoreId(view.store.id));
-            Some(Message::Questions(store::questions_to(&question, stores)))
+            Some(Message::Questions(store::membership_queries_to(&question, stores)))
         }
         (Message::AskTimestamp { id }, Reply::Timestamps { last, .. }) => Some(Message::Timestamp { id, ts: last }),
         (Message::AskIds { id, .. }, Reply::Ids { first, .. }) => Some(Message::Ids { id, first }),

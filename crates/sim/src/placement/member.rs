@@ -217,7 +217,7 @@ impl Member {
             }
             out.send.push((node, Message::Answer { id, reply }));
         }
-        if !effects.want_reports.is_empty() {
+        if !effects.heartbeat_requests.is_empty() {
             out.send
                 .extend(self.reporters.iter().map(|node| (*node, Message::WantReports)));
         }

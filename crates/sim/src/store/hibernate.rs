@@ -11,9 +11,9 @@ impl Store {
         self.maybe_tell_of_life(out);
         self.tick_engine(now, out);
         let registry = self.control.registry().clone();
-        let beat = self.beats.on_tick(now, || registry.stores());
+        let beat = self.liveness.on_tick(now, || registry.stores());
         beat.send.into_iter().for_each(|message| self.send_raft(message, out));
-        let turns = self.config.doze_ticks();
+        let turns = self.config.hibernated_tick_interval();
         let regions: Vec<_> = self.cells.iter().map(|(&id, cell)| (id, cell.hibernates)).collect();
         for (region, hibernates) in regions {
             if !hibernates {
@@ -22,10 +22,10 @@ impl Store {
             }
             for &store in &beat.silent {
                 self.counts.add("store_silent_while_hibernating");
-                self.post(now, region, Event::StoreSilent(store), out);
+                self.post(now, region, Event::StoreUnreachable(store), out);
             }
             if region.0 % turns == self.ticks % turns {
-                self.post(now, region, Event::Doze, out);
+                self.post(now, region, Event::HibernatedTick, out);
             }
         }
     }
@@ -43,9 +43,9 @@ impl Store {
         };
         self.counts.add(name);
         let stores: Vec<_> = cell.peer.region().peers.iter().map(|peer| StoreId(peer.store_id)).collect();
-        let silent = |store: &StoreId| self.beats.is_silent(*store);
+        let silent = |store: &StoreId| self.liveness.is_silent(*store);
         for store in stores.into_iter().filter(silent).filter(|_| hibernates).collect::<Vec<_>>() {
-            self.post(now, region, Event::StoreSilent(store), out);
+            self.post(now, region, Event::StoreUnreachable(store), out);
         }
     }
 }

@@ -124,11 +124,11 @@ impl Store {
 
     /// Has a region divided that is led here.
     pub(super) fn divide(&mut self, region: Region, keys: Vec<Bytes>, out: &mut Out) {
-        let borders = split::borders(&region, keys).unwrap_or_default();
+        let borders = split::split_keys(&region, keys).unwrap_or_default();
         if borders.is_empty() {
             return;
         }
-        let (id, count) = (self.service.host.next_id(), split::ids_wanted(&region, borders.len()));
+        let (id, count) = (self.service.host.next_id(), split::ids_needed(&region, borders.len()));
         out.send.push((Node::Pd, Message::AskIds { id, count }));
         self.orders.waiting.insert(id, (region, borders));
         if self.orders.waiting.len() > WAITING_MAX {
@@ -141,7 +141,7 @@ impl Store {
             return;
         };
         let (id, epoch) = (RegionId(region.id), raftstore::region::epoch(&region));
-        let parts = split::ones(&region, borders, first);
+        let parts = split::new_regions(&region, borders, first);
         self.orders.dividing.insert(id);
         let reply = self.told(id);
         self.store_locks_before(now, id, Event::Split { epoch, parts, reply });

@@ -61,7 +61,7 @@ impl Store {
             return;
         };
         if self.ticks.is_multiple_of(SPACE_TICKS) {
-            self.beats.set_space(match self.data.free_bytes() {
+            self.liveness.set_space(match self.data.free_bytes() {
                 Some(..FULL_BYTES) => DiskSpace::Full,
                 Some(FULL_BYTES..ALMOST_FULL_BYTES) => DiskSpace::AlmostFull,
                 _ => DiskSpace::Enough,
@@ -134,19 +134,19 @@ impl Store {
     pub(super) fn full_store(&self, region: RegionId, event: &Event) -> Option<StoreId> {
         let region = self.peer(region).filter(|peer| peer.is_leader())?.region();
         match event {
-            Event::Write { ctx, changes, .. } => self.beats.rejects_write(region, ctx, changes),
-            Event::Ingest { .. } => self.beats.blocking_store(region, DiskSpace::Full),
+            Event::Write { ctx, changes, .. } => self.liveness.rejects_write(region, ctx, changes),
+            Event::Ingest { .. } => self.liveness.blocking_store(region, DiskSpace::Full),
             _ => None,
         }
     }
 
     /// Drops the entries for full followers that `region` can commit without.
     pub(super) fn withhold_from_full_stores(&mut self, region: RegionId, messages: &mut Vec<RaftMessage>) {
-        let Some(peer) = self.peer(region).filter(|_| self.beats.is_any_full()) else {
+        let Some(peer) = self.peer(region).filter(|_| self.liveness.is_any_full()) else {
             return;
         };
         let withheld = messages
-            .extract_if(.., |message| self.beats.withholds(peer.region(), message))
+            .extract_if(.., |message| self.liveness.withholds(peer.region(), message))
             .count();
         self.counts.add_many("entries_withheld_from_full_store", withheld as u64);
     }

@@ -2,7 +2,7 @@
 
 use base::{MonoTime, RegionId, StoreId};
 use bytes::Bytes;
-use pd::{ClusterRequest, Reply, Request, State, Want};
+use pd::{ClusterRequest, ManualRequest, Reply, Request, State};
 use proto::ferrite_pd::placement_rule::Role;
 use proto::ferrite_pd::schedule::Kind as Change;
 use proto::ferrite_pd::{PlacementRule, RuleName, Schedule, Scheduler, SchedulerSwitch};
@@ -134,10 +134,13 @@ impl World {
                     self.wish("wish_split", ClusterRequest::SplitAt(vec![border]));
                 }
             }
-            2 => self.wish("wish_leader", ClusterRequest::Want(region, Want::Leader(StoreId(store)))),
+            2 => self.wish(
+                "wish_leader",
+                ClusterRequest::ManualRequest(region, ManualRequest::Leader(StoreId(store))),
+            ),
             3 => {
-                let want = Want::Move(StoreId(store), StoreId(other));
-                self.wish("wish_move", ClusterRequest::Want(region, want));
+                let want = ManualRequest::Move(StoreId(store), StoreId(other));
+                self.wish("wish_move", ClusterRequest::ManualRequest(region, want));
             }
             4 => {
                 let scheduler = *self.rng_faults.pick(&SHUFFLERS);
@@ -150,7 +153,7 @@ impl World {
                 self.change_schedule("wish_rule", Change::PutRule(rule));
             }
             6 => self.change_schedule("wish_no_rule", drop_rule()),
-            _ => self.wish("wish_give_up", ClusterRequest::GiveUp(region)),
+            _ => self.wish("wish_give_up", ClusterRequest::CancelOperator(region)),
         }
     }
 

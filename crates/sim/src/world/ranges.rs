@@ -66,10 +66,10 @@ impl World {
 
     /// Asks the region's leader to divide it at these keys.
     fn split(&mut self, region: &Region, epoch: RegionEpoch, cuts: Vec<Bytes>) {
-        let Some(first) = self.take_ids(split::ids_wanted(region, cuts.len())) else {
+        let Some(first) = self.take_ids(split::ids_needed(region, cuts.len())) else {
             return;
         };
-        let parts = split::ones(region, cuts, first);
+        let parts = split::new_regions(region, cuts, first);
         let Some((store, _)) = self.leader(RegionId(region.id)) else {
             return;
         };

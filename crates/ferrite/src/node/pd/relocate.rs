@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Context;
 use net::security::Security;
 use pd::log::file::FileLog;
-use pd::{Handle, rescue};
+use pd::{Handle, recovery};
 use pd_server::peers::Peers;
 use pd_server::peers::begin::With;
 use pd_server::peers::relocate::{Mover, Plan};
@@ -26,7 +26,7 @@ pub(super) async fn open_at(
     me: &Member,
 ) -> anyhow::Result<FileLog> {
     let log = open(dir).await?;
-    let (state, identity) = (rescue::state(log.stored())?, log.stored().identity.clone());
+    let (state, identity) = (recovery::state(log.stored())?, log.stored().identity.clone());
     let Some(old) = state
         .members
         .get(&identity.member)
@@ -38,7 +38,7 @@ pub(super) async fn open_at(
         id: old.id,
         ..me.clone()
     };
-    let (last, dialer) = (rescue::last(log.stored()), &security.dialer);
+    let (last, dialer) = (recovery::last(log.stored()), &security.dialer);
     let mover = Mover {
         me: &me,
         group: identity.group,
@@ -50,7 +50,7 @@ pub(super) async fn open_at(
     };
     let listed = match with_whom(config) {
         with @ With::Founders(_) => with.urls(dialer),
-        With::Nobody | With::Group(_) => Vec::new(),
+        With::Alone | With::Group(_) => Vec::new(),
     };
     let plan = if me.peer_urls.iter().any(|url| listed.contains(url)) {
         let handle = Handle::not_started(identity.member);
@@ -76,7 +76,7 @@ pub(super) async fn open_at(
             if listed.is_empty() && config.pd.name.is_empty() {
                 me.name.clone_from(&old.name);
             }
-            let moved = rescue::moved(log.stored(), me, random_id())?;
+            let moved = recovery::moved(log.stored(), me, random_id())?;
             write(log, moved).await
         }
         Plan::Rejoin => {

@@ -5,7 +5,7 @@ use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{PlacementRule, Schedule, Scheduler, SchedulerPause};
 
 use super::*;
-use crate::request::Want;
+use crate::request::ManualRequest;
 use crate::{OperatorKind, Progress};
 
 /// Creates four stores that have sent heartbeats. Region 10 covers all keys, and has peers on the first three.
@@ -194,10 +194,10 @@ fn heartbeats_are_requested_after_the_first_heartbeat_of_a_new_store() {
     bench.now = bench.now + Duration::from_secs(21);
     (1..=4).for_each(|id| beat_of_store(&mut bench, id, u32::from(id < 4)));
     bench.must_ask(Request::PutStore(store(5)));
-    bench.want_reports.clear();
-    for expected in [&[Wanted::AllRegions][..], &[]] {
+    bench.heartbeat_requests.clear();
+    for expected in [&[HeartbeatRequest::AllRegions][..], &[]] {
         beat_of_store(&mut bench, 5, 0);
-        assert_eq!(std::mem::take(&mut bench.want_reports), expected);
+        assert_eq!(std::mem::take(&mut bench.heartbeat_requests), expected);
     }
 }
 
@@ -207,10 +207,10 @@ fn a_manual_operator_is_repeated_until_it_is_done() {
     assert_eq!(order(&mut bench), None);
     assert!(
         bench
-            .ask(ClusterRequest::Want(RegionId(10), Want::Leader(StoreId(4))))
+            .ask(ClusterRequest::ManualRequest(RegionId(10), ManualRequest::Leader(StoreId(4))))
             .is_err()
     );
-    bench.must_ask(ClusterRequest::Want(RegionId(10), Want::Leader(StoreId(3))));
+    bench.must_ask(ClusterRequest::ManualRequest(RegionId(10), ManualRequest::Leader(StoreId(3))));
     assert_eq!(order(&mut bench), Some((OperatorKind::Manual, Progress::Running)));
     let to = info.region.peers[2];
     for _ in 0..2 {
@@ -220,13 +220,16 @@ fn a_manual_operator_is_repeated_until_it_is_done() {
     assert_eq!(bench.beat(info.clone()), Ok(None));
     assert_eq!(order(&mut bench), Some((OperatorKind::Manual, Progress::Done)));
 
-    bench.must_ask(ClusterRequest::Want(RegionId(10), Want::Move(StoreId(1), StoreId(4))));
+    bench.must_ask(ClusterRequest::ManualRequest(
+        RegionId(10),
+        ManualRequest::Move(StoreId(1), StoreId(4)),
+    ));
     assert!(matches!(bench.beat(info.clone()), Ok(Some(Operator::AddLearner(peer))) if peer.store_id == 4));
-    bench.must_ask(ClusterRequest::GiveUp(RegionId(10)));
+    bench.must_ask(ClusterRequest::CancelOperator(RegionId(10)));
     assert_eq!(order(&mut bench), Some((OperatorKind::Manual, Progress::Cancelled)));
     assert_eq!(bench.beat(info), Ok(None));
     assert!(
-        bench.ask(ClusterRequest::GiveUp(RegionId(10))).is_err(),
+        bench.ask(ClusterRequest::CancelOperator(RegionId(10))).is_err(),
         "the operator is already cancelled"
     );
 }
@@ -236,7 +239,7 @@ fn a_manual_operator_is_repeated_until_it_is_done() {
 fn a_store_that_is_about_to_stop_leads_no_more() {
     let (mut bench, mut info) = four_stores();
     let to = info.region.peers[2];
-    let manual_request = ClusterRequest::Want(RegionId(10), Want::Leader(StoreId(3)));
+    let manual_request = ClusterRequest::ManualRequest(RegionId(10), ManualRequest::Leader(StoreId(3)));
     let beat = |is_busy| {
         ClusterRequest::StoreHeartbeat(StoreStats {
             store_id: 3,
@@ -381,15 +384,15 @@ fn only_affected_regions_are_asked_for_heartbeats() {
     let region = RegionId(10);
     for request in [
         ClusterRequest::SplitAt(vec!["m".into()]),
-        ClusterRequest::Want(region, Want::Leader(StoreId(3))),
+        ClusterRequest::ManualRequest(region, ManualRequest::Leader(StoreId(3))),
         ClusterRequest::Scatter {
             regions: vec![region],
             group: String::new(),
         },
     ] {
-        bench.want_reports.clear();
+        bench.heartbeat_requests.clear();
         bench.must_ask(request);
-        assert_eq!(bench.want_reports, [Wanted::Region(region)]);
+        assert_eq!(bench.heartbeat_requests, [HeartbeatRequest::Region(region)]);
     }
 }
 
@@ -399,10 +402,10 @@ fn regions_that_wait_for_their_turn_are_asked_soon() {
     bench.machine.reports_due = true;
     bench.machine.reports_asked = bench.now;
     let mut asked_after = |span: Duration| {
-        bench.want_reports.clear();
+        bench.heartbeat_requests.clear();
         bench.now = bench.now + span;
         bench.must_ask(ClusterRequest::AllStores);
-        bench.want_reports.len()
+        bench.heartbeat_requests.len()
     };
     assert_eq!(asked_after(Duration::from_millis(400)), 0);
     assert_eq!(asked_after(Duration::from_millis(100)), 1);
@@ -427,9 +430,9 @@ fn many_regions_are_not_asked_for_all_the_time() {
         }
     };
     let join = |bench: &mut Bench, id: u64| {
-        bench.want_reports.clear();
+        bench.heartbeat_requests.clear();
         bench.must_ask(Request::PutStore(store(id)));
-        !bench.want_reports.is_empty()
+        !bench.heartbeat_requests.is_empty()
     };
     grow(&mut bench, 0..3000);
     bench.now = bench.now + Duration::from_secs(60);
@@ -437,7 +440,11 @@ fn many_regions_are_not_asked_for_all_the_time() {
     assert!(!join(&mut bench, 6), "they were asked a moment ago");
     bench.now = bench.now + Duration::from_secs(4);
     beat_of_store(&mut bench, 1, 3000);
-    assert_eq!(bench.want_reports, [Wanted::AllRegions], "and are asked when it is time");
+    assert_eq!(
+        bench.heartbeat_requests,
+        [HeartbeatRequest::AllRegions],
+        "and are asked when it is time"
+    );
     grow(&mut bench, 3000..21_000);
     bench.now = bench.now + Duration::from_secs(60);
     assert!(!join(&mut bench, 7), "enough of them report anyway");

@@ -5,7 +5,7 @@ use proto::ferrite_pd::{SettingsPatch, StorePatch};
 
 use super::placement::{beat_of_store, four_stores, schedule};
 use super::*;
-use crate::{OperatorKind, Progress, Want};
+use crate::{ManualRequest, OperatorKind, Progress};
 
 fn set(bench: &mut Bench, name: &str, text: &str, ttl_seconds: Option<u64>) {
     let values = vec![crate::schedule::settings::parse(name, text).unwrap()];
@@ -115,21 +115,30 @@ fn max_store_down_time_decides_when_replicas_are_replaced() {
 
 #[test]
 fn manual_operators_move_merge_and_halve_regions() {
-    for want in [Want::Evict(StoreId(3)), Want::Stores([1, 2, 4].map(StoreId).into())] {
+    for want in [
+        ManualRequest::Evict(StoreId(3)),
+        ManualRequest::Stores([1, 2, 4].map(StoreId).into()),
+    ] {
         let (mut bench, info) = four_stores();
-        bench.must_ask(ClusterRequest::Want(RegionId(10), want));
+        bench.must_ask(ClusterRequest::ManualRequest(RegionId(10), want));
         assert_eq!(new_peer_store(&mut bench, &info), Some(4));
     }
     let (mut bench, [source, target]) = small_regions(3);
-    bench.must_ask(ClusterRequest::Want(RegionId(10), Want::Halve));
+    bench.must_ask(ClusterRequest::ManualRequest(RegionId(10), ManualRequest::Halve));
     assert_eq!(bench.beat(source.clone()), Ok(Some(Operator::Split(Vec::new()))));
     assert_eq!(bench.beat(source.clone()), Ok(None));
     assert!(
         bench
-            .ask(ClusterRequest::Want(RegionId(10), Want::Merge(RegionId(10))))
+            .ask(ClusterRequest::ManualRequest(
+                RegionId(10),
+                ManualRequest::Merge(RegionId(10))
+            ))
             .is_err()
     );
-    bench.must_ask(ClusterRequest::Want(RegionId(10), Want::Merge(RegionId(11))));
+    bench.must_ask(ClusterRequest::ManualRequest(
+        RegionId(10),
+        ManualRequest::Merge(RegionId(11)),
+    ));
     assert_eq!(bench.beat(source), Ok(Some(Operator::Merge(target.region))));
 }
 

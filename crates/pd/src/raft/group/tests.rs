@@ -345,7 +345,7 @@ fn members_join_are_promoted_and_are_removed() {
     assert!(cluster.members[&gone].machine.status().removed);
     assert_eq!(cluster.members_of(leader).len(), 2);
     let itself = cluster.ask(leader, Request::RemoveMember(MemberId(leader))).unwrap();
-    assert!(matches!(itself, Err(Error::MembersStay { .. })), "{itself:?}");
+    assert!(matches!(itself, Err(Error::MembershipRejected { .. })), "{itself:?}");
     cluster.must_lead();
 }
 
@@ -444,7 +444,7 @@ fn a_running_member_is_not_replaced_by_its_namesake() {
     let rejected = cluster.ask(leader, Request::Enlist(namesake)).unwrap();
     assert_eq!(
         rejected,
-        Err(Error::MembersStay {
+        Err(Error::MembershipRejected {
             reason: "a member with that name or address is running".to_owned()
         })
     );
@@ -590,7 +590,7 @@ fn a_member_that_the_majority_needs_is_not_removed() {
     cluster.cut = BTreeSet::from([down]);
     (0..30).for_each(|_| cluster.tick());
     let rejected = cluster.ask(leader, Request::RemoveMember(MemberId(running))).unwrap();
-    assert!(matches!(rejected, Err(Error::MembersStay { .. })), "{rejected:?}");
+    assert!(matches!(rejected, Err(Error::MembershipRejected { .. })), "{rejected:?}");
     cluster.ask(leader, Request::RemoveMember(MemberId(down))).unwrap().unwrap();
     assert_eq!(cluster.must_lead(), leader);
 }

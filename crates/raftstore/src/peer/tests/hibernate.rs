@@ -75,7 +75,7 @@ fn sole_leader_hibernates_and_wakes_on_write() {
     assert_eq!(fx.and_then(|fx| fx.hibernates), Some(true));
     assert!(peer.is_hibernating());
     assert!(now.since(START) >= Config::default().hibernate_after.0);
-    let doze = peer.step(now, [Event::Doze]);
+    let doze = peer.step(now, [Event::HibernatedTick]);
     assert!(
         doze.report
             .is_some_and(|report| report.down.is_empty() && report.pending.is_empty())
@@ -253,14 +253,17 @@ fn unreachable_leader_store_counts_as_election_timeout() {
     let election = Config::default().election_ticks;
     let mut peer = hibernated_follower();
     let later = START + tick() * election;
-    let fx = peer.step(later, [Event::StoreSilent(StoreId(9))]);
+    let fx = peer.step(later, [Event::StoreUnreachable(StoreId(9))]);
     assert!(fx.hibernates.is_none(), "the region has no peer there");
-    assert_eq!(peer.step(later, [Event::StoreSilent(StoreId(2))]).hibernates, Some(false));
+    assert_eq!(
+        peer.step(later, [Event::StoreUnreachable(StoreId(2))]).hibernates,
+        Some(false)
+    );
     assert!(ticks_to_campaign(&mut peer, later) <= election / 2 + 1);
 
     let mut early = hibernated_follower();
     let now = START + tick();
-    let fx = early.step(now, [Event::StoreSilent(StoreId(2))]);
+    let fx = early.step(now, [Event::StoreUnreachable(StoreId(2))]);
     assert_eq!(fx.hibernates, Some(false));
     assert!(
         ticks_to_campaign(&mut early, now) >= election,
@@ -268,7 +271,7 @@ fn unreachable_leader_store_counts_as_election_timeout() {
     );
 
     let mut other = hibernated_follower();
-    let fx = other.step(later, [Event::StoreSilent(StoreId(3))]);
+    let fx = other.step(later, [Event::StoreUnreachable(StoreId(3))]);
     assert_eq!(fx.hibernates, Some(false));
     assert!(
         ticks_to_campaign(&mut other, later) >= election,
@@ -279,7 +282,7 @@ fn unreachable_leader_store_counts_as_election_timeout() {
 #[test]
 fn hibernated_follower_queries_membership() {
     let mut peer = hibernated_follower();
-    let fx = peer.step(START + tick() * 600, [Event::Doze]);
+    let fx = peer.step(START + tick() * 600, [Event::HibernatedTick]);
     let [question] = &fx.send[..] else { panic!("{fx:?}") };
     assert!(question.asks_membership && question.to.is_some_and(|to| to.id == 2));
     assert!(peer.is_hibernating());

@@ -155,7 +155,7 @@ fn source_requests_abort_if_peer_lags() {
 #[test]
 fn source_rolls_back_after_abort() {
     let (mut peer, at, _) = prepared_source();
-    let _ = peer.step(START, [Event::Left]);
+    let _ = peer.step(START, [Event::MergeAborted]);
     let writes: Vec<_> = (0..10).flat_map(|_| tick(&mut peer).writes).collect();
     let proposed: Vec<_> = writes.iter().flat_map(|write| &write.entries).collect();
     let [entry] = &proposed[..] else {
@@ -184,7 +184,7 @@ fn follower_reports_abort_to_leader() {
         at: INITIAL,
     };
     follower.restore_merging(Some(merging));
-    let _ = follower.step(START, [message(MsgHeartbeat, TERM), Event::Left]);
+    let _ = follower.step(START, [message(MsgHeartbeat, TERM), Event::MergeAborted]);
     let fx = (0..3)
         .map(|_| follower.step(START, [Event::Tick]))
         .find(|fx| merge_messages(fx).is_some());
@@ -240,7 +240,7 @@ fn target_proposes_repeated_request_once() {
 
         let at = commit(&mut peer, fx);
         let region = merge::abort(&target, NOW).expect("of this epoch");
-        let _ = applied(&mut peer, at, region, MergeStep::GivenUp);
+        let _ = applied(&mut peer, at, region, MergeStep::Aborted);
         let _ = peer.step(START, [asked(kind, NOW, &target)]);
         assert_eq!(peer.last_index(), at.index, "{kind:?}: the target is another now");
     }

@@ -416,7 +416,7 @@ fn first_of_two_snapshots_in_one_step_is_accepted() {
     let fx = peer.step(LATER, [snapshot(20, 7), snapshot(15, 6)]);
     assert!(fx.writes.iter().any(|write| write.reset), "the snapshot resets the log");
     assert_eq!(fx.snapshots_unwanted, [LogPosition { index: 15, term: 6 }]);
-    assert!(!fx.snapshot_refused, "its range stays taken");
+    assert!(!fx.snapshot_rejected, "its range stays taken");
 }
 
 /// A read with a known index would miss keys while the data is being replaced.

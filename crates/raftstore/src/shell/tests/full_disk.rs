@@ -31,7 +31,7 @@ fn roles(cluster: &Cluster) -> (RaftStore, Context, Vec<RaftStore>) {
 fn fill(leader: &RaftStore, store: &RaftStore, space: DiskSpace) {
     store.set_disk_space(space);
     must("the leader to learn of the full disk", || {
-        (leader.shared.beats.lock().space(store.store_id()) == space).then_some(())
+        (leader.shared.liveness.lock().space(store.store_id()) == space).then_some(())
     });
 }
 

@@ -30,8 +30,8 @@ fn vote_request_is_buffered_during_split() {
         },
         children: vec![child],
     };
-    let (born, ()) = shared.registry.split(&parts, &me, |_| ());
-    assert_eq!(born.len(), 1);
+    let (created, ()) = shared.registry.split(&parts, &me, |_| ());
+    assert_eq!(created.len(), 1);
 
     cluster.stores()[1].on_messages(vec![request.clone()]);
     assert_eq!(shared.registry.take_early(RegionId(3)), [request]);

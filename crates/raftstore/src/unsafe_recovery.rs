@@ -1,6 +1,7 @@
 //! Unsafe recovery: restores a region that has permanently lost a majority of its voters, from one surviving replica.
 //!
-//! [`plan`] chooses the replica from the state of all surviving stores. [`Rescue`] executes one store's part while it is stopped.
+//! [`plan`] chooses the replica from the state of all surviving stores. [`UnsafeRecovery`] executes one store's part while it is
+//! stopped.
 //!
 //! 1. The replica applies its whole log as if it were committed. No quorum remains to decide otherwise, and an acknowledged write
 //!    is in the log of every voter that acknowledged it.
@@ -42,7 +43,7 @@ pub const RAISE: u64 = 1 << 16;
 
 /// A recovery step for a replica on a running store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum RecoveryStep {
     /// Treat the whole log as committed and apply it.
     ApplyLog,
     /// Become the only voter, with an epoch higher than `above`. If `rolls_back` is set, roll back a prepared merge.
@@ -54,22 +55,22 @@ const APPLY_BYTES: u64 = 8 << 20;
 
 /// An error of unsafe recovery.
 #[derive(Debug, thiserror::Error)]
-pub enum RescueError {
+pub enum UnsafeRecoveryError {
     #[error("region {region}: {reason}")]
     Refused { region: RegionId, reason: String },
     #[error(transparent)]
     Store(#[from] Error),
 }
 
-type Result<T> = std::result::Result<T, RescueError>;
+type Result<T> = std::result::Result<T, UnsafeRecoveryError>;
 
 fn reject<T>(region: RegionId, reason: impl Into<String>) -> Result<T> {
     let reason = reason.into();
-    Err(RescueError::Refused { region, reason })
+    Err(UnsafeRecoveryError::Refused { region, reason })
 }
 
 /// A stopped store, opened for unsafe recovery. Opening it finishes any work that a crash interrupted, as a normal start does.
-pub struct Rescue {
+pub struct UnsafeRecovery {
     store: Store,
     engine: Arc<dyn Engine>,
     log: Arc<dyn RaftLog>,
@@ -77,7 +78,7 @@ pub struct Rescue {
     peers: BTreeMap<RegionId, PeerId>,
 }
 
-impl Rescue {
+impl UnsafeRecovery {
     /// Opens the store `id` on its data.
     pub fn open(
         id: StoreId,
@@ -85,7 +86,7 @@ impl Rescue {
         log: Arc<dyn RaftLog>,
         snapshots: Arc<dyn Snapshots>,
         staging: Arc<dyn Staging>,
-    ) -> Result<Rescue> {
+    ) -> Result<UnsafeRecovery> {
         let mut store = Store::new(
             id,
             Arc::new(Config::default()),
@@ -96,7 +97,7 @@ impl Rescue {
             0,
         );
         let found = store.recover(MonoTime::default())?;
-        let mut rescue = Rescue {
+        let mut unsafe_recovery = UnsafeRecovery {
             store,
             engine,
             log,
@@ -104,9 +105,9 @@ impl Rescue {
             peers: BTreeMap::new(),
         };
         for (peer, applier) in found {
-            rescue.register(peer.peer_id(), applier);
+            unsafe_recovery.register(peer.peer_id(), applier);
         }
-        Ok(rescue)
+        Ok(unsafe_recovery)
     }
 
     fn register(&mut self, peer: PeerId, applier: Applier) {
@@ -315,8 +316,8 @@ impl Rescue {
 
     /// Loads the regions that a split created and destroys a merged source. Returns the merge source to wait for, if any.
     fn handle_outcome(&mut self, outcome: &Outcome) -> Result<Option<Wait>> {
-        for born in &outcome.born {
-            if let Some((peer, applier)) = self.store.bear(born, MonoTime::default())? {
+        for created in &outcome.created {
+            if let Some((peer, applier)) = self.store.create_split_peer(created, MonoTime::default())? {
                 self.register(peer.peer_id(), applier);
             }
         }

@@ -1,4 +1,4 @@
-//! A peer's part in online unsafe recovery, after its region has lost a majority of its voters. See [`crate::rescue`].
+//! A peer's part in online unsafe recovery, after its region has lost a majority of its voters. See [`crate::unsafe_recovery`].
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ use crate::apply::ApplyTask;
 use crate::command::AdminError;
 use crate::log::Found;
 use crate::region;
-use crate::rescue::{self, Order, RAISE};
 use crate::storage::LogCache;
+use crate::unsafe_recovery::{self, RAISE, RecoveryStep};
 
 impl Peer {
-    pub(super) fn on_unsafe_recovery(&mut self, order: Order, reply: AdminReply, fx: &mut Effects) {
+    pub(super) fn on_unsafe_recovery(&mut self, order: RecoveryStep, reply: AdminReply, fx: &mut Effects) {
         let done = self.check_recovery().and_then(|()| match order {
-            Order::ApplyLog => self.commit_all().map(|()| None),
-            Order::OnlyVoter { above, rolls_back } => self.only_voter(above, rolls_back).map(Some),
+            RecoveryStep::ApplyLog => self.commit_all().map(|()| None),
+            RecoveryStep::OnlyVoter { above, rolls_back } => self.only_voter(above, rolls_back).map(Some),
         });
         match done {
             Ok(None) => fx.admin_answers.push((reply, Ok(()))),
@@ -56,7 +56,7 @@ impl Peer {
         let me = self.me.id;
         let log = &mut self.node.raft.raft_log;
         let tail = log.entries(self.applied.index + 1, None, GetEntriesContext::empty(false));
-        if tail.is_ok_and(|tail| tail.iter().any(|entry| rescue::removes(entry, me))) {
+        if tail.is_ok_and(|tail| tail.iter().any(|entry| unsafe_recovery::removes(entry, me))) {
             return self.reject_recovery("its log removes this store's peer: use another replica");
         }
         log.commit_to(log.last_index());
@@ -72,7 +72,7 @@ impl Peer {
             return self.reject_recovery("it is merging: recover its target region first");
         }
         match region::peer_of(&self.region, self.peer_id()) {
-            Some(me) => Ok(rescue::only_voter(&self.region, me, above)),
+            Some(me) => Ok(unsafe_recovery::only_voter(&self.region, me, above)),
             None => self.reject_recovery("it does not list this store's peer"),
         }
     }

@@ -96,7 +96,7 @@ fn most_up_to_date_replica_is_chosen() {
 #[test]
 fn previously_recovered_replica_is_preferred() {
     let mut saved = whole(2, &[1, 2, 3], (6, 9));
-    saved.region = crate::rescue::only_voter(&saved.region, &saved.region.peers[1], RegionEpoch::default());
+    saved.region = crate::unsafe_recovery::only_voter(&saved.region, &saved.region.peers[1], RegionEpoch::default());
     saved.known = saved.region.clone();
     // Store 1 was listed as lost in that recovery.
     let found_again = whole(1, &[1, 2, 3], (6, 12));
@@ -183,7 +183,7 @@ fn merge_source_is_recovered_after_target() {
     assert_eq!(choices(&plan)[1], (2, only_voter(1, 2)));
 
     let mut saved = target;
-    saved.region = crate::rescue::only_voter(&saved.region, &saved.region.peers[0], RegionEpoch::default());
+    saved.region = crate::unsafe_recovery::only_voter(&saved.region, &saved.region.peers[0], RegionEpoch::default());
     saved.known = saved.region.clone();
     let plan = planned(vec![source, saved], &[1], &[2, 3]);
     let Choice::OnlyVoter { rolls_back, .. } = plan.steps[0].choice else {

@@ -29,7 +29,7 @@ pub struct TickOutput {
     pub silent: Vec<StoreId>,
 }
 
-pub struct Beats {
+pub struct StoreLiveness {
     me: StoreId,
     interval_ticks: u64,
     timeout: Duration,
@@ -41,9 +41,9 @@ pub struct Beats {
     full: BTreeMap<StoreId, DiskSpace>,
 }
 
-impl Beats {
-    pub fn new(me: StoreId, config: &Config) -> Beats {
-        Beats {
+impl StoreLiveness {
+    pub fn new(me: StoreId, config: &Config) -> StoreLiveness {
+        StoreLiveness {
             me,
             interval_ticks: u64::from(config.heartbeat_ticks),
             timeout: config.election_timeout(),
@@ -139,7 +139,7 @@ impl Beats {
         !self.full.is_empty()
     }
 
-    /// Handles another store's heartbeat, as [`Beats::on_tick`] produces it.
+    /// Handles another store's heartbeat, as [`StoreLiveness::on_tick`] produces it.
     pub fn on_message(&mut self, message: &RaftMessage, now: MonoTime) {
         let (Some(from), Some(to)) = (&message.from, &message.to) else {
             return;
@@ -235,7 +235,7 @@ mod tests {
     }
 
     /// Ticks `of` and delivers its heartbeats to `to`.
-    fn tick(of: &mut Beats, to: &mut Beats, now: MonoTime) -> Vec<StoreId> {
+    fn tick(of: &mut StoreLiveness, to: &mut StoreLiveness, now: MonoTime) -> Vec<StoreId> {
         let beat = of.on_tick(now, two);
         beat.send.iter().for_each(|message| to.on_message(message, now));
         beat.silent
@@ -244,9 +244,12 @@ mod tests {
     #[test]
     fn unreachable_store_is_reported_once_per_outage() {
         let config = Config::default();
-        let (mut one, mut two) = (Beats::new(StoreId(1), &config), Beats::new(StoreId(2), &config));
+        let (mut one, mut two) = (
+            StoreLiveness::new(StoreId(1), &config),
+            StoreLiveness::new(StoreId(2), &config),
+        );
         let mut now = START;
-        let mut step = |one: &mut Beats, two: Option<&mut Beats>| {
+        let mut step = |one: &mut StoreLiveness, two: Option<&mut StoreLiveness>| {
             now = now + config.tick.0;
             if let Some(two) = two {
                 tick(two, one, now);
@@ -274,7 +277,7 @@ mod tests {
     #[test]
     fn heartbeats_are_exchanged_only_with_neighbours() {
         let config = Config::default();
-        let mut one = Beats::new(StoreId(1), &config);
+        let mut one = StoreLiveness::new(StoreId(1), &config);
         let sent = one.on_tick(START, two).send;
         let to: Vec<_> = sent.iter().filter_map(|message| message.to).map(|to| to.store_id).collect();
         assert_eq!(to, [2]);
@@ -287,9 +290,12 @@ mod tests {
     #[test]
     fn store_is_full_until_it_reports_space_or_is_unreachable() {
         let config = Config::default();
-        let (mut one, mut other) = (Beats::new(StoreId(1), &config), Beats::new(StoreId(2), &config));
+        let (mut one, mut other) = (
+            StoreLiveness::new(StoreId(1), &config),
+            StoreLiveness::new(StoreId(2), &config),
+        );
         let mut now = START;
-        let mut step = |one: &mut Beats, other: Option<&mut Beats>| {
+        let mut step = |one: &mut StoreLiveness, other: Option<&mut StoreLiveness>| {
             now = now + config.tick.0;
             if let Some(other) = other {
                 tick(other, one, now);

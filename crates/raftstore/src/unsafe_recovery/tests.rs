@@ -61,9 +61,9 @@ impl Disk {
         self
     }
 
-    fn open(&self) -> Rescue {
+    fn open(&self) -> UnsafeRecovery {
         let snapshots = Arc::<MemSnapshots>::default();
-        Rescue::open(
+        UnsafeRecovery::open(
             StoreId(1),
             self.engine.clone(),
             self.log.clone(),
@@ -224,9 +224,11 @@ fn split_in_log_creates_both_regions() {
     );
     assert_eq!((left.log.last.index, left.region.peers.len()), (5, 3));
     assert_eq!(disk.faults(), []);
-    let mut rescue = disk.open();
+    let mut unsafe_recovery = disk.open();
     for id in [1, 2] {
-        rescue.make_only_voter(RegionId(id), NOW, false).expect("recovery succeeds");
+        unsafe_recovery
+            .make_only_voter(RegionId(id), NOW, false)
+            .expect("recovery succeeds");
     }
     must_be_only_voter(&disk, 1, NOW);
     assert_eq!(disk.fact(2).region.peers, [peer(21, 1)]);
