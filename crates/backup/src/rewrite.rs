@@ -43,9 +43,12 @@ impl Prefixes {
             Some(end) => end,
             None => codec::prefix_end(&self.new).unwrap_or_default(),
         };
-        let [start, end] = [start, end].map(|key| match span::is_encoded(self.api, span.family()) {
-            true => border(&key),
-            false => Bytes::from(key),
+        let [start, end] = [start, end].map(|key| {
+            if span::is_encoded(self.api, span.family()) {
+                border(&key)
+            } else {
+                Bytes::from(key)
+            }
         });
         Some(Span {
             family: span.family,

@@ -49,9 +49,12 @@ pub fn is_encoded(api: ApiVersion, family: Family) -> bool {
 
 /// The start and end of `span` as user keys, with their keyspace prefix.
 pub fn user_bounds(api: ApiVersion, span: &Span) -> [Bytes; 2] {
-    [&span.start, &span.end].map(|bound| match is_encoded(api, span.family()) {
-        true => codec::first_key_from(bound).into(),
-        false => bound.clone(),
+    [&span.start, &span.end].map(|bound| {
+        if is_encoded(api, span.family()) {
+            codec::first_key_from(bound).into()
+        } else {
+            bound.clone()
+        }
     })
 }
 

@@ -107,9 +107,10 @@ pub async fn del(client: &RawClient, out: &Output<impl Write>, key: &str) -> any
 pub fn read_value(path: &Path) -> anyhow::Result<Bytes> {
     let mut value = Vec::new();
     let mut read = |input: &mut dyn Read| input.take(VALUE_BYTES_MAX.0 + 1).read_to_end(&mut value);
-    let outcome = match path == Path::new("-") {
-        true => read(&mut io::stdin()),
-        false => File::open(path).and_then(|mut file| read(&mut file)),
+    let outcome = if path == Path::new("-") {
+        read(&mut io::stdin())
+    } else {
+        File::open(path).and_then(|mut file| read(&mut file))
     };
     if let Err(error) = outcome {
         bail!("cannot read --value-file {}: {error}", path.display());

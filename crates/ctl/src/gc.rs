@@ -193,9 +193,10 @@ fn fields(out: &Output<impl Write>, point: &Point) -> Vec<Field> {
         Kind::GlobalBarrier => "global_barrier",
         Kind::TidbTransaction => "tidb_transaction",
     };
-    let expiry = match out.is_json() {
-        true => ("ttl_seconds", point.ttl_seconds.into()),
-        false => ("expires_in", point.ttl_seconds.map(rounded).into()),
+    let expiry = if out.is_json() {
+        ("ttl_seconds", point.ttl_seconds.into())
+    } else {
+        ("expires_in", point.ttl_seconds.map(rounded).into())
     };
     vec![
         ("kind", kind.into()),

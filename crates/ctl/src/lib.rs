@@ -209,9 +209,10 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         return finish(done, out);
     }
     let (client, time) = (connect(&args).await?, args.timeout.0);
-    let txn = match args.command.names_txn_keys() {
-        true => Some(connect_txn(&args).await?),
-        false => None,
+    let txn = if args.command.names_txn_keys() {
+        Some(connect_txn(&args).await?)
+    } else {
+        None
     };
     let border = |key: Bytes| match &txn {
         Some(txn) => txn.border(key),

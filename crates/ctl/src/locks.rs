@@ -198,10 +198,7 @@ async fn dial(address: &str, dialer: &Dialer) -> anyhow::Result<TikvClient<Chann
 }
 
 fn check(error: String) -> anyhow::Result<()> {
-    match error.is_empty() {
-        true => Ok(()),
-        false => bail!(error),
-    }
+    if error.is_empty() { Ok(()) } else { bail!(error) }
 }
 
 fn history_rows(info: &MvccInfo, form: Form) -> Vec<Vec<Field>> {

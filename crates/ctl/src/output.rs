@@ -68,12 +68,13 @@ impl<W: Write> Output<W> {
         if self.plain_json {
             fields.iter_mut().for_each(|(name, value)| quote_ids(name, value));
         }
-        let line = match self.json {
-            true => Value::Object(Map::from_iter(
+        let line = if self.json {
+            Value::Object(Map::from_iter(
                 fields.into_iter().map(|(name, value)| (name.to_owned(), value)),
             ))
-            .to_string(),
-            false => fields.iter().map(|(_, value)| cell(value)).collect::<Vec<_>>().join("\t"),
+            .to_string()
+        } else {
+            fields.iter().map(|(_, value)| cell(value)).collect::<Vec<_>>().join("\t")
         };
         writeln!(self.to, "{line}")
     }

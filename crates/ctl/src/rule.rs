@@ -260,9 +260,10 @@ async fn check(client: &RawClient, out: &mut Output<impl Write>, strict: bool) -
         let answer = asked(client, |mut link| async move { link.check_rules(request).await }).await?;
         regions += answer.regions;
         for fault in answer.faults {
-            match is_standalone && fault.fault == lacks_replica {
-                true => unreplicated += 1,
-                false => faults.push(fault),
+            if is_standalone && fault.fault == lacks_replica {
+                unreplicated += 1
+            } else {
+                faults.push(fault)
             }
         }
         if answer.next_key.is_empty() || faults.len() > FAULTS_MAX {

@@ -181,9 +181,10 @@ fn key_loads(loads: &Loads, elapsed: Duration) -> Vec<KeyLoad> {
         });
         entry.samples += 1;
         entry.load.bytes += rate * access.bytes as f32;
-        match access.is_read {
-            true => entry.load.reads += rate,
-            false => entry.load.writes += rate,
+        if access.is_read {
+            entry.load.reads += rate
+        } else {
+            entry.load.writes += rate
         }
     }
     by_key.into_values().collect()

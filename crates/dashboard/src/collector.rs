@@ -168,9 +168,10 @@ impl Collector {
             self.round().await;
             // Rounds start in the middle of the timeline's slots, so that each slot gets one.
             let interval_ms = INTERVAL.as_millis() as u64;
-            pause = match self.cluster.lock().topology.stores.is_empty() {
-                true => STARTUP_INTERVAL,
-                false => Duration::from_millis(interval_ms - (WallTime::now().0 + interval_ms / 2) % interval_ms),
+            pause = if self.cluster.lock().topology.stores.is_empty() {
+                STARTUP_INTERVAL
+            } else {
+                Duration::from_millis(interval_ms - (WallTime::now().0 + interval_ms / 2) % interval_ms)
             };
         }
     }

@@ -260,9 +260,10 @@ fn bind(usual: u16, free: bool, flag: &'static str) -> Result<TcpListener, liste
 
 fn print(endpoints: &Endpoints, json: bool) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
-    let text = match json {
-        true => serde_json::to_string(endpoints)? + "\n",
-        false => describe(endpoints),
+    let text = if json {
+        serde_json::to_string(endpoints)? + "\n"
+    } else {
+        describe(endpoints)
     };
     out.write_all(text.as_bytes())
         .and_then(|()| out.flush())

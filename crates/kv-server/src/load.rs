@@ -74,12 +74,11 @@ impl Load {
     /// Each of the keys noted stays with equal chance.
     fn keep(&mut self, key: Bytes, chance: u64) {
         self.noted += 1;
-        match self.keys.len() < KEYS {
-            true => self.keys.push(key),
-            false => {
-                if let Some(kept) = self.keys.get_mut((chance % self.noted) as usize) {
-                    *kept = key;
-                }
+        if self.keys.len() < KEYS {
+            self.keys.push(key)
+        } else {
+            if let Some(kept) = self.keys.get_mut((chance % self.noted) as usize) {
+                *kept = key;
             }
         }
     }
@@ -180,9 +179,10 @@ impl Loads {
         let mut wanted = Vec::new();
         self.regions.lock().retain(|region, load| {
             let was_used = load.requests > 0 || load.read_keys > 0 || !load.cpu.is_zero();
-            match limits.exceeds(load, span) {
-                true => load.looks += 1,
-                false => load.forget(),
+            if limits.exceeds(load, span) {
+                load.looks += 1
+            } else {
+                load.forget()
             }
             (load.requests, load.bytes) = (0, 0);
             load.cpu = load.cpu * (CPU_LOOKS - 1) / CPU_LOOKS;

@@ -79,9 +79,10 @@ fn carry_out(running: &Running, splitter: &Splitter, runtime: &Handle, region: R
             let led = running.raft.led(region).filter(|led| led.region_epoch == Some(epoch));
             if let Some(led) = led {
                 let region = (*led).clone();
-                match keys.is_empty() {
-                    true => splitter.begin_halving(running.raft.engine().clone(), region),
-                    false => splitter.begin(SplitWanted { region, keys }, "placement driver"),
+                if keys.is_empty() {
+                    splitter.begin_halving(running.raft.engine().clone(), region)
+                } else {
+                    splitter.begin(SplitWanted { region, keys }, "placement driver")
                 }
             }
         }

@@ -179,9 +179,10 @@ impl ResolvedTs {
                 ts: now.0,
                 regions,
             };
-            let replicas = match store_id == self.raft.store_id().0 {
-                true => self.progress(request).await.ok(),
-                false => self.stores.progress(request, MonoTime::now() + STEP_TIMEOUT).await.ok(),
+            let replicas = if store_id == self.raft.store_id().0 {
+                self.progress(request).await.ok()
+            } else {
+                self.stores.progress(request, MonoTime::now() + STEP_TIMEOUT).await.ok()
             };
             let entry = move |replica: ReplicaProgress| ((replica.region_id, store_id), replica);
             replicas.unwrap_or_default().into_iter().map(entry)

@@ -44,14 +44,13 @@ impl StalePeers {
 async fn questions(link: &dyn PdLink, question: &RaftMessage) -> Result<Vec<RaftMessage>, Error> {
     let region = link.region(RegionId(question.region_id), deadline()).await?;
     let questions = store::questions(question, region.as_ref());
-    match questions.is_empty() {
-        true => {
-            let stores = link.stores(deadline()).await?;
-            Ok(store::membership_queries_to(
-                question,
-                stores.iter().map(|store| StoreId(store.id)),
-            ))
-        }
-        false => Ok(questions),
+    if questions.is_empty() {
+        let stores = link.stores(deadline()).await?;
+        Ok(store::membership_queries_to(
+            question,
+            stores.iter().map(|store| StoreId(store.id)),
+        ))
+    } else {
+        Ok(questions)
     }
 }

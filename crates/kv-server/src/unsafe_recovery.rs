@@ -49,9 +49,10 @@ impl RescueService {
     }
 
     fn check_cluster(&self, cluster: u64) -> Result<(), Status> {
-        match cluster == self.raft.cluster_id().0 {
-            true => Ok(()),
-            false => Err(Status::failed_precondition("the store belongs to another cluster")),
+        if cluster == self.raft.cluster_id().0 {
+            Ok(())
+        } else {
+            Err(Status::failed_precondition("the store belongs to another cluster"))
         }
     }
 

@@ -245,11 +245,12 @@ impl Permit {
             shared: shared.clone(),
             memory_bytes: 0,
         };
-        match others < shared.config.tasks_max {
-            true => Ok(permit),
-            false => Err(kv::Error::Busy {
+        if others < shared.config.tasks_max {
+            Ok(permit)
+        } else {
+            Err(kv::Error::Busy {
                 reason: "the read pool is full",
-            }),
+            })
         }
     }
 
@@ -338,9 +339,12 @@ mod tests {
     /// A task that holds `memory_bytes` for one step.
     fn short(memory_bytes: usize) -> impl FnMut(&Interrupt) -> Step<String> + Send + 'static {
         let mut is_started = false;
-        move |_| match std::mem::replace(&mut is_started, true) {
-            false => Step::Pending { memory_bytes },
-            true => Step::Done(std::thread::current().name().unwrap_or_default().to_owned()),
+        move |_| {
+            if std::mem::replace(&mut is_started, true) {
+                Step::Done(std::thread::current().name().unwrap_or_default().to_owned())
+            } else {
+                Step::Pending { memory_bytes }
+            }
         }
     }
 

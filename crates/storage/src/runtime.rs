@@ -133,8 +133,9 @@ pub(crate) fn reach(site: &'static str) {
 
 #[inline(always)]
 fn simulator() -> Option<Arc<dyn Simulator>> {
-    match cfg!(feature = "simulation") {
-        true => SIMULATOR.with_borrow(Clone::clone),
-        false => None,
+    if cfg!(feature = "simulation") {
+        SIMULATOR.with_borrow(Clone::clone)
+    } else {
+        None
     }
 }

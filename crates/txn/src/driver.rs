@@ -132,9 +132,10 @@ impl Driver {
         }
         events.extend(effects.jobs.into_iter().map(|job| Event::Ran(job.run())));
         for write in effects.writes {
-            match self.hold_writes {
-                true => self.held.push_back(write),
-                false => events.push_back(self.write(write)),
+            if self.hold_writes {
+                self.held.push_back(write)
+            } else {
+                events.push_back(self.write(write))
             }
         }
         for task in effects.timestamps {

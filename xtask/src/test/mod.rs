@@ -164,9 +164,10 @@ fn selection(report: &mut Report, arguments: &[String]) -> Result<()> {
         test.args(["--package", workspace::FEATURES]);
     }
     test.args(&arguments);
-    match arguments.iter().any(|word| ["--no-run", "--list"].contains(word)) {
-        true => report.command("cargo test", &mut test),
-        false => output::stage(report, "cargo test", &mut test),
+    if arguments.iter().any(|word| ["--no-run", "--list"].contains(word)) {
+        report.command("cargo test", &mut test)
+    } else {
+        output::stage(report, "cargo test", &mut test)
     }
     Ok(())
 }

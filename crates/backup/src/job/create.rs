@@ -63,9 +63,10 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
         });
     }
     let mut job = Job::plan(cluster, options, directory).await?;
-    let resumed_files = match files.contains_key(STARTED) {
-        true => Some(job.resume(&files).await?),
-        false => None,
+    let resumed_files = if files.contains_key(STARTED) {
+        Some(job.resume(&files).await?)
+    } else {
+        None
     };
     let (subject, spans) = (options.to.to_string(), job.header.spans.clone());
     Lease::hold(cluster, proto::jobs::BACKUP, subject, spans, async |lease| {
@@ -220,9 +221,10 @@ impl<'a> Job<'a> {
             .iter()
             .chain(&jobs.unfinished)
             .filter(|job| job.kind == proto::jobs::RESTORE);
-        match restores.any(|job| job.started_ms > snapshot_ms && span::overlap(&job.spans, &self.header.spans)) {
-            true => Err(self.cannot_resume("a restore has changed its keys since it started".to_owned())),
-            false => Ok(()),
+        if restores.any(|job| job.started_ms > snapshot_ms && span::overlap(&job.spans, &self.header.spans)) {
+            Err(self.cannot_resume("a restore has changed its keys since it started".to_owned()))
+        } else {
+            Ok(())
         }
     }
 

@@ -266,9 +266,12 @@ impl<'a> Lease<'a> {
         let (ended_ms, has_failed) = (now_ms(self.connections).await?, error.is_some());
         let error = error.unwrap_or_default().chars().take(ERROR_CHARS_MAX).collect();
         self.update(|job| (job.ended_ms, job.error) = (ended_ms, error));
-        let ops = |job: &Job| match has_failed {
-            true => self.unfinished_record(job),
-            false => vec![delete(UNFINISHED, &job.id), put(SUCCEEDED, &job.kind, job, 0)],
+        let ops = |job: &Job| {
+            if has_failed {
+                self.unfinished_record(job)
+            } else {
+                vec![delete(UNFINISHED, &job.id), put(SUCCEEDED, &job.kind, job, 0)]
+            }
         };
         self.write(ops).await?;
         let id = self.state.lock().etcd_lease;

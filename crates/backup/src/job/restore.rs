@@ -110,9 +110,10 @@ impl Run<'_> {
         } = *self;
         let make_plan = async || {
             let (plan, metadata) = plan::make(cluster, options, work, resumed_files).await?;
-            match plan.regions_with_data > 0 && !options.replace {
-                true => Err(Error::NotEmpty(plan.target)),
-                false => Ok((plan, metadata)),
+            if plan.regions_with_data > 0 && !options.replace {
+                Err(Error::NotEmpty(plan.target))
+            } else {
+                Ok((plan, metadata))
             }
         };
         announce(&make_plan().await?.0);

@@ -196,11 +196,12 @@ fn azure(azure: &AzureBlobStorage) -> Result<Arc<dyn ObjectStore>> {
 }
 
 fn check_names<const N: usize>(names: [&str; N]) -> Result<()> {
-    match names.into_iter().all(is_plain_name) {
-        true => Ok(()),
-        false => Err(invalid(
+    if names.into_iter().all(is_plain_name) {
+        Ok(())
+    } else {
+        Err(invalid(
             "bucket, region, account and storage class names may contain only letters, digits, `-`, `_` and `.`",
-        )),
+        ))
     }
 }
 

@@ -118,18 +118,22 @@ impl Filter {
     /// Passes the selected pairs of `source` to `visit`, with their rewritten keys. Blocks.
     pub fn for_each(&self, source: &Source, mut visit: impl FnMut(Version) -> Served<()>) -> Served<()> {
         let (api, span, family) = (self.api, &self.span, self.span.family());
-        let mut select = |version: Version| match version.key >= span.start && span::is_before(version.key, &span.end) {
-            true => visit(version),
-            false => Ok(()),
+        let mut select = |version: Version| {
+            if version.key >= span.start && span::is_before(version.key, &span.end) {
+                visit(version)
+            } else {
+                Ok(())
+            }
         };
         let Some(rewrite) = &self.rewrite else {
             return source.for_each(family, select);
         };
         let prefixes = Prefixes::new(rewrite, api, family);
         source.for_each(family, |version| {
-            let rewritten = match span::is_encoded(api, family) {
-                true => prefixes.rewrite_key(&source.user_key(version.key)?),
-                false => prefixes.rewrite_key(version.key),
+            let rewritten = if span::is_encoded(api, family) {
+                prefixes.rewrite_key(&source.user_key(version.key)?)
+            } else {
+                prefixes.rewrite_key(version.key)
             };
             let key = match (rewritten, family) {
                 (None, _) => return Ok(()),

@@ -121,9 +121,10 @@ impl Plan {
 }
 
 pub fn check_list(len: usize) -> Result<()> {
-    match len <= LIST_MAX {
-        true => Ok(()),
-        false => Err(Error::limit("a list in a plan", LIST_MAX, "items")),
+    if len <= LIST_MAX {
+        Ok(())
+    } else {
+        Err(Error::limit("a list in a plan", LIST_MAX, "items"))
     }
 }
 
@@ -197,9 +198,10 @@ fn context(request: &tipb::DagRequest, options: Options) -> Result<Context> {
 /// The response names its encoding, so datums can replace an encoding that is not implemented.
 fn encode_type(request: &tipb::DagRequest) -> EncodeType {
     let is_little_endian = request.chunk_memory_layout.as_ref().is_none_or(|layout| layout.endian == 0);
-    match request.encode_type == EncodeType::Chunk as i32 && is_little_endian {
-        true => EncodeType::Chunk,
-        false => EncodeType::Datum,
+    if request.encode_type == EncodeType::Chunk as i32 && is_little_endian {
+        EncodeType::Chunk
+    } else {
+        EncodeType::Datum
     }
 }
 

@@ -139,9 +139,10 @@ impl Consumer for Plan {
     }
 
     fn pairs_needed(&self) -> usize {
-        match self.operators.iter().any(|operator| operator.rows_needed() == 0) {
-            true => 0,
-            false => self.operators.first().map_or(usize::MAX, |first| first.rows_needed()),
+        if self.operators.iter().any(|operator| operator.rows_needed() == 0) {
+            0
+        } else {
+            self.operators.first().map_or(usize::MAX, |first| first.rows_needed())
         }
     }
 

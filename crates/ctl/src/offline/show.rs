@@ -153,9 +153,10 @@ pub fn compare(disk: &Disk, other: &Disk, out: &mut Output<impl Write>, region: 
         let Some(twin) = theirs.iter().find(|twin| twin.id() == facts.id()) else {
             continue;
         };
-        let difference = match facts.applied == twin.applied {
-            true => first_difference(&*disk.engine, &*other.engine, &facts.region)?,
-            false => None,
+        let difference = if facts.applied == twin.applied {
+            first_difference(&*disk.engine, &*other.engine, &facts.region)?
+        } else {
+            None
         };
         let outcome = match &difference {
             _ if facts.applied != twin.applied => "not at the same applied index".to_owned(),

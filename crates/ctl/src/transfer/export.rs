@@ -50,15 +50,19 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
     let fallback = if out.is_json() { Format::Jsonl } else { Format::Csv };
     let format = args.format.or(Format::from_extension(&args.file)).unwrap_or(fallback);
     let is_stdout = args.file == Path::new("-") || args.file == Path::new("/dev/stdout");
-    let failed = |error: io::Error| match is_stdout {
-        true => error.into(),
-        false => anyhow!("cannot write {}: {error}", args.file.display()),
+    let failed = |error: io::Error| {
+        if is_stdout {
+            error.into()
+        } else {
+            anyhow!("cannot write {}: {error}", args.file.display())
+        }
     };
     let cluster = Cluster::from_args(global, args.selection.txn).await?;
     let source = Source::new(&cluster, args.selection.ttl).await?;
-    let mut destination = match is_stdout {
-        true => Destination::stdout()?,
-        false => Destination::create(&args.file, args.yes).map_err(failed)?,
+    let mut destination = if is_stdout {
+        Destination::stdout()?
+    } else {
+        Destination::create(&args.file, args.yes).map_err(failed)?
     };
     destination.write(file::header(format)).await.map_err(failed)?;
 
@@ -79,9 +83,10 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
     }
     let mut summary = totals.summary(started);
     summary.extend(args.selection.txn.then(|| ("snapshot_ts", source.ts.0.into())));
-    match is_stdout {
-        true => out.redirect(io::stderr()).card(summary)?,
-        false => out.card(summary)?,
+    if is_stdout {
+        out.redirect(io::stderr()).card(summary)?
+    } else {
+        out.card(summary)?
     }
     Ok(true)
 }

@@ -153,9 +153,10 @@ type Parsed = (Chunk, usize);
 
 impl Input {
     fn open(path: &Path, options: ReadOptions) -> io::Result<Input> {
-        let (mut file, name) = match path == Path::new("-") {
-            true => (io::stdin().as_fd().try_clone_to_owned()?.into(), "standard input".to_owned()),
-            false => (File::open(path)?, path.display().to_string()),
+        let (mut file, name) = if path == Path::new("-") {
+            (io::stdin().as_fd().try_clone_to_owned()?.into(), "standard input".to_owned())
+        } else {
+            (File::open(path)?, path.display().to_string())
         };
         let metadata = file.metadata()?;
         let offset = metadata.is_file().then(|| file.stream_position()).transpose()?;

@@ -115,9 +115,10 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
     };
 
     if let Some((key, difference)) = &migrated.comparison.first_difference {
-        let cause = match migrated.resumed {
-            true => "one of them may have changed since the interrupted run; ",
-            false => "",
+        let cause = if migrated.resumed {
+            "one of them may have changed since the interrupted run; "
+        } else {
+            ""
         };
         eprintln!(
             "the clusters differ: key {} {difference}; {cause}stop all writers and migrate into an empty range",

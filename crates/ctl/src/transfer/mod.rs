@@ -121,9 +121,10 @@ impl Selection {
     }
 
     fn report_empty(&self) {
-        match self.txn {
-            true => eprintln!("found no transactional keys; omit --txn for raw data"),
-            false => eprintln!("found no raw keys; pass --txn for transactional data"),
+        if self.txn {
+            eprintln!("found no transactional keys; omit --txn for raw data")
+        } else {
+            eprintln!("found no raw keys; pass --txn for transactional data")
         }
     }
 }
@@ -144,9 +145,10 @@ impl Cluster {
     async fn connect(endpoints: &[&str], mut options: ClientOptions, txn: bool) -> Result<Cluster, client::Error> {
         options.batch_commands = true;
         let (api, deadline) = (options.api.clone(), options.deadline.max(DEADLINE_MIN));
-        let client = match txn {
-            true => Client::Txn(TxnClient::connect(endpoints, options).await?.with_deadline(deadline)),
-            false => Client::Raw(RawClient::connect(endpoints, options).await?.with_deadline(deadline)),
+        let client = if txn {
+            Client::Txn(TxnClient::connect(endpoints, options).await?.with_deadline(deadline))
+        } else {
+            Client::Raw(RawClient::connect(endpoints, options).await?.with_deadline(deadline))
         };
         let mut cluster = Cluster {
             client,

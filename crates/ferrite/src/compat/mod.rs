@@ -90,8 +90,9 @@ impl CommonArgs {
 
 /// Rejects a data directory that contains one of `markers`. An empty node there would look like a successful migration.
 fn check_not_upstream_data(dir: &Path, markers: &[&str]) -> Result<(), Failure> {
-    match markers.iter().any(|marker| dir.join(marker).exists()) {
-        true => Err(Failure::UpstreamData { dir: dir.to_owned() }),
-        false => Ok(()),
+    if markers.iter().any(|marker| dir.join(marker).exists()) {
+        Err(Failure::UpstreamData { dir: dir.to_owned() })
+    } else {
+        Ok(())
     }
 }

@@ -166,8 +166,9 @@ fn translate_timing(settings: &mut Translation) {
     let raft = &mut settings.config().raft;
     // TiKV allows a lease that is one tick longer. A shorter lease is always safe.
     raft.lease = raft.lease.min(Span(raft.lease_max()));
-    raft.hibernate_after = match hibernates {
-        true => raft.hibernate_after.max(Span(raft.lease_max().saturating_mul(4))),
-        false => Span::secs(0),
+    raft.hibernate_after = if hibernates {
+        raft.hibernate_after.max(Span(raft.lease_max().saturating_mul(4)))
+    } else {
+        Span::secs(0)
     };
 }

@@ -151,9 +151,10 @@ impl Translation {
             self.set(&format!("ferrite.{option}"), &option, value);
         }
         for key in std::mem::take(&mut self.pending).into_keys() {
-            match affects_safety(&key) {
-                true => self.reject(&key, "unsupported or misspelled, and ignoring it would weaken safety"),
-                false => self.config.ignored.push(key),
+            if affects_safety(&key) {
+                self.reject(&key, "unsupported or misspelled, and ignoring it would weaken safety")
+            } else {
+                self.config.ignored.push(key)
             }
         }
         for error in self.config.validate() {
@@ -162,9 +163,10 @@ impl Translation {
             self.errors
                 .push(origin.map_or_else(|| error.clone(), |key| format!("{key}: {error}")));
         }
-        match self.errors.is_empty() {
-            true => Ok(self.config),
-            false => Err(Failure::Config { faults: self.errors }),
+        if self.errors.is_empty() {
+            Ok(self.config)
+        } else {
+            Err(Failure::Config { faults: self.errors })
         }
     }
 }

@@ -261,9 +261,10 @@ impl Faults {
 impl ServerConfig {
     /// Where others reach the status port. Empty if it is disabled.
     pub fn advertised_status_addr(&self) -> &str {
-        match self.advertise_status_addr.is_empty() || self.status_addr.is_empty() {
-            true => &self.status_addr,
-            false => &self.advertise_status_addr,
+        if self.advertise_status_addr.is_empty() || self.status_addr.is_empty() {
+            &self.status_addr
+        } else {
+            &self.advertise_status_addr
         }
     }
 }

@@ -108,9 +108,10 @@ impl PdNode {
         tasks.push(tokio::spawn(collector.run()));
         tasks.push(tokio::spawn(pd_server::jobs::watch(handle.clone())));
         wait_for_leader(&handle).await?;
-        match handle.status().removed {
-            false => info!(%address, name = me.name, cluster_id = handle.cluster().0, "placement driver started"),
-            true => warn!("this PD member was removed; set server.role = \"store\" and pd.join to run only the store"),
+        if handle.status().removed {
+            warn!("this PD member was removed; set server.role = \"store\" and pd.join to run only the store")
+        } else {
+            info!(%address, name = me.name, cluster_id = handle.cluster().0, "placement driver started")
         }
         report(&handle, &address, status);
         status.part_ready(PD);

@@ -167,9 +167,10 @@ fn audience(config: &Config) -> Audience {
         server, pd, security, ..
     } = config;
     let is_local = |address| listen_addr(address).is_ok_and(|address| address.ip().is_loopback());
-    let is_anonymous = match security.is_on() {
-        true => !security.status_client_cert,
-        false => !is_local(&server.status_addr) && is_local(&server.addr) && is_local(&pd.addr),
+    let is_anonymous = if security.is_on() {
+        !security.status_client_cert
+    } else {
+        !is_local(&server.status_addr) && is_local(&server.addr) && is_local(&pd.addr)
     };
     if is_anonymous {
         Audience::Anonymous

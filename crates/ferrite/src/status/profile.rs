@@ -84,9 +84,10 @@ async fn cpu(Query(options): Query<Options>) -> Response {
         if options.format == "folded" {
             return Ok(folded::cpu(&report).into_response());
         }
-        match report.data.is_empty() {
-            true => svg.extend_from_slice(IDLE_SVG),
-            false => report.flamegraph(&mut svg)?,
+        if report.data.is_empty() {
+            svg.extend_from_slice(IDLE_SVG)
+        } else {
+            report.flamegraph(&mut svg)?
         }
         Ok::<_, pprof::Error>(([(header::CONTENT_TYPE, "image/svg+xml")], svg).into_response())
     });

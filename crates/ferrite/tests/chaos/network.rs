@@ -276,9 +276,10 @@ impl World {
             copies == 3 && region.leader.is_some() && region.down_peers.is_empty() && region.pending_peers.is_empty()
         };
         let lacks = regions.iter().find(|region| !is_whole(region));
-        Ok(match regions.is_empty() {
-            true => Some("no region is known".into()),
-            false => lacks.map(|region| format!("{region:?}")),
+        Ok(if regions.is_empty() {
+            Some("no region is known".into())
+        } else {
+            lacks.map(|region| format!("{region:?}"))
         })
     }
 }

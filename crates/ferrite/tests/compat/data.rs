@@ -159,9 +159,12 @@ async fn v2_data_opens() {
 /// The contents of all files below `dir`.
 fn read_all(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let read = |path: PathBuf| match path.is_dir() {
-        true => read_all(&path),
-        false => [(path.clone(), std::fs::read(path).unwrap())].into(),
+    let read = |path: PathBuf| {
+        if path.is_dir() {
+            read_all(&path)
+        } else {
+            [(path.clone(), std::fs::read(path).unwrap())].into()
+        }
     };
     paths.flat_map(read).collect()
 }

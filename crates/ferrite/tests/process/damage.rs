@@ -105,9 +105,10 @@ fn files(dir: &Path, part: &str) -> Vec<(u64, PathBuf)> {
         for entry in std::fs::read_dir(&folder).expect("a folder") {
             let entry = entry.expect("an entry");
             let meta = entry.metadata().expect("its kind");
-            match meta.is_dir() {
-                true => folders.push(entry.path()),
-                false => found.push((meta.len(), entry.path())),
+            if meta.is_dir() {
+                folders.push(entry.path())
+            } else {
+                found.push((meta.len(), entry.path()))
             }
         }
     }
@@ -240,12 +241,11 @@ fn copy(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).expect("a folder") {
         let entry = entry.expect("an entry");
         let target = to.join(entry.file_name());
-        match entry.metadata().expect("its kind").is_dir() {
-            true => {
-                std::fs::create_dir(&target).expect("make a folder");
-                copy(&entry.path(), &target);
-            }
-            false => drop(std::fs::copy(entry.path(), target).expect("copy a file")),
+        if entry.metadata().expect("its kind").is_dir() {
+            std::fs::create_dir(&target).expect("make a folder");
+            copy(&entry.path(), &target);
+        } else {
+            drop(std::fs::copy(entry.path(), target).expect("copy a file"))
         }
     }
 }

@@ -137,9 +137,10 @@ async fn pages_cover_all_ranges_in_both_directions() {
             pages += 1;
             let Some(covered) = response.range else { break };
             for range in &mut ranges {
-                match desc {
-                    true => range.end = range.end.clone().min(covered.start.clone()),
-                    false => range.start = range.start.clone().max(covered.end.clone()),
+                if desc {
+                    range.end = range.end.clone().min(covered.start.clone())
+                } else {
+                    range.start = range.start.clone().max(covered.end.clone())
                 }
             }
             ranges.retain(|range| range.start < range.end);

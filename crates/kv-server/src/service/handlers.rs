@@ -306,13 +306,16 @@ impl Handlers {
         if !split_key.is_empty() {
             split_keys.push(split_key);
         }
-        let region_key = |key: Bytes| match is_raw_kv {
-            true => raw::api::region_key(self.api, key)
-                .map_err(|error| Status::invalid_argument(base::log::chain(&error).to_string())),
-            false => match limits::check_key(&key) {
-                Ok(()) => Ok(base::codec::encode_bytes(&key).into()),
-                Err(error) => Err(Status::invalid_argument(error.to_string())),
-            },
+        let region_key = |key: Bytes| {
+            if is_raw_kv {
+                raw::api::region_key(self.api, key)
+                    .map_err(|error| Status::invalid_argument(base::log::chain(&error).to_string()))
+            } else {
+                match limits::check_key(&key) {
+                    Ok(()) => Ok(base::codec::encode_bytes(&key).into()),
+                    Err(error) => Err(Status::invalid_argument(error.to_string())),
+                }
+            }
         };
         let keys = split_keys.into_iter().map(region_key).collect::<Result<Vec<_>, Status>>()?;
         let work = |call: Call| async move {

@@ -96,9 +96,10 @@ impl Rate {
         if mean < self.usual || self.bytes_per_second == rate_min {
             self.usual = (self.usual * 7 + mean) / 8;
         }
-        let rate = match mean > self.usual * 3 / 2 {
-            true => self.bytes_per_second / 2,
-            false => self.bytes_per_second + RATE_STEP,
+        let rate = if mean > self.usual * 3 / 2 {
+            self.bytes_per_second / 2
+        } else {
+            self.bytes_per_second + RATE_STEP
         };
         self.bytes_per_second = rate.clamp(rate_min, self.max);
     }

@@ -88,8 +88,8 @@ impl Receiver {
             return;
         }
         let mut frames = Framed::new(connection, frames::codec());
-        let refusal = match preface == *frames::PREFACE {
-            true => loop {
+        let refusal = if preface == *frames::PREFACE {
+            loop {
                 let frame = match frames.next().await {
                     Some(Ok(frame)) => frame,
                     Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => break error.to_string(),
@@ -98,8 +98,9 @@ impl Receiver {
                 if let Err(why) = self.take(frame.freeze()) {
                     break why;
                 }
-            },
-            false => "this release does not support the sender's protocol version".to_owned(),
+            }
+        } else {
+            "this release does not support the sender's protocol version".to_owned()
         };
         // Whoever does not listen any more finds out.
         let _told = frames.send(Bytes::from(refusal)).await;

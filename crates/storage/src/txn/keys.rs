@@ -60,9 +60,10 @@ impl Keys {
         crate::trace::note_key(key);
         check_key(key)?;
         let long_enough = self != Keys::Keyspace || key.len() >= PREFIX_LEN;
-        match self.are_of_mode(key.first()) && long_enough {
-            true => Ok(()),
-            false => Err(Error::KeyMode),
+        if self.are_of_mode(key.first()) && long_enough {
+            Ok(())
+        } else {
+            Err(Error::KeyMode)
         }
     }
 

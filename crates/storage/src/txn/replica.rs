@@ -140,9 +140,10 @@ impl Txn {
         options: &mut ReadOptions,
         ranges: impl Fn() -> Vec<KeyRange>,
     ) -> Result<SnapshotRef> {
-        let view = match call.stale {
-            true => self.stale_view(call, options, &ranges).await?,
-            false => self.current_view(call, options, &ranges).await?,
+        let view = if call.stale {
+            self.stale_view(call, options, &ranges).await?
+        } else {
+            self.current_view(call, options, &ranges).await?
         };
         self.concurrency.check_ranges_collected(ranges, options.ts)?;
         Ok(view)

@@ -53,9 +53,10 @@ pub fn read_options(context: Option<&mut wire::Context>, version: u64) -> ReadOp
 
 /// The greatest timestamp reads the latest version; nobody begins or locks at it.
 fn check_given(timestamps: &[u64]) -> Result<()> {
-    match timestamps.contains(&u64::MAX) {
-        true => Err(invalid("a transaction's timestamps must come from the placement driver")),
-        false => Ok(()),
+    if timestamps.contains(&u64::MAX) {
+        Err(invalid("a transaction's timestamps must come from the placement driver"))
+    } else {
+        Ok(())
     }
 }
 
@@ -320,9 +321,10 @@ pub fn refused_results(answer: &mut wire::PessimisticLockResponse, wanted: Wante
 }
 
 fn key_result(result: LockResult) -> wire::PessimisticLockKeyResult {
-    let kind = match result.conflict_ts.is_some() {
-        true => ResultType::LockResultLockedWithConflict,
-        false => ResultType::LockResultNormal,
+    let kind = if result.conflict_ts.is_some() {
+        ResultType::LockResultLockedWithConflict
+    } else {
+        ResultType::LockResultNormal
     };
     wire::PessimisticLockKeyResult {
         r#type: kind.into(),

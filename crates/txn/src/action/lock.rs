@@ -40,9 +40,10 @@ impl Action<'_> {
             None => self.check_lockable(request, key, newest.as_ref())?,
         };
         let wants_value = request.return_values || conflict_ts.is_some();
-        let version = match wants_value || asks {
-            true => self.newest_version(key, newest.as_ref())?,
-            false => None,
+        let version = if wants_value || asks {
+            self.newest_version(key, newest.as_ref())?
+        } else {
+            None
         };
         let exists = exists(version.as_ref());
         let is_duplicate = *should_not_exist && exists;

@@ -236,9 +236,10 @@ impl Action<'_> {
             Some(lock) => {
                 check_held(prewrite, mutation, lock)?;
                 // A lock of which the client does not know was left by a request that failed: it kept nobody from writing before.
-                match prewrite.is_pessimistic() && mutation.check == PessimisticCheck::Constraint {
-                    true => Some(self.check_conflict(prewrite, mutation)?),
-                    false => None,
+                if prewrite.is_pessimistic() && mutation.check == PessimisticCheck::Constraint {
+                    Some(self.check_conflict(prewrite, mutation)?)
+                } else {
+                    None
                 }
             }
             None if must_be_held => Some(self.check_lost_lock(prewrite, key)?),
@@ -370,9 +371,10 @@ impl Action<'_> {
             && !is_held
             && !planted::on(Bug::LostLockFailsAssertion)
         {
-            let reason = match prewrite.is_pessimistic() {
-                true => ConflictReason::NotLockedKeyConflict,
-                false => ConflictReason::Optimistic,
+            let reason = if prewrite.is_pessimistic() {
+                ConflictReason::NotLockedKeyConflict
+            } else {
+                ConflictReason::Optimistic
             };
             return Err(prewrite.write_conflict(&mutation.key, *commit_ts, write, reason));
         }

@@ -18,9 +18,10 @@ impl Action<'_> {
         };
         let ttl_ms = lock.ttl_ms.max(advise_ttl_ms);
         // What an async commit promised stays as it is: its client may have been told.
-        let min_commit_ts = match lock.use_async_commit {
-            true => lock.min_commit_ts,
-            false => lock.min_commit_ts.max(min_commit_ts),
+        let min_commit_ts = if lock.use_async_commit {
+            lock.min_commit_ts
+        } else {
+            lock.min_commit_ts.max(min_commit_ts)
         };
         if (ttl_ms, min_commit_ts) != (lock.ttl_ms, lock.min_commit_ts) {
             (lock.ttl_ms, lock.min_commit_ts) = (ttl_ms, min_commit_ts);

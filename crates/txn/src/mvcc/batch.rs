@@ -209,9 +209,10 @@ impl OpenRange {
                 resolver.emit_record(commit_ts, &write.encode(), visit)?;
             }
         }
-        let mut sought = match resolver.scan.reverse {
-            true => self.records.seek_for_prev(key.encoded())?,
-            false => self.records.seek(&key.versions_end())?,
+        let mut sought = if resolver.scan.reverse {
+            self.records.seek_for_prev(key.encoded())?
+        } else {
+            self.records.seek(&key.versions_end())?
         };
         if resolver.empty_keys > EMPTY_KEYS_MAX {
             resolver.empty_keys = 0;

@@ -60,9 +60,10 @@ impl<'a> Scanner<'a> {
         scan: Scan,
         options: ReadOptions,
     ) -> Result<Scanner<'a>> {
-        let locks = match options.looks_at_locks() {
-            true => Some(snapshot.cursor(Cf::Lock, start, end)?),
-            false => None,
+        let locks = if options.looks_at_locks() {
+            Some(snapshot.cursor(Cf::Lock, start, end)?)
+        } else {
+            None
         };
         let mut scanner = Scanner {
             snapshot,

@@ -44,9 +44,10 @@ impl LongValues {
             }
             none => none.insert(snapshot.cursor(Cf::Default, b"", b"")?),
         };
-        let pair = match self.reverse {
-            true => cursor.seek_for_prev(&self.versioned)?,
-            false => cursor.seek(&self.versioned)?,
+        let pair = if self.reverse {
+            cursor.seek_for_prev(&self.versioned)?
+        } else {
+            cursor.seek(&self.versioned)?
         };
         Ok(pair.filter(|(key, _)| *key == self.versioned).map(|(_, value)| value))
     }

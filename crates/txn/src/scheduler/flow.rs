@@ -85,9 +85,10 @@ impl Scheduler {
             }
             _ => Claim::keys(region, keys, urgent),
         };
-        match self.latches.claim(id, claim) {
-            true => self.take_snapshot(now, id, fx),
-            false => self.set_state(now, id, State::Latching),
+        if self.latches.claim(id, claim) {
+            self.take_snapshot(now, id, fx)
+        } else {
+            self.set_state(now, id, State::Latching)
         }
     }
 

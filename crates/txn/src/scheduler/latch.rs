@@ -153,9 +153,10 @@ impl Latches {
             let alone = claim.is_alone(place);
             let latch = self.latches.get_or_default(place.clone());
             if !(latch.fits(alone) && (claim.urgent || latch.waiting.is_empty())) {
-                match claim.urgent {
-                    true => latch.waiting.push_front((task, alone)),
-                    false => latch.waiting.push_back((task, alone)),
+                if claim.urgent {
+                    latch.waiting.push_front((task, alone))
+                } else {
+                    latch.waiting.push_back((task, alone))
                 }
                 return false;
             }
@@ -275,9 +276,10 @@ mod tests {
                 0 => urgent(&names),
                 _ => keys(&names),
             };
-            match latches.claim(task, claim) {
-                true => drop(running.insert(task, names)),
-                false => drop(waiting.insert(task, names)),
+            if latches.claim(task, claim) {
+                drop(running.insert(task, names))
+            } else {
+                drop(waiting.insert(task, names))
             }
             while running.len() + waiting.len() > 8 {
                 let at = random(running.len() as u64) as usize;

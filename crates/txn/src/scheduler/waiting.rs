@@ -238,9 +238,10 @@ impl Scheduler {
         let task = self.task(id);
         let wait = task.lock_wait.as_ref().expect("it waits");
         if now < wait.until.min(task.deadline) {
-            return match wait.has_turn {
-                true => self.give_turn(now, id, None, fx),
-                false => self.wake(now, id, fx),
+            return if wait.has_turn {
+                self.give_turn(now, id, None, fx)
+            } else {
+                self.wake(now, id, fx)
             };
         }
         let mut locked = wait.locked.clone();

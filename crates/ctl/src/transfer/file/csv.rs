@@ -236,9 +236,10 @@ pub(super) fn print(record: &Record, hex: bool, out: &mut String) {
         _ => (pair.map(|bytes| escape(bytes).into()), "escaped"),
     };
     for cell in cells {
-        match cell.contains(['"', ',', ';', '|', '\t', '\n']) || cell.trim() != cell {
-            true => out.extend(["\"", &cell.replace('"', "\"\""), "\","]),
-            false => out.extend([&cell, ","]),
+        if cell.contains(['"', ',', ';', '|', '\t', '\n']) || cell.trim() != cell {
+            out.extend(["\"", &cell.replace('"', "\"\""), "\","])
+        } else {
+            out.extend([&cell, ","])
         }
     }
     out.extend(record.ttl.map(|ttl| ttl.as_secs().to_string()));

@@ -164,9 +164,10 @@ fn delay(host: usize) -> Result<Child> {
 /// Where groups of processes get their share of CPU time, in the older and in the newer form of Linux.
 fn shares() -> (&'static Path, bool) {
     let older = Path::new("/sys/fs/cgroup/cpu");
-    match older.is_dir() {
-        true => (older, true),
-        false => (Path::new("/sys/fs/cgroup"), false),
+    if older.is_dir() {
+        (older, true)
+    } else {
+        (Path::new("/sys/fs/cgroup"), false)
     }
 }
 
@@ -182,9 +183,10 @@ fn slow_down(pid: Pid, group: &Path) -> Result<()> {
         write(all.join("cgroup.subtree_control"), "+cpu".into())?;
     }
     std::fs::create_dir_all(group).with_context(|| format!("make {}", group.display()))?;
-    match is_older {
-        true => write(group.join("cpu.cfs_quota_us"), quota.to_string())?,
-        false => write(group.join("cpu.max"), format!("{quota} 100000"))?,
+    if is_older {
+        write(group.join("cpu.cfs_quota_us"), quota.to_string())?
+    } else {
+        write(group.join("cpu.max"), format!("{quota} 100000"))?
     }
     write(group.join("cgroup.procs"), pid.as_raw_nonzero().to_string())
 }

@@ -397,9 +397,10 @@ impl Pair {
             3 => {
                 // The timestamp that an async commit promised by all its keys, or one of the TSO.
                 let own: Vec<&ModelLock> = (0..KEYS.len()).filter_map(|key| self.model.own(key, start_ts)).collect();
-                let promised = match own.iter().all(|lock| lock.asynchronous) {
-                    true => own.iter().map(|lock| lock.min_commit_ts).max().unwrap_or(0),
-                    false => 0,
+                let promised = if own.iter().all(|lock| lock.asynchronous) {
+                    own.iter().map(|lock| lock.min_commit_ts).max().unwrap_or(0)
+                } else {
+                    0
                 };
                 let done = self.model.keys.iter().find_map(|key| key.committed_by(start_ts));
                 let commit_ts = match (promised, done) {

@@ -17,9 +17,10 @@ fn heartbeats_prolong_and_never_shorten() {
     for pessimistic in [false, true] {
         let mut store = Store::new();
         store.in_memory_pessimistic = true;
-        match pessimistic {
-            true => drop(store.must_lock(&["k"], 5, 5)),
-            false => store.must_prewrite(5, vec![put("k", "1")]),
+        if pessimistic {
+            drop(store.must_lock(&["k"], 5, 5))
+        } else {
+            store.must_prewrite(5, vec![put("k", "1")])
         }
         for (advise, min_commit_ts, (ttl_ms, holds)) in [(500, 0, (1000, 0)), (3000, 9, (3000, 9)), (2000, 8, (3000, 9))] {
             let output = store.run(beat(5, advise, min_commit_ts)).unwrap();
