@@ -1,4 +1,4 @@
-//! Where other stores are dialled: where the placement driver says, and where they were last while it says nothing.
+//! Resolves store addresses through PD. While PD is unreachable, the last known address is used.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use crate::pd_client::{Error, PdLink};
 use crate::transport::Resolve;
 
-/// Time for the placement driver to tell of a store that was never dialled, and of one that was. Regions must not need it to have a leader.
+/// The PD timeouts for a store's first lookup and for later ones. The second is short, because regions must be able to elect a
+/// leader without PD.
 const PATIENCE_FIRST: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(1);
 
@@ -22,7 +23,7 @@ pub fn resolve(link: Arc<dyn PdLink>) -> Resolve {
         async move {
             let last = known.lock().get(&store).cloned();
             let patience = if last.is_some() { PATIENCE } else { PATIENCE_FIRST };
-            // Asked only to connect, and what was known may be why the last connection failed.
+            // This runs only before connecting, and the cached address may be why the last connection failed.
             link.forget_store(store);
             match (link.store(store, MonoTime::now() + patience).await, last) {
                 (Ok(told), last) if told.address == pd::stores::UNKNOWN_ADDRESS => {
@@ -32,7 +33,7 @@ pub fn resolve(link: Arc<dyn PdLink>) -> Resolve {
                     known.lock().insert(store, told.address.clone());
                     Ok(told.address)
                 }
-                // Whoever else is there by now refuses what is not for it.
+                // A stale address is safe: another store that now has it rejects messages that are not addressed to it.
                 (Err(Error::Unreachable { .. }), Some(last)) => Ok(last),
                 (Err(error), _) => Err(error.to_string()),
             }
@@ -47,9 +48,9 @@ mod tests {
     use crate::pd_client::StorePd;
     use test_pd::{TestPd, must_bootstrap, store};
 
-    /// Found by reading: no connection between stores that broke came back before the placement driver did.
+    /// A broken connection between stores must recover without waiting for PD.
     #[tokio::test]
-    async fn a_store_is_dialled_where_it_was_while_the_placement_driver_is_away() {
+    async fn last_known_address_is_used_while_pd_is_unreachable() {
         let pd = TestPd::start().await;
         must_bootstrap(&mut pd.client().await).await;
         let (endpoints, deadline) = ([pd.address.to_string()], MonoTime::now() + PATIENCE_FIRST);

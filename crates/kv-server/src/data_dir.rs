@@ -1,4 +1,4 @@
-//! The data directory of a process: made when missing, held by one process, on a disk with room.
+//! Creates and exclusively locks a process's data directory, and checks its free space.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, Write};
@@ -30,7 +30,7 @@ fn holder(pid: &Option<u32>) -> String {
     pid.map_or_else(String::new, |pid| format!(" (pid {pid})"))
 }
 
-/// Name of the file whose lock says that the directory is in use; it holds the process id of its holder, for people.
+/// The file that is locked while the directory is in use. It contains the holder's process id, for error messages.
 const LOCK_FILE: &str = "LOCK";
 
 /// A data directory that this process holds until the value is dropped.
@@ -41,8 +41,9 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Makes `path` when missing and takes hold of it. Errors when another process holds it, or if it is new and the disk has
-    /// less than a quarter of `reserve`. An existing directory opens on a full disk too, so that its data can be read.
+    /// Creates `path` if it is missing, and locks it. Fails if another process holds the lock, or if the directory is new and the
+    /// disk has less than a quarter of `reserve` free. An existing directory opens even on a full disk, so that its data can be
+    /// read.
     pub fn open(path: &Path, reserve: ByteSize) -> Result<DataDir, Error> {
         let fail = |act| {
             move |source| Error::Dir {
@@ -102,7 +103,7 @@ fn read_pid(lock: &mut File) -> Option<u32> {
     text.trim().parse().ok()
 }
 
-/// Bytes that this process may still write on the disk of `path`.
+/// Returns the space available to this process on the disk of `path`.
 pub fn free_bytes(path: &Path) -> std::io::Result<ByteSize> {
     let disk = rustix::fs::statvfs(path)?;
     Ok(ByteSize(disk.f_bavail.saturating_mul(disk.f_frsize)))
@@ -113,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_holder_at_a_time() {
+    fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("a/b");
         let held = DataDir::open(&path, ByteSize(0)).expect("a fresh directory");

@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status, async_trait};
 
 pub struct DebugService {
     engine: Arc<dyn Engine>,
-    /// Requests take turns, so that they occupy only one blocking thread.
+    /// Serializes requests, so that they occupy only one blocking thread.
     turn: Arc<Mutex<()>>,
 }
 
@@ -21,7 +21,7 @@ impl DebugService {
     }
 }
 
-/// A name selects the transactional and the raw column family. No name selects all.
+/// Returns the transactional and the raw column family with this name. An empty name selects all.
 fn families(name: &str) -> Vec<Cf> {
     let is_selected = |cf: &Cf| name.is_empty() || cf.shared().name() == name;
     Cf::ALL.into_iter().filter(is_selected).collect()

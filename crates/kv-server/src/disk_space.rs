@@ -159,7 +159,7 @@ fn interval(free: ByteSize, reserve: ByteSize) -> Duration {
     Duration::from_secs_f64(headroom as f64 / GROWTH_MAX.0 as f64).clamp(INTERVAL_MIN, INTERVAL_MAX)
 }
 
-/// A disk that was full must have a quarter more than the reserve, so that it does not change its mind with each file.
+/// Applies hysteresis: a disk that was full needs a quarter more than the reserve, so that the state does not flap.
 fn is_full(free: ByteSize, reserve: ByteSize, was_full: bool) -> bool {
     let wanted = if was_full {
         reserve.0.saturating_add(reserve.0 / 4)
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_was_full_needs_more_room_than_the_reserve() {
+    fn a_disk_that_was_full_needs_more_free_space_than_the_reserve() {
         let reserve = ByteSize(100);
         let verdicts = [101, 100, 99, 100, 124, 125, 100].iter().scan(false, |was, &free| {
             *was = is_full(ByteSize(free), reserve, *was);

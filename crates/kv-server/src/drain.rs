@@ -1,6 +1,6 @@
-//! What a process does for others before it stops: it hands over what it leads, so that nobody waits for an election.
+//! Transfers a store's region leaderships before it shuts down, so that clients do not wait for an election.
 //!
-//! A courtesy, bounded in time: what nobody takes over is elected anew, as after a crash.
+//! This is best effort and has a time limit. A region whose transfer fails elects a new leader, as after a crash.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use tracing::info;
 
 use crate::operators::Running;
 
-/// How long all regions of a store may take together.
+/// The time limit for all transfers together.
 const REGIONS_TIME: Duration = Duration::from_secs(3);
-/// Regions that are handed over at once.
+/// The maximum number of concurrent transfers.
 const REGIONS_AT_ONCE: usize = 64;
-/// Hands every region that the store leads to one of the others.
+/// Transfers the leadership of every region that this store leads to another voter.
 pub async fn regions(running: &Running) {
     let led = running.raft.led_regions();
     let regions = led.len();
@@ -39,11 +39,11 @@ async fn hand_over(running: &Running, region: Arc<Region>) {
         running.store_locks(id).await;
         let (answer, answered) = oneshot::channel();
         let reply = move |outcome: Result<(), AdminError>| {
-            // Who asked has lost patience.
+            // The receiver is gone if the drain has timed out.
             let _late = answer.send(outcome.is_ok());
         };
         running.raft.transfer_leader(id, PeerId(peer.id), Box::new(reply));
-        // Refused where that peer lags far behind.
+        // The transfer is rejected if the peer lags far behind.
         if answered.await.unwrap_or(false) && soon(|| running.raft.led(id).is_none()).await {
             return;
         }

@@ -1,7 +1,8 @@
-//! Requests that a store passes on for a client which cannot reach the store that they are for.
+//! Forwards requests for a client that cannot reach the target store directly.
 //!
-//! The client names that one in [`FORWARDED_HOST`]: Java's by default, Go's and TiDB with `enable-forwarding`. Request and answer pass unread, streams
-//! too. Only stores of the cluster are dialled, and the header is taken off, so a request is passed on once.
+//! The client names the target in [`FORWARDED_HOST`]. The Java client does so by default, and the Go client and TiDB do with
+//! `enable-forwarding`. Requests, responses and streams are forwarded without being decoded. The target must be a store of this
+//! cluster. The header is removed, so a request is forwarded only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,22 +22,22 @@ use tower::ServiceExt;
 
 use crate::pd_client::PdLink;
 
-/// For the placement driver, for a connection, and for a sign of life on it.
+/// The timeout for PD requests and for connecting, and the keepalive interval and timeout.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Before a stream is refused. Go's client opens it again at once, for as long as it lives.
+/// The delay before a stream is rejected. Without it, the Go client would reopen the stream in a tight loop.
 const STREAM_PAUSE: Duration = Duration::from_millis(500);
-/// Bytes of answers that wait here for one client, and for all: it takes hundreds that do not read to hold up the others.
+/// The response bytes buffered per stream and per connection. Hundreds of clients must stop reading before others are blocked.
 const STREAM_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 64 << 20;
 
 struct Forwarder {
     link: Arc<dyn PdLink>,
     dialer: Dialer,
-    /// By address.
+    /// Keyed by address.
     channels: Mutex<BTreeMap<String, Channel>>,
 }
 
-/// Answers requests that have the header.
+/// Returns the handler for requests that have the forwarding header.
 pub fn route(link: Arc<dyn PdLink>, dialer: Dialer) -> MethodRouter {
     let channels = Mutex::default();
     post(answer).with_state(Arc::new(Forwarder { link, dialer, channels }))
@@ -58,7 +59,7 @@ impl Forwarder {
         let channel = self.channel(address).await?;
         let answer = channel.oneshot(request.map(tonic::body::Body::new)).await;
         answer.map(|answer| answer.map(Body::new)).map_err(|error| {
-            // The store may have left that address.
+            // The store may have moved to another address.
             self.channels.lock().remove(address);
             unavailable(address, &error)
         })

@@ -1,4 +1,4 @@
-//! What the placement driver hears of a store besides its regions: that it lives, how full it is, and when it is about to stop.
+//! Store heartbeats, which report liveness, disk usage and an imminent shutdown to PD.
 
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
@@ -14,9 +14,9 @@ use crate::disk_space::usage;
 use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
 
-/// How often a store tells that it lives; what PD's clients expect.
+/// The heartbeat interval that PD's clients expect.
 const PAUSE: Duration = Duration::from_secs(10);
-/// How long the last word may take: others wait for the store to stop.
+/// The timeout of the final heartbeat. It is short because it delays the shutdown.
 const LAST_WORD: Duration = Duration::from_millis(700);
 
 static CAPACITY: LazyLock<IntGauge> = LazyLock::new(|| {
@@ -26,12 +26,12 @@ static CAPACITY: LazyLock<IntGauge> = LazyLock::new(|| {
     )
 });
 
-/// See the module.
+/// Sends a store's heartbeats.
 #[derive(Clone)]
 pub struct Heart {
     pub link: Arc<dyn PdLink>,
     pub raft: RaftStore,
-    /// Where the store's data is.
+    /// The store's data directory.
     pub dir: PathBuf,
     /// `server.capacity`.
     pub capacity: ByteSize,
@@ -39,7 +39,7 @@ pub struct Heart {
 }
 
 impl Heart {
-    /// Beats until aborted.
+    /// Sends heartbeats until aborted.
     pub async fn run(self) {
         let mut ticks = tokio::time::interval(PAUSE);
         loop {
@@ -48,7 +48,7 @@ impl Heart {
         }
     }
 
-    /// The store is about to stop and must be given no leaders, until it is heard of again.
+    /// Reports that the store is shutting down. PD moves no leaders to it until its next heartbeat.
     pub async fn last(&self) {
         self.beat(true, MonoTime::now() + LAST_WORD).await;
     }

@@ -27,7 +27,7 @@ use crate::pd_client::PdLink;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// A client for the other stores, which caches one channel per store.
 pub struct LeaderStores {
     raft: RaftStore,
     link: Arc<dyn PdLink>,
@@ -45,7 +45,7 @@ impl LeaderStores {
         }
     }
 
-    /// See [`crate::resolved_ts`].
+    /// Requests the progress of a store's replicas, for [`crate::resolved_ts`].
     pub async fn progress(&self, request: ProgressRequest, deadline: MonoTime) -> Result<Vec<ReplicaProgress>, Status> {
         let store = StoreId(request.store_id);
         let request = with_timeout(request, deadline);
@@ -70,8 +70,8 @@ impl LeaderStores {
         Ok(channel)
     }
 
-    /// Asks a store. After a failure of the connection, or if another store has its address by now, the next one looks for that anew; `error` gives
-    /// what an answer says of the region.
+    /// Sends a request to a store. If the connection fails, or another store now has the address, the next request resolves the
+    /// address again. `error` extracts the region error from a response.
     async fn ask<T, F>(
         &self,
         store: StoreId,
@@ -86,7 +86,7 @@ impl LeaderStores {
         let answer = tokio::time::timeout(deadline.since(MonoTime::now()), asked).await;
         let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the store did not respond in time")));
         let answer = answer.map(tonic::Response::into_inner);
-        // One that is late is not lost, and others share its connection.
+        // A timeout keeps the connection, because other requests share it.
         let is_lost = match &answer {
             Ok(answer) => error(answer).is_some_and(|error| error.store_not_match.is_some() || error.region_not_found.is_some()),
             Err(status) => matches!(status.code(), Code::Unavailable | Code::Unknown),

@@ -1,8 +1,10 @@
-//! How busy each region is, and where in it: what divides a region by load, and what the placement driver learns of reads.
+//! Tracks the load of each region, for load-based splitting and for the read statistics reported to PD.
 //!
-//! [`Counted`] stands between requests and the regions and notes one access in 32 or so, with its key, and for one snapshot in 32 the
-//! processor time spent until it is dropped; rates follow from that. A region whose rate stays above the limit for ten looks in a row is
-//! divided at the middle of the keys seen, if they lie on both sides of it: one busy key cannot be divided. Not here: what moves the parts to other stores, which is the placement driver's.
+//! [`Counted`] wraps the regions. It samples about one access in 32, with its key. For one snapshot in 32, it also measures the
+//! CPU time spent until the snapshot is dropped. Rates are estimated from these samples.
+//!
+//! A region that exceeds a limit in ten consecutive checks is split at the median sampled key, provided that both sides get a
+//! fair share of the accesses. A single hot key therefore causes no split. Moving the new regions to other stores is left to PD.
 
 mod samples;
 
@@ -23,25 +25,25 @@ use raftstore::split::safe_boundary;
 
 pub use self::samples::{Access, Samples};
 
-/// Accesses for one that is noted, on average.
+/// The average number of accesses per sample.
 const GAP: u64 = 32;
-/// Keys kept of a region between two looks.
+/// The maximum number of sampled keys kept per region.
 const KEYS: usize = 128;
-/// How often rates are looked at.
+/// The interval between load checks.
 pub const LOOK: Duration = Duration::from_secs(1);
-/// Looks in a row at which a region must be busy.
+/// The number of consecutive checks in which a region must be busy before it is split.
 const LOOKS: u32 = 10;
-/// Looks over which processor time is averaged: requests that take long are few, and one in [`GAP`] is timed.
+/// The number of checks over which CPU time is averaged. Expensive requests are rare, and only one in [`GAP`] is timed.
 const CPU_LOOKS: u32 = 10;
-/// Least share of the accesses on either side of a border.
+/// The minimum share of the accesses on each side of a split key.
 const SHARE: f64 = 0.25;
 
-/// Above these, a second, a region is busy; zero: never.
+/// The rates per second above which a region is busy. Zero disables a limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub requests: u64,
     pub bytes: u64,
-    /// Processor time, in percent of one core.
+    /// CPU time, in percent of one core.
     pub cpu: u32,
 }
 
@@ -56,22 +58,22 @@ impl Limits {
 
 #[derive(Default)]
 struct Load {
-    /// Since the last look.
+    /// Counted since the last check.
     requests: u64,
     bytes: u64,
-    /// Each look takes its share off.
+    /// Decays exponentially with each check.
     cpu: Duration,
     noted: u64,
-    /// Some of the keys since it became busy.
+    /// A sample of the keys accessed since the region became busy.
     keys: Vec<Bytes>,
     looks: u32,
-    /// Read since the last report.
+    /// Counted since the last report to PD.
     read_keys: u64,
     read_bytes: u64,
 }
 
 impl Load {
-    /// Each of the keys noted stays with equal chance.
+    /// Adds a key by reservoir sampling, so that every key is kept with equal probability.
     fn keep(&mut self, key: Bytes, chance: u64) {
         self.noted += 1;
         if self.keys.len() < KEYS {
@@ -83,7 +85,7 @@ impl Load {
         }
     }
 
-    /// The key that parts the accesses in about two halves.
+    /// Returns a key that splits the accesses roughly in half, if there is one.
     fn middle(&mut self) -> Option<Bytes> {
         self.keys.sort_unstable();
         let middle = self.keys.get(self.keys.len() / 2)?.clone();
@@ -102,7 +104,7 @@ impl Load {
     }
 }
 
-/// See the module. One per store, shared.
+/// The load statistics of all regions of a store.
 #[derive(Default)]
 pub struct Loads {
     regions: Mutex<BTreeMap<RegionId, Load>>,
@@ -117,11 +119,11 @@ pub struct Reads {
 }
 
 thread_local! {
-    /// Accesses until the next that is noted, and where chance stands. The order of requests must not meet a pattern of ours.
+    /// The number of accesses until the next sample, and the generator state. Random gaps avoid aliasing with request patterns.
     static CHANCE: Cell<(u64, u64)> = const { Cell::new((0, 0x9e37_79b9_7f4a_7c15)) };
 }
 
-/// Some number, if this access is to be noted.
+/// Returns a random number if this access should be sampled.
 fn drawn() -> Option<u64> {
     CHANCE.with(|chance| {
         let (left, mut state) = chance.get();
@@ -162,7 +164,7 @@ impl Loads {
         self.regions.lock().entry(region).or_default().cpu += spent * GAP as u32;
     }
 
-    /// What was read of a region since this was asked.
+    /// Returns the reads of a region since the last call.
     pub fn take_reads(&self, region: RegionId) -> Reads {
         let mut regions = self.regions.lock();
         let Some(load) = regions.get_mut(&region) else {
@@ -174,7 +176,7 @@ impl Loads {
         }
     }
 
-    /// A look after `span`: regions to be divided, each at this key.
+    /// Checks the load of the last `span`. Returns the regions to split, each with its split key.
     pub fn look(&self, span: Duration, limits: &Limits) -> Vec<(RegionId, Bytes)> {
         let mut wanted = Vec::new();
         self.regions.lock().retain(|region, load| {
@@ -196,7 +198,7 @@ impl Loads {
     }
 }
 
-/// Divides busy regions until aborted: `divide` is told of each, with the key.
+/// Checks the load until aborted, and calls `divide` with each region to split and its split key.
 pub async fn watch(loads: Arc<Loads>, limits: Limits, divide: impl Fn(RegionId, Bytes)) {
     let mut looks = tokio::time::interval(LOOK);
     looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -212,7 +214,7 @@ pub async fn watch(loads: Arc<Loads>, limits: Limits, divide: impl Fn(RegionId, 
     }
 }
 
-/// Regions whose accesses are noted.
+/// A wrapper around the regions that samples their accesses.
 pub struct Counted {
     kv: Arc<dyn Kv>,
     loads: Arc<Loads>,
@@ -260,16 +262,16 @@ impl Kv for Counted {
     }
 }
 
-/// A snapshot whose reads are noted. Of transactions one look at the commit records counts, not the locks besides.
+/// A snapshot that samples its reads. Lock lookups are not counted, so that a transactional read is not counted twice.
 struct View {
     inner: SnapshotRef,
     loads: Arc<Loads>,
     is_timed: bool,
-    /// The thread that reads, and how much time it had used when it began.
+    /// The reading thread, and its CPU time at the first read.
     begun: OnceLock<(ThreadId, Duration)>,
 }
 
-/// Whoever is done with a snapshot drops it: what was made of it until then counts too.
+/// Measures CPU time until the snapshot is dropped, so that the processing of the data counts too.
 impl Drop for View {
     fn drop(&mut self) {
         if let Some((thread, begun)) = self.begun.take()
@@ -329,7 +331,7 @@ impl RegionSnapshot for View {
     }
 }
 
-/// A cursor whose pairs are noted.
+/// A cursor that samples the pairs that it returns.
 struct Walk {
     inner: Box<dyn Cursor>,
     region: RegionId,
@@ -398,7 +400,7 @@ mod tests {
         format!("key{number:04}").into_bytes()
     }
 
-    /// Accesses of a second by a region, to keys that `which` tells by number.
+    /// Records one second of reads of a region. `which` maps the number of an access to the number of its key.
     fn second(loads: &Loads, accesses: u64, which: impl Fn(u64) -> u64) {
         for number in 0..accesses {
             loads.note(RegionId(1), &key(which(number)), 100, true);
@@ -414,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_stays_busy_is_divided_in_the_middle() {
+    fn a_region_that_stays_busy_is_split_at_the_median_key() {
         let loads = Loads::default();
         let spread = |number: u64| number * 7 % 1000;
         assert_eq!(after(9, &loads, 20_000, spread), []);
@@ -427,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_moment_begins_anew() {
+    fn an_idle_check_resets_the_busy_count() {
         let loads = Loads::default();
         let spread = |number: u64| number * 7 % 1000;
         assert_eq!(after(9, &loads, 20_000, spread), []);
@@ -436,16 +438,16 @@ mod tests {
         assert_eq!(after(1, &loads, 20_000, spread).len(), 1);
     }
 
-    /// Nine in ten go to one key: wherever it was cut, one side would have nearly all.
+    /// Nine in ten accesses go to one key, so any split would leave nearly all of them on one side.
     #[test]
-    fn one_busy_key_cannot_be_divided() {
+    fn a_single_hot_key_causes_no_split() {
         let loads = Loads::default();
         let one = |number: u64| if number.is_multiple_of(10) { number % 1000 } else { 500 };
         assert_eq!(after(30, &loads, 20_000, one), []);
     }
 
     #[test]
-    fn few_requests_that_take_much_time_make_a_region_busy() {
+    fn a_few_expensive_requests_make_a_region_busy() {
         let loads = Loads::default();
         let hard = |millis: u64| {
             second(&loads, 1_000, |number| number * 7 % 1000);
@@ -458,7 +460,7 @@ mod tests {
         assert_eq!(hard_for(10, 600), 1, "more than half of a core");
     }
 
-    /// Reads one key so often from snapshots of their own, each with work of so many rounds.
+    /// Reads one key `reads` times, each from a new snapshot and followed by `rounds` iterations of CPU work.
     fn work(counted: &Counted, reads: u64, rounds: u64) {
         for _ in 0..reads {
             let reply = Box::new(move |view: Result<SnapshotRef, engine::kv::Error>| {
@@ -471,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_with_a_snapshot_counts_as_the_regions_time() {
+    fn cpu_time_while_holding_a_snapshot_is_charged_to_the_region() {
         let loads = Arc::new(Loads::default());
         let counted = Counted::new(Arc::new(MemKv::whole()), loads.clone());
         let before = thread_time();
@@ -482,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_is_told_once_and_about_right() {
+    fn read_estimates_are_close_and_reported_once() {
         let loads = Arc::new(Loads::default());
         let memory = Arc::new(MemKv::whole());
         let counted = Counted::new(memory, loads.clone());

@@ -71,7 +71,8 @@ fn copy_engine(from: &Path, to: &Path) -> io::Result<()> {
     File::open(to)?.sync_all()
 }
 
-/// Migrates `engine`, which is stored under `dir`, unless it is in the current format. Call it before any other use of the engine.
+/// Migrates `engine`, which is stored under `dir`, unless it is in the current format. Call it before any other use of the
+/// engine.
 pub fn run(engine: &dyn Engine, dir: &Path) -> anyhow::Result<()> {
     if !legacy::needs_migration(engine)? {
         return Ok(());

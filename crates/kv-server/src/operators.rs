@@ -1,4 +1,4 @@
-//! Carries out what the placement driver says of the regions that a store leads.
+//! Executes PD's operators for the regions that a store leads.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,21 +16,21 @@ use tracing::{debug, info};
 use crate::pd_client::{News, OnNews};
 use crate::split::Splitter;
 
-/// How long the change of a region's leader or range waits for its locks to be written.
+/// How long a leader transfer or merge waits for the region's in-memory locks to be persisted.
 const STORE_LOCKS_TIME: Duration = Duration::from_secs(1);
 
-/// A store that runs.
+/// Handles to a running store.
 #[derive(Clone)]
 pub struct Running {
     pub raft: RaftStore,
     pub txn: Arc<Txn>,
 }
 
-/// Empty until the store runs.
+/// Empty until the store has started.
 pub type Started = Arc<OnceLock<Running>>;
 
 impl Running {
-    /// Has the pessimistic locks written that are kept in memory of a region, whose leader or range is about to change: they would be lost.
+    /// Persists a region's in-memory pessimistic locks, which would be lost when its leader or range changes.
     pub async fn store_locks(&self, region: RegionId) {
         if let Some(led) = self.raft.led(region) {
             self.txn.store_locks(&led, MonoTime::now() + STORE_LOCKS_TIME).await;
@@ -38,7 +38,7 @@ impl Running {
     }
 }
 
-/// Does what the placement driver says, once the store runs. Call it on the runtime.
+/// Returns the callback that handles PD's notifications. It ignores them until the store has started. Requires a Tokio runtime.
 pub fn on_news(started: Started, splitter: Arc<OnceLock<Splitter>>) -> OnNews {
     let runtime = Handle::current();
     Arc::new(move |news| {
@@ -75,7 +75,7 @@ fn carry_out(running: &Running, splitter: &Splitter, runtime: &Handle, region: R
         }
         Operator::Remove(peer) => change(vec![one(ConfKind::Remove, peer)]),
         Operator::Split(keys) => {
-            // Of another epoch: what is asked for is told again with the next heartbeat.
+            // Ignore an operator for another epoch. PD sends it again in response to the next heartbeat.
             let led = running.raft.led(region).filter(|led| led.region_epoch == Some(epoch));
             if let Some(led) = led {
                 let region = (*led).clone();
@@ -109,7 +109,7 @@ fn carry_out(running: &Running, splitter: &Splitter, runtime: &Handle, region: R
     }
 }
 
-/// The placement driver says it again as long as it wants it.
+/// Returns a callback that only logs a failure, because PD resends an operator for as long as it is needed.
 fn told(region: RegionId) -> AdminReply {
     Box::new(move |outcome: Result<(), AdminError>| {
         if let Err(error) = outcome {

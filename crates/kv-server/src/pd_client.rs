@@ -1,8 +1,8 @@
-//! A store's link to the placement driver, in the same process or over gRPC: who am I, where are the others, what should I do.
+//! A store's PD client, either in-process or over gRPC.
 //!
-//! [`StorePd`] is asked with a deadline and tries again until then: another member may lead, or the only one restart. Heartbeats of
-//! regions are handed over without waiting; the latest of each region is kept until it can be sent, so what waits is bounded by the
-//! number of regions. What comes back is told through [`OnNews`].
+//! [`StorePd`] retries each request until its deadline, because PD's leader may change or its only member may restart. Region
+//! heartbeats are queued without blocking. Only the latest of each region is kept, so the queue is bounded by the number of
+//! regions. PD's responses to them are delivered through [`OnNews`].
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,7 +17,7 @@ use proto::metapb::{Peer, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
 use tls::Dialer;
 
-/// How long one request to the placement driver may take, with all its tries.
+/// The timeout of a PD request, including all retries.
 const PD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The deadline of a PD request that starts now.
@@ -31,10 +31,10 @@ mod remote;
 #[cfg(test)]
 mod tests;
 
-/// Why the placement driver did not do what a store asked.
+/// Why a PD request failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// No member answered in time; what was asked may have been done.
+    /// No member responded in time. The request may have taken effect.
     #[error("no placement driver responds at {endpoints}: {reason}")]
     Unreachable { endpoints: String, reason: String },
     #[error("placement driver belongs to cluster {found}, not to {wanted}")]
@@ -43,78 +43,79 @@ pub enum Error {
     AlreadyBootstrapped,
     #[error("cluster is not bootstrapped")]
     NotBootstrapped,
-    /// This store was taken out of the cluster for good.
+    /// This store was permanently removed from the cluster.
     #[error("store was removed from the cluster")]
     StoreTombstone,
-    /// The placement driver says no, and would say so again.
+    /// PD rejected the request, and a retry would fail too.
     #[error("placement driver rejected the request: {reason}")]
     Refused { reason: String },
 }
 
-/// What the placement driver tells a store.
+/// A notification from PD to a store.
 #[derive(Clone, Debug, PartialEq)]
 pub enum News {
-    /// For the leader of `region`, as long as its epoch is `epoch`.
+    /// An operator for the leader of `region`, valid only at `epoch`.
     Order {
         region: RegionId,
         epoch: RegionEpoch,
         leader: Peer,
         operator: Operator,
     },
-    /// The placement driver may have forgotten what it was told, or has more to order: heartbeat every region that is led here.
+    /// PD may have lost its region state, or has more operators. The store should send a heartbeat for every region that it
+    /// leads.
     Forgotten,
-    /// It has something to order this region: heartbeat it, if it is led here.
+    /// PD has an operator for this region. The store should send a heartbeat for it if it is the leader.
     Wanted(RegionId),
 }
 
-/// Called on any thread; must not block.
+/// Receives PD's notifications. It may be called on any thread and must not block.
 pub type OnNews = Arc<dyn Fn(News) + Send + Sync>;
 
-/// What a store needs from the placement driver. Async calls try until `deadline`.
+/// The PD operations that a store needs. Async methods retry until `deadline`.
 #[tonic::async_trait]
 pub trait PdLink: Send + Sync + 'static {
     fn cluster(&self) -> ClusterId;
 
     async fn is_bootstrapped(&self, deadline: MonoTime) -> Result<bool, Error>;
 
-    /// Makes the cluster, with first regions that cover all keys in order. `AlreadyBootstrapped` when another store was first, or
-    /// when an answer to this very call was lost.
+    /// Bootstraps the cluster with sorted initial regions that cover all keys. Returns `AlreadyBootstrapped` if another store was
+    /// first, or if this call succeeded but its response was lost.
     async fn bootstrap(&self, store: Store, regions: Vec<Region>, deadline: MonoTime) -> Result<(), Error>;
 
-    /// `count` consecutive ids that nobody else gets; returns the first.
+    /// Allocates `count` consecutive unique ids and returns the first.
     async fn alloc_ids(&self, count: u32, deadline: MonoTime) -> Result<u64, Error>;
 
-    /// Tells this store's address, version and labels; to be done at every start.
+    /// Registers this store's address, version and labels. Call it at every start.
     async fn put_store(&self, store: Store, deadline: MonoTime) -> Result<(), Error>;
 
     async fn store_heartbeat(&self, stats: StoreStats, deadline: MonoTime) -> Result<(), Error>;
 
-    /// A store's address and state, which may be as old as the last [`PdLink::forget_store`] of it.
+    /// Returns a store's address and state. The result is cached until [`PdLink::forget_store`] is called.
     async fn store(&self, id: StoreId, deadline: MonoTime) -> Result<Store, Error>;
 
-    /// All stores that were not removed.
+    /// Returns all stores that have not been removed.
     async fn stores(&self, deadline: MonoTime) -> Result<Vec<Store>, Error>;
 
-    /// A region as the placement driver knows it; `None` if it does not.
+    /// Returns PD's view of a region, or `None` if PD does not know it.
     async fn region(&self, id: RegionId, deadline: MonoTime) -> Result<Option<Region>, Error>;
 
-    /// The store that leads the region of a region key, as far as the placement driver knows.
+    /// Returns the store that, according to PD, leads the region containing the region key `key`.
     async fn leader_of(&self, key: Bytes, deadline: MonoTime) -> Result<Option<StoreId>, Error>;
 
-    /// A timestamp that is given after this call.
+    /// Returns a timestamp that is allocated after this call starts.
     async fn timestamp(&self, deadline: MonoTime) -> Result<Ts, Error>;
 
-    /// Below it, no snapshot is read any more: old versions may be collected.
+    /// Returns the GC safe points. No snapshot below them is read any more, so old versions may be collected.
     async fn gc_safe_point(&self, deadline: MonoTime) -> Result<txn::gc::SafePoints, Error>;
 
-    /// What is known of the store may be wrong: ask again next time.
+    /// Removes a store from the cache, so that the next lookup queries PD.
     fn forget_store(&self, id: StoreId);
 
-    /// Tells of a region that is led here. Never waits.
+    /// Queues a heartbeat for a region that this store leads. Never blocks.
     fn region_heartbeat(&self, info: RegionInfo);
 }
 
-/// See the module.
+/// A PD client that retries requests and caches store addresses.
 pub struct StorePd {
     link: Link,
     cluster: ClusterId,
@@ -122,7 +123,7 @@ pub struct StorePd {
 }
 
 enum Link {
-    /// In this process.
+    /// PD runs in this process.
     Local {
         pd: pd::Handle,
         on_news: OnNews,
@@ -131,7 +132,7 @@ enum Link {
 }
 
 impl StorePd {
-    /// A link to the placement driver of this process.
+    /// Creates a client for the PD member in this process.
     pub fn local(pd: pd::Handle, on_news: OnNews) -> StorePd {
         let listener = Arc::downgrade(&on_news);
         pd.on_heartbeat_requests(Box::new(move |wanted| {
@@ -150,8 +151,8 @@ impl StorePd {
         }
     }
 
-    /// A link over the network. `endpoints` are `host:port` or URLs of some members; the others are found through them. Waits until
-    /// `deadline` for one to answer. Call it on the runtime.
+    /// Connects over the network, waiting until `deadline` for a member to respond. `endpoints` lists some members as `host:port`
+    /// or URLs, and the others are discovered through them. Requires a Tokio runtime.
     pub async fn connect(endpoints: &[String], dialer: &Dialer, on_news: OnNews, deadline: MonoTime) -> Result<StorePd, Error> {
         let remote = Remote::connect(endpoints, dialer, on_news, deadline).await?;
         Ok(StorePd {
@@ -170,7 +171,7 @@ impl StorePd {
     }
 }
 
-/// Each request has its kind of reply.
+/// Panics on a reply whose type does not match the request.
 fn mismatch(reply: Reply) -> ! {
     unreachable!("a reply to another request: {reply:?}")
 }
@@ -274,14 +275,14 @@ impl PdLink for StorePd {
     }
 }
 
-/// Why one try failed.
+/// Why one attempt failed.
 enum Failure {
-    /// Another try may do better.
+    /// A transient failure, which a retry may fix.
     Passing(String),
     Final(Error),
 }
 
-/// Tries until it works, fails for good, or `deadline` has passed; waits ever longer in between. `endpoints` tells who was asked.
+/// Retries with exponential backoff until success, a permanent failure or `deadline`. `endpoints` names the members in the error.
 async fn retry<T, F: Future<Output = Result<T, Failure>>>(
     deadline: MonoTime,
     endpoints: impl Fn() -> String,

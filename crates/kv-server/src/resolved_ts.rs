@@ -3,10 +3,11 @@
 //! It is computed only while a client asks for it, in rounds that leave hibernated regions alone:
 //!
 //! 1. The store gets a timestamp from PD and sends it to every store with which it shares a region.
-//! 2. Each store records it as a read, waits for the async commits in flight below it, and then reports which of these regions it leads
-//!    and how far it has applied them.
-//! 3. A region is idle if one replica leads and all have applied the same index. No newer leader can have acknowledged a prewrite,
-//!    because it would have applied more, and later prewrites commit above the timestamp. The local locks therefore decide.
+//! 2. Each store records it as a read, waits for the async commits in flight below it, and then reports which of these regions it
+//!    leads and how far it has applied them.
+//! 3. A region is idle if one replica leads and all have applied the same index. No newer leader can have acknowledged a
+//!    prewrite, because it would have applied more, and later prewrites commit above the timestamp. The local locks therefore
+//!    decide.
 //! 4. Any other region is awake anyway, and its leader computes the resolved timestamp as for a stale read.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +49,7 @@ const LEADER_REQUESTS_MAX: usize = 16;
 /// What the stores reported, by region id and store id.
 type Reports = BTreeMap<(u64, u64), ReplicaProgress>;
 
-/// One per store.
+/// Computes a store's resolved timestamp.
 pub struct ResolvedTs {
     raft: RaftStore,
     txn: Arc<Txn>,
@@ -118,7 +119,7 @@ impl ResolvedTs {
         self.txn.fence_async_commits(&call(kv::Context::default()), Ts(ts)).await?;
         let raft = self.raft.clone();
         let read = move || {
-            // Before the snapshot, which then includes the first entry of the leader's term.
+            // Read leadership first, so that the snapshot includes the first entry of the leader's term.
             let led: BTreeSet<u64> = raft.led_regions().iter().map(|region| region.id).collect();
             let snapshot = raft.engine().snapshot();
             let progress = |id| {
@@ -164,7 +165,7 @@ impl ResolvedTs {
         Ok(())
     }
 
-    /// Leaves out the stores that do not respond.
+    /// Collects the progress of all replicas, omitting the stores that do not respond.
     async fn collect_reports(&self, replicas: &[(Arc<Region>, SafeTime)], now: Ts) -> Reports {
         let mut by_store: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for (region, _) in replicas {
@@ -221,7 +222,8 @@ fn call(ctx: kv::Context) -> Call {
     }
 }
 
-/// Each region with the resolved timestamp that it has if it is idle. Reading all from one snapshot cannot miss a part of a split.
+/// Returns each region with the resolved timestamp that applies if it is idle. Using one snapshot ensures that no part of a split
+/// is missed.
 fn local_replicas(snapshot: &Arc<dyn Snapshot>, now: Ts, floors: &CommitFloors) -> anyhow::Result<Vec<(Arc<Region>, SafeTime)>> {
     let (start, end) = keys::REGION_LOCAL;
     let mut cursor = snapshot.cursor(Cf::Local, start, end)?;

@@ -1,4 +1,4 @@
-//! Divides regions of this store: by their size, by clients' wish, by the placement driver's.
+//! Splits this store's regions, because of their size or load, or at the request of a client or PD.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
 use crate::service::Splits;
 
-/// Divides regions that a store leads. Clones share it.
+/// Splits regions that a store leads. Cheap to clone.
 #[derive(Clone)]
 pub struct Splitter {
     link: Arc<dyn PdLink>,
@@ -28,7 +28,7 @@ pub struct Splitter {
     runtime: Handle,
 }
 
-/// Why a region was not divided.
+/// Why a split failed.
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(transparent)]
@@ -38,7 +38,7 @@ enum Error {
 }
 
 impl Splitter {
-    /// Call it on the runtime.
+    /// Requires a Tokio runtime.
     pub fn new(link: Arc<dyn PdLink>, started: Started) -> Splitter {
         Splitter {
             link,
@@ -47,7 +47,7 @@ impl Splitter {
         }
     }
 
-    /// Divides in the background; who wants it asks again if nothing comes of it.
+    /// Starts a split in the background. A failure is only logged, because the requester retries.
     pub fn begin(&self, wanted: SplitWanted, why: &'static str) {
         let splitter = self.clone();
         self.runtime.spawn(async move {
@@ -71,7 +71,7 @@ impl Splitter {
             });
     }
 
-    /// All parts, ascending. Keys that are borders already are no reason to refuse.
+    /// Splits a region and returns all resulting regions in key order. Keys that are already boundaries are ignored.
     async fn split(&self, region: Region, keys: Vec<Bytes>, deadline: MonoTime) -> Result<Vec<Region>, Error> {
         let id = RegionId(region.id);
         let running = self
@@ -93,7 +93,7 @@ impl Splitter {
             .raft
             .split(id, epoch, ones, Box::new(move |outcome| drop(answer.send(outcome))));
         let outcome = tokio::time::timeout(deadline.since(MonoTime::now()), answered).await;
-        // Too late, or the store stops: whether it takes place is not known.
+        // After a timeout or a shutdown, the split may or may not take effect.
         outcome
             .map_err(|_| kv::Error::Deadline)
             .and_then(|told| told.map_err(|_| kv::Error::Shutdown))

@@ -1,4 +1,5 @@
-//! Peers that nobody leads, and whom no peer that they know tells whether they are members still: the placement driver knows whom to ask.
+//! Checks whether a leaderless peer is still a member of its region. When the peers that it knows do not respond, PD supplies the
+//! current peers or stores to query.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use tracing::debug;
 use crate::pd_client::deadline;
 use crate::pd_client::{Error, PdLink};
 
-/// Asks for peers of one store.
+/// Sends membership queries for the peers of one store.
 pub struct StalePeers {
     link: Arc<dyn PdLink>,
     transport: Arc<dyn Transport>,
@@ -18,7 +19,7 @@ pub struct StalePeers {
 }
 
 impl StalePeers {
-    /// Call it on the runtime.
+    /// Requires a Tokio runtime.
     pub fn new(link: Arc<dyn PdLink>, transport: Arc<dyn Transport>) -> StalePeers {
         StalePeers {
             link,
@@ -27,7 +28,8 @@ impl StalePeers {
         }
     }
 
-    /// Asks in the background. Who was removed hears it from another store; who hears nothing asks again a little later.
+    /// Sends the query in the background. Another store notifies the peer if it was removed. Without a response, the peer retries
+    /// later.
     pub fn ask(&self, question: RaftMessage) {
         let (link, transport) = (self.link.clone(), self.transport.clone());
         self.runtime.spawn(async move {

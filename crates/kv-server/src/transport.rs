@@ -1,9 +1,12 @@
-//! Messages between stores: a connection to each other store for raft's, gRPC for raft snapshots, all on the port of the store.
+//! The transport between stores. Raft messages use one connection to each other store, and Raft snapshots use gRPC. Both share
+//! the store's port.
 //!
-//! Lossy by design, as raft repairs: a full queue drops the newest message, a broken stream what was queued for it. Nothing here
-//! blocks a raft thread. Messages come from `raftstore` through [`raftstore::Transport`] and go, on the other side, through [`service`] into
-//! that store. With them goes the gc safe point, so that a store which cannot reach the placement driver refuses reads of what its
-//! leaders have collected.
+//! The transport may lose messages, because Raft retransmits. A full queue drops the newest message, and a broken connection
+//! drops its queue. Nothing here blocks a Raft thread. `raftstore` sends through [`raftstore::Transport`], and [`service`]
+//! delivers the messages on the receiving store.
+//!
+//! Messages carry the GC safe point. A store that cannot reach PD therefore still rejects reads of versions that its leaders have
+//! collected.
 
 mod config;
 mod frames;
@@ -35,23 +38,23 @@ pub use self::config::TransportConfig;
 use link::Queue;
 use pace::Pace;
 
-/// Largest message between stores: raft's largest entry with its envelope, or a chunk of a raft snapshot with one large pair.
+/// The maximum message size. It fits the largest Raft entry with its envelope, and a snapshot chunk with one large pair.
 const MESSAGE_MAX: usize = 96 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A peer that gives no sign of life for this long, and as long again, is taken for dead.
+/// The idle time before a keepalive probe. A peer is considered dead after twice this time without a response.
 const KEEPALIVE: Duration = Duration::from_secs(3);
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// Tells where a store listens, `host:port`.
+/// Resolves a store's id to its `host:port`.
 pub type Resolve = Arc<dyn Fn(StoreId) -> BoxFuture<'static, Result<String, String>> + Send + Sync>;
 
-/// The sending half; clones send through the same links.
+/// The sending side of the transport. Clones share the connections.
 #[derive(Clone)]
 pub struct Network(Arc<Inner>);
 
 struct Inner {
-    /// Raft threads are not the runtime's: they start links through it.
+    /// Lets Raft threads, which are outside the runtime, spawn connection tasks.
     runtime: tokio::runtime::Handle,
     cluster: ClusterId,
     safe_point: SafePoint,
@@ -65,7 +68,8 @@ struct Inner {
 }
 
 impl Network {
-    /// For a store of `cluster`; call it on the runtime that shall carry the traffic. `snapshots` holds what raft wants sent.
+    /// Creates the transport for a store of `cluster`. Its tasks run on the current Tokio runtime. `snapshots` holds the Raft
+    /// snapshots to send.
     pub fn new(
         cluster: ClusterId,
         safe_point: SafePoint,
@@ -88,7 +92,7 @@ impl Network {
         }))
     }
 
-    /// Ends all links. What is sent later is dropped.
+    /// Closes all connections. Later messages are dropped.
     pub fn stop(&self) {
         self.0.stop.cancel();
     }
@@ -109,7 +113,7 @@ impl Network {
             .map_err(|why| ConnectError::Unknown { store, why })
     }
 
-    /// For raft messages.
+    /// Opens a connection for Raft messages.
     async fn dial(&self, store: StoreId) -> Result<Box<dyn tls::Stream>, ConnectError> {
         let address = self.resolve(store).await?;
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, self.0.dialer.stream(&address, watch_peer)).await;
@@ -118,7 +122,7 @@ impl Network {
             .map_err(|source| ConnectError::Stream { address, source })
     }
 
-    /// For raft snapshots.
+    /// Opens a gRPC channel for Raft snapshots.
     async fn connect(&self, store: StoreId) -> Result<Channel, ConnectError> {
         let address = self.resolve(store).await?;
         let dialer = &self.0.dialer;
@@ -142,7 +146,7 @@ impl Network {
     }
 }
 
-/// Lets the system end a connection whose peer gives no sign of life.
+/// Enables TCP keepalive, so that the kernel closes a connection to an unresponsive peer.
 fn watch_peer(tcp: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(tcp, true)?;
     sockopt::set_tcp_keepidle(tcp, KEEPALIVE)?;
@@ -156,7 +160,7 @@ impl raftstore::Transport for Network {
         if self.0.stop.is_cancelled() {
             return;
         }
-        // Raft hands over what one round made: mostly for the same one or two stores.
+        // The messages of one Raft round usually go to only one or two stores, so a linear search is enough.
         let mut links: Vec<(StoreId, Arc<Queue>)> = Vec::new();
         for message in messages {
             let Some(to) = message

@@ -1,8 +1,11 @@
-//! Tells an operator's command what this store has of its regions, and lets a replica go on whose fellow voters are lost for good. Has replicas
-//! compared.
+//! The store's side of unsafe recovery and of replica consistency checks. It reports the state of its replicas, lets a replica
+//! continue after the other voters are permanently lost, and computes digests.
 //!
-//! The command decides ([`raftstore::unsafe_recovery::plan`]), as it alone hears of all stores. This store holds it to two things: the placement
-//! driver has removed the stores that are named as lost, so that they can never come back; and without them the region has no majority.
+//! The operator's command makes the plan ([`raftstore::unsafe_recovery::plan`]), because only it has the reports of all stores.
+//! The store checks two conditions before it executes a step:
+//!
+//! - PD has removed the stores that are listed as lost, so they can never return.
+//! - The region has no majority without them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,12 +30,12 @@ use tracing::warn;
 
 use crate::pd_client::{self, PdLink};
 
-/// Regions in one answer: about 300 bytes each.
+/// The maximum number of regions in a response. Each takes about 300 bytes.
 const PAGE: usize = 1000;
-/// How long the placement driver and the region may take.
+/// The timeout for a request to PD or to a region.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The service of one store.
+/// The unsafe recovery service of one store.
 pub struct RescueService {
     raft: RaftStore,
     link: Arc<dyn PdLink>,
@@ -43,7 +46,7 @@ impl RescueService {
         RescueService { raft, link }
     }
 
-    /// The service for a tonic router.
+    /// Returns the gRPC server.
     pub fn into_server(self) -> RescueServer {
         RescueServer::new(self)
     }
@@ -64,7 +67,7 @@ impl RescueService {
         facts.map_err(|error| Status::internal(base::log::chain(&error).to_string()))
     }
 
-    /// Why the order must not be carried out, if it must not.
+    /// Checks the two safety conditions. Returns the reason if the step must not be executed.
     async fn check(&self, request: &GoOnRequest) -> Result<(), String> {
         let lost: BTreeSet<StoreId> = request.lost_stores.iter().copied().map(StoreId).collect();
         for &store in &lost {
@@ -169,7 +172,7 @@ impl Rescue for RescueService {
 }
 
 impl RescueService {
-    /// Returns once the entry that asks for the digest is applied here.
+    /// Proposes the digest entry, and waits until this store has applied it.
     async fn begin_digest(&self, region: RegionId, wanted: digest::Request) -> Result<(), String> {
         let (answer, answered) = oneshot::channel();
         self.raft
@@ -215,7 +218,7 @@ fn to_wire(facts: &Facts) -> RegionFacts {
     }
 }
 
-/// What a store told of a region.
+/// Decodes a store's report of a region.
 pub fn from_wire(store: StoreId, wire: RegionFacts) -> Facts {
     let (state, applied, log) = (
         wire.state.unwrap_or_default(),
@@ -260,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn facts_survive_the_way() {
+    fn facts_round_trip_through_the_wire_format() {
         let position = |index| LogPosition { index, term: 6 };
         let mut facts = Facts {
             store: StoreId(3),

@@ -1,4 +1,4 @@
-//! The link over gRPC: finds the member that leads, asks it, keeps a stream of heartbeats open.
+//! The gRPC client of PD. It finds the leader, sends requests to it and keeps a region heartbeat stream open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,22 +21,23 @@ use tonic::transport::Channel;
 
 use super::{Error, Failure, News, OnNews, PAUSE_MAX, PAUSE_MIN, retry};
 
-/// One try; the caller's deadline bounds all of them together.
+/// The timeout of one attempt. The caller's deadline limits all attempts together.
 const TRY_TIMEOUT: Duration = Duration::from_secs(2);
-/// To ask one endpoint who leads: a dead one must not take the whole time that a change of leaders may.
+/// The timeout for asking one endpoint for the leader. It is short, so that a dead member does not use up the time for a
+/// failover.
 const FIND_TIMEOUT: Duration = Duration::from_millis(700);
-/// A silent connection is asked for a sign of life after the first, and given up after the second as well: a member that leads no more and
-/// cannot say so must not keep the next one from hearing of regions.
+/// The keepalive interval and timeout. They are short, so that an unreachable former leader does not keep region heartbeats from
+/// its successor.
 const PING_EVERY: Duration = Duration::from_secs(1);
 const PING_ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Heartbeats handed to the connection and not yet sent; the rest waits, latest of each region only.
+/// The capacity of the stream's send queue. Further heartbeats wait in a map that keeps only the latest of each region.
 const HEARTBEATS_SENDING: usize = 64;
 
-/// See the module.
+/// A connection to PD that follows its leader.
 pub struct Remote {
     cluster: ClusterId,
     dialer: Dialer,
-    /// URLs of the start. They may be names that outlive all members of that time.
+    /// The configured URLs. They are never dropped, because they may be DNS names that stay valid when all members are replaced.
     given: Vec<String>,
     leader: Mutex<Leader>,
     heartbeats: Arc<Heartbeats>,
@@ -44,13 +45,13 @@ pub struct Remote {
 }
 
 struct Leader {
-    /// Where members are known to be, as URLs.
+    /// The known URLs of the members.
     endpoints: Vec<String>,
-    /// None after a failure: to be found anew.
+    /// `None` after a failure, until the leader is found again.
     client: Option<PdClient<Channel>>,
 }
 
-/// The latest heartbeat of each region that waits to be sent.
+/// The latest unsent heartbeat of each region.
 #[derive(Default)]
 struct Heartbeats {
     waiting: Mutex<BTreeMap<RegionId, RegionInfo>>,
@@ -79,7 +80,7 @@ impl Remote {
             heartbeats,
             sender: Mutex::default(),
         });
-        // The task must not keep the link alive: dropping the link ends it.
+        // The task holds a weak reference, so that dropping the client stops it.
         let task = send_heartbeats(Arc::downgrade(&remote), remote.heartbeats.clone(), on_news);
         *remote.sender.lock() = Some(tokio::spawn(task));
         Ok(remote)
@@ -94,7 +95,7 @@ impl Remote {
         self.heartbeats.filled.notify_one();
     }
 
-    /// One try of a request that stores make.
+    /// Makes one attempt at a request.
     pub async fn ask(&self, request: Request) -> Result<Reply, Failure> {
         let client = self.client().await?;
         if matches!(request, Request::Cluster(ClusterRequest::StoreHeartbeat(_))) {
@@ -105,7 +106,7 @@ impl Remote {
         outcome.map_err(|refusal| self.on_refusal(refusal))
     }
 
-    /// Members come and go while one leads, and those that this store knew may all be on temporary data.
+    /// Refreshes the member list. Membership can change without a leader change, until none of the known members is left.
     async fn learn_members(&self, mut leader: PdClient<Channel>) {
         let told = tokio::time::timeout(FIND_TIMEOUT, leader.get_members(GetMembersRequest::default())).await;
         let Ok(Ok(told)) = told else { return };
@@ -115,7 +116,7 @@ impl Remote {
         }
     }
 
-    /// Where members are known to be, for people.
+    /// Returns the known URLs of the members, for error messages.
     pub fn endpoints(&self) -> String {
         self.leader.lock().endpoints.join(", ")
     }
@@ -128,7 +129,7 @@ impl Remote {
         }
     }
 
-    /// The member that leads, as last known or found now.
+    /// Returns the cached client of the leader, or finds the leader.
     async fn client(&self) -> Result<PdClient<Channel>, Failure> {
         let mut endpoints = {
             let leader = self.leader.lock();
@@ -166,7 +167,7 @@ impl Drop for Remote {
     }
 }
 
-/// Why the member that leads did not do it.
+/// Why a request to the leader failed.
 enum Refusal {
     Header(proto::pdpb::Error),
     Status(Status),
@@ -214,7 +215,7 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
         Request::AllocIds { count } => {
             let count = u32::try_from(count).unwrap_or(u32::MAX);
             let answer = client.alloc_id(AllocIdRequest { header, count }).await?.into_inner();
-            // The wire tells the last id.
+            // The response contains the last id of the range.
             check(answer.header).map(|()| Reply::Ids {
                 first: answer.id + 1 - u64::from(count),
                 count: count.into(),
@@ -291,7 +292,7 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
                 count,
                 ..TsoRequest::default()
             };
-            // Asked too seldom to keep a stream open for it.
+            // Stores need timestamps too rarely to keep a stream open.
             let mut answers = client.tso(tokio_stream::once(request)).await?.into_inner();
             let answer = answers.message().await?;
             let answer = answer.ok_or_else(|| Status::unavailable("the timestamp stream ended"))?;
@@ -333,7 +334,7 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
     }
 }
 
-/// What the wire tells of a store.
+/// Builds a view from the store fields that a response contains.
 fn view(store: Store, stats: Option<StoreStats>) -> StoreView {
     StoreView {
         store,
@@ -350,7 +351,8 @@ struct Found {
     client: PdClient<Channel>,
 }
 
-/// Asks one endpoint after another who leads. Another cluster may have taken an address over: that is final only if it has all of them.
+/// Asks each endpoint in turn for the leader. Another cluster may have reused an address, so a cluster id mismatch is a permanent
+/// failure only if all endpoints have it.
 async fn find_leader(endpoints: &[String], dialer: &Dialer, wanted: Option<ClusterId>) -> Result<Found, Failure> {
     let (mut passing, mut foreign) = (None, None);
     for endpoint in endpoints {
@@ -381,7 +383,7 @@ async fn leader_by(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
         .into_inner();
     let leader = answer.leader.ok_or("PD has no leader")?;
     let mut endpoints: Vec<String> = answer.members.into_iter().flat_map(|member| member.client_urls).collect();
-    // What worked once may work again when advertised addresses do not.
+    // Keep the endpoint that worked, in case the advertised addresses are unreachable.
     endpoints.push(endpoint.to_owned());
     endpoints.sort();
     endpoints.dedup();
@@ -413,7 +415,7 @@ async fn dial(url: &str, dialer: &Dialer) -> Result<PdClient<Channel>, String> {
     Ok(PdClient::new(channel))
 }
 
-/// Keeps a stream of heartbeats open, for as long as the link lives.
+/// Keeps a heartbeat stream open until the client is dropped.
 async fn send_heartbeats(remote: std::sync::Weak<Remote>, heartbeats: Arc<Heartbeats>, on_news: OnNews) {
     let mut pause = PAUSE_MIN;
     loop {
@@ -440,7 +442,7 @@ async fn send_heartbeats(remote: std::sync::Weak<Remote>, heartbeats: Arc<Heartb
     }
 }
 
-/// Sends heartbeats and tells of answers until the stream breaks.
+/// Sends heartbeats and passes the responses to `on_news` until the stream breaks.
 async fn run_stream(mut client: PdClient<Channel>, header: RequestHeader, heartbeats: &Heartbeats, on_news: &OnNews) -> Status {
     let (sender, receiver) = mpsc::channel(HEARTBEATS_SENDING);
     // A new PD leader may know nothing about the regions.
@@ -499,7 +501,7 @@ fn on_answer(answer: RegionHeartbeatResponse, on_news: &OnNews) {
             operator,
         }),
         (None, None) => on_news(News::Wanted(region)),
-        // An order of a later version: to report again would bring it again.
+        // An unknown operator from a newer PD. Another heartbeat would only return it again.
         (None, Some(_)) => {}
     }
 }
@@ -529,9 +531,9 @@ mod tests {
         }
     }
 
-    /// Found by reading: a store knew only the members of the time when it last looked for their leader.
+    /// A store must also learn of membership changes that happen without a leader change.
     #[tokio::test]
-    async fn members_are_learned_with_heartbeats_and_the_given_ones_never_forgotten() {
+    async fn heartbeats_refresh_members_and_configured_endpoints_are_kept() {
         const GONE: &str = "http://127.0.0.1:1";
         let pd = TestPd::start().await;
         must_bootstrap(&mut pd.client().await).await;

@@ -33,7 +33,7 @@ async fn must_hear(news: &mut mpsc::UnboundedReceiver<News>) -> News {
         .expect("the link lives")
 }
 
-/// Both kinds of link to one placement driver.
+/// Returns an in-process client and a gRPC client of the same PD.
 async fn links(pd: &TestPd) -> Vec<(StorePd, mpsc::UnboundedReceiver<News>)> {
     let (on_news, local_news) = news();
     let local = StorePd::local(pd.pd.handle().clone(), on_news);
@@ -46,7 +46,7 @@ async fn links(pd: &TestPd) -> Vec<(StorePd, mpsc::UnboundedReceiver<News>)> {
 }
 
 #[tokio::test]
-async fn a_store_starts_over_either_link() {
+async fn a_store_bootstraps_with_a_local_or_remote_client() {
     for kind in 0..2 {
         let pd = TestPd::start().await;
         let (link, _news) = links(&pd).await.swap_remove(kind);
@@ -89,7 +89,7 @@ async fn a_store_starts_over_either_link() {
 }
 
 #[tokio::test]
-async fn addresses_are_kept_until_forgotten() {
+async fn addresses_are_cached_until_invalidated() {
     let pd = TestPd::start().await;
     must_bootstrap(&mut pd.client().await).await;
     for (link, _news) in links(&pd).await {
@@ -107,7 +107,7 @@ async fn addresses_are_kept_until_forgotten() {
 }
 
 #[tokio::test]
-async fn heartbeats_bring_orders() {
+async fn heartbeat_responses_carry_operators() {
     for kind in 0..2 {
         let pd = TestPd::start().await;
         must_bootstrap(&mut pd.client().await).await;
@@ -138,7 +138,7 @@ async fn heartbeats_bring_orders() {
 }
 
 #[tokio::test]
-async fn a_link_outlives_a_restart_and_is_told_that_all_is_forgotten() {
+async fn client_reconnects_after_a_pd_restart_and_requests_all_heartbeats() {
     let pd = TestPd::start().await;
     must_bootstrap(&mut pd.client().await).await;
     let (on_news, mut news) = news();
@@ -168,7 +168,7 @@ async fn a_link_outlives_a_restart_and_is_told_that_all_is_forgotten() {
 }
 
 #[tokio::test]
-async fn nobody_at_home_is_told_in_time() {
+async fn connecting_to_an_unreachable_pd_fails_by_the_deadline() {
     let (on_news, _news) = news();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let deadline = MonoTime::now() + Duration::from_millis(300);

@@ -8,13 +8,13 @@ use proto::ferrite_read::SafeTsResponse;
 use proto::kvrpcpb::*;
 use storage::error::WireError;
 
-/// An answer that can tell why there is none.
+/// A response that can carry an error.
 pub trait Answer: Default {
-    /// Fills the field that clients look at for such an error. Called at most once, on an empty answer.
+    /// Sets the field that clients check for this kind of error. Called at most once, on an empty response.
     fn fail(&mut self, error: WireError);
 }
 
-/// Answers with a text field `error`.
+/// Responses whose `error` field is a string.
 macro_rules! with_text {
     ($($answer:ty),*) => {$(
         impl Answer for $answer {
@@ -80,7 +80,7 @@ fn error_pair(error: Box<KeyError>) -> Vec<KvPair> {
     }]
 }
 
-/// Where an answer has text only.
+/// Formats a key error for a response whose error field is a string.
 fn text_of(error: KeyError) -> String {
     if error.abort.is_empty() {
         format!("{error:?}")
@@ -100,7 +100,8 @@ fn key_error(error: WireError) -> Result<Box<KeyError>, Box<errorpb::Error>> {
     }
 }
 
-/// Transactional reads of pairs. Older clients do not know the field `error`, so a pair without a key repeats it.
+/// Responses to transactional reads of several pairs. Older clients do not know the `error` field, so a pair without a key
+/// repeats the error.
 macro_rules! with_pairs {
     ($($answer:ty),*) => {$(
         impl Answer for $answer {
@@ -116,7 +117,7 @@ macro_rules! with_pairs {
 
 with_pairs!(BatchGetResponse, ScanResponse);
 
-/// Answers about one transaction, with one error.
+/// Transactional responses with a single key error.
 macro_rules! with_error {
     ($($answer:ty),*) => {$(
         impl Answer for $answer {
@@ -142,7 +143,7 @@ with_error!(
     ResolveLockResponse
 );
 
-/// Answers to other stores, which come again whatever the error is.
+/// Responses to other stores, which retry after any error.
 macro_rules! with_region_error {
     ($($answer:ty),*) => {$(
         impl Answer for $answer {
@@ -163,7 +164,7 @@ macro_rules! with_region_error {
 
 with_region_error!(ReadIndexResponse, SafeTsResponse);
 
-/// Answers with an error for each key.
+/// Responses with a list of key errors.
 macro_rules! with_errors {
     ($($answer:ty),*) => {$(
         impl Answer for $answer {
@@ -187,7 +188,7 @@ with_errors!(
 impl Answer for PhysicalScanLockResponse {
     fn fail(&mut self, error: WireError) {
         self.error = match key_error(error) {
-            // It is not asked of a region.
+            // This request does not address a region, so the response has no region error field.
             Err(error) => error.message,
             Ok(error) => text_of(*error),
         };

@@ -1,14 +1,18 @@
-//! `BatchCommands`: one stream of messages with many commands each, answered by id in any order. Nearly all traffic of Go
-//! clients comes this way.
+//! `BatchCommands`: a stream of messages that each hold many commands. Responses are matched by id and may come in any order.
+//! Nearly all traffic from Go clients uses this RPC.
 //!
-//! A command is polled once where it was read; most reads are answered by that, at the price of a function call. Gets of one region
-//! that follow each other share a snapshot. What has to wait goes to another task, so that its progress never hangs on a client
-//! that does not read its answers: a read to one of its own, as it may have much to do, and so does a write that is alone; other writes all to
-//! one, as they only wait, and end together. Answers that are ready together leave together.
+//! Each command is first polled inline, which completes most reads for the cost of a function call. Consecutive raw gets for one
+//! region share a snapshot. A command that has to wait moves to another task, so that its progress never depends on the client
+//! reading responses:
 //!
-//! At most [`STREAM_COMMANDS_MAX`] commands of a stream are unanswered: beyond, the stream is not read, and HTTP/2 makes the client wait.
-//! Requests for pessimistic locks count by themselves, up to [`STREAM_LOCKS_MAX`], since what they wait for may come behind them. When the client
-//! has sent all, the stream ends with the last answer.
+//! - A read gets its own task, because it may have much work to do. So does a write if no other command is waiting.
+//! - Other writes share one task, because they only wait and tend to complete together.
+//!
+//! Responses that are ready at the same time are sent in one message.
+//!
+//! A stream has at most [`STREAM_COMMANDS_MAX`] commands in flight. At the limit, the server stops reading, and HTTP/2 flow
+//! control blocks the client. Pessimistic lock requests have a separate limit, [`STREAM_LOCKS_MAX`], because the command that
+//! releases a lock may be behind them in the stream. After the client closes its side, the stream ends with the last response.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -36,35 +40,35 @@ use super::envelope::Envelope;
 use super::handlers::Handlers;
 use super::metrics::{BATCH_COMMANDS, BATCH_MESSAGES, BATCH_WAITING};
 
-/// Answers in one message at most.
+/// The maximum number of responses in one message.
 const ANSWERS_MAX: usize = 256;
-/// Longest delay that an empty command may ask for.
+/// The longest delay that an empty command may request.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// The id a command came with, and how it ended. `Err` ends the stream.
+/// A command's id and result. `Err` ends the stream.
 type Outcome = (u64, Result<Answer, Status>);
 
-/// An outcome that waits for the stream, which stands still while its client does not read.
+/// A result that waits to be sent, with its share of the response memory. The stream stalls while the client does not read.
 type Waiting = (Outcome, Share);
 
-/// A command on its way.
+/// A command in flight.
 type Work = BoxFuture<'static, Result<Answer, Status>>;
 
-/// The answers of one stream.
+/// The response side of one stream.
 pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
     handlers: Arc<Handlers>,
-    /// Gone once the client has sent all.
+    /// `None` once the client has closed its side.
     commands: Option<S>,
-    /// Commands read and not started, with the time at which they came.
+    /// Commands that were received but not started. `arrival` is when they were received.
     read: VecDeque<(u64, Option<Request>)>,
     arrival: Arrival,
-    /// Commands that wait in tasks; each has room in the channel.
+    /// The number of commands that wait in other tasks. The channel has capacity for all of them.
     waiting: usize,
-    /// Of them those that ask for pessimistic locks.
+    /// How many of the waiting commands are pessimistic lock requests.
     waiting_locks: usize,
     answered: mpsc::Receiver<Waiting>,
     answer: mpsc::Sender<Waiting>,
-    /// To the task that awaits writes, once there was one. Bounded by `waiting`.
+    /// The queue of the task that awaits writes, created on first use. Bounded by `waiting`.
     writes: Option<mpsc::UnboundedSender<(u64, Work)>>,
     ready: BatchCommandsResponse,
     ready_bytes: usize,
@@ -91,8 +95,8 @@ where
         }
     }
 
-    /// Takes answers of tasks, starts commands, reads on, until a message of answers is full or nothing more can be done now.
-    /// Pending: the stream's end, another message or an answer will wake us.
+    /// Collects results, starts commands and reads messages, until the response message is full or no more progress is possible.
+    /// After `Pending`, a new message, a result or the end of the stream wakes the task.
     fn progress(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         while !self.is_full() {
             if self.waiting > 0
@@ -134,7 +138,7 @@ where
         }
     }
 
-    /// A message came in.
+    /// Queues the commands of a received message.
     fn take(&mut self, message: BatchCommandsRequest) -> Result<(), Status> {
         let BatchCommandsRequest {
             requests, request_ids, ..
@@ -151,7 +155,7 @@ where
         Ok(())
     }
 
-    /// Runs a command as far as it goes now.
+    /// Polls a command once, and moves it to another task if it is still pending.
     fn start(&mut self, cx: &mut Context<'_>, id: u64, command: Option<Request>) -> Result<(), Status> {
         if let Some(Request::RawGet(request)) = command {
             return self.start_gets(cx, id, request);
@@ -165,7 +169,7 @@ where
         self.wait_for(1);
         self.waiting_locks += usize::from(is_lock);
         if has_company {
-            // Its task ends before the stream only with the runtime.
+            // The receiving task ends before the stream only if the runtime shuts down.
             let _sent = self.writes().send((id, work));
         } else {
             let answer = self.answer.clone();
@@ -174,7 +178,7 @@ where
         Ok(())
     }
 
-    /// The same for a get and those that follow it.
+    /// Starts a raw get together with the matching gets that follow it.
     fn start_gets(&mut self, cx: &mut Context<'_>, id: u64, first: RawGetRequest) -> Result<(), Status> {
         let (handlers, arrival) = (self.handlers.clone(), self.arrival);
         let envelope = Envelope::of(first.context.as_deref());
@@ -184,7 +188,7 @@ where
             for fetch in each(ids, done?) {
                 match fetch {
                     Fetch::Ready(outcome) if !self.is_full() => self.collect(outcome)?,
-                    // Large values, and those that need the disk, leave with later messages.
+                    // Values that do not fit, or that need a disk read, are sent in later messages.
                     later => {
                         self.wait_for(1);
                         send_when_ready(&self.answer, later);
@@ -204,7 +208,7 @@ where
         Ok(())
     }
 
-    /// So many commands go on in another task, which tells of them by `answer`.
+    /// Counts commands that continue in another task, which sends their results through `answer`.
     fn wait_for(&mut self, commands: usize) {
         BATCH_WAITING.inc_by(commands as u64);
         self.waiting += commands;
@@ -212,14 +216,14 @@ where
 
     fn writes(&mut self) -> &mpsc::UnboundedSender<(u64, Work)> {
         self.writes.get_or_insert_with(|| {
-            // Bounded by the commands of a stream that may wait.
+            // Bounded by the stream's limit on waiting commands.
             let (writes, begun) = mpsc::unbounded_channel();
             tokio::spawn(inline_wake::at_once(await_writes(begun, self.answer.clone())));
             writes
         })
     }
 
-    /// A get and those read behind it that have its envelope, as many as there is room for.
+    /// Returns `first` and the queued gets directly behind it that have the same envelope, up to the stream's limits.
     fn gets_from(&mut self, envelope: &Envelope, id: u64, first: RawGetRequest) -> (Vec<u64>, Vec<Get>) {
         let room = (ANSWERS_MAX - self.ready.responses.len()).min(STREAM_COMMANDS_MAX + self.waiting_locks - self.waiting);
         let is_alike = |(_, command): &&(u64, Option<Request>)| match command {
@@ -282,7 +286,7 @@ where
 
 fn tell(answer: &mpsc::Sender<Waiting>, outcome: Outcome) {
     let share = Share::of(outcome.1.as_ref().map_or(0, Answer::encoded_len));
-    // The channel has room for every command. It is closed when the client has gone.
+    // The channel has capacity for every command, so sending fails only if the client has disconnected.
     let _sent = answer.try_send((outcome, share));
 }
 
@@ -296,13 +300,13 @@ fn send_when_ready(answer: &mpsc::Sender<Waiting>, fetch: Fetch<Outcome>) {
     }
 }
 
-/// Whether all that is left to do for it, once it was polled, is as a rule to wait for a raft entry.
+/// Whether the command usually only waits for a Raft entry after its first poll.
 fn is_plain_write(command: &Request) -> bool {
     use Request::*;
     matches!(command, RawPut(_) | RawDelete(_) | Prewrite(_) | Commit(_) | ResolveLock(_))
 }
 
-/// Until the stream is gone and all of them have ended.
+/// Drives writes until the stream is dropped and all of them have completed.
 fn await_writes(begun: mpsc::UnboundedReceiver<(u64, Work)>, answer: mpsc::Sender<Waiting>) -> impl Future<Output = ()> + Send {
     let writes = UnboundedReceiverStream::new(begun).map(|(id, work)| work.map(move |done| (id, done)));
     writes.buffer_unordered(STREAM_COMMANDS_MAX).for_each(move |outcome| {
@@ -311,7 +315,7 @@ fn await_writes(begun: mpsc::UnboundedReceiver<(u64, Work)>, answer: mpsc::Sende
     })
 }
 
-/// The answers of gets that ran together, each with its id.
+/// Pairs the responses to a batch of gets with their ids.
 fn each(ids: Vec<u64>, answers: Vec<Fetch<RawGetResponse>>) -> impl Iterator<Item = Fetch<Outcome>> {
     let answer = |response| {
         let cmd = Some(Response::RawGet(response));
@@ -320,7 +324,8 @@ fn each(ids: Vec<u64>, answers: Vec<Fetch<RawGetResponse>>) -> impl Iterator<Ite
     std::iter::zip(ids, answers).map(move |(id, fetch)| fetch.map(move |response| (id, answer(response))))
 }
 
-/// Runs one command. A future for each kind: one for all would be as large as the largest, and copied as such.
+/// Returns the future that runs a command. Each kind has its own future type, because a common one would be as large as the
+/// largest and expensive to move.
 fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> Work {
     macro_rules! handle {
         ($command:ident, $handler:ident, $request:ident) => {

@@ -21,7 +21,7 @@ use super::answer::Answer;
 use super::handlers::Handlers;
 use super::{Arrival, Rpc};
 
-/// Tasks for other regions that one request may carry. TiDB sends the unanswered ones again by themselves.
+/// The maximum number of tasks for other regions that one request runs. TiDB resends the unanswered ones individually.
 const BATCHED_TASKS_MAX: usize = 64;
 
 /// What the regions of one request have in common.
@@ -98,7 +98,7 @@ impl Handlers {
         let work = |call: Call| async move {
             let bounds: Vec<_> = ranges.iter().map(|range| (&range.start, &range.end)).collect();
             let (call, bounds, options, ranges) = (&call, &bounds, &options, &ranges);
-            // The size of the response is known only at the end. If it does not fit the budget, the job runs again in its turn.
+            // The size of the response is known only at the end. If it exceeds the budget, the job queues and runs again.
             let respond = |room: fn() -> ResponseQuota| async move {
                 let mut task = Task {
                     payload: payload.clone(),

@@ -1,4 +1,4 @@
-//! [`Envelope`]: the few fields of a request's context that a store heeds.
+//! [`Envelope`]: the fields of a request's context that a store uses.
 
 use base::{ClusterId, PeerId, RegionId};
 use engine::kv;
@@ -8,11 +8,11 @@ use storage::call::Call;
 
 use super::Arrival;
 
-/// Requests with equal ones mean the same region in the same way, whatever else their contexts tell of who asks and why.
+/// Requests with equal envelopes address the same region with the same options, even if other fields of their contexts differ.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Envelope {
     pub ctx: kv::Context,
-    /// Zero: whichever.
+    /// The target store id. Zero matches any store.
     pub store: u64,
     version: i32,
     stale: bool,
@@ -40,7 +40,7 @@ impl Envelope {
         }
     }
 
-    /// As the layers below take it.
+    /// Converts the envelope to the storage layer's call context.
     pub(super) fn into_call(self, arrival: Arrival) -> Call {
         Call {
             ctx: self.ctx,

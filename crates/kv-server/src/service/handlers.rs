@@ -1,4 +1,4 @@
-//! What each RPC does, unary or batched: its request's fields in, its answer's fields out.
+//! RPC handlers, shared by unary calls and `BatchCommands`. They translate between protobuf messages and the storage layer.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::envelope::Envelope;
 use super::metrics::{REFUSED, Timed, count_error};
 use super::{Arrival, Identity, Rpc, Splits};
 
-/// Runs requests. Every method answers `Err` only for what ends the call or the stream; other failures are in the answer.
+/// Runs requests. A method returns `Err` only for a failure that ends the call or the stream. Other failures are in the response.
 pub struct Handlers {
     pub(super) raw: Arc<Raw>,
     pub(super) txn: Arc<Txn>,
@@ -30,7 +30,7 @@ pub struct Handlers {
     identity: Identity,
     admission: Admission,
     api: ApiVersion,
-    /// Not there where regions cannot be divided.
+    /// Absent if the server cannot split regions.
     pub(super) splits: Option<Arc<dyn Splits>>,
     /// Absent without Raft.
     pub(super) resolved_ts: Option<Arc<crate::resolved_ts::ResolvedTs>>,
@@ -56,7 +56,7 @@ impl Handlers {
         self.run(Rpc::RawGet, context, arrival, work, fill_get).await
     }
 
-    /// Gets with one envelope that came together; each has its own answer, in their order.
+    /// Runs a batch of gets that share an envelope. Returns one response per get, in order.
     pub async fn raw_gets(
         &self,
         envelope: Envelope,
@@ -102,7 +102,7 @@ impl Handlers {
     }
 
     pub async fn raw_put(&self, request: RawPutRequest, arrival: Arrival) -> Result<RawPutResponse, Status> {
-        // Every write keeps out of the way of compare-and-swaps, so `for_cas` changes nothing.
+        // Every write is serialized with compare-and-swap operations, so `for_cas` has no effect.
         let RawPutRequest {
             context,
             key,
@@ -116,7 +116,7 @@ impl Handlers {
     }
 
     pub async fn raw_batch_put(&self, request: RawBatchPutRequest, arrival: Arrival) -> Result<RawBatchPutResponse, Status> {
-        #[allow(deprecated)] // old clients still send the one time to live for all
+        #[allow(deprecated)] // Old clients still send one TTL for all pairs.
         let RawBatchPutRequest {
             context,
             pairs,
@@ -256,7 +256,7 @@ impl Handlers {
             ttl,
         };
         let work = |mut call: Call| async move {
-            // Another copy may not have the value that is to be replaced.
+            // A follower may not have the latest value.
             call.ctx.replica_read = false;
             self.raw.compare_and_swap(&call, &cf, swap).await
         };
@@ -359,7 +359,7 @@ impl Handlers {
         })
     }
 
-    /// Runs `work` for one request, when it is meant for this store and a place is free, and keeps the time.
+    /// Checks that a request is addressed to this store, waits for admission, runs `work` and records the latency.
     pub(super) async fn run<A: Answer, T, E: Into<WireError>>(
         &self,
         rpc: Rpc,
@@ -411,7 +411,7 @@ impl Handlers {
         places: usize,
         work: impl AsyncFnOnce(Call) -> Result<T, E>,
     ) -> Result<T, WireError> {
-        // Nothing is tried yet: these are failures of a read, after which clients may try again.
+        // Nothing has been written yet, so report these as read failures, which clients may retry.
         let refuse = |source| Err(error::of_region(source, Act::Read));
         let (wanted, actual) = (envelope.store, self.identity.store.0);
         if wanted != 0 && wanted != actual {
@@ -426,7 +426,8 @@ impl Handlers {
         work(envelope.into_call(arrival)).await.map_err(Into::into)
     }
 
-    /// A client of another cluster is told so outside of the answer: it must not look for the region again.
+    /// Rejects a request for another cluster with a gRPC status. A region error would make the client reload the region and
+    /// retry.
     fn check_cluster(&self, envelope: &Envelope) -> Result<(), Status> {
         let (wanted, actual) = (envelope.ctx.cluster, self.identity.cluster);
         if !wanted.is_some() || wanted == actual {
@@ -455,5 +456,5 @@ fn fill_get(answer: &mut RawGetResponse, value: Option<Bytes>) {
     }
 }
 
-/// For answers that tell nothing but success.
+/// The `fill` function for responses without a payload.
 fn done<A>(_: &mut A, (): ()) {}

@@ -24,7 +24,7 @@ use super::envelope::Envelope;
 use super::{Arrival, Identity};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
-/// For callers that set no timeout. A store applies ingest commands one at a time, so they can queue for long.
+/// The default for callers that set no timeout. A store applies ingest commands one at a time, so they can queue for a long time.
 const INGEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone)]

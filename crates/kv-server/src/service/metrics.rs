@@ -1,4 +1,4 @@
-//! What the service tells of itself.
+//! Metrics of the `Tikv` service.
 
 use std::sync::LazyLock;
 
@@ -22,7 +22,7 @@ static SECONDS: LazyLock<[Histogram; Rpc::NAMES.len()]> = LazyLock::new(|| {
 
 pub static IN_FLIGHT: LazyLock<IntGauge> = LazyLock::new(|| gauge("ferrite_server_requests_in_flight", "Requests in flight."));
 
-/// Labels: `queue` (no place came free), `cluster` (meant for another cluster).
+/// Labels: `queue` (timed out waiting for admission), `cluster` (addressed to another cluster).
 pub static REFUSED: LazyLock<IntCounterVec> = LazyLock::new(|| {
     counters(
         "ferrite_server_requests_refused_total",
@@ -83,7 +83,7 @@ impl Timed {
         Timed::several(rpc, began, 1)
     }
 
-    /// Requests that run together.
+    /// Starts timing a batch of requests that run together.
     pub fn several(rpc: Rpc, began: MonoTime, requests: usize) -> Timed {
         IN_FLIGHT.add(requests as i64);
         Timed {

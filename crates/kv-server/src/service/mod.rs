@@ -1,10 +1,12 @@
-//! The service `tikvpb.Tikv`: what clients ask of a store, one by one or through `BatchCommands`.
+//! The `tikvpb.Tikv` service, which serves clients' requests as unary calls or through `BatchCommands`.
 //!
-//! A request comes from tonic, gets a deadline and a place among those in flight, and goes to [`storage::raw`] or [`storage::txn`]; its
-//! outcome becomes the answer's fields or a wire error ([`storage::error`]). No task is spawned for a unary request, nor for a command of
-//! a batch that is answered at once. Unary and batched requests run the same `handlers`. RPCs that are not served answer
-//! UNIMPLEMENTED, on which clients fall back.
-//! Invariant: an answer has either a region error or another one, except where `answer` repeats the other one as a region error.
+//! Each request gets a deadline, passes admission control, and goes to [`storage::raw`] or [`storage::txn`]. The result becomes
+//! the fields of the response or a wire error ([`storage::error`]). Unary and batched requests run the same `handlers`. No task
+//! is spawned for a unary request, or for a batched command that completes immediately. Unsupported RPCs return UNIMPLEMENTED,
+//! which makes clients fall back to other RPCs.
+//!
+//! Invariant: a response never has both a region error and another error, except where `answer` repeats the other error as a
+//! region error.
 
 mod answer;
 mod batch_commands;
@@ -43,16 +45,16 @@ use batch_commands::BatchCommands;
 use handlers::Handlers;
 pub use import::ImportService;
 
-/// Which store this is; requests meant for another one are refused.
+/// Identifies this store. Requests for another store or cluster are rejected.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
     pub cluster: ClusterId,
     pub store: StoreId,
 }
 
-/// Divides regions of this store, for `SplitRegion`.
+/// Splits this store's regions, for `SplitRegion`.
 pub trait Splits: Send + Sync {
-    /// Divides the context's region at these region keys; all parts, ascending.
+    /// Splits the context's region at these region keys. Returns all resulting regions in key order.
     fn split(&self, ctx: kv::Context, keys: Vec<Bytes>, deadline: MonoTime) -> BoxFuture<'_, Result<Vec<Region>, kv::Error>>;
 }
 
@@ -62,18 +64,18 @@ pub struct TikvService {
     handlers: Arc<Handlers>,
 }
 
-/// When requests came, and how long their caller waits.
+/// The arrival time and timeout of a request.
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
     now: MonoTime,
     wall: WallTime,
     timeout: Option<Duration>,
-    /// Through `BatchCommands`.
+    /// Whether the request came through `BatchCommands`.
     batched: bool,
 }
 
 impl Arrival {
-    /// Reads both clocks, once for all that came together.
+    /// Reads both clocks. Requests that arrive together share one reading.
     fn read(timeout: Option<Duration>) -> Arrival {
         Arrival {
             now: MonoTime::now(),
@@ -83,7 +85,7 @@ impl Arrival {
         }
     }
 
-    /// Of commands of a batch, which have no header of their own.
+    /// Returns the arrival of batched commands, which have no timeout header of their own.
     fn of_batch() -> Arrival {
         Arrival {
             batched: true,
@@ -93,12 +95,13 @@ impl Arrival {
 }
 
 impl TikvService {
-    /// `kv` are the regions of this store, `txn` the transactions on them, `api` how data lies in them.
+    /// Creates the service. `kv` gives access to the store's regions, `txn` runs transactions on them, and `api` selects the data
+    /// encoding.
     pub fn new(kv: Arc<dyn Kv>, txn: Arc<Txn>, identity: Identity, api: ApiVersion) -> TikvService {
         TikvService::with_admission(kv, txn, identity, api, Admission::default())
     }
 
-    /// Raw access as this service has it, with its latches.
+    /// Returns the service's raw API, so that other users share its latches.
     pub fn raw(&self) -> Arc<Raw> {
         self.handlers.raw.clone()
     }
@@ -110,7 +113,7 @@ impl TikvService {
         self
     }
 
-    /// Lets clients divide regions.
+    /// Enables the `SplitRegion` RPC.
     pub fn with_splits(mut self, splits: Arc<dyn Splits>) -> TikvService {
         let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
         handlers.splits = Some(splits);
@@ -132,25 +135,25 @@ impl TikvService {
         }
     }
 
-    /// What other stores of the cluster ask.
+    /// Returns the internal service that other stores call.
     pub fn replica_reads(&self) -> ReplicaReadsServer {
         ReplicaReadsServer::new(self.clone())
     }
 
-    /// The service for a listener, with its limits on messages set.
+    /// Returns the gRPC server, with its message size limits set.
     pub fn into_server(self) -> TikvServer {
         TikvServer::new(self)
             .max_decoding_message_size(listen::MESSAGE_MAX)
-            // Go clients join up to 128 requests, whatever their size, and all would fail with the message.
+            // Go clients batch up to 128 requests of any size. Rejecting the message would fail all of them.
             .max_joined_message_size(JOINED_MAX)
             .max_encoding_message_size(usize::MAX)
     }
 }
 
-/// The service's methods, each by the handler of its name, and what their time is kept under.
+/// Generates the service's methods, which each call the handler of the same name, and their labels in the latency metric.
 macro_rules! serve {
     ($($rpc:ident $variant:ident($request:ty) -> $response:ty;)*) => {
-        /// The RPCs that are served; a closed set, so that their histograms are found without a look-up.
+        /// The supported RPCs. The discriminant indexes the latency histograms, which avoids a lookup by label.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Rpc {
             $($variant,)*
@@ -179,10 +182,10 @@ macro_rules! serve {
     };
 }
 
-/// Longest message of a `BatchCommands` stream, of clients that do not compress.
+/// The maximum size of an uncompressed `BatchCommands` message.
 const JOINED_MAX: usize = 32 * listen::MESSAGE_MAX;
 
-/// What stores ask each other for reads away from the leader.
+/// The RPCs between stores that support follower reads and stale reads.
 #[async_trait]
 impl ReplicaReads for TikvService {
     async fn progress(&self, request: Request<ProgressRequest>) -> Result<Response<ProgressResponse>, Status> {

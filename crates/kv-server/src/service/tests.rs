@@ -1,4 +1,4 @@
-//! The service over regions in memory: every RPC of every API version, unary and batched.
+//! Tests of the service on in-memory regions, for every RPC and API version, both unary and batched.
 
 mod batch;
 mod errors;
@@ -37,7 +37,7 @@ const CLUSTER: u64 = 42;
 const STORE: u64 = 1;
 const ALL: [ApiVersion; 3] = [V1, V1Ttl, V2];
 
-/// One store with one region over all keys.
+/// A store, by default with one region that covers all keys.
 struct Fixture {
     api: ApiVersion,
     kv: Arc<MemKv>,
@@ -58,7 +58,7 @@ impl Fixture {
         }
     }
 
-    /// What a well-meaning client sends for region `id`.
+    /// Returns a valid context for region `id`.
     fn context_of(&self, id: u64) -> Context {
         Context {
             region_id: id,
@@ -119,7 +119,7 @@ impl Fixture {
         assert_eq!(answer, Answer::RawDelete(RawDeleteResponse::default()), "delete {name}");
     }
 
-    /// Names and values of `[from, to)`.
+    /// Returns the key names and values in `[from, to)`.
     async fn scan(&self, from: &str, to: &str, limit: u32) -> Vec<(String, String)> {
         let (start_key, end_key) = (self.key(from), self.key(to));
         let request = RawScanRequest {
@@ -146,7 +146,7 @@ impl Fixture {
         pairs.into_iter().map(name).collect()
     }
 
-    /// The answer to a request on its own.
+    /// Sends a request as a unary call.
     async fn unary(&self, request: Request) -> Answer {
         self.try_unary(request).await.expect("the call ends well")
     }
@@ -155,7 +155,7 @@ impl Fixture {
         unary(&self.service, request).await
     }
 
-    /// The answer to the same request in a batch, after checking that it comes with its id.
+    /// Sends a request in a batch, and checks that the response has its id.
     async fn batched(&self, request: Request) -> Answer {
         let mut answers = batched(&self.service, vec![vec![(7, request)]]).await;
         let (id, answer) = answers.pop().expect("an answer");
@@ -168,7 +168,7 @@ fn service(kv: Arc<dyn Kv>, api: ApiVersion) -> TikvService {
     service_on(kv, Arc::new(MemEngine::new()), api)
 }
 
-/// `engine` is under `kv`.
+/// `engine` must be the engine behind `kv`.
 fn service_on(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> TikvService {
     let identity = Identity {
         cluster: ClusterId(CLUSTER),
@@ -177,7 +177,7 @@ fn service_on(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> Tikv
     TikvService::new(kv.clone(), transactions(kv, engine, api), identity, api)
 }
 
-/// What a TSO gives in these tests, at first.
+/// The first timestamp that the TSO returns in these tests.
 const TSO: u64 = 1000;
 
 fn transactions(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> Arc<Txn> {
@@ -200,14 +200,14 @@ fn transactions(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> Ar
         detectors: Arc::new(Here),
         leaders: Arc::new(storage::txn::replica::NoLeaders),
         scheduler: ::txn::scheduler::Config {
-            // Who waits for a lock gets it in time, however busy the machine is.
+            // Long enough that a waiter gets its lock even on a loaded machine.
             lock_wait_max: Duration::from_secs(20),
             ..Default::default()
         },
     }))
 }
 
-/// A context for region 1 of a store of version `api`, as clients mark it.
+/// Returns the context that a client sends for region 1 of a store with version `api`.
 fn context(api: ApiVersion) -> Context {
     Context {
         region_id: 1,
@@ -218,7 +218,7 @@ fn context(api: ApiVersion) -> Context {
     }
 }
 
-/// A key as a client of version `api` sends it: of V2 with mode and keyspace 1.
+/// Returns a key as a client of version `api` sends it. V2 keys get the mode prefix and keyspace 1.
 fn key(api: ApiVersion, name: &str) -> Bytes {
     if api == V2 {
         Bytes::from([b"r\0\0\x01", name.as_bytes()].concat())
@@ -272,7 +272,7 @@ async fn unary(service: &TikvService, request: Request) -> Result<Answer, Status
 
 type Messages = Vec<Vec<(u64, Request)>>;
 
-/// A message of a batch stream.
+/// Builds a `BatchCommands` message.
 fn message(commands: Vec<(u64, Request)>) -> BatchCommandsRequest {
     let (request_ids, commands): (Vec<u64>, Vec<Request>) = commands.into_iter().unzip();
     let requests = commands
@@ -282,7 +282,7 @@ fn message(commands: Vec<(u64, Request)>) -> BatchCommandsRequest {
     BatchCommandsRequest { requests, request_ids }
 }
 
-/// The answers to a stream of `messages`, in the order in which they came.
+/// Sends `messages` on one stream, and returns the responses in arrival order.
 async fn batched(service: &TikvService, messages: Messages) -> Vec<(u64, Option<Answer>)> {
     let stream = futures::stream::iter(messages.into_iter().map(|commands| Ok(message(commands))));
     let answers = BatchCommands::new(service.handlers.clone(), stream);
@@ -300,12 +300,12 @@ async fn batched(service: &TikvService, messages: Messages) -> Vec<(u64, Option<
 
 type Held = Arc<Mutex<VecDeque<Box<dyn FnOnce() + Send>>>>;
 
-/// Regions in memory whose answers wait until they are let go. What was asked takes place at once.
+/// In-memory regions that execute requests immediately, but hold the replies until they are released.
 struct SlowKv {
     kv: MemKv,
     held: Held,
     hold_reads: bool,
-    /// In which terms the writes may take place; zero: in any.
+    /// The term that each write required. Zero means any term.
     terms: Mutex<Vec<u64>>,
 }
 
@@ -323,7 +323,7 @@ impl SlowKv {
         self.held.lock().len()
     }
 
-    /// Gives one answer: the oldest that waits.
+    /// Releases the oldest held reply.
     fn release(&self) {
         let answer = self.held.lock().pop_front().expect("an answer waits");
         answer();

@@ -1,4 +1,4 @@
-//! What each RPC of transactions does, unary or batched: its request's fields in, its answer's fields out.
+//! Handlers of the transactional RPCs, shared by unary calls and `BatchCommands`.
 
 use base::Ts;
 use bytes::Bytes;
@@ -123,7 +123,7 @@ impl Handlers {
         self.transact(Rpc::KvBufferBatchGet, context, arrival, work).await
     }
 
-    /// Lets the resolved timestamp pass the locks of long transactions. Readers and writers still ask the primary key.
+    /// Lets the resolved timestamp advance past the locks of long transactions. Readers and writers still check the primary key.
     pub async fn broadcast_txn_status(
         &self,
         request: BroadcastTxnStatusRequest,
@@ -161,7 +161,7 @@ impl Handlers {
                 current_ts: Ts(current_ts),
             };
             match self.txn.run(&call, command).await {
-                // What the client asked to undo, and must now do.
+                // The transaction has already committed, so the client must commit the lock instead of rolling it back.
                 Err(Error::Txn(TxnError::Committed { commit_ts, .. })) => Ok(CleanupResponse {
                     commit_version: commit_ts.0,
                     ..Default::default()
@@ -355,7 +355,7 @@ impl Handlers {
         self.transact(Rpc::PhysicalScanLock, context, arrival, work).await
     }
 
-    /// What a replica asks before it reads.
+    /// Returns the index that a follower must apply before it serves a read.
     pub async fn read_index(&self, request: ReadIndexRequest, arrival: Arrival) -> Result<ReadIndexResponse, Status> {
         let ReadIndexRequest {
             mut context,
@@ -381,7 +381,7 @@ impl Handlers {
         self.transact(Rpc::ReadIndex, context, arrival, work).await
     }
 
-    /// What a replica asks for stale reads.
+    /// Returns the region's resolved timestamp to a replica that serves stale reads.
     pub async fn safe_ts(&self, request: SafeTsRequest, arrival: Arrival) -> Result<SafeTsResponse, Status> {
         let context = Context {
             region_id: request.region_id,
@@ -481,7 +481,7 @@ impl Handlers {
         self.run(rpc, context, arrival, work, |answer, made| *answer = made).await
     }
 
-    /// Runs `work`, which makes the answer, where the region is led.
+    /// Runs `work`, which builds the response, and requires this store to be the region's leader.
     async fn transact<A: Answer>(
         &self,
         rpc: Rpc,
@@ -496,7 +496,7 @@ impl Handlers {
     }
 }
 
-/// For answers that tell nothing but success.
+/// Builds a response without a payload.
 fn done<A: Answer>(_: Output) -> TxnResult<A> {
     Ok(A::default())
 }

@@ -1,5 +1,6 @@
-//! How raft messages lie on their connection: [`PREFACE`], then frames of four bytes of length (big-endian) and a `RaftBatch`. A receiver that
-//! refuses one says why, in a frame of text, and closes. HTTP/2 would do the same for several times the work.
+//! The framing of Raft messages. A connection starts with [`PREFACE`]. Each frame is a 4-byte big-endian length and a
+//! `RaftBatch`. A receiver that rejects a frame sends the reason in a text frame and closes the connection. HTTP/2 would cost
+//! several times as much CPU time.
 
 use bytes::{BufMut as _, BytesMut};
 use prost::Message as _;
@@ -8,10 +9,10 @@ use tokio_util::codec::LengthDelimitedCodec;
 
 use super::MESSAGE_MAX;
 
-/// What a connection begins with; no request of HTTP begins with a small letter.
+/// The first bytes of a connection. They distinguish it from HTTP, whose requests never start with a lowercase letter.
 pub const PREFACE: &[u8; 8] = b"ferraft1";
 
-/// Reads frames.
+/// Returns the codec that reads frames.
 pub fn codec() -> LengthDelimitedCodec {
     LengthDelimitedCodec::builder().max_frame_length(MESSAGE_MAX).new_codec()
 }

@@ -1,5 +1,7 @@
-//! The connection to one other store: a bounded queue of messages, which whoever brings one sends itself, and a task that connects and
-//! sends what there was no room for.
+//! The connection to one other store, with a bounded message queue.
+//!
+//! The thread that queues a message also writes it to the socket, if it can do so without blocking. A background task connects,
+//! and writes whatever remains.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,22 +23,22 @@ use txn::gc::SafePoint;
 
 use super::{Network, frames, metrics};
 
-/// Bytes of entries that wait for one store, whatever their number.
+/// The maximum bytes of entries queued for one store.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// A batch is closed once it holds this much: large enough to spread the cost of a frame, small enough to be decoded quickly.
+/// The target size of a batch: large enough to amortize the cost of a frame, and small enough to decode quickly.
 const BATCH_BYTES: usize = 512 << 10;
 const BATCH_MESSAGES: usize = 256;
-/// Waits between attempts to connect, doubling. The longest is what a store that came back waits at worst.
+/// The bounds of the exponential backoff between connection attempts. The maximum limits how long a restarted store waits.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(800);
 
-/// Messages that wait for the connection. Bounded by number and by bytes; when full, the newest is dropped.
+/// Messages that wait to be sent. Bounded by count and by bytes. A full queue drops the newest message.
 pub struct Queue {
     messages_max: usize,
     waiting: Mutex<Waiting>,
-    /// While there is a connection. Held only for as long as it takes what is written.
+    /// Present while connected. The lock is held only for nonblocking writes.
     out: Mutex<Option<Out>>,
-    /// Something waits that the task must see to.
+    /// Notifies the background task that it has work to do.
     left_over: Notify,
 }
 
@@ -64,11 +66,11 @@ impl Queue {
         }
     }
 
-    /// Leaves it for [`Queue::send`].
+    /// Queues a message for [`Queue::send`].
     pub fn push(&self, message: RaftMessage) {
         let bytes = bytes_of(&message);
         let mut waiting = self.waiting.lock();
-        // A message larger than the bound passes an empty queue.
+        // An empty queue accepts even a message that exceeds the byte limit.
         let full = waiting.messages.len() >= self.messages_max || (waiting.bytes > 0 && waiting.bytes + bytes > QUEUE_BYTES_MAX);
         if full {
             drop(waiting);
@@ -85,7 +87,7 @@ impl Queue {
         self.waiting.lock().messages.is_empty()
     }
 
-    /// Takes what is sent together, in order.
+    /// Removes the next batch from the queue, in order.
     pub fn take(&self) -> Vec<RaftMessage> {
         let mut waiting = self.waiting.lock();
         let mut batch = Vec::with_capacity(waiting.messages.len().min(BATCH_MESSAGES));
@@ -102,14 +104,14 @@ impl Queue {
         batch
     }
 
-    /// Sends a batch at once, without waiting: another thread would have to be woken for it, which costs more than to send. What is left is
-    /// the task's.
+    /// Writes one batch on the calling thread without blocking, which is cheaper than waking another thread. The background task
+    /// sends the rest.
     pub fn send(&self) {
-        // Who holds it looks again when it lets go.
+        // The holder of the lock checks the queue again after it unlocks.
         let Some(mut out) = self.out.try_lock() else { return };
         let sent = match &mut *out {
             Some(out) => {
-                // A connection wakes one who waits for it: the task.
+                // The socket keeps only one waker, which must be the background task's.
                 let task = out.task.clone();
                 out.poll_batch(&mut Context::from_waker(&task), self)
             }
@@ -126,10 +128,10 @@ impl Queue {
         self.out.lock().as_ref().is_none_or(|out| out.is_idle)
     }
 
-    /// Sends all that waits, and what comes, until the connection breaks.
+    /// Sends queued and future messages until the connection breaks.
     async fn keep_sending(&self) -> io::Error {
         loop {
-            // In this order: what came while the connection was looked at is seen, as its sender relies on.
+            // Check the queue last. A sender that found the connection locked relies on this check to see its message.
             while !self.is_idle() || !self.is_empty() {
                 let batch = std::future::poll_fn(|cx| match &mut *self.out.lock() {
                     Some(out) => {
@@ -146,7 +148,7 @@ impl Queue {
         }
     }
 
-    /// Forgets what waits: it was for a connection that broke, and raft has newer things to say.
+    /// Drops the connection and the queued messages. After a reconnect, Raft sends newer ones.
     fn clear(&self) {
         *self.out.lock() = None;
         let dropped = std::mem::take(&mut *self.waiting.lock()).messages.len();
@@ -162,16 +164,16 @@ struct Out {
     /// The version of the safe points that this connection carried last.
     safe_point_sent: u64,
     connection: WriteHalf<Box<dyn tls::Stream>>,
-    /// Not taken by the connection yet.
+    /// Encoded bytes that have not been written yet.
     bytes: BytesMut,
-    /// Whether all of it has left.
+    /// Whether everything has been written and flushed.
     is_idle: bool,
     /// Wakes the connection's task.
     task: Waker,
 }
 
 impl Out {
-    /// Sends what is left of the last batch, then the next one.
+    /// Finishes writing the previous batch, then writes the next one.
     fn poll_batch(&mut self, cx: &mut Context<'_>, queue: &Queue) -> Poll<io::Result<()>> {
         ready!(self.poll_rest(cx))?;
         let messages = queue.take();
@@ -208,7 +210,7 @@ impl Out {
     }
 }
 
-/// Keeps a connection to `store` until the network stops. Connects when there is something to say.
+/// Maintains a connection to `store` until the transport stops. Connects only when a message is queued.
 pub async fn run(network: Network, store: StoreId, queue: Arc<Queue>) {
     let stop = network.0.stop.clone();
     let keep = async {
@@ -221,7 +223,7 @@ pub async fn run(network: Network, store: StoreId, queue: Arc<Queue>) {
             let began = MonoTime::now();
             let outcome = connection(&network, store, &queue).await;
             queue.clear();
-            // The first failure is news; that it goes on is not.
+            // Warn only about the first of consecutive failures.
             match outcome {
                 Err(error) if !told => warn!(store_id = store.0, %error, "connection to store failed"),
                 outcome => debug!(store_id = store.0, ?outcome, "connection to store closed"),
@@ -239,7 +241,7 @@ pub async fn run(network: Network, store: StoreId, queue: Arc<Queue>) {
     queue.clear();
 }
 
-/// One life of the connection: until the other side ends it, or by an error.
+/// Connects and sends until the receiver closes the connection or an error occurs.
 async fn connection(network: &Network, store: StoreId, queue: &Queue) -> Result<(), String> {
     let connection = network.dial(store).await.map_err(|error| {
         metrics::CONNECTS.with_label_values(&["failed"]).inc();
@@ -265,7 +267,7 @@ async fn connection(network: &Network, store: StoreId, queue: &Queue) -> Result<
             Some(Ok(text)) => refused(text),
             Some(Err(error)) => Err(error.to_string()),
         },
-        // The other side may have said why, and closed.
+        // The receiver may have sent a reason before it closed the connection.
         error = queue.keep_sending() => match refusals.next().await {
             Some(Ok(text)) => refused(text),
             _ => Err(error.to_string()),

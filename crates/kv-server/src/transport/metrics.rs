@@ -1,4 +1,4 @@
-//! Figures of the traffic between stores.
+//! Metrics of the traffic between stores.
 
 use std::sync::LazyLock;
 
@@ -29,7 +29,8 @@ pub static CONNECTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
         &["outcome"],
     )
 });
-/// `direction`: sent, received. `outcome`: ok, failed, refused; resumed for each broken stream that was taken up again.
+/// `direction`: sent, received. `outcome`: ok, failed, `refused`, and resumed for each transfer that continued after a broken
+/// stream.
 pub static SNAPSHOTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_server_raft_snapshots_total",

@@ -1,27 +1,27 @@
-//! Spreads the bytes of raft snapshots over time, so that bulk traffic leaves room for the rest.
+//! Limits the rate of Raft snapshot transfers, so that they leave bandwidth for other traffic.
 //!
-//! What most needs room is the raft log, which shares the disk: every write waits for it. So the rate goes by how long writes of the log take,
-//! as TCP's goes by lost packets: up step by step, down by half (Chiu and Jain, 1989).
+//! The Raft log is the most sensitive, because it shares the disk and every write waits for it. The rate therefore adapts to the
+//! latency of log writes, as TCP's adapts to packet loss: additive increase, multiplicative decrease (Chiu and Jain, 1989).
 
 use std::time::Duration;
 
 use base::{ByteSize, MonoTime};
 use parking_lot::Mutex;
 
-/// Writes of the raft log until now: how many, and the time that they took together.
+/// The cumulative count and duration of Raft log writes.
 type LogWrites = (u64, Duration);
 
-/// A rate shared by all that ask.
+/// A rate limiter that concurrent transfers share.
 pub struct Pace(Mutex<State>);
 
 struct State {
     rate: Rate,
-    /// When the bytes granted so far have passed.
+    /// The earliest time at which more bytes may be transferred.
     next: MonoTime,
 }
 
 impl Pace {
-    /// Goes no faster than `rate_max` a second.
+    /// Creates a limiter that never exceeds `rate_max` bytes per second.
     pub fn new(rate_max: ByteSize) -> Pace {
         assert!(rate_max.0 > 0, "a rate of zero never lets anything through");
         Pace(Mutex::new(State {
@@ -30,13 +30,13 @@ impl Pace {
         }))
     }
 
-    /// Returns once `bytes` more may pass.
+    /// Waits until `bytes` more may be transferred.
     pub async fn pass(&self, bytes: u64) {
         let wait = self.wait(MonoTime::now(), raftstore::log_writes(), bytes);
         tokio::time::sleep(wait).await;
     }
 
-    /// How long to wait from `now` before `bytes` more may pass. Grants them, so call it once for each part.
+    /// Reserves `bytes` and returns how long after `now` they may be transferred. Call it once for each part.
     fn wait(&self, now: MonoTime, log_writes: LogWrites, bytes: u64) -> Duration {
         let mut state = self.0.lock();
         state.rate.look(now, log_writes);
@@ -47,22 +47,23 @@ impl Pace {
     }
 }
 
-/// From one look at the log to the next: long enough for some writes, short enough for few to suffer.
+/// The interval between rate adjustments: long enough to observe some log writes, and short enough that few are slowed down.
 const LOOK: Duration = Duration::from_millis(250);
-/// After a pause as long as this nothing is left of earlier raft snapshots.
+/// After this idle time, earlier snapshots no longer affect the disk, and the rate is reset.
 const REST: Duration = Duration::from_secs(1);
-/// However busy the disk is: four regions of 144 MiB, as many as go at once by default, take 144 seconds together. The rate begins here.
+/// The initial and minimum rate, however busy the disk is. At this rate, four regions of 144 MiB, the default number of
+/// concurrent snapshots, take 144 seconds in total.
 const RATE_MIN: u64 = 4 << 20;
-/// Added with each look.
+/// The increase per adjustment.
 const RATE_STEP: u64 = 2 << 20;
 
-/// Bytes a second, as the log's writes allow it.
+/// A rate in bytes per second that adapts to the latency of log writes.
 struct Rate {
     bytes_per_second: u64,
     max: u64,
     looked: MonoTime,
     seen: LogWrites,
-    /// What a write takes while no raft snapshot is in its way.
+    /// The baseline latency of a log write without snapshot traffic.
     usual: Duration,
 }
 
@@ -84,7 +85,7 @@ impl Rate {
         }
         let writes = u32::try_from(count.saturating_sub(self.seen.0)).unwrap_or(u32::MAX);
         let mean = took.saturating_sub(self.seen.1).checked_div(writes);
-        // Where nobody writes nobody waits.
+        // Without writes, nothing was slowed down.
         let mean = mean.unwrap_or(self.usual);
         (self.looked, self.seen) = (now, (count, took));
         let rate_min = self.max.min(RATE_MIN);
@@ -92,7 +93,7 @@ impl Rate {
             (self.bytes_per_second, self.usual) = (rate_min, mean);
             return;
         }
-        // At the lowest rate it is not for raft snapshots that writes take long: the store has more to do than before.
+        // At the minimum rate, slow writes are caused by the store's own load, so they raise the baseline.
         if mean < self.usual || self.bytes_per_second == rate_min {
             self.usual = (self.usual * 7 + mean) / 8;
         }
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_spread_and_idle_time_is_not_saved_up() {
+    fn bytes_are_paced_and_idle_time_allows_no_burst() {
         let pace = Pace::new(ByteSize::mib(1));
         let wait = |now, bytes| pace.wait(now, LogWrites::default(), bytes);
         let start = MonoTime(5_000_000_000);
@@ -122,7 +123,7 @@ mod tests {
         assert_eq!(wait(later, 1), Duration::from_secs(1));
     }
 
-    /// A disk on which a write takes `alone`, and more from a rate of raft snapshots on that it cannot bear.
+    /// A model disk on which a write takes `alone`, or longer if the snapshot rate exceeds the disk's capacity.
     struct Disk {
         rate: Rate,
         now: MonoTime,
@@ -130,7 +131,7 @@ mod tests {
     }
 
     impl Disk {
-        /// The lowest and the highest rate within so many looks, in MiB.
+        /// Returns the lowest and the highest rate, in MiB per second, over `looks` adjustments.
         fn run(&mut self, looks: u32, alone: Duration, bears_mib: u64) -> (u64, u64) {
             let rates = (0..looks).map(|_| {
                 let is_overfed = self.rate.bytes_per_second > bears_mib << 20;
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_stays_at_what_the_disk_bears() {
+    fn the_rate_converges_to_the_disk_capacity() {
         let quick = Duration::from_millis(1);
         let mut disk = Disk {
             rate: Rate::new(128 << 20),
@@ -161,7 +162,7 @@ mod tests {
         disk.run(10, quick, 32);
         let (low, high) = disk.run(100, quick, 32);
         assert!(low >= 16 && high <= 34, "{low} to {high} MiB");
-        // It is for other reasons that writes take longer now.
+        // Writes become slower for reasons unrelated to snapshots.
         disk.run(40, quick * 5, 1000);
         assert_eq!(disk.run(100, quick * 5, 1000).1, 128);
         disk.now = disk.now + REST;

@@ -1,4 +1,4 @@
-//! The receiving half: what other stores send goes into this one.
+//! The receiving side of the transport, which delivers other stores' messages and snapshots to this store.
 
 use std::io;
 use std::sync::Arc;
@@ -25,13 +25,13 @@ use super::transfers::{Stream, Transfers};
 use super::{MESSAGE_MAX, frames, metrics};
 use crate::transport::TransportConfig;
 
-/// A sender that gives no part for this long has lost its place: others wait for it.
+/// The timeout for the next part of a snapshot. It frees the slot of a stalled sender for others.
 const PART_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Takes messages into the store. Must not block; drops what it has no room for.
+/// Delivers messages to the store. It must not block, and drops messages if a queue is full.
 pub type Deliver = Arc<dyn Fn(Vec<RaftMessage>) + Send + Sync>;
 
-/// Begins to take in the raft snapshot that comes with a message. May block.
+/// Starts receiving the Raft snapshot that accompanies a message. May block.
 pub type Begin = Arc<dyn Fn(&RaftMessage) -> io::Result<Receiving> + Send + Sync>;
 
 /// Serves `StoreTransport` for one store.
@@ -72,7 +72,7 @@ impl Receiver {
         StoreTransportServer::new(self).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// Raft messages of other stores, on connections of their own.
+    /// Returns the protocol handler for the dedicated connections that carry Raft messages.
     pub fn into_protocol(self) -> Protocol {
         Protocol {
             first_byte: frames::PREFACE[0],
@@ -81,7 +81,7 @@ impl Receiver {
         }
     }
 
-    /// Until the sender ends or is refused, which it is told.
+    /// Receives messages until the sender disconnects or is rejected. A rejected sender is sent the reason.
     async fn take_messages(self, mut connection: Connection) {
         let mut preface = [0; frames::PREFACE.len()];
         if connection.read_exact(&mut preface).await.is_err() {
@@ -102,7 +102,7 @@ impl Receiver {
         } else {
             "this release does not support the sender's protocol version".to_owned()
         };
-        // Whoever does not listen any more finds out.
+        // If this fails, the sender still notices the closed connection.
         let _told = frames.send(Bytes::from(refusal)).await;
     }
 
@@ -139,7 +139,7 @@ impl Receiver {
         )))
     }
 
-    /// Tells the sender, when it has an old address, to ask for the right one.
+    /// Rejects a message for another store, so that the sender resolves the address again.
     fn check_store(&self, message: &RaftMessage) -> Result<(), Status> {
         let wanted = message.to.as_ref().map_or(0, |peer| peer.store_id);
         if wanted == self.store.0 {
@@ -152,7 +152,8 @@ impl Receiver {
         )))
     }
 
-    /// Takes a raft snapshot, or the rest of one, and tells how it went. What came of it is held if the stream broke.
+    /// Receives a Raft snapshot, or the rest of one, and reports the result. If the stream breaks, the received part is kept for
+    /// resumption.
     async fn receive_snapshot(
         self,
         mut parts: Streaming<SnapshotPart>,
@@ -168,7 +169,7 @@ impl Receiver {
         if let Err(status) = &outcome {
             warn!(error = status.message(), "receive raft snapshot");
         }
-        // Nobody listens if the connection broke.
+        // The RPC handler is gone if the connection broke.
         let _gone = tell.send(outcome);
         if let Some((stream, receiving)) = broken {
             stream.hold(receiving).await;
@@ -235,7 +236,7 @@ impl StoreTransport for Receiver {
                 "this store has reached its limit of concurrent incoming raft snapshots",
             ));
         };
-        // This call ends with its connection; what came until then is worth keeping.
+        // Spawn a task, because this call is cancelled if the connection breaks, and the received part should be kept.
         let (tell, told) = oneshot::channel();
         tokio::spawn(self.clone().receive_snapshot(request.into_inner(), place, tell));
         let outcome = told.await.map_err(|_| Status::aborted("the store is shutting down"))?;
@@ -260,7 +261,7 @@ fn from_wire(part: WirePart) -> Result<Part, Status> {
     Part::from_wire(part).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-/// Runs work on the disk where it may block.
+/// Runs disk I/O on a blocking thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
     let outcome = tokio::task::spawn_blocking(work)
         .await

@@ -1,4 +1,4 @@
-//! Sends raft snapshots: a bounded number at once, each paced, read from its file by a thread that may block.
+//! Sends Raft snapshots, with limits on their concurrency and rate. A blocking thread reads the data of each.
 
 use std::io;
 use std::sync::Arc;
@@ -18,14 +18,15 @@ use tracing::{info, warn};
 use super::pace::Pace;
 use super::{MESSAGE_MAX, Network, metrics};
 
-/// Snapshots that wait for their turn; more are refused at once, and raft asks again later.
+/// The maximum number of queued snapshots. More are rejected immediately, and Raft retries later.
 const WAITING_MAX: usize = 1024;
 /// Parts read ahead of the network.
 const READ_AHEAD: usize = 2;
-/// No snapshot takes longer; one that does hangs.
+/// A transfer that takes longer is assumed to hang.
 const SEND_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// Before a broken stream is taken up again. Then raft is told, which asks for the peer's state first.
+/// The delays before each attempt to resume a broken stream. After the last, the failure is reported to Raft, which probes the
+/// peer before it tries again.
 const RETRY_WAITS: [Duration; 4] = [
     Duration::from_millis(200),
     Duration::from_millis(500),
@@ -33,14 +34,15 @@ const RETRY_WAITS: [Duration; 4] = [
     Duration::from_secs(2),
 ];
 
-/// The snapshots under way from this store.
+/// The snapshots that this store is sending.
 pub struct Outgoing {
     waiting: Arc<Semaphore>,
     sending: Arc<Semaphore>,
     pace: Arc<Pace>,
 }
 
-/// Tells the outcome once, `false` if nobody else did: raft waits for it before it goes on with the peer.
+/// Reports the result exactly once, as `false` if it is dropped first. Raft pauses replication to the peer until it has the
+/// result.
 struct Outcome(Option<Box<dyn FnOnce(bool) + Send>>);
 
 impl Outcome {
@@ -70,7 +72,7 @@ impl Outgoing {
 
     pub fn send(&self, network: Network, message: RaftMessage, key: Key, done: Box<dyn FnOnce(bool) + Send>) {
         let outcome = Outcome(Some(done));
-        // What the engine held then: nobody else need keep it until this one's turn comes.
+        // Hold a reference to the engine snapshot, which keeps it alive while the transfer is queued.
         let Some(made) = network.0.snapshots.made(key) else {
             return;
         };
@@ -99,7 +101,7 @@ impl Outgoing {
     }
 }
 
-/// Sends one and returns how many bytes of pairs it had. `Ok` only when the receiver has it whole and durable.
+/// Sends a snapshot and returns the bytes of its pairs. Succeeds only when the receiver has stored all of it durably.
 async fn send(
     network: &Network,
     to: StoreId,
@@ -141,7 +143,7 @@ async fn send_rest(
     let transfer = made.number() ^ to.0;
     let first_chunk = match client.held_snapshot(SnapshotTransfer { cluster_id, transfer }).await {
         Ok(held) => held.into_inner().chunks,
-        // A store of before this was there.
+        // The receiver runs an older release, which cannot resume transfers.
         Err(status) if status.code() == Code::Unimplemented => 0,
         Err(status) => return Err(status),
     };
@@ -190,7 +192,7 @@ async fn send_rest(
     match reader.await {
         Ok(Ok(bytes)) => answer.map(|_done| bytes),
         Ok(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => answer.map(|_done| 0),
-        // It ended the stream early, which tells more than what the receiver makes of that.
+        // The read error ended the stream early, and is more informative than the receiver's response.
         Ok(Err(error)) => Err(Status::data_loss(format!("read the region: {error}"))),
         Err(_) => Err(Status::aborted("the store is shutting down")),
     }

@@ -46,7 +46,7 @@ fn message(index: u64) -> RaftMessage {
 struct Sink {
     got: Arc<Mutex<Vec<RaftMessage>>>,
     snapshots: Arc<FileSnapshots>,
-    /// As it was when the last message was delivered.
+    /// The safe point at the time when the last message was delivered.
     safe_point: SafePoint,
     listener: listen::Listener,
     _dir: tempfile::TempDir,
@@ -151,7 +151,7 @@ async fn messages_arrive_in_order_and_again_after_a_restart() {
     );
     network.send(vec![message(1000)]);
     let sink = Sink::start(CLUSTER, TcpListener::bind(address).expect("the port is free again"));
-    // Raft says things again; what was sent while nobody listened may be lost.
+    // Keep resending, as Raft does. Messages sent while the receiver was down may be lost.
     must("messages arrive again", || {
         network.send(vec![message(2000)]);
         sink.indexes().contains(&2000)
@@ -197,7 +197,7 @@ fn a_queue_is_bounded_by_bytes_and_batches_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_cluster_or_store_is_refused() {
+async fn messages_from_another_cluster_are_rejected() {
     let (port, dir) = (free_port(), tempfile::tempdir().expect("a temporary directory"));
     let network = network(port.local_addr().expect("it has an address"), &dir);
     let sink = Sink::start(ClusterId(8), port);
@@ -254,7 +254,7 @@ fn make_snapshot(network: &Network, pairs: usize) -> (RaftMessage, Generated) {
     )
 }
 
-/// Sends it and waits for the outcome.
+/// Sends a snapshot and waits for the result.
 async fn send_snapshot(network: &Network, message: RaftMessage, key: Key) -> bool {
     let (tell, told) = tokio::sync::oneshot::channel();
     network.send_snapshot(
@@ -269,7 +269,7 @@ async fn send_snapshot(network: &Network, message: RaftMessage, key: Key) -> boo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_raft_snapshot_arrives_whole_before_its_message() {
+async fn a_raft_snapshot_is_complete_before_its_message_is_delivered() {
     let (port, dir) = (free_port(), tempfile::tempdir().expect("a temporary directory"));
     let network = network(port.local_addr().expect("it has an address"), &dir);
     let sink = Sink::start(CLUSTER, port);
@@ -284,9 +284,9 @@ async fn a_raft_snapshot_arrives_whole_before_its_message() {
     assert_eq!(last.as_deref(), Some(&[1999_usize as u8; 1000][..]));
 }
 
-/// Else a store that cannot reach the placement driver would answer stale reads without the versions that its leader collected.
+/// Otherwise, a store that cannot reach PD would serve stale reads that miss the versions that its leader has collected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_safe_point_arrives_before_what_was_collected_by_it() {
+async fn the_safe_point_is_raised_before_messages_are_delivered() {
     let (port, dir) = (free_port(), tempfile::tempdir().expect("a temporary directory"));
     let network = network(port.local_addr().expect("it has an address"), &dir);
     let sink = Sink::start(CLUSTER, port);
@@ -300,7 +300,7 @@ async fn the_safe_point_arrives_before_what_was_collected_by_it() {
     assert_eq!(sink.safe_point.highest(), Ts(8));
 }
 
-/// Passes connections on to `address`. Those named by `cuts`, in order, end after so many bytes; those after them live.
+/// A proxy to `address`. It closes its first connections after the byte counts in `cuts`, and leaves later ones open.
 async fn cutting(address: SocketAddr, cuts: &'static [u64], passed: Arc<AtomicU64>) -> SocketAddr {
     let door = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let here = door.local_addr().expect("it has an address");
@@ -321,7 +321,7 @@ async fn cutting(address: SocketAddr, cuts: &'static [u64], passed: Arc<AtomicU6
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_raft_snapshot_goes_on_where_its_stream_broke() {
+async fn a_raft_snapshot_resumes_after_a_broken_stream() {
     let (port, dir) = (free_port(), tempfile::tempdir().expect("a temporary directory"));
     let passed = Arc::new(AtomicU64::new(0));
     let address = port.local_addr().expect("it has an address");
@@ -348,7 +348,7 @@ async fn a_raft_snapshot_goes_on_where_its_stream_broke() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_or_missing_raft_snapshot_is_refused() {
+async fn a_corrupt_or_missing_raft_snapshot_is_rejected() {
     let (port, dir) = (free_port(), tempfile::tempdir().expect("a temporary directory"));
     let network = network(port.local_addr().expect("it has an address"), &dir);
     let sink = Sink::start(CLUSTER, port);
@@ -401,14 +401,14 @@ async fn a_damaged_or_missing_raft_snapshot_is_refused() {
 }
 
 #[tokio::test]
-async fn an_outcome_is_told_even_if_the_network_stops() {
+async fn a_snapshot_result_is_reported_even_if_the_transport_stops() {
     let (port, dir) = (free_port(), tempfile::tempdir().expect("a temporary directory"));
     let network = network(port.local_addr().expect("it has an address"), &dir);
     let (message, generated) = make_snapshot(&network, 1);
     let key = generated.key;
     let told = Arc::new(AtomicBool::new(false));
     let tell = told.clone();
-    // Nobody accepts on the port: the sender waits for the other side until the network stops.
+    // Nothing accepts connections on the port, so the sender waits until the transport stops.
     network.send_snapshot(message, key, Box::new(move |done| tell.store(!done, Ordering::Release)));
     network.stop();
     must("the failure is told", || told.load(Ordering::Acquire)).await;

@@ -1,4 +1,4 @@
-//! Raft snapshots on their way in. What a broken stream left of one is held for a while, so that its sender goes on there.
+//! Incoming Raft snapshot transfers. After a stream breaks, the received part is kept for a while, so that the sender can resume.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,24 +9,24 @@ use raftstore::snapshot::Receiving;
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
-/// A sender that stays away for longer begins anew.
+/// How long a partial snapshot is kept. After that, the sender must start over.
 const HELD_FOR: Duration = Duration::from_secs(60);
 
 type Rest = Option<Receiving>;
 
-/// All of a store, by the number that the sender gave them.
+/// A store's incoming transfers, keyed by the number that the sender assigned.
 #[derive(Clone, Default)]
 pub struct Transfers(Arc<Mutex<HashMap<u64, Transfer>>>);
 
 #[derive(Clone, Default)]
 struct Transfer {
-    /// Ends the stream that brings it.
+    /// Cancels the current stream.
     stop: CancellationToken,
-    /// What came of it; locked while a stream brings more.
+    /// The partial snapshot. Locked while a stream is active.
     rest: Arc<tokio::sync::Mutex<Rest>>,
 }
 
-/// The right to bring more of a transfer. Dropped, it ends the transfer.
+/// The exclusive right to add to a transfer. Dropping it ends the transfer.
 pub struct Stream {
     transfers: Transfers,
     number: u64,
@@ -37,17 +37,17 @@ pub struct Stream {
 impl Transfers {
     async fn rest(&self, number: u64) -> Option<OwnedMutexGuard<Rest>> {
         let transfer = self.0.lock().get(&number).cloned()?;
-        transfer.stop.cancel(); // it may wait on a connection whose other side is long gone
+        transfer.stop.cancel(); // The old stream may be waiting on a dead connection.
         Some(transfer.rest.lock_owned().await)
     }
 
-    /// How many chunks of it are held.
+    /// Returns how many chunks of a transfer have been kept.
     pub async fn chunks(&self, number: u64) -> u64 {
         let rest = self.rest(number).await;
         rest.and_then(|rest| rest.as_ref().map(Receiving::chunks)).unwrap_or(0)
     }
 
-    /// Begins a stream, with what earlier ones brought.
+    /// Starts a stream, and returns the partial snapshot from earlier streams, if there is one.
     pub async fn begin(&self, number: u64) -> (Stream, Rest) {
         let held = self.rest(number).await.and_then(|mut rest| rest.take());
         let transfer = Transfer::default();
@@ -64,12 +64,12 @@ impl Transfers {
 }
 
 impl Stream {
-    /// Returns once another stream is to go on.
+    /// Waits until another stream replaces this one.
     pub async fn stopped(&self) {
         self.transfer.stop.cancelled().await;
     }
 
-    /// Holds what came, until a stream goes on or time is up.
+    /// Keeps a partial snapshot until another stream resumes it or the time expires.
     pub async fn hold(mut self, came: Receiving) {
         if let Some(mut rest) = self.rest.take() {
             *rest = Some(came);
@@ -81,7 +81,7 @@ impl Stream {
 impl Drop for Stream {
     fn drop(&mut self) {
         let mut all = self.transfers.0.lock();
-        // Another stream may go on with it.
+        // Keep the entry if another stream has resumed the transfer.
         if all
             .get(&self.number)
             .is_some_and(|known| Arc::ptr_eq(&known.rest, &self.transfer.rest))

@@ -25,12 +25,12 @@ fn put(name: &str, value: &str) -> Request {
 }
 
 #[tokio::test]
-async fn answers_carry_the_ids_of_their_commands() {
+async fn responses_carry_the_ids_of_their_commands() {
     let store = Fixture::new(V1);
     for n in 0..100 {
         store.put(&n.to_string(), &format!("v{n}")).await;
     }
-    // Ids as a client draws them: not in order, and the same key asked twice.
+    // Like a real client, use unordered ids and request the same key twice.
     let messages: Messages = (0..10)
         .map(|m| {
             (0..20)
@@ -52,7 +52,7 @@ async fn answers_carry_the_ids_of_their_commands() {
 }
 
 #[tokio::test]
-async fn what_is_ready_together_leaves_together() {
+async fn ready_responses_share_a_message() {
     let store = Fixture::new(V1);
     let commands = (0..600).map(|id| (id, get("k"))).collect();
     let stream = futures::stream::iter([Ok(message(commands))]);
@@ -66,7 +66,7 @@ async fn what_is_ready_together_leaves_together() {
 }
 
 #[tokio::test]
-async fn large_values_of_gets_that_run_together_leave_in_several_messages() {
+async fn large_values_of_batched_gets_are_sent_in_several_messages() {
     let store = Fixture::new(V1);
     store.put("k", &"v".repeat(600 << 10)).await;
     let commands = (0..7).map(|id| (id, get("k"))).collect();
@@ -78,9 +78,9 @@ async fn large_values_of_gets_that_run_together_leave_in_several_messages() {
     assert_eq!(ids, [&[0, 1][..], &[2, 3], &[4, 5], &[6]]);
 }
 
-/// Gets that run together are answered each by itself: by its key, its column family, its region.
+/// Each get in a batch has its own result, which depends on its key, column family and region.
 #[tokio::test]
-async fn gets_that_run_together_fail_alone() {
+async fn batched_gets_fail_independently() {
     let store = Fixture::new(V1);
     store.put("k", "v").await;
     let with = |change: &dyn Fn(&mut RawGetRequest)| {
@@ -149,7 +149,7 @@ async fn empty_and_unknown_commands_are_answered() {
 }
 
 #[tokio::test]
-async fn ids_and_commands_must_be_as_many() {
+async fn id_and_command_counts_must_match() {
     let store = Fixture::new(V1);
     let mut broken = message(vec![(1, get("k"))]);
     broken.request_ids.push(2);
@@ -180,7 +180,7 @@ async fn a_fast_command_overtakes_a_slow_one() {
     assert!(answers.next().await.is_none(), "the stream ends with its last answer");
 }
 
-/// Counts what is read of a stream without end.
+/// An endless stream that counts the messages read from it.
 struct Endless {
     read: Arc<AtomicUsize>,
 }
@@ -200,7 +200,7 @@ async fn a_stream_is_not_read_while_too_many_commands_wait() {
     let read = Arc::new(AtomicUsize::new(0));
     let mut answers = BatchCommands::new(service.handlers.clone(), Endless { read: read.clone() });
     for _ in 0..10 {
-        // Once more than it may: nothing is answered, so it stops by itself.
+        // Poll repeatedly. No command completes, so the stream must stop reading at its limit.
         assert!(futures::poll!(answers.next()).is_pending());
     }
     assert_eq!(kv.held(), STREAM_COMMANDS_MAX);
@@ -217,9 +217,9 @@ async fn a_stream_is_not_read_while_too_many_commands_wait() {
     assert_eq!(kv.held(), STREAM_COMMANDS_MAX, "as many more were taken as were answered");
 }
 
-/// Writes go on although the client has gone, and leave nothing locked.
+/// Writes continue after the client disconnects, and release their latches.
 #[tokio::test]
-async fn a_dropped_stream_leaves_nothing_behind() {
+async fn a_dropped_stream_releases_its_latches() {
     let kv = SlowKv::new(false);
     let service = service(kv.clone(), V1);
     let stream = futures::stream::iter([Ok(message(vec![(1, put("k", "v"))]))]);

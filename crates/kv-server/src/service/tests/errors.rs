@@ -1,4 +1,4 @@
-//! What is refused, and what the client is told.
+//! Rejected raw requests, and the errors that clients receive.
 
 use super::*;
 
@@ -8,7 +8,7 @@ use proto::errorpb;
 use storage::call::Act;
 use storage::error::{WireError, of_region};
 
-/// The region error and the text of an answer, whichever kind it is.
+/// Returns the region error and the error text of any raw response.
 fn failure(answer: Answer) -> (Option<Box<errorpb::Error>>, String) {
     // TiKV's clients check only the region error of these responses.
     let repeated =
@@ -100,7 +100,7 @@ fn requests(context: &Context, api: ApiVersion) -> Vec<Request> {
     ]
 }
 
-/// Every request that is refused changes nothing, is told one error and not two, and the same in a batch.
+/// Checks that a request fails with exactly one error, identically as a unary call and in a batch, and writes nothing.
 async fn must_fail(store: &Fixture, request: Request, check: impl Fn(Option<Box<errorpb::Error>>, String)) {
     let alone = store.unary(request.clone()).await;
     assert_eq!(alone, store.batched(request).await, "unary and batched");
@@ -154,7 +154,7 @@ async fn requests_of_another_api_version() {
 }
 
 #[tokio::test]
-async fn regions_that_are_not_as_the_client_believes() {
+async fn stale_routing_returns_region_errors() {
     type Breaks = fn(&mut Context);
     type Told = fn(&errorpb::Error) -> bool;
     let cases: [(&str, Breaks, Told); 6] = [
@@ -221,7 +221,7 @@ async fn regions_that_are_not_as_the_client_believes() {
 }
 
 #[tokio::test]
-async fn a_client_that_says_little_is_served() {
+async fn peer_and_cluster_id_are_optional() {
     let store = Fixture::new(V1);
     let context = Context {
         peer: None,
@@ -354,7 +354,7 @@ async fn malformed_requests() {
 }
 
 #[tokio::test]
-async fn unary_only_requests_are_refused_alike() {
+async fn unary_only_rpcs_return_the_same_errors() {
     let store = Fixture::new(V1);
     let request = RawGetKeyTtlRequest {
         context: store.context(),
@@ -427,7 +427,7 @@ async fn rpcs_that_are_not_served() {
     assert_eq!(status.code(), tonic::Code::Unimplemented);
 }
 
-/// An entry that raft would refuse is refused for good: no client may send it again and again.
+/// An entry that is too large for Raft fails with a permanent error, so that clients do not retry it forever.
 #[tokio::test]
 async fn entries_over_the_limit() {
     let store = Fixture::new(V1);
@@ -446,7 +446,7 @@ async fn entries_over_the_limit() {
 }
 
 #[test]
-fn every_region_error_by_what_was_under_way() {
+fn region_errors_depend_on_the_kind_of_operation() {
     use kv::Error as E;
     let (region, leader) = (
         RegionId(3),
@@ -535,7 +535,7 @@ fn every_region_error_by_what_was_under_way() {
     assert_eq!(busy.reason, "deadline is exceeded");
 }
 
-/// A write without an answer ends at the deadline, undetermined; a read as well, and says so.
+/// At the deadline, a pending write fails as undetermined, and a pending read reports the exceeded deadline.
 #[tokio::test]
 async fn deadlines() {
     let service = service(SlowKv::new(true), V1);
@@ -570,12 +570,12 @@ async fn deadlines() {
         );
         let answer = service.raw_put(put).await.expect("ends well").into_inner();
         assert!(answer.region_error.is_some_and(|error| error.undetermined_result.is_some()));
-        // A time that was not heeded would be the default.
+        // If the timeout were ignored, the default would apply.
         assert!(began.elapsed() < net::limits::DEADLINE_DEFAULT / 2, "{:?}", began.elapsed());
     }
 }
 
-/// Ranges without a row take their time, too.
+/// The deadline is also checked between empty ranges.
 #[tokio::test]
 async fn empty_ranges_end_at_the_deadline() {
     let store = Fixture::new(V1);
@@ -610,7 +610,7 @@ async fn empty_ranges_end_at_the_deadline() {
     }
 }
 
-/// Beyond the bound on requests in flight, others wait, then are refused with an error that every client retries.
+/// At the limit of requests in flight, a request waits and is then rejected with an error that every client retries.
 #[tokio::test]
 async fn too_many_requests() {
     let kv = SlowKv::new(true);
@@ -642,7 +642,7 @@ async fn too_many_requests() {
     assert!(third.await.expect("ends well").into_inner().not_found, "the place came free");
 }
 
-/// A full queue below is waited for inside the request, bounded; what is refused in the end is retried by every client.
+/// A request retries for a limited time if a region's queue is full. It then fails with an error that every client retries.
 #[tokio::test]
 async fn full_queues() {
     let store = Fixture::new(V1);
@@ -680,7 +680,7 @@ async fn full_queues() {
             .find(|other| std::mem::discriminant(other) == std::mem::discriminant(&request));
         let (error, _) = failure(store.unary(hurried.expect("of each kind")).await);
         assert!(error.is_some_and(|error| error.stale_command.is_some()));
-        // What is left of the failures must not meet the next request.
+        // Use up the remaining injected failures, so that they do not affect the next request.
         while failure(store.unary(request.clone()).await).0.is_some() {}
     }
 }

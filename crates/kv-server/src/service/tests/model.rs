@@ -1,4 +1,4 @@
-//! Raw operations drawn at random, unary or batched, against a sorted map.
+//! Compares random raw operations, unary and batched, with a sorted map.
 
 use super::*;
 use rand::rngs::StdRng;
@@ -15,7 +15,7 @@ struct Run {
 }
 
 impl Run {
-    /// Few keys, so that operations meet; lengths around the groups of the memcomparable form.
+    /// Picks from few keys, so that operations collide. The lengths are near the group size of the memcomparable encoding.
     fn key(&mut self) -> Bytes {
         let len = [0, 1, 2, 4, 5, 12][self.rng.random_range(0..6)];
         let name: String = (0..len).map(|_| ['\0', 'a', 'b'][self.rng.random_range(0..3)]).collect();
@@ -49,7 +49,7 @@ impl Run {
     }
 
     fn found(&self, lower: &Bytes, upper: &Bytes, limit: u32, reverse: bool, key_only: bool) -> Vec<KvPair> {
-        // An empty upper end is open.
+        // An empty upper bound means unbounded.
         let upper = if upper.is_empty() {
             std::ops::Bound::Unbounded
         } else {
@@ -278,7 +278,7 @@ impl Run {
 async fn agrees_with_a_sorted_map() {
     for api in ALL {
         for seed in 0..20 {
-            // Told only when a step panics.
+            // The test harness shows this only if a step panics.
             println!("{api:?} seed {seed}");
             let mut run = Run {
                 store: Fixture::new(api),

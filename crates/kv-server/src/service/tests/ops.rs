@@ -1,9 +1,9 @@
-//! What each RPC does, by API version.
+//! The behaviour of each raw RPC in each API version.
 
 use super::*;
 use engine::Cf;
 
-/// Pairs of a test's table: keys and values, or starts and ends.
+/// Test data: keys with values, or range starts with ends.
 type Pairs<'a> = &'a [(&'a str, &'a str)];
 
 fn pairs(pairs: Pairs) -> Vec<(String, String)> {
@@ -29,7 +29,7 @@ async fn raw_get_not_found() {
     }
 }
 
-/// What is stored is what `docs/reference/formats.md` draws.
+/// The stored bytes match `docs/reference/formats.md`.
 #[tokio::test]
 async fn raw_put() {
     let cases: [(ApiVersion, &[u8], &[u8]); 3] = [
@@ -147,7 +147,7 @@ async fn raw_scan_after_raw_delete() {
     }
 }
 
-/// A scan sees one state although the key it stands on is deleted meanwhile.
+/// A scan reads a consistent snapshot while keys are concurrently deleted and added.
 #[tokio::test]
 async fn iter_with_raw_delete() {
     for api in ALL {
@@ -227,7 +227,8 @@ async fn scans_in_reverse_and_keys_only() {
     }
 }
 
-/// The Rust client names a whole range to each region; Go names the region's border. Both get what lies in the region.
+/// The Rust client sends the whole range to each region, and the Go client clips it to the region. Both get only the region's
+/// keys.
 #[tokio::test]
 async fn scans_end_with_their_region() {
     let store = Fixture::of_regions(
@@ -436,7 +437,7 @@ async fn keys_with_a_time_to_live() {
         store.put("forever", "v").await;
         assert!((990..=1000).contains(&ttl("long").await.expect("lives")), "{api:?}");
         assert_eq!((ttl("forever").await, ttl("absent").await), (Some(0), None), "{api:?}");
-        // One that expired long ago, as if put then; a scan meets it first.
+        // Insert a key that expired long ago. It sorts first in a scan.
         let key = raw::api::region_key(api, store.key("aged")).expect("a raw key");
         let value = raw::api::encode_value(
             api,
@@ -464,10 +465,10 @@ async fn keys_with_a_time_to_live() {
 }
 
 #[tokio::test]
-async fn batches_with_times_to_live() {
+async fn batch_puts_with_ttls() {
     for api in [V1Ttl, V2] {
         let store = Fixture::new(api);
-        // Which of both expire; `None`: refused.
+        // The last field says whether each of the two keys expires. `None` means that the request is rejected.
         type Case = (&'static [u64], u64, Option<[bool; 2]>);
         let cases: [Case; 5] = [
             (&[], 0, Some([false, false])),
@@ -484,7 +485,7 @@ async fn batches_with_times_to_live() {
                     ..Default::default()
                 })
                 .to_vec();
-            #[allow(deprecated)] // older clients still send the one `ttl` for all
+            #[allow(deprecated)] // Older clients still send one `ttl` for all pairs.
             let request = RawBatchPutRequest {
                 context: store.context(),
                 pairs,
@@ -517,7 +518,7 @@ async fn batches_with_times_to_live() {
     }
 }
 
-/// `(swapped, previous)`
+/// Runs a compare-and-swap and returns `(swapped, previous)`.
 async fn swap(store: &Fixture, name: &str, expected: Option<&str>, value: Option<&str>, ttl: u64) -> (bool, Option<String>) {
     let request = RawCasRequest {
         context: store.context(),
@@ -545,7 +546,7 @@ async fn compare_and_swap() {
     let some = |value: &str| Some(value.to_string());
     for api in ALL {
         let store = Fixture::new(api);
-        // What is expected, what is put; what is told, what is there then.
+        // Each step: the expected value, the new value, the response, and the value stored afterwards.
         let steps = [
             (Some("v"), Some("w"), (false, None), None),
             (Some(""), Some("w"), (false, None), None),
@@ -581,9 +582,9 @@ async fn compare_and_swap() {
     }
 }
 
-/// A hundred increments through ten tasks, each a read and a compare-and-swap, against plain puts of a neighbour key.
+/// Ten tasks make a hundred increments in total, each with a read and a compare-and-swap.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn compare_and_swaps_do_not_lose_each_other() {
+async fn concurrent_compare_and_swaps_lose_no_updates() {
     let store = Arc::new(Fixture::new(V1));
     store.put("n", "0").await;
     let mut tasks = tokio::task::JoinSet::new();
@@ -607,9 +608,9 @@ async fn compare_and_swaps_do_not_lose_each_other() {
     assert_eq!(store.get("n").await.as_deref(), Some("100"));
 }
 
-/// Even when its caller has gone, a write on its way keeps compare-and-swaps of its key out until it is answered.
+/// A write in flight blocks compare-and-swaps of its key until it completes, even if its caller has disconnected.
 #[tokio::test]
-async fn a_forgotten_write_is_settled_before_the_next_swap() {
+async fn an_abandoned_write_completes_before_the_next_swap() {
     let kv = SlowKv::new(false);
     let service = service(kv.clone(), V1);
     let put = RawPutRequest {
@@ -690,7 +691,7 @@ async fn checksums() {
     }
 }
 
-/// Java clients warm up with requests for the empty key, which is a key of V1 like any other.
+/// Java clients warm up with requests for the empty key, which is a valid key in V1.
 #[tokio::test]
 async fn the_empty_key() {
     for api in [V1, V1Ttl] {
@@ -703,7 +704,7 @@ async fn the_empty_key() {
         store.delete("").await;
         assert_eq!(store.get("").await, None, "{api:?}");
     }
-    // Under V2 the empty name has its prefix; no key at all is refused.
+    // In V2, an empty name still has the prefix. A completely empty key is rejected.
     let store = Fixture::new(V2);
     store.put("", "v").await;
     assert_eq!(store.get("").await.as_deref(), Some("v"));
@@ -718,7 +719,7 @@ async fn the_empty_key() {
 }
 
 #[tokio::test]
-async fn column_families_are_apart() {
+async fn column_families_are_independent() {
     let store = Fixture::new(V1);
     for cf in ["", "lock", "write"] {
         let request = RawPutRequest {

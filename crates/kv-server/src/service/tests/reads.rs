@@ -1,4 +1,4 @@
-//! Reads at their edges: large responses, panics, empty ranges and boundaries among raw keys.
+//! Edge cases of reads: large responses, panics, empty ranges and region boundaries among raw keys.
 
 use base::codec;
 use engine::kv::RegionSnapshot;
@@ -36,7 +36,7 @@ async fn commit(store: &Fixture, region: u64, key: Bytes, value: Bytes) {
     assert!(matches!(&committed, Answer::Commit(done) if done.error.is_none() && done.region_error.is_none()));
 }
 
-/// Batch gets and scans of both kinds, for `keys` of region 1.
+/// Returns raw and transactional batch gets and scans for `keys` of region 1.
 fn reads_of_many(keys: &[Bytes]) -> [Request; 4] {
     let context = Some(Box::new(Context {
         max_execution_duration_ms: 120_000,

@@ -1,14 +1,14 @@
-//! Transactions by hand, as a client would do them, unary and in batches, on stores of V1 and V2.
+//! Drives the transaction protocol step by step, unary and batched, on V1 and V2 stores.
 
 use super::*;
 
-/// A store and how it is spoken to. Timestamps are chosen by the tests.
+/// A store and the way in which requests are sent to it. The tests choose the timestamps.
 pub(super) struct Client {
     pub store: Fixture,
     pub batched: bool,
 }
 
-/// Every way to speak to every kind of store.
+/// Returns a client for each combination of API version and unary or batched calls.
 pub(super) fn clients() -> Vec<Client> {
     let ways = [(V1, false), (V1, true), (V2, false), (V2, true)];
     ways.into_iter()
@@ -90,7 +90,7 @@ impl Client {
         }
     }
 
-    /// A prewrite of puts of `pairs` whose first key is the primary.
+    /// Returns a prewrite that puts `pairs`, with the first key as the primary.
     pub fn puts(&self, pairs: &[(&str, &str)], start_ts: u64) -> PrewriteRequest {
         PrewriteRequest {
             mutations: pairs
@@ -129,7 +129,7 @@ impl Client {
         }
     }
 
-    /// Both phases.
+    /// Prewrites and commits `pairs`.
     pub async fn must_put(&self, pairs: &[(&str, &str)], start_ts: u64, commit_ts: u64) {
         self.must_prewrite(self.puts(pairs, start_ts)).await;
         let names: Vec<&str> = pairs.iter().map(|(name, _)| *name).collect();
@@ -192,7 +192,7 @@ fn pairs(of: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn two_phases_and_what_readers_see_of_them() {
+async fn visibility_during_two_phase_commit() {
     for client in clients() {
         client.must_prewrite(client.puts(&[("a", "1"), ("b", "2")], 10)).await;
         let hidden = client.get(client.get_of("b", 11)).await;
@@ -239,9 +239,10 @@ async fn two_phases_and_what_readers_see_of_them() {
     }
 }
 
-/// A lock holds the region's time back. Clients that came to the leader have no other copy left to ask.
+/// A lock holds back the region's resolved timestamp. The leader must serve the read anyway, because it is the client's last
+/// fallback.
 #[tokio::test]
-async fn the_leader_serves_stale_reads_of_times_that_are_not_over() {
+async fn the_leader_serves_stale_reads_above_the_resolved_ts() {
     for client in clients() {
         client.must_put(&[("a", "1")], 10, 20).await;
         client.must_prewrite(client.puts(&[("b", "2")], 30)).await;
@@ -320,7 +321,8 @@ async fn batches_and_scans() {
     }
 }
 
-/// The promise on which clients rest: never zero, above everything read before, one phase whenever it is asked for.
+/// Clients rely on three guarantees: the commit timestamp is nonzero, it exceeds all earlier reads, and 1PC is used when
+/// requested.
 #[tokio::test]
 async fn async_commit_and_one_phase() {
     for client in clients() {
@@ -360,7 +362,7 @@ async fn async_commit_and_one_phase() {
             answer.one_pc_commit_ts,
             "an answer that was lost"
         );
-        // A leader asks the TSO before its first async commit, whatever it has seen itself.
+        // A leader gets a timestamp from the TSO before its first async commit, regardless of the reads that it has seen.
         let fresh = Client {
             store: Fixture::new(client.store.api),
             batched: client.batched,
@@ -375,7 +377,7 @@ async fn async_commit_and_one_phase() {
 }
 
 #[tokio::test]
-async fn the_fate_of_a_transaction() {
+async fn check_txn_status_reports_each_outcome() {
     let at = |ms: u64| ms << Ts::LOGICAL_BITS;
     for client in clients() {
         let ask = |name: &str, lock_ts: u64, caller: u64, current: u64| CheckTxnStatusRequest {
@@ -386,7 +388,7 @@ async fn the_fate_of_a_transaction() {
             ..Default::default()
         };
         let request = PrewriteRequest {
-            // Only who says so bears to be pushed.
+            // Readers can push a transaction only if it sets `min_commit_ts`.
             min_commit_ts: at(10) + 1,
             ..client.puts(&[("a", "1"), ("b", "2")], at(10))
         };
@@ -457,7 +459,7 @@ async fn the_fate_of_a_transaction() {
 }
 
 #[tokio::test]
-async fn secondaries_tell() {
+async fn secondary_locks_determine_the_async_commit_outcome() {
     for client in clients() {
         let request = PrewriteRequest {
             use_async_commit: true,
@@ -473,7 +475,7 @@ async fn secondaries_tell() {
         let locked = client.secondaries(ask(&["b"])).await;
         let floors: Vec<u64> = locked.locks.iter().map(|lock| lock.min_commit_ts).collect();
         assert_eq!((floors, locked.commit_ts), (vec![min_commit_ts], 0));
-        // The key that never was prewritten ends it.
+        // A key that was never prewritten rolls the transaction back.
         let ended = client.secondaries(ask(&["b", "c"])).await;
         assert_eq!((ended.locks.len(), ended.commit_ts), (0, 0));
         let late = PrewriteRequest {
@@ -546,7 +548,7 @@ async fn pessimistic_locks() {
                 true
             )
         );
-        // Another's lock in the way: refused, and told so key by key as well.
+        // Another transaction holds the lock. The failure is also reported in the per-key results.
         let refused = PessimisticLockRequest {
             wake_up_mode: PessimisticLockWakeUpMode::WakeUpModeForceLock.into(),
             ..client.locks_of("a", 40, 40)
@@ -629,7 +631,7 @@ async fn locks_are_found_and_resolved() {
 }
 
 #[tokio::test]
-async fn ranges_go_and_versions_are_shown() {
+async fn mvcc_inspection_and_range_deletion() {
     for client in clients() {
         client
             .must_put(&[("a", "1"), ("b", &"long".repeat(100)), ("c", "3")], 10, 20)

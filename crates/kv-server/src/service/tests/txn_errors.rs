@@ -1,11 +1,11 @@
-//! What transactions are refused, and what their clients are told.
+//! Rejected transactional requests, and the errors that clients receive.
 
 use super::txn::clients;
 use super::*;
 use net::limits::KEY_BYTES_MAX;
 use proto::errorpb;
 
-/// One error of a key, with every field that clients read.
+/// Each key error has all the fields that clients read.
 #[tokio::test]
 async fn errors_of_a_key() {
     for client in clients() {
@@ -185,7 +185,7 @@ fn requests(context: &Context, key: &Bytes, end: &Bytes) -> Vec<Request> {
     ]
 }
 
-/// The region error of an answer and the text of any other, whichever kind it is.
+/// Returns the region error and the text of any other error of a transactional response.
 fn failure(answer: Answer) -> (Option<Box<errorpb::Error>>, String) {
     let one = |error: Option<Box<KeyError>>| error.map_or(String::new(), |error| error.abort);
     let first = |mut errors: Vec<KeyError>| errors.pop().map_or(String::new(), |error| error.abort);
@@ -219,7 +219,7 @@ fn failure(answer: Answer) -> (Option<Box<errorpb::Error>>, String) {
     }
 }
 
-/// Refused, unary and in a batch, with one error and not two; nothing was written.
+/// Checks that a request fails with exactly one error, identically as a unary call and in a batch, and writes nothing.
 async fn must_fail(store: &Fixture, request: Request, check: impl Fn(Option<Box<errorpb::Error>>, String)) {
     let alone = store.unary(request.clone()).await;
     assert_eq!(alone, store.batched(request).await, "unary and batched");
@@ -236,7 +236,7 @@ async fn must_fail(store: &Fixture, request: Request, check: impl Fn(Option<Box<
 }
 
 #[tokio::test]
-async fn regions_that_do_not_serve() {
+async fn routing_failures_return_region_errors() {
     for client in clients() {
         let store = &client.store;
         let (key, end) = (client.key("k"), client.key("z"));
@@ -289,7 +289,7 @@ async fn regions_that_do_not_serve() {
     }
 }
 
-/// Keys of another region than the one that is asked.
+/// The keys belong to a different region than the one that the request addresses.
 #[tokio::test]
 async fn keys_outside_the_region() {
     let border = ::txn::Key::from_user(b"m");
@@ -322,7 +322,7 @@ async fn keys_and_requests_of_another_api_version() {
             ..store.context_of(1)
         };
         for request in requests(&context, &text(key), &text("z")) {
-            // Locks may be looked for anywhere.
+            // A lock scan accepts any range.
             if matches!(request, Request::ScanLock(_)) && told == "not a transactional key" {
                 continue;
             }
@@ -340,7 +340,7 @@ async fn keys_and_requests_of_another_api_version() {
     }
 }
 
-/// Clients name all other keys of a transaction in each of its prewrites.
+/// Clients list all secondary keys of a transaction in each of its prewrites.
 #[tokio::test]
 async fn a_transaction_may_have_more_keys_than_a_request() {
     let client = clients().swap_remove(0);
@@ -371,7 +371,7 @@ async fn keys_that_are_too_long() {
     }
 }
 
-/// What is busy below is waited for, and in the end told in a way that every client bears.
+/// A request retries while a region is busy, and finally fails with an error that every client handles.
 #[tokio::test]
 async fn queues_that_are_full() {
     let busy = || kv::Error::Busy {

@@ -1,18 +1,18 @@
-//! The rarer fields of transactions' requests reach the actions, and what comes of them reaches the client.
+//! Checks that the less common fields of transactional requests take effect, and that their results reach the client.
 
 use super::txn::{Client, clients};
 use super::*;
 use prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
 use write_conflict::Reason;
 
-/// A timestamp at which locks of the tests' transactions have outlived their time.
+/// A timestamp at which all locks in these tests have expired.
 const LATE: u64 = 10_000 << 18;
 
 fn reason(error: &KeyError) -> Reason {
     error.conflict.as_ref().expect("is a conflict").reason()
 }
 
-/// The prewrite of a pessimistic transaction, of one key.
+/// Returns a pessimistic transaction's prewrite of one key.
 fn pessimistic(client: &Client, name: &str, start_ts: u64, action: PessimisticAction) -> PrewriteRequest {
     PrewriteRequest {
         for_update_ts: start_ts,
@@ -22,7 +22,7 @@ fn pessimistic(client: &Client, name: &str, start_ts: u64, action: PessimisticAc
 }
 
 #[tokio::test]
-async fn read_committed_with_check_is_told_of_all_that_is_newer() {
+async fn rc_check_ts_reports_newer_writes_and_locks() {
     for client in clients() {
         client.must_put(&[("a", "1")], 10, 20).await;
         client.must_prewrite(client.puts(&[("b", "2")], 40)).await;
@@ -58,7 +58,7 @@ async fn readers_see_through_locks_that_they_know_to_be_committed() {
 }
 
 #[tokio::test]
-async fn conflicts_tell_their_reason() {
+async fn conflicts_report_their_reason() {
     for client in clients() {
         client.must_put(&[("a", "1")], 10, 20).await;
         let rollback = BatchRollbackRequest {
@@ -68,7 +68,7 @@ async fn conflicts_tell_their_reason() {
         };
         assert_eq!(client.rollback(rollback).await.error, None);
         let unlocked = |action| pessimistic(&client, "a", 15, action);
-        // Of a key that was not locked nothing is checked the first time.
+        // A key without a pessimistic lock is checked for conflicts only in a retry.
         let again = Context {
             is_retry_request: true,
             ..client.store.context_of(1)
@@ -88,7 +88,7 @@ async fn conflicts_tell_their_reason() {
 }
 
 #[tokio::test]
-async fn a_cleanup_ends_a_lock_once_its_time_is_over() {
+async fn cleanup_removes_a_lock_only_after_it_expires() {
     for client in clients() {
         client.must_prewrite(client.puts(&[("a", "1")], 10)).await;
         let at = |current_ts| CleanupRequest {
@@ -104,7 +104,7 @@ async fn a_cleanup_ends_a_lock_once_its_time_is_over() {
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_not_locked_if_the_client_says_so() {
+async fn lock_only_if_exists_skips_missing_keys() {
     for client in clients() {
         let request = PessimisticLockRequest {
             lock_only_if_exists: true,
@@ -118,7 +118,7 @@ async fn what_is_not_there_is_not_locked_if_the_client_says_so() {
 }
 
 #[tokio::test]
-async fn a_prewrite_wants_the_very_lock_that_its_client_took() {
+async fn prewrite_checks_for_update_ts_constraints() {
     for client in clients() {
         assert_eq!(client.lock(client.locks_of("a", 10, 12)).await.errors, []);
         let expecting = |expected_for_update_ts| PrewriteRequest {
@@ -136,7 +136,7 @@ async fn a_prewrite_wants_the_very_lock_that_its_client_took() {
 }
 
 #[tokio::test]
-async fn a_commit_that_would_come_too_late_falls_back_to_two_phases() {
+async fn exceeding_max_commit_ts_falls_back_to_two_phase_commit() {
     for client in clients() {
         client.must_get("a", 50).await;
         let request = PrewriteRequest {
@@ -152,7 +152,7 @@ async fn a_commit_that_would_come_too_late_falls_back_to_two_phases() {
 }
 
 #[tokio::test]
-async fn a_pessimistic_lock_that_outlived_its_time_goes_without_a_record() {
+async fn an_expired_pessimistic_lock_is_removed_without_a_rollback_record() {
     for client in clients() {
         assert_eq!(client.lock(client.locks_of("a", 10, 10)).await.errors, []);
         let check = CheckTxnStatusRequest {
@@ -170,7 +170,7 @@ async fn a_pessimistic_lock_that_outlived_its_time_goes_without_a_record() {
 }
 
 #[tokio::test]
-async fn a_pessimistic_rollback_without_keys_finds_them() {
+async fn a_pessimistic_rollback_without_keys_scans_for_locks() {
     for client in clients() {
         for (name, ts) in [("a", 10), ("b", 10), ("c", 11)] {
             assert_eq!(client.lock(client.locks_of(name, ts, ts)).await.errors, []);
@@ -189,7 +189,7 @@ async fn a_pessimistic_rollback_without_keys_finds_them() {
 }
 
 #[tokio::test]
-async fn an_async_commit_that_outlived_its_time_is_ended_by_its_primary_only_if_the_client_says_so() {
+async fn an_expired_async_commit_primary_is_rolled_back_only_with_force_sync_commit() {
     for client in clients() {
         let request = PrewriteRequest {
             use_async_commit: true,
@@ -210,7 +210,7 @@ async fn an_async_commit_that_outlived_its_time_is_ended_by_its_primary_only_if_
 }
 
 #[tokio::test]
-async fn a_heartbeat_pushes_its_commit_and_a_batch_get_tells_when_that_was() {
+async fn a_heartbeat_pushes_min_commit_ts_and_batch_get_returns_the_commit_ts() {
     for client in clients() {
         client.must_prewrite(client.puts(&[("a", "1")], 10)).await;
         let beat = TxnHeartBeatRequest {

@@ -1,4 +1,4 @@
-//! Transactions that lay their writes down while they run, as Go's client does it.
+//! Pipelined transactions, which flush their writes before they commit, as the Go client does.
 
 use super::txn::{Client, clients};
 use super::*;
@@ -50,7 +50,7 @@ async fn flushes_are_read_back_and_committed_by_their_primary() {
 }
 
 #[tokio::test]
-async fn a_flush_tells_what_is_in_its_way() {
+async fn a_flush_reports_conflicting_locks_and_invalid_generations() {
     for client in clients() {
         client.must_prewrite(client.puts(&[("a", "other")], 5)).await;
         let errors = client.flush(flush(&client, 1, &[(Op::Put, "a", "1")])).await.errors;

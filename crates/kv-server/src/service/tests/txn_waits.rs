@@ -1,12 +1,12 @@
-//! Pessimistic locks that wait for others'.
+//! Pessimistic lock waits.
 
 use super::txn::{Client, clients};
 use super::*;
 use net::limits::STREAM_COMMANDS_MAX;
 
-/// A waiter is woken by the commit it waits for, and seen while it waits; who would close a circle is told so.
+/// A waiter is listed while it waits, and is woken when the lock is released. A wait that would form a cycle reports a deadlock.
 #[tokio::test]
-async fn waits_and_circles() {
+async fn lock_waits_and_deadlocks() {
     for api in [V1, V2] {
         let client = Arc::new(Client {
             store: Fixture::new(api),
@@ -55,9 +55,9 @@ async fn waits_and_circles() {
     }
 }
 
-/// However many requests of a stream wait for a lock, its release behind them is not held up.
+/// Lock waiters on a stream must not block the release that is queued behind them, however many there are.
 #[tokio::test]
-async fn a_crowd_that_waits_for_a_lock_lets_its_holder_pass() {
+async fn many_waiters_do_not_block_the_release_of_a_lock() {
     let client = Client {
         store: Fixture::new(V1),
         batched: false,
@@ -93,14 +93,14 @@ async fn a_crowd_that_waits_for_a_lock_lets_its_holder_pass() {
 }
 
 #[tokio::test]
-async fn a_wait_that_ends_tells_the_lock() {
+async fn a_wait_that_times_out_reports_the_lock() {
     for client in clients() {
         let wait = |name, ts, wait_timeout| PessimisticLockRequest {
             wait_timeout,
             ..client.locks_of(name, ts, ts)
         };
         assert_eq!(client.lock(wait("a", 10, -1)).await.errors, []);
-        // Zero is the store's own time.
+        // Zero selects the store's default timeout.
         for (wait_timeout, millis) in [(30, 30), (0, 1000)] {
             let begun = base::MonoTime::now();
             let errors = client.lock(wait("a", 20, wait_timeout)).await.errors;
@@ -111,7 +111,7 @@ async fn a_wait_that_ends_tells_the_lock() {
 }
 
 #[test]
-fn the_age_of_a_lock_is_zero_only_where_it_is_not_known() {
+fn lock_age_is_zero_only_if_unknown() {
     let lock = ::txn::Lock::new(::txn::LockKind::Pessimistic, text("a"), base::Ts(10), 3000);
     let mut locked = ::txn::lock::Locked::new(::txn::Key::from_user(b"a"), lock);
     for (micros, told) in [(None, 0), (Some(0), 1), (Some(250_900), 250)] {
