@@ -1,4 +1,4 @@
-//! Many seeds, on several threads, and what they came to.
+//! Runs many seeds on several threads, and summarizes the results.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,22 +26,22 @@ pub struct Plan {
     pub twice: bool,
 }
 
-/// What a campaign came to.
+/// The results of a campaign.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     pub runs: u64,
-    /// Ascending by seed.
+    /// Sorted by seed.
     pub failures: Vec<Report>,
-    /// Seeds whose second run was another one.
+    /// Seeds whose second run differed from the first.
     pub differing: Vec<u64>,
     pub counts: Counts,
     pub virtual_time: Duration,
-    /// Time that threads spent on runs, added up.
+    /// The total time that all threads spent on runs.
     pub busy: Duration,
 }
 
 impl Summary {
-    /// Virtual time per time of one core.
+    /// Returns the ratio of virtual time to real time on one core.
     pub fn speed(&self) -> f64 {
         self.virtual_time.as_secs_f64() / self.busy.as_secs_f64().max(1e-9)
     }
@@ -58,7 +58,7 @@ impl Summary {
     }
 }
 
-/// Runs the plan's seeds. With a bug planted the first failure ends it: the bug is caught. `each` sees every report as it comes.
+/// Runs the plan's seeds, and calls `each` with every report. With an injected bug, it stops at the first failure.
 pub fn campaign(plan: Plan, each: impl Fn(&Report) + Send + Sync + 'static) -> Summary {
     let shared = Arc::new(Shared {
         plan,
@@ -122,7 +122,7 @@ impl Shared {
     }
 }
 
-/// One line per goal, and whether all were met.
+/// Returns one line per goal, and whether all goals were met.
 pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
     let mut goals = Goals::default();
     if let Some(bug) = plan.planted {
@@ -151,13 +151,13 @@ pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
             summary.differing.is_empty(),
         );
     }
-    // Speed is a goal of the optimised build; the tests' build comes so close that a busy machine would decide.
-    // `combined` spends most of its time in the engine's file operations.
+    // The speed goal applies only to optimized builds. Test builds are so close to the limit that machine load would decide the
+    // result. `combined` is exempt because it spends most of its time in the engine's file operations.
     if !cfg!(debug_assertions) && plan.workload != Workload::Combined {
         let speed = summary.speed();
         goals.add("speed_x_per_core", &format!("{speed:.0}"), ">= 100", speed >= 100.0);
     }
-    // Fewer seeds need not reach every site.
+    // A shorter campaign is not required to reach every site.
     if seeds >= seeds_for_coverage(plan.workload) {
         let sites = sites(plan.workload);
         let missing = summary.counts.missing(&sites);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn goals_tell_what_was_met() {
+    fn goals_report_met_and_missed() {
         let (lines, met) = goals(&plan(None), &summary(false));
         assert!(met);
         assert_eq!(lines[0], "goal seeds_clean: 2 (wanted 2): met");
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_bug_must_be_caught() {
+    fn an_injected_bug_must_be_caught() {
         let bug = Some(Bug::Raft(raftstore::planted::Bug::AckBeforeFsync));
         let (lines, met) = goals(&plan(bug), &summary(true));
         assert!(met);

@@ -1,8 +1,8 @@
-//! A client: finds a region's leader, asks it, understands its refusals, and knows what it does not know. How it does the first three is the real
-//! client's ([`crate::routes`]).
+//! A simulated client for single-key operations. It finds a region's leader, sends the request, handles region errors, and tracks
+//! whether the outcome is known. Routing and retries use the real client's code ([`crate::routes`]).
 //!
-//! A plain value that takes the time, its draws and what reached it, and gives back what it sends, when it wants to be woken and
-//! how its operation ended. One operation at a time.
+//! The client is a state machine. Its inputs are the time, random numbers and messages. Its outputs are messages, timers and the
+//! results of operations. It runs one operation at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,19 +19,19 @@ use crate::network::Node;
 use crate::rng::Rng;
 use crate::routes::{self, Route, Routes, SILENCE, Step};
 
-/// Between elements of a list, in its value.
+/// Separates the elements in the value of a list.
 pub const LIST_SEPARATOR: u8 = b',';
 
-/// What a client wants done.
+/// The effects of a client's step.
 #[derive(Default)]
 pub struct Out {
     pub send: Vec<(Node, Message)>,
-    /// Wake me after this long, with this number.
+    /// Timers to set, each with its delay and its number.
     pub wake: Vec<(Duration, u64)>,
     pub ended: Option<Ended>,
 }
 
-/// How an operation ended: a record of the history to be.
+/// The result of an operation, to be recorded in the history.
 pub struct Ended {
     pub kind: Kind,
     pub op: Op,
@@ -39,14 +39,14 @@ pub struct Ended {
     pub why: String,
 }
 
-/// How long a client waits before it gives up.
+/// A client's timeouts.
 #[derive(Clone, Debug)]
 pub struct Patience {
-    /// For one answer.
+    /// The timeout of one attempt.
     pub attempt: Duration,
-    /// For the whole operation.
+    /// The timeout of the whole operation.
     pub operation: Duration,
-    /// Whether it goes on asking a leader that did not answer.
+    /// Whether the client keeps using a leader that did not respond.
     pub stubborn: bool,
 }
 
@@ -56,7 +56,7 @@ pub struct Client {
     routes: Routes,
     running: Option<Running>,
     next_number: u64,
-    /// Share of reads that ask any peer rather than the leader.
+    /// The share of reads that go to a random peer instead of the leader.
     replica_reads: f64,
 }
 
@@ -64,10 +64,10 @@ struct Running {
     op: Op,
     retry: Retry,
     replica_read: bool,
-    /// Number of the attempt or wait under way; answers and wake-ups of other numbers come too late.
+    /// The number of the current attempt or backoff. Responses and timers with other numbers are stale.
     number: u64,
     asked: Option<Node>,
-    /// What was asked of a store.
+    /// The route of the request in flight to a store.
     route: Option<Arc<Route>>,
 }
 
@@ -83,7 +83,7 @@ impl Client {
         }
     }
 
-    /// Forgets every route and believes in these regions, as a client does that slept since they were true.
+    /// Replaces the region cache with `regions`, which simulates a client with stale routes.
     pub fn believe(&mut self, regions: &[Region]) {
         self.routes = Routes::new(regions);
     }
@@ -92,12 +92,12 @@ impl Client {
         self.running.is_none()
     }
 
-    /// The operation under way.
+    /// Returns the operation in flight.
     pub fn running(&self) -> Option<&Op> {
         self.running.as_ref().map(|running| &running.op)
     }
 
-    /// Begins an operation; the client must be idle.
+    /// Starts an operation. The client must be idle.
     pub fn begin(&mut self, now: MonoTime, op: Op, out: &mut Out) {
         assert!(self.running.is_none(), "one operation at a time");
         let replica_read = !op.is_write() && self.rng.chance(self.replica_reads);
@@ -112,7 +112,7 @@ impl Client {
         self.attempt(out);
     }
 
-    /// The wait of this number is over.
+    /// Handles the expiry of the timer with this number.
     pub fn on_wake(&mut self, now: MonoTime, number: u64, out: &mut Out) {
         let Some(running) = self.running.as_mut().filter(|running| running.number == number) else {
             return;
@@ -121,7 +121,7 @@ impl Client {
             return self.attempt(out);
         }
         if let Some(route) = &running.route {
-            // That a copy is silent says nothing of the leader.
+            // A timeout of a replica read does not imply that the leader is unreachable.
             if !self.patience.stubborn && !running.replica_read {
                 self.routes.on_silence(route);
             }
@@ -170,11 +170,11 @@ impl Client {
         self.retry(now, step, &why, out);
     }
 
-    /// Tries again a little later, or gives up. What led here certainly did not happen.
+    /// Retries after a backoff, or gives up. The failed attempt must be known to have had no effect.
     fn retry(&mut self, now: MonoTime, step: Step, why: &str, out: &mut Out) {
         let running = self.running.as_mut().expect("only a running operation is tried again");
         let Some(wait) = routes::wait(&mut running.retry, now, step) else {
-            // A read that was never answered did not fail: it has no outcome at all, which for a read comes to the same.
+            // A read that timed out has no outcome. It has no effect either, so it can be recorded as failed.
             return self.end(Kind::Fail, why.into(), out);
         };
         (running.asked, running.route) = (None, None);
@@ -192,7 +192,7 @@ impl Client {
         }
     }
 
-    /// Asks a region: whom the cache believes to lead it, or any copy.
+    /// Sends the request to the cached leader, or to a random peer for a replica read.
     fn ask(&mut self, route: Arc<Route>, out: &mut Out) {
         let running = self.running.as_mut().expect("attempts belong to a running operation");
         let peer = match running.replica_read {
@@ -208,7 +208,7 @@ impl Client {
         );
     }
 
-    /// Sends what is made for the attempt's number, and waits for the answer.
+    /// Builds a message with a new attempt number, sends it and sets the timeout.
     fn send(&mut self, node: Node, message: impl FnOnce(u64) -> Message, out: &mut Out) {
         let running = self.running.as_mut().expect("attempts belong to a running operation");
         running.number = self.next_number;
@@ -250,7 +250,7 @@ fn act(op: &Op) -> Act {
     }
 }
 
-/// Whether the request may yet take effect, or has taken it.
+/// Whether the request may have taken effect, or may still do so.
 fn is_outcome_unknown(error: &Error) -> bool {
     match error {
         Error::StaleCommand | Error::Deadline | Error::Shutdown => true,
@@ -339,7 +339,7 @@ mod tests {
         out
     }
 
-    /// Wakes the client from the wait that it asked for.
+    /// Fires the timer that the client set.
     fn wake(client: &mut Client, out: &Out) -> Out {
         let mut next = Out::default();
         client.on_wake(MonoTime(2), out.wake[0].1, &mut next);
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn follows_the_leader_it_is_told_of() {
+    fn follows_leader_hints() {
         let mut client = client(&[region(1, "", "", 1)]);
         let (_, request) = begin(&mut client, put());
         let out = answer(
@@ -366,14 +366,14 @@ mod tests {
     }
 
     #[test]
-    fn learns_new_ranges_from_those_that_know_them() {
+    fn learns_new_ranges_from_epoch_errors() {
         let mut client = client(&[region(1, "", "", 1)]);
         let (_, request) = begin(&mut client, put());
         let current = vec![region(1, "", "h", 2), region(2, "h", "", 2)];
         let out = answer(&mut client, &request, Err(Error::EpochNotMatch { current }));
         let (_, request) = sent(wake(&mut client, &out));
         assert_eq!((request.ctx.region, request.ctx.epoch.version), (RegionId(2), 2));
-        // A store that is behind teaches nothing; the placement driver is asked.
+        // A stale store's regions are ignored, so the client queries PD.
         let current = vec![region(1, "", "", 1)];
         let out = answer(&mut client, &request, Err(Error::EpochNotMatch { current }));
         let out = wake(&mut client, &out);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_without_answer_is_unknown_a_refused_one_is_not() {
+    fn a_timed_out_write_is_unknown_and_a_rejected_one_is_retried() {
         let mut client = client(&[region(1, "", "", 1)]);
         let (_, request) = begin(&mut client, put());
         let mut out = Out::default();
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_tries_elsewhere_until_its_patience_ends() {
+    fn a_read_retries_until_its_deadline() {
         let mut client = client(&[region(1, "", "", 1)]);
         let (_, request) = begin(
             &mut client,

@@ -1,4 +1,4 @@
-//! What happened in runs, counted by name, and the dangerous moments that a campaign must have reached.
+//! Named event counters, and the coverage sites that a campaign must reach.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,12 +10,13 @@ use crate::options::Workload;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts(BTreeMap<&'static str, u64>);
 
-/// The number of seeds from which on a campaign must reach all of its [`sites`].
+/// Returns the number of seeds at which a campaign must reach all of its [`sites`].
 pub fn seeds_for_coverage(workload: Workload) -> u64 {
     if workload == Workload::Combined { 30 } else { 100 }
 }
 
-/// Moments in which a faulty system would go wrong. A campaign that never reached one of them has shown nothing about it.
+/// Returns a workload's coverage sites: situations in which a bug would show. A campaign proves nothing about a site that it
+/// never reached.
 pub fn sites(workload: Workload) -> Vec<&'static str> {
     let points = fail::POINTS.map(|point| point.name);
     let all = FAULTS.iter().chain(&points).chain(&PLACEMENT);
@@ -83,7 +84,7 @@ const FAULTS: [&str; 51] = [
     "placement_refused",
 ];
 
-/// Of the placement driver among stores: its leader goes while something rests on it, and stores do what it orders.
+/// Sites of PD in a full cluster: its leader fails while work is in flight, and stores execute its operators.
 const PLACEMENT: [&str; 21] = [
     "pd_crash",
     "pd_restart",
@@ -108,7 +109,7 @@ const PLACEMENT: [&str; 21] = [
     "wish_scatter",
 ];
 
-/// Of regions that divide, merge and move all at once.
+/// Sites of concurrent splits, merges and replica moves.
 const ELASTIC: [&str; 7] = [
     "ingested",
     "ingest_unpinned",
@@ -158,7 +159,7 @@ const COMBINED: &[&str] = &[
     "crash_while_waiting_for_space",
 ];
 
-/// Of the placement driver's members.
+/// Sites of the `members` workload.
 const MEMBERS: [&str; 14] = [
     "pd_crash",
     "pd_crash_lost_writes",
@@ -176,10 +177,10 @@ const MEMBERS: [&str; 14] = [
     "pd_unanswered",
 ];
 
-/// Of single operations besides: worlds of transactions end before a source loses patience with a peer that is away.
+/// Additional sites of single-key workloads. Transactional runs end before a merge source times out on an unreachable peer.
 const OPERATIONS: [&str; 2] = ["refused_stale_command", "merge_given_up"];
 
-/// Of transactions besides.
+/// Additional sites of the `txn` workload.
 const TRANSACTIONS: [&str; 27] = [
     "request_replayed",
     "request_replayed_to_new_leader",
@@ -227,7 +228,7 @@ impl Counts {
         other.0.iter().for_each(|(name, count)| self.add_many(name, *count));
     }
 
-    /// Sites that were never reached.
+    /// Returns the sites that were never reached.
     pub fn missing(&self, sites: &[&'static str]) -> Vec<&'static str> {
         sites.iter().copied().filter(|site| self.get(site) == 0).collect()
     }
@@ -248,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_add_up_and_tell_what_is_missing() {
+    fn counts_merge_and_report_missing_sites() {
         let mut all = Counts::default();
         let mut one = Counts::default();
         one.add("crash");

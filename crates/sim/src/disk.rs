@@ -1,6 +1,6 @@
-//! How long a disk takes: a sync costs a latency, slow phases stretch it, and a stall holds everything up. One queue per disk.
+//! Models disk latency. Each disk has one queue of syncs. Slow phases multiply the latency, and a stall delays the whole queue.
 //!
-//! What a crash loses is not decided here but in `store::data`, which calls fail in [`crate::fail`].
+//! `store::data` decides what a crash loses, and [`crate::fail`] decides which calls fail.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use base::MonoTime;
 
 use crate::rng::Rng;
 
-/// However much is queued, a sync is done after this long: a disk that hangs for longer is a dead one.
+/// The maximum latency of a sync, including queueing. A disk that hangs for longer would count as failed.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// How bad disks are.
+/// The latency and stall parameters of disks.
 #[derive(Clone, Debug)]
 pub struct DiskOptions {
     pub sync_min: Duration,
     pub sync_mean: Duration,
-    /// Probability that a sync takes a stall longer.
+    /// The probability that a sync stalls.
     pub stall: f64,
     pub stall_mean: Duration,
 }
@@ -36,7 +36,7 @@ impl DiskOptions {
 pub struct Disk {
     rng: Rng,
     pub options: DiskOptions,
-    /// Factor on latencies; more than one while the disk is slow.
+    /// Multiplies the latency. Greater than one while the disk is slow.
     pub slowness: u32,
     free_at: MonoTime,
 }
@@ -51,7 +51,7 @@ impl Disk {
         }
     }
 
-    /// When a sync asked for now is done: after everything asked for before it.
+    /// Queues a sync behind all earlier ones, and returns its completion time.
     pub fn sync(&mut self, now: MonoTime) -> MonoTime {
         let mut took = (self.options.sync_min + self.rng.exponential(self.options.sync_mean)) * self.slowness;
         if self.rng.chance(self.options.stall) {
@@ -61,7 +61,7 @@ impl Disk {
         self.free_at
     }
 
-    /// The process died: what was queued is gone.
+    /// Clears the queue after a crash.
     pub fn reset(&mut self) {
         self.free_at = MonoTime::default();
     }

@@ -1,8 +1,9 @@
-//! Fail points: each call by which the machines of a store change its disk may be the one that fails (RFC 13).
+//! Fail points: any call that writes to a store's disk can be made to fail (RFC 13).
 //!
-//! Machines reach the disk through three doors, the engine, the raft log and the files of raft snapshots. [`Failing`] stands in each, so a
-//! store can end between any two writes of one step. The call answers that the disk is broken or full, and so do all after it. The error must come
-//! out of the machine: then the store's process ends, which here is [`Stopped`].
+//! The state machines reach the disk through three traits: the engine, the Raft log and the Raft snapshot files. [`Failing`]
+//! wraps each of them, so a store can stop between any two writes of one step. The failing call and all later ones report a
+//! broken or full disk. The state machine must propagate the error. The store's process then exits, which is modelled by
+//! unwinding with [`Stopped`].
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -22,9 +23,10 @@ use crate::rng::Rng;
 /// A kind of call that can fail.
 #[derive(Clone, Copy)]
 pub struct Point {
-    /// As it is counted.
+    /// The name of its counter.
     pub name: &'static str,
-    /// How much likelier than others. Entries are written with every operation; the last calls of a step come only if all before went well.
+    /// The relative probability of failure. It is low for entry writes, which every operation makes. It is high for the last
+    /// calls of a step, which are reached only if all earlier ones succeed.
     weight: f64,
 }
 
@@ -63,7 +65,7 @@ struct State {
     failed: Option<&'static str>,
 }
 
-/// Unwinds a store whose process ends.
+/// The panic payload that unwinds a store whose process exits.
 pub struct Stopped;
 
 /// Why a call failed.
@@ -73,21 +75,21 @@ enum Why {
 }
 
 impl FailPoints {
-    /// None fails yet.
+    /// Creates fail points that are initially disabled.
     pub fn new(rng: Rng) -> Arc<FailPoints> {
         let (share, failed) = (0.0, None);
         Arc::new(FailPoints(Mutex::new(State { rng, share, failed })))
     }
 
-    /// The share of calls that fail from now on.
+    /// Sets the share of calls that fail.
     pub fn set_share(&self, share: f64) {
         self.0.lock().share = share;
     }
 
-    /// Runs a step of the store. If its process ended, the error names the point that failed, and the disk works again.
+    /// Runs a step of the store. If its process exited, returns the name of the point that failed, and makes the disk work again.
     ///
     /// # Panics
-    /// If a call failed and the store went on.
+    /// If a call failed and the store ignored the error.
     pub fn watch<T>(&self, step: impl FnOnce() -> T) -> Result<T, &'static str> {
         let outcome = catch_unwind(AssertUnwindSafe(step));
         let failed = self.0.lock().failed.take();
@@ -99,7 +101,7 @@ impl FailPoints {
         }
     }
 
-    /// Ends a store's process for this error. Where no call was made to fail, that ends the run.
+    /// Stops a store's process because of `error`. If no failure was injected, the whole run fails.
     pub fn stop(&self, error: &dyn std::error::Error) -> ! {
         assert!(self.has_failed(), "a store stops: {}", base::log::chain(error));
         resume_unwind(Box::new(Stopped))
@@ -127,7 +129,7 @@ impl FailPoints {
 
 const DIR: &str = "the simulator";
 
-/// A store survives an engine whose disk is full, so that is a fault of its own and not a fail point.
+/// A store survives a full disk in the engine, so that is a separate fault and not a fail point.
 impl From<Why> for engine::Error {
     fn from(_: Why) -> engine::Error {
         engine::Error::Poisoned
@@ -143,7 +145,7 @@ impl From<Why> for log::Error {
     }
 }
 
-/// A door to the disk with fail points in it.
+/// A wrapper that adds fail points to the engine, the Raft log or the snapshot files.
 pub struct Failing<D: ?Sized> {
     points: Arc<FailPoints>,
     door: Arc<D>,
@@ -264,7 +266,7 @@ impl<D: RaftLog> RaftLog for Failing<D> {
 }
 
 impl<D: Snapshots> Snapshots for Failing<D> {
-    /// It has no error to give: the process ends before it.
+    /// This method cannot return an error, so the process exits before the removal.
     fn remove(&self, key: Key) {
         if self.points.pass(SNAPSHOT_REMOVE).is_err() {
             resume_unwind(Box::new(Stopped));
@@ -306,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_fails_ends_the_store_once() {
+    fn a_failed_call_stops_the_store_once() {
         let (points, engine) = failing();
         let step = || engine.sync().unwrap_or_else(|error| points.stop(&error));
         assert_eq!(points.watch(step), Err(SYNC.name));
@@ -316,7 +318,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "a store went on after failed_sync")]
-    fn an_error_that_is_swallowed_ends_the_run() {
+    fn an_ignored_error_fails_the_run() {
         let (points, engine) = failing();
         let _never = points.watch(|| drop(engine.sync()));
     }

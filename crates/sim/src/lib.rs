@@ -1,11 +1,16 @@
-//! Whole clusters on one thread: stores, placement driver and clients under virtual time, with networks, disks and clocks that fail.
+//! A deterministic simulator. It runs a whole cluster (stores, PD and clients) on one thread under virtual time, and injects
+//! network, disk and clock faults.
 //!
-//! [`world::World`] drives the very machines that production runs (`raftstore`'s peers and appliers, `pd`'s machine) and the `storage` crate
-//! through one queue of events. [`run`] takes a seed through chaos, healing and judgement; [`campaign`] takes many. Histories of what clients did
-//! and saw go to [`history::check`], whose judges know nothing else.
+//! [`world::World`] drives the production state machines (`raftstore`'s peers and appliers, `pd`'s machine) and the `storage`
+//! crate from one event queue. [`run`] takes a seed through fault injection, healing and checking, and [`campaign`] runs many
+//! seeds. The checkers in [`history::check`] see only the history of the clients' operations.
 //!
-//! Invariants: one seed is one run, on every machine (every draw comes from [`rng`], every order is sorted, time is [`queue`]'s);
-//! an outcome that a client cannot know is recorded as unknown; nothing here is used by production code.
+//! Invariants:
+//!
+//! - A seed produces the same run on every machine. All randomness comes from [`rng`], all iteration is ordered, and time comes
+//!   from [`queue`].
+//! - An outcome that a client cannot know is recorded as unknown.
+//! - Production code uses nothing from this crate.
 
 pub mod campaign;
 pub mod client;

@@ -1,4 +1,4 @@
-//! `ferrite-sim`: runs seeds of the simulator and says what they came to.
+//! `ferrite-sim`: runs simulator seeds and reports the results.
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
         Ok(bugs) => {
             let met = match args.seed {
                 Some(seed) => run_one(&args, seed, bugs.first().copied().flatten()),
-                // Every bug gets its turn, even if one before it slipped through.
+                // Run every bug, even if an earlier one was not caught.
                 None => {
                     let met: Vec<bool> = bugs.into_iter().map(|bug| run_many(&args, bug)).collect();
                     !met.contains(&false)
@@ -72,7 +72,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// The bugs to plant, one after the other; one `None` runs without any.
+/// Returns the bugs to inject in turn. A single `None` means a run without a bug.
 fn bugs(name: Option<&str>) -> Result<Vec<Option<Bug>>, &str> {
     match name {
         None => Ok(vec![None]),
@@ -153,7 +153,7 @@ fn run_many(args: &Args, planted: Option<Bug>) -> bool {
     met
 }
 
-/// After each thousand seeds.
+/// Prints the progress after every thousand seeds.
 fn tell_progress(done: u64, plan: &Plan, began: base::MonoTime) {
     if done.is_multiple_of(1000) && done < plan.seeds {
         let elapsed = base::MonoTime::now().since(began);

@@ -1,8 +1,8 @@
-//! The placement driver's members in a world of their own: three machines with their raft groups, networks, disks and clocks that fail, members
-//! that are removed and replaced, and clients that ask any of them for timestamps and ids.
+//! Simulates a PD cluster without stores. Three members run under network, disk and clock faults, and are removed and replaced.
+//! Clients request timestamps and ids from any of them.
 //!
-//! Judged from outside: timestamps rise in the order of real time, whoever gave them; no id is given twice; after healing a member leads and
-//! all hold the same state.
+//! The run checks that timestamps increase in real-time order across all members, and that no id is allocated twice. After
+//! healing, there must be a leader, and all members must have the same state.
 
 mod clients;
 
@@ -25,7 +25,7 @@ use crate::trace::Trace;
 
 const MEMBERS: u64 = 3;
 const CLIENTS: u64 = 5;
-/// How long faults come, and how long everything may take to go on after them.
+/// How long faults are injected, and how long recovery may take afterwards.
 const CHAOS: Duration = Duration::from_secs(40);
 const HEAL: Duration = Duration::from_secs(20);
 /// Mean time between faults.
@@ -228,7 +228,7 @@ impl World {
     }
 }
 
-/// What a client asks for.
+/// Builds a client's request.
 fn request(ask: Ask) -> Request {
     match ask {
         Ask::Timestamp => Request::Tso { count: 1 },

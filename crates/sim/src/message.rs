@@ -1,4 +1,4 @@
-//! What processes of the simulation say to each other.
+//! The messages between simulated processes.
 
 use std::sync::Arc;
 
@@ -20,26 +20,26 @@ use txn::{Command, Key, Output};
 use crate::placement;
 use crate::table_client::message::{TableRequest, TableResponse};
 
-/// A message of any process to any other.
+/// A message between any two processes.
 #[derive(Clone, Debug)]
 pub enum Message {
-    /// Between stores.
+    /// A Raft message between stores.
     Raft(RaftMessage),
-    /// A raft snapshot with its file; the stream ends whole or not at all.
+    /// A Raft snapshot with its file. It arrives completely or not at all.
     Snapshot {
         message: RaftMessage,
         file: Bytes,
     },
-    /// The receiver has the snapshot, or does not want it.
+    /// The receiver accepted or rejected the snapshot.
     SnapshotDone {
         region: RegionId,
         to_peer: PeerId,
         ok: bool,
     },
-    /// A client asks a store.
+    /// A client's raw request to a store.
     Request(Request),
     Response(Response),
-    /// A client asks a store for a part of a transaction.
+    /// A client's transactional request to a store.
     TxnRequest(TxnRequest),
     TxnResponse(TxnResponse),
     /// A request of a table client to a store.
@@ -78,37 +78,37 @@ pub enum Message {
         id: u64,
         ok: bool,
     },
-    /// A store tells the deadlock detector who waits for whom.
+    /// A store reports a wait-for edge to the deadlock detector.
     Detect(Detect),
-    /// The detector answers the store of the waiter.
+    /// The detector reports a deadlock to the waiter's store.
     Deadlock(Deadlock),
-    /// Between the placement driver's members, and between them and the links of processes. What follows is what processes and their links
-    /// say to each other.
+    /// A message between PD members, or between a member and a process's PD link. The variants below pass between a process and
+    /// its link.
     Placement(placement::Message),
-    /// A leader tells the placement driver of its region.
+    /// A region heartbeat.
     Report(Box<Report>),
-    /// A store tells that it lives.
+    /// A store heartbeat.
     StoreBeat(Box<StoreStats>),
-    /// Every region led here is to be reported.
+    /// Requests a heartbeat for every region that the store leads.
     WantReports,
-    /// What the leader of a region is to do, if its epoch is this one still.
+    /// An operator for a region's leader, valid only at this epoch.
     Order {
         region: RegionId,
         epoch: RegionEpoch,
         operator: Box<Operator>,
     },
-    /// A store asks whom to ask whether its peer is a member still.
+    /// A store asks which peers can confirm that its peer is still a member.
     AskMembership(Box<RaftMessage>),
-    /// The same where no other store holds the region or its keys.
+    /// Like `AskMembership`, for when no other store holds the region or its keys.
     AskWitnesses(Box<RaftMessage>),
-    /// To be sent to other stores.
+    /// Membership queries to send to other stores.
     Questions(Vec<RaftMessage>),
-    /// A store asks for ids of new regions and peers.
+    /// A store requests ids for new regions and peers.
     AskIds {
         id: u64,
         count: u64,
     },
-    /// This one and those that follow.
+    /// The first of the allocated consecutive ids.
     Ids {
         id: u64,
         first: u64,
@@ -129,12 +129,12 @@ pub enum Message {
         id: u64,
         ts: Ts,
     },
-    /// Versions that nobody sees who reads at or above it may go.
+    /// The GC safe point. Versions that no read at or above it can see may be removed.
     SafePoint(Ts),
 }
 
 impl Message {
-    /// Whether the network may deliver it twice. Requests travel over streams that cannot.
+    /// Whether the network may duplicate the message. Requests use streams, which never duplicate.
     pub fn is_repeatable(&self) -> bool {
         matches!(self, Message::Raft(_) | Message::Placement(placement::Message::Group(_)))
     }
@@ -200,22 +200,22 @@ pub enum Act {
     Delete {
         key: Bytes,
     },
-    /// Adds an element to the list under `key`: the store runs a compare-and-swap loop.
+    /// Appends an element to the list at `key`. The store runs a compare-and-swap loop.
     Append {
         key: Bytes,
         element: Bytes,
     },
 }
 
-/// Answers the request of this id.
+/// The response to the request with this id.
 #[derive(Clone, Debug)]
 pub struct Response {
     pub id: u64,
-    /// What a read found.
+    /// The value, for a read.
     pub result: Result<Option<Bytes>, Error>,
 }
 
-/// One attempt of a part of a transaction.
+/// One attempt of a transactional request.
 #[derive(Clone, Debug)]
 pub struct TxnRequest {
     /// Unique per client and attempt.
@@ -225,13 +225,13 @@ pub struct TxnRequest {
     pub way: Way,
 }
 
-/// Who may serve a read.
+/// Which replicas may serve a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     Leader,
-    /// Any copy, after it asked the leader.
+    /// Any replica, after it gets a read index from the leader.
     Replica,
-    /// Any copy that knows the read's time to be over.
+    /// Any replica whose resolved timestamp has reached the read's timestamp.
     Stale,
 }
 
@@ -267,13 +267,13 @@ pub enum TxnAct {
         end: Key,
         options: ReadOptions,
     },
-    /// The region's locks whose transactions began at or before this timestamp.
+    /// Scans the region's locks whose start timestamp is at most `up_to`.
     Locks {
         up_to: Ts,
     },
 }
 
-/// Answers the request of this id.
+/// The response to the request with this id.
 #[derive(Clone, Debug)]
 pub struct TxnResponse {
     pub id: u64,

@@ -1,7 +1,8 @@
-//! The network: per message loss, delay, reordering and duplicates, per link partitions (both ways, one way, rings).
+//! The simulated network. It loses, delays, reorders and duplicates messages, and partitions links symmetrically, one way or into
+//! rings.
 //!
-//! Links are directed. Without reordering a link delivers in the order of sending, as a stream does; a message in flight when its
-//! link is cut is lost.
+//! Links are directed. Unless reordering is enabled, a link delivers in order, like a stream. A message that is in flight when
+//! its link is cut is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,13 +12,13 @@ use base::MonoTime;
 
 use crate::rng::Rng;
 
-/// A process on the network: store, member of the placement driver or client.
+/// A process on the network: a store, a PD member or a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Node {
     Store(u64),
     Member(u64),
     Client(u64),
-    /// Whichever member leads: what a process says to it goes through its [link](crate::placement::link).
+    /// The current PD leader. Messages to it go through the sender's [link](crate::placement::link).
     Pd,
 }
 
@@ -32,26 +33,26 @@ impl fmt::Display for Node {
     }
 }
 
-/// Longer than an election takes: a late vote meets another term.
+/// Longer than an election, so that a late vote can arrive in a later term.
 pub const LATE_MAX: Duration = Duration::from_secs(3);
 
-/// How bad the network is.
+/// The delay and fault parameters of the network.
 #[derive(Clone, Debug)]
 pub struct NetworkOptions {
     pub loss: f64,
     pub delay_min: Duration,
-    /// Mean of what is added to `delay_min`.
+    /// The mean of the random delay that is added to `delay_min`.
     pub delay_mean: Duration,
-    /// Probability that a message overtakes or is overtaken; zero keeps links in order.
+    /// The probability that a message ignores its link's order. Zero keeps links in order.
     pub reorder: f64,
-    /// Probability that a message comes up to [`LATE_MAX`] late, after all that were sent behind it.
+    /// The probability that a message is delayed by up to [`LATE_MAX`], without delaying later messages.
     pub late: f64,
     /// Probability that a message between stores arrives twice.
     pub duplicate: f64,
 }
 
 impl NetworkOptions {
-    /// A local network on a good day.
+    /// Returns the options of a local network without faults.
     pub fn healthy() -> NetworkOptions {
         NetworkOptions {
             loss: 0.0,
@@ -64,16 +65,16 @@ impl NetworkOptions {
     }
 }
 
-/// A shape of cut among stores.
+/// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// Two groups that do not hear each other.
+    /// Two groups cannot reach each other.
     Halves,
-    /// One group hears the other, but is not heard.
+    /// Messages between two groups pass in only one direction.
     OneWay,
-    /// Everyone hears only the neighbours on a ring.
+    /// Each node reaches only its neighbours on a ring.
     Ring,
-    /// One store hears nobody and is not heard.
+    /// One node is cut off in both directions.
     Isolate,
 }
 
@@ -81,7 +82,7 @@ pub struct Network {
     rng: Rng,
     pub options: NetworkOptions,
     cut: BTreeSet<(Node, Node)>,
-    /// When the last message of a link arrives.
+    /// The arrival time of the last in-order message on each link.
     last: BTreeMap<(Node, Node), MonoTime>,
     pub lost: u64,
     pub duplicated: u64,
@@ -99,7 +100,7 @@ impl Network {
         }
     }
 
-    /// When a message sent now arrives: never, once or twice. `repeatable` says whether the message may be duplicated.
+    /// Returns the arrival times of a message sent now: none, one or two. Only a `repeatable` message may be duplicated.
     pub fn send(&mut self, now: MonoTime, from: Node, to: Node, repeatable: bool) -> Vec<MonoTime> {
         if self.rng.chance(self.options.loss) || !self.connected(from, to) {
             self.lost += 1;
@@ -132,7 +133,7 @@ impl Network {
         !self.cut.contains(&(from, to))
     }
 
-    /// Cuts links among `nodes`, in addition to what is cut already. `nodes` has at least two members.
+    /// Partitions `nodes`, in addition to any existing partitions. Requires at least two nodes.
     pub fn cut(&mut self, shape: Cut, nodes: &[Node]) {
         let mut nodes = nodes.to_vec();
         self.rng.shuffle(&mut nodes);
@@ -155,18 +156,18 @@ impl Network {
         }
     }
 
-    /// Cuts both ways between two groups.
+    /// Cuts the links between two groups in both directions.
     pub fn separate(&mut self, left: &[Node], right: &[Node]) {
         self.silence(left, right);
         self.silence(right, left);
     }
 
-    /// Cuts the way from `from` to `to`.
+    /// Cuts the links from `from` to `to`.
     pub fn silence(&mut self, from: &[Node], to: &[Node]) {
         self.cut.extend(from.iter().flat_map(|&a| to.iter().map(move |&b| (a, b))));
     }
 
-    /// Mends one cut link, chosen at random ("swizzle": links come back one by one); false when none is cut.
+    /// Restores one random cut link, so that links can recover one at a time ("swizzle"). Returns false if none is cut.
     pub fn mend_one(&mut self) -> bool {
         let cut: Vec<_> = self.cut.iter().copied().collect();
         if cut.is_empty() {
@@ -175,12 +176,12 @@ impl Network {
         self.cut.remove(self.rng.pick(&cut))
     }
 
-    /// Mends links that have such a process at one end.
+    /// Restores the links that have a matching process at either end.
     pub fn mend_where(&mut self, end: impl Fn(Node) -> bool) {
         self.cut.retain(|(from, to)| !end(*from) && !end(*to));
     }
 
-    /// Mends every link; whether any was cut.
+    /// Restores all links, and returns whether any was cut.
     pub fn mend_all(&mut self) -> bool {
         !std::mem::take(&mut self.cut).is_empty()
     }
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_keeps_order_unless_told_to_reorder() {
+    fn a_link_keeps_order_unless_reordering_is_enabled() {
         let arrivals = |reorder| {
             let mut network = network(|options| options.reorder = reorder);
             let times = (0..200).flat_map(|n| network.send(MonoTime(n * 1000), NODES[0], NODES[1], true));
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_have_their_shapes_and_mend() {
+    fn partitions_have_the_expected_shapes_and_heal() {
         let links = |network: &Network| {
             let all = NODES
                 .iter()

@@ -1,11 +1,11 @@
-//! Listens to what stores say to each other and holds them to Raft's promises, across crashes (Ongaro and Ousterhout, USENIX ATC
-//! 2014, figure 3): a peer's term never goes back, it gives one vote in a term, and a term has one leader.
+//! Checks Raft's safety properties on the messages between stores, including across crashes (Ongaro and Ousterhout, USENIX ATC
+//! 2014, figure 3). A peer's term never decreases, a peer votes at most once per term, and a term has at most one leader.
 
 use std::collections::BTreeMap;
 
 use raftstore::RaftMessage;
 
-/// A promise broken on the wire.
+/// A violation of a Raft safety property.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
     #[error("region {region}: peer {peer} spoke in term {term}, and in term {before} before")]
@@ -41,16 +41,16 @@ pub mod kind {
 
 #[derive(Default)]
 pub struct Observer {
-    /// Highest term of each region's peers.
+    /// The highest term seen, by region and peer.
     terms: BTreeMap<(u64, u64), u64>,
-    /// Vote given by region, peer and term.
+    /// The chosen candidate, by region, peer and term.
     votes: BTreeMap<(u64, u64, u64), u64>,
     /// Leader by region and term.
     leaders: BTreeMap<(u64, u64), u64>,
 }
 
 impl Observer {
-    /// Takes in a message as it leaves a store.
+    /// Checks a message as it leaves a store.
     pub fn hear(&mut self, message: &RaftMessage) -> Result<(), Broken> {
         let (Some(from), Some(to)) = (&message.from, &message.to) else {
             return Ok(());
@@ -81,7 +81,7 @@ impl Observer {
         *known = term;
         match message.kind {
             kind::VOTE if !message.reject => self.hear_vote(region, peer, term, to.id),
-            // Asking for a vote is voting for oneself.
+            // A candidate votes for itself.
             kind::VOTE_REQUEST => self.hear_vote(region, peer, term, peer),
             kind::APPEND | kind::HEARTBEAT | kind::SNAPSHOT => self.hear_leader(region, term, peer),
             _ => Ok(()),
@@ -115,7 +115,7 @@ impl Observer {
         Ok(())
     }
 
-    /// How many leaders there were, over all regions.
+    /// Returns the number of leaders seen in all regions and terms.
     pub fn leaders(&self) -> u64 {
         self.leaders.len() as u64
     }
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn promises_kept() {
+    fn a_valid_election_passes() {
         let election = [
             (kind::VOTE_REQUEST, 1, 2, 5),
             (kind::VOTE, 2, 1, 5),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn promises_broken() {
+    fn safety_violations_are_detected() {
         let two_votes = verdict(&[(kind::VOTE, 2, 1, 5), (kind::VOTE, 2, 3, 5)]);
         assert!(matches!(
             two_votes,

@@ -1,6 +1,7 @@
-//! What one seed turns on: a random subset of faults and features with random strengths ("swarm testing", Groce et al., ISSTA 2012).
+//! The options of a seed: a random subset of faults and features, at random intensities ("swarm testing", Groce et al., ISSTA
+//! 2012).
 //!
-//! A run with everything on at once hides what only shows when something else is quiet, so each seed draws its own mix.
+//! Some bugs show only when another fault or feature is absent, so each seed uses its own mix instead of enabling everything.
 
 mod combined;
 
@@ -39,7 +40,8 @@ pub enum Workload {
     Skew,
     /// Each seed does two of the transactional ones.
     Txn,
-    /// Each seed does `register`, `append` or `bank`, while regions divide, merge and move, and members of the placement driver fail.
+    /// Each seed does `register`, `append` or `bank`, while regions divide, merge and move, and members of the placement driver
+    /// fail.
     Elastic,
     /// The placement driver's members alone: timestamps and ids.
     Members,
@@ -65,7 +67,7 @@ impl Workload {
         }
     }
 
-    /// What the clients of a seed do.
+    /// Returns the workload that the clients of a seed run.
     pub fn of_seed(self, seed: u64) -> Workload {
         match self {
             Workload::Elastic => [Workload::Register, Workload::Append, Workload::Bank][(seed % 3) as usize],
@@ -73,7 +75,7 @@ impl Workload {
         }
     }
 
-    /// Whether clients run transactions rather than single operations, on each seed.
+    /// Whether the clients of every seed run transactions instead of single-key operations.
     pub fn is_transactional(self) -> bool {
         !matches!(
             self,
@@ -82,14 +84,14 @@ impl Workload {
     }
 }
 
-/// A fault that comes again and again: on average every `every`, for about `lasts`.
+/// A recurring fault, with its mean interval `every` and its approximate duration `lasts`.
 #[derive(Clone, Copy, Debug)]
 pub struct Recurring {
     pub every: Duration,
     pub lasts: Duration,
 }
 
-/// What transactions are made of: each draws its own mode by these.
+/// The parameters from which each transaction randomly chooses its mode.
 #[derive(Clone, Debug)]
 pub struct TxnOptions {
     /// Share of pessimistic transactions.
@@ -99,15 +101,15 @@ pub struct TxnOptions {
     pub heartbeats: f64,
     /// Share of async commits that take a timestamp before they prewrite.
     pub linearizable: f64,
-    /// Locks live this long unless they are prolonged.
+    /// The lock TTL, which heartbeats can extend.
     pub ttl: Duration,
     /// Mean pause between two steps of a transaction.
     pub pause: Duration,
-    /// Share of transactions in which the client dies.
+    /// Share of transactions in which the client crashes.
     pub deaths: f64,
     /// Whether pessimistic locks stay in memory.
     pub in_memory: bool,
-    /// Mean time between two rounds of collecting old versions.
+    /// Mean time between GC rounds.
     pub collects: Option<Duration>,
     /// Share of optimistic transactions that flush their writes while they run.
     pub pipelined: f64,
@@ -115,14 +117,14 @@ pub struct TxnOptions {
     pub shared_locks: f64,
     /// Share of commands that the network delivers again later, or only later.
     pub replays: f64,
-    /// Starts every key in the stores, such as the keyspace of API V2. Histories omit it.
+    /// The prefix of every stored key, such as the keyspace of API V2. Histories omit it.
     pub key_prefix: &'static [u8],
     /// Bytes that half of the transactions add to their values. Histories omit them.
     pub value_padding: usize,
 }
 
 impl TxnOptions {
-    /// Some of everything, and nobody dies.
+    /// Returns a mix of all transaction modes, without client crashes.
     pub fn usual() -> TxnOptions {
         TxnOptions {
             pessimistic: 0.3,
@@ -164,18 +166,18 @@ impl TxnOptions {
     }
 }
 
-/// Share of worlds in which old versions are collected.
+/// Share of runs with GC.
 const COLLECTING: f64 = 0.15;
-/// One of so many seeds has the real engine. A prime, so that it meets every workload of `elastic`.
+/// One in this many seeds uses the real engine. It is prime, so that it combines with every workload of `elastic`.
 const REAL_ENGINE_SEEDS: u64 = 23;
 /// One in this many seeds of raw operations stalls merges. Random faults rarely make a source give up.
 const STALLED_MERGE_SEEDS: u64 = 10;
-/// The memtable size of the real engine. A run fills some dozens.
+/// The memtable size of the real engine. A run fills a few dozen memtables.
 const MEMTABLE: ByteSize = ByteSize(16 << 10);
-/// More than a run ever writes.
+/// A split threshold that no run reaches.
 const SPLIT_KEYS: u64 = 960_000;
 
-/// Everything that one run is made of.
+/// All parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub stores: u64,
@@ -183,21 +185,21 @@ pub struct Options {
     /// Voters of each region at bootstrap.
     pub replicas: u64,
     pub clients: u64,
-    /// Mean pause of a client between two operations; each client draws its own around it.
+    /// Mean pause between a client's operations. Each client picks its own value near this one.
     pub think: Duration,
-    /// Share of clients that go on asking a leader that does not answer.
+    /// Share of clients that keep using a leader that does not respond.
     pub stubborn_clients: f64,
     /// Share of reads.
     pub reads: f64,
-    /// Share of reads that ask a follower.
+    /// Share of reads that are replica reads.
     pub replica_reads: f64,
-    /// Operations on a key before a new one takes its place: bounds the work of the checkers.
+    /// The number of operations on a key before a new key replaces it. This bounds the work of the checkers.
     pub key_operations: u64,
-    /// Bytes of a value beside what makes it unique.
+    /// Bytes of padding in each value, in addition to its unique part.
     pub value_bytes: usize,
     /// How long faults are injected.
     pub chaos: Duration,
-    /// Within which every client and every region must make progress once all is healed.
+    /// The time within which every client and region must make progress after healing.
     pub heal: Duration,
 
     pub network: NetworkOptions,
@@ -207,24 +209,24 @@ pub struct Options {
     pub engine: EngineConfig,
     pub api: ApiVersion,
     pub tables: TableOptions,
-    /// An operator compacts a part of a table.
+    /// Manual compactions of part of a table.
     pub compactions: Option<Recurring>,
-    /// In the SSTs of the real engine.
+    /// Bit flips in the SSTs of the real engine.
     pub bit_flips: Option<Recurring>,
-    /// Of the real engine.
+    /// Full disks under the real engine.
     pub full_disks: Option<Recurring>,
-    /// Share of calls that fail among those by which stores change their disks ([`crate::fail`]).
+    /// Share of the stores' disk writes that fail ([`crate::fail`]).
     pub failing_calls: f64,
     pub crashes: Option<Recurring>,
     /// Share of crashes that hit every store at once, as a power cut does.
     pub crashes_of_all: f64,
-    /// Share of votes right after which their store crashes.
+    /// Share of votes after which the store immediately crashes.
     pub crash_at_vote: f64,
-    /// Share of appends' answers right after which their store crashes.
+    /// Share of append responses after which the store immediately crashes.
     pub crash_at_append: f64,
     pub pauses: Option<Recurring>,
     pub partitions: Option<Recurring>,
-    /// Links come back one by one.
+    /// Whether partitioned links recover one at a time.
     pub swizzle: bool,
     pub slow_disks: Option<Recurring>,
     pub clock_jumps: Option<Recurring>,
@@ -232,19 +234,19 @@ pub struct Options {
     pub campaigns: Option<Recurring>,
     pub conf_changes: Option<Recurring>,
     pub splits: Option<Recurring>,
-    /// Share of splits right after which their store crashes.
+    /// Share of splits after which the store immediately crashes.
     pub crash_at_split: f64,
     pub merges: Option<Recurring>,
-    /// Share of steps of a merge right after which their store crashes.
+    /// Share of merge steps after which the store immediately crashes.
     pub crash_at_merge: f64,
     /// Whether a step of a merge pauses another store for longer than the source waits for its replicas.
     pub stalls_merges: bool,
-    /// Zero: regions never hibernate.
+    /// The idle time before a region hibernates. Zero disables hibernation.
     pub hibernate_after: Duration,
-    /// All clients rest.
+    /// Periods in which all clients are idle.
     pub naps: Option<Recurring>,
 
-    /// Zero sends every read to a quorum.
+    /// The leader lease. With zero, every read needs a quorum.
     pub lease: Duration,
     pub log_entries_max: u64,
     pub flush_interval: Duration,
@@ -254,23 +256,23 @@ pub struct Options {
     pub batch_max: usize,
     pub txn: TxnOptions,
 
-    /// Of the placement driver.
+    /// The number of PD members.
     pub members: u64,
     pub member_faults: Option<Recurring>,
-    /// Whether stores do what the placement driver wants of their regions.
+    /// Whether stores execute PD's operators.
     pub carries_out_orders: bool,
     /// Whether some raw puts and deletes are ingested as files.
     pub ingests: bool,
-    /// People ask the placement driver for changes.
+    /// Manual operators that an administrator requests from PD.
     pub wishes: Option<Recurring>,
-    /// After which a small region becomes part of a neighbour; zero: never.
+    /// The time after which a small region is merged into a neighbour. Zero disables these merges.
     pub merge_after: Duration,
-    /// Keys of the parts into which a region is divided that has grown too large; each version of a key counts.
+    /// The number of keys per region after a split by size. Each version of a key counts.
     pub region_split_keys: u64,
 }
 
 impl Options {
-    /// A quiet cluster of three stores: the base that scenarios change.
+    /// Returns a three-store cluster without faults, which scenarios modify.
     pub fn quiet() -> Options {
         Options {
             stores: 3,
@@ -342,7 +344,7 @@ impl Options {
         }
     }
 
-    /// The mix of `seed` for a workload.
+    /// Returns the options of `seed` for a workload.
     pub fn swarm_of(seed: u64, workload: Workload) -> Options {
         match workload {
             Workload::Elastic => Options::swarm_elastic(seed),
@@ -353,7 +355,7 @@ impl Options {
         }
     }
 
-    /// The same with frequent merges, during which a replica stops responding.
+    /// Adds frequent merges, during which a replica stops responding.
     fn stalling_merges(self) -> Options {
         let every = |millis| Recurring {
             every: Duration::from_millis(millis),
@@ -367,7 +369,8 @@ impl Options {
         }
     }
 
-    /// The same with all on that moves regions, and room for them to move: what is looked for goes wrong between two of these.
+    /// Enables every fault that moves regions, and adds spare stores to move them to. It targets bugs in the interaction of two
+    /// such changes.
     fn swarm_elastic(seed: u64) -> Options {
         let usual = Options::swarm_of(seed, Workload::Elastic.of_seed(seed));
         let rng = &mut Rng::stream(seed, "options of regions that move");
@@ -396,7 +399,7 @@ impl Options {
         }
     }
 
-    /// The same with shorter lives, so that many seeds fit, and with steps of transactions closer to each other.
+    /// Returns options for transactions. Runs are shorter, so that more seeds fit, and steps and faults are closer together.
     fn swarm_transactional(seed: u64) -> Options {
         let rng = &mut Rng::stream(seed, "options of transactions");
         let often = |fault: Option<Recurring>| {
@@ -425,8 +428,8 @@ impl Options {
         .collecting(Rng::stream(seed, "options of collecting").chance(COLLECTING))
     }
 
-    /// The same with old versions collected. Those must outlive whatever a transaction sent, so the world lives longer, and nothing is kept
-    /// from a store for long.
+    /// Enables GC if `collects` is set. Old versions must be kept for longer than any transaction's message is in flight. The run
+    /// is therefore longer, and has no pauses or late messages.
     fn collecting(mut self, collects: bool) -> Options {
         if collects {
             self.txn.collects = Some(Duration::from_secs(1));
@@ -436,10 +439,10 @@ impl Options {
         self
     }
 
-    /// The mix of `seed`.
+    /// Returns the base options of `seed`.
     pub fn swarm(seed: u64) -> Options {
         let rng = &mut Rng::stream(seed, "options");
-        // What grows too large for one region would be merged and divided for ever.
+        // Enable either merges or splits by size. With both, a region could be merged and split endlessly.
         let (merge_after, region_split_keys) = *Rng::stream(seed, "options of sizes").pick(&[
             (Duration::ZERO, SPLIT_KEYS),
             (Duration::ZERO, 300),
@@ -486,7 +489,7 @@ impl Options {
             apply_mean: *rng.pick(&[Duration::from_micros(50), Duration::from_millis(1), Duration::from_millis(20)]),
             batch_max: *rng.pick(&[1, 4, 64]),
             txn: TxnOptions::usual(),
-            // Drawn last: what was there before stays as it was for each seed.
+            // New options are drawn last, so that the earlier ones keep their values for each seed.
             splits: maybe(rng, 0.5, (1_000, 8_000), (1, 2)),
             crash_at_split: *rng.pick(&[0.0, 0.05, 0.2]),
             merges: maybe(rng, 0.5, (500, 6_000), (1, 2)),

@@ -1,10 +1,11 @@
-//! The placement driver in the simulation: its members' processes, with disks and clocks that fail, under virtual time.
+//! Simulated PD members, with disk and clock faults, under virtual time.
 //!
-//! [`Members`] belongs to whichever world asks it: that of whole clusters ([`crate::world`]), and one of its own ([`crate::members`]). A member runs the
-//! machine and the raft group of `pd`; [`faults`] is what goes wrong with members, [`link`] how stores and clients find the one that leads.
+//! [`Members`] is used by the full cluster simulation ([`crate::world`]) and by the PD-only one ([`crate::members`]). Each member
+//! runs `pd`'s state machine and Raft group. [`faults`] injects faults into members, and [`link`] lets stores and clients find
+//! the leader.
 //!
-//! Members run at places, numbered from one: nodes of the network and the functions here name those. Where one was removed for good another
-//! comes (`replace`), with an id of its own.
+//! Members run in slots, numbered from one. Network nodes and the functions here identify a member by its slot. When a member is
+//! permanently removed, a new member with a new id takes its slot (`replace`).
 
 pub mod faults;
 pub mod link;
@@ -30,22 +31,22 @@ use crate::disk::{Disk, DiskOptions};
 use crate::network::{Network, Node};
 use crate::rng::Rng;
 
-/// Virtual time begins here, so that spans can be taken off it.
+/// The start of virtual time. It is large enough that durations can be subtracted from it.
 pub const BEGIN: MonoTime = MonoTime(1_000_000_000_000);
-/// Wall clocks begin here.
+/// The initial value of the wall clocks.
 const WALL_BEGIN_MS: u64 = 1_700_000_000_000;
 
-/// The time on a wall clock that never jumps.
+/// Returns the time of a wall clock that never jumps.
 pub fn true_wall(now: MonoTime) -> WallTime {
     WallTime(WALL_BEGIN_MS + now.since(BEGIN).as_millis() as u64)
 }
-/// Ids below are those of the first stores, regions and peers.
+/// Lower ids belong to the initial stores, regions and peers.
 const FIRST_ID: u64 = 1000;
 
-/// What is said to members and by them.
+/// A message to or from a member.
 #[derive(Clone, Debug)]
 pub enum Message {
-    /// Between members.
+    /// A Raft message between members.
     Group(Box<GroupMessage>),
     Ask {
         id: u64,
@@ -55,12 +56,12 @@ pub enum Message {
         id: u64,
         reply: Result<Reply, pd::Error>,
     },
-    /// Leaders of regions should report.
+    /// Requests heartbeats from region leaders.
     WantReports,
 }
 
 impl fmt::Display for Message {
-    /// In a few words, for the trace.
+    /// Writes a short summary for the trace.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Message::Group(message) => {
@@ -75,14 +76,14 @@ impl fmt::Display for Message {
     }
 }
 
-/// What a member is woken for.
+/// A member's timer.
 #[derive(Clone, Copy, Debug)]
 pub enum Timer {
     Tick {
         member: u64,
         life: u64,
     },
-    /// The write of this number is durable.
+    /// The write with this number is durable.
     Synced {
         member: u64,
         life: u64,
@@ -91,41 +92,41 @@ pub enum Timer {
     Fault(Fault),
 }
 
-/// What members want done.
+/// The effects of the members' step.
 #[derive(Default)]
 pub struct Out {
-    /// From whom, to whom.
+    /// Each message with its sender and its receiver.
     pub send: Vec<(Node, Node, Message)>,
     pub wake: Vec<(MonoTime, Timer)>,
 }
 
-/// A member's process with its machine.
+/// The host of one member: its process, disk and clock.
 struct Slot {
-    /// Of the member; that of the first one is the place.
+    /// The member's id. For the first member in a slot, it equals the slot number.
     id: u64,
     life: u64,
     disk: Disk,
     stored: Stored,
-    /// None while it is down.
+    /// `None` while the process is down.
     running: Option<Member>,
-    /// What came while the process was stopped.
+    /// While the process is paused, the messages that have arrived.
     inbox: Option<Vec<(Node, Message)>>,
-    /// By how much its wall clock is off.
+    /// The offset of its wall clock.
     wall_off_ms: i64,
 }
 
-/// See the module.
+/// All members of the simulated PD cluster.
 pub struct Members {
     slots: BTreeMap<u64, Slot>,
-    /// How long a small region stays as it is before it goes into a neighbour; zero: for ever.
+    /// The time after which a small region is merged into a neighbour. Zero disables these merges.
     merge_after: Duration,
     rng: Rng,
-    /// How often one that led ceased to.
+    /// How many times a leader has lost its leadership.
     pub leaders_lost: u64,
     pub counts: Counts,
 }
 
-/// A cluster as its first regions make it, for members to begin with.
+/// Returns PD's initial state for a cluster that was bootstrapped with `regions`.
 pub fn cluster(stores: u64, replicas: u64, regions: &[Region]) -> State {
     let mut state = State::default();
     let store = |id: u64| {
@@ -174,7 +175,7 @@ fn founder(id: u64) -> Record {
 }
 
 impl Members {
-    /// `count` members that agree on a cluster as `state` has it, and run from now on.
+    /// Starts `count` members with `state` as their common initial state.
     pub fn new(seed: u64, count: u64, disks: &DiskOptions, merge_after: Duration, state: &State, out: &mut Out) -> Members {
         let founders: Vec<Record> = (1..=count).map(founder).collect();
         let slot = |id: u64| {
@@ -210,13 +211,13 @@ impl Members {
         self.slots.keys().map(|&id| Node::Member(id)).collect()
     }
 
-    /// A running member that leads, if one does; of several any.
+    /// Returns a running member that considers itself the leader, if there is one.
     pub fn leader(&self) -> Option<u64> {
         let leads = |slot: &Slot| slot.running.as_ref().is_some_and(Member::leads);
         self.slots.iter().find(|(_, slot)| leads(slot)).map(|(id, _)| *id)
     }
 
-    /// What each running member made of its log.
+    /// Returns the applied state of each running member.
     pub fn states(&self) -> impl Iterator<Item = &State> {
         self.slots.values().filter_map(|slot| Some(slot.running.as_ref()?.state()))
     }
@@ -253,7 +254,8 @@ impl Members {
         }
     }
 
-    /// Asks the member that leads as somebody does who waits for nothing. None if nobody leads; within, the answer if there is one at once.
+    /// Sends a request to the leader without waiting. Returns `None` if there is no leader, and `Some(None)` if there is no
+    /// immediate successful reply.
     pub fn ask_leader(&mut self, now: MonoTime, request: Request, out: &mut Out) -> Option<Option<Reply>> {
         let (leader, mut answer) = (self.leader()?, None);
         self.with(now, leader, out, |running, wall, out| {
@@ -262,7 +264,7 @@ impl Members {
         Some(answer)
     }
 
-    /// Lets a running member do something, and takes out what comes of it.
+    /// Runs `act` on a member if it is running, and performs the resulting effects.
     fn with(&mut self, now: MonoTime, member: u64, out: &mut Out, act: impl FnOnce(&mut Member, WallTime, &mut MemberOut)) {
         let wall = self.wall(now, member);
         let slot = self.slots.get_mut(&member).expect("places are never removed");
@@ -299,7 +301,7 @@ impl Members {
         self.with(now, id, out, |running, wall, out| running.begin(now, wall, out));
     }
 
-    /// Kills a member's process; unsynced writes are lost at random.
+    /// Kills a member's process. A random suffix of its unsynced writes is lost.
     pub fn crash(&mut self, id: u64) {
         let slot = self.slots.get_mut(&id).expect("places are never removed");
         let Some(running) = slot.running.take() else { return };

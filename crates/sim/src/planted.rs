@@ -1,8 +1,8 @@
-//! Planted bugs of every part, by one name each: faults switched on to prove that the simulator finds them.
+//! The injected bugs of all crates. Each is enabled by name to show that the simulator detects it.
 
 use crate::options::Workload;
 
-/// A planted bug.
+/// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     Raft(raftstore::planted::Bug),
@@ -10,7 +10,7 @@ pub enum Bug {
     Pd(pd::planted::Bug),
     Txn(txn::planted::Bug),
     Storage(storage::planted::Bug),
-    /// Transactional clients, which are the simulator's own, commit secondaries before their primary.
+    /// The simulator's own transactional clients commit secondary keys before the primary.
     SecondaryBeforePrimary,
 }
 
@@ -44,10 +44,10 @@ impl Bug {
         Bug::all().into_iter().find(|bug| bug.name() == name)
     }
 
-    /// The workload that must show it.
+    /// Returns the workload that must expose the bug.
     pub fn workload(self) -> Workload {
         match self {
-            // Rare: lists show it soonest.
+            // This bug is rare, and the append workload exposes it soonest.
             Bug::Raft(raftstore::planted::Bug::MergeOverEpoch) => Workload::Append,
             Bug::Raft(raftstore::planted::Bug::IngestOverEpoch | raftstore::planted::Bug::IngestedFileRemovedBeforeSync) => {
                 Workload::Elastic
@@ -70,7 +70,7 @@ impl Bug {
         }
     }
 
-    /// Whether it is switched on for this thread.
+    /// Whether the bug is enabled on this thread.
     pub(crate) fn is_planted(self) -> bool {
         base::planted::is_planted(self.name())
     }

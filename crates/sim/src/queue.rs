@@ -1,11 +1,11 @@
-//! What happens next: events by virtual time, ties broken by the order in which they were scheduled.
+//! The event queue. Events are ordered by virtual time, and then by the order in which they were scheduled.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
 use base::MonoTime;
 
-/// The future of one simulation. Virtual time moves only by [`pop`](Queue::pop).
+/// The pending events of a simulation. Only [`pop`](Queue::pop) advances virtual time.
 pub struct Queue<E> {
     heap: BinaryHeap<Reverse<Scheduled<E>>>,
     now: MonoTime,
@@ -20,7 +20,7 @@ struct Scheduled<E> {
 }
 
 impl<E> Queue<E> {
-    /// An empty future that begins at `now`.
+    /// Creates an empty queue whose clock starts at `now`.
     pub fn starting_at(now: MonoTime) -> Queue<E> {
         Queue {
             heap: BinaryHeap::new(),
@@ -34,12 +34,12 @@ impl<E> Queue<E> {
         self.now
     }
 
-    /// How many events were taken so far: the "step" that failures name.
+    /// Returns the number of events popped so far. Failure reports call this the step.
     pub fn handled(&self) -> u64 {
         self.handled
     }
 
-    /// Schedules `event`; what lies in the past happens now.
+    /// Schedules `event`. A time in the past is treated as now.
     pub fn push(&mut self, at: MonoTime, event: E) {
         self.scheduled += 1;
         self.heap.push(Reverse(Scheduled {
@@ -49,7 +49,8 @@ impl<E> Queue<E> {
         }));
     }
 
-    /// Takes the next event and moves the time to it; `None` (and no move) when nothing happens until `end`.
+    /// Pops the next event and advances the clock to it. If no event is due by `end`, returns `None` and leaves the clock
+    /// unchanged.
     pub fn pop(&mut self, end: MonoTime) -> Option<E> {
         if self.heap.peek()?.0.at > end {
             return None;

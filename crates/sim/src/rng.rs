@@ -1,27 +1,27 @@
-//! Randomness from one seed, split per concern: a further draw in one place does not reshuffle any other.
+//! Seeded randomness, with an independent stream per component. An extra draw in one component does not affect the others.
 
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng};
 
-/// A stream of draws for one concern of one seed.
+/// One named stream of random numbers for a seed.
 pub struct Rng(SmallRng);
 
 impl Rng {
-    /// The stream named `concern` of `seed`. The same two give the same draws, on every machine.
+    /// Returns the stream named `concern` of `seed`. The same arguments produce the same numbers on every machine.
     pub fn stream(seed: u64, concern: &str) -> Rng {
         Rng(SmallRng::seed_from_u64(mix(seed) ^ fnv1a(concern.as_bytes())))
     }
 
-    /// A number for another component to seed itself with.
+    /// Returns a seed for another component.
     pub fn seed(&mut self) -> u64 {
         self.0.random()
     }
 
     /// True with probability `p`.
     pub fn chance(&mut self, p: f64) -> bool {
-        // No draw for the certain cases, so that a fault turned off costs nothing.
+        // Certain outcomes consume no random number, so that a disabled fault costs nothing.
         p > 0.0 && (p >= 1.0 || self.0.random::<f64>() < p)
     }
 
@@ -40,12 +40,12 @@ impl Rng {
         self.0.random()
     }
 
-    /// A span in `[low, high]`.
+    /// A duration in `[low, high]`.
     pub fn span(&mut self, low: Duration, high: Duration) -> Duration {
         Duration::from_nanos(self.0.random_range(low.as_nanos() as u64..=high.as_nanos() as u64))
     }
 
-    /// A span with many short and few long ones, of the given mean, cut at ten times the mean.
+    /// An exponentially distributed duration with the given mean, capped at ten times the mean.
     pub fn exponential(&mut self, mean: Duration) -> Duration {
         let factor = -(1.0 - self.unit()).ln();
         mean.mul_f64(factor.min(10.0))

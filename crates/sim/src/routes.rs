@@ -1,5 +1,5 @@
-//! [`Routes`]: the region cache of the real client, and when that tries again. What a client believes may be long out of date: stores refuse
-//! then, and tell what is newer.
+//! [`Routes`]: the real client's region cache and retry policy. Cached routes may be very stale. Stores then reject the request
+//! and return newer routing information.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use storage::error::WireError;
 
 pub use client::routing::{Region as Route, Step};
 
-/// What to do after no answer came.
+/// The retry step after a timeout.
 pub const SILENCE: Step = Step::Pause {
     cause: Cause::Unreachable,
     millis_min: 0,
@@ -25,7 +25,7 @@ pub const SILENCE: Step = Step::Pause {
 pub struct Routes(RegionCache);
 
 impl Routes {
-    /// Believes in these regions, as a client does that slept since they were true.
+    /// Creates a cache that contains `regions`, which may be stale.
     pub fn new(regions: &[Region]) -> Routes {
         let mut routes = Routes::default();
         for region in regions {
@@ -34,24 +34,24 @@ impl Routes {
         routes
     }
 
-    /// The region that holds `key`; none if it is in doubt.
+    /// Returns the cached region that contains `key`, unless its route is suspected to be stale.
     pub fn find(&self, key: &Bytes) -> Option<Arc<Route>> {
         self.0.find(key).filter(|region| !region.is_in_doubt())
     }
 
-    /// Takes in a region, unless a newer one is known; gives it. `None` for one without peers.
+    /// Caches a region unless a newer one is known, and returns its route. Returns `None` for a region without peers.
     pub fn learn(&mut self, region: Region, leader: Option<Peer>) -> Option<Arc<Route>> {
         let route = Arc::new(Route::new(region, leader)?);
         self.0.insert(route.clone());
         Some(route)
     }
 
-    /// Learns from what a store answered instead of serving.
+    /// Updates the cache from a region error, and returns the retry step.
     pub fn on_refusal(&mut self, asked: &Route, error: Error) -> Step {
         self.0.on_error(asked, &wire(error))
     }
 
-    /// The peer that was believed to lead did not answer.
+    /// Switches to the next peer after the presumed leader timed out.
     pub fn on_silence(&mut self, asked: &Route) {
         self.0.try_next_peer(asked);
     }
@@ -68,7 +68,7 @@ pub fn context(route: &Route, peer: &Peer, replica_read: bool) -> Context {
     }
 }
 
-/// How long to wait before the next try; `None` to give up.
+/// Returns the backoff before the next attempt, or `None` to give up.
 pub fn wait(retry: &mut Retry, now: MonoTime, step: Step) -> Option<Duration> {
     match step {
         Step::Again => retry.again(now),

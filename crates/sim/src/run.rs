@@ -1,4 +1,4 @@
-//! One seed from begin to verdict: chaos, healing, progress, final reads, checks.
+//! Runs one seed through all phases: fault injection, healing, progress checks, final reads and history checks.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,18 +14,18 @@ use crate::planted::Bug;
 use crate::workload::txn::ACCOUNTS;
 use crate::world::{Failure, World};
 
-/// What a run is asked to do.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Task {
     pub seed: u64,
     pub workload: Workload,
-    /// A bug to switch on.
+    /// The bug to inject.
     pub planted: Option<Bug>,
     /// Writes every event to stderr.
     pub trace: bool,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
     pub seed: u64,
@@ -38,17 +38,17 @@ pub struct Report {
 
 #[derive(Clone, Debug)]
 pub struct FailureReport {
-    /// Number of the event at which it showed.
+    /// The number of the event at which the failure was detected.
     pub step: u64,
     pub what: String,
 }
 
 thread_local! {
-    /// Where the run of this thread is, for those who panic.
+    /// The step and virtual time of this thread's run, for the report after a panic.
     static PROGRESS: Cell<(u64, Duration)> = const { Cell::new((0, Duration::ZERO)) };
 }
 
-/// Runs a seed with its own mix of faults. A panic anywhere inside counts as a failure: assertions are part of the proof.
+/// Runs a seed with its own mix of faults. Any panic counts as a failure, so the assertions in the code act as checks too.
 pub fn run(task: Task) -> (Report, History) {
     run_with(task, Options::swarm_of(task.seed, task.workload))
 }
@@ -104,7 +104,7 @@ fn run_world(task: Task, options: Options) -> (Report, History) {
     )
 }
 
-/// The life of a world: first nothing may be wrong whatever happens, then everything must go on.
+/// Checks safety while faults are injected, and then liveness after healing.
 fn live(world: &mut World) -> Result<(), Failure> {
     world.begin_chaos();
     let end = world.options.chaos;
@@ -116,7 +116,7 @@ fn live(world: &mut World) -> Result<(), Failure> {
     finish(world)
 }
 
-/// Demands progress of a healed world, reads everything back and judges what was recorded.
+/// Requires a healed cluster to make progress, reads all keys back and checks the history.
 pub fn finish(world: &mut World) -> Result<(), Failure> {
     let bound = world.options.heal;
     let done = wait_for(world, bound, World::end_wishes)?;
@@ -134,7 +134,7 @@ pub fn finish(world: &mut World) -> Result<(), Failure> {
     if world.options.carries_out_orders {
         let mut misplaced = None;
         let done = wait_for(world, bound, |world| {
-            // What a member had in its log when the faults ended may have come true since.
+            // A manual operator that was still in a member's log when the faults ended may have been applied since.
             let are_over = world.end_wishes();
             misplaced = world.misplaced();
             are_over && misplaced.is_none()
@@ -153,7 +153,7 @@ pub fn finish(world: &mut World) -> Result<(), Failure> {
     judge(world)
 }
 
-/// Runs until something is done that may need several tries; whether it was within `bound`.
+/// Runs the simulation and polls `done` until it holds. Returns whether that happened within `bound`.
 fn wait_for(world: &mut World, bound: Duration, mut done: impl FnMut(&mut World) -> bool) -> Result<bool, Failure> {
     let end = world.elapsed() + bound;
     while !done(world) {
@@ -173,7 +173,7 @@ fn demand(done: bool, bound: Duration, what: impl FnOnce() -> String) -> Result<
     }
 }
 
-/// Judges the history recorded so far.
+/// Checks the history recorded so far.
 pub fn judge(world: &mut World) -> Result<(), Failure> {
     if world.is_transactional() {
         let operations = world.history.all_operations()?;

@@ -1,9 +1,10 @@
-//! A store in the simulation: carries out what peers want, as the threads of `raftstore::shell` do, under virtual time.
+//! A simulated store. It performs the effects of its peers under virtual time, as the threads of `raftstore::shell` do.
 //!
-//! Mailboxes fill as messages come and are handled in batches; raft log writes of all regions share one sync at a time; applying
-//! takes its time; answers leave when they are due. All that a crash leaves is in [`Data`].
+//! Messages queue in mailboxes, which are handled in batches. The Raft log writes of all regions share one sync at a time.
+//! Applying entries takes time, and responses are sent when they are due. Everything that survives a crash is in [`Data`].
 //!
-//! Client requests run in the real `storage` crate: `service` starts them on an `executor`, and `host` connects them to the store.
+//! Client requests run in the real `storage` crate: `service` starts them on an `executor`, and `host` connects them to the
+//! store.
 
 mod data;
 mod executor;
@@ -51,30 +52,30 @@ use crate::rng::Rng;
 
 pub const CLUSTER: ClusterId = ClusterId(7);
 
-/// A stream of a raft snapshot that takes longer than this counts as broken.
+/// A Raft snapshot transfer that takes longer than this counts as failed.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(2);
-/// Between a message's coming and its mailbox's turn.
+/// The maximum delay between a message's arrival and the poll of its mailbox.
 const POLL_DELAY_MAX: Duration = Duration::from_micros(50);
 
-/// What a store is woken for.
+/// A store's timer.
 #[derive(Debug)]
 pub enum Timer {
     Tick,
     Poll,
-    /// The sync of the raft log under way is done.
+    /// The Raft log sync in flight has completed.
     Synced,
-    /// The first task of this peer's applier is done.
+    /// The first task in this peer's apply queue has completed.
     Applied(RegionId, PeerId),
-    /// Time to make the engine durable.
+    /// Starts a sync of the engine.
     Flush,
-    /// A sync of the engine is done that began at this mark, with these indexes applied.
+    /// An engine sync has completed. It started at `mark`, with these applied indexes.
     Flushed {
         mark: u64,
         applied: Vec<(RegionId, PeerId, u64)>,
     },
-    /// A read of old entries, or the writing of a raft snapshot, is done.
+    /// Background work has completed, such as reading old entries or generating a Raft snapshot.
     Background(RegionId, PeerId, Box<dyn FnOnceEvent>),
-    /// The stream of a raft snapshot had its time.
+    /// A Raft snapshot transfer has timed out.
     SnapshotOverdue(RegionId, PeerId),
     /// A timer of the store's tasks is due.
     Tasks,
@@ -114,14 +115,14 @@ impl std::fmt::Debug for dyn FnOnceEvent {
     }
 }
 
-/// What a store wants done.
+/// The effects of a store's step.
 #[derive(Default)]
 pub struct Out {
     pub send: Vec<(Node, Message)>,
     pub wake: Vec<(MonoTime, Timer)>,
 }
 
-/// How a store behaves, beside its configuration.
+/// The simulation parameters of a store, in addition to its configuration.
 #[derive(Clone)]
 pub struct Pace {
     pub apply_mean: Duration,
@@ -129,7 +130,7 @@ pub struct Pace {
     pub flush_interval: Duration,
     /// Whether pessimistic locks stay in the leader's memory.
     pub pessimistic_in_memory: bool,
-    /// Whether it does what the placement driver wants of its regions.
+    /// Whether the store executes PD's operators.
     pub carries_out_orders: bool,
     /// Whether some raw writes are ingested as files.
     pub ingests: bool,
@@ -142,9 +143,9 @@ struct Cell {
     applier: Applier,
     mailbox: VecDeque<Event>,
     tasks: VecDeque<ApplyTask>,
-    /// Its peer wants no ticks.
+    /// Whether the peer is hibernated and needs no regular ticks.
     hibernates: bool,
-    /// The last term that its peer was seen to lead.
+    /// The last term in which the peer was seen as the leader.
     led_term: u64,
 }
 
@@ -176,11 +177,11 @@ pub struct Store {
     ticks: u64,
     liveness: StoreLiveness,
     integrity: Integrity,
-    /// Raft log writes that wait for the sync under way to end.
+    /// Raft log writes that wait for the sync in flight to complete.
     writes: Vec<RaftWrite>,
-    /// Raft log writes under sync.
+    /// Raft log writes that are being synced.
     syncing: Vec<RaftWrite>,
-    /// Peers to which a raft snapshot streams.
+    /// Peers to which a Raft snapshot is being sent.
     streams: BTreeSet<(RegionId, PeerId)>,
     split_recently: bool,
     merged_recently: bool,
@@ -188,7 +189,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Starts on the data found. `rng` must differ at each start.
+    /// Starts a store on existing data. `rng` must differ at each start.
     pub fn start(id: StoreId, config: Arc<Config>, pace: Pace, data: Data, mut rng: Rng, now: MonoTime, out: &mut Out) -> Store {
         let points = &pace.fail_points;
         let (engine, log) = (Failing::new(&data.engine, points), Failing::new(&data.log, points));
@@ -248,12 +249,12 @@ impl Store {
         self.cells.get(&region).map(|cell| &cell.peer)
     }
 
-    /// Index up to which the engine holds a region's entries; its peer hears of it a little later.
+    /// Returns the applier's applied index of a region. The peer learns of it slightly later.
     pub fn applied(&self, region: RegionId) -> u64 {
         self.cells.get(&region).map_or(0, |cell| cell.applier.applied().index)
     }
 
-    /// A region as last applied; its peer hears of it a little later.
+    /// Returns the applier's view of a region. The peer learns of changes slightly later.
     pub fn region(&self, region: RegionId) -> Option<&Region> {
         self.cells.get(&region).map(|cell| cell.applier.region())
     }
@@ -262,7 +263,7 @@ impl Store {
         self.cells.values().map(|cell| &cell.peer)
     }
 
-    /// Whether a raft snapshot is on its way to another store.
+    /// Whether a Raft snapshot is being sent to another store.
     pub fn streams_snapshot(&self) -> bool {
         !self.streams.is_empty()
     }
@@ -272,7 +273,7 @@ impl Store {
         !self.syncing.is_empty()
     }
 
-    /// Whether all its peers have nothing left to do for now.
+    /// Whether no events, apply tasks or log writes are pending.
     pub fn is_idle(&self) -> bool {
         self.cells
             .values()
@@ -281,7 +282,7 @@ impl Store {
             && self.syncing.is_empty()
     }
 
-    /// Gives a peer an event; one for a region that is not here is lost.
+    /// Queues an event for a peer. It is dropped if the store has no peer of the region.
     pub fn post(&mut self, now: MonoTime, region: RegionId, event: Event, out: &mut Out) {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         cell.mailbox.push_back(event);
@@ -339,7 +340,7 @@ impl Store {
         self.run_tasks(now, out);
     }
 
-    /// Whether the message reached a peer.
+    /// Handles a Raft message, and returns whether it reached a peer.
     fn on_raft(&mut self, now: MonoTime, message: RaftMessage, file: Option<Bytes>, out: &mut Out) -> bool {
         let region = RegionId(message.region_id);
         if let (Some(file), Some(key)) = (file, snapshot_key(&message)) {
@@ -390,7 +391,7 @@ impl Store {
         assert!(before.is_none(), "store {}: a region has a peer already", self.id);
     }
 
-    /// Counts messages for regions whose range another one holds here.
+    /// Counts messages that were dropped because another region on this store covers their range.
     fn note_refused(&mut self, message: &RaftMessage) {
         let region = RegionId(message.region_id);
         let is_snapshot = message.snapshot.is_some();
@@ -403,7 +404,7 @@ impl Store {
         }
     }
 
-    /// Puts the peers of regions to work that a split made.
+    /// Starts the peers of the regions that a split created.
     fn create_split_peer(&mut self, now: MonoTime, created: Vec<NewSplitPeer>, out: &mut Out) {
         for created in created {
             let region = RegionId(created.region.id);
@@ -452,7 +453,7 @@ impl Store {
 
     fn on_flushed(&mut self, now: MonoTime, mark: u64, applied: Vec<(RegionId, PeerId, u64)>, out: &mut Out) {
         match self.data.end_sync(mark) {
-            // The next sync makes up for this one.
+            // The next sync covers these writes too.
             Err(error) if error.is_transient() => return self.counts.add("sync_met_full_disk"),
             synced => synced.unwrap_or_else(|error| self.stop(&error)),
         }
@@ -461,7 +462,7 @@ impl Store {
         }
     }
 
-    /// Gives every mailbox its turn.
+    /// Handles one batch of events from each mailbox.
     fn poll(&mut self, now: MonoTime, out: &mut Out) {
         self.poll_due = false;
         let due: Vec<_> = self
@@ -565,7 +566,7 @@ impl Store {
         }
     }
 
-    /// What a merge that was applied asks of other regions here.
+    /// Passes the effects of an applied merge step to the other regions on this store.
     fn spread_merge(&mut self, now: MonoTime, region: RegionId, outcome: &Outcome, out: &mut Out) {
         if let Some(merged) = outcome.merged {
             self.end_merged(merged);
@@ -614,14 +615,14 @@ impl Store {
     fn destroy(&mut self, region: RegionId) {
         let Some(cell) = self.cells.remove(&region) else { return };
         self.service.host.publish(region, None);
-        // Written later, these would bring the log back.
+        // Writing these later would recreate the log.
         self.writes.retain(|write| write.region != region);
         let done = self.control.destroy(cell.peer.region(), cell.peer.peer_id());
         done.unwrap_or_else(|error| self.stop(&error));
         self.counts.add("peer_destroyed");
     }
 
-    /// Begins to make durable what waits, unless a sync is under way.
+    /// Writes the pending Raft log entries and starts their sync, unless a sync is in flight.
     fn start_sync(&mut self, now: MonoTime, disk: &mut Disk, out: &mut Out) {
         if self.writes.is_empty() || !self.syncing.is_empty() {
             return;
@@ -678,7 +679,7 @@ impl Store {
                 Change::OnlyVoter(_) => self.counts.add("only_voter"),
             }
         }
-        // Before the region's peer hears of the split, which may let them stand for election.
+        // Create the new peers first, because the parent's peer may make them campaign when it learns of the split.
         self.create_split_peer(now, outcome.created, out);
         self.post(now, region, Event::Applied(applied), out);
     }
@@ -695,12 +696,12 @@ impl Store {
         self.merged_recently |= is_fresh;
     }
 
-    /// Whether a region came to stand still, or was taken over, since this was asked last.
+    /// Whether a merge was prepared or committed since the last call.
     pub fn take_merged_recently(&mut self) -> bool {
         std::mem::take(&mut self.merged_recently)
     }
 
-    /// Counts in what state a region was that has a new leader.
+    /// Counts the state of a region in which a new leader was elected.
     fn note_leader(&mut self, region: RegionId) {
         let Some(peer) = self.cells.get(&region).map(|cell| &cell.peer) else {
             return;
@@ -711,7 +712,7 @@ impl Store {
         self.counts.add_many("leader_elected_while_merging", u64::from(is_merging));
     }
 
-    /// Counts in what state a split found the region's peer.
+    /// Counts the state of the peer when it applied a split.
     fn note_split(&mut self, region: RegionId) {
         let Some(cell) = self.cells.get(&region) else { return };
         let streams = self.streams.range((region, PeerId(0))..=(region, PeerId(u64::MAX)));
@@ -722,7 +723,7 @@ impl Store {
         self.split_recently = true;
     }
 
-    /// Whether a split was applied since this was asked last.
+    /// Whether a split was applied since the last call.
     pub fn take_split_recently(&mut self) -> bool {
         std::mem::take(&mut self.split_recently)
     }
@@ -759,7 +760,7 @@ impl Store {
         }
     }
 
-    /// A store that cannot go on ends its process.
+    /// Stops the store's process after a fatal error.
     fn stop<T>(&self, error: &dyn std::error::Error) -> T {
         self.pace.fail_points.stop(error)
     }

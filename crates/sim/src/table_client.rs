@@ -4,9 +4,9 @@
 //!
 //! # Why the model is exact
 //!
-//! Each request carries a deadline, after which no store proposes it. The client waits for a response or for that deadline, and repeats
-//! the request until it succeeds. An earlier attempt is therefore either in the Raft log before the successful one, or is never applied.
-//! All requests are idempotent.
+//! Each request carries a deadline, after which no store proposes it. The client waits for a response or for that deadline, and
+//! repeats the request until it succeeds. An earlier attempt is therefore either in the Raft log before the successful one, or is
+//! never applied. All requests are idempotent.
 
 pub mod message;
 mod model;

@@ -1,12 +1,12 @@
-//! The log of a run: a running hash over every event handled, and on demand its text.
+//! The trace of a run: a running hash of every handled event, and optionally its text.
 //!
-//! Two runs of a seed are the same run exactly when their hashes are equal; the meta-test compares them.
+//! The determinism test compares the hashes of two runs of the same seed.
 
 use std::fmt;
 
 use base::MonoTime;
 
-/// Hashes lines, and prints them when asked to.
+/// Hashes trace lines, and optionally prints them.
 pub struct Trace {
     hash: u64,
     print: bool,
@@ -14,7 +14,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// `print` writes every line to stderr as it comes.
+    /// With `print`, every line is also written to stderr.
     pub fn new(print: bool) -> Trace {
         Trace {
             hash: 0,
@@ -23,7 +23,7 @@ impl Trace {
         }
     }
 
-    /// Notes that something happened.
+    /// Records an event.
     pub fn note(&mut self, now: MonoTime, what: fmt::Arguments<'_>) {
         use fmt::Write as _;
         self.line.clear();
@@ -32,7 +32,7 @@ impl Trace {
         self.tell(now, what);
     }
 
-    /// Prints what helps a reader but is no event of its own; not part of the hash.
+    /// Prints an informational line, which is not part of the hash.
     pub fn tell(&self, now: MonoTime, what: fmt::Arguments<'_>) {
         if self.print {
             eprintln!("{:11.6} {what}", std::time::Duration::from_nanos(now.0).as_secs_f64());
@@ -43,13 +43,13 @@ impl Trace {
         self.print
     }
 
-    /// Hash of everything noted so far.
+    /// Returns the hash of all events recorded so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 }
 
-/// FNV-1a over words of eight bytes: the log is long, and only equality matters.
+/// FNV-1a over 8-byte words. Speed matters more than quality, because traces are long and hashes are only compared for equality.
 fn hash_words(bytes: &[u8]) -> u64 {
     let mut words = bytes.chunks_exact(8);
     let hash = (&mut words).fold(0xcbf2_9ce4_8422_2325, |hash: u64, word| {
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn every_line_and_its_place_counts() {
+    fn the_hash_depends_on_every_line_and_their_order() {
         let usual = hash_of(&["store1 starts", "client2 asks for a key", "x"]);
         assert_eq!(usual, hash_of(&["store1 starts", "client2 asks for a key", "x"]));
         assert_ne!(usual, hash_of(&["client2 asks for a key", "store1 starts", "x"]));

@@ -1,9 +1,14 @@
-//! The transactional client of the simulation: Percolator's other half, as clients of this wire do it (two phases, async commit, one
-//! phase; optimistic and pessimistic), and clients that die in the middle of it.
+//! The simulator's transactional client. It implements the client side of Percolator as TiKV's clients do: two-phase, async and
+//! one-phase commit, both optimistic and pessimistic. It can crash at any step.
 //!
-//! A transaction is a [`program`]: an async block that only the world polls, so that its steps read from top to bottom and can still be
-//! cut off between any two of them. [`session`] finds regions and asks them until they answer, [`resolve`] decides what becomes of
-//! others' locks, [`transaction`] runs one [`script`], [`collect`] lets old versions go, [`client`] is what the world sees.
+//! A transaction is a [`program`]: an async block that only the simulator polls. Its code reads sequentially, but can be
+//! interrupted between any two steps.
+//!
+//! - [`session`] routes and retries requests.
+//! - [`resolve`] resolves other transactions' locks.
+//! - [`transaction`] runs one [`script`].
+//! - [`collect`] drives GC.
+//! - [`client`] is the interface to the rest of the simulator.
 
 pub mod client;
 pub mod collect;

@@ -1,6 +1,7 @@
-//! What clients do next: operations on few hot keys, which are replaced by fresh ones after a while.
+//! Generates the clients' operations. They use a few hot keys, which are periodically replaced by new ones.
 //!
-//! A key is the letter of its place in the key space, its kind (`r` register, `l` list) and how often it was replaced: `br7`.
+//! A key such as `br7` consists of a letter that places it in the key space, its kind (`r` for register, `l` for list) and its
+//! generation.
 
 pub mod txn;
 
@@ -11,10 +12,10 @@ use history::Op;
 use crate::options::Workload;
 use crate::rng::Rng;
 
-/// First letters of keys; regions are cut between them.
+/// The first letters of keys. The initial region boundaries are between them.
 pub const LETTERS: [char; 4] = ['a', 'b', 'c', 'd'];
 
-/// Makes operations for all clients, so that they meet on the same keys.
+/// Generates the operations of all clients, so that they contend for the same keys.
 pub struct Generator {
     workload: Workload,
     reads: f64,
@@ -39,7 +40,7 @@ impl Generator {
         }
     }
 
-    /// An operation for `client` on a key that begins with `letter`.
+    /// Returns an operation for `client` on a key that begins with `letter`.
     pub fn next(&mut self, rng: &mut Rng, client: u64, letter: char) -> Op {
         let list = match self.workload {
             Workload::Register => false,
@@ -69,12 +70,12 @@ impl Generator {
         }
     }
 
-    /// Notes a key that was used without being made here.
+    /// Registers a key that was not generated here, so that the final reads include it.
     pub fn know(&mut self, key: &str) {
         self.keys.insert(key.to_owned());
     }
 
-    /// Reads of every key used so far.
+    /// Returns a read of every key used so far.
     pub fn final_reads(&self) -> Vec<Op> {
         let read = |key: &String| match key.as_bytes()[1] {
             b'l' => Op::List {
@@ -89,7 +90,7 @@ impl Generator {
         self.keys.iter().map(read).collect()
     }
 
-    /// A value like no other.
+    /// Returns a unique value with `bytes` of padding.
     fn value(&mut self, bytes: usize) -> String {
         self.values += 1;
         format!("{}{:.<bytes$}", self.values, "")

@@ -1,7 +1,7 @@
-//! A whole cluster on one thread: stores, placement driver and clients, their network, disks and clocks, under virtual time.
+//! A whole cluster on one thread under virtual time: stores, PD and clients, with their network, disks and clocks.
 //!
-//! Everything that happens is an event in one queue, handled one after another; every draw comes from the seed. So a seed is a
-//! run, and [`World::trace_hash`] tells whether two runs were the same.
+//! All events are handled in sequence from one queue, and all randomness comes from the seed. The seed therefore determines the
+//! run, and [`World::trace_hash`] shows whether two runs were identical.
 
 mod clients;
 mod disks;
@@ -47,7 +47,7 @@ use crate::txn_client::collect::Pins;
 use crate::workload::txn::TxnGenerator;
 use crate::workload::{Generator, LETTERS};
 
-/// Range version at bootstrap; the version before the split into regions is one.
+/// The epoch version of the initial regions. The single region that they were notionally split from has version one.
 const VERSION: u64 = 2;
 
 pub(crate) enum Event {
@@ -62,7 +62,7 @@ pub(crate) enum Event {
         timer: Timer,
     },
     Member(placement::Timer),
-    /// A link to the placement driver may have lost patience.
+    /// A timer of a PD link is due.
     Link {
         node: Node,
     },
@@ -83,13 +83,13 @@ pub(crate) enum Event {
     Fault(Fault),
 }
 
-/// A store with its machine.
+/// The host of one store: its process, disk and fail points.
 struct Slot {
     life: u64,
     disk: Disk,
     fail_points: Arc<FailPoints>,
     state: State,
-    /// What came while the process was stopped.
+    /// While the process is paused, the inputs that have arrived.
     inbox: Option<Vec<Input>>,
 }
 
@@ -137,7 +137,7 @@ pub struct World {
     workload: Workload,
     clients: Vec<ClientSlot>,
     generator: Generator,
-    /// Instead of `clients`, if the workload is transactional.
+    /// Used instead of `clients` if the workload is transactional.
     txn_clients: Vec<TxnSlot>,
     txn_generator: TxnGenerator,
     /// By ID. Their IDs follow those of the other clients.
@@ -146,20 +146,20 @@ pub struct World {
     pub history: History,
     observer: Observer,
     pub counts: Counts,
-    /// What came of administrative requests, noted by their replies.
+    /// The results of admin requests, counted by their callbacks.
     admin_outcomes: Arc<Mutex<Counts>>,
     rng_faults: Rng,
-    /// Faults come by themselves.
+    /// Whether random faults are injected.
     chaos: bool,
-    /// No client begins anything before.
+    /// No client starts an operation before this time.
     napping_until: MonoTime,
     regions: Vec<Region>,
-    /// What clients believe that slept since before the regions were split.
+    /// The region before the initial split, for clients with stale routes.
     ancient: Region,
     next_process: u64,
 }
 
-/// The regions of a fresh cluster, cut between [`LETTERS`], and the one region they were split from.
+/// Returns the initial regions, which are split between [`LETTERS`], and the single region that they were split from.
 fn first_regions(options: &Options) -> (Vec<Region>, Region) {
     let mut next_peer = 1;
     let mut peers = |first_store: u64| -> Vec<metapb::Peer> {
@@ -204,7 +204,7 @@ fn first_regions(options: &Options) -> (Vec<Region>, Region) {
 }
 
 impl World {
-    /// A fresh cluster in which nothing has happened yet. `print` writes the trace to stderr.
+    /// Creates a new cluster. With `print`, the trace is written to stderr.
     pub fn new(seed: u64, options: Options, workload: Workload, print: bool) -> World {
         assert!(
             options.regions as usize <= LETTERS.len(),
@@ -299,7 +299,7 @@ impl World {
         self.queue.now()
     }
 
-    /// Virtual time since the begin.
+    /// Returns the virtual time since the start.
     pub fn elapsed(&self) -> Duration {
         self.now().since(BEGIN)
     }
@@ -331,13 +331,13 @@ impl World {
         while let Some(event) = self.queue.pop(end) {
             self.handle(event)?;
         }
-        // Nothing happens until then: time passes all the same.
+        // Advance the clock to `end`, although no event is due.
         self.queue.push(end, Event::Fault(Fault::Nothing));
         self.queue.pop(end);
         Ok(())
     }
 
-    /// Runs until `done` holds, looking every 50 ms; whether it came to hold within `bound`.
+    /// Runs until `done` holds, checking every 50 ms. Returns whether that happened within `bound`.
     pub fn run_until(&mut self, bound: Duration, done: impl Fn(&World) -> bool) -> Result<bool, Failure> {
         let end = self.now() + bound;
         while !done(self) {
@@ -428,7 +428,7 @@ impl World {
         });
         if let Err(point) = stepped {
             self.counts.add(point);
-            // What it said before may have left.
+            // Messages from before the failure may already have been sent.
             self.carry_out_store(store, out)?;
             self.crash_for_a_moment(store);
             return Ok(());
@@ -535,7 +535,7 @@ impl World {
     }
 }
 
-/// Where a peer stands, for the trace.
+/// Formats a peer's Raft state for the trace.
 struct Position<'a>(&'a Peer);
 
 impl std::fmt::Display for Position<'_> {
@@ -557,7 +557,7 @@ impl std::fmt::Display for Position<'_> {
     }
 }
 
-/// A message in a few words, for the trace.
+/// Formats a short summary of a message for the trace.
 struct Short<'a>(&'a Message);
 
 impl std::fmt::Display for Short<'_> {

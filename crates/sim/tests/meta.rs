@@ -1,10 +1,10 @@
-//! Tests of the tests: a seed is one run, and planted bugs are caught.
+//! Tests of the simulator itself: runs are deterministic, and injected bugs are caught.
 
 use sim::campaign::{Plan, campaign};
 use sim::options::Workload;
 use sim::planted::Bug;
 
-/// Seeds within which each planted bug must show. The campaign of `cargo xtask sim --planted` allows 500.
+/// The number of seeds within which each injected bug must be caught. `cargo xtask sim --planted` also allows 500.
 const PLANTED_SEEDS: u64 = 500;
 
 fn plan(workload: Workload, seeds: u64) -> Plan {
@@ -34,22 +34,22 @@ fn must_run_twice_alike(workload: Workload) {
 }
 
 #[test]
-fn seeds_run_twice_are_equal() {
+fn raw_seeds_are_deterministic() {
     must_run_twice_alike(Workload::All);
 }
 
 #[test]
-fn seeds_of_transactions_run_twice_are_equal() {
+fn txn_seeds_are_deterministic() {
     must_run_twice_alike(Workload::Txn);
 }
 
 #[test]
-fn seeds_of_regions_that_move_run_twice_are_equal() {
+fn elastic_seeds_are_deterministic() {
     must_run_twice_alike(Workload::Elastic);
 }
 
 #[test]
-fn seeds_of_members_run_twice_are_equal() {
+fn members_seeds_are_deterministic() {
     must_run_twice_alike(Workload::Members);
 }
 
@@ -58,7 +58,7 @@ fn combined_seeds_are_deterministic() {
     must_run_twice_alike(Workload::Combined);
 }
 
-/// Whether the bug shows, and only because of the bug: without it the same seed is clean.
+/// Checks that a seed fails with the bug, and that the same seed passes without it.
 fn must_catch(name: &str) {
     let bug = Bug::named(name).expect("a bug of this name");
     let summary = campaign(

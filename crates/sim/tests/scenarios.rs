@@ -1,8 +1,8 @@
-//! The raft store under what others test at this level: unreliable networks, partitions, restarts, log compaction and raft
-//! snapshots, leader transfer, changes of membership; the names are the field's usual ones.
+//! The standard scenarios for a Raft store, under their usual names: unreliable networks, partitions, restarts, log compaction
+//! and snapshots, leader transfer and membership changes.
 //!
-//! Every scenario ends alike: all is healed, every client must reach every region, every key ever used is read back, replicas must
-//! agree, and the history must be linearizable.
+//! Every scenario ends with the same checks. After healing, every client must reach every region, and every key is read back. The
+//! replicas must agree, and the history must be linearizable.
 
 mod common;
 
@@ -21,7 +21,7 @@ use sim::world::{World, one};
 
 const REGION: RegionId = RegionId(1);
 
-/// A cluster that compacts its logs early.
+/// Returns options that compact logs early.
 fn compacting() -> Options {
     Options {
         log_entries_max: 20,
@@ -65,7 +65,7 @@ fn one_partition() {
     );
     must_put(&mut world, "ar0", "1");
     let (old, _) = world.leader(REGION).expect("a leader that took a write");
-    // The leader keeps one follower: a minority.
+    // Leave the leader with one follower, which is a minority.
     let other = world.store_ids().into_iter().find(|&id| id != old).expect("five stores");
     let (minority, majority): (Vec<_>, Vec<_>) = world
         .store_ids()
@@ -77,7 +77,7 @@ fn one_partition() {
     let (new, _) = world.leader(REGION).expect("the majority's leader");
     assert!(majority.contains(&Node::Store(new)), "store {new} leads from the minority");
     assert_eq!(must_get(&mut world, "ar0").as_deref(), Some("2"));
-    // What the minority cannot commit is lost or unknown, never acknowledged.
+    // The minority could commit nothing, and must catch up after the partition heals.
     let applied = world.replica(other, REGION).expect("a follower of the minority").applied;
     world.network.mend_all();
     world.run_for(Duration::from_secs(3)).expect("promises kept");
@@ -89,7 +89,7 @@ fn one_partition() {
 }
 
 #[test]
-fn a_minority_serves_nobody() {
+fn a_minority_serves_no_requests() {
     let mut world = world(
         2,
         Options {
@@ -204,7 +204,8 @@ fn all_stores_crash_at_once() {
     finish(&mut world).expect("a healthy end");
 }
 
-/// Cuts a follower off, writes until the others have compacted their logs, and mends; returns the follower.
+/// Partitions a follower, and writes until the leader has compacted its log past the follower's. Returns the follower, still
+/// partitioned.
 fn leave_behind(world: &mut World) -> u64 {
     must_put(world, "ar0", "first");
     let (leader, _) = world.leader(REGION).expect("a leader that took a write");
@@ -348,7 +349,7 @@ fn transfer_leader() {
 }
 
 #[test]
-fn lease_ends_over_a_pause() {
+fn lease_expires_during_a_pause() {
     let mut world = world(
         8,
         Options {
@@ -365,7 +366,7 @@ fn lease_ends_over_a_pause() {
         Op::Get { value: Some(value), .. } => value,
         op => panic!("{op:?} ended without a value"),
     };
-    // From then on the other client asks the store that is about to be paused.
+    // This read makes the second client cache the store that is about to be paused.
     assert_eq!(value(world.perform(1, get()).expect("promises kept")), "ar0 old");
     let (paused, _) = world.leader(REGION).expect("a leader that took a write");
     world.pause(paused);
@@ -377,7 +378,7 @@ fn lease_ends_over_a_pause() {
     finish(&mut world).expect("a healthy end");
 }
 
-/// Asks for one change of membership until the leader lists it: one before it may still be under way.
+/// Retries a membership change until the leader has applied it, because an earlier change may still be in flight.
 fn must_change(world: &mut World, region: RegionId, kind: ConfKind, peer: &Peer) {
     let wanted = match kind {
         ConfKind::AddVoter => Some(PeerRole::Voter),
@@ -421,7 +422,7 @@ fn basic_conf_change() {
     let gone = world.run_until(Duration::from_secs(10), |world| world.replica(2, REGION).is_none());
     assert!(gone.expect("promises kept"), "the removed peer is still there");
     must_put(&mut world, "ar0", "2");
-    // Back again, as another peer: the old one's id must not matter.
+    // Add the store again with a new peer. The old peer's id must not interfere.
     let again = world.new_peer(2);
     must_change(&mut world, REGION, ConfKind::AddVoter, &again);
     finish(&mut world).expect("a healthy end");
@@ -453,9 +454,10 @@ fn conf_change_remove_leader() {
     assert!(world.replica(store, REGION).is_none(), "the removed leader keeps its data");
 }
 
-/// A copy that moves within a zone voted on both of its stores for a while. If that zone failed then, two of four were left, and no majority.
+/// A replica that moves within a zone must never be a voter on both stores. A zone failure would then leave only two of four
+/// voters, which is not a majority.
 #[test]
-fn a_region_outlives_both_stores_of_a_move() {
+fn a_region_survives_losing_both_stores_of_a_move() {
     let mut world = world(
         12,
         Options {
@@ -481,14 +483,14 @@ fn a_region_outlives_both_stores_of_a_move() {
     finish(&mut world).expect("a healthy end");
 }
 
-/// A region as its leader has it, once it has one.
+/// Waits until a region has a leader, and returns the leader's view of it.
 fn must_be_led(world: &mut World, region: RegionId) -> Region {
     let led = world.run_until(Duration::from_secs(10), |world| world.leader(region).is_some());
     assert!(led.expect("promises kept"), "nobody leads region {region}");
     (**world.leader(region).expect("it has one").1.region()).clone()
 }
 
-/// Moves a region to these stores, one peer after the other.
+/// Moves a region to these stores, one peer at a time.
 fn must_move(world: &mut World, region: RegionId, stores: &[u64]) {
     let before = must_be_led(world, region).peers;
     for &store in stores {
@@ -503,10 +505,10 @@ fn must_move(world: &mut World, region: RegionId, stores: &[u64]) {
     }
 }
 
-/// Store 3 is away while its regions move to three others: when it comes back, nobody whom its peers know has them any more, and one was merged
-/// into the other besides.
+/// Store 3 is down while its two regions move to three other stores and are merged. When it returns, none of the peers that it
+/// knows still exists.
 #[test]
-fn peers_whose_fellows_moved_away_are_removed() {
+fn stale_peers_are_removed_after_all_known_peers_moved() {
     let mut world = world(
         13,
         Options {
@@ -611,7 +613,7 @@ fn an_asymmetric_partition_does_not_stop_the_region() {
     world.partition(Cut::Ring);
     let (leader, _) = world.leader(REGION).expect("a leader that took a write");
     let follower = world.store_ids().into_iter().find(|&id| id != leader).expect("three stores");
-    // One follower hears nothing from the leader, but is heard by all: it must not call election after election.
+    // One follower receives nothing from the leader, but can send to all. It must not cause repeated elections.
     world.network.silence(&[Node::Store(leader)], &[Node::Store(follower)]);
     let before = world.leaders();
     for n in 0..20 {

@@ -1,4 +1,4 @@
-//! Clients of the members: each asks for timestamps or ids, mostly the member that it takes for the leader, now and then any.
+//! PD clients that request timestamps and ids, usually from the presumed leader and sometimes from a random member.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use pd::Reply;
 
 use super::*;
 
-/// An answer that takes longer is not waited for.
+/// The request timeout.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,19 +16,19 @@ pub(super) enum Ask {
     Ids,
 }
 
-/// See the module.
+/// A PD client with at most one request in flight.
 pub(super) struct Client {
     pub id: u64,
     rng: Rng,
-    /// Number of its requests under which the history knows it.
+    /// Its process number in the history.
     process: u64,
-    /// Of the last request.
+    /// The id of the last request.
     asked: u64,
     open: Option<Ask>,
     believes: u64,
-    /// Requests that were answered.
+    /// The number of successful requests.
     pub done: u64,
-    /// It asks no more.
+    /// Whether it has stopped sending requests.
     pub rest: bool,
 }
 
@@ -59,7 +59,7 @@ impl World {
         }
         let ask = if client.rng.chance(0.9) { Ask::Timestamp } else { Ask::Ids };
         (client.open, client.asked) = (Some(ask), client.asked + 1);
-        // Whoever has just restarted, or is cut off from the others, is asked as well.
+        // This also reaches members that have just restarted or are partitioned from the others.
         let to = match client.rng.chance(0.2) {
             true => client.rng.between(1, MEMBERS),
             false => client.believes,
@@ -120,7 +120,7 @@ impl World {
         self.after(pause, Event::Next { client: id });
     }
 
-    /// Of timestamps alone: ids are judged as they come.
+    /// Records a timestamp operation in the history. Ids are checked on arrival instead.
     fn record(&mut self, id: u64, kind: Kind, ts: Option<u64>) {
         let (time_ns, next) = (self.queue.now().0, self.next_process);
         let client = self.client(id);

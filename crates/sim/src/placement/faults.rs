@@ -1,4 +1,4 @@
-//! What goes wrong with members of the placement driver.
+//! Fault injection for PD members.
 
 use std::time::Duration;
 
@@ -9,26 +9,26 @@ use super::{Members, Message, Out, Timer};
 use crate::disk::DiskOptions;
 use crate::network::{Cut, Network, Node};
 
-/// Ends something that went wrong.
+/// A scheduled step of a fault, usually its end.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
     Restart(u64),
     Resume(u64),
     Mend,
     DiskRecovers(u64),
-    /// Whom the leader still reached restarts, and does not hear it any more.
+    /// The only voter that the leader still reached restarts and is partitioned from it.
     Forget {
         leader: u64,
         voter: u64,
     },
-    /// The member of this id is to be removed.
+    /// Retries the removal of the member with this id.
     Remove(u64),
-    /// A new member runs at this place.
+    /// Retries the registration of the new member in this slot.
     Enlist(u64),
 }
 
 impl Members {
-    /// A member, more often the one that leads.
+    /// Picks a random member, with a bias towards the leader.
     fn pick(&mut self) -> u64 {
         match self.leader().filter(|_| self.rng.chance(0.6)) {
             Some(leader) => leader,
@@ -36,10 +36,10 @@ impl Members {
         }
     }
 
-    /// Something goes wrong with a member, and ends after a while. `others` are processes that it may be cut off from, besides members.
+    /// Injects a random temporary fault into a member. `others` are the non-member processes that it may be partitioned from.
     pub fn fail(&mut self, now: MonoTime, network: &mut Network, others: &[Node], out: &mut Out) {
         let id = self.pick();
-        // Some are back before the others notice.
+        // Some faults end before the other members notice them.
         let lasts = match self.rng.chance(0.3) {
             true => self.rng.span(Duration::from_millis(1), Duration::from_millis(50)),
             false => self.rng.span(Duration::from_millis(50), Duration::from_secs(4)),
@@ -83,15 +83,19 @@ impl Members {
         }
     }
 
-    /// The leader reaches one other alone, which restarts when it loses that one too. If it voted at once, the third would lead, which has long
-    /// waited to, while the first still counts on the lease that this voter gave it.
+    /// Tests that a restarted voter respects the lease that it granted.
+    ///
+    /// The leader is partitioned from all but one voter. That voter then restarts and loses contact with the leader too. If it
+    /// voted immediately, the third member, whose election timeout has long expired, would become leader while the old lease is
+    /// still valid.
     pub fn forget_leader(&mut self, now: MonoTime, network: &mut Network, out: &mut Out) {
         let Some(leader) = self.leader() else { return };
         let voter = leader % self.count() + 1;
         let mut others = self.nodes();
         others.retain(|node| ![Node::Member(leader), Node::Member(voter)].contains(node));
         network.separate(&[Node::Member(leader)], &others);
-        // As soon as the third has waited long enough: with each entry that it misses the voter would refuse it for its log.
+        // Restart soon after the third member's election timeout. Once that member misses an entry, the voter would reject it for
+        // its stale log.
         let after = self.rng.span(Duration::from_millis(900), Duration::from_millis(1500));
         out.wake.push((now + after, Timer::Fault(Fault::Forget { leader, voter })));
     }
@@ -104,7 +108,7 @@ impl Members {
         out.wake.push((now + Duration::from_secs(2), Timer::Fault(Fault::Mend)));
     }
 
-    /// The member that leads dies, and comes back after a while.
+    /// Crashes the leader, and restarts it after a delay.
     pub fn crash_leader(&mut self, now: MonoTime, out: &mut Out) {
         let Some(id) = self.leader() else { return };
         self.crash(id);
@@ -116,12 +120,13 @@ impl Members {
         let nodes = self.nodes();
         self.counts.add("pd_partition");
         if nodes.len() < 2 || (!others.is_empty() && self.rng.chance(0.4)) {
-            // It goes on to reach the other members, and so to lead.
+            // The member still reaches the other members, so it can remain the leader.
             self.counts.add("pd_cut_off_from_stores");
             return network.separate(&[Node::Member(id)], others);
         }
         if self.rng.chance(0.3) {
-            // Only two of them do not hear each other: the one that does not lead stands for election whenever the others forget the leader.
+            // Partition only two members from each other. The follower among them campaigns whenever the others forget the
+            // leader.
             let other = *self.rng.pick(&nodes);
             return network.separate(&[Node::Member(id)], &[other]);
         }
@@ -129,14 +134,14 @@ impl Members {
         network.cut(cut, &nodes);
     }
 
-    /// A member's wall clock jumps, by an hour at most either way.
+    /// Offsets a member's wall clock by up to an hour in either direction.
     fn jump(&mut self, id: u64) {
         let off = self.rng.between(0, 7_200_000) as i64 - 3_600_000;
         self.slots.get_mut(&id).expect("picked from the members").wall_off_ms = off;
         self.counts.add("pd_clock_jump");
     }
 
-    /// The clock of a member jumps, and now and then it dies at that moment and comes back at once.
+    /// Makes a member's clock jump, and sometimes also crashes and restarts the member at that moment.
     pub fn jump_some(&mut self, now: MonoTime, out: &mut Out) {
         let id = self.pick();
         self.jump(id);
@@ -153,7 +158,7 @@ impl Members {
         }
     }
 
-    /// Something that went wrong ends.
+    /// Performs a scheduled step of a fault.
     pub fn on_fault(&mut self, now: MonoTime, fault: Fault, network: &mut Network, out: &mut Out) {
         match fault {
             Fault::Restart(id) => self.restart(now, id, out),
@@ -169,7 +174,7 @@ impl Members {
     fn resume(&mut self, now: MonoTime, id: u64, out: &mut Out) {
         let slot = self.slots.get_mut(&id).expect("places are never removed");
         let Some(mut inbox) = slot.inbox.take() else { return };
-        // Threads wake in any order: requests may be handled before the raft thread's turn.
+        // Threads resume in any order, so requests may be handled before the Raft thread runs.
         if self.rng.chance(0.7) {
             inbox.sort_by_key(|(_, message)| matches!(message, Message::Group(_)));
         }
@@ -178,8 +183,8 @@ impl Members {
         }
     }
 
-    /// All members run, on healthy disks, and their clocks agree. Not behind the timestamps given already: their milliseconds would stand still,
-    /// and no lock outlive its time.
+    /// Restarts and resumes all members, and makes their disks healthy. Also advances any clock that is behind the allocated
+    /// timestamps. Otherwise, the physical part of new timestamps would not advance, and no lock would expire.
     pub fn heal(&mut self, now: MonoTime, out: &mut Out) {
         let bound = self.states().map(|state| state.tso_bound_ms).max().unwrap_or_default();
         for id in 1..=self.count() {

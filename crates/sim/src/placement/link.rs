@@ -1,5 +1,7 @@
-//! How a process finds the member that leads, and asks it: what `server::pd_client` does, under virtual time. What was asked of one that does not
-//! lead is asked again of the one that does; what gets no answer is lost, as processes have patience of their own.
+//! A simulated PD client, which finds the leader and sends requests to it, as `kv_server::pd_client` does.
+//!
+//! A request that a non-leader rejects is resent to the leader. A request without a response is dropped, because each process has
+//! its own timeouts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,27 +16,27 @@ use super::Message as Said;
 use crate::message::Message;
 use crate::network::Node;
 
-/// A member that does not answer for so long is taken for dead.
+/// A member that does not respond within this time is considered down.
 const PATIENCE: Duration = Duration::from_millis(700);
-/// Between two looks for a leader while nobody leads.
+/// The interval between leader lookups while there is no leader.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Questions that wait for a leader; the oldest give way.
+/// The maximum number of requests that wait for a leader. The oldest are dropped.
 const WAITING_MAX: usize = 64;
 
-/// What a link wants done.
+/// The effects of a link's step.
 #[derive(Default)]
 pub struct Out {
     pub send: Vec<(Node, Said)>,
-    /// For the process whose link it is.
+    /// Messages for the process that owns the link.
     pub deliver: Vec<Message>,
     pub wake: Option<MonoTime>,
     pub refused: Option<pd::Error>,
 }
 
 enum What {
-    /// Who leads?
+    /// A leader lookup.
     Leader,
-    /// A region was reported.
+    /// A region heartbeat.
     Report(RegionId, RegionEpoch),
     Question(Message),
 }
@@ -48,12 +50,12 @@ struct Asked {
 #[derive(Default)]
 struct Link {
     leader: Option<u64>,
-    /// The member asked last who leads.
+    /// The member that received the last leader lookup.
     endpoint: u64,
     asked: BTreeMap<u64, Asked>,
-    /// Until a leader is found.
+    /// Requests that wait until a leader is found.
     waiting: Vec<Message>,
-    /// When to ask again who leads.
+    /// The time of the next leader lookup.
     look_at: Option<MonoTime>,
     wake_at: Option<MonoTime>,
 }
@@ -62,7 +64,7 @@ struct Link {
 pub struct Links {
     links: BTreeMap<Node, Link>,
     members: u64,
-    /// Number of the last question, of whichever process: answers to an earlier life of one mean nothing to it.
+    /// The id of the last request of any process. It is global, so that a restarted process ignores responses to its predecessor.
     questions: u64,
 }
 
@@ -75,12 +77,12 @@ impl Links {
         }
     }
 
-    /// The process died, and its link with it.
+    /// Drops the link of a crashed process.
     pub fn forget(&mut self, node: Node) {
         self.links.remove(&node);
     }
 
-    /// A process asks or tells the placement driver.
+    /// Sends a process's request or heartbeat to PD.
     pub fn ask(&mut self, now: MonoTime, node: Node, message: Message, out: &mut Out) {
         let link = self.links.entry(node).or_default();
         match link.leader {
@@ -116,7 +118,7 @@ impl Links {
         }
     }
 
-    /// Looks for a leader if it is time, and sees to it that the link is woken in time.
+    /// Starts a leader lookup if one is due, and schedules the link's next timer.
     fn go_on(&mut self, now: MonoTime, node: Node, out: &mut Out) {
         let Some(link) = self.links.get_mut(&node) else { return };
         if link.look_at.take_if(|at| *at <= now).is_some() {
@@ -155,7 +157,8 @@ impl Link {
         out.send.push((Node::Member(member), ask));
     }
 
-    /// Keeps a question until a leader is found. Who then leads wants all regions reported anew anyway.
+    /// Queues a request until a leader is found. Heartbeats are dropped, because finding a leader triggers new ones for all
+    /// regions.
     fn keep(&mut self, message: Message) {
         if !matches!(message, Message::Report(_) | Message::StoreBeat(_)) {
             self.waiting.push(message);
@@ -183,7 +186,7 @@ impl Link {
                 }),
             ) => {
                 self.leader = Some(leader);
-                // It may know nothing yet.
+                // The leader may not know the regions yet.
                 if matches!(node, Node::Store(_)) {
                     out.deliver.push(Message::WantReports);
                 }
@@ -212,7 +215,7 @@ impl Link {
         }
     }
 
-    /// A member does not lead, or does not answer.
+    /// Forgets `member` as the leader after a rejection or a timeout, and schedules a lookup.
     fn lose(&mut self, look_at: MonoTime, member: u64) {
         self.leader.take_if(|leader| *leader == member);
         if self.leader.is_none() {
@@ -262,7 +265,7 @@ fn request(message: &Message) -> Request {
     }
 }
 
-/// What the process is told that asked, or what it is to ask next.
+/// Converts a reply to the message for the requesting process, or to a follow-up request.
 fn answer(asked: Message, reply: Reply) -> Option<Message> {
     match (asked, reply) {
         (Message::Locate { .. }, Reply::Regions(found)) => {

@@ -1,4 +1,4 @@
-//! One member's process: its machine and its group, as the threads of `pd::shell` drive them.
+//! One PD member's process. It drives the state machine and the Raft group as the threads of `pd::shell` do.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,40 +13,40 @@ use proto::ferrite_pd::{GroupMessage, Member as Record};
 use super::{Message, replace};
 use crate::network::Node;
 
-/// Who waits for an answer.
+/// The sender of a pending request.
 #[derive(Clone, Debug)]
 struct Asker {
     node: Node,
     id: u64,
-    /// Whose leader reports.
+    /// The region, if the request is a region heartbeat.
     region: Option<RegionId>,
 }
 
-/// What a member wants done.
+/// The effects of a member's step.
 #[derive(Default)]
 pub(super) struct Out {
     pub send: Vec<(Node, Message)>,
-    /// Numbers of writes to be synced, in order.
+    /// The numbers of the writes to sync, in order.
     pub writes: Vec<u64>,
-    /// It led, and does not any more.
+    /// Whether the member lost its leadership.
     pub lost_leader: bool,
-    /// What happened, to be counted.
+    /// Events to count.
     pub notes: Vec<&'static str>,
 }
 
-/// See the module.
+/// A running PD member.
 pub(super) struct Member {
     machine: Machine<Asker>,
     group: Group,
     stored: Stored,
-    /// Written, not yet synced; a number of each for the disk's queue.
+    /// Writes that are not synced yet, each with its number in the disk's queue.
     unsynced: VecDeque<(u64, NumberedWrite)>,
     writes: u64,
-    /// Stores that report their regions to this member.
+    /// Stores that send region heartbeats to this member.
     reporters: BTreeSet<Node>,
-    /// Regions whose leaders were told to do something when they last reported.
+    /// Regions whose last heartbeat response contained an operator.
     ordered: BTreeSet<RegionId>,
-    /// What is being reserved ahead, by proposal.
+    /// Timestamp and id reservations in flight, by proposal.
     reserving: BTreeMap<ProposalId, &'static str>,
 }
 
@@ -79,12 +79,13 @@ impl Member {
         self.machine.is_ready()
     }
 
-    /// What it made of the log.
+    /// Returns the applied state.
     pub fn state(&self) -> &State {
         self.machine.state()
     }
 
-    /// What its disk holds after it died: all that was synced, and of the rest the first `keep` writes tell how many.
+    /// Returns the disk's contents after a crash: all synced writes, and a prefix of the unsynced ones whose length `keep`
+    /// chooses.
     pub fn crash(mut self, keep: impl FnOnce(usize) -> usize, out: &mut Out) -> Stored {
         self.note_loss(out);
         let kept = keep(self.unsynced.len());
@@ -123,7 +124,7 @@ impl Member {
         }
     }
 
-    /// Asks as somebody does who waits for nothing: the answer, if there is one at once.
+    /// Submits a request without waiting. Returns the reply if it succeeds immediately.
     pub fn ask_here(&mut self, now: MonoTime, wall: WallTime, request: Request, out: &mut Out) -> Option<Reply> {
         self.ask_for(now, wall, 0, request, out);
         let is_it = |message: &Message| matches!(message, Message::Answer { id: 0, .. });
@@ -134,7 +135,7 @@ impl Member {
         }
     }
 
-    /// Asks as people do, whose question has a number: the answer goes to [`Node::Pd`].
+    /// Submits an administrator's request with the given id. The response goes to [`Node::Pd`].
     pub fn ask_for(&mut self, now: MonoTime, wall: WallTime, id: u64, request: Request, out: &mut Out) {
         let asker = Asker {
             node: Node::Pd,
@@ -144,7 +145,7 @@ impl Member {
         self.ask(now, wall, asker, request, out);
     }
 
-    /// The write of this number and all before it are durable.
+    /// Handles the completed sync of all writes up to `number`.
     pub fn on_synced(&mut self, now: MonoTime, wall: WallTime, number: u64, out: &mut Out) {
         let mut events = Vec::new();
         while let Some((_, numbered)) = self.unsynced.pop_front_if(|(of, _)| *of <= number) {
@@ -196,7 +197,7 @@ impl Member {
         }
     }
 
-    /// Notes what was under way when this member ceased to lead.
+    /// Counts the work that was in flight when this member lost its leadership.
     fn note_loss(&mut self, out: &mut Out) {
         if self.leads() {
             out.lost_leader = true;

@@ -1,6 +1,7 @@
-//! Members that are removed for good, and others that come in their place.
+//! Permanently removes PD members and replaces them with new ones.
 //!
-//! Somebody asks for the removal until it is answered, and at that moment takes process and disk away: from then on the others must do without.
+//! The removal is requested until it succeeds. The member's process and disk are destroyed at that moment, so the remaining
+//! members must manage without it.
 
 use std::time::Duration;
 
@@ -11,18 +12,18 @@ use pd::{MemberId, Request};
 use super::faults::Fault;
 use super::{Members, Message, Out, Timer, founder};
 
-/// Between the ids of members that follow each other at a place.
+/// The difference between the ids of successive members in a slot.
 const GENERATION: u64 = 100;
-/// Between two tries.
+/// The retry interval.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Where the member of this id runs, or ran.
+/// Returns the slot of the member with this id.
 pub(super) fn place(id: u64) -> u64 {
     id % GENERATION
 }
 
 impl Members {
-    /// One member is to be replaced, or two, which leaves a single one for a while.
+    /// Replaces one or two members. Replacing two temporarily leaves a single member.
     pub fn replace_some(&mut self, now: MonoTime, out: &mut Out) {
         let first = self.rng.between(1, self.count());
         let second = Some(first % self.count() + 1).filter(|_| self.rng.chance(0.5));
@@ -31,7 +32,7 @@ impl Members {
         }
     }
 
-    /// Asks that the member be removed, and again until it is.
+    /// Requests the removal of a member, and retries until it succeeds.
     pub(super) fn remove(&mut self, now: MonoTime, id: u64, out: &mut Out) {
         if self.slots[&place(id)].id != id {
             return;
@@ -49,7 +50,8 @@ impl Members {
         });
     }
 
-    /// Questions of people are numbered by the member that is to be removed; none of them waits for the answer to another.
+    /// Handles the response to an administrator's request. A removal's request id is the member's id. Other responses are
+    /// ignored.
     pub(super) fn on_answer_to_people(&mut self, now: MonoTime, message: Message, out: &mut Out) {
         let Message::Answer { id, reply: Ok(_) } = message else {
             return;
@@ -64,7 +66,7 @@ impl Members {
         let identity = slot.stored.identity.clone();
         slot.stored = Stored::joining(MemberId(slot.id), identity.group, identity.founders);
         self.counts.add("pd_replaced");
-        // The one that answered may die before it does anything else.
+        // The leader may crash immediately after it responds.
         if self.rng.chance(0.5) {
             self.crash_leader(now, out);
         }
@@ -72,7 +74,7 @@ impl Members {
         self.enlist(now, place, out);
     }
 
-    /// A new member tells who it is until it sees itself among the members.
+    /// Registers a new member, and retries until it appears in its own member list.
     pub(super) fn enlist(&mut self, now: MonoTime, place: u64, out: &mut Out) {
         let slot = &self.slots[&place];
         let me = founder(slot.id);

@@ -1,4 +1,4 @@
-//! What a store has on its disk.
+//! The contents of a simulated store's disk.
 
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ use super::CLUSTER;
 use crate::counts::Counts;
 use crate::rng::Rng;
 
-/// Where its files lie if the machine has it: syncs cost nothing there, and what they would keep is decided here.
+/// The preferred directory for the real engine's files. Syncs are free there, and the simulator decides what a crash keeps.
 const IN_MEMORY: &str = "/dev/shm";
 
 /// The free space of a healthy disk. The engine chooses compactions by it, so the machine's own figure would break determinism.
 const HEALTHY_FREE_BYTES: u64 = 1 << 40;
 
-/// What outlives a store's process.
+/// The state that survives a crash of the store's process.
 #[derive(Clone)]
 pub struct Data {
     pub engine: Arc<dyn Engine>,
@@ -33,7 +33,7 @@ pub struct Data {
     kind: Kind,
 }
 
-/// The engine as what it is.
+/// The concrete engine.
 #[derive(Clone)]
 enum Kind {
     Memory(MemEngine),
@@ -46,7 +46,7 @@ enum Kind {
 }
 
 impl Kind {
-    /// The real engine, over what `fill` puts into a new directory.
+    /// Opens the real engine in a new directory, which `fill` populates first.
     fn real(config: &EngineConfig, free_bytes: Option<u64>, fill: impl FnOnce(&TempDir)) -> Kind {
         let dir = TempDir::with_prefix_in("ferrite-sim-", IN_MEMORY).or_else(|_| TempDir::with_prefix("ferrite-sim-"));
         let dir = dir.expect("a temporary directory");
@@ -80,7 +80,8 @@ impl Data {
         }
     }
 
-    /// The data of a store that is to hold its peers of `regions`, in the real engine if `real` configures one, and otherwise in memory.
+    /// Creates a store's data with its peers of `regions`. Uses the real engine if `real` configures one, and otherwise the
+    /// in-memory one.
     pub fn bootstrap(store: StoreId, regions: &[Region], real: Option<&EngineConfig>) -> Data {
         let kind = match real {
             Some(config) => Kind::real(config, None, |_| {}),
@@ -97,7 +98,8 @@ impl Data {
         data
     }
 
-    /// What a crash leaves: all that was synced, and a random part of what was not. That of the real engine may end within a batch.
+    /// Returns the data after a crash: all synced writes and a random prefix of the others. The real engine's log may end within
+    /// a batch.
     pub fn crash(&self, rng: &mut Rng, counts: &mut Counts) -> Data {
         let mut keep_of = |count: usize, site: &'static str| {
             let kept = keep(rng, count);
@@ -118,7 +120,7 @@ impl Data {
         }
     }
 
-    /// What [`Data::end_sync`] takes when a sync of the engine that begins now is done.
+    /// Starts an engine sync, and returns the mark to pass to [`Data::end_sync`].
     pub fn begin_sync(&self) -> u64 {
         match &self.kind {
             Kind::Memory(engine) => engine.written(),
@@ -126,7 +128,7 @@ impl Data {
         }
     }
 
-    /// The real engine makes durable what came meanwhile too.
+    /// Completes an engine sync. The real engine also syncs the writes made after `mark`.
     pub fn end_sync(&self, mark: u64) -> engine::Result<()> {
         match &self.kind {
             Kind::Memory(engine) => engine.sync_to(mark),
@@ -142,21 +144,21 @@ impl Data {
         }
     }
 
-    /// The space that is left while the disk is filled up.
+    /// Returns the free space while a full disk is injected.
     pub fn free_bytes(&self) -> Option<u64> {
         let Kind::Real { disk, .. } = &self.kind else { return None };
         let bytes = disk.free_bytes().expect("the figure is injected");
         (bytes < HEALTHY_FREE_BYTES / 2).then_some(bytes)
     }
 
-    /// Fills the real engine's disk up to the last `bytes`, or with `None` empties it.
+    /// Leaves only `bytes` free on the real engine's disk. `None` restores the free space.
     pub fn set_free_bytes(&self, bytes: Option<u64>) {
         if let Kind::Real { disk, .. } = &self.kind {
             disk.inject_free_bytes(Some(bytes.unwrap_or(HEALTHY_FREE_BYTES)));
         }
     }
 
-    /// As [`MemEngine::compact`]. The real engine compacts when it sees fit.
+    /// Calls [`MemEngine::compact`]. Does nothing for the real engine, which schedules its own compactions.
     pub fn compact(&self, cf: Cf, takes: impl FnMut(&[u8]) -> bool) -> usize {
         match &self.kind {
             Kind::Memory(engine) => engine.compact(cf, takes),
@@ -165,7 +167,7 @@ impl Data {
     }
 }
 
-/// How many of `count` things not synced reached the disk: often none or all.
+/// Chooses how many of `count` unsynced writes reached the disk, with a bias towards none and all.
 fn keep(rng: &mut Rng, count: usize) -> usize {
     match rng.below(3) {
         0 => 0,

@@ -1,4 +1,4 @@
-//! Ticks, and the regions that need none.
+//! Ticks a store's peers, and tracks which of them are hibernated.
 
 use base::{MonoTime, RegionId, StoreId};
 use raftstore::peer::Event;
@@ -30,7 +30,7 @@ impl Store {
         }
     }
 
-    /// A region's peer fell asleep, or woke.
+    /// Records that a peer hibernated or woke up.
     pub(super) fn on_hibernates(&mut self, now: MonoTime, region: RegionId, hibernates: bool, out: &mut Out) {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         cell.hibernates = hibernates;

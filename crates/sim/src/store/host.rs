@@ -1,4 +1,5 @@
-//! [`Host`]: the interfaces through which the `storage` crate reaches Raft, PD and other stores, implemented on the simulated store.
+//! [`Host`]: the interfaces through which the `storage` crate reaches Raft, PD and other stores, implemented on the simulated
+//! store.
 //!
 //! Tasks cannot borrow the [`Store`](super::Store), so the host queues [`Action`]s that the store performs within the same event.
 

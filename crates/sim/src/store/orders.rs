@@ -1,5 +1,5 @@
-//! What a store does for the placement driver: the part that stands for `server`'s link to it. Tells that it lives, carries out orders, and has
-//! regions divided with ids from there.
+//! A simulated store's interaction with PD, in place of the code in `kv-server`. It sends store heartbeats, executes operators,
+//! and splits regions with ids from PD.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,22 +17,22 @@ use super::{Out, Store};
 use crate::message::Message;
 use crate::network::Node;
 
-/// Ticks between two signs of life.
+/// Ticks between store heartbeats.
 const BEAT_TICKS: u64 = 10;
-/// Splits that wait for ids; the oldest give way, whoever wants them asks again.
+/// The maximum number of splits that wait for ids. The oldest are dropped, and their requesters retry.
 const WAITING_MAX: usize = 16;
 const DISK_BYTES: u64 = 1 << 40;
 
 #[derive(Default)]
 pub(super) struct Orders {
-    /// Regions to be divided at these borders once there are ids, by the number of the question.
+    /// Regions that wait for ids, with their split keys, by request id.
     waiting: BTreeMap<u64, (Region, Vec<Bytes>)>,
-    /// Regions whose split has its ids and is not done.
+    /// Regions whose split has its ids but has not completed.
     dividing: BTreeSet<RegionId>,
 }
 
 impl Store {
-    /// Whether a region is being divided with ids that the placement driver gave.
+    /// Whether a split with ids from PD is in flight.
     pub fn is_dividing(&self) -> bool {
         !self.orders.dividing.is_empty()
     }
@@ -104,14 +104,14 @@ impl Store {
         }
     }
 
-    /// Has the pessimistic locks in memory of a region written before its leader or range changes.
+    /// Persists a region's in-memory pessimistic locks, and then posts `event`, which changes its leader or range.
     fn store_locks_before(&mut self, now: MonoTime, region: RegionId, event: Event) {
         if let Some(region) = self.peer(region).map(|peer| peer.region().clone()) {
             self.service.store_locks_before(now, region, event);
         }
     }
 
-    /// Notes how an order went. What was not done is told again as long as it is wanted.
+    /// Returns a callback that records an operator's result. PD resends a failed operator for as long as it is needed.
     fn told(&self, region: RegionId) -> AdminReply {
         let host = self.service.host.clone();
         Box::new(move |outcome| host.act(Action::OperatorEnded(region, outcome.is_ok())))
@@ -122,7 +122,7 @@ impl Store {
         self.orders.dividing.remove(&region);
     }
 
-    /// Has a region divided that is led here.
+    /// Starts a split of a region that this store leads.
     pub(super) fn divide(&mut self, region: Region, keys: Vec<Bytes>, out: &mut Out) {
         let borders = split::split_keys(&region, keys).unwrap_or_default();
         if borders.is_empty() {

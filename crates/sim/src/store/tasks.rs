@@ -1,4 +1,4 @@
-//! What the appliers of a store's regions have to do, one task after the other.
+//! The apply queues of a store's regions. Each runs one task at a time.
 
 use base::{MonoTime, RegionId};
 use engine::{Cf, keys};
@@ -7,17 +7,17 @@ use raftstore::snapshot::Snapshots;
 
 use super::{Out, Store, Timer};
 
-/// A raft snapshot takes so many times as long to be put in place as other tasks take.
+/// Installing a Raft snapshot takes this many times as long as other tasks.
 const INSTALL_TASKS: u32 = 20;
 
 impl Store {
-    /// Whether a raft snapshot is being put in place of a region's data.
+    /// Whether a region is installing a Raft snapshot.
     pub fn is_installing(&self, region: RegionId) -> bool {
         let first = self.cells.get(&region).and_then(|cell| cell.tasks.front());
         matches!(first, Some(ApplyTask::Install { .. }))
     }
 
-    /// Gives a region's applier a task.
+    /// Queues a task for a region's applier.
     pub(super) fn give_task(&mut self, now: MonoTime, region: RegionId, task: ApplyTask, out: &mut Out) {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         cell.tasks.push_back(task);
@@ -26,7 +26,7 @@ impl Store {
         }
     }
 
-    /// A region's applier turns to the first of its tasks, if there is one.
+    /// Starts the first task in a region's apply queue, if there is one.
     pub(super) fn begin_task(&mut self, now: MonoTime, region: RegionId, out: &mut Out) {
         let Some(cell) = self.cells.get(&region) else { return };
         let Some(task) = cell.tasks.front() else { return };
@@ -34,7 +34,7 @@ impl Store {
         if let ApplyTask::Install { key, region, .. } = task
             && self.data.snapshots.contains(*key)
         {
-            // Whoever looks meanwhile sees it half done.
+            // Clear the range now, so that a concurrent read would see a partial installation.
             mean *= INSTALL_TASKS;
             let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
             for cf in Cf::DATA {
@@ -49,7 +49,7 @@ impl Store {
         out.wake.push((now + took, Timer::Applied(region, cell.peer.peer_id())));
     }
 
-    /// Puts tasks that waited before all others of the region.
+    /// Puts resumed tasks at the front of a region's apply queue.
     pub(super) fn resume_with(&mut self, region: RegionId, tasks: Vec<ApplyTask>) {
         if let Some(cell) = self.cells.get_mut(&region) {
             tasks.into_iter().rev().for_each(|task| cell.tasks.push_front(task));

@@ -16,7 +16,7 @@ use crate::rng::Rng;
 
 /// The engine's background threads look for work once in this many Raft ticks, which is a second.
 const ENGINE_TICKS: u64 = 10;
-/// A store measures its free space once in this many ticks, so some writes meet a full disk unannounced.
+/// A store measures its free space once in this many ticks, so some writes hit a full disk before it is detected.
 const SPACE_TICKS: u64 = 3;
 /// A disk with less free space is full, and one with less than [`ALMOST_FULL_BYTES`] is almost full.
 const FULL_BYTES: u64 = 1 << 20;
@@ -34,8 +34,8 @@ pub struct Integrity {
     clean_passes: u32,
 }
 
-/// A write that waits for space blocks a thread, which the simulator cannot do. The wait ends at once instead: either the disk gets
-/// space, or the process is killed.
+/// A write that waits for space blocks a thread, which the simulator cannot do. The wait ends at once instead: either the disk
+/// gets space, or the process is killed.
 pub fn wait_for_space(data: &Data, points: &Arc<FailPoints>, rng: Rng) -> Space {
     let (data, points, rng) = (data.clone(), points.clone(), Mutex::new(rng));
     Space::new(move |_| {
@@ -130,7 +130,7 @@ impl Store {
         }
     }
 
-    /// The store because of whose disk a request to `region` must be rejected.
+    /// Returns the store whose full disk requires a request to `region` to be rejected.
     pub(super) fn full_store(&self, region: RegionId, event: &Event) -> Option<StoreId> {
         let region = self.peer(region).filter(|peer| peer.is_leader())?.region();
         match event {

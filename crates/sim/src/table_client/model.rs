@@ -58,7 +58,8 @@ impl Model {
         self.rows.retain(|row, _| !rows.contains(row));
     }
 
-    /// Returns true if a version at `ts` has a defined effect. Under a delete it has none: GC may have removed that delete already.
+    /// Returns true if a version at `ts` has a defined effect. Under a delete it has none: GC may have removed that delete
+    /// already.
     pub fn can_ingest(&self, row: usize, ts: Ts) -> bool {
         let mut newer = self.rows.get(&row).into_iter().flat_map(|versions| versions.range(ts..));
         newer.all(|(at, value)| *at != ts && value.is_some())

@@ -20,8 +20,8 @@ use crate::rng::Rng;
 use crate::store::ingest::{Content, RawPair, Version};
 use crate::txn_client::collect::{Pin, Pins};
 
-/// Restored versions have timestamps up to this one, which is below every safe point. There are few, so that a restore often reuses
-/// the timestamp of a deleted version.
+/// Restored versions have timestamps up to this one, which is below every safe point. There are few, so that a restore often
+/// reuses the timestamp of a deleted version.
 const OLD_TS_MAX: u64 = 40;
 /// The client abandons an ingestion after this many attempts, if none can have been applied.
 const INGEST_ATTEMPTS: u32 = 4;
@@ -181,7 +181,8 @@ impl Operations {
             .count("restored_older_version_during_gc", usize::from(is_older && is_collecting));
     }
 
-    /// Ingests over whatever the rows contain: at one new timestamp if `is_recent`, as `ADD INDEX` does, and otherwise at old ones.
+    /// Ingests over whatever the rows contain: at one new timestamp if `is_recent`, as `ADD INDEX` does, and otherwise at old
+    /// ones.
     async fn ingest(&mut self, mut rows: Range<usize>, is_recent: bool) {
         let recent = match (self.table.kind, is_recent) {
             (Kind::Raw, _) => Some(Ts(0)),
@@ -275,8 +276,8 @@ impl Operations {
         });
     }
 
-    /// Chooses the timestamp of a read. Stale reads need a new one: range deletions and ingestions change the past, and a replica may
-    /// serve the past without having applied them.
+    /// Chooses the timestamp of a read. Stale reads need a new one: range deletions and ingestions change the past, and a replica
+    /// may serve the past without having applied them.
     async fn begin_read(&mut self) -> (Option<Ts>, Access, Option<Rc<Pin>>) {
         if self.table.kind == Kind::Raw {
             return (None, Access::Replica, None);
@@ -358,7 +359,8 @@ impl Operations {
         Change { value, ts, ttl }
     }
 
-    /// A unique label, and bytes that do not compress. The usual lengths surround the limit up to which a commit record holds its value.
+    /// A unique label, and bytes that do not compress. The usual lengths surround the limit up to which a commit record holds its
+    /// value.
     fn draw_value(&mut self) -> Bytes {
         let length = match self.rng.below(500) {
             0 => self.rng.between(LARGE_VALUE_BYTES.start, LARGE_VALUE_BYTES.end - 1),

@@ -108,7 +108,8 @@ impl Session {
         }
     }
 
-    /// Sends one request to the region at an end of `rows`. `act` is given the rows in that region. A failure returns after a backoff.
+    /// Sends one request to the region at an end of `rows`. `act` is given the rows in that region. A failure returns after a
+    /// backoff.
     pub async fn attempt(
         &mut self,
         rows: &Range<usize>,

@@ -64,7 +64,8 @@ impl Table {
         (self.key(row) == key).then_some(row)
     }
 
-    /// The smallest key range that contains `rows`, which must not be empty. No region boundary separates its end from the last row.
+    /// The smallest key range that contains `rows`, which must not be empty. No region boundary separates its end from the last
+    /// row.
     pub fn range(&self, rows: &Range<usize>) -> Range<Bytes> {
         self.key(rows.start)..[&self.key(rows.end - 1)[..], &[0]].concat().into()
     }

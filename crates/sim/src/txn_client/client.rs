@@ -1,4 +1,5 @@
-//! [`TxnClient`]: what the world sees of a transactional client: it begins transactions, takes messages and wake-ups, and may die.
+//! [`TxnClient`]: the simulator's interface to a transactional client. It starts transactions, handles messages and timers, and
+//! can crash.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,23 +19,23 @@ use crate::message::Message;
 use crate::network::Node;
 use crate::rng::Rng;
 
-/// What a client wants done.
+/// The effects of a client's step.
 #[derive(Default)]
 pub struct Out {
     pub send: Vec<(Node, Message)>,
-    /// Wake me after this long, with this number.
+    /// Timers to set, each with its delay and its number.
     pub wake: Vec<(Duration, u64)>,
     pub ended: Option<Ended>,
-    /// A promise of the stores that was broken.
+    /// A violation of the stores' guarantees that the client detected.
     pub broken: Option<String>,
 }
 
-/// How a transaction ended: a record of the history to be.
+/// The result of a transaction, to be recorded in the history.
 pub struct Ended {
     pub kind: Kind,
     pub txn: Txn,
     pub why: String,
-    /// The client died, with all that it had in memory.
+    /// Whether the client crashed and lost its in-memory state.
     pub died: bool,
 }
 
@@ -42,9 +43,9 @@ pub struct TxnClient {
     port: Port,
     session: Session,
     running: Option<(Program<Outcome>, Rc<RefCell<Progress>>)>,
-    /// What goes on beside: commits of secondaries, heartbeats, cleaning up.
+    /// Background work: secondary commits, heartbeats and cleanup.
     beside: Vec<Program<()>>,
-    /// Steps until it dies.
+    /// The number of steps until the client crashes.
     dies_after: Option<u64>,
 }
 
@@ -60,12 +61,12 @@ impl TxnClient {
         }
     }
 
-    /// Forgets every route and believes in these regions.
+    /// Replaces the region cache with these regions.
     pub fn believe(&mut self, belief: &[Region]) {
         self.session.believe(belief);
     }
 
-    /// Whether nothing is under way, not even beside.
+    /// Whether neither a transaction nor background work is running.
     pub fn is_idle(&self) -> bool {
         self.running.is_none() && self.beside.is_empty()
     }
@@ -74,7 +75,8 @@ impl TxnClient {
         self.running.is_some()
     }
 
-    /// Begins a transaction; none may be running. `dies_after`: the client dies after so many further steps, if it comes to that.
+    /// Starts a transaction. None may be running. With `dies_after`, the client crashes if it takes more than that many further
+    /// steps.
     pub fn begin(&mut self, now: MonoTime, mode: Mode, script: Script, dies_after: Option<u64>, out: &mut Out) {
         assert!(self.running.is_none(), "one transaction at a time");
         let progress = Rc::new(RefCell::new(Progress {
@@ -88,7 +90,7 @@ impl TxnClient {
         self.step(out);
     }
 
-    /// Collects old versions beside whatever else it does.
+    /// Starts a GC round in the background.
     pub fn collect(&mut self, now: MonoTime, stores: Vec<u64>, out: &mut Out) {
         self.port.set_now(now);
         self.port.spawn(self.session.afresh().collect(stores));
@@ -106,7 +108,7 @@ impl TxnClient {
         self.step(out);
     }
 
-    /// The wait of this number is over.
+    /// Handles the expiry of the timer with this number.
     pub fn on_wake(&mut self, now: MonoTime, number: u64, out: &mut Out) {
         self.port.set_now(now);
         self.port.on_wake(number);
@@ -143,7 +145,7 @@ impl TxnClient {
         out.broken = self.port.take_broken();
     }
 
-    /// The process ends where it is: all that it knew is gone, and nothing more is sent.
+    /// Crashes the client. It drops all running work and unsent messages.
     fn die(&mut self, out: &mut Out) {
         self.dies_after = None;
         self.beside.clear();

@@ -1,8 +1,7 @@
-//! Collects old versions, as the placement driver does it in the real process: finds a safe point, resolves all locks below it, tells the
-//! stores.
+//! Drives GC as PD does in production: chooses a safe point, resolves all locks below it, and sends it to the stores.
 //!
-//! The real one lets versions live for minutes, which is longer than any transaction runs and any request waits. Here a world lives for
-//! seconds, so [`Pins`] tell which timestamps may still be in use.
+//! Production keeps old versions for minutes, which is longer than any transaction or request lasts. A simulated run lasts only
+//! seconds, so [`Pins`] tracks which timestamps may still be in use.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,9 +18,9 @@ use super::session::{Attempted, Session, Trouble};
 use crate::message::{Message, TxnAct, TxnReply};
 use crate::network::Node;
 
-/// What a transaction sent may be on its way, or wait in a store, for so long after its end.
+/// How long after a transaction's end its requests may still be in flight or queued in a store.
 pub(super) const LINGER: Duration = Duration::from_secs(6);
-/// A timestamp that was given reaches who asked for it within this time, or never.
+/// An allocated timestamp reaches its requester within this time or never.
 const TIMESTAMP_TRAVELS: Duration = Duration::from_millis(600);
 
 /// Timestamps in use by the transactions of all clients.
@@ -31,12 +30,12 @@ pub struct Pins(Rc<RefCell<Pinned>>);
 #[derive(Default)]
 struct Pinned {
     next: u64,
-    /// With the time at which the transaction and all that it did beside ended.
+    /// Each pinned timestamp, with the time at which its transaction and all of its background work ended.
     held: BTreeMap<u64, (Ts, Option<MonoTime>)>,
     collected: Ts,
 }
 
-/// Keeps a timestamp in use, and for a while after.
+/// Protects a timestamp from GC until some time after it is dropped.
 pub struct Pin {
     pins: Pins,
     number: u64,
@@ -72,19 +71,19 @@ impl Pins {
         pinned.held.values().map(|(ts, _)| *ts).min()
     }
 
-    /// Rounds may overtake each other.
+    /// Keeps the maximum, because rounds may complete out of order.
     fn note_collected(&self, safe_point: Ts) {
         let mut pinned = self.0.borrow_mut();
         pinned.collected = pinned.collected.max(safe_point);
     }
 
-    /// Versions that only readers at or below this timestamp would see may be gone.
+    /// Returns the highest safe point so far. Versions that only older reads could see may have been removed.
     pub fn collected(&self) -> Ts {
         self.0.borrow().collected
     }
 }
 
-/// One round. What fails is left to the next.
+/// Runs one GC round. After a failure, the next round tries again.
 pub async fn round(session: Session, pins: Pins, stores: Vec<u64>) {
     let Ok(now) = session.timestamp().await else { return };
     session.port.sleep(TIMESTAMP_TRAVELS).await;
@@ -99,7 +98,7 @@ pub async fn round(session: Session, pins: Pins, stores: Vec<u64>) {
     }
 }
 
-/// Ends all transactions that began at or before `up_to` and left locks anywhere.
+/// Resolves all locks, in all regions, of transactions that started at or before `up_to`.
 async fn resolve_locks(session: &Session, up_to: Ts) -> Attempted<()> {
     let (mut from, mut failures) = (Key::from_encoded(Bytes::new()), 0);
     loop {
@@ -111,7 +110,7 @@ async fn resolve_locks(session: &Session, up_to: Ts) -> Attempted<()> {
             }
             Ok((TxnReply::Locks(locks), _)) => locks,
             Ok(other) => panic!("a search for locks was answered with {other:?}"),
-            // It is being written.
+            // A lock is still being written, so retry.
             Err(Trouble::Refused(_)) => Vec::new(),
             Err(trouble) => return Err(trouble),
         };

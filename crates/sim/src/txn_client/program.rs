@@ -1,5 +1,6 @@
-//! Async blocks polled by hand: a program waits for messages and for time through its [`Port`], and nobody else runs it. What it wants
-//! sent gathers in the port; whoever drives it takes that out after every step. Dropping a program is the death of its process.
+//! Async blocks that are polled without a runtime. A program waits for messages and timers through its [`Port`]. Its outgoing
+//! messages collect in the port, and the driver drains them after every step. Dropping a program simulates a crash of its
+//! process.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use crate::network::Node;
 
 pub type Program<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// Polls a program once; it goes on as far as it can.
+/// Polls a program once, which runs it until it has to wait.
 pub fn step<T>(program: &mut Program<T>) -> Option<T> {
     match program.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => Some(value),
@@ -24,10 +25,10 @@ pub fn step<T>(program: &mut Program<T>) -> Option<T> {
     }
 }
 
-/// What reaches a wait.
+/// The event that ends a wait.
 enum Arrival {
     Message(Message),
-    /// Its time is over.
+    /// The timer expired.
     Over,
 }
 
@@ -37,15 +38,15 @@ struct Shared {
     next: Cell<u64>,
     send: RefCell<Vec<(Node, Message)>>,
     wake: RefCell<Vec<(Duration, u64)>>,
-    /// Waits under way; what comes for others comes too late.
+    /// Pending waits, by number. Events for other numbers are stale and are ignored.
     waits: RefCell<BTreeMap<u64, Option<Arrival>>>,
-    /// Waits for any answer of the placement driver about regions, which carries no number.
+    /// The waits for region lookups, whose responses carry no request number.
     locating: RefCell<Vec<u64>>,
     spawned: RefCell<Vec<Program<()>>>,
     broken: RefCell<Option<String>>,
 }
 
-/// A program's door to the world.
+/// A program's interface to the simulation.
 #[derive(Clone, Default)]
 pub struct Port(Rc<Shared>);
 
@@ -58,7 +59,7 @@ impl Port {
         self.0.now.set(now);
     }
 
-    /// Asks `node` and waits for its answer, for at most this long. `message` is given the number under which to ask.
+    /// Sends a request to `node`, and waits at most `patience` for the response. `message` receives the request number.
     pub async fn ask(&self, node: Node, patience: Duration, message: impl FnOnce(u64) -> Message) -> Option<Message> {
         let wait = self.wait(patience);
         let message = message(wait.number);
@@ -72,7 +73,7 @@ impl Port {
         }
     }
 
-    /// Sends what nobody answers.
+    /// Sends a message that has no response.
     pub fn tell(&self, node: Node, message: Message) {
         self.0.send.borrow_mut().push((node, message));
     }
@@ -92,7 +93,7 @@ impl Port {
         }
     }
 
-    /// Goes on beside the program that asks for it.
+    /// Runs another program in the background.
     pub fn spawn(&self, program: impl Future<Output = ()> + 'static) {
         self.0.spawned.borrow_mut().push(Box::pin(program));
     }
@@ -101,7 +102,7 @@ impl Port {
         self.0.spawned.take()
     }
 
-    /// The store broke a promise that only a client can see broken.
+    /// Reports a violation of the stores' guarantees that only a client can detect.
     pub fn broken(&self, what: String) {
         self.0.broken.borrow_mut().get_or_insert(what);
     }
@@ -118,14 +119,14 @@ impl Port {
         self.0.wake.take()
     }
 
-    /// The answer to what was asked under this number.
+    /// Delivers the response to the request with this number.
     pub fn arrive(&self, number: u64, message: Message) {
         if let Some(slot) = self.0.waits.borrow_mut().get_mut(&number) {
             slot.get_or_insert(Arrival::Message(message));
         }
     }
 
-    /// An answer about regions, which ends every wait for one.
+    /// Delivers the response to a region lookup, which ends all pending lookups.
     pub fn arrive_located(&self, message: &Message) {
         for number in self.0.locating.take() {
             self.arrive(number, message.clone());
@@ -162,7 +163,7 @@ impl Drop for Wait {
     }
 }
 
-/// Runs futures side by side; their outcomes in the order of the futures.
+/// Runs futures concurrently, and returns their results in the original order.
 pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
     let mut running: Vec<Pin<Box<F>>> = futures.into_iter().map(Box::pin).collect();
     let mut done: Vec<Option<F::Output>> = running.iter().map(|_| None).collect();
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_waits_for_its_own_answers() {
+    fn a_program_waits_for_its_own_responses() {
         let port = Port::default();
         let asking = port.clone();
         let mut program: Program<usize> = Box::pin(async move {

@@ -1,4 +1,4 @@
-//! What to do about others' locks: ask their primary for their fate, and carry it out on the key where the lock was met.
+//! Lock resolution: checks the status of a lock's transaction on its primary key, and applies the result to the locked key.
 
 use base::Ts;
 use bytes::Bytes;
@@ -9,19 +9,19 @@ use txn::{Command, Error, Key, Output};
 use super::session::{Attempted, Session, Trouble};
 use crate::message::{TxnAct, TxnReply};
 
-/// What became of a transaction.
+/// The status of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     Committed(Ts),
     RolledBack,
-    /// Still under way. `passable`: it will not commit at or before the caller's timestamp.
+    /// Still running. `passable` means that it cannot commit at or before the caller's timestamp.
     Running {
         passable: bool,
     },
 }
 
-/// Learns the fate of the transaction whose lock was met, and decides it if that transaction outlived its time. `caller_start_ts` is that
-/// of a reader who would pass the lock, zero for others.
+/// Returns the status of the transaction that holds a lock, and decides its outcome if it has expired. `caller_start_ts` is the
+/// timestamp of a reader that needs to bypass the lock, or zero for other callers.
 pub async fn fate_of(session: &Session, met: &Locked, caller_start_ts: Ts) -> Attempted<Fate> {
     let now = session.timestamp().await?;
     let mut force_sync_commit = false;
@@ -60,7 +60,7 @@ pub async fn fate_of(session: &Session, met: &Locked, caller_start_ts: Ts) -> At
     }
 }
 
-/// `None`: nothing is known of the transaction yet.
+/// Checks the primary key. Returns `None` if it has no lock or record of the transaction yet.
 async fn ask_primary(session: &Session, check: CheckTxnStatus) -> Attempted<Option<TxnStatus>> {
     let act = || TxnAct::Command(Command::CheckTxnStatus(check.clone()));
     match session.call(&check.primary, act).await {
@@ -71,7 +71,7 @@ async fn ask_primary(session: &Session, check: CheckTxnStatus) -> Attempted<Opti
     }
 }
 
-/// The fate of an async commit that outlived its time, carried out on all its keys. `None`: it is none, after all.
+/// Decides the outcome of an expired async commit, and resolves all its keys. Returns `None` if it fell back to two-phase commit.
 async fn check_secondaries(session: &Session, primary: &Locked) -> Attempted<Option<Fate>> {
     let start_ts = primary.lock.start_ts;
     let keys: Vec<Key> = primary.lock.secondaries.iter().map(|key| Key::from_user(key)).collect();
@@ -131,7 +131,7 @@ async fn resolve_keys(session: &Session, keys: Vec<Key>, start_ts: Ts, fate: Fat
     Ok(())
 }
 
-/// Carries out a fate where the lock was met.
+/// Resolves a lock according to its transaction's status.
 pub async fn carry_out(session: &Session, met: &Locked, fate: Fate) -> Attempted<()> {
     let start_ts = met.lock.start_ts;
     if let Fate::Running { .. } = fate {
@@ -151,7 +151,7 @@ pub async fn carry_out(session: &Session, met: &Locked, fate: Fate) -> Attempted
     if session.draw(|rng| rng.chance(0.8)) {
         return resolve_keys(session, vec![met.key.clone()], start_ts, fate).await;
     }
-    // Every lock of the transaction in that region, wherever it is.
+    // Sometimes resolve all of the transaction's locks in the region instead.
     let commit_ts = match fate {
         Fate::Committed(commit_ts) => commit_ts,
         Fate::RolledBack | Fate::Running { .. } => Ts(0),
@@ -167,7 +167,7 @@ pub async fn carry_out(session: &Session, met: &Locked, fate: Fate) -> Attempted
     session.call(&met.key, act).await.map(drop)
 }
 
-/// Whether a lock has outlived its time by `now`.
+/// Whether a lock has expired at `now`.
 pub fn is_expired(lock: &Lock, now: Ts) -> bool {
     lock.start_ts.physical_ms() + lock.ttl_ms <= now.physical_ms()
 }

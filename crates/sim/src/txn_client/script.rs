@@ -1,4 +1,4 @@
-//! [`Script`]: what one transaction is to do, and [`Mode`]: which of the protocol's ways it takes.
+//! [`Script`] describes what a transaction does, and [`Mode`] selects the protocol variants that it uses.
 
 use base::Ts;
 use bytes::Bytes;
@@ -9,42 +9,43 @@ use txn::Key;
 use txn::command::{AssertionLevel, Wait};
 use txn::mvcc::Isolation;
 
-/// Fills a value up. No script writes it.
+/// The padding character of values. No script writes it.
 const PADDING: char = '~';
 
-/// Reads keys, then writes what follows from what it read.
+/// A transaction that reads keys, and then writes values derived from them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Script {
     pub reads: Vec<String>,
     pub plan: Plan,
-    /// Keys are locked as they are read (pessimistic), or at least by the prewrite (optimistic): what was read holds until the commit.
+    /// Locks the read keys, so that they cannot change before the commit. A pessimistic transaction locks them as it reads, and
+    /// an optimistic one in the prewrite.
     pub lock_reads: bool,
-    /// Reads the latest version rather than a snapshot. Only of a single key, without writing.
+    /// Reads the latest version instead of a snapshot. Allowed only for a single key and without writes.
     pub latest: bool,
     /// Only a script that does not write may use read committed.
     pub isolation: Isolation,
 }
 
-/// `tag`s make values unique.
+/// What a script writes. Each `tag` makes the written values unique.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Plan {
     Read,
-    /// From the first key's account to the second's, if there is enough.
+    /// Transfers from the first key's account to the second's, if the balance is sufficient.
     Transfer {
         amount: i64,
         tag: u64,
     },
-    /// Elements for lists, by the place of their key among those read.
+    /// Appends to lists. Each entry has the key's index in `reads` and the element.
     Append(Vec<(usize, u64)>),
     /// Adds one to the first key's counter.
     Increment {
         tag: u64,
     },
-    /// Takes the first key if none of those read is taken.
+    /// Claims the first key if none of the read keys is claimed.
     Claim {
         tag: u64,
     },
-    /// Writes without having read.
+    /// A blind write.
     Put {
         key: String,
         tag: u64,
@@ -68,7 +69,7 @@ pub enum RowChange {
 }
 
 impl Script {
-    /// The transaction at its invocation: nothing is known but what it will read.
+    /// Returns the history record of the invocation, which has only the keys to read.
     pub fn invocation(&self) -> Txn {
         let read = |key: &String| Read {
             key: key.clone(),
@@ -102,7 +103,7 @@ impl Script {
         }
     }
 
-    /// What to write after these reads.
+    /// Returns the writes that follow from these reads.
     pub fn writes(&self, reads: &[Read]) -> Vec<Write> {
         let found = |at: usize| reads[at].value.as_deref();
         let write = |at: usize, value: Option<String>| Write {
@@ -110,7 +111,7 @@ impl Script {
             value,
         };
         let account = |at: usize, balance: i64, tag: u64| {
-            // The usual balance is no record at all, so that accounts are deleted too.
+            // The initial balance is stored as a missing key, so that the workload includes deletes.
             write(at, (balance != BALANCE).then(|| format!("{balance} #{tag}.{at}")))
         };
         match &self.plan {
@@ -163,26 +164,26 @@ impl Script {
     }
 }
 
-/// Which way a transaction takes.
+/// The protocol variants that a transaction uses.
 #[derive(Clone, Debug)]
 pub struct Mode {
     pub pessimistic: bool,
     pub async_commit: bool,
     pub one_phase: bool,
-    /// Prewrites the primary before the other keys rather than beside them.
+    /// Prewrites the primary before the other keys instead of concurrently with them.
     pub primary_first: bool,
     pub ttl_ms: u64,
     pub heartbeat: bool,
-    /// Async commit and one phase: takes a timestamp before the prewrite, so that nobody who began later commits below it.
+    /// For async commit and 1PC: gets a new timestamp before the prewrite, so that commit timestamps follow real-time order.
     pub linearizable: bool,
-    /// Milliseconds after `start_ts` above which async commit and one phase must not commit; zero for no bound.
+    /// For async commit and 1PC: the maximum commit timestamp, in milliseconds after `start_ts`. Zero means no limit.
     pub commit_within_ms: u64,
-    /// Pessimistic: grants over newer records (force-lock).
+    /// Pessimistic: acquires a lock despite newer commits (force-lock).
     pub allow_conflict: bool,
     pub wait: Wait,
     /// Mean pause between two steps.
     pub pause: std::time::Duration,
-    /// Passes a lock whose transaction's fate is known without waiting until it is resolved.
+    /// Reads past the lock of a finished transaction without waiting until it is resolved.
     pub pass_locks: bool,
     /// Optimistic: flushes provisional values, and replaces them before the commit.
     pub pipelined: bool,
@@ -218,7 +219,7 @@ impl Mode {
         padded.into()
     }
 
-    /// Bound of the commit timestamp.
+    /// Returns the maximum commit timestamp, or zero for no limit.
     pub fn commit_bound(&self, start_ts: Ts) -> Ts {
         match self.commit_within_ms {
             0 => Ts(0),

@@ -1,5 +1,5 @@
-//! [`Session`]: what a program knows of the cluster and how it asks it: finds the region, asks its leader, learns from refusals, asks
-//! again until its patience ends. Every request of a transaction may be asked twice, so an answer that was lost costs only time.
+//! [`Session`]: routes a program's requests. It finds the region, sends the request to its leader, updates the cache after region
+//! errors, and retries until its deadline. Every transactional request is idempotent, so a lost response only costs time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,15 +22,15 @@ use crate::network::Node;
 use crate::rng::Rng;
 use crate::routes::{self, Route, Routes, SILENCE, Step};
 
-/// Share of reads that go to any copy of a region as replica reads, and as many as stale ones.
+/// The share of reads that are replica reads. An equal share are stale reads.
 const AWAY: f64 = 0.1;
 
-/// Why a program does not get on.
+/// Why a request failed.
 #[derive(Clone, Debug)]
 pub enum Trouble {
-    /// Its patience ended. What it asked for may have been done, or be done later.
+    /// The deadline passed. The request may have taken effect, or may still do so.
     GaveUp(String),
-    /// The store said no.
+    /// The store rejected the request.
     Refused(Arc<txn::Error>),
 }
 
@@ -45,17 +45,17 @@ struct Inner {
     last_held: Cell<Option<(Ts, MonoTime)>>,
 }
 
-/// Shared by all programs of a client; each copy with a deadline of its own.
+/// A client's routing state, shared by all its programs. Each clone has its own deadline.
 #[derive(Clone)]
 pub struct Session {
     pub port: Port,
     inner: Rc<Inner>,
     deadline: MonoTime,
-    /// Of the transaction that all this is for.
+    /// Protects the timestamp of the session's transaction from GC.
     pin: Option<Rc<Pin>>,
 }
 
-/// Keys that went into one request, and what came of it.
+/// The keys of one request, and its result.
 pub struct Answered {
     pub keys: Vec<Key>,
     /// The region that responded.
@@ -80,12 +80,12 @@ impl Session {
         }
     }
 
-    /// Forgets every route but these.
+    /// Replaces the region cache with these regions.
     pub fn believe(&self, belief: &[Region]) {
         *self.inner.routes.borrow_mut() = Routes::new(belief);
     }
 
-    /// A session whose patience begins now.
+    /// Returns a clone with a new deadline.
     pub fn afresh(&self) -> Session {
         Session {
             deadline: self.port.now() + self.inner.patience.operation,
@@ -93,7 +93,7 @@ impl Session {
         }
     }
 
-    /// Keeps what a reader at this timestamp sees from being collected, as long as this session or one made of it lives.
+    /// Protects the snapshot at `ts` from GC for as long as this session or a clone of it exists.
     pub fn hold(&mut self, ts: Ts) {
         self.pin = Some(self.inner.pins.hold(ts, &self.port));
         self.inner.last_held.set(Some((ts, self.port.now())));
@@ -105,7 +105,7 @@ impl Session {
         (self.port.now().since(held_at) < collect::LINGER).then_some(ts)
     }
 
-    /// One round of collecting old versions from these stores.
+    /// Runs one GC round for these stores.
     pub async fn collect(self, stores: Vec<u64>) {
         let pins = self.inner.pins.clone();
         collect::round(self, pins, stores).await;
@@ -115,7 +115,7 @@ impl Session {
         draw(&mut self.inner.rng.borrow_mut())
     }
 
-    /// Waits a little, longer with each failure; an error once patience ended.
+    /// Waits with exponential backoff. Fails once the deadline has passed.
     pub async fn back_off(&self, failures: u32, why: &str) -> Attempted<()> {
         if self.port.now() >= self.deadline {
             return Err(Trouble::GaveUp(why.to_owned()));
@@ -133,7 +133,7 @@ impl Session {
         }
     }
 
-    /// A timestamp that the placement driver gave after this call.
+    /// Returns a timestamp that PD allocated after this call started.
     pub async fn timestamp(&self) -> Attempted<Ts> {
         let mut failures = 0;
         loop {
@@ -146,7 +146,7 @@ impl Session {
         }
     }
 
-    /// Asks the region of one key.
+    /// Sends a request to the region of one key.
     pub async fn call(&self, key: &Key, act: impl Fn() -> TxnAct) -> Attempted<TxnReply> {
         Ok(self.call_region(key, act).await?.0)
     }
@@ -160,8 +160,8 @@ impl Session {
         Ok((answer.result.map_err(Trouble::Refused)?, next))
     }
 
-    /// Asks all regions of these keys, side by side, until each has answered for itself. `act` is given the keys of one region, and
-    /// whether they may have been in a request before.
+    /// Sends requests to all regions of these keys concurrently, and retries until each returns something other than a region
+    /// error. `act` receives the keys of one region, and whether they may have been sent before.
     pub async fn call_all(&self, keys: Vec<Key>, act: impl Fn(&[Key], bool) -> TxnAct) -> Attempted<Vec<Answered>> {
         let (mut left, mut done, mut is_retry) = (keys, Vec::new(), false);
         let mut retry = Retry::new(self.deadline, self.draw(Rng::seed));
@@ -195,7 +195,7 @@ impl Session {
         keys.iter().all(|key| id(key).is_some() && id(key) == id(&keys[0]))
     }
 
-    /// Keys by region.
+    /// Groups keys by region.
     async fn group(&self, keys: Vec<Key>) -> Attempted<Vec<(Arc<Route>, Vec<Key>)>> {
         let mut groups: BTreeMap<RegionId, (Arc<Route>, Vec<Key>)> = BTreeMap::new();
         for key in keys {
@@ -222,7 +222,7 @@ impl Session {
         }
     }
 
-    /// Asks the placement driver, whose answer may be one to an earlier question.
+    /// Looks up a key's region in PD. The response may belong to an earlier lookup.
     async fn locate(&self, key: &Key) -> Option<Arc<Route>> {
         let ask = |_| Message::Locate {
             key: key.encoded().clone(),
@@ -234,7 +234,7 @@ impl Session {
         told.filter(|route| route.contains(key.encoded()))
     }
 
-    /// Asks once. An error tells what to do then, and why.
+    /// Makes one attempt. An error contains the retry step and the reason.
     async fn attempt(&self, route: &Route, act: TxnAct) -> Result<TxnResult, (Step, String)> {
         let isolation = match &act {
             TxnAct::Get { options, .. }

@@ -1,4 +1,4 @@
-//! One transaction from begin to outcome: timestamps, reads, locks, prewrite, commit, and the cleaning up after it.
+//! Runs one transaction: timestamps, reads, locks, prewrite, commit and cleanup.
 
 mod commit;
 mod lock;
@@ -21,15 +21,15 @@ use super::script::{Mode, Script};
 use super::session::{Session, Trouble};
 use crate::message::{TxnAct, TxnReply};
 
-/// How far a transaction is: what is left of it if its client dies.
+/// A transaction's progress so far, which is recorded if its client crashes.
 #[derive(Debug, Default)]
 pub struct Progress {
     pub txn: Txn,
-    /// Something was sent after which the transaction may be committed without its client.
+    /// Whether a request was sent that lets the transaction commit without further action by its client.
     pub may_commit: bool,
 }
 
-/// How it ended.
+/// The result of a transaction.
 #[derive(Debug)]
 pub struct Outcome {
     pub kind: Kind,
@@ -39,7 +39,7 @@ pub struct Outcome {
 /// Mean time that a client waits to let other transactions and late requests act on its keys.
 const INTERLEAVE_MEAN: Duration = Duration::from_millis(200);
 
-/// Why a transaction does not commit, or may not have.
+/// Why a transaction failed, or why its outcome is unknown.
 #[derive(Debug)]
 enum Stop {
     Failed(String),
@@ -47,7 +47,7 @@ enum Stop {
 }
 
 impl From<Trouble> for Stop {
-    /// Before anything was sent that could commit, giving up is a failure too.
+    /// A timeout is a definite failure as long as no request that could commit has been sent.
     fn from(trouble: Trouble) -> Stop {
         match trouble {
             Trouble::GaveUp(why) => Stop::Failed(format!("gave up: {why}")),
@@ -62,38 +62,38 @@ struct Transaction {
     progress: Rc<RefCell<Progress>>,
     began: MonoTime,
     start_ts: Ts,
-    /// Highest so far; zero while no key is locked pessimistically.
+    /// The highest so far. Zero while no key is locked pessimistically.
     for_update_ts: Ts,
     primary: Option<Key>,
-    /// What becomes of the keys at commit; a key only locked stays as it is.
+    /// The operation to commit on each key. A key that is only locked keeps its value.
     mutations: BTreeMap<Key, Op>,
     /// Whether the written keys exist, as far as the transaction knows.
     assertions: BTreeMap<Key, Assertion>,
-    /// Keys locked pessimistically, or asked to be.
+    /// Keys for which a pessimistic lock was requested.
     locked: Vec<Key>,
     /// The `for_update_ts` that each fair lock must still have at prewrite.
     fair_locks: BTreeMap<Key, Ts>,
     /// The number of the current flush. Zero unless the transaction is pipelined.
     generation: u64,
     is_primary_prewritten: Cell<bool>,
-    /// Transactions whose locks reads pass: they commit later, or are rolled back.
+    /// Transactions whose locks reads ignore, because they commit later or were rolled back.
     bypass: RefCell<BTreeSet<Ts>>,
-    /// Transactions whose locks reads see through: they are committed.
+    /// Committed transactions whose locked values reads return.
     access: RefCell<BTreeSet<Ts>>,
     heart: Rc<Cell<Heart>>,
 }
 
-/// Whether the primary's lock is kept alive.
+/// The state of the heartbeats that keep the primary lock alive.
 #[derive(Clone, Copy)]
 enum Heart {
     Beats,
-    /// While a prewrite waits for another's lock, as in our client. No store sees such a wait, so of those who wait in a circle one must outlive
-    /// its time.
+    /// Paused while a prewrite waits for another transaction's lock, as in the real client. The deadlock detector cannot see such
+    /// waits, so a cycle is broken only when one of its locks expires.
     StandsStill,
     Ended,
 }
 
-/// Runs a script. `progress` tells at any time what happened so far.
+/// Runs a script, and keeps `progress` up to date.
 pub async fn run(session: Session, mode: Mode, script: Script, progress: Rc<RefCell<Progress>>) -> Outcome {
     let mut transaction = Transaction {
         session: session.afresh(),
@@ -120,7 +120,7 @@ pub async fn run(session: Session, mode: Mode, script: Script, progress: Rc<RefC
         Some(Stop::Failed(why)) => (Kind::Fail, why),
         Some(Stop::Unknown(why)) => (Kind::Info, why),
     };
-    // Where the outcome is unknown the locks must stay: the primary may be committed, and then the others have to follow.
+    // If the outcome is unknown, the locks must stay. The primary may be committed, and then the secondaries must commit too.
     if kind == Kind::Fail {
         transaction.clean_up();
     }
@@ -210,7 +210,7 @@ impl Transaction {
         self.progress.borrow_mut().txn.writes = writes;
     }
 
-    /// Takes back what was locked or prewritten, beside whatever the client does next. It must be known not to be committed.
+    /// Rolls back the transaction's locks in the background. The transaction must be known not to have committed.
     fn clean_up(&self) {
         let keys: Vec<Key> = match self.mutations.is_empty() {
             true => self.locked.clone(),
@@ -252,7 +252,7 @@ impl Transaction {
         });
     }
 
-    /// Keeps the primary's lock alive from now on, as long as the transaction runs.
+    /// Starts heartbeats that keep the primary lock alive until the transaction ends.
     fn begin_heartbeats(&self, primary: Key) {
         if !self.mode.heartbeat {
             return;
@@ -316,7 +316,7 @@ fn pessimistic_rollback(keys: Vec<Key>, start_ts: Ts, for_update_ts: Ts) -> Comm
     }
 }
 
-/// What a command was answered, which must be of the kind that it asked for.
+/// Returns the output of a command. Panics on any other kind of reply.
 fn output(reply: TxnReply) -> Output {
     match reply {
         TxnReply::Output(output) => output,
@@ -331,7 +331,7 @@ fn locked_error(error: &Arc<Error>) -> Option<&txn::lock::Locked> {
     }
 }
 
-/// A stop for giving up over something that happens only after `may_commit`.
+/// Converts an error that occurs after `may_commit` is set. A timeout then leaves the outcome unknown.
 fn unknown(trouble: Trouble) -> Stop {
     match trouble {
         Trouble::GaveUp(why) => Stop::Unknown(format!("gave up: {why}")),

@@ -1,7 +1,8 @@
-//! What transactional clients do next: scripts over few hot keys, so that they meet.
+//! Generates transaction scripts. They use a few hot keys, so that they conflict.
 //!
-//! Kinds of keys: `m` accounts of the bank, `t` lists, `n` counters, `f` groups of a long fork, `w` and `x` groups of write skew,
-//! `o` rows and `i` their index entries. A key begins with the letter of its place, so that groups lie across regions.
+//! The kinds of keys are `m` for bank accounts, `t` for lists, `n` for counters, `f` for long-fork groups, `w` and `x` for
+//! write-skew groups, `o` for rows and `i` for their index entries. The first letter places a key in the key space, so that
+//! groups span regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +14,14 @@ use crate::options::Workload;
 use crate::rng::Rng;
 use crate::txn_client::script::{Plan, RowChange, Script};
 
-/// Accounts of the bank: two under each letter.
+/// The number of bank accounts: two per letter.
 pub const ACCOUNTS: usize = 2 * LETTERS.len();
 /// Lists or counters in use at a time.
 const HOT_KEYS: usize = 4;
-/// Operations on a group before a new one takes its place, beside its writes.
+/// The minimum number of operations on a group before it is replaced.
 const GROUP_READS: u64 = 8;
 
-/// What a transaction is about.
+/// The workload that a transaction belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Theme {
     Bank,
@@ -31,7 +32,7 @@ enum Theme {
     Rows,
 }
 
-/// Makes scripts for all clients.
+/// Generates the scripts of all clients.
 pub struct TxnGenerator {
     themes: Vec<Theme>,
     reads: f64,
@@ -48,7 +49,7 @@ pub struct TxnGenerator {
 struct Group {
     number: u64,
     keys: Vec<String>,
-    /// Keys that nobody wrote yet.
+    /// Keys that have not been written yet.
     unwritten: Vec<String>,
     operations: u64,
 }
@@ -82,7 +83,7 @@ impl TxnGenerator {
             Workload::Fork => vec![Theme::Fork],
             Workload::Counter => vec![Theme::Counter],
             Workload::Skew => vec![Theme::Skew],
-            // Few at a time, so that clients meet.
+            // Use only two themes, so that clients conflict.
             _ => vec![*rng.pick(&all), *rng.pick(&all)],
         };
         TxnGenerator {
@@ -135,7 +136,7 @@ impl TxnGenerator {
         write(accounts, plan)
     }
 
-    /// A hot key of a kind that is replaced now and then.
+    /// Returns `count` random hot keys of a kind. The hot keys are replaced periodically.
     fn hot_keys(&self, rng: &mut Rng, kind: u8, count: usize) -> Vec<String> {
         let generation = self.operations / self.key_operations;
         let letter = |at: usize| LETTERS[at % LETTERS.len()];
@@ -222,7 +223,7 @@ impl TxnGenerator {
         }
     }
 
-    /// Reads of every key used so far, of those together that belong together.
+    /// Returns reads of every key used so far, with related keys in the same transaction.
     pub fn final_reads(&self) -> Vec<Script> {
         let mut groups: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for key in &self.keys {

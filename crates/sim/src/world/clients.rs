@@ -1,4 +1,4 @@
-//! Clients of the world: when they begin operations, and what of it goes into the history.
+//! Schedules the operations of single-key clients, and records them in the history.
 
 use std::time::Duration;
 
@@ -14,51 +14,51 @@ use crate::rng::Rng;
 use crate::table_client::{self, TableClient};
 use crate::workload::LETTERS;
 
-/// Share of operations before which a client forgets what it knew and believes what was true before the regions were split.
+/// The share of operations before which a client's region cache is reset to the state before the initial split.
 const AMNESIA: f64 = 0.02;
 
 pub(super) struct ClientSlot {
     client: Client,
     rng: Rng,
-    /// Number under which it is recorded; a new one after each unknown outcome.
+    /// The process number in the history. It changes after each unknown outcome.
     process: u64,
     think: Duration,
     goal: Goal,
-    /// Letters of which an operation succeeded since the last [`World::expect_progress`].
+    /// A bit for each key letter on which an operation has succeeded since the last [`World::expect_progress`].
     progress: u32,
     timestamp: Timestamp,
-    /// How its last operation ended.
+    /// The result of the last operation.
     last: Option<Record>,
 }
 
-/// What a client works on.
+/// What a client does next.
 enum Goal {
-    /// Operations as the generator makes them.
+    /// Run generated operations.
     Work,
-    /// Nothing more.
+    /// Start no more operations.
     Rest,
-    /// These reads, each until it succeeds.
+    /// Run these reads, and retry each until it succeeds.
     Read(Vec<Op>),
 }
 
-/// A client's requests for timestamps, which go on beside its operations.
+/// A client's timestamp requests, which run concurrently with its operations.
 struct Timestamp {
     process: u64,
     asked: Option<(u64, MonoTime)>,
     next_id: u64,
 }
 
-/// A timestamp is given up after this long.
+/// The timeout of a timestamp request.
 const TIMESTAMP_PATIENCE: Duration = Duration::from_secs(1);
 
 impl World {
     pub(super) fn add_clients(&mut self) {
         for id in 0..self.options.clients {
             let mut rng = Rng::stream(self.seed, &format!("client{id}"));
-            // Impatient and patient ones: the latter still wait for a leader that was stopped for long.
+            // Mix short and long timeouts. A client with a long one still waits when a paused leader resumes.
             let attempt = Duration::from_millis(*rng.pick(&[300, 1000, 1000, 5000]));
             let stubborn = rng.chance(self.options.stubborn_clients);
-            // A stubborn one asks the same leader anew rather than once for long: it is there when that leader wakes up.
+            // A stubborn client keeps sending new requests to the same leader, so that one is pending when that leader resumes.
             let operation = if stubborn { attempt } else { attempt + Duration::from_secs(5) };
             let patience = Patience {
                 attempt,
@@ -255,14 +255,14 @@ impl World {
         }
     }
 
-    /// Forgets the progress that clients made so far.
+    /// Resets the clients' progress.
     pub fn expect_progress(&mut self) {
         self.forget_txn_progress();
         self.table_clients.values().for_each(TableClient::reset_progress);
         self.clients.iter_mut().for_each(|slot| slot.progress = 0);
     }
 
-    /// What has made no progress since then: clients with letters of keys they did not reach.
+    /// Lists the clients that have made no progress since the reset, with the key letters that they did not reach.
     pub fn without_progress(&self) -> Vec<String> {
         let missing = |slot: &ClientSlot| {
             LETTERS
@@ -284,13 +284,13 @@ impl World {
             .collect()
     }
 
-    /// Lets a resting client do one operation and returns how it ended. Time passes meanwhile.
+    /// Runs one operation on an idle client and returns its result. This advances virtual time.
     pub fn perform(&mut self, id: u64, op: Op) -> Result<Record, Failure> {
         self.begin(id, op)?;
         self.end(id)
     }
 
-    /// Lets a resting client begin one operation.
+    /// Starts one operation on an idle client.
     pub fn begin(&mut self, id: u64, op: Op) -> Result<(), Failure> {
         assert!(self.run_until_idle(id)?, "client {id} does not come to rest");
         self.generator.know(op.key());
@@ -304,7 +304,7 @@ impl World {
         })
     }
 
-    /// How the operation that a client began ended.
+    /// Waits for a client's operation, and returns its result.
     pub fn end(&mut self, id: u64) -> Result<Record, Failure> {
         assert!(self.run_until_idle(id)?, "an operation outlasted its patience");
         Ok(self.clients[id as usize]
@@ -313,7 +313,7 @@ impl World {
             .expect("an operation that ended left a record"))
     }
 
-    /// Resting clients go on with their work.
+    /// Makes idle clients resume their workload.
     pub fn work_clients(&mut self) {
         self.set_txn_goals(true);
         self.set_table_goals(table_client::Goal::Work);
@@ -325,14 +325,14 @@ impl World {
         }
     }
 
-    /// Clients begin nothing new.
+    /// Stops the clients from starting new operations.
     pub fn rest_clients(&mut self) {
         self.set_txn_goals(false);
         self.set_table_goals(table_client::Goal::Stop);
         self.clients.iter_mut().for_each(|slot| slot.goal = Goal::Rest);
     }
 
-    /// Clients read all keys ever used, each key one of them.
+    /// Distributes reads of all keys ever used among the clients.
     pub fn read_all(&mut self) {
         self.set_table_goals(table_client::Goal::Verify);
         if self.is_transactional() {
@@ -349,7 +349,7 @@ impl World {
         }
     }
 
-    /// Whether no client has anything under way or before it.
+    /// Whether all clients have finished their current and remaining work.
     pub fn clients_are_done(&self) -> bool {
         self.txn_clients_are_done()
             && self.table_clients.values().all(TableClient::has_stopped)
@@ -364,7 +364,7 @@ impl World {
     }
 }
 
-/// What a refusal is counted as.
+/// Returns the counter name for a region error.
 pub(super) fn refusal(error: &Error) -> &'static str {
     match error {
         Error::NotLeader { .. } => "refused_not_leader",

@@ -1,4 +1,4 @@
-//! What goes wrong in the world: faults that come by themselves while there is chaos, and the same by hand for scenarios.
+//! Fault injection: random faults during the chaos phase, and the same faults on demand for scenario tests.
 
 use std::time::Duration;
 
@@ -17,30 +17,30 @@ use crate::observer::kind;
 use crate::options::Recurring;
 use crate::store;
 
-/// Something that goes wrong, or ends going wrong.
+/// The start or the end of a fault.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// One that comes again and again.
+    /// The next occurrence of a recurring fault.
     Recurring(Kind),
-    /// A store's process dies.
+    /// A store's process crashes.
     Crash(u64),
     Restart(u64),
     Resume(u64),
-    /// A region is divided.
+    /// A region is split.
     Split(base::RegionId),
-    /// The member dies that leads the placement driver.
+    /// PD's leader crashes.
     PlacementCrash,
     DiskRecovers(u64),
     /// A full disk gets space again.
     DiskFreed(u64),
-    /// Links are mended: one of them, or all.
+    /// Restores all cut links, or one at a time.
     Mend {
         all: bool,
     },
     Nothing,
 }
 
-/// Faults that come again and again.
+/// The kinds of recurring faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Crash,
@@ -53,11 +53,11 @@ pub enum Kind {
     ConfChange,
     Split,
     Merge,
-    /// Clients rest, all at once.
+    /// All clients are idle for a while.
     Nap,
-    /// Of a member of the placement driver.
+    /// A fault of a PD member.
     Member,
-    /// Somebody asks the placement driver for something to be changed.
+    /// An administrator requests a scheduling change from PD.
     Wish,
     /// An operator compacts a key range on one store.
     Compaction,
@@ -65,13 +65,13 @@ pub enum Kind {
     FullDisk,
 }
 
-/// Voters that a region keeps whatever the membership changes.
+/// The minimum number of voters that random membership changes leave in a region.
 const VOTERS_MIN: usize = 3;
 /// Longer than the source of a merge waits for its replicas.
 const MERGE_STALL: Duration = Duration::from_secs(5);
 
 impl World {
-    /// Faults come by themselves from now on.
+    /// Starts injecting random faults.
     pub fn begin_chaos(&mut self) {
         self.chaos = true;
         for slot in self.stores.values() {
@@ -128,7 +128,7 @@ impl World {
         }
     }
 
-    /// About how long a fault of this kind lasts.
+    /// Returns a random duration for a fault of this kind.
     fn lasting(&mut self, kind: Kind) -> Duration {
         let mean = self
             .recurring(kind)
@@ -136,7 +136,7 @@ impl World {
         self.rng_faults.exponential(mean)
     }
 
-    /// All that goes wrong ends: stores run, links, disks and clocks are healthy.
+    /// Ends all faults: stores run, and links, disks and clocks are healthy.
     pub fn heal(&mut self) {
         self.chaos = false;
         self.napping_until = MonoTime::default();
@@ -244,7 +244,7 @@ impl World {
         }
     }
 
-    /// A running store, more often one that leads.
+    /// Picks a random store, with a bias towards those that lead a region.
     pub(super) fn pick_store(&mut self) -> u64 {
         let ids = self.store_ids();
         let leading: Vec<u64> = ids.iter().copied().filter(|&id| self.leads_some(id)).collect();
@@ -282,7 +282,7 @@ impl World {
         self.after(down, Fault::Restart(store));
     }
 
-    /// Kills a store's process; unsynced writes are lost at random.
+    /// Kills a store's process. A random suffix of its unsynced writes is lost.
     pub fn crash(&mut self, store: u64) {
         let slot = self.stores.get_mut(&store).expect("only known stores crash");
         let State::Up(running) = &slot.state else { return };
@@ -313,7 +313,7 @@ impl World {
         }
     }
 
-    /// Stops a store's process as SIGSTOP does: nothing is lost, nothing is handled.
+    /// Pauses a store's process, like SIGSTOP. Its inputs are queued and none is lost.
     pub fn pause(&mut self, store: u64) {
         let slot = self.stores.get_mut(&store).expect("only known stores pause");
         if matches!(slot.state, State::Up(_)) && slot.inbox.is_none() {
@@ -323,8 +323,8 @@ impl World {
         }
     }
 
-    /// Lets a paused store handle what came meanwhile. Threads wake in any order: requests of clients may be handled before the
-    /// raft thread's turn, or after it.
+    /// Resumes a paused store, which handles its queued inputs. Threads resume in any order, so client requests may be handled
+    /// before or after the Raft thread runs.
     pub fn resume(&mut self, store: u64) -> Result<(), Failure> {
         let slot = self.stores.get_mut(&store).expect("only known stores resume");
         let Some(mut inbox) = slot.inbox.take() else { return Ok(()) };
@@ -335,7 +335,7 @@ impl World {
         inbox.into_iter().try_for_each(|input| self.store_input(store, input))
     }
 
-    /// Cuts links among stores.
+    /// Partitions the stores.
     pub fn partition(&mut self, cut: Cut) {
         let stores: Vec<_> = self.stores.keys().map(|&id| Node::Store(id)).collect();
         self.network.cut(cut, &stores);
@@ -348,13 +348,13 @@ impl World {
         self.note(&format!("partition {cut:?}"));
     }
 
-    /// Mends all links; whether any was cut.
+    /// Restores all links, and returns whether any was cut.
     pub fn mend(&mut self) -> bool {
         self.note("mend");
         self.network.mend_all()
     }
 
-    /// A store dies around the moment in which it answers, when what it promised must already be durable.
+    /// May crash a store just after it sends a vote or an append response, when the acknowledged state must already be durable.
     pub(super) fn maybe_crash_at(&mut self, store: u64, message: &RaftMessage) {
         let (share, site) = match message.kind {
             kind::VOTE if !message.reject => (self.options.crash_at_vote, "crash_at_vote"),
@@ -368,7 +368,7 @@ impl World {
         }
     }
 
-    /// The placement driver loses its leader about when that gave ids to a store, which is to divide a region with them.
+    /// May crash PD's leader around the time at which it allocates the ids for a split.
     pub(super) fn maybe_crash_placement(&mut self) {
         if self.chaos && self.rng_faults.chance(self.options.crash_at_split) {
             let after = Duration::from_millis(self.rng_faults.between(0, 20));
@@ -376,7 +376,7 @@ impl World {
         }
     }
 
-    /// A store dies right after it divided a region, when nothing of the new ones is logged yet.
+    /// May crash a store just after a split, before the new regions have logged anything.
     pub(super) fn maybe_crash_after_split(&mut self, store: u64) {
         if self.chaos && self.rng_faults.chance(self.options.crash_at_split) {
             self.counts.add("crash_after_split");
@@ -385,7 +385,7 @@ impl World {
         }
     }
 
-    /// A store dies right after a region came to stand still there, or was taken over.
+    /// May crash a store just after it prepares or commits a merge.
     pub(super) fn maybe_crash_in_merge(&mut self, store: u64) {
         if self.chaos && self.rng_faults.chance(self.options.crash_at_merge) {
             self.counts.add("crash_in_merge");
@@ -416,7 +416,7 @@ impl World {
         }
     }
 
-    /// Store and peer that lead a region, if any does; of several the one with the highest term.
+    /// Returns the store and peer that lead a region. If several claim to, returns the one with the highest term.
     pub fn leader(&self, region: RegionId) -> Option<(u64, &peer::Peer)> {
         let peers = self
             .stores
@@ -433,13 +433,14 @@ impl World {
         self.transfer(region, to);
     }
 
-    /// Asks the region's leader to hand over to a peer.
+    /// Asks the region's leader to transfer leadership to a peer.
     pub fn transfer(&mut self, region: RegionId, to: PeerId) {
         let began = self.admin(region, |reply| peer::Event::TransferLeader { to, reply });
         self.counts.add_many("transfer_asked", u64::from(began));
     }
 
-    /// Several stand for election at once, where nobody leads: a leader's lease counts on the silence of those who heard it, and no peer breaks that.
+    /// Makes several peers of a leaderless region campaign at once. A region with a leader is skipped, because its lease relies
+    /// on followers not campaigning early, which real peers never do.
     fn campaign_some(&mut self) {
         let region = self.pick_region();
         if self.is_led(region) {
@@ -457,7 +458,7 @@ impl World {
         }
     }
 
-    /// Whether a store leads any of the region's range.
+    /// Whether any store leads a region that overlaps this one.
     fn is_led(&self, region: RegionId) -> bool {
         let stores = self.store_ids();
         let running: Vec<_> = stores.into_iter().filter_map(|id| self.running(id)).collect();
@@ -466,7 +467,7 @@ impl World {
         range.is_some_and(|range| peers.any(|peer| peer.is_leader() && raftstore::region::overlap(peer.region(), range)))
     }
 
-    /// Makes a store's peer stand for election now.
+    /// Makes a store's peer campaign immediately.
     pub fn campaign(&mut self, store: u64, region: RegionId) {
         self.post(store, region, peer::Event::Campaign);
     }
@@ -483,7 +484,7 @@ impl World {
             .expect("an event in a mailbox sends nothing yet");
     }
 
-    /// Gives the region's leader an administrative request; whether there is a leader.
+    /// Sends an admin request to the region's leader. Returns false if there is none.
     fn admin(&mut self, region: RegionId, event: impl FnOnce(peer::AdminReply) -> peer::Event) -> bool {
         let Some((store, _)) = self.leader(region) else { return false };
         let outcomes = self.admin_outcomes.clone();
@@ -502,7 +503,7 @@ impl World {
     pub(super) fn change_membership_somehow(&mut self, region: RegionId) {
         let Some((_, leader)) = self.leader(region) else { return };
         let current = (**leader.region()).clone();
-        // Now and then under an old epoch, which must be refused.
+        // Sometimes use a stale epoch, which must be rejected.
         let epoch = match self.rng_faults.chance(0.1) {
             true => self
                 .regions
@@ -518,12 +519,13 @@ impl World {
         }
     }
 
-    /// Asks the region's leader for a change of membership.
+    /// Asks the region's leader for a membership change.
     pub fn change_membership(&mut self, region: RegionId, epoch: proto::metapb::RegionEpoch, changes: Vec<ConfOne>) {
         self.admin(region, |reply| peer::Event::ConfChange { epoch, changes, reply });
     }
 
-    /// A change that leaves enough voters: add a learner or voter, promote, remove, or swap one store for another at once.
+    /// Picks a change that leaves enough voters: add a learner or voter, promote, remove, or atomically replace one voter with
+    /// another.
     fn draw_changes(&mut self, region: &Region) -> Vec<ConfOne> {
         let role = |role: PeerRole| {
             region
@@ -562,7 +564,7 @@ impl World {
         }
     }
 
-    /// A peer that never was, for this store. The placement driver must lead.
+    /// Returns a peer with a new id on this store. PD must have a leader.
     pub fn new_peer(&mut self, store: u64) -> Peer {
         self.maybe_new_peer(store).expect("the placement driver gives an id")
     }
@@ -575,7 +577,7 @@ impl World {
         })
     }
 
-    /// Everything counted so far.
+    /// Returns the sum of all counters.
     pub fn all_counts(&self) -> Counts {
         let mut counts = self.counts.clone();
         for id in self.store_ids() {
@@ -593,7 +595,7 @@ impl World {
     }
 }
 
-/// One change of membership.
+/// Builds a single membership change.
 pub fn one(kind: ConfKind, peer: &Peer) -> ConfOne {
     ConfOne {
         kind: kind as i32,

@@ -1,4 +1,4 @@
-//! Looks at the world from outside: what its stores hold.
+//! Inspects and compares the data of the stores.
 
 use std::collections::BTreeSet;
 
@@ -9,30 +9,29 @@ use raftstore::peer::Peer;
 
 use super::{Failure, World};
 
-/// One store's copy of a region.
+/// One store's replica of a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replica {
     pub store: u64,
     pub peer: PeerId,
     pub applied: u64,
     pub committed: u64,
-    /// First index that the raft log still holds.
+    /// The first index that the Raft log still holds.
     pub first_index: u64,
     pub last_index: u64,
     pub members: usize,
-    /// Of all column families that hold users' data, without the garbage that each copy drops in its own time.
+    /// The pairs of all user data column families. Garbage is excluded, because each replica collects it at a different time.
     pub pairs: Vec<(Cf, Bytes, Bytes)>,
 }
 
 impl World {
-    /// Regions that any running store has a peer of.
+    /// Returns the regions that have a peer on any running store.
     pub fn region_ids(&self) -> BTreeSet<RegionId> {
         let running = self.stores.keys().filter_map(|&store| self.running(store));
         running.flat_map(|store| store.peers().map(Peer::region_id)).collect()
     }
 
-    /// Copies of a region on running stores, as its members list it; peers without data yet, or whose data is being
-    /// replaced, are left out.
+    /// Returns a region's replicas on running stores. Omits peers that are uninitialized or are installing a snapshot.
     pub fn replicas(&self, region: RegionId) -> Vec<Replica> {
         let is_whole = |store: &&u64| self.running(**store).is_some_and(|running| !running.is_installing(region));
         let stores = self.stores.keys().filter(is_whole);
@@ -107,7 +106,7 @@ impl World {
         Ok(())
     }
 
-    /// The store of this id, for scenarios that look closer.
+    /// Returns a running store, for scenarios that inspect it.
     pub fn store(&self, store: StoreId) -> Option<&crate::store::Store> {
         self.running(store.0)
     }

@@ -1,4 +1,4 @@
-//! The placement driver of the world: its members, how processes reach it, and what people ask of it while everything goes wrong.
+//! Connects PD's members and clients to the cluster, and sends random admin requests to PD during the chaos phase.
 
 use base::{MonoTime, RegionId, StoreId};
 use bytes::Bytes;
@@ -12,13 +12,13 @@ use crate::message::Message;
 use crate::network::{Network, Node};
 use crate::placement::{Members, Out, link};
 
-/// Schedulers that move regions without need.
+/// Schedulers that move regions at random.
 const SHUFFLERS: [Scheduler; 2] = [Scheduler::ShuffleLeader, Scheduler::ShuffleRegion];
-/// Of the one rule that people set and drop.
+/// The group and id of the placement rule that the admin requests set and drop.
 const RULE: (&str, &str) = ("sim", "rule");
 
 impl World {
-    /// Lets members of the placement driver do something, and carries out what comes of it.
+    /// Runs `act` on PD's members, and performs the resulting effects.
     pub(super) fn with_members<R>(&mut self, act: impl FnOnce(&mut Members, MonoTime, &mut Network, &mut Out) -> R) -> R {
         let mut out = Out::default();
         let leaders_lost = self.members.leaders_lost;
@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    /// Counts what goes on in stores at the moment in which the placement driver loses its leader.
+    /// Counts the splits and merges that are in flight when PD loses its leader.
     fn note_lost_leader(&mut self) {
         let stores: Vec<_> = self.stores.keys().filter_map(|&id| self.running(id)).collect();
         let divides = stores.iter().any(|store| store.is_dividing());
@@ -76,7 +76,7 @@ impl World {
         self.counts.add_many("pd_lost_leader_while_merging", u64::from(merges));
     }
 
-    /// So many new ids, the first of them; none while the placement driver has none to give.
+    /// Allocates `count` ids and returns the first, or `None` if PD cannot allocate them immediately.
     pub(super) fn take_ids(&mut self, count: u64) -> Option<u64> {
         match self.ask_placement(Request::AllocIds { count })?? {
             Reply::Ids { first, .. } => Some(first),
@@ -84,12 +84,13 @@ impl World {
         }
     }
 
-    /// Asks the placement driver as somebody does who waits for nothing. None if nobody leads it; within, the answer if there is one at once.
+    /// Sends a request to PD without waiting. Returns `None` if it has no leader, and `Some(None)` if there is no immediate
+    /// successful reply.
     pub fn ask_placement(&mut self, request: impl Into<Request>) -> Option<Option<Reply>> {
         self.with_members(|members, now, _, out| members.ask_leader(now, request.into(), out))
     }
 
-    /// A region that is not as rules want it; none while the placement driver does not say that all are.
+    /// Describes a region that violates the placement rules. Returns `None` only if PD confirms that there is none.
     pub fn misplaced(&mut self) -> Option<String> {
         let request = ClusterRequest::CheckRules {
             start: Bytes::new(),
@@ -104,7 +105,7 @@ impl World {
         }
     }
 
-    /// Somebody asks the placement driver for something, and does not look what comes of it.
+    /// Sends an admin request to PD, and ignores the result.
     fn wish(&mut self, name: &'static str, request: ClusterRequest) {
         if self.ask_placement(request).is_some() {
             self.counts.add(name);
@@ -115,7 +116,7 @@ impl World {
         self.wish(name, ClusterRequest::Schedule(Schedule { kind: Some(kind) }));
     }
 
-    /// What people do with `ferrite ctl` and clients with their requests.
+    /// Sends a random request of the kind that `ferrite ctl` or a client would send.
     pub(super) fn wish_something(&mut self) {
         let region = self.pick_region();
         let stores = self.store_ids();
@@ -157,7 +158,8 @@ impl World {
         }
     }
 
-    /// Fewer or more copies of a part of the keys, or one beside that does not vote. There are stores enough for it.
+    /// Returns a rule that changes the number of voters of a key range, or adds a learner. The cluster has enough stores to
+    /// satisfy it.
     fn draw_rule(&mut self, region: RegionId) -> PlacementRule {
         let (stores, replicas) = (self.options.stores, self.options.replicas);
         // Corruption is repaired from other replicas.
@@ -179,7 +181,8 @@ impl World {
         }
     }
 
-    /// Has what was wished for only to make trouble taken back; whether it is. Asked of a member that ceases to lead it may be lost.
+    /// Disables the shuffle schedulers and leader evictions, and returns whether that is complete. Call it until it returns true,
+    /// because a request is lost if PD's leader changes.
     pub fn end_wishes(&mut self) -> bool {
         let stores = self.store_ids();
         let is_calm = |state: &State| {

@@ -1,4 +1,4 @@
-//! Regions that are divided while the world runs.
+//! Random splits and merges.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use raftstore::split;
 use super::{Fault, World};
 use crate::workload::LETTERS;
 
-/// Regions beyond which no more are made: each costs the simulation time.
+/// The maximum number of regions, because each one slows down the simulation.
 const REGIONS_MAX: usize = 12;
 
 impl World {
     pub(super) fn split_some(&mut self) {
         let region = self.pick_region();
         if self.rng_faults.chance(0.4) {
-            // While a new peer waits for its first data.
+            // Split while a new peer waits for its snapshot.
             self.change_membership_somehow(region);
             let after = Duration::from_millis(self.rng_faults.between(1, 150));
             return self.after(after, Fault::Split(region));
@@ -28,7 +28,7 @@ impl World {
         self.split_region(region);
     }
 
-    /// A region as its leader has it, and where it could be divided; none if there are as many regions as there may be.
+    /// Returns the leader's view of a region and its possible split keys, or `None` if the region limit is reached.
     pub(super) fn borders_within(&self, region: RegionId) -> Option<(Region, Vec<Bytes>)> {
         if self.region_ids().len() >= REGIONS_MAX {
             return None;
@@ -51,20 +51,20 @@ impl World {
         let mut cuts: Vec<Bytes> = (0..count).map(|_| self.rng_faults.pick(&borders).clone()).collect();
         cuts.sort();
         cuts.dedup();
-        // Now and then under an old epoch, which must be refused.
+        // Sometimes use a stale epoch, which must be rejected.
         let mut epoch = raftstore::region::epoch(&current);
         if self.rng_faults.chance(0.1) {
             epoch.version -= 1;
         }
         self.split(&current, epoch, cuts);
-        // And twice at once now and then: the second finds another range than it was made for.
+        // Sometimes request two splits at once. The second then applies to a range that has changed.
         if self.rng_faults.chance(0.1) {
             let again = self.rng_faults.pick(&borders).clone();
             self.split(&current, epoch, vec![again]);
         }
     }
 
-    /// Asks the region's leader to divide it at these keys.
+    /// Asks the region's leader to split it at these keys.
     fn split(&mut self, region: &Region, epoch: RegionEpoch, cuts: Vec<Bytes>) {
         let Some(first) = self.take_ids(split::ids_needed(region, cuts.len())) else {
             return;
@@ -85,7 +85,7 @@ impl World {
 }
 
 impl World {
-    /// Asks a region's leader to merge it into a neighbour; now and then that neighbour changes at the same time.
+    /// Asks a region's leader to merge it into a neighbour. Sometimes changes that neighbour concurrently.
     pub(super) fn merge_some(&mut self) {
         let led: Vec<(u64, Region)> = self
             .region_ids()
@@ -113,7 +113,7 @@ impl World {
         match self.rng_faults.between(0, 9) {
             0 => self.change_membership_somehow(RegionId(target.id)),
             1 => self.split_region(RegionId(target.id)),
-            // Both ways at once: at most one of the two comes about.
+            // Merge in both directions at once. At most one may succeed.
             2 => {
                 if let Some((store, _)) = self.leader(RegionId(target.id)) {
                     self.merge(store, RegionId(target.id), raftstore::region::epoch(&target), source);
@@ -142,7 +142,7 @@ impl World {
     }
 }
 
-/// Where a region may end: at a user's key, never between versions of one.
+/// Returns a valid split key for a stored key. A boundary must never separate the versions of one user key.
 fn border(cf: Cf, key: Bytes, transactional: bool) -> Option<Bytes> {
     match (transactional, cf) {
         (true, Cf::Write) => Some(txn::Key::split(&key).ok()?.0.encoded().clone()),

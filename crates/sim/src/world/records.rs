@@ -1,4 +1,4 @@
-//! Looks at what transactions left in the stores: every transaction is committed on all its keys at one timestamp, or on none.
+//! Checks the transaction records in the stores. Each transaction must be committed on all its keys at one timestamp, or on none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use txn::{Key, Lock, Write, WriteKind};
 
 use super::{Failure, World};
 
-/// What the stores hold of one transaction, by user key.
+/// The stored records and locks of one transaction, by user key.
 #[derive(Default)]
 struct Left {
     committed: BTreeMap<Bytes, Ts>,
@@ -19,7 +19,7 @@ struct Left {
 }
 
 impl World {
-    /// Checks the records of all transactions, as leaders hold them, against each other and against what clients were told.
+    /// Checks the transaction records on the leaders against each other and against the results that clients received.
     pub fn check_records(&self) -> Result<(), Failure> {
         if !self.is_transactional() {
             return Ok(());
@@ -102,7 +102,7 @@ fn check_left(start_ts: Ts, left: &Left) -> Result<(), Failure> {
     }
 }
 
-/// Holds what is left of a transaction against what its client was told.
+/// Checks a transaction's stored records against the result that its client received.
 fn check_told(txn: &Txn, outcome: Outcome, left: &Left, may_be_collected: bool) -> Result<(), Failure> {
     let start_ts = txn.start_ts.unwrap_or_default();
     let missing = txn.writes.iter().map(|write| Bytes::copy_from_slice(write.key.as_bytes()));

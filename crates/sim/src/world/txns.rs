@@ -1,4 +1,4 @@
-//! Transactional clients of the world: when they begin transactions, how they die, and what of it goes into the history.
+//! Schedules the transactions and crashes of transactional clients, and records them in the history.
 
 mod audit;
 mod replay;
@@ -22,9 +22,9 @@ use crate::txn_client::client::{Ended, Out, TxnClient};
 use crate::txn_client::script::{Mode, Plan, Script};
 use crate::workload::LETTERS;
 
-/// Share of transactions before which a client believes what was true before the regions were split.
+/// The share of transactions before which a client's region cache is reset to the state before the initial split.
 const AMNESIA: f64 = 0.02;
-/// Steps after which a client dies, at the latest: more than most transactions take.
+/// The maximum number of steps before a scheduled client crash. Most transactions take fewer.
 const STEPS_MAX: u64 = 25;
 
 pub(super) struct TxnSlot {
@@ -33,18 +33,18 @@ pub(super) struct TxnSlot {
     process: u64,
     think: Duration,
     goal: Goal,
-    /// What it works at, for [`Goal::Read`] to do again what did not succeed.
+    /// The current script, so that [`Goal::Read`] can retry it after a failure.
     current: Option<Script>,
-    /// Letters of which a transaction succeeded since the last [`World::expect_progress`].
+    /// A bit for each key letter on which a transaction has succeeded since the last [`World::expect_progress`].
     progress: u32,
     audit: LockAudit,
 }
 
 enum Goal {
-    /// Transactions as the generator makes them.
+    /// Run generated transactions.
     Work,
     Rest,
-    /// These, each until it succeeds.
+    /// Run these scripts, and retry each until it succeeds.
     Read(VecDeque<Script>),
 }
 
@@ -83,7 +83,7 @@ impl World {
         }
     }
 
-    /// One of the clients that work has old versions collected.
+    /// Makes a random client start a GC round, unless it has stopped working.
     pub(super) fn collect(&mut self) -> Result<(), Failure> {
         self.schedule_collection();
         let id = self.rng_faults.below(self.txn_clients.len());
@@ -201,7 +201,7 @@ impl World {
         }
         let after = match slot.goal {
             Goal::Work => slot.rng.exponential(slot.think),
-            // What did not succeed waits for others' locks: not at once again.
+            // Delay the retry, because a failed read is usually blocked by another transaction's lock.
             Goal::Rest | Goal::Read(_) => Duration::from_millis(10),
         };
         self.queue.push(self.queue.now() + after, Event::ClientNext { client: id });
@@ -211,7 +211,7 @@ impl World {
         self.txn_clients.iter_mut().for_each(|slot| slot.progress = 0);
     }
 
-    /// Clients that completed no transaction since, and letters of keys that nobody reached.
+    /// Lists the clients that have completed no transaction since the reset, and the key letters that no client reached.
     pub(super) fn without_txn_progress(&self) -> Vec<String> {
         let idle = self.txn_clients.iter().enumerate().filter(|(_, slot)| slot.progress == 0);
         let mut missing: Vec<String> = idle.map(|(id, _)| format!("client{id}")).collect();
@@ -249,7 +249,7 @@ impl World {
     }
 }
 
-/// Bits of the letters that a transaction touched.
+/// Returns a bit mask of the key letters that a transaction accessed.
 fn letters(txn: &Txn) -> u32 {
     let reads = txn.reads.iter().map(|read| &read.key);
     let keys = reads.chain(txn.writes.iter().map(|write| &write.key));
@@ -263,7 +263,8 @@ fn letters(txn: &Txn) -> u32 {
 }
 
 fn draw_mode(options: &TxnOptions, script: &Script, rng: &mut Rng) -> Mode {
-    // Whoever locks what he only writes, having read it before without a lock, takes others' changes for his own.
+    // A script that reads without locks must be optimistic. A pessimistic lock on the written key would hide changes made since
+    // the read.
     let reads_first = matches!(script.plan, Plan::Claim { .. }) && !script.lock_reads;
     let wait = match rng.below(3) {
         0 => Wait::No,
@@ -298,7 +299,7 @@ fn draw_mode(options: &TxnOptions, script: &Script, rng: &mut Rng) -> Mode {
     }
 }
 
-/// What a refusal is counted as.
+/// Returns the counter name for a transaction error.
 fn refusal(error: &txn::Error) -> &'static str {
     use txn::Error;
     match error {

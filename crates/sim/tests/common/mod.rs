@@ -1,4 +1,4 @@
-//! What scenarios share: clusters at rest with `must_` helpers, and chaos made of named ingredients.
+//! Shared by the scenarios: idle clusters with `must_` helpers, and chaos runs with selected faults.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use sim::options::{Options, Recurring, Workload};
 use sim::run::{Task, run_with};
 use sim::world::World;
 
-/// A cluster whose clients rest; its first leader is elected.
+/// Returns a cluster with idle clients, in which every region has a leader.
 pub fn world(seed: u64, options: Options) -> World {
     let mut world = World::new(seed, options, Workload::Register, false);
     world.rest_clients();
@@ -19,7 +19,8 @@ pub fn world(seed: u64, options: Options) -> World {
     world
 }
 
-/// Puts until it is acknowledged. Each try writes a value of its own kind, since one of unknown outcome may yet take effect.
+/// Retries a put until it is acknowledged. Each attempt writes a distinct value, because one with an unknown outcome may still
+/// take effect.
 pub fn must_put(world: &mut World, key: &str, value: &str) {
     for retry in 0..20 {
         let value = if retry == 0 {
@@ -43,7 +44,7 @@ pub fn must_put(world: &mut World, key: &str, value: &str) {
     panic!("no put of {key} was acknowledged");
 }
 
-/// Gets until it is answered; of values that [`must_put`] wrote, what it was given.
+/// Retries a get until it succeeds, and returns the value that was passed to [`must_put`].
 pub fn must_get(world: &mut World, key: &str) -> Option<String> {
     for _ in 0..20 {
         let ended = world
@@ -63,20 +64,20 @@ pub fn must_get(world: &mut World, key: &str) -> Option<String> {
     panic!("no get of {key} was answered");
 }
 
-/// Ingredients of a run; each adds to what goes wrong.
+/// The faults of a run.
 #[derive(Clone, Copy)]
 pub struct Chaos {
     pub clients: u64,
-    /// Messages are lost, reordered, doubled and late.
+    /// Messages are lost, reordered, duplicated and delayed.
     pub unreliable: bool,
     pub partitions: bool,
     pub crashes: bool,
-    /// Logs are compacted so early that lagging peers need raft snapshots.
+    /// Logs are compacted so early that lagging peers need Raft snapshots.
     pub snapshots: bool,
     pub conf_changes: bool,
 }
 
-/// Seeds that each scenario runs.
+/// The number of seeds that each scenario runs.
 const SEEDS: u64 = 4;
 
 impl Chaos {
@@ -129,7 +130,7 @@ impl Chaos {
         options
     }
 
-    /// Runs the seeds; each must end well, and what was asked for must have happened.
+    /// Runs the seeds. Each must pass, and each selected fault must have occurred.
     pub fn run(self) {
         let mut counts = sim::counts::Counts::default();
         for seed in 0..SEEDS {

@@ -1,4 +1,4 @@
-//! The client against stores that answer by hand.
+//! Tests of the client with scripted store responses.
 
 use std::sync::Arc;
 
@@ -66,12 +66,12 @@ fn script(reads: &[&str], plan: Plan) -> Script {
     }
 }
 
-/// A client with its cluster: two regions, cut at `m`, and a clock of timestamps.
+/// A client with a fake cluster: two regions split at `m`, and a timestamp counter.
 struct Bench {
     client: TxnClient,
     ended: Option<Ended>,
     ts: u64,
-    /// Requests sent and not answered yet.
+    /// Requests that await a response.
     open: Vec<(u64, TxnAct)>,
     now: MonoTime,
 }
@@ -99,7 +99,7 @@ impl Bench {
         self.take(out);
     }
 
-    /// Answers timestamps at once, and wakes the client from waits that no request ends.
+    /// Handles the client's output. Answers timestamp requests immediately, and queues the other requests.
     fn take(&mut self, mut out: Out) {
         assert_eq!(out.broken, None);
         self.ended = out.ended.take().or(self.ended.take());
@@ -122,7 +122,7 @@ impl Bench {
         self.take(out);
     }
 
-    /// The only open request.
+    /// Returns the only pending request.
     fn asked(&self) -> &TxnAct {
         assert_eq!(self.open.len(), 1, "{:?}", self.open);
         &self.open[0].1
@@ -137,7 +137,7 @@ impl Bench {
         self.answer(Ok(TxnReply::Output(output)));
     }
 
-    /// Answers what a transaction without conflicts is answered.
+    /// Responds to the oldest request as if there were no conflicts.
     fn answer_well(&mut self) {
         match &self.open[0].1 {
             TxnAct::Get { .. } => self.answer(Ok(TxnReply::Value(None))),
@@ -171,7 +171,7 @@ fn primary(act: &TxnAct) -> Bytes {
 }
 
 #[test]
-fn two_phases_decide_by_the_primary() {
+fn two_phase_commit_is_decided_by_the_primary() {
     let mut bench = Bench::new();
     let plan = Plan::Transfer { amount: 1, tag: 1 };
     bench.begin(mode(), script(&["am0", "zm0"], plan), None);
@@ -194,7 +194,7 @@ fn two_phases_decide_by_the_primary() {
 }
 
 #[test]
-fn async_commit_is_done_with_the_prewrites() {
+fn async_commit_completes_with_the_last_prewrite() {
     let mut bench = Bench::new();
     let mode = Mode {
         async_commit: true,
@@ -247,7 +247,7 @@ fn a_reader_resolves_the_lock_it_meets() {
 }
 
 #[test]
-fn a_death_is_a_failure_until_the_commit_leaves() {
+fn a_crash_is_a_failure_until_the_commit_is_sent() {
     let outcome = |dies_after| {
         let mut bench = Bench::new();
         bench.begin(mode(), script(&["an0"], Plan::Increment { tag: 1 }), Some(dies_after));

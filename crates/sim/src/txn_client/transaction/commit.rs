@@ -1,4 +1,4 @@
-//! The two phases, and the ways that spare one of them: async commit, and one phase.
+//! Two-phase commit, async commit and one-phase commit.
 
 use base::Ts;
 use bytes::Bytes;
@@ -78,7 +78,7 @@ impl Transaction {
         Ok(answers)
     }
 
-    /// Prewrites these keys; what every region answered.
+    /// Prewrites these keys, and returns each region's response.
     async fn prewrite(&self, keys: Vec<Key>, way: Way) -> Result<Vec<Prewritten>, Stop> {
         let (mut left, mut done, mut failures) = (keys, Vec::new(), 0);
         let all = left.len();
@@ -125,7 +125,7 @@ impl Transaction {
         Ok(done)
     }
 
-    /// Having sent prewrites that may come to be committed, giving up leaves the outcome open.
+    /// Converts a prewrite error. If the prewrites alone can commit the transaction, giving up leaves the outcome unknown.
     fn stop_prewrite(&self, trouble: Trouble) -> Stop {
         match Stop::from(trouble) {
             Stop::Failed(why) if self.progress.borrow().may_commit => Stop::Unknown(why),
@@ -180,7 +180,7 @@ impl Transaction {
         }
     }
 
-    /// All keys are prewritten: committed. The locks are replaced beside whatever the client does next.
+    /// Completes an async commit, which is decided once all keys are prewritten. The keys are committed in the background.
     fn finish_async(&self, keys: Vec<Key>, answers: &[Prewritten]) -> Result<(), Stop> {
         let commit_ts = answers
             .iter()
@@ -212,7 +212,7 @@ impl Transaction {
         }
     }
 
-    /// The planted bug: as if every key counted for itself.
+    /// The injected bug: commits the secondary keys before the primary.
     async fn commit_wrongly(&self, primary: Key, keys: Vec<Key>) -> Result<(), Stop> {
         let commit_ts = self.session.timestamp().await?;
         self.progress.borrow_mut().may_commit = true;
@@ -224,7 +224,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Commits keys of a transaction whose commit is decided.
+    /// Commits keys of an already committed transaction in the background.
     fn commit_beside(&self, keys: Vec<Key>, commit_ts: Ts) {
         if keys.is_empty() {
             return;
@@ -237,14 +237,15 @@ impl Transaction {
         });
     }
 
-    /// Milliseconds from `start_ts` for which a lock taken now is to live.
+    /// Returns the TTL for a lock taken now, in milliseconds since `start_ts`.
     pub(super) fn ttl_from_start(&self) -> u64 {
         let since = self.session.port.now().since(self.began);
         self.mode.ttl_ms + since.as_millis() as u64
     }
 }
 
-/// Returns where the transaction stands: elsewhere, if a try in one phase had come through and its answer had not.
+/// Commits keys and returns the actual commit timestamp. It differs from `commit_ts` if a 1PC attempt succeeded but its response
+/// was lost.
 async fn commit(session: &Session, keys: Vec<Key>, start_ts: Ts, commit_ts: Ts) -> Result<Ts, Trouble> {
     let act = |keys: &[Key], _| {
         let keys = keys.to_vec();

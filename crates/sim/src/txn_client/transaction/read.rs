@@ -1,4 +1,4 @@
-//! Reads of a transaction: of its snapshot, of the latest version, and under read committed.
+//! A transaction's reads: of its snapshot, of the latest version, and under read committed.
 
 use base::Ts;
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use crate::txn_client::resolve::{Fate, carry_out, fate_of};
 use crate::txn_client::script::{Script, unpadded};
 use crate::txn_client::session::{Attempted, Trouble};
 
-/// A range is read at once rather than key by key from this many keys on.
+/// The minimum number of keys for which a scan or a batch get may replace single gets.
 const SCAN_KEYS_MIN: usize = 4;
 
 impl Transaction {
@@ -138,7 +138,7 @@ impl Transaction {
         Ok(found)
     }
 
-    /// Values of `keys` out of one scan over all of them, region by region.
+    /// Reads `keys` with a scan over their range, region by region.
     async fn scan(&self, keys: &[String]) -> Attempted<Vec<Option<Bytes>>> {
         let Some(last) = keys.iter().max() else {
             return Ok(Vec::new());
@@ -186,7 +186,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Values of `keys`, with one request per region.
+    /// Reads `keys` with one batch get per region.
     async fn batch_get(&self, keys: &[String]) -> Attempted<Vec<Option<Bytes>>> {
         let keys: Vec<Key> = keys.iter().map(|key| self.mode.key(key)).collect();
         let (mut found, mut left, mut failures) = (Vec::new(), keys.clone(), 0);
@@ -210,7 +210,8 @@ impl Transaction {
         Ok(values_of(&keys, &found))
     }
 
-    /// Does what a reader can do about a lock in its way; an error that is no lock comes back.
+    /// Bypasses, resolves or waits for a lock that blocks a read, and returns the new failure count. Other errors are returned
+    /// unchanged.
     async fn get_past(&self, trouble: Trouble, ts: Ts, failures: u32) -> Attempted<u32> {
         let Trouble::Refused(error) = &trouble else {
             return Err(trouble);
@@ -247,7 +248,7 @@ impl Transaction {
             .spawn(async move { drop(carry_out(&session, &locked, fate).await) });
     }
 
-    /// Waits for, or decides the fate of, a lock that keeps the transaction from writing.
+    /// Resolves a lock that blocks a write, or backs off if its transaction is still running.
     pub(super) async fn clear(&self, locked: &Locked, failures: u32) -> Attempted<()> {
         match fate_of(&self.session, locked, Ts(0)).await? {
             Fate::Running { .. } => self.session.back_off(failures, "locked by a running transaction").await,
