@@ -1,7 +1,10 @@
-//! What every crate of Ferrite shares: ids, time, sizes, key encoding, threads, shutdown, logging and metrics set-up.
+//! Types and utilities that all Ferrite crates share: ids, time, sizes, key encoding, threads, shutdown, logging and metrics.
 //!
-//! Invariants: nothing here knows of regions' contents, the wire or the disk; newtypes keep ids of different kinds apart;
-//! [`codec`] is the only place that encodes or decodes memcomparable keys.
+//! Invariants:
+//!
+//! - Nothing here depends on the contents of regions, the wire protocol or the disk format.
+//! - Each kind of id has its own newtype.
+//! - Only [`codec`] encodes and decodes memcomparable keys.
 
 pub mod codec;
 pub mod ids;
@@ -20,7 +23,7 @@ pub use ids::{ClusterId, PeerId, RegionId, StoreId, Ts};
 pub use size::{ByteSize, Span};
 pub use time::{MonoTime, WallTime};
 
-/// Commit the binary was built from, or `unknown` outside a checkout.
+/// The commit that the binary was built from, or `unknown` outside a checkout.
 pub const BUILD_COMMIT: &str = match option_env!("FERRITE_COMMIT") {
     Some(commit) => commit,
     None => "unknown",

@@ -1,23 +1,24 @@
-//! Planted bugs: faults switched on by name, to prove that the simulator would find them.
+//! Injected bugs, which are enabled by name to show that the simulator detects them.
 //!
-//! A crate declares the faults that it could have with [`planted_bugs!`](crate::planted_bugs), and asks `on` where each would be. They are
-//! compiled in by its feature `planted` alone: what ships has none.
+//! A crate declares its bugs with [`planted_bugs!`](crate::planted_bugs), and calls `on` where each one takes effect. They are
+//! compiled in only with the crate's `planted` feature, so the shipped binaries contain none.
 
 use std::cell::Cell;
 
 thread_local!(static PLANTED: Cell<Option<&'static str>> = const { Cell::new(None) });
 
-/// Switches the bug of this name on for this thread, and any other off.
+/// Enables the named bug on this thread, and disables any other.
 pub fn plant(name: Option<&'static str>) {
     PLANTED.set(name);
 }
 
-/// Whether the bug of this name is switched on for this thread.
+/// Whether the named bug is enabled on this thread.
 pub fn is_planted(name: &str) -> bool {
     PLANTED.get() == Some(name)
 }
 
-/// Declares the bugs of a crate, each with its name: `planted_bugs! { /// doc… pub enum Bug { /// doc… AckBeforeFsync = "ack-before-fsync", } }`.
+/// Declares a crate's injected bugs and their names:
+/// `planted_bugs! { /// doc… pub enum Bug { /// doc… AckBeforeFsync = "ack-before-fsync", } }`.
 #[macro_export]
 macro_rules! planted_bugs {
     ($(#[doc = $doc:literal])* pub enum Bug { $($(#[doc = $line:literal])* $bug:ident = $name:literal,)* }) => {
@@ -30,7 +31,7 @@ macro_rules! planted_bugs {
         impl Bug {
             pub const ALL: &'static [Bug] = &[$(Bug::$bug),*];
 
-            /// What it is planted by.
+            /// Returns the name that enables the bug.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Bug::$bug => $name,)*
@@ -38,7 +39,7 @@ macro_rules! planted_bugs {
             }
         }
 
-        /// Whether the bug is planted; never without the feature.
+        /// Whether the bug is enabled. Always false without the feature.
         #[inline(always)]
         pub(crate) fn on(bug: Bug) -> bool {
             cfg!(feature = "planted") && $crate::planted::is_planted(bug.name())

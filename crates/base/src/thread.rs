@@ -1,9 +1,10 @@
-//! Named threads. Linux keeps 15 bytes of a name, so names are short: `raft-0`, `apply-1`, `raft-log`.
+//! Named threads. Linux keeps only 15 bytes of a name, so names are short: `raft-0`, `apply-1`, `raft-log`.
 
 use std::thread::{Builder, JoinHandle};
 
-/// Starts a thread called `name`. A panic inside ends the process: a half-dead store is worse than a dead one.
-#[allow(clippy::disallowed_methods)] // the one place where threads are made
+/// Spawns a thread called `name`. After `abort_on_panic`, a panic in it aborts the process, because a store that has lost a
+/// thread is worse than one that is down.
+#[allow(clippy::disallowed_methods)] // This is the only place that spawns threads.
 pub fn spawn<F, T>(name: &str, body: F) -> JoinHandle<T>
 where
     F: FnOnce() -> T + Send + 'static,
@@ -19,7 +20,7 @@ where
         .expect("the system refuses another thread")
 }
 
-/// Makes any thread's panic end the process, after the usual message. Called once by binaries at start.
+/// Makes a panic on any thread abort the process after it prints the usual message. Binaries call this once at startup.
 pub fn abort_on_panic() {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
