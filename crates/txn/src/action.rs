@@ -1,7 +1,7 @@
-//! What a command does: a pure function over a snapshot that returns the modifications it wants.
+//! The logic of each command: a pure function of a snapshot that returns the changes to write.
 //!
-//! The caller holds the latches of the command's keys from before the snapshot until the modifications are applied, so what an action
-//! reads of its keys stays true until then.
+//! The caller holds the latches of the command's keys from before the snapshot until the changes are applied. So what an action
+//! reads about its keys stays true until then.
 
 mod collect;
 mod commit;
@@ -31,48 +31,48 @@ use crate::lock::{Lock, Locked};
 use crate::mvcc::Reader;
 use crate::write::{Write, WriteKind};
 
-/// What an action may look at.
+/// The state that an action can read.
 #[derive(Clone, Copy)]
 pub struct Input<'a> {
-    /// Of the command's region.
+    /// A snapshot of the command's region.
     pub snapshot: &'a dyn RegionSnapshot,
     pub concurrency: &'a Concurrency,
-    /// Pessimistic locks kept in memory that the command may meet; they count as if they stood in the family lock.
+    /// The in-memory pessimistic locks that the command may meet. They count as if they were in the lock column family.
     pub memory: &'a BTreeMap<Key, Lock>,
-    /// Keep new pessimistic locks in memory too.
+    /// Whether to keep new pessimistic locks in memory.
     pub in_memory_pessimistic: bool,
 }
 
-/// A lock that is gone once the changes are applied: who waits for it may wake.
+/// A lock that the changes release. Its waiters can wake once the changes are applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Released {
     pub key: Key,
-    /// Of the transaction that held it.
+    /// The transaction that held the lock.
     pub start_ts: Ts,
-    /// Set if it went by a commit.
+    /// Set if a commit released the lock.
     pub commit_ts: Option<Ts>,
 }
 
-/// What an action wants.
+/// The result of an action: the changes to make and the response.
 #[derive(Debug)]
 #[must_use]
 pub struct Outcome {
-    /// To be replicated as one entry; empty if there is nothing to write.
+    /// The changes to replicate as one entry. Empty if there is nothing to write.
     pub changes: Vec<Modify>,
-    /// Pessimistic locks to keep in memory, or to drop there, once the changes are applied.
+    /// The in-memory pessimistic locks to insert (`Some`) or remove (`None`) once the changes are applied.
     pub memory: Vec<(Key, Option<Lock>)>,
-    /// To be dropped once the changes are applied or have failed.
+    /// Drop it once the changes are applied or have failed.
     pub guard: Option<Guard>,
     /// An error only for a failure that must be stored before it is reported.
     pub output: Result<Output>,
     pub released: Vec<Released>,
     /// The shared locks that the command joins, as they were before.
     pub joined: Vec<Locked>,
-    /// What is left of the command, to be run like a command of its own, latches and snapshot anew; the answer is the last one's.
+    /// The rest of the command. It runs with new latches and a new snapshot, and the client gets the output of the last step.
     pub next: Option<Command>,
 }
 
-/// Runs a command. An `Error::Locked` from a pessimistic lock means that it may wait for the lock.
+/// Runs a command. If a pessimistic lock request fails with `Error::Locked`, the caller may wait for that lock.
 pub fn run(command: &Command, input: &Input) -> Result<Outcome> {
     let mut action = Action::new(input);
     let output = match action.run(command) {
@@ -91,13 +91,13 @@ pub fn run(command: &Command, input: &Input) -> Result<Outcome> {
     })
 }
 
-/// An action under way: what it reads, and what it wants so far. Each command's part is in a file of its own.
+/// A running action: its input and the changes so far. Each command is implemented in its own file.
 struct Action<'a> {
     input: &'a Input<'a>,
     reader: Reader<'a>,
     changes: Vec<Modify>,
     memory: Vec<(Key, Option<Lock>)>,
-    /// For keys whose records this action has read: the timestamp of the newest, or zero.
+    /// The timestamp of the newest record, or zero, for each key whose records this action has read.
     seen: BTreeMap<Key, Ts>,
     guard: Option<Guard>,
     released: Vec<Released>,
@@ -172,12 +172,12 @@ impl<'a> Action<'a> {
         self.seen.get(key).is_some_and(|newest| *newest < ts)
     }
 
-    /// The lock on `key`, if it is the transaction's.
+    /// Returns the lock on `key` if it belongs to the transaction `start_ts`.
     fn own_lock(&mut self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
         Ok(self.lock_for(key, start_ts)?.filter(|lock| lock.start_ts == start_ts))
     }
 
-    /// Puts a lock in place of the one that stands there. A pessimistic one may go to memory, or stays there.
+    /// Writes a lock, replacing the current one. A pessimistic lock that replaces an in-memory lock stays in memory.
     fn put_lock(&mut self, key: &Key, lock: Lock) {
         if lock.is_shared {
             return self.shared.entry(key.clone()).or_default().put(lock);
@@ -199,7 +199,7 @@ impl<'a> Action<'a> {
         });
     }
 
-    /// Takes the lock off `key`; `commit_ts` if its transaction commits by that.
+    /// Removes the lock on `key`. `commit_ts` is set if the transaction commits.
     fn unlock(&mut self, key: &Key, start_ts: Ts, commit_ts: Option<Ts>) {
         if let Some(holders) = self.shared.get_mut(key) {
             if !holders.remove(start_ts) {
@@ -227,8 +227,8 @@ impl<'a> Action<'a> {
         });
     }
 
-    /// Writes a commit record. A record of a rollback that stands at the same timestamp stays told by a mark: only a computed `commit_ts`,
-    /// which did not come from the TSO, can be another's `start_ts`.
+    /// Writes a commit record. If it overwrites a rollback record with the same timestamp, a flag preserves that rollback. Only a
+    /// `computed` timestamp, which the TSO did not issue, can equal another transaction's `start_ts`.
     fn put_commit(&mut self, key: &Key, commit_ts: Ts, mut write: Write, computed: bool) -> Result<()> {
         write.overlapped_rollback =
             computed && !self.has_no_record_from(key, commit_ts) && self.reader.is_rolled_back(key, commit_ts)?;
@@ -239,7 +239,7 @@ impl<'a> Action<'a> {
         Ok(())
     }
 
-    /// Lays a value down where it does not fit into lock and record; returns it where it does.
+    /// Writes a long value to the default column family. Returns a short value, which the caller inlines in the lock or record.
     fn put_value(&mut self, key: &Key, start_ts: Ts, value: &Bytes) -> Option<Bytes> {
         if value.len() <= SHORT_VALUE_MAX {
             return Some(value.clone());
@@ -252,7 +252,7 @@ impl<'a> Action<'a> {
         None
     }
 
-    /// The newest put or delete, given the newest record of any kind.
+    /// Returns the newest put or delete, given the newest record of any kind.
     fn newest_version(&self, key: &Key, newest: Option<&(Ts, Write)>) -> Result<Option<(Ts, Write)>> {
         match newest {
             None => Ok(None),
@@ -289,14 +289,14 @@ impl<'a> Action<'a> {
     }
 }
 
-/// Whether a record without data is to tell of the newest version before. One in sixteen does: on a row that is locked again and again that
-/// is often enough, and costs the others nothing. In tests all do.
+/// Returns true if a record without data should point to the previous version. One record in sixteen does. That is often enough
+/// for a row that is locked repeatedly, and cheap for other rows. In tests, every record does.
 fn looks_back(key: &Key, commit_ts: Ts) -> bool {
     let drawn = farmhash::fingerprint64(key.encoded()) ^ commit_ts.0;
     cfg!(test) || drawn.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60 == 0
 }
 
-/// Whether the newest version is one that holds a value.
+/// Returns true if `version` is a put.
 fn exists(version: Option<&(Ts, Write)>) -> bool {
     version.is_some_and(|(_, write)| write.kind == WriteKind::Put)
 }

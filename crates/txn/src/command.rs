@@ -1,6 +1,6 @@
-//! What clients ask of transactions, and what they are answered. Reads are not here: they go past the scheduler.
+//! Transactional commands and their outputs. Reads are not commands, because they bypass the scheduler.
 //!
-//! Every command is idempotent: clients send it again when an answer was lost.
+//! Every command is idempotent, because a client sends it again when the response is lost.
 
 use base::Ts;
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use crate::lock::Locked;
 pub enum Command {
     Prewrite(Prewrite),
     Commit(Commit),
-    /// Rolls back one key: if `current_ts` is not zero only when the lock has outlived its TTL by then.
+    /// Rolls back one key. If `current_ts` is not zero, the lock must have expired by then.
     Cleanup {
         key: Key,
         start_ts: Ts,
@@ -31,40 +31,42 @@ pub enum Command {
         keys: Vec<Key>,
         start_ts: Ts,
         for_update_ts: Ts,
-        /// Set: when the keys are done, look for more of the region's locks from this encoded key on. A command without keys only looks:
-        /// it writes nothing, needs no latches, and its `Outcome::next` holds what it found, to be done under the latches of these keys.
+        /// If set, the command continues to scan the region's locks from this encoded key after it has processed `keys`. A
+        /// command without keys only scans: it writes nothing and needs no latches. Its `Outcome::next` holds the keys that it
+        /// found, which are then processed under their latches.
         scan: Option<Bytes>,
     },
-    /// Prolongs the primary's lock.
+    /// Extends the TTL of the primary lock.
     HeartBeat {
         primary: Key,
         start_ts: Ts,
         advise_ttl_ms: u64,
-        /// Raises the lock's own, if above zero.
+        /// Raises the lock's `min_commit_ts`, unless it is zero.
         min_commit_ts: Ts,
     },
     CheckTxnStatus(CheckTxnStatus),
-    /// What became of the other keys of an async commit; rolls back those without a lock.
+    /// Returns the status of the secondary keys of an async commit. Rolls back a key that is neither prewritten nor committed.
     CheckSecondaryLocks {
         keys: Vec<Key>,
         start_ts: Ts,
     },
     ResolveLock(ResolveLock),
-    /// Drops what no read at or above `safe_point` needs. A slice at a time: the answer tells where the next one begins.
+    /// Deletes one slice of the records that no read at or above `safe_point` needs. The output says where the next slice begins.
     Collect {
         safe_point: SafePoints,
         /// Keys with garbage; empty in a request.
         keys: Vec<Key>,
-        /// Where to look on, encoded; nothing, or empty: at the region's start. As [`Command::PessimisticRollback`]'s.
+        /// The encoded key to continue from, as in [`Command::PessimisticRollback`]. `None` or empty means the start of the
+        /// region.
         scan: Option<Bytes>,
     },
-    /// Writes the pessimistic locks that are kept in memory, and keeps no more there for a while: the region's leader or range is about to change.
-    /// Without keys it only looks, as [`Command::PessimisticRollback`] does.
+    /// Persists the in-memory pessimistic locks before the region's leader or range changes, and disables new ones for a while.
+    /// Without keys it only scans, as [`Command::PessimisticRollback`] does.
     StoreLocks {
         keys: Vec<Key>,
     },
-    /// Deletes all versions of a range `[start, end)` (encoded; an empty end is the region's), without transaction. `notify_only`: only
-    /// replicated, deletes nothing.
+    /// Deletes all versions in the encoded range `[start, end)`, outside of any transaction. An empty end means the end of the
+    /// region. With `notify_only`, it deletes nothing.
     DeleteRange {
         start: Bytes,
         end: Bytes,
@@ -73,7 +75,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// The keys that it reads and writes; none for a range, and for a command that only looks for locks so far.
+    /// Returns the keys that the command reads and writes. A range delete and the scan step of a sweep have none.
     pub fn keys(&self) -> Box<dyn Iterator<Item = &Key> + '_> {
         match self {
             Command::Prewrite(prewrite) => Box::new(prewrite.mutations.iter().map(|mutation| &mutation.key)),
@@ -93,8 +95,8 @@ impl Command {
         }
     }
 
-    /// Whether the command can store new values or take locks for them. Only such commands are rejected on an almost full disk: readers
-    /// and GC depend on the others.
+    /// Whether the command can store new values or take locks for them. Only such commands are rejected on an almost full disk:
+    /// readers and GC depend on the others.
     pub fn adds_data(&self) -> bool {
         match self {
             Command::Prewrite(prewrite) => prewrite.mutations.iter().any(|mutation| mutation.op.value().is_some()),
@@ -129,7 +131,7 @@ impl Command {
         }
     }
 
-    /// Bytes of its keys and values, about.
+    /// Returns the approximate size of the command's keys and values.
     pub fn bytes(&self) -> u64 {
         let keys: usize = self.keys().map(|key| key.encoded().len()).sum();
         let values = match self {
@@ -146,7 +148,7 @@ impl Command {
         (keys + values) as u64
     }
 
-    /// For logs and metrics.
+    /// Returns the name for logs and metrics.
     pub fn name(&self) -> &'static str {
         match self {
             Command::Prewrite(_) => "prewrite",
@@ -166,7 +168,7 @@ impl Command {
     }
 }
 
-/// First phase: locks keys and lays their values down (Percolator, section 2.2), or commits at once in one phase.
+/// The first phase: locks keys and writes their values (Percolator, section 2.2). With 1PC, it commits immediately.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Prewrite {
     pub mutations: Vec<Mutation>,
@@ -177,20 +179,20 @@ pub struct Prewrite {
     pub txn_size: u64,
     /// Above zero in pessimistic transactions.
     pub for_update_ts: Ts,
-    /// Floor wished by the client; zero for none.
+    /// The client's lower bound for the commit timestamp, or zero.
     pub min_commit_ts: Ts,
-    /// Bound of async and one-phase commit; zero for none.
+    /// The upper bound for the commit timestamp of async commit and 1PC, or zero.
     pub max_commit_ts: Ts,
-    /// Set: async commit, with the user keys of all other keys, which count on the primary only.
+    /// Set for async commit. It lists the user keys of all secondaries, which are stored only in the primary lock.
     pub secondaries: Option<Vec<Bytes>>,
     pub one_phase: bool,
-    /// The client knows that nobody else writes these keys.
+    /// The client guarantees that no other transaction writes these keys.
     pub skip_constraint_check: bool,
     pub assertion_level: AssertionLevel,
-    /// The request may have been done before.
+    /// An earlier attempt of this request may have succeeded.
     pub is_retry: bool,
-    /// Above zero in a pipelined transaction, which is optimistic and lays its writes down while it runs: the number of this flush. A later
-    /// one replaces what an earlier one laid.
+    /// The number of this flush in a pipelined transaction, and otherwise zero. Such a transaction is optimistic and flushes its
+    /// writes while it runs. A later flush replaces the writes of an earlier one.
     pub generation: u64,
 }
 
@@ -213,7 +215,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// What it puts.
+    /// Returns the value of a put or insert.
     pub fn value(&self) -> Option<&Bytes> {
         match self {
             Op::Put(value) | Op::Insert(value) => Some(value),
@@ -239,12 +241,12 @@ pub struct Mutation {
 /// How a pessimistic transaction's prewrite checks a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PessimisticCheck {
-    /// Not locked before, and safe without.
+    /// The key was not locked, and needs no lock.
     #[default]
     Skip,
-    /// Its pessimistic lock must be there.
+    /// The key must have the transaction's pessimistic lock.
     Locked,
-    /// Not locked before: checked as in an optimistic transaction.
+    /// The key was not locked, and is checked as in an optimistic transaction.
     Constraint,
 }
 
@@ -260,12 +262,12 @@ pub enum Assertion {
 pub enum AssertionLevel {
     #[default]
     Off,
-    /// Only where the record is read anyway.
+    /// Checks only the keys whose records are read anyway.
     Fast,
     Strict,
 }
 
-/// Second phase: replaces locks by commit records.
+/// The second phase: replaces locks with commit records.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Commit {
     pub keys: Vec<Key>,
@@ -286,10 +288,10 @@ pub struct PessimisticLock {
     pub wait: Wait,
     pub return_values: bool,
     pub check_existence: bool,
-    /// Leaves keys unlocked that do not exist.
+    /// Does not lock keys that do not exist.
     pub lock_only_if_exists: bool,
     pub min_commit_ts: Ts,
-    /// Force-lock: grants the lock although a newer record is there and tells so, rather than fail.
+    /// Fair locking: if the key has a newer record, grants the lock and reports the conflict instead of failing.
     pub allow_conflict: bool,
     pub resource_group_tag: Bytes,
 }
@@ -297,107 +299,108 @@ pub struct PessimisticLock {
 #[derive(Clone, Debug, PartialEq)]
 pub struct LockKey {
     pub key: Key,
-    /// Must not exist: for an insert to come.
+    /// Fails if the key exists. Used before an insert.
     pub should_not_exist: bool,
     /// Requests a shared lock, which excludes writers but not other shared locks.
     pub is_shared: bool,
 }
 
-/// What a pessimistic lock does about others' locks.
+/// How long a pessimistic lock request waits for another transaction's lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
     No,
-    /// The store's own time.
+    /// The store's configured timeout.
     Default,
     Millis(u64),
 }
 
-/// Learns, and if it must, decides the fate of a transaction by its primary.
+/// Reads the status of a transaction from its primary key, and rolls it back if it is abandoned.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckTxnStatus {
     pub primary: Key,
     pub start_ts: Ts,
-    /// A reader that would pass the lock: `min_commit_ts` is pushed above it. Zero for none.
+    /// The timestamp of a reader that needs to bypass the lock, or zero. `min_commit_ts` is pushed above it.
     pub caller_start_ts: Ts,
-    /// Decides over the TTL. The greatest timestamp: outlived in any case.
+    /// The time against which the TTL is checked. At the maximum timestamp, every lock has expired.
     pub current_ts: Ts,
-    /// Without lock and record: roll back, rather than answer `TxnNotFound`.
+    /// Rolls back instead of returning `TxnNotFound` if the key has neither a lock nor a record of the transaction.
     pub rollback_if_not_exist: bool,
-    /// Treat an async commit as an ordinary transaction.
+    /// Treats an async commit as a 2PC transaction.
     pub force_sync_commit: bool,
-    /// The lock met is pessimistic: the primary's, if pessimistic and outlived, is released without a rollback record.
+    /// The caller met a pessimistic lock. An expired pessimistic primary lock is then released without a rollback record.
     pub resolving_pessimistic_lock: bool,
     pub verify_is_primary: bool,
 }
 
-/// Commits or rolls back the locks of transactions whose fate is known.
+/// Commits or rolls back the locks of transactions whose outcome is known.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ResolveLock {
-    /// These keys of one transaction; a `commit_ts` of zero rolls back.
+    /// Resolves the given keys of one transaction. A `commit_ts` of zero rolls back.
     Lite { start_ts: Ts, commit_ts: Ts, keys: Vec<Key> },
-    /// Every lock of the region that belongs to one of these `(start_ts, commit_ts)`, in ascending order of `start_ts`.
+    /// Resolves all locks in the region that belong to `txns`, a list of `(start_ts, commit_ts)` sorted by `start_ts`.
     Region {
         txns: Vec<(Ts, Ts)>,
-        /// Locks found, or named by the request, with their transactions' `start_ts`.
+        /// The locks that the scan found or the request named, each with its `start_ts`.
         found: Vec<(Key, Ts)>,
-        /// Set: when those are done, look for more from this encoded key on (empty at first). As [`Command::PessimisticRollback`]'s.
+        /// If set, the scan continues from this encoded key (empty at first) after `found`, as in
+        /// [`Command::PessimisticRollback`].
         scan: Option<Bytes>,
     },
 }
 
-/// The answer to a [`Command`].
+/// The result of a [`Command`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
-    /// Cleanup, rollback, resolve, delete range.
+    /// The output of a cleanup, rollback, resolve or range delete.
     Done,
-    /// `commit_ts`: where the transaction stands, which is not what the commit asked for if it was committed before in one phase.
+    /// `commit_ts` is the actual commit timestamp. It differs from the requested one if an earlier 1PC attempt committed.
     Committed {
         commit_ts: Ts,
     },
     Prewritten(Prewritten),
     /// In the order of the request's keys.
     PessimisticLocked(Vec<LockResult>),
-    /// Milliseconds to live from the physical part of `start_ts`.
+    /// The lock's TTL in milliseconds, counted from the physical part of `start_ts`.
     HeartBeat {
         ttl_ms: u64,
     },
     Status(TxnStatus),
     Secondaries(SecondaryStatus),
-    /// `next`: where the next slice begins; none: the region is done.
+    /// `next` is where the next slice begins, or `None` at the end of the region.
     Collected {
-        /// Records, without the values that went with them.
+        /// The number of deleted records, not counting their values.
         deleted: u64,
         next: Option<Bytes>,
-        /// With a safe point below it the slice has nothing to collect, as long as nobody writes.
+        /// The slice has nothing to collect until the safe point reaches this timestamp or the slice is written to.
         due: Ts,
     },
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Prewritten {
-    /// Others' locks in the way, when there are any nothing was written.
+    /// The conflicting locks of other transactions. If there are any, nothing was written.
     pub locked: Vec<Locked>,
-    /// Of an async commit: never zero. Otherwise zero.
+    /// Not zero exactly when async commit was used.
     pub min_commit_ts: Ts,
-    /// Not zero exactly when one phase was asked for and done.
+    /// Not zero exactly when the transaction was committed with 1PC.
     pub one_phase_commit_ts: Ts,
 }
 
-/// What a pessimistic lock found on a key.
+/// The result of locking one key.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LockResult {
-    /// If values were asked for.
+    /// Set only if the request asked for values.
     pub value: Option<Bytes>,
-    /// If values or existence were asked for.
+    /// Valid only if the request asked for values or existence.
     pub exists: bool,
-    /// Not zero: granted over a record committed at this time, above `for_update_ts`. The value is the one then.
+    /// If not zero, the lock was granted despite a record at this timestamp, above `for_update_ts`. `value` is as of that record.
     pub conflict_ts: Ts,
 }
 
-/// The fate of a transaction, told by its primary.
+/// The status of a transaction according to its primary key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TxnStatus {
-    /// Still locked, perhaps with `min_commit_ts` pushed above the caller.
+    /// The primary is still locked. `pushed` is true if the transaction can commit only above the caller.
     Locked {
         locked: Locked,
         pushed: bool,
@@ -405,21 +408,21 @@ pub enum TxnStatus {
     Committed {
         commit_ts: Ts,
     },
-    /// Rolled back before.
+    /// The transaction was already rolled back.
     RolledBack,
-    /// Rolled back now, as its lock outlived its TTL.
+    /// The lock had expired, and this command rolled it back.
     TtlExpired,
-    /// A pessimistic lock that outlived its TTL was released now; the transaction may still commit without it.
+    /// This command released an expired pessimistic lock. The transaction may still commit without it.
     PessimisticReleased,
-    /// Nothing was there, and now a rollback record is.
+    /// There was no lock or record, and this command wrote a rollback record.
     NotExistRolledBack,
-    /// Nothing was there, and nothing was written, as a pessimistic lock is being resolved.
+    /// There was no lock or record. Nothing was written, because the caller is resolving a pessimistic lock.
     NotExistIgnored,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum SecondaryStatus {
-    /// All are locked still.
+    /// All keys are still locked.
     Locked(Vec<Locked>),
     Committed {
         commit_ts: Ts,

@@ -1,10 +1,36 @@
-//! [`Concurrency`]: what readers and async commits of one store must agree on: the greatest timestamp read at, and the locks of
-//! prewrites whose `min_commit_ts` is fixed but which no snapshot shows yet.
+//! [`Concurrency`]: keeps async commit and 1PC consistent with the reads on a store.
 //!
-//! A reader raises `max_ts`, then looks for locks, then takes its snapshot. A prewrite enters its locks, then reads `max_ts`, and takes
-//! them out once its write is applied. So of a reader and a prewrite that meet, either the prewrite sees the reader's timestamp and
-//! commits above it, or the reader sees the lock; and a lock that the reader found gone is in the snapshot that it takes afterwards.
-//! Both rest on one total order of the accesses to `max_ts` and `count`, hence sequential consistency.
+//! # Problem
+//!
+//! With async commit and 1PC, the store computes the commit timestamp during prewrite. It must be above the timestamp of every
+//! read that missed the write, or repeating that read would give a different result. But snapshots show the prewrite only after
+//! it has been replicated and applied.
+//!
+//! # Rule
+//!
+//! The store tracks `max_ts`, the greatest timestamp of any read, and a table of in-memory locks for the prewrites in flight.
+//!
+//! - A reader raises `max_ts`, then checks the table, then takes its snapshot.
+//! - A prewrite adds its locks to the table, then reads `max_ts` and chooses a greater `min_commit_ts`. It removes the locks once
+//!   its write is applied.
+//!
+//! # Why it is safe
+//!
+//! Each side writes before it reads, so at least one sees the other. Either the prewrite sees the reader's timestamp and commits
+//! above it, or the reader sees the lock. If the lock has already left the table, the reader's snapshot contains it. The argument
+//! needs one total order of the accesses to `max_ts` and `count`, so they are sequentially consistent.
+//!
+//! Earlier leaders served reads that this store never saw. So the scheduler raises `max_ts` to a fresh TSO timestamp before the
+//! first async commit or 1PC in each term and range version of a region.
+//!
+//! # Example
+//!
+//! ```text
+//! read k at 30       max_ts = 30; no lock; returns the old value
+//! prewrite k at 25   locks k in memory; min_commit_ts = 31
+//! read k at 30       ignores the lock, which commits above 30; returns the old value again
+//! read k at 40       blocked by the lock
+//! ```
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -27,18 +53,20 @@ struct Table {
     /// Reads raise `max_ts` no further than this. Zero: no cap.
     horizon: AtomicU64,
     collected: SafePoint,
-    /// At least the number of locks: raised before they enter, lowered after they left. Spares readers the lock below.
+    /// An upper bound on the number of locks: raised before they are added, lowered after they are removed. While it is zero,
+    /// readers skip the lock below.
     count: AtomicUsize,
     locks: RwLock<BTreeMap<Key, Lock>>,
 }
 
-/// See the module. One per store, shared.
+/// The `max_ts`, in-memory locks and GC safe points of a store. All its readers and commands share one instance.
 pub struct Concurrency {
     table: Arc<Table>,
 }
 
 impl Concurrency {
-    /// `max_ts`: at or above every timestamp that this store read at in an earlier life, or the scheduler's synchronisation covers it.
+    /// `max_ts` must cover all reads that this store served before a restart, unless the scheduler's sync with the TSO covers
+    /// them.
     pub fn new(max_ts: Ts, collected: SafePoint) -> Concurrency {
         let table = Table {
             max_ts: AtomicU64::new(max_ts.0),
@@ -48,13 +76,13 @@ impl Concurrency {
         Concurrency { table: Arc::new(table) }
     }
 
-    /// The greatest timestamp known to have been read at.
+    /// Returns the greatest known timestamp of a read.
     pub fn max_ts(&self) -> Ts {
         Ts(self.table.max_ts.load(SeqCst))
     }
 
-    /// Notes a read at `ts`, or at the [horizon](Concurrency::horizon) if that is lower. A read at the maximum timestamp asks for the
-    /// latest version and is ignored.
+    /// Notes a read at `ts`, or at the [horizon](Concurrency::horizon) if that is lower. A read at the maximum timestamp asks for
+    /// the latest version and is ignored.
     pub fn raise_max_ts(&self, ts: Ts) {
         let horizon = self.horizon();
         match ts {
@@ -64,7 +92,7 @@ impl Concurrency {
         }
     }
 
-    /// Raises it by what the TSO gave.
+    /// Raises `max_ts` to a timestamp that the TSO has issued.
     pub fn raise_max_ts_by_tso(&self, ts: Ts) {
         self.table.max_ts.fetch_max(ts.0, SeqCst);
     }
@@ -84,7 +112,8 @@ impl Concurrency {
         &self.table.collected
     }
 
-    /// [`Error::TsCollected`] if versions of `key` that are visible at `ts` may be gone. Call it after taking the snapshot.
+    /// Fails with [`Error::TsCollected`] if versions of `key` that are visible at `ts` may be gone. Call it after taking the
+    /// snapshot.
     pub fn check_collected(&self, key: &Key, ts: Ts) -> Result<()> {
         self.check_safe_point(ts, |all| all.of(key.encoded()))
     }
@@ -105,8 +134,8 @@ impl Concurrency {
         (ts >= safe_point).then_some(()).ok_or(Error::TsCollected { ts, safe_point })
     }
 
-    /// `Error::Locked` when a lock in memory hides `key` from a read, whose timestamp must have been given to
-    /// [`raise_max_ts`](Concurrency::raise_max_ts) before, and whose snapshot must be taken afterwards.
+    /// Fails with `Error::Locked` if an in-memory lock on `key` blocks the read. The caller must first pass the read's timestamp
+    /// to [`raise_max_ts`](Concurrency::raise_max_ts), and take its snapshot after this check.
     pub fn check_key(&self, key: &Key, options: &ReadOptions) -> Result<()> {
         if self.is_empty() {
             return Ok(());
@@ -117,7 +146,7 @@ impl Concurrency {
         }
     }
 
-    /// [`check_key`](Concurrency::check_key) for all keys of `[start, end)`, encoded; an empty end is none.
+    /// Like [`check_key`](Concurrency::check_key), for the encoded range `[start, end)`. An empty end is unbounded.
     pub fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<()> {
         if self.is_empty() {
             return Ok(());
@@ -130,9 +159,10 @@ impl Concurrency {
             .try_for_each(|(key, lock)| options.check_lock(key, lock))
     }
 
-    /// Enters locks of an async commit or a one-phase commit, and returns their `min_commit_ts`, now filled in: one for all, above `max_ts`
-    /// and each lock's `start_ts` and `for_update_ts`, and not below `floor`. The guard takes them out again. The caller holds the
-    /// latches of the keys, so nobody else enters them meanwhile.
+    /// Adds the in-memory locks of an async commit or 1PC, and returns their common `min_commit_ts`. It is at least `floor`, and
+    /// above `max_ts` and each lock's `start_ts` and `for_update_ts`. Dropping the guard removes the locks.
+    ///
+    /// The caller must hold the latches of the keys, so that no other command locks them concurrently.
     pub fn lock_keys(&self, locks: Vec<(Key, Lock)>, floor: Ts) -> (Ts, Guard) {
         let own = locks.iter().map(|(_, lock)| lock.start_ts.max(lock.for_update_ts)).max();
         let mut table = self.table.locks.write();
@@ -144,7 +174,7 @@ impl Concurrency {
             lock.min_commit_ts = min_commit_ts;
             let start_ts = lock.start_ts;
             let before = table.insert(key.clone(), lock);
-            // Of the same transaction if a request names a key twice.
+            // The same transaction's lock is already there if a request names a key twice.
             let own = before.as_ref().is_none_or(|before| before.start_ts == start_ts);
             assert!(
                 own,
@@ -162,7 +192,7 @@ impl Concurrency {
     }
 }
 
-/// Locks in memory; they go when it is dropped, which must be after their write is applied or will not be.
+/// Removes in-memory locks when dropped. Drop it only after their write is applied or can no longer be applied.
 #[must_use]
 pub struct Guard {
     table: Arc<Table>,
@@ -215,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn min_commit_ts_passes_every_read_before_and_locks_every_read_after() {
+    fn min_commit_ts_exceeds_earlier_reads_and_the_lock_blocks_later_reads() {
         let concurrency = Concurrency::new(Ts(10), Default::default());
         for ts in [Ts(30), Ts(20), Ts::MAX] {
             concurrency.raise_max_ts(ts);

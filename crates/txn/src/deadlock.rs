@@ -1,8 +1,8 @@
-//! [`Detector`]: who waits for whom over the whole cluster, and whether a new wait would close a circle.
+//! [`Detector`]: the wait-for graph of the cluster, which rejects a wait that would close a cycle.
 //!
-//! It runs on one store at a time, the leader of the region that holds the first key; the others send it their waits. What it knows is
-//! allowed to be lost, with its leadership for instance: every wait is told again as long as it lasts, and forgotten when it is not
-//! told again for a while. So a circle is found in the end, and one that is long gone is not.
+//! The detector runs on the store that leads the region with the first key, and the other stores send it their waits. The graph
+//! may be lost, for example when that leader changes. So stores resend each wait for as long as it lasts, and an edge expires if
+//! it is not resent. Every real cycle is therefore found eventually, and old edges cause no false deadlocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,16 +13,16 @@ use bytes::Bytes;
 use crate::error::WaitFor;
 use crate::scheduler::{Deadlock, WAIT_RETOLD};
 
-/// A wait not told again for so long is over.
+/// An edge expires if it is not resent within this time.
 const EDGE_LIFE: Duration = Duration::from_secs(10);
-/// Between two times that all are looked at for those over.
+/// The interval at which expired edges are removed.
 const SWEEP: Duration = Duration::from_secs(5);
-/// Waits known at once; beyond, new ones are checked but not remembered, so that a circle may be found only when one is told again.
+/// The maximum number of edges. Further waits are checked but not stored, so their cycles may be found only after a resend.
 const EDGES_MAX: usize = 100_000;
 
 const _: () = assert!(EDGE_LIFE.as_millis() >= 5 * WAIT_RETOLD.as_millis());
 
-/// For whom, and over which key, by its hash.
+/// The holder of a lock and the hash of its key.
 type To = (Ts, u64);
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ struct Edge {
     told: MonoTime,
 }
 
-/// See the module.
+/// A wait-for graph whose edges expire.
 #[derive(Debug, Default)]
 pub struct Detector {
     waits: BTreeMap<Ts, BTreeMap<To, Edge>>,
@@ -41,7 +41,7 @@ pub struct Detector {
 }
 
 impl Detector {
-    /// Notes a wait, unless it would close a circle: then that is returned and nothing noted.
+    /// Adds a wait to the graph. If the wait would close a cycle, returns the deadlock and adds nothing.
     pub fn detect(&mut self, now: MonoTime, wait: &WaitFor) -> Option<Deadlock> {
         self.maybe_sweep(now);
         if let Some(chain) = self.chain(now, wait) {
@@ -57,7 +57,7 @@ impl Detector {
         None
     }
 
-    /// The wait is over.
+    /// Removes a wait that has ended.
     pub fn unwait(&mut self, wait: &WaitFor) {
         if let Some(edges) = self.waits.get_mut(&wait.waiter) {
             self.len -= usize::from(edges.remove(&(wait.holder, wait.key_hash)).is_some());
@@ -67,20 +67,20 @@ impl Detector {
         }
     }
 
-    /// Forgets all: another store detects now, or this one begins to.
+    /// Removes all waits. Called when this store becomes the detector or stops being it.
     pub fn clear(&mut self) {
         *self = Detector::default();
     }
 
-    /// All waits known, in order of waiter and holder.
+    /// Returns all stored waits, ordered by waiter and holder.
     pub fn waits(&self) -> impl Iterator<Item = WaitFor> {
         let of = |(&waiter, edges)| edges_of(waiter, edges);
         self.waits.iter().flat_map(of)
     }
 
-    /// The shortest chain of waits from the holder to the waiter, if there is one.
+    /// Returns the shortest chain of waits from the holder to the waiter, if there is one.
     fn chain(&self, now: MonoTime, wait: &WaitFor) -> Option<Vec<WaitFor>> {
-        // Reached from, by what was reached; breadth first.
+        // Breadth-first search. `from` maps each visited transaction to the edge that reached it.
         let mut from: BTreeMap<Ts, WaitFor> = BTreeMap::new();
         let mut level = BTreeSet::from([wait.holder]);
         while !level.is_empty() && wait.holder != wait.waiter {
@@ -152,7 +152,7 @@ fn wait_for(waiter: Ts, to: &To, edge: &Edge) -> WaitFor {
     }
 }
 
-/// The edges from `wait.holder` to `wait.waiter`, in order.
+/// Returns the edges from `wait.holder` to `wait.waiter`, in order.
 fn way_back(mut from: BTreeMap<Ts, WaitFor>, wait: &WaitFor) -> Vec<WaitFor> {
     let mut chain = Vec::new();
     let mut at = wait.waiter;
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_is_found_and_told_edge_by_edge() {
+    fn a_cycle_is_reported_with_all_its_edges() {
         let mut detector = Detector::default();
         assert_eq!(detector.detect(at(1), &wait(1, 2, "a")), None);
         assert_eq!(detector.detect(at(1), &wait(1, 9, "z")), None);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shortest_circle_is_told() {
+    fn the_shortest_cycle_is_reported() {
         let mut detector = Detector::default();
         for edge in [wait(1, 2, "a"), wait(2, 3, "b"), wait(3, 4, "c"), wait(1, 4, "d")] {
             assert_eq!(detector.detect(at(1), &edge), None);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_that_ended_close_no_circle() {
+    fn ended_waits_close_no_cycle() {
         let mut detector = Detector::default();
         assert_eq!(detector.detect(at(1), &wait(1, 2, "a")), None);
         assert_eq!(detector.detect(at(1), &wait(1, 2, "b")), None);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_are_forgotten_unless_told_again() {
+    fn waits_expire_unless_resent() {
         let mut detector = Detector::default();
         assert_eq!(detector.detect(at(1), &wait(1, 2, "a")), None);
         assert_eq!(detector.detect(at(1), &wait(5, 6, "b")), None);
@@ -239,12 +239,12 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_beside_the_way_is_no_trap() {
+    fn the_search_terminates_on_an_unrelated_cycle() {
         let mut detector = Detector::default();
         for edge in [wait(2, 3, "a"), wait(3, 4, "b")] {
             assert_eq!(detector.detect(at(1), &edge), None);
         }
-        // As it would stand if edges of a circle came before the detector knew of the others.
+        // Insert a cycle directly, as if each edge had arrived before the detector knew the others.
         detector.note(at(1), &wait(4, 2, "c"));
         assert_eq!(detector.detect(at(1), &wait(1, 2, "d")), None);
         assert_eq!(
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_remembered_than_there_is_room_for() {
+    fn the_number_of_edges_is_bounded() {
         let mut detector = Detector::default();
         for waiter in 0..EDGES_MAX as u64 {
             assert_eq!(detector.detect(at(1), &wait(10 + waiter, 1, "a")), None);

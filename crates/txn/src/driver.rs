@@ -1,5 +1,5 @@
-//! [`Driver`]: carries out a scheduler's effects over a memory store, on one thread, at a time that tests set. Writes and timestamps can
-//! be held back, and leadership can change.
+//! [`Driver`]: a single-threaded test harness that executes a scheduler's effects on an in-memory store. Tests control the clock,
+//! can delay writes and timestamps, and can change the leader's term.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use crate::key::Key;
 use crate::mvcc::{self, ReadOptions};
 use crate::scheduler::{Config, Detect, Effects, Event, Scheduler, TaskId, WriteTask};
 
-/// How long clients wait.
+/// The timeout of each command.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Numbers a command submitted.
+/// Identifies a submitted command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Call(u64);
 
@@ -32,9 +32,9 @@ pub struct Driver {
     pub concurrency: Arc<Concurrency>,
     pub kv: Arc<MemKv>,
     pub now: MonoTime,
-    /// Of the region's leader, which is this store.
+    /// The term in which this store leads the region.
     pub term: u64,
-    /// Answered to those who ask; none: they wait in `asked`.
+    /// The response to timestamp requests. If `None`, the requests wait in `asked`.
     pub tso: Option<Ts>,
     pub asked: Vec<TaskId>,
     pub hold_writes: bool,
@@ -88,7 +88,7 @@ impl Driver {
         call
     }
 
-    /// The answer, once.
+    /// Takes the response to `call`, if it has arrived.
     pub fn answer(&mut self, call: Call) -> Option<Result<Output>> {
         self.answers.lock().remove(&call.0)
     }
@@ -179,14 +179,14 @@ impl Driver {
         }
     }
 
-    /// Does the oldest write held back.
+    /// Applies the oldest delayed write.
     pub fn let_write(&mut self) {
         let write = self.held.pop_front().expect("a write is held back");
         let event = self.write(write);
         self.step(event);
     }
 
-    /// Answers the oldest write held back with an error; whether it is done is up to `done`.
+    /// Fails the oldest delayed write with `error`. If `done` is true, the write is applied anyway.
     pub fn fail_write(&mut self, error: kv::Error, done: bool) {
         let write = self.held.pop_front().expect("a write is held back");
         let task = write.task;
@@ -199,7 +199,7 @@ impl Driver {
         });
     }
 
-    /// Does all writes from now on, those held back first.
+    /// Applies all delayed writes and stops delaying new ones.
     pub fn let_all(&mut self) {
         self.hold_writes = false;
         while !self.held.is_empty() {
@@ -207,7 +207,7 @@ impl Driver {
         }
     }
 
-    /// Writes past the scheduler.
+    /// Writes directly to the store, bypassing the scheduler.
     pub fn store(&self, changes: Vec<Modify>) {
         let done = |result: std::result::Result<(), kv::Error>| result.expect("memory takes it");
         self.kv.write(&Driver::ctx(), changes, self.now + DEADLINE, Box::new(done));
@@ -226,7 +226,7 @@ impl Driver {
     }
 }
 
-/// A snapshot of another term.
+/// A snapshot that reports the given term.
 struct View {
     inner: SnapshotRef,
     term: u64,
@@ -258,7 +258,7 @@ pub fn key(user: &str) -> Key {
     Key::from_user(user.as_bytes())
 }
 
-/// Puts `v<start_ts>` to keys, the first of which is the primary.
+/// Builds a prewrite that puts `v<start_ts>` on each key. The first key is the primary.
 pub fn prewrite(start_ts: u64, users: &[&str]) -> Prewrite {
     let mutation = |user: &&str| Mutation {
         key: key(user),
@@ -285,7 +285,7 @@ pub fn prewrite(start_ts: u64, users: &[&str]) -> Prewrite {
     }
 }
 
-/// Prewrites what was locked before.
+/// Builds a prewrite of keys that have pessimistic locks.
 pub fn prewrite_locked(start_ts: u64, for_update_ts: u64, users: &[&str]) -> Command {
     let mut prewrite = prewrite(start_ts, users);
     prewrite.for_update_ts = Ts(for_update_ts);
@@ -304,7 +304,7 @@ pub fn commit(start_ts: u64, commit_ts: u64, users: &[&str]) -> Command {
     })
 }
 
-/// A pessimistic lock at `for_update_ts = start_ts` that waits as long as it may.
+/// Builds a pessimistic lock request with `for_update_ts = start_ts` and the default wait timeout.
 pub fn lock(start_ts: u64, users: &[&str]) -> PessimisticLock {
     let lock_key = |user: &&str| LockKey {
         key: key(user),
@@ -337,7 +337,7 @@ pub fn unlock(start_ts: u64, users: &[&str]) -> Command {
     }
 }
 
-/// Whose lock an error speaks of.
+/// Returns the `start_ts` of the lock that an error reports.
 pub fn holder(result: Option<Result<Output>>) -> Ts {
     match result.expect("answered") {
         Err(Error::Locked(locked)) => locked.lock.start_ts,

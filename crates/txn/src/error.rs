@@ -1,4 +1,4 @@
-//! [`Error`]: why a transaction's request was not done.
+//! [`Error`]: why a transactional request failed.
 
 use base::Ts;
 use bytes::Bytes;
@@ -12,21 +12,21 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// Part of the message of [`Error::Engine`]. The wire has no other way to distinguish it from a bad request.
 pub const ENGINE_FAILED: &str = "storage engine failed";
-/// The same for [`Error::Damaged`].
+/// Part of the message of [`Error::Damaged`], for the same reason.
 pub const DAMAGED: &str = "is damaged";
 
-/// Which check met the newer record.
+/// The check that found a write conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConflictReason {
     /// Prewrite of an optimistic transaction.
     Optimistic,
-    /// Pessimistic lock: take a newer `for_update_ts` and try again.
+    /// A pessimistic lock request. The client should retry with a newer `for_update_ts`.
     PessimisticRetry,
     /// The transaction itself was rolled back.
     SelfRolledBack,
-    /// A read under read-committed with check met a newer version.
+    /// A read with `ReadCommittedCheckTs` found a newer version.
     RcCheckTs,
-    /// A constraint that a pessimistic transaction put off until prewrite.
+    /// A constraint check that a pessimistic transaction deferred until prewrite.
     LazyUniquenessCheck,
     /// Prewrite of a pessimistic transaction, on a key that it never locked.
     NotLockedKeyConflict,
@@ -39,16 +39,16 @@ pub struct WaitFor {
     pub holder: Ts,
     pub key: Bytes,
     pub key_hash: u64,
-    /// The client's own tag, given back.
+    /// The tag from the client's request, returned unchanged.
     pub resource_group_tag: Bytes,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Others' locks are in the way; clients resolve them and come again.
+    /// Another transaction's lock blocks the request. The client resolves it and retries.
     #[error("key is locked by transaction {}", .0.lock.start_ts)]
     Locked(Box<Locked>),
-    /// A newer record than the transaction may bear.
+    /// The key has a record that is too new for the transaction.
     #[error("write conflict of transaction {start_ts} with {conflict_start_ts}, committed at {conflict_commit_ts}")]
     WriteConflict {
         start_ts: Ts,
@@ -68,7 +68,7 @@ pub enum Error {
         key: Key,
         /// Hash of the key over which the cycle was found.
         deadlock_key_hash: u64,
-        /// User key that the first of the chain waits for.
+        /// The user key that the victim holds and another transaction in the chain waits for.
         deadlock_key: Bytes,
         chain: Vec<WaitFor>,
     },
@@ -79,22 +79,22 @@ pub enum Error {
         min_commit_ts: Ts,
         key: Key,
     },
-    /// Neither a lock nor a record tells of the transaction.
+    /// The key has neither a lock nor a record of the transaction.
     #[error("transaction {start_ts} is not found")]
     TxnNotFound { start_ts: Ts, key: Key },
-    /// Commit, without a lock of the transaction.
+    /// A commit found no lock of the transaction.
     #[error("lock of transaction {start_ts} is not found")]
     TxnLockNotFound { start_ts: Ts, commit_ts: Ts, key: Key },
-    /// Prewrite of a pessimistic transaction whose lock is gone.
+    /// The prewrite of a pessimistic transaction found that its lock is lost.
     #[error("pessimistic lock of transaction {start_ts} is not found")]
     PessimisticLockNotFound { start_ts: Ts, key: Key },
-    /// A pessimistic lock for a transaction that was rolled back on the key.
+    /// A pessimistic lock request arrived after the transaction was rolled back on the key.
     #[error("pessimistic lock of transaction {start_ts} was rolled back")]
     PessimisticLockRolledBack { start_ts: Ts, key: Key },
-    /// Prewrite, on a key that holds a lock of the same transaction of another kind than it can be.
+    /// The transaction already holds a lock on the key, of a kind that the request cannot replace.
     #[error("lock of transaction {start_ts} is not of the expected kind")]
     LockKindMismatch { start_ts: Ts, key: Key },
-    /// Rollback of what is committed.
+    /// The request contradicts the transaction's commit, as a rollback does.
     #[error("transaction {start_ts} is committed at {commit_ts}")]
     Committed { start_ts: Ts, commit_ts: Ts, key: Key },
     #[error("assertion failed on a key of transaction {start_ts}")]
@@ -105,23 +105,23 @@ pub enum Error {
         existing_start_ts: Ts,
         existing_commit_ts: Ts,
     },
-    /// The key asked about is not the primary of the transaction's lock on it.
+    /// The transaction's lock on the checked key names another key as its primary.
     #[error("key is not the primary of transaction {}", .0.lock.start_ts)]
     PrimaryMismatch(Box<Locked>),
-    /// A timestamp that no TSO gave: to note it would push every later commit of this store beyond all readers.
+    /// The TSO has not issued this timestamp. Accepting it would push the store's later commits above all readers.
     #[error("timestamp {ts} is in the future (the limit is {limit}): use a timestamp issued by PD")]
     TsTooLarge { ts: Ts, limit: Ts },
-    /// What the transaction or snapshot would have to see may be gone.
+    /// GC may have removed versions that the transaction or snapshot needs.
     // Released clients match "begin anew" to classify this error as retryable in a new transaction.
     #[error("timestamp {ts} is older than the GC safe point {safe_point}: begin anew with a newer timestamp")]
     TsCollected { ts: Ts, safe_point: Ts },
     /// The request contradicts itself.
     #[error("bad request: {reason}")]
     Invalid { reason: &'static str },
-    /// A stored key, lock or record is not what this version writes.
+    /// A stored key, lock or record is corrupt or has an unknown format.
     #[error("stored {what} {DAMAGED}")]
     Damaged { what: &'static str },
-    /// The region did not serve. `proposed`: a write was under way, its outcome may be unknown.
+    /// The region could not serve the request. If `proposed` is true, a write was in flight and its outcome may be unknown.
     #[error("region is unavailable")]
     Region { proposed: bool, source: kv::Error },
     #[error("{ENGINE_FAILED}")]

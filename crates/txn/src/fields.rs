@@ -1,12 +1,12 @@
-//! Bytes of stored locks and records: a head that every one has, then optional fields, each behind its tag, tags ascending. Drawn in
-//! `docs/reference/formats.md`.
+//! The encoding of stored locks and records: a mandatory header, then optional tagged fields in ascending order of their tags.
+//! `docs/reference/formats.md` shows the layout.
 
 use base::Ts;
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::error::{Error, Result};
 
-/// Appends seven bits a byte, low ones first; bit 7: more follow.
+/// Appends a varint: seven bits per byte, least significant first. Bit 7 is set if more bytes follow.
 pub fn put_number(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -19,22 +19,22 @@ pub fn put_ts(out: &mut Vec<u8>, ts: Ts) {
     out.put_u64(ts.0);
 }
 
-/// Appends bytes behind their length.
+/// Appends length-prefixed bytes.
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_number(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// Takes stored bytes apart, front to back, sharing them. Whatever is missing or too much is damage.
+/// Decodes stored bytes without copying them. Missing or extra bytes are reported as corruption.
 pub struct Fields {
     rest: Bytes,
     what: &'static str,
-    /// Zero before the first.
+    /// Zero before the first tag.
     last_tag: u8,
 }
 
 impl Fields {
-    /// `what` names the whole in errors.
+    /// `what` names the decoded item in errors.
     pub fn new(bytes: &Bytes, what: &'static str) -> Fields {
         Fields {
             rest: bytes.clone(),
@@ -51,7 +51,7 @@ impl Fields {
         self.rest.try_get_u8().map_err(|_| self.damaged())
     }
 
-    /// The tag of the next field, above all before it; `None` at the end.
+    /// Returns the next tag, which must exceed the previous one, or `None` at the end.
     pub fn tag(&mut self) -> Result<Option<u8>> {
         let Ok(tag) = self.rest.try_get_u8() else { return Ok(None) };
         if tag <= self.last_tag {
@@ -71,7 +71,7 @@ impl Fields {
             let byte = self.byte()?;
             let bits = u64::from(byte & 0x7f);
             if bits << shift >> shift != bits || (byte == 0 && shift > 0) {
-                break; // too great, or not the shortest form
+                break; // Overflow, or not the shortest encoding.
             }
             number |= bits << shift;
             if byte & 0x80 == 0 {
@@ -89,10 +89,10 @@ impl Fields {
         Ok(self.rest.split_to(len as usize))
     }
 
-    /// As many items as a number says that stands before them.
+    /// Decodes a count and then that many items.
     pub fn list<T>(&mut self, item: fn(&mut Fields) -> Result<T>) -> Result<Vec<T>> {
         let len = self.number()?;
-        // Every item takes a byte at least, so a damaged length allocates nothing great.
+        // Every item takes at least one byte, so this check keeps a corrupt count from causing a large allocation.
         if len > self.rest.len() as u64 {
             return Err(self.damaged());
         }
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_have_one_form() {
+    fn varints_have_exactly_one_encoding() {
         for number in [0, 1, 127, 128, 300, 1 << 32, u64::MAX - 1, u64::MAX] {
             let mut bytes = Vec::new();
             put_number(&mut bytes, number);

@@ -1,11 +1,40 @@
-//! Garbage collection, in two ways (`docs/design/rfcs/0008-garbage-by-compaction-and-by-search.md`). Each store's compactions drop overwritten
-//! records as they come by ([`filter`]). What they cannot or do not get to, [`Worker`] searches for in the regions that are led here, one
-//! slice after the other, with a rest after each, and deletes by ordinary writes.
+//! Garbage collection of old versions (`docs/design/rfcs/0008-garbage-by-compaction-and-by-search.md`).
 //!
-//! A round begins when the safe point has moved, and goes over the regions that its shell lists then, but for those that were clean and that
-//! nobody wrote to since: to look at them would read the whole store, and wake regions at rest. It submits [`Command::Collect`] to
-//! the scheduler like a client would; a slice is bounded in keys, records and bytes, and never more than one is under way. A region
-//! that moves or splits meanwhile is left to the next round, here or wherever it is led then.
+//! # Problem
+//!
+//! Every write adds a record, so old records must be removed. That must not change the result of any permitted read on any
+//! replica, although replicas compact at different times.
+//!
+//! # Rule
+//!
+//! Reads and writes below the safe point are rejected. At or below the safe point, a key keeps only its newest put or delete, and
+//! a delete is removed after everything that it hides. Two mechanisms remove the other records:
+//!
+//! - Each store's compactions drop them locally ([`filter`]), except for the newest delete and for puts with a long value.
+//! - The [`Worker`] searches the regions that this store leads, and deletes the remaining garbage with replicated writes.
+//!
+//! # Why it is safe
+//!
+//! A read at or above the safe point stops at the newest version at or below its timestamp, so it never reaches an older one. All
+//! locks below the safe point are resolved before it advances, so no resolver needs the dropped records. Dropping a delete could
+//! expose an older put on a replica that has not compacted it. So only the worker drops that delete, in the same write that
+//! removes all older records on every replica.
+//!
+//! # Example
+//!
+//! ```text
+//! safe point 30
+//! a:  put 40, put 25, lock 22, put 10   keeps 40 and 25; a compaction can drop 22 and 10
+//! b:  delete 20, put 10                 a compaction can drop 10; only the worker drops 20
+//! ```
+//!
+//! # The worker
+//!
+//! A round starts when the safe point advances, and covers the regions that the store leads at that time. It skips regions that
+//! were clean and have not been written since, because scanning them would read the whole store and wake hibernated regions.
+//!
+//! The worker submits [`Command::Collect`] to the scheduler like a client, one slice at a time, and pauses after each. A slice is
+//! bounded in keys, records and bytes. A region that moves or splits during a round is left to its leader's next round.
 
 mod safe_point;
 mod sieve;
@@ -24,58 +53,58 @@ use crate::command::{Command, Output};
 use crate::error::{Error, Result};
 use crate::metrics;
 
-/// Rest after a slice, in times that it took: at most a third of the time goes into collecting.
+/// The pause after a slice, as a multiple of the slice's duration. GC therefore runs for at most a third of the time.
 const REST: u32 = 2;
-/// Pause after a failure that may pass.
+/// The pause after a transient failure.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Failures of one slice after which its region is left to the next round.
+/// The maximum number of retries of one slice. After that, its region is left to the next round.
 const FAILURES_MAX: u32 = 5;
 
-/// A region that is led here.
+/// A region that this store leads.
 #[derive(Clone, Debug)]
 pub struct Led {
     pub ctx: kv::Context,
-    /// Index of its log up to which it is applied, or was a moment ago.
+    /// The region's applied index, which may be slightly stale.
     pub applied: u64,
 }
 
-/// What reaches the worker.
+/// An input to the worker.
 pub enum Event {
-    /// The safe point is known to be here, and these regions are led here. Ignored unless [`Worker::wants`] said so.
+    /// The current safe point and the regions that this store leads. Ignored unless [`Worker::wants`] returns true.
     SafePoint { safe_point: SafePoints, regions: Vec<Led> },
-    /// Answers [`Effects::submit`].
+    /// The response to [`Effects::submit`].
     Answer(Result<Output>),
-    /// Time passed; due at [`Effects::wake_at`].
+    /// The timer event, due at [`Effects::wake_at`].
     Tick,
 }
 
-/// What the shell must do.
+/// The work that the caller must do after a step.
 #[must_use]
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// Submit to the scheduler.
+    /// A command to submit to the scheduler.
     pub submit: Option<(kv::Context, Command)>,
     /// When the next [`Event::Tick`] is due.
     pub wake_at: Option<MonoTime>,
 }
 
-/// What was done so far.
+/// The worker's cumulative statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Records deleted.
     pub deleted: u64,
     pub regions_done: u64,
-    /// Regions that moved, changed or failed in the middle.
+    /// Regions that were abandoned because they moved, changed or failed.
     pub regions_left: u64,
 }
 
-/// What is known of a region that was gone over.
+/// The state of a region after a complete scan.
 struct Clean {
-    /// Of the region's range.
+    /// The version in the region's epoch.
     version: u64,
-    /// As it was before.
+    /// The applied index before the scan.
     applied: u64,
-    /// With a safe point below it there is nothing to collect until somebody writes.
+    /// The region has nothing to collect until the safe point reaches this timestamp or the region is written to.
     due: Ts,
 }
 
@@ -88,16 +117,16 @@ impl Clean {
 struct Round {
     safe_point: SafePoints,
     regions: VecDeque<Led>,
-    /// Where the slice under way, or the next one, begins in the first region.
+    /// Where the current or next slice begins in the first region.
     from: Bytes,
     failures: u32,
-    /// Of [`Clean`], for the first region as far as it was gone over.
+    /// The `due` of [`Clean`] for the scanned part of the first region.
     due: Ts,
 }
 
 enum State {
     Idle,
-    /// A slice is under way.
+    /// A slice is in flight.
     Busy {
         round: Round,
         since: MonoTime,
@@ -108,7 +137,7 @@ enum State {
     },
 }
 
-/// See the module. One per store.
+/// The state machine that runs a store's GC rounds.
 pub struct Worker {
     state: State,
     done: SafePoints,
@@ -128,7 +157,7 @@ impl Default for Worker {
 }
 
 impl Worker {
-    /// Whether a round for this safe point would begin.
+    /// Returns true if this safe point would start a round.
     pub fn wants(&self, safe_point: &SafePoints) -> bool {
         matches!(self.state, State::Idle) && safe_point.exceeds(&self.done)
     }
@@ -137,7 +166,7 @@ impl Worker {
         self.counts
     }
 
-    /// The safe point up to which the last round that ended has collected all keys.
+    /// Returns the safe point up to which the last finished round has collected all keys.
     pub fn done(&self) -> Ts {
         self.done.lowest()
     }
@@ -167,7 +196,7 @@ impl Worker {
         Effects { submit, wake_at }
     }
 
-    /// Also forgets regions that are led here no longer.
+    /// Returns the regions that need a scan. Also forgets the regions that this store no longer leads.
     fn leave_out_clean(&mut self, safe_point: Ts, regions: Vec<Led>) -> VecDeque<Led> {
         let mut known = std::mem::take(&mut self.clean);
         let mut left = VecDeque::new();
@@ -236,7 +265,7 @@ impl Worker {
     }
 }
 
-/// Leaves the first region. Returns what is known of it if it was gone over to its end.
+/// Removes the first region from the round. The returned state is valid only if the region was scanned to its end.
 fn next_region(round: &mut Round) -> Option<(RegionId, Clean)> {
     round.from = Bytes::new();
     round.failures = 0;
@@ -251,7 +280,7 @@ fn next_region(round: &mut Round) -> Option<(RegionId, Clean)> {
     })
 }
 
-/// Whether trying again may help, other than with another region or elsewhere.
+/// Returns true if a retry with the same region on this store may succeed.
 fn may_pass(error: &Error) -> bool {
     let Error::Region { source, .. } = error else {
         return matches!(error, Error::Engine(_));

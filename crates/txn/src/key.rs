@@ -1,4 +1,4 @@
-//! [`Key`]: a user's key as regions and column families see it.
+//! [`Key`]: a user key in the encoding that regions and column families use.
 
 use std::fmt;
 
@@ -7,23 +7,23 @@ use bytes::Bytes;
 
 use crate::error::{Error, Result};
 
-/// A user's key in memcomparable form, without timestamp: what region borders and the family lock are keyed by. The families write and
-/// default append a timestamp, newest first ([`Key::at`]).
+/// A user key in memcomparable form, without a timestamp. Region boundaries and the lock column family use this form. The write
+/// and default column families append a timestamp that sorts newest first ([`Key::at`]).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(Bytes);
 
 impl Key {
-    /// Encodes a key as clients send it.
+    /// Encodes a user key.
     pub fn from_user(key: &[u8]) -> Key {
         Key(codec::encode_bytes(key).into())
     }
 
-    /// Takes bytes that are encoded already.
+    /// Wraps bytes that are already encoded.
     pub fn from_encoded(key: Bytes) -> Key {
         Key(key)
     }
 
-    /// The key as clients know it.
+    /// Decodes the user key.
     pub fn user(&self) -> Result<Bytes> {
         match codec::decode_bytes(&self.0) {
             Ok((key, taken)) if taken == self.0.len() => Ok(key.into()),
@@ -35,7 +35,7 @@ impl Key {
         &self.0
     }
 
-    /// The key of its version at `ts`.
+    /// Returns the key of the version at `ts`.
     pub fn at(&self, ts: Ts) -> Bytes {
         let mut versioned = Vec::with_capacity(self.0.len() + 8);
         versioned.extend_from_slice(&self.0);
@@ -43,7 +43,7 @@ impl Key {
         versioned.into()
     }
 
-    /// Behind every version of the key, and before every other key.
+    /// Returns a bound that sorts after all versions of this key and before the next key.
     pub fn versions_end(&self) -> Bytes {
         let mut end = Vec::with_capacity(self.0.len() + 9);
         end.extend_from_slice(&self.0);
@@ -52,12 +52,12 @@ impl Key {
         end.into()
     }
 
-    /// Whether this is the user key `user`.
+    /// Returns true if this is the encoding of `user`.
     pub fn is_of(&self, user: &[u8]) -> bool {
         self.0.len() == codec::encoded_len(user.len()) && *self.0 == *codec::encode_bytes(user)
     }
 
-    /// Takes a versioned key apart; shares the bytes.
+    /// Splits a versioned key into key and timestamp, without copying.
     pub fn split(versioned: &Bytes) -> Result<(Key, Ts)> {
         let (key, ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Damaged {
             what: "version of a key",
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_of_a_key_sort_newest_first_and_come_apart() {
+    fn versioned_keys_sort_newest_first_and_round_trip() {
         let key = Key::from_user(b"account");
         let (new, old) = (key.at(Ts(9)), key.at(Ts(8)));
         assert!(new < old && key.encoded() < &new, "{new:?} {old:?}");
@@ -90,7 +90,7 @@ mod tests {
         assert!(key.is_of(b"account") && !key.is_of(b"accounT") && !key.is_of(b"account\0"));
     }
 
-    /// What stands in `docs/reference/formats.md`.
+    /// Checks the encodings in `docs/reference/formats.md`.
     #[test]
     fn golden_bytes() {
         let (key, whole) = (Key::from_user(b"account"), Key::from_user(b"accounts"));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_keys_are_errors() {
+    fn corrupt_keys_are_errors() {
         assert!(Key::split(&Bytes::from_static(b"short")).is_err());
         assert!(Key::from_encoded(Bytes::from_static(b"not encoded")).user().is_err());
         let tail = [codec::encode_bytes(b"k"), b"tail".to_vec()].concat();

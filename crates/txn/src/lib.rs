@@ -25,17 +25,18 @@
 //! a reader at 15 gets b                  12 -> 6, ...                  12 -> 4, ...    it finds a's record and commits b
 //! ```
 //!
-//! Had the client crashed before the commit, the reader would wait for the primary's TTL and then roll it back. That leaves a rollback
-//! record, which rejects a late prewrite or commit.
+//! Had the client crashed before the commit, the reader would wait for the primary's TTL and then roll it back. That leaves a
+//! rollback record, which rejects a late prewrite or commit.
 //!
 //! With *async commit*, a transaction is committed as soon as all its keys are prewritten. With *1PC*, the prewrite writes commit
-//! records directly. In both, the store computes the `commit_ts`, above every timestamp that it has served a read at ([`concurrency`]).
+//! records directly. In both, the store computes the `commit_ts`, above every timestamp that it has served a read at
+//! ([`concurrency`]).
 //!
 //! # The code
 //!
 //! The [`Scheduler`](scheduler::Scheduler) latches the keys of a [`Command`], takes a snapshot from [`engine::kv::Kv`], runs the
-//! command's [`action`], a pure function of that snapshot, and writes the result. Reads bypass the scheduler and use [`mvcc`]. The crate
-//! has no replication, sockets or clocks.
+//! command's [`action`], a pure function of that snapshot, and writes the result. Reads bypass the scheduler and use [`mvcc`].
+//! The crate has no replication, sockets or clocks.
 //!
 //! # Invariants
 //!
@@ -72,5 +73,5 @@ pub use key::Key;
 pub use lock::{Lock, LockKind};
 pub use write::{Write, WriteKind};
 
-/// Values up to this length stand in the lock and the commit record themselves; longer ones in the family default.
+/// Values up to this length are inlined in the lock and the commit record. Longer ones go to the default column family.
 pub const SHORT_VALUE_MAX: usize = 255;

@@ -1,4 +1,4 @@
-//! [`Lock`]: what a running transaction leaves on a key. Stored in the family lock under the key itself.
+//! [`Lock`]: a running transaction's lock on a key. It is stored in the lock column family, without a timestamp in its key.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use crate::error::Result;
 use crate::fields::{self, Fields};
 use crate::key::Key;
 
-/// What the transaction means to do with the key.
+/// What the transaction will do with the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockKind {
     Put,
     Delete,
-    /// Nothing but keep others from writing; committed, it leaves a record without data.
+    /// Only excludes other writers. Its commit leaves a record without data.
     Lock,
-    /// Held before the transaction knows what it will do; hides nothing from readers.
+    /// Taken before the transaction knows what it will write. It does not block readers.
     Pessimistic,
 }
 
-/// A lock. Owned by the transaction `start_ts`, whose fate its primary key tells.
+/// A lock of the transaction `start_ts`. The primary key decides the transaction's outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lock {
     pub kind: LockKind,
@@ -33,16 +33,16 @@ pub struct Lock {
     pub short_value: Option<Bytes>,
     /// Zero in optimistic transactions.
     pub for_update_ts: Ts,
-    /// Keys of the transaction, as far as the client told; decides how others resolve it.
+    /// The number of keys in the transaction, as reported by the client. Other clients choose how to resolve the lock by it.
     pub txn_size: u64,
-    /// Below this the transaction does not commit. Zero: not set.
+    /// The transaction cannot commit below this timestamp. Zero if not set.
     pub min_commit_ts: Ts,
     pub use_async_commit: bool,
-    /// User keys of the other locks; on the primary of an async commit only.
+    /// The user keys of the other locks. Only the primary lock of an async commit has them.
     pub secondaries: Vec<Bytes>,
-    /// A pessimistic lock that was granted although `for_update_ts` had been overtaken.
+    /// Whether this pessimistic lock was granted despite a record above the requested `for_update_ts`.
     pub locked_with_conflict: bool,
-    /// Of a pipelined transaction, the flush that last wrote the key, from 1. Else zero.
+    /// In a pipelined transaction, the number of the flush that last wrote the key, starting at 1. Otherwise zero.
     pub generation: u64,
     /// Other transactions may hold the key too. Such a lock has no data.
     pub is_shared: bool,
@@ -51,7 +51,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// A lock with nothing but what every lock has.
+    /// Creates a lock without optional fields.
     pub fn new(kind: LockKind, primary: Bytes, start_ts: Ts, ttl_ms: u64) -> Lock {
         Lock {
             kind,
@@ -95,13 +95,14 @@ impl Lock {
         self.kind == LockKind::Pessimistic
     }
 
-    /// Whether others may roll the transaction back at `current_ts`; at the greatest timestamp in any case.
+    /// Returns true if the TTL has passed at `current_ts`, so that others may roll the transaction back. At the maximum
+    /// timestamp, every lock has expired.
     pub fn is_expired(&self, current_ts: Ts) -> bool {
         let until = self.start_ts.physical_ms().saturating_add(self.ttl_ms);
         current_ts == Ts::MAX || until < current_ts.physical_ms()
     }
 
-    /// The stored form.
+    /// Encodes the lock for storage.
     pub fn encode(&self) -> Bytes {
         let short = self.short_value.as_ref().map_or(0, Bytes::len);
         let mut out = Vec::with_capacity(64 + self.primary.len() + short);
@@ -147,7 +148,7 @@ impl Lock {
         out.into()
     }
 
-    /// Reads the stored form; shares its bytes.
+    /// Decodes a stored lock without copying its bytes.
     pub fn decode(bytes: &Bytes) -> Result<Lock> {
         Lock::decode_with(bytes, |fields| {
             Lock::decode_with(&fields.bytes()?, |nested| Err(nested.damaged()))
@@ -205,17 +206,17 @@ impl LockKind {
     }
 }
 
-/// A key and the lock found on it: what clients are told to resolve.
+/// A key and the lock found on it, as reported to a client that must resolve it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Locked {
     pub key: Key,
     pub lock: Lock,
-    /// How long ago its transaction took it, if that was while the one who is told waited: so young a lock is hardly a dead client's.
+    /// How long ago the lock was taken, if that happened while the request waited. So recent a lock is unlikely to be abandoned.
     pub age: Option<Duration>,
 }
 
 impl Locked {
-    /// Of unknown age.
+    /// Creates a report of a lock whose age is unknown.
     pub fn new(key: Key, lock: Lock) -> Locked {
         Locked { key, lock, age: None }
     }
@@ -251,7 +252,7 @@ mod tests {
         }
     }
 
-    /// What stands in `docs/reference/formats.md`. A change here must still read what older versions wrote.
+    /// Checks the encodings in `docs/reference/formats.md`. After any change, data from older versions must remain readable.
     #[test]
     fn golden_bytes() {
         let locks = [
@@ -280,12 +281,12 @@ mod tests {
     }
 
     #[test]
-    fn damaged_locks_are_errors_never_panics() {
+    fn corrupt_locks_are_errors_and_do_not_panic() {
         let bytes = full().encode();
         let whole: Vec<usize> = (0..bytes.len())
             .filter(|len| Lock::decode(&bytes.slice(..*len)).is_ok())
             .collect();
-        // A field may miss as a whole; nothing else may.
+        // A truncated lock is valid only if it ends between optional fields.
         assert_eq!(whole, [14, 20, 29, 38, 41, 44], "of {}", bytes.len());
         let foreign: [&[u8]; 4] = [b"", b"X", b"P\0\0\0\0\0\0\0\x05\0\0vz", b"P\0\0\0\0\0\0\0\x05\0\0ww"];
         for bytes in foreign {

@@ -51,7 +51,7 @@ pub(crate) static DEADLOCKS: LazyLock<IntCounter> =
 pub(crate) static COLLECTED: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_txn_gc_records_total", "Records deleted by GC"));
 
-/// The metrics of a kind of answer.
+/// The metrics for one combination of labels.
 struct Answered {
     labels: (&'static str, &'static str, Option<&'static str>),
     commands: IntCounter,
@@ -59,7 +59,7 @@ struct Answered {
     prewrites: Option<IntCounter>,
 }
 
-/// Counts answers. Keeps the metrics of the kinds that were given, which are few: to find them by their labels takes longer than to count.
+/// Counts responses. It caches the metrics for the few label combinations in use, because a lookup costs more than an increment.
 #[derive(Default)]
 pub(crate) struct Answers(Vec<Answered>);
 
@@ -82,7 +82,7 @@ impl Answers {
     }
 }
 
-/// Of a prewrite that was done.
+/// Returns the commit protocol of a successful prewrite.
 fn way(result: &Result<Output>) -> Option<&'static str> {
     match result {
         Ok(Output::Prewritten(done)) if !done.locked.is_empty() => None,

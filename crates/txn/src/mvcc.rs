@@ -1,8 +1,10 @@
-//! Reads over versions: what a key was at a timestamp, and whose lock hides it.
+//! Multi-version reads: the value of a key at a timestamp, or the lock that blocks the read.
 //!
-//! Family lock holds at most one lock a key, family write its commit records newest first, family default the values too long for a
-//! record. A reader of a timestamp sees of each key the newest put or delete committed at or before it, unless a lock says that another
-//! commit at or before it may be under way: [`ReadOptions::check_lock`] is the one place of that rule.
+//! The lock column family holds at most one lock per key. The write column family holds commit records, newest first. The default
+//! column family holds the values that are too long for a record.
+//!
+//! A read sees the newest put or delete that was committed at or before its timestamp. A lock blocks the read if its transaction
+//! may also commit at or before that timestamp. [`ReadOptions::check_lock`] is the only implementation of that rule.
 
 mod batch;
 mod changes;
@@ -30,32 +32,32 @@ use crate::lock::{Lock, LockKind, Locked};
 use crate::planted;
 use crate::write::Write;
 
-/// What a read must not see, and what it must not miss.
+/// The isolation level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// Everything committed at or before the timestamp, nothing else. Waits for locks that may become such.
+    /// Reads exactly the commits at or before the timestamp. A lock that may become such a commit blocks the read.
     #[default]
     Snapshot,
-    /// The newest committed version at the timestamp, whatever is under way.
+    /// Reads the newest committed version at the timestamp and ignores locks.
     ReadCommitted,
-    /// As read-committed, but a conflict if anything newer than the timestamp is there or under way.
+    /// Like read committed, but fails with a conflict if there is a newer version or a pending write.
     ReadCommittedCheckTs,
 }
 
-/// How to read.
+/// The timestamp and isolation level of a read, and what it knows about locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// The greatest timestamp wants the latest version.
+    /// The maximum timestamp reads the latest version.
     pub ts: Ts,
     pub isolation: Isolation,
-    /// Transactions that cannot commit at or before `ts`: their locks do not hide anything.
+    /// Transactions that cannot commit at or before `ts`. The read ignores their locks.
     pub bypass_locks: BTreeSet<Ts>,
-    /// Transactions that are committed at or before `ts`: what their locks hold is read as if their commit records were there.
+    /// Transactions that have committed at or before `ts`. The read treats their locks as commit records.
     pub access_locks: BTreeSet<Ts>,
 }
 
 impl ReadOptions {
-    /// A plain snapshot read.
+    /// Returns the options for a plain snapshot read.
     pub fn snapshot(ts: Ts) -> ReadOptions {
         ReadOptions {
             ts,
@@ -70,8 +72,8 @@ impl ReadOptions {
         }
     }
 
-    /// Whether `lock` on `key` keeps this read from answering: `Error::Locked`, or a write conflict under the check of read-committed.
-    /// `access_locks` do not count here; who looks at a lock's value asks `accesses` first.
+    /// Fails if `lock` on `key` blocks this read: with `Error::Locked`, or with a write conflict under `ReadCommittedCheckTs`. It
+    /// ignores `access_locks`, so a caller that can read a lock's value must also check `accesses`.
     pub fn check_lock(&self, key: &Key, lock: &Lock) -> Result<()> {
         let no_data = matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic);
         if no_data || self.bypass_locks.contains(&lock.start_ts) || planted::on(planted::Bug::NoLockCheck) {
@@ -91,23 +93,23 @@ impl ReadOptions {
         }
     }
 
-    /// Whether the transaction of a lock with data may commit at or before `ts`, or have done so.
+    /// Returns true if the transaction of a put or delete lock may commit, or may have committed, at or before `ts`.
     fn hides(&self, key: &Key, lock: &Lock) -> bool {
         if lock.start_ts > self.ts || lock.min_commit_ts > self.ts {
             return false;
         }
-        // Who wants the latest version may as well have come before an ordinary commit, which its primary's record makes. An async commit
-        // may be done already, and its client told.
+        // A 2PC transaction has not committed while its primary is locked, so a read of the latest version can be ordered before
+        // it. An async commit may already have committed and been acknowledged to its client.
         let before_commit = self.ts == Ts::MAX && !lock.use_async_commit && key.is_of(&lock.primary);
         !before_commit
     }
 
-    /// Whether locks count at all.
+    /// Returns true if the read must check locks.
     fn looks_at_locks(&self) -> bool {
         self.isolation != Isolation::ReadCommitted
     }
 
-    /// The newest version that must be looked at.
+    /// Returns the greatest commit timestamp that the read must examine.
     fn newest_looked_at(&self) -> Ts {
         match self.isolation {
             Isolation::ReadCommittedCheckTs => Ts::MAX,
@@ -115,7 +117,7 @@ impl ReadOptions {
         }
     }
 
-    /// A conflict when the check of read-committed meets a version that is too new.
+    /// Fails with a write conflict if a version is newer than `ts`, as `ReadCommittedCheckTs` requires.
     fn check_version(&self, key: &Key, commit_ts: Ts, write: &Write) -> Result<()> {
         if commit_ts <= self.ts || !write.is_version() {
             return Ok(());
@@ -136,10 +138,10 @@ impl ReadOptions {
     }
 }
 
-/// A value with the time of its commit.
+/// A value and its commit timestamp.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     pub value: Bytes,
-    /// Zero for a value read out of a lock of `access_locks`: its commit record is not written yet.
+    /// Zero for a value that was read from a lock in `access_locks`, which has no commit record yet.
     pub commit_ts: Ts,
 }

@@ -1,23 +1,23 @@
-//! Bugs that can be planted here ([`base::planted`]).
+//! The bugs that tests can inject into this crate ([`base::planted`]).
 
 base::planted_bugs! {
-    /// A fault that transactions could have.
+    /// An injectable bug in the transaction layer.
     pub enum Bug {
         /// A prewrite does not look for records newer than its transaction.
         NoWriteConflictCheck = "no-write-conflict-check",
-        /// Reads and prewrites go past others' locks.
+        /// Reads and prewrites ignore other transactions' locks.
         NoLockCheck = "no-lock-check",
         /// A rollback leaves no record.
         LostRollbackRecord = "lost-rollback-record",
         /// A commit goes below the `min_commit_ts` of its lock.
         MinCommitTsIgnored = "min-commit-ts-ignored",
-        /// A new leader answers async commits without asking up to which timestamp others read.
+        /// A new leader serves async commits without first raising `max_ts` to a fresh timestamp.
         MaxTsForgotten = "max-ts-forgotten",
-        /// A leader promises that a time is over although locks are there.
+        /// A leader advances the resolved timestamp past existing locks.
         SafeTsPastLocks = "safe-ts-past-locks",
-        /// Of the versions at or below a safe point not even the newest is kept.
+        /// GC drops even the newest version at or below the safe point.
         NewestVersionCollected = "newest-version-collected",
-        /// A delete is collected with what it hides at the leader, though other copies may hold more.
+        /// GC drops a delete with only the older records that the leader has, although other replicas may have more.
         DeleteCollectedAlone = "delete-collected-alone",
         /// A prewrite that needs no conflict check does not look for its own transaction's records either.
         LatePrewriteLocksAgain = "late-prewrite-locks-again",

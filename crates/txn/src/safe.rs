@@ -1,4 +1,31 @@
-//! Times that are over: what the leader of a region may promise of its past, so that any copy can serve reads of it.
+//! The resolved timestamp of a region, up to which any replica can serve reads without contacting the leader.
+//!
+//! # Problem
+//!
+//! A replica can serve a read at `ts` only if it has applied every commit at or below `ts`. But a transaction chooses its commit
+//! timestamp before it writes its commit records, so such a record can still arrive later.
+//!
+//! # Rule
+//!
+//! The leader takes a timestamp `now` from the TSO, raises `max_ts` to it, waits for in-memory locks that would block a read at
+//! `now`, and takes a snapshot. The resolved timestamp is `now`, lowered until it is below the earliest possible commit of every
+//! prewritten lock in the snapshot. It is valid for one version of the region's range, on a replica that has applied the log as
+//! far as the snapshot.
+//!
+//! # Why it is safe
+//!
+//! A write that is committed in the snapshot is in that part of the log. A write that is locked in the snapshot commits above the
+//! resolved timestamp, by the rule. Every other write is prewritten later. With 2PC it then takes a TSO timestamp above `now`,
+//! and with async commit or 1PC it commits above `max_ts`. Pessimistic locks do not count, because they must still be prewritten.
+//!
+//! # Example
+//!
+//! ```text
+//! now = 100; locks of the transactions 10 and 20   resolved timestamp 9
+//! transaction 10 commits                           19
+//! a heartbeat raises 20's min_commit_ts to 50      49
+//! transaction 20 commits at 110                    100
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -35,22 +62,25 @@ impl CommitFloors {
     }
 }
 
-/// Nothing commits in the region at or below `safe_ts` any more, and its log up to `index` holds all that did.
+/// A resolved timestamp. No more commits occur in the region at or below `safe_ts`, and the log up to `index` holds all earlier
+/// ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SafeTime {
-    /// Of the region's range: of another one this says nothing.
+    /// The version of the region's range. The timestamp is valid only for this version.
     pub version: u64,
     pub safe_ts: Ts,
     pub index: u64,
 }
 
 impl SafeTime {
-    /// Of the region of `view`. The TSO gave `now`; then this store, which led the region at the time of `view`, noted a read at `now` and
-    /// waited for locks in memory that would hide something from it; then `view` was taken.
+    /// Computes the resolved timestamp of the region of `view`. The caller must have done the following, in this order:
     ///
-    /// Whoever asks for a commit timestamp from then on gets a later one, and async commits go above what was read at. Left are
-    /// transactions whose locks are there. Each may commit at the `min_commit_ts` of its lock, unless its primary lock or
-    /// `floors` shows a later one.
+    /// 1. Taken `now` from the TSO.
+    /// 2. Raised `max_ts` to `now`, and waited for the in-memory locks that would block a read at `now`.
+    /// 3. Taken `view` as the region's leader.
+    ///
+    /// Only transactions with locks in `view` can then commit at or below `now`. Each may commit at the `min_commit_ts` of its
+    /// lock, unless its primary lock or `floors` shows a later one.
     pub fn of(view: &dyn RegionSnapshot, now: Ts, floors: &CommitFloors) -> Result<SafeTime> {
         // By `start_ts`: the lowest commit timestamp that one of the locks allows, and the one that the primary lock allows.
         let mut txns: BTreeMap<Ts, (Ts, Ts)> = BTreeMap::new();
@@ -77,7 +107,7 @@ impl SafeTime {
         })
     }
 
-    /// Whether a read at `ts` of the region in this version is of a time that is over.
+    /// Returns true if a read at `ts` of this version of the region is at or below the resolved timestamp.
     pub fn covers(&self, version: u64, ts: Ts) -> bool {
         self.version == version && ts <= self.safe_ts
     }
@@ -90,7 +120,7 @@ mod tests {
     use crate::{Command, scheduler::Config};
 
     #[test]
-    fn locks_with_data_hold_it_back() {
+    fn prewritten_locks_hold_back_the_resolved_ts() {
         let mut driver = Driver::new(Config::default());
         let safe_ts = |driver: &Driver| {
             SafeTime::of(&*driver.view(), Ts(100), &CommitFloors::default())
@@ -110,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_and_broadcasts_advance_it_past_a_long_transaction() {
+    fn heartbeats_and_broadcasts_advance_the_resolved_ts_past_a_long_transaction() {
         let (mut driver, floors) = (Driver::new(Config::default()), CommitFloors::default());
         let safe_ts = |driver: &Driver| SafeTime::of(&*driver.view(), Ts(100), &floors).expect("memory").safe_ts;
         driver.must(Command::Prewrite(prewrite(10, &["b", "a", "c"])));
@@ -135,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_of_one_version_of_the_range() {
+    fn the_resolved_ts_is_valid_for_one_range_version() {
         let of = SafeTime {
             version: 3,
             safe_ts: Ts(50),

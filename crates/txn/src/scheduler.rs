@@ -1,14 +1,20 @@
-//! [`Scheduler`]: runs commands, one at a time per key. A pure state machine: a shell takes snapshots, runs jobs, writes, asks the TSO and
-//! the deadlock detector, and keeps the time.
+//! [`Scheduler`]: runs commands, one at a time per key.
 //!
-//! A command's way: room, latches of its keys, snapshot, job (the action, outside of the scheduler's own lock), write, answer, latches
-//! given on. A pessimistic lock that meets another's waits in its key's queue without latches or room, is woken when that lock goes, and
-//! starts anew. A command that walks over a region goes the way once for each batch of keys.
+//! The scheduler is a pure state machine. Its caller, the shell, takes snapshots, runs jobs, replicates writes, contacts the TSO
+//! and the deadlock detector, and supplies the time. A command passes through these stages:
 //!
-//! Latches are held until replication has answered, even if the client has gone: a write under way must be settled
-//! before another command reads the keys. One of a leadership that is over is answered as unknown after a while; whoever leads reads only once all
-//! of it is settled. The writes carry the term of the snapshot, so a store that led, lost and led again cannot
-//! overwrite what others wrote in between.
+//! ```text
+//! admission -> latches -> snapshot -> job -> write -> response -> release of the latches
+//! ```
+//!
+//! The job runs the command's action outside of the scheduler's lock. A pessimistic lock request that meets another transaction's
+//! lock gives up its latches and its admission quota, waits in the key's queue, and starts again when the lock is released. A
+//! command that sweeps a region repeats the stages for each batch of keys.
+//!
+//! Latches are held until replication responds, even if the client has gone, because no other command may read the keys while a
+//! write is in flight. A write from a term that has ended is eventually reported with an unknown outcome. That is safe because
+//! the next leader reads only after all earlier entries are applied or discarded. Each write carries the term of its snapshot, so
+//! a store that loses and regains leadership cannot overwrite what other leaders wrote in between.
 
 mod flow;
 mod job;
@@ -48,63 +54,65 @@ use rollbacks::Rollbacks;
 use task::Task;
 use wait::Queues;
 
-/// How often a wait for a lock is looked at again, and told the deadlock detector again, though nothing was seen to happen.
+/// The interval at which a waiting request checks the lock again and resends its wait to the deadlock detector.
 pub const WAIT_RETOLD: Duration = Duration::from_secs(1);
 
-/// One command under way.
+/// Identifies a command in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskId(pub u64);
 
 /// Called exactly once with the outcome and the time spent waiting, on any thread; must not block.
 pub type Reply = Box<dyn FnOnce(Result<Output>, StageTimes) + Send>;
 
-/// What reaches the scheduler.
+/// An input to the scheduler.
 pub enum Event {
-    /// A client's command. Answered once, by [`Effects::answers`], at the latest soon after `deadline`.
+    /// A client's command. It gets exactly one response in [`Effects::answers`], at the latest shortly after `deadline`.
     Submit {
         ctx: kv::Context,
         command: Command,
         deadline: MonoTime,
         reply: Reply,
     },
-    /// Answers [`Effects::snapshots`].
+    /// The response to [`Effects::snapshots`].
     Snapshot {
         task: TaskId,
         result: std::result::Result<SnapshotRef, kv::Error>,
     },
-    /// A job of [`Effects::jobs`] was run.
+    /// The result of a job from [`Effects::jobs`].
     Ran(Ran),
-    /// Answers [`Effects::writes`].
+    /// The response to [`Effects::writes`].
     Written {
         task: TaskId,
         result: std::result::Result<(), kv::Error>,
     },
-    /// Answers [`Effects::timestamps`]: a timestamp that the TSO gave after it was asked; `None` when it did not answer.
+    /// The response to [`Effects::timestamps`]: a timestamp that the TSO issued after the request, or `None` if it did not
+    /// respond.
     Timestamp { task: TaskId, ts: Option<Ts> },
-    /// Answers [`Effects::detect`] when the wait would close a cycle.
+    /// The response to [`Effects::detect`] if the wait would close a cycle.
     Deadlock(Deadlock),
-    /// Time passed; due at [`Effects::wake_at`] at the latest.
+    /// The timer event, due no later than [`Effects::wake_at`].
     Tick,
 }
 
-/// What the shell must do. Order within a list is the order in which things became known.
+/// The work that the shell must do after a step. Each list is in the order in which its items arose.
 #[must_use] // dropping an effect loses a write or an answer
 #[derive(Default)]
 pub struct Effects {
-    /// Take a snapshot of a region: linearizable, as of now or later. Each is answered by one event, whatever happens.
+    /// Linearizable snapshots to take, now or later. Each must produce exactly one event, even if it fails.
     pub snapshots: Vec<(TaskId, kv::Context)>,
-    /// Run them outside of any lock, on any thread: [`Job::run`].
+    /// Jobs to run with [`Job::run`], on any thread and outside of any lock.
     pub jobs: Vec<Job>,
-    /// Replicate, with `ctx.term` set so that only the leader that took the snapshot may. Each is answered by one event, once it is
-    /// settled: latches are held until then.
+    /// Writes to replicate. `ctx.term` restricts each to the leader that took the snapshot. Each must produce exactly one event
+    /// when it has finished, and its latches are held until then.
     pub writes: Vec<WriteTask>,
-    /// Ask the TSO for a timestamp: `max_ts` must pass it before this leader answers its first async commit. Each is answered by one event.
+    /// Requests for a TSO timestamp, which `max_ts` must reach before this leader's first async commit. Each must produce exactly
+    /// one event.
     pub timestamps: Vec<TaskId>,
-    /// Tell the deadlock detector. May be lost.
+    /// Messages for the deadlock detector. They may be lost.
     pub detect: Vec<Detect>,
-    /// Give them outside of any lock: [`Answer::give`].
+    /// Responses to deliver with [`Answer::give`], outside of any lock.
     pub answers: Vec<Answer>,
-    /// When the next [`Event::Tick`] is due; replaces what was said before.
+    /// When the next [`Event::Tick`] is due. It replaces the previous value.
     pub wake_at: Option<MonoTime>,
 }
 
@@ -116,7 +124,7 @@ pub struct WriteTask {
     pub deadline: MonoTime,
 }
 
-/// An outcome on its way to the client.
+/// A response that is ready to be delivered to the client.
 pub struct Answer {
     reply: Reply,
     result: Result<Output>,
@@ -129,12 +137,12 @@ impl Answer {
     }
 }
 
-/// For the deadlock detector of the cluster.
+/// A message for the cluster's deadlock detector.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Detect {
-    /// A transaction begins to wait, or is told again to be waiting: the detector may have moved or forgotten.
+    /// Adds a wait. It is resent periodically, because the detector may have moved or lost it.
     Wait(WaitFor),
-    /// It waits no longer for that one over that key.
+    /// Removes a wait that has ended.
     Unwait(WaitFor),
 }
 
@@ -142,33 +150,34 @@ pub enum Detect {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Deadlock {
     pub wait: WaitFor,
-    /// Of the key over which the waiter itself is waited for.
+    /// The hash of the key that the waiter holds and another transaction in the cycle waits for.
     pub deadlock_key_hash: u64,
-    /// User key.
+    /// That key, as a user key.
     pub deadlock_key: Bytes,
-    /// From the holder back to the waiter; the last one is `wait`.
+    /// The edges from the holder back to the waiter, followed by `wait`.
     pub chain: Vec<WaitFor>,
 }
 
-/// Bounds of the scheduler.
+/// The scheduler's limits and timeouts.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Commands under way at once, those that wait for a lock not counted. Further ones queue.
+    /// The maximum number of commands in flight, not counting those that wait for a lock. Further commands are queued.
     pub commands_max: usize,
-    /// Bytes of their keys and values; a single larger command still goes, alone.
+    /// The maximum size of their keys and values. A larger command is still admitted, but runs alone.
     pub bytes_max: u64,
-    /// Commands that queue for room. Further ones are refused as busy.
+    /// The maximum number of commands that wait for admission. Further commands are rejected as busy.
     pub queue_max: usize,
-    /// How long a command queues for room, or is tried again when queues below are full, before it is refused as busy.
+    /// How long a command waits for admission, or retries while a lower layer is busy, before it is rejected as busy.
     pub busy_wait: Duration,
-    /// How long a pessimistic lock waits for another's at most, and if its client does not say. Short, as only its client can find out that
-    /// the other is dead.
+    /// The default and maximum time that a pessimistic lock request waits for a lock. It is short because only the client can
+    /// find out that the holder has died.
     pub lock_wait_max: Duration,
-    /// Pessimistic locks that wait at once. Further ones are answered at once what they would wait for.
+    /// The maximum number of waiting lock requests. Further requests fail immediately with the lock that they met.
     pub lock_waiters_max: usize,
-    /// When a waiter is turned away with a conflict, the next one is woken so much later: its client takes a newer timestamp and comes again.
+    /// The delay before the next waiter is woken after a waiter gets a conflict. It lets that client retry with a newer
+    /// timestamp.
     pub conflict_pause: Duration,
-    /// Keep pessimistic locks in memory where there is room.
+    /// Whether to keep pessimistic locks in memory while there is capacity.
     pub in_memory_pessimistic: bool,
 }
 
@@ -187,7 +196,7 @@ impl Default for Config {
     }
 }
 
-/// See the module. One per store.
+/// The state machine that runs all transactional commands of a store.
 pub struct Scheduler {
     config: Config,
     concurrency: Arc<Concurrency>,
@@ -197,18 +206,18 @@ pub struct Scheduler {
     memory: MemoryLocks,
     /// For each region, the latest leader term and epoch in which `max_ts` was raised to a fresh timestamp.
     synced: BTreeMap<RegionId, Reign>,
-    /// Waits for others' locks.
+    /// The requests that wait for other transactions' locks.
     waits: Queues,
     rollbacks: Rollbacks,
     /// The expired locks that were reported without a wait, by the `start_ts` of waiter and holder and the hash of the key.
     reported_expired: Recent<(Ts, Ts, u64), ()>,
-    /// Waits for room, in order of arrival.
+    /// The commands that wait for admission, in order of arrival.
     queue: BTreeSet<TaskId>,
-    /// Commands and bytes under way.
+    /// The number and size of the admitted commands.
     room: Room,
-    /// Who waits for a timestamp; the first one asked.
+    /// The tasks that wait for a TSO timestamp. The first task in each list sent the request.
     syncing: BTreeMap<Reign, Vec<TaskId>>,
-    /// When tasks are due, at most one entry each.
+    /// The timers, at most one per task.
     alarms: BTreeSet<(MonoTime, TaskId)>,
     answered: metrics::Answers,
 }
@@ -240,7 +249,7 @@ impl Scheduler {
         }
     }
 
-    /// The same state and events give the same effects. Cost grows with the keys of the command, not with the commands under way.
+    /// Processes one event deterministically. The cost depends on the command's keys, not on the number of commands in flight.
     pub fn step(&mut self, now: MonoTime, event: Event) -> Effects {
         let mut fx = Effects::default();
         match event {
@@ -265,18 +274,20 @@ impl Scheduler {
         fx
     }
 
-    /// Whether nothing is under way.
+    /// Returns true if no command is in flight.
     pub fn is_idle(&self) -> bool {
         self.tasks.is_empty()
     }
 
-    /// Pessimistic locks kept in memory of `region`, in `[start, end)`, encoded; an empty end is none. To see every lock of a range, take
-    /// these first and a snapshot afterwards: locks move from memory to the family, never back.
+    /// Returns the in-memory pessimistic locks of `region` in the encoded range `[start, end)`. An empty end is unbounded.
+    ///
+    /// To see every lock in a range, call this before taking the snapshot. Locks move from memory to the lock column family,
+    /// never back.
     pub fn memory_locks(&self, region: RegionId, start: &[u8], end: &[u8]) -> InMemory {
         self.memory.in_range(region, start, end)
     }
 
-    /// Who waits for whom on this store, in order of keys.
+    /// Returns the lock waits on this store, in key order.
     pub fn waits(&self) -> Vec<WaitFor> {
         self.waits.all().flat_map(|task| self.tasks[&task].wait_edges()).collect()
     }

@@ -1,5 +1,5 @@
-//! [`Write`]: a commit record, or the record of a rollback. Stored in the family write under the key at `commit_ts` (a rollback's at its
-//! `start_ts`).
+//! [`Write`]: a commit or rollback record. It is stored in the write column family, at `commit_ts` for a commit and at `start_ts`
+//! for a rollback.
 
 use base::Ts;
 use bytes::Bytes;
@@ -11,9 +11,9 @@ use crate::fields::{self, Fields};
 pub enum WriteKind {
     Put,
     Delete,
-    /// Committed, without data.
+    /// A commit that changed no data.
     Lock,
-    /// The transaction `start_ts` must never commit here.
+    /// The transaction `start_ts` must never commit this key.
     Rollback,
 }
 
@@ -21,15 +21,17 @@ pub enum WriteKind {
 pub struct Write {
     pub kind: WriteKind,
     pub start_ts: Ts,
-    /// The value of a put, if it is short; a longer one is in the family default, at `start_ts`.
+    /// The value of a put, if it is short. A longer value is in the default column family at `start_ts`.
     pub short_value: Option<Bytes>,
-    /// Of a lock's record, where many without data lie below: `commit_ts` of the newest put or delete before, zero if there is none. None
-    /// can come between later, as the key was locked.
+    /// Set in a lock record that follows many records without data: the `commit_ts` of the previous put or delete, or zero if
+    /// there is none. No version can be inserted in between later, because the key was locked.
     pub last_version: Option<Ts>,
-    /// The transaction whose `start_ts` is this record's `commit_ts` was rolled back: both records would have had one key.
+    /// The transaction whose `start_ts` equals this record's `commit_ts` was rolled back. Its rollback record would have the same
+    /// key.
     pub overlapped_rollback: bool,
-    /// Of a rollback: must stay until garbage collection, as the transaction's own requests may still come (its primary's, and those of
-    /// pessimistic transactions and async commits). Others may be dropped once a newer record proves the conflict.
+    /// Whether this rollback record must stay until GC, because the transaction's own requests may still arrive. That applies to
+    /// primary keys, pessimistic transactions and async commits. Other rollback records may be dropped once a newer record causes
+    /// the conflict.
     pub protected: bool,
 }
 
@@ -52,7 +54,7 @@ impl Write {
         }
     }
 
-    /// Whether it says what the key is from then on.
+    /// Returns true for a put or delete, which determines the key's value.
     pub fn is_version(&self) -> bool {
         matches!(self.kind, WriteKind::Put | WriteKind::Delete)
     }
@@ -61,12 +63,12 @@ impl Write {
         self.kind == WriteKind::Rollback
     }
 
-    /// Whether it tells that the transaction of its own timestamp was rolled back.
+    /// Returns true if it records the rollback of the transaction that started at the record's own timestamp.
     pub fn rolls_back(&self) -> bool {
         self.is_rollback() || self.overlapped_rollback
     }
 
-    /// The stored form.
+    /// Encodes the record for storage.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(13 + self.short_value.as_ref().map_or(0, Bytes::len));
         out.push(self.kind.byte());
@@ -88,7 +90,7 @@ impl Write {
         out.into()
     }
 
-    /// Reads the stored form; shares its bytes.
+    /// Decodes a stored record without copying its bytes.
     pub fn decode(bytes: &Bytes) -> Result<Write> {
         let mut fields = Fields::new(bytes, "commit record");
         let kind = WriteKind::from_byte(fields.byte()?).ok_or_else(|| fields.damaged())?;
@@ -132,7 +134,7 @@ impl WriteKind {
 mod tests {
     use super::*;
 
-    /// What stands in `docs/reference/formats.md`. A change here must still read what older versions wrote.
+    /// Checks the encodings in `docs/reference/formats.md`. After any change, data from older versions must remain readable.
     #[test]
     fn golden_bytes() {
         let put = Write::new(WriteKind::Put, Ts(5), Some("v".into()));
@@ -165,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_records_are_errors_never_panics() {
+    fn corrupt_records_are_errors_and_do_not_panic() {
         let bytes = Write::new(WriteKind::Put, Ts(5), Some("value".into())).encode();
         let whole: Vec<usize> = (0..bytes.len())
             .filter(|len| Write::decode(&bytes.slice(..*len)).is_ok())

@@ -1,7 +1,9 @@
-//! Searches for garbage and deletes it on all copies: what [compactions](crate::gc::filter) cannot drop, and what they let heap up.
+//! Finds garbage and deletes it on all replicas. This covers the records that [compactions](crate::gc::filter) cannot drop, and
+//! those that accumulate before a compaction reaches them.
 //!
-//! It goes in two steps, as a sweep over locks does: the first looks for keys with garbage, the second reads them again under their
-//! latches, since a late rollback may rewrite a record that it met (an overlapped one) and must not bring back what is collected.
+//! It takes two steps, like a lock sweep. The first step finds keys with garbage, and the second reads them again under their
+//! latches. The latches are needed because a late rollback can rewrite a record to mark it as overlapped, which must not restore
+//! a collected record.
 
 use base::Ts;
 use bytes::Bytes;
@@ -17,34 +19,35 @@ use crate::mvcc::Versions;
 use crate::planted::{self, Bug};
 use crate::write::Write;
 
-/// Keys with garbage that one step does.
+/// The maximum number of keys that one step collects.
 const BATCH: usize = 256;
-/// Records that one step looks at.
+/// The maximum number of records that one step examines.
 const LOOKED_AT_MAX: usize = 4096;
-/// Bytes of keys that one step deletes, about.
+/// The approximate limit on the key bytes that one step deletes.
 const DELETED_BYTES_MAX: usize = 256 << 10;
-/// Records of a key above the safe point that are passed one by one before the rest of them is jumped over.
+/// The search steps over this many records of a key above the safe point, and seeks past the rest.
 const NEWER_MAX: usize = 8;
-/// Records of a key that are left to compactions: scans step over each.
+/// The maximum number of garbage records per key that are left to compactions. Scans must step over each of them.
 const LEFT_OF_KEY_MAX: usize = 8;
-/// Garbage is left to compactions while it is less than one in so many records of a slice.
+/// Garbage is left to compactions while it is less than one in this many records of a slice.
 const LEFT_SHARE: usize = 4;
 
-/// What a search for garbage found.
+/// The result of a search for garbage.
 struct Found {
-    /// Keys with garbage, and how much of it compactions can drop: none if they cannot drop all.
+    /// The keys with garbage, each with the number of records that compactions can drop. `None` if they cannot drop all of them.
     keys: Vec<(Key, Option<usize>)>,
     looked_at: usize,
-    /// Where to look on if that is not all.
+    /// Where to continue, if the search has not reached the end of the region.
     next: Option<Bytes>,
-    /// Of [`Output::Collected`]: the oldest record above the safe point, which hides others or is a delete once the safe point is there.
+    /// For [`Output::Collected`]: the timestamp of the oldest record above the safe point. Once the safe point reaches that
+    /// record, it hides older ones or is itself a collectable delete.
     due: Ts,
 }
 
 type Pair = (Bytes, Bytes);
 
 impl Found {
-    /// Looks at the records of one key from its `first` on. Returns the first of the next key.
+    /// Examines the records of one key, starting with `first`. Returns the first record of the next key.
     fn look_at_key(&mut self, cursor: &mut dyn Cursor, first: Pair, safe_point: &SafePoints) -> Result<Option<Pair>> {
         let (key, _) = Key::split(&first.0)?;
         let safe_point = safe_point.of(key.encoded());
@@ -59,7 +62,7 @@ impl Found {
                 Verdict::Keep if ts <= safe_point => {}
                 Verdict::Keep if newer < NEWER_MAX => (newer, self.due) = (newer + 1, self.due.min(ts)),
                 Verdict::Keep => {
-                    // Those that are jumped over are older.
+                    // The skipped records are older than those seen so far.
                     self.due = safe_point;
                     next = cursor.seek(&key.at(safe_point))?;
                     continue;
@@ -79,7 +82,7 @@ impl Found {
         Ok(next)
     }
 
-    /// The keys that are worth a write.
+    /// Returns the keys whose garbage justifies a write.
     fn worthwhile(&self) -> Vec<Key> {
         let left: usize = self.keys.iter().filter_map(|(_, left)| *left).sum();
         let is_heaped = left * LEFT_SHARE >= self.looked_at;
@@ -142,7 +145,7 @@ impl Action<'_> {
                     break 'keys;
                 }
             }
-            // It is named three times.
+            // The key appears three times: in the delete and in both bounds of the range.
             bytes += last.map_or(0, |_| 3 * key.encoded().len());
             deletes.extend(last.map(|ts| (key, ts)));
         }
@@ -151,13 +154,13 @@ impl Action<'_> {
         Ok(Output::Collected {
             deleted: self.changes.iter().filter(is_record).count() as u64,
             next: next.cloned(),
-            // It was written to just now.
+            // This step has just written to the slice.
             due: safe_point.lowest(),
         })
     }
 
-    /// Drops the records of deletes, each after all that lies below it on whichever copy: another may still hold a put that was compacted
-    /// away here, which would be read again.
+    /// Drops each delete record after a range delete of all older records. Another replica may still hold a put that compaction
+    /// has dropped here, and that put would become visible again.
     fn drop_deletes(&mut self, deletes: &[(&Key, Ts)]) {
         if !planted::on(Bug::DeleteCollectedAlone) {
             self.changes.extend(deletes.iter().map(|(key, ts)| Modify::DeleteRange {
@@ -171,7 +174,7 @@ impl Action<'_> {
         }
     }
 
-    /// Returns the bytes of the key.
+    /// Deletes one pair and returns the length of its key.
     fn drop_pair(&mut self, cf: Cf, key: Bytes) -> usize {
         let bytes = key.len();
         self.changes.push(Modify::Delete { cf, key });

@@ -1,4 +1,4 @@
-//! Second phase: locks become commit records (Percolator, section 2.2).
+//! The second phase: replaces locks with commit records (Percolator, section 2.2).
 
 use base::Ts;
 
@@ -33,9 +33,9 @@ impl Action<'_> {
         }
         match elsewhere {
             None => Ok(Output::Committed { commit_ts: *commit_ts }),
-            // A try in one phase came through, its answer did not, and the client came again in two: it has what it wanted.
+            // A 1PC attempt committed, but its response was lost and the client retried with 2PC. Report the real `commit_ts`.
             Some((_, commit_ts)) if !locked => Ok(Output::Committed { commit_ts }),
-            // One phase leaves no locks: such a transaction would lie at two timestamps.
+            // 1PC leaves no locks, so this is no such retry. Going on would commit the transaction at two timestamps.
             Some((key, commit_ts)) => Err(Error::Committed {
                 start_ts: *start_ts,
                 commit_ts,
@@ -44,7 +44,7 @@ impl Action<'_> {
         }
     }
 
-    /// Commits by a lock that stands on `key`, which is not pessimistic.
+    /// Commits `lock`, which must be the prewritten lock on `key`.
     pub(super) fn commit_lock(&mut self, key: &Key, lock: Lock, commit_ts: Ts) -> Result<()> {
         let Lock {
             start_ts, min_commit_ts, ..
@@ -68,7 +68,7 @@ impl Action<'_> {
         Ok(())
     }
 
-    /// Without a lock, the commit must have been done before. Returns where.
+    /// Returns the timestamp at which the transaction committed `key`. Fails if it has no commit record there.
     pub(super) fn committed_at(&self, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<Ts> {
         match self.reader.fate(key, start_ts)? {
             Fate::Committed { commit_ts: done } => Ok(done),
@@ -81,7 +81,7 @@ impl Action<'_> {
     }
 }
 
-/// What a lock leaves when it is committed.
+/// Returns the kind of record that committing a lock writes.
 pub(super) fn record_kind(kind: LockKind) -> WriteKind {
     match kind {
         LockKind::Put => WriteKind::Put,

@@ -1,4 +1,4 @@
-//! Pessimistic locks: held before the transaction knows what it will write.
+//! Pessimistic locks, which a transaction takes before it knows what it will write.
 
 use base::Ts;
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use crate::write::Write;
 
 impl Action<'_> {
     pub(super) fn pessimistic_lock(&mut self, request: &PessimisticLock) -> Result<Output> {
-        // It reads at this timestamp, so no async commit may come below it afterwards.
+        // The request reads at this timestamp, so later async commits must go above it.
         self.input.concurrency.raise_max_ts(request.for_update_ts);
         let results = request.keys.iter().map(|key| self.lock_key(request, key));
         Ok(Output::PessimisticLocked(results.collect::<Result<_>>()?))
@@ -33,7 +33,7 @@ impl Action<'_> {
         let asks = request.return_values || request.check_existence || request.lock_only_if_exists || *should_not_exist;
         let newest = self.reader.record(key, Ts::MAX)?;
         let conflict_ts = match &held {
-            // Granted over a newer record before, and asked for again.
+            // A repeated request for a lock that was granted despite a newer record.
             Some(lock) if lock.locked_with_conflict && lock.for_update_ts > request.for_update_ts => lock.for_update_ts,
             Some(_) => Ts::default(),
             None if *is_shared => self.check_shareable(request, key, newest.as_ref())?,
@@ -71,7 +71,8 @@ impl Action<'_> {
         })
     }
 
-    /// The pessimistic lock that the transaction holds on `key` already. `Error::Locked` if another holds it.
+    /// Returns the pessimistic lock that the transaction already holds on `key`. Fails with `Error::Locked` if another
+    /// transaction's lock blocks the request.
     fn held_lock(&mut self, request: &PessimisticLock, key: &Key, is_shared: bool) -> Result<Option<Lock>> {
         match self.lock_for(key, request.start_ts)? {
             Some(lock) if lock.start_ts != request.start_ts => {
@@ -92,7 +93,8 @@ impl Action<'_> {
         }
     }
 
-    /// Whether a key without a lock may be locked. The timestamp of a newer record if it is locked all the same.
+    /// Checks that an unlocked key may be locked. Returns the timestamp of a conflicting record if the request allows conflicts,
+    /// and zero if there is no conflict.
     fn check_lockable(&self, request: &PessimisticLock, key: &Key, newest: Option<&(Ts, Write)>) -> Result<Ts> {
         let Some((commit_ts, write)) = newest else {
             return Ok(Ts::default());
@@ -109,21 +111,22 @@ impl Action<'_> {
         Err(write_conflict(request, key, *commit_ts, write))
     }
 
-    /// The same for a shared lock, which does not conflict with the records that other holders leave.
+    /// Like `check_lockable`, for a shared lock. It does not conflict with the records that other holders leave.
     fn check_shareable(&self, request: &PessimisticLock, key: &Key, newest: Option<&(Ts, Write)>) -> Result<Ts> {
         self.check_undecided(request, key, true)?;
         self.check_lockable(request, key, self.newest_version(key, newest)?.as_ref())
     }
 
-    /// A request that comes late must not lock for a transaction that is done: its prewrite, late too, would find the lock and commit again.
+    /// Fails if the transaction has already ended on `key`. Otherwise a late lock request would take the lock again, and a late
+    /// prewrite would find it and commit a second time.
     fn check_undecided(&self, request: &PessimisticLock, key: &Key, allows_newer_records: bool) -> Result<()> {
         let start_ts = request.start_ts;
         if self.reader.is_rolled_back(key, start_ts)? {
             let key = key.clone();
             return Err(Error::PessimisticLockRolledBack { start_ts, key });
         }
-        // Nobody asks for a lock at a timestamp after his commit, so the records since the transaction began need no look. One of his own among the
-        // later ones is a conflict like any other, where conflicts are refused.
+        // A transaction's `for_update_ts` always precedes its commit, so only later records can be its own. If the request allows
+        // no newer records, the ordinary conflict check rejects it.
         if !allows_newer_records {
             return Ok(());
         }
@@ -137,7 +140,7 @@ impl Action<'_> {
         }
     }
 
-    /// Writes the lock, unless one stands there that says as much.
+    /// Writes the lock, unless the transaction already holds it with at least this `for_update_ts`.
     fn grant(
         &mut self,
         request: &PessimisticLock,
@@ -154,7 +157,7 @@ impl Action<'_> {
             let primary = request.primary.clone();
             Lock::new(LockKind::Pessimistic, primary, request.start_ts, request.ttl_ms)
         });
-        // A statement that is run again may have chosen another.
+        // A retried statement may have chosen another primary.
         lock.primary = request.primary.clone();
         lock.ttl_ms = lock.ttl_ms.max(request.ttl_ms);
         lock.min_commit_ts = lock.min_commit_ts.max(request.min_commit_ts);
@@ -162,7 +165,7 @@ impl Action<'_> {
         lock.locked_with_conflict = conflict_ts.is_some();
         lock.is_shared |= fresh && *is_shared;
         if fresh && !lock.is_shared && self.input.in_memory_pessimistic {
-            // The request's own bytes would keep its whole message.
+            // Copy the key, because a slice of the request would keep the whole message allocated.
             lock.primary = Bytes::copy_from_slice(&lock.primary);
             self.memory.push((key.clone(), Some(lock)));
         } else {
@@ -170,7 +173,7 @@ impl Action<'_> {
         }
     }
 
-    /// Moves locks from memory to the family, those of `keys`; without keys, looks for some.
+    /// Moves the in-memory locks of `keys` to the lock column family. Without keys, finds the locks for the next step.
     pub(super) fn store_locks(&mut self, keys: &[Key]) -> Output {
         let memory = self.input.memory;
         for (key, lock) in keys.iter().filter_map(|key| memory.get_key_value(key)) {
@@ -181,7 +184,7 @@ impl Action<'_> {
                 value: lock.encode(),
             });
         }
-        // After writing it looks again: commands that were under way may have kept more.
+        // Search again after the write, because commands that were in flight may have added locks.
         let found: Vec<Key> = memory.keys().cloned().collect();
         if !keys.is_empty() || !found.is_empty() {
             let keys = if keys.is_empty() { found } else { Vec::new() };
@@ -190,7 +193,7 @@ impl Action<'_> {
         Output::Done
     }
 
-    /// Releases pessimistic locks of the transaction, those of `keys`; without keys, looks for some.
+    /// Releases the transaction's pessimistic locks on `keys`, up to `for_update_ts`.
     pub(super) fn release_pessimistic(&mut self, keys: &[Key], start_ts: Ts, for_update_ts: Ts) -> Result<()> {
         for key in keys {
             if let Some(lock) = self.own_lock(key, start_ts)?
@@ -215,7 +218,7 @@ fn write_conflict(request: &PessimisticLock, key: &Key, commit_ts: Ts, write: &W
     }
 }
 
-/// The error for a key that must not exist and does.
+/// Returns the error for a key that exists although it must not.
 pub(super) fn already_exists(key: &Key) -> Error {
     Error::AlreadyExists { key: key.clone() }
 }

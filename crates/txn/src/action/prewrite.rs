@@ -1,4 +1,7 @@
-//! First phase: locks keys and lays their values down (Percolator, section 2.2); or commits at once in one phase.
+//! The first phase: locks keys and writes their values (Percolator, section 2.2). With 1PC, it writes commit records instead.
+//!
+//! A prewrite checks all its keys before it locks any, so it locks all of them or none. For async commit and 1PC it also computes
+//! the commit timestamp. The `concurrency` module explains why that is safe.
 
 use base::Ts;
 
@@ -15,32 +18,32 @@ use crate::mvcc::{Fate, Versions};
 use crate::planted::{self, Bug};
 use crate::write::Write;
 
-/// What a prewrite has to do with a key that nothing speaks against.
+/// What a prewrite does with a key that has passed its checks.
 enum Step {
-    /// Prewritten before, by a request whose answer was lost.
+    /// Nothing, because an earlier request whose response was lost wrote this lock.
     Done(Lock),
-    /// In place of this pessimistic lock of its own.
+    /// Writes a lock, replacing the transaction's pessimistic lock if there is one.
     Lock(Option<Lock>),
-    /// In place of what an earlier flush laid.
+    /// Replaces the lock of an earlier flush.
     Replace(Lock),
-    /// Only looked at.
+    /// Nothing, because the key was only checked.
     Nothing,
 }
 
-/// The whole of it, once every key was looked at.
+/// The steps for all keys of a prewrite.
 #[derive(Default)]
 struct Plan<'a> {
     done: Vec<Lock>,
     locks: Vec<Planned<'a>>,
-    /// Locks of earlier flushes, whose values go.
+    /// The locks of earlier flushes, whose values must be deleted.
     replaced: Vec<(&'a Key, Lock)>,
 }
 
 struct Planned<'a> {
     mutation: &'a Mutation,
-    /// As an ordinary transaction lays it, but for the value.
+    /// The lock as 2PC writes it, without the value.
     lock: Lock,
-    /// Takes the place of a lock of its transaction.
+    /// Whether it replaces a lock of the same transaction.
     held: bool,
 }
 
@@ -84,7 +87,7 @@ impl Prewrite {
         self.is_pessimistic() && mutation.check == PessimisticCheck::Skip && !self.is_retry && !mutation.op.must_not_exist()
     }
 
-    /// Why the record `write` at `ts` conflicts, if it does.
+    /// Returns the reason why the record `write` at `ts` conflicts, if it does.
     fn conflict_reason(&self, mutation: &Mutation, ts: Ts, write: &Write) -> Option<ConflictReason> {
         let newer = ts > self.start_ts;
         // The transaction's own commit record means that the request is a late duplicate.
@@ -111,7 +114,7 @@ impl Prewrite {
     }
 }
 
-/// A lock of the transaction stands there: it must be of the right kind.
+/// Checks that the prewrite may replace the transaction's pessimistic lock.
 fn check_held(prewrite: &Prewrite, mutation: &Mutation, lock: &Lock) -> Result<()> {
     let (start_ts, key) = (prewrite.start_ts, mutation.key.clone());
     if !prewrite.is_pessimistic() {
@@ -131,7 +134,7 @@ impl Action<'_> {
         let mut plan = Plan::default();
         let (mut locked, mut assertion) = (Vec::new(), None);
         for mutation in &prewrite.mutations {
-            // A newer record that it conflicts with may be gone.
+            // GC may have removed a newer record that conflicts with this prewrite.
             self.input.concurrency.check_collected(&mutation.key, prewrite.start_ts)?;
             match self.step(prewrite, mutation) {
                 Ok(Step::Done(lock)) => plan.done.push(lock),
@@ -180,9 +183,11 @@ impl Action<'_> {
         error
     }
 
-    /// A request that comes again after its transaction was committed, by another who found its async commit whole or in one phase, has
-    /// succeeded, also where another has locked the key since. The key `refused` tells, or another where it was only looked at and bears no
-    /// trace.
+    /// Returns success instead of `error` if the request is a duplicate and its transaction has committed, by 1PC or through a
+    /// resolver that found all locks of its async commit. This holds even if another transaction has locked the key since.
+    ///
+    /// The records of the key `refused` show the outcome. If that key was only checked and so has no record, a written key is
+    /// used.
     fn unless_committed(&self, prewrite: &Prewrite, refused: &Mutation, error: Error) -> Result<Output> {
         let late = match &error {
             Error::WriteConflict { conflict_commit_ts, .. } => *conflict_commit_ts > prewrite.start_ts,
@@ -218,7 +223,7 @@ impl Action<'_> {
         let start_ts = prewrite.start_ts;
         let key = &mutation.key;
         if mutation.op.must_not_exist() {
-            // What it tells is a read, so no async commit may come below it afterwards.
+            // The existence check is a read, so later async commits must go above it.
             self.input.concurrency.raise_max_ts(start_ts);
         }
         let must_be_held = prewrite.is_pessimistic() && mutation.check == PessimisticCheck::Locked;
@@ -235,7 +240,8 @@ impl Action<'_> {
         let newest = match &held {
             Some(lock) => {
                 check_held(prewrite, mutation, lock)?;
-                // A lock of which the client does not know was left by a request that failed: it kept nobody from writing before.
+                // A failed request left this lock, and the client does not know of it. Others may have written before it was
+                // taken.
                 if prewrite.is_pessimistic() && mutation.check == PessimisticCheck::Constraint {
                     Some(self.check_conflict(prewrite, mutation)?)
                 } else {
@@ -256,8 +262,9 @@ impl Action<'_> {
         Ok(Step::Lock(held))
     }
 
-    /// An earlier flush laid `flushed` on the key. Nobody has written there since, and assertions, which speak of what the transaction found, were
-    /// checked then; an insert goes by what the transaction itself would read.
+    /// Plans a key that an earlier flush has locked with `flushed`. No other transaction can have written the key since.
+    /// Assertions describe the state before the transaction, so that flush has checked them. An insert checks the transaction's
+    /// own write.
     fn step_again(&self, mutation: &Mutation, flushed: Lock) -> Result<Step> {
         let is_there = || match flushed.kind {
             LockKind::Put => Ok(true),
@@ -271,13 +278,13 @@ impl Action<'_> {
             return Err(already_exists(&mutation.key));
         }
         Ok(match mutation.op {
-            // The key is locked, and what was written there must stay.
+            // The key is already locked, and the earlier write must stay.
             Op::Lock | Op::CheckNotExists => Step::Nothing,
             Op::Put(_) | Op::Insert(_) | Op::Delete => Step::Replace(flushed),
         })
     }
 
-    /// Another's lock is in the way.
+    /// Returns the error for another transaction's lock on `key`.
     fn check_stranger(&self, prewrite: &Prewrite, key: &Key, mut lock: Lock, must_be_held: bool) -> Result<()> {
         if planted::on(Bug::NoLockCheck) {
             return Ok(());
@@ -287,17 +294,17 @@ impl Action<'_> {
             let start_ts = prewrite.start_ts;
             return Err(Error::PessimisticLockNotFound { start_ts, key });
         }
-        // On the keys that a pessimistic transaction does lock it waited already; for the others it shall not: to its client a lock without
-        // time is outlived.
+        // A pessimistic transaction waits when it locks keys, and must not wait in prewrite. Report TTL 0, so that the client
+        // resolves the lock immediately.
         if prewrite.is_pessimistic() {
             lock.ttl_ms = 0;
         }
         Err(Error::Locked(Box::new(Locked::new(key, lock))))
     }
 
-    /// The pessimistic lock was lost, as those in memory may be. If nothing was written since the transaction began, nobody made use of
-    /// that, and the key is locked now. (A record between `start_ts` and `for_update_ts` may have come before the lock or after: that
-    /// is not known any more.)
+    /// Checks a key whose pessimistic lock is missing, as happens to in-memory locks. If the key has no record since `start_ts`,
+    /// the loss was harmless and the prewrite may lock it. A record between `start_ts` and `for_update_ts` also fails the check,
+    /// because it may have been written before or after the lock was taken.
     fn check_lost_lock(&self, prewrite: &Prewrite, key: &Key) -> Result<Option<(Ts, Write)>> {
         match self.reader.record(key, Ts::MAX)? {
             Some((commit_ts, _)) if commit_ts >= prewrite.start_ts => Err(Error::PessimisticLockNotFound {
@@ -308,8 +315,8 @@ impl Action<'_> {
         }
     }
 
-    /// Checks a key that the transaction never locked for newer records, and what an insert asks for. Returns the newest record that
-    /// counts.
+    /// Checks a key that the transaction never locked for newer records and, for an insert, for existence. Returns the newest
+    /// record that does not conflict.
     fn check_conflict(&mut self, prewrite: &Prewrite, mutation: &Mutation) -> Result<Option<(Ts, Write)>> {
         let (key, start_ts) = (&mutation.key, prewrite.start_ts);
         let mut versions = Versions::open(self.input.snapshot, key, Ts::MAX)?;
@@ -323,14 +330,14 @@ impl Action<'_> {
             if let Some(reason) = prewrite.conflict_reason(mutation, ts, &write)
                 && !planted::on(Bug::NoWriteConflictCheck)
             {
-                // To a pessimistic transaction the rollback of a newer one says nothing.
+                // The rollback record of a newer transaction is no conflict for a pessimistic transaction.
                 if reason != ConflictReason::NotLockedKeyConflict || !write.is_rollback() {
                     return conflict(ts, &write, reason);
                 }
             } else {
                 newest = newest.or(Some((ts, write)));
             }
-            // A pessimistic transaction's own rollback may lie below records that it may bear.
+            // Read down to `start_ts`: a pessimistic transaction's own rollback may be below records that do not conflict.
             if ts <= start_ts {
                 break;
             }
@@ -345,7 +352,8 @@ impl Action<'_> {
         Ok(newest)
     }
 
-    /// `newest`: the newest record, if it was read. `is_held`: the transaction has a pessimistic lock on the key.
+    /// Checks the mutation's assertion. `newest` is the newest record, if it was read. `is_held` is true if the transaction has a
+    /// pessimistic lock on the key.
     fn check_assertion(
         &self,
         prewrite: &Prewrite,
@@ -389,13 +397,13 @@ impl Action<'_> {
         })
     }
 
-    /// Writes what was planned, in the quickest of the ways that the client allows.
+    /// Writes the plan with the fastest commit protocol that the client allows.
     fn lay(&mut self, prewrite: &Prewrite, mut plan: Plan) -> Result<Prewritten> {
         for (key, flushed) in &plan.replaced {
             self.drop_value(key, flushed);
         }
         let one_phase = prewrite.one_phase && plan.done.is_empty();
-        // Keys prewritten before as in an ordinary transaction make it one.
+        // If an earlier request prewrote keys for 2PC, the transaction stays with 2PC.
         let async_commit = prewrite.secondaries.is_some() && plan.done.iter().all(|lock| lock.use_async_commit);
         let mut answer = Prewritten::default();
         // Two holders of a shared lock could compute the same `commit_ts`, so they fall back to 2PC.
@@ -416,12 +424,12 @@ impl Action<'_> {
         Ok(answer)
     }
 
-    /// The least timestamp at which the transaction may commit, which no reader has passed or will pass: the locks stand in memory from
-    /// here on. `None`, with ordinary locks, if that is above the client's bound.
+    /// Returns the lowest timestamp at which the transaction may commit. It is above all earlier reads, and in-memory locks block
+    /// later reads from here on. Returns `None` to fall back to 2PC if it exceeds the client's `max_commit_ts`.
     fn compute_commit_ts(&mut self, prewrite: &Prewrite, plan: &mut Plan, async_commit: bool) -> Option<Ts> {
         let done = plan.done.iter().map(|lock| lock.min_commit_ts).max().unwrap_or_default();
         let mut commit_ts = done;
-        // With all keys done before, what was promised then stays.
+        // If all keys were prewritten before, their `min_commit_ts` must not change.
         if !plan.locks.is_empty() || plan.done.is_empty() {
             // A key that skips the conflict check may have a record above the transaction's timestamps.
             let newest = self.seen.values().copied().max().unwrap_or_default();
@@ -454,7 +462,7 @@ impl Action<'_> {
         Some(commit_ts)
     }
 
-    /// One phase: commit records instead of locks.
+    /// Commits with 1PC: writes commit records instead of locks.
     fn commit_at_once(&mut self, plan: Plan, commit_ts: Ts) -> Result<()> {
         for Planned { mutation, lock, held } in plan.locks {
             let value = self.lay_value(mutation, lock.start_ts);

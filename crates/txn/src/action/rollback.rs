@@ -1,4 +1,4 @@
-//! Rollback: the lock goes, and a record stays that the transaction can never be prewritten or committed on the key.
+//! Rollback: removes the lock, and writes a record that rejects any later prewrite or commit of the transaction on that key.
 
 use base::Ts;
 use engine::Cf;
@@ -13,7 +13,7 @@ use crate::mvcc::Fate;
 use crate::planted;
 use crate::write::Write;
 
-/// Whether the record of a rollback must stay until garbage collection.
+/// Whether a rollback record must stay until garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protect {
     Yes,
@@ -42,7 +42,8 @@ impl Action<'_> {
         Ok(Output::Done)
     }
 
-    /// Rolls the transaction back on `key`, whether it holds a lock there or not. Idempotent; an error if it is committed there.
+    /// Rolls the transaction back on `key`, whether or not it holds a lock there. It is idempotent, and fails if the transaction
+    /// has committed the key.
     pub(super) fn rollback_key(&mut self, key: &Key, start_ts: Ts, protect: Protect) -> Result<()> {
         let lock = self.own_lock(key, start_ts)?;
         match self.reader.fate(key, start_ts)? {
@@ -55,7 +56,7 @@ impl Action<'_> {
                 });
             }
             Fate::RolledBack => {}
-            // How it ended may be collected. All is settled there, and nothing can be written any more.
+            // GC may have removed the outcome. Transactions below the safe point have ended and can write nothing more.
             Fate::Unknown { .. } if lock.is_none() && self.input.concurrency.check_collected(key, start_ts).is_err() => {}
             Fate::Unknown { overlapped, older } => {
                 let is_primary = |lock: &Lock| key.is_of(&lock.primary) && !planted::on(planted::Bug::PrimaryRollbackErased);
@@ -70,7 +71,8 @@ impl Action<'_> {
         Ok(())
     }
 
-    /// Writes the record of a rollback of a transaction of which nothing is known on `key`: see [`Fate::Unknown`].
+    /// Writes the rollback record of a transaction that has no record on `key`. The last two arguments come from
+    /// [`Fate::Unknown`].
     fn put_rollback(&mut self, key: &Key, start_ts: Ts, protected: bool, overlapped: Option<Write>, older: Option<(Ts, Write)>) {
         if planted::on(planted::Bug::LostRollbackRecord) {
             return;
@@ -83,7 +85,8 @@ impl Action<'_> {
             None => Write::rollback(start_ts, protected),
         };
         self.put_record(key, start_ts, &record);
-        // One record stops late prewrites of all older optimistic transactions, so theirs need not heap up on a contended key.
+        // One record rejects the late prewrites of all older optimistic transactions. Delete the previous one, so that rollback
+        // records do not accumulate on a contended key.
         if let Some((ts, write)) = older
             && write.is_rollback()
             && !write.protected
@@ -93,13 +96,13 @@ impl Action<'_> {
         }
     }
 
-    /// Takes a lock off, and the value that was laid down with it.
+    /// Removes a lock and the value that was written with it.
     pub(super) fn drop_lock(&mut self, key: &Key, lock: &Lock) {
         self.drop_value(key, lock);
         self.unlock(key, lock.start_ts, None);
     }
 
-    /// Deletes the value of a lock, if it lies apart.
+    /// Deletes the value of a lock if it is in the default column family.
     pub(super) fn drop_value(&mut self, key: &Key, lock: &Lock) {
         if lock.kind == LockKind::Put && lock.short_value.is_none() {
             let (cf, key) = (Cf::Default, key.at(lock.start_ts));

@@ -1,8 +1,8 @@
 //! Shared locks: several pessimistic transactions keep a key from being written, as TiDB's foreign key checks require.
 //!
-//! All holders are stored in the key's one lock. Each holder is prewritten, committed, rolled back and resolved like an exclusive lock
-//! without data, so the other actions see only their own transaction's lock. An action collects its changes per key and writes them at
-//! the end, because one ResolveLock can release several holders. Shared locks are never kept in memory.
+//! All holders are stored in the key's one lock. Each holder is prewritten, committed, rolled back and resolved like an exclusive
+//! lock without data, so the other actions see only their own transaction's lock. An action collects its changes per key and
+//! writes them at the end, because one ResolveLock can release several holders. Shared locks are never kept in memory.
 
 use base::Ts;
 use engine::Cf;
@@ -44,7 +44,8 @@ impl Holders {
 }
 
 impl Action<'_> {
-    /// The transaction's own lock on `key`, or else the lock of the others. Call it before changing the key's lock.
+    /// Returns the transaction's own lock on `key`, or else the lock of the other holders. Call it before changing the key's
+    /// lock.
     pub(super) fn lock_for(&mut self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
         if !self.shared.contains_key(key) {
             match self.reader.lock(key)? {

@@ -1,4 +1,4 @@
-//! Questions about a transaction's fate, which decide it if nobody else does any more.
+//! Heartbeats and status checks. A status check rolls back a transaction that its client has abandoned.
 
 use base::Ts;
 
@@ -17,7 +17,7 @@ impl Action<'_> {
             return Err(Error::TxnNotFound { start_ts, key });
         };
         let ttl_ms = lock.ttl_ms.max(advise_ttl_ms);
-        // What an async commit promised stays as it is: its client may have been told.
+        // The `min_commit_ts` of an async commit must not change, because its client may already have received it.
         let min_commit_ts = if lock.use_async_commit {
             lock.min_commit_ts
         } else {
@@ -31,8 +31,8 @@ impl Action<'_> {
     }
 
     pub(super) fn check_txn_status(&mut self, check: &CheckTxnStatus) -> Result<Output> {
-        // What is answered here is used as a read's: no async commit of this transaction may come below who asks any more, whatever becomes
-        // of the lock that was pushed.
+        // The caller uses the response like a read. A later async commit of this transaction must go above the caller, even if
+        // the lock whose `min_commit_ts` was pushed is lost.
         for ts in [check.start_ts, check.caller_start_ts, check.current_ts] {
             self.input.concurrency.raise_max_ts(ts);
         }
@@ -50,12 +50,13 @@ impl Action<'_> {
                 let key = key.clone();
                 return Err(Error::PrimaryMismatch(Box::new(Locked::new(key, lock))));
             }
-            // A prewritten lock names this key as its primary, so the transaction has chosen another one since and this lock is of before.
+            // The caller met a prewritten lock that names this key as its primary. So the transaction has changed its primary
+            // since it took this pessimistic lock, which is stale.
             self.unlock(key, lock.start_ts, None);
             return self.check_unlocked(check);
         }
         if lock.use_async_commit && !check.force_sync_commit {
-            // The other keys decide.
+            // The secondary locks decide the outcome.
             return Ok(still_locked(key, lock, false));
         }
         if !lock.is_expired(check.current_ts) {
@@ -69,8 +70,8 @@ impl Action<'_> {
         Ok(TxnStatus::TtlExpired)
     }
 
-    /// Sees to it that the transaction commits above the reader who asks, so that it need not wait. A lock without `min_commit_ts` is of a
-    /// client that would not understand the refusal of its commit; what an async commit promised stays.
+    /// Pushes `min_commit_ts` above the calling reader, so that the reader need not wait. Two kinds of lock are not pushed: that
+    /// of an async commit, and one without `min_commit_ts`, whose client could not handle a rejected commit.
     fn push(&mut self, check: &CheckTxnStatus, mut lock: Lock) -> TxnStatus {
         let caller = check.caller_start_ts;
         if caller == Ts::MAX {
@@ -118,7 +119,7 @@ impl Action<'_> {
                 }
                 Some(_) | None => {}
             }
-            // Not prewritten: the transaction is committed, or from now on never will be.
+            // The key has no prewritten lock. Either the transaction has committed, or this rollback ensures that it never will.
             let status = match self.rollback_key(key, start_ts, Protect::Yes) {
                 Ok(()) => SecondaryStatus::RolledBack,
                 Err(Error::Committed { commit_ts, .. }) => SecondaryStatus::Committed { commit_ts },

@@ -1,7 +1,8 @@
-//! Commands over locks of known transactions, wherever in the region they are.
+//! Commands that act on the locks of given transactions anywhere in a region.
 //!
-//! What is written must be written under the latch of its key, and which keys hold locks is known only after looking. So a sweep goes in
-//! steps: one looks for some locks and writes nothing, the next does them, as a command with these keys, and names where to look on.
+//! A write needs the latch of its key, but the locked keys are known only after a scan. So a sweep alternates between two steps.
+//! The first finds a batch of locks and writes nothing. The second runs as a command on those keys, and says where the scan
+//! continues.
 
 use base::Ts;
 use bytes::Bytes;
@@ -14,10 +15,10 @@ use crate::key::Key;
 use crate::lock::{Lock, Locked};
 use crate::mvcc::Locks;
 
-/// Locks that one step does.
+/// The maximum number of locks that one step processes.
 const BATCH: usize = 256;
 
-/// Locks that one step looks at.
+/// The maximum number of locks that one step examines.
 const LOOKED_AT_MAX: usize = 4096;
 
 impl Action<'_> {
@@ -59,7 +60,7 @@ impl Action<'_> {
         };
         if !found.is_empty() {
             for (key, start_ts) in found {
-                // The lock may have been resolved by another since it was seen, and a stranger's may stand there.
+                // Another command may have resolved the lock since the scan, and another transaction may hold the key now.
                 if let (Some(lock), Some(commit_ts)) = (self.own_lock(key, *start_ts)?, commit_ts(*start_ts)) {
                     self.resolve_lock(key, lock, commit_ts)?;
                 }
@@ -75,7 +76,7 @@ impl Action<'_> {
         Ok(Output::Done)
     }
 
-    /// Keys of one transaction; here a missing lock means that the fate must be on record, or is put there.
+    /// Resolves the given keys of one transaction. If a lock is missing, a commit requires its record, and a rollback writes one.
     pub(super) fn resolve_keys(&mut self, keys: &[Key], start_ts: Ts, commit_ts: Ts) -> Result<Output> {
         for key in keys {
             match self.own_lock(key, start_ts)? {
@@ -92,14 +93,14 @@ impl Action<'_> {
             return self.rollback_key(key, lock.start_ts, Protect::ByLock);
         }
         if lock.is_pessimistic() {
-            // The transaction committed without it.
+            // The transaction committed without this key.
             self.unlock(key, lock.start_ts, None);
             return Ok(());
         }
         self.commit_lock(key, lock, commit_ts)
     }
 
-    /// Some of the locks wanted, and where to look on if that is not all.
+    /// Returns a batch of the locks that match `wanted`, and where to continue if the scan has not ended.
     fn look(&self, from: Option<&Bytes>, wanted: impl Fn(&Lock) -> bool) -> Result<(Vec<Locked>, Option<Bytes>)> {
         let from = from.cloned().unwrap_or_default();
         let mut locks = Locks::open(self.input.snapshot, self.input.memory, &from, b"")?;

@@ -1,4 +1,4 @@
-//! Actions and reads over a memory store, one after the other.
+//! Runs actions and reads sequentially on an in-memory store.
 
 mod first_phase;
 mod late;
@@ -28,7 +28,7 @@ use crate::lock::Lock;
 use crate::mvcc::{self, ReadOptions};
 use crate::write::Write;
 
-/// Longer than a short value.
+/// Returns a value that is too long to be inlined.
 fn long(byte: u8) -> Bytes {
     vec![byte; crate::SHORT_VALUE_MAX + 1].into()
 }
@@ -137,19 +137,19 @@ fn check_status(primary: &str, start_ts: u64, current_ts: Ts) -> CheckTxnStatus 
     }
 }
 
-/// The first timestamp of a millisecond after the others' of these tests, which are all in millisecond zero.
+/// Returns the first timestamp of the millisecond `ms`. All other timestamps in these tests are in millisecond zero.
 fn at_ms(ms: u64) -> Ts {
     Ts::compose(ms, 0)
 }
 
-/// One region over all keys, and what a store keeps beside it.
+/// One region that covers all keys, with the store's in-memory state.
 struct Store {
     kv: MemKv,
     concurrency: Concurrency,
     memory: BTreeMap<Key, Lock>,
     in_memory_pessimistic: bool,
     released: Vec<Released>,
-    /// Steps that commands took, one for most.
+    /// The number of steps that commands have taken. Most commands take one.
     steps: usize,
 }
 
@@ -231,14 +231,14 @@ impl Store {
         assert_eq!(prewritten, Prewritten::default());
     }
 
-    /// Commits what was prewritten.
+    /// Commits prewritten keys.
     fn must_commit(&mut self, users: &[&str], start_ts: u64, commit_ts: u64) {
         let output = self.run(commit(users, start_ts, commit_ts)).expect("commits");
         let commit_ts = Ts(commit_ts);
         assert_eq!(output, Output::Committed { commit_ts });
     }
 
-    /// A whole transaction of one key.
+    /// Prewrites and commits one key.
     fn must_put(&mut self, user: &str, value: impl Into<Bytes>, start_ts: u64, commit_ts: u64) {
         self.must_prewrite(start_ts, vec![put(user, value)]);
         self.must_commit(&[user], start_ts, commit_ts);
@@ -313,7 +313,7 @@ impl Store {
     }
 }
 
-/// The reason of a write conflict.
+/// Returns the reason of a write conflict.
 fn conflict<T: std::fmt::Debug>(result: Result<T>) -> ConflictReason {
     match result {
         Err(Error::WriteConflict { reason, .. }) => reason,
@@ -321,7 +321,7 @@ fn conflict<T: std::fmt::Debug>(result: Result<T>) -> ConflictReason {
     }
 }
 
-/// The transaction whose lock was met.
+/// Returns the `start_ts` of the lock that blocked a request.
 fn met<T: std::fmt::Debug>(result: Result<T>) -> u64 {
     match result {
         Err(Error::Locked(locked)) => locked.lock.start_ts.0,

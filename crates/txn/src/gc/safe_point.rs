@@ -25,8 +25,8 @@ impl SafePoints {
         keyspace_of(key).map_or(self.shared, |id| self.of_keyspace(id))
     }
 
-    /// An upper bound of the safe points in the encoded range `[start, end)`. It is exact for a range within one keyspace or outside
-    /// of all. An empty end is unbounded.
+    /// An upper bound of the safe points in the encoded range `[start, end)`. It is exact for a range within one keyspace or
+    /// outside of all. An empty end is unbounded.
     pub fn of_range(&self, start: &[u8], end: &[u8]) -> Ts {
         let ends_by = |limit: &[u8]| !end.is_empty() && end <= limit;
         let end_of = |id: u32| codec::encode_bytes(&((u32::from(TXN_MODE) << 24) + id + 1).to_be_bytes());
@@ -53,7 +53,7 @@ impl SafePoints {
         self.shared > other.shared || ids.any(|&id| self.of_keyspace(id) > other.of_keyspace(id))
     }
 
-    /// The form sent to other stores, unless [`SafePoints::lowest`] says it all.
+    /// Returns the form sent to other stores, or `None` if [`SafePoints::lowest`] applies to every key.
     pub fn to_wire(&self) -> Option<wire::SafePoints> {
         (!self.keyspaces.is_empty()).then(|| wire::SafePoints {
             shared: self.shared.0,

@@ -1,7 +1,8 @@
-//! What is garbage: the records that no read at or above a safe point can tell from absent ones.
+//! Decides which records are garbage: those whose removal changes no read at or above the safe point.
 //!
-//! At or below the safe point a key needs its newest version and nothing else, and not even that if it is a delete. Locks protect nothing
-//! here: the value of a running transaction has no record yet, and the safe point moves only after all locks below it are resolved.
+//! At or below the safe point, a key needs only its newest version, and not even that if it is a delete. Locks need no special
+//! treatment: a running transaction's value has no record yet, and the safe point advances only after all locks below it are
+//! resolved.
 
 use base::{Ts, codec};
 use bytes::Bytes;
@@ -11,21 +12,21 @@ use super::SafePoints;
 use crate::planted::{self, Bug};
 use crate::write::{Write, WriteKind};
 
-/// Goes over the records of one key, newest first. It errs towards keeping if it is not shown all of them.
+/// Classifies the records of one key, newest first. If it sees only some of them, it errs towards keeping records.
 pub(crate) struct Sieve {
     safe_point: Ts,
-    /// The newest version at or below the safe point was met.
+    /// Whether the newest version at or below the safe point has been seen.
     covered: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Keep,
-    /// Any copy may drop it at any time.
+    /// Any replica may drop the record at any time.
     Drop,
-    /// It goes together with its value in the family default.
+    /// The record must be dropped together with its value in the default column family.
     DropWithValue,
-    /// A delete: it goes after all that it hides.
+    /// The record is a delete, which must be dropped after all records that it hides.
     DropLast,
 }
 
@@ -50,7 +51,7 @@ impl Sieve {
     }
 }
 
-/// Lets the compactions of `engine` drop garbage up to `safe_point`. Its store must refuse older reads by then.
+/// Makes the compactions of `engine` drop garbage up to `safe_point`. The store must already reject older reads.
 pub fn filter(engine: &dyn Engine, safe_point: SafePoints) {
     // A deleted version would make the filter drop an older one that was restored. The worker then collects everything.
     if engine.filters_only_live_pairs() {
@@ -58,7 +59,8 @@ pub fn filter(engine: &dyn Engine, safe_point: SafePoints) {
     }
 }
 
-/// Tells, of pairs of `cf` under their keys in the engine, those that a copy may drop by itself: copies are equal but for them.
+/// Returns a predicate for the pairs of `cf`, with engine keys, that a replica may drop locally. Replicas differ only in those
+/// pairs.
 pub fn garbage(cf: Cf, safe_point: Ts) -> Pass {
     match cf {
         Cf::Write => garbage_records(safe_point.into()),
@@ -74,7 +76,7 @@ fn garbage_records(safe_points: SafePoints) -> Pass {
         };
         let key = data_key.get(1..).unwrap_or_default();
         let safe_point = safe_points.of(key);
-        // A snapshot from a store of format 1 puts raw keys here for a moment.
+        // A snapshot from a store of format 1 temporarily puts raw keys in this column family.
         if ts > safe_point || !codec::is_encoded(key) {
             return false;
         }

@@ -28,12 +28,12 @@ fn led(applied: u64) -> Led {
     }
 }
 
-/// Runs a round to its end; returns how many slices it took.
+/// Runs a full round and returns the number of slices.
 fn collect(driver: &mut Driver, worker: &mut Worker, safe_point: u64) -> u64 {
     collect_at(driver, worker, safe_point, 1)
 }
 
-/// The same when so much of the region's log is applied.
+/// Like `collect`, with the given applied index.
 fn collect_at(driver: &mut Driver, worker: &mut Worker, safe_point: u64, applied: u64) -> u64 {
     assert!(worker.wants(&Ts(safe_point).into()));
     let mut effects = worker.step(
@@ -59,7 +59,7 @@ fn collect_at(driver: &mut Driver, worker: &mut Worker, safe_point: u64, applied
     slices
 }
 
-/// Does what a compaction of the records that `takes` picks would; returns how many went.
+/// Simulates a compaction of the records that `takes` selects. Returns the number of dropped records.
 fn compact(driver: &Driver, safe_point: u64, mut takes: impl FnMut(&[u8]) -> bool) -> usize {
     let (engine, mut dropped) = (driver.kv.engine(), engine::Batch::new());
     let mut cursor = engine.snapshot().cursor(Cf::Write, b"", b"").expect("memory reads");
@@ -83,7 +83,7 @@ fn rows(driver: &Driver, cf: Cf) -> usize {
     std::iter::from_fn(|| cursor.next().expect("memory reads")).count()
 }
 
-/// Records of all kinds with commit timestamps from 10 to about 100.
+/// Adds records of all kinds, with commit timestamps from 10 to about 100.
 fn random_history(random: &mut impl FnMut(u64) -> u64, user: &str, changes: &mut Vec<Modify>) {
     let mut ts = 10;
     for _ in 0..random(12) {
@@ -147,9 +147,9 @@ fn reads_at_or_above_the_safe_point_see_the_same_and_garbage_is_gone() {
     }
 }
 
-/// A key with more versions than a slice deletes, under a delete: what is not deleted yet must stay hidden.
+/// A delete hides more versions than one slice removes. The remaining versions must stay hidden.
 #[test]
-fn a_delete_goes_after_all_that_it_hides() {
+fn a_delete_is_collected_after_the_versions_that_it_hides() {
     let mut driver = Driver::new(Config::default());
     let name = "long".repeat(500);
     let mut changes = Vec::new();
@@ -183,7 +183,7 @@ fn a_delete_goes_after_all_that_it_hides() {
 }
 
 #[test]
-fn many_keys_go_in_slices_with_rests_between() {
+fn many_keys_are_collected_in_slices_with_pauses() {
     let mut driver = Driver::new(Config::default());
     let mut changes = Vec::new();
     for at in 0..1000 {
@@ -204,9 +204,9 @@ fn many_keys_go_in_slices_with_rests_between() {
     assert_eq!((worker.counts(), rows(&driver, Cf::Write)), (counts, 1000));
 }
 
-/// Else every round would read all that a store holds.
+/// Otherwise every round would read all data in the store.
 #[test]
-fn clean_regions_are_looked_at_only_when_written_or_due() {
+fn clean_regions_are_scanned_only_when_written_or_due() {
     let mut driver = Driver::new(Config::default());
     let mut changes = Vec::new();
     record(&mut changes, "a", 11, short(10));
@@ -224,7 +224,7 @@ fn clean_regions_are_looked_at_only_when_written_or_due() {
 }
 
 #[test]
-fn hot_keys_above_the_safe_point_are_jumped_over() {
+fn the_search_skips_versions_above_the_safe_point() {
     let mut driver = Driver::new(Config::default());
     let mut changes = Vec::new();
     for ts in 1..=100 {
@@ -246,7 +246,7 @@ fn hot_keys_above_the_safe_point_are_jumped_over() {
     );
 }
 
-/// A hundred keys, of which `overwritten` have an older version.
+/// Creates 100 keys, of which `overwritten` have an older version.
 fn with_old_versions(overwritten: usize) -> Driver {
     let (driver, mut changes) = (Driver::new(Config::default()), Vec::new());
     for at in 0..100 {
@@ -260,7 +260,7 @@ fn with_old_versions(overwritten: usize) -> Driver {
 }
 
 #[test]
-fn a_little_garbage_is_left_to_compactions_and_a_heap_is_not() {
+fn only_sparse_garbage_is_left_to_compactions() {
     for (overwritten, searched, compacted) in [(33, 0, 33), (34, 34, 0)] {
         let (mut driver, mut worker) = (with_old_versions(overwritten), Worker::default());
         collect(&mut driver, &mut worker, 30);
@@ -281,9 +281,9 @@ fn deletes_and_long_values_are_left_to_the_search() {
     assert_eq!((rows(&driver, Cf::Write), rows(&driver, Cf::Default)), (100, 0));
 }
 
-/// The leader's compaction dropped a put that another copy still holds.
+/// The leader's compaction has dropped a put that another replica still holds.
 #[test]
-fn a_deleted_key_does_not_come_back_on_a_copy_that_was_not_compacted() {
+fn a_deleted_key_does_not_reappear_on_an_uncompacted_replica() {
     let mut changes = Vec::new();
     record(&mut changes, "k", 11, short(10));
     record(&mut changes, "k", 21, Write::new(WriteKind::Delete, Ts(20), None));
@@ -302,7 +302,7 @@ fn a_deleted_key_does_not_come_back_on_a_copy_that_was_not_compacted() {
 }
 
 #[test]
-fn compactions_keep_what_is_no_record_of_a_transaction() {
+fn compactions_keep_pairs_that_are_not_transaction_records() {
     let rollback = Write::rollback(Ts(5), false).encode();
     let at_5 = |encoded: &'static [u8]| engine::keys::data_key(&crate::Key::from_encoded(encoded.into()).at(Ts(5)));
     let of_txn = engine::keys::data_key(&key("k").at(Ts(5)));
@@ -314,7 +314,7 @@ fn compactions_keep_what_is_no_record_of_a_transaction() {
 }
 
 #[test]
-fn failures_that_may_pass_are_tried_again_and_regions_that_moved_are_left() {
+fn transient_failures_are_retried_and_moved_regions_are_skipped() {
     let mut worker = Worker::default();
     let now = MonoTime(1_000_000_000);
     let regions = vec![led(1), led(1)];

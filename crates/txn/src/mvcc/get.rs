@@ -1,4 +1,4 @@
-//! [`get`]: one key at one timestamp.
+//! [`get`]: reads one key at one timestamp.
 
 use base::Ts;
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use crate::error::Result;
 use crate::key::Key;
 use crate::lock::{Lock, LockKind};
 
-/// The value of `key` as `options` see it.
+/// Returns the value of `key` that is visible under `options`.
 pub fn get(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> Result<Option<Found>> {
     if options.looks_at_locks()
         && let Some(bytes) = snapshot.get(Cf::Lock, key.encoded())?
@@ -32,7 +32,8 @@ pub fn get(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> R
     reader::value_of_write(snapshot, key, commit_ts, write)
 }
 
-/// What the transaction `start_ts` has laid on `key` and not committed: a value, or an empty one for a delete, as the wire has it.
+/// Returns the uncommitted value that the transaction `start_ts` has flushed to `key`. A delete is an empty value, as on the
+/// wire.
 pub fn get_flushed(snapshot: &dyn RegionSnapshot, key: &Key, start_ts: Ts) -> Result<Option<Bytes>> {
     let lock = snapshot
         .get(Cf::Lock, key.encoded())?

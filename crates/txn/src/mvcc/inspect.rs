@@ -1,4 +1,4 @@
-//! Locks of a range, and everything that is known of one key.
+//! Lists the locks in a range, and the stored history of a key.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map;
@@ -16,7 +16,7 @@ use crate::key::Key;
 use crate::lock::{Lock, Locked};
 use crate::write::Write;
 
-/// The locks of a range in the order of keys: those of the family and those kept in memory. A shared lock appears once per holder.
+/// Iterates over the stored and in-memory locks of a range in key order. A shared lock appears once per holder.
 pub struct Locks<'a> {
     cursor: Box<dyn Cursor>,
     stored: Option<(Key, Bytes)>,
@@ -27,7 +27,8 @@ pub struct Locks<'a> {
 }
 
 impl<'a> Locks<'a> {
-    /// Walks `[start, end)`, encoded; an empty end is the region's. `memory`: the region's pessimistic locks that are kept in memory.
+    /// Opens the encoded range `[start, end)`. An empty end means the end of the region. `memory` holds the region's in-memory
+    /// pessimistic locks.
     pub fn open(snapshot: &dyn RegionSnapshot, memory: &'a BTreeMap<Key, Lock>, start: &[u8], end: &[u8]) -> Result<Locks<'a>> {
         let from = Key::from_encoded(Bytes::copy_from_slice(start));
         let mut locks = Locks {
@@ -46,7 +47,7 @@ impl<'a> Locks<'a> {
         Ok(())
     }
 
-    #[allow(clippy::should_implement_trait)] // As for `Scanner::next`, errors are the caller's to look at.
+    #[allow(clippy::should_implement_trait)] // Like `Scanner::next`, it returns errors that the caller must handle.
     pub fn next(&mut self) -> Result<Option<Locked>> {
         if let Some(holder) = self.co_holders.pop() {
             return Ok(Some(holder));
@@ -78,22 +79,22 @@ impl<'a> Locks<'a> {
     }
 }
 
-/// Records between two looks at the clock.
+/// The number of records between two checks of the deadline.
 const LOOKS: u32 = 1024;
-/// What a record or a value takes besides its bytes, about.
+/// The approximate overhead of a record or value, in bytes.
 const RECORD_BYTES: usize = 32;
 
-/// Everything stored of one key, newest first.
+/// All stored data of one key, newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     pub lock: Option<Lock>,
     /// Records by their commit timestamps.
     pub writes: Vec<(Ts, Write)>,
-    /// Values of the family default by the `start_ts` of their transactions.
+    /// The values in the default column family, by the `start_ts` of their transactions.
     pub values: Vec<(Ts, Bytes)>,
 }
 
-/// Looks everything up that is stored of `key`; `None` if that is more than about `bytes_max`.
+/// Returns all stored data of `key`, or `None` if it exceeds about `bytes_max`.
 pub fn history(snapshot: &dyn RegionSnapshot, key: &Key, bytes_max: usize) -> Result<Option<History>> {
     let lock = snapshot.get(Cf::Lock, key.encoded())?;
     let mut history = History {
@@ -123,8 +124,8 @@ pub fn history(snapshot: &dyn RegionSnapshot, key: &Key, bytes_max: usize) -> Re
     Ok(Some(history))
 }
 
-/// The first key of the region that the transaction `start_ts` has a lock on, or else a record. Reads the whole region if it must, until
-/// it `is_late`. `memory` as in [`Locks::open`].
+/// Returns the first key in the region that has a lock of the transaction `start_ts`, or else the first that has its record. It
+/// may scan the whole region, but stops once `is_late` returns true. `memory` is as in [`Locks::open`].
 pub fn find_transaction(
     snapshot: &dyn RegionSnapshot,
     memory: &BTreeMap<Key, Lock>,

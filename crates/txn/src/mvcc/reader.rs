@@ -1,4 +1,4 @@
-//! [`Reader`]: what actions look up of a key: its lock, its records, the fate of a transaction on it.
+//! [`Reader`]: the lookups that actions make for a key: its lock, its records, and the outcome of a transaction.
 
 use std::collections::BTreeMap;
 
@@ -20,18 +20,18 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// Begins with the newest record at or before `ts`.
+    /// Starts at the newest record at or before `ts`.
     pub fn open(snapshot: &dyn RegionSnapshot, key: &Key, ts: Ts) -> Result<Versions> {
         let cursor = snapshot.cursor(Cf::Write, &key.at(ts), &key.versions_end())?;
         Ok(Versions { cursor })
     }
 
-    /// The next older record, by its commit timestamp (a rollback's by its `start_ts`).
+    /// Returns the next older record and its timestamp: `commit_ts` for a commit, and `start_ts` for a rollback.
     pub fn next(&mut self) -> Result<Option<(Ts, Write)>> {
         self.cursor.next()?.map(decode).transpose()
     }
 
-    /// The newest put or delete of what is left of `key`.
+    /// Returns the newest put or delete among the remaining records of `key`.
     pub fn version(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
         let mut next = self.next()?;
         while let Some((ts, write)) = next {
@@ -52,7 +52,7 @@ fn decode((versioned, record): (Bytes, Bytes)) -> Result<(Ts, Write)> {
     Ok((ts, Write::decode(&record)?))
 }
 
-/// The value that a put's record speaks of; nothing for a delete.
+/// Returns the value of a put record, or `None` for any other record.
 pub fn value_of_write(snapshot: &dyn RegionSnapshot, key: &Key, commit_ts: Ts, write: Write) -> Result<Option<Found>> {
     if write.kind != WriteKind::Put {
         return Ok(None);
@@ -64,7 +64,7 @@ pub fn value_of_write(snapshot: &dyn RegionSnapshot, key: &Key, commit_ts: Ts, w
     Ok(Some(Found { value, commit_ts }))
 }
 
-/// The value that a lock's transaction puts; nothing if it deletes.
+/// Returns the value of a put lock, or `None` for any other lock.
 pub fn value_of_lock(snapshot: &dyn RegionSnapshot, key: &Key, lock: &Lock) -> Result<Option<Found>> {
     if lock.kind != LockKind::Put {
         return Ok(None);
@@ -82,23 +82,23 @@ fn long_value(snapshot: &dyn RegionSnapshot, key: &Key, start_ts: Ts) -> Result<
     value.ok_or(Error::Damaged { what: "value" })
 }
 
-/// What became of a transaction on a key that holds no lock of it.
+/// The outcome of a transaction according to a key's records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
     Committed {
         commit_ts: Ts,
     },
     RolledBack,
-    /// Nothing is known.
+    /// The key has no record of the transaction.
     Unknown {
-        /// The record of another, committed just at the transaction's `start_ts`.
+        /// Another transaction's record whose `commit_ts` equals this transaction's `start_ts`.
         overlapped: Option<Write>,
-        /// The newest record before.
+        /// The newest record below `start_ts`.
         older: Option<(Ts, Write)>,
     },
 }
 
-/// Looks into one snapshot, and into the pessimistic locks that are kept in memory.
+/// Reads from one snapshot and from the in-memory pessimistic locks.
 #[derive(Clone, Copy)]
 pub struct Reader<'a> {
     pub snapshot: &'a dyn RegionSnapshot,
@@ -106,7 +106,7 @@ pub struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// The lock on `key`. A key has one in memory or in the family, never both.
+    /// Returns the lock on `key`. A lock is either in memory or in the lock column family, never in both.
     pub fn lock(&self, key: &Key) -> Result<Option<Lock>> {
         if let Some(lock) = self.memory.get(key) {
             return Ok(Some(lock.clone()));
@@ -115,18 +115,18 @@ impl Reader<'_> {
         bytes.map(|bytes| Lock::decode(&bytes)).transpose()
     }
 
-    /// The newest record at or before `ts`, of any kind.
+    /// Returns the newest record of any kind at or before `ts`.
     pub fn record(&self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
         Versions::open(self.snapshot, key, ts)?.next()
     }
 
-    /// The newest put or delete at or before `ts`.
+    /// Returns the newest put or delete at or before `ts`.
     pub fn version(&self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
         Versions::open(self.snapshot, key, ts)?.version(key)
     }
 
-    /// What a record without data at `ts` is to tell of the newest put or delete before: where many such records lie between, readers
-    /// pass them at once.
+    /// Returns the `last_version` for a new record without data at `ts`. It is set only if many such records precede it, so that
+    /// readers can skip them with one seek.
     pub fn last_version(&self, key: &Key, ts: Ts) -> Result<Option<Ts>> {
         let mut versions = Versions::open(self.snapshot, key, ts)?;
         for _ in 0..NEAR {
@@ -138,12 +138,12 @@ impl Reader<'_> {
         Ok(Some(versions.version(key)?.map_or(Ts(0), |(ts, _)| ts)))
     }
 
-    /// The value that a record found here speaks of.
+    /// Returns the value of a record from this snapshot.
     pub fn value(&self, key: &Key, commit_ts: Ts, write: Write) -> Result<Option<Bytes>> {
         Ok(value_of_write(self.snapshot, key, commit_ts, write)?.map(|found| found.value))
     }
 
-    /// Whether the transaction was rolled back on `key`.
+    /// Returns true if the transaction was rolled back on `key`.
     pub fn is_rolled_back(&self, key: &Key, start_ts: Ts) -> Result<bool> {
         let record = self.snapshot.get(Cf::Write, &key.at(start_ts))?;
         Ok(record
@@ -152,7 +152,7 @@ impl Reader<'_> {
             .is_some_and(|write| write.rolls_back()))
     }
 
-    /// When the transaction committed on `key`, if that was after `ts`.
+    /// Returns the transaction's commit timestamp on `key`, if it is above `ts`.
     pub fn commit_after(&self, key: &Key, start_ts: Ts, ts: Ts) -> Result<Option<Ts>> {
         let mut versions = Versions::open(self.snapshot, key, Ts::MAX)?;
         while let Some((commit_ts, write)) = versions.next()?

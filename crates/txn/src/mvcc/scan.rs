@@ -1,4 +1,4 @@
-//! [`Scanner`]: the keys of a range at one timestamp, in order.
+//! [`Scanner`]: reads the keys of a range at one timestamp, in order.
 
 use base::{Ts, codec};
 use bytes::Bytes;
@@ -13,32 +13,32 @@ use crate::key::Key;
 use crate::lock::Lock;
 use crate::write::{Write, WriteKind};
 
-/// How to walk.
+/// The options of a scan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scan {
-    /// From the last key of the range to its first.
+    /// Scans from the last key of the range to the first.
     pub reverse: bool,
     /// Leaves values empty, and does not read long ones.
     pub key_only: bool,
 }
 
-/// So many unwanted records in a row are stepped over before a seek: an engine's seek costs as much as a few dozen steps.
+/// A scan steps over this many consecutive unneeded records before it seeks. A seek costs as much as a few dozen steps.
 pub(super) const NEAR: usize = if cfg!(test) { 1 } else { 16 };
 
 /// After this many consecutive keys without a value, a scan asks the engine for the next key that may have one.
 pub(super) const EMPTY_KEYS_MAX: usize = if cfg!(test) { 1 } else { 32 };
 
-/// Walks the families lock and write side by side.
+/// Merges the lock and write column families in key order.
 pub struct Scanner<'a> {
     snapshot: &'a dyn RegionSnapshot,
     options: ReadOptions,
     scan: Scan,
     records: Box<dyn Cursor>,
-    /// Where `records` stands.
+    /// The current entry of `records`.
     record: Option<Record>,
-    /// None where locks do not count.
+    /// `None` if the isolation level ignores locks.
     locks: Option<Box<dyn Cursor>>,
-    /// Where `locks` stands.
+    /// The current entry of `locks`.
     lock: Option<(Key, Bytes)>,
     values: LongValues,
     /// The consecutive keys without a value since the last skip.
@@ -52,7 +52,7 @@ struct Record {
 }
 
 impl<'a> Scanner<'a> {
-    /// Walks `[start, end)`, encoded; an empty end is the region's.
+    /// Scans the encoded range `[start, end)`. An empty end means the end of the region.
     pub fn new(
         snapshot: &'a dyn RegionSnapshot,
         start: &[u8],
@@ -81,10 +81,11 @@ impl<'a> Scanner<'a> {
         Ok(scanner)
     }
 
-    /// The next key of which anything is stored, with its value, if it has one: so callers can let others go between many deleted keys.
-    /// Keys without a value may be left out.
-    /// `Error::Locked` in its place if a lock hides it; the scan may go on behind it.
-    #[allow(clippy::should_implement_trait)] // Errors end it, but callers may want to stop at a locked key, so an iterator misleads.
+    /// Returns the next key that has a lock or a record, with its visible value if there is one. Keys without a value are
+    /// returned so that the caller can yield in a long run of deleted keys, but some of them may be skipped.
+    ///
+    /// If a lock blocks the key, `Error::Locked` replaces the value, and the scan can continue.
+    #[allow(clippy::should_implement_trait)] // Errors end the scan but locked keys need not, so an iterator would mislead.
     pub fn next(&mut self) -> Result<Option<(Key, Result<Option<Found>>)>> {
         let Some(key) = self.nearest() else { return Ok(None) };
         let found = match self.read(&key) {
@@ -105,7 +106,7 @@ impl<'a> Scanner<'a> {
         Ok(Some((key, found)))
     }
 
-    /// The next key with a lock or a record.
+    /// Returns the next key that has a lock or a record.
     fn nearest(&self) -> Option<Key> {
         let record = self.record.as_ref().map(|record| &record.key);
         let lock = self.lock.as_ref().map(|(key, _)| key);
@@ -117,7 +118,7 @@ impl<'a> Scanner<'a> {
         .cloned()
     }
 
-    /// What the options see of `key`, which is the nearest.
+    /// Returns the visible value of `key`, which must be the next key.
     fn read(&mut self, key: &Key) -> Result<Option<Found>> {
         if let Some((_, bytes)) = self.lock.as_ref().filter(|(at, _)| at == key) {
             let lock = Lock::decode(bytes)?;
@@ -148,7 +149,7 @@ impl<'a> Scanner<'a> {
         Ok(Some(Found { value, commit_ts }))
     }
 
-    /// The newest version that counts, where the records come newest first.
+    /// Returns the newest visible version in a forward scan, which meets the newest record first.
     fn version_from_above(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
         let newest = self.options.newest_looked_at();
         let mut skipped = 0;
@@ -179,7 +180,7 @@ impl<'a> Scanner<'a> {
         Ok(None)
     }
 
-    /// The newest version that counts, where the records come oldest first.
+    /// Returns the newest visible version in a reverse scan, which meets the oldest record first.
     fn version_from_below(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
         let mut newest = None;
         if self.options.isolation != Isolation::ReadCommittedCheckTs {
@@ -202,7 +203,7 @@ impl<'a> Scanner<'a> {
         Ok(version)
     }
 
-    /// Leaves `key`, which is the nearest.
+    /// Moves both cursors past `key`, which must be the next key.
     fn pass(&mut self, key: &Key) -> Result<()> {
         if self.lock.as_ref().is_some_and(|(at, _)| at == key) {
             self.step_lock()?;

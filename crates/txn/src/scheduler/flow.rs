@@ -1,4 +1,4 @@
-//! The way of a command through room, latches, snapshot, job and write.
+//! Moves a command through its stages: admission, latches, snapshot, job and write.
 
 use base::{MonoTime, Ts};
 use engine::Cf;
@@ -54,7 +54,8 @@ impl Scheduler {
         self.room.bytes += bytes;
     }
 
-    /// Gives back what the task holds, and lets others go on. It may be in the map still, or not any more.
+    /// Releases the task's latches and, if `room` is set, its quota. Starts the tasks that waited for them. The task itself may
+    /// already have been removed from `tasks`.
     pub(super) fn give_back(&mut self, now: MonoTime, id: TaskId, room: Option<u64>, fx: &mut Effects) {
         for next in self.latches.release(id) {
             metrics::LATCH_WAIT.observe(now.since(self.task(next).since).as_secs_f64());
@@ -71,14 +72,14 @@ impl Scheduler {
         }
     }
 
-    /// Begins with the command, or with its next batch. Who was woken is urgent.
+    /// Starts the command or its next batch. `urgent` is set for a task that was woken from a lock wait.
     pub(super) fn start(&mut self, now: MonoTime, id: TaskId, urgent: bool, fx: &mut Effects) {
         let task = self.task(id);
         let region = task.ctx.region;
         let keys: Vec<Key> = task.command.keys().cloned().collect();
         let claim = match &*task.command {
             Command::DeleteRange { .. } => Claim::range(region),
-            // It only looks.
+            // A command that only scans needs no latches.
             _ if keys.is_empty() => {
                 self.task(id).memory = self.memory.in_range(region, b"", b"");
                 return self.take_snapshot(now, id, fx);
@@ -117,7 +118,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether `max_ts` has passed every timestamp that an earlier leader of the region's keys read at.
+    /// Returns true if `max_ts` covers all reads that earlier leaders of the region's keys have served.
     fn is_synced(&self, reign: Reign) -> bool {
         planted::on(Bug::MaxTsForgotten) || self.synced.get(&reign.region) == Some(&reign)
     }
@@ -155,7 +156,7 @@ impl Scheduler {
         let mut keys = task.command.keys().peekable();
         let memory = match &*task.command {
             _ if keys.peek().is_some() => self.memory.on_keys(task.reign, keys),
-            // These do not look for the same locks in the snapshot.
+            // These commands do not search the snapshot for the same locks, so they can use the current in-memory locks.
             Command::StoreLocks { .. } | Command::DeleteRange { .. } => self.memory.all(task.reign),
             _ => std::mem::take(&mut task.memory).under(&*snapshot),
         };
@@ -171,7 +172,7 @@ impl Scheduler {
 
     pub(super) fn on_ran(&mut self, now: MonoTime, ran: Ran, fx: &mut Effects) {
         let Ran { task: id, result } = ran;
-        // Nothing has been written, and nobody waits for it any more.
+        // The command has timed out, and has written nothing yet.
         if self.is_answered(id) {
             drop(result);
             return self.end(now, id, fx);
@@ -222,7 +223,7 @@ impl Scheduler {
         });
     }
 
-    /// Locks that are laid on keys for which others wait. Nobody can begin to wait for a key before its latch is given on.
+    /// Returns the new locks on keys that have waiters. No new waiter can appear for a key until its latch is released.
     fn taken(&self, changes: &[Modify], memory: &[(Key, Option<Lock>)]) -> Vec<(Key, Lock)> {
         if self.waits.is_empty() {
             return Vec::new();
@@ -253,21 +254,21 @@ impl Scheduler {
         match result {
             Ok(()) => self.on_done(now, id, writing, fx),
             Err(error) => {
-                // It may be done nevertheless, so locks in memory that it was to replace must not hide what is stored. If it is not,
-                // they are as if lost with a leadership.
+                // The write may have been applied anyway, so the in-memory locks that it replaces must not shadow the stored
+                // data. If it was not applied, they are lost, just as in a leader change.
                 if !matches!(error, kv::Error::Busy { .. }) {
                     let reign = self.task(id).reign;
                     let replaced = writing.memory.into_iter().filter(|(_, lock)| lock.is_none());
                     self.memory.apply(reign, replaced);
                 }
-                // Before the latches go on.
+                // The guard must be dropped before the latches are released.
                 drop(writing.guard);
                 self.pause_or_fail(now, id, true, error, fx);
             }
         }
     }
 
-    /// All that the command wanted is written, or kept in memory from now on.
+    /// Completes a step whose changes have been written or are kept only in memory.
     fn on_done(&mut self, now: MonoTime, id: TaskId, writing: Box<Writing>, fx: &mut Effects) {
         let Writing {
             output,
@@ -277,7 +278,7 @@ impl Scheduler {
             next,
             guard,
         } = *writing;
-        // The write is applied: snapshots show what the locks in memory stood for.
+        // The write is applied, so snapshots now show what the in-memory locks protected.
         drop(guard);
         let reign = self.task(id).reign;
         self.memory.apply(reign, memory);
@@ -297,7 +298,7 @@ impl Scheduler {
         }
     }
 
-    /// A batch is done, `command` is the next.
+    /// Continues with `command`, the next batch.
     fn go_on(&mut self, now: MonoTime, id: TaskId, command: Command, fx: &mut Effects) {
         let task = self.task(id);
         task.command = command.into();
@@ -306,7 +307,8 @@ impl Scheduler {
         self.start(now, id, false, fx);
     }
 
-    /// Tries again soon what a full queue below refused: nothing was proposed then, and clients could do no better.
+    /// Schedules a retry if a lower layer is busy, and otherwise fails the command. A busy layer has proposed nothing, and the
+    /// client could only retry too.
     fn pause_or_fail(&mut self, now: MonoTime, id: TaskId, proposed: bool, error: kv::Error, fx: &mut Effects) {
         let busy_wait = self.config.busy_wait;
         let until = match error {
@@ -319,7 +321,7 @@ impl Scheduler {
         }
     }
 
-    /// Wakes what is due.
+    /// Fires all timers that are due.
     pub(super) fn on_time(&mut self, now: MonoTime, fx: &mut Effects) {
         while let Some(&(at, id)) = self.alarms.first()
             && at <= now
@@ -343,7 +345,7 @@ impl Scheduler {
             }
             State::Paused { .. } if !is_late => self.take_snapshot(now, id, fx),
             State::Paused { .. } | State::Latching => self.fail(now, id, late(false), fx),
-            // These end when what they asked for comes.
+            // Respond now, but keep the task until its outstanding request completes.
             State::Snapshot | State::Syncing(_) | State::Running => self.answer(now, id, Err(late(false)), fx),
             State::Writing(_) => self.answer(now, id, Err(late(true)), fx),
         }
@@ -354,13 +356,14 @@ impl Scheduler {
         self.end(now, id, fx);
     }
 
-    /// Answers unless that was done.
+    /// Responds to the client, unless the task has already responded.
     fn answer(&mut self, now: MonoTime, id: TaskId, result: Result<Output>, fx: &mut Effects) {
         let task = self.tasks.get_mut(&id).expect("under way");
         if let Some(reply) = task.reply.take() {
             self.answered
                 .count(task.command.name(), now.since(task.submitted).as_secs_f64(), &result);
-            // A conflict brings the client back with a newer timestamp, and it is the oldest: the others leave it some time.
+            // After a conflict, the client retries with a newer timestamp. It is the oldest waiter, so the next one pauses for
+            // it.
             let conflict = matches!(result, Err(Error::WriteConflict { .. }));
             let turn = task.lock_wait.as_mut().filter(|wait| wait.has_turn);
             let turn = turn.map(|wait| {
@@ -376,7 +379,7 @@ impl Scheduler {
         }
     }
 
-    /// The task was answered and nothing is out for it.
+    /// Removes a task that has responded and has no outstanding request.
     fn end(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         self.untell(id, fx);
         let task = self.tasks.remove(&id).expect("under way");
@@ -386,7 +389,7 @@ impl Scheduler {
         self.give_back(now, id, task.admitted.then_some(task.bytes), fx);
     }
 
-    /// The task of an event. The shell answers what it was asked exactly once, and until then the task stays.
+    /// Returns the task of an event. The shell responds to each request exactly once, and the task exists until then.
     pub(super) fn task(&mut self, id: TaskId) -> &mut Task {
         self.tasks.get_mut(&id).expect("an event for a task that asked for it")
     }
@@ -401,7 +404,7 @@ impl Scheduler {
         self.arm(id);
     }
 
-    /// Sets the task's alarm by its state.
+    /// Sets the task's timer according to its state.
     pub(super) fn arm(&mut self, id: TaskId) {
         let task = self.tasks.get_mut(&id).expect("under way");
         let due = task.due();

@@ -1,4 +1,4 @@
-//! [`Job`]: the part of a command that reads and decides, run outside of the scheduler.
+//! [`Job`]: the part of a command that reads the snapshot and computes the changes. It runs outside of the scheduler.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::Lock;
 
-/// An action with everything that it reads.
+/// A command with all the inputs of its action.
 pub struct Job {
     pub task: TaskId,
     pub(super) command: Arc<Command>,
@@ -23,19 +23,19 @@ pub struct Job {
     pub(super) in_memory_pessimistic: bool,
 }
 
-/// A job of more keys, or of more bytes in them and their values, is long.
+/// A job counts as long if it has more keys, or more bytes of keys and values, than these limits.
 const KEYS_MAX: usize = 256;
 const BYTES_MAX: u64 = 256 << 10;
 
 impl Job {
-    /// Whether it may take milliseconds rather than microseconds: it looks through a range, or has many keys.
+    /// Returns true if the job may take milliseconds instead of microseconds, because it scans a range or is large.
     pub fn is_long(&self) -> bool {
         let mut keys = self.command.keys();
         keys.next().is_none() || keys.nth(KEYS_MAX - 1).is_some() || self.command.bytes() > BYTES_MAX
     }
 
-    /// Pure but for the table of locks in memory, which a prewrite of an async commit enters. Dropping the result undoes
-    /// that, and the job can then run again.
+    /// Runs the action. The only side effect is that an async commit or 1PC adds in-memory locks. Dropping the result removes
+    /// them, and the job can then run again.
     pub fn run(&self) -> Ran {
         Ran {
             task: self.task,
@@ -59,9 +59,9 @@ impl Job {
     }
 }
 
-/// What a job came to.
+/// The result of a job.
 pub struct Ran {
     pub task: TaskId,
-    /// Boxed, since events are moved more often than this is read.
+    /// Boxed to keep events small, because they are moved more often than this field is read.
     pub(super) result: Box<Result<Outcome>>,
 }

@@ -1,13 +1,37 @@
-//! [`Latches`]: while a command reads keys and writes what follows from them, no other command may do so with the same keys.
+//! [`Latches`]: mutual exclusion between the commands that use the same keys.
 //!
-//! A command claims its region and then its keys in ascending order, and waits at the first place that is taken; as every claim goes
-//! through the places in one order, none waits in a circle, whatever the order within a place's queue. That is first come, first
-//! served, except that a command woken after it waited for a lock goes to the front: else newcomers would take the lock before it,
-//! again and again.
+//! # Problem
 //!
-//! Keys are held alone. A region is shared by all commands with keys, and held alone to delete a range: a commit that read its lock
-//! before, and wrote after the range was deleted, would leave a record of a value that is gone. Commands that look for locks all over a
-//! region claim nothing while they look, as what they find may change at once; they then claim the keys found and read them again.
+//! A command reads its keys from a snapshot and then writes changes that depend on what it read. Without exclusion, two prewrites
+//! could both find a key unlocked and both lock it.
+//!
+//! # Rule
+//!
+//! A command latches its region and then its keys in ascending order, and waits at the first latch that is taken. It holds its
+//! latches from before its snapshot until its write has finished.
+//!
+//! Key latches are exclusive. The region latch is shared, except that a range delete holds it exclusively. Otherwise a commit
+//! could read its lock before the range delete and write after it, leaving a record without its value. A command that scans a
+//! region for locks takes no latches, because the result may change immediately anyway. It then latches the keys that it found
+//! and reads them again.
+//!
+//! Each latch has a FIFO queue, but a command that was woken from a lock wait goes to the front. Otherwise new commands could
+//! take the lock first every time.
+//!
+//! # Why it cannot deadlock
+//!
+//! All commands acquire latches in the same order. A command waits only for a latch that comes after all those it holds, so no
+//! cycle can form, whatever the order within a queue.
+//!
+//! # Example
+//!
+//! ```text
+//! 1 claims b      holds b and runs
+//! 2 claims a, b   holds a, waits for b
+//! 3 claims a      waits for a
+//! 1 releases      2 runs
+//! 2 releases      3 runs
+//! ```
 
 use std::collections::VecDeque;
 
@@ -22,21 +46,21 @@ enum Place {
     Key(Key),
 }
 
-/// What a command wants to hold.
+/// The latches that a command needs.
 #[derive(Debug)]
 pub struct Claim {
-    /// In the order of claiming.
+    /// In the order of acquisition.
     places: Vec<Place>,
-    /// The region alone.
+    /// Whether the region latch is exclusive.
     alone: bool,
-    /// Goes before those who wait.
+    /// Whether the claim goes to the front of each queue.
     urgent: bool,
-    /// How many of `places` are held; it waits at the next one.
+    /// The number of `places` that are held. The claim waits for the next one.
     held: usize,
 }
 
 impl Claim {
-    /// For a command that reads and writes `keys`, which may come unsorted and twice.
+    /// Creates the claim of a command that reads and writes `keys`, which may be unsorted and contain duplicates.
     pub fn keys(region: RegionId, mut keys: Vec<Key>, urgent: bool) -> Claim {
         keys.sort_unstable();
         keys.dedup();
@@ -49,7 +73,7 @@ impl Claim {
         }
     }
 
-    /// For a command that deletes a range of `region`.
+    /// Creates the claim of a command that deletes a range of `region`.
     pub fn range(region: RegionId) -> Claim {
         Claim {
             places: vec![Place::Region(region)],
@@ -68,12 +92,12 @@ impl Claim {
     }
 }
 
-/// One place. Holders are not named: their claims are.
+/// The latch of one region or key. It only counts its holders, because their claims record what they hold.
 #[derive(Debug, Default)]
 struct Latch {
     holders: usize,
     alone: bool,
-    /// Each with whether it wants the place alone.
+    /// The waiting tasks, each with whether it needs exclusive access.
     waiting: VecDeque<(TaskId, bool)>,
 }
 
@@ -87,7 +111,7 @@ impl Latch {
         self.alone = alone;
     }
 
-    /// Lets those in who are next, and adds them to `entered`.
+    /// Grants the latch to the compatible tasks at the front of the queue, and adds them to `entered`.
     fn admit(&mut self, entered: &mut Vec<TaskId>) {
         while let Some(&(task, alone)) = self.waiting.front()
             && self.fits(alone)
@@ -99,7 +123,7 @@ impl Latch {
     }
 }
 
-/// The latches of one store. Bounded by the commands under way.
+/// The latches of one store. Their number is bounded by the commands in flight.
 #[derive(Debug, Default)]
 pub struct Latches {
     latches: QuickMap<Place, Latch>,
@@ -107,14 +131,15 @@ pub struct Latches {
 }
 
 impl Latches {
-    /// Whether all is held at once; else `task` comes out of a later [`release`](Latches::release).
+    /// Returns true if all latches were acquired immediately. Otherwise a later [`release`](Latches::release) returns `task`.
     pub fn claim(&mut self, task: TaskId, claim: Claim) -> bool {
         let before = self.claims.insert(task, claim);
         assert!(before.is_none(), "{task:?} claims while it holds {before:?}");
         self.advance(task)
     }
 
-    /// Gives back what `task` holds, and its place in the queue if it waits. Returns those who now hold all they claimed.
+    /// Releases the latches of `task` and removes it from the queue that it waits in. Returns the tasks that now hold all their
+    /// latches.
     pub fn release(&mut self, task: TaskId) -> Vec<TaskId> {
         let Some(claim) = self.claims.remove(&task) else {
             return Vec::new();
@@ -140,13 +165,13 @@ impl Latches {
         entered
     }
 
-    /// Who waits for `key` alone, the next one first.
+    /// Returns the tasks that wait for the latch of `key`, in queue order.
     pub fn waiting(&self, key: &Key) -> impl Iterator<Item = TaskId> {
         let latch = self.latches.get(&Place::Key(key.clone()));
         latch.into_iter().flat_map(|latch| &latch.waiting).map(|(task, _)| *task)
     }
 
-    /// Goes on claiming; whether all is held.
+    /// Acquires the task's remaining latches until one is taken. Returns true if it holds all of them.
     fn advance(&mut self, task: TaskId) -> bool {
         let claim = self.claims.get_mut(&task).expect("the caller has one");
         while let Some(place) = claim.next() {
@@ -193,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_on_one_key_go_one_after_the_other() {
+    fn commands_on_one_key_are_serialized() {
         let mut latches = Latches::default();
         assert!(latches.claim(TaskId(1), keys(&["a", "b", "a"])));
         assert!(latches.claim(TaskId(2), keys(&["c"])), "other keys are free");
@@ -219,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn one_who_gives_up_leaves_nothing() {
+    fn a_cancelled_claim_releases_its_latches() {
         let mut latches = Latches::default();
         assert!(latches.claim(TaskId(1), keys(&["b"])));
         assert!(!latches.claim(TaskId(2), keys(&["a", "b", "c"])));
@@ -231,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_urgent_go_first() {
+    fn urgent_claims_go_first() {
         let mut latches = Latches::default();
         assert!(latches.claim(TaskId(1), keys(&["a"])));
         assert!(!latches.claim(TaskId(2), keys(&["a"])));
@@ -241,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_deleted_alone_in_its_region() {
+    fn a_range_delete_latches_its_region_exclusively() {
         let mut latches = Latches::default();
         assert!(latches.claim(TaskId(1), keys(&["a"])));
         assert!(latches.claim(TaskId(2), keys(&["b"])));

@@ -1,5 +1,5 @@
-//! [`QuickMap`]: a hash map that cannot be walked. Each command looks into maps some twenty times; they are seeded by chance, so their order must not
-//! show.
+//! [`QuickMap`]: a hash map without iteration. A command makes about twenty map lookups, so they must be fast. The hash is seeded
+//! randomly, so exposing the order would make the scheduler nondeterministic.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -1,10 +1,12 @@
-//! [`MemoryLocks`]: pessimistic locks that are kept in memory of the region's leader alone, as most of them become prewrites, or go,
-//! before they were worth a write.
+//! [`MemoryLocks`]: pessimistic locks that exist only in the memory of the region's leader. Most pessimistic locks are soon
+//! prewritten or released, so replicating them would be wasted work.
 //!
-//! They live in one term and one version of the region's range, those of the snapshot under which they were granted; with either they
-//! are lost. A transaction does not notice unless another writes its key meanwhile: its prewrite takes the missing lock for granted
-//! where no newer record stands. Before a change of either that is planned they are written ([`Command::StoreLocks`](crate::Command::StoreLocks)), and
-//! for a while no more are kept. Bytes are bounded, per region and over all: what finds no room is written like any other lock.
+//! A lock is valid for the term and range version of the snapshot under which it was granted, and is lost when either changes.
+//! That is safe because a prewrite accepts a missing lock only if the key has no newer record. So the transaction fails only if
+//! another one has used the key in the meantime.
+//!
+//! Before a planned change, [`Command::StoreLocks`](crate::Command::StoreLocks) persists the locks and disables new in-memory
+//! locks for a while. Memory is limited per region and in total. A lock that does not fit is replicated like any other.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,20 +19,20 @@ use engine::kv::RegionSnapshot;
 use crate::key::Key;
 use crate::lock::Lock;
 
-/// Bytes of one region's locks.
+/// The maximum size of one region's locks.
 const REGION_BYTES_MAX: usize = 512 << 10;
-/// Bytes of all locks.
+/// The maximum size of all locks.
 const BYTES_MAX: usize = 64 << 20;
-/// For how long no locks are kept of a region whose leader or range is about to change.
+/// How long in-memory locks stay disabled in a region whose leader or range is about to change.
 const CLOSED: Duration = Duration::from_secs(5);
-/// Where room is short, regions in which nobody locked anything for so long lose their locks.
+/// When memory is full, a region that has been idle for this long loses its locks.
 const FORGOTTEN: Duration = Duration::from_secs(3600);
-/// How often that is looked at, at most.
+/// The minimum interval between two searches for such regions.
 const SWEEP: Duration = Duration::from_secs(60);
-/// What an entry weighs besides its key and its primary.
+/// The size of an entry without its key and its primary.
 const ENTRY_BYTES: usize = 200;
 
-/// Leadership and range under which locks are valid.
+/// The leader term and range version in which a region's in-memory locks are valid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Reign {
     pub region: RegionId,
@@ -55,11 +57,11 @@ struct Region {
     version: u64,
     locks: BTreeMap<Key, Lock>,
     bytes: usize,
-    /// When somebody wanted to lock something there last.
+    /// When a command last checked the region's capacity for new locks.
     asked: Option<MonoTime>,
 }
 
-/// Locks in memory of one range, as they were when somebody looked.
+/// A copy of the in-memory locks in one range.
 #[derive(Debug, Default)]
 pub struct InMemory {
     reign: Reign,
@@ -67,7 +69,7 @@ pub struct InMemory {
 }
 
 impl InMemory {
-    /// Those that still hold under the reign of a snapshot that was taken afterwards.
+    /// Returns the locks that are still valid in the term and range version of a snapshot that was taken after this copy.
     pub fn under(self, snapshot: &dyn RegionSnapshot) -> BTreeMap<Key, Lock> {
         if self.reign < Reign::of(snapshot) {
             BTreeMap::new()
@@ -77,32 +79,32 @@ impl InMemory {
     }
 }
 
-/// See the module.
+/// The in-memory pessimistic locks of all regions on a store.
 #[derive(Debug, Default)]
 pub struct MemoryLocks {
     regions: BTreeMap<RegionId, Region>,
-    /// Regions of which no more are kept under this reign, until then.
+    /// The regions that accept no in-memory locks in the given term and version, until the given time.
     closed: BTreeMap<RegionId, (Reign, MonoTime)>,
     bytes: usize,
-    /// When forgotten regions were looked for last.
+    /// The time of the last search for idle regions.
     swept: MonoTime,
 }
 
 impl MemoryLocks {
-    /// No more locks are to be kept for a while.
+    /// Disables new in-memory locks in the region for a while.
     pub fn close(&mut self, now: MonoTime, reign: Reign) {
         self.closed.retain(|_, (_, until)| *until > now);
         self.closed.insert(reign.region, (reign, now + CLOSED));
     }
 
-    /// Whether another lock may be kept.
+    /// Returns true if the region may keep another lock in memory.
     pub fn has_room(&mut self, now: MonoTime, reign: Reign) -> bool {
         if let Some(region) = self.regions.get_mut(&reign.region) {
             region.asked = Some(now);
         }
         if self.bytes >= BYTES_MAX && now >= self.swept + SWEEP {
             self.swept = now;
-            // Most of these are not led here any more.
+            // This store no longer leads most of the idle regions.
             self.regions
                 .retain(|_, region| now.since(*region.asked.get_or_insert(now)) < FORGOTTEN);
             self.bytes = self.regions.values().map(|region| region.bytes).sum();
@@ -115,7 +117,7 @@ impl MemoryLocks {
         of_region < REGION_BYTES_MAX && self.bytes < BYTES_MAX
     }
 
-    /// Locks on `keys`.
+    /// Returns the locks on `keys`.
     pub fn on_keys<'a>(&mut self, reign: Reign, keys: impl Iterator<Item = &'a Key>) -> BTreeMap<Key, Lock> {
         let Some(region) = self.region(reign) else {
             return BTreeMap::new();
@@ -124,7 +126,7 @@ impl MemoryLocks {
             .collect()
     }
 
-    /// Locks in `[start, end)`, encoded; an empty end is none.
+    /// Returns the locks in the encoded range `[start, end)`. An empty end is unbounded.
     pub fn in_range(&self, region: RegionId, start: &[u8], end: &[u8]) -> InMemory {
         let Some(held) = self.regions.get(&region) else {
             return InMemory::default();
@@ -144,12 +146,12 @@ impl MemoryLocks {
         }
     }
 
-    /// All locks of `reign`.
+    /// Returns all locks that are valid in `reign`.
     pub fn all(&mut self, reign: Reign) -> BTreeMap<Key, Lock> {
         self.region(reign).map(|region| region.locks.clone()).unwrap_or_default()
     }
 
-    /// Grants or drops locks, in this order. A reign that is over grants nothing.
+    /// Inserts and removes locks in the given order. Changes from an outdated term or version are ignored.
     pub fn apply(&mut self, reign: Reign, changes: impl IntoIterator<Item = (Key, Option<Lock>)>) {
         for (key, lock) in changes {
             match lock {
@@ -193,7 +195,7 @@ impl MemoryLocks {
         }
     }
 
-    /// The locks of `reign`; those of an older one are dropped, and a newer one's are not shown.
+    /// Returns the region's locks if they belong to `reign`. Drops older locks, and does not return newer ones.
     fn region(&mut self, reign: Reign) -> Option<&mut Region> {
         let at = (reign.term, reign.version);
         let found = self.regions.get(&reign.region)?;
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn locks_go_with_their_leadership() {
+    fn locks_are_lost_when_the_term_changes() {
         let mut memory = MemoryLocks::default();
         memory.apply(reign(5), [(key("a"), Some(lock(1))), (key("b"), Some(lock(2)))]);
         let all = [key("a"), key("b"), key("c")];
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn none_are_kept_for_a_while_before_the_reign_ends() {
+    fn closing_a_region_disables_in_memory_locks_temporarily() {
         let (now, mut memory) = (MonoTime(0), MemoryLocks::default());
         memory.close(now, reign(5));
         assert!(!memory.has_room(now, reign(5)) && memory.has_room(now, reign(6)));

@@ -1,4 +1,4 @@
-//! [`Task`]: one command on its way.
+//! [`Task`]: the state of one command in flight.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,57 +15,57 @@ use crate::error::{Result, WaitFor};
 use crate::key::Key;
 use crate::lock::{Lock, Locked};
 
-/// First pause before a refused snapshot or write is tried again; doubles from try to try.
+/// The initial backoff after a snapshot or write is rejected as busy. It doubles with each attempt.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Where a command is.
+/// The stage that a command is in.
 pub enum State {
-    /// Waits for room, until then at the latest.
+    /// Waits for admission, at most until the given time.
     Queued { until: MonoTime },
     /// Waits for latches.
     Latching,
-    /// Asked for a snapshot.
+    /// Waits for a snapshot.
     Snapshot,
-    /// Has a snapshot, waits until `max_ts` is synchronised.
+    /// Has a snapshot, and waits until `max_ts` is synchronized with the TSO.
     Syncing(SnapshotRef),
-    /// Its job is out.
+    /// Waits for its job.
     Running,
-    /// Its write is out.
+    /// Waits for its write.
     Writing(Box<Writing>),
-    /// Was refused by a full queue; tried again then.
+    /// Was rejected as busy, and retries at the given time.
     Paused { until: MonoTime },
-    /// Waits for another's lock.
+    /// Waits for another transaction's lock.
     Waiting,
 }
 
-/// What follows when a write is done.
+/// The work that remains after a write has finished.
 pub struct Writing {
     pub output: Result<Output>,
     pub memory: Vec<(Key, Option<Lock>)>,
     pub released: Vec<Released>,
-    /// Locks laid on keys for which others wait.
+    /// The new locks on keys that have waiters.
     pub taken: Vec<(Key, Lock)>,
     pub next: Option<Command>,
-    /// Readers must meet the locks until snapshots show them.
+    /// Keeps the in-memory locks visible to readers until snapshots show the write.
     pub guard: Option<Guard>,
 }
 
-/// A pessimistic lock's wait, from its first to its last.
+/// The wait of a pessimistic lock request. It persists across wake-ups until the request ends.
 pub struct LockWait {
-    /// The key it waits for, or waited for when it was woken.
+    /// The key that the request waits for, or last waited for.
     pub key: Key,
     pub locked: Box<Locked>,
-    /// When that lock's transaction took the key, if that was during the wait.
+    /// When the current holder took the lock, if that happened during the wait.
     pub taken: Option<MonoTime>,
-    /// When it gives up.
+    /// When the wait times out.
     pub until: MonoTime,
-    /// When it is looked at again.
+    /// When the lock is checked again.
     pub again: MonoTime,
-    /// What the deadlock detector was told last.
+    /// The edges that were last sent to the deadlock detector.
     pub told: Vec<WaitFor>,
-    /// Whether it is in its key's queue.
+    /// Whether the request is in its key's queue.
     pub queued: bool,
-    /// The lock is free as far as known, and it is this one's to take. If it does not, the next one must be woken.
+    /// The lock is believed to be free, and this request is next. If it does not take the lock, the next waiter must be woken.
     pub has_turn: bool,
 }
 
@@ -73,21 +73,21 @@ pub struct Task {
     pub ctx: kv::Context,
     pub command: Arc<Command>,
     pub deadline: MonoTime,
-    /// Gone once answered: the task may still be held by what it asked for.
+    /// `None` after the response. The task can remain until its outstanding request completes.
     pub reply: Option<Reply>,
-    /// Bytes of the command as submitted.
+    /// The size of the command as submitted.
     pub bytes: u64,
-    /// Whether it is counted as under way.
+    /// Whether the task counts against the admission quota.
     pub admitted: bool,
     pub state: State,
-    /// Under which its last snapshot was taken.
+    /// The term and range version of its last snapshot.
     pub reign: Reign,
-    /// Of a command that looks for locks all over its region: those in memory before its snapshot.
+    /// For a command that scans its region for locks: the in-memory locks from before its snapshot.
     pub memory: InMemory,
-    /// Pause after the next refusal, and when to give up; once it was refused.
+    /// The next backoff and the time at which retries stop. Set after the first busy rejection.
     pub patience: Option<(Duration, MonoTime)>,
     pub lock_wait: Option<LockWait>,
-    /// Its entry among the alarms.
+    /// The time of its entry in the scheduler's `alarms`.
     pub alarm: Option<MonoTime>,
     pub submitted: MonoTime,
     /// When `state` began.
@@ -142,7 +142,7 @@ impl Task {
         times
     }
 
-    /// When something is due by itself.
+    /// Returns when the task's timer should fire.
     pub fn due(&self) -> Option<MonoTime> {
         let until = match &self.state {
             State::Queued { until } | State::Paused { until } => *until,
@@ -152,11 +152,11 @@ impl Task {
                 .map_or(self.deadline, |wait| wait.again.min(wait.until)),
             _ => self.deadline,
         };
-        // Once answered, it only waits for what it asked for.
+        // After its response, a task only waits for its outstanding request and needs no timer.
         self.reply.is_some().then(|| until.min(self.deadline))
     }
 
-    /// Pauses once more; until when, if there is time left.
+    /// Returns the end of the next backoff, or `None` if there is no time left for a retry.
     pub fn pause(&mut self, now: MonoTime, busy_wait: Duration) -> Option<MonoTime> {
         let (pause, limit) = self.patience.unwrap_or((PAUSE, now + busy_wait));
         self.patience = Some((pause * 2, limit));
@@ -164,7 +164,7 @@ impl Task {
         (until <= limit.min(self.deadline) && self.reply.is_some()).then_some(until)
     }
 
-    /// Whether its prewrite fixes a `min_commit_ts` or `commit_ts` by `max_ts`.
+    /// Returns true if the command is a prewrite that computes its `min_commit_ts` or `commit_ts` from `max_ts`.
     pub fn needs_max_ts(&self) -> bool {
         match &*self.command {
             Command::Prewrite(prewrite) => prewrite.may_commit(),
@@ -172,7 +172,7 @@ impl Task {
         }
     }
 
-    /// How long it may wait for a lock from its first meeting on.
+    /// Returns how long the command may wait for locks in total, or `None` if it must not wait.
     pub fn lock_wait_max(&self, max: Duration) -> Option<Duration> {
         match &*self.command {
             Command::PessimisticLock(lock) => match lock.wait {
@@ -195,12 +195,12 @@ impl Task {
         let (Command::PessimisticLock(lock), Some(wait)) = (&*self.command, &self.lock_wait) else {
             return Vec::new();
         };
-        // Keys were encoded by us; a malformed one has met no lock.
+        // The store encoded the key, so a malformed one cannot have met a lock.
         let Ok(key) = wait.key.user() else { return Vec::new() };
         let edge = |holder| WaitFor {
             waiter: lock.start_ts,
             holder,
-            // By this hash clients find out whether the deadlock is their statement's own, and can be tried again.
+            // Clients use this hash to decide whether the deadlock involves only the current statement, which can be retried.
             key_hash: farmhash::fingerprint64(&key),
             key: key.clone(),
             resource_group_tag: lock.resource_group_tag.clone(),
@@ -213,7 +213,7 @@ impl Task {
         matches!(&*self.command, Command::PessimisticLock(lock) if lock.keys.iter().all(|key| key.is_shared))
     }
 
-    /// Whether its wait could close a circle.
+    /// Returns true if its wait could close a cycle.
     pub fn may_deadlock(&self) -> bool {
         matches!(&*self.command, Command::PessimisticLock(lock) if !lock.is_first_lock)
     }

@@ -1,4 +1,4 @@
-//! The scheduler over a memory store, driven by hand.
+//! Tests of the scheduler on an in-memory store, driven step by step.
 
 mod flow;
 mod late;

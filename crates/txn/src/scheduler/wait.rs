@@ -1,8 +1,8 @@
-//! [`Queues`]: pessimistic locks that wait until other transactions let go of a key.
+//! [`Queues`]: the pessimistic lock requests that wait for a key to be released.
 //!
-//! The oldest transaction is next, whatever came first: who is turned away with a conflict and comes again keeps its turn, so nobody
-//! starves. Those who wait are looked at again now and then even if no lock was seen to go: locks in memory go with a leadership,
-//! without a word. The number of all who wait is bounded by the scheduler.
+//! The oldest transaction is next, regardless of arrival order. So a transaction that gets a conflict and retries keeps its
+//! position, and none starves. The scheduler limits the total number of waiters. It also rechecks each waiter periodically,
+//! because a leader change drops in-memory locks without a release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use base::Ts;
 use super::TaskId;
 use crate::key::Key;
 
-/// Who waits, by key. A task waits for one key at most.
+/// The waiting tasks by key. A task waits for at most one key.
 #[derive(Debug, Default)]
 pub struct Queues {
     queues: BTreeMap<Key, BTreeSet<(Ts, TaskId)>>,
@@ -19,7 +19,7 @@ pub struct Queues {
 }
 
 impl Queues {
-    /// `start_ts` is the waiting transaction's.
+    /// Adds a task of the transaction `start_ts` to the queue of `key`.
     pub fn enter(&mut self, key: Key, start_ts: Ts, task: TaskId) {
         let new = self.queues.entry(key).or_default().insert((start_ts, task));
         assert!(new, "{task:?} waits twice");
@@ -35,12 +35,12 @@ impl Queues {
         self.len -= 1;
     }
 
-    /// Whose turn it is.
+    /// Returns the next waiter for `key`.
     pub fn first(&self, key: &Key) -> Option<TaskId> {
         Some(self.queues.get(key)?.first()?.1)
     }
 
-    /// All who wait for `key`, the next one first.
+    /// Returns all waiters for `key`, in queue order.
     pub fn of(&self, key: &Key) -> impl Iterator<Item = TaskId> {
         self.queues.get(key).into_iter().flatten().map(|(_, task)| *task)
     }
@@ -52,7 +52,7 @@ impl Queues {
         queue.flat_map(move |queue| queue.range(own.clone())).map(|(_, task)| *task)
     }
 
-    /// All who wait, in order of keys.
+    /// Returns all waiters, in key order.
     pub fn all(&self) -> impl Iterator<Item = TaskId> {
         self.queues.values().flatten().map(|(_, task)| *task)
     }
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_transaction_is_next_then_the_first_come() {
+    fn waiters_are_ordered_by_start_ts_and_then_by_arrival() {
         let (a, b) = (Key::from_user(b"a"), Key::from_user(b"b"));
         let mut queues = Queues::default();
         queues.enter(a.clone(), Ts(30), TaskId(1));

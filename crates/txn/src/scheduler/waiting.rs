@@ -1,12 +1,36 @@
-//! Pessimistic locks that wait for others'.
+//! Lock waits: pessimistic lock requests that wait for another transaction's lock.
 //!
-//! When a lock is released, the oldest waiter has the turn. A waiter with fair locking (`allow_conflict`) runs again, ahead of newcomers
-//! at the latch. Any other waiter gets `WriteConflict`, as in TiKV: its client must retry with a new `for_update_ts`, and the next waiter
-//! pauses briefly to let it. So either the key is locked, or a waiter is about to be woken.
+//! # Problem
 //!
-//! Requests for a shared lock always run again, and all of them do so once one has the lock.
+//! Polling for a contended lock wastes requests and starves old transactions. So requests wait in the store. A waiter must not
+//! block the holder's commit, and must not keep sleeping while its key is free.
 //!
-//! A request does not wait for an expired lock, because only its client can resolve that.
+//! # Rule
+//!
+//! A waiter holds no latches and no admission quota. When a lock is released, the oldest waiter has the *turn*:
+//!
+//! - A waiter with fair locking (`allow_conflict`) runs again, ahead of new commands at the latch.
+//! - Any other waiter gets `WriteConflict`, as in TiKV. Its client must retry with a new `for_update_ts`, and the next waiter
+//!   pauses briefly to let it.
+//! - A request for a shared lock always runs again, and all such requests do so once one has the lock.
+//!
+//! A waiter that has the turn but does not take the lock passes the turn on. A request does not wait for an expired lock, because
+//! only its client can resolve that.
+//!
+//! # Why it is safe
+//!
+//! Waking grants nothing: the request runs its checks again under the latch. A request joins the queue before it releases the
+//! latch, so it cannot miss a release. Passing the turn ensures that either the key is locked or a waiter is about to be woken. A
+//! periodic recheck finds locks that were lost without a release, and a timeout or the deadlock detector ends all other waits.
+//!
+//! # Example
+//!
+//! ```text
+//! 10 holds k; 20 and 30 (fair) wait
+//! 10 commits               20 gets WriteConflict; 30 has the turn after a pause
+//! 20 retries in time       20 takes k; 30 now waits for 20
+//! 20 releases k            30 runs again and takes k
+//! ```
 
 use std::collections::BTreeMap;
 
@@ -22,7 +46,7 @@ use crate::metrics;
 use crate::planted::{self, Bug};
 
 impl Scheduler {
-    /// The command met another's lock: waits for it, or is answered what it met.
+    /// Handles a command that met another transaction's lock. The command either waits or fails with that lock.
     pub(super) fn on_locked(&mut self, now: MonoTime, id: TaskId, mut locked: Box<Locked>, fx: &mut Effects) {
         let is_full = self.waits.len() >= self.config.lock_waiters_max;
         let lock_wait_max = self.config.lock_wait_max;
@@ -107,7 +131,7 @@ impl Scheduler {
         }
     }
 
-    /// Wakes a waiter whose key is free. It has left its queue.
+    /// Gives the turn to a waiter whose key is free. The waiter must have left its queue.
     fn give_turn(&mut self, now: MonoTime, id: TaskId, commit_ts: Option<Ts>, fx: &mut Effects) {
         let task = self.task(id);
         let is_shared = task.is_shared_lock();
@@ -130,7 +154,7 @@ impl Scheduler {
         }
     }
 
-    /// Who had the turn did not take the lock: the next one may.
+    /// Passes the turn to the next waiter, because the previous one did not take the lock.
     pub(super) fn pass_turn(&mut self, now: MonoTime, key: &Key, after_conflict: bool, fx: &mut Effects) {
         let Some(next) = self.waits.first(key).filter(|_| after_conflict) else {
             return self.on_released(now, key, None, fx);
@@ -143,7 +167,7 @@ impl Scheduler {
         self.arm(next);
     }
 
-    /// `by` took the lock of `key`; those who wait for it wait for that transaction now.
+    /// Handles a lock that the task `by` has taken on `key`. The key's waiters now wait for that transaction.
     pub(super) fn on_taken(&mut self, now: MonoTime, by: TaskId, key: &Key, lock: &Lock, fx: &mut Effects) {
         if let Some(wait) = self.task(by).lock_wait.as_mut().filter(|wait| wait.key == *key) {
             wait.has_turn = false;
@@ -159,12 +183,12 @@ impl Scheduler {
             if known.start_ts != lock.start_ts {
                 wait.taken = Some(now);
             }
-            // It only changed, as by its holder's prewrite.
+            // The holders are unchanged, as after a prewrite by the holder.
             if !wait.has_turn && !is_expired && known.primary == lock.primary && known.holders().eq(lock.holders()) {
                 continue;
             }
             wait.has_turn = false;
-            // Another request of the same transaction has it: no reason to wait.
+            // Recheck immediately if the waiter's own transaction holds the lock, or if the lock can be shared or has expired.
             wait.again = if own || can_join || is_expired {
                 now
             } else {
@@ -186,7 +210,7 @@ impl Scheduler {
         let meant = |told: &WaitFor| (told.waiter, told.holder) == (wait.waiter, wait.holder);
         let told = |id: &TaskId| self.tasks[id].lock_wait.iter().flat_map(|wait| &wait.told);
         let victims: Vec<TaskId> = self.waits.of(&key).filter(|id| told(id).any(meant)).collect();
-        // All at once: one that fails gives its turn on, which must not wake another of them.
+        // Dequeue all victims first. A victim that fails passes its turn on, which must not wake another victim.
         victims.iter().for_each(|id| self.leave_queue(*id));
         for id in victims {
             metrics::DEADLOCKS.inc();
@@ -202,7 +226,8 @@ impl Scheduler {
         }
     }
 
-    /// `by` released locks of its transaction: requests of before that still wait for them would be granted what nobody wants any more.
+    /// If `by` is a pessimistic rollback, fails its transaction's earlier requests that still wait for the same keys. They would
+    /// otherwise take locks that the client has abandoned.
     pub(super) fn on_given_up(&mut self, now: MonoTime, by: TaskId, fx: &mut Effects) {
         let command = self.task(by).command.clone();
         let Command::PessimisticRollback {
@@ -220,7 +245,7 @@ impl Scheduler {
             }
             _ => None,
         };
-        // Those woken by now stand behind `by` at the latch.
+        // Requests that were already woken wait behind `by` at the latch.
         let waiting = |key| {
             let in_queue = self.waits.of_transaction(key, *start_ts);
             in_queue.chain(self.latches.waiting(key))
@@ -232,7 +257,7 @@ impl Scheduler {
         }
     }
 
-    /// A wait is over, or due to be looked at again.
+    /// Handles the timer of a waiter: fails it if the wait has timed out, and otherwise wakes it.
     pub(super) fn on_wait_alarm(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         self.leave_queue(id);
         let task = self.task(id);
@@ -258,7 +283,7 @@ impl Scheduler {
         }
     }
 
-    /// Starts anew. It has left its queue.
+    /// Runs a waiter's command again. The waiter must have left its queue.
     fn wake(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         let task = self.task(id);
         metrics::LOCK_WAIT.observe(now.since(task.since).as_secs_f64());
@@ -267,7 +292,7 @@ impl Scheduler {
         self.start(now, id, true, fx);
     }
 
-    /// Tells the deadlock detector of the wait, again if it knows.
+    /// Sends or resends the task's wait edges to the deadlock detector.
     fn tell(&mut self, id: TaskId, fx: &mut Effects) {
         let task = self.task(id);
         let mut edges = task.wait_edges();
@@ -275,7 +300,7 @@ impl Scheduler {
         set_told(task, edges, fx);
     }
 
-    /// Tells the deadlock detector that nothing is waited for any more.
+    /// Removes the task's wait edges from the deadlock detector.
     pub(super) fn untell(&mut self, id: TaskId, fx: &mut Effects) {
         set_told(self.task(id), Vec::new(), fx);
     }

@@ -5,7 +5,7 @@ use crate::lock::LockKind;
 use crate::write::WriteKind;
 
 #[test]
-fn nothing_to_prewrite() {
+fn an_empty_prewrite_succeeds() {
     let mut store = Store::new();
     assert_eq!(store.prewrite(prewrite(5, vec![])).unwrap(), Prewritten::default());
     let one_phase = Prewrite {
@@ -16,7 +16,7 @@ fn nothing_to_prewrite() {
 }
 
 #[test]
-fn a_prewrite_locks_and_lays_the_value_down() {
+fn a_prewrite_writes_locks_and_values() {
     let mut store = Store::new();
     let mutations = vec![
         put("a", "1"),
@@ -37,7 +37,7 @@ fn a_prewrite_locks_and_lays_the_value_down() {
 }
 
 #[test]
-fn a_prewrite_meets_others_locks_and_then_writes_nothing() {
+fn a_blocked_prewrite_reports_all_locks_and_writes_nothing() {
     let mut store = Store::new();
     store.must_prewrite(5, vec![put("b", "1"), put("d", "1")]);
     let mutations = ["a", "b", "c", "d"].map(|user| put(user, "2")).to_vec();
@@ -78,7 +78,7 @@ fn a_prewrite_conflicts_with_newer_records_of_any_kind() {
 }
 
 #[test]
-fn a_conflict_tells_all() {
+fn a_write_conflict_reports_its_details() {
     let mut store = Store::new();
     store.must_put("k", "1", 10, 20);
     match store.prewrite(prewrite(15, vec![put("p", "2"), put("k", "2")])) {
@@ -99,13 +99,13 @@ fn a_conflict_tells_all() {
 }
 
 #[test]
-fn a_prewrite_may_come_again() {
+fn prewrite_is_idempotent() {
     let mut store = Store::new();
     store.must_prewrite(5, vec![put("k", "1")]);
     store.must_prewrite(5, vec![put("k", "1"), put("l", "1")]);
     store.must_be_locked("l", 5);
     store.must_commit(&["k", "l"], 5, 6);
-    // Committed already: an ordinary transaction is told so as if it were done.
+    // A duplicate prewrite of a committed 2PC transaction succeeds.
     assert_eq!(
         store.prewrite(prewrite(5, vec![put("k", "1")])).unwrap(),
         Prewritten::default()
@@ -114,7 +114,7 @@ fn a_prewrite_may_come_again() {
 }
 
 #[test]
-fn one_who_knows_skips_the_check() {
+fn skip_constraint_check_ignores_newer_records() {
     let mut store = Store::new();
     store.must_put("k", "1", 10, 20);
     let request = Prewrite {
@@ -182,7 +182,7 @@ fn assertions() {
         }
         store.must_rollback(&[user], start_ts);
     }
-    // Skipped where nothing is read anyway.
+    // The fast level skips keys whose records are not read anyway.
     store.must_lock(&["there"], 50, 50);
     for (assertion_level, holds) in [(AssertionLevel::Strict, false), (AssertionLevel::Fast, true)] {
         let asserted = Mutation {
@@ -207,7 +207,7 @@ fn async_commit(start_ts: u64, mutations: Vec<Mutation>) -> Prewrite {
 }
 
 #[test]
-fn async_commit_promises_a_timestamp_above_every_read() {
+fn async_commit_chooses_a_timestamp_above_every_read() {
     let mut store = Store::new();
     store.concurrency.raise_max_ts_by_tso(Ts(50));
     let request = async_commit(10, vec![put("p", "1"), put("s", long(1))]);
@@ -217,22 +217,22 @@ fn async_commit_promises_a_timestamp_above_every_read() {
     assert!(primary.use_async_commit && secondary.use_async_commit);
     assert_eq!((primary.min_commit_ts, secondary.min_commit_ts), (Ts(51), Ts(51)));
     assert_eq!((primary.secondaries, secondary.secondaries), (vec![Bytes::from("s")], vec![]));
-    // Asked again after later reads: the promise stays.
+    // A retry after later reads returns the same `min_commit_ts`.
     store.concurrency.raise_max_ts_by_tso(Ts(70));
     assert_eq!(store.prewrite(request.clone()).unwrap().min_commit_ts, Ts(51));
-    // A reader below passes, one above waits.
+    // A reader below `min_commit_ts` ignores the lock, and any other reader is blocked.
     assert_eq!(store.must_get("p", 50), None);
     assert_eq!(met(store.get("p", 51)), 10);
     assert_eq!(met(store.get("p", u64::MAX)), 10, "it may be committed already");
     store.must_commit(&["p", "s"], 10, 51);
     assert_eq!(store.must_get("s", 51), Some(long(1)));
-    // And again after it was committed.
+    // A retry after the commit also returns the same timestamp.
     assert_eq!(store.prewrite(request).unwrap().min_commit_ts, Ts(51));
     assert_eq!(store.lock_of("p"), None);
 }
 
 #[test]
-fn floors_and_bounds_of_async_commit() {
+fn async_commit_respects_min_and_max_commit_ts() {
     let mut store = Store::new();
     let floor = Prewrite {
         min_commit_ts: Ts(40),
@@ -253,7 +253,7 @@ fn floors_and_bounds_of_async_commit() {
         );
         let lock = store.must_be_locked("b", 20);
         assert!(!lock.use_async_commit && lock.secondaries.is_empty(), "{lock:?}");
-        // A key that was prewritten as an ordinary one makes the transaction an ordinary one.
+        // One key that was prewritten for 2PC makes the whole transaction use 2PC.
         let again = Prewrite {
             one_phase,
             ..async_commit(20, vec![put("b", "1"), put("c", "1")])
@@ -285,15 +285,15 @@ fn one_phase_commits_at_once() {
     assert_eq!((store.must_get("a", 50), store.must_get("a", 51)), (None, Some("1".into())));
     assert_eq!(store.must_get("b", 51), Some(long(2)));
     assert_eq!(store.records("c"), [(Ts(51), Write::new(WriteKind::Lock, Ts(10), None))]);
-    // Asked again, as the answer was lost.
+    // The client retries because the response was lost.
     store.concurrency.raise_max_ts_by_tso(Ts(70));
     assert_eq!(store.prewrite(request).unwrap().one_phase_commit_ts, Ts(51));
     assert_eq!(store.records("a").len(), 1);
 }
 
-/// The key that was only looked at belongs to another by now, and has no record of the transaction.
+/// Another transaction has since written the key that was only checked, and that key has no record of the first transaction.
 #[test]
-fn one_phase_asked_for_again_is_done_whoever_inserted_since() {
+fn a_retried_1pc_succeeds_despite_a_later_insert() {
     let mut store = Store::new();
     let request = Prewrite {
         one_phase: true,
@@ -310,9 +310,9 @@ fn one_phase_asked_for_again_is_done_whoever_inserted_since() {
     assert_eq!(conflict(store.prewrite(other)), ConflictReason::Optimistic);
 }
 
-/// To its client another's lock is a definite refusal.
+/// The client would take a lock error as proof that its transaction did not commit.
 #[test]
-fn a_prewrite_asked_for_again_is_done_whoever_locked_since() {
+fn a_retried_committed_prewrite_succeeds_despite_a_later_lock() {
     let one_phase = |mutations| Prewrite {
         one_phase: true,
         ..prewrite(10, mutations)
@@ -340,7 +340,7 @@ fn a_prewrite_asked_for_again_is_done_whoever_locked_since() {
 
 #[test]
 fn a_computed_commit_keeps_the_rollback_it_would_overwrite() {
-    // By the lock: rolled back while it stands.
+    // Async commit: another transaction is rolled back while the lock exists.
     let mut store = Store::new();
     store.prewrite(async_commit(10, vec![put("k", "1")])).unwrap();
     store.must_rollback(&["k"], 11);
@@ -355,7 +355,7 @@ fn a_computed_commit_keeps_the_rollback_it_would_overwrite() {
         ConflictReason::SelfRolledBack
     );
     assert_eq!(store.must_get("k", 11), Some("1".into()));
-    // In one phase: a pessimistic one does not mind a newer rollback.
+    // 1PC: a newer rollback record is no conflict for a pessimistic transaction.
     let mut store = Store::new();
     store.must_lock(&["k"], 10, 10);
     store.must_rollback(&["k"], 11);
@@ -366,7 +366,7 @@ fn a_computed_commit_keeps_the_rollback_it_would_overwrite() {
     };
     assert_eq!(store.prewrite(request).unwrap().one_phase_commit_ts, Ts(11));
     assert_eq!(store.records("k"), [(Ts(11), marked)]);
-    // The other way round: a rollback comes where a commit stands.
+    // The reverse order: the rollback arrives after the commit record.
     store.must_rollback(&["k"], 11);
     let mut store = Store::new();
     store.prewrite(async_commit(10, vec![put("k", "1")])).unwrap();
@@ -377,9 +377,9 @@ fn a_computed_commit_keeps_the_rollback_it_would_overwrite() {
     assert_eq!(store.status(check).unwrap(), TxnStatus::RolledBack);
 }
 
-/// A lock request that failed as a whole may leave one behind, of which its client does not know.
+/// A failed lock request can leave a lock that its client does not know about.
 #[test]
-fn a_key_that_is_checked_late_is_checked_though_it_is_locked() {
+fn a_deferred_constraint_check_also_runs_on_a_locked_key() {
     let mut store = Store::new();
     store.must_put("k", "1", 20, 30);
     store.must_lock(&["k"], 10, 40);
@@ -409,7 +409,7 @@ fn prewrites_of_pessimistic_transactions() {
         )
     };
     let value = || Op::Put("2".into());
-    // (record committed at, request, what comes of it)
+    // The key has a record at 30.
     let mut store = Store::new();
     store.must_put("k", "1", 20, 30);
     let unlocked = |store: &mut Store, request| conflict(store.prewrite(request));
@@ -440,10 +440,10 @@ fn prewrites_of_pessimistic_transactions() {
         ConflictReason::SelfRolledBack,
         "below a record it may bear"
     );
-    // Its lock is gone, and something was written since.
+    // The lock is lost, and the key has been written since.
     let lost = store.prewrite(pessimistic(25, 26, PessimisticCheck::Locked, value()));
     assert!(matches!(lost, Err(Error::PessimisticLockNotFound { .. })), "{lost:?}");
-    // Nothing was: it is made good.
+    // The key has not been written since, so the prewrite succeeds without the lock.
     assert!(store.prewrite(pessimistic(35, 36, PessimisticCheck::Locked, value())).is_ok());
     let lost = store.prewrite(pessimistic(45, 46, PessimisticCheck::Locked, value()));
     assert!(
@@ -453,7 +453,7 @@ fn prewrites_of_pessimistic_transactions() {
 }
 
 #[test]
-fn a_prewrite_takes_the_place_of_its_pessimistic_lock() {
+fn a_prewrite_replaces_its_pessimistic_lock() {
     for in_memory_pessimistic in [false, true] {
         let mut store = Store::new();
         store.in_memory_pessimistic = in_memory_pessimistic;
@@ -508,9 +508,9 @@ fn one_phase_releases_pessimistic_locks() {
     }
 }
 
-/// A transaction from before the safe point could overwrite a delete that is gone without a trace.
+/// A transaction from before the safe point could overwrite a delete that GC has removed.
 #[test]
-fn nothing_is_written_from_below_what_was_collected() {
+fn writes_below_the_safe_point_are_rejected() {
     let mut store = Store::new();
     store.must_put("k", "old", 10, 11);
     store.must_prewrite(20, vec![mutation("k", Op::Delete)]);
@@ -528,9 +528,10 @@ fn nothing_is_written_from_below_what_was_collected() {
     store.must_put("k", "new", 30, 31);
 }
 
-/// Seed 571 of `sim txn`: who asked late for a transaction whose commit was collected left a record that it was rolled back.
+/// Regression test for seed 571 of `sim txn`. A late status check wrote a rollback record for a transaction whose commit record
+/// GC had removed.
 #[test]
-fn nobody_decides_about_what_was_collected() {
+fn a_status_check_below_the_safe_point_writes_no_rollback_record() {
     let mut store = Store::new();
     store.must_put("k", "old", 10, 11);
     store.must_put("k", "new", 20, 21);

@@ -1,7 +1,7 @@
-//! Random histories against a model: what keys, transactions and reads are, said with maps and sets and without a byte of storage.
+//! Checks random histories against a model that describes keys, transactions and reads with plain maps and sets.
 //!
-//! The model looks at whole histories; the store walks cursors, marks overlaps and spreads values over families. Each
-//! answer must be of the model's kind, and after each step every key must read the same at every timestamp.
+//! The model examines whole histories, whereas the store uses cursors, overlap flags and column families. Each response must
+//! match the model's, and reads of every key at every timestamp must agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,10 @@ use crate::mvcc::{Scan, Scanner};
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const TXNS: u64 = 4;
 
-/// Histories of a usual run; `FERRITE_TXN_HISTORIES=100000` for the full one, under a minute of processor time.
+/// The default number of histories. A full run uses `FERRITE_TXN_HISTORIES=100000` and takes under a minute of CPU time.
 const HISTORIES: u32 = 4_000;
 
-/// One step, small numbers so that steps meet: what, which transaction, which keys (bits), anything else.
+/// One step: operation, transaction, bit set of keys, and options. The ranges are small, so that steps collide.
 type Step = (u8, u8, u8, u8);
 
 #[derive(Clone, Debug, PartialEq)]
@@ -38,9 +38,9 @@ impl ModelLock {
 #[derive(Default)]
 struct ModelKey {
     lock: Option<ModelLock>,
-    /// Committed, by `commit_ts`: by whom, and what.
+    /// The `start_ts` and operation of each commit, by `commit_ts`.
     commits: BTreeMap<u64, (u64, Op)>,
-    /// And whether that is to be known for good.
+    /// The `start_ts` of each rollback, and whether its record is protected.
     rolled_back: BTreeMap<u64, bool>,
 }
 
@@ -50,13 +50,13 @@ impl ModelKey {
         own.map(|(commit_ts, _)| *commit_ts)
     }
 
-    /// Timestamps of commits and rollbacks.
+    /// Returns the greatest timestamp of a commit or rollback.
     fn newest(&self) -> u64 {
         let commit = self.commits.keys().next_back().copied();
         commit.max(self.rolled_back.keys().next_back().copied()).unwrap_or(0)
     }
 
-    /// A rollback takes the place of the one before, if nothing lies between and it need not be kept.
+    /// Records a rollback. It replaces the previous rollback if that is unprotected and no commit is between them.
     fn roll_back(&mut self, start_ts: u64, keep: bool) {
         if self.rolled_back.contains_key(&start_ts) {
             return;
@@ -79,7 +79,7 @@ impl ModelKey {
         })?
     }
 
-    /// What a read comes to.
+    /// Returns the expected result of a read.
     fn read(&self, ts: u64, is_primary: bool) -> Answer {
         if let Some(lock) = &self.lock
             && matches!(lock.op, Some(Op::Put(_) | Op::Delete))
@@ -93,22 +93,22 @@ impl ModelKey {
     }
 }
 
-/// What a step comes to, as far as model and store must agree.
+/// The part of a step's result on which the model and the store must agree.
 #[derive(Clone, Debug, PartialEq)]
 enum Answer {
     Done,
-    /// With a computed timestamp.
+    /// Success with a commit timestamp.
     At(u64),
     Locked,
     Value(Option<Bytes>),
-    /// The transaction cannot go on: a conflict, its own rollback, a lock that is lost.
+    /// The transaction cannot continue, because of a conflict, its own rollback or a lost lock.
     Refused,
     Committed(u64),
     RolledBack,
     Unknown,
 }
 
-/// The transactions of a history. Numbers of the TSO go up with every use.
+/// The keys and transactions of a history, with a TSO that increases on every use.
 struct Model {
     keys: [ModelKey; 3],
     start_ts: [u64; TXNS as usize],
@@ -127,12 +127,12 @@ impl Model {
     }
 
     fn timestamp(&mut self) -> u64 {
-        // Now and then numbers follow one another, so that a computed one can be another's.
+        // Timestamps are consecutive, so that a computed `commit_ts` can equal another transaction's `start_ts`.
         self.tso += 1;
         self.tso
     }
 
-    /// The key's lock, if it is the transaction's.
+    /// Returns the key's lock if it belongs to the transaction.
     fn own(&self, key: usize, start_ts: u64) -> Option<&ModelLock> {
         self.keys[key].lock.as_ref().filter(|lock| lock.start_ts == start_ts)
     }
@@ -154,7 +154,7 @@ impl Model {
                 Some(_) if request.for_update_ts == 0 => return Answer::Refused,
                 Some(_) => {}
                 None => {
-                    // Pessimistic: its lock is lost; made good if nothing was written since it began.
+                    // A pessimistic transaction has lost its lock. It can continue if the key has no record since `start_ts`.
                     let newer = match request.for_update_ts {
                         0 => state.newest() > *start_ts || state.rolled_back.contains_key(start_ts),
                         _ => state.newest() >= *start_ts,
@@ -206,7 +206,7 @@ impl Model {
         }
     }
 
-    /// Unless it was done before.
+    /// Rejects a prewrite, unless its transaction has already committed.
     fn refused(&mut self, request: &Request, key: usize) -> Answer {
         match self.keys[key].committed_by(request.start_ts) {
             Some(commit_ts) if request.one_phase || request.asynchronous => Answer::At(commit_ts),
@@ -308,7 +308,7 @@ impl Model {
         Answer::Done
     }
 
-    /// By the key `a`, on behalf of one who finds the lock outlived if `expired`.
+    /// Checks the status of a transaction on the key `a`. If `expired` is true, the lock counts as expired.
     fn status(&mut self, start_ts: u64, expired: bool) -> Answer {
         if let Some(lock) = self.own(0, start_ts) {
             if lock.asynchronous || !expired {
@@ -339,11 +339,11 @@ impl Model {
         Answer::Locked
     }
 
-    /// All locks of the transaction: commits or rolls back.
+    /// Commits or rolls back all locks of the transaction.
     fn resolve(&mut self, start_ts: u64, commit_ts: u64) -> Answer {
         let is_early = |lock: &ModelLock| !lock.is_pessimistic() && lock.min_commit_ts > commit_ts;
         if commit_ts > 0 && (0..KEYS.len()).any(|key| self.own(key, start_ts).is_some_and(is_early)) {
-            // All of them or none.
+            // The command is atomic.
             return Answer::Refused;
         }
         for key in 0..KEYS.len() {
@@ -351,7 +351,7 @@ impl Model {
                 continue;
             };
             if commit_ts == 0 {
-                // A stray pessimistic lock of a committed transaction: it is committed, and so the whole is refused.
+                // A committed transaction left a stray pessimistic lock. The rollback fails as a whole.
                 if let Some(done) = self.keys[key].committed_by(start_ts) {
                     return Answer::Committed(done);
                 }
@@ -375,11 +375,11 @@ struct Request {
     one_phase: bool,
 }
 
-/// A model and a store side by side.
+/// A model and a store that execute the same steps.
 struct Pair {
     model: Model,
     store: Store,
-    /// What was read, of which key, when: it must stay so.
+    /// The results of earlier reads, by key and timestamp. They must never change.
     read: BTreeMap<(usize, u64), Option<Bytes>>,
 }
 
@@ -395,7 +395,7 @@ impl Pair {
         let (wanted, told) = match what % 12 {
             0..=2 => self.prewrite(chosen, start_ts, other),
             3 => {
-                // The timestamp that an async commit promised by all its keys, or one of the TSO.
+                // Use the greatest `min_commit_ts` of an async commit, or else a TSO timestamp.
                 let own: Vec<&ModelLock> = (0..KEYS.len()).filter_map(|key| self.model.own(key, start_ts)).collect();
                 let promised = if own.iter().all(|lock| lock.asynchronous) {
                     own.iter().map(|lock| lock.min_commit_ts).max().unwrap_or(0)
@@ -419,7 +419,7 @@ impl Pair {
                 (self.model.rollback(&chosen, start_ts, false), told)
             }
             5 if !users.is_empty() => {
-                // Who has committed asked before.
+                // A committed transaction sends only late requests, with a timestamp from before its commit.
                 let is_late = chosen
                     .iter()
                     .any(|key| self.model.keys[*key].committed_by(start_ts).is_some());
@@ -473,7 +473,7 @@ impl Pair {
                 (self.model.resolve(start_ts, commit_ts), answer(self.store.run(resolve)))
             }
             _ => {
-                // A new transaction takes the place, or somebody reads now.
+                // Start a new transaction in this slot, or read at a new timestamp.
                 if other % 2 == 0 {
                     self.model.start_ts[txn] = 0;
                     return;
@@ -493,7 +493,7 @@ impl Pair {
     }
 
     fn prewrite(&mut self, mut keys: Vec<usize>, start_ts: u64, other: u8) -> (Answer, Answer) {
-        // A client that has committed sends old requests again at most.
+        // After its commit, a client can only resend old requests.
         if self.model.keys.iter().any(|key| key.committed_by(start_ts).is_some()) {
             keys.retain(|key| self.model.keys[*key].committed_by(start_ts).is_some());
         }
@@ -515,7 +515,7 @@ impl Pair {
             start_ts,
             for_update_ts: if pessimistic || other & 0x20 != 0 { start_ts } else { 0 },
             asynchronous: other & 4 != 0,
-            // One phase is for all of a transaction: its `commit_ts` is computed, and locks that it leaves elsewhere would not know.
+            // 1PC must cover the whole transaction, because locks on other keys would not know the computed `commit_ts`.
             one_phase: other & 0x18 == 0x18 && !prewritten_elsewhere,
             keys,
         };
@@ -537,7 +537,7 @@ impl Pair {
         (self.model.prewrite(&request), told)
     }
 
-    /// Every key at every timestamp, one by one and in scans both ways; and what was read before is read again.
+    /// Compares every key at every timestamp, with gets and with scans in both directions. Also checks that reads are repeatable.
     fn compare(&self) {
         let snapshot = self.store.snapshot();
         for ts in (0..=self.model.tso + 3).chain([u64::MAX]) {
@@ -577,7 +577,7 @@ impl Pair {
         }
     }
 
-    /// Values are there exactly for who needs them.
+    /// Checks that a long value exists exactly if a lock or record refers to it.
     fn check_storage(&self) {
         for user in KEYS {
             let history = self.store.history(user);
@@ -664,7 +664,7 @@ fn histories(config: ProptestConfig) -> std::result::Result<(), String> {
 }
 
 #[test]
-fn random_histories_come_out_as_the_model_says() {
+fn random_histories_match_the_model() {
     let cases = std::env::var("FERRITE_TXN_HISTORIES").map_or(HISTORIES, |told| told.parse().expect("a number of histories"));
     let config = ProptestConfig {
         cases,
@@ -675,7 +675,7 @@ fn random_histories_come_out_as_the_model_says() {
     histories(config).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// `cargo test -p ferrite-txn --features planted`: the histories find each of the faults.
+/// Checks that the histories detect each injected bug. Run it with `cargo test -p ferrite-txn --features planted`.
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {

@@ -1,11 +1,11 @@
-//! Every pair of concurrent operations on one key: what a second one comes to, by what a first transaction has left there.
+//! Tests every pair of concurrent operations on one key: the result of the second for each state that the first can leave.
 
 use super::*;
 
 type First = fn(&mut Store);
 type Second = fn(&mut Store, u64) -> Result<String>;
 
-/// What transaction 10 left on the key `k`, which held `0` since 2.
+/// The states that transaction 10 leaves on the key `k`, which has had the value `0` since timestamp 2.
 const FIRST: [(&str, First); 10] = [
     ("none", |_| {}),
     ("put", |store| store.must_prewrite(10, vec![put("k", "1")])),
@@ -25,7 +25,7 @@ const FIRST: [(&str, First); 10] = [
     ("rolled", |store| store.must_rollback(&["k"], 10)),
 ];
 
-/// What the second transaction, which began at the given time, does.
+/// The operations of the second transaction, given its `start_ts`.
 const SECOND: [(&str, Second); 20] = [
     ("get", |store, ts| {
         let value = store.get("k", ts)?;

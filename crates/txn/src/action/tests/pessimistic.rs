@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_pessimistic_lock_keeps_writers_out_and_readers_not() {
+fn a_pessimistic_lock_blocks_writers_but_not_readers() {
     for in_memory_pessimistic in [false, true] {
         let mut store = Store::new();
         store.in_memory_pessimistic = in_memory_pessimistic;
@@ -19,7 +19,7 @@ fn a_pessimistic_lock_keeps_writers_out_and_readers_not() {
 }
 
 #[test]
-fn a_pessimistic_lock_wants_to_have_read_the_newest() {
+fn a_pessimistic_lock_conflicts_with_a_record_above_for_update_ts() {
     let mut store = Store::new();
     store.must_put("k", "1", 10, 20);
     assert_eq!(
@@ -31,7 +31,7 @@ fn a_pessimistic_lock_wants_to_have_read_the_newest() {
 }
 
 #[test]
-fn a_pessimistic_lock_may_come_again_or_newer() {
+fn relocking_only_raises_for_update_ts() {
     for in_memory_pessimistic in [false, true] {
         let mut store = Store::new();
         store.in_memory_pessimistic = in_memory_pessimistic;
@@ -48,7 +48,7 @@ fn a_pessimistic_lock_may_come_again_or_newer() {
 }
 
 #[test]
-fn a_lock_in_the_store_is_renewed_there() {
+fn a_persisted_lock_does_not_move_to_memory() {
     let mut store = Store::new();
     store.must_lock(&["k"], 10, 10);
     store.in_memory_pessimistic = true;
@@ -79,7 +79,7 @@ fn no_pessimistic_lock_after_the_commit() {
     };
     let commit_ts = store.prewrite(request.clone()).unwrap().one_phase_commit_ts;
     store.must_put("k", "2", 20, 30);
-    // Both requests come again, late: neither may bring the old value back.
+    // Late duplicates of both requests arrive. Neither may restore the old value.
     let late = PessimisticLock {
         allow_conflict: true,
         ..pessimistic_lock(&["k"], 10, 10)
@@ -100,7 +100,7 @@ fn values_and_existence() {
     store.must_commit(&["gone", "short"], 7, 8);
     let users = ["long", "short", "gone", "never"];
     let found = [Some(long(1)), Some("1".into()), None, None];
-    // Twice: the second time they are locked.
+    // In the second iteration, the keys are already locked.
     for _ in 0..2 {
         let request = PessimisticLock {
             return_values: true,
@@ -120,7 +120,7 @@ fn values_and_existence() {
 }
 
 #[test]
-fn only_what_exists_and_only_what_does_not() {
+fn lock_only_if_exists_and_should_not_exist() {
     let mut store = Store::new();
     store.must_put("there", "1", 5, 6);
     let request = PessimisticLock {
@@ -144,7 +144,7 @@ fn only_what_exists_and_only_what_does_not() {
 }
 
 #[test]
-fn a_forced_lock_tells_what_it_overtook() {
+fn a_fair_lock_reports_the_conflicting_version() {
     for in_memory_pessimistic in [false, true] {
         let mut store = Store::new();
         store.in_memory_pessimistic = in_memory_pessimistic;
@@ -158,16 +158,16 @@ fn a_forced_lock_tells_what_it_overtook() {
             exists: true,
             conflict_ts: Ts(20),
         };
-        // Again: the same.
+        // A retry returns the same result.
         for _ in 0..2 {
             assert_eq!(store.lock(request.clone()).unwrap(), vec![told.clone()]);
             let lock = store.must_be_locked("k", 5);
             assert!(lock.locked_with_conflict && lock.for_update_ts == Ts(20), "{lock:?}");
         }
-        // Seen at a newer timestamp it is an ordinary one.
+        // Locking again at a newer timestamp clears the conflict flag.
         store.must_lock(&["k"], 5, 25);
         assert!(!store.must_be_locked("k", 5).locked_with_conflict);
-        // Nothing newer: as any other.
+        // Without a newer record, a fair lock behaves like any other.
         let request = PessimisticLock {
             allow_conflict: true,
             ..pessimistic_lock(&["l"], 5, 15)
@@ -177,7 +177,7 @@ fn a_forced_lock_tells_what_it_overtook() {
 }
 
 #[test]
-fn an_async_commit_goes_above_a_forced_lock() {
+fn an_async_commit_goes_above_the_conflict_of_a_fair_lock() {
     let mut store = Store::new();
     store.must_put("k", "1", 10, 20);
     let request = PessimisticLock {
@@ -218,7 +218,7 @@ fn only_own_pessimistic_locks_up_to_a_timestamp_are_released() {
         store.must_be_locked("new", 10);
         store.must_be_locked("prewritten", 10);
         assert_eq!(store.released.len(), 1);
-        // Wherever they are.
+        // Without keys, the command covers the whole region.
         store.run(release(&[], 10, 40)).unwrap();
         assert!(store.lock_of("other").is_none() && store.lock_of("new").is_none());
         store.must_be_locked("prewritten", 10);
@@ -226,7 +226,7 @@ fn only_own_pessimistic_locks_up_to_a_timestamp_are_released() {
 }
 
 #[test]
-fn a_region_is_released_in_batches() {
+fn pessimistic_rollback_of_a_region_runs_in_batches() {
     for in_memory_pessimistic in [false, true] {
         let mut store = Store::new();
         store.in_memory_pessimistic = in_memory_pessimistic;
@@ -243,7 +243,7 @@ fn a_region_is_released_in_batches() {
 }
 
 #[test]
-fn a_lock_taken_again_names_the_primary_of_now() {
+fn relocking_updates_the_primary() {
     for in_memory in [false, true] {
         let mut store = Store::new();
         store.in_memory_pessimistic = in_memory;

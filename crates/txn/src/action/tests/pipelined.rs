@@ -13,7 +13,7 @@ fn flush(generation: u64, op: Op) -> Prewrite {
 }
 
 impl Store {
-    /// What the transaction reads of its own writes, and else of its snapshot.
+    /// Returns the value that the transaction reads: its own write if there is one, and otherwise its snapshot's.
     fn seen_by_itself(&self) -> Option<Bytes> {
         match mvcc::get_flushed(&*self.snapshot(), &key("k"), Ts(START)).unwrap() {
             Some(value) => Some(value).filter(|value| !value.is_empty()),
@@ -22,9 +22,10 @@ impl Store {
     }
 }
 
-/// Every way to flush one key three times, beside a variable. Each flush comes again after each later one, and after the end.
+/// Compares every sequence of three flushes of one key with a model. Each flush is repeated after every later flush and after the
+/// transaction has ended.
 #[test]
-fn flushes_come_to_the_last_write_however_often_they_arrive() {
+fn the_last_flush_wins_despite_duplicates() {
     let ops = |byte: u8| {
         let short = Bytes::from(vec![byte]);
         [
@@ -52,7 +53,7 @@ fn flushes_come_to_the_last_write_however_often_they_arrive() {
     }
 }
 
-/// A store whose key was `before`, the flushes of `ops` that it took, and what the key is to become by them.
+/// Flushes `ops` to a key whose value is `before`. Returns the store, the successful flushes and the expected value.
 fn flushed(before: &Option<Bytes>, ops: &[Op]) -> (Store, Vec<Prewrite>, Option<Bytes>) {
     let (mut store, mut sent, mut model) = (Store::new(), Vec::new(), before.clone());
     before.iter().for_each(|value| store.must_put("k", value.clone(), 1, 2));
@@ -76,7 +77,7 @@ fn flushed(before: &Option<Bytes>, ops: &[Op]) -> (Store, Vec<Prewrite>, Option<
     (store, sent, model)
 }
 
-/// The transaction has ended, and left nothing but `value`.
+/// Replays late flushes of an ended transaction, and checks that only `value` remains.
 fn must_stay(mut store: Store, late: Vec<Prewrite>, value: Option<Bytes>) {
     late.iter().for_each(|late| drop(store.prewrite(late.clone())));
     let is_long = value.as_ref().is_some_and(|value| value.len() > crate::SHORT_VALUE_MAX);
@@ -96,7 +97,7 @@ fn a_flush_that_meets_a_lock_leaves_earlier_ones_as_they_are() {
 }
 
 #[test]
-fn a_primary_that_is_written_again_keeps_its_life_and_its_promise_to_readers() {
+fn rewriting_the_primary_keeps_its_ttl_and_min_commit_ts() {
     let mut store = Store::new();
     store.prewrite(flush(1, Op::Put("1".into()))).unwrap();
     let beat = Command::HeartBeat {
@@ -112,7 +113,7 @@ fn a_primary_that_is_written_again_keeps_its_life_and_its_promise_to_readers() {
 }
 
 #[test]
-fn assertions_speak_of_what_the_transaction_found() {
+fn assertions_are_checked_only_by_the_first_flush_of_a_key() {
     let mut store = Store::new();
     let asserting = |generation, assertion| {
         let mut request = flush(generation, Op::Put("v".into()));
@@ -125,7 +126,7 @@ fn assertions_speak_of_what_the_transaction_found() {
     store.prewrite(asserting(2, Assertion::Exists)).unwrap();
 }
 
-/// It may be an async commit's, whose client was told.
+/// The lock may belong to an async commit that its client has already acknowledged.
 #[test]
 fn a_flush_leaves_the_lock_of_an_ordinary_prewrite_alone() {
     let mut store = Store::new();

@@ -1,4 +1,4 @@
-//! Heartbeats and questions about a fate.
+//! Heartbeats and transaction status checks.
 
 use super::*;
 use crate::lock::Locked;
@@ -13,7 +13,7 @@ fn beat(start_ts: u64, advise_ttl_ms: u64, min_commit_ts: u64) -> Command {
 }
 
 #[test]
-fn heartbeats_prolong_and_never_shorten() {
+fn heartbeats_only_extend_the_ttl() {
     for pessimistic in [false, true] {
         let mut store = Store::new();
         store.in_memory_pessimistic = true;
@@ -47,7 +47,7 @@ fn is_locked(status: TxnStatus) -> (Lock, bool) {
 }
 
 #[test]
-fn a_lock_within_its_ttl_is_told() {
+fn a_lock_within_its_ttl_is_reported() {
     let mut store = Store::new();
     store.must_prewrite(5, vec![put("k", "1")]);
     let (lock, pushed) = is_locked(store.status(check_status("k", 5, at_ms(1000))).unwrap());
@@ -70,7 +70,7 @@ fn a_lock_beyond_its_ttl_is_rolled_back() {
 }
 
 #[test]
-fn a_committed_transaction_is_told() {
+fn a_committed_transaction_is_reported() {
     let mut store = Store::new();
     store.must_put("k", "1", 5, 8);
     store.must_put("k", "2", 9, 10);
@@ -79,7 +79,7 @@ fn a_committed_transaction_is_told() {
 }
 
 #[test]
-fn where_nothing_is_known() {
+fn status_of_an_unknown_transaction() {
     let mut store = Store::new();
     store.must_prewrite(4, vec![put("k", "1")]);
     let check = check_status("k", 5, Ts(9));
@@ -147,7 +147,7 @@ fn readers_push_locks_that_can_be_pushed() {
         "{expired:?}"
     );
     store.must_commit(&["k"], 5, 40);
-    // A client that knows no min_commit_ts is not pushed.
+    // A lock without `min_commit_ts` is not pushed.
     store.must_prewrite(50, vec![put("k", "2")]);
     let check = CheckTxnStatus {
         caller_start_ts: Ts(60),
@@ -187,7 +187,7 @@ fn an_async_commit_is_not_decided_by_its_primary() {
 }
 
 #[test]
-fn another_primary_is_told() {
+fn a_primary_mismatch_is_reported() {
     let mut store = Store::new();
     store.must_prewrite(5, vec![put("p", "1"), put("k", "1")]);
     let check = CheckTxnStatus {
@@ -207,7 +207,7 @@ fn another_primary_is_told() {
 }
 
 #[test]
-fn a_pessimistic_primary() {
+fn status_of_a_pessimistic_primary_lock() {
     for in_memory_pessimistic in [false, true] {
         for resolving in [false, true] {
             let mut store = Store::new();
@@ -253,7 +253,7 @@ fn secondaries_of_an_async_commit() {
     store.must_commit(&["b"], 5, 6);
     let committed = SecondaryStatus::Committed { commit_ts: Ts(6) };
     assert_eq!(store.secondaries(&["a", "b"], 5), committed);
-    // One was not prewritten, and never will be.
+    // One key was not prewritten, and the check ensures that it never will be.
     let mut store = prewritten(&["a"]);
     assert_eq!(store.secondaries(&["a", "b"], 5), SecondaryStatus::RolledBack);
     assert_eq!(store.records("b"), [(Ts(5), Write::rollback(Ts(5), true))]);
@@ -269,13 +269,13 @@ fn secondaries_of_an_async_commit() {
         ConflictReason::SelfRolledBack,
         "not even where it skips checks"
     );
-    // Only locked for now: rolled back, lock and all.
+    // A key with only a pessimistic lock is rolled back, and the lock is removed.
     store.must_lock(&["c"], 5, 5);
     assert_eq!(store.secondaries(&["c"], 5), SecondaryStatus::RolledBack);
     assert_eq!((store.lock_of("c"), store.records("c").len()), (None, 1));
 }
 
-/// Pushed by a reader, then released as it outlived its time: the reader stays below, though nothing tells of it but `max_ts`.
+/// A reader pushes a lock, which then expires and is released. Only `max_ts` still keeps the commit above that reader.
 #[test]
 fn a_push_outlives_the_lock_that_was_pushed() {
     let mut store = Store::new();
@@ -297,7 +297,7 @@ fn a_push_outlives_the_lock_that_was_pushed() {
 }
 
 #[test]
-fn a_lock_of_before_the_primary_changed_is_no_answer_for_a_prewritten_one() {
+fn a_stale_pessimistic_lock_does_not_decide_a_prewritten_transaction() {
     for in_memory in [false, true] {
         let mut store = Store::new();
         store.in_memory_pessimistic = in_memory;

@@ -1,4 +1,4 @@
-//! Gets, scans, and what lies behind a key.
+//! Gets, scans and key histories.
 
 use super::*;
 use crate::mvcc::{Isolation, Locks, Scan, Scanner};
@@ -57,7 +57,7 @@ fn versions_of_a_key() {
 }
 
 #[test]
-fn which_locks_hide_what_from_whom() {
+fn locks_block_reads_by_kind_timestamp_and_isolation() {
     let lock = |kind, start_ts: u64, min_commit_ts: u64| Lock {
         min_commit_ts: Ts(min_commit_ts),
         ..Lock::new(kind, "p".into(), Ts(start_ts), 0)
@@ -137,7 +137,7 @@ fn read_committed_with_check_finds_newer_versions() {
 
 type Pairs = Vec<(Bytes, std::result::Result<Bytes, u64>)>;
 
-/// User keys with values, or with the transaction whose lock hides them.
+/// Returns each user key with its value, or with the `start_ts` of the lock that blocks it.
 fn scan(store: &Store, start: &str, end: &str, reverse: bool, options: &ReadOptions) -> Pairs {
     walk(
         store,
@@ -172,7 +172,7 @@ fn walk(store: &Store, start: &str, end: &str, walk: Scan, options: &ReadOptions
 }
 
 #[test]
-fn scans_skip_what_is_gone_and_tell_what_is_locked() {
+fn scans_skip_deleted_keys_and_report_locks() {
     let mut store = Store::new();
     assert_eq!(scan(&store, "", "", false, &ReadOptions::snapshot(Ts(9))), []);
     for (user, value) in [("a", "1".into()), ("b", long(2)), ("d", "4".into()), ("e", "5".into())] {
@@ -247,7 +247,7 @@ fn scans_skip_what_is_gone_and_tell_what_is_locked() {
 }
 
 #[test]
-fn scans_jump_over_many_versions() {
+fn scans_seek_past_many_versions() {
     let mut store = Store::new();
     for user in ["a", "b", "c"] {
         for n in 0..60 {
@@ -264,9 +264,9 @@ fn scans_jump_over_many_versions() {
     }
 }
 
-/// As a mutex is, by those who write elsewhere: each leaves a record without data.
+/// Transactions that use a row as a mutex each leave a record without data on it.
 #[test]
-fn what_is_locked_often_is_read_in_few_steps() {
+fn a_frequently_locked_key_is_read_in_few_steps() {
     let mut store = Store::new();
     store.must_put("row", "1", 5, 6);
     let locks = |store: &mut Store, from: u64| {
@@ -320,7 +320,7 @@ fn locks_of_a_range() {
 }
 
 #[test]
-fn a_transaction_is_found_by_its_start() {
+fn a_transaction_is_found_by_its_start_ts() {
     let mut store = Store::new();
     store.must_put("a", "1", 5, 6);
     store.must_prewrite(7, vec![put("b", "1")]);
@@ -334,7 +334,7 @@ fn a_transaction_is_found_by_its_start() {
 }
 
 #[test]
-fn damage_is_an_error() {
+fn corruption_is_an_error() {
     use engine::Cf;
     use engine::kv::Modify;
     let mut store = Store::new();

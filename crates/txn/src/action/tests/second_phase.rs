@@ -19,13 +19,13 @@ fn a_commit_replaces_the_lock_by_a_record() {
     assert_eq!(store.records("c"), [(Ts(8), Write::new(WriteKind::Delete, Ts(5), None))]);
     let commits = store.released.iter().filter(|released| released.commit_ts == Some(Ts(8)));
     assert_eq!(commits.count(), 3);
-    // Again, as the answer was lost.
+    // The client retries because the response was lost.
     store.must_commit(&["a", "b", "c"], 5, 8);
     assert_eq!(store.records("a").len(), 1);
 }
 
 #[test]
-fn a_commit_of_what_one_phase_committed_tells_where() {
+fn a_commit_after_1pc_returns_the_original_commit_ts() {
     let mut store = Store::new();
     let mutations = vec![put("a", "1"), put("b", "1")];
     let one_phase = Prewrite {
@@ -34,7 +34,7 @@ fn a_commit_of_what_one_phase_committed_tells_where() {
     };
     let commit_ts = store.prewrite(one_phase).unwrap().one_phase_commit_ts;
     assert!(commit_ts.is_some());
-    // The answer was lost, the region divided: the client comes again in two phases.
+    // The response was lost and the region has split, so the client retries with 2PC.
     let again = store.prewrite(prewrite(5, mutations)).unwrap();
     assert_eq!(again, Prewritten::default());
     assert_eq!(
@@ -84,7 +84,7 @@ fn a_commit_needs_its_lock() {
 }
 
 #[test]
-fn a_commit_keeps_its_distance() {
+fn commit_ts_must_exceed_start_ts_and_reach_min_commit_ts() {
     let mut store = Store::new();
     store.must_prewrite(5, vec![put("k", "1")]);
     let backward = store.run(commit(&["k"], 5, 5));
@@ -128,7 +128,7 @@ fn a_rollback_leaves_a_record_that_stops_the_transaction() {
     );
     let late = store.run(commit(&["k"], 5, 6));
     assert!(matches!(late, Err(Error::TxnLockNotFound { .. })), "{late:?}");
-    // Nothing prewritten at all: the prewrite may still be on its way.
+    // The key has no lock, but its prewrite may still be in flight.
     store.must_rollback(&["m"], 7);
     assert_eq!(
         conflict(store.prewrite(prewrite(7, vec![put("m", "1")]))),
@@ -152,7 +152,7 @@ fn a_rollback_cannot_undo_a_commit() {
 }
 
 #[test]
-fn a_rollback_leaves_others_alone() {
+fn a_rollback_does_not_affect_other_transactions() {
     let mut store = Store::new();
     store.must_prewrite(5, vec![put("k", "1")]);
     store.must_rollback(&["k"], 7);
@@ -163,7 +163,7 @@ fn a_rollback_leaves_others_alone() {
 }
 
 #[test]
-fn rollbacks_of_a_contended_key_do_not_heap_up() {
+fn rollback_records_do_not_accumulate_on_a_contended_key() {
     let mut store = Store::new();
     for start_ts in 5..50 {
         store.must_rollback(&["k"], start_ts);
@@ -172,7 +172,7 @@ fn rollbacks_of_a_contended_key_do_not_heap_up() {
     for start_ts in 5..50 {
         assert!(store.prewrite(prewrite(start_ts, vec![put("k", "1")])).is_err(), "{start_ts}");
     }
-    // Those of pessimistic transactions and async commits stay.
+    // The rollback records of pessimistic transactions and async commits are protected.
     store.must_lock(&["k"], 60, 60);
     store.must_rollback(&["k"], 60);
     store.must_rollback(&["k"], 70);
@@ -237,7 +237,7 @@ fn resolve_by_keys() {
 }
 
 #[test]
-fn resolve_of_a_region_goes_in_batches() {
+fn resolve_of_a_region_runs_in_batches() {
     let mut store = Store::new();
     store.run(resolve(&[(5, 8)])).unwrap();
     let users: Vec<String> = (0..700).map(|n| format!("k{n:03}")).collect();
@@ -282,7 +282,7 @@ fn resolve_of_a_region_leaves_committed_and_rolled_back_alone_and_releases_pessi
 }
 
 #[test]
-fn delete_range_takes_all_versions() {
+fn delete_range_removes_all_versions() {
     let mut store = Store::new();
     for user in ["a", "b", "c"] {
         store.must_put(user, long(1), 5, 6);

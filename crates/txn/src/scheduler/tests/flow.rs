@@ -36,7 +36,7 @@ fn commands_on_one_key_wait_for_each_other_and_others_do_not() {
 }
 
 #[test]
-fn a_latch_outlives_the_clients_patience() {
+fn a_latch_is_held_past_the_deadline_while_its_write_is_in_flight() {
     let mut driver = driver();
     driver.hold_writes = true;
     let first = driver.submit(Command::Prewrite(prewrite(10, &["a"])));
@@ -56,7 +56,7 @@ fn a_latch_outlives_the_clients_patience() {
 }
 
 #[test]
-fn who_waits_for_a_latch_until_its_deadline_has_proposed_nothing() {
+fn a_timeout_at_a_latch_is_reported_as_not_proposed() {
     let mut driver = driver();
     driver.hold_writes = true;
     driver.submit(Command::Prewrite(prewrite(10, &["a"])));
@@ -71,7 +71,7 @@ fn who_waits_for_a_latch_until_its_deadline_has_proposed_nothing() {
 }
 
 #[test]
-fn full_queues_below_are_waited_for_within_bounds() {
+fn busy_errors_are_retried_for_a_limited_time() {
     let mut driver = driver();
     driver.kv.fail_next([busy(), busy()]);
     let call = driver.submit(Command::Prewrite(prewrite(10, &["a"])));
@@ -127,7 +127,7 @@ fn errors_of_a_write_say_that_it_was_proposed() {
 }
 
 #[test]
-fn keys_of_other_regions_are_refused_before_they_are_read() {
+fn keys_of_other_regions_are_rejected_before_they_are_read() {
     let mut driver = driver();
     let region = kv::memory::region(1, key("b").encoded(), key("d").encoded());
     driver.kv.set_regions(vec![region]);
@@ -145,7 +145,7 @@ fn keys_of_other_regions_are_refused_before_they_are_read() {
 }
 
 #[test]
-fn what_finds_no_room_queues_and_is_refused_after_a_while() {
+fn commands_over_the_quota_are_queued_and_then_rejected() {
     let mut driver = Driver::new(Config {
         commands_max: 1,
         queue_max: 2,
@@ -173,7 +173,7 @@ fn what_finds_no_room_queues_and_is_refused_after_a_while() {
 }
 
 #[test]
-fn bytes_are_bounded_but_a_large_command_still_goes() {
+fn a_command_over_the_byte_limit_runs_alone() {
     let mut driver = Driver::new(Config {
         bytes_max: 100,
         ..Config::default()
@@ -234,7 +234,7 @@ fn a_new_leader_asks_for_a_timestamp_before_its_first_async_commit() {
 
 #[cfg(feature = "planted")]
 #[test]
-fn the_planted_bug_forgets_to_ask() {
+fn the_injected_bug_skips_the_max_ts_sync() {
     use base::planted::plant;
 
     use crate::planted::Bug;
@@ -267,7 +267,7 @@ fn readers_meet_the_locks_of_an_async_commit_until_snapshots_show_them() {
 }
 
 #[test]
-fn a_walk_over_a_region_goes_in_batches_under_latches() {
+fn a_region_sweep_runs_in_batches_under_latches() {
     let mut driver = driver();
     let names: Vec<String> = (0..600).map(|at| format!("k{at:03}")).collect();
     let users: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -295,7 +295,7 @@ fn a_walk_over_a_region_goes_in_batches_under_latches() {
 }
 
 #[test]
-fn a_range_is_deleted_while_no_commit_is_on_its_way() {
+fn a_range_delete_waits_for_commits_in_flight() {
     let mut driver = driver();
     driver.must(Command::Prewrite(prewrite(10, &["a"])));
     driver.hold_writes = true;

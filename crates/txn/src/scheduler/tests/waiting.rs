@@ -22,7 +22,7 @@ fn pessimistic_locks_stay_in_memory_until_they_are_prewritten() {
 }
 
 #[test]
-fn a_lock_lost_with_its_leadership_is_taken_for_granted_unless_another_wrote() {
+fn prewrite_tolerates_a_lost_lock_unless_the_key_was_written() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a", "b"])));
     driver.term += 1;
@@ -34,9 +34,9 @@ fn a_lock_lost_with_its_leadership_is_taken_for_granted_unless_another_wrote() {
     assert!(lost.is_err(), "{lost:?}");
 }
 
-/// Before a leadership ends as planned, locks are written, and those who hold them notice nothing.
+/// Locks are persisted before a planned leader change, so their holders are not affected.
 #[test]
-fn locks_that_were_stored_outlive_their_leadership() {
+fn persisted_locks_survive_a_leader_change() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a", "b"])));
     driver.must(Command::StoreLocks { keys: Vec::new() });
@@ -65,7 +65,7 @@ fn a_prewrite_of_unknown_outcome_takes_the_lock_out_of_memory() {
 }
 
 #[test]
-fn locks_are_stored_where_memory_is_not_wanted() {
+fn locks_are_persisted_if_in_memory_locks_are_disabled() {
     let mut driver = Driver::new(Config {
         in_memory_pessimistic: false,
         ..Config::default()
@@ -75,7 +75,7 @@ fn locks_are_stored_where_memory_is_not_wanted() {
 }
 
 #[test]
-fn who_waits_gets_the_lock_when_it_is_let_go() {
+fn a_waiter_gets_the_lock_when_it_is_released() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
     let waiting = driver.submit(pessimistic(fair(20, &["a"])));
@@ -88,9 +88,9 @@ fn who_waits_gets_the_lock_when_it_is_let_go() {
     assert_eq!(driver.detector.waits().count(), 0);
 }
 
-/// Its client has gone, so nobody would release it.
+/// The client has abandoned the request, so it would never release the lock.
 #[test]
-fn who_releases_a_key_is_not_granted_it_afterwards() {
+fn a_pessimistic_rollback_cancels_its_waiting_request() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
     let given_up = driver.submit(pessimistic(lock(20, &["a"])));
@@ -106,7 +106,7 @@ fn who_releases_a_key_is_not_granted_it_afterwards() {
 }
 
 #[test]
-fn who_is_woken_while_its_transaction_releases_the_key_is_not_granted_it_either() {
+fn a_pessimistic_rollback_cancels_its_woken_request() {
     let mut driver = Driver::new(Config {
         lock_wait_max: std::time::Duration::from_secs(10),
         in_memory_pessimistic: false,
@@ -125,7 +125,7 @@ fn who_is_woken_while_its_transaction_releases_the_key_is_not_granted_it_either(
 }
 
 #[test]
-fn a_commit_turns_who_waits_away_unless_it_takes_the_lock_over_a_conflict() {
+fn after_a_commit_only_a_fair_waiter_gets_the_lock() {
     let mut driver = driver();
     driver.must(Command::Prewrite(prewrite(10, &["a"])));
     let legacy = driver.submit(pessimistic(lock(20, &["a"])));
@@ -156,7 +156,7 @@ fn a_commit_turns_who_waits_away_unless_it_takes_the_lock_over_a_conflict() {
 }
 
 #[test]
-fn who_was_turned_away_and_comes_again_is_not_overtaken() {
+fn a_waiter_that_retries_after_a_conflict_is_not_overtaken() {
     let mut driver = driver();
     driver.must(Command::Prewrite(prewrite(10, &["a"])));
     let old = driver.submit(pessimistic(lock(20, &["a"])));
@@ -177,7 +177,7 @@ fn who_was_turned_away_and_comes_again_is_not_overtaken() {
 }
 
 #[test]
-fn the_oldest_is_next_and_nobody_is_forgotten() {
+fn all_waiters_get_the_lock_oldest_first() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
     let waiting = [50, 30, 40, 20].map(|start_ts| (start_ts, driver.submit(pessimistic(fair(start_ts, &["a"])))));
@@ -201,7 +201,7 @@ fn the_oldest_is_next_and_nobody_is_forgotten() {
 }
 
 #[test]
-fn a_newcomer_does_not_take_the_lock_before_the_one_woken() {
+fn a_new_request_does_not_overtake_a_woken_waiter() {
     let mut driver = driver();
     driver.must(Command::Prewrite(prewrite(10, &["a"])));
     let force = |start_ts| {
@@ -220,7 +220,7 @@ fn a_newcomer_does_not_take_the_lock_before_the_one_woken() {
 }
 
 #[test]
-fn waits_end_in_time_and_name_the_lock() {
+fn waits_time_out_and_report_the_lock() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
     let wait = |wait| {
@@ -242,7 +242,7 @@ fn waits_end_in_time_and_name_the_lock() {
 }
 
 #[test]
-fn who_waited_in_vain_is_told_how_long_ago_the_key_changed_hands() {
+fn a_timed_out_wait_reports_the_age_of_a_new_lock() {
     let mut driver = driver();
     let age = |driver: &mut Driver, call| match driver.answer(call) {
         Some(Err(Error::Locked(locked))) => (locked.lock.start_ts.0, locked.age.map(|age| age.as_millis())),
@@ -277,7 +277,7 @@ fn waits_are_bounded_in_number() {
 }
 
 #[test]
-fn those_who_wait_take_no_room_from_those_they_wait_for() {
+fn waiters_hold_no_admission_quota() {
     let mut driver = Driver::new(Config {
         commands_max: 1,
         ..Config::default()
@@ -305,7 +305,7 @@ fn a_waiter_without_fair_locking_retries_after_each_release() {
 }
 
 #[test]
-fn locks_lost_with_a_leadership_are_noticed() {
+fn waiters_notice_locks_lost_in_a_leader_change() {
     let mut driver = Driver::new(Config {
         lock_wait_max: std::time::Duration::from_secs(10),
         ..Config::default()
@@ -317,9 +317,9 @@ fn locks_lost_with_a_leadership_are_noticed() {
     granted(driver.answer(waiting));
 }
 
-/// The sweep took its snapshot while the lock was in memory, and goes on when it is stored.
+/// The sweep takes its snapshot while the lock is in memory, and continues after the lock is persisted.
 #[test]
-fn a_lock_that_moves_from_memory_to_the_family_is_not_missed() {
+fn a_sweep_finds_a_lock_that_is_persisted_concurrently() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
     let sweep = Event::Submit {
@@ -340,7 +340,7 @@ fn a_lock_that_moves_from_memory_to_the_family_is_not_missed() {
 }
 
 #[test]
-fn circles_are_broken_where_they_close() {
+fn the_request_that_closes_a_cycle_gets_the_deadlock_error() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
     driver.must(pessimistic(lock(20, &["b"])));
@@ -372,7 +372,7 @@ fn circles_are_broken_where_they_close() {
 }
 
 #[test]
-fn a_first_lock_is_in_no_circle() {
+fn a_first_lock_skips_deadlock_detection() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
     let first = PessimisticLock {
@@ -384,7 +384,7 @@ fn a_first_lock_is_in_no_circle() {
 }
 
 #[test]
-fn a_detector_that_forgot_learns_of_waits_again() {
+fn waits_are_resent_after_the_detector_loses_them() {
     let mut driver = Driver::new(Config {
         lock_wait_max: std::time::Duration::from_secs(10),
         ..Config::default()
@@ -403,10 +403,10 @@ fn a_detector_that_forgot_learns_of_waits_again() {
     assert_eq!(deadlocks.count(), 1);
 }
 
-/// Random commands on few keys, with writes that end late, fail or are done all the same, and leaderships that change: every command is
-/// answered once, and nothing stays behind.
+/// Runs random commands on a few keys, with leader changes and with writes that are delayed, fail, or apply despite an error.
+/// Every command must get exactly one response and leave no state behind.
 #[test]
-fn every_command_is_answered_and_nothing_stays_behind() {
+fn every_command_gets_a_response_and_leaks_no_state() {
     for seed in 0..200u64 {
         let mut draw = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let mut random = move |below: u64| {
