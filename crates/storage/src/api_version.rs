@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// How keys and values of raw and transactional clients lie in a store. Belongs to the data: it is fixed at first start.
+/// How a store encodes raw and transactional keys and values. It is a property of the data, and is fixed at the first start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 pub enum ApiVersion {
     /// Raw keys without a prefix or TTL.
@@ -21,7 +21,7 @@ pub enum ApiVersion {
 }
 
 impl ApiVersion {
-    /// As users write it.
+    /// Returns the name that flags and configuration files use.
     pub fn name(self) -> &'static str {
         match self {
             ApiVersion::V1 => "v1",

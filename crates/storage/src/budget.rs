@@ -25,8 +25,8 @@ impl BudgetError for txn::Error {
     }
 }
 
-/// Runs `read`, which builds a response in the room that its argument creates. If the budget is used up, runs it again in its
-/// turn.
+/// Runs `read`, which builds a response within the quota that its argument creates. If the budget is exhausted, waits for a turn
+/// and runs it again.
 pub async fn run<T, E, F>(deadline: MonoTime, read: impl Fn(fn() -> ResponseQuota) -> F) -> Result<T, E>
 where
     E: BudgetError,

@@ -1,4 +1,4 @@
-//! What raw and transactional requests have in common: what the service knows of each, snapshots with patience, deadlines.
+//! What raw and transactional requests share: the request context, snapshots with retries, and deadlines.
 
 use std::future::Future;
 use std::pin::pin;
@@ -12,34 +12,34 @@ use tokio::sync::oneshot;
 use crate::runtime;
 use crate::trace::{self, Stage};
 
-/// What was under way when a region did not serve: decides whether clients may simply try again.
+/// The kind of operation that failed with a region error. It determines whether the client may retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Act {
     /// Changes nothing.
     Read,
-    /// A write that means the same when done twice.
+    /// An idempotent write.
     Write,
-    /// A write that depends on what it read: doing it twice is a different thing.
+    /// A write that depends on a read, and is not idempotent.
     Swap,
 }
 
-/// What the service knows of a request besides its keys and values.
+/// The context of a request: everything except its keys and values.
 #[derive(Clone, Debug)]
 pub struct Call {
     pub ctx: kv::Context,
-    /// API version the client marked the request with, as on the wire.
+    /// The API version in the request, as on the wire.
     pub version: i32,
-    /// Whether any replica may serve a time that it knows to be over.
+    /// Whether this is a stale read, which any replica may serve up to its resolved timestamp.
     pub stale: bool,
-    /// Read after the request arrived.
+    /// A clock reading from after the request arrived.
     pub now: MonoTime,
-    /// For expiry; read once, so that a request sees one time.
+    /// The time for TTL checks. It is read once, so that it is the same for the whole request.
     pub wall: WallTime,
-    /// When the client no longer waits.
+    /// When the client stops waiting.
     pub deadline: MonoTime,
 }
 
-/// A view of the call's region that holds every write acknowledged before `now`.
+/// Returns a snapshot of the call's region that contains every write acknowledged before `now`.
 pub async fn snapshot(kv: &dyn Kv, call: &Call, now: MonoTime) -> Result<SnapshotRef, kv::Error> {
     let mut patience = Patience::of(call);
     loop {
@@ -55,7 +55,7 @@ pub async fn snapshot(kv: &dyn Kv, call: &Call, now: MonoTime) -> Result<Snapsho
     }
 }
 
-/// A view of the call's region on this replica that holds its log up to `index`.
+/// Returns a snapshot of the call's region once this replica has applied the log up to `index`.
 pub async fn snapshot_at(kv: &dyn Kv, call: &Call, index: u64) -> Result<SnapshotRef, kv::Error> {
     let mut patience = Patience::of(call);
     loop {
@@ -71,12 +71,12 @@ pub async fn snapshot_at(kv: &dyn Kv, call: &Call, index: u64) -> Result<Snapsho
     }
 }
 
-/// Waits for an answer from below until the call's deadline. With a leader's lease the answer is there already, and neither a timer nor
-/// the executor is asked.
+/// Waits for a response from the Raft layer until the call's deadline. Under a leader lease the response is already there, so the
+/// fast path uses neither a timer nor the executor.
 pub async fn settle<T>(call: &Call, mut answered: oneshot::Receiver<T>) -> Result<T, kv::Error> {
     match answered.try_recv() {
         Ok(answer) => Ok(answer),
-        // Gone without an answer: the threads below have stopped.
+        // The sender was dropped without a response, so the store's threads have stopped.
         Err(oneshot::error::TryRecvError::Closed) => Err(kv::Error::Shutdown),
         Err(oneshot::error::TryRecvError::Empty) => match within(call, answered).await {
             Some(answer) => answer.map_err(|_| kv::Error::Shutdown),
@@ -85,12 +85,13 @@ pub async fn settle<T>(call: &Call, mut answered: oneshot::Receiver<T>) -> Resul
     }
 }
 
-/// The output of `work`, or `None` when the call's deadline comes first.
+/// Returns the output of `work`, or `None` if the call's deadline comes first.
 pub async fn within<F: Future>(call: &Call, work: F) -> Option<F::Output> {
     runtime::timeout_at(call.deadline, work).await
 }
 
-/// Tries again, for a while, what a full queue below refused: nothing was proposed then, and clients could do no better.
+/// A bounded exponential backoff for requests that a lower layer rejects as busy. Nothing was proposed in that case, and the
+/// client could only retry too.
 pub struct Patience {
     until: MonoTime,
     pause: Duration,
@@ -104,17 +105,17 @@ impl Patience {
         }
     }
 
-    /// Waits when there is sense in another try; whether there is.
+    /// Backs off and returns true if `error` is worth a retry and there is time left.
     pub async fn again(&mut self, error: &kv::Error) -> bool {
         matches!(error, kv::Error::Busy { .. }) && self.pause().await
     }
 
-    /// Waits, ever longer; false, at once, when there is no time left.
+    /// Sleeps for the next backoff. Returns false immediately if there is no time left.
     pub async fn pause(&mut self) -> bool {
         if runtime::now() + self.pause > self.until {
             return false;
         }
-        // Boxed: it is rare, and every request would carry its size.
+        // Boxed, so that this rare path does not enlarge every request.
         trace::wait(Stage::Queue, Box::pin(runtime::sleep(self.pause))).await;
         self.pause *= 2;
         true

@@ -1,17 +1,19 @@
-//! The one place where errors become wire errors: what clients see, and so whether they retry, look the region up again or
-//! give up. Every `match` is exhaustive. Text from inside stays in the log.
+//! Converts errors to wire errors, which determine whether a client retries, looks up the region again or fails. Every `match` is
+//! exhaustive. Internal details go only to the log.
 //!
-//! What clients make of it (the Rust, Go and Java clients agree unless noted):
-//! - `NotLeader` with a leader: try there at once; without: look up and back off. `StaleCommand`, `RegionNotFound`,
-//!   `EpochNotMatch`, `StoreNotMatch`, `MismatchPeerId`, `ReadIndexNotReady`, `RegionNotInitialized`: look up, back off, retry.
-//! - `ServerIsBusy`: back off for long, retry there. It is fatal to the Rust client, while Go goes round all copies without a pause
-//!   after a `StaleCommand`. So a full queue, which [`crate::raw`] has waited for already, is `StaleCommand` to a unary call, as Rust
-//!   makes them, and `ServerIsBusy` to a command of a batch ([`WireError::for_unary`]). A passed deadline, where nobody should retry,
-//!   is `ServerIsBusy` to all, with the text that Go looks for.
-//! - `UndeterminedResult` ends the request in Go; older clients do not know it and retry, which plain writes bear but a
-//!   compare-and-swap does not: there the outcome is told as text, which ends the request everywhere. A transaction's commands may
-//!   all be sent again.
-//! - Of a key's error one field is set, but `TxnLockNotFound`, which older clients look for in the text of `retryable`.
+//! The Rust, Go and Java clients react as follows, unless noted:
+//! - `NotLeader`: the client tries the named leader immediately. If none is named, it looks up the region and backs off.
+//! - `StaleCommand`, `RegionNotFound`, `EpochNotMatch`, `StoreNotMatch`, `MismatchPeerId`, `ReadIndexNotReady` and
+//!   `RegionNotInitialized`: the client looks up the region, backs off and retries.
+//! - `ServerIsBusy`: the client retries on the same store after a long backoff, but the Rust client fails. After `StaleCommand`,
+//!   the Go client cycles through all replicas without a pause. So a full queue, for which [`crate::raw`] has already waited, is
+//!   `StaleCommand` for unary calls, which the Rust client makes, and `ServerIsBusy` for batched commands
+//!   ([`WireError::for_unary`]). An exceeded deadline should not be retried. It is always `ServerIsBusy`, with the text that the
+//!   Go client matches.
+//! - `UndeterminedResult`: the Go client ends the request. Older clients do not know this error and retry. That is harmless for
+//!   plain writes and for transactional commands, but not for a compare-and-swap. Its unknown outcome is therefore reported as
+//!   text, which ends the request in every client.
+//! - A key error sets exactly one field, except that `TxnLockNotFound` also sets `retryable`, whose text older clients match.
 
 use base::codec;
 use engine::kv;
@@ -25,19 +27,19 @@ use crate::raw;
 use crate::txn as transaction;
 use crate::txn::wire::key_error;
 
-/// What a client is told.
+/// An error as it is sent to the client.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WireError {
-    /// For the field `region_error`: clients act on it by themselves.
+    /// For the field `region_error`. Clients handle it automatically.
     Region(Box<errorpb::Error>),
-    /// For the field `error`, or `abort` of a key's error: given to the user as it is.
+    /// For the field `error`, or for `abort` in a key error. Clients pass it to the user unchanged.
     Text(String),
-    /// For the field `error` or `errors` of a transaction's answer: clients resolve locks, begin anew, or give up.
+    /// For the field `error` or `errors` of a transactional response. Clients resolve locks, restart the transaction or fail.
     Key(Box<KeyError>),
 }
 
 impl WireError {
-    /// What a unary call is told in place of this, where its clients understand something else.
+    /// Adapts the error for a unary call, whose clients handle `ServerIsBusy` differently.
     pub fn for_unary(mut self) -> WireError {
         if let WireError::Region(error) = &mut self
             && error.server_is_busy.take_if(|busy| busy.reason != DEADLINE).is_some()
@@ -60,11 +62,11 @@ impl From<transaction::Error> for WireError {
     }
 }
 
-/// Text of a deadline that passed; the Go client matches it.
+/// The text for an exceeded deadline. The Go client matches it.
 const DEADLINE: &str = "deadline is exceeded";
 const UNDETERMINED: &str = "result is undetermined: the write may or may not have taken place";
 
-/// The wire error of a raw request. Logs what an operator must know of.
+/// Converts the error of a raw request. Logs the errors that need an operator's attention.
 pub fn of_raw(error: raw::Error) -> WireError {
     use raw::Error as E;
     match error {
@@ -95,14 +97,14 @@ pub fn of_raw(error: raw::Error) -> WireError {
     }
 }
 
-/// The wire error of a transaction's request.
+/// Converts the error of a transactional request.
 pub fn of_transaction(error: transaction::Error) -> WireError {
     use transaction::Error as E;
     match error {
         E::Txn(txn::Error::Region { proposed, source }) => of_region_of_transaction(source, proposed),
         E::Txn(error) => WireError::Key(Box::new(key_error(error))),
         E::LimitExceeded(LimitExceeded::Answers) => answers_wait(),
-        // Programs look for the first word.
+        // Clients match the first word.
         E::LimitExceeded(LimitExceeded::Key(_)) => WireError::Text(format!("KeyTooLarge: {error}")),
         E::ApiVersion { .. } | E::NoTransactions | E::KeyMode | E::Panicked(_) | E::LimitExceeded(_) | E::RangeTurned => {
             WireError::Text(error.to_string())
@@ -135,7 +137,8 @@ fn answers_wait() -> WireError {
     of_region(kv::Error::Busy { reason: ANSWERS_WAIT }, Act::Read)
 }
 
-/// As a write that may be sent again; before anything was proposed, a passed deadline is only a reason to look for another leader.
+/// Converts the region error of a transactional request, which is always idempotent. If the deadline passed before anything was
+/// proposed, the client only has to look for another leader.
 fn of_region_of_transaction(source: kv::Error, proposed: bool) -> WireError {
     // TiKV's clients fail on a boundary that they cannot decode. Without it they ask PD, which rounds raw boundaries.
     let is_decodable = |region: &Region| {
@@ -157,7 +160,7 @@ fn of_region_of_transaction(source: kv::Error, proposed: bool) -> WireError {
     }
 }
 
-/// The wire error of a region that did not serve while `act` was under way.
+/// Converts a region error that occurred during `act`.
 pub fn of_region(error: kv::Error, act: Act) -> WireError {
     use kv::Error as E;
     let mut wire = errorpb::Error {

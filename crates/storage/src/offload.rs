@@ -58,7 +58,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 pub(crate) async fn point<T: Send + 'static>(deadline: MonoTime, read: impl Fn() -> T + Send + 'static) -> Result<T, kv::Error> {
     match attempt(&read) {
         Some(output) => Ok(output),
-        // Boxed: it is rare, and every request would carry its size.
+        // Boxed, so that this rare path does not enlarge every request.
         None => Box::pin(blocking(deadline, read)).await,
     }
 }

@@ -1,11 +1,11 @@
 //! The clocks, timers and tasks that request handling uses.
 //!
 //! In the server these functions are tokio and the machine's clocks. The simulator installs a [`Simulator`] on its thread with
-//! [`enter`], and the same request code then runs under virtual time. Without the feature `simulation` the check for a simulator is a
-//! constant, so the server pays nothing for it.
+//! [`enter`], and the same request code then runs under virtual time. Without the feature `simulation` the check for a simulator
+//! is a constant, so the server pays nothing for it.
 //!
-//! Code that the simulator runs must not read clocks, sleep or spawn in any other way, and `tokio::select!` must be `biased`. tokio's
-//! channels and locks need no runtime and may be used freely.
+//! Code that the simulator runs must not read clocks, sleep or spawn in any other way, and `tokio::select!` must be `biased`.
+//! tokio's channels and locks need no runtime and may be used freely.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -72,8 +72,8 @@ impl Spawner {
         }
     }
 
-    /// Returns true if a short job may run on the calling thread. The simulator always spawns it, so that other events can come first,
-    /// as they can on the server's other threads.
+    /// Returns true if a short job may run on the calling thread. The simulator always spawns it, so that other events can come
+    /// first, as they can on the server's other threads.
     pub fn may_run_inline(&self) -> bool {
         matches!(self, Spawner::Tokio(_)) && Handle::try_current().is_ok()
     }

@@ -1,8 +1,8 @@
 //! Records where a request spends its time, for the slow-request log.
 //!
-//! Request code wraps its waits in [`wait`], which leaves the stage in a thread-local whenever the request suspends. The service polls
-//! the request through [`Trace::follow`], which charges the time until the next poll to that stage. A request that never suspends
-//! reads no clock, and one that is cancelled still shows what it was waiting for.
+//! Request code wraps its waits in [`wait`], which leaves the stage in a thread-local whenever the request suspends. The service
+//! polls the request through [`Trace::follow`], which charges the time until the next poll to that stage. A request that never
+//! suspends reads no clock, and one that is cancelled still shows what it was waiting for.
 
 use std::cell::Cell;
 use std::future::poll_fn;

@@ -1,10 +1,11 @@
-//! How raw keys and values lie in a store, by API version, and which requests each version takes. Drawn in `docs/reference/formats.md`.
+//! The encoding of raw keys and values in each API version, and the requests that each version accepts.
+//! `docs/reference/formats.md` shows the layouts.
 //!
 //! | version | region key | stored value |
 //! |---|---|---|
-//! | V1 | the user's key | the user's value |
-//! | V1TTL | the user's key | value, then the second it expires at, 8 bytes big endian, 0 for never |
-//! | V2 | memcomparable form of `r`, keyspace (3 bytes), user's key: clients send the prefix | value, expiry if flagged, flag byte |
+//! | V1 | user key | user value |
+//! | V1TTL | user key | user value, then the expiry in seconds (8 bytes, big endian, 0 for never) |
+//! | V2 | memcomparable form of `r`, keyspace (3 bytes), user key; clients send the prefix | user value, optional expiry, flags |
 
 use base::{WallTime, codec};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -17,14 +18,14 @@ use crate::ApiVersion;
 
 /// First byte of every raw key of V2.
 const RAW_MODE: u8 = b'r';
-/// Mode and keyspace in front of a user's key of V2.
+/// The length of the mode and keyspace that precede a user key in V2.
 const PREFIX_LEN: usize = 4;
-/// Flag of a stored value of V2: eight bytes of expiry stand before the flags.
+/// V2 value flag: an eight-byte expiry precedes the flags.
 const FLAG_EXPIRY: u8 = 1;
-/// Flag of a stored value of V2: the key is deleted. Never written by us, who delete for real, but understood.
+/// V2 value flag: the key is deleted. Ferrite reads this flag but never writes it, because it deletes keys physically.
 const FLAG_DELETED: u8 = 2;
 
-/// Names of the versions in errors.
+/// Returns the name of a version for error messages.
 pub fn name(version: ApiVersion) -> &'static str {
     match version {
         ApiVersion::V1 => "V1",
@@ -33,7 +34,7 @@ pub fn name(version: ApiVersion) -> &'static str {
     }
 }
 
-/// Whether a store of version `api` takes requests marked `request`. Clients of V1TTL mark theirs as V1.
+/// Checks that a store of version `api` accepts requests of version `request`. V1TTL clients mark their requests as V1.
 pub fn check_version(api: ApiVersion, request: i32) -> Result<(), Error> {
     let fits = match (api, WireVersion::try_from(request)) {
         (ApiVersion::V1 | ApiVersion::V1Ttl, Ok(WireVersion::V1)) => true,
@@ -51,7 +52,7 @@ pub fn check_version(api: ApiVersion, request: i32) -> Result<(), Error> {
     }
 }
 
-/// The column family a request names: nothing means default. V2 knows no other.
+/// Returns the column family that a request names. An empty name means the default, and is the only name that V2 accepts.
 pub fn check_cf(api: ApiVersion, cf: &str) -> Result<Cf, Error> {
     match (cf, api) {
         _ if cf.is_empty() => Ok(Cf::RawDefault),
@@ -67,7 +68,7 @@ pub fn has_ttl(api: ApiVersion) -> bool {
     api != ApiVersion::V1
 }
 
-/// What requests for a store of version `api` are marked with.
+/// Returns the version that requests to a store of version `api` carry.
 pub fn wire_version(api: ApiVersion) -> WireVersion {
     match api {
         ApiVersion::V1 => WireVersion::V1,
@@ -76,7 +77,7 @@ pub fn wire_version(api: ApiVersion) -> WireVersion {
     }
 }
 
-/// Region keys between which all raw keys lie; an empty end is open.
+/// Returns the range of region keys that contains all raw keys. An empty end is unbounded.
 pub fn raw_range(api: ApiVersion) -> (Bytes, Bytes) {
     match api {
         ApiVersion::V1 | ApiVersion::V1Ttl => (Bytes::new(), Bytes::new()),
@@ -87,7 +88,7 @@ pub fn raw_range(api: ApiVersion) -> (Bytes, Bytes) {
     }
 }
 
-/// Region key of a key as the client sent it. The empty key is a key like others, but not in V2, where it lacks its prefix.
+/// Converts a client's key to a region key. The empty key is valid, except in V2, which requires a prefix.
 pub fn region_key(api: ApiVersion, key: Bytes) -> Result<Bytes, Error> {
     crate::trace::note_key(&key);
     limits::check_key(&key)?;
@@ -98,7 +99,7 @@ pub fn region_key(api: ApiVersion, key: Bytes) -> Result<Bytes, Error> {
     }
 }
 
-/// The key as clients know it, from its region key.
+/// Converts a region key back to the client's key.
 pub fn user_key(api: ApiVersion, region_key: Bytes) -> Result<Bytes, Error> {
     match api {
         ApiVersion::V1 | ApiVersion::V1Ttl => Ok(region_key),
@@ -109,8 +110,8 @@ pub fn user_key(api: ApiVersion, region_key: Bytes) -> Result<Bytes, Error> {
     }
 }
 
-/// Region keys of a range `[lower, upper)`, where an empty `upper` means no end. In V2 the range must stay among raw keys,
-/// whose end is `s`. An empty range is fine, one turned over is not.
+/// Converts the range `[lower, upper)` to region keys. An empty `upper` is unbounded. In V2, the range must stay within the raw
+/// keys, which end at `s`. An empty range is valid, but an inverted one is not.
 pub fn region_range(api: ApiVersion, lower: Bytes, upper: Bytes) -> Result<(Bytes, Bytes), Error> {
     if !upper.is_empty() && lower > upper {
         return Err(Error::RangeTurned);
@@ -128,14 +129,14 @@ pub fn region_range(api: ApiVersion, lower: Bytes, upper: Bytes) -> Result<(Byte
     }
 }
 
-/// A value as it was put. `expiry` is in seconds since 1970; zero means never.
+/// A decoded value. `expiry` is in seconds since 1970, and zero means never.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
     pub user: Bytes,
     pub expiry: u64,
 }
 
-/// When a value put now with `ttl` seconds to live expires; a `ttl` of zero means never.
+/// Returns the expiry of a value that is written at `now` with a TTL of `ttl` seconds. A `ttl` of zero means never.
 pub fn expiry(api: ApiVersion, ttl: u64, now: WallTime) -> Result<u64, Error> {
     match ttl {
         0 => Ok(0),
@@ -144,7 +145,7 @@ pub fn expiry(api: ApiVersion, ttl: u64, now: WallTime) -> Result<u64, Error> {
     }
 }
 
-/// Stored form of `value`; V1 shares its bytes.
+/// Encodes a value for storage. V1 does not copy it.
 pub fn encode_value(api: ApiVersion, value: Value) -> Bytes {
     assert!(
         value.expiry == 0 || has_ttl(api),
@@ -170,7 +171,7 @@ pub(crate) fn expiry_from_end(api: ApiVersion) -> u8 {
     8 + u8::from(api == ApiVersion::V2)
 }
 
-/// Reads a stored value; `None` when it has expired by `now` or is marked as deleted. Shares the bytes.
+/// Decodes a stored value without copying it. Returns `None` if it has expired by `now` or is marked as deleted.
 pub fn decode_value(api: ApiVersion, mut stored: Bytes, now: WallTime) -> Result<Option<Value>, Error> {
     let damaged = Error::Damaged { what: "value" };
     let has_expiry = match api {
@@ -210,7 +211,7 @@ mod tests {
     const NOW: WallTime = WallTime(1_000_000);
 
     #[test]
-    fn values_lie_as_the_format_page_draws_them() {
+    fn value_encodings_match_the_format_reference() {
         let cases: [(ApiVersion, &[u8], u64, &[u8]); 8] = [
             (V1, b"", 0, b""),
             (V1, b"a", 0, b"a"),
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_gone_from_the_second_it_expires_at() {
+    fn a_value_is_invisible_from_its_expiry_second() {
         for api in [V1Ttl, V2] {
             for (expiry, lives) in [(999, false), (1000, false), (1001, true), (0, true), (u64::MAX, true)] {
                 let stored = encode_value(
@@ -259,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_values_are_errors() {
+    fn corrupt_values_are_errors() {
         let cases: [(ApiVersion, &[u8]); 7] = [
             (V1Ttl, b""),
             (V1Ttl, b"1234567"),
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_go_back_and_forth() {
+    fn keys_round_trip() {
         for api in [V1, V1Ttl, V2] {
             for len in [4, 7, 8, 9, 100] {
                 let key = Bytes::from(vec![RAW_MODE; len]);
@@ -358,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_takes_requests_of_its_version() {
+    fn a_store_accepts_only_requests_of_its_version() {
         use WireVersion as W;
         let cases = [
             (V1, W::V1, true),

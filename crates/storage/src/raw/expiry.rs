@@ -33,12 +33,12 @@ static EXPIRED_REMOVED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
 const GRACE: Duration = Duration::from_secs(30);
 /// How often the forecasts are checked.
 const POLL: Duration = Duration::from_secs(5);
-/// Pairs and bytes that a slice looks at.
+/// The maximum number of pairs and bytes that a slice examines.
 const SLICE_ROWS: usize = 1_000;
 const SLICE_BYTES: usize = 1 << 20;
 /// The pause after a slice of a routine sweep, as a multiple of the time spent reading it. Urgent sweeps do not pause.
 const REST: u32 = 9;
-/// For one slice, with all its tries.
+/// The timeout of one slice, including retries.
 const SLICE_WAIT: Duration = Duration::from_secs(10);
 
 /// What is known about each region that was swept since this store leads it.
@@ -138,7 +138,7 @@ fn wall_behind(grace: Duration) -> WallTime {
     WallTime(runtime::wall().0.saturating_sub(grace.as_millis() as u64))
 }
 
-/// Where values that may expire lie.
+/// Returns the column families whose values can expire.
 fn families(api: ApiVersion) -> &'static [Cf] {
     match api {
         ApiVersion::V1 => &[],
@@ -214,7 +214,7 @@ impl Raw {
         Ok(removed)
     }
 
-    /// Deletes those of `keys` whose values have expired, still.
+    /// Deletes those of `keys` whose values are still expired.
     async fn remove_expired(&self, call: &Call, cf: Cf, keys: Vec<Bytes>) -> Result<usize> {
         let latches = self.latches.swap(call.ctx.region, keys.iter().map(|key| &key[..]));
         let held = self.latched(call, Act::Read, latches).await?;
@@ -260,7 +260,7 @@ fn read_slice(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf:
     Ok(slice)
 }
 
-/// The first key behind `key`.
+/// Returns the smallest key after `key`.
 fn behind(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
@@ -296,9 +296,9 @@ mod tests {
         encode_value(api, Value { user, expiry })
     }
 
-    /// Several slices; what lives for ever, lives on, or has just expired stays, as does what is not raw.
+    /// The data spans several slices. Values without a TTL, live values, values in the grace period and non-raw data must stay.
     #[tokio::test]
-    async fn a_round_removes_what_has_expired() {
+    async fn a_round_removes_expired_values() {
         let now = WallTime::now().seconds();
         for api in [V1Ttl, V2] {
             let memory = Arc::new(MemKv::whole());
@@ -308,7 +308,7 @@ mod tests {
                 let expiry = [0, now + 1_000, now - 5, now - 1_000, 1][n as usize % 5];
                 store(&memory, Cf::RawDefault, &key, value(api, expiry));
             }
-            // In API V2 the keys of transactions lie in the same family.
+            // In API V2, transactional keys are in the same column family.
             if api == V2 {
                 store(&memory, Cf::RawDefault, b"x-transaction", value(V1Ttl, 1));
             }
@@ -351,9 +351,9 @@ mod tests {
         assert_eq!(reason_after(0), Some(Reason::Unknown));
     }
 
-    /// A slice is long past reading when a client puts the key anew.
+    /// A client writes the key again after the sweep has read its slice.
     #[tokio::test]
-    async fn a_value_put_meanwhile_stays() {
+    async fn a_value_written_during_the_sweep_is_kept() {
         let memory = Arc::new(MemKv::whole());
         for key in [b"a", b"b"] {
             store(&memory, Cf::RawDefault, key, value(V1Ttl, 1));
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_read_is_left() {
+    async fn an_unavailable_region_is_swept_in_the_next_round() {
         let memory = Arc::new(MemKv::whole());
         store(&memory, Cf::RawDefault, b"a", value(V1Ttl, 1));
         memory.fail_next([kv::Error::StaleCommand]);

@@ -1,22 +1,23 @@
-//! Latches: while a key is compared and swapped, no other write of it may be on its way through this leader.
+//! Latches that make compare-and-swap atomic: no other write of its key may be in flight on this leader.
 //!
-//! Plain writes of a key share its latch, a compare-and-swap holds it alone; a delete range holds the latch of its region
-//! alone, which every compare-and-swap of the region shares. A latch is held until the write is answered by replication, even
-//! when the client has gone: a write under way must be settled before the next compare-and-swap reads. What a leadership that is over leaves
-//! unanswered is settled before the next one reads.
+//! Plain writes share the latch of their key, and a compare-and-swap holds it exclusively. A range delete holds the latch of its
+//! region exclusively, and every compare-and-swap in the region shares that latch.
 //!
-//! Keys share a fixed table of latches by hash, so two keys may wait for each other without need, never wrongly. Waiters are
-//! served in order of arrival; their number is bounded by the requests in flight ([`net::limits`]). Order of taking, which
-//! excludes deadlocks: the region's latch, then those of keys by ascending place in the table.
+//! A latch is held until replication responds, even if the client has gone, because a write in flight must finish before the next
+//! compare-and-swap reads. Writes from a term that has ended are applied or discarded before the next leader reads.
+//!
+//! Keys are hashed into a fixed table of latches. A collision causes an unnecessary wait, but never a wrong result. Waiters are
+//! served in order of arrival, and their number is bounded by the requests in flight ([`net::limits`]). To prevent deadlocks, a
+//! request takes the region latch first, and then the key latches in ascending order of their slots.
 
 use std::sync::Arc;
 
 use base::RegionId;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
-/// Latches of keys. A few thousand writes are under way at once at most: collisions stay rare.
+/// The number of key latches. Collisions are rare, because at most a few thousand writes are in flight.
 const KEYS: usize = 4096;
-/// Latches of regions; only a delete range ever makes others wait here.
+/// The number of region latches. Only a range delete makes other requests wait for one.
 const REGIONS: usize = 64;
 
 type Latch = Arc<RwLock<()>>;
@@ -27,7 +28,7 @@ pub struct Latches {
     regions: Box<[Latch]>,
 }
 
-/// Held latches; dropping them lets the next go.
+/// A guard that releases its latches when dropped.
 #[derive(Default)]
 pub struct Held {
     shared: Vec<OwnedRwLockReadGuard<()>>,
@@ -45,7 +46,8 @@ impl Default for Latches {
 }
 
 impl Latches {
-    /// As [`Latches::share`], if nobody holds or wants one of them alone, which is the rule. Who does not wait may take them in any order.
+    /// Like [`Latches::share`], but returns `None` instead of waiting for an exclusive holder or waiter, which is rare. Because
+    /// it never waits, it can take the latches in any order.
     pub fn try_share<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Option<Held> {
         let shared = keys.map(|key| self.keys[place(key)].clone().try_read_owned().ok());
         Some(Held {
@@ -54,7 +56,7 @@ impl Latches {
         })
     }
 
-    /// For writes of `keys` that read nothing.
+    /// Takes the latches for blind writes of `keys`.
     pub async fn share<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Held {
         let places = places(keys);
         let mut held = Held {
@@ -67,7 +69,7 @@ impl Latches {
         held
     }
 
-    /// For keys of a region that are read and then written.
+    /// Takes the latches for a read-modify-write of `keys` in `region`.
     pub async fn swap<'a>(&self, region: RegionId, keys: impl Iterator<Item = &'a [u8]>) -> Held {
         let mut held = Held {
             shared: vec![self.region(region).clone().read_owned().await],
@@ -79,7 +81,7 @@ impl Latches {
         held
     }
 
-    /// For a range of a region that is deleted.
+    /// Takes the latch for a range delete in `region`.
     pub async fn range(&self, region: RegionId) -> Held {
         Held {
             shared: Vec::new(),
@@ -96,7 +98,7 @@ fn place(key: &[u8]) -> usize {
     crc32fast::hash(key) as usize % KEYS
 }
 
-/// Places in the table, each once and in the order of taking.
+/// Returns the distinct table slots of `keys`, in the order of acquisition.
 fn places<'a>(keys: impl Iterator<Item = &'a [u8]>) -> Vec<usize> {
     let mut places: Vec<usize> = keys.map(place).collect();
     places.sort_unstable();
@@ -116,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_share_and_a_swap_is_alone() {
+    fn writes_share_a_latch_and_a_swap_is_exclusive() {
         let latches = Latches::default();
         let one = latches.try_share(keys(&["a", "b", "a"])).expect("free");
         let two = latches.share(keys(&["b", "a", "b"])).now_or_never().expect("shared");

@@ -1,9 +1,10 @@
-//! Raw access: single keys and ranges without transactions, over the trait [`Kv`].
+//! The raw API: non-transactional access to keys and ranges, on top of the trait [`Kv`].
 //!
-//! Requests come from `tikv_service` with keys as clients sent them; they leave to [`Kv`] as region keys and stored values
-//! ([`api`]). Reads take one snapshot, which is linearizable; a write is one replicated entry, so the pairs of one request are
-//! put whole or not at all. Compare-and-swap is atomic against every write through this leader (`latch`).
-//! Not here: protobuf answers, wire errors, clocks (both clocks are read once a request, by the service).
+//! Requests arrive from `tikv_service` with the client's keys, and [`api`] converts them to the region keys and stored values
+//! that [`Kv`] uses. A read takes one linearizable snapshot. A write is one replicated entry, so it is atomic. Compare-and-swap
+//! is atomic with respect to every write through this leader (see `latch`).
+//!
+//! The service builds the protobuf responses and wire errors, and reads both clocks once per request.
 
 pub mod api;
 pub mod expiry;
@@ -26,16 +27,16 @@ use latch::Latches;
 pub use read::{Checksum, Fetch, Get, Scan};
 pub use write::{Swap, Swapped};
 
-/// Why a raw request was not served.
+/// Why a raw request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The region did not serve; most of these tell a client where or when to try again.
+    /// The region could not serve the request. Most of these errors show the client where or when to retry.
     #[error("region is unavailable")]
     Region { act: Act, source: kv::Error },
     /// Reading the store failed.
     #[error("storage engine failed")]
     Engine(#[from] engine::Error),
-    /// A stored key or value is not what this version writes: damage, or data of another API version.
+    /// A stored key or value is corrupt, or belongs to another API version.
     #[error("stored {what} is corrupt or of another API version")]
     Damaged { what: &'static str },
     #[error("store holds data of API {store}, but the request uses API version {request}")]
@@ -70,7 +71,7 @@ pub struct Raw {
 }
 
 impl Raw {
-    /// All stores of a cluster have the same `api`, for good: it is how the data lies.
+    /// `api` determines the storage format, so it must be the same on all stores of a cluster and can never change.
     pub fn new(kv: Arc<dyn Kv>, api: ApiVersion) -> Raw {
         Raw {
             kv,
@@ -97,14 +98,14 @@ impl Raw {
         Err(read::read_failed(kv::Error::EpochNotMatch { current }))
     }
 
-    /// A view of the call's region that holds every write acknowledged before `now`.
+    /// Returns a snapshot of the call's region that contains every write acknowledged before `now`.
     async fn snapshot(&self, call: &Call, now: MonoTime, act: Act) -> Result<SnapshotRef> {
         let snapshot = call::snapshot(&*self.kv, call, now).await;
         snapshot.map_err(|source| Error::Region { act, source })
     }
 }
 
-/// Refuses a key that the snapshot does not cover: it would read as absent, which would be a wrong answer.
+/// Rejects a key outside of the snapshot's region, which would wrongly read as absent.
 fn check_key(snapshot: &dyn RegionSnapshot, act: Act, key: &[u8]) -> Result<()> {
     view::check_key(snapshot.region(), key).map_err(|source| Error::Region { act, source })
 }

@@ -22,7 +22,7 @@ use crate::{ApiVersion, budget};
 /// A scan allocates space for at most this many pairs before it has found them.
 const PAIRS_RESERVED: usize = 128;
 
-/// A get as the client asked for it.
+/// The parameters of a get.
 #[derive(Clone, Debug)]
 pub struct Get {
     pub key: Bytes,
@@ -44,20 +44,20 @@ impl<T: 'static> Fetch<T> {
     }
 }
 
-/// A scan as the client asked for it. A range of a reverse scan is turned: it starts at its upper end, exclusive, and ends at
-/// its lower end, inclusive. An empty end is open.
+/// The parameters of a scan. The ranges of a reverse scan are inverted: each starts at its exclusive upper bound and ends at its
+/// inclusive lower bound. An empty end is unbounded.
 #[derive(Clone, Copy, Debug)]
 pub struct Scan {
-    /// Pairs wanted of each range.
+    /// The maximum number of pairs per range.
     pub limit: usize,
     pub key_only: bool,
     pub reverse: bool,
 }
 
-/// Checksum over pairs as clients see them; independent of their order and of how they are cut into regions.
+/// A checksum of user keys and values. It does not depend on their order or on region boundaries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
-    /// CRC-64/XZ of key then value, xor over the pairs.
+    /// The XOR of the CRC-64/XZ of each key followed by its value.
     pub crc64_xor: u64,
     pub pairs: u64,
     /// Bytes of keys and values.
@@ -65,7 +65,7 @@ pub struct Checksum {
 }
 
 impl Raw {
-    /// The value of `key`, if it is there and has not expired.
+    /// Returns the value of `key`, if it exists and has not expired.
     pub async fn get(&self, call: &Call, cf: &str, key: Bytes) -> Result<Option<Bytes>> {
         let (snapshot, cf, key) = self.prepare_get(call, cf, key).await?;
         let (api, wall, deadline) = (self.api, call.wall, call.deadline);
@@ -77,7 +77,7 @@ impl Raw {
         budget::run(deadline, get).await
     }
 
-    /// As [`Raw::get`] for each by itself, out of one snapshot.
+    /// Runs several gets on one snapshot. Each has its own result, as from [`Raw::get`].
     pub async fn get_each(&self, call: &Call, gets: Vec<Get>) -> impl Iterator<Item = Fetch<Result<Option<Bytes>>>> {
         let snapshot = call::snapshot(&*self.kv, call, call.now).await;
         let mut room = ResponseQuota::of_gets();
@@ -98,7 +98,7 @@ impl Raw {
                 let read = move || admit(read_value(api, wall, &*snapshot, cf, &key)?, &mut room());
                 offload::blocking(deadline, read).map(|done| done.map_err(read_failed)?)
             };
-            // By itself the get could pass for small, and a group of such gets would escape the budget.
+            // Each get alone could count as small, and a group of them would then bypass the budget.
             Ok(Fetch::Pending(if is_over_budget {
                 budget::in_turn(deadline, get(ResponseQuota::beyond_budget)).boxed()
             } else {
@@ -110,7 +110,7 @@ impl Raw {
             .map(|fetch| fetch.unwrap_or_else(|error| Fetch::Ready(Err(error))))
     }
 
-    /// Seconds that `key` has left to live, zero if it lives for ever; `None` if it is not there.
+    /// Returns the remaining TTL of `key` in seconds, zero if it never expires, or `None` if it does not exist.
     pub async fn ttl(&self, call: &Call, cf: &str, key: Bytes) -> Result<Option<u64>> {
         if !api::has_ttl(self.api) {
             return Err(Error::TtlNotEnabled);
@@ -127,7 +127,7 @@ impl Raw {
         Ok((self.snapshot(call, call.now, Act::Read).await?, cf, key))
     }
 
-    /// Pairs of those `keys` that are there, in the order asked.
+    /// Returns the pairs of those `keys` that exist, in request order.
     pub async fn batch_get(&self, call: &Call, cf: &str, keys: Vec<Bytes>) -> Result<Vec<KvPair>> {
         let cf = self.check(call, cf)?;
         let region_keys = keys
@@ -150,13 +150,13 @@ impl Raw {
         self.scans.run(call.deadline, read, read_failed).await
     }
 
-    /// At most `scan.limit` pairs of the range that lie in the call's region. Fewer mean that the region has no more: clients
-    /// go on behind its border, so an answer can not be cut short otherwise.
+    /// Returns at most `scan.limit` pairs from the part of the range in the call's region. Clients take fewer pairs to mean that
+    /// the region is exhausted and continue in the next one, so a response must not be truncated for any other reason.
     pub async fn scan(&self, call: &Call, cf: &str, range: KeyRange, scan: Scan) -> Result<Vec<KvPair>> {
         self.batch_scan(call, cf, vec![range], scan).await
     }
 
-    /// As [`Raw::scan`] for each of `ranges`, one after the other. An open range ends where the next one starts.
+    /// Runs [`Raw::scan`] on each of `ranges` in order. An unbounded range ends where the next one starts.
     pub async fn batch_scan(&self, call: &Call, cf: &str, mut ranges: Vec<KeyRange>, scan: Scan) -> Result<Vec<KvPair>> {
         let cf = self.check(call, cf)?;
         for next in 1..ranges.len() {
@@ -178,7 +178,8 @@ impl Raw {
             for (lower, upper) in bounds {
                 // An empty range costs as much as a row, and there may be many.
                 turns.row().await;
-                // It lies in no region. Of a range that begins at a border the Rust client sends such a one to the region before.
+                // An empty range belongs to no region. The Rust client sends one to the previous region if a scan starts at a
+                // boundary.
                 if lower == upper && !upper.is_empty() {
                     continue;
                 }
@@ -203,7 +204,7 @@ impl Raw {
         self.scans.run(call.deadline, read, read_failed).await
     }
 
-    /// Checksum of the parts of `ranges` that lie in the call's region.
+    /// Returns the checksum of the parts of `ranges` that are in the call's region.
     pub async fn checksum(&self, call: &Call, algorithm: i32, ranges: Vec<KeyRange>) -> Result<Checksum> {
         const CRC: Crc<u64> = Crc::<u64>::new(&CRC_64_XZ);
         let cf = self.check(call, "")?;
@@ -241,20 +242,20 @@ impl Raw {
         self.scans.run(call.deadline, read, read_failed).await
     }
 
-    /// Version and column family of a request.
+    /// Checks the API version of a request, and returns its column family.
     pub(super) fn check(&self, call: &Call, cf: &str) -> Result<Cf> {
         api::check_version(self.api, call.version)?;
         api::check_cf(self.api, cf)
     }
 
-    /// One value out of a snapshot.
+    /// Reads one value from a snapshot.
     pub(super) async fn read(&self, call: &Call, snapshot: SnapshotRef, cf: Cf, key: Bytes) -> Result<Option<Value>> {
         let (api, wall) = (self.api, call.wall);
         let read = move || read_value(api, wall, &*snapshot, cf, &key);
         offload::point(call.deadline, read).await.map_err(read_failed)?
     }
 
-    /// Region keys `[lower, upper)` of a range as clients give it.
+    /// Converts a client's range to the region keys `[lower, upper)`.
     fn bounds(&self, range: KeyRange, reverse: bool) -> Result<(Bytes, Bytes)> {
         let (lower, upper) = if reverse {
             (range.end_key, range.start_key)
@@ -273,7 +274,7 @@ fn read_value(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf:
     })
 }
 
-/// What a get answers, if there is room for it.
+/// Charges a value to the response quota and returns it.
 fn admit(value: Option<Value>, room: &mut ResponseQuota) -> Result<Option<Bytes>> {
     let Some(Value { user, .. }) = value else { return Ok(None) };
     room.take(user.len())?;
@@ -284,7 +285,7 @@ pub(super) fn read_failed(source: kv::Error) -> Error {
     Error::Region { act: Act::Read, source }
 }
 
-/// Pairs of an answer, bounded in bytes.
+/// The pairs of a response, with a limit on their size.
 struct Answer {
     pairs: Vec<KvPair>,
     room: ResponseQuota,
@@ -302,18 +303,18 @@ impl Answer {
     }
 }
 
-/// Stored pairs of a range in one direction.
+/// Iterates over the stored pairs of a range in one direction.
 struct Rows {
     cursor: Box<dyn Cursor>,
     reverse: bool,
 }
 
 impl Rows {
-    /// The end at which the scan begins must lie in the region, else pairs would be left out unseen: the client means another
-    /// region. Beyond the other end it goes on in the next region.
+    /// The scan must start inside the region. Otherwise the client meant another region, and pairs would be skipped silently. The
+    /// other end may exceed the region, because the client continues in the next one.
     fn new(snapshot: &dyn RegionSnapshot, cf: Cf, lower: Bytes, upper: Bytes, reverse: bool) -> Result<Rows> {
         let region = snapshot.region();
-        // In reverse, clients begin at a region's border or, as the Rust client does, beyond it.
+        // A reverse scan starts at the region's end or, with the Rust client, beyond it.
         let meets = (region.end_key.is_empty() || lower < region.end_key) && (upper.is_empty() || upper > region.start_key);
         if !reverse {
             check_key(snapshot, Act::Read, &lower)?;

@@ -15,28 +15,28 @@ use crate::planted::{self, Bug};
 use crate::runtime;
 use crate::trace::{self, Stage};
 
-/// A compare-and-swap as the client asked for it.
+/// The parameters of a compare-and-swap.
 #[derive(Clone, Debug)]
 pub struct Swap {
     pub key: Bytes,
-    /// What must be there for the swap to take place; `None`: the key must be absent.
+    /// The value that the key must have. `None` means that it must not exist.
     pub expected: Option<Bytes>,
-    /// What to put; `None`: delete the key.
+    /// The new value. `None` deletes the key.
     pub value: Option<Bytes>,
-    /// Seconds that a put value lives; zero is for ever.
+    /// The TTL of the new value in seconds. Zero means no expiry.
     pub ttl: u64,
 }
 
-/// What a compare-and-swap found and did.
+/// The result of a compare-and-swap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swapped {
     pub swapped: bool,
-    /// The value before, swapped or not.
+    /// The previous value, whether or not it was replaced.
     pub previous: Option<Bytes>,
 }
 
 impl Raw {
-    /// Puts one pair. `ttl` in seconds, zero for ever.
+    /// Puts one pair. `ttl` is in seconds, and zero means no expiry.
     pub async fn put(&self, call: &Call, cf: &str, key: Bytes, value: Bytes, ttl: u64) -> Result<()> {
         let cf = self.check(call, cf)?;
         let key = api::region_key(self.api, key)?;
@@ -44,7 +44,8 @@ impl Raw {
         self.write_keys(call, vec![Modify::Put { cf, key, value }]).await
     }
 
-    /// Puts `pairs`, all or none; the last one of a key wins. `ttls`: none, one for all, or one each.
+    /// Puts `pairs` atomically. If a key is repeated, its last value wins. `ttls` is empty, has one TTL for all pairs, or has one
+    /// per pair.
     pub async fn batch_put(&self, call: &Call, cf: &str, pairs: Vec<KvPair>, ttls: &[u64]) -> Result<()> {
         let cf = self.check(call, cf)?;
         if ttls.len() > 1 && ttls.len() != pairs.len() {
@@ -66,12 +67,12 @@ impl Raw {
         self.write_keys(call, changes).await
     }
 
-    /// Deletes one key; it may be absent.
+    /// Deletes one key. It need not exist.
     pub async fn delete(&self, call: &Call, cf: &str, key: Bytes) -> Result<()> {
         self.batch_delete(call, cf, vec![key]).await
     }
 
-    /// Deletes `keys`, all or none; they may be absent.
+    /// Deletes `keys` atomically. They need not exist.
     pub async fn batch_delete(&self, call: &Call, cf: &str, keys: Vec<Bytes>) -> Result<()> {
         let cf = self.check(call, cf)?;
         let delete = |key| {
@@ -84,7 +85,7 @@ impl Raw {
         self.write_keys(call, changes).await
     }
 
-    /// Deletes every key in `[start, end)`, which must lie in the call's region; an empty `end` is the region's end.
+    /// Deletes every key in `[start, end)`, which must be within the call's region. An empty `end` means the end of the region.
     pub async fn delete_range(&self, call: &Call, cf: &str, start: Bytes, end: Bytes) -> Result<()> {
         let cf = self.check(call, cf)?;
         let (start, end) = api::region_range(self.api, start, end)?;
@@ -109,7 +110,8 @@ impl Raw {
             },
             None => Modify::Delete { cf, key: key.clone() },
         };
-        // Read after the latch is held, or a write that ends meanwhile would be missed. Nothing is proposed yet: a read's error.
+        // Take the snapshot after the latch, or a write that finishes in between would be missed. Nothing is proposed yet, so
+        // errors are reported as for a read.
         let keys = (!planted::on(Bug::SwapWithoutLatch)).then_some(&key[..]).into_iter();
         let held = self
             .latched(call, Act::Read, self.latches.swap(call.ctx.region, keys))
@@ -128,7 +130,7 @@ impl Raw {
         Ok(api::encode_value(self.api, Value { user, expiry }))
     }
 
-    /// Writes changes of single keys.
+    /// Writes puts and deletes under shared latches.
     async fn write_keys(&self, call: &Call, changes: Vec<Modify>) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
@@ -139,7 +141,7 @@ impl Raw {
         });
         let held = match self.latches.try_share(keys.clone()) {
             Some(held) => held,
-            // Boxed: it is rare, and every write would carry its size.
+            // Boxed, so that this rare path does not enlarge every write.
             None => Box::pin(self.latched(call, Act::Write, self.latches.share(keys))).await?,
         };
         self.write(call, Act::Write, changes, held).await
@@ -156,8 +158,8 @@ impl Raw {
             })
     }
 
-    /// Replicates what follows from `snapshot`, which was taken under the latches that are held. Another store that led since may have
-    /// written there: then nothing is written here.
+    /// Replicates changes that depend on `snapshot`, which was taken under the `held` latches. The write fails if the term has
+    /// changed since, because another leader may have written the keys.
     pub(super) async fn write_after(
         &self,
         call: &Call,
@@ -171,8 +173,8 @@ impl Raw {
         self.write(&call, act, changes, held).await
     }
 
-    /// Replicates `changes`. The latches go with the write and are let go when it is answered, whether or not anyone waits;
-    /// they come back only with a refusal after which the write is tried again.
+    /// Replicates `changes`. The reply callback owns the latches and releases them when the write finishes, even if the caller
+    /// has gone. It returns them only after a busy error, for the retry.
     async fn write(&self, call: &Call, act: Act, changes: Vec<Modify>, held: Held) -> Result<()> {
         let mut patience = Patience::of(call);
         let mut held = Some(held);

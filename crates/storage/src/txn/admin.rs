@@ -1,5 +1,5 @@
-//! What goes past regions, straight to the store's engine: for whoever knows that nobody needs the range any more, or looks for locks
-//! that are left.
+//! Administrative operations that bypass regions and use the engine directly: destroying a range that is no longer in use, and
+//! finding leftover locks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use super::{Error, Result, Txn};
 use crate::{ApiVersion, runtime};
 
 impl Txn {
-    /// Deletes everything in `[start, end)` from the data of this store alone, at once and for every reader. Regions are left as they are.
-    /// Durable once it returns: raft's log must not bring back what was deleted.
+    /// Deletes all data in `[start, end)` on this store only, with immediate effect for all readers. Regions are unchanged. It
+    /// syncs before it returns, so that replaying the Raft log cannot restore the data.
     ///
     /// In API V1 the bounds are transactional keys, and raw data stays. In API V2 their prefix selects the kind of data.
     pub async fn destroy_range(&self, start: &[u8], end: &[u8]) -> Result<()> {
@@ -47,7 +47,8 @@ impl Txn {
         .await
     }
 
-    /// Locks of any region with a peer here, led or not, from `start` on, whose transactions began at or before `max_ts`.
+    /// Returns the locks from `start` on whose transactions began at or before `max_ts`, in all replicas on this store, including
+    /// followers.
     pub async fn physical_scan_locks(&self, start: &[u8], max_ts: Ts, limit: usize) -> Result<Vec<LockInfo>> {
         let start = border(start);
         let engine = self.engine.clone();
@@ -62,11 +63,11 @@ impl Txn {
         .await
     }
 
-    /// Runs work on the engine where it may block.
+    /// Runs `work` on a thread that may block.
     async fn on_engine<T: Send + 'static>(&self, work: impl FnOnce(&dyn Engine) -> Result<T> + Send + 'static) -> Result<T> {
         let engine = self.engine.clone();
         let done = runtime::unblock(move || work(&*engine)).await;
-        // The runtime ends.
+        // The runtime is shutting down.
         done.unwrap_or(Err(Error::Txn(TxnError::Region {
             proposed: true,
             source: kv::Error::Shutdown,

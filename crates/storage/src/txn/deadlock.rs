@@ -1,8 +1,9 @@
-//! Deadlocks over the cluster: this store's waits go to the store that detects, which is the leader of the region with the first key.
+//! Cluster-wide deadlock detection. Each store sends its lock waits to the detector, which runs on the leader of the region with
+//! the first key.
 //!
-//! All of it may be lost: a wait is told again every second as long as it lasts, so a detector that has just begun knows it soon.
-//! Stores speak `deadlock.proto` to each other, a stream from each to the one that detects; a store that does not lead that region ends
-//! the stream, and the other looks for the leader again.
+//! Messages and the detector's state may be lost. Each wait is resent every second, so a new detector soon knows all of them.
+//! Each store keeps one `deadlock.proto` stream to the detector. A store that does not lead that region closes the stream, and
+//! the sender looks up the leader again.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -27,21 +28,21 @@ use super::shell::Shell;
 use super::wire::{wait_entry, wait_of_entry};
 use crate::runtime;
 
-/// Waits that were not sent yet; further ones are dropped.
+/// The maximum number of unsent messages. Further ones are dropped.
 const QUEUE_MAX: usize = 4096;
-/// Between two looks for the store that detects.
+/// The minimum interval between two lookups of the detector.
 const LOOK: Duration = Duration::from_millis(300);
 /// Deadlocks that are kept for the dashboard.
 const RECENT_MAX: usize = 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Tells where deadlocks are detected.
+/// Locates the store that runs the deadlock detector.
 pub trait Detectors: Send + Sync + 'static {
-    /// The region with the first key and the term in which this store leads it, if it does.
+    /// Returns the region with the first key and its term, if this store leads it.
     fn here(&self) -> Option<(RegionId, u64)>;
-    /// Where another store listens that leads it, `host:port`, as far as known.
+    /// Returns the `host:port` of the other store that leads that region, if known.
     fn there(&self) -> BoxFuture<'static, Option<String>>;
-    /// How it is dialled.
+    /// Returns the dialer for connections to that store.
     fn dialer(&self) -> Dialer {
         Dialer::plain()
     }
@@ -85,7 +86,7 @@ impl Reporter {
 pub struct Waits(mpsc::Sender<Detect>);
 
 impl Waits {
-    /// Never waits.
+    /// Queues a message without blocking. Drops it if the queue is full.
     pub fn tell(&self, detect: Detect) {
         let _lossy = self.0.try_send(detect);
     }
@@ -96,10 +97,10 @@ pub fn queue() -> (Waits, mpsc::Receiver<Detect>) {
     (Waits(sender), receiver)
 }
 
-/// The detector's part on this store.
+/// This store's deadlock detector, which is active while the store leads the region with the first key.
 pub struct Deadlocks {
     detectors: Arc<dyn Detectors>,
-    /// With the leadership under which it learned what it knows.
+    /// The wait-for graph, with the region and term in which it was built.
     detector: Mutex<(Option<(RegionId, u64)>, Detector)>,
     /// Locked after `detector`.
     recent: Mutex<VecDeque<(WallTime, Deadlock)>>,
@@ -125,7 +126,7 @@ impl Deadlocks {
         recent.truncate(RECENT_MAX);
     }
 
-    /// Detects, if this store is the one to do so: `Err` gives the wait back otherwise.
+    /// Processes a message if this store is the detector. Otherwise returns the message as `Err`.
     pub fn detect(&self, detect: Detect) -> Result<Option<Deadlock>, Detect> {
         let reign = self.detectors.here();
         let mut detector = self.detector.lock();
@@ -149,7 +150,7 @@ impl Deadlocks {
     }
 }
 
-/// Carries waits to where they are looked at, and circles back, until the shell is gone.
+/// Sends waits to the local or remote detector and reports deadlocks to the scheduler, until the shell is dropped.
 pub async fn run(deadlocks: Arc<Deadlocks>, mut inbox: mpsc::Receiver<Detect>, reporter: Reporter) {
     let mut link: Option<Box<dyn Link>> = None;
     let mut looked: Option<MonoTime> = None;
@@ -172,7 +173,7 @@ pub async fn run(deadlocks: Arc<Deadlocks>, mut inbox: mpsc::Receiver<Detect>, r
     }
 }
 
-/// A stream to the store that detects. It closes when that store ends it.
+/// Opens a stream to the detector. The sender closes when that store ends the stream.
 fn open_stream(dialer: Dialer, address: String, reporter: Reporter) -> Option<mpsc::Sender<DeadlockRequest>> {
     let endpoint = dialer
         .endpoint(&address)
@@ -217,7 +218,7 @@ fn request_of(detect: Detect) -> DeadlockRequest {
     }
 }
 
-/// The wire leaves the wait that closes the circle out of the chain.
+/// Converts a deadlock to its wire form, whose chain omits the wait that closes the cycle.
 fn answer_of(deadlock: Deadlock) -> DeadlockResponse {
     let mut wait_chain: Vec<WaitForEntry> = deadlock.chain.into_iter().map(wait_entry).collect();
     wait_chain.pop();
@@ -240,7 +241,7 @@ fn deadlock_of(answer: DeadlockResponse) -> Deadlock {
     }
 }
 
-/// What other stores, and those who look into the cluster, ask.
+/// The gRPC service through which other stores send waits and tools list them.
 #[derive(Clone)]
 pub struct DeadlockService(pub Arc<super::Txn>);
 
@@ -269,7 +270,7 @@ impl Service for DeadlockService {
     }
 }
 
-/// A circle for each wait that would close one. The stream ends when another store is to detect.
+/// Responds to each wait that would close a cycle. The stream ends if this store is not the detector.
 fn answers(
     deadlocks: Arc<Deadlocks>,
     requests: Streaming<DeadlockRequest>,
@@ -281,7 +282,7 @@ fn answers(
         let detect = match kind {
             DeadlockRequestType::Detect => Detect::Wait(wait),
             DeadlockRequestType::CleanUpWaitFor => Detect::Unwait(wait),
-            // Ours tell each wait.
+            // Ferrite stores remove each wait individually and never send this.
             DeadlockRequestType::CleanUp => return Ok(None),
         };
         match deadlocks.detect(detect) {
@@ -293,7 +294,7 @@ fn answers(
         .map(answer)
         .filter_map(|answer| async { answer.transpose() })
         .scan(false, |ended, answer| {
-            // The first failure is the last answer.
+            // End the stream after the first error.
             let before = std::mem::replace(ended, answer.is_err());
             std::future::ready((!before).then_some(answer))
         })
@@ -329,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_detector_forgets_when_its_leadership_ends() {
+    fn a_detector_clears_its_graph_when_it_loses_leadership() {
         let leads = Arc::new(Leads(Mutex::new(Some((RegionId(1), 6)))));
         let deadlocks = Deadlocks::new(leads.clone());
         assert_eq!(deadlocks.detect(Detect::Wait(wait(1, 2))), Ok(None));
@@ -343,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_survives_the_wire() {
+    fn a_deadlock_round_trips_through_the_wire_format() {
         let deadlock = Deadlock {
             wait: wait(3, 1),
             deadlock_key_hash: 7,

@@ -1,5 +1,5 @@
-//! Collects old versions up to the placement driver's gc safe point: tells the engine's compactions of it, and drives [`Worker`] over the
-//! regions that this store leads.
+//! Collects old versions up to PD's GC safe point. It passes the safe point to the engine's compactions, and runs [`Worker`] on
+//! the regions that this store leads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,18 +12,18 @@ use txn::gc::{Effects, Event, Led, SafePoints, Worker};
 use super::Txn;
 use crate::runtime;
 
-/// How often the placement driver is asked how far to go.
+/// The interval at which the safe point is fetched from PD.
 const POLL: Duration = Duration::from_secs(3);
-/// One slice takes milliseconds; whoever waits longer for room and latches tries again.
+/// The timeout of one slice. A slice takes milliseconds, so this covers the waits for admission and latches. It is then retried.
 const SLICE_WAIT: Duration = Duration::from_secs(10);
 
-/// Where the collector learns what to do.
+/// Supplies the safe points and regions for GC.
 pub trait Source: Send + Sync + 'static {
-    /// The cluster's GC safe points; zero if they are not known now.
+    /// Returns the cluster's GC safe points, or zero if they are currently unknown.
     fn safe_point(&self) -> BoxFuture<'_, SafePoints>;
-    /// Regions led here.
+    /// Returns the regions that this store leads.
     fn regions(&self) -> Vec<Led>;
-    /// The least time between two calls of [`Source::safe_point`].
+    /// Returns the minimum interval between two calls of [`Source::safe_point`].
     fn poll_interval(&self) -> Duration {
         POLL
     }
@@ -46,7 +46,7 @@ pub async fn run(txn: Arc<Txn>, source: Arc<dyn Source>) {
     tokio::join!(follow, collect);
 }
 
-/// Asks for the safe point, also while a round runs.
+/// Polls the safe point, even while a round is running.
 async fn follow(txn: &Txn, source: &dyn Source, told: watch::Sender<SafePoints>) {
     loop {
         let next_poll = runtime::now() + source.poll_interval();
@@ -60,7 +60,7 @@ async fn follow(txn: &Txn, source: &dyn Source, told: watch::Sender<SafePoints>)
     }
 }
 
-/// Goes once over `regions`.
+/// Runs one round over `regions`.
 async fn round(txn: &Txn, worker: &mut Worker, safe_point: SafePoints, regions: Vec<Led>) {
     let (before, lowest) = (worker.counts(), safe_point.lowest());
     let mut event = Event::SafePoint { safe_point, regions };
@@ -93,9 +93,9 @@ mod tests {
     use super::*;
     use crate::txn::tests::over;
 
-    /// More versions than fit into one slice, and a store that is busy at first.
+    /// The versions span several slices, and the store is busy at first.
     #[tokio::test]
-    async fn a_round_leaves_what_the_safe_point_sees() {
+    async fn a_round_keeps_the_versions_visible_at_the_safe_point() {
         let memory = Arc::new(MemKv::whole());
         let put = |ts: u64| Write::new(WriteKind::Put, Ts(ts), Some(Bytes::from_static(b"v"))).encode();
         for name in 0..3000u32 {

@@ -1,8 +1,8 @@
 //! Checks that the timestamps in requests were issued by PD.
 //!
-//! A read raises the store's `max_ts`, and async commit and 1PC commit above it. A read from the future would therefore push later
-//! commits beyond the snapshots of all other clients. The store samples the TSO periodically and extrapolates with its monotonic
-//! clock. A timestamp beyond that estimate is compared with a fresh one from PD:
+//! A read raises the store's `max_ts`, and async commit and 1PC commit above it. A read from the future would therefore push
+//! later commits beyond the snapshots of all other clients. The store samples the TSO periodically and extrapolates with its
+//! monotonic clock. A timestamp beyond that estimate is compared with a fresh one from PD:
 //!
 //! - If PD has issued it, the request is served as usual.
 //! - If it is at most [`DRIFT_MAX`] ahead, the request is served, but raises `max_ts` only to PD's timestamp. Such a read is not
@@ -27,7 +27,7 @@ const SLACK: Duration = Duration::from_millis(50);
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One per store.
+/// Validates the timestamps of all requests on a store.
 pub(super) struct Horizon {
     concurrency: Arc<Concurrency>,
     timestamps: Timestamps,
@@ -68,7 +68,7 @@ impl Horizon {
             self.concurrency.raise_horizon(ts);
             return Ok(());
         }
-        // Boxed: it is rare, and every request would carry its size.
+        // Boxed, so that this rare path does not enlarge every request.
         crate::trace::wait(base::stage::Stage::Tso, Box::pin(self.verify(ts, arrived))).await
     }
 

@@ -1,11 +1,12 @@
-//! Which keys a transaction may name, by the store's API version and the request's. Keys come with their prefix, as clients send them.
+//! The keys that a transaction may use, by the API versions of the store and the request. Keys include their prefix, as clients
+//! send them.
 //!
 //! | store | request | keys |
 //! |---|---|---|
 //! | V1 | V1 | any |
-//! | V1TTL | any | none: its values all carry an expiry |
-//! | V2 | V2 | `x`, keyspace (3 bytes), user's key |
-//! | V2 | V1 | those of TiDB, which begin with `m` or `t` |
+//! | V1TTL | any | none, because all values carry an expiry |
+//! | V2 | V2 | `x`, keyspace (3 bytes), user key |
+//! | V2 | V1 | TiDB's keys, which begin with `m` or `t` |
 
 use bytes::Bytes;
 use net::limits::check_key;
@@ -17,12 +18,12 @@ use crate::ApiVersion;
 use crate::planted::{self, Bug};
 use crate::raw::api;
 
-/// First byte of every key of a transaction in V2.
+/// The first byte of every transactional key in V2.
 const TXN_MODE: u8 = b'x';
-/// Mode and keyspace in front of a user's key of V2.
+/// The length of the mode and keyspace that precede a user key in V2.
 const PREFIX_LEN: usize = 4;
 
-/// The keys that a request may name.
+/// The set of keys that a request may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keys {
     All,
@@ -67,7 +68,7 @@ impl Keys {
         }
     }
 
-    /// Whether [`Keys::key`] makes such a key. (The encoding leaves a key's first byte as it is.)
+    /// Returns true if [`Keys::key`] can produce this encoded key. The encoding preserves a key's first byte.
     pub fn may_name(self, key: &Key) -> bool {
         self.are_of_mode(key.encoded().first())
     }
@@ -90,7 +91,7 @@ impl Keys {
         (!is_empty).then(|| self.range(lower, upper)).transpose()
     }
 
-    /// A range `[lower, upper)` in encoded form; an empty `upper` means no end, which only [`Keys::All`] has.
+    /// Checks and encodes the range `[lower, upper)`. An empty `upper` is unbounded, which only [`Keys::All`] allows.
     pub fn range(self, lower: &[u8], upper: &[u8]) -> Result<(Bytes, Bytes)> {
         if !upper.is_empty() && lower > upper {
             return Err(Error::RangeTurned);
@@ -110,7 +111,7 @@ impl Keys {
     }
 }
 
-/// The border of a range; an empty one stays open.
+/// Encodes a range boundary. An empty one stays empty, which means unbounded.
 pub fn border(key: &[u8]) -> Bytes {
     if key.is_empty() {
         Bytes::new()

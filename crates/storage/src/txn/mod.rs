@@ -1,9 +1,11 @@
-//! Transactions on the regions of one store: what stands between the service and [`txn`].
+//! Serves the transactional requests of one store. It connects the service to the [`txn`] crate.
 //!
-//! Requests come from `tikv_service` with keys as clients sent them ([`keys`] checks and encodes them). Commands go through the
-//! [`Scheduler`](txn::scheduler::Scheduler), which `shell` drives; reads go past it ([`read`]). Both meet in [`Concurrency`]. Waits for
-//! locks are told the detector of deadlocks, which may be on another store ([`deadlock`]). Old versions are collected by [`gc`].
-//! Not here: what commands do, which is `txn`'s, and wire errors, which are [`crate::error`]'s.
+//! Requests arrive from `tikv_service` with the client's keys, which [`keys`] checks and encodes. Commands go through the
+//! [`Scheduler`](txn::scheduler::Scheduler), which `shell` drives. Reads bypass it ([`read`]), and [`Concurrency`] keeps the two
+//! consistent. Lock waits are sent to the deadlock detector, which may be on another store ([`deadlock`]). [`gc`] collects old
+//! versions.
+//!
+//! The logic of the commands is in `txn`, and the conversion to wire errors is in [`crate::error`].
 
 mod admin;
 mod backup;
@@ -43,7 +45,7 @@ use horizon::Horizon;
 use keys::Keys;
 use shell::Shell;
 
-/// Why a transaction's request was not served.
+/// Why a transactional request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -64,15 +66,15 @@ pub enum Error {
 
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Gives a timestamp that the TSO gave after it was asked; `None` when it did not answer by then.
+/// Returns a timestamp that the TSO issued after the call, or `None` if it does not respond by the given deadline.
 pub type Timestamps = Arc<dyn Fn(MonoTime) -> BoxFuture<'static, Option<Ts>> + Send + Sync>;
 
-/// What transactions run on.
+/// The dependencies of the transaction layer.
 pub struct Parts {
     pub kv: Arc<dyn Kv>,
-    /// Under the regions of this store, for what goes past regions.
+    /// The store's engine, for operations that bypass regions.
     pub engine: Arc<dyn Engine>,
-    /// All stores of a cluster have the same, for good.
+    /// The same on all stores of a cluster. It never changes.
     pub api: ApiVersion,
     pub timestamps: Timestamps,
     pub detectors: Arc<dyn deadlock::Detectors>,
@@ -98,9 +100,10 @@ pub struct Txn {
 }
 
 impl Txn {
-    /// Call it on the runtime that shall carry the work.
+    /// Must be called within the runtime that will run the background tasks.
     pub fn new(parts: Parts) -> Txn {
-        // What an earlier process read at is below the timestamp that each region asks the TSO for before its first async commit.
+        // `max_ts` can start at zero. Each region raises it to a fresh TSO timestamp before its first async commit, which covers
+        // the reads from before a restart.
         let concurrency = Arc::new(Concurrency::new(Ts(0), parts.safe_point));
         let deadlocks = Arc::new(deadlock::Deadlocks::new(parts.detectors));
         let (waits, inbox) = deadlock::queue();
@@ -129,7 +132,7 @@ impl Txn {
         }
     }
 
-    /// The keys that a call may name.
+    /// Returns the set of keys that a call may use.
     pub fn keys(&self, call: &Call) -> Result<Keys> {
         Keys::of(self.api, call.version)
     }
@@ -139,7 +142,7 @@ impl Txn {
         Ok(self.horizon.admit(ts).await?)
     }
 
-    /// Notes a read at `ts`.
+    /// Validates the timestamp of a read, and raises `max_ts` to it.
     async fn note_read(&self, ts: Ts) -> Result<()> {
         if ts != Ts::MAX && !planted::on(Bug::ReadNotRecorded) {
             self.horizon.admit(ts).await?;
@@ -148,13 +151,13 @@ impl Txn {
         Ok(())
     }
 
-    /// Runs a command on the call's region. It goes on when the caller no longer waits.
+    /// Runs a command on the call's region. The command continues even if the caller stops waiting.
     pub async fn run(&self, call: &Call, command: Command) -> Result<Output> {
         self.horizon.admit(command.greatest_ts()).await?;
         Ok(self.submit(call.ctx.clone(), command, call.deadline).await?)
     }
 
-    /// Runs a command on a region, whoever wants it.
+    /// Submits a client's command or an internal one to the scheduler, and waits for its result.
     async fn submit(&self, ctx: kv::Context, command: Command, deadline: MonoTime) -> txn::Result<Output> {
         let (answer, answered) = oneshot::channel();
         self.shell.on(Event::Submit {
@@ -172,8 +175,8 @@ impl Txn {
         outcome
     }
 
-    /// Writes the pessimistic locks that are kept in memory of a region which is led here, and keeps no more for a while. Those that could not be
-    /// written by `deadline` may be lost, which transactions notice only if another writes the key.
+    /// Persists the in-memory pessimistic locks of a region that this store leads, and disables new ones for a while. Locks that
+    /// are not written by `deadline` may be lost. That affects a transaction only if another one writes the key.
     pub async fn store_locks(&self, region: &Region, deadline: MonoTime) {
         let ctx = kv::Context {
             region: RegionId(region.id),
@@ -186,13 +189,13 @@ impl Txn {
         }
     }
 
-    /// Pessimistic locks that are kept in memory.
+    /// Returns the in-memory pessimistic locks in a range of the call's region.
     fn memory_locks(&self, call: &Call, start: &[u8], end: &[u8]) -> InMemory {
         self.shell
             .look(|scheduler| scheduler.memory_locks(call.ctx.region, start, end))
     }
 
-    /// Who waits for whose lock on this store.
+    /// Returns the lock waits on this store.
     pub fn waits(&self) -> Vec<WaitForEntry> {
         let waits = self.shell.look(|scheduler| scheduler.waits());
         waits.into_iter().map(wire::wait_entry).collect()
@@ -203,7 +206,7 @@ impl Txn {
         &self.commit_floors
     }
 
-    /// The detector's part on this store, and the way to it.
+    /// Returns this store's deadlock detector.
     pub fn deadlocks(&self) -> &Arc<deadlock::Deadlocks> {
         &self.deadlocks
     }
@@ -236,7 +239,7 @@ mod tests {
         }
     }
 
-    /// Transactions over one region in memory, without a cluster around.
+    /// Creates a transaction layer on one in-memory region, without a cluster.
     pub fn over(kv: Arc<MemKv>) -> Txn {
         timed(kv, Arc::new(|_| ready(Some(Ts(1))).boxed()))
     }
@@ -301,7 +304,7 @@ mod tests {
         );
     }
 
-    /// Whether a get (0), a batch get (1) or a scan of the key `k` at `ts` is told of a lock.
+    /// Reads the key `k` at `ts` with a get (0), a batch get (1) or a scan. Returns true if the read reports a lock.
     async fn read_by(way: usize, txn: &Txn, ts: u64) -> bool {
         let (call, options) = (call(Duration::from_secs(20)), ReadOptions::snapshot(Ts(ts)));
         let key = Bytes::from_static(b"k");
@@ -329,7 +332,7 @@ mod tests {
 
     /// Snapshot isolation with async commit depends on both.
     #[tokio::test]
-    async fn every_read_pushes_later_commits_and_meets_locks_in_memory() {
+    async fn every_read_raises_max_ts_and_checks_in_memory_locks() {
         for way in 0..3 {
             let txn = over(Arc::new(MemKv::whole()));
             assert!(!read_by(way, &txn, 50).await);
@@ -343,9 +346,9 @@ mod tests {
         }
     }
 
-    /// Their stores may not have heard of it.
+    /// The follower's store may not know the safe point yet.
     #[tokio::test]
-    async fn replicas_are_refused_what_is_collected() {
+    async fn a_read_index_below_the_safe_point_is_rejected() {
         let txn = over(Arc::new(MemKv::whole()));
         txn.concurrency.collected().raise(Ts(50));
         let call = call(Duration::from_secs(20));
@@ -397,7 +400,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn locks_of_one_region_do_not_hold_the_time_of_others_back() {
+    async fn locks_do_not_hold_back_the_resolved_ts_of_other_regions() {
         let regions = vec![memory::region(1, b"", b"m"), memory::region(2, b"m", b"")];
         let memory = MemKv::new(Arc::new(engine::MemEngine::new()), base::StoreId(1), regions);
         let txn = timed(Arc::new(memory), Arc::new(|_| ready(Some(Ts(100))).boxed()));

@@ -1,7 +1,10 @@
-//! Reads of transactions: get, batch get, scan, locks, history. They go past the scheduler.
+//! Transactional reads: get, batch get, scan, lock scan and history. They bypass the scheduler.
 //!
-//! The order is what makes them safe: note the timestamp, so that no async commit takes place below it; look for locks in memory, which
-//! no snapshot shows; then take the snapshot.
+//! A read is safe only if it takes these steps in order:
+//!
+//! 1. Raise `max_ts` to its timestamp, so that later async commits go above it.
+//! 2. Check the in-memory locks, which no snapshot shows yet.
+//! 3. Take the snapshot.
 
 use std::sync::Arc;
 
@@ -24,28 +27,28 @@ use crate::{budget, runtime};
 /// The size of a history is known only at its end, so a larger one than this always waits for its turn.
 const SMALL_HISTORY_BYTES: usize = 1 << 20;
 
-/// A scan as the client asked for it. In reverse it starts at its upper end, exclusive, and ends at its lower end, inclusive. An empty
-/// end is open.
+/// The parameters of a scan. A reverse scan starts at its exclusive upper bound and ends at its inclusive lower bound. An empty
+/// end is unbounded.
 #[derive(Clone, Debug)]
 pub struct Scan {
     pub start: Bytes,
     pub end: Bytes,
-    /// Pairs wanted.
+    /// The maximum number of pairs.
     pub limit: usize,
     pub key_only: bool,
     pub reverse: bool,
-    /// Every so many pairs one is told; zero and one: each.
+    /// Returns only every n-th pair. Zero and one return all pairs.
     pub sample_step: usize,
 }
 
-/// Region failure of a read.
+/// Wraps the region error of a read.
 pub(super) fn region(source: kv::Error) -> Error {
     let proposed = false;
     Error::Txn(TxnError::Region { proposed, source })
 }
 
 impl Txn {
-    /// The value of `key` as `options` see it.
+    /// Returns the value of `key` that is visible under `options`.
     pub async fn get(&self, call: &Call, key: Bytes, mut options: ReadOptions) -> Result<Option<Found>> {
         let key = self.keys(call)?.key(&key)?;
         self.note_read(options.ts).await?;
@@ -64,7 +67,7 @@ impl Txn {
         budget::run(call.deadline, get).await
     }
 
-    /// Pairs of those `keys` that hold a value or are locked, in the order asked.
+    /// Returns the pairs of those `keys` that have a value or are locked, in request order.
     pub async fn batch_get(&self, call: &Call, keys: Vec<Bytes>, mut options: ReadOptions, with_ts: bool) -> Result<Vec<KvPair>> {
         let region_keys = self.keys(call)?.keys(&keys)?;
         self.note_read(options.ts).await?;
@@ -101,7 +104,7 @@ impl Txn {
         self.scans.run(call.deadline, read, region).await
     }
 
-    /// Pairs of those `keys` that the pipelined transaction `start_ts` has flushed; a deleted key has an empty value.
+    /// Returns the pairs of those `keys` that the pipelined transaction `start_ts` has flushed. A deleted key has an empty value.
     pub async fn batch_get_flushed(&self, call: &Call, keys: Vec<Bytes>, start_ts: Ts) -> Result<Vec<KvPair>> {
         let region_keys = self.keys(call)?.keys(&keys)?;
         let snapshot = self.snapshot(call).await?;
@@ -124,8 +127,8 @@ impl Txn {
         self.scans.run(call.deadline, read, region).await
     }
 
-    /// At most `scan.limit` pairs of the range that lie in the call's region, locked ones among them. Fewer mean that the region has no
-    /// more.
+    /// Returns at most `scan.limit` pairs, including locked ones, from the part of the range in the call's region. Fewer pairs
+    /// mean that the region is exhausted.
     pub async fn scan(&self, call: &Call, scan: Scan, mut options: ReadOptions) -> Result<Vec<KvPair>> {
         let (lower, upper) = if scan.reverse {
             (&scan.end, &scan.start)
@@ -169,14 +172,18 @@ impl Txn {
         self.scans.run(call.deadline, read, region).await
     }
 
-    /// Locks of `[start, end)` in the call's region whose transactions began at or before `max_ts`, at most `limit`; zero for all. Those on
-    /// keys that the call may not name are left out: it could not resolve them. An empty start is the region's: whoever goes by regions need not know their borders, which may not be those of transactions.
+    /// Returns the locks in `[start, end)` of the call's region whose transactions began at or before `max_ts`. It returns at
+    /// most `limit` locks, or all if that is zero. Locks on keys that the call may not use are omitted, because the caller could
+    /// not resolve them.
+    ///
+    /// An empty start means the start of the region. So a caller that iterates over regions need not know their boundaries, which
+    /// may not be valid transactional keys.
     pub async fn scan_locks(&self, call: &Call, start: &[u8], end: &[u8], max_ts: Ts, limit: usize) -> Result<Vec<LockInfo>> {
         let keys = self.keys(call)?;
         let (start, end) = (border(start), border(end));
         self.note_read(max_ts).await?;
         self.await_memory(call, &start, &end, &ReadOptions::snapshot(max_ts)).await?;
-        // In this order: locks move from memory to the family, never back.
+        // Copy the in-memory locks before the snapshot, because locks move from memory to the lock column family, never back.
         let memory = self.memory_locks(call, &start, &end);
         let snapshot = self.snapshot(call).await?;
         if !start.is_empty() {
@@ -197,8 +204,8 @@ impl Txn {
         .await
     }
 
-    /// Waits for locks in memory that hide something from the read: they are being written, so in a moment they are gone or in the
-    /// snapshot. No new ones come in their place, as those commit above the read's timestamp. Returns true if it had to wait.
+    /// Waits for the in-memory locks that block the read. Their writes are in flight, so they soon disappear or show in
+    /// snapshots. New locks cannot block the read, because they commit above its timestamp. Returns true if it had to wait.
     pub(super) async fn await_memory(&self, call: &Call, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<bool> {
         let (mut patience, mut waited) = (Patience::of(call), false);
         loop {
@@ -209,7 +216,7 @@ impl Txn {
         }
     }
 
-    /// Everything known of a key.
+    /// Returns the lock, records and values of a key.
     pub async fn history(&self, call: &Call, key: Bytes) -> Result<MvccInfo> {
         let key = self.keys(call)?.key(&key)?;
         let memory = self.memory_locks(call, key.encoded(), b"");
@@ -219,8 +226,8 @@ impl Txn {
         history(call, snapshot, key, memory).await
     }
 
-    /// The first key of the region that the transaction has a lock or a record on, with everything stored of it. Reads the whole region
-    /// if it must.
+    /// Returns the first key in the region that has a lock or record of the transaction, with the key's history. It may scan the
+    /// whole region.
     pub async fn find(&self, call: &Call, start_ts: Ts) -> Result<Option<(Bytes, MvccInfo)>> {
         self.keys(call)?;
         let memory = self.memory_locks(call, b"", b"");
@@ -246,7 +253,7 @@ impl Txn {
     }
 }
 
-/// The range of one key.
+/// Returns the range that contains only `key`.
 fn range_of(key: &Key) -> KeyRange {
     let mut end = BytesMut::from(&key.encoded()[..]);
     end.put_u8(0);
@@ -256,14 +263,14 @@ fn range_of(key: &Key) -> KeyRange {
     }
 }
 
-/// Runs a read that may take long where it keeps nobody waiting.
+/// Runs a potentially long read on a thread that may block.
 pub(super) async fn off_network<T: Send + 'static>(read: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     let done = runtime::unblock(move || offload::contained(read)).await;
-    // The runtime ends.
+    // The runtime is shutting down.
     done.unwrap_or(Err(region(kv::Error::Shutdown)))
 }
 
-/// `memory`: the pessimistic lock that is kept in memory.
+/// Reads the history of `key`. `memory` is its in-memory pessimistic lock, if any.
 async fn history(call: &Call, snapshot: SnapshotRef, key: Key, memory: Option<Lock>) -> Result<MvccInfo> {
     let read = |bytes_max| {
         let (snapshot, key) = (snapshot.clone(), key.clone());
@@ -278,13 +285,13 @@ async fn history(call: &Call, snapshot: SnapshotRef, key: Key, memory: Option<Lo
     Ok(wire::mvcc_info(history))
 }
 
-/// Refuses a key that the snapshot does not cover: it would read as absent, which would be a wrong answer.
+/// Rejects a key outside of the snapshot's region, which would wrongly read as absent.
 fn check_key(snapshot: &dyn RegionSnapshot, key: &[u8]) -> Result<()> {
     view::check_key(snapshot.region(), key).map_err(region)
 }
 
-/// The end at which a scan begins must lie in the region, else pairs would be left out unseen. In reverse, clients begin at a region's
-/// border or, as the Rust client does, beyond it.
+/// Checks that a scan starts inside the region, because pairs would otherwise be skipped silently. A reverse scan starts at the
+/// region's end or, with the Rust client, beyond it.
 fn check_meets(snapshot: &dyn RegionSnapshot, lower: &Bytes, upper: &Bytes, reverse: bool) -> Result<()> {
     let bounds = snapshot.region();
     let meets = (bounds.end_key.is_empty() || *lower < bounds.end_key) && (upper.is_empty() || *upper > bounds.start_key);
@@ -300,7 +307,7 @@ fn check_meets(snapshot: &dyn RegionSnapshot, lower: &Bytes, upper: &Bytes, reve
     }
 }
 
-/// The `wanted` ones of `locks`, at most `limit`, zero for all, while there is `room` in the answer.
+/// Collects the locks that match `wanted`: at most `limit`, or all if that is zero. Fails if they exceed the quota `room`.
 pub(super) fn gather(
     mut locks: Locks<'_>,
     limit: usize,
@@ -321,7 +328,7 @@ pub(super) fn gather(
     Ok(found)
 }
 
-/// Pairs of an answer, bounded in bytes.
+/// The pairs of a response, with a limit on their size.
 struct Answer {
     pairs: Vec<KvPair>,
     with_ts: bool,
@@ -346,7 +353,7 @@ impl Answer {
         })
     }
 
-    /// A locked key, or a conflict on it. What the reader as a whole cannot go on after ends the request.
+    /// Reports a lock or a conflict as the error of one key. Any other error fails the whole request.
     fn fail(&mut self, key: Bytes, error: TxnError) -> Result<()> {
         match error {
             TxnError::Locked(_) | TxnError::WriteConflict { .. } => self.add(KvPair {
@@ -378,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn locks_are_gathered_only_while_there_is_room() {
+    fn a_lock_scan_stops_at_the_response_quota() {
         let primary = Bytes::from(vec![b'p'; 1000]);
         let lock = |n: u8| (Key::from_user(&[n]), Lock::new(LockKind::Put, primary.clone(), Ts(5), 1000));
         let memory: BTreeMap<Key, Lock> = (0..100).map(lock).collect();

@@ -1,13 +1,16 @@
-//! Reads of transactions away from the leader.
+//! Transactional reads on followers: replica reads and stale reads.
 //!
-//! A replica read asks the leader for a read index. The leader notes the read's timestamp, so that no async commit takes place below it,
-//! and waits for locks in memory, as for a read of its own; what it has applied then, the replica waits for and reads. So it sees what a
-//! read at the leader would, for one round trip between stores.
+//! A *replica read* asks the leader for a read index. As for its own reads, the leader raises `max_ts` to the read's timestamp,
+//! so that later async commits go above it, and waits for in-memory locks. It then returns its applied index. The follower waits
+//! until it has applied that index, and reads. So it sees what a read on the leader would see, at the cost of one round trip
+//! between stores.
 //!
-//! A stale read is of a time that is over: the leader said once that nothing commits at or below a timestamp any more, and which index
-//! of its log holds all that did. Until that timestamp a replica serves by itself, and asks again for what is beyond. Nobody keeps
-//! regions up to date that nobody reads so: they rest. The leader serves what is beyond as a read of its own, for which it needs no
-//! placement driver; so clients whom another replica refuses have where to go.
+//! A *stale read* uses the region's resolved timestamp. The leader guarantees that nothing more commits at or below it, and names
+//! the log index that covers all earlier commits. A follower serves reads up to that timestamp locally, and asks the leader again
+//! for later ones. Resolved timestamps advance only on demand, so regions without stale reads can hibernate.
+//!
+//! The leader serves a stale read above the resolved timestamp as an ordinary read, which does not need PD. So a client that a
+//! follower rejects can always fall back to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,15 +34,16 @@ use crate::call::{self, Call, within};
 use crate::planted::{self, Bug};
 use crate::runtime;
 
-/// After a leader was asked how far time is over, it is not asked again for so long; and for longer if it did not say.
+/// The minimum intervals between two requests for a region's resolved timestamp: after a success, and after a failure.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// How long it has for its answer, for which it asks the placement driver. It could have served the readers who wait meanwhile.
+/// The timeout of that request, for which the leader must contact PD. It is short because the leader could serve the waiting
+/// reads itself.
 const ANSWER_WAIT: Duration = Duration::from_millis(500);
-/// Regions whose safe timestamps are kept; beyond, all are learnt anew.
+/// The maximum number of regions with a cached resolved timestamp. When it is exceeded, the cache is cleared.
 const REGIONS_MAX: usize = 65_536;
 
-/// Asks the stores that lead regions.
+/// Sends requests to the stores that lead regions.
 pub trait Leaders: Send + Sync + 'static {
     fn read_index(
         &self,
@@ -56,7 +60,7 @@ pub trait Leaders: Send + Sync + 'static {
     ) -> BoxFuture<'_, std::result::Result<SafeTsResponse, Status>>;
 }
 
-/// For a store without others: nobody answers.
+/// An implementation for a store without a cluster. Every request fails.
 pub struct NoLeaders;
 
 impl Leaders for NoLeaders {
@@ -79,18 +83,18 @@ impl Leaders for NoLeaders {
     }
 }
 
-/// What a leader said of a region.
+/// The cached resolved timestamp of a region.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
     time: SafeTime,
-    /// Of this version of the region the leader is not asked until then.
+    /// A range version, and the time until which the leader is not asked about it again.
     quiet: (u64, MonoTime),
 }
 
 #[derive(Default)]
 struct Entry {
     known: Mutex<Known>,
-    /// Held while the leader is asked.
+    /// Held during a request to the leader.
     asking: tokio::sync::Mutex<()>,
 }
 
@@ -99,8 +103,10 @@ impl Entry {
         *self.known.lock()
     }
 
-    /// What the leader said, if it did, when it was asked about a version of the region. What was promised stays true: a transaction that
-    /// began early and prewrites late takes back nothing of it.
+    /// Records the leader's response, if any, for a version of the region. Returns the cached resolved timestamp.
+    ///
+    /// Within a version, the timestamp never decreases. An old transaction that prewrites late lowers the leader's next result,
+    /// but does not invalidate an earlier one.
     fn learn(&self, version: u64, asked: MonoTime, said: Option<SafeTime>) -> SafeTime {
         let mut known = self.known.lock();
         let quiet_until = match said {
@@ -117,7 +123,7 @@ impl Entry {
     }
 }
 
-/// How far time is over in regions that are read so.
+/// The cached resolved timestamps of the regions that receive stale reads.
 #[derive(Default)]
 pub struct SafeTimes(Mutex<BTreeMap<RegionId, Arc<Entry>>>);
 
@@ -132,8 +138,8 @@ impl SafeTimes {
 }
 
 impl Txn {
-    /// A view for a read by `options` of keys in `ranges` (encoded), which were checked for locks in memory, wherever the call wants it served.
-    /// A stale read that becomes one of the leader's heeds locks from then on.
+    /// Returns a snapshot for a leader, replica or stale read of the encoded `ranges`. The caller must have checked them for
+    /// in-memory locks. If a stale read falls back to a leader read, `options` is changed to respect locks.
     pub(super) async fn read_view(
         &self,
         call: &Call,
@@ -172,7 +178,7 @@ impl Txn {
         }
     }
 
-    /// A view as the leader has it, if this store leads.
+    /// Returns a leader snapshot. Fails if this store does not lead the region.
     async fn leader_view(&self, call: &Call) -> std::result::Result<SnapshotRef, kv::Error> {
         if !call.ctx.replica_read {
             return call::snapshot(&*self.kv, call, runtime::now()).await;
@@ -182,7 +188,8 @@ impl Txn {
         call::snapshot(&*self.kv, &call, runtime::now()).await
     }
 
-    /// The same for a read of `ranges` that was noted, once no lock in memory hides anything from it.
+    /// Like `leader_view`, but first waits for the in-memory locks that block a read of `ranges`. The read must have raised
+    /// `max_ts`.
     async fn leader_view_of(
         &self,
         call: &Call,
@@ -222,7 +229,7 @@ impl Txn {
             .read_index(StoreId(leader.store_id), request, call.deadline)
             .await;
         let answer = asked.map_err(|status| self.unreachable(call, &status))?;
-        // What is in the leader's way is in the reader's: it comes again, here or there.
+        // Whatever blocks the leader also blocks this read. The client retries, here or on the leader.
         if answer.region_error.is_some() || answer.locked.is_some() {
             return Err(region(kv::Error::ReadIndexNotReady { region: call.ctx.region }));
         }
@@ -238,14 +245,15 @@ impl Txn {
         region(kv::Error::ReadIndexNotReady { region: call.ctx.region })
     }
 
-    /// Answers a replica that is about to read at `options.ts`: up to which index it must have applied the region's log.
+    /// Returns the log index that a follower must have applied before it reads at `options.ts`.
     pub async fn read_index(&self, call: &Call, options: &ReadOptions, mut ranges: Vec<KeyRange>) -> Result<u64> {
         if ranges.is_empty() {
             ranges.push(KeyRange::default());
         }
         self.note_read(options.ts).await?;
         let view = self.leader_view_of(call, options, ranges.clone()).await?.map_err(region)?;
-        // Spares the replica the wait for a read that it would refuse. Who names no time asks for the index alone.
+        // Fail early, so that the follower does not wait for a read that it would reject. A zero timestamp asks only for the
+        // index.
         if options.ts.is_some() {
             self.concurrency.check_ranges_collected(|| ranges, options.ts)?;
         }
@@ -253,7 +261,8 @@ impl Txn {
         Ok(applied.map_err(region)?.map_err(TxnError::from)?)
     }
 
-    /// A view that holds all that committed at or before the read's timestamp, if that time is known to be over or this store leads.
+    /// Returns a snapshot with all commits at or before the read's timestamp. Requires that the timestamp is resolved or that
+    /// this store is the leader.
     async fn stale_view(
         &self,
         call: &Call,
@@ -297,9 +306,9 @@ impl Txn {
         call::snapshot_at(&*self.kv, &call, index).await.map_err(region)
     }
 
-    /// How far time is over: by the leader, unless it was asked lately or `ts` turns out to be known by then.
+    /// Returns the resolved timestamp. Asks the leader, unless it was asked recently or the cache covers `ts` by now.
     async fn ask_safe_time(&self, call: &Call, ts: Ts, entry: &Entry, leader: Option<metapb::Peer>) -> Result<SafeTime> {
-        // Whoever comes while the leader is asked waits for its answer too.
+        // Concurrent reads share one request to the leader.
         let late = || region(kv::Error::Deadline);
         let _asking = within(call, entry.asking.lock()).await.ok_or_else(late)?;
         let (version, now) = (call.ctx.epoch.version, runtime::now());
@@ -324,14 +333,14 @@ impl Txn {
         Ok(entry.learn(version, now, said))
     }
 
-    /// What this store promises of a region that it leads.
+    /// Computes the resolved timestamp of a region that this store leads.
     pub async fn safe_time(&self, call: &Call) -> Result<SafeTime> {
         let busy = || {
             region(kv::Error::Busy {
                 reason: "failed to get a timestamp from PD",
             })
         };
-        // Its range, which is that of the later view too, as both have the epoch that the call names.
+        // The later snapshot has the same range, because both must match the epoch of the call.
         let range = self.leader_view(call).await.map_err(region)?.region().clone();
         let now = (self.timestamps)(call.deadline).await.ok_or_else(busy)?;
         self.concurrency.raise_max_ts_by_tso(now);

@@ -1,8 +1,8 @@
-//! [`Shell`]: drives the scheduler over [`Kv`], the TSO and the detector of deadlocks, and keeps its time.
+//! [`Shell`]: executes the scheduler's effects on [`Kv`], the TSO and the deadlock detector, and runs its timer.
 //!
-//! The scheduler is stepped under a mutex, by whichever thread brings the event; what it wants done is done outside. A region that is
-//! led here answers for a snapshot at once, so a command runs from its arrival to its proposal on one thread. Short jobs run on the
-//! threads of the network, and long ones or those that need the disk on threads that may block.
+//! The thread that delivers an event steps the scheduler under a mutex, and executes the effects after it has released the mutex.
+//! A leader returns a snapshot immediately, so a command runs on one thread from its arrival to its proposal. Short jobs run on
+//! the network threads. Long jobs and those that need the disk run on threads that may block.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use super::deadlock::Waits;
 use crate::offload;
 use crate::runtime::{self, Spawner};
 
-/// How long the TSO may take. Commands that need it fail after that, and clients come again.
+/// The timeout of a TSO request. After that, the commands that need the timestamp fail, and their clients retry.
 const TIMESTAMP_WAIT: Duration = Duration::from_secs(5);
 
 pub struct Shell {
@@ -34,7 +34,7 @@ pub struct Shell {
     spawner: Spawner,
 }
 
-/// Events that a thread brought while it was at others.
+/// The events that arose on a thread while it was processing another event.
 type Waiting = VecDeque<(Arc<Shell>, Event)>;
 
 thread_local! {
@@ -75,8 +75,8 @@ impl Shell {
         shell
     }
 
-    /// Takes an event, on any thread. Events that come while this thread is at it already are taken after: answers that are given at
-    /// once would nest as deep as commands wait for each other.
+    /// Processes an event, on any thread. A reentrant call queues its event for later. Otherwise synchronous replies would
+    /// recurse as deeply as commands wait for each other.
     pub fn on(self: &Arc<Self>, event: Event) {
         if IS_BUSY.replace(true) {
             return WAITING.with_borrow_mut(|waiting| waiting.push_back((self.clone(), event)));
@@ -93,7 +93,7 @@ impl Shell {
         self.carry_out(effects);
     }
 
-    /// A look at the scheduler as it is now.
+    /// Calls `look` with the scheduler locked.
     pub fn look<T>(&self, look: impl FnOnce(&Scheduler) -> T) -> T {
         look(&self.scheduler.lock())
     }
@@ -147,7 +147,7 @@ impl Shell {
         self.kv.write(&write.ctx, write.changes, write.deadline, Box::new(reply));
     }
 
-    /// Here, if it is short and this is a thread of the network, whose the caller's time is; a thread of the store has others to serve.
+    /// Runs a short job inline if this is a network thread. A store thread has other regions to serve, so it spawns the job.
     fn run(self: &Arc<Self>, job: Job) {
         if job.is_long() {
             self.run_blocking(job);
@@ -173,7 +173,7 @@ impl Shell {
     }
 }
 
-/// When the scheduler wants to know that time has passed. An alarm that rings early does no harm.
+/// The time of the scheduler's next tick. An early tick is harmless.
 struct Alarm {
     at: AtomicU64,
     moved: Notify,
@@ -202,7 +202,7 @@ impl Drop for Shell {
     }
 }
 
-/// Rings until the shell is gone.
+/// Delivers ticks until the shell is dropped.
 async fn tick(shell: Weak<Shell>, alarm: Arc<Alarm>) {
     loop {
         let at = alarm.at.load(Ordering::SeqCst);

@@ -1,4 +1,4 @@
-//! Transactions between protobuf and [`txn`]'s types: requests into commands, outcomes into answers. Keys of the wire are users' keys.
+//! Converts protobuf requests to the commands of [`txn`], and their outputs to responses. Keys on the wire are user keys.
 
 mod key_error;
 
@@ -26,13 +26,13 @@ fn invalid(reason: &'static str) -> Error {
     Error::Txn(txn::Error::Invalid { reason })
 }
 
-/// Those beyond the bound are left out: their locks are then met as any others are.
+/// Converts a list of transactions. Those beyond the limit are dropped, so their locks block the read like any others.
 fn timestamps(of: Vec<u64>) -> BTreeSet<Ts> {
     const TIMESTAMPS_MAX: usize = 65_536;
     of.into_iter().take(TIMESTAMPS_MAX).map(Ts).collect()
 }
 
-/// How a read at `version` sees locks, by its request's context, whose lists of locks it takes.
+/// Returns the options for a read at `version`. It moves the lists of locks out of the request's context.
 pub fn read_options(context: Option<&mut wire::Context>, version: u64) -> ReadOptions {
     let mut options = ReadOptions {
         ts: Ts(version),
@@ -40,7 +40,7 @@ pub fn read_options(context: Option<&mut wire::Context>, version: u64) -> ReadOp
     };
     let Some(context) = context else { return options };
     options.isolation = match context.isolation_level() {
-        // Where it is served as such nothing commits at its timestamp any more: whatever is locked does not matter.
+        // Nothing more can commit at or below a resolved timestamp, so a stale read ignores locks.
         _ if context.stale_read => Isolation::ReadCommitted,
         IsolationLevel::Si => Isolation::Snapshot,
         IsolationLevel::Rc => Isolation::ReadCommitted,
@@ -51,7 +51,7 @@ pub fn read_options(context: Option<&mut wire::Context>, version: u64) -> ReadOp
     options
 }
 
-/// The greatest timestamp reads the latest version; nobody begins or locks at it.
+/// Rejects the maximum timestamp, which is valid only for reading the latest version.
 fn check_given(timestamps: &[u64]) -> Result<()> {
     if timestamps.contains(&u64::MAX) {
         Err(invalid("a transaction's timestamps must come from the placement driver"))
@@ -96,7 +96,7 @@ pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> R
         for_update_ts: Ts(request.for_update_ts),
         min_commit_ts: Ts(request.min_commit_ts),
         max_commit_ts: Ts(request.max_commit_ts),
-        // The Rust client names all keys of the transaction, whatever commit it wants.
+        // The Rust client lists all keys of the transaction even without async commit.
         secondaries: request.use_async_commit.then_some(request.secondaries),
         one_phase: request.try_one_pc,
         skip_constraint_check: request.skip_constraint_check,
@@ -106,7 +106,7 @@ pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> R
     })
 }
 
-/// A flush is an optimistic prewrite with a number.
+/// Converts a flush to an optimistic prewrite with a generation.
 pub fn flush(request: wire::FlushRequest, keys: Keys) -> Result<Prewrite> {
     if request.generation == 0 {
         return Err(invalid("the flush generation of a transaction must start at 1"));
@@ -118,7 +118,7 @@ pub fn flush(request: wire::FlushRequest, keys: Keys) -> Result<Prewrite> {
         lock_ttl: request.lock_ttl,
         min_commit_ts: request.min_commit_ts,
         assertion_level: request.assertion_level,
-        // Not known yet, and large: whoever meets one of its locks shall resolve all that the region has.
+        // The size is not known yet, but large. A client that meets one lock should resolve all of them in the region.
         txn_size: u32::MAX.into(),
         ..Default::default()
     };
@@ -269,12 +269,12 @@ pub fn flushed(output: Output) -> Result<wire::FlushResponse> {
     })
 }
 
-/// What a pessimistic lock was asked to tell.
+/// The information that a pessimistic lock request asks for.
 #[derive(Clone, Copy)]
 pub struct Wanted {
     pub values: bool,
     pub existence: bool,
-    /// Per key, as when locks may be granted over newer records.
+    /// Whether to return one result per key, as fair locking requires.
     pub results: bool,
     pub keys: usize,
 }
@@ -309,7 +309,7 @@ pub fn pessimistic_locked(output: Output, wanted: Wanted) -> Result<wire::Pessim
     Ok(answer)
 }
 
-/// To a client that asked for results each key needs one, also those of a request that was refused.
+/// Adds a failed result for each key to an error response, if the client asked for results per key.
 pub fn refused_results(answer: &mut wire::PessimisticLockResponse, wanted: Wanted) {
     if wanted.results && !answer.errors.is_empty() {
         let failed = wire::PessimisticLockKeyResult {
@@ -350,7 +350,7 @@ pub fn txn_status(output: Output) -> Result<wire::CheckTxnStatusResponse> {
     let mut answer = wire::CheckTxnStatusResponse::default();
     let action = match status {
         TxnStatus::Locked { locked, pushed } => {
-            // Zero would say that the transaction has ended.
+            // A TTL of zero would mean that the transaction has ended.
             answer.lock_ttl = locked.lock.ttl_ms.max(1);
             answer.lock_info = Some(Box::new(lock_info(&locked)?));
             if pushed {
@@ -381,18 +381,18 @@ pub fn secondaries(output: Output) -> Result<wire::CheckSecondaryLocksResponse> 
     match status {
         SecondaryStatus::Locked(locks) => answer.locks = locks.iter().map(lock_info).collect::<txn::Result<_>>()?,
         SecondaryStatus::Committed { commit_ts } => answer.commit_ts = commit_ts.0,
-        // Neither locks nor a timestamp.
+        // A response without locks and without a timestamp means a rollback.
         SecondaryStatus::RolledBack => {}
     }
     Ok(answer)
 }
 
-/// Each command has its kind of outcome.
+/// Panics, because each command has exactly one kind of output.
 fn mismatch(output: Output) -> ! {
     unreachable!("an outcome of another command: {output:?}")
 }
 
-/// A lock as clients are told of it.
+/// Converts a lock to its wire form.
 pub fn lock_info(locked: &Locked) -> txn::Result<LockInfo> {
     let lock = &locked.lock;
     if !lock.co_holders.is_empty() {
@@ -422,7 +422,7 @@ pub fn lock_info(locked: &Locked) -> txn::Result<LockInfo> {
         use_async_commit: lock.use_async_commit,
         min_commit_ts: lock.min_commit_ts.0,
         secondaries: lock.secondaries.clone(),
-        // Zero is for unknown.
+        // Zero means unknown.
         duration_to_last_update_ms: locked.age.map_or(0, |age| (age.as_millis() as u64).max(1)),
         ..Default::default()
     })
@@ -446,7 +446,7 @@ fn write_op(kind: WriteKind) -> wire::Op {
     }
 }
 
-/// Everything that is known of a key.
+/// Converts the history of a key to its wire form.
 pub fn mvcc_info(history: History) -> wire::MvccInfo {
     let lock = history.lock.map(|lock| wire::MvccLock {
         r#type: lock_op(lock.kind).into(),
@@ -479,7 +479,7 @@ pub fn mvcc_info(history: History) -> wire::MvccInfo {
     }
 }
 
-/// One edge of the graph of waiters.
+/// Converts an edge of the wait-for graph to its wire form.
 pub fn wait_entry(wait: WaitFor) -> WaitForEntry {
     WaitForEntry {
         txn: wait.waiter.0,

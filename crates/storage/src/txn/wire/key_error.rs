@@ -5,7 +5,7 @@ use proto::kvrpcpb::{self as wire, KeyError};
 use txn::command::Assertion;
 use txn::error::ConflictReason;
 
-/// What a client is told of one key. Logs what an operator must know of.
+/// Converts the error of one key. Logs the errors that need an operator's attention.
 pub fn key_error(error: txn::Error) -> KeyError {
     let text = error.to_string();
     try_key_error(error, text).unwrap_or_else(|damaged| {
@@ -21,7 +21,7 @@ pub fn abort(text: String) -> KeyError {
     }
 }
 
-/// Errors when a key of the error is not an encoded one.
+/// Fails for engine errors and corrupt data, including a key in the error that cannot be decoded.
 fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
     use txn::Error as E;
     let mut told = KeyError::default();
