@@ -1,5 +1,5 @@
-//! Golden pictures that a person can look at: `cargo xtask gallery thumbnails` runs it. Writes a page with source, result, time and size side by
-//! side to the folder that is named.
+//! Writes an HTML gallery for visual inspection to the given directory. Each row shows a source, its result, the processing time
+//! and the size. Run it with `cargo xtask gallery thumbnails`.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -13,7 +13,7 @@ use thumbnails::picture::{Frame, Picture, Samples};
 use thumbnails::pipeline::{Defaults, Job};
 use thumbnails::{exif, service};
 
-/// What is shown: a title, the source and the options of a URL.
+/// The gallery rows: title, source file and URL options.
 const SHOWN: &[(&str, &str, &str)] = &[
     ("fit", "scene.jpg", "rs:fit:300:300"),
     ("fill, centre", "scene.jpg", "rs:fill:300:300"),
@@ -56,7 +56,7 @@ fn main() -> anyhow::Result<()> {
     let mut defaults = service::defaults(&config);
     defaults.watermark = Some(std::sync::Arc::new(mark()));
     let mut rows = String::new();
-    // Builds without AVIF leave its row out.
+    // Builds without AVIF omit its row.
     let is_shown = |options: &str| Format::Avif.is_output() || !options.contains("f:avif");
     for (number, (title, source, options)) in SHOWN.iter().enumerate().filter(|(_, (.., options))| is_shown(options)) {
         rows += &row(folder, &config, &defaults, number, (title, source, options))?;
@@ -131,7 +131,7 @@ fn sources() -> anyhow::Result<Vec<(&'static str, Vec<u8>)>> {
     ])
 }
 
-/// Sky, hills and a house: something with an up and a down, flat parts and detail.
+/// Draws sky, hills and a house. The scene has a clear orientation, flat areas and fine detail.
 fn scene(width: u32, height: u32) -> Picture {
     let pixels = (0..height).flat_map(|y| {
         (0..width).flat_map(move |x| {

@@ -1,8 +1,8 @@
-//! Results that were made before: a few in memory, more on disk, those of other servers in a cluster.
+//! The result cache. It has three tiers: memory, disk, and a Ferrite cluster that several servers share.
 //!
-//! A result is stored under the hash of all that it depends on: options, formats that the client takes, source. One stays until it is
-//! evicted or purged with all others of its source. Purges are remembered as times: a result that was made before
-//! the last purge of its source is none (`purges`).
+//! The key of a result is a hash of all its inputs: the options, the formats that the client accepts, and the source. A result
+//! stays until it is evicted or its source is purged. A purge is recorded as a timestamp (`purges`), which invalidates all older
+//! results of that source.
 
 mod memory;
 mod purges;
@@ -24,24 +24,24 @@ use memory::Memory;
 use purges::Purges;
 pub use shared::Shared;
 
-/// What is told of a result beside its bytes.
+/// The metadata of a cached result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     /// `None` for a `raw` source that is not an image.
     pub format: Option<Format>,
-    /// The revision of the pipeline that made it.
+    /// The revision of the pipeline that produced the result.
     #[serde(default)]
     pub revision: u32,
     pub width: u32,
     pub height: u32,
-    /// Of the result, with its quotes.
+    /// The ETag of the result, including its quotes.
     pub etag: String,
     pub source: Validators,
-    /// When the source was last asked, in milliseconds since 1970.
+    /// When the source was last fetched or revalidated, in milliseconds since the Unix epoch.
     pub checked_ms: u64,
 }
 
-/// A result.
+/// A cached result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub head: Head,
@@ -53,12 +53,12 @@ pub struct Entry {
 pub enum Tier {
     Memory,
     Disk,
-    /// Perhaps made by another server.
+    /// The result may come from another server.
     Cluster,
 }
 
 impl Tier {
-    /// For headers and metrics.
+    /// Returns the name used in headers and metrics.
     pub fn name(self) -> &'static str {
         match self {
             Tier::Memory => "memory",
@@ -68,7 +68,7 @@ impl Tier {
     }
 }
 
-/// All tiers.
+/// The tiered result cache.
 pub struct Cache {
     memory: Memory,
     disk: Option<Disk>,
@@ -79,22 +79,22 @@ pub struct Cache {
 struct Disk {
     store: Store,
     space: SpaceId,
-    /// Results on their way to the store.
+    /// Disk writes in flight.
     writes: TaskTracker,
 }
 
-/// A result on disk is its head as JSON, the length of that in four bytes before it (little-endian), and its bytes behind.
+/// The size of the length prefix. An encoded entry is the length of its head (little-endian), the head as JSON, and the image.
 const LEN: usize = 4;
 const HEAD_MAX: usize = 64 << 10;
 
 impl Cache {
-    /// As configured.
+    /// Opens the configured tiers.
     pub fn open(config: &CacheConfig, shared: Option<Shared>) -> anyhow::Result<Cache> {
         let disk = match config.dir.as_os_str().is_empty() {
             true => None,
             false => {
                 let mut options = blob_store::Config::new(config.dir.join("results"), config.disk_max.0);
-                // What is read often is in the memory tier already; results are compressed by their formats.
+                // The memory tier already holds the frequently read results, and image formats are already compressed.
                 options.memory_max = 8 << 20;
                 let store = Store::open(options).context("open the cache on disk")?;
                 let space = store.space("results").context("open the cache on disk")?;
@@ -117,7 +117,7 @@ impl Cache {
         })
     }
 
-    /// The result under `key`, of `source`.
+    /// Looks up the result of `source` that is stored under `key`.
     pub async fn get(self: &Arc<Self>, key: Key, source: &str) -> Option<(Arc<Entry>, Tier)> {
         let is_valid = |entry: &Entry| !self.is_purged(entry, source);
         if let Some(entry) = self.memory.get(&key) {
@@ -152,13 +152,13 @@ impl Cache {
         Some(Arc::new(decode(bytes.into())?))
     }
 
-    /// Whether `source`, of which this is a result, was purged since it was asked.
+    /// Returns true if `source` was purged after `entry` was last checked against it.
     pub fn is_purged(&self, entry: &Entry, source: &str) -> bool {
         entry.head.checked_ms <= self.purges.time(source)
     }
 
-    /// Keeps a result of `source`, and sends it to the cluster, unless it was purged meanwhile. That and the disk are written to in the
-    /// background; a failure there costs the result, not the request.
+    /// Stores a result in all tiers, unless `source` was purged in the meantime. Disk and cluster writes run in the background,
+    /// so their failure does not fail the request.
     pub fn put(&self, key: Key, source: &str, entry: &Arc<Entry>) {
         if self.is_purged(entry, source) {
             return;
@@ -169,7 +169,7 @@ impl Cache {
         }
     }
 
-    /// Keeps it on this server.
+    /// Stores a result in the local tiers.
     fn keep(&self, key: Key, entry: &Arc<Entry>) {
         self.memory.put(key, entry.clone());
         let Some(disk) = &self.disk else { return };
@@ -183,7 +183,7 @@ impl Cache {
         });
     }
 
-    /// Forgets every result of `source`.
+    /// Invalidates all results of `source`.
     pub async fn purge(self: &Arc<Self>, source: &str, now_ms: u64) -> anyhow::Result<()> {
         let (cache, name) = (self.clone(), source.to_owned());
         tokio::task::spawn_blocking(move || cache.purges.purge(&name, now_ms))
@@ -195,7 +195,7 @@ impl Cache {
         }
     }
 
-    /// Writes down what is not yet.
+    /// Waits for pending disk writes and closes the disk tier.
     pub async fn close(self: Arc<Self>) -> anyhow::Result<()> {
         let Some(disk) = &self.disk else { return Ok(()) };
         disk.writes.close();
@@ -216,7 +216,7 @@ fn encode(entry: &Entry) -> Vec<u8> {
     out
 }
 
-/// `None` if it is none of ours, or of an older version.
+/// Returns `None` if the bytes are not a valid entry of the current format.
 fn decode(bytes: Bytes) -> Option<Entry> {
     let len = u32::from_le_bytes(bytes.get(..LEN)?.try_into().ok()?) as usize;
     if len > HEAD_MAX {
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_read_back_and_nonsense_is_none() {
+    fn entries_round_trip_and_garbage_is_rejected() {
         let entry = sample("picture", 5);
         let bytes = encode(&entry);
         assert_eq!(decode(bytes.clone().into()), Some(entry));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn results_survive_a_restart_and_purges_too() {
+    async fn results_and_purges_survive_a_restart() {
         let folder = tempfile::tempdir().expect("a folder");
         let config = CacheConfig {
             dir: folder.path().to_owned(),

@@ -92,7 +92,7 @@ impl ServeArgs {
     }
 }
 
-/// Runs the command line of this process; the outcome is its exit code.
+/// Parses the process arguments, runs the command and returns the exit code.
 pub fn main() -> ExitCode {
     chassis::cli::main(|cli: Cli| match &cli.command {
         Command::Serve(args) => args.run(),
@@ -135,7 +135,7 @@ fn serve(config: &Config) -> anyhow::Result<ExitCode> {
         .context("start the runtime")?;
     runtime.block_on(async {
         let server = Server::start(config).await?;
-        // Scripts and tests read where it listens.
+        // Scripts and tests parse the addresses from this output.
         print(&format!("listening on {}\n", server.address))?;
         if let Some(address) = server.status_address {
             print(&format!("status on {address}\n"))?;

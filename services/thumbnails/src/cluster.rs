@@ -1,4 +1,4 @@
-//! A Ferrite cluster, reached by the project's own client: for sources, and for results that several servers share.
+//! The connection to a Ferrite cluster, which holds sources and shared results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::config::FerriteConfig;
 
-/// A cluster that is left alone while it fails.
+/// A cluster client with a circuit breaker.
 pub struct Cluster {
     cluster: chassis::cluster::Cluster,
     timeout: Duration,
@@ -18,7 +18,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// As configured; none if there are no endpoints. The configuration must be valid.
+    /// Returns `None` if no endpoints are configured. The configuration must be valid.
     pub fn new(config: &FerriteConfig) -> Option<Arc<Cluster>> {
         if config.endpoints.is_empty() {
             return None;
@@ -30,17 +30,17 @@ impl Cluster {
         }))
     }
 
-    /// The client; each of its calls ends in time.
+    /// Returns the client. Each of its calls has a timeout.
     pub async fn client(&self) -> Result<&RawClient, client::Error> {
         self.cluster.client().await
     }
 
-    /// Whether what can be done without it should be.
+    /// Returns true if the circuit breaker is open, so optional calls should be skipped.
     pub fn rests(&self) -> bool {
         !self.rest.lock().allows_request(MonoTime::now(), self.timeout)
     }
 
-    /// Remembers how a call went.
+    /// Records the outcome of a call in the circuit breaker.
     pub fn note(&self, went_well: bool) {
         self.rest.lock().record(went_well, MonoTime::now());
     }

@@ -374,7 +374,7 @@ impl Configuration for Config {
 }
 
 impl ServerConfig {
-    /// Threads for pixels.
+    /// Returns the number of image processing threads.
     pub fn workers(&self) -> usize {
         match self.workers {
             0 => std::thread::available_parallelism().map_or(1, usize::from),
@@ -384,7 +384,7 @@ impl ServerConfig {
 }
 
 impl UrlConfig {
-    /// The grammar of URLs.
+    /// Builds the URL parser.
     pub fn grammar(&self) -> Result<Grammar, String> {
         Ok(Grammar {
             signer: Signer::new(&self.keys, &self.salts, self.signature_size, &self.trusted_signatures)?,
@@ -401,7 +401,7 @@ impl UrlConfig {
 }
 
 impl LimitsConfig {
-    /// For the pipeline.
+    /// Converts the section to the limits that the pipeline checks.
     pub fn to_limits(&self) -> Limits {
         Limits {
             source_bytes: self.source_max.0,
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_wants_keys_and_round_trips() {
+    fn default_config_requires_keys_and_round_trips() {
         let mut config = Config::default();
         assert_eq!(config.validate().len(), 1, "{:?}", config.validate());
         config.url.allow_unsigned = true;
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_is_told_at_once() {
+    fn validation_reports_all_errors() {
         let text = "[server]\naddr = \"x\"\nqueue-max = 0\n[url]\nkeys = [\"zz\"]\nsalts = [\"aa\"]\nonly-presets = true\n\
                     [http]\nredirects-max = 99\n[limits]\nresolution-max = 0.0\n[output]\nprefer = [\"svg\"]\navif-speed = 10\n\
                     [objects]\nbuckets = [\"photos\"]\n[ferrite]\nsources = \"s/\"\nresults-ttl = \"1s\"\n[clients]\nburst = 0\nheader = \"a b\"\n[fallback]\nstatus = 7\n[log]\nlevel = \"inof\"\n";
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_refused() {
+    fn unknown_keys_are_rejected() {
         let error = toml::from_str::<Config>("[url]\nkey = \"aa\"\n").expect_err("no such option");
         assert!(error.to_string().contains("keys"), "{error}");
     }

@@ -1,4 +1,4 @@
-//! Why a request gets no picture, and what the client is told.
+//! Request errors and their HTTP status codes.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::pool::PoolError;
 use crate::source::SourceError;
 use crate::url::UrlError;
 
-/// Errors of a request.
+/// The reason that a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -22,18 +22,18 @@ pub enum Error {
     Picture(#[from] pipeline::Error),
     #[error("the bearer token in the Authorization header is missing or invalid")]
     Unauthorized,
-    /// Come again.
+    /// The job queue is full. The client should retry.
     #[error("the queue is full; retry later")]
     Busy,
-    /// Come again after that time; others may come meanwhile.
+    /// This client exceeded its rate limit and should retry after `wait`.
     #[error("rate limit exceeded; retry in {} ms", .wait.as_millis())]
     TooOften { wait: Duration },
     #[error("the request timed out (server.request-timeout)")]
     Timeout,
-    /// It would never fit, however long it waits.
+    /// The job exceeds the whole memory budget, so waiting cannot help.
     #[error("the image needs {} MiB of memory, which exceeds server.memory-max = {max}", .bytes >> 20)]
     TooLarge { bytes: u64, max: ByteSize },
-    /// Ours to explain.
+    /// An internal error.
     #[error("internal error; see the server log")]
     Failed,
 }
@@ -48,7 +48,7 @@ impl From<PoolError> for Error {
 }
 
 impl Error {
-    /// For HTTP. What is wrong with the request is 4xx, with the picture 422, with where it comes from 404, 502 or 504.
+    /// Returns the HTTP status: 4xx for a bad request, 422 for a bad image, and 404, 502 or 504 for a problem with the origin.
     pub fn status(&self) -> StatusCode {
         use pipeline::Error as Picture;
         match self {
@@ -69,7 +69,7 @@ impl Error {
         }
     }
 
-    /// Whether it says nothing of the picture, so that an older result is as good as ever: the source is down, or we are busy.
+    /// Returns true for a transient error, such as overload or an unavailable origin. A stale result may be served instead.
     pub fn is_passing(&self) -> bool {
         match self {
             Error::Busy | Error::Timeout | Error::Picture(pipeline::Error::Cancelled) => true,
@@ -78,7 +78,7 @@ impl Error {
         }
     }
 
-    /// Whether another picture may stand in: not for those who may not ask.
+    /// Returns true if the fallback image may be served. Invalid, rate-limited and shed requests do not get it.
     pub fn has_fallback(&self) -> bool {
         !matches!(
             self,
@@ -86,7 +86,7 @@ impl Error {
         )
     }
 
-    /// Logs what a human must see.
+    /// Logs internal errors at error level, and all others at debug level.
     pub fn log(&self) {
         match self {
             Error::Picture(pipeline::Error::Codec(CodecError::Encode { .. })) | Error::Failed => {

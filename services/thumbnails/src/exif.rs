@@ -1,19 +1,19 @@
-//! What we need of EXIF: the orientation, and who made the picture.
+//! Reads and writes the few EXIF and TIFF tags that the service uses, mainly orientation, artist and copyright.
 
 use std::collections::BTreeMap;
 
 const ORIENTATION: u16 = 0x0112;
 const ARTIST: u16 = 0x013b;
 const COPYRIGHT: u16 = 0x8298;
-/// Description, make and model of the camera, software and time.
+/// The tags for description, camera make, camera model, software and date.
 const TEXTS: [u16; 5] = [0x010e, 0x010f, 0x0110, 0x0131, 0x0132];
-/// Where a TIFF file has its XMP packet.
+/// The TIFF tag of the XMP packet.
 pub const XMP: u16 = 700;
-/// And its IPTC records.
+/// The TIFF tag of the IPTC records.
 pub const IPTC: u16 = 33_723;
-/// Entries of one directory that are looked at.
+/// The limit on entries read from one directory.
 const ENTRIES_MAX: u32 = 512;
-/// Longest text that is kept.
+/// The length of the longest text value that is kept.
 const TEXT_MAX: usize = 4096;
 const ASCII: u16 = 2;
 const SHORT: u16 = 3;
@@ -22,7 +22,7 @@ const LONG8: u16 = 16;
 const BYTE: u16 = 1;
 const UNDEFINED: u16 = 7;
 
-/// A TIFF structure as cameras write it.
+/// A TIFF structure, which is also the format of EXIF.
 #[derive(Clone, Copy)]
 struct Tiff<'a> {
     bytes: &'a [u8],
@@ -35,7 +35,7 @@ struct Entry {
     tag: u16,
     kind: u16,
     count: u32,
-    /// Place of the value, or of the offset of it.
+    /// The offset of the field that holds the value or a pointer to it.
     value_at: usize,
 }
 
@@ -74,7 +74,7 @@ impl<'a> Tiff<'a> {
         Some((start + len, self.uint(start, len)?))
     }
 
-    /// Entries of the first directory.
+    /// Returns the entries of the first directory.
     fn entries(self) -> impl Iterator<Item = Entry> + use<'a> {
         let (start, count) = self.directory().unwrap_or_default();
         (0..count.min(ENTRIES_MAX) as usize).map_while(move |number| {
@@ -115,14 +115,14 @@ impl<'a> Tiff<'a> {
         Some(text.split(|byte| *byte == 0).next().unwrap_or_default().to_vec())
     }
 
-    /// The first number of an entry.
+    /// Returns the first number of an entry.
     fn number(&self, entry: &Entry) -> Option<u32> {
         let (at, size) = self.locate(entry).filter(|_| entry.kind != ASCII)?;
         self.uint(at, size)
     }
 }
 
-/// Orientation in 1 to 8; 1 if none or nonsense.
+/// Returns the orientation from 1 to 8, or 1 if it is absent or invalid.
 pub fn orientation(exif: &[u8]) -> u8 {
     let found = Tiff::new(exif).and_then(|tiff| {
         let entry = tiff.entries().find(|entry| entry.tag == ORIENTATION)?;
@@ -140,8 +140,8 @@ pub fn has_long_number_list(bytes: &[u8]) -> bool {
     Tiff::new(bytes).is_some_and(|tiff| tiff.entries().any(is_long))
 }
 
-/// The number that a TIFF file has under a tag, `default` without one. None if another reader may find another: there
-/// are two, or more entries than are looked at.
+/// Returns the number stored under `tag`, or `default` if the tag is absent. Returns `None` if another parser could find a
+/// different value, because the tag is duplicated or the directory has more entries than we read.
 pub fn tiff_number(bytes: &[u8], tag: u16, default: u32) -> Option<u32> {
     let tiff = Tiff::new(bytes)?;
     if tiff.directory()?.1 > ENTRIES_MAX {
@@ -155,19 +155,19 @@ pub fn tiff_number(bytes: &[u8], tag: u16, default: u32) -> Option<u32> {
     }
 }
 
-/// What a TIFF file has under a tag, as bytes.
+/// Returns the bytes stored under `tag` in a TIFF file.
 pub fn tiff_value(bytes: &[u8], tag: u16) -> Option<&[u8]> {
     let tiff = Tiff::new(bytes)?;
     let entry = tiff.entries().find(|entry| entry.tag == tag)?;
     tiff.value(&entry).filter(|value| value.len() > 4)
 }
 
-/// The same EXIF with orientation 1, for results that are upright.
+/// Returns a copy of the EXIF data with orientation 1, for a result that is already upright.
 pub fn upright(exif: &[u8]) -> Vec<u8> {
     oriented(exif, 1)
 }
 
-/// The same EXIF with another orientation, where it tells one.
+/// Returns a copy of the EXIF data in which the orientation, if present, is replaced.
 pub fn oriented(exif: &[u8], orientation: u8) -> Vec<u8> {
     with_number(exif, ORIENTATION, orientation.into())
 }
@@ -190,20 +190,20 @@ pub fn with_number(original: &[u8], tag: u16, number: u16) -> Vec<u8> {
     bytes
 }
 
-/// EXIF with artist and copyright of `exif` and nothing else; none if it has neither.
+/// Returns EXIF data with only the artist and copyright of `exif`, or `None` if it has neither.
 pub fn copyright(exif: &[u8]) -> Option<Vec<u8>> {
     let texts = texts(exif, &[ARTIST, COPYRIGHT])?;
     (!texts.is_empty()).then(|| write(texts))
 }
 
-/// EXIF with the orientation of a TIFF file and what it tells in words. The rest of its directory is about how pixels are stored.
+/// Builds EXIF data from the orientation and text tags of a TIFF file. Its other tags describe how the pixels are stored.
 pub fn of_tiff(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut values = texts(bytes, &[&TEXTS[..], &[ARTIST, COPYRIGHT]].concat())?;
     values.insert(ORIENTATION, Value::Short(orientation(bytes).into()));
     Some(write(values))
 }
 
-/// EXIF that tells an orientation and nothing else.
+/// Builds EXIF data with only an orientation.
 pub fn with_orientation(orientation: u8) -> Vec<u8> {
     write(BTreeMap::from([(ORIENTATION, Value::Short(orientation.into()))]))
 }
@@ -214,7 +214,7 @@ enum Value {
     Text(Vec<u8>),
 }
 
-/// Texts of these tags.
+/// Returns the non-empty text values of `tags`.
 fn texts(exif: &[u8], tags: &[u16]) -> Option<BTreeMap<u16, Value>> {
     let tiff = Tiff::new(exif)?;
     let entries = tiff.entries().filter(|entry| tags.contains(&entry.tag));
@@ -222,7 +222,7 @@ fn texts(exif: &[u8], tags: &[u16]) -> Option<BTreeMap<u16, Value>> {
     Some(texts.map(|(tag, text)| (tag, Value::Text(text))).collect())
 }
 
-/// A TIFF structure of one directory.
+/// Serializes a TIFF structure with one directory.
 fn write(values: BTreeMap<u16, Value>) -> Vec<u8> {
     let mut out = b"II*\0\x08\0\0\0".to_vec();
     out.extend((values.len() as u16).to_le_bytes());
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn copyright_alone_is_kept() {
+    fn only_the_copyright_is_kept() {
         let kept = copyright(&sample(6, "somebody")).expect("has one");
         assert_eq!(orientation(&kept), 1);
         assert!(kept.windows(9).any(|window| window == b"somebody\0"));
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tiff_tells_its_orientation_and_words() {
+    fn tiff_yields_its_orientation_and_text_tags() {
         let made = of_tiff(&sample(6, "somebody")).expect("is one");
         assert_eq!(orientation(&made), 6);
         assert_eq!(copyright(&made), copyright(&sample(6, "somebody")));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn no_cut_and_no_byte_makes_it_panic() {
+    fn truncated_or_corrupt_input_does_not_panic() {
         let exif = sample(6, "somebody");
         for at in 0..exif.len() {
             let _any = (orientation(&exif[..at]), copyright(&exif[..at]), upright(&exif[..at]));

@@ -1,4 +1,5 @@
-//! Equal requests at the same time share one piece of work. It ends early once all who wait for it have left.
+//! Request coalescing (single-flight): concurrent identical requests share one job. The job is cancelled when all its waiters
+//! leave.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,22 +12,22 @@ use parking_lot::Mutex;
 use crate::cache::Entry;
 use crate::error::Error;
 
-/// What a flight brings.
+/// The outcome of a shared job.
 pub type Landed = Result<Arc<Entry>, Arc<Error>>;
 
 type Flight = BoxFuture<'static, Landed>;
 
-/// Work that runs, by what it makes.
+/// The jobs in flight, by result key.
 #[derive(Default)]
 pub struct Flights(Mutex<HashMap<Key, WeakShared<Flight>>>);
 
 impl Flights {
-    /// Waits for the work on `key` that runs, or for that which `make` begins. Whether it ran already.
+    /// Waits for the job in flight for `key`, or starts one with `make`. Also returns whether an existing job was joined.
     pub async fn join(&self, key: Key, make: impl FnOnce() -> Flight) -> (Landed, bool) {
         let (flight, is_shared) = self.board(key, make);
         let landed = flight.await;
         let mut flights = self.0.lock();
-        // The next one may have begun already.
+        // A new job for the same key may have started already, and must not be removed.
         let is_over = |flight: Shared<Flight>| flight.peek().is_some();
         if flights.get(&key).and_then(WeakShared::upgrade).is_none_or(is_over) {
             flights.remove(&key);
@@ -39,7 +40,7 @@ impl Flights {
         if let Some(flight) = flights.get(&key).and_then(WeakShared::upgrade) {
             return (flight, true);
         }
-        // Those whose waiters all left were never removed.
+        // Jobs whose waiters all left are still in the map, so prune them.
         if flights.len() > 1024 {
             flights.retain(|_, flight| flight.upgrade().is_some());
         }
@@ -60,7 +61,7 @@ mod tests {
     use crate::cache::sample;
 
     #[tokio::test]
-    async fn equal_work_is_done_once_and_left_work_ends() {
+    async fn identical_jobs_run_once_and_abandoned_jobs_are_cancelled() {
         let (flights, made, dropped) = (
             Arc::new(Flights::default()),
             Arc::new(AtomicUsize::new(0)),
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_lands_late_leaves_the_next_flight_alone() {
+    async fn late_waiter_does_not_remove_the_next_job() {
         let (flights, key) = (Flights::default(), Key::named(&["a"]));
         let (go, wait) = tokio::sync::oneshot::channel();
         let first = || {

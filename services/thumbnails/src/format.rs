@@ -1,4 +1,4 @@
-//! Image formats: their names on the wire.
+//! Image formats, their names and their capabilities.
 
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +46,7 @@ impl Format {
         Format::Jxl,
     ];
 
-    /// By the name that users write in URLs.
+    /// Parses a format name as written in URLs.
     pub fn from_name(name: &str) -> Option<Format> {
         Some(match name.to_ascii_lowercase().as_str() {
             "jpg" | "jpeg" => Format::Jpeg,
@@ -64,7 +64,7 @@ impl Format {
         })
     }
 
-    /// The usual extension of files, and the name in metrics.
+    /// Returns the usual file extension, which is also the metric label.
     pub fn name(self) -> &'static str {
         match self {
             Format::Jpeg => "jpg",
@@ -81,7 +81,7 @@ impl Format {
         }
     }
 
-    /// Media type.
+    /// Returns the media type.
     pub fn mime(self) -> &'static str {
         match self {
             Format::Jpeg => "image/jpeg",
@@ -121,17 +121,17 @@ impl Format {
         }
     }
 
-    /// Whether it can hold transparency.
+    /// Whether the format supports transparency.
     pub fn has_alpha(self) -> bool {
         self != Format::Jpeg
     }
 
-    /// Whether we write a colour profile into a still of it.
+    /// Whether the encoder embeds a colour profile in still images.
     pub fn has_profile(self) -> bool {
         matches!(self, Format::Jpeg | Format::Png | Format::Webp)
     }
 
-    /// Whether it can hold several frames, and we write them.
+    /// Whether the service can write animations in this format.
     pub fn has_animation(self) -> bool {
         matches!(self, Format::Gif | Format::Webp | Format::Png)
     }
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_back() {
+    fn names_round_trip() {
         for format in Format::ALL {
             assert_eq!(Format::from_name(format.name()), Some(format));
         }

@@ -1,4 +1,4 @@
-//! What the targets in `fuzz/` call: readers of bytes from outside, with what must hold whatever the bytes.
+//! Entry points for the targets in `fuzz/`. Each parses untrusted bytes and asserts invariants that hold for any input.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -11,7 +11,7 @@ use crate::pipeline::{Defaults, Job};
 use crate::url::options::Options;
 use crate::{exif, iptc, xmp};
 
-/// A path of a request: an answer, and the same one twice.
+/// Parses a request path, and checks that the result is deterministic.
 pub fn url_path(data: &[u8]) {
     let Ok(path) = std::str::from_utf8(data) else { return };
     let config = UrlConfig {
@@ -31,7 +31,7 @@ pub fn url_path(data: &[u8]) {
     }
 }
 
-/// A header of any format: sides that are not zero, and an orientation that there is.
+/// Parses a header of any format, and checks that the size is nonzero and the orientation is valid.
 pub fn picture_header(data: &[u8]) {
     let Ok(info) = header::read(data, 100) else { return };
     assert!((1..=8).contains(&info.orientation) && info.frames <= 101);
@@ -85,7 +85,7 @@ pub fn image_file(data: &[u8]) {
     }
 }
 
-/// A JPEG as a whole, with limits met before: pixels or an error.
+/// Decodes a whole JPEG whose size is within a small limit. The result is an image of the expected size, or an error.
 pub fn jpeg_file(data: &[u8]) {
     let Ok(info) = header::read(data, 1) else { return };
     if info.format == crate::format::Format::Jpeg && u64::from(info.width) * u64::from(info.height) < 1 << 16 {
@@ -129,7 +129,7 @@ mod tests {
     const COUNT: usize = 20_000;
 
     #[test]
-    fn paths_of_urls() {
+    fn fuzz_url_paths() {
         let corpus: [&[u8]; 6] = [
             b"/_/rs:fill:3:4/g:sm/pr:p/plain/http://a/b@png",
             b"/_/w:90/crop:0.5:10:fp:0.1:0.2/padding:1:2:3:4/bg:0a0b0c/aHR0cDovL2EvYg.webp",
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_every_format() {
+    fn fuzz_headers_of_every_format() {
         let crafted: [&[u8]; 10] = [
             b"\xff\xd8\xff\xc0\0\x0b\x08\0\x04\0\x04\x01\x01\x11\0\xff\xda\0\x08\x01\x01\0\0\x3f\0\xaa\xff\xd9",
             b"\x89PNG\r\n\x1a\n\0\0\0\x0dIHDR\0\0\0\x04\0\0\0\x04\x08\x06\0\0\0crc_\0\0\0\x08acTL\0\0\0\x02\0\0\0\0crc_\0\0\0\0IDAT",
@@ -181,13 +181,13 @@ mod tests {
     }
 
     #[test]
-    fn files_of_jpeg() {
+    fn fuzz_jpeg_files() {
         let corpus = [small_jpeg(false, false), small_jpeg(false, true), small_jpeg(true, false)];
         run(3, COUNT, &corpus, jpeg_file);
     }
 
     #[test]
-    fn files_of_svg() {
+    fn fuzz_svg_files() {
         let corpus: [&[u8]; 3] = [
             b"<svg xmlns='http://www.w3.org/2000/svg' width='9' height='9'><style>.a{fill:url(#p)}</style><pattern id='p' width='3' height='3'>\
               <circle r='1'/></pattern><path class='a' d='M0 0h9v9z' stroke='red' stroke-dasharray='1 2'/></svg>",
@@ -203,7 +203,7 @@ mod tests {
 
     #[cfg(feature = "avif")]
     #[test]
-    fn boxes_of_avif() {
+    fn fuzz_avif_boxes() {
         use crate::codec::avif;
         let samples = vec![90; 16 * 16 * 4];
         let picture = Picture::new(16, 16, Samples::Rgba, samples).expect("fits");

@@ -1,28 +1,28 @@
-//! Sizes and places: what the options make of a picture's size, in imgproxy's way. Numbers only, no pixels.
+//! Computes sizes and positions from the URL options, as imgproxy does. This module does not touch pixels.
 
 use crate::url::options::{Anchor, Crop, Gravity, Options, Resizing};
 
-/// What is to be done to a picture of a known size. Sizes are of the upright picture.
+/// The geometric steps for an image of known size. All sizes refer to the upright image.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Plan {
-    /// Part of the source that is used.
+    /// The size of the source area that is used.
     pub crop: (u32, u32),
     pub crop_gravity: Gravity,
-    /// That part is scaled to this.
+    /// The size that the area is scaled to.
     pub scaled: (u32, u32),
-    /// Then cut to this, around the gravity.
+    /// The size that the scaled image is cropped to, positioned by `gravity`.
     pub cut: (u32, u32),
     pub gravity: Gravity,
-    /// Then put on a canvas of at least this.
+    /// The size and gravity of the canvas that the image is then extended to.
     pub extend: Option<((u32, u32), Gravity)>,
     /// Top, right, bottom, left.
     pub padding: [u32; 4],
-    /// What size and padding were multiplied with in the end. Offsets in pixels are yet to be.
+    /// The effective device pixel ratio. It is already applied to sizes and padding, but not to pixel offsets.
     pub dpr: f64,
 }
 
 impl Plan {
-    /// Of an upright picture of `width` by `height`; `is_vector` ones may grow.
+    /// Plans the steps for an upright image of `width` by `height`. Vector images may always be enlarged.
     pub fn new(width: u32, height: u32, options: &Options, is_vector: bool) -> Plan {
         let crop = options.crop.map_or((width, height), |crop| crop_size(width, height, crop));
         let mut scale = Scale::new(crop, options, is_vector);
@@ -70,7 +70,8 @@ impl Plan {
         (u64::from(width) + left + right, u64::from(height) + top + bottom)
     }
 
-    /// Pixels in memory at the peak while a picture, decoded to `eighths` of the sides of `source`, is turned, cropped and scaled.
+    /// Returns the peak number of pixels in memory while an image, decoded at `eighths` of `source`, is rotated, cropped and
+    /// scaled.
     pub fn pixels_max(&self, source: (u32, u32), eighths: u32, has_alpha: bool) -> u64 {
         let side = |side: u32| (u64::from(side) * u64::from(eighths)).div_ceil(8);
         let whole = side(source.0) * side(source.1);
@@ -81,9 +82,9 @@ impl Plan {
         let (width, height) = (side(self.crop.0), side(self.crop.1));
         let (to_width, to_height) = (u64::from(self.scaled.0), u64::from(self.scaled.1));
         let scaled = to_width * to_height;
-        // It is scaled one way first, which one depends on turns.
+        // The image is scaled along one axis first, and the rotation determines which.
         let between = (width * to_height).max(height * to_width).max(scaled);
-        // The crop is cut out, and colours are multiplied with alpha in a copy.
+        // Cropping and premultiplying alpha each need a copy.
         let copies = width * height * (u64::from(self.crop != source) + u64::from(has_alpha));
         turning.max((whole + copies).saturating_add(between).saturating_add(scaled))
     }
@@ -100,7 +101,7 @@ impl Scale {
         let (width, height) = (f64::from(width), f64::from(height));
         let wanted = |side: u32, own: f64| if side == 0 { own } else { f64::from(side) };
         let (to_x, to_y) = (wanted(options.width, width), wanted(options.height, height));
-        // How much smaller each side becomes.
+        // The shrink factor of each side.
         let (mut x, mut y) = (width / to_x, height / to_y);
         if x != 1.0 || y != 1.0 {
             let is_upright = |x: f64, y: f64| x < y;
@@ -130,7 +131,7 @@ impl Scale {
                     dpr /= least;
                 }
             }
-            // More pixels than the source has are not made.
+            // Do not exceed the resolution of the source.
             dpr = dpr.min(x.min(y)).max(f64::MIN_POSITIVE);
         }
         // A minimum of 0 gives an infinite bound.
@@ -189,7 +190,7 @@ fn cut_size(scaled: (u32, u32), target: (u32, u32), options: &Options) -> (u32, 
         f64::from(target.1) / f64::from(scaled.1),
     );
     let wanted = match () {
-        // Smaller than asked: the largest part of the same ratio.
+        // If the image is smaller than requested, use its largest area with the requested aspect ratio.
         () if is_down && missing.0 > missing.1 && missing.0 > 1.0 => (scaled.0, times(scaled.0, ratio(target.1, target.0))),
         () if is_down && missing.1 > missing.0 && missing.1 > 1.0 => (times(scaled.1, ratio(target.0, target.1)), scaled.1),
         () => target,
@@ -198,7 +199,7 @@ fn cut_size(scaled: (u32, u32), target: (u32, u32), options: &Options) -> (u32, 
     (side(wanted.0, scaled.0), side(wanted.1, scaled.1))
 }
 
-/// The smallest canvas of the ratio of `target` around `size`.
+/// Returns the smallest canvas that contains `size` and has the aspect ratio of `target`.
 fn ratio_size(size: (u32, u32), target: (u32, u32)) -> (u32, u32) {
     match ratio(target.0, size.0) > ratio(target.1, size.1) {
         true => (times(size.1, ratio(target.0, target.1)).max(size.0), size.1),
@@ -206,21 +207,22 @@ fn ratio_size(size: (u32, u32), target: (u32, u32)) -> (u32, u32) {
     }
 }
 
-/// An offset as a URL names it, in pixels: below 1 a part of `outer`, else multiplied by `scale`.
+/// Converts an offset from a URL to pixels. A magnitude below 1 is a fraction of `outer`, and other values are multiplied by
+/// `scale`.
 pub fn offset(named: f64, outer: u32, scale: f64) -> i64 {
     let by = if named.abs() < 1.0 { f64::from(outer) } else { scale };
     i64::from((named * by).round() as i32)
 }
 
-/// Left and top of something of `inner` size within `outer`; it stays within where it fits. Offsets in pixels are multiplied by `scale`.
-/// `Smart` is as the centre: who can look at pixels asks [`crate::ops::smart`].
+/// Returns the top left corner of `inner` within `outer`, clamped so that it stays inside if it fits. Pixel offsets are
+/// multiplied by `scale`. `Smart` is treated as the centre; callers that have pixels use [`crate::ops::smart`].
 pub fn position(outer: (u32, u32), inner: (u32, u32), gravity: Gravity, scale: f64) -> (i64, i64) {
     let (left, top) = position_over(outer, inner, gravity, scale);
     let within = |at: i64, outer: u32, inner: u32| at.clamp(0, outer.saturating_sub(inner).into());
     (within(left, outer.0, inner.0), within(top, outer.1, inner.1))
 }
 
-/// The same of something that may stick out.
+/// Like `position`, but `inner` may extend outside `outer`.
 pub fn position_over(outer: (u32, u32), inner: (u32, u32), gravity: Gravity, scale: f64) -> (i64, i64) {
     let (across, down) = sides(gravity.anchor);
     let left = axis(outer.0, inner.0, gravity.x, across, scale);
@@ -258,7 +260,7 @@ fn axis(outer: u32, inner: u32, named: f64, side: Side, scale: f64) -> i64 {
         Side::Start => pixels,
         Side::End => outer - inner - pixels,
         Side::Middle => (outer - inner + 1) / 2 + pixels,
-        // The whole of the offset is a part of the outer size, 1 included.
+        // A focus point is always a fraction of the outer size, even if it is 1.
         Side::Focus => (named * outer as f64).round() as i64 - inner / 2,
     }
 }
@@ -281,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn each_way_of_resizing_has_its_size() {
+    fn each_resizing_type_gives_the_expected_size() {
         use Resizing::{Auto, Fill, FillDown, Fit, Force};
         for (size, resizing, width, height, enlarge, scaled, cut) in [
             ((400, 200), Fit, 100, 100, false, (100, 50), (100, 50)),
@@ -331,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_too_large_is_made_smaller_as_a_whole() {
+    fn max_result_dimension_scales_the_whole_result() {
         let limited = |max, set: fn(&mut Options)| {
             plan((400, 200), |options| {
                 options.max_result_dimension = Some(max);
@@ -368,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn crops_are_pixels_or_parts() {
+    fn crop_sizes_are_pixels_or_fractions() {
         let crop = |width, height| {
             plan((400, 200), |options| {
                 options.crop = Some(Crop {
@@ -385,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn places_follow_the_gravity() {
+    fn position_follows_the_gravity() {
         let at = |anchor, x, y| position((100, 50), (20, 10), Gravity { anchor, x, y }, 1.0);
         assert_eq!(at(Anchor::Center, 0.0, 0.0), (40, 20));
         assert_eq!(at(Anchor::North, 0.0, 5.0), (40, 5));
@@ -393,7 +395,7 @@ mod tests {
         assert_eq!(at(Anchor::West, 0.1, 0.0), (10, 20));
         assert_eq!(at(Anchor::Focus, 1.0, 0.5), (80, 20));
         assert_eq!(at(Anchor::NorthWest, -50.0, 500.0), (0, 40));
-        // What is less than a pixel once it is scaled is no part of the size.
+        // An offset that is less than one pixel after scaling is not treated as a fraction.
         let (anchor, inner) = (Anchor::NorthWest, (20, 10));
         let scaled = |x, y| position((100, 50), inner, Gravity { anchor, x, y }, 0.25);
         assert_eq!((scaled(3.0, 40.0), scaled(0.5, -0.5)), ((1, 10), (50, 0)));

@@ -1,4 +1,5 @@
-//! What a picture is, from its first bytes: format, size, frames, orientation. Nothing is decoded, so that bombs end here.
+//! Reads the format, size, frame count and orientation of an image without decoding it, so decompression bombs can be rejected
+//! early.
 
 use serde::Serialize;
 
@@ -7,41 +8,41 @@ use crate::codec::{heif, jxl, svg, tiff};
 use crate::format::Format;
 use crate::{exif, iptc, xmp};
 
-/// What the header tells.
+/// The properties of an image according to its header.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Info {
     pub format: Format,
-    /// As stored, before the orientation is applied. 0 for an SVG, whose size only its parser knows.
+    /// The stored width, before the orientation is applied. It is 0 for an SVG, which must be parsed to find its size.
     pub width: u32,
     pub height: u32,
-    /// EXIF: 1 to 8.
+    /// The EXIF orientation, from 1 to 8.
     pub orientation: u8,
-    /// Counted up to the limit that was given, and one more.
+    /// The number of frames, capped at the given limit plus one.
     pub frames: u32,
-    /// Whether it comes in several scans, each of which costs.
+    /// Whether the image is stored in several scans or passes, which makes decoding more expensive.
     pub progressive: bool,
     pub alpha: bool,
-    /// Of JPEG: it is decoded at its full size, whatever is wanted.
+    /// Whether this is a lossless JPEG, which can only be decoded at full size.
     #[serde(skip)]
     pub lossless: bool,
-    /// Of TIFF, WebP, AVIF, HEIC and JPEG XL: memory that decoding takes for each pixel at most.
+    /// The decoder's peak memory per pixel. Used for TIFF, WebP, AVIF, HEIC and JPEG XL.
     #[serde(skip)]
     pub pixel_bytes: u8,
     /// Pixels that are decoded but not shown, such as the padding of tiles.
     #[serde(skip)]
     pub hidden_pixels: u64,
-    /// Whether it is in the colours of printers.
+    /// Whether the colours are CMYK.
     pub cmyk: bool,
-    /// EXIF as stored, for those who want it kept.
+    /// The stored EXIF data, for requests that keep metadata.
     #[serde(skip)]
     pub exif: Option<Vec<u8>>,
-    /// An XMP packet, likewise.
+    /// The stored XMP packet.
     #[serde(skip)]
     pub xmp: Option<Vec<u8>>,
-    /// IPTC records, likewise.
+    /// The stored IPTC records.
     #[serde(skip)]
     pub iptc: Option<Vec<u8>>,
-    /// Colour profile; that of PNG is compressed and comes with the pixels.
+    /// The ICC profile. A PNG's profile is compressed, so its decoder reads it instead.
     #[serde(skip)]
     pub icc: Option<Vec<u8>>,
 }
@@ -53,7 +54,7 @@ impl Info {
     }
 }
 
-/// Why a header is refused.
+/// The reason that a header is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
     #[error("the source is not an image in a supported format")]
@@ -64,12 +65,12 @@ pub enum HeaderError {
     Unsupported(&'static str),
 }
 
-/// EXIF and profiles beyond this are left out.
+/// Larger metadata and profiles are ignored.
 pub const META_MAX: usize = 4 << 20;
-/// Segments, and bytes between them, before the first scan of a JPEG. Files that people have come to some hundreds.
+/// The limit on segments and stray bytes before the first scan of a JPEG. Real files have at most a few hundred.
 const STEPS_MAX: u32 = 1 << 16;
 
-/// Reads the header. Frames are counted up to `frames_max` and one more.
+/// Reads the header. The frame count is capped at `frames_max` plus one.
 pub fn read(bytes: &[u8], frames_max: u32) -> Result<Info, HeaderError> {
     read_image(bytes, frames_max, false)
 }
@@ -113,28 +114,28 @@ pub fn read_image(bytes: &[u8], frames_max: u32, prefer_thumbnail: bool) -> Resu
     if info.width == 0 || info.height == 0 {
         return Err(HeaderError::Damaged(format.name()));
     }
-    // AVIF and TIFF tell it otherwise.
+    // The other formats set their orientation while their header is read.
     if let (Format::Jpeg | Format::Png | Format::Webp, Some(exif)) = (format, &info.exif) {
         info.orientation = exif::orientation(exif);
     }
     Ok(info)
 }
 
-/// Whether more bytes than the first ones, from which `info` was read, would tell nothing else.
+/// Returns true if `info`, which was read from a prefix of the file, cannot change when more bytes are read.
 pub fn is_told_by_start(bytes: &[u8], info: &Info) -> bool {
     match info.format {
-        // These were read up to where pixels begin, or have all in front.
+        // These headers were read up to the pixel data, or have all their fields at the front.
         Format::Jpeg | Format::Png | Format::Tiff | Format::Bmp => true,
-        // The pictures within have sizes of their own.
+        // The embedded images have their own sizes.
         Format::Ico => false,
-        // EXIF, XMP and frames come behind the pixels of the extended form, which says whether there are any.
+        // In the extended format, EXIF, XMP and frames follow the pixels. Its flags say whether any are present.
         Format::Webp => bytes.get(12..16) != Some(b"VP8X") || bytes.get(20).is_some_and(|flags| flags & 0b1110 == 0),
-        // Frames are counted over the whole file; boxes may be at its end; an SVG is parsed whole.
+        // Frames are counted over the whole file, boxes may be at its end, and an SVG must be parsed completely.
         Format::Gif | Format::Avif | Format::Heic | Format::Jxl | Format::Svg => false,
     }
 }
 
-/// The format by its magic bytes alone; names and media types are not believed.
+/// Identifies the format by its magic bytes. File names and media types are not trusted.
 pub fn sniff(bytes: &[u8]) -> Option<Format> {
     let has = |at: usize, magic: &[u8]| bytes.get(at..at + magic.len()) == Some(magic);
     if has(0, b"\xff\xd8\xff") {
@@ -169,7 +170,7 @@ fn jpeg(bytes: &[u8], info: &mut Info) -> Option<()> {
     let mut steps = 0..STEPS_MAX;
     loop {
         steps.next()?;
-        // Stray bytes before a marker are passed over, as libjpeg does.
+        // Skip stray bytes before a marker, as libjpeg does.
         if reader.u8()? != 0xff {
             continue;
         }
@@ -178,14 +179,14 @@ fn jpeg(bytes: &[u8], info: &mut Info) -> Option<()> {
             steps.next()?;
             marker = reader.u8()?;
         }
-        // Markers without a segment, and `ff 00`, which is none.
+        // These markers have no segment, and `ff 00` is not a marker.
         if matches!(marker, 0x00 | 0x01 | 0xd0..=0xd7) {
             continue;
         }
         let len = usize::from(reader.u16()?);
         let body = reader.take(len.checked_sub(2)?)?;
         match marker {
-            // Start of frame: all but those of hierarchies, which nobody decodes.
+            // Start of frame, except for the hierarchical modes, which no decoder supports.
             0xc0..=0xc3 | 0xc9..=0xcb => {
                 let mut frame = Reader::new(body);
                 frame.u8()?;
@@ -207,7 +208,7 @@ fn jpeg(bytes: &[u8], info: &mut Info) -> Option<()> {
                 let [number, count] = body.get(12..14)?.try_into().ok()?;
                 profile.push((number, count, body.get(14..)?));
             }
-            // The scan begins. If it has not all colours there are more.
+            // Start of scan. If it does not cover all components, more scans follow.
             0xda => {
                 info.progressive |= body.first().is_some_and(|count| *count < components);
                 break;
@@ -220,7 +221,7 @@ fn jpeg(bytes: &[u8], info: &mut Info) -> Option<()> {
     Some(())
 }
 
-/// A profile comes in parts of 64 KiB, each with its number and their count.
+/// Joins an ICC profile from its chunks of up to 64 KiB. Each chunk has a sequence number and the total count.
 fn join_profile(mut parts: Vec<(u8, u8, &[u8])>) -> Option<Vec<u8>> {
     parts.sort_by_key(|(number, ..)| *number);
     let count = parts.first()?.1;
@@ -270,7 +271,7 @@ fn png(bytes: &[u8], info: &mut Info, frames_max: u32) -> Option<()> {
 fn webp(bytes: &[u8], info: &mut Info, frames_max: u32) -> Option<()> {
     let mut reader = Reader::new(bytes);
     reader.take(12)?;
-    // Planes of the decoder, then pixels.
+    // The decoder's planes plus the output pixels.
     info.pixel_bytes = 7;
     let mut frames = 0u32;
     while let (Some(kind), Some(len)) = (reader.take(4), reader.u32_le()) {
@@ -279,7 +280,7 @@ fn webp(bytes: &[u8], info: &mut Info, frames_max: u32) -> Option<()> {
             Some(body) => body,
             None => reader.rest(),
         };
-        // Chunks are of even length; the last one's padding is often forgotten.
+        // Chunks are padded to an even length, but the last one often lacks its padding.
         if len % 2 == 1 {
             let _padding = reader.u8();
         }
@@ -289,7 +290,7 @@ fn webp(bytes: &[u8], info: &mut Info, frames_max: u32) -> Option<()> {
                 let flags = fields.u8()?;
                 info.alpha = flags & 0x10 != 0;
                 if flags & 2 != 0 {
-                    // Animated: the frame, the canvas, the one before, and our copy.
+                    // An animation needs the frame, the canvas, the previous canvas and our copy.
                     info.pixel_bytes = 20;
                 }
                 fields.take(3)?;
@@ -341,13 +342,14 @@ fn gif(bytes: &[u8], info: &mut Info, frames_max: u32) -> Option<()> {
     reader.take(2)?;
     take_palette(&mut reader, flags)?;
     let mut frames = 0u32;
-    // A file that breaks off has the frames that came before.
+    // A truncated file keeps the frames counted so far.
     while let Some(kind) = reader.u8() {
         let is_frame = match kind {
             0x21 => reader.u8().map(|_| false),
             0x2c => {
                 let size = reader.take(4).and_then(|_| Some((reader.u16_le()?, reader.u16_le()?)));
-                // Frames lie within the canvas. Limits are met by that size, and a frame is decoded whole.
+                // The limits are checked against the canvas size, but each frame is decoded in full, so its size must be bounded
+                // too.
                 if size.is_some_and(|(width, height)| u64::from(width) * u64::from(height) > gif_frame_max(info)) {
                     return None;
                 }
@@ -368,7 +370,7 @@ fn gif(bytes: &[u8], info: &mut Info, frames_max: u32) -> Option<()> {
     Some(())
 }
 
-/// Pixels of the largest frame that a GIF of this size may have: some are a little larger than their canvas.
+/// Returns the pixel limit for one frame of this GIF. Some files have frames that are slightly larger than their canvas.
 pub fn gif_frame_max(info: &Info) -> u64 {
     (u64::from(info.width) * u64::from(info.height)).max(1 << 20)
 }
@@ -396,7 +398,7 @@ fn bmp(bytes: &[u8], info: &mut Info) -> Option<()> {
         info.width = u32::from(reader.u16_le()?);
         info.height = u32::from(reader.u16_le()?);
     } else {
-        // A negative height tells that the rows go down.
+        // A negative height means that rows are stored top-down.
         info.width = (reader.u32_le()? as i32).unsigned_abs();
         info.height = (reader.u32_le()? as i32).unsigned_abs();
     }
@@ -410,7 +412,7 @@ fn ico(bytes: &[u8], info: &mut Info) -> Option<()> {
     Some(())
 }
 
-/// The largest of the icons in a file: its place in the list, and its size.
+/// Returns the directory index and size of the largest icon in an ICO file.
 pub fn largest_icon(bytes: &[u8]) -> Option<(usize, (u32, u32))> {
     let mut reader = Reader::new(bytes);
     reader.seek(4)?;
@@ -420,7 +422,7 @@ pub fn largest_icon(bytes: &[u8]) -> Option<(usize, (u32, u32))> {
         let told = (side(reader.u8()?), side(reader.u8()?));
         let place = reader.take(14)?.last_chunk().map_or(0, |offset| u32::from_le_bytes(*offset));
         let picture = bytes.get(place as usize..).unwrap_or_default();
-        // A PNG within has a size of its own, whatever the list says.
+        // An embedded PNG has its own size, which overrides the directory entry.
         let own = picture.get(16..24).filter(|_| picture.starts_with(b"\x89PNG"));
         let own = own.and_then(|size| Some((Reader::new(size).u32()?, Reader::new(size.get(4..)?).u32()?)));
         let size = own.unwrap_or(told);
@@ -471,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn polyglots_and_text_are_no_pictures() {
+    fn non_image_files_are_rejected() {
         for bytes in [
             &b"<html><body>no</body></html>"[..],
             b"%PDF-1.7",
@@ -488,9 +490,9 @@ mod tests {
         assert_eq!(sniff(entities), Some(Format::Svg));
     }
 
-    /// Headers of every format, cut everywhere and with wrong bytes everywhere: an answer, never a panic.
+    /// Truncates and corrupts a header of each format at every offset.
     #[test]
-    fn no_header_makes_it_panic() {
+    fn corrupt_headers_do_not_panic() {
         let samples: [&[u8]; 9] = [
             b"\xff\xd8\xff\xe1\0\x08Exif\0\0\xff\xc0\0\x0b\x08\0\x04\0\x04\x01\x01\x11\0\xff\xda",
             b"\x89PNG\r\n\x1a\n\0\0\0\x0dIHDR\0\0\0\x04\0\0\0\x04\x08\x06\0\0\0crc_\0\0\0\x08acTL\0\0\0\x02\0\0\0\0crc_\0\0\0\0IDAT",

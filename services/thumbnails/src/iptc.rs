@@ -1,14 +1,14 @@
-//! IPTC records (captions, bylines, copyright; IPTC-IIM 4.2) as JPEG has them: one of the resources in a segment of Photoshop. The others
-//! (thumbnails, paths, settings of printers) tell of the source as it was, so they go.
+//! IPTC records (captions, bylines, copyright; IPTC-IIM 4.2), which JPEG stores as a resource in a Photoshop segment. The other
+//! resources (thumbnails, paths, print settings) describe the unprocessed source, so they are dropped.
 
 use crate::bytes::Reader;
 
-/// What the segment begins with.
+/// The signature of the segment.
 pub const SEGMENT: &[u8] = b"Photoshop 3.0\0";
 const RESOURCE: &[u8] = b"8BIM";
 const IPTC: u16 = 0x0404;
 
-/// The records within a segment, without its beginning.
+/// Finds the IPTC records in a segment whose signature was removed.
 pub fn records(segment: &[u8]) -> Option<&[u8]> {
     let mut reader = Reader::new(segment);
     loop {
@@ -16,7 +16,7 @@ pub fn records(segment: &[u8]) -> Option<&[u8]> {
             return None;
         }
         let id = reader.u16()?;
-        // A name with its length before it, and what follows, are padded to an even length.
+        // The length-prefixed name and the data are each padded to an even length.
         let name = usize::from(reader.u8()?);
         reader.take(name | 1)?;
         let len = reader.u32()? as usize;
@@ -28,7 +28,7 @@ pub fn records(segment: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// The segment's content for these records, without its beginning.
+/// Builds the content of a segment that holds `records`, without the signature.
 pub fn segment(records: &[u8]) -> Vec<u8> {
     let mut out = RESOURCE.to_vec();
     out.extend(IPTC.to_be_bytes());
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_found_behind_other_resources() {
+    fn records_are_found_after_other_resources() {
         for text in [&b"\x1c\x02\x74\0\x02me"[..], b"\x1c\x02\x74\0\x01x", b""] {
             assert_eq!(records(&segment(text)), Some(text));
             for name in [&b"\0\0"[..], b"\x01a", b"\x02ab\0"] {
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn no_cut_and_no_byte_makes_it_panic() {
+    fn truncated_or_corrupt_input_does_not_panic() {
         let sound = [
             b"8BIM\x04\x0c\x02ab\0\0\0\0\x03odd\0".to_vec(),
             segment(b"\x1c\x02\x74\0\x02me"),

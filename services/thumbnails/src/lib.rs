@@ -1,11 +1,17 @@
-//! Thumbnails over HTTP: a picture from somewhere, in the size and format that the URL asks for, in imgproxy's grammar of URLs.
+//! An HTTP service that fetches an image and returns it in the size and format that the URL specifies, using imgproxy's URL
+//! syntax.
 //!
-//! A request comes in at [`serve`]; [`url`] reads and verifies its path, [`source`] brings the bytes, [`cache`] keeps results, and
-//! [`pool`] runs [`pipeline`] on threads of its own: header ([`header`]), limits ([`limits`]), plan ([`geometry`]), decoding and encoding
-//! ([`codec`]), operations ([`ops`]). [`service`] is the way of one request through all of that.
+//! [`serve`] accepts requests, and [`service`] takes each one through the other modules. [`url`] parses and verifies the path,
+//! [`source`] fetches the image, and [`cache`] stores results. [`pool`] runs the [`pipeline`] on dedicated threads: it reads the
+//! [`header`], checks the [`limits`], plans the [`geometry`], decodes and encodes ([`codec`]), and applies operations ([`ops`]).
 //!
-//! Invariants: nothing is decoded before its header met the limits; work on pixels never runs on tokio's threads; memory of decoding is
-//! admitted by estimate, and what does not fit is refused early; a source is dialled only at an address that was checked; every wait ends.
+//! Invariants:
+//!
+//! - No image is decoded before its header is checked against the limits.
+//! - Image processing never runs on tokio's threads.
+//! - Jobs are admitted by their estimated memory, and a job that can never fit is rejected early.
+//! - The service connects to an origin only at an address that was checked.
+//! - Every wait has a timeout.
 
 pub mod bytes;
 pub mod cache;

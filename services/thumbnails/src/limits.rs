@@ -1,4 +1,4 @@
-//! What is too much: decided by numbers of the header, before a pixel is decoded.
+//! Resource limits, which are checked against the header before any pixel is decoded.
 
 use crate::format::Format;
 use crate::header::Info;
@@ -7,25 +7,25 @@ use crate::url::options::Options;
 /// Limits on sources and results.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limits {
-    /// Bytes of a source.
+    /// The maximum size of a source in bytes.
     pub source_bytes: u64,
-    /// Megapixels of a source.
+    /// The maximum megapixels of a source.
     pub resolution: f64,
-    /// Frames of an animation that are used; those beyond are left out. 1: stills only.
+    /// The maximum frames used from an animation. Later frames are dropped, and 1 disables animation.
     pub frames: u32,
-    /// Frames that a file may have at all, looked at or not.
+    /// The maximum frames in a file, including dropped ones.
     pub frames_file: u32,
-    /// Megapixels of all used frames of a source together.
+    /// The maximum megapixels of all used frames together.
     pub frames_resolution: f64,
-    /// Megapixels of each of them; where there is such a limit, it takes the place of that for all together.
+    /// The maximum megapixels per frame. If set, it replaces `frames_resolution`.
     pub frame_resolution: Option<f64>,
-    /// Longest side of a result.
+    /// The maximum width and height of a result.
     pub result_side: u32,
-    /// Bytes that decoding may take, of one picture.
+    /// The maximum memory for decoding one image, in bytes.
     pub decoded_bytes: u64,
 }
 
-/// What is beyond them.
+/// An exceeded limit.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum TooMuch {
     #[error("the source is larger than {max} bytes (limits.source-max)")]
@@ -54,18 +54,18 @@ pub const SIDE_MAX: u32 = 65_500;
 pub const SOURCE_BYTES_MAX: u64 = 1 << 30;
 
 impl Limits {
-    /// With what the URL or a preset says instead.
+    /// Applies the overrides from the URL or a preset.
     pub fn with(mut self, options: &Options) -> Limits {
         set(&mut self.source_bytes, options.max_src_file_size);
         set(&mut self.resolution, options.max_src_resolution);
         set(&mut self.frames, options.max_animation_frames);
         self.frame_resolution = options.max_animation_frame_resolution;
-        // Below ours nothing is refused: results are scaled down to it.
+        // A `max_result_dimension` below the configured limit does not reject results, but scales them down.
         self.result_side = self.result_side.max(options.max_result_dimension.unwrap_or(0)).min(SIDE_MAX);
         self
     }
 
-    /// Whether a source with this header may be decoded, if so many of its frames are used.
+    /// Checks that a source with this header may be decoded, given that `used` of its frames are needed.
     pub fn check(&self, info: &Info, used: u32) -> Result<(), TooMuch> {
         let (width, height) = (info.width, info.height);
         let pixels = f64::from(width) * f64::from(height);
@@ -89,7 +89,7 @@ impl Limits {
         }
     }
 
-    /// Whether decoding it, to `eighths` of its sides, fits in memory.
+    /// Checks that decoding at `eighths` of the size fits in memory, and returns the estimate.
     pub fn check_memory(&self, info: &Info, eighths: u32) -> Result<u64, TooMuch> {
         let bytes = decoded_bytes(info, eighths);
         match bytes > self.decoded_bytes {
@@ -101,7 +101,7 @@ impl Limits {
         }
     }
 
-    /// Whether pictures on the way to a result, which may be larger than it, fit in memory.
+    /// Checks that the intermediate images, which may be larger than the result, fit in memory.
     pub fn check_scaled(&self, bytes: u64) -> Result<u64, TooMuch> {
         match bytes > self.decoded_bytes {
             true => Err(TooMuch::Scaled {
@@ -112,7 +112,7 @@ impl Limits {
         }
     }
 
-    /// Whether a result of this size is made.
+    /// Checks the size of a result.
     pub fn check_result(&self, (width, height): (u64, u64)) -> Result<(), TooMuch> {
         match width.max(height) > u64::from(self.result_side) {
             true => Err(TooMuch::Result {
@@ -131,24 +131,24 @@ fn set<T: Copy>(limit: &mut T, own: Option<T>) {
     }
 }
 
-/// Bytes that a decoder takes at most, pixels and what it keeps beside them.
+/// Estimates the decoder's peak memory, including the pixels and its working buffers.
 pub fn decoded_bytes(info: &Info, eighths: u32) -> u64 {
-    // What no machine has stays what no machine has when it is multiplied.
+    // Clamp the count so that the multiplications below cannot overflow. The clamped value still exceeds any limit.
     let pixels = info.pixels().saturating_add(info.hidden_pixels).min(u64::MAX >> 12);
     match info.format {
         Format::Jpeg => {
             let eighths = u64::from(eighths);
             let samples = if info.cmyk { 4 } else { 3 };
-            // A progressive file is held as coefficients, two bytes each, colour at up to full resolution.
+            // A progressive file is buffered as two-byte coefficients, with chroma at up to full resolution.
             let coefficients = if info.progressive { pixels * 2 * samples } else { 0 };
-            // Below full size there may be planes beside the pixels.
+            // Scaled decoding may hold planes in addition to the pixels.
             let copies = if eighths < 8 { 2 } else { 1 };
             pixels * samples * copies * eighths * eighths / 64 + coefficients
         }
         Format::Tiff | Format::Webp | Format::Avif | Format::Heic | Format::Jxl => pixels * u64::from(info.pixel_bytes),
         Format::Bmp | Format::Ico => pixels * 12,
         Format::Png if info.frames == 1 => pixels * 5,
-        // Canvas, its copy, the frame.
+        // The canvas, a copy of it, and the frame.
         Format::Gif | Format::Png => pixels * 12,
         Format::Svg => pixels * 8,
     }
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn bombs_are_refused_by_their_numbers() {
+    fn decompression_bombs_are_rejected_by_their_headers() {
         assert!(limits().check(&info(Format::Png, 10_000, 5_000, 1), 1).is_ok());
         for (format, width, height, frames) in [
             (Format::Png, u32::MAX, u32::MAX, 1),
@@ -202,7 +202,7 @@ mod tests {
         ] {
             assert!(limits().check(&info(format, width, height, frames), frames).is_err());
         }
-        // A still of it needs one frame.
+        // A still result needs only one frame.
         assert!(limits().check(&info(Format::Gif, 2000, 2000, 10), 1).is_ok());
         assert!(limits().check_result((8193, 1)).is_err());
         assert!(limits().check_memory(&info(Format::Png, 10_000, 10_000, 1), 8).is_err());
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_may_say_otherwise() {
+    fn url_options_override_limits() {
         let options = Options {
             max_src_resolution: Some(0.1),
             max_animation_frames: Some(1),

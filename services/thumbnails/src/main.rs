@@ -1,6 +1,6 @@
-//! The binary `ferrite-thumbnails`; everything it does stands in the library.
+//! The `ferrite-thumbnails` binary. All logic is in the library.
 
-// Memory that codecs give back goes to the system again; glibc's allocator keeps it in the arena of each thread.
+// These allocators return memory freed by codecs to the system. glibc's allocator keeps it in per-thread arenas.
 #[cfg(not(feature = "mimalloc"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

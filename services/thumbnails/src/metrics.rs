@@ -1,10 +1,10 @@
-//! Figures for Prometheus.
+//! Prometheus metrics.
 
 use std::sync::LazyLock;
 
 use prometheus::{Histogram, HistogramVec, IntCounterVec, IntGauge};
 
-/// Requests by how they ended.
+/// Requests by status and cache outcome.
 pub static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_thumbnails_requests_total",
@@ -12,7 +12,7 @@ pub static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
         &["status", "cache"],
     )
 });
-/// Time of whole requests.
+/// Request latency.
 pub static SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
     base::metrics::latencies(
         "ferrite_thumbnails_request_seconds",
@@ -20,7 +20,7 @@ pub static SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
         &["cache"],
     )
 });
-/// Time on pixels.
+/// Image processing time.
 pub static WORK_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
     base::metrics::latencies(
         "ferrite_thumbnails_work_seconds",
@@ -28,7 +28,7 @@ pub static WORK_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
         &["format"],
     )
 });
-/// Time to bring sources.
+/// Source download time.
 pub static SOURCE_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
     base::metrics::latencies(
         "ferrite_thumbnails_source_seconds",
@@ -36,7 +36,7 @@ pub static SOURCE_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
         &["kind"],
     )
 });
-/// Sources by how it went.
+/// Source downloads by outcome.
 pub static SOURCES: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_thumbnails_sources_total",
@@ -44,7 +44,7 @@ pub static SOURCES: LazyLock<IntCounterVec> = LazyLock::new(|| {
         &["kind", "outcome"],
     )
 });
-/// Calls of the cluster that holds results.
+/// Calls to the cluster cache tier.
 pub static CLUSTER: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_thumbnails_cluster_total",
@@ -55,21 +55,21 @@ pub static CLUSTER: LazyLock<IntCounterVec> = LazyLock::new(|| {
 /// Jobs that wait for a thread.
 pub static QUEUE: LazyLock<IntGauge> =
     LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_queue", "Jobs waiting for a worker thread."));
-/// How long they wait.
+/// Time that jobs spend in the queue.
 pub static QUEUE_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| base::metrics::latency("ferrite_thumbnails_queue_seconds", "Time that jobs wait in the queue."));
-/// Jobs that run.
+/// Running jobs.
 pub static RUNNING: LazyLock<IntGauge> = LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_running", "Running jobs."));
-/// Memory of those, by estimate.
+/// Estimated memory of running jobs.
 pub static RUNNING_BYTES: LazyLock<IntGauge> =
     LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_running_bytes", "Estimated memory of running jobs."));
-/// Connections that are open.
+/// Open connections.
 pub static CONNECTIONS: LazyLock<IntGauge> =
     LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_connections", "Open connections."));
-/// The cache in memory.
+/// Size of the memory cache.
 pub static MEMORY_BYTES: LazyLock<IntGauge> =
     LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_cache_memory_bytes", "Size of the memory cache."));
-/// The cache on disk.
+/// Size of the disk cache.
 pub static DISK_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_thumbnails_cache_disk_bytes",

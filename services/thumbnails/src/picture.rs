@@ -1,20 +1,20 @@
-//! Decoded pixels: eight bits a sample, rows without gaps, from the top left.
+//! Decoded images: 8 bits per sample, in unpadded rows from the top left.
 
 use std::sync::Arc;
 
-/// What a pixel is made of.
+/// The channel layout of a pixel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Samples {
     /// Red, green, blue.
     Rgb,
-    /// The same with alpha, not multiplied.
+    /// Red, green, blue and straight (not premultiplied) alpha.
     Rgba,
-    /// Inks, inverted as JPEG files of printers have them: 255 is none.
+    /// Inverted CMYK, as JPEG files store it: 255 means no ink.
     Cmyk,
 }
 
 impl Samples {
-    /// Bytes of a pixel.
+    /// Returns the bytes per pixel.
     pub fn bytes(self) -> usize {
         match self {
             Samples::Rgb => 3,
@@ -23,18 +23,18 @@ impl Samples {
     }
 }
 
-/// A picture in memory.
+/// A decoded image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Picture {
     width: u32,
     height: u32,
     samples: Samples,
     pixels: Vec<u8>,
-    /// Colour profile of the pixels; sRGB if none.
+    /// The ICC profile of the pixels. `None` means sRGB.
     pub icc: Option<Arc<[u8]>>,
 }
 
-/// One frame of an animation, on the whole canvas.
+/// One frame of an animation, composed on the full canvas.
 #[derive(Clone, Debug)]
 pub struct Frame {
     pub picture: Picture,
@@ -42,7 +42,7 @@ pub struct Frame {
 }
 
 impl Picture {
-    /// Of pixels that are there. `None` if they are not `width * height` of `samples`.
+    /// Wraps existing pixels. Returns `None` if the image is empty or their length does not match the size and layout.
     pub fn new(width: u32, height: u32, samples: Samples, pixels: Vec<u8>) -> Option<Picture> {
         let len = bytes_of(width, height, samples)?;
         (width > 0 && height > 0 && pixels.len() == len).then_some(Picture {
@@ -54,7 +54,7 @@ impl Picture {
         })
     }
 
-    /// Every pixel the same, as many bytes as `samples` has. Sizes beyond memory were refused before.
+    /// Creates an image of one RGB or RGBA colour. The caller must have checked the size against the memory limits.
     pub fn filled(width: u32, height: u32, pixel: &[u8]) -> Picture {
         let samples = if pixel.len() == 3 { Samples::Rgb } else { Samples::Rgba };
         let (width, height) = (width.max(1), height.max(1));
@@ -88,7 +88,7 @@ impl Picture {
         &self.pixels
     }
 
-    /// Bytes of one row.
+    /// Returns the bytes per row.
     pub fn stride(&self) -> usize {
         self.width as usize * self.samples.bytes()
     }
@@ -107,7 +107,7 @@ impl Picture {
         &mut self.pixels
     }
 
-    /// The pixel at `x`, `y`, which must be within.
+    /// Returns the pixel at `x`, `y`. Panics if it is out of bounds.
     pub fn pixel(&self, x: u32, y: u32) -> &[u8] {
         assert!(
             x < self.width && y < self.height,
@@ -120,7 +120,7 @@ impl Picture {
         &self.pixels[at..at + bytes]
     }
 
-    /// Whether any pixel lets something through.
+    /// Returns true if any pixel is not fully opaque.
     pub fn is_translucent(&self) -> bool {
         self.samples == Samples::Rgba && self.pixels.chunks_exact(4).any(|pixel| pixel[3] != 255)
     }
@@ -132,7 +132,7 @@ impl Picture {
         }
     }
 
-    /// With alpha, opaque where there was none.
+    /// Adds an opaque alpha channel to an RGB image.
     pub fn to_rgba(self) -> Picture {
         match self.samples {
             Samples::Rgb => {
@@ -150,7 +150,7 @@ impl Picture {
         }
     }
 
-    /// Without alpha, whose pixels must all be opaque; over `background` where they are not.
+    /// Removes the alpha channel by compositing the image over `background`.
     pub fn over(self, background: [u8; 3]) -> Picture {
         if self.samples != Samples::Rgba {
             return self;
@@ -169,7 +169,7 @@ impl Picture {
         }
     }
 
-    /// The part from `left`, `top`, which must lie within.
+    /// Copies a rectangle, which must be inside the image.
     pub fn cut(&self, left: u32, top: u32, width: u32, height: u32) -> Picture {
         assert!(left + width <= self.width && top + height <= self.height && width > 0 && height > 0);
         let bytes = self.samples.bytes();
@@ -186,7 +186,7 @@ impl Picture {
         }
     }
 
-    /// Puts `other`, of the same samples, with its top left corner at `left`, `top`; what is outside is cut off.
+    /// Copies `other` with its top left corner at `left`, `top`, clipped to this image. Both must have the same layout.
     pub fn put(&mut self, other: &Picture, left: i64, top: i64) {
         assert!(self.samples == other.samples);
         let bytes = self.samples.bytes() as i64;
@@ -203,13 +203,13 @@ impl Picture {
         }
     }
 
-    /// Mirrored and turned as the EXIF orientation says, so that it stands upright.
+    /// Applies an EXIF orientation, which makes the image upright.
     pub fn oriented(self, orientation: u8) -> Picture {
         let picture = match orientation {
             2 | 4 | 5 | 7 => self.mirrored(),
             _ => self,
         };
-        // After the mirror: turns to the right.
+        // Rotate clockwise after mirroring.
         match orientation {
             3 | 4 => picture.turned(2),
             6 | 7 => picture.turned(1),
@@ -218,7 +218,7 @@ impl Picture {
         }
     }
 
-    /// Left and right exchanged.
+    /// Flips the image horizontally.
     pub fn mirrored(mut self) -> Picture {
         let bytes = self.samples.bytes();
         for row in self.rows_mut() {
@@ -234,7 +234,7 @@ impl Picture {
         self
     }
 
-    /// Turned to the right by quarters.
+    /// Rotates the image clockwise by quarter turns.
     pub fn turned(self, quarters: u8) -> Picture {
         match quarters % 4 {
             1 => self.quarter(|x, y, _, height| (height - 1 - y, x)),
@@ -248,7 +248,7 @@ impl Picture {
         }
     }
 
-    /// Top and bottom exchanged.
+    /// Flips the image vertically.
     pub fn flip(&mut self) {
         let stride = self.stride();
         let half = self.pixels.len() / stride / 2 * stride;
@@ -280,7 +280,7 @@ impl Picture {
     }
 }
 
-/// Bytes of a picture; `None` beyond what can be addressed.
+/// Returns the size of an image in bytes, or `None` on overflow.
 pub fn bytes_of(width: u32, height: u32, samples: Samples) -> Option<usize> {
     (width as usize).checked_mul(height as usize)?.checked_mul(samples.bytes())
 }
@@ -296,7 +296,7 @@ pub fn unpremultiply(pixel: &mut [u8]) {
     }
 }
 
-/// `sample` of `alpha` in 255 over `below`, rounded.
+/// Blends `sample` over `below` with an opacity of `alpha` / 255, rounding to nearest.
 pub fn blend(sample: u32, below: u32, alpha: u32) -> u8 {
     ((sample * alpha + below * (255 - alpha) + 127) / 255) as u8
 }
@@ -319,8 +319,8 @@ mod tests {
     }
 
     #[test]
-    fn every_orientation_comes_upright() {
-        // What each orientation looks like when stored, for `abc/def` upright.
+    fn every_exif_orientation_is_applied() {
+        // The expected result of applying each orientation to the stored image `abc/def`.
         for (orientation, stored_turns) in [(1, "abc/def"), (3, "fed/cba"), (6, "da/eb/fc"), (8, "cf/be/ad")] {
             assert_eq!(text(&sample().oriented(orientation)), stored_turns, "{orientation}");
         }
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_cut_and_put() {
+    fn rectangles_are_cropped_and_pasted() {
         assert_eq!(text(&sample().cut(1, 0, 2, 2)), "bc/ef");
         let mut picture = sample();
         picture.put(&sample().cut(0, 0, 2, 1), -1, 1);

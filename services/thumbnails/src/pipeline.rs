@@ -1,4 +1,5 @@
-//! From the bytes of a source to those of a result: header, limits, plan, decoding no more than is needed, operations, encoding.
+//! Converts a source to a result: reads the header, checks the limits, plans the geometry, decodes at the smallest sufficient
+//! scale, applies the operations and encodes.
 
 mod encode;
 mod vector;
@@ -16,11 +17,11 @@ use crate::ops::{color, filter, smart, trim, watermark};
 use crate::picture::{Frame, Picture};
 use crate::url::options::{Anchor, Gravity, Options, Watermark};
 
-/// Memory for each pixel of a result once it is scaled: two pictures with alpha, or one and what an encoder keeps. Seen: 5 to 10, and 30 for
-/// translucent WebP, which is rarely large.
+/// The memory per result pixel after scaling: two RGBA images, or one plus the encoder's buffers. Measured values are 5 to 10,
+/// and 30 for translucent WebP, which is rarely large.
 const FINISHING_BYTES: u64 = 10;
 
-/// Why there is no result.
+/// The reason that a job failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -31,12 +32,12 @@ pub enum Error {
     Codec(#[from] CodecError),
     #[error("the source is {0}, but an SVG result requires an SVG source")]
     NotSvg(&'static str),
-    /// The client left, or time is up.
+    /// The client disconnected, or the request timed out.
     #[error("the request was cancelled or timed out")]
     Cancelled,
 }
 
-/// How results are written unless the URL says otherwise.
+/// Output settings that apply unless the URL overrides them.
 #[derive(Clone, Debug)]
 pub struct Defaults {
     pub limits: Limits,
@@ -46,9 +47,9 @@ pub struct Defaults {
     pub jpeg_progressive: bool,
     pub webp_method: u8,
     pub avif_speed: u8,
-    /// Colours of PNG palettes; 0: true colour.
+    /// The PNG palette size, or 0 for true colour.
     pub png_colors: usize,
-    /// How much larger than the result a JPEG is decoded at least.
+    /// A JPEG or PNG is decoded to at least this multiple of the result size.
     pub decode_margin: f64,
     pub auto_rotate: bool,
     pub strip_metadata: bool,
@@ -63,7 +64,7 @@ pub struct Defaults {
     pub fonts: Arc<svg::Fonts>,
 }
 
-/// A result.
+/// An encoded result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Output {
     pub format: Format,
@@ -72,21 +73,21 @@ pub struct Output {
     pub height: u32,
 }
 
-/// One piece of work.
+/// A request to process one image.
 pub struct Job<'a> {
     pub bytes: &'a [u8],
     pub options: &'a Options,
     pub defaults: &'a Defaults,
     /// Formats negotiated with the client, best first. They override the format in the URL.
     pub accepted: &'a [Format],
-    /// Whether to stop; asked between steps.
+    /// Returns true if the job should stop. It is polled between steps.
     pub cancelled: &'a (dyn Fn() -> bool + Sync),
 }
 
-/// What the header says about the work to come.
+/// The header of a source, and the estimated cost of its job.
 pub struct Estimate {
     pub info: Info,
-    /// Memory at the peak.
+    /// Peak memory in bytes.
     pub bytes: u64,
 }
 
@@ -95,7 +96,7 @@ impl Job<'_> {
         self.defaults.limits.with(self.options)
     }
 
-    /// Reads the header and meets the limits. For an SVG, see also [`Job::estimate_canvas`].
+    /// Reads the header, checks the limits and estimates the memory. For an SVG, see also [`Job::estimate_canvas`].
     pub fn estimate(&self) -> Result<Estimate, Error> {
         let limits = self.limits();
         if self.bytes.len() as u64 > limits.source_bytes {
@@ -130,14 +131,14 @@ impl Job<'_> {
         let working = self.check_plan(&plan, &info, upright, eighths)?;
         let bytes = match self.frames(&info) {
             1 => decoding.max(working),
-            // Decoded and worked on in turns; the frame between is in both.
+            // Decoding and processing alternate, so both hold memory. The frame passed between them is counted in both.
             _ => decoding + working - u64::from(info.width) * u64::from(info.height) * 4,
         };
         Ok(Estimate { info, bytes })
     }
 
-    /// Memory that a plan takes at its peak, once a picture that has met the limits is decoded to `eighths` of `source`. Where it becomes larger it
-    /// must meet them again: what is scaled may be far more than what is cut out of it in the end.
+    /// Returns the peak memory of a plan for an image that is decoded at `eighths` of `source`. If the plan enlarges the image,
+    /// the memory limit is checked again, because the scaled image may be far larger than the final crop.
     fn check_plan(&self, plan: &Plan, info: &Info, source: (u32, u32), eighths: u32) -> Result<u64, TooMuch> {
         let limits = self.limits();
         limits.check_result(plan.result())?;
@@ -167,14 +168,14 @@ impl Job<'_> {
             }
     }
 
-    /// The picture alone, as a watermark is wanted.
+    /// Returns the processed image without encoding it, for use as a watermark.
     pub fn picture(&self) -> Result<Picture, Error> {
         let Estimate { info, .. } = self.estimate()?;
         let (picture, plan) = self.decode(&info)?;
         self.finish(picture, &plan, true, &Cell::default())
     }
 
-    /// Does it.
+    /// Runs the job and returns the encoded result.
     pub fn run(&self) -> Result<Output, Error> {
         let Estimate { info, .. } = self.estimate()?;
         if self.is_sent_as_it_is(&info) {
@@ -223,7 +224,7 @@ impl Job<'_> {
         }
     }
 
-    /// The size after all turns.
+    /// Returns the size after all rotations.
     fn upright(&self, info: &Info) -> (u32, u32) {
         if self.is_lying(info) {
             (info.height, info.width)
@@ -232,7 +233,7 @@ impl Job<'_> {
         }
     }
 
-    /// Frames that go into the result.
+    /// Returns the number of frames in the result.
     fn frames(&self, info: &Info) -> u32 {
         if self.is_animated(info) && encode::keeps_animation(self.format(info, true), info) {
             info.frames.min(self.limits().frames)
@@ -245,7 +246,7 @@ impl Job<'_> {
         info.format.has_animation() && info.frames > 1 && self.limits().frames > 1
     }
 
-    /// The size that a JPEG or PNG is decoded to, in eighths.
+    /// Returns the scale at which a JPEG or PNG is decoded, in eighths.
     fn eighths(&self, info: &Info, plan: &Plan) -> u32 {
         let is_whole = match info.format {
             Format::Jpeg => false,
@@ -268,7 +269,8 @@ impl Job<'_> {
         jpeg::eighths(info, x, y)
     }
 
-    /// Pixels of a still, upright, and what is to be done to them. Crop and scale are done here, turns after them, when there are fewer.
+    /// Decodes, crops, scales and rotates a still image, and returns it with its plan. Where possible, rotation comes last, when
+    /// there are fewer pixels.
     fn decode(&self, info: &Info) -> Result<(Picture, Plan), Error> {
         if info.format == Format::Svg {
             return self.draw(info);
@@ -324,8 +326,8 @@ impl Job<'_> {
         picture
     }
 
-    /// Crops, scales and rotates the stored image. `full` is the upright size that the plan
-    /// was made for; the picture may have been decoded to another. `at`: as [`Job::place`].
+    /// Crops, scales and rotates the stored image. `full` is the upright size that the plan was made for, but the image may have
+    /// been decoded at a smaller scale. See [`Job::place`] for `at`.
     fn scale(&self, picture: Picture, plan: &Plan, full: (u32, u32), info: &Info, at: &Cell<Option<(i64, i64)>>) -> Picture {
         if plan.crop == full {
             return self.scale_all(picture, plan, info);
@@ -339,7 +341,7 @@ impl Job<'_> {
             f64::from(upright_height) / f64::from(full.1),
         );
         let crop = (f64::from(plan.crop.0) * shrink.0, f64::from(plan.crop.1) * shrink.1);
-        // Smart crops look at pixels, so these are turned first; others only need numbers.
+        // A smart crop analyses the pixels, so the image is rotated first. Other gravities need only its size.
         let upright = self.turn(picture, info);
         let size = (
             (crop.0.round() as u32).clamp(1, upright.width()),
@@ -355,7 +357,7 @@ impl Job<'_> {
         resize(&upright, Some(part), plan.scaled.0, plan.scaled.1)
     }
 
-    /// Whether width and height change places.
+    /// Returns true if the rotations swap width and height.
     fn is_lying(&self, info: &Info) -> bool {
         (self.orientation(info) >= 5) != (self.options.rotate % 2 == 1)
     }
@@ -370,8 +372,8 @@ impl Job<'_> {
         self.turn(resized(picture, width, height), info)
     }
 
-    /// Left and top of a part of `size`, which stay where they are `at` first: what is seen of an animation must not move with it. Offsets of
-    /// the gravity are multiplied by `scale`.
+    /// Returns the top left corner of a crop of `size`. The first position is cached in `at`, so that the crop does not move
+    /// between the frames of an animation. The gravity's offsets are multiplied by `scale`.
     fn place(
         &self,
         picture: &Picture,
@@ -390,7 +392,8 @@ impl Job<'_> {
         found
     }
 
-    /// What comes after scaling. Without a profile in the result its colours become sRGB. `at`: as [`Job::place`].
+    /// Applies the steps after scaling. Colours are converted to sRGB unless the result keeps the profile. See [`Job::place`] for
+    /// `at`.
     fn finish(
         &self,
         picture: Picture,
@@ -438,7 +441,7 @@ impl Job<'_> {
         Ok(picture)
     }
 
-    /// Onto a larger canvas: of the background, or transparent.
+    /// Places the image on a larger canvas, which has the background colour or is transparent.
     fn embed(&self, picture: Picture, width: u32, height: u32, (left, top): (i64, i64)) -> Picture {
         if (width, height) == (picture.width(), picture.height()) {
             return picture;
@@ -455,7 +458,7 @@ impl Job<'_> {
         canvas
     }
 
-    /// Every frame the same way.
+    /// Processes all frames of an animation with the same plan.
     fn animation(&self, info: &Info, frames_max: u32) -> Result<Output, Error> {
         let upright = self.upright(info);
         let plan = Plan::new(upright.0, upright.1, self.options, false);

@@ -1,8 +1,8 @@
-//! Threads for work on pixels: as many as there are cores, with a queue of their own.
+//! The thread pool for image processing, by default with one thread per core.
 //!
-//! The queue is bounded by jobs; a full one refuses, and the client is told to come again. A job starts once the memory that it is going
-//! to take fits beside that of those that run; meanwhile smaller ones may pass it, but only `PASSES_MAX` times. Jobs whose client left or
-//! whose time is up are dropped without being started.
+//! The queue is bounded by its number of jobs. A full queue rejects new jobs, and the client is asked to retry. A job starts when
+//! its estimated memory fits alongside the running jobs. Smaller jobs may overtake the head of the queue, but only `PASSES_MAX`
+//! times, so a large job cannot starve. Cancelled and timed-out jobs are dropped without being started.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use tokio::sync::oneshot;
 
 use crate::metrics;
 
-/// How often others may pass the first job of the queue.
+/// How many times the head of the queue may be overtaken.
 const PASSES_MAX: u32 = 64;
-/// Longest sleep of a thread that waits for work; it looks whether time of queued jobs is up.
+/// How often an idle thread wakes up to drop timed-out jobs from the queue.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// Tells work to stop.
+/// A cancellation token with a deadline.
 #[derive(Clone, Debug)]
 pub struct Cancel {
     flag: Arc<AtomicBool>,
@@ -28,7 +28,7 @@ pub struct Cancel {
 }
 
 impl Cancel {
-    /// At the latest at `deadline`.
+    /// Creates a token that expires at `deadline`.
     pub fn at(deadline: MonoTime) -> Cancel {
         Cancel {
             flag: Arc::default(),
@@ -36,29 +36,29 @@ impl Cancel {
         }
     }
 
-    /// Now.
+    /// Cancels the job immediately.
     pub fn cancel(&self) {
         self.flag.store(true, Ordering::Relaxed);
     }
 
-    /// Whether nobody waits any more.
+    /// Returns true if the token was cancelled or its deadline has passed.
     pub fn is_cancelled(&self) -> bool {
         self.flag.load(Ordering::Relaxed) || MonoTime::now() >= self.deadline
     }
 
-    /// When at the latest.
+    /// Returns the deadline.
     pub fn deadline(&self) -> MonoTime {
         self.deadline
     }
 }
 
-/// Why a job was not done.
+/// The reason that a job produced no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
     /// The queue is full.
     #[error("the job queue is full")]
     Busy,
-    /// Nobody waits any more, or the pool ends.
+    /// The job was cancelled or panicked, or the pool shut down.
     #[error("the job was dropped before it started")]
     Dropped,
 }
@@ -85,13 +85,13 @@ struct Shared {
     bytes_max: u64,
 }
 
-/// The threads and their queue. They end when it is dropped.
+/// The worker threads and their queue. The threads exit when the pool is dropped.
 pub struct Pool {
     shared: Arc<Shared>,
 }
 
 impl Pool {
-    /// `threads` threads; up to `queue_max` jobs wait; those that run take up to `bytes_max` by estimate.
+    /// Starts `threads` workers. Up to `queue_max` jobs may wait, and running jobs may use up to `bytes_max` of estimated memory.
     pub fn new(threads: usize, queue_max: usize, bytes_max: u64) -> Pool {
         let shared = Arc::new(Shared {
             state: Mutex::default(),
@@ -101,28 +101,28 @@ impl Pool {
         });
         for number in 0..threads {
             let shared = shared.clone();
-            // Ends by itself once the pool is dropped; nobody needs to wait for it.
+            // The thread exits when the pool is dropped, so it does not need to be joined.
             let _detached = base::thread::spawn(&format!("pixels-{number}"), move || shared.work());
         }
         Pool { shared }
     }
 
-    /// Jobs that wait.
+    /// Returns the number of queued jobs.
     pub fn waiting(&self) -> usize {
         self.shared.state.lock().queue.len()
     }
 
-    /// Whether one more would be refused.
+    /// Returns true if a new job would be rejected.
     pub fn is_full(&self) -> bool {
         self.waiting() >= self.shared.queue_max
     }
 
-    /// Memory that there is for work, by estimate.
+    /// Returns the memory budget for running jobs.
     pub fn bytes_max(&self) -> u64 {
         self.shared.bytes_max
     }
 
-    /// Runs `work`, which takes about `bytes` of memory. One that takes more than there is runs alone.
+    /// Runs `work`, which needs about `bytes` of memory. A job that exceeds the whole budget runs alone.
     pub async fn run<T: Send + 'static>(
         &self,
         bytes: u64,
@@ -136,7 +136,7 @@ impl Pool {
             since: MonoTime::now(),
             passed: 0,
             work: Box::new(move || {
-                // Nobody may wait any more.
+                // The caller may have gone away.
                 let _unheard = answer.send(work());
             }),
         };
@@ -169,7 +169,7 @@ impl Shared {
             metrics::QUEUE_SECONDS.observe(MonoTime::now().since(job.since).as_secs_f64());
             metrics::RUNNING.inc();
             let bytes = job.bytes;
-            // A bug in a codec must cost one request, not a thread.
+            // A panic in a codec must fail one request, not kill the thread.
             if std::panic::catch_unwind(std::panic::AssertUnwindSafe(job.work)).is_err() {
                 tracing::error!("an image job panicked");
             }
@@ -178,7 +178,7 @@ impl Shared {
             state.running_bytes -= bytes;
             metrics::RUNNING_BYTES.set(state.running_bytes as i64);
             drop(state);
-            // Room for one large or several small ones.
+            // The freed memory may fit several small jobs, so wake all workers.
             self.changed.notify_all();
         }
     }
@@ -201,7 +201,7 @@ impl Shared {
 }
 
 impl State {
-    /// The first job that fits.
+    /// Removes and returns the first job that fits in the free memory.
     fn take(&mut self, bytes_max: u64) -> Option<Job> {
         let room = bytes_max - self.running_bytes;
         let is_stuck = self.queue.front().is_some_and(|job| job.passed >= PASSES_MAX);
@@ -230,13 +230,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_is_done_and_answers() {
+    async fn job_returns_its_result() {
         let pool = Pool::new(2, 10, 100);
         assert_eq!(pool.run(10, soon(), || 6 * 7).await, Ok(42));
     }
 
     #[tokio::test]
-    async fn a_full_queue_refuses_and_a_panic_costs_one_job() {
+    async fn full_queue_rejects_jobs_and_a_panic_fails_only_its_job() {
         let pool = Arc::new(Pool::new(1, 1, 100));
         let (go, wait) = mpsc::channel::<()>();
         let (started, is_started) = oneshot::channel();
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_runs_at_once_fits_in_memory() {
+    async fn concurrent_jobs_stay_within_the_memory_budget() {
         let pool = Arc::new(Pool::new(4, 100, 100));
         let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let jobs = (0..40).map(|number| {

@@ -1,7 +1,7 @@
-//! How often one client may ask: a rate over time, and a burst above it (the generic cell rate algorithm, ITU-T I.371).
+//! Per-client rate limiting with a sustained rate and a burst (the generic cell rate algorithm, ITU-T I.371).
 //!
-//! All that is kept of a client is a time in one of a fixed number of places, which its name hashes to by a key of this process. So the
-//! memory is fixed, nothing is locked, and nobody can choose to share a place with another.
+//! A client's only state is a timestamp in a fixed-size array of slots, so memory is bounded and no lock is needed. The slot is
+//! chosen by a randomly keyed hash, so a client cannot deliberately collide with another.
 
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::net::{IpAddr, Ipv6Addr};
@@ -13,24 +13,24 @@ use http::{HeaderMap, HeaderName};
 
 use crate::config::ClientsConfig;
 
-/// Half a megabyte. Of a thousand clients at once, one in 64 shares its place.
+/// The number of slots, which take 512 KiB. With 1,000 concurrent clients, one in 64 shares its slot.
 const PLACES: usize = 1 << 16;
 
-/// The limit of each client.
+/// The per-client rate limiter.
 pub struct Rate {
-    /// Time that a request takes of a client's allowance, in nanoseconds.
+    /// The interval between requests at the sustained rate, in nanoseconds.
     step: u64,
-    /// Allowance that may be used ahead.
+    /// The burst tolerance, in nanoseconds.
     ahead: u64,
     header: Option<HeaderName>,
     start: MonoTime,
     hasher: RandomState,
-    /// When the allowance of the clients of a place is whole again, in nanoseconds since `start`.
+    /// For each slot, when its full burst is available again, in nanoseconds since `start`.
     places: Box<[AtomicU64]>,
 }
 
 impl Rate {
-    /// As configured; none if there is no limit.
+    /// Returns `None` if no limit is configured.
     pub fn new(config: &ClientsConfig) -> Option<Rate> {
         if config.rate <= 0.0 {
             return None;
@@ -46,7 +46,7 @@ impl Rate {
         })
     }
 
-    /// Takes a request off the allowance of its client; if there is none left, how long until there is.
+    /// Charges a request to its client. If the client is over its limit, returns how long it must wait.
     pub fn check(&self, headers: &HeaderMap, peer: IpAddr, now: MonoTime) -> Result<(), Duration> {
         match self.header.as_ref().and_then(|header| headers.get(header)) {
             Some(token) => self.take(&("token", token.as_bytes()), now),
@@ -67,7 +67,7 @@ impl Rate {
     }
 }
 
-/// Who has one address of a network of IPv6 has all of them.
+/// Reduces an IPv6 address to its /64 prefix, because one client usually controls the whole prefix.
 fn network(peer: IpAddr) -> IpAddr {
     match peer.to_canonical() {
         IpAddr::V4(address) => IpAddr::V4(address),
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_goes_through_and_then_the_rate() {
+    fn burst_is_allowed_and_then_the_rate_applies() {
         let rate = rate(10.0, 3, "");
         let (none, start) = (HeaderMap::new(), rate.start);
         let ask = |ms: u64| rate.check(&none, ip("1.2.3.4"), start + Duration::from_millis(ms));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_networks_or_tokens() {
+    fn clients_are_identified_by_network_or_header() {
         let rate = rate(1.0, 1, "x-client");
         let now = rate.start;
         let token =
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn no_rate_is_no_limit() {
+    fn zero_rate_disables_the_limit() {
         assert!(Rate::new(&ClientsConfig::default()).is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! The listeners: pictures on one address, health, figures and purges on another.
+//! The HTTP listeners: one for images, and separate ones for health, metrics and purges.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -23,14 +23,14 @@ use crate::config::Config;
 use crate::metrics;
 use crate::service::{Body, Service};
 
-/// What one HTTP/1 connection buffers at most, of what it reads: paths and headers.
+/// The read buffer limit of an HTTP/1 connection, which bounds the path and headers.
 const BUFFER_MAX: usize = 16 << 10;
-/// Requests at once on one HTTP/2 connection.
+/// The limit on concurrent requests per HTTP/2 connection.
 const STREAMS_MAX: u32 = 100;
-/// Connections to the address for operators.
+/// The limit on connections to the status listener, and to the metrics listener.
 const STATUS_CONNECTIONS_MAX: usize = 64;
 
-/// A server that runs.
+/// A running server.
 pub struct Server {
     pub address: SocketAddr,
     pub status_address: Option<SocketAddr>,
@@ -40,7 +40,7 @@ pub struct Server {
     drain: Duration,
 }
 
-/// What a listener is for.
+/// The kind of requests that a listener serves.
 #[derive(Clone)]
 enum Role {
     Pictures,
@@ -49,7 +49,7 @@ enum Role {
 }
 
 impl Server {
-    /// Opens the cache and listens. Call it on the runtime.
+    /// Opens the cache and starts the listeners. It must be called on a tokio runtime.
     pub async fn start(config: &Config) -> anyhow::Result<Server> {
         let service = Arc::new(Service::new(config).await?);
         let stop = CancellationToken::new();
@@ -92,7 +92,7 @@ impl Server {
         })
     }
 
-    /// Accepts no more, waits for running requests within bounds, and closes the cache.
+    /// Stops accepting connections, waits up to `server.drain` for running requests, and closes the cache.
     pub async fn stop(self) -> anyhow::Result<()> {
         if !self.door.shutdown(self.drain).await {
             tracing::warn!("shutdown timed out (server.drain); aborting the remaining requests");
@@ -178,7 +178,7 @@ fn guard(hosts: &AllowedHosts, request: &Request<Incoming>) -> Result<(), Reject
     })
 }
 
-/// For operators; nothing here waits for work on pictures.
+/// Serves the status listener. These requests never wait for image processing.
 async fn status(service: &Service, request: &Request<Incoming>) -> Response<Body> {
     let path = request.uri().path();
     match (request.method(), path) {

@@ -1,4 +1,4 @@
-//! The way of one request: path, cache, source, work, answer.
+//! Handles one request: parses the path, checks the cache, fetches the source, processes it and builds the response.
 
 pub mod answer;
 pub mod freshness;
@@ -36,10 +36,10 @@ use key::{Keys, REVISION};
 use negotiation::Negotiation;
 pub use setup::defaults;
 
-/// Body of every answer.
+/// The body type of all responses.
 pub type Body = Full<Bytes>;
 
-/// What all requests share.
+/// The state that all requests share.
 pub struct Service {
     grammar: Grammar,
     sources: Sources,
@@ -57,15 +57,15 @@ pub struct Service {
     server: ServerConfig,
 }
 
-/// The picture that takes the place of others.
+/// The image that is served in place of a failed one.
 #[derive(Clone, Debug)]
 struct Fallback {
-    /// What its results are kept under, as those of a source are.
+    /// The source name under which its results are cached.
     name: String,
     bytes: Bytes,
 }
 
-/// Where the bytes of a flight come from.
+/// The input of a job.
 #[derive(Clone, Debug)]
 enum Origin {
     Address(String),
@@ -73,7 +73,7 @@ enum Origin {
 }
 
 impl Origin {
-    /// What results are kept under.
+    /// Returns the source name under which results are cached.
     fn address(&self) -> &str {
         match self {
             Origin::Address(address) => address,
@@ -82,13 +82,13 @@ impl Origin {
     }
 }
 
-/// What the cache did.
+/// The outcome of the cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cached {
     Hit(Tier),
-    /// Too old, and served all the same: its source gives no answer.
+    /// An expired result was served because the origin is unavailable.
     Stale,
-    /// Not there, or `stale`: too old to be served without asking the source.
+    /// The result was absent or, if `stale`, needed revalidation.
     Miss {
         stale: bool,
         shared: bool,
@@ -109,7 +109,7 @@ impl Cached {
 }
 
 impl Service {
-    /// Answers a request of `peer` on the address for pictures.
+    /// Handles a request from `peer` on the image listener.
     pub async fn answer<B>(self: Arc<Self>, request: Request<B>, peer: IpAddr) -> Response<Body> {
         let start = MonoTime::now();
         let (response, cached) = self.route(&request, peer).await;
@@ -149,7 +149,7 @@ impl Service {
             "/favicon.ico" | "/robots.txt" => return plain(self.answers.text(StatusCode::NOT_FOUND, "not found")),
             _ => (),
         }
-        // Before any work, and before the queue that all share.
+        // Apply the rate limit before doing any work or entering the shared queue.
         if let Some(rate) = &self.rate
             && let Err(wait) = rate.check(request.headers(), peer, MonoTime::now())
         {
@@ -194,11 +194,11 @@ impl Service {
         self.server.secret.is_empty() || token().is_some_and(|token| sign::same(token, self.server.secret.as_bytes()))
     }
 
-    /// From the cache, or by work that began after the last purge.
+    /// Returns the result from the cache, or from a job that started after the last purge.
     async fn find(self: &Arc<Self>, asked: &Asked, accepted: Vec<Format>) -> (Landed, Cached) {
         let (landed, cached) = self.find_any(asked, accepted.clone()).await;
         match &landed {
-            // Others had begun it, perhaps before the purge that this request came after.
+            // The job that this request joined started before a purge, so its result is invalid.
             Ok(entry) if self.cache.is_purged(entry, &asked.source) => self.find_any(asked, accepted).await,
             _ => (landed, cached),
         }
@@ -242,13 +242,13 @@ impl Service {
         }
     }
 
-    /// From the cache. One that takes too long has nothing.
+    /// Looks up the cache. A lookup that times out is a miss.
     async fn cached(&self, key: Key, source: &str) -> Option<(Arc<Entry>, Tier)> {
         let found = tokio::time::timeout(self.timeout, self.cache.get(key, source));
         found.await.ok().flatten()
     }
 
-    /// A picture that takes the place of one that cannot be had.
+    /// Returns the fallback image for a failed request, if one is configured and applies.
     async fn stand_in(self: &Arc<Self>, error: &Error, asked: &Asked) -> Option<Arc<Entry>> {
         let fallback = self.fallback.clone().filter(|_| error.has_fallback())?;
         let options = asked.options.clone();
@@ -279,7 +279,7 @@ impl Service {
         stale: Option<Arc<Entry>>,
     ) -> Result<Arc<Entry>, Error> {
         let cancel = Cancel::at(MonoTime::now() + self.timeout);
-        // Dropped with this future, when nobody waits any more.
+        // Cancels the job when this future is dropped, which happens when all its waiters have left.
         let _guard = CancelGuard(cancel.clone());
         if self.pool.is_full() {
             return Err(Error::Busy);
@@ -362,12 +362,12 @@ impl Service {
         Ok(entry)
     }
 
-    /// The same result, found unchanged.
+    /// Refreshes a stale result after its source was found to be unchanged.
     fn renew(&self, key: Key, address: &str, stale: &Entry, validators: Validators, checked_ms: u64) -> Arc<Entry> {
         let mut entry = stale.clone();
         entry.head.checked_ms = checked_ms;
         let source = &mut entry.head.source;
-        // An answer of 304 may leave out what did not change.
+        // A 304 response may omit headers that did not change.
         for (old, new) in [
             (&mut source.etag, validators.etag),
             (&mut source.last_modified, validators.last_modified),
@@ -414,7 +414,7 @@ impl Service {
         Ok(self.run(cost, cancel, work).await??)
     }
 
-    /// Runs work on pixels, if its turn comes before `cancel` tells to stop.
+    /// Runs `work` on the pool, unless it is cancelled before it starts.
     async fn run<T: Send + 'static>(
         &self,
         cost: u64,
@@ -427,15 +427,15 @@ impl Service {
         }
     }
 
-    /// Forgets every result of `source`, which is as a URL names it after decoding.
+    /// Invalidates all results of `source`, which is given as in a URL but percent-decoded.
     pub async fn purge(&self, source: &str) -> anyhow::Result<()> {
         self.cache.purge(&self.grammar.named(source), WallTime::now().0).await?;
-        // Results are told from the purge by milliseconds: what is asked for once this returns has a later one.
+        // Purge times have millisecond resolution. Wait so that any request after this call gets a later timestamp.
         tokio::time::sleep(Duration::from_millis(1)).await;
         Ok(())
     }
 
-    /// Writes down what is not yet.
+    /// Flushes and closes the cache.
     pub async fn close(&self) -> anyhow::Result<()> {
         self.cache.clone().close().await
     }
@@ -481,7 +481,7 @@ mod tests {
     use crate::picture::Picture;
 
     #[tokio::test]
-    async fn a_full_queue_refuses_pictures_alone_and_is_left_with_its_clients() {
+    async fn full_queue_rejects_only_images_and_drops_abandoned_jobs() {
         let folder = tempfile::tempdir().expect("a folder");
         let picture = png::encode(
             &Picture::filled(20, 20, &[1, 2, 3]),
@@ -494,7 +494,7 @@ mod tests {
         (config.server.workers, config.server.queue_max) = (2, 1);
         config.server.request_timeout = base::Span::secs(600);
         let service = Arc::new(Service::new(&config).await.expect("starts"));
-        // One job has all memory, so that others wait although a thread is free.
+        // One job takes the whole memory budget, so others queue even though a thread is free.
         let (started, is_started) = oneshot::channel();
         let (_until_the_end, wait) = std::sync::mpsc::channel::<()>();
         let greedy = service.clone();

@@ -1,21 +1,22 @@
-//! XMP packets (ISO 16684-1): text in XML that goes from source to result as it is, but for the orientation.
+//! XMP packets (ISO 16684-1). A packet is XML, which is copied from source to result unchanged except for the orientation.
 
-/// What the segment of a JPEG begins with.
+/// The signature of the JPEG segment.
 pub const SEGMENT: &[u8] = b"http://ns.adobe.com/xap/1.0/\0";
-/// The keyword of PNG's chunk of text.
+/// The keyword of the PNG text chunk.
 pub const KEYWORD: &str = "XML:com.adobe.xmp";
 
 const ORIENTATION: &[u8] = b"tiff:Orientation";
 
-/// The packet within a chunk `iTXt` of PNG, if it is one. It must not be compressed.
+/// Returns the packet in a PNG `iTXt` chunk, if the chunk holds uncompressed XMP.
 pub fn of_itxt(chunk: &[u8]) -> Option<&[u8]> {
     let rest = chunk.strip_prefix(KEYWORD.as_bytes())?.strip_prefix(&[0, 0, 0])?;
-    // The language, and the keyword in it.
+    // Skip the language tag and the translated keyword.
     let mut parts = rest.splitn(3, |byte| *byte == 0);
     parts.nth(2)
 }
 
-/// The same packet with orientation 1, for results that are upright: as an attribute or an element, both of which tell it by one digit.
+/// Returns a copy of the packet with orientation 1, for a result that is already upright. The orientation is a single digit in
+/// either an attribute or an element.
 pub fn upright(xmp: &[u8]) -> Vec<u8> {
     let mut bytes = xmp.to_vec();
     for at in 0..bytes.len().saturating_sub(ORIENTATION.len()) {
@@ -59,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_of_png_stands_behind_its_keyword() {
+    fn png_packet_is_found_after_its_keyword() {
         assert_eq!(of_itxt(b"XML:com.adobe.xmp\0\0\0en\0also\0<x/>"), Some(&b"<x/>"[..]));
         assert_eq!(of_itxt(b"XML:com.adobe.xmp\0\0\0\0\0<x\0>"), Some(&b"<x\0>"[..]));
         assert_eq!(of_itxt(b"XML:com.adobe.xmp\0\x01\0\0\0<x/>"), None, "compressed");

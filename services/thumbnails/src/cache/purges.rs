@@ -1,7 +1,7 @@
-//! Which sources were purged, and when.
+//! A persistent log of when each source was purged.
 //!
-//! The file is a list of records of 24 bytes: the first 16 of the SHA-256 of the source's address, and the time in milliseconds since 1970
-//! (little-endian). The last record of a source counts. A record that a crash cut off is left out.
+//! Each record has 24 bytes: the first 16 bytes of the SHA-256 of the source URL, and the time in milliseconds since the Unix
+//! epoch (little-endian). The last record of a source wins. A record truncated by a crash is ignored.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -12,26 +12,26 @@ use blob_store::Key;
 use parking_lot::Mutex;
 
 const RECORD: usize = 24;
-/// Sources in the list. Beyond, the oldest half is forgotten, and what was made before the youngest of these counts as purged.
+/// The limit on tracked sources. Above it, the older half is dropped, and the newest dropped purge applies to all sources.
 const SOURCES_MAX: usize = 100_000;
 
-/// The list, in memory and on disk.
+/// The purge times, in memory and on disk.
 #[derive(Default)]
 pub struct Purges(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     times: HashMap<[u8; 16], u64>,
-    /// What was made before it is none, whatever its source.
+    /// Results up to this time are invalid, regardless of their source.
     all: u64,
     file: Option<File>,
 }
 
-/// The name under which the time of all sources is kept.
+/// The record key of a purge that applies to all sources.
 const ALL: [u8; 16] = [0; 16];
 
 impl Purges {
-    /// Reads what was written before.
+    /// Opens the log and replays its records.
     pub fn open(path: &Path) -> std::io::Result<Purges> {
         let mut bytes = Vec::new();
         if let Some(folder) = path.parent() {
@@ -41,7 +41,7 @@ impl Purges {
         file.read_to_end(&mut bytes)?;
         let mut state = State::default();
         let whole = bytes.chunks_exact(RECORD);
-        // A cut record would put all that follow out of step.
+        // A truncated record would misalign all later records.
         file.set_len((bytes.len() - whole.remainder().len()) as u64)?;
         for record in whole {
             let (source, time) = record.split_at(16);
@@ -53,7 +53,7 @@ impl Purges {
         Ok(Purges(Mutex::new(state)))
     }
 
-    /// When `source` was purged last, in milliseconds since 1970; 0 if never.
+    /// Returns when `source` was last purged, in milliseconds since the Unix epoch, or 0 if it never was.
     pub fn time(&self, source: &str) -> u64 {
         let state = self.0.lock();
         if state.times.is_empty() {
@@ -62,7 +62,7 @@ impl Purges {
         state.times.get(&name(source)).copied().unwrap_or(0).max(state.all)
     }
 
-    /// Notes a purge, on disk before it returns.
+    /// Records a purge and syncs it to disk.
     pub fn purge(&self, source: &str, now_ms: u64) -> std::io::Result<()> {
         let mut state = self.0.lock();
         state.write(name(source), now_ms)?;
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn purges_are_found_again_also_behind_a_cut_record() {
+    fn purge_log_recovers_from_a_truncated_record() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("purges");
         let purges = Purges::open(&path).expect("opens");
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_is_too_long_purges_what_is_old() {
+    fn global_purge_drops_older_records() {
         let mut state = State::default();
         for number in 0..10u64 {
             state.note(name(&number.to_string()), number + 1);

@@ -1,7 +1,7 @@
-//! Results in a Ferrite cluster, which several servers share.
+//! The cache tier in a Ferrite cluster, which several servers share.
 //!
-//! A result lies under `PREFIX`, 16 bytes of the hash of its source and the 32 bytes of its key, so that a purge is one range. The cluster
-//! is a help, never a need: one that is down or slow is a miss.
+//! A result's key is the configured prefix, 16 bytes of the hash of its source, and its 32-byte cache key, so a purge deletes one
+//! range. The tier is optional: a slow or unavailable cluster causes a cache miss.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::cluster::Cluster;
 use crate::config::FerriteConfig;
 use crate::metrics;
 
-/// Results on their way there at once; those beyond stay with this server.
+/// The limit on concurrent writes. Further results are cached only locally.
 const SENDS_MAX: usize = 64;
 
-/// The part of the cluster that is ours.
+/// The key range of the cluster that holds results.
 #[derive(Clone)]
 pub struct Shared {
     cluster: Arc<Cluster>,
@@ -30,7 +30,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// As configured; none without a prefix for results.
+    /// Returns `None` if no cluster or no result prefix is configured.
     pub fn new(cluster: Option<Arc<Cluster>>, config: &FerriteConfig) -> Option<Shared> {
         let cluster = cluster.filter(|_| !config.results.is_empty())?;
         Some(Shared {
@@ -54,7 +54,7 @@ impl Shared {
         place.into()
     }
 
-    /// The result, if it is there and the cluster answers.
+    /// Returns the result, or `None` if it is absent or the cluster fails.
     pub async fn get(&self, key: Key, source: &str) -> Option<Entry> {
         if self.cluster.rests() {
             return self.count("rests", None);
@@ -80,7 +80,7 @@ impl Shared {
         entry
     }
 
-    /// Sends a result there in the background.
+    /// Writes a result to the cluster in the background.
     pub fn put(&self, key: Key, source: &str, entry: Arc<Entry>) {
         let counted = |outcome| metrics::CLUSTER.with_label_values(&["put", outcome]).inc();
         if entry.bytes.len() as u64 > self.bytes_max {
@@ -120,7 +120,7 @@ impl Shared {
     }
 }
 
-/// The first key behind all that begin with `prefix`, which is more than bytes of 255.
+/// Returns the first key after all keys that start with `prefix`. The prefix must not consist only of 0xff bytes.
 fn successor(prefix: &[u8]) -> Vec<u8> {
     let kept = prefix.iter().rposition(|byte| *byte != 0xff).map_or(0, |at| at + 1);
     let mut end = prefix[..kept].to_vec();
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_purge_takes_what_begins_with_its_folder_alone() {
+    fn purge_range_covers_exactly_the_prefix() {
         assert_eq!(successor(b"ab"), b"ac");
         assert_eq!(successor(b"a\xff\xff"), b"b");
         assert!(b"ab\xff\xff".as_slice() < successor(b"ab").as_slice());

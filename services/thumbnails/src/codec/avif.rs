@@ -1,5 +1,5 @@
-//! AVIF: pictures of AV1 in boxes, with colours turned from and to planes. libaom reads and writes; in builds without C (feature `rav1e`
-//! in place of `avif`) rav1e writes, and nothing reads.
+//! AVIF: AV1 frames in a HEIF container, and the conversion of RGB to planes. libaom decodes and encodes. Builds without C
+//! (feature `rav1e` instead of `avif`) encode with rav1e and cannot decode.
 
 use avif_serialize::Aviffy;
 use avif_serialize::constants::MatrixCoefficients;
@@ -23,37 +23,37 @@ pub use read::decode;
 
 const NAME: &str = "AVIF";
 
-/// One picture for an encoder: 8 bits a sample, full range, BT.601, colour at half resolution both ways.
+/// The encoder's input: 8-bit, full-range BT.601 with 4:2:0 chroma subsampling.
 struct Planes {
     width: u32,
     height: u32,
-    /// Luma, then both of colour, rows without gaps; colour is left out where the picture is grey.
+    /// The luma plane, then both chroma planes, without row padding. A greyscale image has no chroma planes.
     samples: Vec<u8>,
     is_grey: bool,
 }
 
 impl Planes {
-    /// Columns and rows of a plane of colour.
+    /// Returns the width and height of a chroma plane.
     fn half(&self) -> (usize, usize) {
         (self.width.div_ceil(2) as usize, self.height.div_ceil(2) as usize)
     }
 
-    /// Samples of luma, and of a plane of colour.
+    /// Returns the number of samples in the luma plane and in one chroma plane.
     fn lens(&self) -> (usize, usize) {
         let (columns, rows) = self.half();
         (self.width as usize * self.height as usize, columns * rows)
     }
 }
 
-/// How an AVIF is written.
+/// AVIF encoder settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     pub quality: u8,
-    /// 9 is fast, 0 is small.
+    /// From 0 (smallest file) to 9 (fastest).
     pub speed: u8,
 }
 
-/// Encodes. There is no room for a profile: colours must be sRGB.
+/// Encodes an image as AVIF. No colour profile is written, so the colours must be sRGB.
 pub fn encode(picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<Vec<u8>, CodecError> {
     encode_by(av1::encode, picture, settings, meta)
 }
@@ -66,7 +66,7 @@ fn encode_by(encode: Encode, picture: &Picture, settings: Settings, meta: Meta<'
     }
     let color = encode(&mut planes(picture), settings)?;
     let alpha = match picture.samples() {
-        // Edges of holes are seen more than noise in colours.
+        // Artifacts at transparent edges are more visible than colour noise.
         Samples::Rgba => Some(encode(
             &mut alpha(picture),
             Settings {
@@ -87,7 +87,7 @@ fn encode_by(encode: Encode, picture: &Picture, settings: Settings, meta: Meta<'
     Ok(writer.to_vec(&color, alpha.as_deref(), picture.width(), picture.height(), 8))
 }
 
-/// BT.601 in full range, in 16 bits of fraction.
+/// Converts RGB to full-range BT.601, using fixed-point arithmetic with 16 fractional bits.
 fn planes(picture: &Picture) -> Planes {
     let (width, height) = (picture.width() as usize, picture.height() as usize);
     let bytes = picture.samples().bytes();
@@ -157,7 +157,7 @@ mod tests {
         Picture::new(61, 45, if alpha { Samples::Rgba } else { Samples::Rgb }, pixels.collect()).expect("fits")
     }
 
-    /// By every encoder that is built.
+    /// All encoders in this build.
     const ENCODERS: &[Encode] = &[
         aom::encode,
         #[cfg(feature = "rav1e")]
@@ -166,7 +166,7 @@ mod tests {
     const SETTINGS: Settings = Settings { quality: 90, speed: 9 };
 
     #[test]
-    fn what_is_written_is_read() {
+    fn encoded_image_round_trips() {
         for (encode, alpha) in ENCODERS.iter().flat_map(|encode| [(encode, false), (encode, true)]) {
             let file = encode_by(*encode, &picture(alpha), SETTINGS, Meta::default()).expect("encodes");
             let info = header::read(&file, 1).expect("sound");
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn colours_that_are_told_by_numbers_alone_have_a_profile() {
+    fn cicp_code_points_yield_a_colour_profile() {
         let color = aom::encode(&mut planes(&picture(false)), SETTINGS).expect("encodes");
         let file = |primaries| Aviffy::new().set_color_primaries(primaries).to_vec(&color, None, 61, 45, 8);
         assert_eq!(decode(&file(ColorPrimaries::Bt709)).expect("decodes").icc, None);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_pictures_are_written() {
+    fn tiny_images_round_trip() {
         for encode in ENCODERS {
             for (width, height) in [(1, 1), (2, 17), (16, 3)] {
                 let picture = Picture::filled(width, height, &[200, 30, 60]);

@@ -1,4 +1,4 @@
-//! GIF: frames put together as their disposal says, and animations out.
+//! GIF: composes decoded frames according to their disposal methods, and encodes animations.
 
 use std::io::Cursor;
 use std::num::NonZeroU64;
@@ -11,11 +11,12 @@ use crate::header::{Info, gif_frame_max};
 use crate::picture::{Frame, Picture};
 
 const NAME: &str = "GIF";
-/// A delay of 0 or 1 means "as fast as you can"; browsers make a tenth of a second of it.
+/// Browsers replace a delay of 0 or 10 ms with 100 ms.
 const DELAY_DEFAULT_MS: u32 = 100;
 const DELAY_MIN_MS: u32 = 20;
 
-/// Decodes up to `frames_max` frames, each given to `each` on the whole canvas. Returns how often the animation repeats (0: for ever).
+/// Decodes up to `frames_max` frames and passes each to `each`, composed on the full canvas. Returns how many times the animation
+/// plays (0: indefinitely).
 pub fn decode_frames<E: From<CodecError>>(
     bytes: &[u8],
     info: &Info,
@@ -25,7 +26,7 @@ pub fn decode_frames<E: From<CodecError>>(
     let fault = |error: gif::DecodingError| CodecError::decode(NAME, error);
     let mut options = DecodeOptions::new();
     options.set_color_output(ColorOutput::RGBA);
-    // Colours and indices of the largest frame.
+    // RGBA pixels plus palette indices of the largest frame.
     let frame_max = NonZeroU64::new(gif_frame_max(info) * 5).expect("is not zero");
     options.set_memory_limit(MemoryLimit::Bytes(frame_max));
     let mut decoder = options.read_info(Cursor::new(bytes)).map_err(fault)?;
@@ -35,7 +36,7 @@ pub fn decode_frames<E: From<CodecError>>(
         let frame = match decoder.read_next_frame() {
             Ok(Some(frame)) => frame,
             Ok(None) => break,
-            // What breaks off keeps the frames that came before.
+            // A truncated file keeps the frames decoded so far.
             Err(_) if number > 0 => break,
             Err(error) => return Err(fault(error).into()),
         };
@@ -63,12 +64,12 @@ pub fn decode_frames<E: From<CodecError>>(
     }
     Ok(match decoder.repeat() {
         Repeat::Infinite => 0,
-        // The file tells how often it is shown again.
+        // The file counts repetitions after the first play.
         Repeat::Finite(again) => u32::from(again) + 1,
     })
 }
 
-/// Where a frame changes the canvas.
+/// The rectangle of the canvas that a frame covers.
 struct Patch {
     left: u32,
     top: u32,
@@ -77,7 +78,7 @@ struct Patch {
 }
 
 impl Patch {
-    /// Draws what is not transparent, or clears all.
+    /// Draws the non-transparent `pixels`, or clears the rectangle if there are none.
     fn draw(&self, canvas: &mut Picture, pixels: Option<&[u8]>) {
         let visible = canvas.width().saturating_sub(self.left).min(self.width) as usize * 4;
         if visible == 0 {
@@ -100,7 +101,7 @@ impl Patch {
     }
 }
 
-/// Encodes frames of one size. `loops` 0 is for ever.
+/// Encodes frames of equal size, which play `loops` times (0: indefinitely).
 pub fn encode_frames(frames: &[Frame], loops: u32) -> Result<Vec<u8>, CodecError> {
     let fault = |error: gif::EncodingError| CodecError::encode(NAME, error);
     let first = frames.first().ok_or_else(|| CodecError::encode(NAME, "no frames"))?;
@@ -121,7 +122,7 @@ pub fn encode_frames(frames: &[Frame], loops: u32) -> Result<Vec<u8>, CodecError
     for frame in frames {
         let mut written = quantized(&frame.picture, width, height);
         written.delay = u16::try_from(frame.delay_ms / 10).unwrap_or(u16::MAX);
-        // A frame with holes must not show the one before through them.
+        // The previous frame must not show through transparent pixels.
         written.dispose = if has_holes {
             DisposalMethod::Background
         } else {
@@ -133,7 +134,7 @@ pub fn encode_frames(frames: &[Frame], loops: u32) -> Result<Vec<u8>, CodecError
     Ok(out)
 }
 
-/// In 256 colours, one of them for holes where there are any.
+/// Quantizes an image to 256 colours. One of them is reserved for transparency if the image needs it.
 fn quantized(picture: &Picture, width: u16, height: u16) -> gif::Frame<'static> {
     let picture = picture.clone().to_rgba();
     let has_holes = picture.is_translucent();
@@ -172,7 +173,7 @@ mod tests {
         (frames, loops.expect("decodes"))
     }
 
-    /// A canvas of 2 by 1 in red, green and blue; each frame a pixel with its own way to go.
+    /// Builds a 2x1 GIF with a red, a green and a blue frame. The green frame has the given disposal method.
     fn disposals(dispose: DisposalMethod) -> Vec<u8> {
         let palette = [255, 0, 0, 0, 255, 0, 0, 0, 255, 0, 0, 0];
         let mut out = Vec::new();
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_go_as_their_disposal_says() {
+    fn frames_follow_their_disposal_method() {
         for (dispose, left_of_third) in [
             (DisposalMethod::Keep, [0, 255, 0, 255]),
             (DisposalMethod::Background, [0, 0, 0, 0]),
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_with_holes_and_loops() {
+    fn transparency_and_loop_count_round_trip() {
         let frames: Vec<Frame> = [[250, 10, 10, 255], [10, 250, 10, 255], [0, 0, 0, 0]]
             .map(|color| Frame {
                 picture: Picture::filled(9, 7, &color),

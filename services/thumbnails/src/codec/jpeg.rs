@@ -1,4 +1,4 @@
-//! JPEG by libjpeg-turbo: decoding at a fraction of the size in the transform itself, which is most of the speed of a thumbnail.
+//! JPEG through libjpeg-turbo. The decoder scales down in the DCT domain, which accounts for most of the service's speed.
 #![allow(unsafe_code)] // bindings to C; each block has its reason
 
 use std::ffi::{CStr, c_int};
@@ -11,15 +11,15 @@ use crate::header::Info;
 use crate::picture::{Picture, Samples, bytes_of};
 use crate::{iptc, xmp};
 
-/// Scans of a progressive file; each costs as the first, and honest ones have about ten.
+/// The limit on scans in a progressive file. Each scan costs as much as the first, and normal files have about ten.
 const SCANS_MAX: c_int = 100;
-/// Memory of the library itself, in MiB: the coefficients of a progressive file of 100 megapixels are 600 MiB.
+/// The library's memory limit in MiB. The coefficients of a 100-megapixel progressive file take 600 MiB.
 const MEMORY_MAX_MIB: c_int = 768;
 
-/// Our own reader makes tables first, which take as long as the library takes for a file of about this size.
+/// The smallest file for our own decoder. Building its tables takes about as long as the library needs for a file of this size.
 const OWN_MIN: usize = 64 << 10;
 
-/// Bytes of metadata in one segment, of 65,533 less what it begins with.
+/// The limit on metadata in one segment: 65,533 bytes, less an allowance for the segment's signature.
 const SEGMENT_MAX: usize = 65_000;
 const NAME: &str = "JPEG";
 
@@ -34,7 +34,7 @@ impl Handle {
     }
 
     fn set(&self, param: raw::TJPARAM, value: c_int) -> bool {
-        // SAFETY: the handle is valid until dropped; unknown numbers are refused by the library.
+        // SAFETY: the handle is valid until dropped, and the library rejects unknown parameters.
         unsafe { raw::tj3Set(self.0, param as c_int, value) == 0 }
     }
 
@@ -44,12 +44,12 @@ impl Handle {
     }
 
     fn error(&self) -> String {
-        // SAFETY: the library returns a string with an end that lives as long as the handle and no other call is made.
+        // SAFETY: the library returns a NUL-terminated string that is valid until the next call on the handle.
         let text = unsafe { CStr::from_ptr(raw::tj3GetErrorStr(self.0)) };
         text.to_string_lossy().into_owned()
     }
 
-    /// Whether the last failure was one after which there are pixels.
+    /// Returns true if the last error was only a warning, so the call still produced pixels.
     fn is_warning(&self) -> bool {
         // SAFETY: the handle is valid.
         unsafe { raw::tj3GetErrorCode(self.0) == raw::TJERR_TJERR_WARNING as c_int }
@@ -58,12 +58,12 @@ impl Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // SAFETY: made by tj3Init, freed once.
+        // SAFETY: tj3Init created the handle, and it is freed only once.
         unsafe { raw::tj3Destroy(self.0) }
     }
 }
 
-/// Eighths of the size at which a decoder can stop: the least at which both sides are at least as asked.
+/// Returns the smallest decoding scale, in eighths, at which the image is at least `width` by `height`.
 pub fn eighths(info: &Info, width: f64, height: f64) -> u32 {
     [1, 2, 4]
         .into_iter()
@@ -75,9 +75,9 @@ pub fn eighths(info: &Info, width: f64, height: f64) -> u32 {
         .unwrap_or(8)
 }
 
-/// Decodes to `eighths` of the size, each side rounded up. A file that breaks off keeps what came before, grey below.
+/// Decodes at `eighths` of the size, rounding each side up. The missing part of a truncated file is grey.
 pub fn decode(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecError> {
-    // Our own reader for what most files are; it leaves the rest, and all that is odd, to the library.
+    // Our own decoder handles common files, and leaves unusual or corrupt ones to the library.
     let planes = match bytes.len() >= OWN_MIN {
         true => scaled::planes(bytes, info.width, info.height, eighths),
         false => None,
@@ -88,7 +88,7 @@ pub fn decode(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
     }
 }
 
-/// Makes pixels of planes.
+/// Converts YCbCr planes to RGB.
 fn from_planes(planes: &Planes) -> Result<Picture, CodecError> {
     let handle = Handle::new(raw::TJINIT_TJINIT_DECOMPRESS).ok_or_else(|| CodecError::decode(NAME, "out of memory"))?;
     let (sampling, across, down) = match planes.chroma {
@@ -103,7 +103,7 @@ fn from_planes(planes: &Planes) -> Result<Picture, CodecError> {
     let mut pixels = vec![0; len];
     let (mut starts, mut strides) = ([std::ptr::null(); 3], [0 as c_int; 3]);
     for (at, plane) in planes.planes.iter().enumerate().take(3) {
-        // Luma is read in pairs where colour is halved.
+        // The library reads luma in pairs where chroma is subsampled.
         let (columns, rows) = match at {
             0 => (width.next_multiple_of(across), height.next_multiple_of(down)),
             _ => (width.div_ceil(across), height.div_ceil(down)),
@@ -122,8 +122,8 @@ fn from_planes(planes: &Planes) -> Result<Picture, CodecError> {
         planes.planes.len() == if planes.chroma == Chroma::None { 1 } else { 3 },
         "a plane is missing"
     );
-    // SAFETY: each plane has the rows that the library reads for this sampling, `strides` apart, as checked above; it writes `height` rows of
-    // `width` pixels of three bytes without gaps, which `pixels` has.
+    // SAFETY: as asserted above, each plane has the rows that the library reads for this subsampling, `strides` apart. The
+    // library writes `height` unpadded rows of `width` 3-byte pixels, which is the size of `pixels`.
     let failed = !handle.set(raw::TJPARAM_TJPARAM_SUBSAMP, sampling)
         || unsafe {
             raw::tj3DecodeYUVPlanes8(
@@ -143,21 +143,21 @@ fn from_planes(planes: &Planes) -> Result<Picture, CodecError> {
     }
 }
 
-/// Decodes by the library.
+/// Decodes with libjpeg-turbo.
 fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecError> {
     let handle = Handle::new(raw::TJINIT_TJINIT_DECOMPRESS).ok_or_else(|| CodecError::decode(NAME, "out of memory"))?;
     let fault = |handle: &Handle| CodecError::decode(NAME, handle.error());
     if !handle.set(raw::TJPARAM_TJPARAM_SCANLIMIT, SCANS_MAX) || !handle.set(raw::TJPARAM_TJPARAM_MAXMEMORY, MEMORY_MAX_MIB) {
         return Err(fault(&handle));
     }
-    // SAFETY: pointer and length are those of a slice that lives through the call.
+    // SAFETY: the pointer and length come from a slice that outlives the call.
     let failed = unsafe { raw::tj3DecompressHeader(handle.0, bytes.as_ptr(), bytes.len() as raw::size_t) } != 0;
     if failed && !handle.is_warning() {
         return Err(fault(&handle));
     }
     let side = |param| u32::try_from(handle.get(param)).unwrap_or(0);
     let (width, height) = (side(raw::TJPARAM_TJPARAM_JPEGWIDTH), side(raw::TJPARAM_TJPARAM_JPEGHEIGHT));
-    // Limits were met by what our own reader of headers found: no other picture is decoded.
+    // The limits were checked against the size from our own header parser, so no other size may be decoded.
     if (width, height) != (info.width, info.height) {
         return Err(CodecError::decode(NAME, "two frames of different sizes"));
     }
@@ -169,13 +169,13 @@ fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
     } else {
         eighths
     };
-    // The library knows its factors by their lowest terms.
+    // The library accepts only fractions in lowest terms.
     let halvings = eighths.trailing_zeros().min(3);
     let factor = raw::tjscalingfactor {
         num: (eighths >> halvings) as c_int,
         denom: 8 >> halvings,
     };
-    // SAFETY: the handle is valid; factors that the library does not have are refused by it.
+    // SAFETY: the handle is valid, and the library rejects unsupported factors.
     if unsafe { raw::tj3SetScalingFactor(handle.0, factor) } != 0 {
         return Err(fault(&handle));
     }
@@ -187,10 +187,10 @@ fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
         false => (Samples::Rgb, raw::TJPF_TJPF_RGB),
     };
     let len = bytes_of(width, height, samples).ok_or_else(|| CodecError::decode(NAME, "the image is too large"))?;
-    // Grey, for what a broken file does not reach.
+    // Pixels that a truncated file does not cover stay grey.
     let mut pixels = vec![128; len];
-    // SAFETY: source as above. The library writes `height` rows of `width` pixels of `format` without gaps (pitch 0), both after the factor
-    // as it documents: `len` bytes, which `pixels` has.
+    // SAFETY: the source slice outlives the call. The library writes `height` unpadded rows (pitch 0) of `width` pixels in
+    // `format`, both scaled as it documents. That is `len` bytes, the size of `pixels`.
     let failed = unsafe {
         raw::tj3Decompress8(
             handle.0,
@@ -207,21 +207,21 @@ fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
     Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(NAME, "the image is empty"))
 }
 
-/// How a JPEG is written.
+/// JPEG encoder settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     pub quality: u8,
     pub progressive: bool,
-    /// Colour at full resolution.
+    /// Disables chroma subsampling.
     pub full_chroma: bool,
 }
 
-/// Encodes; alpha must be gone before.
+/// Encodes an RGB image. The caller must remove alpha first.
 pub fn encode(picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<Vec<u8>, CodecError> {
     encode_with(picture, settings, meta, 0)
 }
 
-/// The same, with a marker to start again from behind so many units; 0: none.
+/// Encodes with a restart marker every `restart` MCUs (0: none).
 fn encode_with(picture: &Picture, settings: Settings, meta: Meta<'_>, restart: c_int) -> Result<Vec<u8>, CodecError> {
     let handle = Handle::new(raw::TJINIT_TJINIT_COMPRESS).ok_or_else(|| CodecError::encode(NAME, "out of memory"))?;
     if picture.samples() != Samples::Rgb {
@@ -241,7 +241,7 @@ fn encode_with(picture: &Picture, settings: Settings, meta: Meta<'_>, restart: c
         return Err(CodecError::encode(NAME, handle.error()));
     }
     let (mut out, mut len) = (std::ptr::null_mut(), 0 as raw::size_t);
-    // SAFETY: the source is `height` rows of `width` pixels without gaps; the library allocates the result and sets both places.
+    // SAFETY: the source has `height` unpadded rows of `width` pixels. The library allocates the result and sets `out` and `len`.
     let failed = unsafe {
         raw::tj3Compress8(
             handle.0,
@@ -254,7 +254,7 @@ fn encode_with(picture: &Picture, settings: Settings, meta: Meta<'_>, restart: c
             &mut len,
         )
     } != 0;
-    // SAFETY: on success `out` holds `len` bytes; what the library allocated is freed once, here, whether it failed or not.
+    // SAFETY: on success, `out` holds `len` bytes. The library's buffer is freed exactly once, here, even after a failure.
     let jpeg = unsafe {
         let jpeg = (!failed && !out.is_null()).then(|| with_meta(std::slice::from_raw_parts(out, len as usize), meta));
         raw::tj3Free(out.cast());
@@ -263,7 +263,7 @@ fn encode_with(picture: &Picture, settings: Settings, meta: Meta<'_>, restart: c
     jpeg.ok_or_else(|| CodecError::encode(NAME, handle.error()))
 }
 
-/// Puts metadata and profile behind the first marker. What is too long for a segment is left out.
+/// Inserts the metadata and colour profile after the SOI marker. Metadata that does not fit in a segment is omitted.
 fn with_meta(jpeg: &[u8], meta: Meta<'_>) -> Vec<u8> {
     let (start, rest) = jpeg.split_at(jpeg.len().min(2));
     let parts = [meta.icc, meta.exif, meta.xmp, meta.iptc];
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_at_every_scale() {
+    fn encoded_image_decodes_at_every_scale() {
         let source = gradient(67, 43);
         for progressive in [false, true] {
             let exif = exif::sample(6, "me");
@@ -346,7 +346,7 @@ mod tests {
             for (eighths, width, height) in [(8, 67, 43), (4, 34, 22), (2, 17, 11), (1, 9, 6)] {
                 let picture = decode(&jpeg, &info, eighths).expect("decodes");
                 assert_eq!((picture.width(), picture.height()), (width, height));
-                // Where the middle of that pixel lies in the source.
+                // The position of that pixel's centre in the source.
                 let part = |at: u32, side: f64| ((f64::from(at) + 0.5) * 8.0 / f64::from(eighths) / side * 255.0) as u8;
                 let wanted = [part(width / 2, 67.0), part(height / 2, 43.0), 90];
                 assert!(
@@ -358,7 +358,7 @@ mod tests {
         }
     }
 
-    /// Stripes and spots of many sizes, as much as a small picture can have.
+    /// Draws stripes and noise of many frequencies, with as much detail as a small image can hold.
     fn texture(width: u32, height: u32) -> Picture {
         let sample = |x: u32, y: u32, part: u32| {
             let grain = (x ^ y.wrapping_mul(7)).wrapping_mul(2_654_435_761 + part) >> 26;
@@ -369,7 +369,7 @@ mod tests {
         Picture::new(width, height, Samples::Rgb, pixels.collect()).expect("fits")
     }
 
-    /// How far two pictures are apart at most and in the mean: in light, and in the three colours.
+    /// Returns the maximum and mean difference between two images, first in luma and then in the RGB channels.
     fn apart(ours: &Picture, theirs: &Picture) -> [(f64, f64); 2] {
         let light = |pixel: &[u8]| 0.299 * f64::from(pixel[0]) + 0.587 * f64::from(pixel[1]) + 0.114 * f64::from(pixel[2]);
         let pixels = || ours.pixels().chunks_exact(3).zip(theirs.pixels().chunks_exact(3));
@@ -383,10 +383,10 @@ mod tests {
         })
     }
 
-    /// Ours beside the library's: every kind of file, with detail and without. The library's filter is another at a quarter and a half,
-    /// and it makes twice the colour that we do where that is stored at half the resolution.
+    /// Covers every kind of file, with smooth and detailed content. The results differ slightly: the library uses another filter
+    /// at 1/4 and 1/2 scale, and decodes subsampled chroma at twice our resolution.
     #[test]
-    fn our_reader_makes_what_the_library_makes() {
+    fn scaled_decoder_matches_libjpeg_turbo() {
         let kinds = [(false, false), (true, false), (false, true), (true, true)];
         for ((full_chroma, progressive), restart) in kinds.into_iter().flat_map(|kind| [(kind, 0), (kind, 1), (kind, 3)]) {
             for (width, height) in [(67, 43), (160, 96), (8, 8), (17, 1)] {
@@ -409,7 +409,7 @@ mod tests {
                             far <= far_max && mean <= mean_max,
                             "{what}: light {far} apart, {mean} in the mean"
                         );
-                        // In a picture smaller than a block, a sample of half the colour is mostly of what lies outside.
+                        // In an image smaller than an MCU, a subsampled chroma value mostly covers padding.
                         if !full_chroma && width.min(height) < 16 {
                             continue;
                         }
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_ours_is_left_to_the_library() {
+    fn scaled_decoder_declines_unsupported_and_truncated_files() {
         let jpeg = encode(&gradient(64, 64), SETTINGS, Meta::default()).expect("encodes");
         assert!(scaled::planes(&jpeg, 64, 64, 8).is_none() && scaled::planes(&jpeg, 64, 63, 2).is_none());
         let progressive = encode(
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scale_leaves_what_is_asked() {
+    fn decoding_scale_covers_the_requested_size() {
         let jpeg = encode(&gradient(800, 400), SETTINGS, Meta::default()).expect("encodes");
         let info = header::read(&jpeg, 1).expect("sound");
         for (width, height, wanted) in [
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_breaks_off_keeps_its_top() {
+    fn truncated_file_keeps_its_top_rows() {
         let jpeg = encode(&gradient(64, 64), SETTINGS, Meta::default()).expect("encodes");
         let info = header::read(&jpeg, 1).expect("sound");
         let picture = decode(&jpeg[..jpeg.len() / 2 + 300], &info, 8).expect("the top is there");

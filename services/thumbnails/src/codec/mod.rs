@@ -1,6 +1,7 @@
-//! Decoders and encoders, one module each. Those in C are reached by FFI there and nowhere else.
+//! Decoders and encoders, one module per format. All FFI calls to C codecs are in these modules.
 //!
-//! What they get was sniffed and met the limits before ([`crate::header`], [`crate::limits`]); what they return is a [`crate::picture::Picture`].
+//! Decoders receive only input that was identified and checked against the limits ([`crate::header`], [`crate::limits`]). They
+//! return a [`crate::picture::Picture`].
 
 #[cfg(any(feature = "avif", feature = "rav1e"))]
 pub mod avif;
@@ -19,13 +20,13 @@ pub mod webp;
 
 use crate::picture::{Frame, Picture};
 
-/// Why a picture cannot be read or written.
+/// A failure to decode or encode an image.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    /// The source is damaged, or of a kind that the decoder does not know.
+    /// The source is corrupt, or the decoder does not support it.
     #[error("failed to decode {format}: {why}")]
     Decode { format: &'static str, why: String },
-    /// Ours to explain.
+    /// The encoder failed, which is the service's fault and not the client's.
     #[error("failed to encode {format}: {why}")]
     Encode { format: &'static str, why: String },
     /// A codec or font is not installed. The text says what to install.
@@ -34,7 +35,7 @@ pub enum CodecError {
 }
 
 impl CodecError {
-    /// Of a decoder.
+    /// Creates a decoding error.
     pub fn decode(format: &'static str, why: impl ToString) -> CodecError {
         CodecError::Decode {
             format,
@@ -42,7 +43,7 @@ impl CodecError {
         }
     }
 
-    /// Of an encoder.
+    /// Creates an encoding error.
     pub fn encode(format: &'static str, why: impl ToString) -> CodecError {
         CodecError::Encode {
             format,
@@ -51,7 +52,7 @@ impl CodecError {
     }
 }
 
-/// The only frame that a decoder of several is asked for.
+/// Runs an animation decoder that is limited to one frame, and returns that frame.
 pub fn first(
     decode: impl FnOnce(&mut dyn FnMut(Frame) -> Result<(), CodecError>) -> Result<u32, CodecError>,
 ) -> Result<Picture, CodecError> {
@@ -63,14 +64,14 @@ pub fn first(
     found.ok_or_else(|| CodecError::decode("animation", "no frames"))
 }
 
-/// What goes into a result beside pixels.
+/// The metadata to embed in a result.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Meta<'a> {
     pub icc: Option<&'a [u8]>,
-    /// A TIFF structure, without a header of the format around it.
+    /// A bare TIFF structure, without a format-specific header.
     pub exif: Option<&'a [u8]>,
-    /// A packet, likewise. Not written to AVIF and GIF.
+    /// A bare XMP packet. Not written to AVIF and GIF.
     pub xmp: Option<&'a [u8]>,
-    /// Records, likewise. Written to JPEG alone.
+    /// Bare IPTC records. Written only to JPEG.
     pub iptc: Option<&'a [u8]>,
 }

@@ -9,7 +9,7 @@ use crate::format::Format;
 use crate::header::{self, Info};
 use crate::picture::{Picture, Samples};
 
-/// Memory beside the pixels: strips, tables.
+/// The decoder's memory allowance for strips and tables, in addition to the pixels.
 const EXTRA_BYTES: u64 = 64 << 20;
 
 /// Decodes a BMP, or the largest image of an ICO.
@@ -86,7 +86,8 @@ fn write_with(encoder: impl ImageEncoder, picture: &Picture, name: &'static str)
     written.map_err(|error| CodecError::encode(name, error))
 }
 
-/// A file whose list has one icon, the one at this place of it: the decoder would choose by colours before size.
+/// Returns a copy of the file whose directory lists only the entry `icon`. The decoder would otherwise prefer colour depth to
+/// size.
 fn alone(bytes: &[u8], icon: usize) -> Vec<u8> {
     const HEAD: usize = 6;
     const ENTRY: usize = 16;
@@ -99,7 +100,8 @@ fn alone(bytes: &[u8], icon: usize) -> Vec<u8> {
 fn finish(mut decoder: impl ImageDecoder, info: &Info) -> Result<Picture, CodecError> {
     let name = info.format.name();
     let fault = |error: image::ImageError| CodecError::decode(name, error);
-    // The limits were met by what our own reader of headers found: no other picture is decoded. Icons may hold a PNG of any size.
+    // The limits were checked against the size from our own header parser, so no other size may be decoded. An icon may hold a
+    // PNG of any size.
     let (width, height) = decoder.dimensions();
     let is_expected = match info.format {
         Format::Ico => width <= 4096 && height <= 4096,
@@ -136,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_icon_is_taken_however_few_its_colours() {
+    fn largest_icon_wins_regardless_of_colour_depth() {
         let icon = |side, red| {
             write(
                 &DynamicImage::from(RgbaImage::from_pixel(side, side, [red, 0, 0, 255].into())),
@@ -144,7 +146,7 @@ mod tests {
             )
         };
         let (small, mut large) = (icon(16, 1), icon(48, 2));
-        // Of 8 bits a pixel, as the list says; what is within says better.
+        // The directory entry claims 8 bits per pixel, although the image has more.
         large[12] = 8;
         let mut file = [&[0, 0, 1, 0, 2, 0], &small[6..22], &large[6..22], &small[22..], &large[22..]].concat();
         for (entry, place) in [(6, 38), (22, 38 + small.len() as u32 - 22)] {
@@ -168,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_read() {
+    fn decodes_bmp_and_ico() {
         let rgb = DynamicImage::from(RgbImage::from_fn(20, 10, |x, y| [x as u8 * 10, y as u8 * 20, 7].into()));
         let rgba = DynamicImage::from(RgbaImage::from_fn(20, 10, |x, y| [x as u8 * 10, y as u8 * 20, 7, 99].into()));
         for (image, format, wanted) in [(&rgb, ImageFormat::Bmp, Format::Bmp), (&rgba, ImageFormat::Ico, Format::Ico)] {

@@ -1,4 +1,4 @@
-//! PNG: every colour type, depth and interlacing in; true colour or a palette out.
+//! PNG: decodes all colour types, bit depths and interlacing, and encodes true colour or a palette.
 
 mod animation;
 
@@ -15,7 +15,7 @@ use crate::picture::{Picture, Samples};
 use crate::xmp;
 
 const NAME: &str = "PNG";
-/// Beside the picture: rows, text, profile.
+/// The decoder's memory allowance for row buffers, text and the profile, in addition to the pixels.
 const EXTRA_BYTES: usize = 16 << 20;
 
 fn fault(error: png::DecodingError) -> CodecError {
@@ -43,8 +43,8 @@ fn with_end_chunk(bytes: &[u8]) -> Cow<'_, [u8]> {
     [&bytes[..end], END].concat().into()
 }
 
-/// Decodes the first picture; samples of 16 bits become 8, palettes and greys become colours. With `shrink` each square of so many pixels
-/// (at most 8) each way becomes their mean, so that the whole is never in memory; pictures with alpha and interlaced ones stay as they are.
+/// Decodes the first image to 8-bit RGB or RGBA. Each square of `shrink` (at most 8) by `shrink` pixels is averaged while
+/// decoding, so the full image is never in memory. Interlaced images and images with alpha are not shrunk.
 pub fn decode(bytes: &[u8], shrink: u32) -> Result<Picture, CodecError> {
     let bytes = with_end_chunk(bytes);
     let mut reader = open(&bytes)?;
@@ -59,7 +59,7 @@ pub fn decode(bytes: &[u8], shrink: u32) -> Result<Picture, CodecError> {
     Ok(picture)
 }
 
-/// Width, height, and pixels of some kind.
+/// Width, height, sample layout and pixels.
 type Pixels = (u32, u32, Samples, Vec<u8>);
 
 fn whole(reader: &mut Reader<Cursor<&[u8]>>) -> Result<Pixels, CodecError> {
@@ -85,11 +85,11 @@ fn whole(reader: &mut Reader<Cursor<&[u8]>>) -> Result<Pixels, CodecError> {
     Ok((frame.width, frame.height, samples, pixels))
 }
 
-/// Means of squares of `shrink` pixels each way, smaller ones at the right and the lower edge.
+/// Averages squares of `shrink` by `shrink` pixels. The squares at the right and bottom edges may be smaller.
 fn shrunk<const CHANNELS: usize>(reader: &mut Reader<Cursor<&[u8]>>, shrink: u32) -> Result<Pixels, CodecError> {
     let (width, height) = (reader.info().width, reader.info().height);
     let (columns, rows) = (width.div_ceil(shrink), height.div_ceil(shrink));
-    // Of so few rows of bytes that 16 bits hold them.
+    // Each sum adds at most 8 bytes, so it fits in 16 bits.
     let mut sums = vec![0u16; width as usize * CHANNELS];
     let mut pixels = Vec::with_capacity(columns as usize * rows as usize * 3);
     for y in 0..rows {
@@ -118,14 +118,14 @@ fn shrunk<const CHANNELS: usize>(reader: &mut Reader<Cursor<&[u8]>>, shrink: u32
     Ok((columns, rows, Samples::Rgb, pixels))
 }
 
-/// How a PNG is written.
+/// PNG encoder settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Colours of the palette; 0: true colour.
+    /// The palette size, or 0 for true colour.
     pub colors: usize,
 }
 
-/// Encodes.
+/// Encodes an image as PNG.
 pub fn encode(picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<Vec<u8>, CodecError> {
     let fault = |error: png::EncodingError| CodecError::encode(NAME, error);
     let mut info = png::Info::with_size(picture.width(), picture.height());
@@ -160,16 +160,17 @@ pub fn encode(picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<V
     Ok(out)
 }
 
-/// A picture in few colours.
+/// An image quantized to a palette.
 struct Palette {
     indices: Vec<u8>,
-    /// Three bytes a colour.
+    /// Three bytes per colour.
     colors: Vec<u8>,
     alphas: Option<Vec<u8>>,
 }
 
 impl Palette {
-    /// By a neural net over every tenth pixel (A. Dekker, Kohonen neural networks for optimal colour quantization, 1994).
+    /// Quantizes with NeuQuant, sampling every tenth pixel (A. Dekker, Kohonen neural networks for optimal colour quantization,
+    /// 1994).
     fn new(picture: &Picture, colors: usize) -> Palette {
         let picture = picture.clone().to_rgba();
         let quant = NeuQuant::new(10, colors.clamp(64, 256), picture.pixels());
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_becomes_eight_bits_of_colour() {
+    fn every_colour_type_decodes_to_8_bit_rgb() {
         let none = |_: &mut png::Info<'_>| ();
         for (file, samples, pixels) in [
             (
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn squares_become_their_means() {
+    fn shrinking_averages_pixel_squares() {
         let sample = |x: u32, y: u32, channel: u32| (x * 7 + y * 11 + channel * 50) as u8;
         for (width, height) in [(1, 1), (8, 8), (19, 13), (16, 1), (3, 40)] {
             for (samples, channels) in [(ColorType::Rgb, 3), (ColorType::Grayscale, 1)] {
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn encoded_image_round_trips() {
         let pixels = (0..64 * 64)
             .flat_map(|i: u32| [i as u8, (i >> 6) as u8 * 4, 0, if i.is_multiple_of(3) { 0 } else { 255 }])
             .collect();

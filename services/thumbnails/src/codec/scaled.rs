@@ -1,12 +1,15 @@
-//! JPEG at an eighth, a quarter or a half of its size, without the work on what is not seen at that size.
+//! A JPEG decoder for 1/8, 1/4 and 1/2 scale that skips the detail which is invisible at that scale.
 //!
-//! Of the 64 coefficients of a block such a picture needs 1, 4 or 16, those of the lowest frequencies (the scaled transform of libjpeg 7).
-//! The others still lie between in the bits, so they are read over: a table over the next bits tells how many whole codes are in them, and
-//! how far these reach. That takes a fraction of the time that decoding them one by one does, which is most of the time of a thumbnail.
-//! Progressive files are read one by one (`progressive`), but no more is kept of them than is needed, a quarter of what the library keeps.
+//! These scales need only the 1, 4 or 16 lowest-frequency coefficients of each block of 64 (the scaled IDCT of libjpeg 7). The
+//! other coefficients are interleaved in the bitstream, and decoding them one by one dominates the time of a thumbnail. This
+//! decoder skips them in bulk: a table indexed by the next bits gives the total length of the complete codes in those bits and
+//! the number of coefficients that they cover.
 //!
-//! Files of every other kind, and all that are damaged, are none of ours: [`planes`] returns nothing, and libjpeg-turbo decides.
-//! Names of tables and procedures are those of ITU-T T.81.
+//! Progressive files are decoded code by code (`progressive`). Only the needed coefficients are stored, which takes a quarter of
+//! the library's memory.
+//!
+//! For all other kinds of file, and for corrupt files, [`planes`] returns `None` and libjpeg-turbo takes over. Table and section
+//! references are to ITU-T T.81.
 
 mod codes;
 mod progressive;
@@ -14,10 +17,10 @@ mod progressive;
 use self::codes::{Bits, Codes, Reach, Reaches};
 use crate::bytes::Reader;
 
-/// Largest magnitude of a coefficient that an honest file has, 8 times that of a sample.
+/// The largest coefficient magnitude in a valid file. Coefficients are scaled by 8 relative to samples.
 const COEFFICIENT_MAX: i32 = 1 << 14;
 
-/// Where the first coefficients, in the order of the file, lie among the 4 by 4 lowest. 16: not there.
+/// Maps a zigzag index to a position among the 4x4 lowest frequencies, or to 16 if it is outside them.
 const PLACES: [u8; 64] = {
     let mut places = [16; 64];
     let near: [(usize, u8); 16] = [
@@ -46,7 +49,7 @@ const PLACES: [u8; 64] = {
     places
 };
 
-/// How colour is sampled, as what makes pixels of planes names it.
+/// The chroma subsampling, in the modes that the conversion to RGB supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Chroma {
     None,
@@ -56,7 +59,7 @@ pub enum Chroma {
     HalfBoth,
 }
 
-/// Luma, and both of colour where there are any.
+/// The luma plane and, unless the image is greyscale, both chroma planes.
 #[derive(Debug)]
 pub struct Planes {
     pub width: u32,
@@ -65,14 +68,15 @@ pub struct Planes {
     pub planes: Vec<Plane>,
 }
 
-/// One of them; rows are longer than the picture is wide.
+/// One plane. Its stride may exceed the image width.
 #[derive(Debug)]
 pub struct Plane {
     pub stride: usize,
     pub samples: Vec<u8>,
 }
 
-/// Decodes to `eighths` (1, 2 or 4) of the size, each side rounded up. The file must be of the size that met the limits.
+/// Decodes at `eighths` (1, 2 or 4) of the size, rounding each side up. The file's size must equal `width` and `height`, which
+/// were checked against the limits.
 pub fn planes(bytes: &[u8], width: u32, height: u32, eighths: u32) -> Option<Planes> {
     if !matches!(eighths, 1 | 2 | 4) {
         return None;
@@ -105,13 +109,13 @@ pub fn planes(bytes: &[u8], width: u32, height: u32, eighths: u32) -> Option<Pla
     })
 }
 
-/// What the segments before a scan tell.
+/// The state defined by the segments before a scan.
 #[derive(Default)]
 struct File {
     width: u32,
     height: u32,
     is_progressive: bool,
-    /// Name, across, down, number of the quantizers.
+    /// Component ID, horizontal and vertical sampling factors, and quantization table index.
     components: Vec<(u8, usize, usize, usize)>,
     quantizers: [Option<Quantizers>; 4],
     firsts: [Option<Codes>; 4],
@@ -121,20 +125,20 @@ struct File {
 
 type Quantizers = Box<[i32; 64]>;
 
-/// What a scan is of, and its bits.
+/// A scan header and its entropy-coded data.
 struct Scan<'a> {
-    /// Number of the component, of its Huffman tables for the first coefficient and for the others.
+    /// Component index, DC Huffman table index and AC Huffman table index.
     parts: Vec<(usize, usize, usize)>,
-    /// First and last coefficient.
+    /// The first and last coefficient (spectral selection).
     band: (usize, usize),
-    /// Bits that were known before and that are left, of a progressive file.
+    /// The successive approximation bit position before this scan (Ah). `left` is the position after it (Al).
     before: u32,
     left: u32,
     bytes: &'a [u8],
 }
 
 impl File {
-    /// Reads segments up to the next scan, and its header. `Some(None)` at the end of the file.
+    /// Reads segments up to and including the next scan header. Returns `Some(None)` at the end of the file.
     fn read<'a>(&mut self, reader: &mut Reader<'a>) -> Option<Option<Scan<'a>>> {
         loop {
             if reader.u8()? != 0xff {
@@ -159,7 +163,7 @@ impl File {
                     scan.bytes = rest.rest();
                     return Some(Some(scan));
                 }
-                // Adobe's, which may say that colours are red, green and blue.
+                // An Adobe segment may declare that the components are RGB.
                 0xee if segment.starts_with(b"Adobe") && segment.get(11).is_none_or(|transform| *transform == 0) => return None,
                 0xe0..=0xef | 0xfe => continue,
                 _ => return None,
@@ -191,7 +195,7 @@ impl File {
             let symbols = body.take(count)?;
             let codes = Codes::new(&counts, symbols)?;
             let tables = match kind >> 4 {
-                // Samples of 8 bits have differences of at most 11.
+                // The DC differences of 8-bit samples have at most 11 bits.
                 0 if symbols.iter().any(|size| *size > 11) => return None,
                 0 => &mut self.firsts,
                 1 => &mut self.others,
@@ -219,7 +223,7 @@ impl File {
         }
         let is_known = match count {
             1 => true,
-            // Red, green and blue under their letters.
+            // The component IDs `R`, `G` and `B` indicate RGB.
             3 => self.components.iter().map(|component| component.0).ne(*b"RGB"),
             _ => false,
         };
@@ -250,19 +254,19 @@ impl File {
     }
 }
 
-/// A segment that is longer than what it says is damaged.
+/// Rejects a segment with trailing bytes, which is corrupt.
 fn ended(segment: &Reader<'_>) -> Option<()> {
     (segment.left() == 0).then_some(())
 }
 
-/// How the planes lie.
+/// The geometry of the planes.
 struct Layout {
     chroma: Chroma,
-    /// Units of the file, across and down: the blocks of all components that belong together.
+    /// The number of MCUs (minimum coded units), horizontally and vertically.
     units: (usize, usize),
-    /// Of each component: blocks of a unit, across and down.
+    /// Each component's blocks per MCU, horizontally and vertically.
     shapes: Vec<(usize, usize)>,
-    /// Samples of a block on each side: 1, 2 or 4.
+    /// The side of a decoded block in samples: 1, 2 or 4.
     side: usize,
 }
 
@@ -270,7 +274,7 @@ impl Layout {
     fn new(file: &File, side: usize) -> Option<Layout> {
         let sampling = |at: usize| file.components.get(at).map(|component| (component.1, component.2));
         let chroma = match sampling(1) {
-            // A component alone is stored block by block, whatever its sampling says (T.81, A.2.2).
+            // A single component is stored block by block, regardless of its sampling factors (T.81, A.2.2).
             None => Chroma::None,
             Some((1, 1)) if sampling(2) == Some((1, 1)) => match sampling(0)? {
                 (1, 1) => Chroma::Full,
@@ -305,20 +309,20 @@ impl Layout {
 }
 
 struct Component<'a> {
-    /// Blocks of each unit, across and down.
+    /// Blocks per MCU, horizontally and vertically.
     across: usize,
     down: usize,
     steps: [i32; 64],
     first: &'a Codes,
     others: &'a Codes,
-    /// Which of the decoder's tables goes with `others`.
+    /// The index of the decoder's skip table for `others`.
     reaches: usize,
-    /// Of the block before.
+    /// The DC predictor: the DC value of the previous block.
     level: i32,
     plane: Plane,
 }
 
-/// Decodes the one scan of a baseline file to `SIDE` by `SIDE` samples of each block.
+/// Decodes the single scan of a baseline file to `SIDE` by `SIDE` samples per block.
 struct Decoder<'a> {
     bytes: &'a [u8],
     components: Vec<Component<'a>>,
@@ -329,7 +333,7 @@ struct Decoder<'a> {
 
 impl<'a> Decoder<'a> {
     fn new(file: &'a File, layout: &Layout, scan: &Scan<'a>) -> Option<Decoder<'a>> {
-        // All components must be in one scan; others come again and again.
+        // Only files with all components in one scan are supported.
         if scan.parts.len() != file.components.len() {
             return None;
         }
@@ -393,13 +397,13 @@ impl<'a> Decoder<'a> {
                 return None;
             }
         }
-        // What else comes, a scan or damage, the library must see.
+        // Anything but the EOI marker is another scan or corruption, which the library must handle.
         (bits.marker()? == 0xd9).then(|| self.components.into_iter().map(|component| component.plane).collect())
     }
 }
 
 impl Component<'_> {
-    /// Reads a block: those of its coefficients that are needed, in steps of a sample's 8.
+    /// Reads a block and returns the needed coefficients, dequantized, in eighths of a sample.
     #[inline(always)]
     fn block<const SIDE: usize>(&mut self, bits: &mut Bits<'_>, reaches: &Reaches) -> Option<[i32; 17]> {
         let mut block = [0; 17];
@@ -435,7 +439,7 @@ impl Component<'_> {
             let reach = reaches.next(bits);
             let next = at + usize::from(reach.passed % Reach::ENDS);
             let ends = reach.passed >= Reach::ENDS;
-            // At 63 the block is over by itself: what would end it belongs to the next.
+            // A block ends implicitly at coefficient 63, so an end-of-block code after that belongs to the next block.
             if reach.bits > 0 && next + usize::from(ends) <= 63 {
                 bits.skip(u32::from(reach.bits));
                 if ends {
@@ -455,7 +459,7 @@ impl Component<'_> {
 }
 
 impl Plane {
-    /// Transforms a block to samples.
+    /// Applies the inverse DCT to a block and stores its samples.
     #[inline(always)]
     fn put<const SIDE: usize>(&mut self, block: &[i32; 17], top: usize, left: usize) {
         let start = top * self.stride + left;
@@ -471,7 +475,7 @@ impl Plane {
         for row in rows {
             if let Some(target) = self.samples.get_mut(start..start + N) {
                 for (sample, value) in target.iter_mut().zip(row) {
-                    // A block's mean is an eighth of its first coefficient.
+                    // A block's mean is one eighth of its DC coefficient.
                     *sample = (((value + 4) >> 3) + 128).clamp(0, 255) as u8;
                 }
             }
@@ -480,7 +484,7 @@ impl Plane {
     }
 }
 
-/// The last coefficient that is needed for so many samples on each side.
+/// Returns the last zigzag index needed for `side` by `side` samples.
 #[inline(always)]
 fn needed(side: usize) -> usize {
     match side {
@@ -495,7 +499,7 @@ fn bounded(coefficient: i32) -> i32 {
     coefficient.clamp(-COEFFICIENT_MAX, COEFFICIENT_MAX)
 }
 
-/// The transform over two frequencies each way.
+/// The 2x2 inverse DCT.
 #[inline(always)]
 fn two([mean, across, down, both]: [i32; 4]) -> [[i32; 2]; 2] {
     let (mean, across, down, both) = (bounded(mean), bounded(across), bounded(down), bounded(both));
@@ -504,7 +508,7 @@ fn two([mean, across, down, both]: [i32; 4]) -> [[i32; 2]; 2] {
     [[high + high_part, high - high_part], [low + low_part, low - low_part]]
 }
 
-/// The same over four.
+/// The 4x4 inverse DCT.
 #[inline(always)]
 fn four(block: &[i32; 17]) -> [[i32; 4]; 4] {
     let mut rows = [[0; 4]; 4];
@@ -522,7 +526,7 @@ fn four(block: &[i32; 17]) -> [[i32; 4]; 4] {
     out
 }
 
-/// Four samples of four frequencies, by cosines of eighths of a half turn times the root of two.
+/// The 4-point inverse DCT. The constants are sqrt(2) times cos(pi/8) and cos(3 pi/8), with 12 fractional bits.
 #[inline(always)]
 fn wave(mean: i32, first: i32, second: i32, third: i32) -> [i32; 4] {
     const LONG: i32 = 5352;

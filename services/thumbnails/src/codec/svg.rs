@@ -50,7 +50,7 @@ impl<'a> Drawing<'a> {
         })
     }
 
-    /// Its own size, rounded, at least one.
+    /// Returns the intrinsic size, rounded, with each side at least 1.
     pub fn size(&self) -> (u32, u32) {
         let size = self.tree.size();
         let side = |side: f32| (side.round() as u32).max(1);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_drawn_at_any_scale() {
+    fn renders_at_any_scale() {
         let file = svg("<rect width='10' height='10' fill='#f00'/>");
         for scale in [0.5, 1.0, 4.0] {
             let picture = render(&file, scale).expect("draws");
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_loaded_from_elsewhere() {
+    fn external_references_are_not_loaded() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("secret.svg");
         std::fs::write(&path, svg("<rect width='20' height='10' fill='#0f0'/>")).expect("writes");
@@ -132,8 +132,8 @@ mod tests {
     }
 
     #[test]
-    fn what_grows_without_end_is_refused() {
-        // Ten levels of ten references: ten thousand million rectangles.
+    fn unbounded_expansion_is_rejected() {
+        // Ten levels of ten references expand to ten billion rectangles.
         let mut inner = "<defs><g id='a0'><rect width='1' height='1'/></g>".to_owned();
         for level in 1..=10 {
             let uses = format!("<use xlink:href='#a{}'/>", level - 1).repeat(10);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_parser_would_compare_for_hours_is_refused() {
+    fn excessive_attributes_and_namespaces_are_rejected() {
         let prefixes = |count: usize| (0..count).map(|number| format!(" xmlns:p{number} = 'x'")).collect::<String>();
         let attributes = |count: usize| (0..count).map(|number| format!(" a{number}='>'")).collect::<String>();
         let link = "<use xmlns:xlink=\"http://www.w3.org/1999/xlink\" xlink:href='#a'/>";

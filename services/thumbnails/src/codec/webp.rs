@@ -1,4 +1,4 @@
-//! WebP by libwebp: stills and animations, both ways.
+//! Decodes and encodes still and animated WebP with libwebp.
 #![allow(unsafe_code)] // bindings to C; each block has its reason
 
 use std::ffi::c_int;
@@ -11,13 +11,13 @@ use crate::header::Info;
 use crate::picture::{Frame, Picture, Samples, bytes_of};
 
 const NAME: &str = "WebP";
-/// Sides beyond this the format cannot hold.
+/// The longest side that the format allows.
 pub const SIDE_MAX: u32 = 16_383;
 
 /// Decodes a still, or the first frame of an animation.
 pub fn decode(bytes: &[u8], info: &Info) -> Result<Picture, CodecError> {
     let features = features(bytes)?;
-    // Even if it has but one frame the decoder of stills refuses it.
+    // The still image decoder rejects animations, even those with one frame.
     if features.has_animation != 0 {
         return super::first(|each| decode_frames(bytes, info, 1, each));
     }
@@ -35,7 +35,7 @@ pub fn decode(bytes: &[u8], info: &Info) -> Result<Picture, CodecError> {
     } else {
         raw::WebPDecodeRGBInto
     };
-    // SAFETY: both slices live through the call; the library is told the length of each and refuses a picture that does not fit.
+    // SAFETY: both slices outlive the call. The library gets their lengths, and rejects an image that does not fit.
     let done = unsafe { decode(bytes.as_ptr(), bytes.len(), pixels.as_mut_ptr(), len, stride) };
     if done.is_null() {
         return Err(CodecError::decode(NAME, "the file is corrupt or truncated"));
@@ -45,7 +45,7 @@ pub fn decode(bytes: &[u8], info: &Info) -> Result<Picture, CodecError> {
 
 fn features(bytes: &[u8]) -> Result<raw::WebPBitstreamFeatures, CodecError> {
     let mut features = MaybeUninit::<raw::WebPBitstreamFeatures>::zeroed();
-    // SAFETY: zero is valid for this struct of numbers; the library fills it from the slice it is given.
+    // SAFETY: all zeros is valid for this struct of numbers. The library fills it from the given slice.
     let (status, features) = unsafe {
         let status = raw::WebPGetFeatures(bytes.as_ptr(), bytes.len(), features.as_mut_ptr());
         (status, features.assume_init())
@@ -56,17 +56,18 @@ fn features(bytes: &[u8]) -> Result<raw::WebPBitstreamFeatures, CodecError> {
     Ok(features)
 }
 
-/// A decoder of frames, freed when dropped.
+/// An animation decoder, freed when dropped.
 struct Frames(*mut raw::WebPAnimDecoder);
 
 impl Drop for Frames {
     fn drop(&mut self) {
-        // SAFETY: made by the library, freed once.
+        // SAFETY: the library created the decoder, and it is freed only once.
         unsafe { raw::WebPAnimDecoderDelete(self.0) }
     }
 }
 
-/// Decodes up to `frames_max` frames, each given to `each` on the whole canvas. Returns how often the animation repeats (0: for ever).
+/// Decodes up to `frames_max` frames and passes each to `each`, composed on the full canvas. Returns how many times the animation
+/// plays (0: indefinitely).
 pub fn decode_frames<E: From<CodecError>>(
     bytes: &[u8],
     info: &Info,
@@ -79,7 +80,7 @@ pub fn decode_frames<E: From<CodecError>>(
         size: bytes.len(),
     };
     let mut options = MaybeUninit::<raw::WebPAnimDecoderOptions>::zeroed();
-    // SAFETY: zero is a valid value; the library sets its defaults. `data` names a slice that outlives the decoder.
+    // SAFETY: all zeros is a valid value, and the library sets its defaults. `data` points to a slice that outlives the decoder.
     let frames = unsafe {
         if raw::WebPAnimDecoderOptionsInit(options.as_mut_ptr()) == 0 {
             return Err(damaged().into());
@@ -93,7 +94,7 @@ pub fn decode_frames<E: From<CodecError>>(
         return Err(damaged().into());
     }
     let mut canvas = raw::WebPAnimInfo::default();
-    // SAFETY: the decoder is valid; the struct is filled.
+    // SAFETY: the decoder is valid, and the library only fills the struct.
     if unsafe { raw::WebPAnimDecoderGetInfo(frames.0, &mut canvas) } == 0 {
         return Err(damaged().into());
     }
@@ -104,7 +105,8 @@ pub fn decode_frames<E: From<CodecError>>(
     let mut before = 0;
     for _ in 0..frames_max.min(canvas.frame_count) {
         let (mut pixels, mut until) = (std::ptr::null_mut(), 0);
-        // SAFETY: the decoder is valid; on success `pixels` names the canvas of the decoder, `len` bytes until the next call.
+        // SAFETY: the decoder is valid. On success, `pixels` points to its canvas, whose `len` bytes are valid until the next
+        // call.
         let pixels = unsafe {
             if raw::WebPAnimDecoderGetNext(frames.0, &mut pixels, &mut until) == 0 || pixels.is_null() {
                 return Err(damaged().into());
@@ -119,11 +121,11 @@ pub fn decode_frames<E: From<CodecError>>(
     Ok(canvas.loop_count)
 }
 
-/// How a WebP is written.
+/// WebP encoder settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     pub quality: u8,
-    /// 0 is fast, 6 is small.
+    /// From 0 (fastest) to 6 (smallest file).
     pub method: u8,
     pub lossless: bool,
 }
@@ -139,7 +141,7 @@ impl Settings {
     }
 }
 
-/// A picture of the library, freed when dropped.
+/// A libwebp picture, freed when dropped.
 struct Source(raw::WebPPicture);
 
 impl Source {
@@ -157,7 +159,7 @@ impl Source {
             Samples::Rgba => raw::WebPPictureImportRGBA,
             Samples::Cmyk => return Err(CodecError::encode(NAME, "expected RGB pixels")),
         };
-        // SAFETY: the source has `height` rows of the given stride; the library copies them into memory of its own.
+        // SAFETY: the source has `height` rows of the given stride, which the library copies into its own memory.
         let done = unsafe { import(&mut source.0, picture.pixels().as_ptr(), picture.stride() as c_int) };
         if done == 0 { Err(fault()) } else { Ok(source) }
     }
@@ -165,7 +167,7 @@ impl Source {
 
 impl Drop for Source {
     fn drop(&mut self) {
-        // SAFETY: initialised by the library, freed once.
+        // SAFETY: the library initialised the picture, and it is freed only once.
         unsafe { raw::WebPPictureFree(&mut self.0) }
     }
 }
@@ -175,24 +177,24 @@ struct Sink(raw::WebPMemoryWriter);
 
 impl Drop for Sink {
     fn drop(&mut self) {
-        // SAFETY: initialised by the library, freed once.
+        // SAFETY: the library initialised the writer, and it is freed only once.
         unsafe { raw::WebPMemoryWriterClear(&mut self.0) }
     }
 }
 
-/// Encodes a still.
+/// Encodes a still image.
 pub fn encode(picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<Vec<u8>, CodecError> {
     let config = settings.to_raw()?;
     let mut source = Source::new(picture, settings.lossless)?;
     let mut sink = MaybeUninit::<raw::WebPMemoryWriter>::zeroed();
-    // SAFETY: zero is valid; the library initialises it.
+    // SAFETY: all zeros is a valid value, and the library initialises it.
     let mut sink = unsafe {
         raw::WebPMemoryWriterInit(sink.as_mut_ptr());
         Sink(sink.assume_init())
     };
     source.0.writer = Some(raw::WebPMemoryWrite);
     source.0.custom_ptr = (&raw mut sink.0).cast();
-    // SAFETY: config and picture are valid; the writer's target lives through the call and is not used meanwhile.
+    // SAFETY: the configuration and picture are valid. The writer's target outlives the call, and nothing else uses it meanwhile.
     if unsafe { raw::WebPEncode(&config, &mut source.0) } == 0 {
         return Err(CodecError::encode(NAME, format!("{:?}", source.0.error_code)));
     }
@@ -202,23 +204,23 @@ pub fn encode(picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<V
     Ok(with_meta(webp, picture.width(), picture.height(), has_alpha, meta))
 }
 
-/// An encoder of animations, freed when dropped.
+/// An animation encoder, freed when dropped.
 struct Animation(*mut raw::WebPAnimEncoder);
 
 impl Drop for Animation {
     fn drop(&mut self) {
-        // SAFETY: made by the library, freed once.
+        // SAFETY: the library created the encoder, and it is freed only once.
         unsafe { raw::WebPAnimEncoderDelete(self.0) }
     }
 }
 
-/// Encodes frames of one size. `loops` 0 is for ever.
+/// Encodes frames of equal size, which play `loops` times (0: indefinitely).
 pub fn encode_frames(frames: &[Frame], loops: u32, settings: Settings) -> Result<Vec<u8>, CodecError> {
     let fault = || CodecError::encode(NAME, "the frames cannot be assembled");
     let first = frames.first().ok_or_else(fault)?;
     let config = settings.to_raw()?;
     let mut options = MaybeUninit::<raw::WebPAnimEncoderOptions>::zeroed();
-    // SAFETY: zero is valid; the library sets its defaults and is told the version of the header that the bindings were made from.
+    // SAFETY: all zeros is a valid value, and the library sets its defaults. The ABI version is that of the bindings.
     let animation = unsafe {
         let version = raw::WEBP_MUX_ABI_VERSION as c_int;
         if raw::WebPAnimEncoderOptionsInitInternal(options.as_mut_ptr(), version) == 0 {
@@ -255,13 +257,13 @@ pub fn encode_frames(frames: &[Frame], loops: u32, settings: Settings) -> Result
     }
 }
 
-/// Wraps what the encoder wrote into the extended form, if there is something to add.
+/// Converts the encoder's output to the extended file format if there is metadata to add.
 fn with_meta(webp: &[u8], width: u32, height: u32, has_alpha: bool, meta: Meta<'_>) -> Vec<u8> {
     if meta.icc.is_none() && meta.exif.is_none() && meta.xmp.is_none() {
         return webp.to_vec();
     }
     let chunks = webp.get(12..).unwrap_or_default();
-    // With alpha in a lossy file the encoder has written the extended form itself.
+    // For a lossy image with alpha, the encoder has already written a VP8X chunk.
     let chunks = if chunks.starts_with(b"VP8X") {
         chunks.get(18..).unwrap_or_default()
     } else {
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn stills_are_read_back_with_what_is_beside_them() {
+    fn still_images_round_trip_with_metadata() {
         for lossless in [false, true] {
             for color in [[200, 100, 50, 255], [200, 100, 50, 128]] {
                 let exif = exif::sample(3, "me");
@@ -343,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn animations_are_read_back() {
+    fn animations_round_trip() {
         let frames: Vec<Frame> = [([255, 0, 0, 255], 40), ([0, 255, 0, 255], 80), ([0, 0, 255, 0], 120)]
             .map(|(color, delay_ms)| Frame {
                 picture: plain(color),
@@ -366,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn an_animation_of_one_frame_is_a_picture() {
+    fn single_frame_animation_decodes_as_a_still() {
         let settings = Settings {
             lossless: true,
             ..SETTINGS

@@ -1,4 +1,4 @@
-//! Colours: profiles to sRGB, inks to light.
+//! Colour conversion to sRGB from ICC profiles, CMYK and other colour spaces.
 
 use moxcms::{
     CicpColorPrimaries, CicpProfile, ColorProfile, DataColorSpace, Layout, MatrixCoefficients, TransferCharacteristics,
@@ -7,16 +7,17 @@ use moxcms::{
 
 use crate::picture::{Picture, Samples};
 
-/// Larger profiles are not looked at; those of printers have a few megabytes.
+/// Larger profiles are ignored. Printer profiles have a few megabytes.
 const PROFILE_MAX: usize = 4 << 20;
 
-/// Whether the profile, if there is one, is of the samples as they are: not of inks, nor of greys, which became colours.
+/// Returns true if the profile, if any, describes the current samples. This is false for CMYK, and for a greyscale profile
+/// because the samples were expanded to RGB.
 pub fn has_own_profile(picture: &Picture) -> bool {
     let is_own = |icc: &[u8]| icc.get(16..20) == Some(b"RGB ");
     picture.samples() != Samples::Cmyk && picture.icc.as_deref().is_none_or(is_own)
 }
 
-/// To sRGB, and without a profile. One that is damaged or does not fit the pixels is left aside.
+/// Converts an image to sRGB and removes its profile. A profile that is corrupt or does not match the pixels is ignored.
 pub fn to_srgb(picture: Picture) -> Picture {
     let profile = picture
         .icc
@@ -53,7 +54,7 @@ fn light(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
     Picture::new(picture.width(), picture.height(), picture.samples(), pixels)
 }
 
-/// Of pixels that were greys in the file, and have three equal samples now.
+/// Applies a greyscale profile to pixels that were expanded to three equal samples.
 fn greys(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
     let samples = picture.samples().bytes();
     let mut pixels = picture.pixels().to_vec();
@@ -95,7 +96,7 @@ fn inks(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
     let mut pixels = vec![0; picture.pixels().len() / 4 * 3];
     let mut inks = vec![0; picture.stride()];
     for (row, light) in picture.rows().zip(pixels.chunks_exact_mut(inks.len() / 4 * 3)) {
-        // Profiles have 255 for all of an ink, the files for none of it.
+        // In profiles 255 means full ink, but in our samples it means no ink.
         inks.iter_mut().zip(row).for_each(|(ink, stored)| *ink = 255 - stored);
         transform.transform(&inks, light).ok()?;
     }
@@ -182,7 +183,7 @@ pub fn linear_to_srgb(light: f32) -> u8 {
     (encoded * 255.0 + 0.5) as u8
 }
 
-/// For primaries and transfer (ITU-T H.273). None for those of sRGB, and for what nobody knows.
+/// Builds an ICC profile from ITU-T H.273 primaries and transfer code points. Returns `None` for sRGB and for unknown primaries.
 pub fn cicp_profile(primaries: u32, transfer: u32) -> Option<Vec<u8>> {
     use CicpColorPrimaries::{Bt709, Reserved, Unspecified};
     let color_primaries = CicpColorPrimaries::try_from(u8::try_from(primaries).ok()?).ok()?;
@@ -194,7 +195,8 @@ pub fn cicp_profile(primaries: u32, transfer: u32) -> Option<Vec<u8>> {
         transfer_characteristics: match transfer {
             4 => TransferCharacteristics::Bt470M,
             8 => TransferCharacteristics::Linear,
-            // Television's are seen on the same screens; PQ and HLG would leave all but what shines too dark.
+            // Television transfer curves are viewed on the same screens as sRGB. PQ and HLG would make all but the highlights too
+            // dark.
             _ => TransferCharacteristics::Srgb,
         },
         matrix_coefficients: MatrixCoefficients::Identity,
@@ -208,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wide_colours_are_brought_to_srgb() {
+    fn wide_gamut_is_converted_to_srgb() {
         let mut picture = Picture::filled(2, 2, &[200, 100, 100]);
         picture.icc = Some(ColorProfile::new_display_p3().encode().expect("encodes").into());
         let srgb = to_srgb(picture.clone());
@@ -226,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn greys_are_converted_by_their_profile_and_do_not_keep_it() {
+    fn greyscale_profile_is_applied_and_removed() {
         let linear = ColorProfile::new_gray_with_gamma(1.0).encode().expect("encodes");
         for pixel in [&[128, 128, 128][..], &[128, 128, 128, 9], &[128, 128, 129]] {
             let mut picture = Picture::filled(2, 2, pixel);
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn inks_without_a_profile_become_light() {
+    fn cmyk_without_a_profile_is_converted_to_rgb() {
         let pixels = vec![255, 255, 255, 255, 0, 255, 255, 255, 255, 255, 255, 0];
         let picture = Picture::new(3, 1, Samples::Cmyk, pixels).expect("fits");
         assert_eq!(to_srgb(picture).pixels(), [255, 255, 255, 0, 157, 227, 39, 32, 38]);

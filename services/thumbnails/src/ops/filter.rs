@@ -1,12 +1,12 @@
-//! Blur, sharpening and large pixels.
+//! Blur, sharpen and pixelate filters.
 
 use crate::picture::{Picture, Samples};
 
-/// Below, boxes are too coarse.
+/// Below this sigma, box blurs approximate a Gaussian too coarsely.
 const SMALL: f64 = 3.0;
 
-/// Blurs by a Gaussian of `sigma` pixels, as three box blurs (W. Wells, Efficient synthesis of Gaussian filters by cascaded uniform
-/// filters, 1986): the time does not depend on `sigma`.
+/// Blurs by a Gaussian of `sigma` pixels, as three box blurs (W. Wells, Efficient synthesis of Gaussian filters by cascaded
+/// uniform filters, 1986): the time does not depend on `sigma`.
 pub fn blur(picture: &mut Picture, sigma: f64) {
     premultiply(picture);
     if sigma < SMALL {
@@ -22,7 +22,7 @@ pub fn blur(picture: &mut Picture, sigma: f64) {
     picture.unpremultiply();
 }
 
-/// Adds what a blur of `sigma` takes away.
+/// Applies an unsharp mask: adds the detail that a blur of `sigma` removes.
 pub fn sharpen(picture: &mut Picture, sigma: f64) {
     let mut soft = picture.clone();
     small_blur(&mut soft, sigma);
@@ -39,7 +39,7 @@ pub fn sharpen(picture: &mut Picture, sigma: f64) {
     }
 }
 
-/// Pixels of `size` by `size`, each of the mean colour.
+/// Replaces each block of `size` by `size` pixels with its average colour.
 pub fn pixelate(picture: &mut Picture, size: u32) {
     let (width, height) = (picture.width(), picture.height());
     let small = super::resize::resize(picture, None, width.div_ceil(size), height.div_ceil(size));
@@ -51,7 +51,7 @@ pub fn pixelate(picture: &mut Picture, size: u32) {
     }
 }
 
-/// A Gaussian of a few pixels, where boxes are too coarse: its own weights, in 16 bits.
+/// Applies an exact Gaussian blur for a small `sigma`, with 16-bit fixed-point weights.
 fn small_blur(picture: &mut Picture, sigma: f64) {
     let radius = (sigma * 2.5).ceil().clamp(1.0, 30.0) as usize;
     let weights: Vec<f64> = (0..=radius)
@@ -70,7 +70,7 @@ fn small_blur(picture: &mut Picture, sigma: f64) {
     }
 }
 
-/// Along `len` places that are `step` bytes apart, for `samples` samples at each.
+/// Convolves `len` positions that are `step` bytes apart, each with `samples` samples.
 fn convolve(line: &mut [u8], len: usize, step: usize, samples: usize, weights: &[u32]) {
     for sample in 0..samples {
         let old: Vec<u32> = (0..len).map(|at| u32::from(line[at * step + sample])).collect();
@@ -86,7 +86,7 @@ fn convolve(line: &mut [u8], len: usize, step: usize, samples: usize, weights: &
     }
 }
 
-/// Radii of three boxes whose cascade has the variance of the Gaussian.
+/// Returns the radii of three box blurs whose cascade has the variance of the Gaussian.
 fn boxes(sigma: f64) -> [usize; 3] {
     let ideal = (12.0 * sigma * sigma / 3.0 + 1.0).sqrt();
     let mut low = ideal.floor() as usize;
@@ -123,7 +123,7 @@ fn box_columns(picture: &mut Picture, radius: usize) {
     }
 }
 
-/// The mean of the `2 * radius + 1` values around each; the ends go on as they are.
+/// Computes a moving average over `2 * radius + 1` values. The edge values are repeated beyond the ends.
 fn slide(old: &[u8], radius: usize, mut set: impl FnMut(usize, u8)) {
     let last = old.len() - 1;
     let count = 2 * radius as u64 + 1;
@@ -158,11 +158,11 @@ mod tests {
     }
 
     #[test]
-    fn a_blur_has_its_sigma() {
+    fn blur_matches_its_sigma() {
         for sigma in [1.5, 2.5, 5.5] {
             let mut picture = edge();
             blur(&mut picture, sigma);
-            // Over an edge the blur is the integral of the Gaussian: one sigma from the edge it has gone 84 % of the way.
+            // A blurred edge is the integral of the Gaussian, which reaches 84% at one sigma from the edge.
             let at = |x: f64| f64::from(picture.pixel(x as u32, 20)[0] - 20) / 200.0;
             let beyond = at(29.5 + sigma);
             assert!((beyond - 0.84).abs() < 0.06, "sigma {sigma}: {beyond}");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn pixels_become_large() {
+    fn pixelate_fills_blocks_with_one_colour() {
         let mut picture = edge();
         pixelate(&mut picture, 7);
         for y in 0..40 {

@@ -1,4 +1,4 @@
-//! What is done to pixels, one module an operation.
+//! Image operations, one module each.
 
 pub mod color;
 pub mod filter;

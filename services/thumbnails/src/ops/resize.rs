@@ -6,7 +6,7 @@ use fast_image_resize::{FilterType, PixelTrait, ResizeAlg, ResizeOptions, Resize
 
 use crate::picture::{Picture, Samples};
 
-/// A part of a picture, in its pixels; fractions are weighed.
+/// A rectangle in source pixels. Fractional edges are weighted.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Part {
     pub left: f64,
@@ -32,14 +32,14 @@ pub fn resize(source: &Picture, part: Option<Part>, width: u32, height: u32) -> 
         return source.cut(cut.0, cut.1, width, height);
     }
     if part != whole {
-        // The filter would look beyond the part, where what was cut off lies.
+        // Crop first, or the filter would sample pixels outside the rectangle.
         let (cut, part) = part.cut_out(source);
         return scale(&cut, part, width, height);
     }
     scale(source, part, width, height)
 }
 
-/// A picture that nobody else needs, scaled: one that has the size is not copied, and no other is kept.
+/// Scales an owned image. It is not copied if it already has the size, and is dropped otherwise.
 pub fn resized(source: Picture, width: u32, height: u32) -> Picture {
     match (width, height) == (source.width(), source.height()) {
         true => source,
@@ -57,7 +57,7 @@ fn scale(source: &Picture, part: Part, width: u32, height: u32) -> Picture {
     picture
 }
 
-/// For one kind of pixels. The library could choose by a value, but would then be compiled for all kinds it knows, which takes minutes.
+/// Scales one pixel type. The library's dynamic dispatch would compile the code for all of its pixel types, which takes minutes.
 fn convolve<P: PixelTrait>(source: &Picture, part: Part, width: u32, height: u32) -> Vec<u8> {
     let from = TypedImageRef::<P>::from_buffer(source.width(), source.height(), source.pixels())
         .expect("a picture has all of its pixels");
@@ -74,7 +74,7 @@ fn convolve<P: PixelTrait>(source: &Picture, part: Part, width: u32, height: u32
 }
 
 impl Part {
-    /// Moved and cut so that it lies within, and is not empty.
+    /// Moves and shrinks the rectangle so that it is inside `whole` and not empty.
     fn within(&self, whole: &Part) -> Part {
         let width = self.width.clamp(1.0_f64.min(whole.width), whole.width);
         let height = self.height.clamp(1.0_f64.min(whole.height), whole.height);
@@ -86,7 +86,7 @@ impl Part {
         }
     }
 
-    /// The smallest picture of whole pixels around it, and its place in that.
+    /// Crops `source` to the whole pixels that enclose the rectangle, and returns the rectangle relative to that crop.
     fn cut_out(&self, source: &Picture) -> (Picture, Part) {
         let (left, top) = (self.left.floor(), self.top.floor());
         let width = ((self.left + self.width).ceil() - left).min(f64::from(source.width()) - left);
@@ -106,7 +106,7 @@ impl Part {
         (cut, part.within(&whole))
     }
 
-    /// Left and top, if the part has whole pixels and needs no scaling.
+    /// Returns the top left corner if the rectangle is pixel-aligned and needs no scaling.
     fn as_pixels(&self, width: u32, height: u32) -> Option<(u32, u32)> {
         let is_whole = self.left.fract() == 0.0
             && self.top.fract() == 0.0
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_and_sizes_come_out() {
+    fn resize_crops_and_scales() {
         let mut source = Picture::filled(40, 20, &[10, 10, 10]);
         source.put(&Picture::filled(20, 20, &[200, 200, 200]), 20, 0);
         let right = Part {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn colour_under_holes_does_not_bleed() {
+    fn colour_of_transparent_pixels_does_not_bleed() {
         let mut source = Picture::filled(16, 16, &[0, 255, 0, 0]);
         source.put(&Picture::filled(8, 16, &[255, 0, 0, 255]), 0, 0);
         let small = resize(&source, None, 4, 4);

@@ -1,30 +1,31 @@
-//! Where most is to be seen: the place of a crop by what stands out, in place of an anchor.
+//! Smart gravity: positions a crop over the most salient part of the image.
 //!
-//! Each pixel of a small copy gets a score: how rare its colour is in the picture, weighed by how far other colours are from it (global
-//! contrast, M. Cheng and others, CVPR 2011), how much it differs from its neighbours, how near its colour is to skin. What is above the mean
-//! stands out: sky, lawn and walls, of which there is much, do not, however strong their colour is. The window that holds most of it wins,
-//! less what its borders cut through; sums are taken from a summed-area table (F. Crow, 1984). Of windows that are as good, that
-//! nearest to the middle.
+//! Each pixel of a thumbnail gets a score from three terms: the mean distance of its colour from all others (global contrast; M.
+//! Cheng et al., CVPR 2011), its difference from its neighbours, and its similarity to skin. Only scores above the mean are
+//! salient. Large areas such as sky, lawns and walls therefore do not count, however saturated they are.
+//!
+//! The best window contains the most saliency, less a penalty for what its borders cut through. Sums come from a summed-area
+//! table (F. Crow, 1984). Among similar windows, the one nearest to the centre wins.
 
 use super::resize::resize;
 use crate::picture::Picture;
 
-/// The longer side of the copy that is looked at.
+/// The longer side of the thumbnail that is analysed.
 const LOOK: u32 = 160;
 const CONTRAST: f64 = 1.0;
 const DETAIL: f64 = 1.0;
 const SKIN: f64 = 60.0;
-/// Bits of each sample by which colours are told apart.
+/// The bits per channel of the colour histogram.
 const SHADES: u32 = 3;
-/// Scores below this part of the mean beyond it are noise.
+/// Scores below this multiple of the mean are treated as noise.
 const STANDS_OUT: f64 = 1.2;
-/// Pixels beside a border that count as cut through, and how many times.
+/// The width of the strip on each side of a border that counts as cut. `CUT` is the weight of that penalty.
 const BORDER: u32 = 2;
 const CUT: f64 = 3.0;
-/// What the middle counts more than the ends, as a part of all that stands out.
+/// The bonus for a centred window, as a fraction of the total saliency.
 const MIDDLE: f64 = 0.02;
 
-/// Left and top of the best window of `width` by `height`, which must fit in.
+/// Returns the top left corner of the best window of `width` by `height`, which must fit in the image.
 pub fn place(picture: &Picture, width: u32, height: u32) -> (u32, u32) {
     let (room_x, room_y) = (picture.width().saturating_sub(width), picture.height().saturating_sub(height));
     if room_x == 0 && room_y == 0 {
@@ -56,7 +57,7 @@ pub fn place(picture: &Picture, width: u32, height: u32) -> (u32, u32) {
     (back(best.1, steps_x, room_x), back(best.2, steps_y, room_y))
 }
 
-/// 1 in the middle, 0 at both ends.
+/// Returns 1 at the centre, falling to 0 at both ends.
 fn middle(at: u32, steps: u32) -> f64 {
     match steps {
         0 => 0.0,
@@ -64,7 +65,7 @@ fn middle(at: u32, steps: u32) -> f64 {
     }
 }
 
-/// Sums of what stands out of all that is left of and above a place.
+/// A summed-area table of saliency.
 struct Sums {
     width: u32,
     height: u32,
@@ -96,16 +97,16 @@ impl Sums {
         at(right, bottom) - at(left, bottom) - at(right, top) + at(left, top)
     }
 
-    /// Not nothing, so that a picture where nothing stands out has a middle.
+    /// Returns the total saliency. It is at least 1, so that the centre bonus also applies to a flat image.
     fn all(&self) -> f64 {
         self.within(0, 0, self.width, self.height).max(1.0)
     }
 
-    /// What a window is worth: what is in it, less what goes on beyond its borders.
+    /// Scores a window: the saliency inside it, less a penalty for objects that cross its borders.
     fn value(&self, left: u32, top: u32, (width, height): (u32, u32)) -> f64 {
         let (right, bottom) = (left + width, top + height);
         let mut cut = 0.0;
-        // The least of what lies on both sides of a border: a thing that ends there is not cut.
+        // Take the minimum of both sides, so an object that ends at the border is not penalized.
         let mut border = |inside: f64, outside: f64| cut += inside.min(outside);
         if left > 0 {
             border(
@@ -161,7 +162,7 @@ fn scores(picture: &Picture) -> Vec<f64> {
     scores
 }
 
-/// How far each colour is from all others of the picture, in the mean.
+/// For each histogram bin, the mean distance of its colour from all pixels of the image.
 struct Contrast(Vec<f64>);
 
 impl Contrast {
@@ -215,7 +216,7 @@ fn luma(pixel: &[u8]) -> f64 {
     0.2126 * f64::from(pixel[0]) + 0.7152 * f64::from(pixel[1]) + 0.0722 * f64::from(pixel[2])
 }
 
-/// How near the direction of a colour is to that of skin, whatever its light: 0 far, 1 at it. Dark and glaring pixels tell nothing.
+/// Returns how close a colour's hue is to skin, from 0 to 1, regardless of brightness. Very dark and very bright pixels score 0.
 fn skin(pixel: &[u8]) -> f64 {
     const TONE: [f64; 3] = [0.78, 0.57, 0.44];
     const NEAR: f64 = 0.92;
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_goes_to_the_detail() {
+    fn window_covers_the_detail() {
         for x in [10, 150, 300, 540] {
             let (left, top) = place(&with_detail((x, 100)), 200, 200);
             assert_eq!(top, 0);
@@ -265,15 +266,15 @@ mod tests {
     }
 
     #[test]
-    fn a_flat_picture_is_cut_in_the_middle() {
+    fn flat_image_is_cropped_at_the_centre() {
         let (left, top) = place(&Picture::filled(600, 200, &[90, 90, 90]), 200, 200);
         assert!(left.abs_diff(200) <= 6 && top == 0, "{left},{top}");
         assert_eq!(place(&Picture::filled(3, 1, &[1, 1, 1, 0]), 1, 1).1, 0);
     }
 
-    /// A strong sky and a lawn with grain are much of the picture; the sun and the house are what is to be seen, and the house is more.
+    /// A saturated sky and a noisy lawn fill most of the image. The sun and the house are salient, and the house is more so.
     #[test]
-    fn what_stands_out_is_not_cut_though_all_is_colourful() {
+    fn salient_object_is_kept_on_a_colourful_background() {
         let mut picture = Picture::filled(160, 100, &[90, 150, 240]);
         for y in 60..100 {
             for x in 0..160 {
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn skin_draws_more_than_grass() {
+    fn skin_is_more_salient_than_grass() {
         let mut picture = Picture::filled(400, 100, &[60, 140, 50]);
         picture.put(&Picture::filled(60, 100, &[220, 170, 140]), 320, 0);
         let (left, _) = place(&picture, 100, 100);

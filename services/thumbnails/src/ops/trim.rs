@@ -1,9 +1,9 @@
-//! A border of one colour, cut off.
+//! Removes a border of uniform colour.
 
 use crate::picture::{Picture, blend};
 use crate::url::options::Trim;
 
-/// The part within the border; the whole picture if all of it is border.
+/// Returns the area inside the border, or the whole image if all of it is border.
 pub fn trim(picture: Picture, trim: &Trim) -> Picture {
     let (width, height) = (picture.width(), picture.height());
     let color = trim.color.unwrap_or_else(|| flattened(picture.pixel(0, 0)));
@@ -69,7 +69,7 @@ mod tests {
     };
 
     #[test]
-    fn borders_go() {
+    fn borders_are_removed() {
         assert_eq!(trim(framed(), &TRIM), Picture::filled(10, 4, &[10, 20, 30]));
         let equal = Trim {
             equal_horizontal: true,

@@ -1,11 +1,11 @@
-//! A picture over the result.
+//! Draws a watermark over the result.
 
 use super::resize::resize;
 use crate::geometry;
 use crate::picture::{Picture, Samples, blend};
 use crate::url::options::{Place, Watermark};
 
-/// Puts `mark` over `picture` as `watermark` says; offsets are multiplied by `dpr`.
+/// Draws `mark` over `picture` as `watermark` specifies. Offsets are multiplied by `dpr`.
 pub fn draw(picture: Picture, mark: &Picture, watermark: &Watermark, dpr: f64) -> Picture {
     let has_alpha = picture.samples() == Samples::Rgba;
     let mut canvas = picture.to_rgba();
@@ -29,14 +29,14 @@ pub fn draw(picture: Picture, mark: &Picture, watermark: &Watermark, dpr: f64) -
     if has_alpha { canvas } else { canvas.over([255; 3]) }
 }
 
-/// Pixels of a scaled mark for each of the picture.
+/// The limit on the area of a scaled watermark, as a multiple of the image area.
 const PIXELS_MAX: f64 = 4.0;
 
-/// To a part of the result's size, or smaller where it would stick out.
+/// Scales the watermark to `scale` times the canvas size. If `scale` is 0, the watermark is only shrunk to fit.
 fn scaled(mark: &Picture, scale: f64, canvas: &Picture) -> Picture {
     let mark = mark.clone().to_rgba();
     let room = (f64::from(canvas.width()), f64::from(canvas.height()));
-    // What sticks out is cut off, so that more than some times the picture's pixels are never worth their memory.
+    // Anything outside the canvas is clipped, so a much larger watermark would only waste memory.
     let most = (PIXELS_MAX * room.0 * room.1 / (f64::from(mark.width()) * f64::from(mark.height()))).sqrt();
     let room = if scale > 0.0 { (room.0 * scale, room.1 * scale) } else { room };
     let fit = (room.0 / f64::from(mark.width()))
@@ -49,7 +49,7 @@ fn scaled(mark: &Picture, scale: f64, canvas: &Picture) -> Picture {
     resize(&mark, None, side(mark.width()), side(mark.height()))
 }
 
-/// Blends `mark` in, with what is outside cut off (T. Porter and T. Duff, Compositing digital images, 1984: over).
+/// Composites `mark` with the over operator, clipped to the canvas (T. Porter and T. Duff, Compositing digital images, 1984).
 pub fn lay(canvas: &mut Picture, mark: &Picture, left: i64, top: i64, opacity: f64) {
     let width = i64::from(canvas.width());
     let height = i64::from(canvas.height());
@@ -70,7 +70,7 @@ pub fn lay(canvas: &mut Picture, mark: &Picture, left: i64, top: i64, opacity: f
             if all == 0 {
                 continue;
             }
-            // Of what is seen of both, the part of the upper one.
+            // The watermark's share of the combined opacity.
             let share = (alpha * 255 / all).min(255);
             for (sample, over) in pixel.iter_mut().zip(over).take(3) {
                 *sample = blend(u32::from(*over), u32::from(*sample), share);
@@ -86,7 +86,7 @@ mod tests {
     use crate::url::options::{Anchor, Gravity};
 
     #[test]
-    fn a_mark_lies_where_it_is_asked_for() {
+    fn watermark_is_drawn_at_the_requested_position() {
         let white = Picture::filled(40, 20, &[255, 255, 255]);
         let mark = Picture::filled(4, 4, &[0, 0, 0, 255]);
         let watermark = Watermark {
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn over_a_hole_a_mark_keeps_its_colour() {
+    fn watermark_keeps_its_colour_over_transparency() {
         let mark = Picture::filled(2, 2, &[200, 100, 0, 255]);
         let watermark = Watermark {
             opacity: 0.5,

@@ -53,7 +53,7 @@ impl Job<'_> {
         let format = if is_too_thin { Format::Png } else { format };
         let picture = match format.has_alpha() && picture.is_translucent() {
             true => picture,
-            // Also where every pixel is opaque: a channel less to write.
+            // This also drops the alpha channel of a fully opaque image, which saves encoding it.
             false => picture.over([255; 3]),
         };
         let exif = self.exif(info);
@@ -78,7 +78,8 @@ impl Job<'_> {
                     bytes,
                 });
             }
-            // Bytes fall a little faster than quality; a step of at least a tenth ends.
+            // The size falls slightly faster than the quality. Each step lowers the quality by at least 10%, so the loop
+            // terminates.
             let excess = self.options.max_bytes as f64 / bytes.len() as f64;
             quality = (f64::from(quality) * excess.clamp(0.5, 0.9)) as u8;
             quality = quality.max(10);
@@ -136,7 +137,7 @@ impl Job<'_> {
         }
     }
 
-    /// EXIF of the result, if any is wanted.
+    /// Returns the EXIF data to embed in the result, if any.
     fn exif(&self, info: &Info) -> Option<Vec<u8>> {
         let exif = info.exif.as_deref()?;
         match self.strips() {
@@ -147,7 +148,7 @@ impl Job<'_> {
         }
     }
 
-    /// XMP of the result, likewise.
+    /// Returns the XMP packet to embed in the result, if any.
     fn xmp(&self, info: &Info) -> Option<Vec<u8>> {
         let packet = info.xmp.as_deref().filter(|_| !self.strips())?;
         Some(match self.orientation(info) == info.orientation {

@@ -1,4 +1,4 @@
-//! Answers: headers for browsers and caches, conditional requests, errors as text.
+//! Builds HTTP responses: caching headers, conditional requests and plain-text errors.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -20,7 +20,7 @@ use crate::header::Info;
 use crate::url::options::Options;
 
 const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
-/// What clients are told to wait for when we are busy.
+/// The `Retry-After` value when the service is overloaded.
 const RETRY_AFTER_SECS: &str = "1";
 /// Lifetime of a result that is served only because its source is down.
 const STALE_TTL: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ const STALE_TTL: Duration = Duration::from_secs(10);
 /// Stops an SVG or a `raw` document from running scripts in our origin, and from loading other resources.
 const DOCUMENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; font-src data:; sandbox";
 
-/// What every answer has.
+/// The response builder, with the settings that apply to all responses.
 pub struct Answers {
     allow_origin: Option<HeaderValue>,
     ttl: Duration,
@@ -37,7 +37,7 @@ pub struct Answers {
     fallback_ttl: Duration,
 }
 
-/// What one answer depends on.
+/// The per-request inputs of a response.
 pub struct Context<'a> {
     pub options: &'a Options,
     pub headers: &'a HeaderMap,
@@ -49,7 +49,7 @@ pub struct Context<'a> {
 }
 
 impl Answers {
-    /// As configured.
+    /// Creates the builder from the configuration.
     pub fn new(config: &Config) -> Answers {
         let origin = &config.server.allow_origin;
         Answers {
@@ -61,7 +61,7 @@ impl Answers {
         }
     }
 
-    /// A result, or 304 if the client has it.
+    /// Responds with a result, or with 304 if the client already has it.
     pub fn picture(&self, entry: &Entry, context: &Context<'_>) -> Response<Body> {
         let mut builder = self
             .start(StatusCode::OK, context)
@@ -87,7 +87,7 @@ impl Answers {
         body(builder, entry, context, bytes)
     }
 
-    /// Another picture in its place; caches are told to ask again soon.
+    /// Responds with the fallback image and a short cache lifetime.
     pub fn fallback(&self, entry: &Entry, context: &Context<'_>, error: StatusCode) -> Response<Body> {
         let status = StatusCode::from_u16(self.fallback_status).unwrap_or(error);
         let control = format!("public, max-age={}", self.fallback_ttl.as_secs());
@@ -95,12 +95,12 @@ impl Answers {
         body(builder, entry, context, entry.bytes.clone())
     }
 
-    /// Why there is none, as text.
+    /// Responds with an error as plain text.
     pub fn error(&self, error: &Error) -> Response<Body> {
         let status = error.status();
         let mut builder = self.bare(status).header(header::CACHE_CONTROL, "no-store");
         if let Error::TooOften { wait } = error {
-            // Whole seconds, rounded up: who comes a moment early is refused again.
+            // Round up to whole seconds, because a client that retries early is rejected again.
             builder = builder.header(header::RETRY_AFTER, wait.as_nanos().div_ceil(1_000_000_000) as u64);
         } else if status == StatusCode::SERVICE_UNAVAILABLE {
             builder = builder.header(header::RETRY_AFTER, RETRY_AFTER_SECS);
@@ -109,13 +109,13 @@ impl Answers {
         finish(builder, format!("{error}\n").into())
     }
 
-    /// A line of text.
+    /// Responds with a line of text.
     pub fn text(&self, status: StatusCode, text: &'static str) -> Response<Body> {
         let builder = self.bare(status).header(header::CONTENT_TYPE, "text/plain; charset=utf-8");
         finish(builder, format!("{text}\n").into())
     }
 
-    /// What other origins may do.
+    /// Responds to a CORS preflight request.
     pub fn preflight(&self) -> Response<Body> {
         let builder = self
             .bare(StatusCode::NO_CONTENT)
@@ -123,7 +123,7 @@ impl Answers {
         finish(builder, Bytes::new())
     }
 
-    /// What a header tells, as JSON.
+    /// Responds with the properties of an image as JSON.
     pub fn info(&self, info: &Info, bytes: Option<u64>) -> Response<Body> {
         let mut json = serde_json::to_value(info).expect("plain values");
         json["bytes"] = bytes.into();
@@ -155,7 +155,8 @@ impl Answers {
         builder
     }
 
-    /// What caches may do: what the source says, in its own words if the URL has no end, or else ours.
+    /// Adds the caching headers. With passthrough, the origin's headers are copied verbatim unless the URL has an expiry or the
+    /// result is stale. Otherwise this function builds its own `Cache-Control`.
     fn lifetime(&self, mut builder: Builder, head: &Head, context: &Context<'_>) -> Builder {
         let (source, now, end) = (&head.source, WallTime::now(), context.options.expires);
         let is_stale = context.cached == Cached::Stale;
@@ -165,7 +166,7 @@ impl Answers {
                 builder = builder.header(header::EXPIRES, value(expires));
             }
             if let Some(control) = &source.cache_control {
-                // Its lifetime counts from when the source made its answer.
+                // The origin's lifetime counts from when it generated its response.
                 let age = freshness::told_age(head, now).as_secs();
                 builder = builder.header(header::CACHE_CONTROL, value(control));
                 if age > 0 || matches!(context.cached, Cached::Hit(_)) {
@@ -181,7 +182,7 @@ impl Answers {
         };
         let mut ttl = told.unwrap_or(own).as_secs();
         if end > 0 {
-            // A URL that ends must not live on in caches.
+            // Caches must not serve a URL after it expires.
             ttl = ttl.min(end.saturating_sub(now.seconds()));
         }
         builder.header(header::CACHE_CONTROL, format!("{scope}, max-age={ttl}"))
@@ -232,7 +233,7 @@ fn finish(builder: Builder, bytes: Bytes) -> Response<Body> {
         .expect("headers are constants, or were checked")
 }
 
-/// Text of others that may be no header: left empty then.
+/// Converts untrusted text to a header value, which is empty if the text is invalid.
 fn value(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(""))
 }
@@ -271,7 +272,7 @@ fn disposition(format: Option<Format>, options: &Options, source: &str) -> Heade
     value(&format!("{kind}; filename=\"{ascii}\"; filename*=UTF-8''{encoded}"))
 }
 
-/// RFC 9211.
+/// Returns the `Cache-Status` header (RFC 9211).
 fn cache_status(cached: Cached) -> HeaderValue {
     HeaderValue::from_static(match cached {
         Cached::Hit(crate::cache::Tier::Memory) => "ferrite-thumbnails; hit; detail=memory",
@@ -298,7 +299,7 @@ fn cache_status(cached: Cached) -> HeaderValue {
     })
 }
 
-/// Whether the client has this result already (RFC 9110, section 13: the tag goes before the time).
+/// Returns true if the client already has this result. The ETag takes precedence over the date (RFC 9110, section 13).
 fn is_known(entry: &Entry, headers: &HeaderMap) -> bool {
     if let Some(tags) = headers.get(header::IF_NONE_MATCH) {
         let tags = tags.to_str().unwrap_or_default();
@@ -317,7 +318,7 @@ fn is_known(entry: &Entry, headers: &HeaderMap) -> bool {
     }
 }
 
-/// Whether a client with this `Accept` names `mime` and does not rule it out. `*/*` names nothing: old clients send it too.
+/// Returns true if `Accept` lists `mime` with a nonzero weight. Wildcards do not count, because old clients send `*/*` too.
 pub fn accepts(accept: &str, mime: &str) -> bool {
     accept.split(',').any(|range| {
         let mut parts = range.split(';').map(str::trim);
@@ -345,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_client_has_is_not_sent() {
+    fn conditional_headers_match_the_result() {
         let mut entry = sample("x", 1);
         entry.head.source.last_modified = Some("Sun, 06 Nov 1994 08:49:37 GMT".into());
         let known = |name: HeaderName, text: &'static str| {
@@ -363,7 +364,7 @@ mod tests {
         );
     }
 
-    /// `Cache-Control` and `Age` of a result that is a minute old.
+    /// Returns the `Cache-Control` and `Age` headers of a result that is one minute old.
     fn told(ttl_secs: u64, end_secs: u64, control: Option<&str>) -> (String, String) {
         let mut config = Config::default();
         config.output.ttl = base::Span::secs(ttl_secs);
@@ -394,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn the_age_counts_for_lifetimes_of_the_source_alone() {
+    fn age_is_sent_only_with_the_origin_lifetime() {
         let (control, age) = told(10, 0, Some("max-age=100"));
         assert_eq!(
             (&*control, age.parse::<u64>().expect("a number") >= 60),
@@ -404,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_url_does_not_lift_what_its_source_forbids() {
+    fn url_expiry_keeps_the_origin_cache_restrictions() {
         let of = |control: &str| told(5000, 1000, Some(control)).0;
         for control in ["private", "no-store", "private, no-cache"] {
             let told = of(control);
@@ -422,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_files_are_safe_in_headers() {
+    fn file_names_are_escaped_in_headers() {
         let options = Options {
             filename: Some("kätzchen".into()),
             attachment: Some(true),

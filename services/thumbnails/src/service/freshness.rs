@@ -1,4 +1,4 @@
-//! How long a result is served without asking its source, by what the source says (RFC 9111) and by our own bound.
+//! Decides how long a result is served without revalidation, from the origin's headers (RFC 9111) and the configured bound.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -6,28 +6,29 @@ use base::WallTime;
 
 use crate::cache::Head;
 
-/// How long beyond its time a result may take the place of a source that is down: enough to mend one, too little to forget it.
+/// How long an expired result may be served while its origin is down. A day is enough to repair an origin, and short enough that
+/// the outage is not forgotten.
 const STALE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Directives that take something away from caches.
+/// The directives that restrict caching.
 const FORBIDDING: [&str; 5] = ["no-store", "no-cache", "private", "must-revalidate", "proxy-revalidate"];
 
-/// Lifetimes that count for clients, the first that is there.
+/// The lifetime directives that apply to clients, in order of precedence.
 const CLIENTS: [&str; 2] = ["max-age", "s-maxage"];
 
-/// The time for which a result may still be served; `None` when the source is to be asked again.
+/// Returns how long a result stays fresh, or `None` if it must be revalidated.
 pub fn left(head: &Head, bound: Duration, now: WallTime) -> Option<Duration> {
     let left = lifetime(head, bound).checked_sub(age(head, now));
     left.filter(|left| !left.is_zero())
 }
 
-/// Whether it may be served beyond its time while the source gives no answer itself (RFC 9111, section 4.2.4).
+/// Returns true if an expired result may be served while its origin is unavailable (RFC 9111, section 4.2.4).
 pub fn may_outlast(head: &Head, bound: Duration, now: WallTime) -> bool {
     age(head, now) < lifetime(head, bound).saturating_add(STALE_MAX)
         && !says(head, &["no-cache", "must-revalidate", "proxy-revalidate", "s-maxage"])
 }
 
-/// What the source forbids caches, in its words; `public` if nothing.
+/// Returns the origin's restrictive directives, or `public` if it has none.
 pub fn scope(head: &Head) -> String {
     let control = head.source.cache_control.as_deref().unwrap_or_default();
     let forbids = |name: &&str| FORBIDDING.iter().any(|known| name.eq_ignore_ascii_case(known));
@@ -39,35 +40,36 @@ pub fn scope(head: &Head) -> String {
     }
 }
 
-/// What is left of the lifetime that the source tells to clients, if it tells one.
+/// Returns the remainder of the lifetime that the origin specifies for clients, if any.
 pub fn told_left(head: &Head, now: WallTime) -> Option<Duration> {
     let told = told_lifetime(head, CLIENTS)?;
     Some(told.saturating_sub(age(head, now)))
 }
 
-/// Whether the source lets it be kept.
+/// Returns true if the origin allows the result to be cached.
 pub fn may_store(head: &Head) -> bool {
     !says(head, &["no-store", "private"])
 }
 
-/// Whether the source says any of these.
+/// Returns true if the origin's `Cache-Control` has any of the `wanted` directives.
 fn says(head: &Head, wanted: &[&str]) -> bool {
     let control = head.source.cache_control.as_deref().unwrap_or_default();
     directives(control).any(|(name, _)| wanted.iter().any(|wanted| name.eq_ignore_ascii_case(wanted)))
 }
 
-/// Time since the source was asked.
+/// Returns the time since the source was last fetched or revalidated.
 fn age(head: &Head, now: WallTime) -> Duration {
     Duration::from_millis(now.0.saturating_sub(head.checked_ms))
 }
 
-/// By the source, but no longer than ours.
+/// Returns the origin's lifetime, capped at `bound`.
 fn lifetime(head: &Head, bound: Duration) -> Duration {
-    // That for shared caches first.
+    // This is a shared cache, so `s-maxage` takes precedence.
     told_lifetime(head, ["s-maxage", "max-age"]).unwrap_or(bound).min(bound)
 }
 
-/// What the source says, from when it was asked: by the first of `names` that it uses, or else by `Expires`.
+/// Returns the origin's lifetime, counted from the last fetch. It comes from the first of `names` that is present, or else from
+/// `Expires`.
 fn told_lifetime(head: &Head, names: [&str; 2]) -> Option<Duration> {
     if says(head, &["no-cache", "no-store"]) {
         return Some(Duration::ZERO);
@@ -75,13 +77,13 @@ fn told_lifetime(head: &Head, names: [&str; 2]) -> Option<Duration> {
     if let Some(told) = told_seconds(head, names) {
         return Some(told.saturating_sub(age_on_the_way(head, told)));
     }
-    // What is no date is over (RFC 9111, section 5.3).
+    // An invalid date means that the response has already expired (RFC 9111, section 5.3).
     let end = httpdate::parse_http_date(head.source.expires.as_deref()?).unwrap_or(UNIX_EPOCH);
     let asked = UNIX_EPOCH + Duration::from_millis(head.checked_ms);
     Some(end.duration_since(asked).unwrap_or_default())
 }
 
-/// By the first of `names` in its `Cache-Control`.
+/// Returns the value of the first of `names` that is in the origin's `Cache-Control`.
 fn told_seconds(head: &Head, names: [&str; 2]) -> Option<Duration> {
     let control = head.source.cache_control.as_deref().unwrap_or_default();
     let seconds = |wanted: &str| {
@@ -91,14 +93,14 @@ fn told_seconds(head: &Head, names: [&str; 2]) -> Option<Duration> {
     names.into_iter().find_map(seconds).map(Duration::from_secs)
 }
 
-/// How old the source's answer was when it came. Caches on the way may keep it for longer than they tell others to: it then counts as new, as
-/// it would never be fresh here.
+/// Returns the age of the origin's response when it arrived. An upstream cache may keep a response for longer than the lifetime
+/// that it advertises. Such a response counts as new, because it would otherwise never be fresh here.
 fn age_on_the_way(head: &Head, lifetime: Duration) -> Duration {
     let age = Duration::from_secs(head.source.age);
     if age < lifetime { age } else { Duration::ZERO }
 }
 
-/// Age of the source's answer for those who are told its lifetime.
+/// Returns the `Age` to send together with the origin's lifetime.
 pub fn told_age(head: &Head, now: WallTime) -> Duration {
     let lifetime = told_seconds(head, CLIENTS).unwrap_or(Duration::MAX);
     age(head, now).saturating_add(age_on_the_way(head, lifetime))
@@ -124,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shorter_of_both_lifetimes_counts() {
+    fn shorter_of_origin_and_configured_lifetime_applies() {
         assert_eq!(left_of("", 40), Some(60));
         assert_eq!(left_of("", 100), None);
         assert_eq!(left_of("public, max-age=50", 40), Some(10));
@@ -135,14 +137,14 @@ mod tests {
     }
 
     #[test]
-    fn a_source_may_tell_the_end_and_have_been_kept_on_the_way() {
+    fn expires_and_age_headers_affect_the_lifetime() {
         let mut head = sample("", 1_000_000).head;
         let mut left_of = |expires: &str, control: &str, age: u64| {
             head.source.expires = Some(expires.to_owned());
             (head.source.cache_control, head.source.age) = (Some(control.to_owned()), age);
             left(&head, Duration::from_secs(100), WallTime(1_010_000)).map(|left| left.as_secs())
         };
-        // 1,050 s after 1970.
+        // 1,050 s after the Unix epoch.
         let end = "Thu, 01 Jan 1970 00:17:30 GMT";
         assert_eq!(left_of(end, "public", 0), Some(40));
         assert_eq!(left_of(end, "max-age=70", 0), Some(60));
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_that_is_down_is_stood_in_for_a_day() {
+    fn stale_results_may_be_served_for_one_day() {
         let mut head = sample("", 0).head;
         head.source.cache_control = Some("max-age=50".to_owned());
         let outlasts = |secs: u64| may_outlast(&head, Duration::from_secs(100), WallTime(secs * 1000));
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_source_forbids_is_not_done() {
+    fn origin_cache_restrictions_are_obeyed() {
         let mut head = sample("", 1).head;
         for (control, stores, outlasts) in [
             ("max-age=5", true, true),

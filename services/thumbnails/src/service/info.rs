@@ -13,11 +13,11 @@ use crate::pool::Cancel;
 use crate::source::{Fetched, Want};
 use crate::url::Asked;
 
-/// How many bytes of a source are looked at for what its header tells; the last: all of them.
+/// The prefix lengths that are tried in turn to read a header. `None` is the whole source.
 const LOOKS: [Option<u64>; 3] = [Some(64 << 10), Some(1 << 20), None];
 
 impl Service {
-    /// What the header of the source tells, as JSON.
+    /// Responds with the properties of the source as JSON.
     pub(super) async fn info(&self, path: &str) -> Response<Body> {
         let asked = match self.grammar.read(path, WallTime::now().seconds()) {
             Ok(asked) => asked,
@@ -32,7 +32,7 @@ impl Service {
         }
     }
 
-    /// Reads as much of a source as its header takes, and tells how many bytes it has.
+    /// Downloads enough of a source to read its header. Also returns the total size of the source, if known.
     async fn look(&self, asked: &Asked) -> Result<(Info, Option<u64>), Error> {
         let limits = self.defaults.limits.with(&asked.options);
         for start in LOOKS {
@@ -62,7 +62,7 @@ impl Service {
         Err(Error::Failed)
     }
 
-    /// The size of an SVG, which it takes a parser to know.
+    /// Parses an SVG to find its size.
     async fn drawn_size(&self, bytes: Bytes) -> Result<(u32, u32), Error> {
         let cancel = Cancel::at(MonoTime::now() + self.timeout);
         let _guard = CancelGuard(cancel.clone());

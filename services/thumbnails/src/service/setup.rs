@@ -81,7 +81,7 @@ async fn read_image(path: &Path, url: &str, sources: &Sources, bytes_max: u64) -
     Ok(Some(bytes.into()))
 }
 
-/// How results are written, as configured.
+/// Returns the pipeline settings for a configuration.
 pub fn defaults(config: &Config) -> Defaults {
     let output = &config.output;
     Defaults {

@@ -1,4 +1,4 @@
-//! Values of a Ferrite cluster: `ferrite:///NAME` is the value under the configured prefix and the name behind it.
+//! Sources in a Ferrite cluster. `ferrite:///NAME` is the value whose key is the configured prefix followed by `NAME`.
 
 use std::sync::Arc;
 
@@ -7,14 +7,14 @@ use blob_store::Key;
 use super::{Fetched, SourceError, Validators, Want};
 use crate::cluster::Cluster;
 
-/// What the cluster has below one prefix.
+/// Reads sources under one key prefix.
 pub struct Ferrite {
     cluster: Arc<Cluster>,
     prefix: String,
 }
 
 impl Ferrite {
-    /// Over keys that begin with `prefix`; none if that is empty.
+    /// Returns `None` if there is no cluster or `prefix` is empty.
     pub fn new(cluster: Option<Arc<Cluster>>, prefix: &str) -> Option<Ferrite> {
         let cluster = cluster.filter(|_| !prefix.is_empty())?;
         Some(Ferrite {
@@ -23,7 +23,7 @@ impl Ferrite {
         })
     }
 
-    /// Reads the value under `name`. It comes whole or not at all, so a wish for its start is none.
+    /// Reads the value for `name`. Values cannot be read in part, so a request for a prefix returns the whole value.
     pub async fn fetch(&self, name: &str, want: &Want<'_>) -> Result<Fetched, SourceError> {
         let name = name.trim_start_matches('/');
         if name.is_empty() {

@@ -1,10 +1,10 @@
-//! Which addresses are dialled: those of the public internet, and what the operator opens besides.
+//! Decides which IP addresses the service may connect to: public ones, and the ranges that the operator allows.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::config::HttpConfig;
 
-/// What is open besides public addresses.
+/// The non-public address ranges that are allowed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Guard {
     pub loopback: bool,
@@ -13,7 +13,7 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// As configured.
+    /// Creates the guard from the configuration.
     pub fn new(config: &HttpConfig) -> Guard {
         Guard {
             loopback: config.allow_loopback,
@@ -22,7 +22,7 @@ impl Guard {
         }
     }
 
-    /// Whether `address` may be dialled.
+    /// Returns true if the service may connect to `address`.
     pub fn allows(&self, address: IpAddr) -> bool {
         match kind(address) {
             Kind::Public => true,
@@ -40,7 +40,7 @@ enum Kind {
     Loopback,
     Private,
     LinkLocal,
-    /// No host has it.
+    /// A reserved address, which is never allowed.
     Never,
 }
 
@@ -51,13 +51,13 @@ fn kind(address: IpAddr) -> Kind {
     }
 }
 
-/// By the registry of special addresses (RFC 6890 and those after it).
+/// Classifies an address by the special-purpose address registry (RFC 6890 and its updates).
 fn kind_v4(address: Ipv4Addr) -> Kind {
     let [a, b, c, _] = address.octets();
     match (a, b, c) {
         (127, ..) => Kind::Loopback,
         (10, ..) | (172, 16..=31, _) | (192, 168, _) => Kind::Private,
-        // Shared by the customers of a carrier (RFC 6598).
+        // Carrier-grade NAT (RFC 6598).
         (100, 64..=127, _) => Kind::Private,
         (169, 254, _) => Kind::LinkLocal,
         // "This network", protocol assignments, documentation, relays, benchmarks, multicast, reserved, broadcast.
@@ -73,26 +73,26 @@ fn kind_v6(address: Ipv6Addr) -> Kind {
         return Kind::Loopback;
     }
     if let Some(inner) = inner_v4(address) {
-        // Whatever wraps an address of IPv4 gets what that one gets.
+        // An IPv6 address that embeds an IPv4 address is classified as that address.
         return kind_v4(inner);
     }
     let segments = address.segments();
     match segments[0] {
         0xfc00..=0xfdff => Kind::Private,
-        // For translators of a network's own (RFC 8215), which may put an address of IPv4 anywhere in it.
+        // Local-use NAT64 (RFC 8215), which may embed an IPv4 address at any position.
         0x64 if segments[1..3] == [0xff9b, 1] => Kind::Private,
         0xfe80..=0xfebf => Kind::LinkLocal,
-        // Site-local, which was given up.
+        // Site-local, which is deprecated.
         0xfec0..=0xfeff => Kind::Private,
         0xff00..=0xffff => Kind::Never,
-        // Documentation, twice.
+        // The two documentation ranges.
         0x2001 if segments[1] == 0x0db8 => Kind::Never,
         0x3fff if segments[1] <= 0x0fff => Kind::Never,
         // Protocol assignments: ORCHID, benchmarks and the like.
         0x2001 if segments[1] <= 0x01ff => Kind::Never,
-        // Nothing else below the global unicast addresses is anybody's.
+        // Global unicast. All remaining addresses outside this range are unassigned.
         0x2000..=0x3fff => match segments {
-            // ISATAP: within any network, an address of IPv4 at the end.
+            // ISATAP embeds an IPv4 address at the end, under any prefix.
             [.., 0 | 0x0200, 0x5efe, high, low] => kind_v4(v4(high, low)),
             _ => Kind::Public,
         },
@@ -100,14 +100,14 @@ fn kind_v6(address: Ipv6Addr) -> Kind {
     }
 }
 
-/// The address of IPv4 that one of IPv6 stands for: mapped, compatible, translated (NAT64), 6to4, Teredo.
+/// Returns the IPv4 address embedded in a mapped, compatible, NAT64, 6to4 or Teredo address.
 fn inner_v4(address: Ipv6Addr) -> Option<Ipv4Addr> {
     match address.segments() {
         [0, 0, 0, 0, 0, 0 | 0xffff, high, low] => Some(v4(high, low)),
         [0, 0, 0, 0, 0xffff, 0, high, low] => Some(v4(high, low)),
         [0x64, 0xff9b, 0, 0, 0, 0, high, low] => Some(v4(high, low)),
         [0x2002, high, low, ..] => Some(v4(high, low)),
-        // Teredo keeps the client inverted.
+        // Teredo stores the client address with its bits inverted.
         [0x2001, 0, .., high, low] => Some(v4(!high, !low)),
         _ => None,
     }
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_are_not_public_are_refused() {
+    fn non_public_addresses_are_rejected() {
         let inner = [
             "127.0.0.1",
             "127.255.255.254",
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn public_addresses_are_dialled() {
+    fn public_addresses_are_allowed() {
         for text in [
             "1.1.1.1",
             "8.8.8.8",
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn each_switch_opens_its_own() {
+    fn each_option_allows_only_its_own_range() {
         let loopback = Guard {
             loopback: true,
             ..Guard::default()

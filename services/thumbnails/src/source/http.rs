@@ -1,7 +1,8 @@
-//! Sources on web servers, with a guard against requests that are forged through us.
+//! Sources on web servers, with protection against server-side request forgery (SSRF).
 //!
-//! Names are resolved by a resolver of our own, which returns only addresses that the guard allows, and these are what the client dials:
-//! no second look-up can bring another. Redirects are followed here, not by the client, and each is checked as the first address was.
+//! A custom DNS resolver returns only the addresses that the guard allows, and the client connects to exactly those. There is no
+//! second lookup, so DNS rebinding cannot substitute another address. This module follows redirects itself, and checks each
+//! target like the original URL.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use super::room::{Growing, Room};
 use super::{Fetched, SourceError, Validators, Want};
 use crate::config::HttpConfig;
 
-/// Web servers.
+/// Fetches sources over HTTP and HTTPS.
 pub struct Http {
     client: Client,
     guard: Guard,
@@ -29,13 +30,13 @@ pub struct Http {
     redirects_max: usize,
 }
 
-/// A name whose every address is refused.
+/// A host name that resolves to no allowed address.
 #[derive(Debug, thiserror::Error)]
 #[error("{0} does not resolve to a public address (http.allow-private, http.allow-loopback)")]
 struct NoAddress(String);
 
-/// Names that are looked up at once, fewer than there are threads that may block: the system takes its time, whether
-/// or not anybody still waits, and files are read by the same threads.
+/// The limit on concurrent DNS lookups. It is below the number of blocking threads, because lookups cannot be cancelled and file
+/// reads use the same threads.
 const LOOKUPS_MAX: usize = 16;
 
 struct Guarded {
@@ -64,12 +65,12 @@ impl Resolve for Guarded {
 }
 
 impl Http {
-    /// As configured; none if it is off.
+    /// Returns `None` if HTTP sources are disabled.
     pub fn new(config: &HttpConfig) -> anyhow::Result<Option<Http>> {
         if !config.enabled {
             return Ok(None);
         }
-        // The process may have one already, from another client.
+        // Another client in this process may have installed a provider already.
         let _is_set_already = rustls::crypto::ring::default_provider().install_default();
         let guard = Guard::new(config);
         let client = Client::builder()
@@ -93,7 +94,7 @@ impl Http {
         }))
     }
 
-    /// Brings what is at `address`, if there is room.
+    /// Downloads `address`, reserving memory for the body from `room`.
     pub async fn fetch(&self, address: &str, want: &Want<'_>, room: &Room) -> Result<Fetched, SourceError> {
         let mut url = Url::parse(address).map_err(|error| SourceError::Address(error.to_string()))?;
         for _ in 0..=self.redirects_max {
@@ -120,12 +121,13 @@ impl Http {
         Err(SourceError::Refused(format!("more than {} redirects", self.redirects_max)))
     }
 
-    /// What can be said before a name is resolved.
+    /// Checks the scheme and host of a URL before its name is resolved.
     fn check(&self, url: &Url) -> Result<(), SourceError> {
         if !matches!(url.scheme(), "http" | "https") {
             return Err(SourceError::Refused(format!("a redirect uses the scheme {}", url.scheme())));
         }
-        // A number in the place of a name never meets the resolver. The parser has read all ways to write one, octal and hexadecimal too.
+        // An IP literal bypasses the resolver, so check it here. The URL parser has normalized all notations, including octal and
+        // hexadecimal.
         let literal = match url.host() {
             None => return Err(SourceError::Address("no host".into())),
             Some(Host::Domain(_)) => None,
@@ -192,7 +194,7 @@ async fn read(response: Response, want: &Want<'_>, room: &Room) -> Result<Fetche
     let mut body = response.bytes_stream();
     while let Some(part) = body.next().await {
         source.push(&part.map_err(|error| failure(&error))?)?;
-        // A server that knows no ranges sends all; the rest is left where it is, with its connection.
+        // A server without range support sends the whole body. Stop reading, which drops the connection.
         if want.start.is_some_and(|start| source.len() >= start) {
             return Ok(Fetched::Found {
                 bytes: source.finish(),
@@ -201,7 +203,7 @@ async fn read(response: Response, want: &Want<'_>, room: &Room) -> Result<Fetche
             });
         }
     }
-    // A stream that was reset without a fault of its own ends like a whole one.
+    // A stream that was reset without an error code looks complete, so check its length.
     let wanted = total.map(|total| total.min(want.start.unwrap_or(u64::MAX)));
     source.check_end(wanted)?;
     total = total.or(Some(source.len()));
@@ -212,7 +214,7 @@ async fn read(response: Response, want: &Want<'_>, room: &Room) -> Result<Fetche
     })
 }
 
-/// What `Content-Range` says of the whole, if the part is the start that was asked for.
+/// Returns the total size from `Content-Range`. Fails if the range does not start at byte 0, as requested.
 fn total_of_part(headers: &HeaderMap) -> Result<Option<u64>, SourceError> {
     let range = headers.get(header::CONTENT_RANGE).and_then(|range| range.to_str().ok());
     let total = range
@@ -225,7 +227,7 @@ fn total_of_part(headers: &HeaderMap) -> Result<Option<u64>, SourceError> {
 
 fn validators(headers: &HeaderMap) -> Validators {
     let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    // What is said in several lines counts together (RFC 9110, section 5.3).
+    // Repeated header lines are combined (RFC 9110, section 5.3).
     let controls = headers.get_all(header::CACHE_CONTROL).iter();
     let controls: Vec<&str> = controls.filter_map(|value| value.to_str().ok()).collect();
     Validators {
@@ -238,7 +240,7 @@ fn validators(headers: &HeaderMap) -> Validators {
     }
 }
 
-/// `*.example.com` allows every name below it, `example.com` itself alone.
+/// Matches a host against a pattern. `*.example.com` matches all subdomains, and `example.com` matches only itself.
 fn matches(allowed: &str, host: &str) -> bool {
     let host = host.trim_end_matches('.');
     match allowed.strip_prefix("*.") {
@@ -275,7 +277,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_way_to_write_an_inner_address_is_refused() {
+    async fn non_public_addresses_are_rejected_in_every_notation() {
         let (http, room) = (http(|_| ()), Room::new(100));
         for address in [
             "http://127.0.0.1/",

@@ -1,4 +1,4 @@
-//! Files below one folder.
+//! Sources in a local directory.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -13,14 +13,14 @@ use rustix::io::Errno;
 use super::{Fetched, SourceError, Validators, Want};
 use crate::config::LocalConfig;
 
-/// The folder. The kernel sees to it that no path leads out of it, be it by `..` or by a link.
+/// The root directory. The kernel ensures that no path escapes it through `..` or a symbolic link.
 #[derive(Clone)]
 pub struct Local {
     root: Arc<OwnedFd>,
 }
 
 impl Local {
-    /// Opens the folder; none if it is off.
+    /// Opens the root directory. Returns `None` if local sources are disabled.
     pub fn new(config: &LocalConfig) -> anyhow::Result<Option<Local>> {
         if config.root.as_os_str().is_empty() {
             return Ok(None);
@@ -31,13 +31,13 @@ impl Local {
         Ok(Some(Local { root: Arc::new(root) }))
     }
 
-    /// Reads the file at `path` below the folder.
+    /// Reads the file at `path`, relative to the root.
     pub fn fetch(&self, path: &str, want: &Want<'_>) -> Result<Fetched, SourceError> {
         let path = path.trim_start_matches('/');
         if path.is_empty() || path.contains('\0') {
             return Err(SourceError::Address("the path is empty".into()));
         }
-        // A pipe would keep us waiting; it is refused below.
+        // Opening a FIFO would block without `NONBLOCK`. It is rejected below.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
         let file = openat2(&*self.root, path, flags, Mode::empty(), resolve).map_err(|error| match error {
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_path_leads_out_of_the_folder() {
+    fn paths_cannot_escape_the_root() {
         let folder = tempfile::tempdir().expect("a folder");
         let root = folder.path().join("root");
         std::fs::create_dir_all(root.join("inner")).expect("makes");

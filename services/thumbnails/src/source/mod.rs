@@ -1,4 +1,4 @@
-//! Where pictures come from, by the scheme of their address.
+//! Fetches source images, choosing the backend by URL scheme.
 
 mod encoding;
 pub mod ferrite;
@@ -22,15 +22,15 @@ use crate::metrics;
 use rests::Rests;
 use room::Room;
 
-/// Why there is no source.
+/// The reason that a source could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// Not an address, or of a scheme that is off.
+    /// The scheme is missing, unknown or disabled.
     #[error("the source scheme {0:?} is unknown or not configured")]
     Scheme(String),
     #[error("invalid source URL: {0}")]
     Address(String),
-    /// By a list, or by the guard of addresses.
+    /// An allowlist or the address guard rejected the source.
     #[error("the source is not allowed: {0}")]
     Refused(String),
     #[error("the source was not found")]
@@ -39,18 +39,18 @@ pub enum SourceError {
     TooLarge { max: u64 },
     #[error("downloading the source timed out")]
     Timeout,
-    /// It answered, but not with a picture.
+    /// The origin responded with an unexpected status.
     #[error("the origin responded with status {0}")]
     Status(u16),
     #[error("failed to download the source: {0}")]
     Down(String),
-    /// More downloads than are allowed already run.
+    /// The limit on concurrent downloads or their memory is reached.
     #[error("too many downloads are in progress; retry later")]
     Busy,
 }
 
 impl SourceError {
-    /// A source that is missing is the client's affair, one that is down is not.
+    /// Returns the HTTP status: 4xx for a missing or rejected source, and 5xx for an unavailable origin.
     pub fn status(&self) -> StatusCode {
         match self {
             SourceError::Address(_) => StatusCode::BAD_REQUEST,
@@ -64,7 +64,7 @@ impl SourceError {
         }
     }
 
-    /// Whether it says nothing of the source, only that it cannot be had just now.
+    /// Returns true if the source is only temporarily unavailable.
     pub fn is_passing(&self) -> bool {
         matches!(
             self,
@@ -83,32 +83,32 @@ impl SourceError {
     }
 }
 
-/// What a source says of its version and of how long it may be kept.
+/// The validators and caching headers of a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Validators {
     pub etag: Option<String>,
     pub last_modified: Option<String>,
     pub cache_control: Option<String>,
     pub expires: Option<String>,
-    /// Seconds since the source made its answer, which caches on the way had kept.
+    /// The `Age` header: the seconds that the response spent in upstream caches.
     pub age: u64,
     /// Used only for `raw` responses that are not images.
     pub content_type: Option<String>,
 }
 
-/// What is wanted of a source.
+/// The parameters of a fetch.
 #[derive(Clone, Copy, Debug)]
 pub struct Want<'a> {
-    /// A larger source is refused.
+    /// A larger source is rejected.
     pub bytes_max: u64,
-    /// What is known of it; it may turn out to be unchanged.
+    /// The validators of a cached copy, which make the request conditional.
     pub known: Option<&'a Validators>,
-    /// How many of its first bytes are enough. A source that cannot be read in part comes whole.
+    /// If set, only this many leading bytes are needed. A backend without range reads returns the whole source.
     pub start: Option<u64>,
 }
 
 impl Want<'_> {
-    /// All of it, whatever is known.
+    /// Requests the whole source unconditionally.
     pub fn whole(bytes_max: u64) -> Want<'static> {
         Want {
             bytes_max,
@@ -118,20 +118,20 @@ impl Want<'_> {
     }
 }
 
-/// A source's answer.
+/// The outcome of a successful fetch.
 #[derive(Debug)]
 pub enum Fetched {
     Found {
         bytes: Bytes,
         validators: Validators,
-        /// Bytes of the whole source, if it tells.
+        /// The size of the whole source, if known.
         total: Option<u64>,
     },
-    /// As it was when the validators that were sent along were taken.
+    /// The source still matches the validators in the request.
     Unchanged(Validators),
 }
 
-/// All sources that are configured.
+/// All configured source backends.
 pub struct Sources {
     local: Option<local::Local>,
     http: Option<http::Http>,
@@ -145,7 +145,7 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// As configured; nothing is dialled.
+    /// Creates the backends without connecting to them.
     pub fn new(config: &Config, cluster: Option<Arc<Cluster>>) -> anyhow::Result<Sources> {
         Ok(Sources {
             local: local::Local::new(&config.local)?,
@@ -160,12 +160,12 @@ impl Sources {
         })
     }
 
-    /// Whether the source at `address` did not answer of late, so that what can be done without it should be.
+    /// Returns true if the circuit breaker for `address` is open, so a stale result should be served if there is one.
     pub fn rests(&self, address: &str) -> bool {
         self.rests.is_on(address, MonoTime::now(), self.timeout)
     }
 
-    /// Brings what is at `address`.
+    /// Fetches the source at `address`.
     pub async fn fetch(&self, address: &str, want: &Want<'_>) -> Result<Fetched, SourceError> {
         let (scheme, rest) = address.split_once("://").unwrap_or(("", address));
         let kind = match scheme {
@@ -216,7 +216,7 @@ impl Sources {
         fetched
     }
 
-    /// With a place for what came in one piece.
+    /// Reserves memory for a source that was read in one piece.
     fn held(&self, mut fetched: Fetched) -> Result<Fetched, SourceError> {
         if let Fetched::Found { bytes, .. } = &mut fetched {
             *bytes = self.room.hold(std::mem::take(bytes))?;

@@ -1,4 +1,5 @@
-//! Object stores: `s3://BUCKET/KEY`, `gs://BUCKET/KEY`, and `abs://CONTAINER/KEY` of Azure. Only buckets that are configured are read.
+//! Sources in object stores: `s3://BUCKET/KEY`, `gs://BUCKET/KEY` and Azure's `abs://CONTAINER/KEY`. Only configured buckets are
+//! read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use super::room::{Growing, Room};
 use super::{Fetched, SourceError, Validators, Want};
 use crate::config::ObjectsConfig;
 
-/// Times that the client of the store tries again by itself, for what is over in a moment.
+/// How many times the store's client retries a transient failure.
 const RETRIES: usize = 1;
 
-/// Kinds of stores, by the scheme of their sources and by what their options begin with.
+/// The URL scheme and option prefix of each kind of store.
 const KINDS: [(&str, &str); 3] = [("s3", "aws_"), ("gs", "google_"), ("abs", "azure_")];
 
 /// The bucket name that allows all buckets of a store.
@@ -25,9 +26,9 @@ const ANY_BUCKET: &str = "*";
 /// The number of clients that are kept for such buckets.
 const ON_DEMAND_MAX: usize = 64;
 
-/// The buckets.
+/// The clients of the allowed buckets.
 pub struct Objects {
-    /// By scheme and name.
+    /// The configured buckets, by scheme and name.
     buckets: BTreeMap<(&'static str, String), Bucket>,
     on_demand: quick_cache::sync::Cache<(&'static str, String), Bucket>,
     denied: Vec<(&'static str, String)>,
@@ -37,12 +38,12 @@ pub struct Objects {
 #[derive(Clone)]
 struct Bucket {
     store: Arc<dyn ObjectStore>,
-    /// What is read lies below one of these.
+    /// The allowed key prefixes.
     folders: Vec<Path>,
 }
 
 impl Objects {
-    /// As configured; nothing is dialled. None if there are no buckets.
+    /// Creates the clients without connecting. Returns `None` if no buckets are configured.
     pub fn new(config: &ObjectsConfig) -> anyhow::Result<Option<Objects>> {
         if let Some(name) = config.options.keys().find(|name| kind_of_option(name).is_none()) {
             anyhow::bail!("objects.options has {name:?}: expected names that start with aws_, google_ or azure_");
@@ -80,7 +81,7 @@ impl Objects {
         Ok(Some(objects).filter(|objects| !objects.buckets.is_empty()))
     }
 
-    /// Whether a source of `scheme` is one of an object store.
+    /// Returns true if `scheme` refers to an object store.
     pub fn has_scheme(scheme: &str) -> bool {
         scheme_of(scheme).is_some()
     }
@@ -161,7 +162,7 @@ impl Objects {
 }
 
 fn scheme_of(scheme: &str) -> Option<&'static str> {
-    // Both are in use for Azure.
+    // Both schemes are commonly used for Azure.
     let scheme = if scheme == "az" { "abs" } else { scheme };
     KINDS.iter().map(|(known, _)| *known).find(|known| *known == scheme)
 }
@@ -216,17 +217,17 @@ fn failure(error: &object_store::Error) -> SourceError {
 
 fn open(scheme: &str, name: &str, config: &ObjectsConfig) -> anyhow::Result<Arc<dyn ObjectStore>> {
     use object_store::{aws, azure, gcp};
-    // The process may have one already, from another client.
+    // Another client in this process may have installed a provider already.
     let _is_set_already = rustls::crypto::ring::default_provider().install_default();
     let retry = RetryConfig {
         max_retries: RETRIES,
         ..RetryConfig::default()
     };
-    // Whole downloads have the time-out of every source.
+    // The caller applies the common download timeout.
     let client = ClientOptions::new()
         .with_timeout_disabled()
         .with_connect_timeout(config.connect_timeout.0);
-    // One builder for each, all with the same methods.
+    // Each store has its own builder type with the same methods.
     macro_rules! cloud {
         ($builder:expr) => {{
             let mut builder = $builder.with_retry(retry).with_client_options(client);
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_of_a_configuration_are_told() {
+    fn configuration_errors_are_reported() {
         let azure = [("azure_storage_account_name", "me")];
         let all = config(&["s3://a", "s3://a/b", "gs://c", "abs://d/e"], &azure);
         assert_eq!(Objects::new(&all).expect("valid").expect("is on").buckets.len(), 3);
@@ -280,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_buckets_and_folders_are_refused_before_anything_is_dialled() {
+    async fn other_buckets_and_prefixes_are_rejected_without_connecting() {
         let objects = Objects::new(&config(
             &["s3://a/public", "s3://all"],
             &[("aws_endpoint", "http://127.0.0.1:1")],

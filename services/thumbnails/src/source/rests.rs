@@ -1,4 +1,4 @@
-//! Which sources do not answer: they are left alone for a while by those who can do without.
+//! Circuit breakers for failing origins. While a breaker is open, requests that have a stale result skip the origin.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,15 +9,16 @@ use parking_lot::Mutex;
 
 use super::SourceError;
 
-/// Places that are remembered; with more all are forgotten, and learned anew.
+/// The limit on breakers. When it is reached, all are cleared.
 const PLACES_MAX: usize = 1024;
 
-/// What failed of late: servers that gave no answer, and addresses for which theirs had none.
+/// The breakers for recent failures: one per unreachable server, and one per URL that returned a server error.
 #[derive(Default)]
 pub struct Rests(Mutex<HashMap<String, CircuitBreaker>>);
 
 impl Rests {
-    /// Whether to leave the source at `address` alone. Now and then one caller is told to go ahead, and the others wait `probe` for its outcome.
+    /// Returns true if requests to `address` should be skipped. Periodically one caller is let through as a probe, and the others
+    /// keep skipping for up to `probe` while it runs.
     pub fn is_on(&self, address: &str, now: MonoTime, probe: Duration) -> bool {
         let mut places = self.0.lock();
         [server(address), address]
@@ -25,7 +26,7 @@ impl Rests {
             .any(|place| places.get_mut(*place).is_some_and(|rest| !rest.allows_request(now, probe)))
     }
 
-    /// Remembers how a request ended.
+    /// Records the outcome of a request.
     pub fn note(&self, address: &str, failure: Option<&SourceError>, now: MonoTime) {
         let is_silent = matches!(failure, Some(SourceError::Down(_) | SourceError::Timeout));
         let is_broken = matches!(failure, Some(SourceError::Status(500..)));
@@ -43,7 +44,7 @@ impl Rests {
     }
 }
 
-/// `http://host/` of `http://host/a/b`.
+/// Returns the origin of a URL, such as `http://host/` for `http://host/a/b`.
 fn server(address: &str) -> &str {
     address.match_indices('/').nth(2).map_or(address, |(end, _)| &address[..=end])
 }
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_server_is_left_alone_and_a_broken_address_by_itself() {
+    fn breaker_covers_an_unreachable_server_or_one_failing_url() {
         let (rests, now, probe) = (Rests::default(), MonoTime::now(), Duration::from_secs(5));
         let is_on = |address: &str| rests.is_on(address, now, probe);
         let fail = |address: &str, failure: SourceError| (0..3).for_each(|_| rests.note(address, Some(&failure), now));

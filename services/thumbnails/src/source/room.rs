@@ -1,5 +1,4 @@
-//! Memory for sources, from their first bytes until nobody needs them: while they come, wait for a thread, and are
-//! worked on.
+//! The memory budget for sources. A source holds its reservation while it is downloaded, queued and processed.
 
 use std::sync::Arc;
 
@@ -8,10 +7,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::SourceError;
 
-/// It is given out in parts of so many bytes.
+/// Memory is reserved in units of this many bytes.
 const PART: usize = 64 << 10;
 
-/// A bounded number of bytes. A source that finds no room is refused: waiting for others that wait too would not end.
+/// A memory budget. A source that does not fit is rejected, because partial downloads that wait for each other would deadlock.
 #[derive(Clone)]
 pub struct Room {
     free: Arc<Semaphore>,
@@ -32,13 +31,13 @@ impl Room {
         taken.map_err(|_| SourceError::Busy)
     }
 
-    /// The same bytes, with a place here as long as they live.
+    /// Reserves memory for `bytes`, and returns a handle that releases it when dropped.
     pub fn hold(&self, bytes: Bytes) -> Result<Bytes, SourceError> {
         let place = self.take(self.parts(bytes.len()))?;
         Ok(Bytes::from_owner(Held { bytes, _place: place }))
     }
 
-    /// One that is larger than all there is takes all.
+    /// Returns the units needed for `len` bytes. A source larger than the budget takes all of it.
     fn parts(&self, len: usize) -> usize {
         len.div_ceil(PART).min(self.parts_max)
     }
@@ -55,7 +54,7 @@ impl<B: AsRef<[u8]>> AsRef<[u8]> for Held<B> {
     }
 }
 
-/// A source that comes in pieces.
+/// A download buffer that extends its reservation as it grows.
 pub struct Growing {
     room: Room,
     bytes_max: u64,
@@ -64,7 +63,7 @@ pub struct Growing {
 }
 
 impl Growing {
-    /// Of about `expected` bytes, `bytes_max` at most.
+    /// Creates a buffer for about `expected` bytes and at most `bytes_max`.
     pub fn new(room: &Room, expected: u64, bytes_max: u64) -> Result<Growing, SourceError> {
         Ok(Growing {
             room: room.clone(),
@@ -89,7 +88,7 @@ impl Growing {
         Ok(())
     }
 
-    /// Refuses a source that has ended before its `wanted` length.
+    /// Fails if the source ended before its `wanted` length.
     pub fn check_end(&self, wanted: Option<u64>) -> Result<(), SourceError> {
         match wanted {
             Some(wanted) if self.len() < wanted => Err(SourceError::Down(format!("received {} of {wanted} bytes", self.len()))),
@@ -110,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sources_take_room_until_they_are_dropped() {
+    fn sources_hold_their_reservation_until_dropped() {
         let room = Room::new(4 * PART as u64);
         let piece = vec![7; PART];
         let mut source = Growing::new(&room, 0, 1 << 20).expect("has room");

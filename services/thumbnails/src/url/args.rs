@@ -42,7 +42,7 @@ pub fn color(hex: &str) -> Option<[u8; 3]> {
     super::sign::from_hex(&long)?.try_into().ok()
 }
 
-/// Arguments of one option. Empty ones are as those that are missing.
+/// The arguments of one option. An empty argument counts as missing.
 #[derive(Clone, Copy)]
 pub struct Args<'a> {
     pub name: &'a str,
@@ -138,7 +138,7 @@ impl<'a> Args<'a> {
         Ok(quality)
     }
 
-    /// Megapixels.
+    /// Parses a limit in megapixels.
     pub fn limit(&self) -> Result<f64, UrlError> {
         let limit = self.only_float()?;
         self.check(limit >= 0.0)?;
@@ -170,7 +170,7 @@ impl<'a> Args<'a> {
         })
     }
 
-    /// Whether to extend, and where the picture then lies.
+    /// Parses whether to extend the canvas, and the gravity of the image on it.
     pub fn extend(&self, previous: Option<Gravity>) -> Result<Option<Gravity>, UrlError> {
         let is_on = self.bool(0) == Some(true);
         let previous = previous.unwrap_or_default();
@@ -182,7 +182,7 @@ impl<'a> Args<'a> {
         Ok(is_on.then_some(gravity))
     }
 
-    /// `R:G:B`, hexadecimal digits, or nothing.
+    /// Parses a colour given as `R:G:B` or in hexadecimal. An empty argument means no background.
     pub fn background(&self) -> Result<Option<[u8; 3]>, UrlError> {
         match self.args {
             [""] => Ok(None),
@@ -195,7 +195,7 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// A name, or with a second argument of `1` one in base64.
+    /// Parses a file name, which is base64-encoded if the second argument is true.
     pub fn filename(&self) -> Result<Option<String>, UrlError> {
         self.at_most(2)?;
         match self.get(0) {

@@ -1,5 +1,5 @@
-//! Paths of requests in imgproxy's grammar: `/SIGNATURE/OPTION:ARG:ARG/…/plain/SOURCE@EXTENSION`, or the source in URL-safe base64 with
-//! `.EXTENSION` behind it, in as many parts as the sender likes.
+//! Parses request paths in imgproxy's syntax: `/SIGNATURE/OPTION:ARG:ARG/…/plain/SOURCE@EXTENSION`. The source may instead be in
+//! URL-safe base64, split by any number of slashes and followed by `.EXTENSION`.
 
 mod args;
 pub mod options;
@@ -20,12 +20,12 @@ use sign::Signer;
 
 use crate::format::Format;
 
-/// Longest path that is looked at.
+/// The limit on the length of a path.
 const PATH_MAX: usize = 8 << 10;
-/// Presets within presets.
+/// The limit on preset nesting.
 const DEPTH_MAX: usize = 8;
 
-/// Why a path is refused.
+/// The reason that a path is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
     #[error("the path is longer than {PATH_MAX} bytes")]
@@ -58,17 +58,17 @@ pub enum UrlError {
     SourceNotAllowed,
 }
 
-/// What may be said in URLs.
+/// The URL parser and its configuration.
 #[derive(Clone, Debug)]
 pub struct Grammar {
     pub signer: Signer,
-    /// Each as a URL would have it: `rs:fill:100:100/q:70`.
+    /// The options of each preset, in URL syntax: `rs:fill:100:100/q:70`.
     pub presets: BTreeMap<String, String>,
-    /// URLs name presets and nothing else.
+    /// Whether URLs contain only preset names instead of options.
     pub only_presets: bool,
-    /// Long names; empty: all.
+    /// The long names of the allowed options. If it is empty, all are allowed.
     pub allowed: BTreeSet<String>,
-    /// Whether URLs may lift or lower the limits on sources.
+    /// Whether URLs may raise or lower the limits on sources.
     pub allows_limits: bool,
     /// Applied before the preset `default`. Their arguments are always separated by colons.
     pub default_options: Vec<String>,
@@ -79,7 +79,7 @@ pub struct Grammar {
     pub sources: SourceRules,
 }
 
-/// A path that was read.
+/// A parsed path.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Asked {
     pub options: Options,
@@ -87,7 +87,8 @@ pub struct Asked {
 }
 
 impl Grammar {
-    /// Reads `path`, which begins with `/` and is as the client sent it. `now` is in seconds since 1970.
+    /// Parses and verifies `path`, which starts with `/` and is exactly as the client sent it. `now` is in seconds since the Unix
+    /// epoch.
     pub fn read(&self, path: &str, now: u64) -> Result<Asked, UrlError> {
         self.read_over(Options::default(), path, now)
     }
@@ -102,7 +103,7 @@ impl Grammar {
             .and_then(|path| path.split_once('/'))
             .ok_or(UrlError::NoSource)?;
         let rest = &path[path.len() - signed.len() - 1..];
-        // What is read is what was signed.
+        // Parse the same variant of the path that the signature covers.
         let signed = [rest.to_owned(), repaired(rest)]
             .into_iter()
             .find(|path| self.signer.verify(signature, path))
@@ -133,7 +134,7 @@ impl Grammar {
             .try_for_each(|text| self.option(options, text.split(":"), 0, false))
     }
 
-    /// Options, then the source and its extension.
+    /// Applies the options, and returns the source and extension that follow them.
     fn parts<'a>(
         &self,
         parts: &mut (impl Iterator<Item = &'a str> + Clone),
@@ -187,7 +188,7 @@ impl Grammar {
             .try_for_each(|part| self.option(options, part.split(self.separator.as_str()), depth + 1, false))
     }
 
-    /// Faults of the presets, for the check of the configuration.
+    /// Returns the configuration errors in the presets, default options and allowed options.
     pub fn check(&self) -> Vec<String> {
         let mut faults: Vec<String> = self
             .presets
@@ -211,7 +212,7 @@ impl Grammar {
         faults
     }
 
-    /// What a URL means that names `source`.
+    /// Normalizes and rewrites `source` as if it had appeared in a URL.
     pub fn named(&self, source: &str) -> String {
         self.sources.rewrite(with_slashes(source.to_owned()))
     }
@@ -237,7 +238,7 @@ fn decoded(text: &str) -> Result<String, UrlError> {
     Ok(text.into_owned())
 }
 
-/// Source and extension from what is left of the path.
+/// Parses the source and extension from the rest of the path.
 fn source<'a>(
     parts: &mut (impl Iterator<Item = &'a str> + Clone),
     has_filename: bool,
@@ -265,7 +266,8 @@ fn source<'a>(
     Ok((source, extension.filter(|extension| !extension.is_empty())))
 }
 
-/// A path as it was signed, before a proxy wrote `%3A` for the colons of options, or one slash for two in a plain source.
+/// Undoes two changes that proxies make to a signed path: encoding the colons of options as `%3A`, and merging the slashes of a
+/// plain source.
 fn repaired(path: &str) -> String {
     let options = |text: &str| text.replace("%3A", ":");
     match path.split_once("/plain/") {
@@ -274,13 +276,13 @@ fn repaired(path: &str) -> String {
     }
 }
 
-/// Some proxies make one slash of several: `http:/example.com`.
+/// Restores the slashes after the scheme, which some proxies merge: `http:/example.com`.
 fn with_slashes(source: String) -> String {
     for scheme in ["http", "https", "local", "s3", "gs", "abs", "az", "ferrite"] {
         if let Some(rest) = source.strip_prefix(scheme).and_then(|rest| rest.strip_prefix(":/"))
             && !rest.starts_with('/')
         {
-            // These name no server.
+            // These schemes have no host.
             let server = if matches!(scheme, "local" | "ferrite") { "/" } else { "" };
             return format!("{scheme}://{server}{rest}");
         }
@@ -303,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_and_base64_sources_are_one() {
+    fn plain_and_base64_sources_are_equivalent() {
         let plain = must_read("/_/rs:fill:300:400/g:sm/plain/http://example.com/images/curiosity.jpg@png");
         assert_eq!(plain.source, "http://example.com/images/curiosity.jpg");
         assert_eq!(plain.options.format, Some(Format::Png));
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_keep_what_is_encoded_within() {
+    fn plain_sources_are_decoded_and_normalized() {
         for (path, source) in [
             ("/_/w:1/plain/http%3A%2F%2Fa.b%2Fc%3Fd%3De%40f", "http://a.b/c?d=e@f"),
             ("/_/plain/local:///a/b.jpg", "local:///a/b.jpg"),
@@ -331,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn signatures_outlast_what_proxies_do_to_paths() {
+    fn signatures_survive_proxy_rewrites() {
         let mut grammar = grammar();
         grammar.signer = Signer::new(&["aa".into()], &["bb".into()], 32, &[]).expect("valid");
         for (signed, received) in [
@@ -343,7 +345,7 @@ mod tests {
             ("/plain/local:///a.jpg@png", "/plain/local:/a.jpg@png"),
             ("/plain/ferrite:///a.jpg", "/plain/ferrite:/a.jpg"),
             ("/w:5/aHR0cDovL2EvYg.png", "/w%3A5/aHR0cDovL2EvYg.png"),
-            // Signed as they are.
+            // This path was signed in its altered form.
             ("/w%3A5/plain/http:/a.b/c", "/w%3A5/plain/http:/a.b/c"),
         ] {
             let signature = grammar.signer.sign(signed);
@@ -355,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_path_is_refused() {
+    fn malformed_paths_are_rejected() {
         for path in [
             "",
             "/",
@@ -407,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_are_not_allowed_are_refused_in_urls_alone() {
+    fn disallowed_options_are_rejected_in_urls_but_not_presets() {
         let mut grammar = grammar();
         grammar.allowed = BTreeSet::from(["width".to_owned(), "preset".to_owned()]);
         grammar.presets.insert("p".into(), "q:1".into());
@@ -418,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_without_scheme_stand_behind_the_base() {
+    fn base_url_is_prepended_to_sources_without_a_scheme() {
         let mut grammar = grammar();
         grammar.sources = SourceRules::new(&UrlConfig {
             base_url: "http://origin/images/".into(),
@@ -432,9 +434,9 @@ mod tests {
         assert_eq!(grammar.read("/_/plain/s3://b/c", 0).expect("valid").source, "s3://b/c");
     }
 
-    /// Every cut, and every byte in the place of every other, of a path that has all of the grammar: an answer, never a panic.
+    /// Truncates a path that uses the whole syntax at every offset, and substitutes every ASCII byte at every offset.
     #[test]
-    fn no_path_makes_it_panic() {
+    fn corrupt_paths_do_not_panic() {
         let path = "/sig/rs:fill:300:400:1:1:no:1:2/g:fp:0.5:0.5/c:0.5:20:soea/wm:0.5:re:1:2:0.3/fq:jpeg:50/bg:ff0/plain/http://a%20b/c@png";
         let grammar = grammar();
         let mut sound = 0;

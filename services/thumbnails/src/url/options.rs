@@ -1,4 +1,4 @@
-//! What is asked for: processing options and their grammar, `name:argument:argument`, with imgproxy's long and short names.
+//! Processing options and their syntax, `name:argument:argument`, with imgproxy's long and short names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,23 +7,23 @@ use super::args::{Args, anchor, color};
 use crate::format::Format;
 use crate::limits::{SIDE_MAX, SOURCE_BYTES_MAX};
 
-/// How the picture meets the size that is asked for.
+/// How an image is fitted to the requested size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Resizing {
-    /// Whole picture within the size, ratio kept.
+    /// Fits the whole image inside the size, keeping its aspect ratio.
     #[default]
     Fit,
-    /// Size filled, ratio kept, the rest cut off.
+    /// Fills the size, keeping the aspect ratio and cropping the excess.
     Fill,
-    /// As `Fill`; a smaller picture is cut to the ratio of the size instead of enlarged.
+    /// Like `Fill`, but a smaller image is cropped to the requested aspect ratio instead of being enlarged.
     FillDown,
-    /// Exactly the size, ratio lost.
+    /// Scales to exactly the size, ignoring the aspect ratio.
     Force,
-    /// `Fill` if picture and size are both upright or both lying, else `Fit`.
+    /// `Fill` if the image and the size are both portrait or both landscape, and otherwise `Fit`.
     Auto,
 }
 
-/// Which part of a picture counts.
+/// The part of an image that a gravity refers to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Anchor {
     #[default]
@@ -36,22 +36,22 @@ pub enum Anchor {
     NorthWest,
     SouthEast,
     SouthWest,
-    /// Where most is to be seen.
+    /// The most salient area.
     Smart,
-    /// At `x`, `y` of the gravity, each from 0 to 1.
+    /// The focus point given by the gravity's `x` and `y`, each from 0 to 1.
     Focus,
 }
 
-/// Anchor with offsets, or a point of focus.
+/// An anchor with offsets, or a focus point.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Gravity {
     pub anchor: Anchor,
-    /// Pixels; below 1, a part of the width. From the left for `Focus`.
+    /// The offset in pixels or, below 1, as a fraction of the width. For `Focus`, it is measured from the left.
     pub x: f64,
     pub y: f64,
 }
 
-/// A part of the source to go on with. Below 1: a part of its size; 0: all of it.
+/// The area of the source to keep. A side below 1 is a fraction of the source's side, and 0 is the whole side.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Crop {
     pub width: f64,
@@ -59,22 +59,22 @@ pub struct Crop {
     pub gravity: Option<Gravity>,
 }
 
-/// Removal of a border of one colour.
+/// Settings for removing a border of uniform colour.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Trim {
     pub threshold: f64,
-    /// The colour; that of the top left corner if none.
+    /// The border colour. It defaults to the colour of the top left pixel.
     pub color: Option<[u8; 3]>,
-    /// Cut as much on the left as on the right.
+    /// Trim equal amounts from the left and the right.
     pub equal_horizontal: bool,
     pub equal_vertical: bool,
 }
 
-/// Where a watermark lies.
+/// The position of a watermark.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Place {
     At(Gravity),
-    /// Everywhere, as tiles.
+    /// Tiled across the whole image.
     Replicate {
         x: f64,
         y: f64,
@@ -86,7 +86,7 @@ pub enum Place {
 pub struct Watermark {
     pub opacity: f64,
     pub place: Place,
-    /// Part of the result's size; 0: as it is.
+    /// The size as a fraction of the result's size, or 0 for the watermark's own size.
     pub scale: f64,
 }
 
@@ -109,7 +109,7 @@ pub struct Options {
     /// Top, right, bottom, left.
     pub padding: [u32; 4],
     pub auto_rotate: Option<bool>,
-    /// Quarter turns to the right.
+    /// Clockwise quarter turns.
     pub rotate: u8,
     pub flip_horizontal: bool,
     pub flip_vertical: bool,
@@ -121,12 +121,12 @@ pub struct Options {
     pub strip_metadata: Option<bool>,
     pub keep_copyright: Option<bool>,
     pub strip_color_profile: Option<bool>,
-    /// 0: that of the format.
+    /// 0 selects the format's default.
     pub quality: u8,
     pub format_quality: BTreeMap<Format, u8>,
     pub max_bytes: usize,
     pub format: Option<Format>,
-    /// Sources of these are sent as they are, unless another format is asked for.
+    /// Sources in these formats are served unprocessed, unless another format is requested.
     pub skip: BTreeSet<Format>,
     pub raw: bool,
     /// Use the embedded thumbnail of a HEIC or AVIF source.
@@ -134,7 +134,7 @@ pub struct Options {
     pub max_src_resolution: Option<f64>,
     pub max_src_file_size: Option<u64>,
     pub max_animation_frames: Option<u32>,
-    /// Megapixels of each frame.
+    /// The maximum megapixels per frame.
     pub max_animation_frame_resolution: Option<f64>,
     /// Larger results are scaled down.
     pub max_result_dimension: Option<u32>,
@@ -193,7 +193,7 @@ impl Default for Options {
     }
 }
 
-/// Names of an option, the long one first. The reference table and `url.allowed-options` go by it.
+/// The names of each option, with the long name first. The reference table and `url.allowed-options` use the long name.
 pub const NAMES: &[&[&str]] = &[
     &["resize", "rs"],
     &["size", "s"],
@@ -242,15 +242,15 @@ pub const NAMES: &[&[&str]] = &[
     &["max_result_dimension", "mrd"],
 ];
 
-/// The long name of an option.
+/// Returns the long name of an option.
 pub fn canonical(name: &str) -> Option<&'static str> {
     let names = NAMES.iter().find(|names| names.contains(&name))?;
     names.first().copied()
 }
 
 impl Options {
-    /// Applies one option other than `preset`. `secure` options, those that lift limits, come only from presets unless URLs are trusted
-    /// with them.
+    /// Applies one option other than `preset`. The caller checks whether a URL may use it: options that override limits are
+    /// allowed only in presets, unless `url.allow-limits` is set.
     pub(super) fn apply(&mut self, name: &str, args: &[&str]) -> Result<(), UrlError> {
         let args = Args { name, args };
         match name {
@@ -401,7 +401,7 @@ impl Options {
         Ok(())
     }
 
-    /// As in CSS: what is not named is as its opposite, or as the first.
+    /// As in CSS, an omitted side defaults to the opposite side, or to the first value.
     fn apply_padding(&mut self, args: Args<'_>) -> Result<(), UrlError> {
         args.at_most(4)?;
         let top = args.dimension(0)?.unwrap_or(self.padding[0]);
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn long_and_short_names_are_one() {
+    fn long_and_short_names_are_equivalent() {
         for (long, short) in [
             ("resize:fill:300:200:1", "rs:fill:300:200:1"),
             ("resizing_type:fill/width:300/height:200/enlarge:1", "rs:fill:300:200:1"),
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_that_are_left_out_change_nothing() {
+    fn omitted_arguments_keep_their_values() {
         let options = must_read("rs:fill:300:200:1/rs:::100");
         assert_eq!(
             (options.resizing, options.width, options.height, options.enlarge),
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_arguments_are_refused() {
+    fn invalid_arguments_are_rejected() {
         for text in [
             "rs:fll:1:1",
             "w:-1",

@@ -1,14 +1,14 @@
-//! Signatures of URLs: HMAC-SHA256 with a salt, as imgproxy computes them.
+//! URL signatures: HMAC-SHA256 with a salt, as imgproxy computes them.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{URL_SAFE, URL_SAFE_NO_PAD};
 use hmac::{Hmac, Mac as _};
 use sha2::Sha256;
 
-/// Bytes of a whole signature.
+/// The length of an untruncated signature in bytes.
 pub const SIZE_MAX: usize = 32;
 
-/// Who may ask for what: key and salt pairs, all valid at once so that they can be rotated.
+/// Signs and verifies paths. All key and salt pairs are valid at once, so that keys can be rotated.
 #[derive(Clone, Debug)]
 pub struct Signer {
     pairs: Vec<(Vec<u8>, Vec<u8>)>,
@@ -17,7 +17,7 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// `keys` and `salts` are hexadecimal, as many of one as of the other; `size` bytes of a signature count.
+    /// `keys` and `salts` are hexadecimal and must be equal in number. Signatures are truncated to `size` bytes.
     pub fn new(keys: &[String], salts: &[String], size: usize, trusted: &[String]) -> Result<Signer, String> {
         if keys.len() != salts.len() {
             return Err(format!(
@@ -46,17 +46,17 @@ impl Signer {
         })
     }
 
-    /// Whether URLs go unsigned, for want of keys.
+    /// Returns true if no keys or trusted signatures are configured, so any signature is accepted.
     pub fn is_open(&self) -> bool {
         self.pairs.is_empty() && self.trusted.is_empty()
     }
 
-    /// Whether `signature` is one of `path`, which begins with the `/` behind it.
+    /// Returns true if `signature` is valid for `path`, which starts at the `/` after the signature.
     pub fn verify(&self, signature: &str, path: &str) -> bool {
         if self.is_open() {
             return true;
         }
-        // A name that an operator chose to trust, in place of a signature; compared as a whole, in the same time wherever it differs.
+        // The operator may configure strings that are accepted as any signature. They are compared in constant time.
         if self
             .trusted
             .iter()
@@ -68,14 +68,14 @@ impl Signer {
         if given.len() != self.size {
             return false;
         }
-        // Every pair is tried, so that time does not tell which one matched.
+        // Try every pair, so that timing does not reveal which one matched.
         self.pairs.iter().fold(false, |found, (key, salt)| {
             let digest = digest(key, salt, path);
             found | same(&digest[..self.size], &given)
         })
     }
 
-    /// The signature of `path` by the first pair; empty where there is none.
+    /// Signs `path` with the first pair. Returns an empty string if there are no keys.
     pub fn sign(&self, path: &str) -> String {
         match self.pairs.first() {
             Some((key, salt)) => URL_SAFE_NO_PAD.encode(&digest(key, salt, path)[..self.size]),
@@ -98,12 +98,12 @@ fn digest(key: &[u8], salt: &[u8], path: &str) -> [u8; SIZE_MAX] {
     mac.finalize().into_bytes().into()
 }
 
-/// Equality whose time depends on the lengths alone.
+/// Compares two slices in a time that depends only on their lengths.
 pub fn same(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len() && left.iter().zip(right).fold(0, |sum, (l, r)| sum | (l ^ r)) == 0
 }
 
-/// Bytes of hexadecimal digits.
+/// Decodes a hexadecimal string.
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digits: Option<Vec<u8>> = text
         .chars()
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     fn signer(size: usize) -> Signer {
-        // The pair of imgproxy's documentation: "secret" and "hello".
+        // The key and salt from imgproxy's documentation: "secret" and "hello".
         Signer::new(&["736563726574".into()], &["68656C6C6F".into()], size, &[]).expect("valid")
     }
 
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_told() {
+    fn invalid_keys_and_sizes_are_rejected() {
         assert!(Signer::new(&["aa".into()], &[], 32, &[]).is_err());
         assert!(Signer::new(&["a".into()], &["".into()], 32, &[]).is_err());
         assert!(Signer::new(&["".into()], &["".into()], 32, &[]).is_err());

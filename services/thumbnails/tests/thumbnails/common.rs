@@ -1,4 +1,4 @@
-//! The binary as a process, a client as simple as can be, and pictures to serve.
+//! Test helpers: a server process, a minimal HTTP client, and sample images.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -25,7 +25,7 @@ impl Drop for Server {
     }
 }
 
-/// Status, headers in lower case, body.
+/// An HTTP response, with lowercase header names.
 pub struct Answer {
     pub status: u16,
     pub headers: BTreeMap<String, String>,
@@ -51,7 +51,7 @@ impl Answer {
         );
     }
 
-    /// Format, width and height of the picture that came.
+    /// Returns the format, width and height of the image in the body.
     pub fn picture(&self) -> (&'static str, u32, u32) {
         let info = thumbnails::header::read(&self.body, 1000)
             .unwrap_or_else(|error| panic!("{} {error}: {:.200}", self.status, self.text()));
@@ -60,7 +60,7 @@ impl Answer {
 }
 
 impl Server {
-    /// Sources from the folder `root`, unsigned, and what `toml` says besides.
+    /// Starts a server for the sources in `root` with the configuration `toml`. It accepts unsigned URLs unless `toml` sets keys.
     pub fn start(root: &Path, toml: &str) -> Server {
         let mut config = tempfile::NamedTempFile::new().expect("a file");
         config.write_all(toml.as_bytes()).expect("writes");
@@ -123,7 +123,7 @@ impl Server {
         call(&self.addr, method, path, headers)
     }
 
-    /// A figure of the service.
+    /// Returns the sum of all series of a metric that start with `name`.
     pub fn metric(&self, name: &str) -> f64 {
         let page = call(&self.status_addr, "GET", "/metrics", &[]).body;
         let page = String::from_utf8(page).expect("text");
@@ -143,7 +143,7 @@ impl Server {
     }
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection.
 pub fn call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
     let mut io = TcpStream::connect(addr).expect("connects");
     let mut head = format!("{method} {path} HTTP/1.1\r\nconnection: close\r\n");
@@ -167,7 +167,7 @@ pub fn call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)]) -> A
     }
 }
 
-/// Red in the top left quarter, green in the top right, blue below on the left, white on the right.
+/// Returns an image with four quadrants: red and green at the top, blue and white at the bottom.
 pub fn quarters(width: u32, height: u32) -> Picture {
     let pixels = (0..height).flat_map(|y| {
         (0..width).flat_map(move |x| match (x < width / 2, y < height / 2) {

@@ -1,12 +1,12 @@
-//! Files that our own encoders do not write, put together here byte by byte: inks with a profile, interlaced PNG.
+//! Hand-assembled files that our encoders cannot write: CMYK JPEG with a profile, and interlaced PNG.
 
 use crate::common::quarters;
 use crate::golden::{check, must_run};
 
-/// Shade of each 8 by 8 block of a picture of four components.
+/// Returns the CMYK colour of each 8x8 block.
 type Inks = fn(x: u32, y: u32) -> [u8; 4];
 
-/// A baseline JPEG of flat blocks: only the first coefficient of each is there, in steps of 8, which are steps of one of the samples.
+/// Builds a baseline JPEG of flat blocks. Each block has only a DC coefficient, whose quantizer of 8 equals one sample level.
 fn ink_jpeg(blocks: u32, inks: Inks, profile: Option<&[u8]>) -> Vec<u8> {
     let mut file = b"\xff\xd8".to_vec();
     let mut segment = |marker: u8, body: &[u8]| {
@@ -14,7 +14,7 @@ fn ink_jpeg(blocks: u32, inks: Inks, profile: Option<&[u8]>) -> Vec<u8> {
         file.extend((body.len() as u16 + 2).to_be_bytes());
         file.extend(body);
     };
-    // Adobe's, without a transform: inks as they are.
+    // An Adobe segment with no transform, so the components are CMYK.
     segment(0xee, b"Adobe\0\x64\0\0\0\0\0");
     if let Some(profile) = profile {
         segment(0xe2, &[&b"ICC_PROFILE\0\x01\x01"[..], profile].concat());
@@ -25,7 +25,7 @@ fn ink_jpeg(blocks: u32, inks: Inks, profile: Option<&[u8]>) -> Vec<u8> {
     let mut frame = vec![8, high, low, high, low, 4];
     (1..=4).for_each(|id| frame.extend([id, 0x11, 0]));
     segment(0xc0, &frame);
-    // Twelve sizes of the first coefficient, in codes of four bits; the end of a block in one.
+    // The DC table has twelve 4-bit codes. The AC table has only a 1-bit end-of-block code.
     let mut first = vec![0x00, 0, 0, 0, 12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     first.extend(0..12);
     segment(0xc4, &first);
@@ -69,8 +69,8 @@ fn ink_jpeg(blocks: u32, inks: Inks, profile: Option<&[u8]>) -> Vec<u8> {
     file
 }
 
-/// A profile of inks that no printer has: all of the first ink alone is red, of any other mixture green, and none is white. It is a table of
-/// two steps for each ink (ICC.1:2010, 10.9).
+/// Builds an artificial CMYK profile: full cyan alone maps to red, no ink to white, and all other combinations to green. Its
+/// lookup table has two grid points per ink (ICC.1:2010, 10.9).
 fn odd_profile() -> Vec<u8> {
     let mut table = b"mft1\0\0\0\0\x04\x03\x02\0".to_vec();
     for row in [[1, 0, 0], [0, 1, 0], [0, 0, 1]] {
@@ -79,7 +79,7 @@ fn odd_profile() -> Vec<u8> {
     let straight: Vec<u8> = (0..=255).collect();
     (0..4).for_each(|_| table.extend(&straight));
     for mixture in 0..16 {
-        // Lightness, and a and b around 128.
+        // Lightness, then a and b offset by 128.
         table.extend(match mixture {
             0 => [255u8, 128, 128],
             8 => [136, 208, 195],
@@ -106,13 +106,13 @@ fn odd_profile() -> Vec<u8> {
     profile
 }
 
-/// On the left all of the first ink, on the right none of any; files of printers have 255 for none.
+/// Full cyan on the left, and no ink on the right. CMYK JPEGs store 255 for no ink.
 fn half_inked(x: u32, _: u32) -> [u8; 4] {
     if x < 8 { [0, 255, 255, 255] } else { [255; 4] }
 }
 
 #[test]
-fn inks_become_light_by_their_profile_or_by_rule() {
+fn cmyk_is_converted_with_its_profile_or_the_default_model() {
     let near = |pixel: &[u8], wanted: [u8; 3]| {
         let is_near = pixel.iter().zip(wanted).all(|(sample, wanted)| sample.abs_diff(wanted) < 30);
         assert!(is_near, "{pixel:?}: wanted {wanted:?}");
@@ -133,7 +133,7 @@ fn inks_become_light_by_their_profile_or_by_rule() {
     near(damaged.pixel(8, 4), [0, 157, 228]);
 }
 
-/// CRC-32 of chunks (ISO 3309).
+/// Computes the CRC-32 of a PNG chunk (ISO 3309).
 fn crc(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0u32, |crc, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| {
@@ -157,7 +157,7 @@ fn chunk(file: &mut Vec<u8>, kind: &[u8; 4], body: &[u8]) {
     file.extend(crc(&all).to_be_bytes());
 }
 
-/// Adam7: seven small pictures, each with every so many-th pixel (PNG, section 8.2). Not compressed.
+/// Builds an uncompressed PNG with Adam7 interlacing, which stores seven subsampled passes (PNG, section 8.2).
 fn interlaced(side: u32, depth: u8, pixel: impl Fn(u32, u32) -> Vec<u8>) -> Vec<u8> {
     let mut rows = Vec::new();
     for (left, top, across, down) in [

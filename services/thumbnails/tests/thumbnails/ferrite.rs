@@ -1,4 +1,4 @@
-//! A Ferrite cluster, a real one in a process of its own: sources in it, and results that two servers share through it.
+//! Tests against a real Ferrite cluster process: sources stored in it, and results that two servers share through it.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use conformance::playground::{self, Playground};
 
 use crate::common::{Server, call, quarters, to_png};
 
-/// Generous: the machine may be busy.
+/// The timeout is generous, because the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Writes `value` under `key`, by the client that everybody has.
+/// Writes `value` under `key` with the public client.
 fn put(cluster: &Playground, key: &str, value: Vec<u8>) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
@@ -72,17 +72,18 @@ fn a_cluster_has_sources_and_shares_results() {
         other.get(path).header("cache-status"),
         "ferrite-thumbnails; hit; detail=memory"
     );
-    // One that writes results in another way makes its own.
+    // A server with different output settings does not share these results.
     let better = Server::start(dir.path(), &format!("{toml}[output]\nquality-webp = 95\n"));
     assert_eq!(better.get(path).header("cache-status"), "ferrite-thumbnails; fwd=uri-miss");
 
-    // A purge on one server is one of the cluster's.
+    // A purge on one server also applies to the cluster.
     let purged = call(&one.status_addr, "DELETE", "/purge/ferrite%3A%2F%2F%2Fa%20b.png", &[]);
     assert_eq!(purged.status, 200, "{}", String::from_utf8_lossy(&purged.body));
     let new = Server::start(dir.path(), &toml.replace("5s", "1s"));
     assert_eq!(new.get(path).header("cache-status"), "ferrite-thumbnails; fwd=uri-miss");
 
-    // Without the cluster there is no source in it, but everything else is served, and soon nothing waits for it.
+    // With the cluster down, its sources fail but all others are served. The circuit breaker soon stops requests from waiting for
+    // it.
     drop(cluster);
     std::fs::write(dir.path().join("local.png"), to_png(&quarters(80, 40))).expect("writes");
     for width in 1..6 {

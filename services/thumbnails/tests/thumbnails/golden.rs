@@ -1,4 +1,4 @@
-//! The golden set: every kind of picture that people have, through the whole pipeline, compared with what it must look like.
+//! Golden tests: common kinds of image go through the whole pipeline and are compared with their expected appearance.
 
 use thumbnails::codec::{Meta, gif, webp};
 use thumbnails::config::{Config, UrlConfig};
@@ -32,7 +32,7 @@ pub fn defaults() -> Defaults {
     }
 }
 
-/// What the options of a URL say.
+/// Parses the options of a URL.
 pub fn options(text: &str) -> Options {
     let config = UrlConfig {
         allow_limits: true,
@@ -56,7 +56,7 @@ pub fn run(bytes: &[u8], text: &str) -> Result<Output, Error> {
     job.run()
 }
 
-/// The result, decoded.
+/// Runs the pipeline and decodes its result.
 pub fn must_run(bytes: &[u8], text: &str) -> Picture {
     let output = run(bytes, text).unwrap_or_else(|error| panic!("{text}: {error}"));
     let info = header::read(&output.bytes, 100).expect("sound");
@@ -78,7 +78,7 @@ pub fn decode(bytes: &[u8]) -> Picture {
     job.picture().expect("decodes")
 }
 
-/// Whether the four quarters of a picture have the colours of [`quarters`], in the order that `letters` tells.
+/// Asserts that the quadrants of an image have the colours of [`quarters`], in the order given by `letters`.
 pub fn check(picture: &Picture, letters: &str, what: &str) {
     let (width, height) = (picture.width(), picture.height());
     let places = [
@@ -103,15 +103,15 @@ pub fn check(picture: &Picture, letters: &str, what: &str) {
     }
 }
 
-/// EXIF with an orientation, as cameras write it.
+/// Returns EXIF data with an orientation, as cameras write it.
 fn turned(orientation: u8) -> Vec<u8> {
     exif::with_orientation(orientation)
 }
 
 #[test]
-fn all_orientations_come_upright_with_and_without_scaling() {
+fn all_orientations_are_applied_with_and_without_scaling() {
     for orientation in 1..=8 {
-        // Stored so that the orientation makes it upright again.
+        // Store the image with the inverse transform, so that applying the orientation makes it upright.
         let inverse = match orientation {
             6 => 8,
             8 => 6,
@@ -140,7 +140,7 @@ fn all_orientations_come_upright_with_and_without_scaling() {
 }
 
 #[test]
-fn turns_and_flips_are_done_after_the_orientation() {
+fn rotation_and_flips_apply_after_the_orientation() {
     let png = to_png(&quarters(80, 40));
     for (text, letters) in [
         ("rot:90", "brwg"),
@@ -155,7 +155,7 @@ fn turns_and_flips_are_done_after_the_orientation() {
 }
 
 #[test]
-fn gravities_keep_their_part() {
+fn gravity_selects_the_cropped_area() {
     let png = to_png(&quarters(200, 200));
     for (anchor, letters) in [
         ("nowe", "rrrr"),
@@ -171,7 +171,7 @@ fn gravities_keep_their_part() {
     }
     check(&must_run(&png, "rs:fill:100:50/g:no"), "rgrg", "fill at the top");
     check(&must_run(&png, "c:100:100:ce"), "rgbw", "the middle");
-    // Of a picture that is decoded to a quarter, where three pixels are less than one.
+    // The image is decoded at 1/4 scale, where an offset of three pixels is less than one.
     let jpeg = to_jpeg(&quarters(400, 300), Meta::default(), false);
     check(&must_run(&jpeg, "c:200:150:nowe:3:3/w:20/f:png"), "rrrr", "a few pixels off");
 }
@@ -236,7 +236,7 @@ fn every_kind_of_png_is_read() {
 }
 
 #[test]
-fn transparency_is_kept_or_laid_over_the_background() {
+fn transparency_is_kept_or_flattened_over_the_background() {
     let mut picture = Picture::filled(64, 64, &[0, 0, 0, 0]);
     picture.put(&Picture::filled(32, 64, &[220, 30, 30, 255]), 0, 0);
     let png = to_png(&picture);
@@ -274,13 +274,13 @@ fn canvases_grow_by_extension_and_padding() {
 }
 
 #[test]
-fn results_beyond_the_wished_side_are_made_smaller() {
+fn max_result_dimension_scales_results_down() {
     let picture = must_run(&to_png(&quarters(400, 200)), "w:300/mrd:100");
     assert_eq!((picture.width(), picture.height()), (100, 50));
 }
 
 #[test]
-fn borders_are_trimmed_and_marks_are_laid_over() {
+fn borders_are_trimmed_and_watermarks_are_drawn() {
     let mut framed = Picture::filled(100, 80, &[255, 255, 255]);
     framed.put(&quarters(60, 40).cut(0, 0, 60, 40), 10, 20);
     let picture = must_run(&to_png(&framed), "t:10/f:png");
@@ -291,7 +291,7 @@ fn borders_are_trimmed_and_marks_are_laid_over() {
 }
 
 #[test]
-fn filters_do_what_they_say() {
+fn blur_pixelate_and_sharpen_take_effect() {
     let png = to_png(&quarters(64, 64));
     let soft = must_run(&png, "bl:5");
     assert!(soft.pixel(32, 10)[0] > 60 && soft.pixel(32, 10)[1] > 60);
@@ -303,14 +303,14 @@ fn filters_do_what_they_say() {
     );
 }
 
-/// A PNG of noise, whose size as JPEG or WebP follows the quality.
+/// Returns a PNG of noise, whose size as JPEG or WebP depends on the quality.
 fn noise() -> Vec<u8> {
     let samples = (0..120_000u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8);
     to_png(&Picture::new(200, 200, Samples::Rgb, samples.collect()).expect("fits"))
 }
 
 #[test]
-fn the_quality_that_is_asked_for_counts() {
+fn requested_quality_is_used() {
     let png = noise();
     let bytes = |text: &str| run(&png, text).expect("works").bytes;
     for format in ["jpg", "webp"] {
@@ -348,7 +348,7 @@ fn the_configuration_reaches_the_encoders() {
 }
 
 #[test]
-fn sizes_in_bytes_are_kept_to() {
+fn max_bytes_limits_the_result_size() {
     let png = noise();
     let large = run(&png, "f:jpg/q:95").expect("works").bytes.len();
     for format in ["jpg", "webp"] {
@@ -387,7 +387,7 @@ fn animations_stay_animations() {
         let two = run(source, "w:30/maf:2").expect("works");
         assert_eq!(header::read(&two.bytes, 100).expect("sound").frames, 2);
     }
-    // A client that takes AVIF and WebP gets what can move.
+    // A client that accepts AVIF and WebP gets the format that supports animation.
     let (options, defaults) = (options("w:30"), defaults());
     let job = Job {
         bytes: &gif,
@@ -400,7 +400,7 @@ fn animations_stay_animations() {
 }
 
 #[test]
-fn drawings_are_sharp_at_any_size() {
+fn svg_is_sharp_at_any_size() {
     let svg = b"<svg xmlns='http://www.w3.org/2000/svg' width='20' height='20'><rect width='10' height='10' fill='#dc1e1e'/>\
                 <rect x='10' width='10' height='10' fill='#1ec81e'/><rect y='10' width='10' height='10' fill='#1e1edc'/>\
                 <rect x='10' y='10' width='10' height='10' fill='#fafafa'/></svg>";
@@ -412,7 +412,7 @@ fn drawings_are_sharp_at_any_size() {
 }
 
 #[test]
-fn metadata_goes_but_for_the_copyright() {
+fn metadata_is_stripped_unless_requested() {
     let exif = turned(6);
     let meta = Meta {
         exif: Some(&exif),
@@ -447,7 +447,7 @@ fn metadata_goes_but_for_the_copyright() {
     }
 }
 
-/// A TIFF of four pixels in each direction with words, a packet and records, as scanners write them.
+/// Builds a 4x4 TIFF with a copyright, an XMP packet and IPTC records, as scanners write them.
 fn tiff_with_words() -> Vec<u8> {
     let (words, packet, records) = (b"somebody\0", b"<a/>x", b"\x1c\x02\x74\0\x03him");
     let mut file = b"II*\0\x08\0\0\0\x0d\0".to_vec();
@@ -482,7 +482,7 @@ fn tiff_with_words() -> Vec<u8> {
 }
 
 #[test]
-fn a_tiff_tells_who_made_it() {
+fn tiff_copyright_and_metadata_are_kept() {
     let file = tiff_with_words();
     let kept = header::read(&run(&file, "sm:0/f:jpg").expect("works").bytes, 1).expect("sound");
     assert_eq!((kept.orientation, kept.xmp.as_deref()), (1, Some(&b"<a/>x"[..])));
@@ -493,7 +493,7 @@ fn a_tiff_tells_who_made_it() {
 }
 
 #[test]
-fn work_stops_when_nobody_waits() {
+fn cancelled_job_stops() {
     let png = to_png(&quarters(64, 64));
     let options = options("w:16");
     let job = Job {

@@ -1,4 +1,5 @@
-//! The hostile set: what was made to take memory, time or secrets. Each is refused from its header, with the right status, at once.
+//! Malicious files that are designed to consume memory or time, or to leak secrets. Each must be rejected quickly from its
+//! header, with the right status.
 
 use std::io::Write as _;
 
@@ -13,10 +14,10 @@ use thumbnails::service;
 use crate::common::{Server, quarters, to_png};
 use crate::golden::{defaults, options};
 
-/// Time for one refusal. The test profile is several times slower than a release.
+/// The time limit for one rejection. The test profile is several times slower than a release build.
 const REFUSAL_MS: u128 = 5;
 
-/// Status and time of the best of three tries; others use the machine too.
+/// Returns the status and duration of the fastest of three attempts, because the machine may be busy.
 fn refuse(bytes: &[u8], text: &str) -> (u16, u128) {
     let options = options(text);
     let defaults = defaults();
@@ -45,14 +46,14 @@ fn png_of(width: u32, height: u32) -> Vec<u8> {
     png
 }
 
-/// As CRC-32 of PNG and zip has it, a bit at a time.
+/// Computes the CRC-32 of PNG and zip, one bit at a time.
 fn crc(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(u32::MAX, |crc, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| crc >> 1 ^ (0xedb8_8320 * (crc & 1)))
     })
 }
 
-/// Rows of 75 MB in a few kilobytes, and a header that tells of a picture of 8 by 8.
+/// Builds a small PNG whose rows inflate to 75 MB, although its header declares 8x8 pixels.
 fn png_that_inflates() -> Vec<u8> {
     let mut png = to_png(&Picture::filled(5000, 5000, &[7, 7, 7]));
     png[16..20].copy_from_slice(&8u32.to_be_bytes());
@@ -62,7 +63,7 @@ fn png_that_inflates() -> Vec<u8> {
     png
 }
 
-/// A profile of 64 MiB in as many kilobytes.
+/// Builds a small PNG whose profile inflates to 64 MiB.
 fn png_with_a_profile_that_inflates() -> Vec<u8> {
     let profile = vec![0; 64 << 20];
     let meta = Meta {
@@ -101,7 +102,7 @@ fn webp_of(width: u32, height: u32) -> Vec<u8> {
 }
 
 #[test]
-fn bombs_are_refused_from_their_header() {
+fn decompression_bombs_are_rejected_from_their_header() {
     let bmp = [
         &b"BM\0\0\0\0\0\0\0\0\x36\0\0\0\x28\0\0\0"[..],
         &60_000u32.to_le_bytes(),
@@ -133,7 +134,7 @@ fn bombs_are_refused_from_their_header() {
         assert_eq!(status, 422, "{name}");
         assert!(time < REFUSAL_MS, "{name}: {time} ms");
     }
-    // What is cut out in the end is small, what it is cut out of is not.
+    // The final crop is small, but the scaled image that it is cut from is huge.
     for (bytes, options) in [
         (png_of(65_535, 1), "rs:fill:300:300:1"),
         (jpeg_of(65_535, 1, 0xc0), "rs:fill:300:300:1"),
@@ -151,10 +152,10 @@ fn bombs_are_refused_from_their_header() {
 }
 
 #[test]
-fn photos_of_phones_fit_in_the_default_memory() {
+fn phone_photos_fit_in_the_default_memory() {
     let config = Config::default();
     let defaults = service::defaults(&config);
-    // Of 50 megapixels and 20 MB, baseline and progressive.
+    // Photos of 50 megapixels and 20 MB, both baseline and progressive.
     let file = 20 << 20;
     let [baseline, progressive] = [0xc0, 0xc2].map(|marker| jpeg_of(8160, 6120, marker));
     let (progressive_40, png) = (jpeg_of(8000, 5000, 0xc2), png_of(8160, 6120));
@@ -180,9 +181,9 @@ fn photos_of_phones_fit_in_the_default_memory() {
     }
 }
 
-/// What is scaled one way before the other can be far larger than source and result.
+/// After scaling along one axis, the intermediate image can be far larger than both source and result.
 #[test]
-fn what_lies_between_source_and_result_is_counted() {
+fn estimate_includes_intermediate_images() {
     let (options, defaults) = (options("rs:force:1:4000:1"), defaults());
     let job = Job {
         bytes: &jpeg_of(65_000, 10, 0xc0),
@@ -194,9 +195,9 @@ fn what_lies_between_source_and_result_is_counted() {
     assert!(job.estimate().expect("is within the limits").bytes > 65_000 * 4000 * 3);
 }
 
-/// A file that says to be small and is not must fail in the decoder, within the memory of what it says.
+/// A file whose content contradicts its header must fail in the decoder, within the memory that the header implies.
 #[test]
-fn liars_fail_in_the_decoder() {
+fn files_with_false_headers_fail_in_the_decoder() {
     for bytes in [png_of(8, 4), png_of(9, 8), gif_of(1, 1, 1)[..20].to_vec(), webp_of(8, 8)] {
         let options = options("w:4");
         let defaults = defaults();
@@ -212,9 +213,9 @@ fn liars_fail_in_the_decoder() {
     }
 }
 
-/// Random damage of sound files of every format: a result or an error, never a panic.
+/// Randomly corrupts valid files of each format. The outcome is a result or an error, never a panic.
 #[test]
-fn damaged_files_never_panic() {
+fn corrupt_files_never_panic() {
     let picture = quarters(24, 16);
     let mut state = 0x9e37_79b9_u32;
     let mut random = move || {
@@ -258,7 +259,7 @@ fn damaged_files_never_panic() {
 }
 
 #[test]
-fn the_service_refuses_them_without_growing() {
+fn rejecting_bombs_does_not_grow_server_memory() {
     let folder = tempfile::tempdir().expect("a folder");
     let write = |name: &str, bytes: &[u8]| {
         std::fs::File::create(folder.path().join(name))
@@ -284,9 +285,9 @@ fn the_service_refuses_them_without_growing() {
     assert_eq!(server.get("/_/w:10/plain/local:///good.png").status, 200);
 }
 
-/// What a small file inflates to is never held: rows beyond those of the header are not read, and a profile has its bound.
+/// Inflated data is never held in full: rows beyond the declared height are not read, and the profile size is limited.
 #[test]
-fn what_inflates_costs_no_memory() {
+fn inflating_files_do_not_grow_server_memory() {
     let folder = tempfile::tempdir().expect("a folder");
     let files = [
         ("rows.png", png_that_inflates()),
@@ -302,7 +303,7 @@ fn what_inflates_costs_no_memory() {
     let before = server.rss();
     for number in 0..20 {
         for (name, _) in &files {
-            // Each time another result, or it would be known already.
+            // The cache buster forces each request to be processed.
             let answer = server.get(&format!("/_/w:10/cb:{number}/plain/local:///{name}"));
             assert_eq!(answer.status, 200, "{name}");
         }

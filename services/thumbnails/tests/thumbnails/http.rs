@@ -1,4 +1,4 @@
-//! Manners of HTTP, over the binary.
+//! Tests the HTTP behaviour of the server binary.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +22,7 @@ fn folder() -> tempfile::TempDir {
 }
 
 #[test]
-fn pictures_come_in_size_and_format() {
+fn results_have_the_requested_size_and_format() {
     let folder = folder();
     let server = Server::start(folder.path(), "");
     for (path, wanted) in [
@@ -52,7 +52,7 @@ fn pictures_come_in_size_and_format() {
 }
 
 #[test]
-fn the_format_is_negotiated_and_caches_know_it() {
+fn negotiated_format_sets_the_vary_header() {
     let folder = folder();
     let server = Server::start(folder.path(), "[output]\nprefer = [\"webp\"]\n");
     let path = "/_/w:100/plain/local:///cat.jpg";
@@ -69,7 +69,7 @@ fn the_format_is_negotiated_and_caches_know_it() {
 }
 
 #[test]
-fn what_the_client_has_is_not_sent_again() {
+fn conditional_requests_return_304() {
     let folder = folder();
     let server = Server::start(folder.path(), "[server]\nallow-origin = \"*\"\n");
     let path = "/_/w:100/fn:kitten/att:1/plain/local:///cat.jpg";
@@ -98,7 +98,7 @@ fn what_the_client_has_is_not_sent_again() {
 }
 
 #[test]
-fn signatures_are_wanted_where_there_are_keys() {
+fn signatures_are_required_if_keys_are_configured() {
     let folder = folder();
     let server = Server::start(
         folder.path(),
@@ -159,7 +159,7 @@ fn errors_have_their_status() {
 }
 
 #[test]
-fn a_fallback_stands_in_for_a_short_time() {
+fn fallback_image_is_served_with_a_short_ttl() {
     let folder = folder();
     std::fs::write(folder.path().join("fallback.png"), to_png(&quarters(80, 80))).expect("writes");
     let toml = format!(
@@ -176,7 +176,7 @@ fn a_fallback_stands_in_for_a_short_time() {
 }
 
 #[test]
-fn sources_on_the_web_are_asked_once_and_then_whether_they_changed() {
+fn http_sources_are_fetched_once_and_then_revalidated() {
     let picture = to_jpeg(&quarters(200, 100), Meta::default(), false);
     let origin = Origin::start(move |path, head| match path {
         "/a.jpg" if head.contains("if-none-match: \"v1\"") => ("304 Not Modified\r\netag: \"v1\"".into(), Vec::new()),
@@ -234,7 +234,7 @@ fn sources_on_the_web_are_asked_once_and_then_whether_they_changed() {
     ] {
         assert_eq!(server.get(&path(name)).status, status, "{name}");
     }
-    // Purged, it is asked for anew.
+    // After a purge, the source is fetched again.
     let before = origin.requests();
     let source = format!("http%3A%2F%2F{}%2Fa.jpg", origin.addr);
     assert_eq!(
@@ -249,7 +249,7 @@ fn sources_on_the_web_are_asked_once_and_then_whether_they_changed() {
 }
 
 #[test]
-fn results_outlast_their_source_while_it_is_down() {
+fn stale_results_are_served_while_the_origin_is_down() {
     let picture = to_jpeg(&quarters(200, 100), Meta::default(), false);
     let down = Arc::new(AtomicBool::new(false));
     let is_down = down.clone();
@@ -280,7 +280,7 @@ fn results_outlast_their_source_while_it_is_down() {
 }
 
 #[test]
-fn sources_that_hang_cost_no_more_than_the_time_they_have() {
+fn hanging_origins_time_out() {
     let origin = Origin::start(|_, _| {
         loop {
             std::thread::park();
@@ -301,7 +301,7 @@ fn sources_that_hang_cost_no_more_than_the_time_they_have() {
 }
 
 #[test]
-fn after_a_purge_nobody_gets_what_was_begun_before() {
+fn purge_invalidates_jobs_in_flight() {
     let [old, new] = [quarters(200, 100), quarters(100, 100)].map(|picture| to_jpeg(&picture, Meta::default(), false));
     let (is_new, is_open) = (AtomicBool::new(false), Arc::new(AtomicBool::new(false)));
     let open = is_open.clone();
@@ -325,7 +325,7 @@ fn after_a_purge_nobody_gets_what_was_begun_before() {
         let purge = format!("/purge/http%3A%2F%2F{}%2Fa.jpg", origin.addr);
         assert_eq!(call(&server.status_addr, "DELETE", &purge, &[]).status, 200);
         let after = scope.spawn(|| server.get(&path));
-        // Both, and the one that asks.
+        // Wait for both requests, plus the connection that reads the metric.
         while server.metric("ferrite_thumbnails_connections") < 3.0 {
             std::thread::yield_now();
         }
@@ -337,7 +337,7 @@ fn after_a_purge_nobody_gets_what_was_begun_before() {
 }
 
 #[test]
-fn one_picture_takes_no_more_memory_than_there_is() {
+fn image_larger_than_the_memory_budget_is_rejected() {
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::write(folder.path().join("large.png"), to_png(&quarters(2000, 1000))).expect("writes");
     let server = Server::start(folder.path(), "[server]\nmemory-max = \"16MiB\"\n");
@@ -349,7 +349,7 @@ fn one_picture_takes_no_more_memory_than_there_is() {
 }
 
 #[test]
-fn equal_requests_share_the_work_and_too_many_are_refused() {
+fn identical_requests_are_coalesced_and_excess_downloads_are_rejected() {
     let picture = to_jpeg(&quarters(200, 100), Meta::default(), false);
     let open = Arc::new(AtomicBool::new(false));
     let is_open = open.clone();
@@ -392,7 +392,7 @@ fn equal_requests_share_the_work_and_too_many_are_refused() {
 }
 
 #[test]
-fn results_outlive_a_restart_on_disk() {
+fn disk_cache_survives_a_restart() {
     let (folder, cache) = (folder(), tempfile::tempdir().expect("a folder"));
     let toml = format!("[cache]\ndir = \"{}\"\ndisk-max = \"32MiB\"\n", cache.path().display());
     let path = "/_/w:100/plain/local:///cat.jpg";
@@ -411,7 +411,7 @@ fn results_outlive_a_restart_on_disk() {
 }
 
 #[test]
-fn configurations_are_checked_ahead() {
+fn check_config_validates_without_starting() {
     let run = |toml: &str, arg: &str| {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), toml).expect("writes");

@@ -1,4 +1,5 @@
-//! The service as a process and as a library: manners of HTTP, the golden set, the hostile set. Pictures are made here.
+//! Integration tests of the binary and the library: HTTP behaviour, golden images and malicious files. The tests generate their
+//! images.
 
 mod common;
 mod crafted;

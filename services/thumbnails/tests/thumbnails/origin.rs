@@ -1,11 +1,11 @@
-//! A web server for sources, as a thread: what it answers is decided by a function of the request.
+//! A mock origin server, whose responses come from a function of the request.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// What is sent back: status line and headers, and a body.
+/// A response: the status line with headers, and the body.
 pub type Reply = (String, Vec<u8>);
 
 pub struct Origin {
@@ -14,7 +14,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Answers with what `reply` makes of path and headers. The threads end with the process.
+    /// Starts a server that calls `reply` with the path and headers of each request. Its threads run until the process exits.
     pub fn start(reply: impl Fn(&str, &str) -> Reply + Send + Sync + 'static) -> Origin {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let addr = listener.local_addr().expect("an address").to_string();

@@ -1,4 +1,4 @@
-//! Sources besides folders and web servers, how much of them is read, and clients that ask too often.
+//! Tests object store sources, partial downloads and rate limiting.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,14 +8,14 @@ use thumbnails::codec::Meta;
 use crate::common::{Server, quarters, to_jpeg, to_png};
 use crate::origin::{Origin, Reply};
 
-/// Enough of noise behind the header that nobody reads it by chance.
+/// Returns a JPEG with enough padding that a full download is distinguishable from a header read.
 fn large_jpeg() -> Vec<u8> {
     let mut jpeg = to_jpeg(&quarters(900, 600), Meta::default(), false);
     jpeg.resize(400_000, 0);
     jpeg
 }
 
-/// Answers as stores do: parts where a range is asked for, 304 for the tag that is known.
+/// Responds like an object store: 206 for a range request, and 304 for a matching ETag.
 fn object(head: &str, body: &[u8], sent: &AtomicUsize) -> Reply {
     let fields =
         "etag: \"v7\"\r\nlast-modified: Sun, 06 Nov 1994 08:49:37 GMT\r\ncache-control: max-age=0\r\nx-ms-version: 2023-11-03";
@@ -41,7 +41,7 @@ fn object_stores_are_read_by_their_own_protocols() {
     let (body, sent) = (large_jpeg(), Arc::new(AtomicUsize::new(0)));
     let counted = sent.clone();
     let origin = Origin::start(move |path, head| match path {
-        // Google's client encodes the point too.
+        // Google's client also percent-encodes the dot.
         "/photos/public/a%20b.jpg" | "/pictures/c%2Ejpg" | "/box/d.jpg" => object(head, &body, &counted),
         _ => (
             "404 Not Found\r\ncontent-type: application/xml".into(),
@@ -67,7 +67,7 @@ fn object_stores_are_read_by_their_own_protocols() {
         assert_eq!(answer.status, 200, "{source}: {}", String::from_utf8_lossy(&answer.body));
         assert_eq!(answer.picture(), ("jpg", 90, 60), "{source}");
         assert_eq!(answer.header("last-modified"), "Sun, 06 Nov 1994 08:49:37 GMT");
-        // It says that it may change at once, so it is asked again, and is as it was.
+        // The object has `max-age=0`, so it is revalidated and found unchanged.
         let before = sent.load(Ordering::SeqCst);
         let again = server.get(&format!("/_/w:90/plain/{source}"));
         assert_eq!(
@@ -103,10 +103,10 @@ fn object_stores_are_read_by_their_own_protocols() {
 }
 
 #[test]
-fn a_header_is_looked_at_without_the_rest() {
+fn info_downloads_only_the_header() {
     let (jpeg, sent) = (large_jpeg(), Arc::new(AtomicUsize::new(0)));
     let counted = sent.clone();
-    // Its header is behind a profile of 200,000 bytes.
+    // A 200,000-byte profile precedes the frame header.
     let profile = vec![7; 200_000];
     let meta = Meta {
         icc: Some(&profile),
@@ -119,7 +119,7 @@ fn a_header_is_looked_at_without_the_rest() {
         "/ranges.jpg" => object(head, &jpeg, &counted),
         "/late.jpg" => object(head, &late, &counted),
         "/small.png" => object(head, &small, &counted),
-        // Knows no ranges.
+        // This path ignores range requests.
         "/whole.jpg" => ("200 OK".into(), whole.clone()),
         "/text" => object(head, &[b'x'; 200_000], &counted),
         "/lies.jpg" => ("206 Partial Content\r\ncontent-range: bytes 5-9/10".into(), vec![0; 5]),
@@ -154,7 +154,7 @@ fn a_header_is_looked_at_without_the_rest() {
 }
 
 #[test]
-fn who_asks_too_often_is_told_when_to_come_back() {
+fn rate_limited_clients_get_retry_after() {
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::write(folder.path().join("a.png"), to_png(&quarters(40, 40))).expect("writes");
     let server = Server::start(folder.path(), "[clients]\nrate = 0.1\nburst = 3\nheader = \"x-client\"\n");

@@ -1,4 +1,4 @@
-//! AV1 by libaom: one picture in, one picture out.
+//! Encodes and decodes single AV1 frames with libaom.
 #![allow(unsafe_code)] // bindings to C; each block has its reason
 
 use std::ffi::{CStr, c_int, c_uint};
@@ -10,15 +10,15 @@ use super::{NAME, Planes, Settings};
 use crate::codec::CodecError;
 use crate::codec::heif::Cicp;
 
-/// What a decoder made: samples of 8 to 12 bits.
+/// A decoded frame with 8 to 12 bits per sample.
 pub struct Decoded {
     pub width: u32,
     pub depth: u32,
     pub cicp: Cicp,
     pub is_grey: bool,
-    /// Whether colour has half the resolution across and down.
+    /// Whether chroma is subsampled horizontally and vertically.
     pub half: (bool, bool),
-    /// Three planes, rows without gaps; one if grey.
+    /// Three planes, or one for greyscale, without row padding.
     pub planes: Vec<Vec<u16>>,
 }
 
@@ -27,13 +27,13 @@ struct Codec(Box<raw::aom_codec_ctx_t>);
 
 impl Codec {
     fn fault(&mut self) -> String {
-        // SAFETY: the context is valid; the library returns a text with an end that lives as long as it.
+        // SAFETY: the context is valid. The library returns a NUL-terminated string that lives as long as the context.
         let text = unsafe { CStr::from_ptr(raw::aom_codec_error(&*self.0)) };
         text.to_string_lossy().into_owned()
     }
 
     fn control(&mut self, control: c_uint, value: c_int) -> Result<(), CodecError> {
-        // SAFETY: the context is valid; all controls that are used take one number of this size.
+        // SAFETY: the context is valid, and every control that we use takes one `int`-sized argument.
         let status = unsafe { raw::aom_codec_control(&mut *self.0, control as c_int, value) };
         match status {
             raw::AOM_CODEC_OK => Ok(()),
@@ -41,7 +41,7 @@ impl Codec {
         }
     }
 
-    /// Takes the bytes that the encoder has ready.
+    /// Appends the encoder's pending output to `out`.
     fn drain(&mut self, out: &mut Vec<u8>) {
         let mut iter = std::ptr::null();
         loop {
@@ -60,7 +60,7 @@ impl Codec {
 
 impl Drop for Codec {
     fn drop(&mut self) {
-        // SAFETY: initialised, destroyed once.
+        // SAFETY: the context is initialised, and is destroyed only once.
         unsafe { raw::aom_codec_destroy(&mut *self.0) };
     }
 }
@@ -69,8 +69,9 @@ fn encoder(planes: &Planes, quantizer: u8) -> Result<Codec, CodecError> {
     let refused = || CodecError::encode(NAME, "the encoder rejected its settings");
     let mut config = MaybeUninit::<raw::aom_codec_enc_cfg_t>::zeroed();
     let mut context = Box::new(MaybeUninit::<raw::aom_codec_ctx_t>::zeroed());
-    // SAFETY: zero is valid for both structs of numbers and pointers; the library fills the first, which is then changed by name, and
-    // initialises the second, which stays where it is in its box. The version is that of the bindings.
+    // SAFETY: both structs hold only numbers and pointers, so all zeros is a valid value. The library fills the configuration
+    // before we change its fields. It also initialises the context, which is boxed and never moves. The ABI version is that of
+    // the bindings.
     unsafe {
         let interface = raw::aom_codec_av1_cx();
         if raw::aom_codec_enc_config_default(interface, config.as_mut_ptr(), raw::AOM_USAGE_ALL_INTRA) != raw::AOM_CODEC_OK {
@@ -97,26 +98,26 @@ fn encoder(planes: &Planes, quantizer: u8) -> Result<Codec, CodecError> {
 
 /// Encodes one picture.
 pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecError> {
-    // Of 0 (best) to 63.
+    // From 0 (best) to 63.
     let quantizer = ((100 - u32::from(settings.quality.min(100))) * 63 / 100) as u8;
     let (luma, color) = planes.lens();
-    // The library reads three planes of every picture; those of a grey one count for nothing.
+    // The library always reads three planes, but ignores the chroma values of a greyscale image.
     planes.samples.resize(luma + 2 * color, 128);
     let mut codec = encoder(planes, quantizer)?;
     codec.control(raw::AOME_SET_CPUUSED, c_int::from(settings.speed.min(9)))?;
     codec.control(raw::AOME_SET_CQ_LEVEL, c_int::from(quantizer))?;
     codec.control(raw::AV1E_SET_COLOR_RANGE, raw::AOM_CR_FULL_RANGE as c_int)?;
-    // Matrices of quantizers and sharper edges: of `bench.py`, like size and likeness (SSIM) at less than sharp's bytes.
+    // With quantization matrices and sharper edges, `bench.py` measures similar SSIM to sharp's at a smaller file size.
     codec.control(raw::AOME_SET_TUNING, raw::AOM_TUNE_SSIM as c_int)?;
     codec.control(raw::AOME_SET_SHARPNESS, 1)?;
     codec.control(raw::AV1E_SET_ENABLE_QM, 1)?;
-    // sRGB light in the matrix of BT.601, as most files have it.
+    // sRGB primaries and transfer with the BT.601 matrix, as in most files.
     codec.control(raw::AV1E_SET_COLOR_PRIMARIES, 1)?;
     codec.control(raw::AV1E_SET_TRANSFER_CHARACTERISTICS, 13)?;
     codec.control(raw::AV1E_SET_MATRIX_COEFFICIENTS, raw::AOM_CICP_MC_BT_601 as c_int)?;
     let mut image = MaybeUninit::<raw::aom_image_t>::zeroed();
-    // SAFETY: zero is valid for the image, which the library sets up around the buffer; its planes and strides are then set to where ours
-    // are, as computed above for the buffer's length. The buffer lives through the call.
+    // SAFETY: all zeros is a valid image, which the library initialises around the buffer. The planes and strides are then set to
+    // our layout, for which the buffer was resized above. The buffer outlives the call.
     let status = unsafe {
         let start = planes.samples.as_mut_ptr();
         if raw::aom_img_wrap(
@@ -144,7 +145,7 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
     }
     let mut out = Vec::new();
     codec.drain(&mut out);
-    // SAFETY: no picture means that there are no more. The call forgets what was not taken before it.
+    // SAFETY: a null image flushes the encoder. The call discards any output that was not drained before it.
     unsafe { raw::aom_codec_encode(&mut *codec.0, std::ptr::null(), 0, 1, 0) };
     codec.drain(&mut out);
     match out.is_empty() {
@@ -153,7 +154,7 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
     }
 }
 
-/// Decodes the first picture, which must have the size that was read from the file before.
+/// Decodes the first frame. Its size must match the size that the container declares.
 pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecError> {
     let fault = |why: &str| CodecError::decode(NAME, why);
     let mut stream = MaybeUninit::<raw::aom_codec_stream_info_t>::zeroed();
@@ -164,12 +165,13 @@ pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecErr
         h: 0,
         allow_lowbitdepth: 1,
     };
-    // SAFETY: zero is valid for both structs; the library reads the slice that it is given and initialises the context in its box.
+    // SAFETY: all zeros is valid for both structs. The library reads only the given slice and initialises the boxed context.
     let mut codec = unsafe {
         let interface = raw::aom_codec_av1_dx();
         let status = raw::aom_codec_peek_stream_info(interface, bytes.as_ptr(), bytes.len(), stream.as_mut_ptr());
         let stream = stream.assume_init();
-        // The sequence header bounds every picture behind it, and there is but one: limits were met by this size, and nothing larger is decoded.
+        // A still image has one sequence header, which bounds the size of all frames. The limits were checked against the
+        // declared size, so nothing larger may be decoded.
         if !is_still(bytes) {
             return Err(fault("the image has more than one frame"));
         }
@@ -182,7 +184,7 @@ pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecErr
         }
         Codec(Box::from_raw(Box::into_raw(context).cast()))
     };
-    // SAFETY: the slice lives through the call.
+    // SAFETY: the slice outlives the call.
     if unsafe { raw::aom_codec_decode(&mut *codec.0, bytes.as_ptr(), bytes.len(), std::ptr::null_mut()) } != raw::AOM_CODEC_OK {
         return Err(CodecError::decode(NAME, codec.fault()));
     }
@@ -214,11 +216,11 @@ pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecErr
     })
 }
 
-/// Frames of a still at most: it may come in layers.
+/// The limit on frames in a still image, which may have several layers.
 const LAYERS_MAX: usize = 4;
 
-/// Whether the units of an AV1 stream are those of one picture (AV1 bitstream specification, 5.3): one sequence header, if repeated the same, and a
-/// few frames. The decoder would go on to the end of all others.
+/// Returns true if the OBUs of an AV1 stream (AV1 specification, 5.3) form a still image: one sequence header, possibly repeated,
+/// and a few frames. The decoder would otherwise decode every frame of the stream.
 fn is_still(mut bytes: &[u8]) -> bool {
     let (mut sequence, mut frames) = (None, 0);
     while let Some((&head, rest)) = bytes.split_first() {
@@ -240,7 +242,7 @@ fn is_still(mut bytes: &[u8]) -> bool {
     frames <= LAYERS_MAX
 }
 
-/// A number in groups of seven bits, the lowest first, and what follows it.
+/// Reads a LEB128 integer and returns it with the remaining bytes.
 fn leb128(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let len = bytes.iter().take(8).position(|byte| byte & 0x80 == 0)? + 1;
     let (groups, rest) = bytes.split_at_checked(len)?;
@@ -251,7 +253,7 @@ fn leb128(bytes: &[u8]) -> Option<(usize, &[u8])> {
     Some((usize::try_from(number).ok()?, rest))
 }
 
-/// A plane's samples, whatever their width in memory.
+/// Copies the samples of a plane, which may be stored as 8 or 16 bits.
 fn plane_samples(image: &raw::aom_image_t, plane: usize, width: usize, height: usize) -> Option<Vec<u16>> {
     let is_wide = image.fmt & raw::AOM_IMG_FMT_HIGHBITDEPTH != 0;
     let start = image.planes[plane];
@@ -277,15 +279,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_picture_is_a_sequence_header_and_a_few_frames() {
-        // Type, has a size; size; content.
+    fn still_image_has_one_sequence_header_and_few_frames() {
+        // Each OBU is a header (type and has-size flag), a size and a payload.
         let (delimiter, sequence, other, frame) = (&[0x12, 0][..], &[0x0a, 1, 7][..], &[0x0a, 1, 8][..], &[0x32, 2, 1, 1][..]);
         for (units, wanted) in [
             (&[delimiter, sequence, frame][..], true),
             (&[sequence, frame, sequence, frame], true),
             (&[sequence, frame, other, frame], false),
             (&[sequence, frame, frame, frame, frame, frame], false),
-            // Without a size it lasts to the end.
+            // An OBU without a size extends to the end of the stream.
             (&[sequence, &[0x30, 1, 2, 3]], true),
             (&[sequence, &[0x32, 200, 1, 1]], false),
         ] {

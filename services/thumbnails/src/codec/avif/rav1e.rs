@@ -1,4 +1,5 @@
-//! AV1 by rav1e, which is Rust alone: one picture in. Slower than libaom, and larger at its highest speeds.
+//! Encodes single AV1 frames with rav1e, which is pure Rust. It is slower than libaom, and its fastest presets produce larger
+//! files.
 
 use rav1e::prelude::*;
 
@@ -56,7 +57,7 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
     }
 }
 
-/// 0 (best) to 255, so that a quality looks about as it does with libaom, whose scale is not linear either.
+/// Maps quality to a quantizer from 0 (best) to 255. The result looks similar to libaom's, whose scale is also non-linear.
 fn quantizer(quality: u8) -> usize {
     (100 - usize::from(quality.min(100))) * 255 / 100
 }
@@ -77,11 +78,11 @@ mod tests {
     }
 
     #[test]
-    fn avif_of_less_quality_is_smaller() {
+    fn lower_quality_gives_a_smaller_avif() {
         for is_grey in [false, true] {
             let len = |quality| {
                 let coded = encode(&mut noise(is_grey), Settings { quality, speed: 9 }).expect("encodes");
-                // The first unit is the header of the sequence, or a delimiter before it (AV1, 5.3.2 and 6.2.2).
+                // The first OBU is the sequence header or a temporal delimiter (AV1, 5.3.2 and 6.2.2).
                 assert!([1, 2].contains(&(coded[0] >> 3 & 15)), "{:x}", coded[0]);
                 coded.len()
             };

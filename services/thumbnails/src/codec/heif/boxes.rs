@@ -20,30 +20,30 @@ pub(super) enum Property<'a> {
     Config(&'a [u8]),
     /// Quarter turns to the left.
     Turn(u8),
-    /// 0: top and bottom change places, 1: left and right do.
+    /// 0 flips vertically, and 1 flips horizontally.
     Mirror(u8),
     Alpha,
     Other,
 }
 
-/// Whether its place is in `idat`, extents of start and length.
+/// An item's location: whether it is in `idat`, and its extents as offset and length.
 type Place = (bool, Vec<(u64, u64)>);
 
 #[derive(Default)]
 pub(super) struct Meta<'a> {
     pub primary: u32,
-    /// Item, kind; ours is `xmp ` for what has the media type of XMP.
+    /// The type of each item. Items with the XMP media type get the synthetic type `xmp `.
     kinds: BTreeMap<u32, [u8; 4]>,
     places: BTreeMap<u32, Place>,
     properties: Vec<Property<'a>>,
-    /// Item, its properties by number.
+    /// The indices into `properties` for each item.
     uses: BTreeMap<u32, Vec<usize>>,
-    /// Kind, from, to.
+    /// Reference type, source item and target item.
     references: Vec<([u8; 4], u32, u32)>,
     idat: &'a [u8],
 }
 
-/// Turns to the left, then the mirror, as one number of EXIF.
+/// Combines the rotation and the subsequent mirroring into an EXIF orientation.
 pub(super) fn orientation(properties: &[&Property<'_>]) -> u8 {
     let turn = properties.iter().find_map(|property| {
         if let Property::Turn(turn) = property {
@@ -71,7 +71,7 @@ pub(super) fn orientation(properties: &[&Property<'_>]) -> u8 {
     }
 }
 
-/// Boxes one behind the other: kind and content. Ends at the first that is damaged.
+/// Iterates over consecutive boxes, yielding type and content. Stops at the first corrupt box.
 pub fn boxes(bytes: &[u8]) -> impl Iterator<Item = ([u8; 4], &[u8])> {
     let mut reader = Reader::new(bytes);
     let mut left = ITEMS_MAX;
@@ -91,19 +91,19 @@ pub fn boxes(bytes: &[u8]) -> impl Iterator<Item = ([u8; 4], &[u8])> {
     })
 }
 
-/// Version and flags of a full box, and what follows.
+/// Reads the version and flags of a full box, and returns them with a reader for the rest.
 fn full(content: &[u8]) -> Option<(u8, u32, Reader<'_>)> {
     let mut reader = Reader::new(content);
     let word = reader.u32()?;
     Some(((word >> 24) as u8, word & 0xff_ffff, reader))
 }
 
-/// A number of 2 bytes in old versions, of 4 in new ones.
+/// Reads an ID, which has 2 bytes in old box versions and 4 in new ones.
 pub fn id(reader: &mut Reader<'_>, is_wide: bool) -> Option<u32> {
     if is_wide { reader.u32() } else { reader.u16().map(u32::from) }
 }
 
-/// A number of 0, 4 or 8 bytes.
+/// Reads an integer of 0, 4 or 8 bytes.
 fn sized(reader: &mut Reader<'_>, size: u8) -> Option<u64> {
     match size {
         0 => Some(0),
@@ -147,7 +147,7 @@ impl<'a> Meta<'a> {
                 reader.u16()?;
                 let mut kind: [u8; 4] = reader.take(4)?.try_into().ok()?;
                 if &kind == b"mime" {
-                    // Its name, then the media type.
+                    // The item name precedes the media type.
                     let mut words = reader.rest().split(|byte| *byte == 0);
                     if words.nth(1) == Some(b"application/rdf+xml") {
                         kind = *b"xmp ";
@@ -179,7 +179,7 @@ impl<'a> Meta<'a> {
                 let start = base.checked_add(sized(&mut reader, offset_size)?)?;
                 extents.push((start, sized(&mut reader, length_size)?));
             }
-            // What is built of other items is not read.
+            // Items that are constructed from other items are not supported.
             if method <= 1 {
                 self.places.insert(item, (method == 1, extents)).is_none().then_some(())?;
             }
@@ -209,7 +209,7 @@ impl<'a> Meta<'a> {
             let item = id(&mut reader, version > 0)?;
             let mut numbers = Vec::new();
             for _ in 0..reader.u8()? {
-                // The highest bit tells that one must be understood; numbers count from one.
+                // The highest bit marks the property as essential. Indices start at 1.
                 let number = match flags & 1 {
                     1 => usize::from(reader.u16()? & 0x7fff),
                     _ => usize::from(reader.u8()? & 0x7f),
@@ -301,7 +301,7 @@ impl<'a> Meta<'a> {
     }
 }
 
-/// EXIF begins with how far its TIFF structure is from here.
+/// Strips the prefix of an EXIF item, which starts with the offset of its TIFF structure.
 pub fn after_offset(mut item: Vec<u8>) -> Option<Vec<u8>> {
     let offset = Reader::new(&item).u32()? as usize;
     let start = offset.checked_add(4).filter(|start| *start <= item.len())?;
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_writer_writes_is_found() {
+    fn parses_the_output_of_avif_serialize() {
         let (color, alpha) = (vec![1; 50], vec![2; 20]);
         let file = avif_serialize::serialize_to_vec(&color, Some(&alpha), 30, 20, 8);
         let read = read(&file).expect("sound");
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn exif_of_a_writer_is_found() {
+    fn finds_the_exif_item() {
         let mut writer = avif_serialize::Aviffy::new();
         writer.set_exif(b"II*\0\x08\0\0\0".to_vec());
         let file = writer.to_vec(&[1; 9], None, 30, 20, 8);
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_the_media_type_of_xmp_is_a_packet() {
+    fn finds_xmp_by_its_media_type() {
         let mut meta = Meta::default();
         let entry = |item: u8, kind: &[u8]| [b"infe\x02\0\0\0\0", &[item][..], b"\0\0", kind].concat();
         let mut content = b"\0\0\0\0\0\x03".to_vec();
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_and_mirrors_are_one_number() {
+    fn rotation_and_mirroring_map_to_exif_orientation() {
         for (properties, wanted) in [
             (vec![], 1),
             (vec![Property::Turn(1)], 8),
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn no_cut_and_no_byte_makes_it_panic() {
+    fn truncated_or_corrupt_input_does_not_panic() {
         let file = avif_serialize::serialize_to_vec(&[1; 9], Some(&[2; 9]), 30, 20, 8);
         for at in 0..file.len() {
             let _any = read(&file[..at]);

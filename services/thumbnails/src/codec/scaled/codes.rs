@@ -1,36 +1,36 @@
-//! The bits of a scan, and what codes and numbers are in them.
+//! The bit reader and Huffman tables for the entropy-coded data of a scan.
 
-/// Bits that the table of whole codes looks at. More reach further but miss the caches of the processor more often.
+/// The index width of the skip table, in bits. A wider table skips further but causes more CPU cache misses.
 const LOOK: u32 = 11;
-/// Bits in which most codes lie together with their number.
+/// The index width of the fast table. Most codes fit in it together with their value bits.
 const NEAR: u32 = 11;
-/// Bits of the longest Huffman code.
+/// The length of the longest Huffman code, in bits.
 const CODE_MAX: u32 = 16;
 
-/// What a code of a Huffman table stands for, whose length is known.
+/// A Huffman code's length and symbol.
 #[derive(Clone, Copy, Default)]
 struct Code {
-    /// Bits; 0: there is no such code.
+    /// The length in bits, or 0 if the code does not exist.
     len: u8,
     symbol: u8,
 }
 
-/// A code and the number behind it.
+/// A decoded Huffman code with the value that follows it.
 #[derive(Clone, Copy, Default)]
 struct Number {
-    /// Bits of both; 0: more than were looked at.
+    /// The bits of the code and value together, or 0 if they exceed the table's index width.
     bits: u8,
-    /// Coefficients that are passed, this one too; 0: the block ends.
+    /// The number of coefficients covered, including this one, or 0 for end of block.
     passed: u8,
-    /// 0: all that are passed are zero. At an end, in how many bits is told for how many blocks that holds.
+    /// The coefficient, or 0 for a run of zeros. For end of block, the number of bits that encode the EOB run length.
     value: i16,
 }
 
-/// A Huffman table, looked up by the next bits.
+/// A Huffman table, indexed by the next bits of the stream.
 pub(super) struct Codes {
-    /// By as many as most codes with their numbers have.
+    /// The fast table, which decodes most codes together with their values.
     near: Box<[Number; 1 << NEAR]>,
-    /// By as many as the longest code has.
+    /// The full table, whose index is as wide as the longest code.
     far: Box<[Code; 1 << CODE_MAX]>,
 }
 
@@ -70,8 +70,7 @@ impl Codes {
     }
 }
 
-/// Of a symbol and the number behind it: the coefficients that it passes, its own too, and the value of that; as [`Number`] has them (T.81,
-/// F.1.2.2.1 and G.1.2.2).
+/// Interprets a symbol and its value. Returns `passed` and `value` as defined by [`Number`] (T.81, F.1.2.2.1 and G.1.2.2).
 #[inline(always)]
 fn meaning(symbol: u8, value: i32) -> (usize, i32) {
     match symbol {
@@ -81,21 +80,21 @@ fn meaning(symbol: u8, value: i32) -> (usize, i32) {
     }
 }
 
-/// The number of which `size` bits are `raw` (T.81, F.2.2.1).
+/// Converts the `size` bits in `raw` to a signed value (EXTEND in T.81, F.2.2.1).
 #[inline(always)]
 fn signed(raw: i32, size: u32) -> i32 {
     let is_low = size > 0 && raw >> (size - 1) == 0;
     if is_low { raw - (1 << size) + 1 } else { raw }
 }
 
-/// How far the whole codes reach that lie in the next [`LOOK`] bits.
+/// A skip table entry, which summarizes the complete codes in the next [`LOOK`] bits.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Reach {
-    /// Bits of them; 0: the first code is longer.
+    /// Their total length in bits, or 0 if the first code does not fit.
     pub(super) bits: u8,
-    /// Coefficients that they pass; [`Reach::ENDS`] more if the last one ends the block.
+    /// The number of coefficients that they cover, plus [`Reach::ENDS`] if the last code ends the block.
     pub(super) passed: u8,
-    /// What the first coefficients behind the mean are, if the bits are the first behind that.
+    /// The first four AC coefficients. Valid only if the bits directly follow the DC coefficient.
     pub(super) values: [i8; 4],
 }
 
@@ -119,7 +118,7 @@ impl Reaches {
     fn reach(codes: &Codes, bits: u32) -> Reach {
         let mut reach = Reach::default();
         loop {
-            // All are passed: what comes belongs to the next block.
+            // All AC coefficients are covered, so the following bits belong to the next block.
             if reach.passed == 63 {
                 return reach;
             }
@@ -149,16 +148,16 @@ impl Reaches {
     }
 }
 
-/// Bits of a scan, with stuffed bytes taken out. Behind a marker, or the end, come zeros. It is copied where it must leave the processor's
-/// registers, so that it stays in them elsewhere.
+/// A bit reader that removes stuffed bytes, and yields zeros after a marker or the end of the data. Slow paths take it by value,
+/// so that the compiler can keep it in registers on the fast path.
 #[derive(Clone, Copy)]
 pub(super) struct Bits<'a> {
     pub(super) bytes: &'a [u8],
     pub(super) at: usize,
-    /// From the highest on; those beyond `count` are what comes next, or zero.
+    /// The buffered bits, most significant first. Bits beyond `count` are either the next bits of the stream or zero.
     pub(super) word: u64,
     pub(super) count: u32,
-    /// How many of `count` are behind the end.
+    /// How many of the `count` bits are padding past the end of the data.
     pub(super) padding: u32,
 }
 
@@ -173,7 +172,7 @@ impl<'a> Bits<'a> {
         }
     }
 
-    /// Afterwards there are enough for a code and its number.
+    /// Buffers enough bits for one code and its value.
     #[inline(always)]
     pub(super) fn refill(&mut self) {
         if self.count >= 32 {
@@ -182,7 +181,7 @@ impl<'a> Bits<'a> {
         if let Some(Ok(eight)) = self.bytes.get(self.at..self.at + 8).map(<[u8; 8]>::try_from) {
             let next = u64::from_be_bytes(eight);
             let inverse = !next;
-            // Whether one of the bytes is 0xff (H. Warren, Hacker's Delight, section 6-1).
+            // Tests whether any byte is 0xff (H. Warren, Hacker's Delight, section 6-1).
             let full = inverse.wrapping_sub(0x0101_0101_0101_0101) & !inverse & 0x8080_8080_8080_8080;
             if full == 0 {
                 self.word |= next >> self.count;
@@ -225,7 +224,7 @@ impl<'a> Bits<'a> {
         self.count -= bits;
     }
 
-    /// The next code and its number, as [`Number`] has them.
+    /// Decodes the next code and its value. Returns `passed` and `value` as defined by [`Number`].
     #[inline(always)]
     pub(super) fn coefficient(&mut self, codes: &Codes) -> Option<(usize, i32)> {
         let near = codes.near[(self.word >> (64 - NEAR)) as usize];
@@ -239,28 +238,28 @@ impl<'a> Bits<'a> {
         }
         self.skip(u32::from(code.len));
         let size = u32::from(code.symbol & 15);
-        // In two steps, as none of the bits may be wanted.
+        // Shift in two steps, because `size` may be 0.
         let raw = (self.word >> 32 >> (32 - size)) as i32;
         self.skip(size);
         Some(meaning(code.symbol, signed(raw, size)))
     }
 
-    /// The next bits, up to 16 of them, as a number.
+    /// Reads an unsigned integer of up to 16 bits.
     #[inline(always)]
     pub(super) fn number(&mut self, bits: u32) -> u32 {
         self.refill();
-        // In two steps, as none of the bits may be wanted.
+        // Shift in two steps, because `bits` may be 0.
         let number = (self.word >> 32 >> (32 - bits)) as u32;
         self.skip(bits);
         number
     }
 
-    /// Whether more was taken than there is.
+    /// Returns true if bits past the end of the data were consumed.
     pub(super) fn is_over(self) -> bool {
         self.count < self.padding
     }
 
-    /// The marker that comes now; none if there is something before it.
+    /// Returns the next marker, or `None` if unread data precedes it.
     pub(super) fn marker(self) -> Option<u8> {
         if self.is_over() || self.count - self.padding >= 8 {
             return None;
@@ -271,7 +270,7 @@ impl<'a> Bits<'a> {
         }
     }
 
-    /// Behind the marker that must come now.
+    /// Checks that the expected restart marker is next, and returns a reader positioned after it.
     pub(super) fn restarted(self, number: u32) -> Option<Bits<'a>> {
         let is_next = self.marker()? == 0xd0 + (number % 8) as u8;
         is_next.then(|| Bits {

@@ -1,17 +1,18 @@
-//! Progressive files (T.81, annex G): each scan brings some coefficients of all blocks, or one more bit of them.
+//! Progressive JPEG (T.81, annex G). Each scan adds a band of coefficients to all blocks, or refines a band by one bit.
 //!
-//! Of each block the needed coefficients are kept, and of all others one bit: whether there is something, as later scans depend on that.
+//! Only the needed coefficients of each block are stored. For the others, one bit records whether they are nonzero, because later
+//! scans cannot be parsed without that.
 
 use super::codes::{Bits, Codes};
 use super::{COEFFICIENT_MAX, File, Layout, PLACES, Plane, Scan, needed};
 use crate::bytes::Reader;
 
-/// Honest files have about ten; each costs as the first.
+/// The limit on scans. Each scan costs as much as the first, and normal files have about ten.
 const SCANS_MAX: usize = 100;
-/// Bits that a coefficient may lack in a scan.
+/// The largest successive approximation bit position.
 const LEFT_MAX: u32 = 13;
 
-/// Reads all scans, the first of which is at hand. `reader` stands where the bits of that begin.
+/// Decodes all scans, starting with `first`. `reader` must be at the start of that scan's entropy-coded data.
 pub(super) fn planes<'a>(file: &mut File, layout: &Layout, first: Scan<'a>, mut reader: Reader<'a>) -> Option<Vec<Plane>> {
     let mut components: Vec<Blocks> = (0..file.components.len()).map(|at| Blocks::new(file, layout, at)).collect();
     let mut scan = first;
@@ -30,7 +31,7 @@ pub(super) fn planes<'a>(file: &mut File, layout: &Layout, first: Scan<'a>, mut 
     None
 }
 
-/// Whether a scan is of a kind that there is (T.81, G.1.1.1), and its tables are at hand.
+/// Returns true if the scan parameters are valid (T.81, G.1.1.1) and its Huffman tables are defined.
 fn is_sound(scan: &Scan<'_>, file: &File) -> bool {
     let (start, end) = scan.band;
     let is_first = scan.before == 0;
@@ -45,7 +46,7 @@ fn is_sound(scan: &Scan<'_>, file: &File) -> bool {
     has_tables && is_band && scan.left <= LEFT_MAX && (is_first || scan.before == scan.left + 1)
 }
 
-/// Whether a scan, or a later one that depends on it, brings what is needed.
+/// Returns true if the scan, or a later scan that depends on it, has needed coefficients.
 fn is_needed(scan: &Scan<'_>, layout: &Layout) -> bool {
     scan.band.0 == 0 || layout.side > 1
 }
@@ -60,13 +61,13 @@ fn next_marker(bytes: &[u8]) -> Option<usize> {
 struct Blocks {
     across: usize,
     side: usize,
-    /// Without those that only fill up units.
+    /// The width and height in blocks, excluding the blocks that only pad MCUs.
     own: (usize, usize),
-    /// Coefficients that are kept, a block after the other.
+    /// The stored coefficients, block by block.
     kept: Vec<i16>,
-    /// Of each block the coefficients, by number, that are not zero.
+    /// For each block, a bit mask of its nonzero coefficients by zigzag index.
     known: Vec<u64>,
-    /// Bits that each coefficient lacks; 255: all.
+    /// The number of low bits still missing from each coefficient, or 255 if no scan has covered it.
     lacks: [u8; 64],
 }
 
@@ -81,13 +82,13 @@ impl Blocks {
             side,
             own: (own(file.width, across, across_max), own(file.height, down, down_max)),
             kept: vec![0; width * height * side * side],
-            // Nothing depends on those of a component of which only the means are read.
+            // The masks are not needed if only DC coefficients are decoded.
             known: vec![0; if side > 1 { width * height } else { 0 }],
             lacks: [255; 64],
         }
     }
 
-    /// The place of a coefficient among those that are kept.
+    /// Returns the index of a coefficient in `kept`, if it is stored.
     #[inline(always)]
     fn place(&self, block: usize, coefficient: usize) -> Option<usize> {
         let place = usize::from(*PLACES.get(coefficient)?);
@@ -102,7 +103,7 @@ impl Blocks {
         }
     }
 
-    /// One more bit of a coefficient that is not zero, away from it.
+    /// Adds a refinement bit to the magnitude of a nonzero coefficient.
     #[inline(always)]
     fn refine(&mut self, block: usize, coefficient: usize, bit: i32) {
         if let Some(kept) = self.place(block, coefficient).and_then(|place| self.kept.get_mut(place))
@@ -114,7 +115,7 @@ impl Blocks {
     }
 }
 
-/// Reads the bits of a scan; how many bytes they are.
+/// Decodes a scan and returns the length of its data in bytes.
 fn read(file: &File, layout: &Layout, components: &mut [Blocks], scan: &Scan<'_>) -> Option<usize> {
     let (start, end) = scan.band;
     let is_first = scan.before == 0;
@@ -145,11 +146,11 @@ fn read(file: &File, layout: &Layout, components: &mut [Blocks], scan: &Scan<'_>
     Some(bits.at)
 }
 
-/// The first coefficient of every block, or one more bit of it.
+/// Decodes a DC scan, either the first or a refinement.
 fn means(bits: &mut Bits<'_>, file: &File, layout: &Layout, components: &mut [Blocks], scan: &Scan<'_>) -> Option<()> {
     let mut levels = [0i32; 4];
     let mut restarts = Restarts::new(file.restart);
-    // A component alone comes block by block, without those that fill up units.
+    // A scan of one component proceeds block by block and omits the blocks that pad MCUs.
     let is_alone = scan.parts.len() == 1;
     let (across, down) = match is_alone {
         true => components[scan.parts[0].0].own,
@@ -186,7 +187,7 @@ fn means(bits: &mut Bits<'_>, file: &File, layout: &Layout, components: &mut [Bl
     Some(())
 }
 
-/// Counts units up to the next restart.
+/// Counts MCUs until the next restart marker.
 struct Restarts {
     every: u32,
     left: u32,
@@ -202,7 +203,7 @@ impl Restarts {
         }
     }
 
-    /// Whether a restart comes before this unit; goes behind its marker.
+    /// Returns true if a restart precedes this MCU, and consumes its marker.
     fn is_due(&mut self, bits: &mut Bits<'_>) -> Option<bool> {
         if self.every == 0 {
             return Some(false);
@@ -218,14 +219,14 @@ impl Restarts {
     }
 }
 
-/// Coefficients of a scan, and the bits that they lack after it.
+/// The coefficient range of an AC scan, and the number of low bits still missing after it.
 struct Band {
     start: usize,
     end: usize,
     left: u32,
 }
 
-/// Bits from `start` up to below `end`.
+/// Returns a mask of the bits in `start..end`.
 fn mask(start: usize, end: usize) -> u64 {
     let below = |end: usize| if end >= 64 { u64::MAX } else { (1 << end) - 1 };
     below(end) & !below(start)
@@ -234,7 +235,7 @@ fn mask(start: usize, end: usize) -> u64 {
 impl Band {
     fn read(&self, bits: &mut Bits<'_>, codes: &Codes, blocks: &mut Blocks, is_first: bool, restart: u32) -> Option<()> {
         let mut restarts = Restarts::new(restart);
-        // Blocks that follow in which nothing new comes.
+        // The EOB run: the number of following blocks without new coefficients.
         let mut run = 0u32;
         for y in 0..blocks.own.1 {
             for x in 0..blocks.own.0 {
@@ -255,7 +256,7 @@ impl Band {
         Some(())
     }
 
-    /// Coefficients that come for the first time. Returns how many further blocks have none.
+    /// Decodes a block of the band's first scan. Returns the remaining EOB run.
     #[inline(always)]
     fn first(&self, bits: &mut Bits<'_>, codes: &Codes, blocks: &mut Blocks, block: usize) -> Option<u32> {
         let mut at = self.start;
@@ -286,7 +287,8 @@ impl Band {
         Some(run)
     }
 
-    /// One more bit of those that are known, and new ones between them. Returns the rest of the run.
+    /// Decodes a block of a refinement scan, which has one more bit for each nonzero coefficient and may add new ones. Returns
+    /// the remaining EOB run.
     #[inline(always)]
     fn more(&self, bits: &mut Bits<'_>, codes: &Codes, blocks: &mut Blocks, block: usize, mut run: u32) -> Option<u32> {
         let mut at = self.start;
@@ -302,7 +304,7 @@ impl Band {
             if value.abs() > 1 {
                 return None;
             }
-            // The place behind so many that are zero still, or the end.
+            // Skip the run of coefficients that are still zero, or stop at the end of the band.
             let mut free = !old & mask(at, self.end + 1);
             for _ in 1..passed {
                 free &= free.wrapping_sub(1);
@@ -330,7 +332,7 @@ impl Band {
         Some(run)
     }
 
-    /// A bit for each of these: does it grow?
+    /// Reads and applies one correction bit for each coefficient in `which`.
     #[inline(always)]
     fn corrections(&self, bits: &mut Bits<'_>, blocks: &mut Blocks, block: usize, which: u64) {
         let mut near = which & mask(0, needed(blocks.side) + 1);
@@ -350,7 +352,7 @@ impl Band {
     }
 }
 
-/// Transforms what was kept. A file that does not bring all bits is none of ours: the library smoothes it.
+/// Applies the inverse DCT to the stored coefficients. A file with missing bits is left to the library, which smooths it.
 fn finish(file: &File, layout: &Layout, components: &[Blocks]) -> Option<Vec<Plane>> {
     let mut planes = Vec::new();
     for (at, blocks) in components.iter().enumerate() {

@@ -1,5 +1,7 @@
-//! What drawing an SVG will take, before anything is drawn: a file of a kilobyte can ask for hours (filters over filters, patterns of patterns)
-//! and for all memory (layers within layers, tiles larger than the picture). Walks the tree as the renderer does, with the same boxes.
+//! Estimates the time and memory needed to render an SVG, before rendering starts.
+//!
+//! A 1 KB file can take hours (stacked filters, nested patterns) or exhaust memory (nested layers, tiles larger than the image).
+//! The estimate walks the tree as the renderer does, with the same bounding boxes.
 
 use std::collections::HashMap;
 
@@ -9,31 +11,31 @@ use resvg::usvg::{ClipPath, Group, Image, ImageKind, Mask, Node, Paint, Path, Pa
 
 use super::embedded::placeholder_index;
 
-/// Work beyond this is refused. About five seconds of one core.
+/// The limit on work, which corresponds to about five seconds on one core.
 pub const WORK_MAX: u64 = 2 << 30;
 /// The limit on memory for layers and images, in addition to the canvas.
 pub const BYTES_MAX: u64 = 128 << 20;
 
-/// Work that a node costs before a pixel is touched.
+/// The fixed cost of a node, excluding its pixels.
 const NODE: f64 = 500.0;
-/// Dashes of one line that the renderer makes at most.
+/// The renderer's limit on dashes per path.
 const DASHES_MAX: f32 = 1e6;
-/// And the work of one.
+/// The cost of one dash.
 const DASH: f64 = 200.0;
 
-/// Why a drawing is refused.
+/// The limit that a drawing exceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TooMuch {
     Work,
     Memory,
 }
 
-/// Refuses a drawing of `tree` on `width` times `height` pixels that would take more work or memory than there may be.
-/// Returns the largest scale at which each placeholder of an embedded image is drawn.
+/// Checks that rendering `tree` at `width` by `height` pixels stays within the work and memory limits. Returns the largest scale
+/// at which each placeholder of an embedded image is drawn.
 pub fn check(tree: &Tree, transform: Transform, width: u32, height: u32) -> Result<HashMap<u32, f32>, TooMuch> {
     let mut cost = Cost::default();
     let (width, height) = (width as f32, height as f32);
-    // Layers may be larger than the picture, as what lies beside it can be blurred into it.
+    // Layers may be larger than the image, because content outside it can be blurred into it.
     let bounds = Rect::from_xywh(-2.0 * width, -2.0 * height, 5.0 * width, 5.0 * height);
     let canvas = Canvas {
         bounds: bounds.ok_or(TooMuch::Memory)?,
@@ -45,14 +47,14 @@ pub fn check(tree: &Tree, transform: Transform, width: u32, height: u32) -> Resu
     Ok(cost.scales)
 }
 
-/// What is drawn on.
+/// A render target: the image, a layer or a pattern tile.
 #[derive(Clone, Copy)]
 struct Canvas {
     width: f32,
     height: f32,
-    /// Layers are cut to it.
+    /// Layers are clipped to this rectangle.
     bounds: Rect,
-    /// Bytes that it and those below it take.
+    /// The bytes used by this canvas and those below it.
     held: f64,
 }
 
@@ -65,19 +67,19 @@ impl Canvas {
         let held = self.held + more;
         match held <= BYTES_MAX as f64 {
             true => Ok(Canvas { held, ..self }),
-            // A length that is no number is refused as well.
+            // This also rejects NaN.
             false => Err(TooMuch::Memory),
         }
     }
 
-    /// Width and height of the part of a box that lies within.
+    /// Returns the width and height of the part of `rect` that is on the canvas.
     fn visible(&self, rect: Option<Rect>) -> (f64, f64) {
         let Some(rect) = rect else {
             return (f64::from(self.width), f64::from(self.height));
         };
         let width = rect.right().min(self.width) - rect.left().max(0.0);
         let height = rect.bottom().min(self.height) - rect.top().max(0.0);
-        // Lines have no width, and edges touch pixels beside them.
+        // A line's box can have zero width, and edges also touch neighbouring pixels.
         (f64::from(width.max(0.0)) + 2.0, f64::from(height.max(0.0)) + 2.0)
     }
 }
@@ -85,12 +87,13 @@ impl Canvas {
 #[derive(Default)]
 struct Cost {
     scales: HashMap<u32, f32>,
-    /// In pixels touched once, a few nanoseconds each.
+    /// Measured in pixel operations, which take a few nanoseconds each.
     work: f64,
 }
 
 impl Cost {
-    /// Ends the walk too, which is as long as the drawing where patterns hold patterns.
+    /// Adds work and fails above the limit. This also bounds the walk itself, which takes as long as rendering for nested
+    /// patterns.
     fn add(&mut self, work: f64) -> Result<(), TooMuch> {
         self.work += work;
         match self.work <= WORK_MAX as f64 {
@@ -138,7 +141,7 @@ impl Cost {
             return Ok(());
         };
         let transform = Transform::from_translate(-place.left(), -place.top()).pre_concat(transform);
-        // Cleared, filled, and laid over what is below.
+        // The layer is cleared, filled and composited.
         self.add(layer.pixels() * 5.0)?;
         self.children(group, transform, layer)?;
         for filter in group.filters() {
@@ -153,7 +156,7 @@ impl Cost {
         Ok(())
     }
 
-    /// What each primitive gives is held until the last one is done.
+    /// The renderer keeps the result of every primitive until the last one finishes.
     fn filter(&mut self, filter: &Filter, transform: Transform, layer: Canvas) -> Result<(), TooMuch> {
         let count = filter.primitives().len() as f64;
         let layer = layer.holding(layer.pixels() * 4.0 * (count + 3.0))?;
@@ -176,7 +179,7 @@ impl Cost {
         }
     }
 
-    /// Within a clip a group takes a layer only to be clipped itself.
+    /// Inside a clip path, a group needs a layer only if it is itself clipped.
     fn clip_children(&mut self, group: &Group, transform: Transform, layer: Canvas) -> Result<(), TooMuch> {
         for node in group.children() {
             self.add(NODE)?;
@@ -225,7 +228,7 @@ impl Cost {
                 f64::from((length(path) / mean).min(DASHES_MAX))
             });
             self.add(dashes * DASH)?;
-            // Each side of a line, with its joins and caps.
+            // A stroke has two sides, plus joins and caps.
             let sides = Edges {
                 count: edges.count * 6.0,
                 rows: edges.rows * 3.0,
@@ -235,7 +238,8 @@ impl Cost {
         Ok(())
     }
 
-    /// Pixels, the rows of every edge, and where an edge begins its place among those that cross the same row.
+    /// Adds the cost of scan conversion: the pixels, the rows that each edge crosses, and inserting each edge into the active
+    /// edge list.
     fn scan(&mut self, (width, height): (f64, f64), edges: Edges) -> Result<(), TooMuch> {
         let in_a_row = edges.rows / height;
         self.add(width * height * 1.5 + edges.rows * 10.0 + edges.count * (20.0 + in_a_row * 4.0))
@@ -248,7 +252,7 @@ impl Cost {
         }
     }
 
-    /// The tile is drawn whole, for each path anew.
+    /// The renderer draws the whole tile again for each path.
     fn pattern(&mut self, pattern: &Pattern, transform: Transform, canvas: Canvas) -> Result<(), TooMuch> {
         let (x, y) = transform.pre_concat(pattern.transform()).get_scale();
         let tile = Canvas {
@@ -262,11 +266,11 @@ impl Cost {
     }
 }
 
-/// The lines that a path is made of.
+/// The edges of a path.
 #[derive(Clone, Copy)]
 struct Edges {
     count: f64,
-    /// Rows of pixels that they cross, all together.
+    /// The total number of pixel rows that the edges cross.
     rows: f64,
 }
 
@@ -284,7 +288,7 @@ impl Edges {
     }
 }
 
-/// The layer of a group and where it lies, if any of it is within what is drawn.
+/// Returns the position and canvas of a group's layer, or `None` if the layer is out of bounds.
 fn layer(rect: NonZeroRect, transform: Transform, canvas: Canvas) -> Result<Option<(Rect, Canvas)>, TooMuch> {
     let Some(rect) = rect.transform(transform) else {
         return Ok(None);
@@ -305,13 +309,13 @@ fn layer(rect: NonZeroRect, transform: Transform, canvas: Canvas) -> Result<Opti
     Ok(Some((place, layer.holding(layer.pixels() * 4.0)?)))
 }
 
-/// Work of a primitive for each pixel.
+/// Returns the cost of a filter primitive per pixel.
 fn weight(kind: &Kind, transform: Transform, layer: Canvas) -> f64 {
     let (x, y) = transform.get_scale();
     match kind {
         Kind::Turbulence(turbulence) => 40.0 * f64::from(turbulence.num_octaves()),
         Kind::ConvolveMatrix(convolve) => 4.0 * convolve.matrix().data().len() as f64,
-        // Every pixel looks at all around it.
+        // Each pixel reads its whole neighbourhood.
         Kind::Morphology(morphology) => {
             let columns = (morphology.radius_x().get() * x * 2.0 + 1.0).min(layer.width);
             let rows = (morphology.radius_y().get() * y * 2.0 + 1.0).min(layer.height);
@@ -325,12 +329,12 @@ fn weight(kind: &Kind, transform: Transform, layer: Canvas) -> f64 {
     }
 }
 
-/// Narrow blurs are filtered exactly, wide ones by boxes.
+/// The renderer computes narrow blurs exactly and approximates wide ones with box blurs.
 fn blurring(deviation_x: f32, deviation_y: f32) -> f64 {
     if deviation_x.min(deviation_y) < 2.0 { 130.0 } else { 40.0 }
 }
 
-/// At most the length of a path, by its points, in its own units.
+/// Returns an upper bound on the length of a path in its own units, based on its control points.
 fn length(path: &Path) -> f32 {
     let points = path.data().points();
     points.windows(2).map(|pair| pair[0].distance(pair[1])).sum()
@@ -349,9 +353,9 @@ mod tests {
         check(&tree, Transform::from_scale(scale, scale), side, side).map(drop)
     }
 
-    /// Each of a few hundred bytes to a few kilobytes.
+    /// Most of these files have only a few hundred bytes to a few kilobytes.
     #[test]
-    fn what_would_take_hours_or_all_memory_is_refused() {
+    fn excessive_work_or_memory_is_rejected() {
         let filter = |primitive: &str, count: usize| {
             format!(
                 "<filter id='f'>{}</filter><rect width='100' height='100' filter='url(#f)'/>",
@@ -366,7 +370,7 @@ mod tests {
             )
         };
         let mut patterns = String::new();
-        // What would be more levels is refused before (`reach`).
+        // `reach` rejects deeper nesting before this check runs.
         for level in 0..18 {
             let part = format!("<rect width='9' height='9' fill='url(#p{})'/>", level + 1).repeat(2);
             patterns += &format!("<pattern id='p{level}' width='9' height='9' patternUnits='userSpaceOnUse'>{part}</pattern>");
@@ -417,9 +421,9 @@ mod tests {
         }
     }
 
-    /// As drawing programs write them: a few thousand paths, blurred shadows, masks and patterns.
+    /// Models the output of drawing programs: a few thousand paths, blurred shadows, masks and patterns.
     #[test]
-    fn what_people_draw_is_far_from_it() {
+    fn typical_drawings_are_within_the_limits() {
         let paths: String = (0..5000)
             .map(|number| {
                 format!(

@@ -1,5 +1,8 @@
-//! How many elements a document comes to once every reference is followed, counted before that is done: `use` copies its target, patterns,
-//! masks and clips are walked for each that names them, and may name others, so that a kilobyte stands for more than can ever be read.
+//! Counts the elements that an SVG expands to, before the SVG parser follows its references.
+//!
+//! `use` copies its target. Patterns, masks and clip paths are traversed once for each element that references them, and may
+//! reference others in turn. For example, 30 groups that each `use` the next one twice expand to a billion elements. This module
+//! caches the size of each element, so it computes the total without expanding anything.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -7,24 +10,24 @@ use std::rc::Rc;
 use resvg::usvg::roxmltree::{Document, Node};
 use simplecss::{AttributeOperator, DeclarationTokenizer, PseudoClass, StyleSheet};
 
-/// Elements beyond this are refused. About a quarter of a second of one core.
+/// The limit on elements after expansion, which take about 250 ms on one core.
 pub const ELEMENTS_MAX: f64 = 250e3;
-/// Memory that they take once they are read, half a kilobyte each.
+/// The memory of that many parsed elements, at about 512 bytes each.
 pub const TREE_BYTES_MAX: u64 = 125 << 20;
-/// Bytes of attributes that count as one element more.
+/// The number of attribute bytes that count as one extra element.
 const TEXT: f64 = 32.0;
 /// The same for a `data:` URL, which is only decoded.
 const DATA: f64 = 512.0;
-/// Elements within elements, references followed.
+/// The limit on nesting depth, with references followed.
 pub const DEPTH_MAX: usize = 500;
-/// Elements times what is compared with each of them: rules of style, sheets of them, and references in a circle, after each of which that is cut
-/// the reader begins anew.
+/// The limit on the element count multiplied by the number of CSS selectors, style sheets or reference cycles. The parser
+/// compares each of these with every element, and restarts its search after each cycle that it breaks.
 const MATCHES_MAX: usize = 20_000_000;
-/// Selectors of all rules: to read 30,000 of them takes five seconds.
+/// The limit on selectors in all rules. Parsing 30,000 takes five seconds.
 const SELECTORS_MAX: usize = 5000;
-/// Selectors in lists times declarations.
+/// The limit on grouped selectors multiplied by declarations.
 const COPIES_MAX: usize = 5_000_000;
-/// References that are followed, inherited ones for each element anew.
+/// The limit on followed references. An inherited reference counts again for each element.
 const FOLLOWED_MAX: usize = 2_000_000;
 
 /// The size of the document with all references expanded, or `None` if it exceeds a limit.
@@ -32,30 +35,30 @@ pub fn measure(document: &Document<'_>) -> Option<Size> {
     let elements = document.descendants().count();
     let are_few = |count: usize| count.saturating_mul(elements) <= MATCHES_MAX;
     let sheets = document.descendants().filter(|node| node.has_tag_name("style"));
-    // All rules are sorted again for each sheet.
+    // The parser sorts all rules again for each sheet.
     if !are_few(sheets.clone().count()) {
         return None;
     }
     let texts = sheets.filter_map(|node| node.text());
-    // Each selector ends with one of these.
+    // Each selector ends with `{` or `,`.
     let selectors = texts.clone().flat_map(str::bytes).filter(|byte| matches!(byte, b'{' | b','));
     let selectors = selectors.count();
     if selectors > SELECTORS_MAX || !are_few(selectors) {
         return None;
     }
-    // All declarations are copied for each selector of their list.
+    // The parser copies all declarations for each selector in a group.
     let number = |wanted: u8| texts.clone().flat_map(str::bytes).filter(|byte| *byte == wanted).count();
     if number(b',').saturating_mul(number(b':')) > COPIES_MAX {
         return None;
     }
     let mut styles = StyleSheet::new();
     texts.for_each(|text| styles.parse_more(text));
-    // Those that name something are all that counts here.
+    // Only rules that can reference an element matter here.
     let counts = |value: &str| value.contains("url(") || value.contains("inherit");
     styles
         .rules
         .retain(|rule| rule.declarations.iter().any(|declaration| counts(declaration.value)));
-    // Of several with one name, or with one in a namespace, readers take the first or the last.
+    // If an ID is duplicated, or also given in a namespace, the parser may use either the first or the last element.
     let mut named: HashMap<&str, [Node<'_, '_>; 2]> = HashMap::new();
     for node in document.descendants() {
         for id in node.attributes().filter(|attribute| attribute.name() == "id") {
@@ -79,53 +82,54 @@ pub fn measure(document: &Document<'_>) -> Option<Size> {
 
 struct Reach<'a, 'input> {
     styles: StyleSheet<'a>,
-    /// The first and the last of each name.
+    /// The first and last element with each ID.
     named: HashMap<&'a str, [Node<'a, 'input>; 2]>,
     has_few_markers: bool,
-    /// By number of an element.
+    /// The paint patterns of each element, by node ID.
     paints: HashMap<u32, Paints<'a, 'input>>,
-    /// By number of the element; nothing while it is being counted, as what copies itself is read once.
+    /// The size of each element, by node ID. It is zero while the element is being counted, because a self-reference is not
+    /// expanded.
     known: HashMap<u32, Size>,
-    /// Numbers of the elements that are being counted, each with how the one before led there.
+    /// The stack of elements being counted, each with the way it was reached from the previous one.
     path: Vec<(u32, Way)>,
-    /// Copies of an element that is being counted.
+    /// The number of reference cycles found.
     circles: usize,
     followed: usize,
 }
 
-/// What an element comes to.
+/// The expanded size of an element.
 #[derive(Clone, Copy, Default)]
 pub struct Size {
     pub count: f64,
-    /// Corners of lines, at most.
+    /// An upper bound on the number of path vertices.
     corners: f64,
-    /// Elements within elements.
+    /// The nesting depth.
     pub height: usize,
 }
 
-/// How one element leads to another.
+/// How one element is reached from another.
 #[derive(Clone, Copy, PartialEq)]
 enum Way {
     Within,
     Copied,
-    /// By a marker, of which the reader knows where it is.
+    /// Through a marker. The parser tracks which markers it is inside.
     Marked,
-    /// By `url(#…)`.
+    /// Through `url(#…)`.
     Walked,
-    /// The same, of an element around it.
+    /// Through a `url(#…)` that is inherited from an ancestor.
     Inherited,
 }
 
-/// Markers that may name each other in all ways: the reader goes every way that meets none twice.
+/// The number of markers that may reference each other freely. The parser follows every path that visits no marker twice.
 const MARKERS_FEW: usize = 4;
 
-/// Whether a reader that follows such a circle finds out soon: else it goes round until it has no stack left, or for ever.
+/// Returns true if the parser detects and breaks this cycle quickly. Other cycles overflow its stack or never terminate.
 fn is_cut(circle: &[Way], has_few_markers: bool) -> bool {
     if !has_few_markers && circle.iter().filter(|way| **way == Way::Marked).count() > 1 {
         return false;
     }
     let walked = circle.iter().filter(|way| **way == Way::Walked).count();
-    // It knows patterns, masks and clips that name themselves from within.
+    // The parser detects a pattern, mask or clip path that is referenced from its own content.
     walked == 0 && !circle.contains(&Way::Inherited)
         || walked == 1
             && circle
@@ -133,24 +137,24 @@ fn is_cut(circle: &[Way], has_few_markers: bool) -> bool {
                 .all(|way| matches!(way, Way::Within | Way::Marked | Way::Walked))
 }
 
-/// What the elements that an element names come to.
+/// The expanded sizes of the elements that one element references.
 #[derive(Default)]
 struct Named {
-    /// Patterns and markers: for the element and, as that is inherited, for each within it.
+    /// Patterns and markers. They are inherited, so they count for the element and for each descendant.
     paints: f64,
-    /// Markers at every corner of the lines of the element and of those within it.
+    /// Markers that are drawn at every vertex of the element and its descendants.
     marks: f64,
-    /// Copied in its place.
+    /// Elements that are copied in place of this one.
     copies: f64,
-    /// Corners of these.
+    /// The vertices of those copies.
     corners: f64,
-    /// Walked once.
+    /// Other targets, which are traversed once.
     others: f64,
     height: usize,
 }
 
 impl<'a, 'input> Reach<'a, 'input> {
-    /// `None` if it is nested too deeply, or names itself in a way that never ends.
+    /// Returns the expanded size of `node`, or `None` if it is nested too deeply or is in a cycle that the parser cannot break.
     fn of(&mut self, node: Node<'a, 'input>, way: Way) -> Option<Size> {
         let id = node.id().get();
         if let Some(known) = self.known.get(&id).copied() {
@@ -174,7 +178,7 @@ impl<'a, 'input> Reach<'a, 'input> {
             attribute.value().len() as f64 / if is_data { DATA } else { TEXT }
         });
         let mut count = 1.0 + weights.sum::<f64>() + self.text_weight(node);
-        // The shortest way to one more takes two bytes.
+        // Each vertex takes at least two bytes.
         let lines = node
             .attributes()
             .filter(|attribute| matches!(attribute.name(), "d" | "points"));
@@ -249,14 +253,14 @@ impl<'a, 'input> Reach<'a, 'input> {
                     named.copies += count;
                     named.corners += corners;
                 }
-                // One gradient is shared by all that name it.
+                // A gradient is shared by all elements that reference it.
                 (_, "linearGradient" | "radialGradient") => (),
                 (_, "marker") if matches!(&name[..], "marker" | "marker-mid") => named.marks += count,
                 (_, "pattern" | "marker") => named.paints += count,
                 _ => named.others += count,
             }
         }
-        // They were counted where they are named.
+        // Inherited patterns were already counted at the ancestor that references them.
         let is_drawn = DRAWN.contains(&node.tag_name().name());
         let inherited = around.iter().zip(is_painted).filter(|(_, is_own)| is_drawn && !is_own);
         for pattern in inherited.flat_map(|(patterns, _)| patterns.iter()) {
@@ -265,9 +269,9 @@ impl<'a, 'input> Reach<'a, 'input> {
         Some(named)
     }
 
-    /// What fills those within an element, and draws their lines.
+    /// Returns the fill and stroke patterns that the children of `node` inherit.
     fn paints_within(&mut self, node: Node<'a, 'input>) -> Paints<'a, 'input> {
-        // Not by recursion: elements may lie deep in each other.
+        // Iterate instead of recursing, because elements may be deeply nested.
         let (mut above, mut next) = (Vec::new(), Some(node));
         let mut found = Paints::default();
         while let Some(node) = next {
@@ -332,25 +336,25 @@ impl<'a, 'input> Reach<'a, 'input> {
     }
 }
 
-/// What an element names.
+/// The references of an element.
 struct Names<'a, 'input> {
-    /// Each with the name of the property.
+    /// Each target with the name of the referencing property.
     targets: Vec<(String, Node<'a, 'input>)>,
-    /// Whether it says itself what it is filled and drawn with.
+    /// Whether the element sets its own fill, and its own stroke.
     is_painted: [bool; 2],
-    /// It has a mask or clip of what it lies in, which nobody draws so.
+    /// The element inherits its mask or clip path explicitly. Real files do not do this, so it is rejected.
     is_unclear: bool,
 }
 
-/// Properties that those within an element have from it.
+/// The paint properties, which children inherit.
 const PAINTS: [&str; 2] = ["fill", "stroke"];
 
-/// Elements that are filled and drawn themselves.
+/// The elements that are themselves filled and stroked.
 const DRAWN: [&str; 11] = [
     "path", "rect", "circle", "ellipse", "line", "polyline", "polygon", "text", "tspan", "textPath", "use",
 ];
 
-/// Patterns that an element may be filled and drawn with.
+/// The patterns that may apply to an element's fill, and to its stroke.
 type Paints<'a, 'input> = [Rc<[Node<'a, 'input>]>; 2];
 
 fn paints<'a, 'input>(
@@ -374,7 +378,7 @@ fn paints<'a, 'input>(
     })
 }
 
-/// Names of elements in a value: all of a link, or those within `url(#…)`.
+/// Returns the IDs that an attribute references, either as an `href` fragment or in `url(#…)`.
 fn references<'v>(name: &str, value: &'v str) -> impl Iterator<Item = &'v str> + use<'v> {
     let link = (name == "href").then(|| value.trim().strip_prefix('#')).flatten();
     let within = value.split("url(").skip(1).filter_map(|rest| {
@@ -389,7 +393,7 @@ fn references<'v>(name: &str, value: &'v str) -> impl Iterator<Item = &'v str> +
     link.into_iter().chain(within)
 }
 
-/// An element as rules of style look at it.
+/// Adapts an element for CSS selector matching.
 struct Styled<'a, 'input>(Node<'a, 'input>);
 
 impl simplecss::Element for Styled<'_, '_> {
@@ -423,9 +427,9 @@ mod tests {
         measure(&Document::parse(&svg).expect("sound")).is_some()
     }
 
-    /// Thirty levels, each of which names the next one twice: thousands of millions of elements of a few kilobytes.
+    /// Each of 30 levels references the next one twice, so a few kilobytes expand to billions of elements.
     #[test]
-    fn what_names_others_that_name_others_is_refused() {
+    fn exponential_and_cyclic_references_are_rejected() {
         let levels = |level: &dyn Fn(usize) -> String| (0..30).map(level).collect::<String>();
         let pattern = |attribute: &'static str| {
             move |level: usize| {
@@ -525,7 +529,7 @@ mod tests {
             format!("<marker id='m{number}'>{}</marker>", (0..11).map(path).collect::<String>())
         };
         assert!(!check(&(0..11).map(marks).collect::<String>()), "markers in all orders");
-        // Each stands behind the one that it names, so that none is deep when it is counted.
+        // Each mask follows the one that it references, so counting never recurses deeply.
         let chain: String = (0..800)
             .map(|number| format!("<mask id='m{}'><rect mask='url(#m{number})'/></mask>", number + 1))
             .collect();
@@ -552,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_draw_is_far_from_it() {
+    fn typical_drawings_are_within_the_limits() {
         let patterns: String = (0..50)
             .map(|number| format!("<pattern id='p{number}'><circle r='3'/><circle r='4'/></pattern>"))
             .collect();

@@ -10,11 +10,11 @@ use resvg::usvg::roxmltree::{Document, ParsingOptions};
 use super::{BYTES_MAX, fault};
 use crate::codec::CodecError;
 
-/// Prefixes of names that one may declare: programs write about ten.
+/// The limit on distinct namespace prefixes. Drawing programs declare about ten.
 const PREFIXES_MAX: usize = 64;
-/// Bytes of a prefix, and of the address that it stands for.
+/// The limit on the length of a prefix, and of its namespace URI.
 const PREFIX_BYTES_MAX: usize = 256;
-/// Pairs of attributes of one element, over all elements. Ten thousand attributes of one: half a second.
+/// The limit on attribute pairs, summed over all elements. One element with 10,000 attributes takes half a second to parse.
 const PAIRS_MAX: usize = 100_000_000;
 const NODES_MAX: u32 = 1 << 20;
 /// The length of an entity's value. Illustrator uses entities for namespaces and styles.
@@ -130,10 +130,10 @@ fn plain_entity(declaration: &str) -> Option<(&str, &str)> {
     is_plain.then_some((name, value))
 }
 
-/// The parser compares each attribute with all others of its element, and at each element that declares a prefix all
-/// those around it with each other. Nothing can stop it.
+/// Returns true if parsing will finish quickly, which matters because it cannot be cancelled. The parser compares all pairs of
+/// attributes in an element. At each element that declares a prefix, it also compares all pairs of prefixes in scope.
 fn is_parsed_soon(text: &str) -> bool {
-    // No value holds a `<`.
+    // Attribute values cannot contain `<`.
     let elements = text
         .split('<')
         .map(|element| element.bytes().filter(|byte| *byte == b'=').count());
@@ -144,7 +144,7 @@ fn is_parsed_soon(text: &str) -> bool {
     text.split("xmlns:").skip(1).all(|rest| {
         let end = rest.find(|next: char| next.is_ascii_whitespace() || "='\"".contains(next));
         let (prefix, rest) = rest.split_at(end.unwrap_or(rest.len()));
-        // In text or in a script it declares nothing.
+        // Without `=`, this is text or script and not a declaration.
         let Some(value) = rest.trim_start().strip_prefix('=') else {
             return true;
         };
