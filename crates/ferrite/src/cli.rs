@@ -1,4 +1,4 @@
-//! The command line: what users type, and how it becomes configuration and work.
+//! Parses the command line, merges it with the configuration file, and runs the command.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -18,7 +18,7 @@ use crate::failure::Failure;
 use crate::playground::{self, PlaygroundArgs};
 use crate::{log_file, node};
 
-/// What `--version` prints behind the name.
+/// The text that `--version` prints after the program name.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("FERRITE_COMMIT"), ")");
 
 const EXAMPLES: &str = "\
@@ -169,7 +169,7 @@ pub enum Format {
 }
 
 impl LogArgs {
-    /// Puts the flags over `config`.
+    /// Overrides `config` with the flags.
     pub fn apply(self, config: &mut Config) {
         if let Some(level) = self.log_level {
             config.log.level = level;
@@ -184,7 +184,7 @@ impl LogArgs {
 }
 
 impl ServerArgs {
-    /// The file of `--config` under the flags.
+    /// Loads the `--config` file, if any, and overrides it with the flags.
     fn into_config(self) -> Result<Config, Failure> {
         let role = self.role.or(self.join.is_some().then_some(Role::Store));
         let mut config = match &self.config {
@@ -194,7 +194,7 @@ impl ServerArgs {
         let Config {
             server, pd, security, ..
         } = &mut config;
-        // What --join implies gives way to a role that the file names.
+        // A role in the file takes precedence over the role that --join implies.
         set(&mut server.role, if self.config.is_some() { self.role } else { role });
         set(&mut server.data_dir, self.data_dir);
         set(&mut server.api_version, self.api_version);
@@ -222,12 +222,12 @@ fn set<T>(option: &mut T, flag: Option<T>) {
     }
 }
 
-/// Runs the command line of this process; the outcome is its exit code.
+/// Parses the process arguments, runs the command and returns the exit code.
 pub fn main() -> ExitCode {
     let cli = match parse(std::env::args_os().collect()) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version go to standard output and are no error; a full pipe there is nobody's business.
+            // Help and version go to standard output and are not errors. A failure to print them is ignored.
             let text = error.to_string();
             match ctl::redact_urls(&text) {
                 redacted if redacted != text && error.use_stderr() => eprint!("{redacted}"),
@@ -269,7 +269,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::TikvServer(args) => server(args.common.config_check, args.common.print_config, args.into_config()),
         Command::PdServer(args) => server(args.common.config_check, args.common.print_config, args.into_config()),
         Command::Playground(args) => playground::run(args).map(|()| ExitCode::SUCCESS),
-        // Boxed: tokio polls it at several places, and each would be compiled with all of `ctl` in it.
+        // The future is boxed because tokio polls it in several places, and each would get its own compiled copy of `ctl`.
         Command::Ctl(args) => ctl_runtime()?.block_on(ctl::run(args, offline_settings).boxed_local()),
         Command::Completions { shell } => {
             let mut script = Vec::new();
@@ -308,7 +308,7 @@ fn server(check: bool, print_config: bool, config: Result<Config, Failure>) -> a
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether the configuration would be taken: faults to standard error, one a line.
+/// Validates the configuration, and prints its errors and warnings to standard error, one per line.
 fn check_config(config: Result<Config, Failure>) -> ExitCode {
     let (faults, warnings) = match config {
         Ok(config) => (config.validate(), config.warnings()),
@@ -324,7 +324,7 @@ fn check_config(config: Result<Config, Failure>) -> ExitCode {
     ExitCode::from(1)
 }
 
-/// Writes data to standard output; a reader that went away (`| head`) is no error.
+/// Writes data to standard output. A closed pipe, as with `| head`, is not an error.
 fn print(data: &[u8]) -> anyhow::Result<ExitCode> {
     let mut out = io::stdout().lock();
     match out.write_all(data).and_then(|()| out.flush()) {

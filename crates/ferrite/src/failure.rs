@@ -1,4 +1,4 @@
-//! Why a process does not start, or ends early: each in one line that says what to do.
+//! Errors that prevent a process from starting or make it exit early. Each message says what to do.
 
 use std::path::PathBuf;
 
@@ -6,12 +6,12 @@ use base::ClusterId;
 
 use crate::config::LoadError;
 
-/// Ends the process with exit code 2.
+/// A fatal error, which ends the process with exit code 2.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// Values that contradict their bounds; a line each.
+    /// Invalid configuration values, one message each.
     #[error("{}", .faults.join("\n"))]
     Config { faults: Vec<String> },
     #[error("log level")]

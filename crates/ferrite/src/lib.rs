@@ -12,8 +12,8 @@ pub mod node;
 pub mod playground;
 pub mod status;
 
-/// Version that `--version` and the status port tell.
+/// The version that `--version` and the status port report.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Commit the binary was built from; `unknown` outside a checkout.
+/// The commit that the binary was built from, or `unknown` if it was built outside a checkout.
 pub const COMMIT: &str = env!("FERRITE_COMMIT");

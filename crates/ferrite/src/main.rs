@@ -1,13 +1,16 @@
-//! The binary `ferrite`; everything it does stands in the library.
+//! The `ferrite` binary. All logic is in the library.
 
 use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Heap profiling is built in and asleep until `/debug/pprof/heap` asks for it; then one allocation in about 512 KiB is sampled.
-/// Freed pages go back to the system by a thread of the allocator, so that an idle process is small. A thread's cache is looked through after 4 MiB
-/// of allocations: after the usual 64 KiB, each burst of requests would give back what the next one needs.
+/// The jemalloc settings.
+///
+/// Heap profiling is built in but inactive until `/debug/pprof/heap` enables it. It then samples about one allocation per 512
+/// KiB. A background thread returns freed pages to the system, so an idle process stays small. Thread caches are
+/// garbage-collected after every 4 MiB of allocations. With the default of 64 KiB, each burst of requests would release memory
+/// that the next one needs.
 // SAFETY: jemalloc reads this symbol, a thin pointer, as `const char *`; the bytes are static and end with NUL.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "_rjem_malloc_conf")]

@@ -1,7 +1,8 @@
-//! A process wired together: ports, data directory, placement driver, store, status port; their start and stop in order.
+//! Starts and stops the parts of a process in order: ports, data directory, status port, PD and store.
 //!
-//! Start: ports are bound first (the usual fault, and nothing has happened yet), then the data directory is taken, then the
-//! status port answers while the rest starts. Stop, on SIGTERM or SIGINT, goes the other way round and is bounded in time.
+//! Ports are bound first, because that is the most common failure and nothing has changed yet. The data directory is locked next.
+//! The status port then serves requests while PD and the store start. Shutdown, on SIGTERM or SIGINT, runs in reverse order and
+//! is bounded in time.
 
 mod copy_guard;
 mod pd;
@@ -33,12 +34,12 @@ use crate::status::{self, Status};
 pub const PD: &str = "placement driver";
 pub const STORE: &str = "store";
 
-/// Runs what `config` asks for until the process is told to stop. `config` is valid.
+/// Runs the configured roles until the process receives a stop signal. `config` must be valid.
 pub fn run(config: Config) -> anyhow::Result<()> {
     run_process(&config, serve(&config))
 }
 
-/// Runs `work` as the whole of the process: with its logs, its limits and its threads `grpc`.
+/// Sets up logging, resource limits and the `grpc` runtime threads, and then runs `work` as the main task of the process.
 pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     base::log::init(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
     kv_server::slow_log::configure(config.log.slow_threshold.0, config.log.redact_keys);
@@ -53,9 +54,9 @@ pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()
         .enable_all()
         .build()
         .context("start the network threads")?;
-    // Boxed: tokio polls it at several places, and each would be compiled with the whole of the process in it.
+    // The future is boxed because tokio polls it in several places, and each would get its own compiled copy of the whole server.
     let outcome = runtime.block_on(work.boxed_local());
-    // Blocking work that is still under way (a raft snapshot being written) is not waited for: it is redone.
+    // Do not wait for blocking work in flight, such as writing a Raft snapshot. It is redone after a restart.
     runtime.shutdown_background();
     outcome
 }
@@ -96,7 +97,7 @@ fn awaited(role: Role) -> Vec<&'static str> {
     parts.into_iter().filter(|(runs, _)| *runs).map(|(_, name)| name).collect()
 }
 
-/// What a process runs besides its status port.
+/// The PD member and the store of a process.
 struct Node {
     pd: Option<PdNode>,
     store: Option<StoreNode>,
@@ -123,7 +124,8 @@ impl Node {
         let members = pd.iter().flat_map(|pd| pd.handle().status().members.clone());
         let members = members.flat_map(|member| member.client_urls);
         let given = config.pd.join.iter().map(|addr| strip_scheme(addr).to_owned());
-        // Over the network even to the member in this process: another may lead by now, and this one be removed.
+        // Connect over the network even if a member runs in this process, because another member may lead and this one may be
+        // removed.
         let at = PdAt::There(pd.iter().map(|pd| pd.address.clone()).chain(members).chain(given).collect());
         let has_member = pd.as_ref().is_some_and(|pd| !pd.handle().status().removed);
         let store = match store_port {
@@ -133,7 +135,7 @@ impl Node {
                     status.part_ready(STORE);
                     None
                 }
-                // The placement driver ends with it, and may be needed to replace it.
+                // This error also stops PD, which may be needed to replace the store.
                 Err(error) if has_member && !error.is::<Failure>() => {
                     return Err(error.context("the store failed to start; use --role pd to start only PD"));
                 }
@@ -144,7 +146,7 @@ impl Node {
         Ok(Node { pd, store })
     }
 
-    /// The store first: its last words go to the placement driver. What either leads goes to others before.
+    /// Stops the store and then PD, because the store sends its last heartbeat to PD. Each transfers its leadership first.
     async fn stop(self, drain: Duration) -> anyhow::Result<()> {
         if let Some(store) = self.store {
             store.hand_over().await;
@@ -177,7 +179,7 @@ pub fn serve_status(
     Ok(listener)
 }
 
-/// The sockets of a process, bound and not yet served.
+/// The sockets of a process, bound but not yet serving.
 struct Ports {
     pd: Option<std::net::TcpListener>,
     store: Option<std::net::TcpListener>,
@@ -214,7 +216,7 @@ fn checked(addr: &str) -> SocketAddr {
     listen_addr(addr).expect("the configuration was validated")
 }
 
-/// Where others dial a listener: as advertised, else where it is bound.
+/// Returns the address that others use for a listener: the advertised one, or else the bound one.
 fn with_address(advertised: &str, bound: SocketAddr) -> String {
     match advertised {
         "" => bound.to_string(),
@@ -222,12 +224,12 @@ fn with_address(advertised: &str, bound: SocketAddr) -> String {
     }
 }
 
-/// Runs work on the disk where it may block.
+/// Runs disk work on a thread that may block.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> anyhow::Result<T> + Send + 'static) -> anyhow::Result<T> {
     tokio::task::spawn_blocking(work).await.context("stopped after a panic")?
 }
 
-/// Ends the process on what a part of it cannot go on after: a write that failed is never tried again, a restart recovers.
+/// Exits the process after an unrecoverable error in `part`. A failed write is never retried; a restart recovers from it.
 fn end_process(part: &str, error: &dyn std::error::Error) {
     let error = base::log::chain(error).to_string();
     error!(error, "{part} cannot continue");
@@ -235,12 +237,13 @@ fn end_process(part: &str, error: &dyn std::error::Error) {
     std::process::exit(2);
 }
 
-/// For this thread and all that it starts. A request goes through several threads, and one that is woken would else take the core of the one
-/// that has more for it.
+/// Sets `SCHED_BATCH` for this thread and all threads that it spawns. A request passes through several threads, and without this
+/// policy a woken thread would preempt the one that is still producing work for it.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)] // neither the standard library nor rustix has the call
 fn schedule_in_batches() {
-    // SAFETY: both calls concern the calling thread. Zeros are a valid `sched_param`, of which the kernel keeps no pointer.
+    // SAFETY: both calls affect only the calling thread. All zeros is a valid `sched_param`, and the kernel keeps no pointer to
+    // it.
     let is_refused = unsafe {
         let param: libc::sched_param = std::mem::zeroed();
         libc::sched_getscheduler(0) == libc::SCHED_OTHER && libc::sched_setscheduler(0, libc::SCHED_BATCH, &param) != 0
@@ -253,7 +256,7 @@ fn schedule_in_batches() {
 #[cfg(not(target_os = "linux"))]
 fn schedule_in_batches() {}
 
-/// What tells a process to stop: SIGTERM from a supervisor, SIGINT from a terminal.
+/// The signals that stop a process: SIGTERM from a supervisor, and SIGINT from a terminal.
 pub struct StopSignal {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,

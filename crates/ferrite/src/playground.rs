@@ -1,4 +1,4 @@
-//! `ferrite playground`: placement drivers and stores in one process, to try things on and for tests.
+//! `ferrite playground`: PD members and stores in one process, for experiments and tests.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -63,7 +63,7 @@ pub struct PlaygroundArgs {
     log: LogArgs,
 }
 
-/// Files that clients of a playground need.
+/// The TLS files that clients of a playground need.
 #[derive(Clone, Debug, Serialize)]
 pub struct ClientFiles {
     pub ca: PathBuf,
@@ -75,15 +75,15 @@ pub struct ClientFiles {
 #[derive(Clone, Debug, Serialize)]
 pub struct Endpoints {
     pub pd: String,
-    /// All members of the placement driver, that one among them.
+    /// The addresses of all PD members, including `pd`.
     pub pds: Vec<String>,
     pub stores: Vec<String>,
     pub status: String,
-    /// What clients need for TLS, if there is.
+    /// The client's TLS files, if TLS is enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls: Option<ClientFiles>,
     pub data_dir: PathBuf,
-    /// Whether the data goes when the playground ends.
+    /// Whether the data is deleted when the playground stops.
     pub temporary: bool,
 }
 
@@ -97,10 +97,10 @@ pub struct Playground {
     temporary: Option<tempfile::TempDir>,
 }
 
-/// Runs one until the process is told to stop.
+/// Runs a playground until the process receives a stop signal.
 pub fn run(args: PlaygroundArgs) -> anyhow::Result<()> {
     let mut config = Config::default();
-    // Its user reads what it prints, not its logs.
+    // Keep the log quiet, so that the printed instructions stay visible.
     config.log.level = "warn".into();
     args.log.clone().apply(&mut config);
     config.server.api_version = args.api_version.unwrap_or_default();
@@ -114,7 +114,7 @@ pub fn run(args: PlaygroundArgs) -> anyhow::Result<()> {
     if !faults.is_empty() {
         return Err(Failure::Config { faults }.into());
     }
-    // No region can have more copies than there are stores.
+    // A region cannot have more replicas than there are stores.
     config.pd.replicas = if args.stores >= 3 { 3 } else { 1 };
     node::run_process(&config, async {
         let mut stop_signal = StopSignal::new()?;
@@ -204,7 +204,7 @@ impl Playground {
     }
 }
 
-/// Makes an authority and, of it, certificates for the playground's processes and for clients, in `dir`. Those made before are replaced.
+/// Creates a CA and issues server and client certificates in `dir`, replacing any existing ones.
 fn make_certificates(dir: &Path) -> anyhow::Result<(SecurityConfig, ClientFiles)> {
     let authority = Authority::new("ferrite playground");
     let write = |name: &str| {
@@ -224,7 +224,7 @@ fn make_certificates(dir: &Path) -> anyhow::Result<(SecurityConfig, ClientFiles)
     Ok((security, ClientFiles { ca, cert, key }))
 }
 
-/// Placement drivers: one as ever, or several that begin together.
+/// Starts a single PD member, or several that form a new group together.
 async fn start_pds(
     config: &Config,
     security: &Security,
@@ -249,7 +249,7 @@ async fn start_pds(
     futures::future::try_join_all(started).await
 }
 
-/// The usual port on loopback, or a free one if it is taken.
+/// Binds the default port on loopback. Uses a free port instead if `free` is set or the default is taken.
 fn bind(usual: u16, free: bool, flag: &'static str) -> Result<TcpListener, listen::BindError> {
     let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     match listen::bind(at(if free { 0 } else { usual }), flag) {

@@ -1,7 +1,7 @@
 //! `ferrite tikv-server` and `ferrite pd-server`, which accept the flags and configuration files of TiKV and its PD.
 //!
-//! Flags become settings under their upstream names, and override the file. Each setting is then applied, rejected because ignoring
-//! it would be unsafe, or listed in one warning. The result is an ordinary [`Config`](crate::config::Config).
+//! Flags become settings under their upstream names, and override the file. Each setting is then applied, rejected because
+//! ignoring it would be unsafe, or listed in one warning. The result is an ordinary [`Config`](crate::config::Config).
 
 mod pd;
 #[cfg(test)]

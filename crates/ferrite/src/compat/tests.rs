@@ -1,4 +1,4 @@
-//! Translations of command lines and files.
+//! Tests the translation of TiKV and PD command lines and files.
 
 use base::{ByteSize, Span};
 use clap::Parser;

@@ -129,7 +129,8 @@ impl Translation {
         }
     }
 
-    /// Rejects an `https` URL without certificates, which would silently use plain text. Call it after translating the certificates.
+    /// Rejects an `https` URL without certificates, which would silently use plain text. Call it after translating the
+    /// certificates.
     pub fn check_scheme(&mut self, key: &str) {
         if self
             .pending

@@ -1,4 +1,4 @@
-//! The reference page and the example file, made from the docs of the options.
+//! Generates the reference page and the example file from the doc comments of the options.
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use super::{Config, SECTIONS};
 
-/// `config.example.toml`: every option with its doc and its default, commented out.
+/// Renders `config.example.toml`, which lists every option with its description and commented-out default.
 pub fn example_toml() -> String {
     let mut out = String::from(
         "# Ferrite's configuration with every option at its default. Made from the options' docs by `cargo xtask codegen`.\n\
@@ -27,7 +27,7 @@ pub fn example_toml() -> String {
     out
 }
 
-/// `docs/reference/configuration.md`: the reference page.
+/// Renders the reference page, `docs/reference/configuration.md`.
 pub fn reference_page() -> String {
     let mut out = String::from(
         "# Configuration\n\n\
@@ -83,7 +83,7 @@ mod tests {
     /// Tests run in the directory of their package.
     const ROOT: &str = "../..";
 
-    /// With `BLESS=1` writes the files instead (what `cargo xtask codegen` does).
+    /// Asserts that a generated file is up to date. With `BLESS=1`, which `cargo xtask codegen` sets, it writes the file instead.
     fn check_fresh(path: &str, wanted: &str) {
         let file = Path::new(ROOT).join(path);
         if std::env::var_os("BLESS").is_some() {
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_uncommented_is_the_default() {
+    fn uncommented_example_equals_the_default() {
         let text: String = example_toml()
             .lines()
             .map(|line| match line.strip_prefix('#') {

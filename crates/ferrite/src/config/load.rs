@@ -1,4 +1,4 @@
-//! Reads a configuration file: every unknown key at once with the line it stands on and the key that was meant.
+//! Reads a configuration file. All unknown keys are reported together, each with its line number and a suggested correction.
 
 use std::path::Path;
 
@@ -11,21 +11,22 @@ use super::{Config, Role, SECTIONS};
 pub enum LoadError {
     #[error("read configuration {path}")]
     Read { path: String, source: std::io::Error },
-    /// Not TOML, a value of the wrong kind, or one that lacks another.
+    /// Invalid TOML, a value of the wrong type, or an option that requires another one.
     #[error("{path}:{line}: {message}")]
     Form { path: String, line: usize, message: String },
-    /// Keys that no option has; a line each.
+    /// Unknown keys, one message each.
     #[error("{}", .faults.join("\n"))]
     UnknownKeys { faults: Vec<String> },
 }
 
 impl Config {
-    /// Reads the file at `path`; what it does not name keeps its default. Values are not validated. `role` holds where the file names none.
+    /// Reads the file at `path`. Omitted options keep their defaults, and values are not validated. `role` applies if the file
+    /// does not set one.
     pub fn load(path: &Path, role: Option<Role>) -> Result<Config, LoadError> {
         Config::parse(&path.display().to_string(), &read(path)?, role)
     }
 
-    /// Reads TOML `text`; `name` stands for the file in errors.
+    /// Parses TOML `text`. `name` identifies the file in errors.
     pub fn parse(name: &str, text: &str, role: Option<Role>) -> Result<Config, LoadError> {
         let form_error = |error| form_error(name, text, &error);
         let table = DeTable::parse(text).map_err(form_error)?;
@@ -76,7 +77,8 @@ fn form_error(name: &str, text: &str, error: &toml::de::Error) -> LoadError {
     }
 }
 
-/// Where a file joins a cluster without saying as what. By default that would be a further placement driver, which few who add a store mean.
+/// Returns the offset of `pd.join` if the file sets it without `server.role`. The default role would add a PD member, which is
+/// rarely intended when adding a store.
 fn joins_without_role(file: &DeTable<'_>) -> Option<usize> {
     let join = option(file, "pd", "join")?;
     let joins = join.get_ref().as_array().is_some_and(|addrs| !addrs.is_empty());
@@ -122,7 +124,7 @@ fn unknown_keys(name: &str, text: &str, file: &DeTable<'_>) -> Vec<String> {
     faults.into_iter().map(|(_, line)| line).collect()
 }
 
-/// Line of the byte at `offset`, from 1.
+/// Returns the 1-based line number of the byte at `offset`.
 fn line_of(text: &str, offset: usize) -> usize {
     text.as_bytes()[..offset.min(text.len())]
         .iter()
@@ -131,14 +133,14 @@ fn line_of(text: &str, offset: usize) -> usize {
         + 1
 }
 
-/// The known key that `key` was probably meant to be: the nearest by edits, if a third of it or less is wrong.
+/// Suggests the known key with the smallest edit distance, if at most about a third of `key` differs from it.
 fn nearest<'a>(key: &str, known: &'a [String]) -> Option<&'a str> {
     let plain = key.replace('_', "-");
     let (distance, best) = known.iter().map(|candidate| (edits(&plain, candidate), candidate)).min()?;
     (distance <= 1 + plain.len() / 3).then_some(best)
 }
 
-/// Levenshtein's distance: insertions, deletions and replacements that make `a` into `b`.
+/// Returns the Levenshtein distance: the number of insertions, deletions and substitutions that turn `a` into `b`.
 fn edits(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, left) in a.bytes().enumerate() {
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_told_all_at_once_with_what_was_meant() {
+    fn all_unknown_keys_are_reported_with_suggestions() {
         let told = faults("[raft]\nelection-tick = 7\ntick = \"1s\"\n[serve]\nx = 1\n[log]\nlevle = \"info\"\nformat_ = 1\n");
         assert_eq!(
             told,
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_the_wrong_kind_names_its_line() {
+    fn invalid_value_is_reported_with_its_line() {
         assert_eq!(
             faults("[raft]\ntick = \"5 parsecs\"\n"),
             "f.toml:2: `5 parsecs`: expected a duration such as 100ms, 1.5s, 1h30m or 7d"
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_says_as_what() {
+    fn join_requires_an_explicit_role() {
         let join = "[pd]\njoin = [\"db-1:2379\"]\n";
         assert!(
             faults(join).starts_with("f.toml:2: pd.join requires server.role"),
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn edits_are_counted() {
+    fn edit_distance_is_correct() {
         for (a, b, distance) in [("", "abc", 3), ("kitten", "sitting", 3), ("same", "same", 0), ("ab", "ba", 2)] {
             assert_eq!(edits(a, b), distance, "{a} {b}");
         }

@@ -1,8 +1,8 @@
-//! Configuration of a process: defaults, under a TOML file, under command line flags.
+//! The configuration of a process. Command line flags override the TOML file, which overrides the defaults.
 //!
-//! [`Config::load`] reads a file and tells every unknown key at once; [`Config::validate`] tells every fault of the values at
-//! once and changes nothing. The docs of the options here are what `docs/reference/configuration.md` and `config.example.toml` are made
-//! of (`docs.rs`); a test fails when those are stale.
+//! [`Config::load`] reads a file and reports all unknown keys together. [`Config::validate`] reports all invalid values together
+//! and has no side effects. `docs.rs` generates `docs/reference/configuration.md` and `config.example.toml` from the doc comments
+//! of the options, and a test fails if those files are stale.
 
 #[cfg(test)]
 mod docs;
@@ -200,7 +200,7 @@ pub const SECTIONS: [SectionDoc; 10] = [
     LoggingConfig::DOC,
 ];
 
-/// Collects what is wrong: one line a fault, `raft.election-ticks = 1: wanted more than raft.heartbeat-ticks (2)`.
+/// Collects validation errors, one line each: `raft.election-ticks = 1: expected more than raft.heartbeat-ticks (2)`.
 #[derive(Default)]
 struct Faults(Vec<String>);
 
@@ -233,7 +233,7 @@ impl Faults {
         }
     }
 
-    /// Others are told to dial `addr` unless something else is advertised.
+    /// Checks the address that other nodes connect to, which is `advertised` or else the listen address `addr`.
     fn advertised(&mut self, key: &str, addr: &str, advertised: &str) {
         if advertised.is_empty() && listen_addr(addr).is_ok_and(|addr| addr.ip().is_unspecified()) {
             self.add(
@@ -270,12 +270,12 @@ impl ServerConfig {
 }
 
 impl PdConfig {
-    /// The placement drivers that begin together; those that cannot be read are left out.
+    /// Returns the initial PD members. Malformed entries are skipped.
     pub fn founders(&self) -> Vec<NamedAddr> {
         self.initial_cluster.iter().filter_map(|one| NamedAddr::parse(one)).collect()
     }
 
-    /// Where other members reach this one, unless its port is not known before it listens.
+    /// Returns the configured address at which other members reach this one. It is not usable if its port is 0.
     fn dialled(&self) -> &str {
         let by_priority = [&self.advertise_peer_addr, &self.peer_addr, &self.advertise_addr];
         by_priority.into_iter().find(|addr| !addr.is_empty()).unwrap_or(&self.addr)
@@ -300,7 +300,7 @@ impl PdConfig {
         }))
     }
 
-    /// The name of this placement driver, which others dial at `address`.
+    /// Returns the name of this PD member, which other members reach at `address`.
     pub fn member_name(&self, address: &str) -> String {
         let founder = self.founders().into_iter().find(|founder| founder.addr == address);
         match founder {
@@ -312,12 +312,12 @@ impl PdConfig {
     }
 }
 
-/// Most placement drivers of a cluster: more make it no safer, and each write slower.
+/// The limit on PD members. More members slow down every write and add little fault tolerance.
 const MEMBERS_MAX: usize = 7;
 
 impl Config {
-    /// Every fault of the values, one line each; empty when there is none. Changes nothing; reads the files of `[security]`, and looks whether
-    /// the data directory has a placement driver.
+    /// Returns one line for each invalid value. It changes nothing, but reads the files in `[security]` and checks whether the
+    /// data directory holds PD data.
     pub fn validate(&self) -> Vec<String> {
         let mut faults = Faults::default();
         self.validate_server(&mut faults);
@@ -527,12 +527,12 @@ impl Config {
         faults.within("transport.snapshots-max", transport.snapshots_max, 1, 64);
     }
 
-    /// The configuration as a TOML file would hold it.
+    /// Serializes the configuration as TOML.
     pub fn to_toml(&self) -> String {
         toml::to_string(self).expect("every option has a TOML form")
     }
 
-    /// Threads that serve the network, once 0 is replaced by what the machine has.
+    /// Returns the number of network threads. A setting of 0 is derived from the number of cores.
     pub fn grpc_threads(&self) -> usize {
         match self.server.grpc_threads {
             0 => std::thread::available_parallelism()

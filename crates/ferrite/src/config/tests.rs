@@ -17,7 +17,7 @@ fn the_default_is_valid_and_round_trips() {
 }
 
 #[test]
-fn every_fault_is_told_at_once() {
+fn all_invalid_values_are_reported_together() {
     let told = faults(|c| {
         c.raft.election_ticks = 2;
         c.raft.lease = Span::secs(3);
@@ -42,7 +42,7 @@ fn every_fault_is_told_at_once() {
 }
 
 #[test]
-fn other_machines_are_let_in_only_on_demand() {
+fn non_loopback_addresses_require_allow_insecure() {
     let open = |c: &mut Config| {
         c.server.addr = "0.0.0.0:20160".into();
         c.pd.addr = "[::]:2379".into();
@@ -71,7 +71,7 @@ fn other_machines_are_let_in_only_on_demand() {
 }
 
 #[test]
-fn nobody_is_told_to_dial_every_address() {
+fn wildcard_listen_address_requires_an_advertised_address() {
     let told = faults(|c| {
         c.server.addr = "0.0.0.0:20160".into();
         c.pd.addr = "[::]:2379".into();
@@ -83,7 +83,7 @@ fn nobody_is_told_to_dial_every_address() {
 }
 
 #[test]
-fn merges_that_would_be_divided_again_are_doubted() {
+fn warns_if_merged_regions_would_split_again() {
     let warnings = |size, merge_after| {
         let mut config = Config::default();
         config.raft.region_max_size = ByteSize::mib(size);
@@ -97,7 +97,7 @@ fn merges_that_would_be_divided_again_are_doubted() {
 }
 
 #[test]
-fn a_member_may_move_away_from_where_it_began() {
+fn existing_member_may_use_an_address_outside_initial_cluster() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let moved = || {
         faults(|c| {
@@ -113,7 +113,7 @@ fn a_member_may_move_away_from_where_it_began() {
 }
 
 #[test]
-fn placement_drivers_begin_alone_or_together_or_join() {
+fn initial_cluster_and_join_are_validated() {
     assert_eq!(faults(|c| c.server.role = Role::Store).len(), 1);
     assert_eq!(faults(|c| c.pd.join = vec!["127.0.0.1:2379".into()]), [""; 0]);
     let together = |cluster: &[&str]| {

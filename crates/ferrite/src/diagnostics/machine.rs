@@ -1,4 +1,5 @@
-//! The machine's hardware, load and operating system, under the names that TiKV reports. Sizes are in bytes, and shares range from 0 to 1.
+//! The machine's hardware, load and operating system, under the names that TiKV reports. Sizes are in bytes, and shares range
+//! from 0 to 1.
 
 use std::fmt::Display;
 

@@ -1,4 +1,4 @@
-//! The placement driver of a process: its state on disk, its threads, its listener.
+//! Runs the PD member of a process: its on-disk state, threads and listeners.
 
 mod relocate;
 
@@ -29,22 +29,23 @@ use crate::config::{Config, strip_scheme};
 use crate::failure::Failure;
 use crate::status::{PdReport, Status};
 
-/// How long a start waits for a member to lead, at a time, before it says so.
+/// The interval between log messages while startup waits for a PD leader.
 const LEADER_PATIENCE: Duration = Duration::from_secs(10);
 
-/// A running member of the placement driver.
+/// A running PD member.
 pub struct PdNode {
-    /// Where clients dial it, `host:port`.
+    /// The `host:port` that clients connect to.
     pub address: String,
     pd: Pd,
     listener: Listener,
     peer_listener: Option<Listener>,
-    /// Work beside it, which ends with it: moves safe points; tells the others who this is.
+    /// Background tasks that are aborted when the member stops, such as advancing the GC safe point and registering this member.
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl PdNode {
-    /// Starts on the data in `dir`, or as a new member there, and serves on `port`. Waits until a member leads.
+    /// Starts the member from the data in `dir`, or as a new member if there is none, and serves on `port`. Waits until PD has a
+    /// leader.
     pub async fn start(
         config: &Config,
         security: &Security,
@@ -142,7 +143,7 @@ impl PdNode {
         self.tasks.iter().for_each(JoinHandle::abort);
         let listeners = self.peer_listener.into_iter().chain([self.listener]);
         futures::future::join_all(listeners.map(|listener| listener.stop(drain))).await;
-        // Its threads write what is under way.
+        // Dropping PD joins its threads, which finish their writes in flight.
         let pd = self.pd;
         let _joined = tokio::task::spawn_blocking(move || drop(pd)).await;
     }
@@ -214,14 +215,14 @@ fn with_whom(config: &Config) -> With {
     }
 }
 
-/// Makes a new member one of its group; waits for those with which it begins.
+/// Adds a new member to its Raft group. An initial member waits for the other initial members.
 async fn enter_group(mut log: FileLog, with: &With, me: &Member, peers: &Peers, dialer: &Dialer) -> anyhow::Result<FileLog> {
     if log.stored().identity.group != 0 {
         return Ok(log);
     }
     let member = MemberId(me.id);
     if !matches!(with, With::Alone) && log.is_new() {
-        // Others will count on this id.
+        // Persist the member ID first, because other members will rely on it.
         log = write(log, Stored::joining(member, 0, Vec::new())).await?;
     }
     let stored = begin::begin(with, me, dialer).await;
@@ -238,8 +239,8 @@ async fn write(mut log: FileLog, stored: Stored) -> anyhow::Result<FileLog> {
     begun.await
 }
 
-/// Waits until the cluster has its id and a member leads that knows all the log, or this one turns out to be removed:
-/// then it hears of no leader.
+/// Waits until the cluster has an ID and a leader with an up-to-date log. Also returns if this member was removed, because it
+/// would never learn of a leader.
 async fn wait_for_leader(handle: &Handle) -> anyhow::Result<()> {
     loop {
         let handle = handle.clone();
@@ -276,7 +277,7 @@ fn report(handle: &Handle, address: &str, status: &Status) {
     });
 }
 
-/// Stores of the cluster, and regions that one of them leads.
+/// Returns the number of stores in the cluster, and the number of regions that have a leader.
 async fn count(handle: &pd::Handle) -> Option<(u64, u64)> {
     match service::ask(handle, ClusterRequest::AllStores).await.ok()? {
         Reply::Stores(stores) => Some((stores.len() as u64, stores.iter().map(|view| view.load.leaders).sum())),

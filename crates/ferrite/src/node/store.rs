@@ -1,4 +1,4 @@
-//! The store of a process: engine, raft log, raft threads, its link to the placement driver, its listener.
+//! Runs the store of a process: its engine, Raft log, Raft threads, PD connection and listener.
 
 mod adapters;
 mod bootstrap;
@@ -51,7 +51,7 @@ use crate::config::{ApiVersion, Config};
 use crate::failure::Failure;
 use crate::status::{Status, StoreReport};
 
-/// Where the placement driver is.
+/// How the store reaches PD.
 pub enum PdAt {
     /// In this process.
     Here(pd::Handle),
@@ -62,7 +62,7 @@ pub enum PdAt {
 /// A running store.
 pub struct StoreNode {
     pub id: StoreId,
-    /// Where clients and other stores dial it, `host:port`.
+    /// The `host:port` that clients and other stores connect to.
     pub address: String,
     running: Running,
     network: Network,
@@ -75,7 +75,7 @@ pub struct StoreNode {
 }
 
 impl StoreNode {
-    /// Starts on the data in `dir`, or as a new store of the cluster at `pd`, and serves on `port`.
+    /// Starts the store from the data in `dir`, or as a new store of the cluster at `pd`, and serves on `port`.
     pub async fn start(
         config: &Config,
         security: &Security,
@@ -113,7 +113,7 @@ impl StoreNode {
             .await
             .context("register the store with the placement driver")?;
 
-        // Before anybody reads, or is sent data: an earlier life may have collected up to there.
+        // Load the safe point before serving reads or receiving data, because a previous run may have garbage-collected up to it.
         let safe_point = SafePoint::default();
         safe_point.raise_each(&link.gc_safe_point(deadline()).await.context("get the GC safe point")?);
 
@@ -181,7 +181,7 @@ impl StoreNode {
             txn: txn.clone(),
         };
         assert!(started.set(running.clone()).is_ok(), "a store is started once");
-        // What the placement driver wanted to know before could reach nobody.
+        // Report all regions now, because any earlier request from PD was dropped while the store was starting.
         raft.report_all();
         let tikv =
             TikvService::new(kv.clone(), txn.clone(), Identity { cluster, store: id }, api).with_splits(Arc::new(splits.clone()));
@@ -291,15 +291,15 @@ impl StoreNode {
         });
     }
 
-    /// Hands the regions that it leads to other stores, ahead of a stop.
+    /// Transfers the leadership of its regions to other stores before a shutdown.
     pub async fn hand_over(&self) {
-        // To the placement driver it would seem to be the store that leads least, and be given them back.
+        // Stop the heartbeats first. Otherwise PD would see a store with few leaders and transfer them back.
         self.heartbeats.abort();
         self.heart.last().await;
         drain::regions(&self.running).await;
     }
 
-    /// Lets running requests end, then makes everything durable.
+    /// Drains the requests in flight, and then makes all data durable.
     pub async fn stop(self, drain: Duration) -> anyhow::Result<()> {
         self.listener.stop(drain).await;
         self.heartbeats.abort();
@@ -313,7 +313,7 @@ impl StoreNode {
     }
 }
 
-/// Labels as the configuration has them, `key=value`, and those of our own.
+/// Returns the configured `key=value` labels, plus Ferrite's internal labels.
 fn labels(config: &Config) -> Vec<StoreLabel> {
     let label = |(key, value): (&str, &str)| StoreLabel {
         key: key.to_owned(),
@@ -329,9 +329,10 @@ fn labels(config: &Config) -> Vec<StoreLabel> {
         .collect()
 }
 
-/// A store of another API version than the cluster's would take keys and values for what they are not, and sweep away some of them.
+/// Rejects a store whose API version differs from the cluster's. It would misinterpret keys and values, and delete some of them
+/// as expired.
 async fn check_cluster_api(link: &dyn PdLink, own: StoreId, wanted: ApiVersion) -> Result<(), Failure> {
-    // While nobody leads there is nobody to compare with.
+    // If the first region has no leader, there is no store to compare with.
     let Ok(Some(leader)) = link.leader_of(Bytes::new(), deadline()).await else {
         return Ok(());
     };
@@ -362,8 +363,7 @@ fn store_report(raft: &RaftStore, address: &str, api_version: ApiVersion, dir: &
     }
 }
 
-/// Finds the placement driver. A store that was in a cluster waits for it as long as it takes; a new one gives up, as its user
-/// has probably mistyped the address.
+/// Connects to PD. An existing store retries indefinitely. A new store gives up, because the address is probably mistyped.
 async fn connect(pd: PdAt, on_news: OnNews, dir: &Path, disk: &Disk, dialer: &Dialer) -> anyhow::Result<StorePd> {
     let endpoints = match pd {
         PdAt::Here(handle) => return Ok(StorePd::local(handle, on_news)),

@@ -1,4 +1,5 @@
-//! The status port: metrics, health, configuration, profiles and a dashboard, over HTTP, by TLS where `[security]` is set.
+//! The status port, which serves metrics, health, configuration, profiles and a dashboard over HTTP. It uses TLS if `[security]`
+//! is set.
 //!
 //! The log level is the only thing that it can change. It listens on loopback by default.
 
@@ -25,7 +26,7 @@ use serde::Serialize;
 
 use crate::config::{ApiVersion, Config, listen_addr};
 
-/// Connections at once: a few people and scrapers.
+/// The limit on concurrent connections, which is enough for a few operators and metric scrapers.
 pub const CONNECTIONS_MAX: usize = 64;
 const LOG_FILTER_BYTES_MAX: usize = 4096;
 
@@ -36,7 +37,7 @@ static READY: LazyLock<IntGauge> = LazyLock::new(|| {
     )
 });
 
-/// What `/status` tells.
+/// The response of `/status`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
     pub version: &'static str,
@@ -44,10 +45,10 @@ pub struct Report {
     pub pid: u32,
     pub uptime_seconds: u64,
     pub ready: bool,
-    /// The verdict for the whole cluster, once PD has provided one.
+    /// The health of the whole cluster, once PD has reported it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
-    /// Empty until the process knows its cluster. Text: a browser's numbers end at 53 bits.
+    /// Empty until the process knows its cluster. It is a string because JavaScript numbers have only 53 bits of precision.
     pub cluster_id: String,
     /// Set when the process runs a placement driver.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -56,30 +57,30 @@ pub struct Report {
     pub stores: Vec<StoreReport>,
 }
 
-/// A placement driver as `/status` tells it.
+/// The PD section of `/status`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct PdReport {
     pub address: String,
-    /// Name of the member that leads; empty if none is known to.
+    /// The name of the leader, or empty if it is unknown.
     pub leader: String,
     pub members: u64,
-    /// Stores and regions of the whole cluster; zero on members that do not lead.
+    /// The number of stores, and below of regions, in the whole cluster. Both are zero on followers.
     pub stores: u64,
     pub regions: u64,
 }
 
-/// A store as `/status` tells it.
+/// A store's section of `/status`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct StoreReport {
     pub id: u64,
     pub address: String,
     pub engine: &'static str,
     pub api_version: ApiVersion,
-    /// Regions with a peer here.
+    /// The number of regions with a peer on this store.
     pub regions: u64,
-    /// Regions led here.
+    /// The number of regions that this store leads.
     pub leaders: u64,
-    /// Regions here that hibernate, as nobody used them for `raft.hibernate-after`.
+    /// The number of regions on this store that hibernate because they were idle for `raft.hibernate-after`.
     pub hibernating: u64,
     pub disk_bytes: u64,
     pub disk_free_bytes: u64,
@@ -87,7 +88,7 @@ pub struct StoreReport {
 
 type Part = Arc<dyn Fn(Report) -> BoxFuture<'static, Report> + Send + Sync>;
 
-/// What the status port knows of the process. Parts add themselves as they start.
+/// The process state that the status port reports. Components register themselves as they start.
 pub struct Status {
     pub agent: Arc<Agent>,
     pub gateway: Arc<Gateway>,
@@ -99,7 +100,7 @@ pub struct Status {
 }
 
 impl Status {
-    /// A process with `config`, ready once every part of `awaited` has called [`part_ready`](Status::part_ready).
+    /// Creates the state. The process is ready once every part in `awaited` has called [`part_ready`](Status::part_ready).
     pub fn new(config: &Config, security: &Security, awaited: impl IntoIterator<Item = &'static str>) -> Arc<Status> {
         READY.set(0);
         let audience = audience(config);
@@ -121,19 +122,19 @@ impl Status {
         self.agent.routes().merge(profile::routes())
     }
 
-    /// Lets `part` add to every report from now on. It is called for each request, so it answers soon.
+    /// Registers a callback that adds to every report. It runs for each request, so it must be fast.
     pub fn add_part<F: Future<Output = Report> + Send + 'static>(&self, part: impl Fn(Report) -> F + Send + Sync + 'static) {
         self.parts.lock().push(Arc::new(move |report| part(report).boxed()));
     }
 
-    /// Strikes `part` from what readiness waits for.
+    /// Marks `part` as ready.
     pub fn part_ready(&self, part: &'static str) {
         let mut awaited = self.awaited.lock();
         awaited.remove(part);
         READY.set(i64::from(awaited.is_empty()));
     }
 
-    /// Makes the process unready while it stops.
+    /// Marks the process as not ready during shutdown.
     pub fn stopping(&self) {
         self.awaited.lock().insert("the process is shutting down");
         READY.set(0);
@@ -197,7 +198,7 @@ fn config_json(config: &Config) -> serde_json::Value {
     json
 }
 
-/// The pages of the status port.
+/// Returns the routes of the status port.
 pub fn router(status: Arc<Status>) -> Router {
     Router::new()
         .route(

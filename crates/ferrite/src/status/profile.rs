@@ -1,4 +1,4 @@
-//! CPU and heap profiles of the running process, one at a time and bounded in length.
+//! CPU and heap profiles of the running process. Only one runs at a time, and its duration is bounded.
 
 use std::ffi::CString;
 use std::io::{self, Read};
@@ -15,18 +15,18 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::folded;
 
-/// Longest profile: a forgotten one must not slow the process for long.
+/// The limit on duration, so that a forgotten profile does not slow the process for long.
 const SECONDS_MAX: u64 = 60;
-/// Samples a second: not a divisor of usual timer rates, so that periodic work is neither missed nor met each time.
+/// The sampling rate. It is not a divisor of common timer rates, so periodic work is neither always missed nor always hit.
 const SAMPLE_HZ: i32 = 99;
 
 /// Samples in these libraries are dropped: unwinding from a signal handler could deadlock or crash there.
 const NOT_UNWOUND: [&str; 4] = ["libc.so", "libgcc", "pthread", "vdso"];
 
-/// What is drawn of a process that used no CPU time.
+/// The image that is returned if the process used no CPU time.
 const IDLE_SVG: &[u8] = br#"<svg xmlns="http://www.w3.org/2000/svg" width="480" height="60"><text x="20" y="35">no CPU time was used while sampling</text></svg>"#;
 
-/// Both kinds share it: each would disturb the other's picture.
+/// CPU and heap profiles share this permit, because each would distort the other.
 static RUNNING: Semaphore = Semaphore::const_new(1);
 
 #[derive(Deserialize)]
@@ -43,7 +43,7 @@ impl Options {
         10
     }
 
-    /// The span to profile and the right to do so, or the answer that refuses.
+    /// Returns the profile's duration and the permit to run it, or an error response.
     fn admit(&self) -> Result<(Duration, SemaphorePermit<'static>), Response> {
         if !(1..=SECONDS_MAX).contains(&self.seconds) {
             let fault = format!("seconds = {}: expected 1 to {SECONDS_MAX}\n", self.seconds);
@@ -62,7 +62,7 @@ pub fn routes() -> Router {
         .route("/debug/pprof/heap", get(heap))
 }
 
-/// `/debug/pprof/profile?seconds=N`: where CPU time goes, as a flamegraph in SVG.
+/// Serves `/debug/pprof/profile?seconds=N`, a CPU profile as an SVG flame graph.
 async fn cpu(Query(options): Query<Options>) -> Response {
     let (span, _running) = match options.admit() {
         Ok(admitted) => admitted,
@@ -77,7 +77,7 @@ async fn cpu(Query(options): Query<Options>) -> Response {
         Err(error) => return failed("start the profiler", error),
     };
     tokio::time::sleep(span).await;
-    // Turning addresses into names reads the binary's debug information: too long for a network thread.
+    // Symbolizing addresses reads the binary's debug information, which is too slow for a network thread.
     let drawn = tokio::task::spawn_blocking(move || {
         let mut svg = Vec::new();
         let report = profiler.report().build()?;
@@ -98,7 +98,8 @@ async fn cpu(Query(options): Query<Options>) -> Response {
     }
 }
 
-/// `/debug/pprof/heap?seconds=N`: memory taken during these seconds and still held, in jemalloc's form, for `jeprof`.
+/// Serves `/debug/pprof/heap?seconds=N`: the memory that was allocated during that time and is still live, in jemalloc's format
+/// for `jeprof`.
 async fn heap(Query(options): Query<Options>) -> Response {
     let (span, _running) = match options.admit() {
         Ok(admitted) => admitted,
@@ -128,19 +129,19 @@ fn failed(act: &str, error: impl std::error::Error) -> Response {
         .into_response()
 }
 
-/// Heap sampling while it lives; stops when dropped, also when the client goes away.
+/// A guard that keeps heap sampling enabled. Sampling stops when it is dropped, including when the client disconnects.
 struct Sampling;
 
 impl Sampling {
     fn start() -> io::Result<Sampling> {
-        // Forget what an earlier profile saw, so that each tells its own seconds.
+        // Discard earlier samples, so that each profile covers only its own interval.
         mallctl_write(c"prof.reset", 19_usize)?;
         mallctl_write(c"prof.active", true)?;
         Ok(Sampling)
     }
 
     fn dump(self) -> io::Result<Vec<u8>> {
-        // jemalloc writes to a path; a file in memory has one that nobody else can guess or link elsewhere.
+        // jemalloc writes to a path. An in-memory file has a path that other users cannot guess or redirect with a link.
         let file = rustix::fs::memfd_create(c"heap-profile", rustix::fs::MemfdFlags::CLOEXEC)?;
         let path = CString::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         mallctl_write(c"prof.dump", path.as_ptr())?;
@@ -152,7 +153,7 @@ impl Sampling {
 
 impl Drop for Sampling {
     fn drop(&mut self) {
-        // Nobody is left to be told; a profile that stays on costs a little speed.
+        // There is no caller to report an error to. Sampling that stays enabled only costs a little speed.
         let _ = mallctl_write(c"prof.active", false);
     }
 }
@@ -160,8 +161,8 @@ impl Drop for Sampling {
 /// Sets one of jemalloc's controls. `T` must be the type that jemalloc's manual gives for `name`.
 #[allow(unsafe_code)]
 fn mallctl_write<T>(name: &std::ffi::CStr, value: T) -> io::Result<()> {
-    // SAFETY: the three callers above pass the documented types (`size_t`, `bool`, `const char *` that lives over the call);
-    // the name ends with NUL.
+    // SAFETY: the callers above pass the documented types (`size_t`, `bool`, and a `const char *` that outlives the call). The
+    // name is NUL-terminated.
     unsafe { tikv_jemalloc_ctl::raw::write(name.to_bytes_with_nul(), value) }
         .map_err(|error| io::Error::other(format!("{}: {error}", name.to_string_lossy())))
 }

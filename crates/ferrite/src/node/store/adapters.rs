@@ -24,7 +24,7 @@ use tracing::warn;
 
 use crate::config::Config;
 
-/// Timestamps for whoever must know that time has passed a point.
+/// Returns a source of PD timestamps, for callers that must know that the TSO has passed a given point.
 pub fn timestamps(link: Arc<dyn PdLink>) -> txn::Timestamps {
     Arc::new(move |deadline| {
         let link = link.clone();
@@ -38,8 +38,8 @@ pub fn timestamps(link: Arc<dyn PdLink>) -> txn::Timestamps {
     })
 }
 
-/// What transactions ask about the cluster: where deadlocks are detected, which is where the region with the first key is led, and
-/// what may be collected.
+/// Gives the transaction layer its view of the cluster: the GC safe point, and the location of the deadlock detector, which runs
+/// on the leader of the first region.
 pub struct Cluster {
     pub raft: RaftStore,
     pub link: Arc<dyn PdLink>,
@@ -60,7 +60,7 @@ impl Detectors for Cluster {
         async move {
             let leader = link.leader_of(Bytes::new(), deadline()).await.ok()??;
             let store = link.store(leader, deadline()).await.ok()?;
-            // The placement driver may not know yet that this store leads no longer.
+            // PD may not know yet that this store has lost the leadership.
             (leader != own).then_some(store.address)
         }
         .boxed()
@@ -69,7 +69,7 @@ impl Detectors for Cluster {
 
 impl txn::gc::Source for Cluster {
     fn safe_point(&self) -> BoxFuture<'_, SafePoints> {
-        // Asked again soon.
+        // An error can be ignored, because the caller polls again soon.
         async { self.link.gc_safe_point(deadline()).await.unwrap_or_default() }.boxed()
     }
 
@@ -86,7 +86,7 @@ impl txn::gc::Source for Cluster {
     }
 }
 
-/// When a region is busy.
+/// Returns the load thresholds above which a region is hot.
 pub fn busy_limits(config: &Config) -> load::Limits {
     load::Limits {
         requests: config.server.split_qps,
@@ -95,7 +95,7 @@ pub fn busy_limits(config: &Config) -> load::Limits {
     }
 }
 
-/// Divides a busy region, if it is led here.
+/// Returns a callback that splits a hot region if this store leads it.
 pub fn divide_busy(raft: RaftStore, splits: Splitter) -> impl Fn(RegionId, Bytes) {
     move |region, key| {
         if let Some(led) = raft.led(region) {
@@ -138,7 +138,7 @@ impl Reporter for ToPd {
         self.splits.begin(wanted, "size");
     }
 
-    // The directory learns from whoever leads the region next.
+    // PD learns the region's state from its next leader.
     fn forget(&self, _region: RegionId) {}
 
     fn ask_membership(&self, question: RaftMessage) {

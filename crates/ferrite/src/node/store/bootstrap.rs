@@ -19,11 +19,11 @@ use super::disk::{Disk, sync_dir};
 use crate::config::{ApiVersion, Config};
 use crate::node::blocking;
 
-/// Stands while it is open whether the cluster took this store's first regions.
+/// The marker file, which exists while it is unknown whether PD accepted this store's first regions.
 const BOOTSTRAPPING: &str = "bootstrapping";
 
 impl Disk {
-    /// Makes the cluster's first regions if there are none yet.
+    /// Creates the first regions of the cluster if it is not bootstrapped yet.
     pub async fn maybe_bootstrap(&self, config: &Config, link: &dyn PdLink, meta: &Store) -> anyhow::Result<()> {
         let bootstrapped = link
             .is_bootstrapped(deadline())
@@ -33,7 +33,7 @@ impl Disk {
         if bootstrapped {
             return if was_begun { self.settle(link, id).await } else { Ok(()) };
         }
-        // What an interrupted start sent may still be on its way, and be taken any time: it is sent again as it was.
+        // The request of an interrupted start may still be in flight and be accepted at any time, so send the same regions again.
         let mut regions = if was_begun { self.written().await? } else { Vec::new() };
         if regions.is_empty() {
             regions = first_regions(config, link, id).await?;
@@ -41,11 +41,11 @@ impl Disk {
         }
         match link.bootstrap(meta.clone(), regions, deadline()).await {
             Ok(()) => self.close_bootstrap()?,
-            // Another store was first, or the answer to an earlier try was lost.
+            // Another store bootstrapped first, or the response to an earlier attempt was lost.
             Err(pd_client::Error::AlreadyBootstrapped) => self.settle(link, id).await?,
             Err(error) => {
                 if matches!(error, pd_client::Error::Refused { .. }) {
-                    // So they would be again.
+                    // Erase the regions, because PD would reject them again.
                     self.erase(self.log.regions()).await?;
                 }
                 return Err(error).context("bootstrap the cluster");
@@ -55,7 +55,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Writes the first regions of a cluster, and before them that it is open whether it takes them.
+    /// Durably creates the marker file, and then writes the first regions.
     async fn write(&self, id: StoreId, regions: Vec<Region>) -> anyhow::Result<()> {
         std::fs::File::create(self.dir.join(BOOTSTRAPPING))
             .and_then(|file| file.sync_all())
@@ -65,7 +65,7 @@ impl Disk {
         blocking(move || Ok(store::write_regions(&*engine, &*log, id, &regions)?)).await
     }
 
-    /// The first regions as an interrupted start wrote them; none if it did not get that far, and what it left is erased.
+    /// Returns the regions that an interrupted start wrote. If they are incomplete, erases them and returns none.
     async fn written(&self) -> anyhow::Result<Vec<Region>> {
         let (ids, mut regions) = (self.log.regions(), Vec::new());
         for id in &ids {
@@ -80,7 +80,7 @@ impl Disk {
         Ok(regions)
     }
 
-    /// Keeps the first regions that this store wrote if the cluster took them, erases them otherwise.
+    /// Keeps the first regions that this store wrote if PD accepted them, and erases them otherwise.
     async fn settle(&self, link: &dyn PdLink, id: StoreId) -> anyhow::Result<()> {
         for region in self.log.regions() {
             let known = link.region(region, deadline()).await.context("look up a region")?;
@@ -101,7 +101,8 @@ impl Disk {
         .await
     }
 
-    /// Durably: a note that came back would have regions looked at that serve by then.
+    /// Removes the marker durably. If it reappeared after a crash, the next start would check, and might erase, regions in
+    /// service.
     fn close_bootstrap(&self) -> anyhow::Result<()> {
         std::fs::remove_file(self.dir.join(BOOTSTRAPPING))
             .and_then(|()| sync_dir(&self.dir))
@@ -109,7 +110,7 @@ impl Disk {
     }
 }
 
-/// Takes back a region that nobody but this store knows: state first, so that no state is left without its log.
+/// Erases a region that only this store knows. The state is deleted first, so that no state is left without its log.
 fn erase_region(engine: &dyn Engine, log: &dyn RaftLog, region: RegionId) -> anyhow::Result<()> {
     let mut batch = Batch::new();
     batch.delete(Cf::Local, keys::region_state(region));
@@ -119,7 +120,7 @@ fn erase_region(engine: &dyn Engine, log: &dyn RaftLog, region: RegionId) -> any
     Ok(log.remove(region)?)
 }
 
-/// The regions of a new cluster, all on `store`: one over all keys, or split at `pd.split-keys` and `pd.split-txn-keys`.
+/// Builds the regions of a new cluster on `store`. They cover all keys, split at `pd.split-keys` and `pd.split-txn-keys`.
 async fn first_regions(config: &Config, link: &dyn PdLink, store: StoreId) -> anyhow::Result<Vec<Region>> {
     let raw = config.pd.split_keys.iter().map(|key| border(key, config.server.api_version));
     let txn = config.pd.split_txn_keys.iter().map(|key| encoded(key));
@@ -150,7 +151,7 @@ async fn first_regions(config: &Config, link: &dyn PdLink, store: StoreId) -> an
     Ok(starts.into_iter().zip(ends).enumerate().map(region).collect())
 }
 
-/// A border as regions have it: raw keys of V1 lie as they are, those of V2 encoded.
+/// Converts a raw key to a region boundary, which is the key itself in API v1 and its encoded form in API v2.
 fn border(key: &str, api: ApiVersion) -> Bytes {
     match api {
         ApiVersion::V1 | ApiVersion::V1Ttl => Bytes::copy_from_slice(key.as_bytes()),

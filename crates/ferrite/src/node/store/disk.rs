@@ -19,10 +19,10 @@ use crate::config::{ApiVersion, Config};
 use crate::failure::Failure;
 use crate::node::{STORE, blocking, end_process};
 
-/// Holds the name of the API version that the data lies in.
+/// The file that records the API version of the stored data.
 const API_VERSION: &str = "api-version";
 
-/// What a store keeps on disk.
+/// The on-disk components of a store.
 pub struct Disk {
     pub dir: PathBuf,
     /// The file layer, whose reservations all parts share.
@@ -78,7 +78,8 @@ impl Disk {
         .await
     }
 
-    /// Who the store is: as written at its first start, else a new member of the cluster, written before anything else.
+    /// Returns the store ID that was saved at the first start. A new store gets an ID from PD, and saves it before any other
+    /// data.
     pub async fn identify(&self, link: &dyn PdLink) -> anyhow::Result<StoreId> {
         let cluster = link.cluster();
         if let Some(ident) = store::read_ident(&*self.engine)? {
@@ -111,7 +112,7 @@ pub fn sync_dir(dir: &Path) -> std::io::Result<()> {
     std::fs::File::open(dir)?.sync_all()
 }
 
-/// Data of one API version must not be read as another's.
+/// Fails if the data has another API version, because it would be misread.
 fn check_api_version(dir: &Path, wanted: ApiVersion) -> Result<(), Failure> {
     let path = dir.join(API_VERSION);
     match std::fs::read_to_string(&path) {
@@ -130,7 +131,7 @@ fn check_api_version(dir: &Path, wanted: ApiVersion) -> Result<(), Failure> {
     }
 }
 
-/// The first start notes which it is, before there is data.
+/// Records the API version at the first start, before any data is written.
 pub fn note_api_version(dir: &Path, version: ApiVersion) -> Result<(), Failure> {
     let path = dir.join(API_VERSION);
     if path.exists() {

@@ -5,9 +5,9 @@ use test_pd::TestPd;
 
 use super::*;
 
-/// The placement driver could still take what was sent, while the next start erased it and made other regions.
+/// A restart must not replace the regions, because PD could still accept the earlier request.
 #[tokio::test]
-async fn an_interrupted_first_start_goes_on_with_its_regions() {
+async fn interrupted_bootstrap_reuses_its_regions() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut config = Config::default();
     config.pd.split_keys = vec!["m".into()];
@@ -18,7 +18,7 @@ async fn an_interrupted_first_start_goes_on_with_its_regions() {
         ..Store::default()
     };
     let mut written = Vec::new();
-    // The second knows nothing yet, as the first did before its answer was lost. Whom it gives ids to begins elsewhere.
+    // The second PD is not bootstrapped yet, like a PD that has not applied the first request. It allocates different IDs.
     for begun in [false, true] {
         let pd = TestPd::start().await;
         let link = StorePd::local(pd.pd.handle().clone(), Arc::new(|_| {}));
