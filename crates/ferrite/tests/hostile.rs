@@ -1,4 +1,5 @@
-//! A real process before clients that mean harm, or are broken: it neither ends nor grows without bound, and serves others.
+//! Tests a real process against malicious or broken clients. It must not exit or grow without bound, and must keep serving
+//! others.
 
 mod common;
 #[path = "wire/plain.rs"]
@@ -24,9 +25,9 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
 
 const MIB: usize = 1 << 20;
-/// Of a scan, in values of one MiB.
+/// The number of 1 MiB values that a scan returns.
 const SCANNED: usize = 32;
-/// Scans that ask for twice the memory that answers have.
+/// The number of scans that together need twice the memory budget for responses.
 const SCANS: usize = 2 * ANSWERS_BYTES_MAX / (SCANNED * MIB);
 
 async fn connect(address: &str) -> Channel {
@@ -42,7 +43,7 @@ async fn client_of(cluster: &Cluster) -> RawClient {
     RawClient::connect(&cluster.endpoints(), options).await.expect("connect")
 }
 
-/// Puts large values; gives the address of their store, and a scan of all of them.
+/// Writes large values. Returns the address of their store, and a request that scans all of them.
 async fn fill(client: &RawClient) -> (String, RawScanRequest) {
     for number in 0..SCANNED {
         client.put(format!("large{number:02}"), vec![0; MIB]).await.expect("put");
@@ -64,7 +65,7 @@ async fn fill(client: &RawClient) -> (String, RawScanRequest) {
     (store.address, scan)
 }
 
-/// One message of as many gets as are done together, in the region of `scan`.
+/// Builds one batch message with the largest number of gets that are executed together, in the region of `scan`.
 fn gets(scan: &RawScanRequest, key: fn(usize) -> String) -> tokio_stream::Once<BatchCommandsRequest> {
     let get = |number| {
         let get = RawGetRequest {
@@ -92,7 +93,7 @@ async fn must_hold(cluster: &Cluster, wanted: std::ops::RangeInclusive<usize>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_nobody_takes_have_a_bound() {
+async fn memory_of_unread_responses_is_bounded() {
     // A split by load would invalidate the epoch in the requests.
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
     let no_load_splits = "[server]\nsplit-qps = 0\nsplit-byte-rate = \"0B\"\nsplit-cpu = 0\n";
@@ -152,7 +153,7 @@ async fn answers_that_nobody_takes_have_a_bound() {
     assert_eq!(served.kvs.len(), SCANNED);
     must_hold(&cluster, 0..=0).await;
 
-    // All gets of one message are done before any leaves. Small ones count too.
+    // All gets of one message are executed before any response is sent. Small responses also count against the budget.
     client.put("middling", vec![0; 60 << 10]).await.expect("put");
     let large: fn(usize) -> String = |number| format!("large{:02}", number % SCANNED);
     for (key, streams) in [(large, 12), (|_| "middling".into(), 200)] {
@@ -207,7 +208,7 @@ async fn idle_connections_leave_descriptors_for_files_and_the_status_port() {
 }
 
 #[tokio::test]
-async fn no_rpc_of_the_placement_driver_takes_a_malformed_message() {
+async fn every_pd_rpc_rejects_malformed_messages() {
     let cluster = Cluster::one(&[]);
     let channel = connect(&cluster.endpoints()[0]).await;
     let files = prost_types::FileDescriptorSet::decode(proto::DESCRIPTORS).expect("made by the build");
@@ -223,7 +224,7 @@ async fn no_rpc_of_the_placement_driver_takes_a_malformed_message() {
             .flat_map(|service| service.method.iter().map(move |rpc| (service, rpc)))
         {
             let path = format!("/{}.{}/{}", file.package(), service.name(), rpc.name());
-            // The last is well-formed where the first field holds bytes.
+            // Skip the last message, which is well-formed if the first field has type `bytes`.
             for message in BROKEN[..BROKEN.len() - 1].iter().filter(|_| !rpc.client_streaming()) {
                 let answer = plain::send(&channel, &path, Bytes::from_static(message)).await;
                 let status = answer.expect_err(&path);

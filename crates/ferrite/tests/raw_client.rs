@@ -1,7 +1,7 @@
-//! The registry's `tikv-client`, as it is, against real processes: its whole raw API, and writes while stores are killed.
+//! Tests the unmodified `tikv-client` crate against real processes: its whole raw API, and writes while stores are killed.
 //!
-//! Scans here ask for as many pairs as there are: when fewer come out of the last region, whose end is empty, `scan` of this
-//! client (0.4) takes that end for a key, starts over at the first key and returns pairs twice. `batch_scan` does not.
+//! Scans here request exactly as many pairs as exist. If the last region returns fewer, `scan` in version 0.4 of that client
+//! treats the region's empty end key as a start key, wraps around and returns pairs twice. `batch_scan` does not have this bug.
 
 mod common;
 
@@ -18,14 +18,15 @@ use rand::{Rng, SeedableRng};
 use tikv_client::{Backoff, Config, KvPair, RawClient};
 use tokio::task::JoinSet;
 
-/// Records of the large tests.
+/// The number of records in the large tests.
 const RECORDS: u32 = 100_000;
-/// Records that one call writes or reads in the large tests.
+/// The number of records per call in the large tests.
 const BATCH: u32 = 1_000;
 /// How often a store is killed while clients write.
 const KILLS: usize = 10;
 
-/// Three stores with all copies, whose regions are split from the start: among the keys of [`raw_api`], and in the middle of batches of records.
+/// Starts three fully replicated stores. The regions are pre-split among the keys of [`raw_api`] and in the middle of record
+/// batches.
 fn three_split() -> Cluster {
     let borders = ["d".to_owned(), key(25_500), key(50_000), key(75_001)];
     let cluster = Cluster::three_with(&format!("[pd]\nsplit-keys = {borders:?}\n"));
@@ -38,7 +39,8 @@ async fn connect(cluster: &Cluster) -> RawClient {
     connect_with(cluster, Config::default()).await
 }
 
-/// By itself the client gives up after a second and a half, which is less than an election may take. Its scans stay that hasty.
+/// Connects with a longer backoff. By default the client gives up after 1.5 s, which is shorter than an election may take. Its
+/// scans ignore this setting.
 async fn connect_with(cluster: &Cluster, config: Config) -> RawClient {
     let config = config.with_timeout(Duration::from_secs(10));
     RawClient::new_with_config(cluster.endpoints(), config)
@@ -52,7 +54,7 @@ fn key(number: u32) -> String {
     format!("record-{number:08}")
 }
 
-/// A value that tells which key and write it belongs to, about 100 bytes.
+/// Returns a value of about 100 bytes that identifies its key and write.
 fn value(number: u32, write: u64) -> String {
     format!("{number}:{write}:{:0>80}", number as u64 ^ write.rotate_left(32))
 }
@@ -72,7 +74,7 @@ fn owned(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Every call of the raw API that does not need values to expire.
+/// Exercises every raw API call that does not need TTLs.
 async fn raw_api(client: &RawClient) {
     let bytes = |text: &str| Some(text.as_bytes().to_vec());
     let none: Option<Vec<u8>> = None;
@@ -137,7 +139,7 @@ async fn raw_api(client: &RawClient) {
     client.delete_range(scan("a", "z")).await.expect("delete range");
 }
 
-/// Calls for values that expire.
+/// Exercises the calls with TTLs.
 async fn time_to_live(client: &RawClient) {
     put_to_expire(client).await;
     must_expire(client).await;
@@ -149,7 +151,7 @@ async fn put_to_expire(client: &RawClient) {
     client.put_with_ttl("brief".to_owned(), "v", 1).await.expect("put");
 }
 
-/// What has expired is gone, what has not is there.
+/// Checks that the expired key is gone and the others remain.
 async fn must_expire(client: &RawClient) {
     let left = client
         .get_key_ttl_secs("long".to_owned())
@@ -257,12 +259,12 @@ async fn a_hundred_thousand_records_on_three_stores() {
     load_and_read_back(&three_split()).await;
 }
 
-/// Records that four writers overwrite and read, with the history of it all. Each has keys of its own to write, since this client sends a put
-/// again whose outcome it does not know.
+/// Records that four writers overwrite and read, with their history. Each writer has its own keys, because this client retries
+/// puts with an unknown outcome.
 #[derive(Default)]
 struct Records {
     recorder: Arc<Recorder>,
-    /// Numbers the writes.
+    /// The counter that numbers the writes.
     begun: Arc<AtomicU64>,
     acknowledged: Arc<AtomicU64>,
     writers: JoinSet<()>,
@@ -315,7 +317,7 @@ impl Records {
         }
     }
 
-    /// Reads all records: every acknowledged write is there, and every read was right.
+    /// Reads all records and checks the history: no acknowledged write is lost, and no read was wrong.
     async fn must_be_right(mut self, cluster: &Cluster, kills: usize) {
         self.writers.shutdown().await;
         let client = connect(cluster).await;
@@ -332,7 +334,7 @@ impl Records {
     }
 }
 
-/// A store is killed once writes get on, and restarted once they get on without it; each in turn.
+/// Kills each store in turn while writes are progressing, and restarts it once they progress without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_killed_while_clients_write() {
     let mut cluster = three_split();
@@ -348,7 +350,7 @@ async fn stores_killed_while_clients_write() {
     records.must_be_right(&cluster, KILLS).await;
 }
 
-/// All processes at once, the placement driver too, while clients write.
+/// Kills all processes at once, including PD, while clients write.
 async fn kill_everything(mut cluster: Cluster, kills: usize) {
     let mut records = Records::load(&cluster).await;
     for _ in 0..kills {
@@ -372,7 +374,7 @@ async fn everything_killed_at_once() {
     kill_everything(three_split(), 2).await;
 }
 
-/// Regions known to the placement driver, by what `ferrite ctl` prints.
+/// Returns the regions that PD knows, as `ferrite ctl` prints them.
 fn regions(cluster: &Cluster) -> Vec<serde_json::Value> {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ferrite"));
     command.args(["ctl", "--pd-addr", &cluster.endpoints()[0], "region", "--json"]);
@@ -381,9 +383,9 @@ fn regions(cluster: &Cluster) -> Vec<serde_json::Value> {
     told.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
 }
 
-/// Regions that divide by their size while clients write and stores are killed: nothing is lost, and borders can be asked for.
+/// Regions split by size while clients write and stores are killed. No data is lost, and a manual split works.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn regions_divide_while_stores_are_killed() {
+async fn regions_split_while_stores_are_killed() {
     const DIVIDED: u32 = 12_000;
     const REGIONS: usize = 8;
     let options = "[raft]\nregion-split-size = \"64KiB\"\nregion-max-size = \"96KiB\"\n";
@@ -392,12 +394,12 @@ async fn regions_divide_while_stores_are_killed() {
     let client = connect(&cluster).await;
     let stores = cluster.stores();
     let mut numbers: Vec<u32> = (0..DIVIDED).collect();
-    // Everywhere at once, so that every region grows.
+    // Write in scattered order, so that every region grows.
     numbers.sort_by_key(|number| number.wrapping_mul(2_654_435_761));
     for (at, part) in numbers.chunks(100).enumerate() {
         let pairs: Vec<_> = part.iter().map(|&number| (key(number), value(number, 1))).collect();
         let deadline = MonoTime::now() + PATIENCE;
-        // A write of unknown outcome means the same when it is done twice.
+        // The write is idempotent, so it is safe to retry after an unknown outcome.
         while let Err(error) = client.batch_put(pairs.clone()).await {
             assert!(
                 MonoTime::now() < deadline,
@@ -435,7 +437,7 @@ async fn regions_divide_while_stores_are_killed() {
         cluster.logs()
     );
     assert!(regions(&cluster).iter().any(|region| region["start"] == "record-00000042x"));
-    // One that knows nothing yet, and one that believes in regions of long ago.
+    // Read with a new client, and with one whose region cache is stale.
     for reader in [connect(&cluster).await, client] {
         for part in numbers.chunks(1_000) {
             let found = reader
@@ -452,7 +454,7 @@ async fn regions_divide_while_stores_are_killed() {
     println!("{} regions, {DIVIDED} records right", regions(&cluster).len());
 }
 
-/// Regions that divided and whose data is gone become one again, while clients write and a store is killed.
+/// Regions that have split are merged again after their data is deleted, while clients write and a store is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_merge_when_their_data_is_gone() {
     const PUT: u32 = 6_000;
@@ -511,7 +513,7 @@ async fn regions_merge_when_their_data_is_gone() {
     println!("{}", stood_still(&cluster));
 }
 
-/// For how long regions served nobody until their neighbours took them over, on all stores together.
+/// Summarizes, over all stores, how long merging regions were unavailable before their merge committed.
 fn stood_still(cluster: &Cluster) -> String {
     let sum = |what: &str| -> f64 {
         let name = format!("ferrite_raftstore_merge_seconds_{what}");
@@ -528,9 +530,9 @@ fn stood_still(cluster: &Cluster) -> String {
     )
 }
 
-/// Go's and Java's clients ask so whether a store that failed them is back.
+/// The Go and Java clients use this health check to detect that a failed store has recovered.
 #[tokio::test]
-async fn a_store_tells_that_it_is_healthy() {
+async fn store_serves_grpc_health_checks() {
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
     let cluster = Cluster::one(&[]);

@@ -1,4 +1,4 @@
-//! The store's service over real connections: what only the wire can get wrong.
+//! Tests the store's gRPC service over real connections, for faults that only show on the wire.
 
 #[path = "wire/coprocessor.rs"]
 mod coprocessor;
@@ -34,7 +34,7 @@ use tonic::{Code, Status};
 
 const CLUSTER: u64 = 42;
 
-/// Serves regions in memory on a free port, until the test's runtime ends.
+/// Serves in-memory regions on a free port until the test's runtime ends.
 fn serve() -> SocketAddr {
     let identity = Identity {
         cluster: ClusterId(CLUSTER),
@@ -63,7 +63,7 @@ fn serve() -> SocketAddr {
         .address
 }
 
-/// Deadlocks are detected on the one store.
+/// Runs the deadlock detector on the only store.
 struct Here;
 
 impl Detectors for Here {
@@ -181,7 +181,7 @@ const RPCS: [&str; 34] = [
     "BatchCommands",
 ];
 
-/// No message, however broken, is taken for a request: neither answered with data nor the end of the server.
+/// A malformed message is never treated as a request. It gets no data, and does not crash the server.
 #[tokio::test]
 async fn malformed_messages() {
     let channel = connect(serve()).await;
@@ -203,7 +203,7 @@ async fn malformed_messages() {
     );
 }
 
-/// Well-formed requests with bits turned over, and noise: any answer is fine but the end of the server or of patience.
+/// Sends random bytes, and valid requests with flipped bits. Any response is acceptable, but the server must not crash or hang.
 #[tokio::test]
 async fn noise() {
     use prost::Message;
@@ -304,7 +304,7 @@ fn message(commands: impl IntoIterator<Item = (u64, Cmd)>) -> BatchCommandsReque
     BatchCommandsRequest { requests, request_ids }
 }
 
-/// Ten thousand writes and as many reads through one stream, a window of messages ahead of the answers.
+/// Pipelines 10,000 writes and 10,000 reads through one stream.
 #[tokio::test]
 async fn a_stream_of_batches() {
     const ROUNDS: u64 = 100;
@@ -355,7 +355,7 @@ async fn a_stream_of_batches() {
     assert_eq!(answered, 2 * ROUNDS * EACH);
 }
 
-/// A transaction over the wire, one phase unary, the other in a batch; the answer to a batch comes with its id.
+/// Prewrites with a unary call and commits in a batch. A batched response carries its request ID.
 #[tokio::test]
 async fn a_transaction() {
     let mut client = TikvClient::new(connect(serve()).await);
@@ -388,7 +388,7 @@ async fn a_transaction() {
         .await
         .expect("the stream begins")
         .into_inner();
-    // Answers need not come in one message, nor in order.
+    // Responses may arrive in several messages and in any order.
     let mut found: Vec<(u64, bool)> = Vec::new();
     while let Some(answer) = answers.message().await.expect("ends well") {
         for (id, response) in answer.request_ids.into_iter().zip(answer.responses) {
@@ -399,7 +399,7 @@ async fn a_transaction() {
     assert_eq!(found, [(1, false), (2, true)]);
 }
 
-/// A client may hang up in the middle of anything.
+/// A client may disconnect at any point.
 #[tokio::test]
 async fn clients_that_hang_up() {
     let address = serve();

@@ -1,6 +1,6 @@
-//! A bank on real processes: clients move money between accounts in different regions while stores and the placement driver are
-//! killed with SIGKILL and started again. No money may be lost or made, at any snapshot; when all is quiet no lock may be in the way, and each
-//! account holds what its transfers were answered with.
+//! A bank workload on real processes. Clients transfer money between accounts in different regions while stores and PD are killed
+//! with SIGKILL and restarted. The total must be constant in every snapshot. After the faults end, no lock may block a client,
+//! and each balance must match the acknowledged transfers.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -21,17 +21,18 @@ use tokio::task::JoinSet;
 use crate::common::{Cluster, rows};
 use crate::{count, goal, runtime};
 
-/// With what their keys begin.
+/// The key prefix of accounts.
 const ACCOUNT: &str = "account-";
 const ACCOUNTS: u64 = 48;
 const BALANCE: i64 = 1000;
 const TELLERS: u64 = 8;
-/// Time for the cluster to serve again and for clients to take their locks away, once nobody is killed any more.
+/// The time allowed after the last fault for the cluster to recover and for clients to release their locks.
 const QUIET: Duration = Duration::from_secs(30);
-/// For reading and locking all accounts then: the time of locks that are left is over, so whoever meets one ends it and does not wait.
+/// The time allowed for then reading and locking all accounts. Leftover locks have expired, so a client resolves them without
+/// waiting.
 const MET_WITHIN: Duration = Duration::from_secs(1);
 
-/// What tellers and the auditor saw.
+/// The observations of the tellers and the auditor.
 #[derive(Default)]
 struct Seen {
     over: AtomicBool,
@@ -39,7 +40,7 @@ struct Seen {
     refused: AtomicU64,
     undetermined: AtomicU64,
     audits: AtomicU64,
-    /// By account, the least and the most by which it has changed: they differ by transfers of unknown outcome.
+    /// The lower and upper bound of each account's net change. They differ by the transfers whose outcome is unknown.
     changed: Mutex<BTreeMap<u64, (i64, i64)>>,
 }
 
@@ -51,7 +52,7 @@ impl Seen {
         *most += if is_sure { change } else { change.max(0) };
     }
 
-    /// A transfer that is lost as a whole, or done though it was refused, leaves the total as it was.
+    /// Checks each balance, because the total does not reveal a transfer that was lost entirely, or applied although it failed.
     fn check_balances(&self, pairs: &[client::Pair]) -> Result<()> {
         for (&number, &(least, most)) in &*self.changed.lock() {
             let (held, wanted) = (amount(&pairs[number as usize].1)?, BALANCE + least..=BALANCE + most);
@@ -69,7 +70,7 @@ fn amount(value: &Bytes) -> Result<i64> {
     Ok(std::str::from_utf8(value)?.parse()?)
 }
 
-/// A bank whose tellers and auditor are at work.
+/// A running bank workload, with tellers and an auditor.
 pub struct Bank {
     client: TxnClient,
     api: Api,
@@ -78,7 +79,7 @@ pub struct Bank {
 }
 
 impl Bank {
-    /// Opens the accounts; tellers draw from `seed`. Everybody has a client of his own.
+    /// Creates the accounts and starts the tasks, each with its own client. `seed` determines the transfers.
     pub async fn open(endpoints: &[String], options: &ClientOptions, seed: u64, tellers: u64) -> Result<Bank> {
         let connect = || TxnClient::connect(endpoints, options.clone());
         let client = connect().await?;
@@ -102,7 +103,7 @@ impl Bank {
         })
     }
 
-    /// Errors if the books were found wrong.
+    /// Returns an error if a teller or the auditor has found a violation.
     pub fn check(&mut self) -> Result<()> {
         match self.staff.try_join_next() {
             Some(ended) => ended.context("a teller panicked")?.context("a teller ended"),
@@ -110,8 +111,8 @@ impl Bank {
         }
     }
 
-    /// Sends everybody home and goes over the books, now that nothing disturbs the cluster any more. No money may lack. Locks may be left
-    /// whose clients did not learn what became of them; one is stuck if it holds up, or outlives, who then reads and locks all accounts.
+    /// Stops the workload after the last fault and verifies the balances. Locks may remain if their clients never learned the
+    /// outcome. A lock is stuck if it delays, or survives, a transaction that reads and locks all accounts.
     pub async fn close(mut self, cluster: &Cluster) -> Result<()> {
         let at_work = self.locks_once(cluster, |locks| locks > 0).await?;
         ensure!(at_work > 0, "locks are not seen, so that none says nothing");
@@ -136,13 +137,13 @@ impl Bank {
         goal("bank_money_lost", 0.0, 0.0);
         ensure!(goal("bank_locks_stuck", stuck as f64, 0.0), "{stuck} locks stayed");
         let is_met = goal("bank_locks_met_s", waited.as_secs_f64(), MET_WITHIN.as_secs_f64());
-        // Unoptimised and beside other tests the clock proves nothing; the optimised run is the one that counts.
+        // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
         ensure!(is_met || cfg!(debug_assertions), "locks were in the way for {waited:?}");
         ensure!(committed > 0 && audits > 0, "nothing was done");
         Ok(())
     }
 
-    /// Looks until the number of locks on accounts is as wanted, but not longer than [`QUIET`]. Returns the last one.
+    /// Polls the number of locks on accounts until it satisfies `is_wanted` or [`QUIET`] elapses. Returns the last count.
     async fn locks_once(&self, cluster: &Cluster, is_wanted: impl Fn(usize) -> bool) -> Result<usize> {
         let begun = MonoTime::now();
         loop {
@@ -154,7 +155,7 @@ impl Bank {
         }
     }
 
-    /// Locks on accounts, which are let lie: our client would end those that it finds.
+    /// Counts the locks on accounts with `ctl`, because the client would resolve the locks that it finds.
     fn locks(&self, cluster: &Cluster) -> Result<usize> {
         let keyspace: &[&str] = match self.api {
             Api::V1 => &[],
@@ -167,7 +168,7 @@ impl Bank {
     }
 }
 
-/// Accounts at which regions begin, so that transfers go over several: four.
+/// Returns the split keys of four regions, so that transfers span regions.
 pub fn borders() -> [String; 3] {
     [12, 24, 36].map(account)
 }
@@ -197,12 +198,12 @@ async fn run(seed: u64) -> Result<()> {
     bank.close(&cluster).await
 }
 
-/// Kills a random process, again and again, and starts it again half-way to the next. Ends early when the books are wrong.
+/// Repeatedly kills a random process and restarts it halfway to the next kill. Stops early if an invariant is violated.
 async fn strike(cluster: &mut Cluster, span: Duration, pause: Duration, random: &mut StdRng, bank: &mut Bank) -> Result<u64> {
     let end = MonoTime::now() + span;
     let mut kills = 0;
     while MonoTime::now() < end {
-        // Not a wait for something: how long the cluster runs between faults is a part of the test.
+        // This sleep is not waiting for a condition: the time between faults is part of the test.
         tokio::time::sleep(pause / 2).await;
         let victim = random.random_range(0..cluster.nodes.len());
         cluster.nodes[victim].kill();
@@ -215,7 +216,7 @@ async fn strike(cluster: &mut Cluster, span: Duration, pause: Duration, random: 
     Ok(kills)
 }
 
-/// A teller: one transfer after the other.
+/// Runs a teller, which makes one transfer after another.
 async fn serve(client: TxnClient, seen: Arc<Seen>, mut random: StdRng) -> Result<()> {
     while !seen.over.load(Relaxed) {
         let from = random.random_range(0..ACCOUNTS);
@@ -249,7 +250,7 @@ async fn serve(client: TxnClient, seen: Arc<Seen>, mut random: StdRng) -> Result
     Ok(())
 }
 
-/// The ways of committing, in turn; `FERRITE_CHAOS_BANK_WAY` picks one.
+/// Chooses a commit protocol at random, unless `FERRITE_CHAOS_BANK_WAY` selects one.
 fn ways(random: &mut StdRng) -> u64 {
     match count("FERRITE_CHAOS_BANK_WAY", 0) {
         0 => random.random_range(1..4),
@@ -257,7 +258,7 @@ fn ways(random: &mut StdRng) -> u64 {
     }
 }
 
-/// The outer error is one of the bank's books, which must not be.
+/// Runs one transfer. The outer error is an invariant violation, and the inner one is a client error.
 async fn transfer(client: &TxnClient, way: TxnOptions, from: u64, to: u64, sum: i64) -> Result<Result<(), Error>> {
     let mut txn = client.begin(way);
     for (number, change) in [(from, -sum), (to, sum)] {
@@ -273,7 +274,7 @@ async fn transfer(client: &TxnClient, way: TxnOptions, from: u64, to: u64, sum: 
     Ok(txn.commit().await.map(drop))
 }
 
-/// The auditor: whatever snapshot it takes, the total is the same.
+/// Runs the auditor, which checks that the total is the same in every snapshot.
 async fn audit(client: TxnClient, seen: Arc<Seen>) -> Result<()> {
     while !seen.over.load(Relaxed) {
         let Ok(ts) = client.pd().timestamp().await else { continue };
@@ -281,7 +282,7 @@ async fn audit(client: TxnClient, seen: Arc<Seen>) -> Result<()> {
             continue;
         };
         if let Err(wrong) = check_total(ts, &pairs) {
-            // Read again: a snapshot that moves is another fault than a sum that stays wrong.
+            // Read again to distinguish an unstable snapshot from a total that is consistently wrong.
             let again = client.snapshot(ts).batch_get((0..ACCOUNTS).map(account)).await?;
             let moved: Vec<_> = pairs.iter().zip(&again).filter(|(a, b)| a != b).collect();
             return Err(wrong.context(format!("read again, {} accounts differ: {moved:?}", moved.len())));
@@ -299,7 +300,7 @@ fn check_total(ts: Ts, pairs: &[client::Pair]) -> Result<()> {
     Ok(())
 }
 
-/// Reads all accounts, then locks them for a moment. Returns them in order.
+/// Reads all accounts and then briefly locks them. Returns them in order.
 async fn meet_all(client: &TxnClient) -> Result<Vec<client::Pair>> {
     let accounts = || (0..ACCOUNTS).map(account);
     let now = client.pd().timestamp().await?;

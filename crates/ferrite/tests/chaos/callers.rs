@@ -1,4 +1,5 @@
-//! Clients that write and read keys of their own without end: each wait is noted, and the history of all is judged in the end.
+//! Clients that continuously write and read their own keys. They record every latency, and their combined history is checked at
+//! the end.
 
 use std::fmt;
 use std::future::Future;
@@ -15,18 +16,19 @@ use tokio::task::JoinSet;
 
 use crate::value;
 
-/// Keys that a caller goes through, again and again.
+/// The number of keys that each caller cycles through.
 const KEYS: usize = 40;
 const VALUE_BYTES: usize = 256;
-/// After a write and a read. The machine is to have room: a full one would tell of itself, not of the cluster.
+/// The pause after each write and read. It keeps the machine unsaturated, so that latencies reflect the cluster and not CPU
+/// contention.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Between two looks whether something has come about.
+/// The interval for polling a condition.
 const POLL: Duration = Duration::from_millis(20);
 
-/// As callers want a cluster, whose regions hold raw keys as well as those of transactions.
+/// The server flags that callers need. API v2 lets regions hold both raw and transactional keys.
 pub const ARGS: [&str; 2] = ["--api-version", "v2"];
 
-/// Options of clients for such a cluster.
+/// Returns the client options for such a cluster.
 pub fn options() -> ClientOptions {
     ClientOptions {
         api: Api::V2(Keyspace::Id(0)),
@@ -35,7 +37,7 @@ pub fn options() -> ClientOptions {
     }
 }
 
-/// Lines of configuration that let first regions begin at raw keys and at keys of transactions.
+/// Returns configuration that splits the initial regions at the given raw and transactional keys.
 pub fn borders(raw: &[String], txn: &[String]) -> String {
     let of = |mode: char, keys: &[String]| {
         let quoted = keys.iter().map(|key| format!("\"{mode}\\u0000\\u0000\\u0000{key}\""));
@@ -44,7 +46,7 @@ pub fn borders(raw: &[String], txn: &[String]) -> String {
     format!("[pd]\nsplit-keys = [{}]\n", [of('r', raw), of('x', txn)].concat().join(", "))
 }
 
-/// How keys are reached.
+/// The API through which a caller accesses its keys.
 #[derive(Clone)]
 pub enum Door {
     Raw(RawClient),
@@ -72,28 +74,28 @@ impl Door {
     }
 }
 
-/// From one moment to a later one. Of a wait: from the first try to the answer, over calls that failed in between.
+/// A time interval. For a call, it runs from the first attempt to the response, including failed attempts.
 pub type Span = (MonoTime, MonoTime);
 
 #[derive(Default)]
 struct Seen {
     waits: Vec<Span>,
-    /// First try of what is not answered yet.
+    /// When the pending call was first attempted.
     since: Option<MonoTime>,
-    /// Calls that the client gave up, told in words.
+    /// Descriptions of the calls that the client gave up on.
     failed: Vec<String>,
 }
 
-/// What one caller goes through.
+/// The state of one caller.
 struct Caller {
-    /// Begins all of its keys.
+    /// The prefix of its keys.
     place: String,
     door: Door,
     seen: Mutex<Seen>,
     recorder: Arc<Recorder>,
 }
 
-/// Callers at work.
+/// A set of running callers.
 pub struct Callers {
     callers: Vec<Arc<Caller>>,
     recorder: Arc<Recorder>,
@@ -101,12 +103,12 @@ pub struct Callers {
     tasks: JoinSet<Result<()>>,
 }
 
-/// Figures of calls.
+/// Latency statistics.
 pub struct Pace {
     pub calls: usize,
     pub p99: Duration,
     pub longest: Duration,
-    /// Where that was.
+    /// The key prefix of the slowest call.
     pub place: String,
 }
 
@@ -126,7 +128,7 @@ impl fmt::Display for Pace {
 }
 
 impl Callers {
-    /// One for each place.
+    /// Starts one caller for each key prefix.
     pub fn start(places: impl IntoIterator<Item = (String, Door)>) -> Callers {
         let (over, recorder) = (Arc::<AtomicBool>::default(), Arc::<Recorder>::default());
         let caller = |(place, door)| {
@@ -151,7 +153,7 @@ impl Callers {
         }
     }
 
-    /// Figures of the calls that ran, at least in part, in any of these spans.
+    /// Returns the statistics of the calls that overlap any of `spans`.
     pub fn pace(&self, spans: &[Span]) -> Pace {
         let is_in = |wait: &&Span| spans.iter().any(|span| wait.0 < span.1 && wait.1 > span.0);
         let (mut took, mut place) = (Vec::new(), String::new());
@@ -175,13 +177,13 @@ impl Callers {
         }
     }
 
-    /// Calls that clients gave up so far.
+    /// Returns the calls that clients have given up on so far.
     pub fn failed(&self) -> Vec<String> {
         let of = |caller: &Arc<Caller>| caller.seen.lock().expect("no panic inside").failed.clone();
         self.callers.iter().flat_map(of).collect()
     }
 
-    /// Errors if a caller met what trying again does not mend.
+    /// Returns an error if a caller got a non-retryable error.
     pub fn check(&mut self) -> Result<()> {
         match self.tasks.try_join_next() {
             Some(ended) => ended.context("a caller panicked")?.context("a caller ended"),
@@ -189,7 +191,7 @@ impl Callers {
         }
     }
 
-    /// Waits until every caller was answered something that it asked after `since`.
+    /// Waits until every caller has completed a call that started after `since`.
     pub async fn must_be_answered(&mut self, since: MonoTime, within: Duration) -> Result<()> {
         let deadline = MonoTime::now() + within;
         let waits = |caller: &&Arc<Caller>| {
@@ -207,7 +209,8 @@ impl Callers {
         Ok(())
     }
 
-    /// Ends the callers; each reads all of its keys once more. Returns how many calls were answered, unless an answer was wrong.
+    /// Stops the callers, each of which reads all its keys once more. Checks the history, and returns the number of completed
+    /// calls.
     pub async fn end(mut self) -> Result<usize> {
         self.over.store(true, Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
@@ -237,7 +240,7 @@ impl Caller {
                 .await?
             {
                 Some(()) => call.acknowledge(),
-                // It was sent several times, and more than one of them may still be written: the key is left as it is.
+                // The write was sent several times, and more than one attempt may still be applied, so stop writing to this key.
                 None => given_up[name] += 1,
             }
             self.read(&key).await?;
@@ -252,7 +255,7 @@ impl Caller {
         Ok(())
     }
 
-    /// Whether there was an answer.
+    /// Reads a key and returns whether the read succeeded.
     async fn read(&self, key: &str) -> Result<bool> {
         let call = self.recorder.get(key);
         let Some(found) = self.note(self.door.get(key.to_owned())).await? else {
@@ -262,7 +265,7 @@ impl Caller {
         Ok(true)
     }
 
-    /// Notes how long an answer took. `None` if the client gave up; errors are those that trying again does not mend.
+    /// Runs a call and records its latency. Returns `None` if the client gave up, and an error if the failure is not retryable.
     async fn note<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Option<T>> {
         let seen = || self.seen.lock().expect("no panic inside");
         let begun = *seen().since.get_or_insert_with(MonoTime::now);

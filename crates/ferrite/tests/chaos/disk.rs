@@ -1,8 +1,8 @@
-//! A disk whose power can be cut: an ext4 image on a loop device.
+//! A disk that can simulate a power failure: an ext4 image on a loop device.
 //!
-//! A cut shuts the file system down without flushing its journal (what `EXT4_IOC_SHUTDOWN` is for): all that was not yet handed to
-//! the device is gone, and every later call fails. Mounting again replays the journal, as after a power failure. The device itself
-//! loses nothing it was given, as a disk with a working cache flush.
+//! A power cut shuts the file system down without flushing its journal (`EXT4_IOC_SHUTDOWN`). All data that has not reached the
+//! device is lost, and every later call fails. Remounting replays the journal, as after a real power failure. The device keeps
+//! all data that it received, like a disk with a working cache flush.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Makes and mounts an image of `mib` MiB; sparse, so it takes what is written. Errors say what the machine lacks.
+    /// Creates and mounts a sparse image of `mib` MiB. An error says what the machine lacks.
     pub fn create(mib: u64) -> Result<Disk> {
         let dir = tempfile::Builder::new()
             .prefix("ferrite-disk-")
@@ -45,7 +45,7 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Where the file system is.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
@@ -56,7 +56,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Cuts the power: from here on every call on the file system fails, until it is unmounted and mounted again.
+    /// Cuts the power. Every call on the file system fails until it is remounted.
     #[allow(unsafe_code)] // the one system call that rustix does not wrap
     pub fn cut(&self) -> Result<()> {
         let root = File::open(&self.mount).context("open the mount point")?;
@@ -70,7 +70,7 @@ impl Disk {
         done.context("shut the file system down")
     }
 
-    /// Wants that no process has a file open here.
+    /// Unmounts the disk. No process may have a file open on it.
     pub fn unmount(&mut self) -> Result<()> {
         must("umount", &[], &[&self.mount])?;
         self.mounted = false;
@@ -81,7 +81,7 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         if self.mounted {
-            // Lazy: a process that still dies must not keep the mount for ever.
+            // Unmount lazily, because a process that is still exiting may have files open.
             let _ = must("umount", &["--lazy"], &[&self.mount]);
         }
     }
@@ -100,7 +100,7 @@ fn must(program: &str, flags: &[&str], paths: &[&Path]) -> Result<()> {
 }
 
 #[test]
-fn a_cut_loses_what_was_not_synced_and_keeps_what_was() {
+fn power_cut_loses_only_unsynced_data() {
     use std::io::Write;
     let mut disk = match Disk::create(64) {
         Ok(disk) => disk,

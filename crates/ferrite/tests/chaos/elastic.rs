@@ -1,5 +1,5 @@
-//! From three stores to five and back to three, under load: no request may fail, and the slowest hundredth may wait three times as long as when
-//! nothing moves. The stores that go are two of the first three, so that all data has moved in the end.
+//! Scales from three stores to five and back to three under load. No request may fail, and the p99 latency may be at most three
+//! times that of a quiet cluster. Two of the original stores are removed, so all data has moved by the end.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -16,18 +16,18 @@ use crate::common::Cluster;
 use crate::load::{self, Load};
 use crate::{count, goal, runtime};
 
-/// Regions of raw keys, which are full, and of transactions, which are not.
+/// The number of raw regions, which are preloaded, and of transactional regions, which are not.
 const RAW: u64 = 12;
 const TXN: u64 = 4;
-/// Copies of each.
+/// Replicas per region.
 const COPIES: usize = 3;
-/// In which everything must have moved.
+/// The timeout for all replicas to move.
 const MOVED_WITHIN: Duration = Duration::from_secs(300);
-/// What has not changed for so long will stay.
+/// A placement that is unchanged for this long counts as stable.
 const AT_REST: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(200);
-/// Of the 99th percentile of waits, while copies move, to that while none does. Unoptimised and beside other tests the clock proves little: only that
-/// no call waits for a whole copy.
+/// The limit on the ratio of p99 latency during rebalancing to p99 latency when quiet. Debug builds run slowly and alongside
+/// other tests, so they only check that no call waits for a whole replica to be copied.
 const SLOWER_MAX: f64 = if cfg!(debug_assertions) { 30.0 } else { 3.0 };
 
 #[test]
@@ -64,7 +64,7 @@ async fn run() -> Result<()> {
     }
     let share = three.copies.len() / cluster.stores().len();
     let new = [4, 5].map(|node| cluster.nodes[node].store_id());
-    // Stores are evened out by weight: one that got full regions is as heavy as its fellows with fewer of them.
+    // Stores are balanced by size, so one that received large regions may have fewer replicas than the others.
     let is_even = |spread: &Spread| new.iter().all(|store| 2 * spread.held(*store) >= share);
     let (five, end) = must_come(&client, &mut callers, is_even).await.context("grow")?;
     let growing = (begun, end);
@@ -108,21 +108,21 @@ async fn run() -> Result<()> {
     Ok(())
 }
 
-/// Lets the load run with nothing else to do: not a wait for something, but the measure of all that follows.
+/// Lets the load run undisturbed for `span`, to measure the baseline latency.
 async fn rest(span: Duration) -> Span {
     let begun = MonoTime::now();
     tokio::time::sleep(span).await;
     (begun, MonoTime::now())
 }
 
-/// Where regions lie.
+/// The placement of all regions.
 #[derive(Clone, Default, PartialEq)]
 struct Spread {
-    /// Region and store of each copy.
+    /// The region and store ID of each replica.
     copies: BTreeSet<(u64, u64)>,
-    /// The same of those that lead.
+    /// The region and store ID of each leader.
     leaders: BTreeSet<(u64, u64)>,
-    /// Each region has as many copies as it should, all with its data.
+    /// Whether every region has the target number of replicas, all caught up.
     is_whole: bool,
 }
 
@@ -145,13 +145,13 @@ impl Spread {
         Ok(spread)
     }
 
-    /// How many copies a store has.
+    /// Returns the number of replicas on a store.
     fn held(&self, store: u64) -> usize {
         self.copies.iter().filter(|copy| copy.1 == store).count()
     }
 }
 
-/// Waits until regions lie as wanted and stay so. Tells since when they do.
+/// Waits until the placement satisfies `is_wanted` and is stable. Returns it with the time at which it was reached.
 async fn must_come(client: &RawClient, callers: &mut Callers, is_wanted: impl Fn(&Spread) -> bool) -> Result<(Spread, MonoTime)> {
     let deadline = MonoTime::now() + MOVED_WITHIN;
     let (mut last, mut since) = (Spread::default(), MonoTime::now());
@@ -168,7 +168,7 @@ async fn must_come(client: &RawClient, callers: &mut Callers, is_wanted: impl Fn
     Ok((last, since))
 }
 
-/// Waits until these stores count no more.
+/// Waits until PD has removed these stores.
 async fn must_be_removed(client: &RawClient, stores: &[u64]) -> Result<()> {
     let deadline = MonoTime::now() + MOVED_WITHIN;
     loop {

@@ -1,4 +1,4 @@
-//! Writers that share keys, with a history of all that they did and saw.
+//! Writers that share keys and record a history of their operations.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -12,32 +12,32 @@ use tokio::task::JoinSet;
 use crate::value;
 
 const WRITERS: usize = 16;
-/// Each is written many times, so that old values could come back.
+/// The number of keys. Each is overwritten many times, so that a resurrected old value would be noticed.
 const KEYS: u64 = 1000;
-/// So many writes, one after the other, are of one key.
+/// The number of consecutive writes that go to the same key.
 const RIVALS: u64 = 3;
-/// Sizes in turn: small ones, and one that spans blocks.
+/// The value sizes, used in turn. The last one spans several blocks.
 const VALUE_BYTES: [usize; 4] = [64, 128, 512, 9000];
-/// Values loaded ahead of the faults.
+/// The size of the values that are loaded before the faults.
 const PRELOAD_BYTES: usize = 64 << 10;
 const PRELOAD_BATCH: u64 = 8;
-/// Somebody may wait for it.
+/// Preloading prints its progress after each this many MiB.
 const PROGRESS_MIB: u64 = 128;
-/// Of the preloaded keys, one in so many is read after each fault, other ones each time.
+/// After each fault, one in this many preloaded keys is read, a different subset each time.
 const PRELOAD_CHECKED: u64 = 16;
 
-/// Writers, each with one call under way at a time, and what was loaded ahead of them.
+/// The writers, each with one call in flight, and the preloaded data.
 #[derive(Default)]
 pub struct Load {
     recorder: Arc<Recorder>,
-    /// Numbers the writes of all writers.
+    /// The counter that numbers the writes of all writers.
     turns: Arc<AtomicU64>,
     writers: JoinSet<()>,
     preloaded: u64,
 }
 
 impl Load {
-    /// Puts so many values in place that no writer touches.
+    /// Writes `values` values that no writer touches.
     pub async fn preload(&mut self, client: &RawClient, values: u64) -> Result<()> {
         let batches = futures::stream::iter((0..values).step_by(PRELOAD_BATCH as usize)).map(|first| {
             let numbers = first..values.min(first + PRELOAD_BATCH);
@@ -59,7 +59,7 @@ impl Load {
         Ok(())
     }
 
-    /// Starts every writer; they go on until a write fails.
+    /// Starts the writers. Each runs until a call fails.
     pub fn begin(&mut self, client: &RawClient) {
         for _ in 0..WRITERS {
             let (recorder, turns) = (self.recorder.clone(), self.turns.clone());
@@ -67,7 +67,7 @@ impl Load {
         }
     }
 
-    /// Waits for the writers: their store is gone, so each fails soon.
+    /// Waits for the writers to end, which they do soon after their store goes down.
     pub async fn end(&mut self) {
         while let Some(ended) = self.writers.join_next().await {
             ended.expect("a writer panicked");
@@ -78,13 +78,13 @@ impl Load {
         self.recorder.acknowledged()
     }
 
-    /// One of each region, as those are larger than 32 MiB, and the writers'.
+    /// Returns one key of the writers, and one preloaded key per 32 MiB, which covers every region.
     pub fn some_keys(&self) -> Vec<String> {
         let numbers = (0..self.preloaded).step_by(preloaded(32) as usize);
         numbers.map(preload_key).chain([key(0)]).collect()
     }
 
-    /// Reads all keys of the writers into the history, and checks some of the preloaded ones. Returns how many.
+    /// Reads all keys of the writers into the history, and checks some preloaded values. Returns the number of keys read.
     pub async fn read_back(&self, client: &RawClient, round: u64) -> Result<u64> {
         let keys: Vec<String> = (0..KEYS).map(key).collect();
         for keys in keys.chunks(64) {
@@ -99,7 +99,7 @@ impl Load {
         Ok(KEYS + check_preloaded(client, numbers).await?)
     }
 
-    /// Judges the history, and checks all that was preloaded. Returns how many values those are.
+    /// Checks the history and all preloaded values. Returns the number of preloaded values.
     pub async fn check(&self, client: &RawClient) -> Result<u64> {
         self.recorder.judge()?;
         check_preloaded(client, 0..self.preloaded).await
@@ -118,7 +118,7 @@ async fn check_preloaded(client: &RawClient, numbers: impl Iterator<Item = u64>)
     checked.try_fold(0, async |count, ()| Ok(count + 1)).await
 }
 
-/// Writes key after key and reads some, until a call fails; its outcome is then unknown.
+/// Writes keys and reads some of them back, until a call fails. The outcome of that call is unknown.
 async fn write(client: RawClient, recorder: Arc<Recorder>, turns: Arc<AtomicU64>) {
     loop {
         let turn = turns.fetch_add(1, Relaxed);
@@ -141,7 +141,7 @@ fn key(number: u64) -> String {
     format!("written/{number}")
 }
 
-/// How many values make so many MiB.
+/// Returns the number of preloaded values that add up to `mib` MiB.
 pub fn preloaded(mib: u64) -> u64 {
     (mib << 20) / PRELOAD_BYTES as u64
 }

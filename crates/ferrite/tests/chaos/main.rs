@@ -1,8 +1,9 @@
-//! Chaos on a real process: `kill -9`, true power cuts and a full disk under load, again and again.
+//! Chaos tests on real processes: repeated `kill -9`, power cuts and full disks under load.
 //!
-//! Writers number their values, and all keys are read after each fault. The history of that must be linearizable, with every byte as
-//! written, and the store must serve reads of all regions and a write again within [`RESTART_WITHIN`]. By default the
-//! runs are short; `cargo xtask cluster kill9`, `power-cut`, `disk-full`, `bank`, `elastic` and `network` make them long and optimised.
+//! Writers number their values, and all keys are read after each fault. The history must be linearizable, and every value must be
+//! intact. The store must serve a write and reads of all regions again within [`RESTART_WITHIN`]. The runs are short by default.
+//! `cargo xtask cluster kill9`, `power-cut`, `disk-full`, `bank`, `elastic` and `network` run them for longer with an optimized
+//! build.
 
 mod bank;
 mod callers;
@@ -28,28 +29,29 @@ use process::Store;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// From the start of the process until it serves.
+/// The limit on the time from process start to serving requests.
 const RESTART_WITHIN: Duration = Duration::from_secs(2);
-/// Load before a fault: sometimes hardly begun, sometimes long enough for the engine to be flushed.
+/// How long the load runs before a fault. The range covers a load that has barely started, and one long enough to flush the
+/// engine.
 const LOAD_MS: std::ops::Range<u64> = 20..700;
-/// Room on the image beside what is preloaded.
+/// The size of the disk image, in addition to the preloaded data.
 const DISK_MIB: u64 = 4096;
-/// A disk that is soon full.
+/// The size of the image for the disk-full test.
 const SMALL_DISK_MIB: u64 = 1024;
-/// What a disk that fills up has left: less than the load writes in a second.
+/// The free space that is left when the disk is first filled. The load writes more than this in a second.
 const ROOM_LEFT: u64 = 4 << 20;
 /// How long the disk is kept full.
 const FULL_FOR: Duration = Duration::from_secs(3);
-/// The most and the least that a disk is filled by at once.
+/// The largest and the smallest allocation used to fill a disk.
 const FILL_CHUNK: u64 = 16 << 20;
 const FILL_BLOCK: u64 = 4 << 10;
 
-/// A way in which a store goes down at once.
+/// A way to crash a store.
 trait Fault {
     fn name(&self) -> &'static str;
-    /// Where the store keeps its data.
+    /// Returns the store's data directory.
     fn data_dir(&self) -> std::path::PathBuf;
-    /// Brings the store down without warning; its data can be opened again afterwards.
+    /// Crashes the store without warning. Afterwards its data can be opened again.
     fn strike(&mut self, store: Store) -> Result<()>;
 }
 
@@ -83,11 +85,11 @@ impl Fault for PowerCut {
         self.disk.path().join("data")
     }
 
-    /// The disk first: the process must not get a chance to write more than a machine without power could.
+    /// Cuts the disk before killing the process, so that it cannot write more than it could in a real power failure.
     fn strike(&mut self, mut store: Store) -> Result<()> {
         self.cuts += 1;
         if self.cuts.is_multiple_of(2) {
-            // What tells how far the raft log was synced reaches the disk when the system likes, which may be at the last moment.
+            // The kernel may write back the Raft log's sync marker at any time, including just before the power fails.
             File::open(self.data_dir().join("store/raft-log/SYNCED"))?.sync_data()?;
         }
         self.disk.cut()?;
@@ -114,14 +116,14 @@ impl Fault for DiskFull {
         let path = self.0.path().join("filler");
         let filler = File::create(&path).context("create the filler")?;
         fill(&filler, ROOM_LEFT).context("fill the disk")?;
-        // What compaction frees while the store goes on is taken as well: the load alone need not outgrow it.
+        // Also take the space that compaction frees, because the load alone might not use it up.
         store.keeps_running(FULL_FOR, || fill(&filler, 0).context("keep the disk full"))?;
         store.kill()?;
         std::fs::remove_file(&path).context("make room again")
     }
 }
 
-/// Lets `filler` take the whole disk but for `room` bytes. Blocks are reserved and not written, so nobody's sync waits for them.
+/// Extends `filler` until only `room` bytes are free. The blocks are allocated but not written, so no sync has to wait for them.
 fn fill(filler: &File, room: u64) -> Result<()> {
     let mut length = filler.metadata()?.len();
     let mut chunk = FILL_CHUNK;
@@ -154,11 +156,11 @@ fn disk_full() {
     on_a_disk("FERRITE_CHAOS_FULL", SMALL_DISK_MIB, DiskFull, 2);
 }
 
-/// Strikes as often as `variable` says, on a disk of the test's own.
+/// Injects a fault on a dedicated disk. The environment variable `variable` overrides the number of rounds.
 fn on_a_disk<F: Fault>(variable: &str, mib: u64, fault: impl FnOnce(Disk) -> F, rounds: u64) {
     match Disk::create(mib + 3 * preload_mib()) {
         Ok(disk) => must_survive(fault(disk), count(variable, rounds)),
-        // Asked for by name, it must run; as a part of all tests it may lack root or loop devices.
+        // An explicitly requested run must not be skipped. A run in the whole suite may lack root or loop devices.
         Err(error) if std::env::var_os(variable).is_some() => panic!("no disk of its own: {error:#}"),
         Err(error) => testkit::skip_unsupported(&format!("no disk of its own: {error:#}")),
     }
@@ -172,7 +174,7 @@ fn must_survive(mut fault: impl Fault, rounds: u64) {
     }
 }
 
-/// Strikes `rounds` times, reading everything after each.
+/// Injects the fault `rounds` times, and reads the data back after each.
 async fn survive(fault: &mut impl Fault, rounds: u64, random: &mut StdRng) -> Result<()> {
     let mut load = Load::default();
     let mut store = Store::start(&fault.data_dir())?;
@@ -183,7 +185,7 @@ async fn survive(fault: &mut impl Fault, rounds: u64, random: &mut StdRng) -> Re
     let mut restarts = Vec::new();
     for round in 1..=rounds {
         load.begin(&hasty);
-        // Not a wait for something: how long the load runs before the fault is the random part of the test.
+        // This sleep is not waiting for a condition: it randomizes the moment of the fault.
         tokio::time::sleep(Duration::from_millis(random.random_range(LOAD_MS))).await;
         fault.strike(store).with_context(|| format!("strike {round}"))?;
         load.end().await;
@@ -210,7 +212,7 @@ async fn survive(fault: &mut impl Fault, rounds: u64, random: &mut StdRng) -> Re
     tell(fault.name(), &load, restarts)
 }
 
-/// One line per goal.
+/// Prints one line per goal, and checks the goals.
 fn tell(name: &str, load: &Load, mut restarts: Vec<Duration>) -> Result<()> {
     restarts.sort_unstable();
     let (median, longest) = (restarts[restarts.len() / 2], restarts[restarts.len() - 1]);
@@ -226,7 +228,7 @@ fn tell(name: &str, load: &Load, mut restarts: Vec<Duration>) -> Result<()> {
         longest.as_secs_f64(),
         RESTART_WITHIN.as_secs_f64(),
     );
-    // Unoptimised and beside other tests the clock proves nothing; the optimised run is the one that counts.
+    // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
     ensure!(met || cfg!(debug_assertions), "the store took {longest:?} to answer");
     Ok(())
 }

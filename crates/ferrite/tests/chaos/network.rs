@@ -1,8 +1,8 @@
-//! Five stores and three placement drivers, each on a host of its own, while one thing after the other goes wrong on their network or with their
-//! processes. No acknowledged write may be lost, no answer be wrong, no money vanish; and whatever it is, all keys are to be there again
-//! within three seconds.
+//! Injects network and process faults, one at a time, into five stores and three PD members that each have their own host. No
+//! acknowledged write may be lost, no read may be wrong, and the bank's total must be constant. Under any fault, every key must
+//! be available again within three seconds.
 //!
-//! The test starts itself again in namespaces of its own (`unshare`), so that all goes when it ends, whichever way.
+//! The test re-executes itself in new namespaces (`unshare`), so that everything is cleaned up however it ends.
 
 mod fault;
 mod lan;
@@ -29,11 +29,11 @@ use crate::callers::{self, Callers, Door};
 use crate::common::{Cluster, Host, Part};
 use crate::{count, goal, runtime};
 
-/// This test, as its program knows it.
+/// The name of this test in the test binary.
 const ME: &str = "network::network";
-/// Tells the program started again which part it plays.
+/// The environment variable that selects the role of the re-executed binary.
 const PART: &str = "FERRITE_CHAOS_PART";
-/// Namespaces in which nothing is anybody else's; the processes end with the first of them.
+/// The `unshare` flags for private namespaces. All their processes are killed when the first one exits.
 const ALONE: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
 const PDS: usize = 3;
@@ -42,19 +42,19 @@ const PD_PORT: u16 = 2379;
 const STORE_PORT: u16 = 20160;
 const STATUS_PORT: u16 = 20180;
 const DELAY: Duration = Duration::from_millis(200);
-/// Stores that a store should hear, and does not.
+/// The metric that counts the stores from which a store expects messages but receives none.
 const SILENT: &str = "ferrite_raftstore_silent_stores";
-/// Regions of raw keys and of single keys of transactions, besides the bank's.
+/// The number of raw regions and of regions for single-key transactions, in addition to the bank's regions.
 const RAW: usize = 8;
 const TXN: usize = 3;
 const TELLERS: u64 = 2;
-/// How long a fault lasts: longer than anything that the cluster waits for before it helps itself.
+/// The duration of a fault. It exceeds every timeout after which the cluster recovers by itself.
 const LASTS: Duration = Duration::from_secs(6);
-/// For everything to be as before, once nothing is wrong any more.
+/// The timeout for full recovery after a fault ends.
 const WHOLE_WITHIN: Duration = Duration::from_secs(60);
-/// And to stay so.
+/// How long the cluster must stay healthy to count as recovered.
 const AT_REST: Duration = Duration::from_secs(1);
-/// Longest time without an answer about a key, for one fault.
+/// The limit on how long a key may be unavailable during one fault.
 const AWAY_MAX: Duration = Duration::from_secs(3);
 
 #[test]
@@ -77,7 +77,7 @@ async fn pass_on(addresses: &str) -> Result<()> {
     relay::run(from.parse()?, to.parse()?, DELAY).await
 }
 
-/// Starts the test again where it may do as it likes, and tells what it tells.
+/// Re-executes the test in private namespaces, and forwards its output.
 fn begin(seed: u64) -> Result<()> {
     let probe = Command::new("unshare").args(ALONE).args(["nft", "list", "ruleset"]).output();
     let lacks = match &probe {
@@ -87,7 +87,7 @@ fn begin(seed: u64) -> Result<()> {
     };
     if let Some(lacks) = lacks {
         let told = format!("no network of its own, which wants root, iproute2 and nftables: {lacks}");
-        // Asked for by name, it must run; as a part of all tests it may lack these.
+        // An explicitly requested run must not be skipped. A run in the whole suite may lack these prerequisites.
         ensure!(std::env::var_os("FERRITE_CHAOS_NETWORK_SECONDS").is_none(), told);
         testkit::skip_unsupported(&told);
         return Ok(());
@@ -102,7 +102,7 @@ fn begin(seed: u64) -> Result<()> {
         .stdout(Stdio::piped())
         .spawn()
         .context("start unshare")?;
-    // Open for as long as this process lives: the other one ends with it.
+    // The pipe stays open while this process lives, and the child exits when it closes.
     let _lives = inside.stdin.take();
     let told = BufReader::new(inside.stdout.take().expect("it is a pipe"));
     told.lines().map_while(Result::ok).for_each(|line| println!("{line}"));
@@ -112,7 +112,7 @@ fn begin(seed: u64) -> Result<()> {
     Ok(())
 }
 
-/// Ends this process when the one that started it is gone.
+/// Exits this process when its parent is gone.
 fn end_with_parent() {
     base::thread::spawn("test-parent", || {
         let _end = std::io::stdin().read(&mut [0]);
@@ -135,7 +135,7 @@ async fn run(seed: u64) -> Result<()> {
     let parts = [vec![Part::Pd; PDS], vec![Part::Store; STORES]].concat();
     let cluster = Cluster::start_on((0..parts.len()).map(host).collect(), &parts, &args);
 
-    // A write that may have come is not sent again: it could come twice, the second time after later ones.
+    // Do not retry a write with an unknown outcome. It could be applied twice, the second time after later writes.
     let options = ClientOptions {
         retry_undetermined: false,
         ..callers::options()
@@ -175,7 +175,7 @@ fn host(number: usize) -> Host {
 struct World {
     lan: Lan,
     cluster: Cluster,
-    /// Hosts of stores, by their ids.
+    /// The host number of each store, by store ID.
     stores: BTreeMap<u64, usize>,
     client: RawClient,
     callers: Callers,
@@ -185,12 +185,12 @@ struct World {
 }
 
 impl World {
-    /// One fault after the other, each after everything is as before.
+    /// Injects one fault after another, and waits for full recovery between them.
     async fn go_wrong(&mut self, span: Duration) -> Result<()> {
         self.must_be_whole().await.context("before anything went wrong")?;
         let end = MonoTime::now() + span;
         let mut kinds = Vec::new();
-        // How often each was tried, and for how long a key was away at most.
+        // For each kind of fault: how often it was injected, and the longest time that a key was unavailable.
         let mut away: BTreeMap<Kind, (usize, Duration)> = BTreeMap::new();
         while MonoTime::now() < end {
             if kinds.is_empty() {
@@ -201,7 +201,7 @@ impl World {
             let mut fault = self.draw(kind).await?;
             let begun = MonoTime::now();
             fault.begin(&self.lan, &mut self.cluster, self.seed)?;
-            // Not a wait for something: how long a fault lasts is a part of the test.
+            // This sleep is not waiting for a condition: the duration of the fault is part of the test.
             tokio::time::sleep(LASTS).await;
             fault.end(&self.lan, &mut self.cluster)?;
             let ended = MonoTime::now();
@@ -217,12 +217,13 @@ impl World {
         println!("network: {} calls given up by clients", self.callers.failed().len());
         let worst = away.values().map(|(_, longest)| *longest).max().unwrap_or_default();
         let is_met = goal("network_key_away_s_max", worst.as_secs_f64(), AWAY_MAX.as_secs_f64());
-        // Unoptimised and beside other tests the clock proves nothing; the optimised run is the one that counts.
+        // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
         ensure!(is_met || cfg!(debug_assertions), "a key was away for {worst:?}");
         Ok(())
     }
 
-    /// Whom it hits: as a rule who leads most regions, or the placement driver that leads.
+    /// Chooses the victim of a fault. It is usually the store with the most leaders, and sometimes the PD leader or a random
+    /// store.
     async fn draw(&mut self, kind: Kind) -> Result<Fault> {
         let mut led: BTreeMap<u64, usize> = BTreeMap::new();
         for region in self.client.pd().scan_regions(Bytes::new(), Bytes::new(), 1000).await? {
@@ -243,7 +244,8 @@ impl World {
         Ok(Fault::new(kind, host, other))
     }
 
-    /// Waits until every caller is answered and nothing lacks, so that the next fault comes alone. Tells since when that is so.
+    /// Waits until every caller gets a response and the cluster is healthy, so that faults do not overlap. Returns the time of
+    /// recovery.
     async fn must_be_whole(&mut self) -> Result<MonoTime> {
         let deadline = MonoTime::now() + WHOLE_WITHIN;
         self.callers.must_be_answered(MonoTime::now(), WHOLE_WITHIN).await?;
@@ -260,7 +262,7 @@ impl World {
         Ok(since)
     }
 
-    /// What is not as it should be: a process that does not hear all others, or a region without all its copies.
+    /// Describes a remaining problem, if any: a process that cannot reach all others, or a region with a missing replica.
     async fn lacks(&self) -> Result<Option<String>> {
         let (pds, stores) = self.cluster.nodes.split_at(PDS);
         let followed: BTreeSet<String> = pds.iter().map(|pd| pd.report()["pd"]["leader"].to_string()).collect();

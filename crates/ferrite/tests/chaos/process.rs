@@ -1,4 +1,4 @@
-//! The process under test: one `ferrite server`, a whole database.
+//! The process under test: a single-node `ferrite server`.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -10,9 +10,9 @@ use client::{ClientOptions, RawClient};
 
 use crate::common::{PATIENCE, configure, free_ports};
 
-/// How often a starting process is asked again.
+/// The interval for polling a starting process.
 const POLL: Duration = Duration::from_millis(5);
-/// Deadline of one request under load; a struck store never answers.
+/// The deadline of a request under load. It is short because a crashed store never responds.
 const DEADLINE: Duration = Duration::from_secs(1);
 
 /// A running store. Killed when dropped.
@@ -50,12 +50,12 @@ impl Store {
         Ok(Store { child, pd_addr, log })
     }
 
-    /// A client for what must succeed, also on a machine that stalls.
+    /// Returns a client with a long deadline, for requests that must succeed even if the machine stalls.
     pub async fn patient_client(&self) -> Result<RawClient> {
         self.client(PATIENCE).await
     }
 
-    /// A client without retries of writes of unknown outcome: what was acknowledged must be known exactly.
+    /// Returns a client that does not retry writes with an unknown outcome, so that the test knows exactly what was acknowledged.
     async fn client(&self, deadline: Duration) -> Result<RawClient> {
         let options = ClientOptions {
             deadline,
@@ -65,7 +65,8 @@ impl Store {
         Ok(RawClient::connect(&[&self.pd_addr], options).await?)
     }
 
-    /// Waits until reads of these keys and a write are answered. The client that got the answers gives up soon, as the load wants it.
+    /// Waits until reads of `keys` and one write succeed. Returns the client that was used, which has the short deadline that the
+    /// load needs.
     pub async fn serves(&mut self, keys: &[String], within: Duration) -> Result<RawClient> {
         let deadline = MonoTime::now() + within;
         loop {
@@ -89,7 +90,7 @@ impl Store {
         Ok(client)
     }
 
-    /// SIGKILL, and wait until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<()> {
         self.child.kill().context("kill ferrite")?;
         self.child.wait().context("wait for ferrite")?;
@@ -118,7 +119,7 @@ impl Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // Gone already, as a rule.
+        // The process has usually been killed already.
         let _ = self.kill();
     }
 }

@@ -1,13 +1,14 @@
-//! Values that tell by themselves whether they are whole, and the names by which histories know them.
+//! Self-verifying values, and the names that identify them in histories.
 
 use bytes::Bytes;
 
-/// Of the write `number` of `key`.
+/// Returns the name of write `number` to `key`.
 pub fn name(key: &str, number: u64) -> String {
     format!("{key}={number}")
 }
 
-/// Its name, then bytes that follow from it and from their count, so that a value shows that is torn, cut short or another key's.
+/// Builds a value from its name and pseudorandom bytes that are seeded by the name and length. This reveals a value that is torn,
+/// truncated or from another key.
 pub fn of(key: &str, number: u64, bytes: usize) -> Vec<u8> {
     let mut value = format!("{} ", name(key, number)).into_bytes();
     let mix = |state: u64, byte: &u8| (state ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
@@ -21,7 +22,7 @@ pub fn of(key: &str, number: u64, bytes: usize) -> Vec<u8> {
     value
 }
 
-/// The name of what was read of `key`. If not every byte is as written, it is one that no write has.
+/// Returns the name of a value that was read from `key`. A corrupt value gets a name that no write has.
 pub fn name_of(key: &str, found: Option<&Bytes>) -> Option<String> {
     let value = found?;
     let number = || -> Option<u64> {
@@ -36,7 +37,7 @@ pub fn name_of(key: &str, found: Option<&Bytes>) -> Option<String> {
 }
 
 #[test]
-fn a_value_that_is_not_as_written_has_another_name() {
+fn corrupt_value_gets_a_different_name() {
     let named = |value: &[u8]| name_of("k", Some(&Bytes::copy_from_slice(value))).expect("something was found");
     let mut value = of("k", 2, 100);
     assert_eq!(named(&value), name("k", 2));

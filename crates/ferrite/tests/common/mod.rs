@@ -1,6 +1,6 @@
-//! Clusters of real processes on loopback, for tests: started, killed, restarted, and always cleaned up.
+//! Test clusters of real processes on loopback, which can be started, killed and restarted, and are always cleaned up.
 //!
-//! Addresses are kept over restarts, as stores must. Logs are collected and told when a test fails.
+//! Processes keep their addresses across restarts, as stores require. Their logs are collected and printed when a test fails.
 
 #![allow(dead_code)] // each test binary uses a part
 
@@ -18,50 +18,50 @@ use rustix::process::{Pid, Signal};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Generous: the machine may be busy. Nothing waits this long when all is well.
+/// The default timeout. It is generous because the machine may be busy, and a passing test never waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-/// Lines of a process' log that are told when a test fails.
+/// The number of log lines per process that are printed when a test fails.
 const LOG_TOLD: usize = 60;
-/// Names a configuration for the servers of all tests.
+/// The environment variable that names a configuration file for the servers of all tests.
 const CONFIG: &str = "FERRITE_TEST_CONFIG";
 
-/// A placement driver and stores, each a process; all are killed when it is dropped.
+/// PD and store processes, which are all killed when the cluster is dropped.
 pub struct Cluster {
     pub nodes: Vec<Node>,
-    /// Of every placement driver.
+    /// The addresses of all PD members.
     pds: Vec<SocketAddr>,
-    /// Of every process, besides what each needs.
+    /// Additional arguments for every process.
     args: Vec<String>,
     dir: TempDir,
-    /// What `args` name as the configuration, if it is the cluster's own.
+    /// The configuration file that `args` refers to, if the cluster owns it.
     config: Option<tempfile::NamedTempFile>,
 }
 
 /// Where a process runs.
 pub struct Host {
-    /// Its network namespace, if that is not the test's own.
+    /// Its network namespace, if it differs from the test's.
     pub netns: Option<String>,
-    /// Where it listens as a placement driver, as a store, and for who asks how it is.
+    /// Its listen addresses for PD, the store and the status port.
     pub listens: [SocketAddr; 3],
 }
 
 /// What a process runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// A placement driver and a store: with no other process a whole database.
+    /// PD and a store, which together form a single-node database.
     Both,
     Pd,
     Store,
 }
 
-/// One process with its data, running or not.
+/// One server process and its data. It may be stopped.
 pub struct Node {
     pub part: Part,
     pub status: SocketAddr,
-    /// Where it is dialled as a placement driver, if it is one.
+    /// The address of its PD member, if it runs one.
     pub pd_addr: SocketAddr,
     data_dir: PathBuf,
-    /// What starts it.
+    /// The command line that starts it.
     line: Vec<String>,
     child: Option<Child>,
     log: Arc<Mutex<Vec<String>>>,
@@ -70,17 +70,17 @@ pub struct Node {
 }
 
 impl Cluster {
-    /// One process that is a whole database.
+    /// Starts a single-node database.
     pub fn one(args: &[&str]) -> Cluster {
         Cluster::start(&[Part::Both], args)
     }
 
-    /// A placement driver and three stores, in four processes.
+    /// Starts one PD member and three stores, in four processes.
     pub fn three(args: &[&str]) -> Cluster {
         Cluster::start(&[Part::Pd, Part::Store, Part::Store, Part::Store], args)
     }
 
-    /// The same with these tables of a configuration, beside those of all tests ([`configure`]).
+    /// Like `three`, with these TOML tables added to the configuration of all tests ([`configure`]).
     pub fn three_with(tables: &str) -> Cluster {
         let of_all = std::env::var_os(CONFIG).map(|file| std::fs::read_to_string(file).expect(CONFIG));
         let config = tempfile::NamedTempFile::new().expect("a temporary file");
@@ -90,18 +90,18 @@ impl Cluster {
         cluster
     }
 
-    /// Three placement drivers that begin together and three stores, in six processes.
+    /// Starts three initial PD members and three stores, in six processes.
     pub fn six(args: &[&str]) -> Cluster {
         let parts = [Part::Pd, Part::Pd, Part::Pd, Part::Store, Part::Store, Part::Store];
         Cluster::start(&parts, args)
     }
 
-    /// Starts processes of `parts` on loopback, the first one with a placement driver, and waits until all are ready.
+    /// Starts a process on loopback for each of `parts`, and waits until all are ready. The first must run PD.
     pub fn start(parts: &[Part], args: &[&str]) -> Cluster {
         Cluster::start_on(Host::on_loopback(parts.len()), parts, args)
     }
 
-    /// The same with a host for each.
+    /// Like `start`, with a given host for each process.
     pub fn start_on(hosts: Vec<Host>, parts: &[Part], args: &[&str]) -> Cluster {
         let mut cluster = Cluster::stopped(hosts, parts, args);
         cluster.start_all();
@@ -142,7 +142,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until every region has as many voters as there are stores: any one of them may be killed then.
+    /// Waits until every region has a voter on each store, so that any one store may be killed.
     pub fn must_be_replicated(&self) {
         let deadline = MonoTime::now() + PATIENCE;
         while !self.is_replicated(self.stores().len()) {
@@ -151,19 +151,19 @@ impl Cluster {
         }
     }
 
-    /// What `ferrite ctl` does with these arguments.
+    /// Runs `ferrite ctl` with these arguments and the cluster's TLS flags.
     pub fn ctl(&self, args: &[&str]) -> Output {
         let tls = tls_flags(&self.args);
         let flags = tls.iter().map(String::as_str);
         self.ctl_bare(&flags.chain(args.iter().copied()).collect::<Vec<_>>())
     }
 
-    /// What it tells, an object a line; nothing if it fails.
+    /// Runs `ferrite ctl --json` and returns one object per output line, or none if it fails.
     pub fn told(&self, args: &[&str]) -> Vec<Value> {
         rows(&self.ctl(&[args, &["--json"]].concat()))
     }
 
-    /// The same without what TLS asks for.
+    /// Runs `ferrite ctl` without the TLS flags.
     pub fn ctl_bare(&self, args: &[&str]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite"));
         command.args(["ctl", "--pd-addr", &self.endpoints().join(",")]).args(args);
@@ -176,17 +176,17 @@ impl Cluster {
         !regions.is_empty() && regions.iter().all(|region| voters(region) == Some(copies))
     }
 
-    /// The end of what every process logged.
+    /// Returns the last log lines of every process.
     pub fn logs(&self) -> String {
         self.nodes.iter().map(Node::log).collect::<Vec<_>>().join("\n----\n")
     }
 
-    /// Addresses of the placement drivers, as clients want them.
+    /// Returns the PD addresses for clients.
     pub fn endpoints(&self) -> Vec<String> {
         self.pds.iter().map(SocketAddr::to_string).collect()
     }
 
-    /// Adds a placement driver that joins the others, and starts it.
+    /// Starts a new PD member that joins the cluster.
     pub fn add_pd(&mut self) -> &mut Node {
         let join = ["--join".to_owned(), self.endpoints().join(",")];
         let node = self.add(Part::Pd, &join);
@@ -210,7 +210,7 @@ impl Cluster {
         self.nodes.last_mut().expect("just pushed")
     }
 
-    /// Starts a process again with further arguments.
+    /// Kills a process and restarts it with additional arguments.
     pub fn restart_with(&mut self, node: usize, args: &[&str]) {
         let node = &mut self.nodes[node];
         node.kill();
@@ -219,7 +219,7 @@ impl Cluster {
         node.must_be_ready();
     }
 
-    /// The processes that run stores.
+    /// Returns the indices of the nodes that run a store.
     pub fn stores(&self) -> Vec<usize> {
         (0..self.nodes.len())
             .filter(|&node| self.nodes[node].part != Part::Pd)
@@ -228,7 +228,7 @@ impl Cluster {
 }
 
 impl Host {
-    /// Hosts of this machine's loopback, on ports that are free.
+    /// Returns hosts on loopback with free ports.
     pub fn on_loopback(count: usize) -> Vec<Host> {
         let ports = free_ports(3 * count);
         let host = |ports: &[SocketAddr]| Host {
@@ -315,18 +315,18 @@ impl Node {
         }
     }
 
-    /// What `--data-dir` names.
+    /// Returns the directory passed as `--data-dir`.
     pub fn data_dir(&self) -> &std::path::Path {
         &self.data_dir
     }
 
-    /// The data of a process that does not run is lost.
+    /// Deletes the data of a stopped process.
     pub fn wipe(&mut self) {
         assert!(self.child.is_none(), "the process runs");
         std::fs::remove_dir_all(&self.data_dir).expect("its data can be removed");
     }
 
-    /// As a power cut of the process: nothing is flushed, nobody is told.
+    /// Sends SIGKILL, so the process cannot flush data or notify its peers.
     pub fn kill(&mut self) {
         let mut child = self.child.take().expect("the process runs");
         child.kill().expect("a child can be killed");
@@ -348,7 +348,7 @@ impl Node {
         }
     }
 
-    /// Told to stop, as a supervisor does: it ends by itself, in order.
+    /// Sends SIGTERM, as a supervisor does, and waits for a graceful exit.
     pub fn stop(&mut self) {
         rustix::process::kill_process(self.pid(), Signal::TERM).expect("a child takes signals");
         let mut child = self.child.take().expect("the process runs");
@@ -357,46 +357,46 @@ impl Node {
         assert!(ended.success(), "{:?} ended with {ended}:\n{}", self.part, self.log());
     }
 
-    /// The last words of a process that has ended may still be in the pipe.
+    /// Reads the log lines that are still in the pipe after the process has exited.
     fn read_log_to_end(&mut self) {
         if let Some(reader) = self.reader.take() {
             reader.join().expect("no panic inside");
         }
     }
 
-    /// Number of the process that runs.
+    /// Returns the ID of the running process.
     pub fn pid(&self) -> Pid {
         Pid::from_child(self.child.as_ref().expect("the process runs"))
     }
 
-    /// The process stands still until it is told to go on.
+    /// Suspends the process with SIGSTOP.
     pub fn pause(&self) {
         rustix::process::kill_process(self.pid(), Signal::STOP).expect("a child takes signals");
     }
 
-    /// It goes on.
+    /// Resumes the process with SIGCONT.
     pub fn resume(&self) {
         rustix::process::kill_process(self.pid(), Signal::CONT).expect("a child takes signals");
     }
 
-    /// What the status port tells of a metric, named with its labels; zero if it does not.
+    /// Returns a metric from the status port, or zero if it is absent. `name` includes the labels.
     pub fn metric(&self, name: &str) -> f64 {
         let (_, page) = get(self.status, "/metrics", &tls_flags(&self.line)).expect("the status port answers");
         let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.map_or(0.0, |value| value.parse().expect("a number"))
     }
 
-    /// Of the store that the process runs.
+    /// Returns the ID of the process's store.
     pub fn store_id(&self) -> u64 {
         self.told_of_store("id")
     }
 
-    /// How many regions the store has a peer of.
+    /// Returns the number of regions with a peer on the store.
     pub fn regions(&self) -> u64 {
         self.told_of_store("regions")
     }
 
-    /// How many regions the store leads.
+    /// Returns the number of regions that the store leads.
     pub fn leaders(&self) -> u64 {
         self.told_of_store("leaders")
     }
@@ -405,13 +405,13 @@ impl Node {
         self.report()["stores"][0][what].as_u64().expect("a store")
     }
 
-    /// What the status port tells of the process.
+    /// Returns the process's `/status` report.
     pub fn report(&self) -> Value {
         let (_, page) = get(self.status, "/status", &tls_flags(&self.line)).expect("the status port answers");
         serde_json::from_str(&page).expect("JSON")
     }
 
-    /// The most memory that the process ever had in use, in MiB.
+    /// Returns the peak resident memory of the process, in MiB.
     pub fn peak_memory_mib(&self) -> u64 {
         let pid = self.pid().as_raw_nonzero();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("Linux tells of its processes");
@@ -420,14 +420,14 @@ impl Node {
         kib.expect("a figure in kB") >> 10
     }
 
-    /// The end of what the process logged.
+    /// Returns the last log lines of the process.
     pub fn log(&self) -> String {
         let log = self.log.lock().expect("no panic inside");
         log[log.len().saturating_sub(LOG_TOLD)..].join("\n")
     }
 }
 
-/// Prints a goal's line; whether it is met.
+/// Prints the result line of a goal, and returns whether the goal is met.
 pub fn goal(name: &str, value: f64, most: f64) -> bool {
     let is_met = value <= most;
     println!(
@@ -437,7 +437,7 @@ pub fn goal(name: &str, value: f64, most: f64) -> bool {
     is_met
 }
 
-/// What a command of `ferrite ctl` printed with `--json`, an object a line.
+/// Parses the output of `ferrite ctl --json`, which has one object per line.
 pub fn rows(output: &Output) -> Vec<Value> {
     let text = std::str::from_utf8(&output.stdout).expect("text");
     text.lines()
@@ -462,7 +462,8 @@ impl Drop for Node {
     }
 }
 
-/// Gives a server the configuration of the tests, or none: so that the same tests can be run over another engine (docs/design/engine.md).
+/// Passes the shared test configuration to a server, if one is set. This lets the same tests run on another engine
+/// (docs/design/engine.md).
 pub fn configure(server: &mut Command) {
     match std::env::var_os(CONFIG) {
         Some(config) => server.env("FERRITE_CONFIG", config),
@@ -470,8 +471,8 @@ pub fn configure(server: &mut Command) {
     };
 }
 
-/// Loopback addresses that nobody listens on, below those that the system gives to outgoing connections: the process that gets one may
-/// die and come back to it. None is given out twice, since the process of another test may not listen yet, or be dead for a while.
+/// Returns unused loopback addresses. The ports are below the ephemeral range, so a process can restart on its port. No port is
+/// returned twice, because another test's process may not be listening yet or may be temporarily down.
 pub fn free_ports(count: usize) -> Vec<SocketAddr> {
     use rand::{Rng, SeedableRng, rngs::SmallRng};
     static TRIED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
@@ -489,12 +490,12 @@ fn is_free(address: SocketAddr) -> bool {
     TcpListener::bind(address).is_ok()
 }
 
-/// Whether the status port says so.
+/// Returns true if the status port reports that the process is ready.
 fn is_ready(status: SocketAddr, tls: &[String]) -> bool {
     get(status, "/ready", tls).is_some_and(|(code, _)| code == "200")
 }
 
-/// Status code and body of a page of the status port, if it answers.
+/// Fetches a page of the status port. Returns its status code and body, or `None` if the request fails.
 fn get(status: SocketAddr, path: &str, tls: &[String]) -> Option<(String, String)> {
     let ask = || -> std::io::Result<String> {
         let mut socket = TcpStream::connect_timeout(&status, PATIENCE)?;
@@ -509,7 +510,7 @@ fn get(status: SocketAddr, path: &str, tls: &[String]) -> Option<(String, String
             [_, ca, _, cert, _, key] => {
                 let mut secure = rustls::StreamOwned::new(handshake(status, [ca, cert, key]), socket);
                 secure.write_all(request.as_bytes())?;
-                // Some servers close without a farewell.
+                // Some servers close the connection without a TLS `close_notify`.
                 let _end = secure.read_to_string(&mut answer);
             }
             other => panic!("flags of TLS: {other:?}"),
@@ -521,7 +522,7 @@ fn get(status: SocketAddr, path: &str, tls: &[String]) -> Option<(String, String
     Some((head.split(' ').nth(1)?.to_owned(), body.to_owned()))
 }
 
-/// Those of `args` that are about TLS: a flag and a file for each of authority, certificate and key; none without TLS.
+/// Extracts the TLS flags and their files from `args`: CA, certificate and key. The result is empty without TLS.
 fn tls_flags(args: &[impl AsRef<str>]) -> Vec<String> {
     let value = |flag: &str| {
         args.windows(2)

@@ -1,6 +1,6 @@
-//! The same random requests to etcd and to our member: the same answers, to the revision.
+//! Sends the same random requests to etcd and to PD, and expects identical responses, including revisions.
 //!
-//! `FERRITE_ETCD_REQUESTS` and `FERRITE_ETCD_SEED` set how many, and which.
+//! `FERRITE_ETCD_REQUESTS` sets the number of requests, and `FERRITE_ETCD_SEED` sets the seed.
 
 use futures::{StreamExt, stream};
 use proto::etcdserverpb::compare::TargetUnion;
@@ -17,7 +17,7 @@ use super::*;
 
 const REQUESTS: u64 = 2000;
 
-/// A process of etcd with one member.
+/// A single-member etcd process.
 struct Etcd {
     child: std::process::Child,
     address: String,
@@ -59,7 +59,7 @@ impl Drop for Etcd {
     }
 }
 
-/// Makes requests that often fit what is there.
+/// Generates random requests that often match existing data.
 struct Random {
     rng: SmallRng,
     revision: i64,
@@ -77,7 +77,7 @@ impl Random {
         Bytes::from_static(ends.choose(&mut self.rng).expect("some"))
     }
 
-    /// Mostly none, at times one that was, seldom one that is still to come.
+    /// Returns mostly 0, sometimes a past revision, and rarely a future one.
     fn some_revision(&mut self) -> i64 {
         match self.rng.random_range(0..10) {
             0..7 => 0,
@@ -96,7 +96,7 @@ impl Random {
 
     fn range(&mut self) -> RangeRequest {
         let sort_target = if self.flag() { self.rng.random_range(0..5) } else { 0 };
-        // Sorted by something else without an order, etcd cuts before it sorts, which nobody can want.
+        // With a sort target other than the key and no sort order, etcd applies the limit before sorting. Avoid that quirk.
         let sort_order = match sort_target {
             0 => self.rng.random_range(0..3),
             _ => self.rng.random_range(1..3),
@@ -173,7 +173,8 @@ impl Random {
                 1 => Op::RequestPut(self.put()),
                 _ => {
                     let delete = self.delete();
-                    // Where all keys from one on are deleted, etcd overlooks that the transaction puts one of them.
+                    // etcd does not detect a put that overlaps an open-ended range deletion in the same transaction. Avoid that
+                    // case.
                     let range_end = if delete.range_end == "\0" {
                         Bytes::new()
                     } else {
@@ -195,14 +196,14 @@ impl Random {
     }
 }
 
-/// What differs between two clusters that hold the same.
+/// Clears the header fields that differ between two clusters with the same data.
 fn strip(header: &mut Option<ResponseHeader>) {
     if let Some(header) = header {
         (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
     }
 }
 
-/// Asks both and compares; the revision that they tell.
+/// Sends a request to both servers and compares the responses. Evaluates to the revision that they report.
 macro_rules! both {
     ($channels:expr, $client:ident, $method:ident, $request:expr, $normal:expr) => {{
         let request = $request;
@@ -223,14 +224,15 @@ macro_rules! both {
     }};
 }
 
-/// Events up to revision `last`, and the revision of a compaction that was in the way. `least`: so many events are waited for, for a while.
+/// Returns the events up to revision `last`, and the revision of a compaction that cancelled the watch, if any. Waits a limited
+/// time for at least `least` events.
 async fn watched(channel: &Channel, wanted: WatchCreateRequest, last: i64, least: usize) -> (Vec<Event>, i64) {
     let mut client = WatchClient::new(channel.clone());
     let progress = WatchRequest {
         request_union: Some(watch_request::RequestUnion::ProgressRequest(WatchProgressRequest {})),
     };
     let asks = stream::repeat(progress).then(|progress| async move {
-        // Old changes first. Asked before it has told them, etcd answers too early or not at all, depending on its version.
+        // Let past events arrive first. Depending on its version, etcd answers an earlier progress request too early or never.
         tokio::time::sleep(Duration::from_millis(300)).await;
         progress
     });
@@ -252,7 +254,7 @@ async fn watched(channel: &Channel, wanted: WatchCreateRequest, last: i64, least
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_requests_get_the_same_answers_as_from_etcd() {
+async fn random_requests_get_the_same_responses_as_from_etcd() {
     let Some(command) = program("etcd") else { return };
     let (etcd, cluster) = (Etcd::start(command).await, members(1));
     let ours = connect(&cluster.endpoints()[0]).await.expect("it runs");
@@ -344,7 +346,7 @@ async fn the_same_requests_get_the_same_answers_as_from_etcd() {
             },
             ..WatchCreateRequest::default()
         };
-        // Empty ranges are not watched, and etcd forgets a deletion that was made in the very revision to which it compacts.
+        // Skip empty ranges, which cannot be watched. Also skip the compacted revision, because etcd loses a deletion made in it.
         if wanted.range_end == "a" || wanted.start_revision == compacted {
             continue;
         }

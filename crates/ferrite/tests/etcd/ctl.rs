@@ -1,11 +1,11 @@
-//! etcd's own command line against our members.
+//! Runs `etcdctl` against PD members.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
 use super::*;
 
-/// What `etcdctl` prints, asked at all members; `input` is typed in.
+/// Runs `etcdctl` against all members with `input` on standard input, and returns its output.
 fn ctl(cluster: &Cluster, args: &[&str], input: &str) -> String {
     let mut child = start(cluster, args);
     child
@@ -30,7 +30,7 @@ fn start(cluster: &Cluster, args: &[&str]) -> std::process::Child {
     piped.spawn().expect("it is installed")
 }
 
-/// Lines of a child that goes on, the first so many.
+/// Reads the first `count` output lines of a running child.
 fn lines(child: &mut std::process::Child, count: usize) -> Vec<String> {
     let output = BufReader::new(child.stdout.as_mut().expect("a pipe"));
     output.lines().take(count).map(|line| line.expect("text")).collect()
@@ -42,7 +42,7 @@ fn end(mut child: std::process::Child) {
 }
 
 #[test]
-fn etcdctl_finds_what_it_looks_for() {
+fn etcdctl_commands_work() {
     if program("etcdctl").is_none() {
         return;
     }
@@ -102,7 +102,7 @@ fn etcdctl_finds_what_it_looks_for() {
 }
 
 #[test]
-fn etcdctl_elects_the_next_though_members_died_meanwhile() {
+fn etcdctl_election_survives_member_restarts() {
     if program("etcdctl").is_none() {
         return;
     }
@@ -110,7 +110,7 @@ fn etcdctl_elects_the_next_though_members_died_meanwhile() {
     let mut first = start(&cluster, &["elect", "owner", "one"]);
     assert_eq!(lines(&mut first, 2)[1], "one");
     let mut second = start(&cluster, &["elect", "owner", "two"]);
-    // Until it has its place in the row, it gives up when a member dies.
+    // Wait until it has registered as a candidate. Before that, it exits if a member dies.
     let candidates = || {
         ctl(&cluster, &["get", "--prefix", "--keys-only", "owner/"], "")
             .split_whitespace()
@@ -127,7 +127,7 @@ fn etcdctl_elects_the_next_though_members_died_meanwhile() {
     }
     let mut observer = start(&cluster, &["elect", "--listen", "owner"]);
     assert_eq!(lines(&mut observer, 2)[1], "one", "it is kept alive");
-    // As somebody types ^C: it steps down.
+    // SIGINT, as from Ctrl-C, makes the leader resign.
     let interrupted = Command::new("kill").args(["-INT", &first.id().to_string()]).status();
     assert!(interrupted.expect("kill is there").success());
     first.wait().expect("it ends");

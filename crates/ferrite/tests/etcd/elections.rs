@@ -1,4 +1,4 @@
-//! Owners as TiDB elects them: a lease, a key below the election's name that lives with it, and the oldest such key wins.
+//! Owner election as TiDB does it: each candidate attaches a key under the election's prefix to a lease, and the oldest key wins.
 
 use futures::{StreamExt, stream};
 use proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -7,10 +7,10 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// Seconds.
+/// The lease TTL in seconds.
 const TTL: i64 = 4;
 
-/// Stands for election with a lease; the revision at which it began.
+/// Registers a candidate with a lease, and returns the creation revision of its key.
 async fn campaign(client: &Client, lease: i64) -> i64 {
     let key = Bytes::from(format!("owner/{lease:x}"));
     let put = PutRequest {
@@ -31,7 +31,7 @@ async fn campaign(client: &Client, lease: i64) -> i64 {
             ..Compare::default()
         }],
         success: op(Op::RequestPut(put)),
-        // Its first try was carried out, though nobody said so.
+        // The key exists if an earlier attempt was applied but its response was lost.
         failure: op(Op::RequestRange(get)),
     };
     let answer = client.must_txn(txn).await;
@@ -41,7 +41,7 @@ async fn campaign(client: &Client, lease: i64) -> i64 {
     }
 }
 
-/// Who has the oldest key, by its lease.
+/// Returns the lease of the oldest key.
 async fn owner(client: &Client) -> Option<i64> {
     let standing = client.must_read("owner/").await.kvs;
     standing
@@ -50,7 +50,7 @@ async fn owner(client: &Client) -> Option<i64> {
         .map(|pair| pair.lease)
 }
 
-/// Keeps a lease alive over one stream for as long as that lasts, then over the next, until it is told to stop; when it last was.
+/// Renews a lease until `stop`, reconnecting whenever the stream breaks. Returns the time of the last renewal.
 async fn keep_alive(client: Client, lease: i64, mut stop: mpsc::Receiver<()>) -> MonoTime {
     loop {
         let (sender, receiver) = mpsc::channel(1);
@@ -77,7 +77,7 @@ async fn keep_alive(client: Client, lease: i64, mut stop: mpsc::Receiver<()>) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_stays_while_it_lives_and_the_next_follows_over_dead_leaders() {
+async fn owner_survives_leader_failures_and_is_replaced_when_its_lease_expires() {
     let mut cluster = members(3);
     let client = Client::new(&cluster);
     let (first, second) = (client.must_grant(TTL).await, client.must_grant(TTL).await);

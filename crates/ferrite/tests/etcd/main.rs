@@ -1,7 +1,7 @@
-//! The store for etcd's clients in real processes: one member and three, leaders that die, etcd's own command line, and the same requests
-//! to etcd itself.
+//! Tests PD's etcd API on real processes: with one and three members, with leader failures, through `etcdctl`, and against etcd
+//! itself.
 //!
-//! What needs `etcdctl` or `etcd` says so and is skipped where they are not installed (Debian: etcd-client, etcd-server).
+//! Tests that need `etcdctl` or `etcd` report a skip if it is not installed (Debian: etcd-client, etcd-server).
 
 mod beside;
 #[path = "../common/mod.rs"]
@@ -29,7 +29,7 @@ fn members(count: usize) -> Cluster {
     Cluster::start(&vec![Part::Pd; count], &[])
 }
 
-/// A program of the machine, unless the test is to be skipped.
+/// Returns a command for an installed program, or records a skip and returns `None`.
 fn program(name: &'static str) -> Option<Command> {
     let is_there = Command::new(name).arg("--version").output().is_ok();
     if !is_there {
@@ -49,7 +49,7 @@ async fn connect(address: &str) -> Result<Channel, Status> {
         .map_err(|error| Status::unavailable(error.to_string()))
 }
 
-/// Asks the members in turn until one answers.
+/// A client that tries the members in turn until one responds.
 struct Client {
     addresses: Vec<String>,
     next: AtomicUsize,
@@ -63,7 +63,7 @@ impl Client {
         }
     }
 
-    /// The member that is asked now; each failure leads to the next.
+    /// Connects to the current member, moving to the next one after each failure.
     async fn channel(&self) -> Channel {
         let deadline = MonoTime::now() + PATIENCE;
         loop {
@@ -82,7 +82,7 @@ impl Client {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
-    /// One try: its outcome may be unknown.
+    /// Attempts a put once. After an error, its outcome may be unknown.
     async fn try_put(&self, key: &str, value: &str, lease: i64) -> Result<PutResponse, Status> {
         let put = PutRequest {
             key: Bytes::copy_from_slice(key.as_bytes()),
@@ -130,7 +130,7 @@ impl Client {
     }
 }
 
-/// The end of all keys that begin with `prefix`.
+/// Returns the exclusive end of the range of keys that start with `prefix`.
 fn after(prefix: &str) -> Bytes {
     let mut end = prefix.as_bytes().to_vec();
     *end.last_mut().expect("a prefix") += 1;
@@ -142,7 +142,7 @@ async fn status(address: &str) -> Result<StatusResponse, Status> {
     Ok(status?.into_inner())
 }
 
-/// The process that leads, once one does.
+/// Waits for a leader, and returns the index of its node.
 async fn must_lead(cluster: &Cluster, running: &[usize]) -> usize {
     let deadline = MonoTime::now() + PATIENCE;
     loop {

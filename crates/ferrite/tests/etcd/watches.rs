@@ -1,4 +1,4 @@
-//! A watch over leaders that die: every revision is told once, in order.
+//! Tests that a watch delivers every revision exactly once and in order, across leader failures.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -19,7 +19,7 @@ pub fn create(create: WatchCreateRequest) -> WatchRequest {
     }
 }
 
-/// Follows all changes from a revision on, from member to member as they die, until `done`.
+/// Watches all changes from revision `from` until `done` is set, switching members when one fails.
 async fn follow(client: Arc<Client>, from: i64, done: Arc<AtomicBool>, seen: Arc<AtomicUsize>) -> Vec<Event> {
     let mut events: Vec<Event> = Vec::new();
     let next = |events: &[Event]| {
@@ -51,7 +51,7 @@ async fn follow(client: Arc<Client>, from: i64, done: Arc<AtomicBool>, seen: Arc
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_over_dead_leaders_without_a_gap_or_a_double() {
+async fn watch_has_no_gaps_or_duplicates_across_leader_failures() {
     let mut cluster = members(3);
     let client = Client::new(&cluster);
     let first = client.must_read("w/").await.header.expect("a header").revision + 1;

@@ -1,4 +1,4 @@
-//! Every call of the raw API, against a plain map.
+//! Checks every call of the raw API against an in-memory map.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ async fn scan(client: &RawClient, range: impl Into<KeyRange>, options: ScanOptio
     client.scan(range, options).try_collect().await.expect("scan")
 }
 
-/// Leaves the cluster empty, as it must be before. The store puts `prefix` bytes before each key.
+/// Exercises the whole API. The cluster must be empty, and is left empty. The store prepends `prefix` bytes to each key.
 pub async fn whole_api(client: &RawClient, prefix: usize) {
     batches(client).await;
     scans(client, prefix).await;
@@ -101,7 +101,7 @@ async fn swaps(client: &RawClient) {
     assert_eq!(client.get("swap").await.expect("get"), None);
 }
 
-/// Stores that keep TTLs tell them; others refuse the call instead of losing it.
+/// A store with TTL support reports TTLs. Any other store rejects the call instead of dropping the TTL.
 async fn times_to_live(client: &RawClient) {
     match client.ttl("nowhere").await {
         Ok(none) => {

@@ -1,4 +1,4 @@
-//! Our own client, and `ferrite ctl` on top of it, against one process that is a whole database.
+//! Tests the Rust client, and `ferrite ctl` on top of it, against a single-node database.
 
 mod api;
 #[path = "../common/mod.rs"]
@@ -12,7 +12,7 @@ use std::process::{Command, Output};
 use client::{Api, ClientOptions, Keyspace, RawClient};
 use common::Cluster;
 
-/// Both ways of sending, against one cluster.
+/// Exercises the raw API on one cluster, with and without `BatchCommands`.
 async fn exercise(cluster: &Cluster, api: Api) {
     for batch_commands in [true, false] {
         let options = ClientOptions {
@@ -42,9 +42,9 @@ async fn api_v2() {
     exercise(&Cluster::one(&["--api-version", "v2"]), Api::V2(Keyspace::Id(0))).await;
 }
 
-/// A region that many read from becomes two, near the middle of what they read; one that is idle stays as it is.
+/// A region with many reads is split near the middle of the keys that are read. An idle region is not split.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_busy_region_divides() {
+async fn hot_region_is_split() {
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(config.path(), "[server]\nsplit-qps = 200\n[pd]\nmerge-after = \"0s\"\n").expect("write");
     let cluster = Cluster::one(&["--config", &config.path().display().to_string()]);
@@ -64,11 +64,11 @@ async fn a_busy_region_divides() {
         out.lines().map(parse).map(start).filter(|start| !start.is_empty()).collect()
     };
     assert_eq!(borders(), [] as [&str; 0]);
-    // It must be busy for ten seconds in a row, and each stall of the machine begins these anew.
+    // The region must be hot for ten consecutive seconds, and each stall of the machine restarts that count.
     let deadline = base::MonoTime::now() + 4 * common::PATIENCE;
     while borders().is_empty() {
         assert!(base::MonoTime::now() < deadline, "the region is not divided");
-        // Several at once, so that the rate does not hang on how soon each process gets a core.
+        // Read concurrently, so that the rate does not depend on how quickly each process is scheduled.
         for first in (0..1000).step_by(10) {
             let reads = (first..first + 10).map(|number| client.get(key(number * 7 % 1000)));
             let found = futures::future::try_join_all(reads).await.expect("get");
@@ -79,7 +79,7 @@ async fn a_busy_region_divides() {
     assert!(*border > key(150) && *border < key(850), "divided at {border}");
 }
 
-/// Runs `ferrite ctl`: exit code, standard output, standard error.
+/// Runs `ferrite ctl`, and returns its exit code, standard output and standard error.
 fn ctl(cluster: &Cluster, line: &[&str]) -> (i32, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite"));
     command.arg("ctl").args(["--pd-addr", &cluster.endpoints()[0]]).args(line);
@@ -125,7 +125,7 @@ fn ctl_swaps_deletes_ranges_and_compacts() {
 }
 
 #[test]
-fn ctl_reads_writes_and_looks() {
+fn ctl_reads_writes_and_inspects_the_cluster() {
     let cluster = Cluster::one(&[]);
     let done = |line: &[&str]| {
         let (code, out, err) = ctl(&cluster, line);

@@ -1,4 +1,4 @@
-//! Clients that ask for timestamps and write, without end; every failure is one too many.
+//! Clients that continuously request timestamps and write keys. Any failed request fails the test.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,11 +10,11 @@ use tokio::task::JoinHandle;
 
 use crate::common::PATIENCE;
 
-/// What one kind of client did.
+/// The statistics of one kind of client.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Done {
     pub count: u64,
-    /// Longest time between two answers.
+    /// The longest gap between two responses.
     pub longest: Duration,
 }
 
@@ -27,7 +27,7 @@ impl Done {
     }
 }
 
-/// Clients at work.
+/// The running clients.
 pub struct Load {
     shared: Arc<Shared>,
     timestamps: Vec<JoinHandle<Done>>,
@@ -37,7 +37,7 @@ pub struct Load {
 #[derive(Default)]
 struct Shared {
     stop: AtomicBool,
-    /// The largest timestamp that anybody was given.
+    /// The largest timestamp that any client has received.
     largest: AtomicU64,
     given: AtomicU64,
     written: AtomicU64,
@@ -55,7 +55,7 @@ impl Load {
         }
     }
 
-    /// Waits until so many more of each have come.
+    /// Waits until `more` further timestamps and writes have completed.
     pub async fn must_go_on(&self, more: u64) {
         let now = || {
             (
@@ -73,7 +73,7 @@ impl Load {
         }
     }
 
-    /// Ends the clients: what was asked for and what was written.
+    /// Stops the clients, and returns the statistics of timestamps and of writes.
     pub async fn stop(self) -> (Done, Done) {
         self.shared.stop.store(true, Ordering::SeqCst);
         let mut done = [Done::default(); 2];
@@ -86,7 +86,7 @@ impl Load {
     }
 }
 
-/// Notes how long answers take to follow each other.
+/// Tracks the gaps between consecutive responses.
 struct Pace {
     last: MonoTime,
     done: Done,

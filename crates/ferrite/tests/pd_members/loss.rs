@@ -1,4 +1,4 @@
-//! Members of the placement driver with a full disk, a lost one, and a removal at the worst moment.
+//! Tests PD members with a full disk, a lost disk, and a crash right after a removal.
 
 use proto::etcdserverpb::PutRequest;
 use proto::etcdserverpb::kv_client::KvClient;
@@ -6,7 +6,7 @@ use proto::etcdserverpb::kv_client::KvClient;
 use super::*;
 use crate::small_disk::SmallDisk;
 
-/// More than a start wants, and little enough to be filled at once.
+/// The disk is large enough for a member to start, and small enough to fill quickly.
 const DISK_MIB: u32 = 96;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -27,7 +27,7 @@ async fn a_leader_whose_disk_is_full_is_replaced_and_resumes_later() {
     let load = Load::start(&connect(&cluster).await);
     load.must_go_on(50).await;
     disk.fill(0);
-    // More than the member's ballast can make space for.
+    // The value is larger than the space that the member can free by releasing its ballast file.
     let mut etcd = KvClient::connect(format!("http://{}", cluster.nodes[full].pd_addr))
         .await
         .expect("connect");
@@ -47,7 +47,7 @@ async fn a_leader_whose_disk_is_full_is_replaced_and_resumes_later() {
     cluster.nodes[full].kill();
 }
 
-/// Waits until the member votes, and so can lead; then it does.
+/// Waits until the member is a voter, by retrying a leadership transfer to it.
 fn must_vote(cluster: &Cluster, name: &str) {
     let deadline = MonoTime::now() + PATIENCE;
     while !cluster.ctl(&["member", "transfer-leader", name]).status.success() {
@@ -56,13 +56,13 @@ fn must_vote(cluster: &Cluster, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_two_goes_on_whatever_becomes_of_the_other() {
+async fn survivor_of_two_members_recovers_from_removal_or_disk_loss() {
     let mut cluster = Cluster::one(&[]);
     let client = connect(&cluster).await;
     client.put("kept", "yes").await.expect("a write");
     let first = names(&cluster);
 
-    // Removed, and both processes die at the moment at which that is told.
+    // Remove the second member, and kill both processes as soon as the removal is acknowledged.
     cluster.add_pd().must_be_ready();
     let second = format!("pd-{}", cluster.nodes[1].pd_addr);
     must_vote(&cluster, &second);
@@ -74,7 +74,7 @@ async fn one_of_two_goes_on_whatever_becomes_of_the_other() {
     cluster.nodes[0].must_be_ready();
     assert_eq!(names(&cluster), first);
 
-    // Not removed, and its disk is lost: two are needed, and only one is left.
+    // The second member loses its disk without being removed, so the group loses its quorum.
     cluster.add_pd().must_be_ready();
     must_vote(&cluster, &format!("pd-{}", cluster.nodes[2].pd_addr));
     let before = client.pd().timestamp().await.expect("a timestamp");
@@ -82,7 +82,7 @@ async fn one_of_two_goes_on_whatever_becomes_of_the_other() {
     cluster.nodes[2].wipe();
     let deadline = MonoTime::now() + PATIENCE;
     loop {
-        // For a moment the other one still names it as the leader.
+        // The survivor briefly still reports the dead member as the leader.
         let told = cluster.ctl(&["member", "--timeout", "2s"]);
         let told = String::from_utf8_lossy(&told.stderr);
         if told.contains("a majority of its members must be up") {
@@ -115,7 +115,7 @@ async fn one_of_two_goes_on_whatever_becomes_of_the_other() {
     cluster.add_pd().must_be_ready();
     assert_eq!(names(&cluster).len(), 2);
 
-    // Its name is not made anew of how it is started.
+    // The member keeps its name when it is restarted with different flags.
     let other = cluster.endpoints().pop().expect("two members");
     cluster.restart_with(0, &["--role", "all", "--join", &other]);
     assert!(names(&cluster).contains(&first[0]), "{:?}", names(&cluster));

@@ -1,4 +1,4 @@
-//! Three placement drivers as real processes: killed, wiped, added and removed under load.
+//! Tests PD groups of real processes, whose members are killed, wiped, added and removed under load.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -28,7 +28,7 @@ async fn members_by(address: &str) -> Option<GetMembersResponse> {
     Some(client.get_members(GetMembersRequest::default()).await.ok()?.into_inner())
 }
 
-/// The process that leads, as all that run agree; `None` while they do not.
+/// Returns the leader's node if all running members agree on it.
 async fn leader(cluster: &Cluster, running: &[usize]) -> Option<usize> {
     let mut named = Vec::new();
     for &node in running {
@@ -62,7 +62,7 @@ async fn connect(cluster: &Cluster) -> RawClient {
     RawClient::connect(&cluster.endpoints(), options).await.expect("connect")
 }
 
-/// Names of the members, as `ferrite ctl member` tells them.
+/// Returns the sorted member names from `ferrite ctl member`.
 fn names(cluster: &Cluster) -> Vec<String> {
     let told = String::from_utf8(cluster.ctl(&["member", "list", "--json"]).stdout).expect("text");
     let name = |line: &str| {
@@ -78,7 +78,7 @@ fn names(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killing_the_leader_costs_no_request_and_no_timestamp_goes_back() {
+async fn leader_kills_fail_no_request_and_timestamps_stay_monotonic() {
     let mut cluster = Cluster::six(&[]);
     cluster.must_be_replicated();
     let load = Load::start(&connect(&cluster).await);
@@ -98,11 +98,12 @@ async fn killing_the_leader_costs_no_request_and_no_timestamp_goes_back() {
         "{KILLS} leaders killed: {} timestamps, longest gap {:?}; {} writes, longest gap {:?}; none failed",
         timestamps.count, timestamps.longest, writes.count, writes.longest
     );
-    // 3 s on a machine of its own; here other tests run beside it.
+    // The limit on a dedicated machine is 3 s, but other tests run concurrently here.
     assert!(timestamps.longest < Duration::from_secs(10), "{:?}", timestamps.longest);
 }
 
-/// Waits until every store leads two regions at least: one that led fewer would be given some, one that leads none may keep none.
+/// Waits until every store leads at least two regions. PD would move leaders to a store with fewer, and a store without leaders
+/// would have nothing to transfer.
 async fn must_lead_evenly(cluster: &Cluster) {
     let deadline = MonoTime::now() + 2 * PATIENCE;
     while cluster.nodes.iter().any(|node| node.leaders() < 2) {
@@ -111,7 +112,8 @@ async fn must_lead_evenly(cluster: &Cluster) {
     }
 }
 
-/// A rolling restart: what a process leads goes to others before it stops and does not come back, so nobody waits for an election.
+/// In a rolling restart, each process transfers its leadership before it stops and does not get it back, so no request waits for
+/// an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_told_to_stop_hands_over() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -144,9 +146,9 @@ async fn who_is_told_to_stop_hands_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_tells_who_leads_refuses_and_forwards() {
+async fn follower_reports_the_leader_rejects_requests_and_forwards() {
     let cluster = Cluster::six(&[]);
-    // By then the region has told who leads it.
+    // Once the region is replicated, it has reported its leader to PD.
     cluster.must_be_replicated();
     let leads = must_lead(&cluster, &[0, 1, 2]).await;
     let follower = cluster.nodes[(leads + 1) % 3].pd_addr;
@@ -173,7 +175,7 @@ async fn a_follower_tells_who_leads_refuses_and_forwards() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_becomes_three_one_loses_its_disk_and_one_goes() {
+async fn members_are_added_wiped_and_removed_under_load() {
     let mut cluster = Cluster::one(&[]);
     let load = Load::start(&connect(&cluster).await);
     for _ in 0..2 {
@@ -182,8 +184,8 @@ async fn one_becomes_three_one_loses_its_disk_and_one_goes() {
     assert_eq!(names(&cluster).len(), 3);
     let [joined, other] = [1, 2].map(|node| format!("pd-{}", cluster.nodes[node].pd_addr));
     let deadline = MonoTime::now() + PATIENCE;
-    // Learners vote once they have caught up; only then can they lead, and only with two that vote one may lose its disk.
-    // In the end one leads whose address the first that joined was never given.
+    // Learners become voters once they have caught up. Only voters can lead, and a member may lose its disk only if two other
+    // voters remain. The final leader is a member whose address the first joiner was never given.
     for next in [&joined, &other] {
         while !cluster.ctl(&["member", "transfer-leader", next]).status.success() {
             assert!(MonoTime::now() < deadline, "{next} never led:\n{}", cluster.logs());
@@ -191,7 +193,7 @@ async fn one_becomes_three_one_loses_its_disk_and_one_goes() {
     }
     load.must_go_on(50).await;
 
-    // The disk of one is lost: it comes back under its name and takes its own place.
+    // One member loses its disk. It rejoins under the same name and replaces its old entry.
     let before = names(&cluster);
     cluster.nodes[1].kill();
     cluster.nodes[1].wipe();
@@ -207,11 +209,11 @@ async fn one_becomes_three_one_loses_its_disk_and_one_goes() {
     load.stop().await;
 }
 
-/// It waited for ever for a placement driver that it was no member of any more, or ended since its store was none.
+/// After one half is removed, a restarted process must neither wait forever for PD nor exit because its store is a tombstone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_a_process_that_is_both_either_half_may_be_removed() {
+async fn combined_process_restarts_after_its_member_or_store_is_removed() {
     let mut cluster = Cluster::start(&[Part::Both; 3], &[]);
-    // Else a store without a copy is drained at once, and the one that stays may have none yet.
+    // Otherwise a store without a replica is drained immediately, and the remaining store may not have a replica yet.
     cluster.must_be_replicated();
     cluster.add_store().must_be_ready();
     let drained = cluster.nodes[1].store_id().to_string();

@@ -1,4 +1,4 @@
-//! Placement rules, wishes and what is told of them, over a placement driver and four stores in processes.
+//! Tests placement rules, manual operators and their `ctl` output, with one PD process and up to four store processes.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn must(cluster: &Cluster, line: &[&str]) {
     );
 }
 
-/// Waits until what a command prints is as wanted.
+/// Waits until the output of a command satisfies `wanted`.
 fn wait_for(cluster: &Cluster, line: &[&str], wanted: impl Fn(&[Value]) -> bool) {
     let deadline = MonoTime::now() + 2 * PATIENCE;
     loop {
@@ -35,7 +35,7 @@ fn numbers(value: &Value) -> Vec<u64> {
     numbers
 }
 
-/// Ids of the stores of a zone.
+/// Returns the sorted IDs of the stores in a zone.
 fn zone(cluster: &Cluster, zone: &str) -> Vec<u64> {
     let label = Value::from(format!("zone={zone}"));
     let is_there = |store: &&Value| store["labels"].as_array().is_some_and(|labels| labels.contains(&label));
@@ -50,7 +50,7 @@ fn zone(cluster: &Cluster, zone: &str) -> Vec<u64> {
 }
 
 #[test]
-fn rules_decide_where_copies_and_leaders_are() {
+fn placement_rules_determine_replica_and_leader_locations() {
     let parts = [Part::Pd, Part::Store, Part::Store, Part::Store, Part::Store];
     let mut cluster = Cluster::start(&parts, &[]);
     for (node, zone) in [(1, "zone=z1"), (2, "zone=z1"), (3, "zone=z2"), (4, "zone=z3")] {
@@ -67,7 +67,7 @@ fn rules_decide_where_copies_and_leaders_are() {
         !regions.is_empty() && regions.iter().all(one_in_each)
     });
 
-    // The leader in one zone, copies that follow elsewhere, and one that does not vote.
+    // Put the leader in one zone, the followers in another, and a learner in the third.
     must(
         &cluster,
         &[
@@ -123,7 +123,7 @@ fn rules_decide_where_copies_and_leaders_are() {
     must(&cluster, &["rule", "check"]);
     assert_eq!(cluster.told(&["rule", "list"]).len(), 4, "and the default");
 
-    // Without the rules one copy in each zone again; what people ask for is done, and only what rules allow.
+    // Without the rules, each zone has one replica again. Manual operators are executed, but only if the rules allow them.
     for rule in ["app/follower", "app/copy"] {
         must(&cluster, &["rule", "remove", rule]);
     }
@@ -135,7 +135,7 @@ fn rules_decide_where_copies_and_leaders_are() {
             .success()
     );
     must(&cluster, &["rule", "remove", "app/leader"]);
-    // Until the copy that is one too many has gone, the region is still being moved.
+    // The move is not finished until the surplus replica is removed.
     let is_at_rest = |region: &Value| one_in_each(region) && numbers(&region["learners"]).is_empty();
     wait_for(&cluster, &["region"], |regions| {
         !regions.is_empty() && regions.iter().all(is_at_rest)
@@ -175,7 +175,7 @@ fn rules_decide_where_copies_and_leaders_are() {
 }
 
 #[test]
-fn people_say_which_store_leads() {
+fn grant_leader_and_evict_leader_move_leadership() {
     let cluster = Cluster::three(&[]);
     cluster.must_be_replicated();
     let ids: Vec<u64> = cluster
@@ -183,7 +183,7 @@ fn people_say_which_store_leads() {
         .iter()
         .filter_map(|store| store["id"].as_u64())
         .collect();
-    // The first one twice: what was removed must be over.
+    // Use the first store twice, to check that a removed scheduler has no lasting effect.
     for id in [ids[0], ids[1], ids[0]] {
         for (scheduler, leads) in [("grant-leader", true), ("evict-leader", false)] {
             let store = id.to_string();

@@ -1,4 +1,4 @@
-//! Disasters: stores whose data is gone for good, in real processes.
+//! Disaster recovery on real processes, after stores have permanently lost their data.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,10 +13,10 @@ use serde_json::Value;
 use crate::common::{Cluster, PATIENCE, Part, rows};
 use crate::connect;
 
-/// Where the first regions are cut; the tests' keys lie in all of them.
+/// The key prefixes of the initial regions. The tests write to all of them.
 const REGIONS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// A placement driver and `stores` stores with five regions.
+/// Starts PD and `stores` stores, with five regions.
 fn start(stores: usize) -> (Cluster, tempfile::NamedTempFile) {
     let mut config = tempfile::NamedTempFile::new().expect("a temporary file");
     writeln!(config, "[pd]\nsplit-keys = [\"b\", \"c\", \"d\", \"e\"]").expect("the disk has room");
@@ -30,7 +30,7 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).expect("text")
 }
 
-/// Runs a command of `ferrite ctl` that is to end with this code.
+/// Runs `ferrite ctl` and asserts its exit code.
 fn must_end(cluster: &Cluster, code: i32, args: &[&str]) -> Output {
     let output = cluster.ctl(args);
     let told = text(&output.stderr);
@@ -42,7 +42,7 @@ fn must(cluster: &Cluster, args: &[&str]) -> Output {
     must_end(cluster, 0, args)
 }
 
-/// Runs a command until it is done.
+/// Retries a command until it succeeds.
 fn must_in_time(cluster: &Cluster, args: &[&str]) {
     let deadline = MonoTime::now() + PATIENCE;
     loop {
@@ -111,28 +111,28 @@ fn dir(cluster: &Cluster, node: usize) -> String {
     cluster.nodes[node].data_dir().display().to_string()
 }
 
-/// Five replicas of five regions on as many stores, and writes. The first store misses the second half of them; each of these is
-/// acknowledged by three of the other four. Gives the ids of the stores too.
+/// Starts five stores, with five replicas of each of five regions, and writes to them. The first store misses the second half of
+/// the writes, each of which three of the other four acknowledge. Also returns the store IDs.
 async fn one_of_five_is_behind() -> (Cluster, tempfile::NamedTempFile, Vec<u64>, RawClient, Written) {
     let (mut cluster, config) = start(5);
     must(&cluster, &["rule", "set", "app/copies", "--count", "5"]);
     let ids: Vec<u64> = (1..=5).map(|node| cluster.nodes[node].store_id()).collect();
     must_lie_on(&cluster, &ids);
-    // Each new leader writes an entry, and the logs are to rest when the writes do.
+    // Each new leader appends an entry, and the Raft logs must stop growing when the writes stop.
     must(&cluster, &["scheduler", "remove", "balance-leader"]);
     let client = connect(&cluster).await;
     let mut written = Written::new();
     write(&client, &mut written, "early", 20).await;
     cluster.nodes[1].kill();
     write(&client, &mut written, "late", 20).await;
-    // The second store need not be among the three. A comparison waits until every copy that runs has caught up.
+    // The second store might not be among those three. The comparison waits until every running replica has caught up.
     let compared = rows(&must_end(&cluster, 1, &["region", "--compare", "--json"]));
     let has_all = |row: &Value| row["equal"].as_array().is_some_and(|equal| equal.len() == 4);
     assert!(compared.iter().all(has_all), "{compared:?}");
     (cluster, config, ids, client, written)
 }
 
-/// Starts three new stores, whose disks are empty, and waits until every region lies on them and on those that are left.
+/// Starts three new, empty stores, and waits until every region has a replica on each of them and on the stores in `left`.
 fn replace_three(cluster: &mut Cluster, left: &[u64]) {
     let mut stores = left.to_vec();
     for node in 3..=5 {
@@ -144,7 +144,7 @@ fn replace_three(cluster: &mut Cluster, left: &[u64]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_best_replica_goes_on_once_most_are_gone() {
+async fn offline_recovery_keeps_the_most_up_to_date_replica() {
     let (mut cluster, _config, ids, _client, mut written) = one_of_five_is_behind().await;
     let running = must_end(&cluster, 2, &["offline", "regions", &dir(&cluster, 2)]);
     assert!(
@@ -179,7 +179,7 @@ async fn the_best_replica_goes_on_once_most_are_gone() {
     }
 }
 
-/// Kills what runs: the stores that will be lost, then the second survivor, which must have all that they had.
+/// Kills the stores that will be lost, and then the second survivor. Asserts that the survivors have all their log entries.
 fn kill_with_survivors_ahead(cluster: &mut Cluster) {
     (3..=5).for_each(|node| cluster.nodes[node].kill());
     let mut reached = last_indexes(cluster, &[3, 4, 5]);
@@ -189,7 +189,7 @@ fn kill_with_survivors_ahead(cluster: &mut Cluster) {
     assert_eq!(reached, BTreeMap::new(), "the load rested, so the survivor had all of it");
 }
 
-/// The highest index in the raft logs of each region on some stores that do not run.
+/// Returns the highest Raft log index of each region on the given stopped stores.
 fn last_indexes(cluster: &Cluster, nodes: &[usize]) -> BTreeMap<u64, u64> {
     let mut reached = BTreeMap::new();
     for &node in nodes {
@@ -204,7 +204,8 @@ fn last_indexes(cluster: &Cluster, nodes: &[usize]) -> BTreeMap<u64, u64> {
     reached
 }
 
-/// Recovers on what is left: first with one survivor too few, then as a dry run, then in earnest, as if each stood on a machine of its own.
+/// Runs offline recovery on the survivors: first with one of them missing, then as a dry run, and then for real, as if each were
+/// on its own machine.
 fn recover(cluster: &Cluster, ids: &[u64]) {
     let lost = ids[2..].iter().map(u64::to_string).collect::<Vec<_>>().join(",");
     let (behind, ahead) = (dir(cluster, 1), dir(cluster, 2));
@@ -262,7 +263,7 @@ async fn a_store_that_lost_its_disk_is_replaced() {
     cluster.nodes[3].kill();
     cluster.nodes[3].wipe();
 
-    // At once: its last heartbeat may be ten seconds old already, and after twenty it counts as silent.
+    // Do this immediately: the last heartbeat may be 10 s old already, and the store counts as disconnected after 20 s.
     let lost = ids[2].to_string();
     let early = must_end(&cluster, 2, &["store", "remove", &lost, "--yes"]);
     assert!(
@@ -287,17 +288,17 @@ async fn a_store_that_lost_its_disk_is_replaced() {
     must_lie_on(&cluster, &[ids[0], ids[1], new]);
     must_read_all(&client, &written).await;
 
-    // The new store's copies are whole: with another one gone they are needed for everything.
+    // Check that the new store's replicas are complete. With another store down, every request needs them.
     cluster.nodes[1].kill();
     must_read_all(&client, &written).await;
     write(&client, &mut written, "after", 5).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_runs_goes_on_without_most_of_its_stores() {
+async fn online_recovery_survives_the_loss_of_most_stores() {
     let (mut cluster, _config, ids, client, mut written) = one_of_five_is_behind().await;
     kill_with_survivors_ahead(&mut cluster);
-    // The placement driver may be restarted at any time; it believes then for a while that all stores live.
+    // PD may restart at any time. For a while afterwards, it assumes that all stores are alive.
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     cluster.nodes[0].must_be_ready();
@@ -336,9 +337,9 @@ async fn a_cluster_that_runs_goes_on_without_most_of_its_stores() {
     must_read_all(&client, &written).await;
 }
 
-/// Every store is whole, and nobody knows any more what was given out: a new placement driver is made of what one of them has.
+/// All stores are intact, but PD's record of allocated IDs and timestamps is lost. A new PD is built from one store's data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_get_a_new_placement_driver_when_all_are_lost() {
+async fn pd_is_rebuilt_from_a_store_after_all_members_are_lost() {
     let (mut cluster, _config) = start(3);
     let ids: Vec<u64> = (1..=3).map(|node| cluster.nodes[node].store_id()).collect();
     must_lie_on(&cluster, &ids);
@@ -379,9 +380,9 @@ async fn stores_get_a_new_placement_driver_when_all_are_lost() {
     must_in_time(&cluster, &["rule", "check"]);
 }
 
-/// A store is away while its regions move to where nobody is whom its peers know: the placement driver tells them whom to ask.
+/// While a store is down, its regions move to stores that its peers do not know. PD gives the stale peers the stores to ask.
 #[test]
-fn a_store_that_was_away_lets_go_of_what_left_it() {
+fn returning_store_destroys_its_stale_peers() {
     let (mut cluster, _config) = start(4);
     cluster.restart_with(4, &["--labels", "zone=new"]);
     let ids: Vec<u64> = (1..=4).map(|node| cluster.nodes[node].store_id()).collect();
@@ -414,7 +415,7 @@ fn a_store_that_was_away_lets_go_of_what_left_it() {
     }
 }
 
-/// Has one copy of each region lie on a store, but for one region, which is to lie on another.
+/// Moves the single replica of each region to the store `most`, except that the region `one` moves to the store `there`.
 fn must_lie_apart(cluster: &Cluster, most: u64, (one, there): (&str, u64)) {
     let deadline = MonoTime::now() + 2 * PATIENCE;
     loop {
@@ -424,7 +425,7 @@ fn must_lie_apart(cluster: &Cluster, most: u64, (one, there): (&str, u64)) {
             let (id, voters) = (region["id"].to_string(), &region["voters"]);
             let (to, from) = if id == one { (there, most) } else { (most, there) };
             if *voters == serde_json::json!([from]) {
-                // Refused while an order stands: asked again.
+                // PD rejects this while an operator is running. The loop retries it.
                 let _asked = cluster.ctl(&["operator", "add", "transfer-peer", &id, &from.to_string(), &to.to_string()]);
             }
             lie &= *voters == serde_json::json!([to]) && region["learners"] == serde_json::json!([]);
@@ -438,7 +439,7 @@ fn must_lie_apart(cluster: &Cluster, most: u64, (one, there): (&str, u64)) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_region_stands_in_where_no_copy_is_left() {
+async fn empty_region_replaces_one_that_lost_all_replicas() {
     let (mut cluster, _config) = start(2);
     must(&cluster, &["scheduler", "balance", "off"]);
     must(&cluster, &["rule", "set", "app/copies", "--count", "1", "--yes"]);
@@ -483,9 +484,9 @@ async fn an_empty_region_stands_in_where_no_copy_is_left() {
     must_read_all(&client, &written).await;
 }
 
-/// Replicas are compared while they serve: equal ones, one with a key that no write brought, and one whose store is away.
+/// Compares replicas online: equal ones, one with a stray key, and one whose store is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_that_differ_or_are_away_are_told() {
+async fn compare_reports_diverged_and_unreachable_replicas() {
     let (mut cluster, _config) = start(3);
     cluster.must_be_replicated();
     let mut stores = [1, 2, 3].map(|node| cluster.nodes[node].store_id());
@@ -526,7 +527,7 @@ async fn replicas_that_differ_or_are_away_are_told() {
     cluster.nodes[3].must_be_ready();
     let all = lists(&must_end(&cluster, 1, &compare));
     for (region, [equal, differ, silent]) in REGIONS.iter().zip(&all) {
-        // Whoever leads is compared with: a stray key there makes the two others differ.
+        // Replicas are compared with the leader, so a stray key on the leader makes the other two differ.
         let is_odd = if equal.len() == 1 { *equal == [odd] } else { *differ == [odd] };
         assert!(silent.is_empty() && is_odd == (*region == "c"), "{region}: {all:?}");
     }

@@ -1,4 +1,4 @@
-//! Help, version, completions, configuration on demand.
+//! Tests help, version, completions, and printing and checking the configuration.
 
 use server::config::{Config, Role};
 
@@ -16,7 +16,7 @@ fn version_names_the_commit() {
 }
 
 #[test]
-fn help_teaches_by_examples() {
+fn help_includes_examples() {
     let output = run(&["server", "--help"]);
     let help = stdout(&output);
     for wanted in [
@@ -41,7 +41,7 @@ fn the_hint_for_tikvs_pd_flag_is_join() {
 }
 
 #[test]
-fn completions_know_the_flags() {
+fn completions_include_the_flags() {
     for shell in ["bash", "zsh", "fish"] {
         let output = run(&["completions", shell]);
         assert!(stdout(&output).contains("check-config"), "{shell}");
@@ -67,7 +67,7 @@ fn join_makes_a_store_unless_a_role_is_named() {
 }
 
 #[test]
-fn print_config_shows_what_flags_and_file_make() {
+fn print_config_merges_flags_and_file() {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(file.path(), "[raft]\ntick = \"50ms\"\n[log]\nlevel = \"warn\"\n").expect("write the file");
     let args = [
@@ -94,7 +94,7 @@ fn print_config_shows_what_flags_and_file_make() {
 }
 
 #[test]
-fn check_config_says_yes_or_no() {
+fn check_config_reports_validity_by_exit_code() {
     assert_eq!(run(&["server", "--check-config"]).status.code(), Some(0));
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     let path = file.path().to_str().expect("a plain path");

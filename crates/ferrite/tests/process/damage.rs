@@ -1,5 +1,5 @@
-//! Data that is not what the process left there: another cluster's, another API version's, or damaged on disk. A start on it is
-//! refused with one line, or every value is as it was written; never a wrong value, never a panic.
+//! Starts a process on unexpected data: from another cluster, of another API version, or corrupt. The process must either fail
+//! with a one-line error or return every value as written. It must never return a wrong value or panic.
 
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -9,10 +9,10 @@ use client::{ClientOptions, RawClient};
 
 use crate::{PATIENCE, Server, assert_refused, must, run_in};
 
-/// Large enough together for the engine to make tables of them, with its smallest memtable.
+/// Together the values are large enough for the engine to flush SSTs with its smallest memtable.
 const KEYS: u32 = 3000;
 const VALUE_BYTES: usize = 1500;
-/// For a read of damaged data, which may be tried again until its time is up.
+/// The deadline for reads of corrupt data, which the client may retry until then.
 const BRIEFLY: Duration = Duration::from_secs(2);
 
 fn key(number: u32) -> String {
@@ -37,7 +37,7 @@ async fn connect(server: &mut Server) -> RawClient {
     RawClient::connect(&[pd], options).await.expect("connect")
 }
 
-/// Runs a server on `dir`, writes, and stops it: in order, or with SIGKILL.
+/// Runs a server on `dir`, writes the keys, and stops it either gracefully or with SIGKILL.
 fn fill(dir: &Path, gently: bool) {
     let mut server = Server::start(dir, &["--config", &small_memtables(dir)]);
     block_on(async {
@@ -59,8 +59,8 @@ fn small_memtables(dir: &Path) -> String {
     file.display().to_string()
 }
 
-/// Starts on damaged data and reads everything: how the damage was told, at the start or by a read that failed; `None` when
-/// everything was there. A read that succeeds is right. `deadline`: of each read.
+/// Starts a server on corrupt data and reads every key, each within `deadline`. Returns the error from startup or from a failed
+/// read, or `None` if all values were read. Panics if a read returns a wrong value.
 fn told_damage(dir: &Path, deadline: Duration) -> Option<String> {
     let mut server = Server::start(dir, &[]);
     let ready = must("it serves or ends", || match server.child.try_wait().expect("a child") {
@@ -90,14 +90,14 @@ async fn check(server: &mut Server, deadline: Duration) -> Result<(), String> {
     };
     let client = RawClient::connect(&[pd], options).await.map_err(|error| error.to_string())?;
     for number in 0..KEYS {
-        // One that does not answer will not answer the next either.
+        // Stop at the first failure, because later reads would fail too.
         let found = client.get(key(number)).await.map_err(|error| format!("{error:?}"))?;
         assert_eq!(found.as_deref(), Some(value(number).as_bytes()), "key {number}");
     }
     Ok(())
 }
 
-/// Files below `dir` whose path holds `part`, largest first.
+/// Returns the non-empty files under `dir` whose path contains `part`, largest first.
 fn files(dir: &Path, part: &str) -> Vec<(u64, PathBuf)> {
     let mut found = Vec::new();
     let mut folders = vec![dir.to_owned()];
@@ -123,9 +123,9 @@ fn flip(path: &Path, offset: usize) {
     std::fs::write(path, bytes).expect("write the file");
 }
 
-/// It ended with its store, so that nothing was there by which the store could have been replaced.
+/// PD must be able to start without its corrupt store, because it is needed to replace that store.
 #[test]
-fn a_placement_driver_starts_without_its_damaged_store() {
+fn pd_starts_without_its_corrupt_store() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut server = Server::start(dir.path(), &[]);
     server.logged("store started", "address");
@@ -170,10 +170,10 @@ fn data_of_another_cluster() {
     );
 }
 
-/// The end of the raft log, as `kill -9` left it: what was acknowledged is there, so an end that cannot be read is damage, and
-/// dropping it in silence would lose writes.
+/// After `kill -9`, the tail of the Raft log holds acknowledged writes. An unreadable tail is therefore corruption, and silently
+/// truncating it would lose writes.
 #[test]
-fn a_damaged_end_of_the_raft_log() {
+fn corrupt_raft_log_tail_is_detected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fill(dir.path(), false);
     let (_, file) = files(dir.path(), ".raftlog").pop().expect("a raft log");
@@ -188,9 +188,9 @@ fn a_damaged_end_of_the_raft_log() {
     assert_eq!(told_damage(dir.path(), PATIENCE), None, "the mended log serves");
 }
 
-/// A write so small and so late that it is in the raft log alone: the engine cannot tell that it is missing.
+/// The last write is only in the Raft log, so the engine cannot detect that it is missing.
 #[test]
-fn a_damaged_last_write() {
+fn corrupt_last_write_is_detected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut server = Server::start(dir.path(), &[]);
     block_on(async { connect(&mut server).await.put(key(0), value(0)).await.expect("put") });
@@ -203,18 +203,18 @@ fn a_damaged_last_write() {
     assert!(told.contains("was synced up to byte"), "{told}");
 }
 
-/// One bit in the middle of each of the larger files of the engine.
+/// Flips one bit in the middle of each of the engine's largest files.
 #[test]
 fn a_flipped_bit_in_data_files() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fill(dir.path(), true);
     let tables: Vec<_> = files(dir.path(), "/store/engine/").into_iter().take(4).collect();
-    // In how many tables they lie depends on when they were flushed.
+    // The number of SSTs depends on when the memtables were flushed.
     let size: u64 = tables.iter().map(|(size, _)| *size).sum();
     assert!(size > 50_000, "{tables:?}");
     let mut unnoticed = Vec::new();
     for (size, file) in &tables {
-        // A server that runs on it may replace the files that are to be damaged next.
+        // Work on a copy, because a running server may replace the files that are to be corrupted next.
         let damaged = tempfile::tempdir().expect("a temporary directory");
         copy(dir.path(), damaged.path());
         let name = file.strip_prefix(dir.path()).expect("found below it");
@@ -231,12 +231,13 @@ fn a_flipped_bit_in_data_files() {
             None => unnoticed.push(name),
         }
     }
-    // All values were right, so one file may have gone unread: a table that a stop left behind, or whose content the log has too.
+    // All values were correct, so one file may never have been read: an SST left over from the shutdown, or one whose data is
+    // also in the log.
     assert!(unnoticed.len() <= 1, "nobody noticed the flipped bits in {unnoticed:?}");
     assert_eq!(told_damage(dir.path(), PATIENCE), None, "the files without damage serve");
 }
 
-/// Copies all files and folders.
+/// Copies a directory recursively.
 fn copy(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).expect("a folder") {
         let entry = entry.expect("an entry");

@@ -1,4 +1,4 @@
-//! The real binary: what it tells and how it ends, as users and supervisors meet it.
+//! Tests the real binary's output and exit behaviour, as users and supervisors see them.
 
 mod addresses;
 mod command_line;
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 
-/// Generous: the machine may be busy. Nothing waits this long when all is well.
+/// The default timeout. It is generous because the machine may be busy, and a passing test never waits this long.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 fn ferrite(args: &[&str]) -> Command {
@@ -31,12 +31,12 @@ fn ferrite(args: &[&str]) -> Command {
     command
 }
 
-/// Runs a command that ends by itself.
+/// Runs a command to completion.
 fn run(args: &[&str]) -> Output {
     ferrite(args).output().expect("the binary runs")
 }
 
-/// Ports that nobody else has.
+/// Flags that make the server pick free ports.
 const FREE: [&str; 6] = [
     "--addr",
     "127.0.0.1:0",
@@ -46,7 +46,7 @@ const FREE: [&str; 6] = [
     "127.0.0.1:0",
 ];
 
-/// Runs a server on `data_dir` that is refused.
+/// Runs a server on `data_dir` that is expected to fail at startup.
 fn run_in(data_dir: &Path, args: &[&str]) -> Output {
     let mut command = ferrite(&["server"]);
     let free = FREE.chunks(2).filter(|flag| !args.contains(&flag[0]));
@@ -58,7 +58,7 @@ fn stderr(output: &Output) -> &str {
     std::str::from_utf8(&output.stderr).expect("standard error is text")
 }
 
-/// Asserts that a start was refused with exit code 2 and one line that holds `wanted`.
+/// Asserts that startup failed with exit code 2 and one error line that contains `wanted`.
 fn assert_refused(output: &Output, wanted: &str) {
     let told: Vec<&str> = stderr(output).lines().filter(|line| line.starts_with("ferrite: ")).collect();
     assert_eq!(told.len(), 1, "one line tells why; standard error was: {}", stderr(output));
@@ -67,10 +67,10 @@ fn assert_refused(output: &Output, wanted: &str) {
     assert!(output.stdout.is_empty(), "talk went to standard output");
 }
 
-/// A server in a process of its own, on free ports, killed when dropped.
+/// A server process on free ports, killed when dropped.
 struct Server {
     child: Child,
-    /// Events, and as plain strings what is said beside the log.
+    /// Log events as JSON objects, and other standard error lines as strings.
     log: Receiver<serde_json::Value>,
     seen: Vec<serde_json::Value>,
 }
@@ -118,7 +118,7 @@ impl Server {
         }
     }
 
-    /// What it said beside its log.
+    /// Returns the standard error lines that are not log events.
     fn told(&mut self) -> Vec<String> {
         self.seen.extend(self.log.iter());
         self.seen.iter().filter_map(|line| line.as_str().map(str::to_owned)).collect()
@@ -153,7 +153,7 @@ impl Drop for Server {
     }
 }
 
-/// Asks again and again until there is an answer.
+/// Polls `ask` until it returns a value.
 fn must<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     let deadline = MonoTime::now() + PATIENCE;
     loop {
@@ -165,7 +165,7 @@ fn must<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// `GET url`: status code and body.
+/// Sends `GET url`, and returns the status code and body.
 fn get(url: &str) -> (u16, String) {
     let rest = url.strip_prefix("http://").expect("an http URL");
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));

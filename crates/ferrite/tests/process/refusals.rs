@@ -1,4 +1,4 @@
-//! Starts that must be refused: each with one line that says what to do, and exit code 2.
+//! Startups that must fail, each with exit code 2 and one line that says what to do.
 
 use std::net::TcpListener;
 
@@ -58,7 +58,7 @@ fn directory_in_use() {
 }
 
 #[test]
-fn lease_longer_than_other_stores_wait() {
+fn lease_longer_than_another_stores_election_timeout() {
     let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
     let mut first = Server::start(other.path(), &[]);
     let pd = first.logged("placement driver started", "address");
@@ -91,7 +91,7 @@ fn disk_full() {
 }
 
 #[test]
-fn listening_to_other_machines() {
+fn non_loopback_address_without_tls() {
     let output = run(&["server", "--addr", "0.0.0.0:20160"]);
     assert_refused(&output, "server.addr = \"0.0.0.0:20160\": expected a loopback address");
     let told = String::from_utf8_lossy(&output.stderr).into_owned();

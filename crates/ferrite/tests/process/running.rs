@@ -1,4 +1,4 @@
-//! A process that runs: its status port, and how it stops.
+//! Tests a running process: its status port and its shutdown.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -40,7 +40,7 @@ fn status_port_answers() {
 }
 
 #[test]
-fn profiles_are_drawn_one_at_a_time() {
+fn only_one_profile_runs_at_a_time() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut server = Server::start(dir.path(), &[]);
     let url = server.status_url();
@@ -58,7 +58,7 @@ fn profiles_are_drawn_one_at_a_time() {
         must("the CPU profile has its turn", || not_refused(&cpu))
     });
     must("a second profile is refused", || (get(&heap).0 == 429).then_some(()));
-    // Something to see in it.
+    // Generate load, so that the profile has samples.
     while !first.is_finished() {
         assert_eq!(get(&format!("{url}metrics")).0, 200);
     }
@@ -66,7 +66,7 @@ fn profiles_are_drawn_one_at_a_time() {
     assert!(code == 200 && svg.trim_end().ends_with("</svg>"), "{code} {svg}");
     assert!(svg.contains("net::listen"), "it names no function of ours: {svg}");
 
-    // Of what is allocated only a part is sampled.
+    // Only a fraction of allocations is sampled.
     let (pd, value) = (server.logged("placement driver started", "address"), "v".repeat(100_000));
     must("a heap profile with a stack in it", || {
         std::thread::scope(|scope| {
@@ -86,7 +86,7 @@ fn not_refused(url: &str) -> Option<(u16, String)> {
 }
 
 #[test]
-fn a_signal_stops_it_in_order() {
+fn signals_cause_a_graceful_shutdown() {
     for signal in [Signal::TERM, Signal::INT] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut server = Server::start(dir.path(), &[]);
@@ -97,7 +97,7 @@ fn a_signal_stops_it_in_order() {
     }
 }
 
-/// Each restart once warned of a corrupted raft log.
+/// A clean restart must not warn of a corrupt Raft log.
 #[test]
 fn a_restart_finds_nothing_wrong_with_the_raft_log() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -112,12 +112,12 @@ fn a_restart_finds_nothing_wrong_with_the_raft_log() {
     }
 }
 
-/// A command of `ferrite ctl` to this server: whether it succeeded, and what it said.
+/// Runs `ferrite ctl` against this server, and returns whether it succeeded and its output.
 fn ctl(server: &mut Server, args: &[&str]) -> (bool, String) {
     ctl_within(server, "20s", args)
 }
 
-/// The same for a command that is tried again until its time is up.
+/// Like `ctl`, with a timeout for a command that keeps retrying.
 fn ctl_within(server: &mut Server, timeout: &str, args: &[&str]) -> (bool, String) {
     let pd = server.logged("placement driver started", "address");
     let (verb, rest) = args.split_first().expect("a command");
@@ -181,7 +181,7 @@ fn a_web_page_cannot_call_any_port() {
 }
 
 #[test]
-fn a_disk_that_is_almost_full_takes_deletes_alone() {
+fn almost_full_disk_rejects_puts_but_accepts_deletes() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let start = |reserve: u64, data: &Path| {
         let file = dir.path().join("ferrite.toml");
@@ -196,11 +196,11 @@ fn a_disk_that_is_almost_full_takes_deletes_alone() {
     server.signal(Signal::TERM);
     server.wait();
 
-    // As much again as is free: the disk is almost full by that measure.
+    // A reserve of twice the free space makes the disk count as almost full.
     let free = kv_server::data_dir::free_bytes(dir.path()).expect("a disk").0;
     let mut server = start(2 * free, &data);
     server.logged("disk is almost full: rejecting writes that add data", "free");
-    // Once it serves, so that the little time of the put is not spent on the start.
+    // Wait until the server is serving, so that startup does not consume the put's short timeout.
     assert_eq!(ctl(&mut server, &["get", "b"]), (true, "1\n".into()));
     let (done, told) = ctl_within(&mut server, "4s", &["put", "a", "2"]);
     assert!(!done && told.contains("disk is full"), "{told}");
@@ -223,9 +223,9 @@ fn batch_scheduling_is_opt_in() {
         std::fs::write(&config, format!("[server]\n{setting}")).expect("a file can be written");
         let mut server = Server::start(&dir.path().join("data"), &["--config", config.to_str().expect("text")]);
         server.status_url();
-        // The policy is the 41st field, and the name, which has no space here, the second (proc_pid_stat(5)).
+        // The policy is field 41. Field 2 is the thread name, which contains no space here (proc_pid_stat(5)).
         let policy = |state: String| state.split(' ').nth(40).and_then(|field| field.parse::<i32>().ok());
-        // A thread has its name only once it has run.
+        // A thread gets its name only once it has started running.
         let policies = must("a thread serves the network", || {
             let threads = std::fs::read_dir(format!("/proc/{}/task", server.child.id())).expect("it runs");
             let states = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok());

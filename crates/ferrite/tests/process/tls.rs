@@ -1,4 +1,4 @@
-//! TLS of one process: files that cannot be used are told before anything starts, and a playground and `ctl` make their own.
+//! Tests TLS setup: unusable files are reported before anything starts, and the playground and `ctl` can create certificates.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
@@ -9,7 +9,7 @@ use tls::authority::{Authority, Files};
 use crate::{Server, assert_refused, ferrite, must, run, run_in, stderr};
 
 #[test]
-fn files_that_cannot_be_used_are_told_before_anything_starts() {
+fn unusable_tls_files_are_reported_before_startup() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let authority = Authority::new("ours");
     let write = |name, last_year| {
@@ -67,7 +67,7 @@ fn files_that_cannot_be_used_are_told_before_anything_starts() {
     let output = run(&["server", "--check-config", "--ca-path", &ca]);
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr(&output).contains("security.key-path = \"\": expected a file, because TLS requires"));
-    // What others reach wants TLS.
+    // A non-loopback address requires TLS.
     let open = [
         "server",
         "--check-config",
@@ -82,7 +82,7 @@ fn files_that_cannot_be_used_are_told_before_anything_starts() {
 }
 
 #[test]
-fn a_playground_of_three_stores_makes_its_own_authority() {
+fn tls_playground_creates_its_own_ca() {
     let mut command = ferrite(&["playground", "--tls", "--free-ports", "--json"]);
     let mut child = command.stdout(Stdio::piped()).spawn().expect("the binary runs");
     let mut line = String::new();
@@ -133,7 +133,7 @@ fn ctl_makes_certificates_for_a_cluster() {
         ["--ca-path", &ca, "--cert-path", &cert, "--key-path", &key].map(str::to_owned)
     };
     assert!(make(&["db-1=db-1.example.com,10.0.0.1"]).status.success());
-    // The authority that vouched for the server is asked again later: for a client, and to renew, by which no host is lost.
+    // Reuse the server's CA to issue a client certificate and to renew the server's. Renewal keeps all host names.
     let again = make(&["admin", "db-1", "--days", "20"]);
     assert!(
         String::from_utf8_lossy(&again.stdout).contains(r#"["db-1","db-1.example.com","10.0.0.1"]"#),
@@ -153,7 +153,7 @@ fn ctl_makes_certificates_for_a_cluster() {
     assert!(done.status.success(), "{}", stderr(&done));
     server.logged("the TLS certificate expires soon: renew it", "days");
 
-    // Certificates of another authority would lock everybody out.
+    // `ctl` must not create a new CA here, because its certificates would lock out all existing nodes and clients.
     let refused = |wanted: &str| {
         let refused = make(&["late"]);
         assert_eq!(refused.status.code(), Some(2));
@@ -165,7 +165,7 @@ fn ctl_makes_certificates_for_a_cluster() {
     refused("ca.key");
 }
 
-/// Ends the child whatever happens, by the signal on which it removes its directory.
+/// Returns a guard that stops the child with SIGINT, so that it removes its temporary directory.
 fn scopeguard(child: &mut std::process::Child) -> impl Drop + '_ {
     struct Ends<'a>(&'a mut std::process::Child);
     impl Drop for Ends<'_> {

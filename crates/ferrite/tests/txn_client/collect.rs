@@ -1,4 +1,4 @@
-//! Old versions go by themselves, locks that stand in the way with them, until a client says that this is its own business.
+//! Automatic GC removes old versions and resolves the locks that block it, unless a client manages the safe point itself.
 
 use std::io::Write;
 use std::time::Duration;
@@ -24,7 +24,7 @@ fn header(client: &TxnClient) -> Option<pdpb::RequestHeader> {
     })
 }
 
-/// A read of what may be gone is refused.
+/// Waits until a read at `snapshot` is rejected as older than the safe point.
 async fn must_be_too_old(client: &TxnClient, snapshot: Ts) {
     must_become("the old version is collected", async || {
         let read = client.snapshot(snapshot).get("k").await;
@@ -34,8 +34,8 @@ async fn must_be_too_old(client: &TxnClient, snapshot: Ts) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_versions_go_by_themselves_without_keyspaces() {
-    // Long enough for the transactions that are to commit, also on a machine that stalls.
+async fn automatic_gc_removes_old_versions_in_api_v1() {
+    // The GC life time is long enough for transactions to commit, even if the machine stalls.
     let setup = Setup::start_with(Api::V1, "gc-life-time = \"4s\"");
     let client = setup.own().await;
     let old = put(&client, "old").await;
@@ -46,7 +46,7 @@ async fn old_versions_go_by_themselves_without_keyspaces() {
     txn.delete("k").await.expect("delete");
     let deleted = txn.commit().await.expect("commit").expect("something was deleted");
     must_be_too_old(&client, old).await;
-    // The delete that it conflicts with may be gone too.
+    // The delete that the late transaction conflicts with may also have been collected.
     must_be_too_old(&client, deleted).await;
     let refused = late.commit().await.expect_err("it began before the safe point").to_string();
     assert!(refused.contains("older than"), "{refused}");
@@ -54,10 +54,10 @@ async fn old_versions_go_by_themselves_without_keyspaces() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_versions_go_by_themselves() {
+async fn automatic_gc_removes_old_versions_in_api_v2() {
     let setup = Setup::start_with(Api::V2(Keyspace::Id(0)), "gc-life-time = \"4s\"");
     let client = setup.own().await;
-    // Beside the keyspaces live the keys of TiDB, whose locks must be ended as well.
+    // TiDB's keys are outside all keyspaces, and their locks must be resolved too.
     let options = ClientOptions {
         deadline: PATIENCE,
         ..Default::default()
@@ -68,7 +68,7 @@ async fn old_versions_go_by_themselves() {
     for (client, key) in [(&client, "left"), (&tidb, "t_left")] {
         let mut left = client.begin(TxnOptions::pessimistic());
         left.get_for_update(key).await.expect("lock");
-        // Its locks stay, and its heart beats on: only collection ends it.
+        // The leaked transaction keeps its locks and its heartbeat, so only GC can end it.
         std::mem::forget(left);
     }
     let old = put(&client, "old").await;
@@ -89,7 +89,7 @@ async fn old_versions_go_by_themselves() {
         header: header(&client),
         service_id: "gc_worker".into(),
         ttl: i64::MAX,
-        // A takeover lasts for the client's retention, which must be longer than the rest of this test.
+        // Automatic GC pauses for the client's retention period, which must be longer than the rest of this test.
         safe_point: Ts::compose(new.physical_ms() - 3_600_000, 0).0,
     };
     pd.update_service_gc_safe_point(gc_worker)
@@ -141,11 +141,11 @@ async fn commit_half(setup: &Setup, client: &TxnClient) {
     assert!(answer.region_error.is_none() && answer.error.is_none(), "{answer:?}");
 }
 
-/// The registry's client resolves the locks of its own keyspace alone, then moves the safe point of all.
+/// `tikv-client` resolves only the locks of its own keyspace, but then advances the safe point of all keyspaces.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_commit_cut_short_outlives_collection_by_another_keyspace() {
+async fn partial_commit_survives_gc_by_another_keyspace() {
     let setup = Setup::v2();
-    // Half a commit goes to the leader without a second try, and a region that moves is not collected in that round.
+    // Pin the leaders: the partial commit is sent without retries, and GC skips a region that moves during a round.
     setup.spread_leaders().await;
     let options = ClientOptions {
         api: Api::V2(Keyspace::Id(1)),
@@ -189,11 +189,11 @@ fn must_be_equal(setup: &Setup) {
     assert!(compared.status.success(), "{}", String::from_utf8_lossy(&compared.stdout));
 }
 
-/// One store compacts and the others do not, so that they come to hold different garbage.
+/// Only one store compacts, so the replicas end up with different garbage.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn compactions_drop_old_versions_and_copies_stay_equal() {
+async fn compactions_drop_old_versions_and_replicas_stay_equal() {
     let mut setup = Setup::v1();
-    // Not the one that leads the first region now: after its restart the placement driver would still say so.
+    // Do not pick the current leader of the first region, because PD would still report it as the leader after its restart.
     let leader = setup.spread_leaders().await[1];
     let node = setup.node_of(leader);
     writeln!(setup.config, "[engine]\nmemtable-size = \"1MiB\"").expect("write");
@@ -216,7 +216,7 @@ async fn compactions_drop_old_versions_and_copies_stay_equal() {
     assert_eq!(metric("ferrite_txn_gc_records_total"), 0.0, "so few are not worth a write");
     must_be_equal(&setup);
 
-    // Only who leads collects deletes, and so many writes may have brought an election.
+    // Only the leader collects deletes, and the heavy writes may have caused an election.
     setup.must_lead(leader, 0).await;
     must_collect(&client, write_all(&client, overwritten(), None).await).await;
     must_become("the deletes are collected", async || {

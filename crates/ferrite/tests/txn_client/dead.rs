@@ -1,4 +1,5 @@
-//! Clients that are killed between prewrite and commit, with SIGKILL, in processes of their own: this test binary, started again.
+//! Tests clients that are killed with SIGKILL between prewrite and commit. Each victim is this test binary, run as a child
+//! process.
 
 use std::process::{Child, Command, Stdio};
 
@@ -11,7 +12,8 @@ use tikv_client::{TimestampExt, TransactionOptions};
 use super::registry::optimistic;
 use super::{Setup, connect_own, connect_registry, must_become};
 
-/// What makes this binary a victim: whose client it uses, how it commits, the API, an endpoint, and the placement driver's process.
+/// The environment variable that makes this binary a victim. It holds the client, the commit protocol, the API version, an
+/// endpoint and PD's process ID.
 const VICTIM: &str = "FERRITE_TEST_VICTIM";
 const WAYS: [[&str; 2]; 4] = [
     ["own", "ordinary"],
@@ -20,19 +22,20 @@ const WAYS: [[&str; 2]; 4] = [
     ["registry", "async"],
 ];
 
-/// With what keys of each region begin.
+/// The key prefix of each region.
 const FIRST: [&str; 3] = ["a", "h", "q"];
 
-/// Those of its transaction.
+/// Returns the keys of the victim's transaction.
 fn keys() -> impl Iterator<Item = String> {
     FIRST
         .into_iter()
         .flat_map(|first| (0..20).map(move |number| format!("{first}victim{number:02}")))
 }
 
-/// Not a test by itself: what the victim does. All its keys are locked when it dies, and none is committed. An ordinary commit then wants a
-/// timestamp, so that one waits for a placement driver that stands still. After an async one it ends itself, before its only thread turns
-/// to what the client left for later.
+/// The body of the victim process, not a test by itself. It dies with all its keys locked and none committed.
+///
+/// A two-phase commit needs a commit timestamp, so the victim suspends PD and blocks there. After an async commit, it kills
+/// itself before its only thread can run the client's background commits.
 #[tokio::test]
 async fn victim() {
     let Ok(told) = std::env::var(VICTIM) else { return };
@@ -50,7 +53,7 @@ async fn victim() {
             kill_process(pd, Signal::STOP).expect("it takes signals");
         }
     };
-    // Each reads first, to know by then where the keys are.
+    // Each client reads first, so that the region locations are cached before PD is suspended.
     if whose == "own" {
         let way = if is_async {
             TxnOptions::default()
@@ -77,7 +80,7 @@ async fn victim() {
     kill_process(getpid(), Signal::KILL).expect("it takes signals");
 }
 
-/// Starts a victim; returns it with the value that it writes.
+/// Starts a victim, and returns it with the value that it writes.
 fn start_victim(setup: &Setup, [whose, way]: [&str; 2]) -> (Child, String) {
     let api = match setup.api {
         Api::V1 => "v1",
@@ -91,7 +94,7 @@ fn start_victim(setup: &Setup, [whose, way]: [&str; 2]) -> (Child, String) {
     (command.spawn().expect("the binary runs"), told)
 }
 
-/// Has a victim lock all its keys and die. Returns the value that it wrote.
+/// Makes a victim lock all its keys and die. Returns the value that it wrote.
 async fn leave_locks(setup: &Setup, [whose, way]: [&str; 2]) -> String {
     let before = setup.prewrites(way);
     let (mut victim, value) = start_victim(setup, [whose, way]);
@@ -105,8 +108,8 @@ async fn leave_locks(setup: &Setup, [whose, way]: [&str; 2]) -> String {
     value
 }
 
-/// An async commit counts once all keys are locked, an ordinary one not before its primary is committed. Readers find it so, and no lock is
-/// left behind them.
+/// An async commit takes effect once all keys are locked, and a two-phase commit only once its primary is committed. Readers must
+/// observe that outcome and leave no lock behind.
 async fn clients_killed_before_they_commit(setup: Setup) {
     let (own, registry) = (setup.own().await, setup.registry().await);
     let locks = async || {
@@ -114,7 +117,7 @@ async fn clients_killed_before_they_commit(setup: Setup) {
         let locks = registry.scan_locks(&now, "a".to_owned().., 1024).await;
         (now, locks.expect("scan locks").len())
     };
-    // A new leader would ask the placement driver for the time.
+    // Pin the leaders, because a new leader would need a timestamp from the suspended PD.
     setup.spread_leaders().await;
     for [whose, way] in WAYS {
         let value = leave_locks(&setup, [whose, way]).await;
@@ -122,7 +125,7 @@ async fn clients_killed_before_they_commit(setup: Setup) {
         assert_eq!(left, keys().count(), "locks of {whose}, {way}");
         let is_async = way == "async";
         let values: Vec<Bytes> = if is_async {
-            // The registry's client ends async commits only when it collects.
+            // `tikv-client` resolves async commit locks only during GC.
             let pairs = own.snapshot(Ts(now.version())).batch_get(keys()).await.expect("get");
             pairs.into_iter().map(|(_, value)| value).collect()
         } else {
@@ -133,7 +136,7 @@ async fn clients_killed_before_they_commit(setup: Setup) {
         assert_eq!(values, vec![Bytes::from(value); wanted], "{whose}, {way}");
         assert_eq!(locks().await.1, 0, "locks behind readers of {whose}, {way}");
     }
-    // Nobody reads these before the registry's client collects.
+    // No client reads these keys before `tikv-client` runs GC.
     let value = leave_locks(&setup, ["own", "async"]).await;
     let (now, left) = locks().await;
     assert_eq!(left, keys().count());

@@ -1,4 +1,4 @@
-//! A store passes requests on for a client that cannot reach the leader's.
+//! A store forwards requests for a client that cannot reach the leader's store.
 
 use bytes::Bytes;
 use client::TxnOptions;
@@ -19,7 +19,7 @@ fn meant_for<T>(address: &str, message: T) -> Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_passes_requests_on_to_stores_and_nobody_else() {
+async fn follower_forwards_requests_only_to_known_stores() {
     let mut setup = Setup::v1();
     setup.spread_leaders().await;
     let mut txn = setup.own().await.begin(TxnOptions::default());
@@ -45,7 +45,7 @@ async fn a_follower_passes_requests_on_to_stores_and_nobody_else() {
     let answer = follower.kv_get(meant_for(address, get.clone())).await.expect("answers");
     assert_eq!(answer.into_inner().value, "far");
 
-    // Answers come while the stream is open.
+    // Responses arrive while the stream is still open.
     let batch = BatchCommandsRequest {
         requests: vec![batch_commands_request::Request {
             cmd: Some(request::Cmd::Get(get.clone())),

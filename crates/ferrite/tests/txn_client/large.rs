@@ -1,5 +1,5 @@
-//! A transaction that is larger than what a store may hold of it at once. `cargo xtask cluster large-txn` makes it as large as promised;
-//! by default it is smaller.
+//! Tests a transaction that is larger than a store's memory budget. `cargo xtask cluster large-txn` runs it at the documented
+//! size, and the default is smaller.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -15,19 +15,19 @@ use crate::common::goal;
 const VALUE_BYTES: usize = 64 << 10;
 const MIB: u64 = 384;
 const DEADLINE: Duration = Duration::from_secs(600);
-/// Of a transaction of 1 GiB.
+/// The time limit for a transaction of 1 GiB.
 const SECONDS_MAX: f64 = 120.0;
-/// What a store may take for it, whatever its size: requests, entries that are not applied yet, and memtables come to 250 to 370 MiB. One that
-/// kept it as a whole besides would take 520 for the smallest.
+/// The limit on a store's memory growth, regardless of the transaction size. Requests, unapplied entries and memtables take 250
+/// to 370 MiB. A store that also buffered the whole transaction would take 520 MiB for the smallest size.
 const GROWTH_MIB_MAX: f64 = 440.0;
 
 fn key(number: u64) -> Bytes {
-    // On all sides of the borders.
+    // Spread the keys over all regions.
     let first = char::from(b'a' + (number % 26) as u8);
     format!("{first}/large/{number:06}").into()
 }
 
-/// Cannot be compressed, and differs from key to key.
+/// Returns an incompressible value that is unique to the key.
 fn value(number: u64) -> Bytes {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let word = |_| {
@@ -39,12 +39,12 @@ fn value(number: u64) -> Bytes {
     (0..VALUE_BYTES / 8).flat_map(word).collect()
 }
 
-/// All of it or nothing is seen while it is written, readers do not end it, and the stores' memory is bounded.
+/// The transaction appears atomically, concurrent readers do not abort it, and the stores' memory stays bounded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_transaction_is_written_in_bounded_memory() {
     let mib: u64 = std::env::var("FERRITE_TXN_LARGE_MIB").map_or(MIB, |text| text.parse().expect("a number of MiB"));
     let keys = (mib << 20) / VALUE_BYTES as u64;
-    // What was read may stay in memory, but says nothing of what a transaction needs.
+    // Use a small block cache, because cached reads are not part of the memory that the transaction needs.
     let setup = Setup::start_with(Api::V1, "[engine]\ncache-size = \"16MiB\"");
     let client = setup.own().await;
     let options = TxnOptions {
@@ -69,7 +69,7 @@ async fn a_large_transaction_is_written_in_bounded_memory() {
         while !over.load(Relaxed) {
             let ts = other.pd().timestamp().await.expect("timestamp");
             let ends = [key(0), key(keys - 1)];
-            // A reader whose time is up while the locks are alive has seen nothing.
+            // A read that times out on live locks has observed nothing.
             if let Ok(pairs) = other.snapshot(ts).batch_get(ends).await {
                 assert!(pairs.is_empty() || pairs.len() == 2, "half a transaction is seen at {ts}");
                 last = Some(ts).filter(|_| pairs.is_empty()).or(last);
@@ -94,20 +94,20 @@ async fn a_large_transaction_is_written_in_bounded_memory() {
     let most = growth.into_iter().max().expect("there are stores");
     let is_bounded = goal("txn_large_store_mib", most as f64, GROWTH_MIB_MAX);
     assert!(is_bounded, "a store took {most} MiB for {mib}");
-    // Unoptimised and beside other tests the clock proves nothing; the optimised run is the one that counts.
+    // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
     let is_quick = goal("txn_large_s", took.as_secs_f64(), SECONDS_MAX);
     assert!(is_quick || cfg!(debug_assertions), "{mib} MiB took {took:?}");
     must_be_there(&client, commit_ts, keys).await;
 }
 
-/// Only the primary's lock can be kept alive, and beats wait behind the transaction's own requests.
+/// Heartbeats can extend only the primary lock, and they queue behind the transaction's own requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_transaction_locks_its_primary_first_and_for_longer() {
     const KEYS: u64 = 520;
     let setup = Setup::v1();
     let client = setup.own().await;
     let mut txn = client.begin(TxnOptions::default());
-    // It begins before those that hold it up, so it waits for them.
+    // Start the transaction before the ones that block it, so that it waits for their locks.
     assert_eq!(txn.get(key(0)).await.expect("get"), None);
     let pairs = (0..KEYS).map(|number| (key(number), value(number)));
     txn.batch_put(pairs).await.expect("put");
@@ -136,7 +136,7 @@ async fn a_large_transaction_locks_its_primary_first_and_for_longer() {
     must_be_there(&client, commit_ts.expect("something was written"), KEYS).await;
 }
 
-/// The most memory that each store ever had in use.
+/// Returns the peak memory of each store.
 fn peaks_mib(setup: &Setup) -> Vec<u64> {
     let stores = setup.cluster.stores().into_iter();
     stores.map(|store| setup.cluster.nodes[store].peak_memory_mib()).collect()

@@ -1,5 +1,5 @@
-//! Transactions against real processes: the registry's `tikv-client` as it is, and our own client, on three stores with regions
-//! between the keys, in API V1 and V2.
+//! Tests transactions against real processes, with the unmodified `tikv-client` crate and with Ferrite's client. The clusters
+//! have three stores and three regions, in API v1 and v2.
 
 mod collect;
 #[path = "../common/mod.rs"]
@@ -19,10 +19,10 @@ use std::io::Write;
 use client::{Api, ClientOptions, Keyspace, TxnClient};
 use common::{Cluster, PATIENCE};
 
-/// Keys at which the first regions are split; the tests' keys lie on all sides.
+/// The keys at which the initial regions are split. The tests use keys in all three regions.
 const BORDERS: [&str; 2] = ["g", "p"];
 
-/// A cluster with what a test has to know of it.
+/// A test cluster and its settings.
 struct Setup {
     cluster: Cluster,
     api: Api,
@@ -39,17 +39,17 @@ impl Setup {
         Setup::start(Api::V2(Keyspace::Id(0)))
     }
 
-    /// Three stores, three regions with a copy on each.
+    /// Starts three stores and three regions, each replicated on every store.
     fn start(api: Api) -> Setup {
         Setup::start_with(api, "")
     }
 
-    /// `more`: of the configuration, from within the section of the placement driver on.
+    /// `more` is appended to the configuration file, starting inside its `[pd]` section.
     fn start_with(api: Api, more: &str) -> Setup {
         Setup::start_with_raft(api, "", more)
     }
 
-    /// `raft`: further options of that section.
+    /// `raft` holds additional options for the `[raft]` section.
     fn start_with_raft(api: Api, raft: &str, more: &str) -> Setup {
         let (version, prefix) = match api {
             Api::V1 => ("v1", ""),
@@ -57,7 +57,7 @@ impl Setup {
         };
         let mut config = tempfile::NamedTempFile::new().expect("a temporary file");
         let borders = BORDERS.map(|key| format!("\"{prefix}{key}\"")).join(", ");
-        // Many tests ask a leader without a second try: a process that stalls for a second must not bring an election.
+        // Many tests send requests to a leader without retries, so a one-second stall must not cause an election.
         writeln!(config, "[raft]\nelection-ticks = 40\n{raft}").expect("write");
         writeln!(config, "[pd]\nsplit-txn-keys = [{borders}]\n{more}").expect("write");
         let path = config.path().display().to_string();
@@ -66,7 +66,7 @@ impl Setup {
         Setup { cluster, api, config }
     }
 
-    /// The process that runs this store.
+    /// Returns the index of the node that runs this store.
     fn node_of(&self, store: u64) -> usize {
         let runs = |node: &usize| self.cluster.nodes[*node].store_id() == store;
         self.cluster
@@ -76,7 +76,7 @@ impl Setup {
             .expect("the store is one of these")
     }
 
-    /// Each store leads a region from now on, in the order that is returned, until the test wants it otherwise.
+    /// Disables leader balancing and makes each store lead one region. Returns the store IDs in region order.
     async fn spread_leaders(&self) -> Vec<u64> {
         let output = self.cluster.ctl(&["scheduler", "remove", "balance-leader"]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -88,7 +88,7 @@ impl Setup {
         stores
     }
 
-    /// Has this store lead a region, counted in order of keys.
+    /// Makes `store` the leader of a region, given by its index in key order.
     async fn must_lead(&self, store: u64, region: usize) {
         must_become("a leader is where it is wanted", async || {
             let region = &self.cluster.told(&["region"])[region];
@@ -102,7 +102,7 @@ impl Setup {
         .await;
     }
 
-    /// Prewrites that the stores did in this way.
+    /// Returns the number of prewrites that all stores executed with this commit protocol.
     fn prewrites(&self, way: &str) -> f64 {
         let name = format!("ferrite_txn_prewrites_total{{way=\"{way}\"}}");
         let of = |store: usize| self.cluster.nodes[store].metric(&name);
@@ -138,7 +138,7 @@ async fn connect_registry(endpoints: &[String], api: &Api) -> tikv_client::Trans
         .expect("the client connects")
 }
 
-/// Waits until `done`, looking again and again.
+/// Polls until `done` returns true.
 async fn must_become(what: &str, mut done: impl AsyncFnMut() -> bool) {
     let deadline = base::MonoTime::now() + PATIENCE;
     while !done().await {

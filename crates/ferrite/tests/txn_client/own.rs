@@ -1,4 +1,4 @@
-//! Our own client through the same cases, and `ferrite ctl txn` on top of it.
+//! Runs the transaction tests with Ferrite's client, and with `ferrite ctl txn` on top of it.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -68,7 +68,7 @@ async fn commits(client: &TxnClient) {
     }
 }
 
-/// Writes in one call: all or nothing, above what was committed before, and whatever others write meanwhile.
+/// Tests single-call writes. They are atomic, are ordered after earlier commits, and succeed despite concurrent writers.
 async fn writes_in_one_call(client: &TxnClient) {
     let value = |text: &str| Some(Bytes::copy_from_slice(text.as_bytes()));
     for options in ways() {
@@ -86,7 +86,7 @@ async fn writes_in_one_call(client: &TxnClient) {
         );
         assert_eq!(get(client, before, "one/a").await, value("old"));
         assert_eq!(client.write(Vec::new(), options.clone()).await.expect("nothing to do"), None);
-        // Half of them the other way round: those that lock wait for each other in a circle.
+        // Half of the writers use the reverse key order, so pessimistic ones can deadlock.
         let rivals = (0..16).map(|n| {
             let mut keys = ["one/cold", "one/hot"];
             keys.rotate_left(n % 2);
@@ -99,7 +99,7 @@ async fn writes_in_one_call(client: &TxnClient) {
     }
 }
 
-/// Over both borders, both ways, in several pages.
+/// Scans across both region boundaries, in both directions and over several pages.
 async fn scans(client: &TxnClient) {
     let pairs: BTreeMap<Bytes, Bytes> = ["f", "g", "o", "p"]
         .into_iter()
@@ -172,7 +172,7 @@ async fn pessimistic_locks(client: &TxnClient) {
         matches!(error, Error::Locked { holder: told, .. } if told == held_since),
         "{error:?}"
     );
-    // One that waits gets the lock when it goes, and reads what was committed with it.
+    // A waiter gets the lock when it is released, and reads the value that the holder committed.
     let waits = {
         let client = client.clone();
         tokio::spawn(async move {
@@ -187,7 +187,7 @@ async fn pessimistic_locks(client: &TxnClient) {
     deadlock(client).await;
 }
 
-/// Two transactions that lock two keys in opposite order, neither of them in the first region: one is told, the other gets on.
+/// Two transactions lock two keys outside the first region in opposite order. One gets a deadlock error, and the other proceeds.
 async fn deadlock(client: &TxnClient) {
     let (mut first, mut second) = (
         client.begin(TxnOptions::pessimistic()),
@@ -208,7 +208,8 @@ async fn deadlock(client: &TxnClient) {
     assert!(matches!(told[..], [Error::Deadlock { .. }]), "{outcomes:?}");
 }
 
-/// Deadlocks are detected by who leads the first region. Waits come to it from two other stores, then it is one of these.
+/// The deadlock detector runs on the leader of the first region. It first receives waits from two other stores, and then moves to
+/// each of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deadlocks_over_stores_while_the_detector_moves() {
     let setup = Setup::v1();
@@ -219,9 +220,9 @@ async fn deadlocks_over_stores_while_the_detector_moves() {
     }
 }
 
-/// They were in the memory of the old leader alone.
+/// Pessimistic locks are only in the old leader's memory, so a leader transfer must carry them over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pessimistic_locks_go_with_a_leadership_that_is_handed_over() {
+async fn pessimistic_locks_survive_a_leader_transfer() {
     let setup = Setup::v1();
     let client = setup.own().await;
     let leaders = setup.spread_leaders().await;
@@ -237,7 +238,7 @@ fn amount(value: &Bytes) -> i64 {
     String::from_utf8_lossy(value).parse().expect("a number")
 }
 
-/// Transfers between accounts on all sides of the borders, and readers that always see the same total.
+/// Transfers money between accounts in all regions, while readers check that the total is constant.
 async fn bank(client: &TxnClient) {
     const ACCOUNTS: [&str; 6] = ["bank0", "bank1", "hbank0", "hbank1", "zbank0", "zbank1"];
     must_write(client, TxnOptions::default(), &ACCOUNTS.map(|account| (account, "100"))).await;
@@ -294,7 +295,7 @@ async fn collection(client: &TxnClient) {
 
 async fn whole_api(setup: &Setup) {
     let client = setup.own().await;
-    // First, while there are no keys but its own.
+    // Run the scans first, while the cluster has no other keys.
     scans(&client).await;
     commits(&client).await;
     writes_in_one_call(&client).await;
@@ -314,7 +315,7 @@ async fn whole_api_v2() {
     whole_api(&Setup::v2()).await;
 }
 
-/// What is printed by `ctl` with these arguments, line by line.
+/// Runs `ctl --json` with these arguments, and returns one object per output line.
 fn ctl_json(setup: &Setup, args: &[&str]) -> Vec<serde_json::Value> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite"));
     command
@@ -326,7 +327,7 @@ fn ctl_json(setup: &Setup, args: &[&str]) -> Vec<serde_json::Value> {
     text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
 }
 
-/// Every version and lock of a key, those in memory too; locks of all regions; who waits for whom.
+/// `ctl` shows all versions and locks of a key (including in-memory locks), the locks of all regions, and lock waits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ctl_mvcc_and_locks() {
     let mut setup = Setup::v1();
@@ -347,7 +348,7 @@ async fn ctl_mvcc_and_locks() {
     assert_eq!(rows[0]["start_ts"], held_since);
     assert_eq!(of(&rows[1..3], "commit_ts"), [second.0, first.0]);
     assert_eq!((&rows[2]["value"], &rows[3]["value"]), (&"1".into(), &long.as_str().into()));
-    // For people: a head, and a line for each.
+    // The human-readable output has a header and one line per row.
     for (args, head, lines) in [(&["mvcc", "a"][..], "commit_ts", 4), (&["locks"], "primary", 2)] {
         let told = String::from_utf8(setup.cluster.ctl(args).stdout).expect("text");
         let told: Vec<_> = told.lines().map(str::to_lowercase).collect();
@@ -397,7 +398,7 @@ async fn ctl_mvcc_and_locks() {
     assert_eq!(of(&super::common::rows(&output), "key"), ["a"]);
 }
 
-/// The same key in a keyspace that was made by name, and in the first one: for our client, the registry's and `ctl`.
+/// Uses the same key in a named keyspace and in keyspace 0, with Ferrite's client, `tikv-client` and `ctl`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyspaces_keep_transactions_apart() {
     let setup = Setup::v2();
@@ -417,7 +418,7 @@ async fn keyspaces_keep_transactions_apart() {
     assert_eq!(all.map(|pair| pair.1).collect::<Vec<_>>(), [b"shop"]);
     txn.rollback().await.expect("rolls back");
 
-    // Both lie in the last region, the first keyspace's before the other's.
+    // Both keys are in the last region, where the key of keyspace 0 sorts first.
     let mut holders = Vec::new();
     for client in [&first, &shop] {
         let mut holder = client.begin(TxnOptions {
@@ -436,7 +437,7 @@ async fn keyspaces_keep_transactions_apart() {
     assert_eq!(versions.last().expect("has one")["value"], "shop");
 }
 
-/// Runs a script: exit code, standard output, standard error.
+/// Runs a `ctl txn` script, and returns its exit code, standard output and standard error.
 fn ctl(setup: &Setup, script: &str) -> (i32, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite"));
     command.args(["ctl", "--pd-addr", &setup.cluster.endpoints()[0], "txn", "--timeout", "20s"]);

@@ -1,6 +1,6 @@
-//! The registry's `tikv-client` 0.4.
+//! Runs the transaction tests with the `tikv-client` 0.4 crate.
 //!
-//! Scans ask for as many pairs as there are: see the note in `raw_client.rs`.
+//! Scans request exactly as many pairs as exist; `raw_client.rs` explains why.
 
 use tikv_client::{Backoff, Error, KvPair, RetryOptions, Timestamp, TimestampExt, TransactionClient, TransactionOptions};
 
@@ -27,7 +27,7 @@ fn bytes(text: &str) -> Option<Vec<u8>> {
     Some(text.as_bytes().to_vec())
 }
 
-/// Patient with locks: their holders are dead, and it takes three seconds until that shows.
+/// Returns a long backoff, because the locks of a dead client take three seconds to expire.
 fn patient() -> RetryOptions {
     let backoff = || Backoff::no_jitter_backoff(2, 500, 30);
     RetryOptions {
@@ -44,7 +44,7 @@ fn pessimistic() -> TransactionOptions {
     TransactionOptions::new_pessimistic().retry_options(patient())
 }
 
-/// Every way in which the client commits.
+/// Returns the options for every commit protocol of the client.
 fn ways() -> [(&'static str, TransactionOptions); 6] {
     [
         ("optimistic", optimistic()),
@@ -72,7 +72,7 @@ async fn get_at(client: &TransactionClient, ts: Timestamp, key: &str) -> Option<
     client.snapshot(ts, optimistic()).get(key.to_string()).await.expect("get")
 }
 
-/// In one region and over three, and what snapshots before and after see.
+/// Commits within one region and across three, and checks snapshots from before and after.
 async fn commits(client: &TransactionClient) {
     for (round, (way, options)) in ways().into_iter().enumerate() {
         let value = &*format!("v{round}");
@@ -102,7 +102,7 @@ async fn reads(client: &TransactionClient) {
     must_write(client, optimistic(), &all).await;
     let mut snapshot = client.snapshot(now(client).await, optimistic());
     let range = || "c".to_owned().."s".to_owned();
-    // Whatever other cases wrote between.
+    // Ignore the keys that other cases wrote in this range.
     let among = |pairs: Pairs| pairs.into_iter().filter(|pair| owned(&all).contains(pair)).collect::<Pairs>();
     let scanned: Vec<KvPair> = snapshot.scan(range(), 6).await.expect("scan").collect();
     assert!(scanned.is_sorted_by(|a, b| a.key() < b.key()));
@@ -135,7 +135,7 @@ async fn conflicts(client: &TransactionClient) {
     let error = first.commit().await.expect_err("somebody was faster");
     assert!(format!("{error:?}").contains("conflict"), "{error:?}");
     assert_eq!(get_at(client, now(client).await, "conflict").await, bytes("second"));
-    // Insert of a key that is there.
+    // Insert a key that already exists.
     let mut txn = client.begin_with_options(optimistic()).await.expect("begin");
     txn.insert("conflict".to_owned(), "third").await.expect("insert");
     let error = txn.commit().await.expect_err("is there");
@@ -152,7 +152,7 @@ async fn conflicts(client: &TransactionClient) {
     txn.rollback().await.expect("rollback");
 }
 
-/// Two increments of each of four clients: none is lost.
+/// Four clients each increment twice, and no increment is lost.
 async fn pessimistic_locks(client: &TransactionClient) {
     must_write(client, optimistic(), &[("count", "0"), ("hcount", "0")]).await;
     let increment = |client: TransactionClient| async move {
@@ -175,7 +175,7 @@ async fn pessimistic_locks(client: &TransactionClient) {
         tokio::spawn(async move {
             for _ in 0..2 {
                 while let Err(error) = increment(client.clone()).await {
-                    // The client hands on that somebody was faster; everything else is a failure.
+                    // The client returns write conflicts to the caller. Any other error fails the test.
                     assert!(format!("{error:?}").contains("onflict"), "{error:?}");
                 }
             }
@@ -210,7 +210,7 @@ async fn collection(client: &TransactionClient) {
     assert_eq!(get_at(client, now, "old").await, bytes("2"));
 }
 
-/// Each of the quicker ways is taken when it is asked for, and not when it is not.
+/// Async commit and one-phase commit are used if, and only if, they are requested.
 async fn quicker_ways(setup: &Setup, client: &TransactionClient) {
     let cases = [
         (optimistic(), "ordinary", vec![("a", "w"), ("z", "w")]),

@@ -1,4 +1,4 @@
-//! Reads away from the leader: every copy of a region is asked, by the wire, for what was just committed and for what was long ago.
+//! Tests follower reads and stale reads by sending requests directly to every replica, for both recent and old commits.
 
 use base::{MonoTime, Ts};
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use super::{Setup, must_become};
 use crate::common::PATIENCE;
 
-/// How a copy is asked.
+/// The kind of read.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Way {
     Leader,
@@ -22,7 +22,7 @@ pub enum Way {
     Stale,
 }
 
-/// A region with a connection to each of its copies, the leader's first.
+/// A region with a connection to each replica, the leader first.
 pub struct Copies {
     region: Region,
     pub peers: Vec<(Peer, TikvClient<Channel>)>,
@@ -86,7 +86,7 @@ impl Copies {
         self.peers[copy].1.kv_get(request).await.expect("answers").into_inner()
     }
 
-    /// Tries again while the copy is not ready.
+    /// Reads a key, retrying while the replica is not ready.
     async fn must_get(&mut self, copy: usize, way: Way, key: &str, ts: Ts) -> String {
         let deadline = MonoTime::now() + PATIENCE;
         loop {
@@ -106,9 +106,9 @@ async fn write(client: &TxnClient, options: TxnOptions, key: &'static str, value
     txn.commit().await.expect("commit").expect("something was written")
 }
 
-/// What a commit acknowledged is in every copy's answer to a read that begins afterwards, and no copy shows more to a read of before.
+/// Every replica returns an acknowledged commit to a read that starts later, and hides it from a read at an earlier timestamp.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_copy_answers() {
+async fn every_replica_serves_reads() {
     let setup = Setup::v1();
     setup.spread_leaders().await;
     let client = setup.own().await;
@@ -138,7 +138,7 @@ async fn every_copy_answers() {
     let error = refused.region_error.expect("a follower says who leads");
     assert_eq!(error.not_leader.expect("that").leader, Some(copies.peers[0].0));
 
-    // Our client spreads such reads over all stores, and asks the leader where a copy is not ready.
+    // Ferrite's client spreads these reads over all stores, and falls back to the leader if a replica is not ready.
     let answered = |node: usize| setup.cluster.nodes[node].metric("ferrite_server_request_seconds_count{rpc=\"kv_get\"}");
     let before: Vec<f64> = setup.cluster.stores().into_iter().map(answered).collect();
     for from in [ReadFrom::Replica, ReadFrom::Stale] {
@@ -157,7 +157,7 @@ async fn every_copy_answers() {
         assert!(more >= 20.0, "store {node} served {more} of 120");
     }
 
-    // A scan by a follower, and a batch of gets.
+    // Scan and batch get on followers.
     let now = client.pd().timestamp().await.expect("timestamp");
     let request = ScanRequest {
         context: copies.context(1, Way::Replica),
@@ -178,7 +178,7 @@ async fn every_copy_answers() {
     let found = copies.peers[2].1.kv_batch_get(request).await.expect("answers").into_inner();
     assert_eq!(values(&found.pairs), ["v59"], "{:?}", found.region_error);
 
-    // Each moment of the past, by copies that ask the leader once in a while.
+    // Stale reads at every past commit. The replicas contact the leader only occasionally.
     for (commit_ts, value) in &written {
         for copy in 0..3 {
             assert_eq!(
@@ -217,16 +217,16 @@ fn values(pairs: &[KvPair]) -> Vec<String> {
         .collect()
 }
 
-/// A lock holds a region's time back; a copy that knows a time to be over serves it although the leader is gone.
+/// A lock holds back the region's resolved timestamp. A replica serves reads at a resolved timestamp even if the leader is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stale_reads_outlive_the_leader_and_wait_for_locks() {
+async fn stale_reads_survive_leader_loss_and_wait_for_locks() {
     let mut setup = Setup::v1();
     setup.spread_leaders().await;
     let client = setup.own().await;
     let commit_ts = write(&client, TxnOptions::default(), "a", "old".to_owned()).await;
     let mut copies = Copies::of(&setup, "a").await;
 
-    // Prewritten and left: from its start on nothing is known to be over.
+    // Leave a prewrite uncommitted, so the resolved timestamp cannot reach its start timestamp.
     let start_ts = client.pd().timestamp().await.expect("timestamp");
     let mutation = kvrpcpb::Mutation {
         op: kvrpcpb::Op::Put.into(),
@@ -270,7 +270,7 @@ async fn stale_reads_outlive_the_leader_and_wait_for_locks() {
     })
     .await;
 
-    // All stores are killed but one that follows.
+    // Kill all stores except one follower.
     let stores: Vec<usize> = setup.cluster.stores();
     let leader = copies.peers[0].0.store_id;
     let keep = copies.peers[1].0.store_id;

@@ -1,5 +1,5 @@
-//! TLS over the whole of a cluster: a placement driver and three stores in four processes, with a certificate on both sides of every
-//! connection; our client, the registry's and `ctl` against it; and certificates that are replaced while a client works.
+//! Tests mutual TLS on every connection of a cluster with one PD and three store processes. It covers Ferrite's client,
+//! `tikv-client`, `ctl`, and certificate rotation under load.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::common::{Cluster, PATIENCE};
 use super::must_become;
 
-/// Gives somebody of this name new files. `trusted`: whom it believes from now on; `issuer`: who vouches for it.
+/// Writes a new certificate for `name`, signed by `issuer`, and a CA file that trusts `trusted`.
 fn give(files: &Files, trusted: &[&Authority], issuer: &Authority, name: &str) {
     files.write(trusted, &issuer.issue(name)).expect("writes");
 }
 
-/// As `ferrite` takes them.
+/// Returns the `ferrite` flags for these files.
 fn flags(files: &Files) -> Vec<String> {
     let flags = [
         ("--ca-path", &files.ca),
@@ -30,7 +30,7 @@ fn flags(files: &Files) -> Vec<String> {
     words.into_iter().flatten().collect()
 }
 
-/// A cluster of one authority, and a client of it.
+/// A cluster and a client certificate that share one CA.
 struct Secure {
     cluster: Cluster,
     dir: tempfile::TempDir,
@@ -76,7 +76,7 @@ impl Secure {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_work_by_tls_and_nobody_else_does() {
+async fn only_clients_with_valid_certificates_connect() {
     let secure = Secure::start(&["--config", &named_alone().path().display().to_string()]);
     let tls = secure.client.client_options();
     let raw = secure.raw(Some(tls.clone()), PATIENCE).await.expect("connects");
@@ -96,7 +96,7 @@ async fn clients_work_by_tls_and_nobody_else_does() {
     txn.commit().await.expect("commit");
     timestamps_come_in_frames(txns.pd()).await;
 
-    // The registry's client, raw and transactional, finds what ours wrote.
+    // `tikv-client` reads what Ferrite's client wrote, in both the raw and the transactional API.
     let endpoints = secure.cluster.endpoints();
     let theirs = tikv_client::RawClient::new_with_config(endpoints.clone(), secure.registry(&secure.client)).await;
     let theirs = theirs.expect("the client connects");
@@ -142,11 +142,11 @@ async fn clients_work_by_tls_and_nobody_else_does() {
         told.contains("name is not allowed to connect") && hint == Hint::Configuration,
         "{told}"
     );
-    // In the clear nobody answers.
+    // Plaintext connections get no response.
     let (told, _) = refused(None).await;
     assert!(told.contains("no placement driver responded"), "{told}");
 
-    // Text in place of files.
+    // Pass PEM text instead of file paths.
     let read = |path: &Path| Pem::of_option(&std::fs::read_to_string(path).expect("reads"));
     let of_text = TlsOptions {
         authority: read(&secure.client.ca),
@@ -160,7 +160,7 @@ async fn clients_work_by_tls_and_nobody_else_does() {
     ctl_works(&secure);
 }
 
-/// A client would not tell: where it gets none it asks by gRPC.
+/// Checks the framed TSO protocol directly, because a client would silently fall back to gRPC.
 async fn timestamps_come_in_frames(pd: &client::Pd) {
     let mut stream = pd.dialer().stream(&pd.leader_url(), |_| Ok(())).await.expect("connects");
     stream.write_all(PREFACE).await.expect("writes");
@@ -168,7 +168,7 @@ async fn timestamps_come_in_frames(pd: &client::Pd) {
     assert_eq!(stream.read_u64().await.expect("is greeted").to_be_bytes(), *PREFACE);
 }
 
-/// A configuration that lets the cluster and one application in.
+/// Returns a configuration that allows only the cluster's certificate and one application's.
 fn named_alone() -> tempfile::NamedTempFile {
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
     let text = "[security]\ncert-allowed-cn = [\"ferrite\", \"application\"]\n";
@@ -245,17 +245,17 @@ fn ctl_works(secure: &Secure) {
         String::from_utf8(told.stdout).expect("text")
     };
     assert_eq!(ctl(&["get", "raw"]), "1\n");
-    // What is asked past the client: stores, and the placement driver's own service.
+    // These commands bypass the client library, and call the stores and PD's own service directly.
     assert!(ctl(&["mvcc", "a", "--json"]).contains("commit_ts"));
     assert!(ctl(&["member"]).contains("https://"));
     ctl(&["operator"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_are_replaced_under_a_client_at_work() {
+async fn certificates_are_rotated_under_load() {
     let mut secure = Secure::start(&[]);
     let second = Authority::new("second");
-    // A client of the first authority, whose files nobody replaces.
+    // This client keeps its certificate from the first CA.
     let late = Files::new(secure.dir.path(), "late");
     give(&late, &[&secure.issuer, &second], &secure.issuer, "late");
     let raw = secure
@@ -281,7 +281,7 @@ async fn certificates_are_replaced_under_a_client_at_work() {
     };
     has_worked_on().await;
 
-    // First everybody believes both, then everybody shows the new, then nobody believes the old.
+    // Rotate in three steps: all trust both CAs, all present new certificates, and all stop trusting the old CA.
     let (first, both) = (&secure.issuer, [&secure.issuer, &second]);
     give(&secure.servers, &both, first, "ferrite");
     give(&secure.client, &both, first, "application");
@@ -300,7 +300,7 @@ async fn certificates_are_replaced_under_a_client_at_work() {
     assert!(told.contains("not signed by the server's CA"), "{told}");
     has_worked_on().await;
 
-    // A store that comes back, and everybody who dials it, show the new ones.
+    // A restarted store, and all that connect to it, use the new certificates.
     let store = *secure.cluster.stores().first().expect("there are stores");
     secure.cluster.nodes[store].kill();
     secure.cluster.nodes[store].start();

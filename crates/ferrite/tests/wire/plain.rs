@@ -1,4 +1,4 @@
-//! Calls whose messages are any bytes.
+//! Sends gRPC calls with arbitrary bytes as their messages.
 
 use bytes::{Buf, BufMut, Bytes};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -6,17 +6,17 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 pub const BROKEN: [&[u8]; 6] = [
-    // A field without its value, a length beyond the message, a wire type that does not exist,
+    // A field without a value, a length beyond the end of the message, and an invalid wire type.
     b"\x0a",
     b"\x0a\x7f",
     b"\x0f\x01",
-    // field number zero, a varint without end, a context that is not one.
+    // Field number zero, an unterminated varint, and a malformed context.
     b"\x00\x01",
     b"\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff",
     b"\x0a\x02\x0a\xff",
 ];
 
-/// Sends bytes as they are in place of a message, and takes what comes back.
+/// A codec that sends and receives raw bytes.
 #[derive(Clone, Default)]
 pub struct Plain;
 
@@ -50,7 +50,7 @@ impl Decoder for Plain {
     }
 }
 
-/// The first answer to one message, of an RPC of any kind.
+/// Sends one message to an RPC of any kind, and returns the first response.
 pub async fn send(channel: &Channel, path: &str, message: Bytes) -> Result<Bytes, Status> {
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.expect("connected");

@@ -1,4 +1,4 @@
-//! What goes wrong, one thing at a time: how it begins and how it ends.
+//! The faults of the network test, and how each is injected and healed.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,11 +12,11 @@ use super::lan::{self, Lan};
 use super::{ME, PART, STORE_PORT};
 use crate::common::Cluster;
 
-/// Where a host takes what is to come late.
+/// The port of the relay that delays a host's connections.
 const RELAY_PORT: u16 = 9000;
-/// Groups of processes whose names begin so are ours.
+/// The name prefix of the cgroups that this test creates.
 const GROUP: &str = "ferrite-chaos-";
-/// Of a core, in hundredths. Without optimisation a store needs more to live at all.
+/// The CPU quota of a slow store, in percent of one core. A debug build needs more to make any progress.
 const SLOW_PERCENT: u32 = if cfg!(debug_assertions) { 50 } else { 10 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +47,7 @@ impl Kind {
         Kind::Killed,
     ];
 
-    /// Whether it is tried on placement drivers too.
+    /// Returns true if the fault is also injected into PD members.
     pub fn is_for_all(self) -> bool {
         matches!(self, Kind::Cut | Kind::Deaf | Kind::Mute | Kind::Frozen | Kind::Killed)
     }
@@ -56,9 +56,9 @@ impl Kind {
 pub struct Fault {
     kind: Kind,
     host: usize,
-    /// The other one, where two take part.
+    /// The second host, for faults that involve two.
     other: usize,
-    /// Makes what the host is told come late.
+    /// The relay process that delays the host's incoming connections.
     relay: Option<Child>,
 }
 
@@ -142,7 +142,7 @@ impl Fault {
     }
 }
 
-/// Puts a relay before a store: new connections are led through it, those that stand are cut.
+/// Puts a delaying relay in front of a store. New connections are redirected to it, and existing ones are closed.
 fn delay(host: usize) -> Result<Child> {
     let address = |port| SocketAddr::from((lan::address(host), port)).to_string();
     let exe = std::env::current_exe().context("find this program")?;
@@ -161,7 +161,7 @@ fn delay(host: usize) -> Result<Child> {
     Ok(relay)
 }
 
-/// Where groups of processes get their share of CPU time, in the older and in the newer form of Linux.
+/// Returns the root of the CPU cgroup hierarchy, and whether it is cgroup v1.
 fn shares() -> (&'static Path, bool) {
     let older = Path::new("/sys/fs/cgroup/cpu");
     if older.is_dir() {
@@ -195,7 +195,7 @@ fn speed_up(pid: Pid) -> Result<()> {
     std::fs::write(shares().0.join("cgroup.procs"), pid.as_raw_nonzero().to_string()).context("give a process its time back")
 }
 
-/// Removes groups that runs left. Those that hold a process are in use, and stay.
+/// Removes the cgroups of earlier runs. Those that still contain a process are in use and are kept.
 pub fn tidy() {
     for entry in std::fs::read_dir(shares().0).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(GROUP) {

@@ -1,5 +1,5 @@
-//! Hosts on this machine: a network namespace for each, on one bridge with the test itself. Nothing is ever taken down: the test runs in
-//! namespaces of its own, and all that it makes there goes with its last process.
+//! Simulated hosts: one network namespace each, connected to the test by a bridge. Nothing is torn down explicitly, because the
+//! test runs in private namespaces that disappear with its last process.
 
 use std::io::Write;
 use std::net::Ipv4Addr;
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 
 pub struct Lan;
 
-/// Its network namespace, and its port on the bridge.
+/// Returns the name of a host's network namespace and of its bridge port.
 pub fn name(host: usize) -> String {
     format!("host-{host}")
 }
@@ -18,7 +18,7 @@ pub fn address(host: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, 10 + host as u8)
 }
 
-/// Has a host run this.
+/// Returns a command that runs on a host.
 pub fn on(host: usize, words: &[&str]) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", &name(host)]).args(words);
@@ -27,7 +27,7 @@ pub fn on(host: usize, words: &[&str]) -> Command {
 
 impl Lan {
     pub fn build(hosts: usize) -> Result<Lan> {
-        // Names of namespaces are kept there: these are to be ours alone.
+        // Namespace names are stored in this directory, so mount a private one over it.
         std::fs::create_dir_all("/run/netns").context("make the folder of namespaces")?;
         feed(Command::new("mount").args(["-t", "tmpfs", "none", "/run/netns"]), "")?;
         let bridge = "link set lo up\nlink add lan0 type bridge\nlink set lan0 up\naddress add 10.77.0.1/24 dev lan0\n";
@@ -44,19 +44,19 @@ impl Lan {
         Ok(Lan)
     }
 
-    /// From now on packets are lost on the bridge that fit one of these, as `nft` writes them; with none, none is.
+    /// Drops the packets on the bridge that match any of these `nft` expressions. An empty list removes all rules.
     pub fn lose(&self, packets: &[String]) -> Result<()> {
         let rules: String = packets.iter().map(|fits| format!("  ether type ip {fits} drop\n")).collect();
         let hook = |name| format!(" chain {name} {{\n  type filter hook {name} priority 0\n  jump lost\n }}\n");
         let hooks: String = ["forward", "input", "output"].map(hook).concat();
-        // The first two lines take away what was there, if anything.
+        // The first two lines delete the previous table, if there is one.
         let table = format!(
             "table bridge faults\ndelete table bridge faults\ntable bridge faults {{\n chain lost {{\n{rules} }}\n{hooks}}}\n"
         );
         feed(Command::new("nft").args(["-f", "-"]), &table)
     }
 
-    /// What a host is sent comes at this rate, as `tc` writes it, or as fast as ever.
+    /// Limits a host's incoming bandwidth to `rate`, in `tc` syntax. `None` removes the limit.
     pub fn narrow(&self, host: usize, rate: Option<&str>) -> Result<()> {
         let (name, mut command) = (name(host), Command::new("tc"));
         match rate {
@@ -69,7 +69,7 @@ impl Lan {
     }
 }
 
-/// Runs a program on a script.
+/// Runs a program with `script` as its standard input.
 pub fn feed(command: &mut Command, script: &str) -> Result<()> {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = piped.spawn().with_context(|| format!("start {command:?}"))?;

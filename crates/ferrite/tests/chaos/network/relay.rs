@@ -1,5 +1,5 @@
-//! Passes TCP connections on with a delay. Within a connection bytes stay in order; between connections they do not, as each part of the stream
-//! draws its own.
+//! A TCP relay that adds delay. Each chunk gets a random delay, so bytes stay in order within a connection but not across
+//! connections.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,15 +13,15 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-/// Parts of a stream on their way; more wait with their sender.
+/// The limit on chunks in flight per stream. Beyond it, the sender is blocked.
 const PARTS_MAX: usize = 4096;
 const PART_BYTES: usize = 16 << 10;
 
-/// Passes on what comes to `from`, until the process ends. Each part takes between half of `delay` and one and a half times as long.
+/// Forwards connections from `from` to `to` until the process exits. Each chunk is delayed by 0.5 to 1.5 times `delay`.
 pub async fn run(from: SocketAddr, to: SocketAddr, delay: Duration) -> Result<()> {
     let listener = TcpListener::bind(from).await.with_context(|| format!("listen on {from}"))?;
     loop {
-        // Who cannot be served sees the connection end.
+        // On any error, the client sees its connection close.
         let Ok((near, _)) = listener.accept().await else { continue };
         let Ok(far) = TcpStream::connect(to).await else { continue };
         if near.set_nodelay(true).and(far.set_nodelay(true)).is_err() {
