@@ -70,14 +70,10 @@ pub fn of_raw(error: raw::Error) -> WireError {
     match error {
         E::Region { act, source } => of_region(source, act),
         E::LimitExceeded(LimitExceeded::Answers) => answers_wait(),
+        E::Engine(engine::Error::Corrupt { .. }) => corrupt_replica(),
         E::Engine(ref source) => {
             tracing::error!(error = %base::log::chain(source), "read storage engine");
-            match source {
-                engine::Error::Corrupt { .. } => {
-                    WireError::Text(format!("{error}: its data is corrupt; see the store's log for the location"))
-                }
-                _ => WireError::Text(error.to_string()),
-            }
+            WireError::Text(error.to_string())
         }
         E::Damaged { what } => {
             tracing::error!(what, "stored data is corrupt or of another API version");
@@ -100,6 +96,7 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
     use transaction::Error as E;
     match error {
         E::Txn(txn::Error::Region { proposed, source }) => of_region_of_transaction(source, proposed),
+        E::Txn(txn::Error::Engine(engine::Error::Corrupt { .. })) => corrupt_replica(),
         E::Txn(error) => WireError::Key(Box::new(key_error(error))),
         E::LimitExceeded(LimitExceeded::Answers) => answers_wait(),
         // Programs look for the first word.
@@ -129,6 +126,13 @@ pub fn of_import(error: crate::import::Error) -> Option<Box<errorpb::Error>> {
         WireError::Region(error) => Some(error),
         WireError::Text(_) | WireError::Key(_) => None,
     }
+}
+
+/// Makes the client retry, because a corrupt replica gives up its leadership. Nothing has been written: a request reads before it
+/// proposes. The engine has logged the location.
+fn corrupt_replica() -> WireError {
+    let reason = "this replica's data is corrupt; see `ferrite ctl status` and the store's log";
+    of_region(kv::Error::Busy { reason }, Act::Read)
 }
 
 fn answers_wait() -> WireError {
@@ -260,5 +264,27 @@ fn busy(reason: &str) -> errorpb::ServerIsBusy {
 fn undetermined() -> errorpb::UndeterminedResult {
     errorpb::UndeterminedResult {
         message: UNDETERMINED.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_retry_a_read_of_a_corrupt_block() {
+        let corrupt = || engine::Error::Corrupt { what: "a block".into() };
+        for error in [
+            of_raw(raw::Error::Engine(corrupt())),
+            of_transaction(transaction::Error::Txn(txn::Error::Engine(corrupt()))),
+        ] {
+            let WireError::Region(error) = error else {
+                panic!("expected a region error, got {error:?}");
+            };
+            assert!(
+                error.server_is_busy.is_some() && error.message.contains("corrupt"),
+                "{error:?}"
+            );
+        }
     }
 }
