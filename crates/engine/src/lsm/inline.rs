@@ -95,9 +95,9 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            copy(&entry.path(), &to.join(entry.file_name()))?
+            copy(&entry.path(), &to.join(entry.file_name()))?;
         } else {
-            drop(fs::copy(entry.path(), to.join(entry.file_name()))?)
+            fs::copy(entry.path(), to.join(entry.file_name()))?;
         }
     }
     Ok(())

@@ -159,8 +159,10 @@ fn must_pass(api: Api, api_version: &str) {
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(&config, CONFIG).expect("the configuration is written");
     let args = ["--config", &config.path().display().to_string(), "--api-version", api_version];
-    let mut cluster = Cluster::stopped(Host::on_loopback(PARTS.len()), &PARTS, &args);
+    let cluster = Cluster::stopped(Host::on_loopback(PARTS.len()), &PARTS, &args);
     let mut faults = Faults::new(&cluster, seed).expect("the stores have data directories");
+    // Declared after `faults`, so that the processes end before their disks are unmounted.
+    let mut cluster = cluster;
     cluster.start_all();
     if let Err(error) = runtime().block_on(run(&mut cluster, &mut faults, api, duration, seed)) {
         panic!("everything on {api_version} (FERRITE_CHAOS_SEED={seed}): {error:?}");

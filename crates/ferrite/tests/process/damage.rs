@@ -245,7 +245,7 @@ fn copy(from: &Path, to: &Path) {
             std::fs::create_dir(&target).expect("make a folder");
             copy(&entry.path(), &target);
         } else {
-            drop(std::fs::copy(entry.path(), target).expect("copy a file"))
+            std::fs::copy(entry.path(), target).expect("copy a file");
         }
     }
 }
