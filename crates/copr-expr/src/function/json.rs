@@ -93,14 +93,10 @@ pub fn object(_: &mut Context, row: &Row) -> Result<Value> {
     built(json::object(keys.map(|key| (row.bytes(key), row.json(key + 1))).collect())?)
 }
 
+type Change<'a> = dyn Fn(&mut Context, Json, usize) -> Result<Vec<u8>> + 'a;
+
 /// Starts from the argument at `indexes.start`, and applies `change` with the index of each further group of `step` arguments.
-fn fold(
-    ctx: &mut Context,
-    row: &Row,
-    indexes: std::ops::Range<usize>,
-    step: usize,
-    change: &dyn Fn(&mut Context, Json, usize) -> Result<Vec<u8>>,
-) -> Result<Vec<u8>> {
+fn fold(ctx: &mut Context, row: &Row, indexes: std::ops::Range<usize>, step: usize, change: &Change) -> Result<Vec<u8>> {
     let mut document = row.bytes(indexes.start).to_vec();
     for index in indexes.skip(1).step_by(step) {
         ctx.spend(document.len())?;

@@ -113,7 +113,7 @@ impl<'a> Search<'a> {
         })
     }
 
-    pub fn is_match(mut self, ctx: &mut Context) -> Result<bool> {
+    pub fn matches(mut self, ctx: &mut Context) -> Result<bool> {
         let input = self.searcher.input().clone().earliest(true);
         let end = match self.dfa.as_deref_mut() {
             Some((dfa, cache)) => dfa.forward().try_search_fwd(cache.forward_mut(), &input),

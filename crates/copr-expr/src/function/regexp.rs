@@ -13,7 +13,7 @@ use crate::{Context, Error, Result, Value, limits};
 /// `REGEXP_LIKE(text, pattern, flags)`
 pub fn like(ctx: &mut Context, row: &Row) -> Result<Value> {
     let pattern = pattern(ctx, row, 2, false)?;
-    Ok(Search::new(ctx, pattern, &row.text(0))?.is_match(ctx)?.into())
+    Ok(Search::new(ctx, pattern, &row.text(0))?.matches(ctx)?.into())
 }
 
 /// `REGEXP_SUBSTR(text, pattern, position, occurrence, flags)`
