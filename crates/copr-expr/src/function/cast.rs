@@ -103,7 +103,10 @@ fn convert_to_time(ctx: &mut Context, row: &Row) -> Result<Time> {
         ValueRef::Real(number) => Time::parse_number(ctx, &number.to_string(), kind, fsp),
         ValueRef::Decimal(number) => Time::parse_number(ctx, &number.to_string(), kind, fsp),
         ValueRef::Time(time) => convert(ctx, time),
-        ValueRef::Duration(duration) => convert(ctx, duration.today(ctx)?),
+        ValueRef::Duration(duration) => convert(
+            ctx,
+            duration.today(ctx)?.with_type(TimeKind::DateTime, row.call.arg_type(0).fsp()),
+        ),
         ValueRef::Json(_) => match row.json(0) {
             Json::Time(time) => Ok(time.with_type(kind, fsp)),
             Json::Duration(duration) => convert(ctx, duration.today(ctx)?),

@@ -163,7 +163,8 @@ fn apply(ctx: &mut Context, row: &Row, sign: i128) -> Result<Value> {
         return shift_duration(ctx, row, sign, unit);
     }
     let start = match start(ctx, row) {
-        // Unlike a cast, this fails the statement in TiDB.
+        // Unlike a cast, these fail the statement in TiDB.
+        Err(problem) if problem.code() == code::OUT_OF_RANGE => return Err(problem),
         Err(problem) if problem.code() == code::DATETIME_SYNTAX => return Err(Error::new(code::UNKNOWN, problem.message())),
         Err(problem) => return ctx.report_null(problem),
         Ok(start) if eval_type == EvalType::Bytes && start.fields().has_zero_part() => {
@@ -211,7 +212,7 @@ fn start(ctx: &mut Context, row: &Row) -> Result<Time> {
         ValueRef::Int(number) => (number, 0),
         ValueRef::Real(number) => (number as i64, (number.fract() * 1e6).round() as i64),
         ValueRef::Decimal(number) => {
-            let integer = i64::try_from(number.to_scaled(0)).map_err(|_| Error::wrong_datetime(number))?;
+            let integer = i64::try_from(number.to_scaled(0)).map_err(|_| Error::overflow("BIGINT", number))?;
             (integer, (number.to_scaled(6) % i128::from(SECOND)) as i64)
         }
         _ => {

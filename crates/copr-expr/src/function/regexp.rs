@@ -121,12 +121,13 @@ fn pattern<'a>(ctx: &mut Context, row: &Row<'a>, flags: usize, has_groups: bool)
                 _ => return Err(error("Invalid match type")),
             };
         }
-        Pattern::compile(ctx, translate(&source), syntax, has_groups)
+        Pattern::compile(ctx, translate(&source)?, syntax, has_groups)
     })
 }
 
 /// Rewrites what `regex-syntax` reads differently. In Go, classes have no set operators and a stray brace is a literal.
-fn translate(mut rest: &str) -> String {
+/// Go also rejects a repetition of a repetition, such as `a**`.
+fn translate(mut rest: &str) -> Result<String> {
     let mut out = String::new();
     let mut in_class = false;
     while let Some(c) = rest.chars().next() {
@@ -153,13 +154,25 @@ fn translate(mut rest: &str) -> String {
             '&' | '~' => out.push('\\'),
             '-' if in_class && out.ends_with('-') => out.push('\\'),
             '{' if !is_repetition_count(after) => out.push('\\'),
+            _ if !in_class && strip_repetition(rest).and_then(strip_repetition).is_some() => {
+                return Err(error("invalid nested repetition operator"));
+            }
             _ => {}
         }
         out.push(c);
         out.push_str(&after[..extra]);
         rest = &after[extra..];
     }
-    out
+    Ok(out)
+}
+
+/// Removes a leading repetition operator, with the `?` that makes it lazy.
+fn strip_repetition(text: &str) -> Option<&str> {
+    let rest = match text.strip_prefix('{') {
+        Some(count) if is_repetition_count(count) => count.split_once('}')?.1,
+        _ => text.strip_prefix(['*', '+', '?'])?,
+    };
+    Some(rest.strip_prefix('?').unwrap_or(rest))
 }
 
 fn is_repetition_count(text: &str) -> bool {

@@ -185,8 +185,10 @@ impl Time {
     }
 
     /// Rounds to `fsp` fractional digits. Fails if that passes the end of the year 9999.
+    ///
+    /// As in TiDB, a time that already has this precision keeps any hidden digits beyond it.
     pub(crate) fn round(self, zone: &TimeZone, fsp: u8) -> Result<Time> {
-        if self.is_zero() {
+        if self.is_zero() || fsp == self.fsp() {
             return Ok(self);
         }
         match self.rounded_fields(zone, fsp)? {

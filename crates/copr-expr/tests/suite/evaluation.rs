@@ -223,3 +223,40 @@ fn predicates_compare_a_json_integer_with_a_double_as_tidb_does() {
         }
     }
 }
+
+#[test]
+fn a_repetition_of_a_repetition_is_an_error() {
+    let search = |pattern| {
+        eval(
+            &mut Context::default(),
+            &call("RegexpLikeSig", [string("a*"), string(pattern)]),
+        )
+    };
+    for pattern in ["a**", "a+*", "a*+", "a???", "a{1}{1}", "a{1,2}?*"] {
+        assert_eq!(search(pattern).map_err(|error| error.code()), Err(1139), "{pattern}");
+    }
+    for pattern in ["a*?", "a??", "a{1}?", "(a*)*", "[**]", r"a\**", "a*{?", r"\Q*\E*", "(?i)A"] {
+        assert_eq!(search(pattern), Ok(Value::Int(1)), "{pattern}");
+    }
+}
+
+#[test]
+fn date_arithmetic_on_a_decimal_beyond_bigint_is_an_overflow() {
+    let sum = call("AddDateDecimalInt", [string("9223372036854775808"), int(1), string("DAY")]);
+    assert_eq!(eval(&mut select_context("UTC"), &sum).unwrap_err().code(), 1690);
+}
+
+#[test]
+fn a_cast_to_the_same_precision_does_not_round_hidden_digits() {
+    let mut ctx = select_context("UTC");
+    ctx.fixed_clock = Some(0);
+    let last = Duration::from_nanos(86_399_999_999_000);
+    let time = call(
+        "CastDurationAsTime",
+        [Expr::constant(ValueRef::Duration(last), &field_type(EvalType::Duration))],
+    );
+    assert_eq!(
+        eval(&mut ctx, &call("CastTimeAsString", [time])),
+        Ok("1970-01-01 23:59:59".into())
+    );
+}
