@@ -35,6 +35,12 @@ def combinations(columns: tuple[str, ...], seed: int) -> list[Operands]:
     return rows if len(rows) <= ROWS_PER_CASE else random.Random(seed).sample(rows, ROWS_PER_CASE)
 
 
+def literal(value: str | bytes | None) -> str:
+    if isinstance(value, bytes):
+        return f"x'{value.hex()}'"
+    return "NULL" if value is None else f"'{pymysql.converters.escape_string(value)}'"
+
+
 class Session:
     def __init__(self, port: int) -> None:
         # Without decoders, results stay the bytes that TiDB sent.
@@ -64,14 +70,9 @@ class Session:
             start = len(self.operands)
             self.operands += combinations(columns, seed)
             self.rows[columns] = range(start, len(self.operands))
-            rows = (", ".join([str(n), *map(self.literal, self.operands[n])]) for n in self.rows[columns])
+            rows = (", ".join([str(n), *map(literal, self.operands[n])]) for n in self.rows[columns])
             self.query(f"INSERT INTO operands ({', '.join(['n', *columns])}) VALUES ({'), ('.join(rows)})")
         self.query("SET sql_mode = DEFAULT")
-
-    def literal(self, value: str | bytes | None) -> str:
-        if isinstance(value, bytes):
-            return f"x'{value.hex()}'"
-        return "NULL" if value is None else f"'{pymysql.converters.escape_string(value)}'"
 
     def run(self, case: Case, rows: range) -> Outcome:
         if self.zone != case.zone:

@@ -1,5 +1,6 @@
 """Joins and aggregates over several regions, compared with Python's results and with TiDB's own evaluation."""
 
+import os
 import random
 import subprocess
 import sys
@@ -113,3 +114,8 @@ def test_push_down_does_not_change_results(shop: Sql, query: str, operator: str)
 
 def test_every_scalar_function(cluster: Cluster) -> None:
     subprocess.run([sys.executable, Path(__file__).with_name("differential.py"), "--port", str(cluster.port)], check=True)
+
+
+def test_generated_queries(cluster: Cluster) -> None:
+    options = [f"--{name}={os.environ.get(f'FERRITE_COPR_{name.upper()}', '0')}" for name in ["seed", "seconds"]]
+    subprocess.run([sys.executable, Path(__file__).with_name("generated.py"), f"--port={cluster.port}", *options], check=True)
