@@ -59,7 +59,7 @@ async fn a_key_that_was_inserted_and_deleted_stays_locked_and_must_be_absent() {
 
 #[tokio::test]
 async fn a_snapshot_that_has_passed_many_transactions_passes_an_older_one() {
-    let (fake, client) = start_hasty().await;
+    let (fake, client) = start_with_short_deadline().await;
     let mut living = Vec::new();
     for number in 0..300 {
         let key: &'static str = format!("k{number:03}").leak();

@@ -190,9 +190,9 @@ fn act(etcd: &mut Etcd, model: &mut Model, act: Act) {
             };
             let holds = model.now().get(&name(asked)).map_or(0, |pair| pair.version) == version;
             if holds {
-                model.put(&name(key), Bytes::from("txn"), 0)
+                model.put(&name(key), Bytes::from("txn"), 0);
             } else {
-                drop(model.delete(|pair| pair.key == name(key)))
+                model.delete(|pair| pair.key == name(key));
             }
             let Answer::Txn(answer) = must(etcd, Kind::Txn(txn)) else {
                 panic!("unexpected response type")

@@ -134,8 +134,9 @@ fn requests(context: &Context, key: &Bytes, end: &Bytes) -> Vec<Request> {
             context: context.clone(),
             mutations: vec![mutation(Op::PessimisticLock)],
             primary_lock: key.clone(),
-            start_version: 10,
-            for_update_ts: 10,
+            // The store remembers the rollbacks of transaction 10, even those that failed.
+            start_version: 20,
+            for_update_ts: 20,
             ..Default::default()
         }),
         Request::PessimisticRollback(PessimisticRollbackRequest {
