@@ -30,7 +30,7 @@ use futures::future::{self, BoxFuture, join_all};
 use parking_lot::Mutex;
 use proto::ferrite_raft::{Ingest, PinRequest, StagedFile};
 use proto::import_sstpb::SstMeta;
-use proto::metapb::Region;
+use proto::metapb::{Region, RegionEpoch};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tonic::{Code, Status};
 
@@ -50,6 +50,8 @@ const STAGED_LIFETIME: Duration = Duration::from_secs(3600);
 /// How long a replica waits to reach the leader's epoch, for example after a split.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const CATCH_UP_POLL: Duration = Duration::from_millis(20);
+/// A replica rejects a read at once, but may serve it only after earlier ones.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const UNPIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a file was not staged or ingested.
@@ -227,6 +229,7 @@ impl Importer {
                 _ => runtime::sleep(CATCH_UP_POLL).await,
             }
         }
+        self.check_can_apply(region, epoch).await?;
         let (engine, staged) = (self.parts.engine.clone(), self.staged.clone());
         unblock(move || {
             engine.sync()?;
@@ -255,6 +258,27 @@ impl Importer {
             runtime::reach("ingest_file_swept");
         }
         Ok(())
+    }
+
+    /// Fails if this replica waits for a rebuild. It may never reach the entry, so it must not count for the quorum: the leader
+    /// could be left with the only copy of the data. Such a replica rejects even a read that needs no index.
+    async fn check_can_apply(&self, region: RegionId, epoch: RegionEpoch) -> Result<()> {
+        let ctx = kv::Context {
+            region,
+            epoch,
+            replica_read: true,
+            ..kv::Context::default()
+        };
+        let (sender, receiver) = oneshot::channel();
+        let reply = move |snapshot: std::result::Result<_, _>| drop(sender.send(snapshot.err()));
+        self.parts.kv.snapshot_at(&ctx, 0, Box::new(reply));
+        match runtime::timeout_at(runtime::now() + PROBE_TIMEOUT, receiver).await {
+            Some(Ok(Some(source @ kv::Error::NotLeader { .. }))) => {
+                runtime::reach("pin_rejected_until_rebuilt");
+                Err(Error::not_proposed(source))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Describes the leader's copies of the files, and returns their greatest commit timestamp.
