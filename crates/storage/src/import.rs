@@ -139,6 +139,7 @@ pub struct Importer {
     slots: Arc<Semaphore>,
     writers: Arc<Semaphore>,
     next_file: AtomicU64,
+    left_out: Mutex<quorum::LeftOut>,
 }
 
 /// By region and UUID.
@@ -160,6 +161,7 @@ impl Importer {
             slots: Arc::new(Semaphore::new(STAGED_MAX)),
             writers: Arc::new(Semaphore::new(WRITERS_MAX)),
             next_file: AtomicU64::new(0),
+            left_out: Mutex::default(),
         }
     }
 

@@ -14,6 +14,29 @@ use crate::runtime;
 
 /// How long the leader waits for the other replicas once it has a quorum. A replica that is left out needs a whole snapshot.
 const STRAGGLER_TIMEOUT: Duration = CATCH_UP_TIMEOUT;
+/// How long a replica that was left out does not count for a quorum. By then it has stopped at the entry, and rejects pins itself.
+const LEFT_OUT_TIME: Duration = Duration::from_secs(3);
+
+/// The replicas that lack the files of a recent ingestion, by region and store.
+///
+/// If two ingestions left out different followers, each would stop at another entry, and only the leader would have all the data.
+#[derive(Default)]
+pub(super) struct LeftOut(BTreeMap<(u64, StoreId), MonoTime>);
+
+impl LeftOut {
+    /// Records the replicas that are not in `pinned`. Fails with a store instead if the quorum depends on one that was left out.
+    fn admit(&mut self, region: &Region, pinned: &BTreeSet<StoreId>, now: MonoTime) -> std::result::Result<(), StoreId> {
+        self.0.retain(|_, until| now < *until);
+        let (behind, current): (BTreeSet<_>, _) = pinned.iter().partition(|store| self.0.contains_key(&(region.id, **store)));
+        if let Some(&store) = behind.first().filter(|_| !is_quorum(region, &current)) {
+            return Err(store);
+        }
+        let stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
+        let missing = stores.filter(|store| !pinned.contains(store));
+        self.0.extend(missing.map(|store| ((region.id, store), now + LEFT_OUT_TIME)));
+        Ok(())
+    }
+}
 
 impl Importer {
     /// Succeeds if this store and a majority of the voters have pinned the files, and all other replicas can do without them.
@@ -48,7 +71,11 @@ impl Importer {
             }
             runtime::reach("ingest_without_replica");
         }
-        Ok(())
+        let admitted = self.left_out.lock().admit(region, &pinned, runtime::now());
+        admitted.map_err(|store| Error::Replica {
+            store,
+            reason: "it has not caught up with an earlier ingestion".to_owned(),
+        })
     }
 }
 
@@ -69,6 +96,25 @@ mod tests {
     use proto::metapb::Peer;
 
     use super::*;
+
+    #[test]
+    fn consecutive_ingestions_cannot_leave_out_different_followers() {
+        let peer = |store_id| Peer {
+            store_id,
+            ..Peer::default()
+        };
+        let region = Region {
+            peers: (1..=3).map(peer).collect(),
+            ..Region::default()
+        };
+        let (mut left_out, start) = (LeftOut::default(), MonoTime(0));
+        let mut admit = |stores: &[u64], now| left_out.admit(&region, &stores.iter().copied().map(StoreId).collect(), now);
+        assert_eq!(admit(&[1, 2], start), Ok(()));
+        assert_eq!(admit(&[1, 3], start), Err(StoreId(3)));
+        assert_eq!(admit(&[1, 2, 3], start), Ok(()));
+        assert_eq!(admit(&[1, 2], start), Ok(()));
+        assert_eq!(admit(&[1, 3], start + LEFT_OUT_TIME), Ok(()));
+    }
 
     #[test]
     fn a_quorum_ignores_learners_and_covers_both_halves_of_a_joint_configuration() {
