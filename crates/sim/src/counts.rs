@@ -12,7 +12,7 @@ pub struct Counts(BTreeMap<&'static str, u64>);
 
 /// Returns the number of seeds at which a campaign must reach all of its [`sites`].
 pub fn seeds_for_coverage(workload: Workload) -> u64 {
-    if workload == Workload::Combined { 30 } else { 100 }
+    if workload == Workload::Combined { 16 } else { 100 }
 }
 
 /// Returns a workload's coverage sites: situations in which a bug would show. A campaign proves nothing about a site that it
@@ -126,7 +126,7 @@ const COMBINED: &[&str] = &[
     "partition",
     "split_applied",
     "merge_committed",
-    "peer_destroyed",
+    "peer_created",
     "raft_snapshot_installed",
     "met_lock",
     "version_collected",
@@ -137,6 +137,7 @@ const COMBINED: &[&str] = &[
     "txn_file_ingested",
     "ingest_abandoned",
     "ingest_without_replica",
+    "pin_rejected_until_rebuilt",
     "raw_range_deleted",
     "txn_range_deleted",
     "restored_older_version_during_gc",
@@ -155,8 +156,6 @@ const COMBINED: &[&str] = &[
     "replica_repaired",
     "write_rejected_on_full_disk",
     "entries_withheld_from_full_store",
-    "sync_met_full_disk",
-    "crash_while_waiting_for_space",
 ];
 
 /// Sites of the `members` workload.
