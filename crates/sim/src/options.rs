@@ -18,6 +18,7 @@ pub use self::combined::TableOptions;
 use crate::disk::DiskOptions;
 use crate::network::NetworkOptions;
 use crate::rng::Rng;
+use crate::workload::LETTERS;
 
 /// What clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -38,6 +39,8 @@ pub enum Workload {
     Counter,
     /// Transactions that read what the other writes: kept apart when reads are locked.
     Skew,
+    /// Rows with unlocked index entries in other regions, under pessimistic transactions whose commands often arrive twice.
+    Rows,
     /// Each seed does two of the transactional ones.
     Txn,
     /// Each seed does `register`, `append` or `bank`, while regions divide, merge and move, and members of the placement driver
@@ -60,6 +63,7 @@ impl Workload {
             Workload::Fork => "fork",
             Workload::Counter => "counter",
             Workload::Skew => "skew",
+            Workload::Rows => "rows",
             Workload::Txn => "txn",
             Workload::Elastic => "elastic",
             Workload::Members => "members",
@@ -349,10 +353,18 @@ impl Options {
         match workload {
             Workload::Elastic => Options::swarm_elastic(seed),
             Workload::Combined => Options::swarm_combined(seed),
+            Workload::Rows => Options::swarm_transactional(seed).with_late_prewrites(),
             _ if workload.is_transactional() => Options::swarm_transactional(seed),
             _ if seed % STALLED_MERGE_SEEDS == 4 => Options::swarm(seed).stalling_merges(),
             _ => Options::swarm(seed),
         }
+    }
+
+    /// Adds frequent duplicates of prewrites that contain only unlocked keys, and that skip the conflict check.
+    fn with_late_prewrites(mut self) -> Options {
+        self.regions = LETTERS.len() as u64;
+        (self.txn.pessimistic, self.txn.async_commit, self.txn.replays) = (1.0, 0.2, 0.3);
+        self
     }
 
     /// Adds frequent merges, during which a replica stops responding.

@@ -57,6 +57,7 @@ impl Bug {
             Bug::Pd(pd::planted::Bug::TsoBoundNotPersisted) => Workload::Txn,
             Bug::Pd(_) => Workload::Members,
             Bug::Storage(storage::planted::Bug::SwapWithoutLatch) => Workload::Append,
+            Bug::Txn(txn::planted::Bug::LatePrewriteLocksAgain) => Workload::Rows,
             Bug::Txn(_) | Bug::Storage(_) | Bug::SecondaryBeforePrimary => Workload::Txn,
         }
     }

@@ -83,6 +83,7 @@ impl TxnGenerator {
             Workload::Fork => vec![Theme::Fork],
             Workload::Counter => vec![Theme::Counter],
             Workload::Skew => vec![Theme::Skew],
+            Workload::Rows => vec![Theme::Rows],
             // Use only two themes, so that clients conflict.
             _ => vec![*rng.pick(&all), *rng.pick(&all)],
         };
