@@ -14,7 +14,7 @@ use crate::runtime;
 
 /// How long the leader waits for the other replicas once it has a quorum. A replica that is left out needs a whole snapshot.
 const STRAGGLER_TIMEOUT: Duration = CATCH_UP_TIMEOUT;
-/// How long a replica that was left out does not count for a quorum. By then it has stopped at the entry, and rejects pins itself.
+/// How long a replica that was left out does not count for a quorum. By then it has stopped at the entry, and rejects pins.
 const LEFT_OUT_TIME: Duration = Duration::from_secs(3);
 
 /// The replicas that lack the files of a recent ingestion, by region and store.
