@@ -1,4 +1,4 @@
-//! Judges of histories. They know only what clients recorded, nothing of the system or the simulator.
+//! Consistency checkers. They use only what clients recorded, and know nothing of the system or the simulator.
 
 pub mod append;
 pub mod bank;
@@ -14,27 +14,27 @@ use std::collections::BTreeMap;
 
 use crate::{Op, Operation, Outcome, Txn};
 
-/// What is wrong with a history.
+/// An anomaly in a history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    #[error("key {key} is not linearizable: {operations} operations, no order of them explains what was read")]
+    #[error("key {key} is not linearizable: no order of its {operations} operations explains the reads")]
     NotLinearizable { key: String, operations: usize },
-    /// The search did not end in time. Counts as a failure: nothing was shown.
-    #[error("key {key}: no verdict on {operations} operations in time")]
-    NoVerdict { key: String, operations: usize },
-    #[error("key {key}: read {value}, which nobody ever wrote")]
+    /// The linearizability search timed out. This counts as a failure, because it proved nothing.
+    #[error("key {key}: the linearizability check of {operations} operations timed out")]
+    Timeout { key: String, operations: usize },
+    #[error("key {key}: read {value}, which was never written")]
     NeverWritten { key: String, value: String },
     #[error("list {key}: acknowledged element {element} is missing from a later read")]
     Lost { key: String, element: String },
-    #[error("list {key}: element {element} stands there twice")]
-    Twice { key: String, element: String },
-    #[error("list {key}: {first} was appended before {second}, but stands behind it")]
+    #[error("list {key}: element {element} appears twice")]
+    Duplicate { key: String, element: String },
+    #[error("list {key}: {first} was appended before {second}, but appears after it")]
     OutOfOrder { key: String, first: String, second: String },
-    #[error("list {key}: two reads disagree about its order at place {place}")]
-    Diverged { key: String, place: usize },
+    #[error("list {key}: two reads disagree about its order at position {position}")]
+    Diverged { key: String, position: usize },
     #[error("list {key}: a read of {later} elements began after one of {earlier} had ended")]
-    WentBack { key: String, earlier: usize, later: usize },
-    #[error("timestamp {later} was asked for after {earlier} had been given")]
+    NonMonotonicRead { key: String, earlier: usize, later: usize },
+    #[error("timestamp {later} was requested after {earlier} had been returned")]
     TimestampOrder { earlier: u64, later: u64 },
     #[error("key {key}: read {value} at {ts}, written by a transaction that failed")]
     AbortedRead { key: String, value: String, ts: u64 },
@@ -46,7 +46,7 @@ pub enum Violation {
         expected: String,
         commit_ts: u64,
     },
-    #[error("key {key}: read {value} at {ts}, which was committed at {commit_ts} only")]
+    #[error("key {key}: read {value} at {ts}, which was not committed until {commit_ts}")]
     FutureRead {
         key: String,
         value: String,
@@ -61,21 +61,21 @@ pub enum Violation {
         between: u64,
     },
     #[error("key {key}: two transactions committed at {commit_ts}")]
-    CommitTwice { key: String, commit_ts: u64 },
-    #[error("transaction {start_ts} began after one had ended that committed at {commit_ts}")]
-    BeganBelow { start_ts: u64, commit_ts: u64 },
-    #[error("transaction {start_ts} committed at {commit_ts}")]
-    CommitNotAbove { start_ts: u64, commit_ts: u64 },
-    #[error("bank: the snapshot at {ts:?} holds {total}, wanted {wanted}")]
-    Total { ts: Option<u64>, total: i64, wanted: i64 },
-    #[error("bank: account {key} holds {value}, which is no balance or below zero")]
+    DuplicateCommitTs { key: String, commit_ts: u64 },
+    #[error("transaction {start_ts} began after the commit at {commit_ts} was acknowledged")]
+    StaleStartTs { start_ts: u64, commit_ts: u64 },
+    #[error("transaction {start_ts} committed at {commit_ts}, not after its start")]
+    CommitTsTooLow { start_ts: u64, commit_ts: u64 },
+    #[error("bank: the snapshot at {ts:?} holds {total}, expected {expected}")]
+    Total { ts: Option<u64>, total: i64, expected: i64 },
+    #[error("bank: account {key} holds {value}, which is negative or not a number")]
     Balance { key: String, value: String },
-    #[error("counter {key}: two increments made it {count}")]
-    CountedTwice { key: String, count: i64 },
+    #[error("counter {key}: two increments wrote {count}")]
+    DuplicateCount { key: String, count: i64 },
     #[error("counter {key}: {count} after {earlier} had been acknowledged")]
-    CountedBack { key: String, count: i64, earlier: i64 },
-    #[error("counter {key}: {count}, though at most {most} increments were begun")]
-    CountedTooFar { key: String, count: i64, most: i64 },
+    CountTooLow { key: String, count: i64, earlier: i64 },
+    #[error("counter {key}: {count}, but at most {started} increments had started")]
+    CountTooHigh { key: String, count: i64, started: i64 },
     #[error("long fork of group {group}: one reader saw {first:?}, another {second:?}")]
     LongFork {
         group: String,
@@ -88,7 +88,7 @@ pub enum Violation {
     Isolation { kind: String, why: String },
 }
 
-/// Groups operations by key; order within a key is kept.
+/// Groups operations by key, and keeps their order within each key.
 fn by_key(operations: &[Operation]) -> BTreeMap<&str, Vec<&Operation>> {
     let mut keys: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in operations {
@@ -97,22 +97,22 @@ fn by_key(operations: &[Operation]) -> BTreeMap<&str, Vec<&Operation>> {
     keys
 }
 
-/// What a key is for, by its second letter.
+/// Returns the second letter of a key, which identifies its workload.
 pub fn kind_of(key: &str) -> u8 {
     key.as_bytes().get(1).copied().unwrap_or_default()
 }
 
-/// The number that a value begins with.
+/// Parses the number at the start of a value.
 pub fn number(value: &str) -> Option<i64> {
     value.split(' ').next()?.parse().ok()
 }
 
-/// A group's name: its key without the letter of its place.
+/// Returns the name of a key's group: the key without its first letter, which distinguishes the members.
 fn group_of(key: &str) -> &str {
     key.get(1..).unwrap_or_default()
 }
 
-/// Transactions that touch keys of this kind, with the operations that they are.
+/// Yields the transactions that touch keys of this kind, each with its operation.
 fn txns(operations: &[Operation], kind: u8) -> impl Iterator<Item = (&Operation, &Txn)> {
     let of_kind = move |txn: &Txn| {
         let reads = txn.reads.iter().map(|read| &read.key);
@@ -134,7 +134,7 @@ mod testing {
     use super::*;
     use crate::{Read, Write};
 
-    /// `r` reads `(key, value, ts)`, `w` writes `(key, value)`; an empty value is none.
+    /// Builds a transaction from reads `(key, value, ts)` and writes `(key, value)`. An empty value means an absent key.
     pub fn txn(r: &[(&str, &str, u64)], w: &[(&str, &str)], start_ts: u64, commit_ts: u64) -> Txn {
         let value = |value: &str| (!value.is_empty()).then(|| value.to_owned());
         let read = |&(key, found, ts): &(&str, &str, u64)| Read {
@@ -164,14 +164,14 @@ mod testing {
         }
     }
 
-    /// One after the other, all acknowledged.
-    pub fn in_turn(txns: Vec<Txn>) -> Vec<Operation> {
+    /// Returns a history in which the transactions succeed one after another.
+    pub fn sequential(txns: Vec<Txn>) -> Vec<Operation> {
         let turn = |(at, txn)| operation(txn, 10 * at as u64, 10 * at as u64 + 5, Outcome::Ok);
         txns.into_iter().enumerate().map(turn).collect()
     }
 
-    /// All at the same time, all acknowledged.
-    pub fn at_once(txns: Vec<Txn>) -> Vec<Operation> {
+    /// Returns a history in which the transactions all overlap and succeed.
+    pub fn concurrent(txns: Vec<Txn>) -> Vec<Operation> {
         let overlap = |(at, txn)| operation(txn, at as u64, 1000 + at as u64, Outcome::Ok);
         txns.into_iter().enumerate().map(overlap).collect()
     }

@@ -1,10 +1,13 @@
-//! What clients did and saw, as JSON lines: one record when an operation is invoked, one when its outcome is known.
+//! Histories of client operations, as JSON lines. An operation has one record for its invocation and one for its outcome.
 //!
-//! The simulator writes its records itself, tests of real processes through a [`Recorder`]; [`check`] judges both. Rules for those who record:
-//! - a process does one operation at a time;
-//! - a timeout or a lost connection is [`Kind::Info`] ("unknown"), never [`Kind::Fail`]: the write may have happened, or happen later;
-//! - after an unknown outcome the process's number is never used again, its client goes on under a new one;
-//! - every value ever written is unique, so that a read tells which write it saw.
+//! The simulator writes its own records, and tests of real processes use a [`Recorder`]. [`check`] verifies both. A history
+//! must follow these rules:
+//!
+//! - A process runs one operation at a time.
+//! - A timeout or a lost connection is [`Kind::Info`], never [`Kind::Fail`]. The write may have happened, or may happen
+//! later.
+//! - After an unknown outcome, the client continues under a new process number.
+//! - Every written value is unique, so that a read identifies the write that it saw.
 
 pub mod check;
 mod recorder;
@@ -14,9 +17,9 @@ use std::io::BufRead;
 
 use serde::{Deserialize, Serialize};
 
-pub use recorder::{Call, Recorder, Wrong};
+pub use recorder::{Call, CheckFailure, Recorder};
 
-/// What an operation asks for and, in a record of kind `ok`, what it answered.
+/// The arguments of an operation. In a record of kind `ok`, it also has the result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "f", rename_all = "kebab-case")]
 pub enum Op {
@@ -27,34 +30,34 @@ pub enum Op {
     Delete {
         key: String,
     },
-    /// `value` is what was read; absent at invocation.
+    /// `value` is the result, and is absent at invocation.
     Get {
         key: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         value: Option<String>,
     },
-    /// Adds `element` at the end of the list `key`, atomically.
+    /// Atomically adds `element` to the end of the list `key`.
     Append {
         key: String,
         element: String,
     },
-    /// Asks for a timestamp; `ts` is what was given.
+    /// Requests a timestamp. `ts` is the result.
     Timestamp {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ts: Option<u64>,
     },
-    /// Reads the list `key`; empty at invocation.
+    /// Reads the list `key`. `elements` is empty at invocation.
     List {
         key: String,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         elements: Vec<String>,
     },
-    /// Several keys at once.
+    /// A transaction over several keys.
     Txn(Txn),
 }
 
-/// A transaction: what it read, what it wrote, and at which timestamps. At invocation only the keys to read are known; writes are known
-/// as soon as an outcome is, whichever it is, unless the transaction ended before it knew them itself.
+/// The reads, writes and timestamps of a transaction. The invocation has only the keys to read. The record of any outcome has the
+/// writes, unless the transaction ended before it computed them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
     pub reads: Vec<Read>,
@@ -62,7 +65,7 @@ pub struct Txn {
     pub writes: Vec<Write>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_ts: Option<u64>,
-    /// Of a transaction that wrote and is known to be committed.
+    /// Present if the transaction wrote something and is known to have committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit_ts: Option<u64>,
 }
@@ -70,11 +73,11 @@ pub struct Txn {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Read {
     pub key: String,
-    /// Absent if nothing was there.
+    /// Absent if the key did not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// The time as of which it was read: of the snapshot, or later if the key was locked before it was read. Absent when not read yet,
-    /// and of reads of the latest version, whose time nobody knows.
+    /// The timestamp of the read: that of the snapshot, or a later one for a locking read. It is absent before the read, and for
+    /// a read of the latest version, whose timestamp is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ts: Option<u64>,
 }
@@ -82,20 +85,20 @@ pub struct Read {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
     pub key: String,
-    /// Unique over the history. Absent: deletes.
+    /// Unique within the history. `None` deletes the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
 }
 
 impl Txn {
-    /// What it read of `key`; `None` if it did not read it.
+    /// Returns the transaction's read of `key`, if it has one.
     pub fn read(&self, key: &str) -> Option<&Read> {
         self.reads.iter().find(|read| read.key == key)
     }
 }
 
 impl Op {
-    /// The key; operations without one have the empty key.
+    /// Returns the key, or the empty string if the operation has no single key.
     pub fn key(&self) -> &str {
         match self {
             Op::Timestamp { .. } | Op::Txn(_) => "",
@@ -103,7 +106,7 @@ impl Op {
         }
     }
 
-    /// Whether the operation changes anything.
+    /// Returns true for a put, a delete or an append.
     pub fn is_write(&self) -> bool {
         matches!(self, Op::Put { .. } | Op::Delete { .. } | Op::Append { .. })
     }
@@ -113,11 +116,11 @@ impl Op {
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
     Invoke,
-    /// It happened; the record holds what it answered.
+    /// The operation took effect, and the record has its result.
     Ok,
-    /// It certainly did not happen and never will.
+    /// The operation did not take effect and never will.
     Fail,
-    /// Nobody knows.
+    /// The outcome is unknown.
     Info,
 }
 
@@ -126,14 +129,14 @@ pub enum Kind {
 pub struct Record {
     pub process: u64,
     pub kind: Kind,
-    /// Monotonic; orders the records of all processes that share the clock.
+    /// A monotonic time, which orders the records of all processes that share the clock.
     pub time_ns: u64,
-    /// Who was asked or answered, for those who read the history.
+    /// The node that received the request or responded. It is only for debugging.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub node: String,
     #[serde(flatten)]
     pub op: Op,
-    /// Why it failed or is unknown.
+    /// The reason for a failure or an unknown outcome.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
 }
@@ -146,19 +149,18 @@ pub enum Outcome {
     Failed,
 }
 
-/// An operation with its outcome. `called` and `returned` are places in the history: what returned before another was called
-/// has a smaller place.
+/// An operation with its outcome. `called` and `returned` are positions in the history, which is sorted by time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub process: u64,
     pub op: Op,
     pub called: u64,
-    /// [`u64::MAX`] when the outcome is unknown: it may yet happen.
+    /// [`u64::MAX`] if the outcome is unknown, because the operation may still take effect.
     pub returned: u64,
     pub outcome: Outcome,
 }
 
-/// Why lines are not a history.
+/// A history cannot be read, or breaks the rules for recording.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("read line {line} of the history")]
@@ -167,15 +169,15 @@ pub enum Error {
     Parse { line: usize, source: serde_json::Error },
     #[error("process {process} begins an operation at record {record} while another is open")]
     Overlap { process: u64, record: usize },
-    #[error("process {process} ends at record {record} an operation that it did not begin")]
-    NotBegun { process: u64, record: usize },
-    #[error("process {process} goes on at record {record} after an unknown outcome")]
+    #[error("process {process} has an outcome without an invocation at record {record}")]
+    NotInvoked { process: u64, record: usize },
+    #[error("process {process} continues at record {record} after an unknown outcome")]
     Resumed { process: u64, record: usize },
     #[error("value {value} is written twice")]
     ValueReused { value: String },
 }
 
-/// A history in the making.
+/// A list of records.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     records: Vec<Record>,
@@ -203,7 +205,7 @@ impl History {
         Ok(())
     }
 
-    /// Reads what [`write_to`](History::write_to) wrote.
+    /// Reads the format of [`write_to`](History::write_to).
     pub fn read_from(input: impl BufRead) -> Result<History, Error> {
         let mut history = History::new();
         for (number, line) in input.lines().enumerate() {
@@ -220,21 +222,21 @@ impl History {
         Ok(history)
     }
 
-    /// Pairs invocations with outcomes, in the order of invocation, and checks the rules above. Failed operations are left out, since
-    /// they did not happen.
+    /// Pairs invocations with outcomes, in the order of invocation, and checks the rules for recording. Omits failed operations,
+    /// because they had no effect.
     pub fn operations(&self) -> Result<Vec<Operation>, Error> {
         let mut operations = self.all_operations()?;
         operations.retain(|operation| operation.outcome != Outcome::Failed);
         Ok(operations)
     }
 
-    /// Like [`operations`](History::operations), with those that failed.
+    /// Like [`operations`](History::operations), but includes the failed operations.
     pub fn all_operations(&self) -> Result<Vec<Operation>, Error> {
         let mut order: Vec<(usize, &Record)> = self.records.iter().enumerate().collect();
         order.sort_by_key(|(_, record)| record.time_ns);
         let mut pairing = Pairing::default();
-        for (place, (record_number, record)) in order.into_iter().enumerate() {
-            pairing.add(place as u64, record_number, record)?;
+        for (position, (record_number, record)) in order.into_iter().enumerate() {
+            pairing.add(position as u64, record_number, record)?;
         }
         check_values_unique(&pairing.operations)?;
         Ok(pairing.operations)
@@ -244,12 +246,12 @@ impl History {
 #[derive(Default)]
 struct Pairing {
     operations: Vec<Operation>,
-    /// Index of each process's open operation; `None` after an unknown outcome.
+    /// The index of each process's open operation, or `None` after an unknown outcome.
     open: BTreeMap<u64, Option<usize>>,
 }
 
 impl Pairing {
-    fn add(&mut self, place: u64, number: usize, record: &Record) -> Result<(), Error> {
+    fn add(&mut self, position: u64, number: usize, record: &Record) -> Result<(), Error> {
         let process = record.process;
         let open = self.open.get(&process).copied();
         if open == Some(None) {
@@ -264,28 +266,28 @@ impl Pairing {
             self.operations.push(Operation {
                 process,
                 op,
-                called: place,
+                called: position,
                 returned: u64::MAX,
                 outcome: Outcome::Unknown,
             });
             return Ok(());
         }
         let Some(Some(index)) = open else {
-            return Err(Error::NotBegun { process, record: number });
+            return Err(Error::NotInvoked { process, record: number });
         };
-        let begun = &mut self.operations[index];
+        let operation = &mut self.operations[index];
         match record.kind {
             Kind::Ok => {
-                (begun.op, begun.returned, begun.outcome) = (record.op.clone(), place, Outcome::Ok);
+                (operation.op, operation.returned, operation.outcome) = (record.op.clone(), position, Outcome::Ok);
                 self.open.remove(&process);
             }
             Kind::Fail => {
-                (begun.op, begun.returned, begun.outcome) = (record.op.clone(), place, Outcome::Failed);
+                (operation.op, operation.returned, operation.outcome) = (record.op.clone(), position, Outcome::Failed);
                 self.open.remove(&process);
             }
             Kind::Info => {
-                // What a transaction was about to write is known only now.
-                begun.op = record.op.clone();
+                // The invocation did not have the writes of a transaction yet.
+                operation.op = record.op.clone();
                 self.open.insert(process, None);
             }
             Kind::Invoke => unreachable!("handled above"),
@@ -373,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_outcomes_and_leaves_failures_out() {
+    fn operations_pair_outcomes_and_omit_failures() {
         let operations = history(&[
             (1, Kind::Invoke, put("a")),
             (2, Kind::Invoke, put("b")),
@@ -404,7 +406,7 @@ mod tests {
     #[test]
     fn broken_rules_are_errors() {
         let of = |records: &[(u64, Kind, Op)]| history(records).operations();
-        assert!(matches!(of(&[(1, Kind::Ok, put("a"))]), Err(Error::NotBegun { .. })));
+        assert!(matches!(of(&[(1, Kind::Ok, put("a"))]), Err(Error::NotInvoked { .. })));
         assert!(matches!(
             of(&[(1, Kind::Invoke, put("a")), (1, Kind::Invoke, put("b"))]),
             Err(Error::Overlap { .. })

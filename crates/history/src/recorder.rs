@@ -1,4 +1,4 @@
-//! [`Recorder`]: the history of clients that run at the same time, on real clocks.
+//! [`Recorder`]: records the history of concurrent clients with the real clock.
 
 use std::io::{BufWriter, Write as _};
 
@@ -7,11 +7,11 @@ use parking_lot::Mutex;
 
 use crate::{History, Kind, Op, Record, check};
 
-/// Shared by all clients of a test. Each operation is a process of its own.
+/// All clients of a test share one recorder. Each operation gets its own process number.
 #[derive(Debug, Default)]
 pub struct Recorder(Mutex<History>);
 
-/// An operation under way. If it is dropped, its outcome stays unknown.
+/// An operation in flight. If it is dropped, its outcome stays unknown.
 #[must_use]
 pub struct Call<'a> {
     recorder: &'a Recorder,
@@ -19,22 +19,22 @@ pub struct Call<'a> {
     op: Op,
 }
 
-/// A history that no correct database gives.
+/// The history is invalid or not linearizable.
 #[derive(Debug, thiserror::Error)]
-#[error("{what}; the history {kept}")]
-pub struct Wrong {
-    what: String,
-    kept: String,
+#[error("{reason}; the history {saved}")]
+pub struct CheckFailure {
+    reason: String,
+    saved: String,
 }
 
 impl Recorder {
-    /// Before a put is sent. No other put has this value.
+    /// Records the invocation of a put. Call it before sending the request, with a unique value.
     pub fn put(&self, key: impl Into<String>, value: impl Into<String>) -> Call<'_> {
         let (key, value) = (key.into(), value.into());
         self.invoke(Op::Put { key, value })
     }
 
-    /// Before a get is sent.
+    /// Records the invocation of a get. Call it before sending the request.
     pub fn get(&self, key: impl Into<String>) -> Call<'_> {
         let key = key.into();
         self.invoke(Op::Get { key, value: None })
@@ -51,42 +51,42 @@ impl Recorder {
         }
     }
 
-    /// Puts that were answered with success.
+    /// Returns the number of acknowledged puts.
     pub fn acknowledged(&self) -> usize {
-        let is_one = |record: &&Record| record.kind == Kind::Ok && record.op.is_write();
-        self.0.lock().records().iter().filter(is_one).count()
+        let is_acknowledged = |record: &&Record| record.kind == Kind::Ok && record.op.is_write();
+        self.0.lock().records().iter().filter(is_acknowledged).count()
     }
 
-    /// Whether each key is linearizable. If one is not, the history is kept in a file, as JSON lines.
-    pub fn judge(&self) -> Result<(), Wrong> {
+    /// Checks that each key is linearizable. On failure, saves the history to a temporary file as JSON lines.
+    pub fn judge(&self) -> Result<(), CheckFailure> {
         let history = self.0.lock();
         let operations = history.operations().map_err(|error| error.to_string());
-        let verdict = operations.and_then(|operations| check::register::check(&operations).map_err(|error| error.to_string()));
-        verdict.map_err(|what| Wrong {
-            what,
-            kept: keep(&history).unwrap_or_else(|error| format!("could not be kept: {error}")),
+        let result = operations.and_then(|operations| check::register::check(&operations).map_err(|error| error.to_string()));
+        result.map_err(|reason| CheckFailure {
+            reason,
+            saved: save(&history).unwrap_or_else(|error| format!("could not be saved: {error}")),
         })
     }
 }
 
 impl Call<'_> {
-    /// A put was answered with success.
+    /// Records the success of a put.
     pub fn acknowledge(self) {
         let mut history = self.recorder.0.lock();
         history.push(record(self.process, Kind::Ok, self.op));
     }
 
-    /// A get was answered.
+    /// Records the result of a get.
     pub fn found(mut self, found: Option<String>) {
         let Op::Get { value, .. } = &mut self.op else {
-            panic!("{:?} finds nothing", self.op);
+            panic!("{:?} is not a get", self.op);
         };
         *value = found;
         self.acknowledge();
     }
 }
 
-/// Made under the lock, so that the order of times is that of the records.
+/// The caller holds the lock, so that the times are in the order of the records.
 fn record(process: u64, kind: Kind, op: Op) -> Record {
     Record {
         process,
@@ -98,7 +98,7 @@ fn record(process: u64, kind: Kind, op: Op) -> Record {
     }
 }
 
-fn keep(history: &History) -> std::io::Result<String> {
+fn save(history: &History) -> std::io::Result<String> {
     let (file, path) = tempfile::Builder::new()
         .prefix("history-")
         .suffix(".jsonl")
@@ -115,21 +115,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_put_without_answer_may_show_and_must_stay_then() {
+    fn an_unacknowledged_put_may_take_effect_but_cannot_be_undone() {
         let recorder = Recorder::default();
         recorder.put("k", "1").acknowledge();
         drop(recorder.put("k", "2"));
         for value in ["1", "2"] {
             recorder.get("k").found(Some(value.into()));
-            recorder.judge().expect("either may be there");
+            recorder.judge().expect("both values are allowed");
         }
         assert_eq!(recorder.acknowledged(), 1);
 
         recorder.get("k").found(Some("1".into()));
-        let wrong = recorder.judge().expect_err("the old value came back");
-        let path = wrong.kept.strip_prefix("is in ").expect("a file");
-        let kept = History::read_from(std::fs::read(path).expect("it is there").as_slice()).expect("a history");
+        let failure = recorder.judge().expect_err("the old value came back");
+        let path = failure.saved.strip_prefix("is in ").expect("a file");
+        let saved = History::read_from(std::fs::read(path).expect("the file exists").as_slice()).expect("a history");
         std::fs::remove_file(path).expect("removes");
-        assert_eq!(kept.records(), recorder.0.lock().records());
+        assert_eq!(saved.records(), recorder.0.lock().records());
     }
 }

@@ -1,32 +1,37 @@
-//! Lists that only grow: what every read of a list must hold, whoever appended.
+//! Checks append-only lists.
 //!
-//! For each list: nothing stands there that was never appended; nothing stands there twice; of any two reads one continues the
-//! other; a read that began after another had ended is at least as long; an element acknowledged before a read began is in it;
-//! and elements stand in the order in which their appends followed each other in real time (so each client's own order is kept).
-//! Each of these names its fault. Last, `porcupine-rs` looks for one order of all appends and reads.
+//! Each list must satisfy these rules:
+//!
+//! - Every element was appended, and appears once.
+//! - Of any two reads, one is a prefix of the other.
+//! - A read is at least as long as any read that ended before it began.
+//! - A read contains every element that was acknowledged before it began.
+//! - Elements appear in the real-time order of their appends, which includes each client's own order.
+//!
+//! Each rule reports its own violation. Finally, `porcupine-rs` searches for a linearization of all appends and reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::register::{VERDICT_TIME_MAX, judge, timed};
+use super::register::{SEARCH_TIMEOUT, search_linearization, to_porcupine};
 use super::{Violation, by_key};
 use crate::{Op, Operation, Outcome};
 
-/// Checks every list of a history; the first fault found is returned.
+/// Checks every list of a history, and returns the first violation.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     by_key(operations)
         .into_iter()
         .try_for_each(|(key, operations)| List::new(key, &operations).check())
 }
 
-/// A list whose elements have known places is its length.
+/// The model of a list. The position of each element is known, so the state is only the length.
 #[derive(Clone, Debug)]
 struct Length;
 
 #[derive(Clone, Debug)]
 enum Step {
     AppendAt(usize),
-    /// Of an element that no read saw: behind all that were seen.
-    AppendBehind(usize),
+    /// Appends an element that no read saw. It must follow all elements that were seen.
+    AppendAfter(usize),
     Read(usize),
 }
 
@@ -41,8 +46,8 @@ impl porcupine_rs::Model for Length {
 
     fn step(length: &usize, step: &Step) -> (bool, usize) {
         match step {
-            Step::AppendAt(place) => (length == place, length + 1),
-            Step::AppendBehind(seen) => (length >= seen, length + 1),
+            Step::AppendAt(position) => (length == position, length + 1),
+            Step::AppendAfter(seen) => (length >= seen, length + 1),
             Step::Read(read) => (length == read, *length),
         }
     }
@@ -50,9 +55,9 @@ impl porcupine_rs::Model for Length {
 
 struct List<'a> {
     key: &'a str,
-    /// By element.
+    /// Keyed by element.
     appends: BTreeMap<&'a str, &'a Operation>,
-    /// Known reads, in the order in which they began.
+    /// Successful reads, in the order of their invocation.
     reads: Vec<(&'a Operation, &'a [String])>,
 }
 
@@ -81,10 +86,10 @@ impl<'a> List<'a> {
         };
         self.check_elements(longest)?;
         for (_, elements) in &self.reads {
-            if let Some(place) = (0..elements.len()).find(|&place| elements[place] != longest[place]) {
+            if let Some(position) = (0..elements.len()).find(|&position| elements[position] != longest[position]) {
                 return Err(Violation::Diverged {
                     key: self.key.into(),
-                    place,
+                    position,
                 });
             }
         }
@@ -96,19 +101,24 @@ impl<'a> List<'a> {
         self.check_linearizable(longest)
     }
 
-    /// An append of unknown outcome that nobody saw is left out, as it can always be taken to come last.
+    /// Omits an append whose outcome is unknown and that no read saw, because it can always be ordered last.
     fn check_linearizable(&self, longest: &[String]) -> Result<(), Violation> {
-        let places: BTreeMap<&str, usize> = longest.iter().map(String::as_str).zip(0..).collect();
-        let appends = self.appends.iter().filter_map(|(element, append)| match places.get(element) {
-            Some(place) => Some((Step::AppendAt(*place), *append)),
-            None => (append.outcome == Outcome::Ok).then_some((Step::AppendBehind(longest.len()), *append)),
-        });
+        let positions: BTreeMap<&str, usize> = longest.iter().map(String::as_str).zip(0..).collect();
+        let appends = self
+            .appends
+            .iter()
+            .filter_map(|(element, append)| match positions.get(element) {
+                Some(position) => Some((Step::AppendAt(*position), *append)),
+                None => (append.outcome == Outcome::Ok).then_some((Step::AppendAfter(longest.len()), *append)),
+            });
         let reads = self.reads.iter().map(|(read, elements)| (Step::Read(elements.len()), *read));
-        let history = appends.chain(reads).map(|(step, of)| timed(step, of.called, of.returned));
-        judge::<Length>(self.key, &history.collect::<Vec<_>>(), VERDICT_TIME_MAX)
+        let history = appends
+            .chain(reads)
+            .map(|(step, of)| to_porcupine(step, of.called, of.returned));
+        search_linearization::<Length>(self.key, &history.collect::<Vec<_>>(), SEARCH_TIMEOUT)
     }
 
-    /// The longest read speaks for all, once all others are known to be its prefixes.
+    /// Checks the longest read. That covers the others, which must be its prefixes.
     fn check_elements(&self, elements: &[String]) -> Result<(), Violation> {
         let mut seen = BTreeSet::new();
         for element in elements {
@@ -119,12 +129,12 @@ impl<'a> List<'a> {
                 });
             };
             if !seen.insert(element) {
-                return Err(Violation::Twice {
+                return Err(Violation::Duplicate {
                     key: self.key.into(),
                     element: element.clone(),
                 });
             }
-            // Read before its append was called: as impossible as never written.
+            // An element that was read before its append was invoked counts as never written.
             let first_read = self
                 .reads
                 .iter()
@@ -141,7 +151,7 @@ impl<'a> List<'a> {
         Ok(())
     }
 
-    /// If one append ended before another was called, its element stands before the other's.
+    /// Checks that an append that ended before another was invoked has the earlier position.
     fn check_order(&self, elements: &[String]) -> Result<(), Violation> {
         let mut latest_call: Option<(u64, &str)> = None;
         for element in elements {
@@ -176,7 +186,7 @@ impl<'a> List<'a> {
                 earlier = len.max(earlier);
             }
             if elements.len() < earlier {
-                return Err(Violation::WentBack {
+                return Err(Violation::NonMonotonicRead {
                     key: self.key.into(),
                     earlier,
                     later: elements.len(),
@@ -188,8 +198,8 @@ impl<'a> List<'a> {
 
     fn check_none_lost(&self, read: &Operation, elements: &[String]) -> Result<(), Violation> {
         let present: BTreeSet<_> = elements.iter().map(String::as_str).collect();
-        let due = self.appends.iter().filter(|(_, append)| append.returned < read.called);
-        for (&element, _) in due {
+        let acknowledged = self.appends.iter().filter(|(_, append)| append.returned < read.called);
+        for (&element, _) in acknowledged {
             if !present.contains(element) {
                 return Err(Violation::Lost {
                     key: self.key.into(),
@@ -247,7 +257,7 @@ mod tests {
             vec![list("", 0, 10)],
             vec![list("a", 1, 2), list("a b", 5, 6), list("a b c", 7, 8)],
             vec![list("b a c", 7, 8)],
-            // the unknown one came late, or never
+            // The append with the unknown outcome takes effect late, or never.
             vec![list("b a c", 7, 8), list("b a c u", 7, 9)],
             vec![list("u b a c", 7, 8)],
         ] {
@@ -265,28 +275,28 @@ mod tests {
             append(1, "c", 5, 6),
             append(3, "u", 2, NEVER),
         ];
-        let verdict = |reads: &[Operation]| {
+        let violation = |reads: &[Operation]| {
             let mut operations = appends.to_vec();
             operations.extend(reads.iter().cloned());
             check(&operations).unwrap_err()
         };
-        assert!(matches!(verdict(&[list("a b", 7, 8)]), Violation::Lost { element, .. } if element == "c"));
-        assert!(matches!(verdict(&[list("a b x", 7, 8)]), Violation::NeverWritten { value, .. } if value == "x"));
-        assert!(matches!(verdict(&[list("a b c a", 7, 8)]), Violation::Twice { element, .. } if element == "a"));
-        assert!(matches!(verdict(&[list("a c b", 7, 8)]), Violation::OutOfOrder { .. }));
-        assert!(matches!(verdict(&[list("c a b", 7, 8)]), Violation::OutOfOrder { .. }));
+        assert!(matches!(violation(&[list("a b", 7, 8)]), Violation::Lost { element, .. } if element == "c"));
+        assert!(matches!(violation(&[list("a b x", 7, 8)]), Violation::NeverWritten { value, .. } if value == "x"));
+        assert!(matches!(violation(&[list("a b c a", 7, 8)]), Violation::Duplicate { element, .. } if element == "a"));
+        assert!(matches!(violation(&[list("a c b", 7, 8)]), Violation::OutOfOrder { .. }));
+        assert!(matches!(violation(&[list("c a b", 7, 8)]), Violation::OutOfOrder { .. }));
         assert!(matches!(
-            verdict(&[list("a b c", 7, 8), list("b a c", 7, 8)]),
-            Violation::Diverged { place: 0, .. }
+            violation(&[list("a b c", 7, 8), list("b a c", 7, 8)]),
+            Violation::Diverged { position: 0, .. }
         ));
         assert!(matches!(
-            verdict(&[list("a b c u", 7, 8), list("a b c", 9, 10)]),
-            Violation::WentBack { .. }
+            violation(&[list("a b c u", 7, 8), list("a b c", 9, 10)]),
+            Violation::NonMonotonicRead { .. }
         ));
-        assert!(matches!(verdict(&[list("a b c", 3, 4)]), Violation::NeverWritten { value, .. } if value == "c"));
+        assert!(matches!(violation(&[list("a b c", 3, 4)]), Violation::NeverWritten { value, .. } if value == "c"));
     }
 
-    /// The read may be older than both appends, but not between them in the wrong order.
+    /// The read overlaps both appends, but it cannot see the second without the first.
     #[test]
     fn a_long_read_that_skips_an_append_is_caught() {
         let operations = [append(1, "a", 1, 2), append(1, "b", 3, 4), list("b", 0, 5)];

@@ -1,20 +1,20 @@
-//! Bank: whoever reads all accounts finds the same total, and no account is ever below zero.
+//! Checks the bank workload: every read of all accounts finds the same total, and no balance is negative.
 
 use super::{Violation, is_ok, number, txns};
 use crate::Operation;
 
-/// Balance of an account that is not there.
+/// The initial balance, which an absent account has.
 pub const BALANCE: i64 = 10;
 
-/// Balance of an account by what was read of it.
+/// Parses the balance of an account from its value.
 pub fn balance(value: Option<&str>) -> Option<i64> {
     value.map_or(Some(BALANCE), number)
 }
 
-/// Second letter of accounts' keys.
+/// The second letter of an account's key.
 pub const KIND: u8 = b'm';
 
-/// Checks every read of accounts; `accounts` is their number.
+/// Checks every read of accounts. `accounts` is the number of accounts.
 pub fn check(operations: &[Operation], accounts: usize) -> Result<(), Violation> {
     for (_, txn) in txns(operations, KIND).filter(|(operation, _)| is_ok(operation)) {
         let mut total = 0;
@@ -29,10 +29,10 @@ pub fn check(operations: &[Operation], accounts: usize) -> Result<(), Violation>
                 }
             }
         }
-        let wanted = BALANCE * accounts as i64;
-        if txn.reads.len() == accounts && total != wanted {
+        let expected = BALANCE * accounts as i64;
+        if txn.reads.len() == accounts && total != expected {
             let ts = txn.start_ts;
-            return Err(Violation::Total { ts, total, wanted });
+            return Err(Violation::Total { ts, total, expected });
         }
     }
     Ok(())
@@ -40,18 +40,22 @@ pub fn check(operations: &[Operation], accounts: usize) -> Result<(), Violation>
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{at_once, txn};
+    use super::super::testing::{concurrent, txn};
     use super::*;
 
     #[test]
-    fn totals_and_balances() {
-        let verdict =
-            |first: &str, second: &str| check(&at_once(vec![txn(&[("am0", first, 1), ("bm0", second, 1)], &[], 1, 0)]), 2);
-        assert_eq!(verdict("", ""), Ok(()));
-        assert_eq!(verdict("7 #1", "13 #1"), Ok(()));
-        assert!(matches!(verdict("7 #1", ""), Err(Violation::Total { total: 17, .. })));
-        assert!(matches!(verdict("-1 #1", "21 #1"), Err(Violation::Balance { .. })));
+    fn wrong_totals_and_negative_balances_are_caught() {
+        let check_balances =
+            |first: &str, second: &str| check(&concurrent(vec![txn(&[("am0", first, 1), ("bm0", second, 1)], &[], 1, 0)]), 2);
+        assert_eq!(check_balances("", ""), Ok(()));
+        assert_eq!(check_balances("7 #1", "13 #1"), Ok(()));
+        assert!(matches!(check_balances("7 #1", ""), Err(Violation::Total { total: 17, .. })));
+        assert!(matches!(check_balances("-1 #1", "21 #1"), Err(Violation::Balance { .. })));
         let part = txn(&[("am0", "7 #1", 1)], &[], 1, 0);
-        assert_eq!(check(&at_once(vec![part]), 2), Ok(()), "a part of the accounts holds any sum");
+        assert_eq!(
+            check(&concurrent(vec![part]), 2),
+            Ok(()),
+            "a subset of the accounts can have any total"
+        );
     }
 }

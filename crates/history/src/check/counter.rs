@@ -1,15 +1,15 @@
-//! Counters: every increment counts once, and what was acknowledged is never forgotten.
+//! Checks counters: every increment counts once, and no acknowledged increment is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Violation, is_ok, number, txns};
 use crate::{Operation, Txn};
 
-/// Second letter of counters' keys.
+/// The second letter of a counter's key.
 pub const KIND: u8 = b'n';
 
-/// One sight of a counter: an increment that made it `count`, or a read that found it there.
-struct Sight {
+/// An increment that wrote `count`, or a read that returned it.
+struct Observation {
     count: i64,
     called: u64,
     returned: u64,
@@ -17,31 +17,31 @@ struct Sight {
 
 #[derive(Default)]
 struct Counter {
-    increments: Vec<Sight>,
-    reads: Vec<Sight>,
-    /// When increments were begun that may have happened.
-    begun: Vec<u64>,
+    increments: Vec<Observation>,
+    reads: Vec<Observation>,
+    /// The invocation times of all increments that may have taken effect.
+    invocations: Vec<u64>,
 }
 
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     let mut counters: BTreeMap<&str, Counter> = BTreeMap::new();
     for (operation, txn) in txns(operations, KIND) {
-        note(&mut counters, operation, txn);
+        add(&mut counters, operation, txn);
     }
     counters.into_iter().try_for_each(|(key, counter)| counter.check(key))
 }
 
-fn note<'a>(counters: &mut BTreeMap<&'a str, Counter>, operation: &Operation, txn: &'a Txn) {
-    let sight = |value: Option<&str>| Sight {
+fn add<'a>(counters: &mut BTreeMap<&'a str, Counter>, operation: &Operation, txn: &'a Txn) {
+    let observation = |value: Option<&str>| Observation {
         count: value.and_then(number).unwrap_or(0),
         called: operation.called,
         returned: operation.returned,
     };
     for write in &txn.writes {
         let counter = counters.entry(&write.key).or_default();
-        counter.begun.push(operation.called);
+        counter.invocations.push(operation.called);
         if is_ok(operation) {
-            counter.increments.push(sight(write.value.as_deref()));
+            counter.increments.push(observation(write.value.as_deref()));
         }
     }
     let reads_only = txn.writes.is_empty() && is_ok(operation);
@@ -50,7 +50,7 @@ fn note<'a>(counters: &mut BTreeMap<&'a str, Counter>, operation: &Operation, tx
             .entry(&read.key)
             .or_default()
             .reads
-            .push(sight(read.value.as_deref()));
+            .push(observation(read.value.as_deref()));
     }
 }
 
@@ -59,23 +59,33 @@ impl Counter {
         let mut counts = BTreeSet::new();
         if let Some(twice) = self.increments.iter().find(|increment| !counts.insert(increment.count)) {
             let (key, count) = (key.into(), twice.count);
-            return Err(Violation::CountedTwice { key, count });
+            return Err(Violation::DuplicateCount { key, count });
         }
-        self.increments.iter().try_for_each(|sight| self.check_sight(key, sight, 1))?;
-        self.reads.iter().try_for_each(|sight| self.check_sight(key, sight, 0))
+        self.increments
+            .iter()
+            .try_for_each(|observation| self.check_bounds(key, observation, 1))?;
+        self.reads
+            .iter()
+            .try_for_each(|observation| self.check_bounds(key, observation, 0))
     }
 
-    /// `above`: by how much it must exceed what was acknowledged before it began.
-    fn check_sight(&self, key: &str, sight: &Sight, above: i64) -> Result<(), Violation> {
-        let sights = self.increments.iter().chain(&self.reads);
-        let before = sights.filter(|other| other.returned < sight.called).map(|other| other.count);
-        let (key, count, earlier) = (key.to_owned(), sight.count, before.max().unwrap_or(0));
-        if count < earlier + above {
-            return Err(Violation::CountedBack { key, count, earlier });
+    /// Checks the bounds of a count. It must exceed every count that was acknowledged before its invocation by at least `step`.
+    fn check_bounds(&self, key: &str, observation: &Observation, step: i64) -> Result<(), Violation> {
+        let observations = self.increments.iter().chain(&self.reads);
+        let before = observations
+            .filter(|other| other.returned < observation.called)
+            .map(|other| other.count);
+        let (key, count, earlier) = (key.to_owned(), observation.count, before.max().unwrap_or(0));
+        if count < earlier + step {
+            return Err(Violation::CountTooLow { key, count, earlier });
         }
-        let most = self.begun.iter().filter(|called| **called < sight.returned).count() as i64;
-        if count > most {
-            return Err(Violation::CountedTooFar { key, count, most });
+        let started = self
+            .invocations
+            .iter()
+            .filter(|called| **called < observation.returned)
+            .count() as i64;
+        if count > started {
+            return Err(Violation::CountTooHigh { key, count, started });
         }
         Ok(())
     }
@@ -83,7 +93,7 @@ impl Counter {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{at_once, in_turn, operation, txn};
+    use super::super::testing::{concurrent, operation, sequential, txn};
     use super::*;
     use crate::Outcome;
 
@@ -96,25 +106,25 @@ mod tests {
     }
 
     #[test]
-    fn counting_up() {
+    fn sequential_increments_pass() {
         let good = vec![read(""), increment("1 #a"), read("1 #a"), increment("2 #b"), read("2 #b")];
-        assert_eq!(check(&in_turn(good)), Ok(()));
+        assert_eq!(check(&sequential(good)), Ok(()));
     }
 
     #[test]
     fn lost_counts_are_caught() {
-        let twice = at_once(vec![increment("1 #a"), increment("1 #b")]);
-        assert!(matches!(check(&twice), Err(Violation::CountedTwice { count: 1, .. })));
-        let stale = in_turn(vec![increment("1 #a"), read("")]);
-        assert!(matches!(check(&stale), Err(Violation::CountedBack { earlier: 1, .. })));
-        let back = in_turn(vec![increment("2 #a"), increment("1 #b")]);
+        let twice = concurrent(vec![increment("1 #a"), increment("1 #b")]);
+        assert!(matches!(check(&twice), Err(Violation::DuplicateCount { count: 1, .. })));
+        let stale = sequential(vec![increment("1 #a"), read("")]);
+        assert!(matches!(check(&stale), Err(Violation::CountTooLow { earlier: 1, .. })));
+        let back = sequential(vec![increment("2 #a"), increment("1 #b")]);
         assert!(check(&back).is_err());
     }
 
     #[test]
-    fn counts_that_nobody_made_are_caught() {
-        let far = in_turn(vec![increment("1 #a"), read("2 #b")]);
-        assert!(matches!(check(&far), Err(Violation::CountedTooFar { most: 1, .. })));
+    fn counts_without_an_increment_are_caught() {
+        let far = sequential(vec![increment("1 #a"), read("2 #b")]);
+        assert!(matches!(check(&far), Err(Violation::CountTooHigh { started: 1, .. })));
         let mut unknown = far;
         unknown.push(operation(increment("2 #b"), 3, 4, Outcome::Unknown));
         assert_eq!(check(&unknown), Ok(()));

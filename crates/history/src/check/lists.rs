@@ -1,6 +1,7 @@
-//! Lists under transactions: judged by the `adya` crate for strong snapshot isolation (cycles of dependencies, real time included),
-//! and, for what it does not look at, as lists of single appends and reads: elements never written, acknowledged ones missing, twice
-//! there, out of order.
+//! Checks transactions that read and append to lists.
+//!
+//! The `adya` crate checks strong snapshot isolation by searching for dependency cycles, including real-time edges. It misses
+//! some anomalies, so [`append`] also checks each list for elements that were never written, lost, duplicated or reordered.
 
 use adya::history::{Interner, Mop, Op as AdyaOp, OpType, ReadValue, Scalar};
 use adya::{History, Opts, Valid};
@@ -8,30 +9,30 @@ use adya::{History, Opts, Valid};
 use super::{Violation, append, txns};
 use crate::{Op, Operation, Outcome, Read, Txn, Write};
 
-/// Elements of a list by what was read of it.
+/// Splits the value of a list into its elements.
 pub fn elements(value: Option<&str>) -> Vec<&str> {
     value.map_or(Vec::new(), |value| value.split(',').collect())
 }
 
-/// Second letter of lists' keys.
+/// The second letter of a list's key.
 pub const KIND: u8 = b't';
 
-/// What we promise, in Adya's terms.
+/// Ferrite's isolation level, as the `adya` crate names it.
 const MODEL: &str = "strong-snapshot-isolation";
 
-/// Checks every list; `operations` hold failed ones too.
+/// Checks every list. `operations` must include the failed ones.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     append::check(&single_operations(operations))?;
     check_cycles(operations, MODEL)
 }
 
-/// The elements that a write adds to what its transaction read.
+/// Returns the elements that a write adds to the list that its transaction read.
 fn appended<'a>(txn: &'a Txn, write: &'a Write) -> Vec<&'a str> {
     let before = txn.read(&write.key).map_or(0, |read| elements(read.value.as_deref()).len());
     elements(write.value.as_deref()).split_off(before)
 }
 
-/// Each append and each read of a transaction as an operation of its own, which it is as far as a single list is concerned.
+/// Turns each append and each read of a transaction into its own operation. That is equivalent for a single list.
 fn single_operations(operations: &[Operation]) -> Vec<Operation> {
     let mut singles = Vec::new();
     for (operation, txn) in txns(operations, KIND).filter(|(operation, _)| operation.outcome != Outcome::Failed) {
@@ -66,16 +67,18 @@ fn check_cycles(operations: &[Operation], model: &str) -> Result<(), Violation> 
     let worst = report.anomalies.iter().find_map(|(kind, found)| Some((kind, found.first()?)));
     match (report.valid, worst) {
         (Valid::True, _) => Ok(()),
-        // Transactions that have nothing to do with each other show nothing, and break nothing.
+        // Transactions without dependencies violate nothing.
         (Valid::Unknown, Some((kind, _))) if kind == "empty-transaction-graph" => Ok(()),
         (_, worst) => Err(Violation::Isolation {
             kind: worst.map_or("unknown".into(), |(kind, _)| kind.clone()),
-            why: worst.map_or("no verdict".into(), |(_, anomaly)| anomaly.explanation.clone()),
+            why: worst.map_or("the check was inconclusive".into(), |(_, anomaly)| {
+                anomaly.explanation.clone()
+            }),
         }),
     }
 }
 
-/// The history as the crate wants it: invocations and completions in their order.
+/// Converts to the history of the `adya` crate: invocations and completions in time order.
 fn history(operations: &[Operation]) -> History {
     let mut events: Vec<(u64, OpType, &Operation, &Txn)> = Vec::new();
     let mut last = 0;
@@ -128,10 +131,10 @@ fn mops(interner: &mut Interner, kind: OpType, txn: &Txn) -> Vec<Mop> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{at_once, in_turn, operation, txn};
+    use super::super::testing::{concurrent, operation, sequential, txn};
     use super::*;
 
-    /// Reads and rewrites lists: `(key, before, after)`; nothing is written where both are equal.
+    /// Builds a transaction from `(key, before, after)`. It reads each list, and writes those that change.
     fn lists(steps: &[(&str, &str, &str)]) -> Txn {
         let reads: Vec<_> = steps.iter().map(|(key, before, _)| (*key, *before, 1)).collect();
         let writes = steps.iter().filter(|(_, before, after)| before != after);
@@ -142,7 +145,7 @@ mod tests {
     fn kind(operations: &[Operation]) -> String {
         match check(operations) {
             Err(Violation::Isolation { kind, .. }) => kind,
-            other => panic!("wanted a breach of isolation, got {other:?}"),
+            other => panic!("expected an isolation anomaly, got {other:?}"),
         }
     }
 
@@ -153,13 +156,13 @@ mod tests {
             lists(&[("at0", "1", "1,3"), ("bt0", "2", "2")]),
             lists(&[("at0", "1,3", "1,3"), ("bt0", "2", "2")]),
         ];
-        assert_eq!(check(&in_turn(turn)), Ok(()));
+        assert_eq!(check(&sequential(turn)), Ok(()));
         let skew = vec![
             lists(&[("at0", "", "1"), ("bt0", "", "")]),
             lists(&[("at0", "", ""), ("bt0", "", "2")]),
             lists(&[("at0", "1", "1"), ("bt0", "2", "2")]),
         ];
-        assert_eq!(check(&at_once(skew)), Ok(()), "snapshot isolation allows a write skew");
+        assert_eq!(check(&concurrent(skew)), Ok(()), "snapshot isolation allows a write skew");
     }
 
     #[test]
@@ -169,23 +172,23 @@ mod tests {
             lists(&[("at0", "1", "1"), ("bt0", "", "")]),
             lists(&[("at0", "1", "1"), ("bt0", "2", "2")]),
         ];
-        assert_eq!(kind(&at_once(torn)), "G-single-item");
+        assert_eq!(kind(&concurrent(torn)), "G-single-item");
     }
 
     #[test]
-    fn circular_sight_is_caught() {
+    fn circular_information_flow_is_caught() {
         let circle = vec![
             lists(&[("at0", "", "1"), ("bt0", "2", "2")]),
             lists(&[("bt0", "", "2"), ("at0", "1", "1")]),
         ];
-        assert_eq!(kind(&at_once(circle)), "G1c");
+        assert_eq!(kind(&concurrent(circle)), "G1c");
     }
 
     #[test]
     fn an_aborted_read_is_caught() {
-        let mut operations = at_once(vec![lists(&[("at0", "1", "1")])]);
+        let mut operations = concurrent(vec![lists(&[("at0", "1", "1")])]);
         operations.push(operation(lists(&[("at0", "", "1")]), 2, 3, Outcome::Failed));
-        // As lists alone: the element of a failed append was never written.
+        // The check of single lists reports the element of a failed append as never written.
         assert!(matches!(check(&operations), Err(Violation::NeverWritten { .. })));
         assert!(matches!(check_cycles(&operations, MODEL), Err(Violation::Isolation { kind, .. }) if kind == "G1a"));
     }
@@ -199,7 +202,7 @@ mod tests {
             lists(&[("at0", "", ""), ("bt0", "2", "2")]),
             lists(&[("at0", "1", "1"), ("bt0", "2", "2")]),
         ];
-        assert_eq!(kind(&at_once(fork)), "G-nonadjacent-item");
+        assert_eq!(kind(&concurrent(fork)), "G-nonadjacent-item");
     }
 
     #[test]
@@ -209,9 +212,9 @@ mod tests {
             lists(&[("at0", "", ""), ("bt0", "", "")]),
             lists(&[("at0", "1", "1"), ("bt0", "2", "2")]),
         ];
-        assert!(matches!(check(&in_turn(stale.clone())), Err(Violation::Lost { .. })));
-        assert!(check_cycles(&in_turn(stale.clone()), MODEL).is_err());
-        assert_eq!(check(&at_once(stale)), Ok(()), "at the same time it is allowed");
+        assert!(matches!(check(&sequential(stale.clone())), Err(Violation::Lost { .. })));
+        assert!(check_cycles(&sequential(stale.clone()), MODEL).is_err());
+        assert_eq!(check(&concurrent(stale)), Ok(()), "concurrent transactions may do this");
     }
 
     #[test]
@@ -221,24 +224,24 @@ mod tests {
             lists(&[("at0", "", "2")]),
             lists(&[("at0", "2", "2")]),
         ];
-        assert!(check(&at_once(lost)).is_err());
+        assert!(check(&concurrent(lost)).is_err());
     }
 
     #[test]
-    fn blind_spots_are_caught() {
+    fn an_element_that_was_never_written_is_caught() {
         let never = vec![lists(&[("at0", "", "1")]), lists(&[("at0", "1,9", "1,9")])];
         assert_eq!(
-            check_cycles(&at_once(never.clone()), MODEL),
+            check_cycles(&concurrent(never.clone()), MODEL),
             Ok(()),
-            "if the crate saw it, ours could go"
+            "if adya detects this, the separate check can be removed"
         );
-        assert!(matches!(check(&at_once(never)), Err(Violation::NeverWritten { value, .. }) if value == "9"));
+        assert!(matches!(check(&concurrent(never)), Err(Violation::NeverWritten { value, .. }) if value == "9"));
     }
 
     #[test]
-    fn an_unknown_outcome_may_be_either() {
+    fn an_append_with_an_unknown_outcome_may_be_visible_or_not() {
         let reader = |list: &str| {
-            let mut operations = in_turn(vec![lists(&[("at0", list, list)])]);
+            let mut operations = sequential(vec![lists(&[("at0", list, list)])]);
             operations.push(operation(lists(&[("at0", "", "1")]), 0, 1, Outcome::Unknown));
             operations
         };

@@ -1,8 +1,8 @@
-//! Single keys as registers: put, delete and get are linearizable per key, judged by `porcupine-rs`.
+//! Checks with `porcupine-rs` that puts, deletes and gets are linearizable per key.
 //!
-//! Every written value is unique, which lets us help the search without changing its verdict: an unknown put that no read saw
-//! is left out (it can always be taken to happen after everything else), and one that was seen happened before its first
-//! reader returned. What stays open to the end are unknown deletes only.
+//! Operations with an unknown outcome make the search expensive, because they never return. Every written value is unique,
+//! which allows two reductions that do not change the result. An unknown put that no read saw is omitted, because it can always
+//! be ordered last. One that was seen took effect before its first reader returned. Only unknown deletes stay open until the end.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use porcupine_rs::{CheckResult, Model};
 use super::{Violation, by_key};
 use crate::{Op, Operation, Outcome};
 
-/// How long the search for one key's order may take. Far beyond what a history with at most eight operations at once needs.
-pub(super) const VERDICT_TIME_MAX: Duration = Duration::from_secs(20);
+/// The time limit of the search for one key. A history with at most eight concurrent operations needs far less.
+pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Debug)]
 struct Register;
@@ -26,7 +26,7 @@ enum Step {
 }
 
 impl Model for Register {
-    /// Number of the value held, if any.
+    /// The number of the current value, if there is one.
     type State = Option<u32>;
     type Op = Step;
     type Metadata = ();
@@ -43,14 +43,14 @@ impl Model for Register {
     }
 }
 
-/// Checks every register of a history; the first fault found is returned.
+/// Checks every register of a history, and returns the first violation.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     by_key(operations)
         .into_iter()
-        .try_for_each(|(key, operations)| check_key(key, &operations, VERDICT_TIME_MAX))
+        .try_for_each(|(key, operations)| check_key(key, &operations, SEARCH_TIMEOUT))
 }
 
-fn check_key(key: &str, operations: &[&Operation], patience: Duration) -> Result<(), Violation> {
+fn check_key(key: &str, operations: &[&Operation], timeout: Duration) -> Result<(), Violation> {
     let numbers = number_values(operations);
     let first_seen = first_readers(operations);
     if let Some(value) = first_seen.keys().find(|value| !numbers.contains_key(*value)) {
@@ -63,26 +63,30 @@ fn check_key(key: &str, operations: &[&Operation], patience: Duration) -> Result
         .iter()
         .filter_map(|operation| prepare(operation, &numbers, &first_seen))
         .collect();
-    judge::<Register>(key, &history, patience)
+    search_linearization::<Register>(key, &history, timeout)
 }
 
-/// The verdict of `porcupine-rs` on the history of one key.
-pub(super) fn judge<M: Model>(key: &str, history: &[porcupine_rs::Operation<M>], patience: Duration) -> Result<(), Violation> {
+/// Runs `porcupine-rs` on the history of one key.
+pub(super) fn search_linearization<M: Model>(
+    key: &str,
+    history: &[porcupine_rs::Operation<M>],
+    timeout: Duration,
+) -> Result<(), Violation> {
     let (key, operations) = (key.into(), history.len());
-    match porcupine_rs::check_operations_timeout::<M>(history, patience) {
+    match porcupine_rs::check_operations_timeout::<M>(history, timeout) {
         CheckResult::Ok => Ok(()),
         CheckResult::Illegal => Err(Violation::NotLinearizable { key, operations }),
-        CheckResult::Unknown => Err(Violation::NoVerdict { key, operations }),
+        CheckResult::Unknown => Err(Violation::Timeout { key, operations }),
     }
 }
 
-/// An operation as `porcupine-rs` wants it.
-pub(super) fn timed<M: Model>(op: M::Op, called: u64, returned: u64) -> porcupine_rs::Operation<M> {
-    let place = |at: u64| i64::try_from(at).unwrap_or(i64::MAX);
+/// Builds an operation for `porcupine-rs`.
+pub(super) fn to_porcupine<M: Model>(op: M::Op, called: u64, returned: u64) -> porcupine_rs::Operation<M> {
+    let position = |at: u64| i64::try_from(at).unwrap_or(i64::MAX);
     porcupine_rs::Operation {
         client_id: None,
-        call_time: place(called),
-        return_time: place(returned),
+        call_time: position(called),
+        return_time: position(returned),
         op,
         metadata: None,
     }
@@ -96,7 +100,7 @@ fn number_values<'a>(operations: &[&'a Operation]) -> BTreeMap<&'a str, u32> {
     values.zip(0..).collect()
 }
 
-/// For each value that was read, when the first of its readers returned.
+/// Returns, for each value that was read, the time at which its first reader returned.
 fn first_readers<'a>(operations: &[&'a Operation]) -> BTreeMap<&'a str, u64> {
     let mut first = BTreeMap::new();
     for operation in operations.iter().filter(|operation| operation.outcome == Outcome::Ok) {
@@ -108,7 +112,7 @@ fn first_readers<'a>(operations: &[&'a Operation]) -> BTreeMap<&'a str, u64> {
     first
 }
 
-/// The operation as the model wants it; `None` when it says nothing.
+/// Converts an operation to a step of the model. Returns `None` if the operation constrains nothing.
 fn prepare(
     operation: &Operation,
     numbers: &BTreeMap<&str, u32>,
@@ -128,8 +132,9 @@ fn prepare(
         Op::Get { value, .. } => Step::Read(value.as_ref().map(|value| numbers[value.as_str()])),
         Op::Append { .. } | Op::List { .. } | Op::Timestamp { .. } | Op::Txn(_) => return None,
     };
-    // A value read before its put was even called: the model must see the put return after its call, and will refuse the read.
-    Some(timed(op, operation.called, returned.max(operation.called)))
+    // A value can be read before its put is invoked. The put must still return after its call, and the model then rejects the
+    // read.
+    Some(to_porcupine(op, operation.called, returned.max(operation.called)))
 }
 
 #[cfg(test)]
@@ -137,8 +142,9 @@ mod tests {
     use super::*;
     use crate::{History, Kind, Record};
 
-    /// Lines like `1 put a`, `1 ok`, `2 get`, `2 ok a`, `3 delete`, `3 info`, `4 get`, `4 ok -` (read nothing), one after another.
-    fn verdict(script: &str) -> Result<(), Violation> {
+    /// Checks a script of comma-separated events, such as `1 put a`, `1 ok`, `2 get`, `2 ok a`, `3 delete` and `3 info`. `4 ok -`
+    /// is a read of an absent key.
+    fn check_script(script: &str) -> Result<(), Violation> {
         check(&parse(script))
     }
 
@@ -184,46 +190,49 @@ mod tests {
     fn good_histories_pass() {
         for script in [
             "1 get,1 ok -,1 put a,1 ok,2 get,2 ok a",
-            // concurrent with a put: old or new value
+            // A read that overlaps a put sees the old or the new value.
             "1 put a,1 ok,1 put b,2 get,2 ok a,1 ok,2 get,2 ok b",
             "1 put a,1 ok,1 put b,2 get,2 ok b,1 ok",
-            // an unknown put may take effect late ...
+            // An unknown put may take effect late.
             "1 put a,1 info,2 put b,2 ok,3 get,3 ok b,3 get,3 ok a",
-            // ... or never
+            // It may also never take effect.
             "1 put a,1 info,2 put b,2 ok,3 get,3 ok b,3 get,3 ok b",
             "1 put a,1 ok,2 delete,2 ok,3 get,3 ok -",
             "1 put a,1 ok,2 delete,2 info,3 get,3 ok a,3 get,3 ok -",
-            // an operation that never ended is unknown
+            // An operation that never ended has an unknown outcome.
             "1 put a,2 get,2 ok a",
         ] {
-            assert_eq!(verdict(script), Ok(()), "{script}");
+            assert_eq!(check_script(script), Ok(()), "{script}");
         }
     }
 
     #[test]
     fn bad_histories_are_caught() {
         for script in [
-            // stale read
+            // A stale read.
             "1 put a,1 ok,1 put b,1 ok,2 get,2 ok a",
-            // lost write
+            // A lost write.
             "1 put a,1 ok,2 get,2 ok -",
-            // new value, then the old one again
+            // The old value returns after the new one.
             "1 put a,1 ok,1 put b,2 get,2 ok b,3 get,3 ok a,1 ok",
-            // an unknown put takes effect twice
+            // An unknown put takes effect twice.
             "1 put a,1 info,2 get,2 ok a,2 put b,2 ok,2 get,2 ok b,2 get,2 ok a",
-            // a deleted value comes back
+            // A deleted value returns.
             "1 put a,1 ok,2 delete,2 ok,3 get,3 ok a",
-            // read before it was written
+            // A value is read before it is written.
             "1 get,1 ok a,2 put a,2 ok",
             "1 get,1 ok a,2 put a,2 info",
         ] {
-            assert!(matches!(verdict(script), Err(Violation::NotLinearizable { .. })), "{script}");
+            assert!(
+                matches!(check_script(script), Err(Violation::NotLinearizable { .. })),
+                "{script}"
+            );
         }
-        assert!(matches!(verdict("1 get,1 ok x"), Err(Violation::NeverWritten { .. })));
+        assert!(matches!(check_script("1 get,1 ok x"), Err(Violation::NeverWritten { .. })));
     }
 
     #[test]
-    fn keys_are_judged_apart() {
+    fn keys_are_checked_separately() {
         let mut operations = parse("1 put a,1 ok,2 get,2 ok a");
         let mut other = parse("5 put b,5 ok,6 get,6 ok -");
         for operation in &mut other {
@@ -236,19 +245,19 @@ mod tests {
         assert!(matches!(check(&operations), Err(Violation::NotLinearizable { key, operations: 2 }) if key == "other"));
     }
 
-    /// Forty puts at once, and a read that none of their orders explains.
+    /// The history has forty concurrent puts, and a read that no order of them explains.
     #[test]
-    fn a_search_that_does_not_end_in_time_is_a_failure() {
+    fn a_search_that_times_out_is_a_failure() {
         let puts = (1..=40).map(|client| format!("{client} put v{client}"));
         let mut script: Vec<String> = puts.chain((1..=40).map(|client| format!("{client} ok"))).collect();
         script.push("41 get,41 ok -".into());
         let operations = parse(&script.join(","));
-        let verdict = check_key("k", &operations.iter().collect::<Vec<_>>(), Duration::from_millis(20));
-        assert!(matches!(verdict, Err(Violation::NoVerdict { .. })), "{verdict:?}");
+        let result = check_key("k", &operations.iter().collect::<Vec<_>>(), Duration::from_millis(20));
+        assert!(matches!(result, Err(Violation::Timeout { .. })), "{result:?}");
     }
 
     #[test]
-    fn a_long_history_with_many_unknowns_gets_a_verdict() {
+    fn a_long_history_with_many_unknown_outcomes_does_not_time_out() {
         let mut script = Vec::new();
         for round in 0..500 {
             let lost = 10_000 + round;
@@ -261,8 +270,11 @@ mod tests {
             script.push("8 get".into());
             script.push(format!("8 ok v{round}-{}", round % 7 + 1));
         }
-        assert_eq!(verdict(&script.join(",")), Ok(()));
+        assert_eq!(check_script(&script.join(",")), Ok(()));
         script.push("9 get,9 ok v3-4".into());
-        assert!(matches!(verdict(&script.join(",")), Err(Violation::NotLinearizable { .. })));
+        assert!(matches!(
+            check_script(&script.join(",")),
+            Err(Violation::NotLinearizable { .. })
+        ));
     }
 }

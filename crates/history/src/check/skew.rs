@@ -1,17 +1,18 @@
-//! Write skew: of a group's keys only one may be taken, which every transaction checks before it takes one. Snapshot isolation alone
-//! lets two pass each other; locked reads must not.
+//! Detects write skew. At most one key of a group may be taken, and each transaction reads the group before it takes one.
+//!
+//! Snapshot isolation allows two concurrent transactions to take different keys. Locking reads must prevent that.
 
 use std::collections::BTreeMap;
 
 use super::{Violation, group_of, is_ok, kind_of, txns};
 use crate::Operation;
 
-/// Second letter of groups whose reads are not locked.
+/// The second letter of the keys of groups that are read without locks.
 pub const OPEN: u8 = b'w';
-/// Second letter of groups whose reads are locked.
+/// The second letter of the keys of groups that are read with locks.
 pub const LOCKED: u8 = b'x';
 
-/// Checks the groups with locked reads, and returns how many of the others show a write skew.
+/// Checks the groups with locking reads. Returns the number of other groups that show write skew.
 pub fn check(operations: &[Operation]) -> Result<u64, Violation> {
     if let Some((group, taken)) = skewed(operations, LOCKED).into_iter().next() {
         return Err(Violation::WriteSkew { group, taken });
@@ -19,7 +20,7 @@ pub fn check(operations: &[Operation]) -> Result<u64, Violation> {
     Ok(skewed(operations, OPEN).len() as u64)
 }
 
-/// Groups of which two keys were taken, with these keys.
+/// Returns the groups in which several keys were taken, with those keys.
 fn skewed(operations: &[Operation], kind: u8) -> BTreeMap<String, Vec<String>> {
     let mut taken: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (_, txn) in txns(operations, kind).filter(|(operation, _)| is_ok(operation)) {
@@ -38,21 +39,21 @@ fn skewed(operations: &[Operation], kind: u8) -> BTreeMap<String, Vec<String>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{at_once, txn};
+    use super::super::testing::{concurrent, txn};
     use super::*;
 
     fn both(kind: char) -> Vec<Operation> {
         let (a, b) = (format!("a{kind}0"), format!("b{kind}0"));
         let claim = |own: &str, other: &str| txn(&[(own, "", 1), (other, "", 1)], &[(own, "taken")], 1, 2);
-        at_once(vec![claim(&a, &b), claim(&b, &a)])
+        concurrent(vec![claim(&a, &b), claim(&b, &a)])
     }
 
     #[test]
-    fn a_skew_counts_where_it_may_happen_and_fails_where_not() {
+    fn write_skew_is_a_violation_only_with_locking_reads() {
         assert_eq!(check(&both('w')), Ok(1));
         assert!(matches!(check(&both('x')), Err(Violation::WriteSkew { .. })));
         assert_eq!(check(&both('x')[..1]), Ok(0));
-        let seen = at_once(vec![txn(&[("ax0", "t1", 1), ("bx0", "t2", 1)], &[], 1, 0)]);
+        let seen = concurrent(vec![txn(&[("ax0", "t1", 1), ("bx0", "t2", 1)], &[], 1, 0)]);
         assert!(matches!(check(&seen), Err(Violation::WriteSkew { .. })), "a read saw both");
     }
 }

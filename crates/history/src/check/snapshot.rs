@@ -1,14 +1,15 @@
-//! Transactions by their timestamps: a read at `ts` finds exactly what was committed last at or before `ts`.
+//! Checks snapshot isolation by timestamps: a read at `ts` returns the last version that was committed at or before `ts`.
 //!
-//! Clients record the timestamps of all that they read and commit, and every value is written once, so each read can be judged by
-//! itself, whatever the workload. What only a transaction of unknown outcome could explain is let pass: the other judges see to that.
+//! Clients record the timestamps of their reads and commits, and every value is written once. Each read can therefore be
+//! checked alone, for any workload. A read passes if a transaction with an unknown outcome could explain it. The other checkers
+//! cover those reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Violation, is_ok};
 use crate::{Op, Operation, Outcome, Read, Txn};
 
-/// Checks all transactions of a history, failed ones included; the first fault found is returned.
+/// Checks all transactions of a history, including the failed ones. Returns the first violation.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     let txns: Vec<(&Operation, &Txn)> = operations
         .iter()
@@ -24,10 +25,10 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
 
 type Value<'a> = Option<&'a str>;
 
-/// What was written to a key.
+/// The values that were written to one key.
 #[derive(Default)]
 struct Versions<'a> {
-    /// By commit timestamp, of acknowledged transactions.
+    /// The writes of acknowledged transactions, by commit timestamp.
     committed: BTreeMap<u64, Value<'a>>,
     unknown: BTreeSet<Value<'a>>,
     failed: BTreeSet<Value<'a>>,
@@ -46,7 +47,7 @@ impl<'a> Keys<'a> {
                     (Outcome::Ok, Some(commit_ts)) => {
                         if versions.committed.insert(commit_ts, value).is_some() {
                             let key = write.key.clone();
-                            return Err(Violation::CommitTwice { key, commit_ts });
+                            return Err(Violation::DuplicateCommitTs { key, commit_ts });
                         }
                     }
                     _ => drop(versions.unknown.insert(value)),
@@ -106,7 +107,7 @@ impl<'a> Keys<'a> {
         })
     }
 
-    /// First committer wins: nobody else commits between a transaction's read of a key and its write to it.
+    /// Checks that the first committer wins: no other commit falls between a transaction's read of a key and its own commit.
     fn check_update(&self, key: &str, ts: u64, commit_ts: u64) -> Result<(), Violation> {
         let mut between = self.0[key].committed.range(ts + 1..commit_ts.max(ts + 1));
         match between.next() {
@@ -121,13 +122,14 @@ impl<'a> Keys<'a> {
     }
 }
 
-/// Timestamps follow real time: who began after a transaction had ended, began above (or at) its commit.
+/// Checks that timestamps follow real time. A transaction that begins after another has ended starts at or after its commit
+/// timestamp.
 fn check_order(txns: &[(&Operation, &Txn)]) -> Result<(), Violation> {
     let mut ended: Vec<(u64, u64)> = Vec::new();
     for (operation, txn) in txns {
         if let (Some(start_ts), Some(commit_ts)) = (txn.start_ts, txn.commit_ts) {
             if commit_ts <= start_ts {
-                return Err(Violation::CommitNotAbove { start_ts, commit_ts });
+                return Err(Violation::CommitTsTooLow { start_ts, commit_ts });
             }
             if is_ok(operation) {
                 ended.push((operation.returned, commit_ts));
@@ -147,7 +149,7 @@ fn check_order(txns: &[(&Operation, &Txn)]) -> Result<(), Violation> {
             latest = commit_ts.max(latest);
         }
         if start_ts < latest {
-            return Err(Violation::BeganBelow {
+            return Err(Violation::StaleStartTs {
                 start_ts,
                 commit_ts: latest,
             });
@@ -158,11 +160,11 @@ fn check_order(txns: &[(&Operation, &Txn)]) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{at_once, in_turn, operation, txn};
+    use super::super::testing::{concurrent, operation, sequential, txn};
     use super::*;
 
     #[test]
-    fn what_was_committed_last_is_read() {
+    fn reads_of_the_last_committed_version_pass() {
         let good = vec![
             txn(&[("k", "", 1)], &[("k", "a")], 1, 5),
             txn(&[("k", "", 4)], &[], 4, 0),
@@ -170,46 +172,58 @@ mod tests {
             txn(&[("k", "a", 6)], &[("k", "")], 6, 9),
             txn(&[("k", "", 9)], &[], 9, 0),
         ];
-        assert_eq!(check(&at_once(good)), Ok(()));
+        assert_eq!(check(&concurrent(good)), Ok(()));
     }
 
     #[test]
     fn wrong_versions_are_caught() {
-        let verdict = |read: (&'static str, u64)| {
+        let check_read = |read: (&'static str, u64)| {
             let writer = txn(&[], &[("k", "a")], 1, 5);
             let second = txn(&[], &[("k", "b")], 6, 9);
             let reader = txn(&[("k", read.0, read.1)], &[], read.1, 0);
-            let mut operations = at_once(vec![writer, second, reader]);
+            let mut operations = concurrent(vec![writer, second, reader]);
             operations.push(operation(txn(&[], &[("k", "f")], 2, 0), 3, 4, Outcome::Failed));
             operations.push(operation(txn(&[], &[("k", "u")], 2, 0), 3, 4, Outcome::Unknown));
             check(&operations)
         };
-        assert!(matches!(verdict(("", 6)), Err(Violation::StaleRead { commit_ts: 5, .. })));
-        assert!(matches!(verdict(("a", 10)), Err(Violation::StaleRead { commit_ts: 9, .. })));
-        assert!(matches!(verdict(("b", 8)), Err(Violation::FutureRead { commit_ts: 9, .. })));
-        assert!(matches!(verdict(("f", 8)), Err(Violation::AbortedRead { .. })));
-        assert!(matches!(verdict(("x", 8)), Err(Violation::NeverWritten { .. })));
-        assert_eq!(verdict(("u", 8)), Ok(()), "it may have been committed");
-        assert_eq!(verdict(("b", 9)), Ok(()));
+        assert!(matches!(check_read(("", 6)), Err(Violation::StaleRead { commit_ts: 5, .. })));
+        assert!(matches!(
+            check_read(("a", 10)),
+            Err(Violation::StaleRead { commit_ts: 9, .. })
+        ));
+        assert!(matches!(
+            check_read(("b", 8)),
+            Err(Violation::FutureRead { commit_ts: 9, .. })
+        ));
+        assert!(matches!(check_read(("f", 8)), Err(Violation::AbortedRead { .. })));
+        assert!(matches!(check_read(("x", 8)), Err(Violation::NeverWritten { .. })));
+        assert_eq!(check_read(("u", 8)), Ok(()), "it may have been committed");
+        assert_eq!(check_read(("b", 9)), Ok(()));
     }
 
     #[test]
-    fn updates_over_each_other_are_caught() {
+    fn lost_updates_and_duplicate_commit_timestamps_are_caught() {
         let lost = vec![
             txn(&[("k", "", 1)], &[("k", "a")], 1, 5),
             txn(&[("k", "", 2)], &[("k", "b")], 2, 6),
         ];
-        assert!(matches!(check(&at_once(lost)), Err(Violation::LostUpdate { between: 5, .. })));
+        assert!(matches!(
+            check(&concurrent(lost)),
+            Err(Violation::LostUpdate { between: 5, .. })
+        ));
         let twice = vec![txn(&[], &[("k", "a")], 1, 5), txn(&[], &[("k", "b")], 2, 5)];
-        assert!(matches!(check(&at_once(twice)), Err(Violation::CommitTwice { .. })));
+        assert!(matches!(check(&concurrent(twice)), Err(Violation::DuplicateCommitTs { .. })));
     }
 
     #[test]
-    fn timestamps_against_real_time_are_caught() {
+    fn timestamps_that_contradict_real_time_are_caught() {
         let below = vec![txn(&[], &[("k", "a")], 1, 5), txn(&[], &[("l", "b")], 4, 6)];
-        assert!(matches!(check(&in_turn(below.clone())), Err(Violation::BeganBelow { .. })));
-        assert_eq!(check(&at_once(below)), Ok(()));
+        assert!(matches!(
+            check(&sequential(below.clone())),
+            Err(Violation::StaleStartTs { .. })
+        ));
+        assert_eq!(check(&concurrent(below)), Ok(()));
         let own = vec![txn(&[], &[("k", "a")], 5, 5)];
-        assert!(matches!(check(&in_turn(own)), Err(Violation::CommitNotAbove { .. })));
+        assert!(matches!(check(&sequential(own)), Err(Violation::CommitTsTooLow { .. })));
     }
 }
