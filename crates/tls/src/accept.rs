@@ -1,4 +1,4 @@
-//! The listening side.
+//! The server side of TLS.
 
 use std::sync::Arc;
 
@@ -7,38 +7,38 @@ use rustls::server::WebPkiClientVerifier;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{Accept, TlsAcceptor};
 
-use crate::certificate::Facts;
-use crate::live::Live;
+use crate::certificate::CertificateInfo;
+use crate::live::Reloading;
 use crate::names::AllowedNames;
 use crate::{Error, Pem, provider};
 
-/// Whether clients show a certificate.
+/// Whether clients must present a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Clients {
-    /// They are not asked for one.
+    /// The server does not request a certificate.
     Anonymous,
-    /// They may; one that they show must be of this authority.
+    /// A certificate is optional. If a client presents one, this CA must have signed it.
     Optional(Pem),
-    /// They must have one of this authority.
+    /// A client must present a certificate that this CA has signed.
     Required(Pem),
 }
 
-/// How a listener speaks TLS.
+/// The TLS settings of a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerOptions {
-    /// The server's certificate and those above it.
+    /// The server's certificate chain, leaf first.
     pub certificate: Pem,
-    /// The key of it.
+    /// The private key of the certificate.
     pub key: Pem,
     pub clients: Clients,
-    /// Common names of certificates that clients may show; empty: any that the authority vouches for.
+    /// The common names that client certificates may have. If it is empty, any certificate from the CA is accepted.
     pub allowed_cn: Vec<String>,
-    /// Protocols offered, the preferred first, such as `h2`; empty: none is negotiated.
+    /// The ALPN protocols in order of preference, such as `h2`. If it is empty, no protocol is negotiated.
     pub protocols: Vec<&'static str>,
 }
 
 impl ServerOptions {
-    fn make(&self) -> Result<Served, Error> {
+    fn load(&self) -> Result<Loaded, Error> {
         let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
         let builder = match &self.clients {
             Clients::Anonymous => builder.with_no_client_auth(),
@@ -60,16 +60,16 @@ impl ServerOptions {
             }
         };
         let chain = self.certificate.chain()?;
-        let end = chain
+        let not_after = chain
             .first()
-            .and_then(|first| Facts::read(first))
-            .map(|facts| facts.not_after);
-        let made = builder.with_single_cert(chain, self.key.key()?);
-        let mut config = made.map_err(|error| mismatch(&self.certificate, &self.key, &error))?;
+            .and_then(|first| CertificateInfo::read(first))
+            .map(|info| info.not_after);
+        let config = builder.with_single_cert(chain, self.key.key()?);
+        let mut config = config.map_err(|error| mismatch(&self.certificate, &self.key, &error))?;
         config.alpn_protocols = protocols(&self.protocols);
-        Ok(Served {
+        Ok(Loaded {
             config: Arc::new(config),
-            end,
+            not_after,
         })
     }
 
@@ -82,33 +82,33 @@ impl ServerOptions {
     }
 }
 
-/// What a listener shows.
-struct Served {
+/// A listener's configuration, built from one version of its files.
+struct Loaded {
     config: Arc<ServerConfig>,
-    /// Of its certificate, if that can be read.
-    end: Option<i64>,
+    /// The expiry time of the certificate, if it can be parsed.
+    not_after: Option<i64>,
 }
 
-/// Takes connections by TLS. Clones are one.
+/// Accepts TLS connections. Clones share their state.
 #[derive(Clone)]
-pub struct Acceptor(Arc<Live<Served>>);
+pub struct Acceptor(Arc<Reloading<Loaded>>);
 
 impl Acceptor {
-    /// Reads what the options name. Errors tell which of it cannot be used, and why.
+    /// Loads the certificates and the key. An error names the unusable file and the reason.
     pub fn new(options: &ServerOptions) -> Result<Acceptor, Error> {
-        let made_of = options.clone();
-        let live = Live::new(options.sources(), move || made_of.make())?;
-        Ok(Acceptor(Arc::new(live)))
+        let owned = options.clone();
+        let reloading = Reloading::new(options.sources(), move || owned.load())?;
+        Ok(Acceptor(Arc::new(reloading)))
     }
 
-    /// The handshake of one connection, with the certificates of now. It has no bound in time of its own.
+    /// Performs the handshake with the current certificates. The caller must apply a timeout.
     pub fn accept<I: AsyncRead + AsyncWrite + Unpin>(&self, io: I) -> Accept<I> {
         TlsAcceptor::from(self.0.current().config.clone()).accept(io)
     }
 
-    /// When the certificate that is shown now ends, in seconds since 1970.
+    /// Returns the expiry time of the current certificate, in seconds since the Unix epoch.
     pub fn certificate_end(&self) -> Option<i64> {
-        self.0.current().end
+        self.0.current().not_after
     }
 }
 

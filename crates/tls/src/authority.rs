@@ -1,5 +1,7 @@
-//! An authority of one's own: for a cluster, with its key in a file, or for playgrounds and tests, where the key is in memory alone and
-//! nobody else is ever vouched for once it is dropped.
+//! A private certificate authority (CA).
+//!
+//! A cluster's CA keeps its key in a file. Playgrounds and tests keep the key only in memory, so that no further certificate
+//! can be issued once the CA is dropped.
 
 use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
@@ -13,13 +15,13 @@ use rcgen::{
 };
 use rustls::pki_types::CertificateDer;
 
-use crate::certificate::Facts;
+use crate::certificate::CertificateInfo;
 use crate::{ClientOptions, Error, Identity, Pem};
 
-/// Long after every test.
+/// The default year of expiry, which no test reaches.
 const LAST_YEAR: i32 = 2099;
 
-/// Vouches for whomever it is asked to.
+/// A CA that signs any certificate that it is asked for.
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 /// A certificate and its key, both as PEM.
@@ -33,10 +35,12 @@ impl Authority {
         Authority::with_key(name, new_key())
     }
 
-    /// The one in `dir`, as `ca.pem` and `ca.key`, by the name that it was made with. `None` if neither is there.
+    /// Opens the CA in `ca.pem` and `ca.key` in `dir`. `name` is the name that it was created with. Returns `None` if neither
+    /// file exists.
     ///
     /// # Errors
-    /// One of them is missing, or `ca.pem` is not of this name and key: nobody would believe what the key signs.
+    /// Fails if one file is missing, or if `ca.pem` does not have this name and key. Peers would then reject what the key
+    /// signs.
     pub fn open(dir: &Path, name: &str) -> Result<Option<Authority>, Error> {
         let (file, key) = (dir.join("ca.pem"), dir.join("ca.key"));
         if !file.exists() && !key.exists() {
@@ -51,7 +55,7 @@ impl Authority {
         let authority = Authority::with_key(name, read);
         let public = authority.0.key().public_key_raw();
         let is_own = |known: &CertificateDer<'_>| {
-            let names = Facts::read(known).map(|facts| facts.common_names);
+            let names = CertificateInfo::read(known).map(|info| info.common_names);
             names.is_some_and(|names| names == [name]) && known.windows(public.len()).any(|part| part == public)
         };
         match Pem::from(file.clone()).chain()?.iter().any(is_own) {
@@ -62,41 +66,41 @@ impl Authority {
         }
     }
 
-    /// Writes what [`Authority::open`] reads.
+    /// Writes the files that [`Authority::open`] reads.
     pub fn save(&self, dir: &Path) -> io::Result<()> {
-        replace(&dir.join("ca.pem"), &self.pem(), FOR_ALL)?;
-        replace(&dir.join("ca.key"), &self.0.key().serialize_pem(), FOR_OWNER)
+        replace(&dir.join("ca.pem"), &self.pem(), CERTIFICATE_MODE)?;
+        replace(&dir.join("ca.key"), &self.0.key().serialize_pem(), KEY_MODE)
     }
 
-    /// Certificates name their issuer by its name and key, so any of the same name and key is the same authority.
+    /// A certificate identifies its issuer by name and key, so the same name and key give the same CA.
     fn with_key(name: &str, key: KeyPair) -> Authority {
-        let mut params = named(name);
+        let mut params = params_for(name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        Authority(CertifiedIssuer::self_signed(params, key).expect("its own key signs"))
+        Authority(CertifiedIssuer::self_signed(params, key).expect("the key can sign"))
     }
 
-    /// Its own certificate, by which others know whom it vouches for.
+    /// Returns the CA's certificate, which peers need to verify the certificates that it issues.
     pub fn pem(&self) -> String {
         self.0.pem()
     }
 
-    /// For somebody of this name on this machine's loopback address, be it a server or a client.
+    /// Issues a server and client certificate with this common name, for the loopback address.
     pub fn issue(&self, name: &str) -> Issued {
         self.issue_until(name, LAST_YEAR)
     }
 
-    /// The same, valid until the end of that year.
+    /// Like [`Authority::issue`], but the certificate expires on 31 December of `last_year`.
     pub fn issue_until(&self, name: &str, last_year: i32) -> Issued {
-        let mut params = named(name);
+        let mut params = params_for(name);
         params.not_after = date_time_ymd(last_year, 12, 31);
         self.sign(params)
     }
 
-    /// For somebody whom others reach by these host names and addresses too, valid for so long from now on.
+    /// Issues a certificate that also covers these host names and addresses, and expires after `valid`.
     ///
     /// # Errors
-    /// A host is no name in ASCII.
+    /// Fails if a host name is not ASCII.
     pub fn issue_for(&self, name: &str, hosts: &[String], valid: Duration) -> Result<Issued, rcgen::Error> {
         let mut params = CertificateParams::new(hosts)?;
         params.distinguished_name.push(DnType::CommonName, name);
@@ -105,22 +109,22 @@ impl Authority {
         Ok(self.sign(params))
     }
 
-    /// Everybody is on this machine's loopback address, too.
+    /// Signs a certificate, after adding `localhost` and the loopback address to its hosts.
     fn sign(&self, mut params: CertificateParams) -> Issued {
         let local = "localhost".try_into().expect("ASCII");
         params.subject_alt_names.push(SanType::DnsName(local));
         params.subject_alt_names.push(SanType::IpAddress(Ipv4Addr::LOCALHOST.into()));
-        // Python asks for it.
+        // Python's TLS client requires this extension.
         params.use_authority_key_identifier_extension = true;
         let key = new_key();
         Issued {
-            certificate: params.signed_by(&key, &self.0).expect("the authority's key signs").pem(),
+            certificate: params.signed_by(&key, &self.0).expect("the CA's key can sign").pem(),
             key: key.serialize_pem(),
         }
     }
 }
 
-fn named(name: &str) -> CertificateParams {
+fn params_for(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params
@@ -130,19 +134,19 @@ fn new_key() -> KeyPair {
     KeyPair::generate().expect("the system has random bytes")
 }
 
-/// Where somebody keeps what TLS asks for.
+/// The paths of the TLS files of one server or client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
-    /// Whom to believe.
+    /// The certificates of the trusted CAs.
     pub ca: PathBuf,
     pub cert: PathBuf,
     pub key: PathBuf,
 }
 
 impl Files {
-    /// In `dir` by this name; not written yet.
+    /// Returns the paths for `name` in `dir`, without writing the files.
     pub fn new(dir: &Path, name: &str) -> Files {
-        let file = |end: &str| dir.join(format!("{name}{end}"));
+        let file = |suffix: &str| dir.join(format!("{name}{suffix}"));
         Files {
             ca: file("-ca.pem"),
             cert: file(".pem"),
@@ -150,20 +154,20 @@ impl Files {
         }
     }
 
-    /// Writes or replaces them, one after the other.
+    /// Writes or replaces all three files, one at a time.
     pub fn write(&self, trusted: &[&Authority], issued: &Issued) -> io::Result<()> {
         let trusted: String = trusted.iter().map(|authority| authority.pem()).collect();
-        replace(&self.ca, &trusted, FOR_ALL)?;
+        replace(&self.ca, &trusted, CERTIFICATE_MODE)?;
         self.write_own(issued)
     }
 
-    /// The same without the authority's, which is there.
+    /// Writes or replaces only the certificate and the key.
     pub fn write_own(&self, issued: &Issued) -> io::Result<()> {
-        replace(&self.cert, &issued.certificate, FOR_ALL)?;
-        replace(&self.key, &issued.key, FOR_OWNER)
+        replace(&self.cert, &issued.certificate, CERTIFICATE_MODE)?;
+        replace(&self.key, &issued.key, KEY_MODE)
     }
 
-    /// For a client that shows who it is.
+    /// Returns the options of a client that presents this certificate.
     pub fn client_options(&self) -> ClientOptions {
         ClientOptions {
             authority: self.ca.as_path().into(),
@@ -175,17 +179,17 @@ impl Files {
     }
 }
 
-/// The hosts for which a certificate in a file was made.
+/// Returns the subject alternative names of the certificate in a file.
 pub fn hosts(certificate: &Path) -> Option<Vec<String>> {
     let chain = Pem::from(certificate.to_owned()).certificates().ok()?;
-    Facts::read(chain.first()?).map(|facts| facts.hosts)
+    CertificateInfo::read(chain.first()?).map(|info| info.hosts)
 }
 
-/// Rights to files: a certificate is no secret, and whoever connects needs the authority's.
-const FOR_ALL: u32 = 0o644;
-const FOR_OWNER: u32 = 0o600;
+/// Certificates are not secret, and every client needs that of the CA.
+const CERTIFICATE_MODE: u32 = 0o644;
+const KEY_MODE: u32 = 0o600;
 
-/// Writes a file as a careful hand does: at once.
+/// Replaces a file atomically.
 fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let mut next = path.to_owned().into_os_string();
     next.push(".next");

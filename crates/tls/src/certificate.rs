@@ -1,5 +1,6 @@
-//! The few facts of a certificate that rustls does not tell: its time, its common name and its hosts. A reader of DER without allocation, that
-//! never looks past what it was given.
+//! Reads the fields of an X.509 certificate that rustls does not expose: its validity period, common names and hosts.
+//!
+//! The DER reader borrows from its input and checks every length against it.
 
 use std::net::IpAddr;
 
@@ -11,44 +12,44 @@ const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 /// UTF-8, printable, teletex and IA5 strings.
 const STRINGS: [u8; 4] = [0x0c, 0x13, 0x14, 0x16];
-/// `[0]` before the version, which the first version lacks.
+/// The tag `[0]` of the version field, which version 1 omits.
 const VERSION: u8 = 0xa0;
 /// 2.5.4.3, the common name.
 const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
 
-/// `[3]` before the extensions.
+/// The tag `[3]` of the extensions.
 const EXTENSIONS: u8 = 0xa3;
-/// 2.5.29.17, the subject's other names, which are its hosts.
+/// 2.5.29.17, the subject alternative names.
 const ALTERNATIVE_NAMES: [u8; 3] = [0x55, 0x1d, 0x11];
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
 
-/// What [`Facts::read`] finds. Times are seconds since 1970.
+/// The parsed fields of a certificate. Times are in seconds since the Unix epoch.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct CertificateInfo {
     pub not_before: i64,
     pub not_after: i64,
-    /// Of the subject; in practice one.
+    /// The common names of the subject. In practice there is one.
     pub common_names: Vec<String>,
-    /// Names and addresses by which the subject is reached.
+    /// The host names and IP addresses of the subject.
     pub hosts: Vec<String>,
 }
 
-impl Facts {
-    /// Of a certificate in DER; `None` if it is none.
-    pub fn read(certificate: &[u8]) -> Option<Facts> {
+impl CertificateInfo {
+    /// Parses a certificate in DER. Returns `None` if it is malformed.
+    pub fn read(certificate: &[u8]) -> Option<CertificateInfo> {
         let mut body = Der(Der(certificate).take(SEQUENCE)?);
         let mut fields = Der(body.take(SEQUENCE)?);
         let (first, _) = fields.next()?;
         if first == VERSION {
             fields.next()?; // serial number
         }
-        fields.take(SEQUENCE)?; // algorithm of the signature
+        fields.take(SEQUENCE)?; // signature algorithm
         fields.take(SEQUENCE)?; // issuer
         let mut validity = Der(fields.take(SEQUENCE)?);
         let (not_before, not_after) = (time(validity.next()?)?, time(validity.next()?)?);
         let common_names = common_names(fields.take(SEQUENCE)?);
-        Some(Facts {
+        Some(CertificateInfo {
             not_before,
             not_after,
             common_names,
@@ -57,7 +58,7 @@ impl Facts {
     }
 }
 
-/// From the fields behind the subject.
+/// Reads the subject alternative names from the fields that follow the subject.
 fn hosts(mut fields: Der<'_>) -> Option<Vec<String>> {
     let mut extensions = loop {
         if let (EXTENSIONS, value) = fields.next()? {
@@ -109,11 +110,11 @@ fn common_names(subject: &[u8]) -> Vec<String> {
     found
 }
 
-/// What is left to read.
+/// The unread part of a DER encoding.
 struct Der<'a>(&'a [u8]);
 
 impl<'a> Der<'a> {
-    /// The next value with its tag.
+    /// Consumes the next value, and returns its tag and content.
     fn next(&mut self) -> Option<(u8, &'a [u8])> {
         let (&tag, rest) = self.0.split_first()?;
         let (&first, mut rest) = rest.split_first()?;
@@ -132,13 +133,13 @@ impl<'a> Der<'a> {
         Some((tag, value))
     }
 
-    /// The next value, if it has this tag.
-    fn take(&mut self, wanted: u8) -> Option<&'a [u8]> {
-        self.next().filter(|(tag, _)| *tag == wanted).map(|(_, value)| value)
+    /// Consumes the next value, and returns its content if it has this tag.
+    fn take(&mut self, expected: u8) -> Option<&'a [u8]> {
+        self.next().filter(|(tag, _)| *tag == expected).map(|(_, value)| value)
     }
 }
 
-/// `YYMMDDhhmmssZ`, or with all four digits of the year.
+/// Parses `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ` into seconds since the Unix epoch.
 fn time((kind, text): (u8, &[u8])) -> Option<i64> {
     let (year_digits, text) = match kind {
         UTC_TIME => (2, text),
@@ -167,17 +168,17 @@ fn time((kind, text): (u8, &[u8])) -> Option<i64> {
     ((1..=12).contains(&month)).then(|| days(year, month, day) * 86_400 + hour * 3_600 + minute * 60 + second)
 }
 
-/// Days from 1970 to a date, by the calendar of today. Years are counted from March, so that the leap day is their last.
+/// Returns the days from 1970-01-01 to a Gregorian date. Counting years from March puts the leap day last.
 fn days(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
     year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + day_of_year - 719_468
 }
 
-/// Seconds since 1970 for people: `2026-01-31 12:00:00 UTC`.
+/// Formats seconds since the Unix epoch as `2026-01-31 12:00:00 UTC`.
 pub fn utc(seconds: i64) -> String {
     let (date, time) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    // The year that is begun, found from below.
+    // Search upwards from a lower bound of the year.
     let year = (1970 + date / 366 - 1..)
         .find(|&year| days(year + 1, 1, 1) > date)
         .unwrap_or(1970);
@@ -205,31 +206,31 @@ mod tests {
     }
 
     #[test]
-    fn facts_are_read() {
-        let facts = Facts::read(&certificate()).expect("a certificate");
-        assert_eq!(facts.common_names, ["store-1"]);
-        assert_eq!(facts.hosts, ["localhost", "10.0.0.1", "::1"]);
-        assert_eq!(utc(facts.not_before), "2024-02-29 00:00:00 UTC");
-        assert_eq!(utc(facts.not_after), "2051-12-31 00:00:00 UTC");
+    fn names_hosts_and_validity_are_parsed() {
+        let info = CertificateInfo::read(&certificate()).expect("a certificate");
+        assert_eq!(info.common_names, ["store-1"]);
+        assert_eq!(info.hosts, ["localhost", "10.0.0.1", "::1"]);
+        assert_eq!(utc(info.not_before), "2024-02-29 00:00:00 UTC");
+        assert_eq!(utc(info.not_after), "2051-12-31 00:00:00 UTC");
     }
 
     #[test]
-    fn what_is_cut_or_changed_never_panics() {
+    fn truncated_or_corrupt_certificates_do_not_panic() {
         let whole = certificate();
         for length in 0..whole.len() {
-            assert_eq!(Facts::read(&whole[..length]), None, "cut at {length}");
+            assert_eq!(CertificateInfo::read(&whole[..length]), None, "cut at {length}");
         }
         for at in 0..whole.len() {
             for value in [0, 0x7f, 0x80, 0x84, 0xff] {
                 let mut changed = whole.clone();
                 changed[at] = value;
-                let _any = Facts::read(&changed);
+                let _any = CertificateInfo::read(&changed);
             }
         }
     }
 
     #[test]
-    fn dates_are_those_of_the_calendar() {
+    fn times_are_parsed_and_formatted() {
         for (seconds, text) in [
             (0, "1970-01-01 00:00:00 UTC"),
             (951_782_400, "2000-02-29 00:00:00 UTC"),

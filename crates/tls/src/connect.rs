@@ -1,4 +1,4 @@
-//! The side that connects.
+//! The client side of TLS.
 
 use std::io;
 use std::sync::Arc;
@@ -10,28 +10,28 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::accept::{mismatch, protocols};
-use crate::live::Live;
+use crate::live::Reloading;
 use crate::{Error, Pem, provider};
 
-/// A certificate with those above it, and its key.
+/// A certificate chain, leaf first, and its private key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub certificate: Pem,
     pub key: Pem,
 }
 
-/// How a client speaks TLS.
+/// The TLS settings of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientOptions {
-    /// The authority that servers' certificates must be of. Their names must be those by which the servers are dialled.
+    /// The CA that must have signed the servers' certificates. A certificate must also cover the host that the client dials.
     pub authority: Pem,
-    /// What the client shows to servers that ask who it is.
+    /// The certificate for servers that request one.
     pub identity: Option<Identity>,
 }
 
 impl ClientOptions {
-    /// Of three options as users write them: each a file or PEM text, empty where it is not given. `None` if none is. Errors tell what is
-    /// missing.
+    /// Parses three user options. Each is a path, PEM text, or empty if unset. Returns `None` if all are empty. An error names
+    /// the missing option.
     pub fn of_options(ca: &str, cert: &str, key: &str) -> Result<Option<ClientOptions>, &'static str> {
         if cert.is_empty() != key.is_empty() {
             return Err("cert and key must be set together");
@@ -49,7 +49,7 @@ impl ClientOptions {
         }
     }
 
-    fn make(&self, wanted: &[&str]) -> Result<ClientConfig, Error> {
+    fn load(&self, alpn: &[&str]) -> Result<ClientConfig, Error> {
         let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
         let builder = builder.with_root_certificates(self.authority.authorities()?);
         let mut config = match &self.identity {
@@ -58,7 +58,7 @@ impl ClientOptions {
                 .with_client_auth_cert(certificate.chain()?, key.key()?)
                 .map_err(|error| mismatch(certificate, key, &error))?,
         };
-        config.alpn_protocols = protocols(wanted);
+        config.alpn_protocols = protocols(alpn);
         Ok(config)
     }
 
@@ -68,19 +68,20 @@ impl ClientOptions {
     }
 }
 
-/// Speaks TLS on connections that are made. Clones are one.
+/// Starts TLS on established connections. Clones share their state.
 #[derive(Clone)]
-pub struct Connector(Arc<Live<ClientConfig>>);
+pub struct Connector(Arc<Reloading<ClientConfig>>);
 
 impl Connector {
-    /// Reads what the options name. Errors tell which of it cannot be used, and why. `protocols` as in [`crate::ServerOptions`].
+    /// Loads the certificates and the key. An error names the unusable file and the reason. `protocols` is for ALPN, as in
+    /// [`crate::ServerOptions`].
     pub fn new(options: &ClientOptions, protocols: &'static [&'static str]) -> Result<Connector, Error> {
-        let made_of = options.clone();
-        let live = Live::new(options.sources(), move || made_of.make(protocols))?;
-        Ok(Connector(Arc::new(live)))
+        let owned = options.clone();
+        let reloading = Reloading::new(options.sources(), move || owned.load(protocols))?;
+        Ok(Connector(Arc::new(reloading)))
     }
 
-    /// The handshake, with the certificates of now, to a server that must have `name` in its certificate.
+    /// Performs the handshake with the current certificates. The server's certificate must cover `name`.
     pub async fn connect<I: AsyncRead + AsyncWrite + Unpin>(&self, name: ServerName<'static>, io: I) -> io::Result<TlsStream<I>> {
         TlsConnector::from(self.0.current()).connect(name, io).await
     }

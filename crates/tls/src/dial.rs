@@ -1,4 +1,4 @@
-//! Connections of gRPC, in the clear or by TLS: whoever dials need not know which.
+//! Opens gRPC channels and streams, with or without TLS, so that callers need not distinguish the two.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,7 +40,7 @@ fn own_listener(address: &str) -> Option<SocketAddr> {
     OWN_LISTENERS.read().get(address).copied()
 }
 
-/// Dials by TLS if it was made with options, else in the clear. Clones are one.
+/// Uses TLS if it was created with options, and plaintext otherwise. Clones share their state.
 #[derive(Clone, Default)]
 pub struct Dialer {
     connector: Option<Connector>,
@@ -48,12 +48,12 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Without encryption.
+    /// Returns a dialer without TLS.
     pub fn plain() -> Dialer {
         Dialer::default()
     }
 
-    /// By TLS with these options, if there are any. Errors tell which of the files cannot be used, and why.
+    /// Uses TLS if there are options. An error names the unusable file and the reason.
     pub fn new(options: Option<&ClientOptions>) -> Result<Dialer, Error> {
         let connector = options.map(|options| Connector::new(options, &["h2"])).transpose()?;
         Ok(Dialer {
@@ -72,7 +72,7 @@ impl Dialer {
         self.connector.is_some()
     }
 
-    /// What URLs begin with that are dialled so.
+    /// Returns the URL scheme of this dialer's connections.
     pub fn scheme(&self) -> &'static str {
         match self.connector {
             Some(_) => "https",
@@ -80,14 +80,15 @@ impl Dialer {
         }
     }
 
-    /// `host:port` or a URL, as a URL with the right scheme.
+    /// Converts `host:port` or a URL to a URL with this dialer's scheme.
     pub fn url(&self, address: &str) -> String {
         format!("{}://{}", self.scheme(), without_scheme(address))
     }
 
-    /// Where to connect, for options to be set; `address` as in [`Dialer::url`]. Errors if it is none.
+    /// Returns an endpoint that the caller can configure. `address` is as in [`Dialer::url`]. Fails if the address is invalid.
     pub fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
-        // The scheme of the connection is tonic's business, which shall not bring TLS of its own; that of the requests is the server's.
+        // The endpoint always has the scheme `http`, so that tonic does not add its own TLS. The origin sets the scheme that the
+        // server sees.
         let mut endpoint = Endpoint::from_shared(format!("http://{}", without_scheme(address)))?;
         let authority = endpoint.uri().authority().map(|authority| authority.as_str());
         let origin = Uri::builder().scheme(self.scheme()).authority(authority.unwrap_or_default());
@@ -102,32 +103,33 @@ impl Dialer {
         Ok(endpoint.origin(origin))
     }
 
-    /// Connects now. Boxed: each crate that awaited it would else compile a client of HTTP/2 of its own.
+    /// Connects immediately. The future is boxed, or every crate that awaits it would compile its own HTTP/2 client.
     pub fn connect(&self, endpoint: Endpoint) -> BoxFuture<'_, Result<Channel, tonic::transport::Error>> {
         Box::pin(async move {
             match &self.connector {
                 None => endpoint.connect().await,
-                Some(connector) => endpoint.connect_with_connector(Secure(connector.clone())).await,
+                Some(connector) => endpoint.connect_with_connector(ChannelConnector(connector.clone())).await,
             }
         })
     }
 
-    /// Connects now, for a protocol other than gRPC; `address` as in [`Dialer::url`]. `prepare` may set options of the socket.
+    /// Connects immediately, for a protocol other than gRPC. `address` is as in [`Dialer::url`]. `prepare` can set socket
+    /// options.
     pub async fn stream(&self, address: &str, prepare: impl FnOnce(&TcpStream) -> io::Result<()>) -> io::Result<Box<dyn Stream>> {
         let uri = Uri::try_from(self.url(address)).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let tcp = dial(&uri).await?;
         prepare(&tcp)?;
         Ok(match &self.connector {
             None => Box::new(tcp),
-            Some(connector) => Box::new(secure(connector, &uri, tcp).await?),
+            Some(connector) => Box::new(handshake(connector, &uri, tcp).await?),
         })
     }
 
-    /// Connects when first used, and again when the connection broke.
+    /// Connects on first use, and reconnects after a failure.
     pub fn connect_lazy(&self, endpoint: Endpoint) -> Channel {
         match &self.connector {
             None => endpoint.connect_lazy(),
-            Some(connector) => endpoint.connect_with_connector_lazy(Secure(connector.clone())),
+            Some(connector) => endpoint.connect_with_connector_lazy(ChannelConnector(connector.clone())),
         }
     }
 }
@@ -146,7 +148,7 @@ fn without_scheme(address: &str) -> &str {
     address.trim_end_matches('/')
 }
 
-/// Bytes both ways, in the clear or by TLS.
+/// A bidirectional byte stream, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
@@ -169,16 +171,16 @@ async fn dial(uri: &Uri) -> io::Result<TcpStream> {
     Ok(tcp)
 }
 
-/// The handshake with the server of `uri`, whose certificate must have that name.
-async fn secure(connector: &Connector, uri: &Uri, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+/// Performs the handshake. The server's certificate must cover the host of `uri`.
+async fn handshake(connector: &Connector, uri: &Uri, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(host(uri)?.to_owned()).map_err(|_| bad_address())?;
     connector.connect(name, tcp).await
 }
 
-/// Makes the connections of a channel.
-struct Secure(Connector);
+/// Opens the TLS connections of a gRPC channel.
+struct ChannelConnector(Connector);
 
-impl tower::Service<Uri> for Secure {
+impl tower::Service<Uri> for ChannelConnector {
     type Response = TokioIo<TlsStream<TcpStream>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
@@ -191,7 +193,7 @@ impl tower::Service<Uri> for Secure {
         let connector = self.0.clone();
         async move {
             let tcp = dial(&uri).await?;
-            secure(&connector, &uri, tcp).await.map(TokioIo::new)
+            handshake(&connector, &uri, tcp).await.map(TokioIo::new)
         }
         .boxed()
     }

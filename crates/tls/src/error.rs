@@ -1,8 +1,8 @@
-//! Why certificates cannot be used.
+//! Errors in loading certificates and keys.
 
 use std::io;
 
-/// Each tells the file, or which of the given texts, that has the fault.
+/// An unusable certificate or key. `file` is its path, or a placeholder for PEM text.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("read {file}")]
@@ -24,7 +24,7 @@ pub enum Error {
     #[error("the certificate in {file} expired at {at}")]
     Expired { file: String, at: String },
     #[error("the certificate in {file} is not valid before {at}")]
-    NotYet { file: String, at: String },
+    NotYetValid { file: String, at: String },
     #[error("{file} contains no currently valid CA certificate: {reason}")]
     Authority { file: String, reason: String },
     #[error("set up TLS")]

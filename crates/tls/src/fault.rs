@@ -1,26 +1,26 @@
-//! What a failed handshake means, for people.
+//! Explains failed handshakes to users.
 
 use std::error::Error;
 use std::io;
 
 use rustls::CertificateError;
 
-/// Whether an error of a connection, or what caused it, is one of TLS: that is, of certificates or of a side that does not speak it.
-/// Trying again with the same files does not help.
+/// Returns an explanation if a connection error or one of its causes is a TLS error, such as a bad certificate or a peer without
+/// TLS. A retry with the same files cannot succeed.
 pub fn fault(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(found) = error.downcast_ref::<rustls::Error>() {
-            return Some(told(found));
+            return Some(explain(found));
         }
-        if let Some(broken) = error.downcast_ref::<io::Error>() {
-            // Its source is that of what it holds, which itself would be missed.
-            if let Some(found) = broken.get_ref().and_then(|held| fault(held)) {
+        if let Some(io_error) = error.downcast_ref::<io::Error>() {
+            // `io::Error::source` skips the wrapped error and returns that error's source.
+            if let Some(found) = io_error.get_ref().and_then(|inner| fault(inner)) {
                 return Some(found);
             }
-            // HTTP/2 keeps the text of an error alone.
-            if let Some(alert) = broken.to_string().strip_prefix("received fatal alert: ") {
-                return Some(refused(alert));
+            // The HTTP/2 library keeps only the text of an error.
+            if let Some(alert) = io_error.to_string().strip_prefix("received fatal alert: ") {
+                return Some(explain_alert(alert));
             }
         }
         next = error.source();
@@ -28,9 +28,9 @@ pub fn fault(error: &(dyn Error + 'static)) -> Option<String> {
     None
 }
 
-fn told(error: &rustls::Error) -> String {
+fn explain(error: &rustls::Error) -> String {
     match error {
-        rustls::Error::AlertReceived(alert) => refused(&format!("{alert:?}")),
+        rustls::Error::AlertReceived(alert) => explain_alert(&format!("{alert:?}")),
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             "the server's certificate is not signed by the given CA".to_owned()
         }
@@ -40,8 +40,8 @@ fn told(error: &rustls::Error) -> String {
     }
 }
 
-/// `alert` by its name in rustls.
-fn refused(alert: &str) -> String {
+/// `alert` is the name of a TLS alert in rustls.
+fn explain_alert(alert: &str) -> String {
     match alert {
         "CertificateRequired" => "the server requires a client certificate, but none was given".to_owned(),
         "UnknownCA" | "DecryptError" => {

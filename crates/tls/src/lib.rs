@@ -1,10 +1,14 @@
-//! TLS for every listener and every connection: PEM in, configurations of rustls out, made anew when the files change.
+//! TLS for all listeners and connections. Builds rustls configurations from PEM, and reloads them when the files change.
 //!
-//! [`Acceptor`] serves listeners, [`Connector`] bare connections, [`Dialer`] those of gRPC. Each looks at its files when a connection
-//! begins, at most once a second; connections that are open stay as they are. What cannot be used is refused when they are made, and ignored
-//! with a warning later: the last that worked goes on. Not here: who may do what.
-//! Invariants: keys are in no error, log or `Debug`; a new configuration knows no session of an older one, so whoever the new authority does
-//! not vouch for cannot come back by a resumption.
+//! [`Acceptor`] is for listeners, [`Connector`] for established connections, and [`Dialer`] for gRPC. Each checks its files
+//! when a connection starts, at most once a second. Open connections are not affected. Unusable files are an error at creation.
+//! Later they cause a warning, and the last valid configuration stays in use. Authorization is not part of this crate.
+//!
+//! Invariants:
+//!
+//! - Private keys never appear in errors, logs or `Debug` output.
+//! - A reloaded configuration has no sessions of the previous one, so a client that the new CA rejects cannot resume a
+//!   session.
 
 mod accept;
 #[cfg(any(test, feature = "authority"))]
@@ -28,7 +32,7 @@ pub use pem::Pem;
 
 use std::sync::Arc;
 
-/// The one that builds without a system library, as everywhere in the workspace.
+/// Returns the `ring` provider, which the whole workspace uses because it needs no system library.
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -1,4 +1,4 @@
-//! Something made of files, made anew when they change.
+//! A value that is built from files, and rebuilt when they change.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -10,28 +10,28 @@ use parking_lot::Mutex;
 
 use crate::{Error, Pem};
 
-/// Between two looks at the files. A look is a few system calls.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The minimum time between two checks of the files. A check costs a few system calls.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-type Make<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
+type Load<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
-/// See the module. Nobody waits for a change: whoever asks is the one who looks.
-pub struct Live<T> {
+/// The current value. There is no background task: the caller of [`Reloading::current`] checks the files.
+pub struct Reloading<T> {
     files: Vec<PathBuf>,
-    make: Make<T>,
+    load: Load<T>,
     state: Mutex<State<T>>,
 }
 
 struct State<T> {
     current: Arc<T>,
-    /// Of the files when they were last read, whether or not they could be used.
+    /// The stamps of the files at the last load, even if it failed.
     seen: Vec<Option<Stamp>>,
-    /// They could not be used, which may pass: a certificate may be valid a little later.
-    is_refused: bool,
-    looked: MonoTime,
+    /// The last load failed. It is retried even without a change, because a certificate can become valid later.
+    has_failed: bool,
+    checked_at: MonoTime,
 }
 
-/// Tells one state of a file from another.
+/// The metadata that distinguishes versions of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stamp {
     inode: u64,
@@ -41,7 +41,7 @@ struct Stamp {
 }
 
 impl Stamp {
-    /// `None` if there is no such file. Follows links, by which some systems replace all files at once.
+    /// Returns `None` if the file does not exist. Follows symbolic links, which some systems use to replace all files atomically.
     fn of(path: &Path) -> Option<Stamp> {
         let meta = std::fs::metadata(path).ok()?;
         Some(Stamp {
@@ -53,51 +53,51 @@ impl Stamp {
     }
 }
 
-impl<T> Live<T> {
-    /// Makes the first; its error is the caller's. Of `sources` those that are files are looked at from then on.
+impl<T> Reloading<T> {
+    /// Loads the first value, or returns the error. The `sources` that are files are then checked for changes.
     pub fn new<'a>(
         sources: impl IntoIterator<Item = &'a Pem>,
-        make: impl Fn() -> Result<T, Error> + Send + Sync + 'static,
-    ) -> Result<Live<T>, Error> {
+        load: impl Fn() -> Result<T, Error> + Send + Sync + 'static,
+    ) -> Result<Reloading<T>, Error> {
         let files: Vec<PathBuf> = sources.into_iter().filter_map(Pem::path).map(Path::to_owned).collect();
-        // Before they are read: what is written in between is a change.
+        // Take the stamps before loading, so that a write in between counts as a change.
         let seen = stamps(&files);
-        let current = Arc::new(make()?);
-        Ok(Live {
+        let current = Arc::new(load()?);
+        Ok(Reloading {
             files,
-            make: Box::new(make),
+            load: Box::new(load),
             state: Mutex::new(State {
                 current,
                 seen,
-                is_refused: false,
-                looked: MonoTime::now(),
+                has_failed: false,
+                checked_at: MonoTime::now(),
             }),
         })
     }
 
-    /// Of the files as they are now, or were a second ago.
+    /// Returns the value. The files were checked at most a second ago.
     pub fn current(&self) -> Arc<T> {
         self.at(MonoTime::now())
     }
 
     fn at(&self, now: MonoTime) -> Arc<T> {
         let mut state = self.state.lock();
-        if self.files.is_empty() || now.since(state.looked) < LOOK_EVERY {
+        if self.files.is_empty() || now.since(state.checked_at) < CHECK_INTERVAL {
             return state.current.clone();
         }
-        state.looked = now;
+        state.checked_at = now;
         let seen = stamps(&self.files);
         let is_changed = seen != state.seen;
-        if is_changed || state.is_refused {
+        if is_changed || state.has_failed {
             state.seen = seen;
-            let made = (self.make)();
-            state.is_refused = made.is_err();
-            match made {
-                Ok(made) => {
-                    state.current = Arc::new(made);
+            let loaded = (self.load)();
+            state.has_failed = loaded.is_err();
+            match loaded {
+                Ok(loaded) => {
+                    state.current = Arc::new(loaded);
                     tracing::info!(files = ?self.files, "reloaded the TLS certificates");
                 }
-                // Files are replaced one after the other: the next look finds the rest.
+                // Files are replaced one at a time, so the next check may find a consistent set.
                 Err(error) if is_changed => {
                     tracing::warn!(error = %base::log::chain(&error), "the changed TLS certificates cannot be used; keeping the previous ones");
                 }
@@ -117,20 +117,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_seen_and_a_bad_one_is_not_taken() {
+    fn valid_changes_are_loaded_and_invalid_ones_are_ignored() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("f");
         std::fs::write(&path, "1").expect("writes");
         let of = path.clone();
-        let make = move || {
+        let load = move || {
             let text = std::fs::read_to_string(&of).unwrap_or_default();
             text.parse::<u32>().map_err(|_| Error::NoKey { file: text })
         };
-        let live = Live::new([&Pem::from(path.clone())], make).expect("a number");
+        let reloading = Reloading::new([&Pem::from(path.clone())], load).expect("a number");
         let start = MonoTime::now();
-        let after = |seconds| *live.at(start + Duration::from_secs(seconds));
+        let after = |seconds| *reloading.at(start + Duration::from_secs(seconds));
         std::fs::write(&path, "22").expect("writes");
-        assert_eq!(after(0), 1, "it was looked at just now");
+        assert_eq!(after(0), 1, "the check interval has not passed");
         assert_eq!(after(2), 22);
         std::fs::write(&path, "none").expect("writes");
         assert_eq!(after(4), 22);
@@ -143,8 +143,8 @@ mod tests {
     }
 
     #[test]
-    fn the_first_must_do() {
+    fn the_first_load_must_succeed() {
         let fails = || Err::<(), _>(Error::NoKey { file: "f".into() });
-        assert!(Live::new([], fails).is_err());
+        assert!(Reloading::new([], fails).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Which of those that the authority vouches for may connect: by the common name of their certificate.
+//! Restricts clients by the common name of their certificate.
 
 use std::sync::Arc;
 
@@ -7,14 +7,16 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-use crate::certificate::Facts;
+use crate::certificate::CertificateInfo;
 
-/// The common names in the subject of `certificate`.
+/// Returns the common names in the subject of `certificate`.
 pub fn common_names(certificate: &CertificateDer<'_>) -> Vec<String> {
-    Facts::read(certificate).map(|facts| facts.common_names).unwrap_or_default()
+    CertificateInfo::read(certificate)
+        .map(|info| info.common_names)
+        .unwrap_or_default()
 }
 
-/// All that `inner` asks for, and a name among `allowed`.
+/// Accepts a certificate if `inner` does and one of its common names is in `allowed`.
 #[derive(Debug)]
 pub struct AllowedNames {
     pub inner: Arc<dyn ClientCertVerifier>,

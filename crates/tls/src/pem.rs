@@ -1,4 +1,4 @@
-//! Certificates and keys as their users have them: in files, or as text.
+//! Reads certificates and keys from PEM files or text.
 
 use std::fmt;
 use std::fs::File;
@@ -12,22 +12,22 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::Error;
-use crate::certificate::{Facts, utc};
+use crate::certificate::{CertificateInfo, utc};
 
-/// Chains of public authorities are a quarter of this.
+/// The size limit of a file. A bundle of all public CAs is about a quarter of this.
 const FILE_MAX: u64 = 1 << 20;
 
-/// PEM, in a file or as text. `Debug` and `Display` never tell the text.
+/// A PEM file or PEM text. `Debug` and `Display` never print the text.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Pem {
-    /// Read again when it changes.
+    /// Reloaded when it changes.
     File(PathBuf),
-    /// Stays as it is.
+    /// Never reloaded.
     Text(Arc<[u8]>),
 }
 
 impl Pem {
-    /// As options have it: text if it begins as PEM does, else the path of a file.
+    /// Interprets an option as PEM text if it starts with `-----BEGIN`, and as a path otherwise.
     pub fn of_option(value: &str) -> Pem {
         match value.trim_start().starts_with("-----BEGIN") {
             true => Pem::Text(value.as_bytes().into()),
@@ -57,7 +57,7 @@ impl Pem {
         }
     }
 
-    /// All certificates; at least one.
+    /// Returns all certificates. Fails if there are none.
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
         let bytes = self.read()?;
         let read: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&bytes).collect();
@@ -68,23 +68,23 @@ impl Pem {
         }
     }
 
-    /// A certificate with those above it, which is valid now.
+    /// Returns a certificate chain. Fails if its leaf has expired or is not valid yet.
     pub(crate) fn chain(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
         let chain = self.certificates()?;
         let now = WallTime::now().seconds() as i64;
-        // What cannot be read here is for rustls to judge.
-        if let Some(facts) = chain.first().and_then(|first| Facts::read(first)) {
+        // If the leaf cannot be parsed here, rustls decides whether it is valid.
+        if let Some(info) = chain.first().and_then(|first| CertificateInfo::read(first)) {
             let file = self.to_string();
-            if facts.not_after < now {
+            if info.not_after < now {
                 return Err(Error::Expired {
                     file,
-                    at: utc(facts.not_after),
+                    at: utc(info.not_after),
                 });
             }
-            if facts.not_before > now {
-                return Err(Error::NotYet {
+            if info.not_before > now {
+                return Err(Error::NotYetValid {
                     file,
-                    at: utc(facts.not_before),
+                    at: utc(info.not_before),
                 });
             }
         }
@@ -99,14 +99,14 @@ impl Pem {
         })
     }
 
-    /// Authorities; those that are not valid now are left out, as a file may hold the last beside the next.
+    /// Returns the CA certificates. Skips expired ones, because during a rotation a file holds both the old and the new CA.
     pub(crate) fn authorities(&self) -> Result<RootCertStore, Error> {
         let now = WallTime::now().seconds() as i64;
         let mut roots = RootCertStore::empty();
         let mut reason = String::new();
         for certificate in self.certificates()? {
-            match Facts::read(&certificate) {
-                Some(facts) if facts.not_after < now => reason = format!("expired at {}", utc(facts.not_after)),
+            match CertificateInfo::read(&certificate) {
+                Some(info) if info.not_after < now => reason = format!("expired at {}", utc(info.not_after)),
                 _ => {
                     if let Err(error) = roots.add(certificate) {
                         reason = error.to_string();
@@ -123,7 +123,7 @@ impl Pem {
         }
     }
 
-    /// Tells where PEM is broken, without a byte of what stands there: it may be a key.
+    /// Describes a syntax error without quoting the content, which may be a key.
     fn not_pem(&self, error: &pem::Error) -> Error {
         let reason = match error {
             pem::Error::MissingSectionEnd { .. } => "a section has no END line",

@@ -1,4 +1,4 @@
-//! Handshakes of both sides over a pipe, with certificates as they are and as they should not be.
+//! Handshakes over an in-memory pipe, with valid and invalid certificates.
 
 use std::path::Path;
 
@@ -8,14 +8,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::authority::{Authority, Files};
 use super::*;
 
-/// Files of somebody for whom `authority` vouches.
+/// Writes the files of a certificate that `authority` issues.
 fn must_write(dir: &Path, file: &str, authority: &Authority, name: &str) -> Files {
     let files = Files::new(dir, file);
     files.write(&[authority], &authority.issue(name)).expect("writes");
     files
 }
 
-/// A server that asks clients for certificates.
+/// Returns the options of a server that requires client certificates.
 fn server(files: &Files, allowed_cn: &[&str]) -> ServerOptions {
     ServerOptions {
         certificate: files.cert.as_path().into(),
@@ -26,7 +26,7 @@ fn server(files: &Files, allowed_cn: &[&str]) -> ServerOptions {
     }
 }
 
-/// One byte there and back; `Err` tells why the client could not, as people are told.
+/// Sends one byte and reads its echo. An error has the explanation that a user would see.
 async fn exchange(acceptor: &Acceptor, client: &ClientOptions, name: &str) -> Result<(), String> {
     let connector = Connector::new(client, &["h2"]).map_err(|error| base::log::chain(&error).to_string())?;
     let (here, there) = tokio::io::duplex(1 << 16);
@@ -50,38 +50,40 @@ async fn exchange(acceptor: &Acceptor, client: &ClientOptions, name: &str) -> Re
             assert_eq!(byte, 7);
             Ok(())
         }
-        Err(error) => Err(fault(&error).unwrap_or_else(|| format!("not of TLS: {error}"))),
+        Err(error) => Err(fault(&error).unwrap_or_else(|| format!("not a TLS error: {error}"))),
     }
 }
 
 #[tokio::test]
-async fn only_whom_the_authority_vouches_for_is_let_in() {
+async fn only_certificates_from_the_ca_are_accepted() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = must_write(dir.path(), "store", &Authority::new("ours"), "store");
-    let stranger = must_write(dir.path(), "stranger", &Authority::new("other"), "store");
+    let foreign = must_write(dir.path(), "stranger", &Authority::new("other"), "store");
     let acceptor = Acceptor::new(&server(&store, &[])).expect("good files");
     assert_eq!(exchange(&acceptor, &store.client_options(), "localhost").await, Ok(()));
 
-    let told = exchange(&acceptor, &store.client_options(), "elsewhere")
+    let message = exchange(&acceptor, &store.client_options(), "elsewhere")
         .await
         .expect_err("another name");
-    assert!(told.contains("cannot be trusted"), "{told}");
-    let nobody = ClientOptions {
+    assert!(message.contains("cannot be trusted"), "{message}");
+    let anonymous = ClientOptions {
         identity: None,
         ..store.client_options()
     };
-    let told = exchange(&acceptor, &nobody, "localhost").await.expect_err("no certificate");
-    assert!(told.contains("none was given"), "{told}");
-    let told = exchange(&acceptor, &stranger.client_options(), "localhost")
+    let message = exchange(&acceptor, &anonymous, "localhost")
+        .await
+        .expect_err("no certificate");
+    assert!(message.contains("none was given"), "{message}");
+    let message = exchange(&acceptor, &foreign.client_options(), "localhost")
         .await
         .expect_err("not ours");
-    assert!(told.contains("not signed by the given CA"), "{told}");
+    assert!(message.contains("not signed by the given CA"), "{message}");
     let impostor = ClientOptions {
         authority: store.ca.as_path().into(),
-        ..stranger.client_options()
+        ..foreign.client_options()
     };
-    let told = exchange(&acceptor, &impostor, "localhost").await.expect_err("not ours");
-    assert!(told.contains("rejected the client certificate"), "{told}");
+    let message = exchange(&acceptor, &impostor, "localhost").await.expect_err("not ours");
+    assert!(message.contains("rejected the client certificate"), "{message}");
 
     let named = Acceptor::new(&server(&store, &["store"])).expect("good files");
     assert_eq!(exchange(&named, &store.client_options(), "localhost").await, Ok(()));
@@ -90,7 +92,7 @@ async fn only_whom_the_authority_vouches_for_is_let_in() {
 }
 
 #[tokio::test]
-async fn new_files_are_taken_and_the_old_authority_is_not() {
+async fn a_reload_replaces_the_old_ca() {
     let dir = tempfile::tempdir().expect("a folder");
     let before = Authority::new("before");
     let store = must_write(dir.path(), "store", &before, "store");
@@ -111,14 +113,14 @@ async fn new_files_are_taken_and_the_old_authority_is_not() {
 }
 
 #[test]
-fn each_fault_of_a_file_is_one_clear_line() {
+fn each_file_error_is_one_clear_line() {
     let dir = tempfile::tempdir().expect("a folder");
     let ours = Authority::new("ours");
     let good = must_write(dir.path(), "good", &ours, "good");
     let old = Files::new(dir.path(), "old");
     old.write(&[&ours], &ours.issue_until("old", 2001)).expect("writes");
-    let told = |options: ServerOptions| {
-        let error = Acceptor::new(&options).err().expect("a fault");
+    let message = |options: ServerOptions| {
+        let error = Acceptor::new(&options).err().expect("the files are invalid");
         let line = base::log::chain(&error).to_string();
         assert!(!line.contains('\n'), "{line}");
         line
@@ -127,23 +129,23 @@ fn each_fault_of_a_file_is_one_clear_line() {
         key: key.into(),
         ..server(&good, &[])
     };
-    assert!(told(with_key(&old.key)).ends_with("it belongs to another certificate"));
-    assert!(told(with_key(&dir.path().join("absent"))).contains("absent: No such file"));
-    assert!(told(with_key(&good.cert)).contains("contains no private key"));
-    let expired = told(server(&old, &[]));
+    assert!(message(with_key(&old.key)).ends_with("it belongs to another certificate"));
+    assert!(message(with_key(&dir.path().join("absent"))).contains("absent: No such file"));
+    assert!(message(with_key(&good.cert)).contains("contains no private key"));
+    let expired = message(server(&old, &[]));
     assert!(expired.ends_with("expired at 2001-12-31 00:00:00 UTC"), "{expired}");
     let secret = std::fs::read_to_string(&good.key).expect("reads");
     let cut = dir.path().join("cut");
     std::fs::write(&cut, &secret[..secret.len() / 2]).expect("writes");
-    assert!(told(with_key(&cut)).contains("section has no END line"));
+    assert!(message(with_key(&cut)).contains("section has no END line"));
     let bad = dir.path().join("bad");
     std::fs::write(&bad, secret.replace(|c: char| c.is_ascii_lowercase(), "!")).expect("writes");
-    assert!(told(with_key(&bad)).contains("is not PEM"));
+    assert!(message(with_key(&bad)).contains("is not PEM"));
     let no_ca = ServerOptions {
         clients: Clients::Required(good.key.as_path().into()),
         ..server(&good, &[])
     };
-    assert!(told(no_ca).contains("contains no certificate"));
+    assert!(message(no_ca).contains("contains no certificate"));
 }
 
 #[test]
