@@ -53,9 +53,10 @@ impl ServerOptions {
                     reason: error.to_string(),
                 })?;
                 let allowed = self.allowed_cn.clone();
-                builder.with_client_cert_verifier(match allowed.is_empty() {
-                    true => inner,
-                    false => Arc::new(AllowedNames { inner, allowed }),
+                builder.with_client_cert_verifier(if allowed.is_empty() {
+                    inner
+                } else {
+                    Arc::new(AllowedNames { inner, allowed })
                 })
             }
         };

@@ -58,11 +58,12 @@ impl Authority {
             let names = CertificateInfo::read(known).map(|info| info.common_names);
             names.is_some_and(|names| names == [name]) && known.windows(public.len()).any(|part| part == public)
         };
-        match Pem::from(file.clone()).chain()?.iter().any(is_own) {
-            true => Ok(Some(authority)),
-            false => Err(mismatch(
+        if Pem::from(file.clone()).chain()?.iter().any(is_own) {
+            Ok(Some(authority))
+        } else {
+            Err(mismatch(
                 "this CA was not created by Ferrite; issue certificates with the tool that created it".into(),
-            )),
+            ))
         }
     }
 

@@ -29,9 +29,10 @@ pub enum Pem {
 impl Pem {
     /// Interprets an option as PEM text if it starts with `-----BEGIN`, and as a path otherwise.
     pub fn of_option(value: &str) -> Pem {
-        match value.trim_start().starts_with("-----BEGIN") {
-            true => Pem::Text(value.as_bytes().into()),
-            false => Pem::File(value.into()),
+        if value.trim_start().starts_with("-----BEGIN") {
+            Pem::Text(value.as_bytes().into())
+        } else {
+            Pem::File(value.into())
         }
     }
 
@@ -62,9 +63,10 @@ impl Pem {
         let bytes = self.read()?;
         let read: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&bytes).collect();
         let all = read.map_err(|error| self.not_pem(&error))?;
-        match all.is_empty() {
-            true => Err(Error::NoCertificate { file: self.to_string() }),
-            false => Ok(all),
+        if all.is_empty() {
+            Err(Error::NoCertificate { file: self.to_string() })
+        } else {
+            Ok(all)
         }
     }
 
@@ -114,12 +116,13 @@ impl Pem {
                 }
             }
         }
-        match roots.is_empty() {
-            true => Err(Error::Authority {
+        if roots.is_empty() {
+            Err(Error::Authority {
                 file: self.to_string(),
                 reason,
-            }),
-            false => Ok(roots),
+            })
+        } else {
+            Ok(roots)
         }
     }
 
