@@ -8,8 +8,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::certificate::CertificateInfo;
-use crate::live::Reloading;
 use crate::names::AllowedNames;
+use crate::reload::Reloading;
 use crate::{Error, Pem, provider};
 
 /// Whether clients must present a certificate.

@@ -10,7 +10,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::accept::{mismatch, protocols};
-use crate::live::Reloading;
+use crate::reload::Reloading;
 use crate::{Error, Pem, provider};
 
 /// A certificate chain, leaf first, and its private key.

@@ -17,16 +17,16 @@ mod certificate;
 mod connect;
 mod dial;
 mod error;
-mod fault;
-mod live;
+mod explain;
 mod names;
 mod pem;
+mod reload;
 
 pub use accept::{Acceptor, Clients, ServerOptions};
 pub use connect::{ClientOptions, Connector, Identity};
 pub use dial::{Dialer, PEER_USER_AGENT, Stream, register_own_listener};
 pub use error::Error;
-pub use fault::fault;
+pub use explain::fault;
 pub use names::common_names;
 pub use pem::Pem;
 
