@@ -115,7 +115,7 @@ async fn must_lead_evenly(cluster: &Cluster) {
 /// In a rolling restart, each process transfers its leadership before it stops and does not get it back, so no request waits for
 /// an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_told_to_stop_hands_over() {
+async fn graceful_shutdown_transfers_leadership() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let config = dir.path().join("nine-regions.toml");
     let keys = ["0-2", "0-4", "0-6", "0-8", "1-2", "1-4", "1-6", "1-8"];
