@@ -5,7 +5,7 @@
 //!
 //! - A process runs one operation at a time.
 //! - A timeout or a lost connection is [`Kind::Info`], never [`Kind::Fail`]. The write may have happened, or may happen
-//! later.
+//!   later.
 //! - After an unknown outcome, the client continues under a new process number.
 //! - Every written value is unique, so that a read identifies the write that it saw.
 
