@@ -1,6 +1,6 @@
 //! [`TableClient`]: the only user of a range of raw or transactional keys, which it checks against an exact model.
 //!
-//! The client writes, deletes ranges and ingests files, one operation at a time, and compares every read with its [`model`].
+//! The client writes, deletes ranges and ingests files, one operation at a time, and compares every read with its `model`.
 //!
 //! # Why the model is exact
 //!
