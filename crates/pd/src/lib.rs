@@ -40,7 +40,7 @@
 //! | [`request`], [`wire`] | Requests and replies; the wire form of heartbeats and operators |
 //! | [`state`] | The replicated state |
 //! | [`machine`] | The pure state machine |
-//! | [`raft`](self::raft) | The members' Raft group, its log, and recovery |
+//! | [`raft`] | The members' Raft group, its log, and recovery |
 //! | [`shell`] | Threads |
 //!
 //! # Invariants
