@@ -255,7 +255,7 @@ impl Registry {
         self.0.lock().held.get(&id).is_some_and(|held| held.is_destroying)
     }
 
-    /// Releases the range of a [destroyed](Registry::bury) peer whose data has been deleted.
+    /// Releases the range of a [destroyed](Registry::mark_destroyed) peer whose data has been deleted.
     pub fn free(&self, id: RegionId) {
         self.0.lock().held.remove(&id);
     }
