@@ -220,10 +220,10 @@ impl Clients {
         let tls = match &database.tls {
             None => None,
             Some([ca, cert, key]) => {
-                let anonymous = TlsOptions::of_options(ca, "", "").map_err(anyhow::Error::msg)?;
+                let anonymous = TlsOptions::from_options(ca, "", "").map_err(anyhow::Error::msg)?;
                 let connected = RawClient::connect(&database.pds, options(anonymous, 1)).await;
                 ensure!(connected.is_err(), "the database takes clients without a certificate");
-                TlsOptions::of_options(ca, cert, key).map_err(anyhow::Error::msg)?
+                TlsOptions::from_options(ca, cert, key).map_err(anyhow::Error::msg)?
             }
         };
         Ok(Clients {

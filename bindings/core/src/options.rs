@@ -33,7 +33,7 @@ pub fn client(text: &str) -> Result<ClientOptions, Failure> {
             }
         }
     }
-    let tls = TlsOptions::of_options(ca, cert, key);
+    let tls = TlsOptions::from_options(ca, cert, key);
     options.tls = tls.map_err(|missing| Failure::configuration(format!("options ca, cert and key: {missing}")))?;
     Ok(options)
 }

@@ -195,7 +195,7 @@ impl Error {
 
     /// Wraps a failed remote call.
     pub(crate) fn rpc(address: &str, status: tonic::Status) -> Error {
-        if let Some(what) = tls::fault(&status) {
+        if let Some(what) = tls::explain_error(&status) {
             return Error::Tls {
                 address: address.to_owned(),
                 what,

@@ -92,7 +92,7 @@ pub fn run(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Res
         hosts.retain(|host| seen.insert(host.clone()));
         let issued = authority.issue_for(name, &hosts, valid)?;
         files
-            .write_own(&issued)
+            .write_identity(&issued)
             .with_context(|| format!("write to {}", dir.display()))?;
         rows.push(vec![
             ("name", json!(name)),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::{MonoTime, WallTime, section};
 use prometheus::IntGauge;
-use tls::{Acceptor, ClientOptions, Clients, Dialer, Identity, Pem, ServerOptions};
+use tls::{Acceptor, ClientAuth, ClientOptions, Dialer, Identity, Pem, ServerOptions};
 
 section! { "security",
     /// Mutual TLS on every port. It is off if `ca-path`, `cert-path` and `key-path` are empty. Either all processes of a cluster
@@ -90,11 +90,11 @@ impl Security {
             allowed_cn: config.cert_allowed_cn.clone(),
             protocols: PROTOCOLS.to_vec(),
         };
-        let required = || Clients::Required(authority.clone());
+        let required = || ClientAuth::Required(authority.clone());
         let of_status = if config.status_client_cert {
             required()
         } else {
-            Clients::Anonymous
+            ClientAuth::Anonymous
         };
         let client = ClientOptions {
             authority: authority.clone(),
@@ -115,7 +115,7 @@ impl Security {
         let mut last_warning = None;
         loop {
             checks.tick().await;
-            let Some(end) = acceptor.certificate_end() else { continue };
+            let Some(end) = acceptor.certificate_expiry() else { continue };
             CERTIFICATE_END.set(end);
             let left = Duration::from_secs((end as u64).saturating_sub(WallTime::now().seconds()));
             let now = MonoTime::now();

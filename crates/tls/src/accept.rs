@@ -14,7 +14,7 @@ use crate::{Error, Pem, provider};
 
 /// Whether clients must present a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Clients {
+pub enum ClientAuth {
     /// The server does not request a certificate.
     Anonymous,
     /// A certificate is optional. If a client presents one, this CA must have signed it.
@@ -30,7 +30,7 @@ pub struct ServerOptions {
     pub certificate: Pem,
     /// The private key of the certificate.
     pub key: Pem,
-    pub clients: Clients,
+    pub clients: ClientAuth,
     /// The common names that client certificates may have. If it is empty, any certificate from the CA is accepted.
     pub allowed_cn: Vec<String>,
     /// The ALPN protocols in order of preference, such as `h2`. If it is empty, no protocol is negotiated.
@@ -41,11 +41,11 @@ impl ServerOptions {
     fn load(&self) -> Result<Loaded, Error> {
         let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
         let builder = match &self.clients {
-            Clients::Anonymous => builder.with_no_client_auth(),
-            Clients::Optional(authority) | Clients::Required(authority) => {
+            ClientAuth::Anonymous => builder.with_no_client_auth(),
+            ClientAuth::Optional(authority) | ClientAuth::Required(authority) => {
                 let roots = Arc::new(authority.authorities()?);
                 let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
-                if matches!(self.clients, Clients::Optional(_)) {
+                if matches!(self.clients, ClientAuth::Optional(_)) {
                     verifier = verifier.allow_unauthenticated();
                 }
                 let inner = verifier.build().map_err(|error| Error::Authority {
@@ -76,8 +76,8 @@ impl ServerOptions {
 
     fn sources(&self) -> Vec<&Pem> {
         let authority = match &self.clients {
-            Clients::Anonymous => None,
-            Clients::Optional(authority) | Clients::Required(authority) => Some(authority),
+            ClientAuth::Anonymous => None,
+            ClientAuth::Optional(authority) | ClientAuth::Required(authority) => Some(authority),
         };
         [&self.certificate, &self.key].into_iter().chain(authority).collect()
     }
@@ -108,7 +108,7 @@ impl Acceptor {
     }
 
     /// Returns the expiry time of the current certificate, in seconds since the Unix epoch.
-    pub fn certificate_end(&self) -> Option<i64> {
+    pub fn certificate_expiry(&self) -> Option<i64> {
         self.0.current().not_after
     }
 }

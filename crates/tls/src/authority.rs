@@ -159,11 +159,11 @@ impl Files {
     pub fn write(&self, trusted: &[&Authority], issued: &Issued) -> io::Result<()> {
         let trusted: String = trusted.iter().map(|authority| authority.pem()).collect();
         replace(&self.ca, &trusted, CERTIFICATE_MODE)?;
-        self.write_own(issued)
+        self.write_identity(issued)
     }
 
     /// Writes or replaces only the certificate and the key.
-    pub fn write_own(&self, issued: &Issued) -> io::Result<()> {
+    pub fn write_identity(&self, issued: &Issued) -> io::Result<()> {
         replace(&self.cert, &issued.certificate, CERTIFICATE_MODE)?;
         replace(&self.key, &issued.key, KEY_MODE)
     }

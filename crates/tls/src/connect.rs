@@ -32,7 +32,7 @@ pub struct ClientOptions {
 impl ClientOptions {
     /// Parses three user options. Each is a path, PEM text, or empty if unset. Returns `None` if all are empty. An error names
     /// the missing option.
-    pub fn of_options(ca: &str, cert: &str, key: &str) -> Result<Option<ClientOptions>, &'static str> {
+    pub fn from_options(ca: &str, cert: &str, key: &str) -> Result<Option<ClientOptions>, &'static str> {
         if cert.is_empty() != key.is_empty() {
             return Err("cert and key must be set together");
         }
@@ -40,10 +40,10 @@ impl ClientOptions {
             (true, true) => Ok(None),
             (true, false) => Err("cert and key require ca, which is used to verify servers"),
             (false, has_no_identity) => Ok(Some(ClientOptions {
-                authority: Pem::of_option(ca),
+                authority: Pem::from_option(ca),
                 identity: (!has_no_identity).then(|| Identity {
-                    certificate: Pem::of_option(cert),
-                    key: Pem::of_option(key),
+                    certificate: Pem::from_option(cert),
+                    key: Pem::from_option(key),
                 }),
             })),
         }

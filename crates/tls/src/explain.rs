@@ -7,7 +7,7 @@ use rustls::CertificateError;
 
 /// Returns an explanation if a connection error or one of its causes is a TLS error, such as a bad certificate or a peer without
 /// TLS. A retry with the same files cannot succeed.
-pub fn fault(error: &(dyn Error + 'static)) -> Option<String> {
+pub fn explain_error(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(found) = error.downcast_ref::<rustls::Error>() {
@@ -15,7 +15,7 @@ pub fn fault(error: &(dyn Error + 'static)) -> Option<String> {
         }
         if let Some(io_error) = error.downcast_ref::<io::Error>() {
             // `io::Error::source` skips the wrapped error and returns that error's source.
-            if let Some(found) = io_error.get_ref().and_then(|inner| fault(inner)) {
+            if let Some(found) = io_error.get_ref().and_then(|inner| explain_error(inner)) {
                 return Some(found);
             }
             // The HTTP/2 library keeps only the text of an error.

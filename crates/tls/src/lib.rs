@@ -20,15 +20,18 @@ mod error;
 mod explain;
 mod names;
 mod pem;
+mod released;
 mod reload;
 
-pub use accept::{Acceptor, Clients, ServerOptions};
+pub use accept::{Acceptor, ClientAuth, ServerOptions};
 pub use connect::{ClientOptions, Connector, Identity};
 pub use dial::{Dialer, PEER_USER_AGENT, Stream, register_own_listener};
 pub use error::Error;
-pub use explain::fault;
+pub use explain::explain_error;
 pub use names::common_names;
 pub use pem::Pem;
+#[doc(hidden)]
+pub use {accept::ClientAuth as Clients, explain::explain_error as fault};
 
 use std::sync::Arc;
 

@@ -28,7 +28,7 @@ pub enum Pem {
 
 impl Pem {
     /// Interprets an option as PEM text if it starts with `-----BEGIN`, and as a path otherwise.
-    pub fn of_option(value: &str) -> Pem {
+    pub fn from_option(value: &str) -> Pem {
         if value.trim_start().starts_with("-----BEGIN") {
             Pem::Text(value.as_bytes().into())
         } else {

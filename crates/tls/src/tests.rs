@@ -20,7 +20,7 @@ fn server(files: &Files, allowed_cn: &[&str]) -> ServerOptions {
     ServerOptions {
         certificate: files.cert.as_path().into(),
         key: files.key.as_path().into(),
-        clients: Clients::Required(files.ca.as_path().into()),
+        clients: ClientAuth::Required(files.ca.as_path().into()),
         allowed_cn: allowed_cn.iter().map(|&name| name.to_owned()).collect(),
         protocols: vec!["h2", "http/1.1"],
     }
@@ -50,7 +50,7 @@ async fn exchange(acceptor: &Acceptor, client: &ClientOptions, name: &str) -> Re
             assert_eq!(byte, 7);
             Ok(())
         }
-        Err(error) => Err(fault(&error).unwrap_or_else(|| format!("not a TLS error: {error}"))),
+        Err(error) => Err(explain_error(&error).unwrap_or_else(|| format!("not a TLS error: {error}"))),
     }
 }
 
@@ -142,7 +142,7 @@ fn each_file_error_is_one_clear_line() {
     std::fs::write(&bad, secret.replace(|c: char| c.is_ascii_lowercase(), "!")).expect("writes");
     assert!(message(with_key(&bad)).contains("is not PEM"));
     let no_ca = ServerOptions {
-        clients: Clients::Required(good.key.as_path().into()),
+        clients: ClientAuth::Required(good.key.as_path().into()),
         ..server(&good, &[])
     };
     assert!(message(no_ca).contains("contains no certificate"));
@@ -151,10 +151,10 @@ fn each_file_error_is_one_clear_line() {
 #[test]
 fn keys_are_never_printed() {
     let pem = Authority::new("ours").issue("somebody").key;
-    let text = Pem::of_option(&pem);
+    let text = Pem::from_option(&pem);
     assert!(matches!(text, Pem::Text(_)));
     for shown in [format!("{text}"), format!("{text:?}")] {
         assert!(!shown.contains("PRIVATE"), "{shown}");
     }
-    assert_eq!(Pem::of_option("a/b.pem"), Pem::File("a/b.pem".into()));
+    assert_eq!(Pem::from_option("a/b.pem"), Pem::File("a/b.pem".into()));
 }

@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use tls::{Acceptor, Clients, ServerOptions};
+use tls::{Acceptor, ClientAuth, ServerOptions};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -219,9 +219,9 @@ fn tls(config: &TlsConfig) -> Result<Option<Acceptor>, tls::Error> {
         certificate: config.certificate.clone().into(),
         key: config.key.clone().into(),
         clients: match (config.client_ca.as_os_str().is_empty(), config.client_required) {
-            (true, _) => Clients::Anonymous,
-            (false, true) => Clients::Required(authority),
-            (false, false) => Clients::Optional(authority),
+            (true, _) => ClientAuth::Anonymous,
+            (false, true) => ClientAuth::Required(authority),
+            (false, false) => ClientAuth::Optional(authority),
         },
         allowed_cn: Vec::new(),
         protocols: vec!["h2", "http/1.1"],

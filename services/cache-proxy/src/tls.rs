@@ -1,7 +1,7 @@
 //! TLS for client and server connections, configured from PEM files.
 
 use rustls::pki_types::ServerName;
-use tls::{Acceptor, ClientOptions, Clients, Connector, Identity, ServerOptions};
+use tls::{Acceptor, ClientAuth, ClientOptions, Connector, Identity, ServerOptions};
 
 use crate::config::PoolConfig;
 
@@ -14,9 +14,9 @@ pub fn acceptor(config: &PoolConfig) -> Result<Option<Acceptor>, String> {
         certificate: config.tls_certificate.clone().into(),
         key: config.tls_key.clone().into(),
         clients: if config.tls_client_ca.as_os_str().is_empty() {
-            Clients::Anonymous
+            ClientAuth::Anonymous
         } else {
-            Clients::Required(config.tls_client_ca.clone().into())
+            ClientAuth::Required(config.tls_client_ca.clone().into())
         },
         allowed_cn: Vec::new(),
         protocols: Vec::new(),

@@ -91,7 +91,7 @@ impl Access<'_> {
 
     fn tls(&self) -> Result<Option<TlsOptions>, &'static str> {
         let of = |path: &Path| path.to_string_lossy().into_owned();
-        TlsOptions::of_options(&of(self.ca), &of(self.cert), &of(self.key))
+        TlsOptions::from_options(&of(self.ca), &of(self.cert), &of(self.key))
     }
 
     /// Returns a cluster whose calls take at most `deadline`. The options must have been validated.

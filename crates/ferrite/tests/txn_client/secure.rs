@@ -147,7 +147,7 @@ async fn only_clients_with_valid_certificates_connect() {
     assert!(told.contains("no placement driver responded"), "{told}");
 
     // Pass PEM text instead of file paths.
-    let read = |path: &Path| Pem::of_option(&std::fs::read_to_string(path).expect("reads"));
+    let read = |path: &Path| Pem::from_option(&std::fs::read_to_string(path).expect("reads"));
     let of_text = TlsOptions {
         authority: read(&secure.client.ca),
         identity: Some(Identity {

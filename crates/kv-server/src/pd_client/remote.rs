@@ -379,7 +379,7 @@ async fn leader_by(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
     let answer = seed
         .get_members(GetMembersRequest::default())
         .await
-        .map_err(|status| tls::fault(&status).unwrap_or_else(|| status.message().to_owned()))?
+        .map_err(|status| tls::explain_error(&status).unwrap_or_else(|| status.message().to_owned()))?
         .into_inner();
     let leader = answer.leader.ok_or("PD has no leader")?;
     let mut endpoints: Vec<String> = answer.members.into_iter().flat_map(|member| member.client_urls).collect();
@@ -411,7 +411,7 @@ async fn dial(url: &str, dialer: &Dialer) -> Result<PdClient<Channel>, String> {
     let channel = dialer
         .connect(endpoint)
         .await
-        .map_err(|error| tls::fault(&error).unwrap_or_else(|| base::log::chain(&error).to_string()))?;
+        .map_err(|error| tls::explain_error(&error).unwrap_or_else(|| base::log::chain(&error).to_string()))?;
     Ok(PdClient::new(channel))
 }
 
