@@ -16,7 +16,7 @@ use crate::workspace::{self, Profile};
 ///   cargo xtask sim elastic --seeds 5000     region splits, merges and moves
 ///   cargo xtask sim combined --seconds 1200  all storage features on the real engine
 ///   cargo xtask sim append --seed 51f2       replay one seed of one workload
-///   cargo xtask sim --planted                check that every injected bug is caught
+///   cargo xtask sim --inject                check that every injected bug is caught
 ///
 /// A failure prints the command that replays it.
 #[derive(clap::Args)]

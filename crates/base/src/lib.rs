@@ -8,11 +8,11 @@
 
 pub mod codec;
 pub mod ids;
+pub mod injected_bugs;
 pub mod log;
 pub mod log_buffer;
 pub mod metrics;
 pub mod options;
-pub mod planted;
 pub mod shutdown;
 pub mod size;
 pub mod stage;

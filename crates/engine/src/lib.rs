@@ -17,13 +17,13 @@
 mod config;
 pub mod disk;
 mod filter;
+pub mod injected_bugs;
 pub mod keys;
 pub mod kv;
 mod lsm;
 mod memory;
 mod metrics;
 pub mod nowait;
-pub mod planted;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
 pub mod staging;

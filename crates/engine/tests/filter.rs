@@ -120,9 +120,9 @@ fn a_deleted_version_does_not_cover_a_restored_one() {
 }
 
 #[test]
-#[cfg(feature = "planted")]
+#[cfg(feature = "injected-bugs")]
 fn these_tests_detect_the_injected_bug() {
-    base::planted::plant(Some(engine::planted::Bug::FilterSeesDeletedPairs.name()));
+    base::injected_bugs::inject(Some(engine::injected_bugs::Bug::FilterSeesDeletedPairs.name()));
     assert_eq!([false, true].map(is_restored_row_lost), [true, true]);
     assert!((0..SEEDS).any(|seed| lost_row(seed).is_some()));
 }

@@ -33,7 +33,7 @@
 //!
 //! | Modules | Contents |
 //! |---|---|
-//! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`planted`] | Self-contained parts, including the etcd store |
+//! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`injected`] | Self-contained parts, including the etcd store |
 //! | `error` | [`Error`] |
 //! | [`cluster`], [`tso`] | Regions, stores, labels, placement rules and keyspaces; timestamps |
 //! | [`gc`], [`schedule`] | All GC policy; operators, store scores and the schedulers |
@@ -56,9 +56,9 @@ pub mod cluster;
 mod error;
 pub mod etcd;
 pub mod gc;
+pub mod injected_bugs;
 pub mod machine;
 pub mod metrics;
-pub mod planted;
 pub mod raft;
 pub mod request;
 pub mod schedule;

@@ -18,7 +18,7 @@ use crate::cluster::labels::LabelMap;
 use crate::cluster::regions::{Directory, KeyRange, Lookup, RegionInfo};
 use crate::cluster::rules::RuleSet;
 use crate::cluster::stores::{Liveness, StoreHeartbeats, StoreView};
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 use crate::request::{ClusterRequest, Reply, Request};
 use crate::schedule::fleet::Fleet;
 use crate::schedule::hot::Hot;
@@ -416,7 +416,7 @@ impl<T> Machine<T> {
     }
 
     fn has_lease(&self, now: MonoTime) -> bool {
-        now < self.lease_until || planted::on(Bug::LeaseIgnored)
+        now < self.lease_until || injected_bugs::on(Bug::LeaseIgnored)
     }
 
     /// Updates the lease, and serves the requests that waited for it.
@@ -474,7 +474,7 @@ impl<T> Machine<T> {
         while self.has_lease(now)
             && let Some(&(_, count)) = self.tso_waiting.front()
         {
-            if planted::on(Bug::TsoBoundNotPersisted) {
+            if injected_bugs::on(Bug::TsoBoundNotPersisted) {
                 self.tso.on_bound(wall.0 + tso::BOUND_AHEAD_MS);
             }
             let granted = self.tso.grant(now, wall, count);
@@ -520,7 +520,7 @@ impl<T> Machine<T> {
             self.ids_in_flight = true;
             let count = needed.max(ID_RESERVE);
             self.propose(Command::ReserveIds(record::ReserveIds { count }), None, effects);
-            if planted::on(Bug::IdsNotReserved) {
+            if injected_bugs::on(Bug::IdsNotReserved) {
                 self.on_ids(self.state.id_next, count, effects);
                 self.ids_in_flight = true;
             }
@@ -589,7 +589,7 @@ impl<T> Machine<T> {
                 self.tso.on_bound(self.state.tso_bound_ms);
                 self.serve_tso(now, wall, effects);
             }
-            (Command::ReserveIds(_), Ok(_)) if planted::on(Bug::IdsNotReserved) => self.ids_in_flight = false,
+            (Command::ReserveIds(_), Ok(_)) if injected_bugs::on(Bug::IdsNotReserved) => self.ids_in_flight = false,
             (Command::ReserveIds(_), Ok(Reply::Ids { first, count })) => self.on_ids(*first, *count, effects),
             _ => {}
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 /// A top-level module may use itself and the layers before its own. `Error` and `MemberId` come from the crate root.
 const LAYERS: [&[&str]; 9] = [
-    &["etcd", "tokens", "upgrade", "metrics", "planted", "MemberId"],
+    &["etcd", "tokens", "upgrade", "metrics", "injected_bugs", "MemberId"],
     &["error", "Error"],
     &["cluster", "tso"],
     &["gc", "schedule"],

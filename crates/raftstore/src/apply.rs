@@ -20,9 +20,9 @@ use raft::eraftpb::ConfChangeV2;
 
 use self::merge::is_merge;
 use crate::command::{self, AdminError};
+use crate::injected_bugs::{self, Bug};
 use crate::merge::Merging;
 use crate::peer::AdminReply;
-use crate::planted::{self, Bug};
 use crate::registry::{NewSplitPeer, Registry};
 use crate::snapshot::{Generate, Key, Snapshots};
 use crate::space::{Need, Space};
@@ -407,14 +407,14 @@ impl Applier {
             let region = RegionId(self.region.id);
             return Ok(Err(KvError::Merging { region }));
         }
-        if !is_current && !planted::on(Bug::WriteOverSplit) {
+        if !is_current && !injected_bugs::on(Bug::WriteOverSplit) {
             return Ok(Err(self.epoch_not_match()));
         }
         let changes = command::changes_of(command).ok_or_else(|| Error::Inconsistent {
             region: RegionId(self.region.id),
             what: "a raft entry contains a change that this version does not support".to_owned(),
         })?;
-        if planted::on(Bug::ApplyTwiceAfterSnapshot) {
+        if injected_bugs::on(Bug::ApplyTwiceAfterSnapshot) {
             self.replay.extend(changes.iter().cloned());
             self.replay.drain(..self.replay.len().saturating_sub(8));
         }
@@ -587,12 +587,12 @@ impl Applier {
         self.registry.on_installed(region);
         self.put_own_state(region);
         for change in std::mem::take(&mut self.replay) {
-            if planted::on(Bug::ApplyTwiceAfterSnapshot) {
+            if injected_bugs::on(Bug::ApplyTwiceAfterSnapshot) {
                 self.apply_change(change)?;
             }
         }
         self.write_batch()?;
-        if planted::on(Bug::SnapshotRemovedBeforeSync) {
+        if injected_bugs::on(Bug::SnapshotRemovedBeforeSync) {
             self.snapshots.remove(key);
         }
         self.sync()?;

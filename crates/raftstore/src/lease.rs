@@ -45,7 +45,7 @@ pub struct LeaseEnd {
 impl LeaseEnd {
     /// Returns true if the lease is valid at `now`. The caller must read the clock after the request has arrived.
     pub fn holds(&self, now: MonoTime) -> bool {
-        let stale_clock = crate::planted::on(crate::planted::Bug::LeaseOverPause);
+        let stale_clock = crate::injected_bugs::on(crate::injected_bugs::Bug::LeaseOverPause);
         let now = if stale_clock {
             self.ticked.load(Ordering::Acquire)
         } else {
@@ -56,7 +56,7 @@ impl LeaseEnd {
 
     /// Returns true if the leader has applied every entry that it knows to be committed.
     pub fn is_current(&self) -> bool {
-        !self.behind.load(Ordering::Acquire) || crate::planted::on(crate::planted::Bug::LeaseOverSplit)
+        !self.behind.load(Ordering::Acquire) || crate::injected_bugs::on(crate::injected_bugs::Bug::LeaseOverSplit)
     }
 
     /// Returns true if the lease was revoked, or if no quorum has granted it yet.
@@ -96,7 +96,7 @@ impl Lease {
 
     /// Revokes the handles that readers hold for the region's old range, and continues the lease under a new handle.
     pub fn renew_readers(&mut self) {
-        if crate::planted::on(crate::planted::Bug::LeaseOverSplit) {
+        if crate::injected_bugs::on(crate::injected_bugs::Bug::LeaseOverSplit) {
             return;
         }
         let end = self.end.end.swap(0, Ordering::AcqRel);

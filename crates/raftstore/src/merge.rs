@@ -34,7 +34,7 @@ use proto::ferrite_raft::{Command, MergeSource};
 use proto::metapb::{PeerRole, Region, RegionEpoch};
 
 use crate::command::AdminError;
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 use crate::region;
 use crate::storage::LogPosition;
 
@@ -96,7 +96,7 @@ fn encode(command: Command) -> Vec<u8> {
 }
 
 fn check_epoch(region: &Region, epoch: RegionEpoch) -> Result<(), AdminError> {
-    if epoch == region::epoch(region) || planted::on(Bug::MergeOverEpoch) {
+    if epoch == region::epoch(region) || injected_bugs::on(Bug::MergeOverEpoch) {
         return Ok(());
     }
     let current = vec![region.clone()];

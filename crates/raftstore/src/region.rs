@@ -30,7 +30,7 @@ pub fn overlap(a: &Region, b: &Region) -> bool {
 
 /// Checks a request's context against the region. Reads and writes tolerate a changed membership, but not a changed range.
 pub fn check_context(region: &Region, me: PeerId, ctx: &Context) -> Result<(), Error> {
-    if crate::planted::on(crate::planted::Bug::NoEpochCheck) {
+    if crate::injected_bugs::on(crate::injected_bugs::Bug::NoEpochCheck) {
         return Ok(());
     }
     if ctx.peer.is_some() && ctx.peer != me {
@@ -52,7 +52,7 @@ pub fn with_siblings(mut error: Error, siblings: &[Region]) -> Error {
 
 /// Checks that all changes are within the region's range.
 pub fn check_changes(region: &Region, changes: &[Modify]) -> Result<(), Error> {
-    if crate::planted::on(crate::planted::Bug::NoEpochCheck) {
+    if crate::injected_bugs::on(crate::injected_bugs::Bug::NoEpochCheck) {
         return Ok(());
     }
     changes

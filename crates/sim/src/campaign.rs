@@ -8,8 +8,8 @@ use base::MonoTime;
 use parking_lot::Mutex;
 
 use crate::counts::{Counts, seeds_for_coverage, sites};
+use crate::injected_bugs::Bug;
 use crate::options::Workload;
-use crate::planted::Bug;
 use crate::run::{Report, Task, run};
 
 /// Seeds to run.
@@ -21,7 +21,7 @@ pub struct Plan {
     pub time_limit: Option<Duration>,
     pub jobs: u64,
     pub workload: Workload,
-    pub planted: Option<Bug>,
+    pub injected: Option<Bug>,
     /// Runs every seed twice and compares the two.
     pub twice: bool,
 }
@@ -103,7 +103,7 @@ impl Shared {
         let task = Task {
             seed,
             workload: self.plan.workload,
-            planted: self.plan.planted,
+            injected: self.plan.injected,
             trace: false,
         };
         let began = MonoTime::now();
@@ -111,7 +111,7 @@ impl Shared {
         let busy = MonoTime::now().since(began);
         let differs = self.plan.twice && run(task).0.hash != report.hash;
         each(&report);
-        if report.failure.is_some() && self.plan.planted.is_some() {
+        if report.failure.is_some() && self.plan.injected.is_some() {
             self.stop.store(true, Ordering::Relaxed);
         }
         let mut summary = self.summary.lock();
@@ -125,10 +125,10 @@ impl Shared {
 /// Returns one line per goal, and whether all goals were met.
 pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
     let mut goals = Goals::default();
-    if let Some(bug) = plan.planted {
+    if let Some(bug) = plan.injected {
         let seeds = summary.failures.first().map(|report| report.seed - plan.start + 1);
         goals.add(
-            &format!("planted_{}_caught_seeds", bug.name().replace('-', "_")),
+            &format!("injected_{}_caught_seeds", bug.name().replace('-', "_")),
             &seeds.map_or("never".to_owned(), |seeds| format!("after {seeds}")),
             "<= 500",
             seeds.is_some_and(|seeds| seeds <= 500),
@@ -200,14 +200,14 @@ mod tests {
     use super::*;
     use crate::run::FailureReport;
 
-    fn plan(planted: Option<Bug>) -> Plan {
+    fn plan(injected: Option<Bug>) -> Plan {
         Plan {
             start: 10,
             seeds: 2,
             time_limit: None,
             jobs: 1,
             workload: Workload::All,
-            planted,
+            injected,
             twice: false,
         }
     }
@@ -260,12 +260,12 @@ mod tests {
 
     #[test]
     fn an_injected_bug_must_be_caught() {
-        let bug = Some(Bug::Raft(raftstore::planted::Bug::AckBeforeFsync));
+        let bug = Some(Bug::Raft(raftstore::injected_bugs::Bug::AckBeforeFsync));
         let (lines, met) = goals(&plan(bug), &summary(true));
         assert!(met);
         assert_eq!(
             lines,
-            ["goal planted_ack_before_fsync_caught_seeds: after 2 (wanted <= 500): met"]
+            ["goal injected_ack_before_fsync_caught_seeds: after 2 (wanted <= 500): met"]
         );
         assert!(!goals(&plan(bug), &summary(false)).1);
     }

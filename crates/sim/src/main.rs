@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use clap::Parser;
 use sim::campaign::{Plan, campaign, goals};
+use sim::injected_bugs::Bug;
 use sim::options::{Options, Workload};
-use sim::planted::Bug;
 use sim::run::{Report, Task, run};
 
 /// Simulate clusters on one thread under virtual time, each from a seed, and check the clients' histories.
 #[derive(Debug, Parser)]
 #[command(name = "ferrite-sim", version)]
 struct Args {
-    /// The workload. Defaults to `all`, or with `--planted` to the one that exposes the bug.
+    /// The workload. Defaults to `all`, or with `--inject` to the one that exposes the bug.
     #[arg(value_enum)]
     workload: Option<Workload>,
-    /// Number of seeds; 100 by default. `--planted` runs up to 500, and stops at the first that catches the bug.
+    /// Number of seeds; 100 by default. `--inject` runs up to 500, and stops at the first that catches the bug.
     #[arg(long)]
     seeds: Option<u64>,
     /// Start new seeds for this many seconds, instead of a fixed number of them.
-    #[arg(long, conflicts_with_all = ["seeds", "seed", "planted"], value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, conflicts_with_all = ["seeds", "seed", "injected"], value_parser = clap::value_parser!(u32).range(1..))]
     seconds: Option<u32>,
     /// First seed, in hexadecimal.
     #[arg(long, default_value = "0", value_parser = parse_seed)]
@@ -36,8 +36,8 @@ struct Args {
     #[arg(long, requires = "seed")]
     history: Option<std::path::PathBuf>,
     /// Inject a bug, which must be caught. Without a name, inject each bug in turn.
-    #[arg(long, num_args = 0..=1, default_missing_value = "all")]
-    planted: Option<String>,
+    #[arg(long = "inject", alias = "planted", value_name = "BUG", num_args = 0..=1, default_missing_value = "all")]
+    injected: Option<String>,
     /// Runs every seed twice and compares the two runs.
     #[arg(long)]
     twice: bool,
@@ -52,7 +52,7 @@ fn parse_seed(text: &str) -> Result<u64, std::num::ParseIntError> {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    match bugs(args.planted.as_deref()) {
+    match bugs(args.injected.as_deref()) {
         Err(name) => {
             let known: Vec<_> = Bug::all().into_iter().map(Bug::name).collect();
             eprintln!("unknown bug {name}; expected one of: all {}", known.join(" "));
@@ -81,18 +81,18 @@ fn bugs(name: Option<&str>) -> Result<Vec<Option<Bug>>, &str> {
     }
 }
 
-fn workload(args: &Args, planted: Option<Bug>) -> Workload {
-    let due = planted.map_or(Workload::All, Bug::workload);
+fn workload(args: &Args, injected: Option<Bug>) -> Workload {
+    let due = injected.map_or(Workload::All, Bug::workload);
     args.workload.unwrap_or(due)
 }
 
-fn run_one(args: &Args, seed: u64, planted: Option<Bug>) -> bool {
-    let workload = workload(args, planted);
+fn run_one(args: &Args, seed: u64, injected: Option<Bug>) -> bool {
+    let workload = workload(args, injected);
     println!("seed {seed:x}: {}", Options::swarm_of(seed, workload));
     let task = Task {
         seed,
         workload,
-        planted,
+        injected,
         trace: args.trace,
     };
     let (report, history) = run(task);
@@ -110,24 +110,24 @@ fn run_one(args: &Args, seed: u64, planted: Option<Bug>) -> bool {
         report.counts
     );
     tell_failure(workload, &report);
-    report.failure.is_none() != planted.is_some()
+    report.failure.is_none() != injected.is_some()
 }
 
-fn run_many(args: &Args, planted: Option<Bug>) -> bool {
+fn run_many(args: &Args, injected: Option<Bug>) -> bool {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
     let time_limit = args.seconds.map(|seconds| Duration::from_secs(seconds.into()));
-    let default_seeds = match (time_limit, planted) {
+    let default_seeds = match (time_limit, injected) {
         (Some(_), _) => u64::MAX,
         (None, Some(_)) => 500,
         (None, None) => 100,
     };
     let plan = Plan {
-        start: args.start.max(planted.map_or(0, Bug::first_seed)),
+        start: args.start.max(injected.map_or(0, Bug::first_seed)),
         seeds: args.seeds.unwrap_or(default_seeds),
         time_limit,
         jobs: args.jobs.unwrap_or(cores),
-        workload: workload(args, planted),
-        planted,
+        workload: workload(args, injected),
+        injected,
         twice: args.twice,
     };
     let workload = plan.workload;

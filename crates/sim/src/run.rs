@@ -4,13 +4,13 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use base::planted::plant;
+use base::injected_bugs::inject;
 use history::History;
 use history::check;
 
 use crate::counts::Counts;
+use crate::injected_bugs::Bug;
 use crate::options::{Options, Workload};
-use crate::planted::Bug;
 use crate::workload::txn::ACCOUNTS;
 use crate::world::{Failure, World};
 
@@ -20,7 +20,7 @@ pub struct Task {
     pub seed: u64,
     pub workload: Workload,
     /// The bug to inject.
-    pub planted: Option<Bug>,
+    pub injected: Option<Bug>,
     /// Writes every event to stderr.
     pub trace: bool,
 }
@@ -55,13 +55,13 @@ pub fn run(task: Task) -> (Report, History) {
 
 /// Runs a seed with the given options. The history is empty after a panic.
 pub fn run_with(task: Task, options: Options) -> (Report, History) {
-    plant(task.planted.map(Bug::name));
+    inject(task.injected.map(Bug::name));
     PROGRESS.set((0, Duration::ZERO));
     let outcome = catch_unwind(AssertUnwindSafe(|| match task.workload {
         Workload::Members => crate::members::run(task),
         _ => run_world(task, options),
     }));
-    plant(None);
+    inject(None);
     outcome.unwrap_or_else(|panic| {
         let (step, virtual_time) = PROGRESS.get();
         let failure = Some(FailureReport {

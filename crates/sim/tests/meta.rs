@@ -1,11 +1,11 @@
 //! Tests of the simulator itself: runs are deterministic, and injected bugs are caught.
 
 use sim::campaign::{Plan, campaign};
+use sim::injected_bugs::Bug;
 use sim::options::Workload;
-use sim::planted::Bug;
 
-/// The number of seeds within which each injected bug must be caught. `cargo xtask sim --planted` also allows 500.
-const PLANTED_SEEDS: u64 = 500;
+/// The number of seeds within which each injected bug must be caught. `cargo xtask sim --inject` also allows 500.
+const INJECTED_SEEDS: u64 = 500;
 
 fn plan(workload: Workload, seeds: u64) -> Plan {
     Plan {
@@ -14,7 +14,7 @@ fn plan(workload: Workload, seeds: u64) -> Plan {
         time_limit: None,
         jobs: 1,
         workload,
-        planted: None,
+        injected: None,
         twice: false,
     }
 }
@@ -63,16 +63,16 @@ fn must_catch(name: &str) {
     let bug = Bug::named(name).expect("a bug of this name");
     let summary = campaign(
         Plan {
-            planted: Some(bug),
+            injected: Some(bug),
             start: bug.first_seed(),
-            ..plan(bug.workload(), PLANTED_SEEDS)
+            ..plan(bug.workload(), INJECTED_SEEDS)
         },
         |_| {},
     );
     let caught = summary
         .failures
         .first()
-        .unwrap_or_else(|| panic!("{bug:?} was not caught within {PLANTED_SEEDS} seeds"));
+        .unwrap_or_else(|| panic!("{bug:?} was not caught within {INJECTED_SEEDS} seeds"));
     let clean = campaign(
         Plan {
             start: caught.seed,

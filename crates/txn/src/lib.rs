@@ -57,11 +57,11 @@ mod fields;
 pub mod gc;
 #[cfg(test)]
 mod golden;
+pub mod injected_bugs;
 pub mod key;
 pub mod lock;
 mod metrics;
 pub mod mvcc;
-pub mod planted;
 mod recent;
 pub mod safe;
 pub mod scheduler;

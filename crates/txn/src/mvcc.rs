@@ -27,9 +27,9 @@ pub(crate) use reader::{Fate, Reader, Versions};
 pub use scan::{Scan, Scanner};
 
 use crate::error::{ConflictReason, Error, Result};
+use crate::injected_bugs;
 use crate::key::Key;
 use crate::lock::{Lock, LockKind, Locked};
-use crate::planted;
 use crate::write::Write;
 
 /// The isolation level of a read.
@@ -67,7 +67,7 @@ impl ReadOptions {
 
     /// Makes the read report the locks of committed transactions. A value that is read from a lock has no commit timestamp.
     pub fn require_commit_ts(&mut self) {
-        if !planted::on(planted::Bug::CommitTsMissing) {
+        if !injected_bugs::on(injected_bugs::Bug::CommitTsMissing) {
             self.access_locks.clear();
         }
     }
@@ -76,7 +76,7 @@ impl ReadOptions {
     /// ignores `access_locks`, so a caller that can read a lock's value must also check `accesses`.
     pub fn check_lock(&self, key: &Key, lock: &Lock) -> Result<()> {
         let no_data = matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic);
-        if no_data || self.bypass_locks.contains(&lock.start_ts) || planted::on(planted::Bug::NoLockCheck) {
+        if no_data || self.bypass_locks.contains(&lock.start_ts) || injected_bugs::on(injected_bugs::Bug::NoLockCheck) {
             return Ok(());
         }
         match self.isolation {

@@ -34,9 +34,9 @@ use engine::kv::RegionSnapshot;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
+use crate::injected_bugs;
 use crate::lock::{LockKind, Locked};
 use crate::mvcc::Locks;
-use crate::planted;
 use crate::recent::Recent;
 
 const FLOORS_MAX: usize = 16_384;
@@ -87,7 +87,7 @@ impl SafeTime {
         let none_in_memory = BTreeMap::new();
         let mut locks = Locks::open(view, &none_in_memory, b"", b"")?;
         while let Some(Locked { key, lock, .. }) = locks.next()? {
-            if lock.kind == LockKind::Pessimistic || planted::on(planted::Bug::SafeTsPastLocks) {
+            if lock.kind == LockKind::Pessimistic || injected_bugs::on(injected_bugs::Bug::SafeTsPastLocks) {
                 continue;
             }
             let (lowest, of_primary) = txns.entry(lock.start_ts).or_insert((Ts::MAX, Ts(0)));

@@ -15,7 +15,7 @@ use super::merge::Merge;
 use super::picker::Job;
 use super::sst::Access;
 use super::version::Family;
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 use crate::{Pass, Result};
 
 pub struct LiveFilter {
@@ -42,7 +42,7 @@ impl LiveFilter {
 
     /// Returns true if the pair is dropped. Keys must ascend strictly.
     pub fn drops(&mut self, key: &[u8], value: &[u8]) -> Result<bool> {
-        let is_shown = planted::on(Bug::FilterSeesDeletedPairs) || self.is_live(key)?;
+        let is_shown = injected_bugs::on(Bug::FilterSeesDeletedPairs) || self.is_live(key)?;
         Ok(is_shown && (self.pass)(key, value))
     }
 

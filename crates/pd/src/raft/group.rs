@@ -53,7 +53,7 @@ use rand::{Rng, SeedableRng};
 
 use self::storage::Storage;
 use crate::MemberId;
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 use crate::raft::log::{Error, HardState, LogEvent, Proposal, ProposalId, Snapshot, Stored, Write};
 use crate::upgrade::FEATURE_LEVEL;
 
@@ -531,7 +531,7 @@ impl Group {
             if self.role.announced && self.is_leader() && self.node.raft.prs().get(from).is_none() {
                 return fx.send.push(tombstone(self.me, from));
             }
-            let has_just_started = now < self.votes_from && !planted::on(Bug::VoteAfterRestart);
+            let has_just_started = now < self.votes_from && !injected_bugs::on(Bug::VoteAfterRestart);
             if self.node.raft.leader_id == INVALID_ID && (has_just_started || self.ticks < self.votes_from_tick) {
                 return;
             }

@@ -9,7 +9,7 @@ use proto::metapb::RegionEpoch;
 use tracing::warn;
 
 use super::Applier;
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 use crate::storage::LogPosition;
 use crate::{Error, Result, region};
 
@@ -24,7 +24,7 @@ impl Applier {
         let region = self.region_id();
         assert_eq!(position.term, ingest.term, "region {region}: files are pinned for one term");
         // Both parts of the epoch count: a new range may exclude some keys, and new members may all lack the files.
-        if epoch != region::epoch(&self.region) && !planted::on(Bug::IngestOverEpoch) {
+        if epoch != region::epoch(&self.region) && !injected_bugs::on(Bug::IngestOverEpoch) {
             return Ok(Some(Err(self.epoch_not_match())));
         }
         if self.merging.is_some() {
@@ -55,7 +55,7 @@ impl Applier {
         // Until this is durable, a restart applies the entry again and needs the files.
         self.applied = position;
         self.write_batch()?;
-        if !planted::on(Bug::IngestedFileRemovedBeforeSync) {
+        if !injected_bugs::on(Bug::IngestedFileRemovedBeforeSync) {
             self.sync()?;
         }
         Pin::all(region, epoch, ingest).for_each(|pin| self.staging.remove(pin));

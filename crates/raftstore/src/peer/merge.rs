@@ -14,8 +14,8 @@ use super::{AdminReply, Effects, Peer, Transition};
 use crate::RaftMessage;
 use crate::apply::{MergeApplied, MergeStep};
 use crate::command::AdminError;
+use crate::injected_bugs::{self, Bug};
 use crate::merge::{self, Merging};
-use crate::planted::{self, Bug};
 use crate::region;
 use crate::storage::LogPosition;
 
@@ -309,7 +309,7 @@ impl Peer {
             .prs()
             .iter()
             .all(|(&id, progress)| id == self.me.id || progress.matched >= at);
-        let kind = if is_on_all_peers || planted::on(Bug::MergeWithoutAll) {
+        let kind = if is_on_all_peers || injected_bugs::on(Bug::MergeWithoutAll) {
             Kind::Commit
         } else if prepared.ticks >= ABORT_ELECTIONS * u64::from(self.config.election_ticks) {
             Kind::GiveUp

@@ -9,7 +9,7 @@ use engine::kv::{Context, Error, Reply, SnapshotRef};
 use raft::StateRole;
 
 use super::{Effects, Peer, ServeRead};
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 
 /// A pending read and the region version under which it was checked. The region may split before it is served.
 struct Waiting {
@@ -189,7 +189,7 @@ impl Peer {
             return;
         }
         let replies = std::mem::take(&mut self.reads.new);
-        if planted::on(Bug::ReadIndexWithoutQuorum) && self.is_leader() {
+        if injected_bugs::on(Bug::ReadIndexWithoutQuorum) && self.is_leader() {
             replies.into_iter().for_each(|reply| self.serve(reply, fx));
             return;
         }

@@ -13,7 +13,7 @@ use super::read::Reads;
 use super::{Effects, Lifecycle, Peer, RaftWrite, Transition};
 use crate::RaftMessage;
 use crate::apply::{Applied, ApplyTask, Change, Committed};
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 use crate::region;
 use crate::snapshot::Key;
 use crate::storage::{Fetch, LogPosition};
@@ -94,7 +94,7 @@ impl Peer {
             self.send(message, to, &mut fx.send_snapshot);
         }
         for message in ready.take_persisted_messages() {
-            let early = early_by_planted_bug(&message);
+            let early = early_by_injected_bug(&message);
             let to = if early { &mut fx.send } else { &mut write.send_after };
             self.send(message, to, &mut fx.send_snapshot);
         }
@@ -477,10 +477,10 @@ impl Peer {
     }
 }
 
-fn early_by_planted_bug(message: &eraftpb::Message) -> bool {
+fn early_by_injected_bug(message: &eraftpb::Message) -> bool {
     match message.msg_type {
-        MessageType::MsgAppendResponse => planted::on(Bug::AckBeforeFsync),
-        MessageType::MsgRequestVoteResponse => planted::on(Bug::VoteBeforePersist),
+        MessageType::MsgAppendResponse => injected_bugs::on(Bug::AckBeforeFsync),
+        MessageType::MsgRequestVoteResponse => injected_bugs::on(Bug::VoteBeforePersist),
         _ => false,
     }
 }

@@ -138,7 +138,7 @@ impl Chaos {
                 let task = Task {
                     seed,
                     workload,
-                    planted: None,
+                    injected: None,
                     trace: false,
                 };
                 let (report, _) = run_with(task, self.options());

@@ -11,7 +11,7 @@ use super::api::{self, Value};
 use super::latch::Held;
 use super::{Error, Raw, Result};
 use crate::call::{Act, Call, Patience, settle, within};
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 use crate::runtime;
 use crate::trace::{self, Stage};
 
@@ -112,7 +112,7 @@ impl Raw {
         };
         // Take the snapshot after the latch, or a write that finishes in between would be missed. Nothing is proposed yet, so
         // errors are reported as for a read.
-        let keys = (!planted::on(Bug::SwapWithoutLatch)).then_some(&key[..]).into_iter();
+        let keys = (!injected_bugs::on(Bug::SwapWithoutLatch)).then_some(&key[..]).into_iter();
         let held = self
             .latched(call, Act::Read, self.latches.swap(call.ctx.region, keys))
             .await?;

@@ -15,7 +15,7 @@ use txn::Key;
 
 use super::{Error, Result};
 use crate::ApiVersion;
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 use crate::raw::api;
 
 /// The first byte of every transactional key in V2.
@@ -87,7 +87,7 @@ impl Keys {
 
     /// Like [`Keys::range`], but returns `None` for an empty or inverted range. Clients send those when they page past the end.
     pub fn scan_range(self, lower: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>> {
-        let is_empty = !upper.is_empty() && lower >= upper && !planted::on(Bug::InvertedScanFails);
+        let is_empty = !upper.is_empty() && lower >= upper && !injected_bugs::on(Bug::InvertedScanFails);
         (!is_empty).then(|| self.range(lower, upper)).transpose()
     }
 

@@ -37,8 +37,8 @@ use txn::{Command, Error as TxnError, Output};
 
 use crate::ApiVersion;
 use crate::call::Call;
+use crate::injected_bugs::{self, Bug};
 use crate::offload::Scans;
-use crate::planted::{self, Bug};
 use crate::runtime;
 use crate::trace::{self, Stage};
 use horizon::Horizon;
@@ -144,7 +144,7 @@ impl Txn {
 
     /// Validates the timestamp of a read, and raises `max_ts` to it.
     async fn note_read(&self, ts: Ts) -> Result<()> {
-        if ts != Ts::MAX && !planted::on(Bug::ReadNotRecorded) {
+        if ts != Ts::MAX && !injected_bugs::on(Bug::ReadNotRecorded) {
             self.horizon.admit(ts).await?;
             self.concurrency.raise_max_ts(ts);
         }

@@ -31,7 +31,7 @@ use txn::safe::SafeTime;
 use super::read::{off_network, region};
 use super::{Error, Result, Txn};
 use crate::call::{self, Call, within};
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 use crate::runtime;
 
 /// The minimum intervals between two requests for a region's resolved timestamp: after a success, and after a failure.
@@ -167,7 +167,11 @@ impl Txn {
             }) if call.ctx.replica_read => {
                 let index = self.ask_read_index(call, &leader, options, ranges()).await?;
                 runtime::reach("replica_read");
-                let index = if planted::on(Bug::FollowerReadBeforeApply) { 0 } else { index };
+                let index = if injected_bugs::on(Bug::FollowerReadBeforeApply) {
+                    0
+                } else {
+                    index
+                };
                 call::snapshot_at(&*self.kv, call, index).await.map_err(region)
             }
             Err(kv::Error::NotLeader {
@@ -298,7 +302,7 @@ impl Txn {
         }
         let mut call = call.clone();
         call.ctx.replica_read = true;
-        let index = if planted::on(Bug::StaleReadBeforeApply) {
+        let index = if injected_bugs::on(Bug::StaleReadBeforeApply) {
             0
         } else {
             time.index

@@ -14,9 +14,9 @@ use super::Action;
 use crate::command::{Command, Output};
 use crate::error::Result;
 use crate::gc::{SafePoints, Sieve, Verdict};
+use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
 use crate::mvcc::Versions;
-use crate::planted::{self, Bug};
 use crate::write::Write;
 
 /// The maximum number of keys that one step collects.
@@ -162,7 +162,7 @@ impl Action<'_> {
     /// Drops each delete record after a range delete of all older records. Another replica may still hold a put that compaction
     /// has dropped here, and that put would become visible again.
     fn drop_deletes(&mut self, deletes: &[(&Key, Ts)]) {
-        if !planted::on(Bug::DeleteCollectedAlone) {
+        if !injected_bugs::on(Bug::DeleteCollectedAlone) {
             self.changes.extend(deletes.iter().map(|(key, ts)| Modify::DeleteRange {
                 cf: Cf::Write,
                 start: key.at(Ts(ts.0.saturating_sub(1))),

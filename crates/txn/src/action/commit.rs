@@ -5,10 +5,10 @@ use base::Ts;
 use super::Action;
 use crate::command::{Commit, Output};
 use crate::error::{Error, Result};
+use crate::injected_bugs;
 use crate::key::Key;
 use crate::lock::{Lock, LockKind};
 use crate::mvcc::Fate;
-use crate::planted;
 use crate::write::{Write, WriteKind};
 
 impl Action<'_> {
@@ -54,7 +54,7 @@ impl Action<'_> {
                 reason: "commit_ts is not greater than start_ts",
             });
         }
-        if commit_ts < min_commit_ts && !planted::on(planted::Bug::MinCommitTsIgnored) {
+        if commit_ts < min_commit_ts && !injected_bugs::on(injected_bugs::Bug::MinCommitTsIgnored) {
             return Err(Error::CommitTsExpired {
                 start_ts,
                 commit_ts,

@@ -9,9 +9,9 @@ use super::shared::{HOLDERS_MAX, NO_UPGRADE};
 use super::{Action, exists};
 use crate::command::{Command, LockKey, LockResult, Output, PessimisticLock};
 use crate::error::{ConflictReason, Error, Result};
+use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
 use crate::lock::{Lock, LockKind, Locked};
-use crate::planted::{self, Bug};
 use crate::write::Write;
 
 impl Action<'_> {
@@ -52,8 +52,8 @@ impl Action<'_> {
             return Err(already_exists(key));
         }
         // A fair lock reports a conflict only together with a lock. Otherwise the statement must run again at a newer timestamp.
-        let must_retry =
-            (is_duplicate && !planted::on(Bug::FairInsertUnchecked)) || (!takes_lock && !planted::on(Bug::FairLockNotTaken));
+        let must_retry = (is_duplicate && !injected_bugs::on(Bug::FairInsertUnchecked))
+            || (!takes_lock && !injected_bugs::on(Bug::FairLockNotTaken));
         if let Some((commit_ts, write)) = newest.as_ref().filter(|_| must_retry && conflict_ts.is_some()) {
             return Err(write_conflict(request, key, *commit_ts, write));
         }

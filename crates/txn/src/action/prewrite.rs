@@ -12,10 +12,10 @@ use super::shared::NO_UPGRADE;
 use super::{Action, exists};
 use crate::command::{Assertion, AssertionLevel, Mutation, Op, Output, PessimisticCheck, Prewrite, Prewritten};
 use crate::error::{ConflictReason, Error, Result};
+use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
 use crate::lock::{Lock, LockKind, Locked};
 use crate::mvcc::{Fate, Versions};
-use crate::planted::{self, Bug};
 use crate::write::Write;
 
 /// What a prewrite does with a key that has passed its checks.
@@ -249,7 +249,7 @@ impl Action<'_> {
                 }
             }
             None if must_be_held => Some(self.check_lost_lock(prewrite, key)?),
-            None if is_unchecked && !prewrite.may_commit() && planted::on(Bug::LatePrewriteLocksAgain) => None,
+            None if is_unchecked && !prewrite.may_commit() && injected_bugs::on(Bug::LatePrewriteLocksAgain) => None,
             // Even an unchecked key's records are read: only they show that the transaction has already ended.
             None => Some(self.check_conflict(prewrite, mutation)?),
         };
@@ -286,7 +286,7 @@ impl Action<'_> {
 
     /// Returns the error for another transaction's lock on `key`.
     fn check_stranger(&self, prewrite: &Prewrite, key: &Key, mut lock: Lock, must_be_held: bool) -> Result<()> {
-        if planted::on(Bug::NoLockCheck) {
+        if injected_bugs::on(Bug::NoLockCheck) {
             return Ok(());
         }
         let key = key.clone();
@@ -328,7 +328,7 @@ impl Action<'_> {
                 return conflict(ts, &write, ConflictReason::SelfRolledBack);
             }
             if let Some(reason) = prewrite.conflict_reason(mutation, ts, &write)
-                && !planted::on(Bug::NoWriteConflictCheck)
+                && !injected_bugs::on(Bug::NoWriteConflictCheck)
             {
                 // The rollback record of a newer transaction is no conflict for a pessimistic transaction.
                 if reason != ConflictReason::NotLockedKeyConflict || !write.is_rollback() {
@@ -377,7 +377,7 @@ impl Action<'_> {
         // A failed assertion means corruption. A concurrent write means only that the lock which protected this key may be lost.
         if let Some((commit_ts, write)) = version.as_ref().filter(|(commit_ts, _)| *commit_ts > prewrite.start_ts)
             && !is_held
-            && !planted::on(Bug::LostLockFailsAssertion)
+            && !injected_bugs::on(Bug::LostLockFailsAssertion)
         {
             let reason = if prewrite.is_pessimistic() {
                 ConflictReason::NotLockedKeyConflict

@@ -7,10 +7,10 @@ use engine::kv::Modify;
 use super::Action;
 use crate::command::Output;
 use crate::error::{Error, Result};
+use crate::injected_bugs;
 use crate::key::Key;
 use crate::lock::{Lock, LockKind, Locked};
 use crate::mvcc::Fate;
-use crate::planted;
 use crate::write::Write;
 
 /// Whether a rollback record must stay until garbage collection.
@@ -59,7 +59,8 @@ impl Action<'_> {
             // GC may have removed the outcome. Transactions below the safe point have ended and can write nothing more.
             Fate::Unknown { .. } if lock.is_none() && self.input.concurrency.check_collected(key, start_ts).is_err() => {}
             Fate::Unknown { overlapped, older } => {
-                let is_primary = |lock: &Lock| key.is_of(&lock.primary) && !planted::on(planted::Bug::PrimaryRollbackErased);
+                let is_primary =
+                    |lock: &Lock| key.is_of(&lock.primary) && !injected_bugs::on(injected_bugs::Bug::PrimaryRollbackErased);
                 let by_lock = |lock: &Lock| is_primary(lock) || lock.for_update_ts.is_some() || lock.use_async_commit;
                 let protected = protect == Protect::Yes || lock.as_ref().is_some_and(by_lock);
                 self.put_rollback(key, start_ts, protected, overlapped, older);
@@ -74,7 +75,7 @@ impl Action<'_> {
     /// Writes the rollback record of a transaction that has no record on `key`. The last two arguments come from
     /// [`Fate::Unknown`].
     fn put_rollback(&mut self, key: &Key, start_ts: Ts, protected: bool, overlapped: Option<Write>, older: Option<(Ts, Write)>) {
-        if planted::on(planted::Bug::LostRollbackRecord) {
+        if injected_bugs::on(injected_bugs::Bug::LostRollbackRecord) {
             return;
         }
         let record = match overlapped {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use engine::{Cf, Engine, Pass};
 
 use super::SafePoints;
-use crate::planted::{self, Bug};
+use crate::injected_bugs::{self, Bug};
 use crate::write::{Write, WriteKind};
 
 /// Classifies the records of one key, newest first. If it sees only some of them, it errs towards keeping records.
@@ -32,7 +32,7 @@ pub(crate) enum Verdict {
 
 impl Sieve {
     pub fn new(safe_point: Ts) -> Sieve {
-        let covered = planted::on(Bug::NewestVersionCollected);
+        let covered = injected_bugs::on(Bug::NewestVersionCollected);
         Sieve { safe_point, covered }
     }
 

@@ -10,10 +10,10 @@ use super::{Answer, Effects, Job, Ran, Reign, Scheduler, TaskId, WriteTask};
 use crate::action::Outcome;
 use crate::command::{Command, Output};
 use crate::error::{Error, Result};
+use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
 use crate::lock::Lock;
 use crate::metrics;
-use crate::planted::{self, Bug};
 
 type KvResult<T> = std::result::Result<T, kv::Error>;
 
@@ -120,7 +120,7 @@ impl Scheduler {
 
     /// Returns true if `max_ts` covers all reads that earlier leaders of the region's keys have served.
     fn is_synced(&self, reign: Reign) -> bool {
-        planted::on(Bug::MaxTsForgotten) || self.synced.get(&reign.region) == Some(&reign)
+        injected_bugs::on(Bug::MaxTsForgotten) || self.synced.get(&reign.region) == Some(&reign)
     }
 
     pub(super) fn on_timestamp(&mut self, now: MonoTime, asker: TaskId, ts: Option<Ts>, fx: &mut Effects) {

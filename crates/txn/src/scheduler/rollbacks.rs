@@ -9,8 +9,8 @@ use base::{RegionId, Ts};
 
 use crate::command::Command;
 use crate::error::{ConflictReason, Error, Result};
+use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
-use crate::planted::{self, Bug};
 use crate::recent::Recent;
 
 /// About 6 MiB when full.
@@ -62,7 +62,7 @@ impl Rollbacks {
     /// Fails if `command` requests a lock that was already rolled back.
     pub fn check(&self, region: RegionId, command: &Command) -> Result<()> {
         let request = match command {
-            Command::PessimisticLock(request) if !planted::on(Bug::LockGrantedAfterRollback) => request,
+            Command::PessimisticLock(request) if !injected_bugs::on(Bug::LockGrantedAfterRollback) => request,
             _ => return Ok(()),
         };
         let start_ts = request.start_ts;

@@ -40,10 +40,10 @@ use super::task::{LockWait, State, Task};
 use super::{Deadlock, Detect, Effects, Scheduler, TaskId, WAIT_RETOLD};
 use crate::command::Command;
 use crate::error::{ConflictReason, Error, WaitFor};
+use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
 use crate::lock::{Lock, Locked};
 use crate::metrics;
-use crate::planted::{self, Bug};
 
 impl Scheduler {
     /// Handles a command that met another transaction's lock. The command either waits or fails with that lock.
@@ -104,7 +104,7 @@ impl Scheduler {
     /// to each transaction. If it asks again, it has found the holder alive, and waits instead of polling.
     fn should_report_expired(&mut self, id: TaskId, locked: &Locked) -> bool {
         let task = &self.tasks[&id];
-        if task.lock_wait_max(self.config.lock_wait_max).is_none() || planted::on(Bug::ExpiredLockAwaited) {
+        if task.lock_wait_max(self.config.lock_wait_max).is_none() || injected_bugs::on(Bug::ExpiredLockAwaited) {
             return false;
         }
         let (key, lock) = (&locked.key, &locked.lock);

@@ -61,14 +61,14 @@ proptest! {
 }
 
 /// The checks above must be able to fail.
-#[cfg(feature = "planted")]
+#[cfg(feature = "injected-bugs")]
 #[test]
-fn the_planted_bug_repeats_timestamps() {
-    base::planted::plant(Some(Bug::TsoBoundNotPersisted.name()));
+fn the_injected_bug_repeats_timestamps() {
+    base::injected_bugs::inject(Some(Bug::TsoBoundNotPersisted.name()));
     let mut bench = Bench::new();
     let before = bench.must_tso(1);
     bench.crash(0);
     let after = bench.must_tso(1);
-    base::planted::plant(None);
+    base::injected_bugs::inject(None);
     assert!(after <= before, "{after:?} after {before:?}");
 }

@@ -148,7 +148,7 @@ impl Group {
         fx.events.push(LogEvent::Committed {
             index: entry.index,
             // A removal is acknowledged only when it is confirmed.
-            proposal: proposal.filter(|_| removed.is_none() || planted::on(Bug::RemovalNotConfirmed)),
+            proposal: proposal.filter(|_| removed.is_none() || injected_bugs::on(Bug::RemovalNotConfirmed)),
             command,
         });
         match removed {

@@ -6,8 +6,8 @@ use txn::command::{Commit, Mutation, PessimisticCheck, Prewrite, Prewritten};
 use txn::{Command, Error, Key, Output};
 
 use super::{Heart, Stop, Transaction, output, unknown};
+use crate::injected_bugs::Bug;
 use crate::message::TxnAct;
-use crate::planted::Bug;
 use crate::txn_client::session::{Session, Trouble};
 
 /// How this transaction commits.
@@ -48,7 +48,7 @@ impl Transaction {
             return self.finish_async(keys, &answers);
         }
         self.session.pause(self.mode.pause).await;
-        match Bug::SecondaryBeforePrimary.is_planted() {
+        match Bug::SecondaryBeforePrimary.is_injected() {
             true => self.commit_wrongly(primary, keys).await,
             false => self.commit_primary(primary, keys).await,
         }

@@ -675,20 +675,20 @@ fn random_histories_match_the_model() {
     histories(config).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// Checks that the histories detect each injected bug. Run it with `cargo test -p ferrite-txn --features planted`.
-#[cfg(feature = "planted")]
+/// Checks that the histories detect each injected bug. Run it with `cargo test -p ferrite-txn --features injected`.
+#[cfg(feature = "injected-bugs")]
 #[test]
-fn planted_bugs_are_found() {
-    use base::planted::plant;
+fn injected_bugs_are_found() {
+    use base::injected_bugs::inject;
 
-    use crate::planted::Bug;
+    use crate::injected_bugs::Bug;
     for bug in [
         Bug::NoWriteConflictCheck,
         Bug::NoLockCheck,
         Bug::LostRollbackRecord,
         Bug::MinCommitTsIgnored,
     ] {
-        plant(Some(bug.name()));
+        inject(Some(bug.name()));
         let config = ProptestConfig {
             // The search is random and stops at the first failure. The usual number of cases sometimes misses a bug.
             cases: 50 * HISTORIES,
@@ -697,7 +697,7 @@ fn planted_bugs_are_found() {
             ..ProptestConfig::default()
         };
         let outcome = histories(config);
-        plant(None);
+        inject(None);
         assert!(outcome.is_err(), "{bug:?} is not found");
     }
 }

@@ -232,17 +232,17 @@ fn a_new_leader_asks_for_a_timestamp_before_its_first_async_commit() {
     assert!(driver.scheduler.is_idle());
 }
 
-#[cfg(feature = "planted")]
+#[cfg(feature = "injected-bugs")]
 #[test]
 fn the_injected_bug_skips_the_max_ts_sync() {
-    use base::planted::plant;
+    use base::injected_bugs::inject;
 
-    use crate::planted::Bug;
-    plant(Some(Bug::MaxTsForgotten.name()));
+    use crate::injected_bugs::Bug;
+    inject(Some(Bug::MaxTsForgotten.name()));
     let mut driver = driver();
     driver.tso = None;
     let call = driver.submit(async_commit(10, &["a"]));
-    plant(None);
+    inject(None);
     assert_eq!(prewritten(driver.answer(call)).min_commit_ts, Ts(11));
 }
 

@@ -1,6 +1,6 @@
-//! Bugs that can be injected into request handling ([`base::planted`]).
+//! Bugs that can be injected into request handling ([`base::injected_bugs`]).
 
-base::planted_bugs! {
+base::injected_bugs! {
     /// A bug that request handling could have.
     pub enum Bug {
         /// A compare-and-swap takes no latch.

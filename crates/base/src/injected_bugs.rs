@@ -1,26 +1,26 @@
 //! Injected bugs, which are enabled by name to show that the simulator detects them.
 //!
-//! A crate declares its bugs with [`planted_bugs!`](crate::planted_bugs), and calls `on` where each one takes effect. They are
-//! compiled in only with the crate's `planted` feature, so the shipped binaries contain none.
+//! A crate declares its bugs with [`injected_bugs!`](crate::injected_bugs), and calls `on` where each one takes effect. They are
+//! compiled in only with the crate's `injected-bugs` feature, so the shipped binaries contain none.
 
 use std::cell::Cell;
 
-thread_local!(static PLANTED: Cell<Option<&'static str>> = const { Cell::new(None) });
+thread_local!(static INJECTED: Cell<Option<&'static str>> = const { Cell::new(None) });
 
 /// Enables the named bug on this thread, and disables any other.
-pub fn plant(name: Option<&'static str>) {
-    PLANTED.set(name);
+pub fn inject(name: Option<&'static str>) {
+    INJECTED.set(name);
 }
 
 /// Whether the named bug is enabled on this thread.
-pub fn is_planted(name: &str) -> bool {
-    PLANTED.get() == Some(name)
+pub fn is_injected(name: &str) -> bool {
+    INJECTED.get() == Some(name)
 }
 
 /// Declares a crate's injected bugs and their names:
-/// `planted_bugs! { /// doc… pub enum Bug { /// doc… AckBeforeFsync = "ack-before-fsync", } }`.
+/// `injected_bugs! { /// doc… pub enum Bug { /// doc… AckBeforeFsync = "ack-before-fsync", } }`.
 #[macro_export]
-macro_rules! planted_bugs {
+macro_rules! injected_bugs {
     ($(#[doc = $doc:literal])* pub enum Bug { $($(#[doc = $line:literal])* $bug:ident = $name:literal,)* }) => {
         $(#[doc = $doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ macro_rules! planted_bugs {
         /// Whether the bug is enabled. Always false without the feature.
         #[inline(always)]
         pub(crate) fn on(bug: Bug) -> bool {
-            cfg!(feature = "planted") && $crate::planted::is_planted(bug.name())
+            cfg!(feature = "injected-bugs") && $crate::injected_bugs::is_injected(bug.name())
         }
     };
 }

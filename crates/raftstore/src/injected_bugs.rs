@@ -1,6 +1,6 @@
-//! The bugs that the simulator can inject into replication ([`base::planted`]).
+//! The bugs that the simulator can inject into replication ([`base::injected_bugs`]).
 
-base::planted_bugs! {
+base::injected_bugs! {
     /// An injectable bug.
     pub enum Bug {
         /// A follower acknowledges an append before its entries are durable.

@@ -1,6 +1,6 @@
-//! The bugs that the simulator can inject into PD ([`base::planted`]).
+//! The bugs that the simulator can inject into PD ([`base::injected_bugs`]).
 
-base::planted_bugs! {
+base::injected_bugs! {
     /// A bug that the simulator must detect.
     pub enum Bug {
         /// Timestamps are issued before their bound is durable.

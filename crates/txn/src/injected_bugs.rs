@@ -1,6 +1,6 @@
-//! The bugs that tests can inject into this crate ([`base::planted`]).
+//! The bugs that tests can inject into this crate ([`base::injected_bugs`]).
 
-base::planted_bugs! {
+base::injected_bugs! {
     /// An injectable bug in the transaction layer.
     pub enum Bug {
         /// A prewrite does not look for records newer than its transaction.

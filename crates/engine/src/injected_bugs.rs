@@ -1,6 +1,6 @@
-//! Injected bugs ([`base::planted`]).
+//! Injected bugs ([`base::injected_bugs`]).
 
-base::planted_bugs! {
+base::injected_bugs! {
     /// A bug that the simulator must detect.
     pub enum Bug {
         /// A compaction filter also sees pairs that were deleted outside the compaction's inputs.
