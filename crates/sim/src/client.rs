@@ -195,9 +195,10 @@ impl Client {
     /// Sends the request to the cached leader, or to a random peer for a replica read.
     fn ask(&mut self, route: Arc<Route>, out: &mut Out) {
         let running = self.running.as_mut().expect("attempts belong to a running operation");
-        let peer = match running.replica_read {
-            true => *self.rng.pick(&route.meta.peers),
-            false => route.peer,
+        let peer = if running.replica_read {
+            *self.rng.pick(&route.meta.peers)
+        } else {
+            route.peer
         };
         let (ctx, act) = (routes::context(&route, &peer, running.replica_read), act(&running.op));
         running.route = Some(route);

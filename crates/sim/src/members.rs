@@ -142,9 +142,10 @@ impl World {
         self.clients.iter_mut().for_each(|client| client.rest = true);
         self.run_for(Duration::from_secs(2))?;
         let states: Vec<_> = self.members.states().collect();
-        match states.iter().all(|state| *state == states[0]) && states.len() as u64 == MEMBERS {
-            true => Ok(()),
-            false => Err("members hold different states".to_owned()),
+        if states.iter().all(|state| *state == states[0]) && states.len() as u64 == MEMBERS {
+            Ok(())
+        } else {
+            Err("members hold different states".to_owned())
         }
     }
 

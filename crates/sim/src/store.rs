@@ -631,9 +631,10 @@ impl Store {
         Failing::new(&self.data.log, &self.pace.fail_points)
             .write(&self.syncing, false)
             .unwrap_or_else(|error| self.stop(&error));
-        match self.syncing.iter().any(|write| write.sync) {
-            true => out.wake.push((disk.sync(now), Timer::Synced)),
-            false => self.end_writes(now, out),
+        if self.syncing.iter().any(|write| write.sync) {
+            out.wake.push((disk.sync(now), Timer::Synced))
+        } else {
+            self.end_writes(now, out)
         }
     }
 

@@ -282,9 +282,10 @@ impl World {
         for id in world.store_ids() {
             world.start(id);
         }
-        match workload.is_transactional() {
-            true => world.add_txn_clients(),
-            false => world.add_clients(),
+        if workload.is_transactional() {
+            world.add_txn_clients()
+        } else {
+            world.add_clients()
         }
         world.add_table_clients();
         world

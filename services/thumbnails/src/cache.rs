@@ -90,20 +90,19 @@ const HEAD_MAX: usize = 64 << 10;
 impl Cache {
     /// Opens the configured tiers.
     pub fn open(config: &CacheConfig, shared: Option<Shared>) -> anyhow::Result<Cache> {
-        let disk = match config.dir.as_os_str().is_empty() {
-            true => None,
-            false => {
-                let mut options = blob_store::Config::new(config.dir.join("results"), config.disk_max.0);
-                // The memory tier already holds the frequently read results, and image formats are already compressed.
-                options.memory_max = 8 << 20;
-                let store = Store::open(options).context("open the cache on disk")?;
-                let space = store.space("results").context("open the cache on disk")?;
-                Some(Disk {
-                    store,
-                    space,
-                    writes: TaskTracker::new(),
-                })
-            }
+        let disk = if config.dir.as_os_str().is_empty() {
+            None
+        } else {
+            let mut options = blob_store::Config::new(config.dir.join("results"), config.disk_max.0);
+            // The memory tier already holds the frequently read results, and image formats are already compressed.
+            options.memory_max = 8 << 20;
+            let store = Store::open(options).context("open the cache on disk")?;
+            let space = store.space("results").context("open the cache on disk")?;
+            Some(Disk {
+                store,
+                space,
+                writes: TaskTracker::new(),
+            })
         };
         let purges = match &disk {
             Some(_) => Purges::open(&config.dir.join("purges")).context("open the list of purges")?,

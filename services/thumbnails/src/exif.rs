@@ -97,9 +97,10 @@ impl<'a> Tiff<'a> {
             LONG8 => 8,
             _ => return None,
         };
-        match entry.count as usize * size <= self.word {
-            true => Some((entry.value_at, size)),
-            false => Some((self.uint(entry.value_at, self.word)? as usize, size)),
+        if entry.count as usize * size <= self.word {
+            Some((entry.value_at, size))
+        } else {
+            Some((self.uint(entry.value_at, self.word)? as usize, size))
         }
     }
 

@@ -201,9 +201,10 @@ fn cut_size(scaled: (u32, u32), target: (u32, u32), options: &Options) -> (u32, 
 
 /// Returns the smallest canvas that contains `size` and has the aspect ratio of `target`.
 fn ratio_size(size: (u32, u32), target: (u32, u32)) -> (u32, u32) {
-    match ratio(target.0, size.0) > ratio(target.1, size.1) {
-        true => (times(size.1, ratio(target.0, target.1)).max(size.0), size.1),
-        false => (size.0, times(size.0, ratio(target.1, target.0)).max(size.1)),
+    if ratio(target.0, size.0) > ratio(target.1, size.1) {
+        (times(size.1, ratio(target.0, target.1)).max(size.0), size.1)
+    } else {
+        (size.0, times(size.0, ratio(target.1, target.0)).max(size.1))
     }
 }
 

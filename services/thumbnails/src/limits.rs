@@ -92,35 +92,38 @@ impl Limits {
     /// Checks that decoding at `eighths` of the size fits in memory, and returns the estimate.
     pub fn check_memory(&self, info: &Info, eighths: u32) -> Result<u64, TooMuch> {
         let bytes = decoded_bytes(info, eighths);
-        match bytes > self.decoded_bytes {
-            true => Err(TooMuch::Memory {
+        if bytes > self.decoded_bytes {
+            Err(TooMuch::Memory {
                 bytes,
                 max: self.decoded_bytes,
-            }),
-            false => Ok(bytes),
+            })
+        } else {
+            Ok(bytes)
         }
     }
 
     /// Checks that the intermediate images, which may be larger than the result, fit in memory.
     pub fn check_scaled(&self, bytes: u64) -> Result<u64, TooMuch> {
-        match bytes > self.decoded_bytes {
-            true => Err(TooMuch::Scaled {
+        if bytes > self.decoded_bytes {
+            Err(TooMuch::Scaled {
                 bytes,
                 max: self.decoded_bytes,
-            }),
-            false => Ok(bytes),
+            })
+        } else {
+            Ok(bytes)
         }
     }
 
     /// Checks the size of a result.
     pub fn check_result(&self, (width, height): (u64, u64)) -> Result<(), TooMuch> {
-        match width.max(height) > u64::from(self.result_side) {
-            true => Err(TooMuch::Result {
+        if width.max(height) > u64::from(self.result_side) {
+            Err(TooMuch::Result {
                 width,
                 height,
                 max: self.result_side,
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 }

@@ -111,9 +111,10 @@ impl Job<'_> {
             // The text in UTF-8 and its embedded files, then the parsed document.
             let len = self.bytes.len() as u64;
             let bytes = 4 * len
-                + match self.is_sent_as_it_is(&info) {
-                    true => (32 * len).min(svg::TREE_BYTES_MAX),
-                    false => svg::TREE_BYTES_MAX + svg::RENDER_BYTES_MAX,
+                + if self.is_sent_as_it_is(&info) {
+                    (32 * len).min(svg::TREE_BYTES_MAX)
+                } else {
+                    svg::TREE_BYTES_MAX + svg::RENDER_BYTES_MAX
                 };
             return Ok(Estimate { info, bytes });
         }
@@ -149,9 +150,10 @@ impl Job<'_> {
         let finishing = self.finishing_bytes(plan, info, samples);
         let frames_before = width * height * 4 * u64::from(self.frames(info) - 1);
         let bytes = scaling.max(finishing).saturating_add(frames_before);
-        match pixels(plan.scaled).max(width * height) > pixels(source) {
-            true => limits.check_scaled(bytes),
-            false => Ok(bytes),
+        if pixels(plan.scaled).max(width * height) > pixels(source) {
+            limits.check_scaled(bytes)
+        } else {
+            Ok(bytes)
         }
     }
 
@@ -218,9 +220,10 @@ impl Job<'_> {
     }
 
     fn orientation(&self, info: &Info) -> u8 {
-        match self.options.auto_rotate.unwrap_or(self.defaults.auto_rotate) {
-            true => info.orientation,
-            false => 1,
+        if self.options.auto_rotate.unwrap_or(self.defaults.auto_rotate) {
+            info.orientation
+        } else {
+            1
         }
     }
 
@@ -332,9 +335,10 @@ impl Job<'_> {
         if plan.crop == full {
             return self.scale_all(picture, plan, info);
         }
-        let (upright_width, upright_height) = match self.is_lying(info) {
-            true => (picture.height(), picture.width()),
-            false => (picture.width(), picture.height()),
+        let (upright_width, upright_height) = if self.is_lying(info) {
+            (picture.height(), picture.width())
+        } else {
+            (picture.width(), picture.height())
         };
         let shrink = (
             f64::from(upright_width) / f64::from(full.0),
@@ -403,9 +407,10 @@ impl Job<'_> {
     ) -> Result<Picture, Error> {
         let options = self.options;
         let is_kept = holds_profile && !options.strip_color_profile.unwrap_or(self.defaults.strip_color_profile);
-        let mut picture = match is_kept && color::has_own_profile(&picture) {
-            true => picture,
-            false => color::to_srgb(picture),
+        let mut picture = if is_kept && color::has_own_profile(&picture) {
+            picture
+        } else {
+            color::to_srgb(picture)
         };
         if plan.cut != (picture.width(), picture.height()) {
             let cut = (plan.cut.0.min(picture.width()), plan.cut.1.min(picture.height()));

@@ -60,9 +60,10 @@ impl World {
         let ask = if client.rng.chance(0.9) { Ask::Timestamp } else { Ask::Ids };
         (client.open, client.asked) = (Some(ask), client.asked + 1);
         // This also reaches members that have just restarted or are partitioned from the others.
-        let to = match client.rng.chance(0.2) {
-            true => client.rng.between(1, MEMBERS),
-            false => client.believes,
+        let to = if client.rng.chance(0.2) {
+            client.rng.between(1, MEMBERS)
+        } else {
+            client.believes
         };
         let asked = client.asked;
         self.record(id, Kind::Invoke, None);

@@ -40,9 +40,10 @@ impl Members {
     pub fn fail(&mut self, now: MonoTime, network: &mut Network, others: &[Node], out: &mut Out) {
         let id = self.pick();
         // Some faults end before the other members notice them.
-        let lasts = match self.rng.chance(0.3) {
-            true => self.rng.span(Duration::from_millis(1), Duration::from_millis(50)),
-            false => self.rng.span(Duration::from_millis(50), Duration::from_secs(4)),
+        let lasts = if self.rng.chance(0.3) {
+            self.rng.span(Duration::from_millis(1), Duration::from_millis(50))
+        } else {
+            self.rng.span(Duration::from_millis(50), Duration::from_secs(4))
         };
         let mut ends = |fault| out.wake.push((now + lasts, Timer::Fault(fault)));
         match self.rng.below(7) {

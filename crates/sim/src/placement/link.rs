@@ -278,9 +278,10 @@ fn answer(asked: Message, reply: Reply) -> Option<Message> {
         (Message::AskMembership(question), Reply::Regions(found)) => {
             let region = found.iter().flatten().map(|info| &info.region).next();
             let questions = store::questions(&question, region);
-            Some(match questions.is_empty() {
-                true => Message::AskWitnesses(question),
-                false => Message::Questions(questions),
+            Some(if questions.is_empty() {
+                Message::AskWitnesses(question)
+            } else {
+                Message::Questions(questions)
             })
         }
         (Message::AskWitnesses(question), Reply::Stores(views)) => {

@@ -109,9 +109,10 @@ impl Store {
         let is_intact = self.data.engine.corruptions().is_empty();
         self.counts
             .add_many("corruption_found_by_scrub", u64::from(was_intact && !is_intact));
-        self.integrity.clean_passes = match is_intact && self.integrity.repair.status() == Status::default() {
-            true => self.integrity.clean_passes + u32::from(scrubbed.is_pass_complete),
-            false => 0,
+        self.integrity.clean_passes = if is_intact && self.integrity.repair.status() == Status::default() {
+            self.integrity.clean_passes + u32::from(scrubbed.is_pass_complete)
+        } else {
+            0
         };
         // The first pass may have begun before the flip.
         self.data.may_be_corrupt = self.integrity.clean_passes < 2;

@@ -138,9 +138,10 @@ impl Session {
     async fn send(&mut self, route: &Route, access: Access, act: TableAct) -> Result<Pairs, Failed> {
         let is_replica_read = access != Access::Leader && self.rng.chance(REPLICA_READS);
         let is_stale_read = is_replica_read && access == Access::Stale && self.rng.chance(0.3);
-        let peer = match is_replica_read {
-            true => *self.rng.pick(&route.meta.peers),
-            false => route.peer,
+        let peer = if is_replica_read {
+            *self.rng.pick(&route.meta.peers)
+        } else {
+            route.peer
         };
         let ctx = routes::context(route, &peer, is_replica_read && !is_stale_read);
         let deadline = self.port.now() + REQUEST_TIMEOUT;

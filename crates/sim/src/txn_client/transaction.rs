@@ -212,9 +212,10 @@ impl Transaction {
 
     /// Rolls back the transaction's locks in the background. The transaction must be known not to have committed.
     fn clean_up(&self) {
-        let keys: Vec<Key> = match self.mutations.is_empty() {
-            true => self.locked.clone(),
-            false => self.mutations.keys().cloned().collect(),
+        let keys: Vec<Key> = if self.mutations.is_empty() {
+            self.locked.clone()
+        } else {
+            self.mutations.keys().cloned().collect()
         };
         if keys.is_empty() {
             return;
@@ -231,9 +232,10 @@ impl Transaction {
             session.pause(delay).await;
             let act = |keys: &[Key], _| {
                 let keys = keys.to_vec();
-                TxnAct::Command(match has_only_locked {
-                    true => pessimistic_rollback(keys, start_ts, Ts::MAX),
-                    false => Command::Rollback { keys, start_ts },
+                TxnAct::Command(if has_only_locked {
+                    pessimistic_rollback(keys, start_ts, Ts::MAX)
+                } else {
+                    Command::Rollback { keys, start_ts }
                 })
             };
             let Ok(answers) = session.call_all(keys, act).await else {

@@ -248,9 +248,10 @@ impl World {
     pub(super) fn pick_store(&mut self) -> u64 {
         let ids = self.store_ids();
         let leading: Vec<u64> = ids.iter().copied().filter(|&id| self.leads_some(id)).collect();
-        match !leading.is_empty() && self.rng_faults.chance(0.5) {
-            true => *self.rng_faults.pick(&leading),
-            false => *self.rng_faults.pick(&ids),
+        if !leading.is_empty() && self.rng_faults.chance(0.5) {
+            *self.rng_faults.pick(&leading)
+        } else {
+            *self.rng_faults.pick(&ids)
         }
     }
 
@@ -410,9 +411,10 @@ impl World {
 
     pub(super) fn pick_region(&mut self) -> RegionId {
         let ids: Vec<_> = self.region_ids().into_iter().collect();
-        match ids.is_empty() {
-            true => RegionId(self.regions[0].id),
-            false => *self.rng_faults.pick(&ids),
+        if ids.is_empty() {
+            RegionId(self.regions[0].id)
+        } else {
+            *self.rng_faults.pick(&ids)
         }
     }
 
@@ -504,14 +506,14 @@ impl World {
         let Some((_, leader)) = self.leader(region) else { return };
         let current = (**leader.region()).clone();
         // Sometimes use a stale epoch, which must be rejected.
-        let epoch = match self.rng_faults.chance(0.1) {
-            true => self
-                .regions
+        let epoch = if self.rng_faults.chance(0.1) {
+            self.regions
                 .iter()
                 .find(|first| first.id == region.0)
                 .and_then(|first| first.region_epoch)
-                .unwrap_or_default(),
-            false => raftstore::region::epoch(&current),
+                .unwrap_or_default()
+        } else {
+            raftstore::region::epoch(&current)
         };
         let changes = self.draw_changes(&current);
         if !changes.is_empty() {
@@ -558,9 +560,10 @@ impl World {
         if voters.len() > VOTERS_MIN {
             choices.push(vec![one(ConfKind::Remove, self.rng_faults.pick(&voters))]);
         }
-        match choices.is_empty() {
-            true => Vec::new(),
-            false => choices.swap_remove(self.rng_faults.below(choices.len())),
+        if choices.is_empty() {
+            Vec::new()
+        } else {
+            choices.swap_remove(self.rng_faults.below(choices.len()))
         }
     }
 

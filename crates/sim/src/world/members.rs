@@ -164,9 +164,10 @@ impl World {
         let (stores, replicas) = (self.options.stores, self.options.replicas);
         // Corruption is repaired from other replicas.
         let voters_min = if self.options.bit_flips.is_some() { replicas } else { 1 };
-        let (role, count) = match stores > replicas && self.rng_faults.chance(0.5) {
-            true => (Role::Learner, 1),
-            false => (Role::Voter, self.rng_faults.between(voters_min, stores)),
+        let (role, count) = if stores > replicas && self.rng_faults.chance(0.5) {
+            (Role::Learner, 1)
+        } else {
+            (Role::Voter, self.rng_faults.between(voters_min, stores))
         };
         let start_key = self
             .borders_within(region)

@@ -103,9 +103,10 @@ impl Shared {
 
     async fn send(&self, place: Bytes, value: Bytes) -> Result<(), client::Error> {
         let client = self.cluster.client().await?;
-        match self.ttl.is_zero() {
-            true => client.put(place, value).await,
-            false => client.put_with_ttl(place, value, self.ttl).await,
+        if self.ttl.is_zero() {
+            client.put(place, value).await
+        } else {
+            client.put_with_ttl(place, value, self.ttl).await
         }
     }
 

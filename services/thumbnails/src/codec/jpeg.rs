@@ -78,9 +78,10 @@ pub fn eighths(info: &Info, width: f64, height: f64) -> u32 {
 /// Decodes at `eighths` of the size, rounding each side up. The missing part of a truncated file is grey.
 pub fn decode(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecError> {
     // Our own decoder handles common files, and leaves unusual or corrupt ones to the library.
-    let planes = match bytes.len() >= OWN_MIN {
-        true => scaled::planes(bytes, info.width, info.height, eighths),
-        false => None,
+    let planes = if bytes.len() >= OWN_MIN {
+        scaled::planes(bytes, info.width, info.height, eighths)
+    } else {
+        None
     };
     match planes {
         Some(planes) => from_planes(&planes),
@@ -137,9 +138,10 @@ fn from_planes(planes: &Planes) -> Result<Picture, CodecError> {
                 raw::TJPF_TJPF_RGB,
             )
         } != 0;
-    match failed {
-        true => Err(CodecError::decode(NAME, handle.error())),
-        false => Picture::new(width, height, Samples::Rgb, pixels).ok_or_else(|| CodecError::decode(NAME, "the image is empty")),
+    if failed {
+        Err(CodecError::decode(NAME, handle.error()))
+    } else {
+        Picture::new(width, height, Samples::Rgb, pixels).ok_or_else(|| CodecError::decode(NAME, "the image is empty"))
     }
 }
 
@@ -182,9 +184,10 @@ fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
     let (width, height) = ((width * eighths).div_ceil(8), (height * eighths).div_ceil(8));
     let colors = handle.get(raw::TJPARAM_TJPARAM_COLORSPACE);
     let is_cmyk = colors == raw::TJCS_TJCS_CMYK as c_int || colors == raw::TJCS_TJCS_YCCK as c_int;
-    let (samples, format) = match is_cmyk {
-        true => (Samples::Cmyk, raw::TJPF_TJPF_CMYK),
-        false => (Samples::Rgb, raw::TJPF_TJPF_RGB),
+    let (samples, format) = if is_cmyk {
+        (Samples::Cmyk, raw::TJPF_TJPF_CMYK)
+    } else {
+        (Samples::Rgb, raw::TJPF_TJPF_RGB)
     };
     let len = bytes_of(width, height, samples).ok_or_else(|| CodecError::decode(NAME, "the image is too large"))?;
     // Pixels that a truncated file does not cover stay grey.

@@ -88,9 +88,10 @@ fn render(bytes: &[u8], info: &Info) -> jxl_oxide::Result<Channels> {
     // Lossy files store absolute colours, and their profile only describes the original.
     let icc = image.original_icc().filter(|_| !metadata.xyb_encoded).map(Into::into);
     if icc.is_none() {
-        image.request_color_encoding(match metadata.grayscale() {
-            true => EnumColourEncoding::gray_srgb(RenderingIntent::Relative),
-            false => EnumColourEncoding::srgb(RenderingIntent::Relative),
+        image.request_color_encoding(if metadata.grayscale() {
+            EnumColourEncoding::gray_srgb(RenderingIntent::Relative)
+        } else {
+            EnumColourEncoding::srgb(RenderingIntent::Relative)
         });
     }
     let frame = image.render_frame(0)?;
@@ -133,9 +134,10 @@ fn load_first_frame(mut rest: &[u8], memory: usize) -> jxl_oxide::Result<JxlImag
     while image.num_loaded_keyframes() == 0 && image.num_loaded_frames() < LAYERS_MAX {
         image.feed_bytes(next(STEP)?)?;
     }
-    match image.frame_by_keyframe(0).is_some_and(|frame| frame.index() < LAYERS_MAX) {
-        true => Ok(image),
-        false => Err(format!("the image has more than {LAYERS_MAX} layers").into()),
+    if image.frame_by_keyframe(0).is_some_and(|frame| frame.index() < LAYERS_MAX) {
+        Ok(image)
+    } else {
+        Err(format!("the image has more than {LAYERS_MAX} layers").into())
     }
 }
 

@@ -115,9 +115,10 @@ fn finish(mut decoder: impl ImageDecoder, info: &Info) -> Result<Picture, CodecE
     decoder.set_limits(limits).map_err(fault)?;
     let icc = decoder.icc_profile().ok().flatten();
     let image = DynamicImage::from_decoder(decoder).map_err(fault)?;
-    let (samples, pixels) = match image.color().has_alpha() {
-        true => (Samples::Rgba, image.into_rgba8().into_raw()),
-        false => (Samples::Rgb, image.into_rgb8().into_raw()),
+    let (samples, pixels) = if image.color().has_alpha() {
+        (Samples::Rgba, image.into_rgba8().into_raw())
+    } else {
+        (Samples::Rgb, image.into_rgb8().into_raw())
     };
     let mut picture =
         Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(name, "the image is empty"))?;

@@ -89,15 +89,14 @@ pub fn planes(bytes: &[u8], width: u32, height: u32, eighths: u32) -> Option<Pla
         return None;
     }
     let layout = Layout::new(&file, eighths as usize)?;
-    let planes = match file.is_progressive {
-        true => progressive::planes(&mut file, &layout, scan, reader)?,
-        false => {
-            let decoder = Decoder::new(&file, &layout, &scan)?;
-            match eighths {
-                1 => decoder.scan::<1>()?,
-                2 => decoder.scan::<2>()?,
-                _ => decoder.scan::<4>()?,
-            }
+    let planes = if file.is_progressive {
+        progressive::planes(&mut file, &layout, scan, reader)?
+    } else {
+        let decoder = Decoder::new(&file, &layout, &scan)?;
+        match eighths {
+            1 => decoder.scan::<1>()?,
+            2 => decoder.scan::<2>()?,
+            _ => decoder.scan::<4>()?,
         }
     };
     let side = |side: u32| (side * eighths).div_ceil(8);

@@ -143,9 +143,10 @@ fn read(bytes: &[u8]) -> anyhow::Result<Channels> {
         model,
         alpha,
     };
-    let (offsets, lens) = match layout.is_tiled {
-        true => (Tag::TileOffsets, Tag::TileByteCounts),
-        false => (Tag::StripOffsets, Tag::StripByteCounts),
+    let (offsets, lens) = if layout.is_tiled {
+        (Tag::TileOffsets, Tag::TileByteCounts)
+    } else {
+        (Tag::StripOffsets, Tag::StripByteCounts)
     };
     let ranges = decoder
         .get_tag_u64_vec(offsets)?

@@ -69,11 +69,12 @@ impl Environment {
         let mut warnings = Vec::new();
         for name in self.variables.keys() {
             // The `ENV_` variables load further settings, which may include the keys.
-            match name.starts_with("ENV_") || name.split('_').any(|word| RESTRICTING.contains(&word)) {
-                true => self.errors.push(format!(
+            if name.starts_with("ENV_") || name.split('_').any(|word| RESTRICTING.contains(&word)) {
+                self.errors.push(format!(
                     "{PREFIX}{name} is not supported and may restrict access: unset it to start without it"
-                )),
-                false => warnings.push(format!("{PREFIX}{name} is not supported and is ignored")),
+                ))
+            } else {
+                warnings.push(format!("{PREFIX}{name} is not supported and is ignored"))
             }
         }
         config.environment_errors = self.errors;

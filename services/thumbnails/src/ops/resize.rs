@@ -41,9 +41,10 @@ pub fn resize(source: &Picture, part: Option<Part>, width: u32, height: u32) -> 
 
 /// Scales an owned image. It is not copied if it already has the size, and is dropped otherwise.
 pub fn resized(source: Picture, width: u32, height: u32) -> Picture {
-    match (width, height) == (source.width(), source.height()) {
-        true => source,
-        false => resize(&source, None, width, height),
+    if (width, height) == (source.width(), source.height()) {
+        source
+    } else {
+        resize(&source, None, width, height)
     }
 }
 

@@ -51,10 +51,11 @@ impl Job<'_> {
         // The JPEG XL encoder requires two pixels on each side.
         let is_too_thin = format == Format::Jxl && picture.width().min(picture.height()) == 1;
         let format = if is_too_thin { Format::Png } else { format };
-        let picture = match format.has_alpha() && picture.is_translucent() {
-            true => picture,
+        let picture = if format.has_alpha() && picture.is_translucent() {
+            picture
+        } else {
             // This also drops the alpha channel of a fully opaque image, which saves encoding it.
-            false => picture.over([255; 3]),
+            picture.over([255; 3])
         };
         let exif = self.exif(info);
         let xmp = self.xmp(info);
@@ -151,9 +152,10 @@ impl Job<'_> {
     /// Returns the XMP packet to embed in the result, if any.
     fn xmp(&self, info: &Info) -> Option<Vec<u8>> {
         let packet = info.xmp.as_deref().filter(|_| !self.strips())?;
-        Some(match self.orientation(info) == info.orientation {
-            true => xmp::upright(packet),
-            false => packet.to_vec(),
+        Some(if self.orientation(info) == info.orientation {
+            xmp::upright(packet)
+        } else {
+            packet.to_vec()
         })
     }
 

@@ -129,9 +129,10 @@ impl Answers {
         json["bytes"] = bytes.into();
         json["mime"] = info.format.mime().into();
         let is_lying = info.orientation >= 5;
-        (json["upright-width"], json["upright-height"]) = match is_lying {
-            true => (info.height.into(), info.width.into()),
-            false => (info.width.into(), info.height.into()),
+        (json["upright-width"], json["upright-height"]) = if is_lying {
+            (info.height.into(), info.width.into())
+        } else {
+            (info.width.into(), info.height.into())
         };
         let builder = self.bare(StatusCode::OK).header(header::CONTENT_TYPE, "application/json");
         finish(builder, json.to_string().into())
@@ -176,9 +177,10 @@ impl Answers {
             return builder;
         }
         let own = if is_stale { STALE_TTL } else { self.ttl };
-        let (scope, told) = match passes_on {
-            true => (freshness::scope(head), freshness::told_left(head, now)),
-            false => ("public".to_owned(), None),
+        let (scope, told) = if passes_on {
+            (freshness::scope(head), freshness::told_left(head, now))
+        } else {
+            ("public".to_owned(), None)
         };
         let mut ttl = told.unwrap_or(own).as_secs();
         if end > 0 {

@@ -56,9 +56,10 @@ impl Resolve for Guarded {
             };
             let found = tokio::task::spawn_blocking(look_up).await??;
             let allowed: Vec<SocketAddr> = found.filter(|address| guard.allows(address.ip())).collect();
-            match allowed.is_empty() {
-                true => Err(NoAddress(name.as_str().to_owned()).into()),
-                false => Ok(Box::new(allowed.into_iter()) as Addrs),
+            if allowed.is_empty() {
+                Err(NoAddress(name.as_str().to_owned()).into())
+            } else {
+                Ok(Box::new(allowed.into_iter()) as Addrs)
             }
         })
     }
@@ -142,9 +143,10 @@ impl Http {
             )));
         }
         let host = url.host_str().unwrap_or_default();
-        match self.hosts.is_empty() || self.hosts.iter().any(|allowed| matches(allowed, host)) {
-            true => Ok(()),
-            false => Err(SourceError::Refused(format!("the host {host} is not in http.allowed-hosts"))),
+        if self.hosts.is_empty() || self.hosts.iter().any(|allowed| matches(allowed, host)) {
+            Ok(())
+        } else {
+            Err(SourceError::Refused(format!("the host {host} is not in http.allowed-hosts")))
         }
     }
 

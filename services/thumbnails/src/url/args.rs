@@ -174,9 +174,10 @@ impl<'a> Args<'a> {
     pub fn extend(&self, previous: Option<Gravity>) -> Result<Option<Gravity>, UrlError> {
         let is_on = self.bool(0) == Some(true);
         let previous = previous.unwrap_or_default();
-        let gravity = match self.args.len() > 1 {
-            true => self.skip(1).gravity(previous)?,
-            false => previous,
+        let gravity = if self.args.len() > 1 {
+            self.skip(1).gravity(previous)?
+        } else {
+            previous
         };
         self.check(!matches!(gravity.anchor, Anchor::Smart))?;
         Ok(is_on.then_some(gravity))

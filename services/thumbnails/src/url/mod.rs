@@ -122,9 +122,10 @@ impl Grammar {
             return Err(UrlError::Expired);
         }
         let source = self.sources.rewrite(source);
-        match self.sources.allows(&source) {
-            true => Ok(Asked { options, source }),
-            false => Err(UrlError::SourceNotAllowed),
+        if self.sources.allows(&source) {
+            Ok(Asked { options, source })
+        } else {
+            Err(UrlError::SourceNotAllowed)
         }
     }
 

@@ -445,9 +445,10 @@ impl Options {
 
 /// Rejects formats that this build cannot produce.
 pub(super) fn output(format: Format) -> Result<Format, UrlError> {
-    match format.is_output() || format == Format::Svg {
-        true => Ok(format),
-        false => Err(UrlError::NoOutput(format.name())),
+    if format.is_output() || format == Format::Svg {
+        Ok(format)
+    } else {
+        Err(UrlError::NoOutput(format.name()))
     }
 }
 

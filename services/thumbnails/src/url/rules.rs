@@ -40,9 +40,10 @@ impl SourceRules {
         for (pattern, replacement) in &self.replacements {
             source = pattern.replace(&source, replacement.as_str()).into_owned();
         }
-        match source.starts_with(&self.base_url) || (!self.force_base_url && super::has_scheme(&source)) {
-            true => source,
-            false => format!("{}{source}", self.base_url),
+        if source.starts_with(&self.base_url) || (!self.force_base_url && super::has_scheme(&source)) {
+            source
+        } else {
+            format!("{}{source}", self.base_url)
         }
     }
 

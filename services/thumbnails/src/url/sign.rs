@@ -85,9 +85,10 @@ impl Signer {
 }
 
 fn decode(signature: &str) -> Result<Vec<u8>, base64::DecodeError> {
-    match signature.ends_with('=') {
-        true => URL_SAFE.decode(signature),
-        false => URL_SAFE_NO_PAD.decode(signature),
+    if signature.ends_with('=') {
+        URL_SAFE.decode(signature)
+    } else {
+        URL_SAFE_NO_PAD.decode(signature)
     }
 }
 

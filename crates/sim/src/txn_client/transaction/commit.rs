@@ -31,9 +31,10 @@ impl Transaction {
         if self.locked.is_empty() {
             self.begin_heartbeats(primary.clone());
         }
-        let answers = match self.mode.pipelined {
-            true => self.flush_all(way).await?,
-            false => self.prewrite_all(way).await?,
+        let answers = if self.mode.pipelined {
+            self.flush_all(way).await?
+        } else {
+            self.prewrite_all(way).await?
         };
         let one_phase = answers
             .iter()
@@ -48,9 +49,10 @@ impl Transaction {
             return self.finish_async(keys, &answers);
         }
         self.session.pause(self.mode.pause).await;
-        match Bug::SecondaryBeforePrimary.is_injected() {
-            true => self.commit_wrongly(primary, keys).await,
-            false => self.commit_primary(primary, keys).await,
+        if Bug::SecondaryBeforePrimary.is_injected() {
+            self.commit_wrongly(primary, keys).await
+        } else {
+            self.commit_primary(primary, keys).await
         }
     }
 
@@ -140,9 +142,10 @@ impl Transaction {
             key: key.clone(),
             op: self.mutations[key].clone(),
             assertion: self.assertions.get(key).copied().unwrap_or_default(),
-            check: match self.locked.contains(key) {
-                true => PessimisticCheck::Locked,
-                false => PessimisticCheck::Skip,
+            check: if self.locked.contains(key) {
+                PessimisticCheck::Locked
+            } else {
+                PessimisticCheck::Skip
             },
             expected_for_update_ts: self.fair_locks.get(key).copied(),
         };
@@ -153,10 +156,7 @@ impl Transaction {
                 .map(user)
                 .collect::<Vec<Bytes>>()
         };
-        let secondaries = match keys.contains(primary) {
-            true => others(),
-            false => Vec::new(),
-        };
+        let secondaries = if keys.contains(primary) { others() } else { Vec::new() };
         let bounded = way.async_commit || one_phase;
         Prewrite {
             mutations: keys.iter().map(mutation).collect(),

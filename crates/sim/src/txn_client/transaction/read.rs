@@ -91,12 +91,12 @@ impl Transaction {
         let mut failures = 0;
         loop {
             let options = self.options(ts);
-            let result = match self.mode.needs_commit_ts {
-                true => self
-                    .get_version(&key, &options)
+            let result = if self.mode.needs_commit_ts {
+                self.get_version(&key, &options)
                     .await
-                    .map(|found| found.map(|found| found.value)),
-                false => self.get_value(&key, &options).await,
+                    .map(|found| found.map(|found| found.value))
+            } else {
+                self.get_value(&key, &options).await
             };
             match result {
                 Ok(value) => return Ok(value),

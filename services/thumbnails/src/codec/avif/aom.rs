@@ -148,9 +148,10 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
     // SAFETY: a null image flushes the encoder. The call discards any output that was not drained before it.
     unsafe { raw::aom_codec_encode(&mut *codec.0, std::ptr::null(), 0, 1, 0) };
     codec.drain(&mut out);
-    match out.is_empty() {
-        true => Err(CodecError::encode(NAME, "the encoder produced no output")),
-        false => Ok(out),
+    if out.is_empty() {
+        Err(CodecError::encode(NAME, "the encoder produced no output"))
+    } else {
+        Ok(out)
     }
 }
 
@@ -226,9 +227,10 @@ fn is_still(mut bytes: &[u8]) -> bool {
     while let Some((&head, rest)) = bytes.split_first() {
         let (kind, has_extension, has_size) = (head >> 3 & 15, head & 4 != 0, head & 2 != 0);
         let rest = rest.get(usize::from(has_extension)..).unwrap_or_default();
-        let unit = match has_size {
-            false => Some((rest, &rest[rest.len()..])),
-            true => leb128(rest).and_then(|(size, rest)| rest.split_at_checked(size)),
+        let unit = if has_size {
+            leb128(rest).and_then(|(size, rest)| rest.split_at_checked(size))
+        } else {
+            Some((rest, &rest[rest.len()..]))
         };
         let Some((unit, behind)) = unit else { return false };
         match kind {
@@ -266,9 +268,10 @@ fn plane_samples(image: &raw::aom_image_t, plane: usize, width: usize, height: u
     for row in 0..height {
         // SAFETY: the library's plane has `height` rows, `stride` bytes apart, each of at least `bytes` bytes.
         let row = unsafe { std::slice::from_raw_parts(start.add(row * stride), bytes) };
-        match is_wide {
-            true => samples.extend(row.chunks_exact(2).map(|pair| u16::from_ne_bytes([pair[0], pair[1]]))),
-            false => samples.extend(row.iter().copied().map(u16::from)),
+        if is_wide {
+            samples.extend(row.chunks_exact(2).map(|pair| u16::from_ne_bytes([pair[0], pair[1]])))
+        } else {
+            samples.extend(row.iter().copied().map(u16::from))
         }
     }
     Some(samples)

@@ -51,9 +51,10 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
             Err(why) => return Err(fault(why.to_string())),
         }
     }
-    match out.is_empty() {
-        true => Err(fault("the encoder produced no output".into())),
-        false => Ok(out),
+    if out.is_empty() {
+        Err(fault("the encoder produced no output".into()))
+    } else {
+        Ok(out)
     }
 }
 

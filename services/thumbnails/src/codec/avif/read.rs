@@ -105,9 +105,10 @@ impl Converter<'_> {
             (12, 12) => Matrix::YCbCr(0.229, 0.0793),
             (other, _) => return Err(CodecError::decode(NAME, format!("colour matrix {other} is not supported"))),
         };
-        let [black, luma_range, chroma_range] = match cicp.is_full_range {
-            true => [0, 1, 1].map(|part| (part * ((1u32 << tile.depth) - 1)) as f32),
-            false => [16u32, 219, 224].map(|level| (level << (tile.depth - 8)) as f32),
+        let [black, luma_range, chroma_range] = if cicp.is_full_range {
+            [0, 1, 1].map(|part| (part * ((1u32 << tile.depth) - 1)) as f32)
+        } else {
+            [16u32, 219, 224].map(|level| (level << (tile.depth - 8)) as f32)
         };
         Ok(Converter {
             tile,

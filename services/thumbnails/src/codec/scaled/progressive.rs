@@ -152,9 +152,10 @@ fn means(bits: &mut Bits<'_>, file: &File, layout: &Layout, components: &mut [Bl
     let mut restarts = Restarts::new(file.restart);
     // A scan of one component proceeds block by block and omits the blocks that pad MCUs.
     let is_alone = scan.parts.len() == 1;
-    let (across, down) = match is_alone {
-        true => components[scan.parts[0].0].own,
-        false => layout.units,
+    let (across, down) = if is_alone {
+        components[scan.parts[0].0].own
+    } else {
+        layout.units
     };
     for y in 0..down {
         for x in 0..across {

@@ -65,10 +65,11 @@ impl Canvas {
 
     fn holding(self, more: f64) -> Result<Canvas, TooMuch> {
         let held = self.held + more;
-        match held <= BYTES_MAX as f64 {
-            true => Ok(Canvas { held, ..self }),
+        if held <= BYTES_MAX as f64 {
+            Ok(Canvas { held, ..self })
+        } else {
             // This also rejects NaN.
-            false => Err(TooMuch::Memory),
+            Err(TooMuch::Memory)
         }
     }
 
@@ -96,9 +97,10 @@ impl Cost {
     /// patterns.
     fn add(&mut self, work: f64) -> Result<(), TooMuch> {
         self.work += work;
-        match self.work <= WORK_MAX as f64 {
-            true => Ok(()),
-            false => Err(TooMuch::Work),
+        if self.work <= WORK_MAX as f64 {
+            Ok(())
+        } else {
+            Err(TooMuch::Work)
         }
     }
 

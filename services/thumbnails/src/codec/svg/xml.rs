@@ -101,9 +101,10 @@ fn check_entities(text: &str) -> Result<(), CodecError> {
     }
     let references = text.split('&').skip(1).filter_map(|rest| lens.get(rest.split_once(';')?.0));
     // The parser searches all declarations for each reference.
-    match references.clone().count() * declarations > PAIRS_MAX || references.sum::<usize>() > EXPANDED_BYTES_MAX {
-        true => Err(fault("the entities expand to too much text")),
-        false => Ok(()),
+    if references.clone().count() * declarations > PAIRS_MAX || references.sum::<usize>() > EXPANDED_BYTES_MAX {
+        Err(fault("the entities expand to too much text"))
+    } else {
+        Ok(())
     }
 }
 
