@@ -16,7 +16,7 @@ mod duplicates;
 mod quorum;
 mod writer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -139,7 +139,6 @@ pub struct Importer {
     slots: Arc<Semaphore>,
     writers: Arc<Semaphore>,
     next_file: AtomicU64,
-    left_out: Mutex<quorum::LeftOut>,
 }
 
 /// By region and UUID.
@@ -161,7 +160,6 @@ impl Importer {
             slots: Arc::new(Semaphore::new(STAGED_MAX)),
             writers: Arc::new(Semaphore::new(WRITERS_MAX)),
             next_file: AtomicU64::new(0),
-            left_out: Mutex::default(),
         }
     }
 
@@ -195,7 +193,7 @@ impl Importer {
             ..PinRequest::default()
         };
         let result = match self.pin_on_quorum(&region, &request, call.deadline).await {
-            Ok(()) => self.propose(&call, ingest).await,
+            Ok(pinned) => self.propose(&call, &region, &pinned, ingest).await,
             Err(error) => Err(error),
         };
         if !matches!(result, Ok(()) | Err(Error::Region { act: Act::Write, .. })) {
@@ -209,12 +207,18 @@ impl Importer {
         result
     }
 
-    /// Pins or unpins this store's copies of the files, at the request of the region's leader.
+    /// Pins or unpins this store's copies of the files, or confirms an applied index, at the request of the region's leader.
     pub async fn pin(&self, request: PinRequest) -> Result<()> {
         let (store, region) = (self.parts.store, RegionId(request.region_id));
         let (epoch, ingest) = (request.epoch.unwrap_or_default(), request.ingest.unwrap_or_default());
         if request.files.len() != ingest.files as usize {
             return Err(Error::Invalid("the number of files is wrong"));
+        }
+        if request.applied_index > 0 {
+            let applied = self
+                .wait_until_applied(region, epoch, request.applied_index, CATCH_UP_TIMEOUT)
+                .await;
+            return applied.unwrap_or(Err(kv::Error::StaleCommand)).map_err(Error::not_proposed);
         }
         let pins = Pin::all(region, epoch, ingest);
         if request.unpin {
@@ -265,17 +269,8 @@ impl Importer {
     /// Fails if this replica waits for a rebuild. It may never reach the entry, so it must not count for the quorum: the leader
     /// could be left with the only copy of the data. Such a replica rejects even a read that needs no index.
     async fn check_can_apply(&self, region: RegionId, epoch: RegionEpoch) -> Result<()> {
-        let ctx = kv::Context {
-            region,
-            epoch,
-            replica_read: true,
-            ..kv::Context::default()
-        };
-        let (sender, receiver) = oneshot::channel();
-        let reply = move |snapshot: std::result::Result<_, _>| drop(sender.send(snapshot.err()));
-        self.parts.kv.snapshot_at(&ctx, 0, Box::new(reply));
-        match runtime::timeout_at(runtime::now() + PROBE_TIMEOUT, receiver).await {
-            Some(Ok(Some(source @ kv::Error::NotLeader { .. }))) => {
+        match self.wait_until_applied(region, epoch, 0, PROBE_TIMEOUT).await {
+            Some(Err(source @ kv::Error::NotLeader { .. })) => {
                 runtime::reach("pin_rejected_until_rebuilt");
                 Err(Error::not_proposed(source))
             }
@@ -283,11 +278,31 @@ impl Importer {
         }
     }
 
+    /// Waits until this replica has applied its log up to `index`. Returns `None` after `timeout`.
+    async fn wait_until_applied(
+        &self,
+        region: RegionId,
+        epoch: RegionEpoch,
+        index: u64,
+        timeout: Duration,
+    ) -> Option<std::result::Result<(), kv::Error>> {
+        let ctx = kv::Context {
+            region,
+            epoch,
+            replica_read: true,
+            ..kv::Context::default()
+        };
+        let (sender, receiver) = oneshot::channel();
+        let reply = move |snapshot: std::result::Result<_, _>| drop(sender.send(snapshot.map(drop)));
+        self.parts.kv.snapshot_at(&ctx, index, Box::new(reply));
+        runtime::timeout_at(runtime::now() + timeout, receiver).await?.ok()
+    }
+
     /// Describes the leader's copies of the files, and returns their greatest commit timestamp.
     fn check_files(&self, region: &Region, metas: &[SstMeta]) -> Result<(Vec<StagedFile>, Ts)> {
         let staged = self.staged.lock();
         let (mut files, mut commit_ts_max) = (Vec::<StagedFile>::new(), Ts(0));
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = BTreeSet::new();
         // Tools list a UUID once per column family, but one file holds all of them.
         for meta in metas.iter().filter(|meta| seen.insert(&meta.uuid)) {
             if meta.region_id != region.id {
@@ -325,10 +340,17 @@ impl Importer {
         Err(Error::Replica { store, reason })
     }
 
-    async fn propose(&self, call: &Call, ingest: Ingest) -> Result<()> {
+    async fn propose(&self, call: &Call, region: &Region, pinned: &BTreeSet<StoreId>, ingest: Ingest) -> Result<()> {
         // A compare-and-swap or the TTL sweep must not act on a value that the files replace.
         let latch = self.parts.raw.latch_region(call).await;
         let latch = latch.ok_or(Error::not_proposed(kv::Error::StaleCommand))?;
+        if pinned.len() < region.peers.len() {
+            // Earlier ingestions held the latch until they were applied, so this index covers them.
+            let snapshot = call::snapshot(&*self.parts.kv, call, runtime::now()).await;
+            let applied = snapshot.map_err(Error::not_proposed)?.applied()?;
+            let replication = &*self.parts.replication;
+            quorum::confirm_caught_up(replication, region, self.parts.store, pinned, applied, call.deadline).await?;
+        }
         let (sender, receiver) = oneshot::channel();
         let (raw, region) = (self.parts.raw.clone(), call.ctx.region);
         let reply = move |result| {

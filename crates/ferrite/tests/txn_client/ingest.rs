@@ -1,5 +1,7 @@
 //! The `ImportSST` service, called as TiDB calls it.
 
+use std::time::Instant;
+
 use base::Ts;
 use bytes::Bytes;
 use client::{ClientOptions, RawClient, TxnClient, TxnOptions};
@@ -268,4 +270,31 @@ async fn raw_pairs_are_ingested_with_their_ttl() {
         "{ttl:?}"
     );
     must_be_equal_without_files(&setup).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ingestions_that_leave_out_different_followers_keep_two_copies() {
+    let mut setup = Setup::v1();
+    setup.spread_leaders().await;
+    let (client, mut tool) = (setup.own().await, Tool::connect(&setup).await);
+    for round in 0..3 {
+        let (ts, pairs) = (now(&client).await, [put(format!("a{round}"), "v")]);
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            for store in [0, 1 + round % 2] {
+                assert_eq!(tool.write(store, ts, &pairs).await.error, None);
+            }
+            match tool.ingest().await {
+                Ok(()) => break,
+                Err(error) => assert!(Instant::now() < deadline, "{error:?}"),
+            }
+        }
+    }
+    // One follower must be able to apply all three entries without a snapshot from this leader.
+    let leader = setup.node_of(tool.store_ids[0]);
+    setup.cluster.nodes[leader].kill();
+    for round in 0..3 {
+        let value = client.snapshot(Ts::MAX).get(format!("a{round}")).await.expect("get");
+        assert_eq!(value, Some(Bytes::from("v")));
+    }
 }

@@ -1,46 +1,34 @@
-//! Pins the files of an ingestion on enough replicas to propose it.
+//! Decides whether enough replicas can apply an ingestion.
+//!
+//! A replica that lacks the files of an entry stops there until a Raft snapshot arrives. If two ingestions left out different
+//! followers, each follower would stop at one of them, and only the leader would have all the data. So before the leader leaves
+//! out a replica, a quorum of those with the files confirms that it has applied every earlier ingestion. The replicas answer
+//! from their own state, so the rule also holds across a leader change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::{MonoTime, StoreId};
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use proto::ferrite_raft::PinRequest;
 use proto::metapb::{PeerRole, Region};
 
-use super::{CATCH_UP_TIMEOUT, Error, Importer, Result};
+use super::{CATCH_UP_TIMEOUT, Error, Importer, Replication, Result};
 use crate::runtime;
 
 /// How long the leader waits for the other replicas once it has a quorum. A replica that is left out needs a whole snapshot.
 const STRAGGLER_TIMEOUT: Duration = CATCH_UP_TIMEOUT;
-/// How long a replica that was left out does not count for a quorum. By then it has stopped at the entry, and rejects pins.
-const LEFT_OUT_TIME: Duration = Duration::from_secs(3);
-
-/// The replicas that lack the files of a recent ingestion, by region and store.
-///
-/// If two ingestions left out different followers, each would stop at another entry, and only the leader would have all the data.
-#[derive(Default)]
-pub(super) struct LeftOut(BTreeMap<(u64, StoreId), MonoTime>);
-
-impl LeftOut {
-    /// Records the replicas that are not in `pinned`. Fails with a store instead if the quorum depends on one that was left out.
-    fn admit(&mut self, region: &Region, pinned: &BTreeSet<StoreId>, now: MonoTime) -> std::result::Result<(), StoreId> {
-        self.0.retain(|_, until| now < *until);
-        let (behind, current): (BTreeSet<_>, _) = pinned.iter().partition(|store| self.0.contains_key(&(region.id, **store)));
-        if let Some(&store) = behind.first().filter(|_| !is_quorum(region, &current)) {
-            return Err(store);
-        }
-        let stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
-        let missing = stores.filter(|store| !pinned.contains(store));
-        self.0.extend(missing.map(|store| ((region.id, store), now + LEFT_OUT_TIME)));
-        Ok(())
-    }
-}
 
 impl Importer {
-    /// Succeeds if this store and a majority of the voters have pinned the files, and all other replicas can do without them.
-    pub(super) async fn pin_on_quorum(&self, region: &Region, request: &PinRequest, deadline: MonoTime) -> Result<()> {
+    /// Returns the stores that have pinned the files. They include this store and a majority of the voters, and all other
+    /// replicas can do without the files.
+    pub(super) async fn pin_on_quorum(
+        &self,
+        region: &Region,
+        request: &PinRequest,
+        deadline: MonoTime,
+    ) -> Result<BTreeSet<StoreId>> {
         let me = self.parts.store;
         let mut stores: Vec<_> = region.peers.iter().map(|peer| StoreId(peer.store_id)).collect();
         let call = |store| async move { (store, self.pin_on(store, request.clone(), deadline).await) };
@@ -71,12 +59,43 @@ impl Importer {
             }
             runtime::reach("ingest_without_replica");
         }
-        let admitted = self.left_out.lock().admit(region, &pinned, runtime::now());
-        admitted.map_err(|store| Error::Replica {
-            store,
-            reason: "it has not caught up with an earlier ingestion".to_owned(),
-        })
+        Ok(pinned)
     }
+}
+
+/// Succeeds once a quorum of the stores in `pinned` has applied the log up to `applied_index`, which the `leader` has done.
+pub(super) async fn confirm_caught_up(
+    replication: &dyn Replication,
+    region: &Region,
+    leader: StoreId,
+    pinned: &BTreeSet<StoreId>,
+    applied_index: u64,
+    deadline: MonoTime,
+) -> Result<()> {
+    let confirm = |store: StoreId| {
+        let request = PinRequest {
+            store_id: store.0,
+            region_id: region.id,
+            epoch: region.region_epoch,
+            applied_index,
+            ..PinRequest::default()
+        };
+        replication.pin(request, deadline).map(move |result| (store, result))
+    };
+    let followers = pinned.iter().copied().filter(|store| *store != leader);
+    let mut calls: FuturesUnordered<_> = followers.map(confirm).collect();
+    let (mut caught_up, mut behind) = (BTreeSet::from([leader]), leader);
+    while !is_quorum(region, &caught_up) {
+        match calls.next().await {
+            Some((store, Ok(()))) => drop(caught_up.insert(store)),
+            Some((store, Err(_))) => behind = store,
+            None => {
+                let reason = "it has not caught up with the leader".to_owned();
+                return Err(Error::Replica { store: behind, reason });
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Whether `stores` have a majority of the voters, in both halves of a joint configuration.
@@ -93,27 +112,54 @@ fn is_quorum(region: &Region, stores: &BTreeSet<StoreId>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use engine::kv;
+    use futures::future::{self, BoxFuture};
+    use proto::ferrite_raft::Ingest;
     use proto::metapb::Peer;
+    use tonic::Status;
 
     use super::*;
 
+    /// The applied indexes of stores 1, 2 and so on. A store without one never responds.
+    struct Replicas<'a>(&'a [Option<u64>]);
+
+    impl Replication for Replicas<'_> {
+        fn pin(&self, request: PinRequest, _: MonoTime) -> BoxFuture<'_, std::result::Result<(), Status>> {
+            match self.0[request.store_id as usize - 1] {
+                Some(applied) if applied >= request.applied_index => future::ok(()).boxed(),
+                Some(_) => future::err(Status::aborted("behind")).boxed(),
+                None => future::pending().boxed(),
+            }
+        }
+
+        fn propose(&self, _: &kv::Context, _: Ingest, _: kv::Reply<()>) {
+            panic!("a confirmation proposes nothing");
+        }
+    }
+
     #[test]
-    fn consecutive_ingestions_cannot_leave_out_different_followers() {
-        let peer = |store_id| Peer {
-            store_id,
-            ..Peer::default()
+    fn a_follower_that_is_stopped_at_an_earlier_entry_does_not_count() {
+        let confirm = |applied: &[Option<u64>], pinned: &[u64]| {
+            let peer = |store_id| Peer {
+                store_id,
+                ..Peer::default()
+            };
+            let region = Region {
+                peers: (1..=applied.len() as u64).map(peer).collect(),
+                ..Region::default()
+            };
+            let (replicas, pinned) = (Replicas(applied), pinned.iter().copied().map(StoreId).collect());
+            let result = confirm_caught_up(&replicas, &region, StoreId(1), &pinned, 9, MonoTime(0)).now_or_never();
+            result.expect("the responses decide").map_err(|error| match error {
+                Error::Replica { store, .. } => store.0,
+                error => panic!("{error}"),
+            })
         };
-        let region = Region {
-            peers: (1..=3).map(peer).collect(),
-            ..Region::default()
-        };
-        let (mut left_out, start) = (LeftOut::default(), MonoTime(0));
-        let mut admit = |stores: &[u64], now| left_out.admit(&region, &stores.iter().copied().map(StoreId).collect(), now);
-        assert_eq!(admit(&[1, 2], start), Ok(()));
-        assert_eq!(admit(&[1, 3], start), Err(StoreId(3)));
-        assert_eq!(admit(&[1, 2, 3], start), Ok(()));
-        assert_eq!(admit(&[1, 2], start), Ok(()));
-        assert_eq!(admit(&[1, 3], start + LEFT_OUT_TIME), Ok(()));
+        // Store 3 lacked the files of entry 9. Only store 2 may take part in the next ingestion without the other.
+        assert_eq!(confirm(&[Some(9), Some(9), Some(8)], &[1, 3]), Err(3));
+        assert_eq!(confirm(&[Some(9), Some(9), Some(8)], &[1, 2]), Ok(()));
+        assert_eq!(confirm(&[Some(9), None, Some(9), Some(10), Some(8)], &[1, 2, 3, 4]), Ok(()));
+        assert_eq!(confirm(&[Some(9), Some(9), Some(9), Some(8), Some(9)], &[1, 2, 4]), Err(4));
     }
 
     #[test]
