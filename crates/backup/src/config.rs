@@ -9,10 +9,11 @@ const THREADS_MAX: usize = 64;
 section! { "backup",
     /// Backups and restores.
     pub struct BackupConfig {
-        /// The absolute path of the directory that must contain all local backups. If empty, a store on a loopback address accepts
-        /// any path, and other stores accept only object storage.
+        /// The absolute path of the directory that must contain all local backups. If empty, a store on a loopback address
+        /// accepts any path, and other stores accept only object storage.
         pub local_dir: String = String::new(),
-        /// Bytes per second that this store reads for a backup that sets no limit of its own. 0 is unlimited; otherwise at least 64KiB.
+        /// Bytes per second that this store reads for a backup that sets no limit of its own. 0 is unlimited; otherwise at least
+        /// 64KiB.
         pub rate_limit: ByteSize = ByteSize::mib(64),
         /// Files that this store writes or reads at once. Each takes a thread and up to 32MiB of memory. From 1 to 64.
         pub threads: usize = 2,

@@ -1,7 +1,7 @@
 //! Load over the key space and time, from sampled keys.
 //!
-//! Each interval becomes a column of at most `2 * RESOLUTION + 1` key spans, in which a hot key keeps a span of its own. The rows are
-//! chosen for each query, so the map follows the keys in use whether the cluster has one region or a million.
+//! Each interval becomes a column of at most `2 * RESOLUTION + 1` key spans, in which a hot key keeps a span of its own. The rows
+//! are chosen for each query, so the map follows the keys in use whether the cluster has one region or a million.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -6,8 +6,8 @@
 //!            serves the page    keeps the history         samples its own metrics and keys
 //! ```
 //!
-//! Each PD member collects on its own, so the history survives a failover and the page works while PD has no quorum. The parts exchange
-//! JSON over the store and PD ports, with the cluster's certificates. Status ports can therefore stay on loopback.
+//! Each PD member collects on its own, so the history survives a failover and the page works while PD has no quorum. The parts
+//! exchange JSON over the store and PD ports, with the cluster's certificates. Status ports can therefore stay on loopback.
 //!
 //! No message grows with the number of regions. Load is a fixed-size sample of keys, and regions are listed page by page.
 //! The page's sources are in `web/`. They are embedded as they are, without a build step.

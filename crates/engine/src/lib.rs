@@ -353,8 +353,8 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// before this call keep the pair, and later ones may lose it at any time.
     fn set_filter(&self, cf: Cf, filter: Filter);
 
-    /// Returns whether compaction filters see only pairs that are live. Otherwise a filter must decide on each pair alone, because
-    /// the pairs before it may have been deleted.
+    /// Returns whether compaction filters see only pairs that are live. Otherwise a filter must decide on each pair alone,
+    /// because the pairs before it may have been deleted.
     fn filters_only_live_pairs(&self) -> bool {
         true
     }

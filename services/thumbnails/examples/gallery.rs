@@ -45,7 +45,9 @@ const SHOWN: &[(&str, &str, &str)] = &[
 ];
 
 fn main() -> anyhow::Result<()> {
-    let folder = std::env::args().nth(1).context("wanted: the folder to write to")?;
+    let folder = std::env::args()
+        .nth(1)
+        .context("expected the output directory as an argument")?;
     let folder = Path::new(&folder);
     std::fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
     for (name, bytes) in sources()? {
@@ -74,14 +76,14 @@ fn main() -> anyhow::Result<()> {
 
 fn row(folder: &Path, config: &Config, defaults: &Defaults, number: usize, shown: (&str, &str, &str)) -> anyhow::Result<String> {
     let (title, source, text) = shown;
-    let grammar = config.url.grammar().map_err(anyhow::Error::msg)?;
-    let asked = grammar
-        .read(&format!("/_/{text}/plain/x"), 0)
+    let parser = config.url.parser().map_err(anyhow::Error::msg)?;
+    let url = parser
+        .parse(&format!("/_/{text}/plain/x"), 0)
         .with_context(|| text.to_owned())?;
     let bytes = std::fs::read(folder.join(source)).context("read a source")?;
     let job = Job {
         bytes: &bytes,
-        options: &asked.options,
+        options: &url.options,
         defaults,
         accepted: &[],
         cancelled: &|| false,
@@ -117,13 +119,13 @@ fn sources() -> anyhow::Result<Vec<(&'static str, Vec<u8>)>> {
     };
     let plain = png::Settings { colors: 0 };
     let mut framed = Picture::filled(900, 700, &[250, 250, 250]);
-    framed.put(&scene.cut(600, 300, 500, 400), 120, 200);
+    framed.paste(&scene.crop(600, 300, 500, 400), 120, 200);
     let svg = "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 100 60'><defs><linearGradient id='g'><stop stop-color='#08c'/>\
                <stop offset='1' stop-color='#c08'/></linearGradient></defs><rect width='100' height='60' rx='8' fill='url(#g)'/>\
                <path d='M10 50 Q50 -20 90 50' stroke='#fff' stroke-width='3' fill='none'/></svg>";
     Ok(vec![
         ("scene.jpg", jpeg::encode(&scene, settings, Meta::default())?),
-        ("turned.jpg", jpeg::encode(&scene.clone().turned(3), settings, meta)?),
+        ("turned.jpg", jpeg::encode(&scene.clone().rotated(3), settings, meta)?),
         ("holes.png", png::encode(&holes(&scene), plain, Meta::default())?),
         ("framed.png", png::encode(&framed, plain, Meta::default())?),
         ("moving.gif", gif::encode_frames(&moving(), 0)?),
@@ -176,7 +178,7 @@ fn holes(scene: &Picture) -> Picture {
 fn moving() -> Vec<Frame> {
     let frames = (0..12).map(|step| {
         let mut picture = Picture::filled(320, 200, &[30, 40, 60, 255]);
-        picture.put(&Picture::filled(40, 40, &[240, 180, 40, 255]), step * 25, 80);
+        picture.paste(&Picture::filled(40, 40, &[240, 180, 40, 255]), step * 25, 80);
         Frame { picture, delay_ms: 80 }
     });
     frames.collect()
@@ -184,6 +186,6 @@ fn moving() -> Vec<Frame> {
 
 fn mark() -> Picture {
     let mut mark = Picture::filled(120, 60, &[255, 255, 255, 200]);
-    mark.put(&Picture::filled(100, 40, &[200, 30, 60, 255]), 10, 10);
+    mark.paste(&Picture::filled(100, 40, &[200, 30, 60, 255]), 10, 10);
     mark
 }

@@ -265,7 +265,7 @@ mod tests {
 
     #[tokio::test]
     async fn results_and_purges_survive_a_restart() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let config = CacheConfig {
             dir: folder.path().to_owned(),
             disk_max: base::ByteSize::mib(32),
@@ -281,7 +281,7 @@ mod tests {
         cache.clone().close().await.expect("closes");
         drop(cache);
         let cache = Arc::new(Cache::open(&config, None).expect("opens again"));
-        let (entry, tier) = cache.get(key("a"), "a").await.expect("is there");
+        let (entry, tier) = cache.get(key("a"), "a").await.expect("is present");
         assert_eq!((&entry.bytes[..], tier), (&b"a"[..], Tier::Disk));
         assert!(cache.get(key("b"), "b").await.is_none(), "purged before the restart");
         cache.put(key("b"), "b", &Arc::new(sample("new", 30)));

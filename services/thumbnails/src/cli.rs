@@ -112,7 +112,7 @@ fn sign(file: Option<&Path>, url: &str) -> anyhow::Result<ExitCode> {
         "{}",
         config.environment_errors.join("\n")
     );
-    let signer = config.url.grammar().map_err(anyhow::Error::msg)?.signer;
+    let signer = config.url.parser().map_err(anyhow::Error::msg)?.signer;
     anyhow::ensure!(url.starts_with('/'), "{url:?}: the path must start with a slash");
     let signature = signer.sign(url);
     anyhow::ensure!(

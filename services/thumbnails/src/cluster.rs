@@ -14,7 +14,7 @@ use crate::config::FerriteConfig;
 pub struct Cluster {
     cluster: chassis::cluster::Cluster,
     timeout: Duration,
-    rest: Mutex<CircuitBreaker>,
+    breaker: Mutex<CircuitBreaker>,
 }
 
 impl Cluster {
@@ -26,7 +26,7 @@ impl Cluster {
         Some(Arc::new(Cluster {
             cluster: config.access().cluster(config.timeout.0),
             timeout: config.timeout.0,
-            rest: Mutex::default(),
+            breaker: Mutex::default(),
         }))
     }
 
@@ -36,12 +36,12 @@ impl Cluster {
     }
 
     /// Returns true if the circuit breaker is open, so optional calls should be skipped.
-    pub fn rests(&self) -> bool {
-        !self.rest.lock().allows_request(MonoTime::now(), self.timeout)
+    pub fn is_breaker_open(&self) -> bool {
+        !self.breaker.lock().allows_request(MonoTime::now(), self.timeout)
     }
 
     /// Records the outcome of a call in the circuit breaker.
-    pub fn note(&self, went_well: bool) {
-        self.rest.lock().record(went_well, MonoTime::now());
+    pub fn record(&self, succeeded: bool) {
+        self.breaker.lock().record(succeeded, MonoTime::now());
     }
 }

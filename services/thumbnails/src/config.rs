@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub use self::imgproxy::Environment;
 use crate::format::Format;
 use crate::limits::{Limits, SIDE_MAX};
-use crate::url::Grammar;
+use crate::url::UrlParser;
 use crate::url::rules::SourceRules;
 use crate::url::sign::Signer;
 
@@ -355,21 +355,21 @@ impl Configuration for Config {
         (&self.log.level, self.log.format)
     }
 
-    fn check(&self, faults: &mut ConfigErrors) {
-        faults.extend(self.environment_errors.clone());
-        self.server.validate(faults);
-        self.url.validate(faults);
-        self.http.validate(faults);
-        self.objects.validate(faults);
-        self.ferrite.validate(faults);
-        self.clients.validate(faults);
-        self.limits.validate(faults);
-        self.output.validate(faults);
-        self.svg.validate(faults);
-        faults.require(self.cache.disk_max >= ByteSize::mib(16), || {
+    fn check(&self, errors: &mut ConfigErrors) {
+        errors.extend(self.environment_errors.clone());
+        self.server.validate(errors);
+        self.url.validate(errors);
+        self.http.validate(errors);
+        self.objects.validate(errors);
+        self.ferrite.validate(errors);
+        self.clients.validate(errors);
+        self.limits.validate(errors);
+        self.output.validate(errors);
+        self.svg.validate(errors);
+        errors.require(self.cache.disk_max >= ByteSize::mib(16), || {
             format!("cache.disk-max = {}: expected at least 16MiB", self.cache.disk_max)
         });
-        self.fallback.validate(faults);
+        self.fallback.validate(errors);
     }
 }
 
@@ -385,8 +385,8 @@ impl ServerConfig {
 
 impl UrlConfig {
     /// Builds the URL parser.
-    pub fn grammar(&self) -> Result<Grammar, String> {
-        Ok(Grammar {
+    pub fn parser(&self) -> Result<UrlParser, String> {
+        Ok(UrlParser {
             signer: Signer::new(&self.keys, &self.salts, self.signature_size, &self.trusted_signatures)?,
             presets: self.presets.clone(),
             only_presets: self.only_presets,
@@ -443,7 +443,7 @@ mod tests {
                     [http]\nredirects-max = 99\n[limits]\nresolution-max = 0.0\n[output]\nprefer = [\"svg\"]\navif-speed = 10\n\
                     [objects]\nbuckets = [\"photos\"]\n[ferrite]\nsources = \"s/\"\nresults-ttl = \"1s\"\n[clients]\nburst = 0\nheader = \"a b\"\n[fallback]\nstatus = 7\n[log]\nlevel = \"inof\"\n";
         let config: Config = toml::from_str(text).expect("reads");
-        let faults = config.validate().join("\n");
+        let errors = config.validate().join("\n");
         for part in [
             "addr",
             "queue-max",
@@ -461,7 +461,7 @@ mod tests {
             "fallback.status",
             "log.level",
         ] {
-            assert!(faults.contains(part), "{part} not in:\n{faults}");
+            assert!(errors.contains(part), "{part} not in:\n{errors}");
         }
     }
 

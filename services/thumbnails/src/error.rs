@@ -27,7 +27,7 @@ pub enum Error {
     Busy,
     /// This client exceeded its rate limit and should retry after `wait`.
     #[error("rate limit exceeded; retry in {} ms", .wait.as_millis())]
-    TooOften { wait: Duration },
+    RateLimited { wait: Duration },
     #[error("the request timed out (server.request-timeout)")]
     Timeout,
     /// The job exceeds the whole memory budget, so waiting cannot help.
@@ -56,7 +56,7 @@ impl Error {
             Error::Url(UrlError::Expired) => StatusCode::NOT_FOUND,
             Error::Url(_) => StatusCode::BAD_REQUEST,
             Error::Source(source) => source.status(),
-            Error::Picture(Picture::Header(_) | Picture::TooMuch(_) | Picture::NotSvg(_)) | Error::TooLarge { .. } => {
+            Error::Picture(Picture::Header(_) | Picture::LimitError(_) | Picture::NotSvg(_)) | Error::TooLarge { .. } => {
                 StatusCode::UNPROCESSABLE_ENTITY
             }
             Error::Picture(Picture::Codec(CodecError::Decode { .. } | CodecError::Unavailable(_))) => {
@@ -65,15 +65,15 @@ impl Error {
             Error::Picture(Picture::Codec(CodecError::Encode { .. })) | Error::Failed => StatusCode::INTERNAL_SERVER_ERROR,
             Error::Picture(Picture::Cancelled) | Error::Timeout => StatusCode::GATEWAY_TIMEOUT,
             Error::Busy => StatusCode::SERVICE_UNAVAILABLE,
-            Error::TooOften { .. } => StatusCode::TOO_MANY_REQUESTS,
+            Error::RateLimited { .. } => StatusCode::TOO_MANY_REQUESTS,
         }
     }
 
     /// Returns true for a transient error, such as overload or an unavailable origin. A stale result may be served instead.
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             Error::Busy | Error::Timeout | Error::Picture(pipeline::Error::Cancelled) => true,
-            Error::Source(source) => source.is_passing(),
+            Error::Source(source) => source.is_transient(),
             _ => false,
         }
     }
@@ -82,7 +82,7 @@ impl Error {
     pub fn has_fallback(&self) -> bool {
         !matches!(
             self,
-            Error::Url(_) | Error::Busy | Error::TooOften { .. } | Error::Source(SourceError::Busy)
+            Error::Url(_) | Error::Busy | Error::RateLimited { .. } | Error::Source(SourceError::Busy)
         )
     }
 

@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn tiff_yields_its_orientation_and_text_tags() {
-        let made = of_tiff(&sample(6, "somebody")).expect("is one");
+        let made = of_tiff(&sample(6, "somebody")).expect("has tags");
         assert_eq!(orientation(&made), 6);
         assert_eq!(copyright(&made), copyright(&sample(6, "somebody")));
         assert_eq!(of_tiff(&made), Some(made.clone()));

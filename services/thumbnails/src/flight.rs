@@ -13,9 +13,9 @@ use crate::cache::Entry;
 use crate::error::Error;
 
 /// The outcome of a shared job.
-pub type Landed = Result<Arc<Entry>, Arc<Error>>;
+pub type Outcome = Result<Arc<Entry>, Arc<Error>>;
 
-type Flight = BoxFuture<'static, Landed>;
+type Flight = BoxFuture<'static, Outcome>;
 
 /// The jobs in flight, by result key.
 #[derive(Default)]
@@ -23,19 +23,19 @@ pub struct Flights(Mutex<HashMap<Key, WeakShared<Flight>>>);
 
 impl Flights {
     /// Waits for the job in flight for `key`, or starts one with `make`. Also returns whether an existing job was joined.
-    pub async fn join(&self, key: Key, make: impl FnOnce() -> Flight) -> (Landed, bool) {
-        let (flight, is_shared) = self.board(key, make);
-        let landed = flight.await;
+    pub async fn join(&self, key: Key, make: impl FnOnce() -> Flight) -> (Outcome, bool) {
+        let (flight, is_shared) = self.join_or_start(key, make);
+        let outcome = flight.await;
         let mut flights = self.0.lock();
         // A new job for the same key may have started already, and must not be removed.
-        let is_over = |flight: Shared<Flight>| flight.peek().is_some();
-        if flights.get(&key).and_then(WeakShared::upgrade).is_none_or(is_over) {
+        let is_finished = |flight: Shared<Flight>| flight.peek().is_some();
+        if flights.get(&key).and_then(WeakShared::upgrade).is_none_or(is_finished) {
             flights.remove(&key);
         }
-        (landed, is_shared)
+        (outcome, is_shared)
     }
 
-    fn board(&self, key: Key, make: impl FnOnce() -> Flight) -> (Shared<Flight>, bool) {
+    fn join_or_start(&self, key: Key, make: impl FnOnce() -> Flight) -> (Shared<Flight>, bool) {
         let mut flights = self.0.lock();
         if let Some(flight) = flights.get(&key).and_then(WeakShared::upgrade) {
             return (flight, true);
@@ -81,7 +81,7 @@ mod tests {
                     made.fetch_add(1, Ordering::SeqCst);
                     async move {
                         let _guard = guard;
-                        wait.wait_for(|go| *go).await.expect("is told");
+                        wait.wait_for(|go| *go).await.expect("is signalled");
                         Ok(Arc::new(sample("x", 1)))
                     }
                     .boxed()
@@ -97,11 +97,11 @@ mod tests {
         left.abort();
         assert!(left.await.is_err());
         let before = dropped.load(Ordering::SeqCst);
-        assert!(before >= 1, "the work that nobody waits for is gone");
-        go.send(true).expect("they wait");
+        assert!(before >= 1, "the abandoned job is dropped");
+        go.send(true).expect("has receivers");
         let mut shared = 0;
         for join in joined {
-            shared += usize::from(join.await.expect("ends"));
+            shared += usize::from(join.await.expect("finishes"));
         }
         assert_eq!((shared, made.load(Ordering::SeqCst)), (4, 2));
     }
@@ -112,20 +112,20 @@ mod tests {
         let (go, wait) = tokio::sync::oneshot::channel();
         let first = || {
             async {
-                wait.await.expect("is told");
+                wait.await.expect("is signalled");
                 Ok(Arc::new(sample("x", 1)))
             }
             .boxed()
         };
         let mut early = pin!(flights.join(key, first));
-        let mut late = pin!(flights.join(key, || unreachable!("one runs")));
+        let mut late = pin!(flights.join(key, || unreachable!("a job is in flight")));
         assert!(early.as_mut().now_or_never().is_none() && late.as_mut().now_or_never().is_none());
-        go.send(()).expect("it waits");
+        go.send(()).expect("has a receiver");
         assert!(early.await.0.is_ok());
         let endless = || futures::future::pending().boxed();
         let mut next = pin!(flights.join(key, endless));
         assert!(next.as_mut().now_or_never().is_none());
         assert!(late.await.0.is_ok());
-        assert!(flights.board(key, endless).1, "the next one is still joined");
+        assert!(flights.join_or_start(key, endless).1, "the next one is still joined");
     }
 }

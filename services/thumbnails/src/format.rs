@@ -107,7 +107,7 @@ impl Format {
     }
 
     /// Whether all current browsers display this raster format.
-    pub fn is_for_web(self) -> bool {
+    pub fn is_browser_supported(self) -> bool {
         matches!(self, Format::Jpeg | Format::Png | Format::Webp | Format::Avif | Format::Gif)
     }
 

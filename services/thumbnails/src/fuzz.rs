@@ -23,9 +23,9 @@ pub fn url_path(data: &[u8]) {
         base_url: "http://base/".into(),
         ..UrlConfig::default()
     };
-    let grammar = config.grammar().expect("valid");
-    let read = grammar.read(path, 1);
-    assert_eq!(read, grammar.read(path, 1));
+    let parser = config.parser().expect("valid");
+    let read = parser.parse(path, 1);
+    assert_eq!(read, parser.parse(path, 1));
     if let Ok(asked) = read {
         assert!(!asked.source.is_empty() && asked.options.dpr > 0.0);
     }
@@ -92,7 +92,7 @@ pub fn jpeg_file(data: &[u8]) {
         for eighths in [1, 2, 4] {
             if let Some(planes) = crate::codec::scaled::planes(data, info.width, info.height, eighths) {
                 assert_eq!(planes.width, (info.width * eighths).div_ceil(8));
-                let small = jpeg::decode(data, &info, eighths).expect("our own reader took it");
+                let small = jpeg::decode(data, &info, eighths).expect("the scaled decoder accepted it");
                 assert_eq!((small.width(), small.height()), (planes.width, planes.height));
             }
         }
@@ -104,7 +104,7 @@ pub fn jpeg_file(data: &[u8]) {
             full_chroma: false,
         };
         if picture.samples() == crate::picture::Samples::Rgb {
-            jpeg::encode(&picture, settings, Meta::default()).expect("what was decoded is encoded");
+            jpeg::encode(&picture, settings, Meta::default()).expect("a decoded image encodes");
         }
     }
 }

@@ -60,7 +60,7 @@ pub enum HeaderError {
     #[error("the source is not an image in a supported format")]
     Unknown,
     #[error("the {0} header is corrupt or truncated")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
     #[error("{0} is not supported")]
     Unsupported(&'static str),
 }
@@ -110,9 +110,9 @@ pub fn read_image(bytes: &[u8], frames_max: u32, prefer_thumbnail: bool) -> Resu
         Format::Ico => ico(bytes, &mut info),
         Format::Svg => return Ok(Info { alpha: true, ..info }),
     };
-    read.ok_or(HeaderError::Damaged(format.name()))?;
+    read.ok_or(HeaderError::Corrupt(format.name()))?;
     if info.width == 0 || info.height == 0 {
-        return Err(HeaderError::Damaged(format.name()));
+        return Err(HeaderError::Corrupt(format.name()));
     }
     // The other formats set their orientation while their header is read.
     if let (Format::Jpeg | Format::Png | Format::Webp, Some(exif)) = (format, &info.exif) {
@@ -122,7 +122,7 @@ pub fn read_image(bytes: &[u8], frames_max: u32, prefer_thumbnail: bool) -> Resu
 }
 
 /// Returns true if `info`, which was read from a prefix of the file, cannot change when more bytes are read.
-pub fn is_told_by_start(bytes: &[u8], info: &Info) -> bool {
+pub fn is_complete_from_prefix(bytes: &[u8], info: &Info) -> bool {
     match info.format {
         // These headers were read up to the pixel data, or have all their fields at the front.
         Format::Jpeg | Format::Png | Format::Tiff | Format::Bmp => true,
@@ -225,12 +225,12 @@ fn jpeg(bytes: &[u8], info: &mut Info) -> Option<()> {
 fn join_profile(mut parts: Vec<(u8, u8, &[u8])>) -> Option<Vec<u8>> {
     parts.sort_by_key(|(number, ..)| *number);
     let count = parts.first()?.1;
-    let is_whole = parts.len() == usize::from(count)
+    let is_complete = parts.len() == usize::from(count)
         && parts
             .iter()
             .zip(1..)
-            .all(|((number, of, _), wanted)| *number == wanted && *of == count);
-    is_whole.then(|| parts.iter().flat_map(|(.., part)| part.iter().copied()).collect())
+            .all(|((number, of, _), expected)| *number == expected && *of == count);
+    is_complete.then(|| parts.iter().flat_map(|(.., part)| part.iter().copied()).collect())
 }
 
 fn png(bytes: &[u8], info: &mut Info, frames_max: u32) -> Option<()> {
@@ -419,13 +419,13 @@ pub fn largest_icon(bytes: &[u8]) -> Option<(usize, (u32, u32))> {
     let mut largest = (0, (0, 0));
     for icon in 0..usize::from(reader.u16_le()?) {
         let side = |byte: u8| if byte == 0 { 256 } else { u32::from(byte) };
-        let told = (side(reader.u8()?), side(reader.u8()?));
-        let place = reader.take(14)?.last_chunk().map_or(0, |offset| u32::from_le_bytes(*offset));
-        let picture = bytes.get(place as usize..).unwrap_or_default();
+        let declared = (side(reader.u8()?), side(reader.u8()?));
+        let offset = reader.take(14)?.last_chunk().map_or(0, |offset| u32::from_le_bytes(*offset));
+        let picture = bytes.get(offset as usize..).unwrap_or_default();
         // An embedded PNG has its own size, which overrides the directory entry.
         let own = picture.get(16..24).filter(|_| picture.starts_with(b"\x89PNG"));
         let own = own.and_then(|size| Some((Reader::new(size).u32()?, Reader::new(size.get(4..)?).u32()?)));
-        let size = own.unwrap_or(told);
+        let size = own.unwrap_or(declared);
         let pixels = |(width, height): (u32, u32)| u64::from(width) * u64::from(height);
         if pixels(size) > pixels(largest.1) {
             largest = (icon, size);
@@ -444,14 +444,14 @@ mod tests {
         for _ in 0..3 {
             gif.extend(b"\x2c\0\0\0\0\x05\0\x07\0\0\x02\x02\x44\x01\0");
         }
-        let info = read(&gif, 10).expect("sound");
+        let info = read(&gif, 10).expect("valid");
         assert_eq!((info.width, info.height, info.frames), (5, 7, 3));
-        assert_eq!(read(&gif, 1).expect("sound").frames, 2, "counted to the limit and one more");
+        assert_eq!(read(&gif, 1).expect("valid").frames, 2, "counted to the limit and one more");
         let webp = b"RIFF\x1a\0\0\0WEBPVP8L\x0d\0\0\0\x2f\x04\x80\x01\x10\0\0\0\0\0\0\0\0";
-        let info = read(webp, 1).expect("sound");
+        let info = read(webp, 1).expect("valid");
         assert_eq!((info.width, info.height, info.alpha), (5, 7, true));
         let ico = [&b"\0\0\x01\0\x02\0"[..], &[16, 16], &[0; 14], &[0, 0], &[0; 14]].concat();
-        assert_eq!(read(&ico, 1).expect("sound").width, 256);
+        assert_eq!(read(&ico, 1).expect("valid").width, 256);
     }
 
     #[test]
@@ -463,7 +463,7 @@ mod tests {
         jpeg.extend(&exif);
         jpeg.extend(b"\xff\xe2\0\x12ICC_PROFILE\0\x02\x02cdstray\xff\0\xff\xe2\0\x12ICC_PROFILE\0\x01\x02ab");
         jpeg.extend(b"\xff\xc2\0\x0b\x08\x12\x34\x45\x67\x04\x01\x11\0\xff\xda\0\x02");
-        let info = read(&jpeg, 1).expect("sound");
+        let info = read(&jpeg, 1).expect("valid");
         assert_eq!((info.width, info.height, info.orientation), (0x4567, 0x1234, 6));
         assert!(info.progressive && info.cmyk);
         assert_eq!(info.icc.as_deref(), Some(&b"abcd"[..]));

@@ -59,15 +59,15 @@ mod tests {
 
     #[test]
     fn truncated_or_corrupt_input_does_not_panic() {
-        let sound = [
+        let valid = [
             b"8BIM\x04\x0c\x02ab\0\0\0\0\x03odd\0".to_vec(),
             segment(b"\x1c\x02\x74\0\x02me"),
         ]
         .concat();
-        for at in 0..sound.len() {
-            let _any = records(&sound[..at]);
+        for at in 0..valid.len() {
+            let _any = records(&valid[..at]);
             for byte in 0..=255 {
-                let mut wrong = sound.clone();
+                let mut wrong = valid.clone();
                 wrong[at] = byte;
                 let _any = records(&wrong);
             }

@@ -27,7 +27,7 @@ pub struct Limits {
 
 /// An exceeded limit.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
-pub enum TooMuch {
+pub enum LimitError {
     #[error("the source is larger than {max} bytes (limits.source-max)")]
     Bytes { max: u64 },
     #[error("the source is {width}x{height}, which exceeds {max} megapixels (limits.resolution-max)")]
@@ -66,23 +66,23 @@ impl Limits {
     }
 
     /// Checks that a source with this header may be decoded, given that `used` of its frames are needed.
-    pub fn check(&self, info: &Info, used: u32) -> Result<(), TooMuch> {
+    pub fn check(&self, info: &Info, used: u32) -> Result<(), LimitError> {
         let (width, height) = (info.width, info.height);
         let pixels = f64::from(width) * f64::from(height);
         if pixels > self.resolution * MEGA {
-            return Err(TooMuch::Resolution {
+            return Err(LimitError::Resolution {
                 width,
                 height,
                 max: self.resolution,
             });
         }
         if info.frames > self.frames_file {
-            return Err(TooMuch::Frames { max: self.frames_file });
+            return Err(LimitError::Frames { max: self.frames_file });
         }
         let all = pixels * f64::from(used);
         match self.frame_resolution {
-            Some(max) if used > 1 && pixels > max * MEGA => Err(TooMuch::FrameResolution { max }),
-            None if used > 1 && all > self.frames_resolution * MEGA => Err(TooMuch::FramesResolution {
+            Some(max) if used > 1 && pixels > max * MEGA => Err(LimitError::FrameResolution { max }),
+            None if used > 1 && all > self.frames_resolution * MEGA => Err(LimitError::FramesResolution {
                 max: self.frames_resolution,
             }),
             _ => Ok(()),
@@ -90,10 +90,10 @@ impl Limits {
     }
 
     /// Checks that decoding at `eighths` of the size fits in memory, and returns the estimate.
-    pub fn check_memory(&self, info: &Info, eighths: u32) -> Result<u64, TooMuch> {
+    pub fn check_memory(&self, info: &Info, eighths: u32) -> Result<u64, LimitError> {
         let bytes = decoded_bytes(info, eighths);
         if bytes > self.decoded_bytes {
-            Err(TooMuch::Memory {
+            Err(LimitError::Memory {
                 bytes,
                 max: self.decoded_bytes,
             })
@@ -103,9 +103,9 @@ impl Limits {
     }
 
     /// Checks that the intermediate images, which may be larger than the result, fit in memory.
-    pub fn check_scaled(&self, bytes: u64) -> Result<u64, TooMuch> {
+    pub fn check_scaled(&self, bytes: u64) -> Result<u64, LimitError> {
         if bytes > self.decoded_bytes {
-            Err(TooMuch::Scaled {
+            Err(LimitError::Scaled {
                 bytes,
                 max: self.decoded_bytes,
             })
@@ -115,9 +115,9 @@ impl Limits {
     }
 
     /// Checks the size of a result.
-    pub fn check_result(&self, (width, height): (u64, u64)) -> Result<(), TooMuch> {
+    pub fn check_result(&self, (width, height): (u64, u64)) -> Result<(), LimitError> {
         if width.max(height) > u64::from(self.result_side) {
-            Err(TooMuch::Result {
+            Err(LimitError::Result {
                 width,
                 height,
                 max: self.result_side,

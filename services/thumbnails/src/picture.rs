@@ -151,7 +151,7 @@ impl Picture {
     }
 
     /// Removes the alpha channel by compositing the image over `background`.
-    pub fn over(self, background: [u8; 3]) -> Picture {
+    pub fn flatten(self, background: [u8; 3]) -> Picture {
         if self.samples != Samples::Rgba {
             return self;
         }
@@ -170,7 +170,7 @@ impl Picture {
     }
 
     /// Copies a rectangle, which must be inside the image.
-    pub fn cut(&self, left: u32, top: u32, width: u32, height: u32) -> Picture {
+    pub fn crop(&self, left: u32, top: u32, width: u32, height: u32) -> Picture {
         assert!(left + width <= self.width && top + height <= self.height && width > 0 && height > 0);
         let bytes = self.samples.bytes();
         let range = left as usize * bytes..(left + width) as usize * bytes;
@@ -187,7 +187,7 @@ impl Picture {
     }
 
     /// Copies `other` with its top left corner at `left`, `top`, clipped to this image. Both must have the same layout.
-    pub fn put(&mut self, other: &Picture, left: i64, top: i64) {
+    pub fn paste(&mut self, other: &Picture, left: i64, top: i64) {
         assert!(self.samples == other.samples);
         let bytes = self.samples.bytes() as i64;
         let from = (-left).clamp(0, i64::from(other.width));
@@ -211,9 +211,9 @@ impl Picture {
         };
         // Rotate clockwise after mirroring.
         match orientation {
-            3 | 4 => picture.turned(2),
-            6 | 7 => picture.turned(1),
-            5 | 8 => picture.turned(3),
+            3 | 4 => picture.rotated(2),
+            6 | 7 => picture.rotated(1),
+            5 | 8 => picture.rotated(3),
             _ => picture,
         }
     }
@@ -235,15 +235,15 @@ impl Picture {
     }
 
     /// Rotates the image clockwise by quarter turns.
-    pub fn turned(self, quarters: u8) -> Picture {
+    pub fn rotated(self, quarters: u8) -> Picture {
         match quarters % 4 {
-            1 => self.quarter(|x, y, _, height| (height - 1 - y, x)),
+            1 => self.rotate_quarter(|x, y, _, height| (height - 1 - y, x)),
             2 => {
                 let mut picture = self.mirrored();
                 picture.flip();
                 picture
             }
-            3 => self.quarter(|x, y, width, _| (y, width - 1 - x)),
+            3 => self.rotate_quarter(|x, y, width, _| (y, width - 1 - x)),
             _ => self,
         }
     }
@@ -259,7 +259,7 @@ impl Picture {
         }
     }
 
-    fn quarter(self, place: impl Fn(usize, usize, usize, usize) -> (usize, usize)) -> Picture {
+    fn rotate_quarter(self, place: impl Fn(usize, usize, usize, usize) -> (usize, usize)) -> Picture {
         let bytes = self.samples.bytes();
         let (width, height) = (self.width as usize, self.height as usize);
         let mut pixels = vec![0; self.pixels.len()];
@@ -321,26 +321,26 @@ mod tests {
     #[test]
     fn every_exif_orientation_is_applied() {
         // The expected result of applying each orientation to the stored image `abc/def`.
-        for (orientation, stored_turns) in [(1, "abc/def"), (3, "fed/cba"), (6, "da/eb/fc"), (8, "cf/be/ad")] {
-            assert_eq!(text(&sample().oriented(orientation)), stored_turns, "{orientation}");
+        for (orientation, expected) in [(1, "abc/def"), (3, "fed/cba"), (6, "da/eb/fc"), (8, "cf/be/ad")] {
+            assert_eq!(text(&sample().oriented(orientation)), expected, "{orientation}");
         }
         assert_eq!(text(&sample().oriented(2)), "cba/fed");
         assert_eq!(text(&sample().oriented(4)), "def/abc");
         assert_eq!(text(&sample().oriented(5)), "ad/be/cf");
         assert_eq!(text(&sample().oriented(7)), "fc/eb/da");
-        assert_eq!(text(&sample().turned(2)), "fed/cba");
+        assert_eq!(text(&sample().rotated(2)), "fed/cba");
     }
 
     #[test]
     fn rectangles_are_cropped_and_pasted() {
-        assert_eq!(text(&sample().cut(1, 0, 2, 2)), "bc/ef");
+        assert_eq!(text(&sample().crop(1, 0, 2, 2)), "bc/ef");
         let mut picture = sample();
-        picture.put(&sample().cut(0, 0, 2, 1), -1, 1);
+        picture.paste(&sample().crop(0, 0, 2, 1), -1, 1);
         assert_eq!(text(&picture), "abc/bef");
-        picture.put(&sample(), 2, -1);
+        picture.paste(&sample(), 2, -1);
         assert_eq!(text(&picture), "abd/bef");
-        picture.put(&sample(), 5, 5);
-        picture.put(&sample(), -5, 0);
+        picture.paste(&sample(), 5, 5);
+        picture.paste(&sample(), -5, 0);
         assert_eq!(text(&picture), "abd/bef");
     }
 
@@ -348,7 +348,7 @@ mod tests {
     fn alpha_is_flattened_over_the_background() {
         let picture = Picture::new(2, 1, Samples::Rgba, vec![255, 0, 0, 128, 9, 9, 9, 0]).expect("fits");
         assert!(picture.is_translucent());
-        assert_eq!(picture.over([0, 0, 255]).pixels(), [128, 0, 127, 0, 0, 255]);
+        assert_eq!(picture.flatten([0, 0, 255]).pixels(), [128, 0, 127, 0, 0, 255]);
         assert!(!sample().to_rgba().is_translucent());
     }
 }

@@ -7,11 +7,11 @@ mod vector;
 use std::cell::Cell;
 use std::sync::Arc;
 
-use crate::codec::{CodecError, first, gif, heic, heif, jpeg, jxl, other, png, svg, tiff, webp};
+use crate::codec::{CodecError, bmp, first_frame, gif, heic, heif, jpeg, jxl, png, svg, tiff, webp};
 use crate::format::Format;
 use crate::geometry::{self, Plan};
 use crate::header::{self, HeaderError, Info};
-use crate::limits::{Limits, TooMuch};
+use crate::limits::{LimitError, Limits};
 use crate::ops::resize::{Part, resize, resized};
 use crate::ops::{color, filter, smart, trim, watermark};
 use crate::picture::{Frame, Picture};
@@ -27,7 +27,7 @@ pub enum Error {
     #[error(transparent)]
     Header(#[from] HeaderError),
     #[error(transparent)]
-    TooMuch(#[from] TooMuch),
+    LimitError(#[from] LimitError),
     #[error(transparent)]
     Codec(#[from] CodecError),
     #[error("the source is {0}, but an SVG result requires an SVG source")]
@@ -100,7 +100,7 @@ impl Job<'_> {
     pub fn estimate(&self) -> Result<Estimate, Error> {
         let limits = self.limits();
         if self.bytes.len() as u64 > limits.source_bytes {
-            return Err(TooMuch::Bytes {
+            return Err(LimitError::Bytes {
                 max: limits.source_bytes,
             }
             .into());
@@ -111,7 +111,7 @@ impl Job<'_> {
             // The text in UTF-8 and its embedded files, then the parsed document.
             let len = self.bytes.len() as u64;
             let bytes = 4 * len
-                + if self.is_sent_as_it_is(&info) {
+                + if self.is_passthrough(&info) {
                     (32 * len).min(svg::TREE_BYTES_MAX)
                 } else {
                     svg::TREE_BYTES_MAX + svg::RENDER_BYTES_MAX
@@ -121,7 +121,7 @@ impl Job<'_> {
         if self.options.format == Some(Format::Svg) {
             return Err(Error::NotSvg(info.format.name()));
         }
-        if self.is_sent_as_it_is(&info) {
+        if self.is_passthrough(&info) {
             let bytes = self.bytes.len() as u64;
             return Ok(Estimate { info, bytes });
         }
@@ -140,7 +140,7 @@ impl Job<'_> {
 
     /// Returns the peak memory of a plan for an image that is decoded at `eighths` of `source`. If the plan enlarges the image,
     /// the memory limit is checked again, because the scaled image may be far larger than the final crop.
-    fn check_plan(&self, plan: &Plan, info: &Info, source: (u32, u32), eighths: u32) -> Result<u64, TooMuch> {
+    fn check_plan(&self, plan: &Plan, info: &Info, source: (u32, u32), eighths: u32) -> Result<u64, LimitError> {
         let limits = self.limits();
         limits.check_result(plan.result())?;
         let (width, height) = plan.result();
@@ -180,7 +180,7 @@ impl Job<'_> {
     /// Runs the job and returns the encoded result.
     pub fn run(&self) -> Result<Output, Error> {
         let Estimate { info, .. } = self.estimate()?;
-        if self.is_sent_as_it_is(&info) {
+        if self.is_passthrough(&info) {
             return Ok(Output {
                 format: info.format,
                 bytes: match info.format {
@@ -195,9 +195,9 @@ impl Job<'_> {
         if frames > 1 {
             return self.animation(&info, frames);
         }
-        self.check_time()?;
+        self.check_cancelled()?;
         let (picture, plan) = self.decode(&info)?;
-        self.check_time()?;
+        self.check_cancelled()?;
         // Translucency, which can affect the format, is not known yet.
         let holds_profile = self.format(&info, true).has_profile() && self.format(&info, false).has_profile();
         let picture = self.finish(picture, &plan, holds_profile, &Cell::default())?;
@@ -206,7 +206,7 @@ impl Job<'_> {
     }
 
     /// Returns true if the source is served without being decoded.
-    pub fn is_sent_as_it_is(&self, info: &Info) -> bool {
+    pub fn is_passthrough(&self, info: &Info) -> bool {
         let is_skipped = self.options.skip.contains(&info.format);
         match (info.format, self.options.format) {
             (Format::Svg, Some(Format::Svg)) => true,
@@ -215,7 +215,7 @@ impl Job<'_> {
         }
     }
 
-    fn check_time(&self) -> Result<(), Error> {
+    fn check_cancelled(&self) -> Result<(), Error> {
         if (self.cancelled)() { Err(Error::Cancelled) } else { Ok(()) }
     }
 
@@ -229,7 +229,7 @@ impl Job<'_> {
 
     /// Returns the size after all rotations.
     fn upright(&self, info: &Info) -> (u32, u32) {
-        if self.is_lying(info) {
+        if self.swaps_axes(info) {
             (info.height, info.width)
         } else {
             (info.width, info.height)
@@ -251,12 +251,12 @@ impl Job<'_> {
 
     /// Returns the scale at which a JPEG or PNG is decoded, in eighths.
     fn eighths(&self, info: &Info, plan: &Plan) -> u32 {
-        let is_whole = match info.format {
+        let needs_full_size = match info.format {
             Format::Jpeg => false,
             Format::Png => info.alpha || info.progressive || info.frames > 1,
             _ => true,
         };
-        if is_whole || self.options.trim.is_some() {
+        if needs_full_size || self.options.trim.is_some() {
             return 8;
         }
         let margin = self.defaults.decode_margin;
@@ -284,7 +284,7 @@ impl Job<'_> {
             Format::Jpeg => jpeg::decode(self.bytes, info, self.eighths(info, &plan))?,
             Format::Png => png::decode(self.bytes, 8 / self.eighths(info, &plan))?,
             Format::Webp => webp::decode(self.bytes, info)?,
-            Format::Gif => first(|each| gif::decode_frames(self.bytes, info, 1, each))?,
+            Format::Gif => first_frame(|each| gif::decode_frames(self.bytes, info, 1, each))?,
             #[cfg(feature = "avif")]
             Format::Avif => crate::codec::avif::decode(heif::read(self.bytes, self.options.enforce_thumbnail)?)?,
             #[cfg(not(feature = "avif"))]
@@ -292,22 +292,22 @@ impl Job<'_> {
             Format::Heic => heic::decode(self.bytes, &heif::read(self.bytes, self.options.enforce_thumbnail)?)?,
             Format::Jxl => jxl::decode(self.bytes, info)?,
             Format::Tiff => tiff::decode(self.bytes)?,
-            Format::Bmp | Format::Ico => other::decode(self.bytes, info)?,
+            Format::Bmp | Format::Ico => bmp::decode(self.bytes, info)?,
             Format::Svg => unreachable!("drawn above"),
         };
         if picture.icc.is_none() && info.format != Format::Png {
             picture.icc = info.icc.as_deref().map(Into::into);
         }
-        self.check_time()?;
+        self.check_cancelled()?;
         self.trim_and_scale(picture, info, plan)
     }
 
     /// Trimming changes the size, so it replaces `plan`.
     fn trim_and_scale(&self, mut picture: Picture, info: &Info, mut plan: Plan) -> Result<(Picture, Plan), Error> {
         let mut upright = self.upright(info);
-        if let Some(wanted) = &self.options.trim {
-            picture = trim::trim(color::to_srgb(picture), wanted);
-            upright = if self.is_lying(info) {
+        if let Some(requested) = &self.options.trim {
+            picture = trim::trim(color::to_srgb(picture), requested);
+            upright = if self.swaps_axes(info) {
                 (picture.height(), picture.width())
             } else {
                 picture.size()
@@ -318,8 +318,8 @@ impl Job<'_> {
         Ok((self.scale(picture, &plan, upright, info, &Cell::default()), plan))
     }
 
-    fn turn(&self, picture: Picture, info: &Info) -> Picture {
-        let mut picture = picture.oriented(self.orientation(info)).turned(self.options.rotate);
+    fn rotate(&self, picture: Picture, info: &Info) -> Picture {
+        let mut picture = picture.oriented(self.orientation(info)).rotated(self.options.rotate);
         if self.options.flip_horizontal {
             picture = picture.mirrored();
         }
@@ -335,7 +335,7 @@ impl Job<'_> {
         if plan.crop == full {
             return self.scale_all(picture, plan, info);
         }
-        let (upright_width, upright_height) = if self.is_lying(info) {
+        let (upright_width, upright_height) = if self.swaps_axes(info) {
             (picture.height(), picture.width())
         } else {
             (picture.width(), picture.height())
@@ -346,7 +346,7 @@ impl Job<'_> {
         );
         let crop = (f64::from(plan.crop.0) * shrink.0, f64::from(plan.crop.1) * shrink.1);
         // A smart crop analyses the pixels, so the image is rotated first. Other gravities need only its size.
-        let upright = self.turn(picture, info);
+        let upright = self.rotate(picture, info);
         let size = (
             (crop.0.round() as u32).clamp(1, upright.width()),
             (crop.1.round() as u32).clamp(1, upright.height()),
@@ -362,18 +362,18 @@ impl Job<'_> {
     }
 
     /// Returns true if the rotations swap width and height.
-    fn is_lying(&self, info: &Info) -> bool {
+    fn swaps_axes(&self, info: &Info) -> bool {
         (self.orientation(info) >= 5) != (self.options.rotate % 2 == 1)
     }
 
     fn scale_all(&self, picture: Picture, plan: &Plan, info: &Info) -> Picture {
         let (width, height) = plan.scaled;
-        let (width, height) = if self.is_lying(info) {
+        let (width, height) = if self.swaps_axes(info) {
             (height, width)
         } else {
             (width, height)
         };
-        self.turn(resized(picture, width, height), info)
+        self.rotate(resized(picture, width, height), info)
     }
 
     /// Returns the top left corner of a crop of `size`. The first position is cached in `at`, so that the crop does not move
@@ -407,7 +407,7 @@ impl Job<'_> {
     ) -> Result<Picture, Error> {
         let options = self.options;
         let is_kept = holds_profile && !options.strip_color_profile.unwrap_or(self.defaults.strip_color_profile);
-        let mut picture = if is_kept && color::has_own_profile(&picture) {
+        let mut picture = if is_kept && color::profile_matches_samples(&picture) {
             picture
         } else {
             color::to_srgb(picture)
@@ -415,9 +415,9 @@ impl Job<'_> {
         if plan.cut != (picture.width(), picture.height()) {
             let cut = (plan.cut.0.min(picture.width()), plan.cut.1.min(picture.height()));
             let (left, top) = self.place(&picture, cut, (plan.gravity, plan.dpr), at);
-            picture = picture.cut(left as u32, top as u32, cut.0, cut.1);
+            picture = picture.crop(left as u32, top as u32, cut.0, cut.1);
         }
-        self.check_time()?;
+        self.check_cancelled()?;
         if options.blur > 0.0 {
             filter::blur(&mut picture, options.blur);
         }
@@ -437,11 +437,11 @@ impl Job<'_> {
             picture = self.embed(picture, width, height, (left.into(), top.into()));
         }
         if let Some(background) = options.background {
-            picture = picture.over(background);
+            picture = picture.flatten(background);
         }
-        if let (Some(wanted), Some(mark)) = (&options.watermark, &self.defaults.watermark) {
-            let opacity = wanted.opacity * self.defaults.watermark_opacity;
-            picture = watermark::draw(picture, mark, &Watermark { opacity, ..*wanted }, plan.dpr);
+        if let (Some(requested), Some(mark)) = (&options.watermark, &self.defaults.watermark) {
+            let opacity = requested.opacity * self.defaults.watermark_opacity;
+            picture = watermark::draw(picture, mark, &Watermark { opacity, ..*requested }, plan.dpr);
         }
         Ok(picture)
     }
@@ -458,7 +458,7 @@ impl Job<'_> {
             None => [0; 4],
         };
         let mut canvas = Picture::filled(width, height, &color);
-        canvas.put(&picture, left, top);
+        canvas.paste(&picture, left, top);
         canvas.icc = icc;
         canvas
     }
@@ -468,13 +468,13 @@ impl Job<'_> {
         let upright = self.upright(info);
         let plan = Plan::new(upright.0, upright.1, self.options, false);
         let mut frames = Vec::new();
-        let (cropped_at, cut_at) = (Cell::default(), Cell::default());
+        let (cropped_at, result_cropped_at) = (Cell::default(), Cell::default());
         let profile: Option<Arc<[u8]>> = info.icc.as_deref().map(Into::into);
         let mut each = |mut frame: Frame| -> Result<(), Error> {
-            self.check_time()?;
+            self.check_cancelled()?;
             frame.picture.icc = frame.picture.icc.take().or_else(|| profile.clone());
             let scaled = self.scale(frame.picture, &plan, upright, info, &cropped_at);
-            let picture = self.finish(scaled, &plan, false, &cut_at)?;
+            let picture = self.finish(scaled, &plan, false, &result_cropped_at)?;
             frames.push(Frame { picture, ..frame });
             Ok(())
         };

@@ -1,8 +1,8 @@
 //! The thread pool for image processing, by default with one thread per core.
 //!
 //! The queue is bounded by its number of jobs. A full queue rejects new jobs, and the client is asked to retry. A job starts when
-//! its estimated memory fits alongside the running jobs. Smaller jobs may overtake the head of the queue, but only `PASSES_MAX`
-//! times, so a large job cannot starve. Cancelled and timed-out jobs are dropped without being started.
+//! its estimated memory fits alongside the running jobs. Smaller jobs may overtake the head of the queue, but only
+//! `OVERTAKES_MAX` times, so a large job cannot starve. Cancelled and timed-out jobs are dropped without being started.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use tokio::sync::oneshot;
 use crate::metrics;
 
 /// How many times the head of the queue may be overtaken.
-const PASSES_MAX: u32 = 64;
+const OVERTAKES_MAX: u32 = 64;
 /// How often an idle thread wakes up to drop timed-out jobs from the queue.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A cancellation token with a deadline.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ struct Job {
     bytes: u64,
     cancel: Cancel,
     since: MonoTime,
-    passed: u32,
+    overtaken: u32,
     work: Box<dyn FnOnce() + Send>,
 }
 
@@ -75,7 +75,7 @@ struct Job {
 struct State {
     queue: VecDeque<Job>,
     running_bytes: u64,
-    is_ended: bool,
+    is_shut_down: bool,
 }
 
 struct Shared {
@@ -129,15 +129,15 @@ impl Pool {
         cancel: Cancel,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PoolError> {
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let job = Job {
             bytes: bytes.min(self.shared.bytes_max),
             cancel,
             since: MonoTime::now(),
-            passed: 0,
+            overtaken: 0,
             work: Box::new(move || {
                 // The caller may have gone away.
-                let _unheard = answer.send(work());
+                let _receiver_gone = sender.send(work());
             }),
         };
         {
@@ -149,14 +149,14 @@ impl Pool {
             metrics::QUEUE.set(state.queue.len() as i64);
         }
         self.shared.changed.notify_one();
-        answered.await.map_err(|_| PoolError::Dropped)
+        receiver.await.map_err(|_| PoolError::Dropped)
     }
 }
 
 impl Drop for Pool {
     fn drop(&mut self) {
         let mut state = self.shared.state.lock();
-        state.is_ended = true;
+        state.is_shut_down = true;
         state.queue.clear();
         drop(state);
         self.shared.changed.notify_all();
@@ -186,7 +186,7 @@ impl Shared {
     fn next(&self) -> Option<Job> {
         let mut state = self.state.lock();
         loop {
-            if state.is_ended {
+            if state.is_shut_down {
                 return None;
             }
             state.queue.retain(|job| !job.cancel.is_cancelled());
@@ -195,7 +195,7 @@ impl Shared {
                 metrics::RUNNING_BYTES.set(state.running_bytes as i64);
                 return Some(job);
             }
-            self.changed.wait_for(&mut state, LOOK);
+            self.changed.wait_for(&mut state, POLL_INTERVAL);
         }
     }
 }
@@ -203,14 +203,14 @@ impl Shared {
 impl State {
     /// Removes and returns the first job that fits in the free memory.
     fn take(&mut self, bytes_max: u64) -> Option<Job> {
-        let room = bytes_max - self.running_bytes;
-        let is_stuck = self.queue.front().is_some_and(|job| job.passed >= PASSES_MAX);
+        let free = bytes_max - self.running_bytes;
+        let is_stuck = self.queue.front().is_some_and(|job| job.overtaken >= OVERTAKES_MAX);
         let candidates = if is_stuck { 1 } else { self.queue.len() };
-        let at = self.queue.iter().take(candidates).position(|job| job.bytes <= room)?;
+        let at = self.queue.iter().take(candidates).position(|job| job.bytes <= free)?;
         if at > 0
             && let Some(first) = self.queue.front_mut()
         {
-            first.passed += 1;
+            first.overtaken += 1;
         }
         let job = self.queue.remove(at)?;
         self.running_bytes += job.bytes;
@@ -225,14 +225,14 @@ mod tests {
 
     use super::*;
 
-    fn soon() -> Cancel {
+    fn generous_deadline() -> Cancel {
         Cancel::at(MonoTime::now() + Duration::from_secs(20))
     }
 
     #[tokio::test]
     async fn job_returns_its_result() {
         let pool = Pool::new(2, 10, 100);
-        assert_eq!(pool.run(10, soon(), || 6 * 7).await, Ok(42));
+        assert_eq!(pool.run(10, generous_deadline(), || 6 * 7).await, Ok(42));
     }
 
     #[tokio::test]
@@ -243,9 +243,9 @@ mod tests {
         let first = tokio::spawn({
             let pool = pool.clone();
             async move {
-                pool.run(1, soon(), move || {
-                    started.send(()).expect("somebody waits");
-                    wait.recv().expect("is told");
+                pool.run(1, generous_deadline(), move || {
+                    started.send(()).expect("has a receiver");
+                    wait.recv().expect("is signalled");
                 })
                 .await
             }
@@ -253,16 +253,16 @@ mod tests {
         is_started.await.expect("starts");
         let second = tokio::spawn({
             let pool = pool.clone();
-            async move { pool.run(1, soon(), || panic!("as planned")).await }
+            async move { pool.run(1, generous_deadline(), || panic!("injected panic")).await }
         });
         while !pool.is_full() {
             tokio::task::yield_now().await;
         }
-        assert_eq!(pool.run(1, soon(), || ()).await, Err(PoolError::Busy));
-        go.send(()).expect("it waits");
-        assert_eq!(first.await.expect("ends"), Ok(()));
-        assert_eq!(second.await.expect("ends"), Err(PoolError::Dropped));
-        assert_eq!(pool.run(1, soon(), || 1).await, Ok(1));
+        assert_eq!(pool.run(1, generous_deadline(), || ()).await, Err(PoolError::Busy));
+        go.send(()).expect("has a receiver");
+        assert_eq!(first.await.expect("finishes"), Ok(()));
+        assert_eq!(second.await.expect("finishes"), Err(PoolError::Dropped));
+        assert_eq!(pool.run(1, generous_deadline(), || 1).await, Ok(1));
     }
 
     #[tokio::test]
@@ -273,7 +273,7 @@ mod tests {
             let (pool, now, most) = (pool.clone(), now.clone(), most.clone());
             tokio::spawn(async move {
                 let bytes = [30, 60, 500][number % 3];
-                pool.run(bytes, soon(), move || {
+                pool.run(bytes, generous_deadline(), move || {
                     let bytes = bytes.min(100) as usize;
                     most.fetch_max(now.fetch_add(bytes, Ordering::SeqCst) + bytes, Ordering::SeqCst);
                     std::thread::yield_now();
@@ -283,7 +283,7 @@ mod tests {
             })
         });
         for job in jobs.collect::<Vec<_>>() {
-            assert_eq!(job.await.expect("ends"), Ok(()));
+            assert_eq!(job.await.expect("finishes"), Ok(()));
         }
         assert!(most.load(Ordering::SeqCst) <= 100);
     }
@@ -291,7 +291,7 @@ mod tests {
     #[tokio::test]
     async fn cancelled_work_never_starts() {
         let pool = Pool::new(1, 10, 100);
-        let cancel = soon();
+        let cancel = generous_deadline();
         cancel.cancel();
         assert_eq!(pool.run(1, cancel, || ()).await, Err(PoolError::Dropped));
         let late = Cancel::at(MonoTime::now());

@@ -14,35 +14,35 @@ use http::{HeaderMap, HeaderName};
 use crate::config::ClientsConfig;
 
 /// The number of slots, which take 512 KiB. With 1,000 concurrent clients, one in 64 shares its slot.
-const PLACES: usize = 1 << 16;
+const SLOTS: usize = 1 << 16;
 
 /// The per-client rate limiter.
-pub struct Rate {
+pub struct RateLimiter {
     /// The interval between requests at the sustained rate, in nanoseconds.
-    step: u64,
+    interval: u64,
     /// The burst tolerance, in nanoseconds.
-    ahead: u64,
+    tolerance: u64,
     header: Option<HeaderName>,
     start: MonoTime,
     hasher: RandomState,
     /// For each slot, when its full burst is available again, in nanoseconds since `start`.
-    places: Box<[AtomicU64]>,
+    slots: Box<[AtomicU64]>,
 }
 
-impl Rate {
+impl RateLimiter {
     /// Returns `None` if no limit is configured.
-    pub fn new(config: &ClientsConfig) -> Option<Rate> {
+    pub fn new(config: &ClientsConfig) -> Option<RateLimiter> {
         if config.rate <= 0.0 {
             return None;
         }
-        let step = (1e9 / config.rate).max(1.0) as u64;
-        Some(Rate {
-            step,
-            ahead: step.saturating_mul(u64::from(config.burst)),
+        let interval = (1e9 / config.rate).max(1.0) as u64;
+        Some(RateLimiter {
+            interval,
+            tolerance: interval.saturating_mul(u64::from(config.burst)),
             header: config.header.parse().ok().filter(|_| !config.header.is_empty()),
             start: MonoTime::now(),
             hasher: RandomState::new(),
-            places: (0..PLACES).map(|_| AtomicU64::new(0)).collect(),
+            slots: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
         })
     }
 
@@ -56,11 +56,11 @@ impl Rate {
 
     fn take(&self, client: &impl Hash, now: MonoTime) -> Result<(), Duration> {
         let now = now.since(self.start).as_nanos() as u64;
-        let place = &self.places[self.hasher.hash_one(client) as usize % PLACES];
+        let slot = &self.slots[self.hasher.hash_one(client) as usize % SLOTS];
         let mut wait = 0;
-        let taken = place.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |whole| {
-            let next = whole.max(now) + self.step;
-            wait = next.saturating_sub(now + self.ahead);
+        let taken = slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |arrival| {
+            let next = arrival.max(now) + self.interval;
+            wait = next.saturating_sub(now + self.tolerance);
             (wait == 0).then_some(next)
         });
         taken.map(drop).map_err(|_| Duration::from_nanos(wait))
@@ -81,13 +81,13 @@ mod tests {
 
     use super::*;
 
-    fn rate(rate: f64, burst: u32, header: &str) -> Rate {
+    fn rate(rate: f64, burst: u32, header: &str) -> RateLimiter {
         let config = ClientsConfig {
             rate,
             burst,
             header: header.into(),
         };
-        Rate::new(&config).expect("is on")
+        RateLimiter::new(&config).expect("is enabled")
     }
 
     fn ip(text: &str) -> IpAddr {
@@ -98,18 +98,22 @@ mod tests {
     fn burst_is_allowed_and_then_the_rate_applies() {
         let rate = rate(10.0, 3, "");
         let (none, start) = (HeaderMap::new(), rate.start);
-        let ask = |ms: u64| rate.check(&none, ip("1.2.3.4"), start + Duration::from_millis(ms));
-        assert_eq!([ask(0), ask(0), ask(0)], [Ok(()); 3]);
-        assert_eq!(ask(0), Err(Duration::from_millis(100)));
-        assert_eq!(ask(40), Err(Duration::from_millis(60)), "a refusal costs nothing");
-        assert_eq!([ask(100), ask(200)], [Ok(()); 2]);
-        assert!(ask(250).is_err());
+        let request = |ms: u64| rate.check(&none, ip("1.2.3.4"), start + Duration::from_millis(ms));
+        assert_eq!([request(0), request(0), request(0)], [Ok(()); 3]);
+        assert_eq!(request(0), Err(Duration::from_millis(100)));
         assert_eq!(
-            [ask(5000), ask(5000), ask(5000)],
-            [Ok(()); 3],
-            "a pause brings the burst back, and no more"
+            request(40),
+            Err(Duration::from_millis(60)),
+            "a rejected request is not charged"
         );
-        assert!(ask(5000).is_err());
+        assert_eq!([request(100), request(200)], [Ok(()); 2]);
+        assert!(request(250).is_err());
+        assert_eq!(
+            [request(5000), request(5000), request(5000)],
+            [Ok(()); 3],
+            "a pause restores at most the burst"
+        );
+        assert!(request(5000).is_err());
     }
 
     #[test]
@@ -134,6 +138,6 @@ mod tests {
 
     #[test]
     fn zero_rate_disables_the_limit() {
-        assert!(Rate::new(&ClientsConfig::default()).is_none());
+        assert!(RateLimiter::new(&ClientsConfig::default()).is_none());
     }
 }

@@ -36,14 +36,14 @@ pub struct Server {
     pub status_address: Option<SocketAddr>,
     pub metrics_address: Option<SocketAddr>,
     service: Arc<Service>,
-    door: AcceptLoop,
+    accept_loop: AcceptLoop,
     drain: Duration,
 }
 
 /// The kind of requests that a listener serves.
 #[derive(Clone)]
 enum Role {
-    Pictures,
+    Images,
     Status(Arc<AllowedHosts>),
     Metrics(Arc<AllowedHosts>),
 }
@@ -68,7 +68,7 @@ impl Server {
             })
         };
         let (listener, address) = server::listen(&config.server.addr).await?;
-        let door = open(listener, Role::Pictures, config.server.connections_max);
+        let accept_loop = open(listener, Role::Images, config.server.connections_max);
         // These listeners stop together with the first.
         let open_optional = async |addr: &str, role: fn(Arc<AllowedHosts>) -> Role| {
             if addr.is_empty() {
@@ -87,14 +87,14 @@ impl Server {
             status_address,
             metrics_address,
             service,
-            door,
+            accept_loop,
             drain: config.server.drain.0,
         })
     }
 
     /// Stops accepting connections, waits up to `server.drain` for running requests, and closes the cache.
     pub async fn stop(self) -> anyhow::Result<()> {
-        if !self.door.shutdown(self.drain).await {
+        if !self.accept_loop.shutdown(self.drain).await {
             tracing::warn!("shutdown timed out (server.drain); aborting the remaining requests");
         }
         self.service.close().await
@@ -127,16 +127,16 @@ impl Connection {
             .keep_alive_interval(self.idle)
             .keep_alive_timeout(self.idle);
         let (service, role, peer, logs) = (self.service, self.role, self.peer, self.logs);
-        let answer = service_fn(move |request| {
+        let handler = service_fn(move |request| {
             let (service, role) = (service.clone(), role.clone());
-            async move { Ok::<_, Infallible>(answer(service, role, peer, logs, request).await) }
+            async move { Ok::<_, Infallible>(handle(service, role, peer, logs, request).await) }
         });
-        server::serve(&builder, io, answer, peer, &self.stop).await;
+        server::serve(&builder, io, handler, peer, &self.stop).await;
         metrics::CONNECTIONS.dec();
     }
 }
 
-async fn answer(service: Arc<Service>, role: Role, peer: SocketAddr, logs: bool, request: Request<Incoming>) -> Response<Body> {
+async fn handle(service: Arc<Service>, role: Role, peer: SocketAddr, logs: bool, request: Request<Incoming>) -> Response<Body> {
     if let Role::Status(hosts) | Role::Metrics(hosts) = &role
         && let Err(rejection) = guard(hosts, &request)
     {
@@ -146,11 +146,11 @@ async fn answer(service: Arc<Service>, role: Role, peer: SocketAddr, logs: bool,
         Role::Metrics(_) if request.method() == Method::GET => text(StatusCode::OK, base::metrics::render()),
         Role::Metrics(_) => text(StatusCode::METHOD_NOT_ALLOWED, "expected GET\n".into()),
         Role::Status(_) => status(&service, &request).await,
-        Role::Pictures if !logs => service.answer(request, peer.ip()).await,
-        Role::Pictures => {
+        Role::Images if !logs => service.handle(request, peer.ip()).await,
+        Role::Images => {
             let start = MonoTime::now();
             let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-            let response = service.answer(request, peer.ip()).await;
+            let response = service.handle(request, peer.ip()).await;
             let micros = MonoTime::now().since(start).as_micros() as u64;
             let status = response.status().as_u16();
             tracing::info!(target: "access", %peer, %method, path, status, micros);

@@ -1,10 +1,10 @@
 //! Handles one request: parses the path, checks the cache, fetches the source, processes it and builds the response.
 
-pub mod answer;
 pub mod freshness;
 mod info;
 mod key;
 mod negotiation;
+pub mod response;
 mod setup;
 
 use std::net::IpAddr;
@@ -21,19 +21,19 @@ use http_body_util::Full;
 use crate::cache::{Cache, Entry, Head, Tier};
 use crate::config::ServerConfig;
 use crate::error::Error;
-use crate::flight::{Flights, Landed};
+use crate::flight::{Flights, Outcome};
 use crate::format::Format;
 use crate::header;
 use crate::metrics;
 use crate::pipeline::{Defaults, Estimate, Job, Output};
 use crate::pool::{Cancel, Pool, PoolError};
-use crate::rate::Rate;
-use crate::source::{Fetched, Sources, Validators, Want};
+use crate::rate::RateLimiter;
+use crate::source::{FetchOptions, Fetched, Sources, Validators};
 use crate::url::options::Options;
-use crate::url::{Asked, Grammar, sign};
-use answer::{Answers, Context};
+use crate::url::{ParsedUrl, UrlParser, sign};
 use key::{Keys, REVISION};
 use negotiation::Negotiation;
+use response::{Context, Responder};
 pub use setup::defaults;
 
 /// The body type of all responses.
@@ -41,18 +41,18 @@ pub type Body = Full<Bytes>;
 
 /// The state that all requests share.
 pub struct Service {
-    grammar: Grammar,
+    parser: UrlParser,
     sources: Sources,
     defaults: Arc<Defaults>,
     pool: Pool,
     cache: Arc<Cache>,
     flights: Flights,
-    answers: Answers,
+    responder: Responder,
     negotiation: Negotiation,
     timeout: Duration,
     fresh: Duration,
     fallback: Option<Fallback>,
-    rate: Option<Rate>,
+    rate: Option<RateLimiter>,
     keys: Keys,
     server: ServerConfig,
 }
@@ -110,7 +110,7 @@ impl Cached {
 
 impl Service {
     /// Handles a request from `peer` on the image listener.
-    pub async fn answer<B>(self: Arc<Self>, request: Request<B>, peer: IpAddr) -> Response<Body> {
+    pub async fn handle<B>(self: Arc<Self>, request: Request<B>, peer: IpAddr) -> Response<Body> {
         let start = MonoTime::now();
         let (response, cached) = self.route(&request, peer).await;
         let label = cached.label();
@@ -128,11 +128,11 @@ impl Service {
         let is_head = request.method() == Method::HEAD;
         let path = request.uri().path();
         match *request.method() {
-            Method::OPTIONS => return plain(self.answers.preflight()),
+            Method::OPTIONS => return plain(self.responder.preflight()),
             Method::GET | Method::HEAD => (),
             _ => {
                 return plain(
-                    self.answers
+                    self.responder
                         .text(StatusCode::METHOD_NOT_ALLOWED, "expected GET, HEAD or OPTIONS"),
                 );
             }
@@ -141,48 +141,48 @@ impl Service {
             .strip_prefix(&self.server.path_prefix)
             .filter(|rest| rest.is_empty() || rest.starts_with('/'))
         else {
-            return plain(self.answers.text(StatusCode::NOT_FOUND, "not found"));
+            return plain(self.responder.text(StatusCode::NOT_FOUND, "not found"));
         };
         match path {
-            "" | "/" => return plain(self.answers.text(StatusCode::OK, "ferrite-thumbnails")),
-            _ if path == "/health" || path == self.server.health_path => return plain(self.answers.text(StatusCode::OK, "ok")),
-            "/favicon.ico" | "/robots.txt" => return plain(self.answers.text(StatusCode::NOT_FOUND, "not found")),
+            "" | "/" => return plain(self.responder.text(StatusCode::OK, "ferrite-thumbnails")),
+            _ if path == "/health" || path == self.server.health_path => return plain(self.responder.text(StatusCode::OK, "ok")),
+            "/favicon.ico" | "/robots.txt" => return plain(self.responder.text(StatusCode::NOT_FOUND, "not found")),
             _ => (),
         }
         // Apply the rate limit before doing any work or entering the shared queue.
         if let Some(rate) = &self.rate
             && let Err(wait) = rate.check(request.headers(), peer, MonoTime::now())
         {
-            return plain(self.answers.error(&Error::TooOften { wait }));
+            return plain(self.responder.error(&Error::RateLimited { wait }));
         }
         if !self.is_authorized(request.headers()) {
-            return plain(self.answers.error(&Error::Unauthorized));
+            return plain(self.responder.error(&Error::Unauthorized));
         }
         if let Some(path) = path.strip_prefix("/info/") {
             return plain(self.info(&format!("/{path}")).await);
         }
         let hinted = self.negotiation.hinted(request.headers());
-        let asked = match self.grammar.read_over(hinted, path, WallTime::now().seconds()) {
-            Ok(asked) => asked,
-            Err(error) => return plain(self.answers.error(&error.into())),
+        let url = match self.parser.parse_with(hinted, path, WallTime::now().seconds()) {
+            Ok(url) => url,
+            Err(error) => return plain(self.responder.error(&error.into())),
         };
-        let accepted = self.negotiation.accepted(request.headers(), &asked.options);
-        let (landed, cached) = self.find(&asked, accepted).await;
+        let accepted = self.negotiation.accepted(request.headers(), &url.options);
+        let (outcome, cached) = self.find(&url, accepted).await;
         let context = Context {
-            options: &asked.options,
+            options: &url.options,
             headers: request.headers(),
             is_head,
-            source: &asked.source,
-            vary: self.negotiation.vary(&asked.options),
+            source: &url.source,
+            vary: self.negotiation.vary(&url.options),
             cached,
         };
-        let response = match landed {
-            Ok(entry) => self.answers.picture(&entry, &context),
+        let response = match outcome {
+            Ok(entry) => self.responder.picture(&entry, &context),
             Err(error) => {
                 error.log();
-                match self.stand_in(&error, &asked).await {
-                    Some(entry) => self.answers.fallback(&entry, &context, error.status()),
-                    None => self.answers.error(&error),
+                match self.fallback_for(&error, &url).await {
+                    Some(entry) => self.responder.fallback(&entry, &context, error.status()),
+                    None => self.responder.error(&error),
                 }
             }
         };
@@ -195,50 +195,50 @@ impl Service {
     }
 
     /// Returns the result from the cache, or from a job that started after the last purge.
-    async fn find(self: &Arc<Self>, asked: &Asked, accepted: Vec<Format>) -> (Landed, Cached) {
-        let (landed, cached) = self.find_any(asked, accepted.clone()).await;
-        match &landed {
+    async fn find(self: &Arc<Self>, url: &ParsedUrl, accepted: Vec<Format>) -> (Outcome, Cached) {
+        let (outcome, cached) = self.find_any(url, accepted.clone()).await;
+        match &outcome {
             // The job that this request joined started before a purge, so its result is invalid.
-            Ok(entry) if self.cache.is_purged(entry, &asked.source) => self.find_any(asked, accepted).await,
-            _ => (landed, cached),
+            Ok(entry) if self.cache.is_purged(entry, &url.source) => self.find_any(url, accepted).await,
+            _ => (outcome, cached),
         }
     }
 
-    async fn find_any(self: &Arc<Self>, asked: &Asked, accepted: Vec<Format>) -> (Landed, Cached) {
-        let key = self.keys.of(asked, &accepted);
-        let found = self.cached(key, &asked.source).await;
+    async fn find_any(self: &Arc<Self>, url: &ParsedUrl, accepted: Vec<Format>) -> (Outcome, Cached) {
+        let key = self.keys.of(url, &accepted);
+        let found = self.cached(key, &url.source).await;
         let now = WallTime::now();
         let stale = match found {
-            Some((entry, tier)) if freshness::left(&entry.head, self.fresh, now).is_some() => {
+            Some((entry, tier)) if freshness::remaining(&entry.head, self.fresh, now).is_some() => {
                 return (Ok(entry), Cached::Hit(tier));
             }
             Some((entry, _)) => Some(entry),
             None => None,
         };
         let is_stale = stale.is_some();
-        let spare = stale
+        let servable_stale = stale
             .clone()
-            .filter(|entry| freshness::may_outlast(&entry.head, self.fresh, now));
-        if let Some(entry) = &spare
-            && self.sources.rests(&asked.source)
+            .filter(|entry| freshness::may_serve_stale(&entry.head, self.fresh, now));
+        if let Some(entry) = &servable_stale
+            && self.sources.is_breaker_open(&url.source)
         {
             return (Ok(entry.clone()), Cached::Stale);
         }
         let service = self.clone();
-        let (origin, options) = (Origin::Address(asked.source.clone()), asked.options.clone());
-        let make = move || {
+        let (origin, options) = (Origin::Address(url.source.clone()), url.options.clone());
+        let start = move || {
             service
-                .make(key, origin, options, accepted, stale)
+                .produce(key, origin, options, accepted, stale)
                 .map(|made| made.map_err(Arc::new))
                 .boxed()
         };
-        let (landed, shared) = self.flights.join(key, make).await;
-        match (landed, spare) {
-            (Err(error), Some(entry)) if error.is_passing() => {
+        let (outcome, shared) = self.flights.join(key, start).await;
+        match (outcome, servable_stale) {
+            (Err(error), Some(entry)) if error.is_transient() => {
                 error.log();
                 (Ok(entry), Cached::Stale)
             }
-            (landed, _) => (landed, Cached::Miss { stale: is_stale, shared }),
+            (outcome, _) => (outcome, Cached::Miss { stale: is_stale, shared }),
         }
     }
 
@@ -249,28 +249,28 @@ impl Service {
     }
 
     /// Returns the fallback image for a failed request, if one is configured and applies.
-    async fn stand_in(self: &Arc<Self>, error: &Error, asked: &Asked) -> Option<Arc<Entry>> {
+    async fn fallback_for(self: &Arc<Self>, error: &Error, url: &ParsedUrl) -> Option<Arc<Entry>> {
         let fallback = self.fallback.clone().filter(|_| error.has_fallback())?;
-        let options = asked.options.clone();
-        let asked = Asked {
+        let options = url.options.clone();
+        let url = ParsedUrl {
             source: fallback.name.clone(),
             options: options.clone(),
         };
-        let key = self.keys.of(&asked, &[]);
-        if let Some((entry, _)) = self.cached(key, &asked.source).await {
+        let key = self.keys.of(&url, &[]);
+        if let Some((entry, _)) = self.cached(key, &url.source).await {
             return Some(entry);
         }
         let service = self.clone();
-        let make = move || {
+        let start = move || {
             service
-                .make(key, Origin::Fallback(fallback), options, Vec::new(), None)
+                .produce(key, Origin::Fallback(fallback), options, Vec::new(), None)
                 .map(|made| made.map_err(Arc::new))
                 .boxed()
         };
-        self.flights.join(key, make).await.0.ok()
+        self.flights.join(key, start).await.0.ok()
     }
 
-    async fn make(
+    async fn produce(
         self: Arc<Self>,
         key: Key,
         origin: Origin,
@@ -311,15 +311,15 @@ impl Service {
                     .filter(|entry| entry.head.revision >= REVISION)
                     .map(|entry| &entry.head.source)
                     .filter(|known| known.etag.is_some() || known.last_modified.is_some());
-                let want = Want {
+                let fetch_options = FetchOptions {
                     known,
-                    ..Want::whole(limit)
+                    ..FetchOptions::whole(limit)
                 };
-                match self.sources.fetch(&address, &want).await? {
+                match self.sources.fetch(&address, &fetch_options).await? {
                     Fetched::Found { bytes, validators, .. } => (bytes, validators),
                     Fetched::Unchanged(validators) => {
                         let Some(stale) = stale else { return Err(Error::Failed) };
-                        return Ok(self.renew(key, &address, &stale, validators, checked_ms));
+                        return Ok(self.revalidated(key, &address, &stale, validators, checked_ms));
                     }
                 }
             }
@@ -363,7 +363,7 @@ impl Service {
     }
 
     /// Refreshes a stale result after its source was found to be unchanged.
-    fn renew(&self, key: Key, address: &str, stale: &Entry, validators: Validators, checked_ms: u64) -> Arc<Entry> {
+    fn revalidated(&self, key: Key, address: &str, stale: &Entry, validators: Validators, checked_ms: u64) -> Arc<Entry> {
         let mut entry = stale.clone();
         entry.head.checked_ms = checked_ms;
         let source = &mut entry.head.source;
@@ -393,7 +393,7 @@ impl Service {
         let mut cost = bytes + task.bytes.len() as u64;
         // The estimate for an SVG's document is an upper bound. If it does not fit, the task runs alone.
         let mut required = if format == Format::Svg { 0 } else { cost };
-        if format == Format::Svg && !task.with_job(|job| job.is_sent_as_it_is(&info)) {
+        if format == Format::Svg && !task.with_job(|job| job.is_passthrough(&info)) {
             let task = task.clone();
             required = self
                 .run(cost, task.cancel.clone(), move || {
@@ -429,7 +429,9 @@ impl Service {
 
     /// Invalidates all results of `source`, which is given as in a URL but percent-decoded.
     pub async fn purge(&self, source: &str) -> anyhow::Result<()> {
-        self.cache.purge(&self.grammar.named(source), WallTime::now().0).await?;
+        self.cache
+            .purge(&self.parser.normalize_source(source), WallTime::now().0)
+            .await?;
         // Purge times have millisecond resolution. Wait so that any request after this call gets a later timestamp.
         tokio::time::sleep(Duration::from_millis(1)).await;
         Ok(())
@@ -482,7 +484,7 @@ mod tests {
 
     #[tokio::test]
     async fn full_queue_rejects_only_images_and_drops_abandoned_jobs() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let picture = png::encode(
             &Picture::filled(20, 20, &[1, 2, 3]),
             png::Settings { colors: 0 },
@@ -501,29 +503,29 @@ mod tests {
         let _runs = tokio::spawn(async move {
             let cancel = Cancel::at(MonoTime::now() + Duration::from_secs(600));
             let work = move || {
-                started.send(()).expect("somebody waits");
+                started.send(()).expect("has a receiver");
                 let _ended = wait.recv();
             };
             greedy.pool.run(greedy.pool.bytes_max(), cancel, work).await
         });
         is_started.await.expect("starts");
-        let ask = |path: &str| {
+        let get = |path: &str| {
             let request = Request::get(path).body(()).expect("a request");
-            service.clone().answer(request, IpAddr::from([127, 0, 0, 1]))
+            service.clone().handle(request, IpAddr::from([127, 0, 0, 1]))
         };
-        let asked = tokio::spawn(ask("/_/w:10/plain/local:///a.png"));
+        let request = tokio::spawn(get("/_/w:10/plain/local:///a.png"));
         while !service.pool.is_full() {
             tokio::task::yield_now().await;
         }
-        assert_eq!(ask("/_/w:11/plain/local:///a.png").await.status(), 503);
-        assert_eq!(ask("/health").await.status(), 200);
-        asked.abort();
-        let is_left = async {
+        assert_eq!(get("/_/w:11/plain/local:///a.png").await.status(), 503);
+        assert_eq!(get("/health").await.status(), 200);
+        request.abort();
+        let drained = async {
             while service.pool.waiting() > 0 {
                 tokio::task::yield_now().await;
             }
         };
-        let is_left = tokio::time::timeout(Duration::from_secs(30), is_left).await;
-        is_left.expect("what nobody waits for leaves the queue");
+        let drained = tokio::time::timeout(Duration::from_secs(30), drained).await;
+        drained.expect("an abandoned job leaves the queue");
     }
 }

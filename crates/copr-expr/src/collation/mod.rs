@@ -27,7 +27,8 @@ pub enum Collation {
 }
 
 impl Collation {
-    /// Reads the id in a request. TiDB negates it, except in clusters without collation support, where all text compares as bytes.
+    /// Reads the id in a request. TiDB negates it, except in clusters without collation support, where all text compares as
+    /// bytes.
     pub fn from_id(id: i32) -> Result<Collation> {
         Ok(match id {
             -63 | 63 | 0 => Collation::Binary,

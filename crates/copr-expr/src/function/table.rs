@@ -1,7 +1,7 @@
 //! Every function signature that TiDB pushes down.
 //!
-//! A line is `number Name(required) {repeated} [optional] -> result = kernel`. The repeated arguments occur as a group, any number
-//! of times. Lines are sorted by number.
+//! A line is `number Name(required) {repeated} [optional] -> result = kernel`. The repeated arguments occur as a group, any
+//! number of times. Lines are sorted by number.
 
 use std::f64::consts::PI;
 

@@ -96,11 +96,12 @@ section! { "server",
         pub allow_insecure: bool = false,
         /// Network threads, up to 256. 0 means one per core, between 2 and 8.
         pub grpc_threads: usize = 0,
-        /// Run threads under Linux's `SCHED_BATCH` policy. This raises throughput on a dedicated machine, and latency when other programs keep the
-        /// cores busy. A policy that the process was started with is kept.
+        /// Run threads under Linux's `SCHED_BATCH` policy. This raises throughput on a dedicated machine, and latency when other
+        /// programs keep the cores busy. A policy that the process was started with is kept.
         pub batch_scheduling: bool = false,
-        /// Host names that HTTP requests without a client certificate may use, in addition to `localhost`, IP addresses and the advertised names.
-        /// This prevents DNS rebinding. If empty, only loopback listeners check the name. `["*"]` allows every name.
+        /// Host names that HTTP requests without a client certificate may use, in addition to `localhost`, IP addresses and the
+        /// advertised names. This prevents DNS rebinding. If empty, only loopback listeners check the name. `["*"]` allows every
+        /// name.
         pub allowed_hosts: Vec<String> = Vec::new(),
         /// Connections served at once per listener; more wait. From 10 to 1000000.
         pub connections_max: usize = 10_000,

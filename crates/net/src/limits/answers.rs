@@ -1,9 +1,9 @@
 //! The memory budget of responses, which count from their first pair until the connection has sent them.
 //!
-//! The size of a response is not known in advance, so a read takes [`ResponseQuota`] as its response grows. If the budget is used up, the
-//! read drops what it has built and queues for the [`Turn`]. One read at a time holds the turn. It starts again once the total is
-//! within the budget, and may then exceed it. Memory is therefore bounded by the budget plus about one response, and a read that
-//! waits holds none, which rules out deadlocks.
+//! The size of a response is not known in advance, so a read takes [`ResponseQuota`] as its response grows. If the budget is used
+//! up, the read drops what it has built and queues for the [`Turn`]. One read at a time holds the turn. It starts again once the
+//! total is within the budget, and may then exceed it. Memory is therefore bounded by the budget plus about one response, and a
+//! read that waits holds none, which rules out deadlocks.
 //!
 //! Small responses never wait, so other work continues while the budget is used up. A finished response only counts ([`Share`]).
 

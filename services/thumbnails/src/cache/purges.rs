@@ -47,7 +47,7 @@ impl Purges {
             let (source, time) = record.split_at(16);
             let source: [u8; 16] = source.try_into().expect("is split at 16");
             let time = u64::from_le_bytes(time.try_into().expect("eight bytes are left"));
-            state.note(source, time);
+            state.apply(source, time);
         }
         state.file = Some(file);
         Ok(Purges(Mutex::new(state)))
@@ -87,11 +87,11 @@ impl State {
             record[16..].copy_from_slice(&time.to_le_bytes());
             file.write_all(&record)?;
         }
-        self.note(source, time);
+        self.apply(source, time);
         Ok(())
     }
 
-    fn note(&mut self, source: [u8; 16], time: u64) {
+    fn apply(&mut self, source: [u8; 16], time: u64) {
         if source == ALL {
             self.all = self.all.max(time);
             let all = self.all;
@@ -114,14 +114,14 @@ mod tests {
 
     #[test]
     fn purge_log_recovers_from_a_truncated_record() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("purges");
         let purges = Purges::open(&path).expect("opens");
         purges.purge("a", 5).expect("writes");
         purges.purge("a", 7).expect("writes");
         purges.purge("b", 6).expect("writes");
         drop(purges);
-        let len = std::fs::metadata(&path).expect("is there").len();
+        let len = std::fs::metadata(&path).expect("is present").len();
         File::options()
             .write(true)
             .open(&path)
@@ -139,9 +139,9 @@ mod tests {
     fn global_purge_drops_older_records() {
         let mut state = State::default();
         for number in 0..10u64 {
-            state.note(name(&number.to_string()), number + 1);
+            state.apply(name(&number.to_string()), number + 1);
         }
-        state.note(ALL, 5);
+        state.apply(ALL, 5);
         assert_eq!((state.times.len(), state.all), (5, 5));
     }
 }

@@ -42,26 +42,26 @@ impl Shared {
         })
     }
 
-    fn folder(&self, source: &str) -> Vec<u8> {
+    fn source_prefix(&self, source: &str) -> Vec<u8> {
         let mut start = self.prefix.clone().into_bytes();
         start.extend(&Key::sha256(source.as_bytes()).0[..16]);
         start
     }
 
-    fn place(&self, key: Key, source: &str) -> Bytes {
-        let mut place = self.folder(source);
-        place.extend(key.0);
-        place.into()
+    fn cluster_key(&self, key: Key, source: &str) -> Bytes {
+        let mut cluster_key = self.source_prefix(source);
+        cluster_key.extend(key.0);
+        cluster_key.into()
     }
 
     /// Returns the result, or `None` if it is absent or the cluster fails.
     pub async fn get(&self, key: Key, source: &str) -> Option<Entry> {
-        if self.cluster.rests() {
+        if self.cluster.is_breaker_open() {
             return self.count("rests", None);
         }
-        let read = async { self.cluster.client().await?.get(self.place(key, source)).await };
+        let read = async { self.cluster.client().await?.get(self.cluster_key(key, source)).await };
         let read = read.await;
-        self.cluster.note(read.is_ok());
+        self.cluster.record(read.is_ok());
         match read {
             Ok(Some(bytes)) => match decode(bytes) {
                 Some(entry) => self.count("hit", Some(entry)),
@@ -86,14 +86,14 @@ impl Shared {
         if entry.bytes.len() as u64 > self.bytes_max {
             return counted("large");
         }
-        let (false, Ok(permit)) = (self.cluster.rests(), self.sends.clone().try_acquire_owned()) else {
+        let (false, Ok(permit)) = (self.cluster.is_breaker_open(), self.sends.clone().try_acquire_owned()) else {
             return counted("dropped");
         };
-        let (shared, place) = (self.clone(), self.place(key, source));
+        let (shared, cluster_key) = (self.clone(), self.cluster_key(key, source));
         let _in_background = tokio::spawn(async move {
             let _permit = permit;
-            let sent = shared.send(place, encode(&entry).into()).await;
-            shared.cluster.note(sent.is_ok());
+            let sent = shared.send(cluster_key, encode(&entry).into()).await;
+            shared.cluster.record(sent.is_ok());
             if let Err(error) = &sent {
                 tracing::debug!(error = %base::log::chain(error), "failed to send a result to the cluster");
             }
@@ -101,18 +101,18 @@ impl Shared {
         });
     }
 
-    async fn send(&self, place: Bytes, value: Bytes) -> Result<(), client::Error> {
+    async fn send(&self, cluster_key: Bytes, value: Bytes) -> Result<(), client::Error> {
         let client = self.cluster.client().await?;
         if self.ttl.is_zero() {
-            client.put(place, value).await
+            client.put(cluster_key, value).await
         } else {
-            client.put_with_ttl(place, value, self.ttl).await
+            client.put_with_ttl(cluster_key, value, self.ttl).await
         }
     }
 
     /// Removes every result of `source` for all servers.
     pub async fn purge(&self, source: &str) -> Result<(), client::Error> {
-        let start = self.folder(source);
+        let start = self.source_prefix(source);
         let range = KeyRange {
             end: successor(&start).into(),
             start: start.into(),

@@ -34,13 +34,13 @@ struct Planes {
 
 impl Planes {
     /// Returns the width and height of a chroma plane.
-    fn half(&self) -> (usize, usize) {
+    fn chroma_size(&self) -> (usize, usize) {
         (self.width.div_ceil(2) as usize, self.height.div_ceil(2) as usize)
     }
 
     /// Returns the number of samples in the luma plane and in one chroma plane.
     fn lens(&self) -> (usize, usize) {
-        let (columns, rows) = self.half();
+        let (columns, rows) = self.chroma_size();
         (self.width as usize * self.height as usize, columns * rows)
     }
 }
@@ -169,7 +169,7 @@ mod tests {
     fn encoded_image_round_trips() {
         for (encode, alpha) in ENCODERS.iter().flat_map(|encode| [(encode, false), (encode, true)]) {
             let file = encode_by(*encode, &picture(alpha), SETTINGS, Meta::default()).expect("encodes");
-            let info = header::read(&file, 1).expect("sound");
+            let info = header::read(&file, 1).expect("valid");
             assert_eq!((info.width, info.height, info.alpha, info.orientation), (61, 45, alpha, 1));
             let read = decode(&file).expect("decodes");
             for (x, y) in [(30, 20), (45, 30), (58, 2)] {
@@ -177,7 +177,7 @@ mod tests {
                     .pixel(x, y)
                     .iter()
                     .zip(picture(alpha).pixel(x, y))
-                    .all(|(read, wanted)| read.abs_diff(*wanted) < 16);
+                    .all(|(read, expected)| read.abs_diff(*expected) < 16);
                 assert!(near, "{x},{y}: {:?}", read.pixel(x, y));
             }
             if alpha {
@@ -211,7 +211,7 @@ mod tests {
                     read.pixel(0, 0)
                         .iter()
                         .zip([200, 30, 60])
-                        .all(|(read, wanted)| read.abs_diff(wanted) < 12)
+                        .all(|(read, expected)| read.abs_diff(expected) < 12)
                 );
             }
         }

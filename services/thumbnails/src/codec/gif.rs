@@ -23,13 +23,13 @@ pub fn decode_frames<E: From<CodecError>>(
     frames_max: u32,
     mut each: impl FnMut(Frame) -> Result<(), E>,
 ) -> Result<u32, E> {
-    let fault = |error: gif::DecodingError| CodecError::decode(NAME, error);
+    let to_error = |error: gif::DecodingError| CodecError::decode(NAME, error);
     let mut options = DecodeOptions::new();
     options.set_color_output(ColorOutput::RGBA);
     // RGBA pixels plus palette indices of the largest frame.
     let frame_max = NonZeroU64::new(gif_frame_max(info) * 5).expect("is not zero");
     options.set_memory_limit(MemoryLimit::Bytes(frame_max));
-    let mut decoder = options.read_info(Cursor::new(bytes)).map_err(fault)?;
+    let mut decoder = options.read_info(Cursor::new(bytes)).map_err(to_error)?;
     let mut canvas = Picture::filled(info.width, info.height, &[0; 4]);
     let mut saved = None;
     for number in 0..frames_max {
@@ -38,7 +38,7 @@ pub fn decode_frames<E: From<CodecError>>(
             Ok(None) => break,
             // A truncated file keeps the frames decoded so far.
             Err(_) if number > 0 => break,
-            Err(error) => return Err(fault(error).into()),
+            Err(error) => return Err(to_error(error).into()),
         };
         if frame.dispose == DisposalMethod::Previous {
             saved = Some(canvas.clone());
@@ -103,32 +103,32 @@ impl Patch {
 
 /// Encodes frames of equal size, which play `loops` times (0: indefinitely).
 pub fn encode_frames(frames: &[Frame], loops: u32) -> Result<Vec<u8>, CodecError> {
-    let fault = |error: gif::EncodingError| CodecError::encode(NAME, error);
+    let to_error = |error: gif::EncodingError| CodecError::encode(NAME, error);
     let first = frames.first().ok_or_else(|| CodecError::encode(NAME, "no frames"))?;
     let side = |side: u32| u16::try_from(side).map_err(|_| CodecError::encode(NAME, "a side is longer than 65535"));
     let (width, height) = (side(first.picture.width())?, side(first.picture.height())?);
     let mut out = Vec::new();
-    let mut encoder = Encoder::new(&mut out, width, height, &[]).map_err(fault)?;
+    let mut encoder = Encoder::new(&mut out, width, height, &[]).map_err(to_error)?;
     if frames.len() > 1 {
         let repeat = match u16::try_from(loops) {
             Ok(0) | Err(_) => Repeat::Infinite,
             Ok(loops) => Repeat::Finite(loops - 1),
         };
         if loops != 1 {
-            encoder.set_repeat(repeat).map_err(fault)?;
+            encoder.set_repeat(repeat).map_err(to_error)?;
         }
     }
-    let has_holes = frames.iter().any(|frame| frame.picture.is_translucent());
+    let has_transparency = frames.iter().any(|frame| frame.picture.is_translucent());
     for frame in frames {
         let mut written = quantized(&frame.picture, width, height);
         written.delay = u16::try_from(frame.delay_ms / 10).unwrap_or(u16::MAX);
         // The previous frame must not show through transparent pixels.
-        written.dispose = if has_holes {
+        written.dispose = if has_transparency {
             DisposalMethod::Background
         } else {
             DisposalMethod::Keep
         };
-        encoder.write_frame(&written).map_err(fault)?;
+        encoder.write_frame(&written).map_err(to_error)?;
     }
     drop(encoder);
     Ok(out)
@@ -137,24 +137,24 @@ pub fn encode_frames(frames: &[Frame], loops: u32) -> Result<Vec<u8>, CodecError
 /// Quantizes an image to 256 colours. One of them is reserved for transparency if the image needs it.
 fn quantized(picture: &Picture, width: u16, height: u16) -> gif::Frame<'static> {
     let picture = picture.clone().to_rgba();
-    let has_holes = picture.is_translucent();
-    let colors = if has_holes { 255 } else { 256 };
+    let has_transparency = picture.is_translucent();
+    let colors = if has_transparency { 255 } else { 256 };
     let mut opaque = picture.pixels().to_vec();
     opaque.chunks_exact_mut(4).for_each(|pixel| pixel[3] = 255);
     let quant = NeuQuant::new(10, colors, &opaque);
-    let hole = colors as u8;
+    let transparent = colors as u8;
     let indices = picture
         .pixels()
         .chunks_exact(4)
         .zip(opaque.chunks_exact(4))
         .map(|(pixel, opaque)| match pixel[3] < 128 {
-            true if has_holes => hole,
+            true if has_transparency => transparent,
             _ => quant.index_of(opaque) as u8,
         });
     let indices: Vec<u8> = indices.collect();
     let mut palette = quant.color_map_rgb();
     palette.resize(256 * 3, 0);
-    gif::Frame::from_palette_pixels(width, height, indices, palette, has_holes.then_some(hole))
+    gif::Frame::from_palette_pixels(width, height, indices, palette, has_transparency.then_some(transparent))
 }
 
 #[cfg(test)]
@@ -164,7 +164,7 @@ mod tests {
     use crate::picture::Samples;
 
     fn decode(bytes: &[u8], frames_max: u32) -> (Vec<Frame>, u32) {
-        let info = header::read(bytes, 100).expect("sound");
+        let info = header::read(bytes, 100).expect("valid");
         let mut frames = Vec::new();
         let loops = decode_frames::<CodecError>(bytes, &info, frames_max, |frame| {
             frames.push(frame);

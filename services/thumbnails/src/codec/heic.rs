@@ -157,7 +157,7 @@ pub fn decode(bytes: &[u8], file: &File<'_>) -> Result<Picture, CodecError> {
     let decoded = api
         .ok_or(NO_DECODER)?
         .decode(bytes, file, transforms)
-        .map_err(|why| CodecError::decode(NAME, why))?;
+        .map_err(|reason| CodecError::decode(NAME, reason))?;
     let inverse = match file.orientation {
         _ if !transforms => 1,
         6 => 8,
@@ -175,7 +175,7 @@ pub fn encode(picture: &Picture, quality: u8) -> Result<Vec<u8>, CodecError> {
         .filter(|api| unsafe { (api.heif_have_encoder_for_format)(COMPRESSION_HEVC) } != 0);
     api.ok_or(NO_ENCODER)?
         .encode(picture, quality)
-        .map_err(|why| CodecError::encode(NAME, why))
+        .map_err(|reason| CodecError::encode(NAME, reason))
 }
 
 fn chroma(samples: Samples) -> c_int {

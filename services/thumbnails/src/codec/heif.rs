@@ -84,7 +84,7 @@ pub fn sniff(bytes: &[u8]) -> Option<Format> {
 /// Finds the primary image or, with `prefer_thumbnail`, its embedded thumbnail if it has one.
 pub fn read(bytes: &[u8], prefer_thumbnail: bool) -> Result<File<'_>, HeaderError> {
     let format = sniff(bytes).ok_or(HeaderError::Unknown)?;
-    let corrupt = HeaderError::Damaged(format.name());
+    let corrupt = HeaderError::Corrupt(format.name());
     let codec = if format == Format::Avif { b"av01" } else { b"hvc1" };
     let (_, content) = boxes(bytes).find(|(kind, _)| kind == b"meta").ok_or(corrupt)?;
     let meta = content.get(4..).and_then(Meta::new).ok_or(corrupt)?;
@@ -196,7 +196,7 @@ impl<'a> File<'a> {
                     start(picture.height() - height, offset.1),
                 )
             });
-            picture = picture.cut(left, top, width, height);
+            picture = picture.crop(left, top, width, height);
         }
         if self.is_premultiplied {
             picture.unpremultiply();

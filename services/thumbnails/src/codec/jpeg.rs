@@ -17,7 +17,7 @@ const SCANS_MAX: c_int = 100;
 const MEMORY_MAX_MIB: c_int = 768;
 
 /// The smallest file for our own decoder. Building its tables takes about as long as the library needs for a file of this size.
-const OWN_MIN: usize = 64 << 10;
+const SCALED_DECODER_BYTES_MIN: usize = 64 << 10;
 
 /// The limit on metadata in one segment: 65,533 bytes, less an allowance for the segment's signature.
 const SEGMENT_MAX: usize = 65_000;
@@ -78,7 +78,7 @@ pub fn eighths(info: &Info, width: f64, height: f64) -> u32 {
 /// Decodes at `eighths` of the size, rounding each side up. The missing part of a truncated file is grey.
 pub fn decode(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecError> {
     // Our own decoder handles common files, and leaves unusual or corrupt ones to the library.
-    let planes = if bytes.len() >= OWN_MIN {
+    let planes = if bytes.len() >= SCALED_DECODER_BYTES_MIN {
         scaled::planes(bytes, info.width, info.height, eighths)
     } else {
         None
@@ -148,14 +148,14 @@ fn from_planes(planes: &Planes) -> Result<Picture, CodecError> {
 /// Decodes with libjpeg-turbo.
 fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecError> {
     let handle = Handle::new(raw::TJINIT_TJINIT_DECOMPRESS).ok_or_else(|| CodecError::decode(NAME, "out of memory"))?;
-    let fault = |handle: &Handle| CodecError::decode(NAME, handle.error());
+    let to_error = |handle: &Handle| CodecError::decode(NAME, handle.error());
     if !handle.set(raw::TJPARAM_TJPARAM_SCANLIMIT, SCANS_MAX) || !handle.set(raw::TJPARAM_TJPARAM_MAXMEMORY, MEMORY_MAX_MIB) {
-        return Err(fault(&handle));
+        return Err(to_error(&handle));
     }
     // SAFETY: the pointer and length come from a slice that outlives the call.
     let failed = unsafe { raw::tj3DecompressHeader(handle.0, bytes.as_ptr(), bytes.len() as raw::size_t) } != 0;
     if failed && !handle.is_warning() {
-        return Err(fault(&handle));
+        return Err(to_error(&handle));
     }
     let side = |param| u32::try_from(handle.get(param)).unwrap_or(0);
     let (width, height) = (side(raw::TJPARAM_TJPARAM_JPEGWIDTH), side(raw::TJPARAM_TJPARAM_JPEGHEIGHT));
@@ -179,7 +179,7 @@ fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
     };
     // SAFETY: the handle is valid, and the library rejects unsupported factors.
     if unsafe { raw::tj3SetScalingFactor(handle.0, factor) } != 0 {
-        return Err(fault(&handle));
+        return Err(to_error(&handle));
     }
     let (width, height) = ((width * eighths).div_ceil(8), (height * eighths).div_ceil(8));
     let colors = handle.get(raw::TJPARAM_TJPARAM_COLORSPACE);
@@ -205,7 +205,7 @@ fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
         )
     } != 0;
     if failed && !handle.is_warning() {
-        return Err(fault(&handle));
+        return Err(to_error(&handle));
     }
     Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(NAME, "the image is empty"))
 }
@@ -320,12 +320,12 @@ mod tests {
         Picture::new(width, height, Samples::Rgb, pixels.collect()).expect("fits")
     }
 
-    fn near(picture: &Picture, x: u32, y: u32, wanted: [u8; 3]) -> bool {
+    fn near(picture: &Picture, x: u32, y: u32, expected: [u8; 3]) -> bool {
         picture
             .pixel(x, y)
             .iter()
-            .zip(wanted)
-            .all(|(sample, wanted)| sample.abs_diff(wanted) < 12)
+            .zip(expected)
+            .all(|(sample, expected)| sample.abs_diff(expected) < 12)
     }
 
     #[test]
@@ -340,7 +340,7 @@ mod tests {
                 ..Meta::default()
             };
             let jpeg = encode(&source, Settings { progressive, ..SETTINGS }, meta).expect("encodes");
-            let info = header::read(&jpeg, 1).expect("sound");
+            let info = header::read(&jpeg, 1).expect("valid");
             assert_eq!(
                 (info.width, info.height, info.orientation, info.progressive),
                 (67, 43, 6, progressive)
@@ -351,10 +351,10 @@ mod tests {
                 assert_eq!((picture.width(), picture.height()), (width, height));
                 // The position of that pixel's centre in the source.
                 let part = |at: u32, side: f64| ((f64::from(at) + 0.5) * 8.0 / f64::from(eighths) / side * 255.0) as u8;
-                let wanted = [part(width / 2, 67.0), part(height / 2, 43.0), 90];
+                let expected = [part(width / 2, 67.0), part(height / 2, 43.0), 90];
                 assert!(
-                    near(&picture, width / 2, height / 2, wanted),
-                    "{eighths}: {:?} {wanted:?}",
+                    near(&picture, width / 2, height / 2, expected),
+                    "{eighths}: {:?} {expected:?}",
                     picture.pixel(width / 2, height / 2)
                 );
             }
@@ -373,7 +373,7 @@ mod tests {
     }
 
     /// Returns the maximum and mean difference between two images, first in luma and then in the RGB channels.
-    fn apart(ours: &Picture, theirs: &Picture) -> [(f64, f64); 2] {
+    fn differences(ours: &Picture, theirs: &Picture) -> [(f64, f64); 2] {
         let light = |pixel: &[u8]| 0.299 * f64::from(pixel[0]) + 0.587 * f64::from(pixel[1]) + 0.114 * f64::from(pixel[2]);
         let pixels = || ours.pixels().chunks_exact(3).zip(theirs.pixels().chunks_exact(3));
         let lights: Vec<f64> = pixels().map(|(one, other)| (light(one) - light(other)).abs()).collect();
@@ -400,17 +400,18 @@ mod tests {
                         ..SETTINGS
                     };
                     let jpeg = encode_with(&source, settings, Meta::default(), restart).expect("encodes");
-                    let info = header::read(&jpeg, 1).expect("sound");
+                    let info = header::read(&jpeg, 1).expect("valid");
                     for eighths in [1, 2, 4] {
                         let what = format!("{width}x{height}/{eighths} {settings:?} {restart}");
                         let planes = scaled::planes(&jpeg, width, height, eighths);
-                        let ours = from_planes(&planes.unwrap_or_else(|| panic!("{what} is one of ours"))).expect("decodes");
+                        let ours = from_planes(&planes.unwrap_or_else(|| panic!("the scaled decoder declined {what}")))
+                            .expect("decodes");
                         let theirs = decode_any(&jpeg, &info, eighths).expect("decodes");
                         assert_eq!((ours.width(), ours.height()), (theirs.width(), theirs.height()));
-                        let [(far, mean), (far_color, mean_color)] = apart(&ours, &theirs);
+                        let [(max, mean), (max_color, mean_color)] = differences(&ours, &theirs);
                         assert!(
-                            far <= far_max && mean <= mean_max,
-                            "{what}: light {far} apart, {mean} in the mean"
+                            max <= far_max && mean <= mean_max,
+                            "{what}: luma differs by up to {max}, and by {mean} on average"
                         );
                         // In an image smaller than an MCU, a subsampled chroma value mostly covers padding.
                         if !full_chroma && width.min(height) < 16 {
@@ -422,8 +423,8 @@ mod tests {
                             (80.0, 16.0)
                         };
                         assert!(
-                            far_color <= far_max && mean_color <= mean_max,
-                            "{what}: colours {far_color} apart, {mean_color} in the mean"
+                            max_color <= far_max && mean_color <= mean_max,
+                            "{what}: RGB differs by up to {max_color}, and by {mean_color} on average"
                         );
                     }
                 }
@@ -463,8 +464,8 @@ mod tests {
     #[test]
     fn decoding_scale_covers_the_requested_size() {
         let jpeg = encode(&gradient(800, 400), SETTINGS, Meta::default()).expect("encodes");
-        let info = header::read(&jpeg, 1).expect("sound");
-        for (width, height, wanted) in [
+        let info = header::read(&jpeg, 1).expect("valid");
+        for (width, height, expected) in [
             (100.0, 50.0, 1),
             (101.0, 50.0, 2),
             (100.0, 51.0, 2),
@@ -473,15 +474,15 @@ mod tests {
             (401.0, 0.0, 8),
             (5000.0, 0.0, 8),
         ] {
-            assert_eq!(eighths(&info, width, height), wanted, "{width}x{height}");
+            assert_eq!(eighths(&info, width, height), expected, "{width}x{height}");
         }
     }
 
     #[test]
     fn truncated_file_keeps_its_top_rows() {
         let jpeg = encode(&gradient(64, 64), SETTINGS, Meta::default()).expect("encodes");
-        let info = header::read(&jpeg, 1).expect("sound");
-        let picture = decode(&jpeg[..jpeg.len() / 2 + 300], &info, 8).expect("the top is there");
+        let info = header::read(&jpeg, 1).expect("valid");
+        let picture = decode(&jpeg[..jpeg.len() / 2 + 300], &info, 8).expect("the top rows decode");
         assert!(near(&picture, 32, 2, [127, 8, 90]), "{:?}", picture.pixel(32, 2));
         assert!(decode(&jpeg[..20], &info, 8).is_err());
         assert!(decode(b"\xff\xd8\xff", &info, 8).is_err());

@@ -5,13 +5,13 @@
 
 #[cfg(any(feature = "avif", feature = "rav1e"))]
 pub mod avif;
+pub mod bmp;
 mod channels;
 pub mod gif;
 pub mod heic;
 pub mod heif;
 pub mod jpeg;
 pub mod jxl;
-pub mod other;
 pub mod png;
 pub mod scaled;
 pub mod svg;
@@ -24,11 +24,11 @@ use crate::picture::{Frame, Picture};
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
     /// The source is corrupt, or the decoder does not support it.
-    #[error("failed to decode {format}: {why}")]
-    Decode { format: &'static str, why: String },
+    #[error("failed to decode {format}: {reason}")]
+    Decode { format: &'static str, reason: String },
     /// The encoder failed, which is the service's fault and not the client's.
-    #[error("failed to encode {format}: {why}")]
-    Encode { format: &'static str, why: String },
+    #[error("failed to encode {format}: {reason}")]
+    Encode { format: &'static str, reason: String },
     /// A codec or font is not installed. The text says what to install.
     #[error("{0}")]
     Unavailable(&'static str),
@@ -36,24 +36,24 @@ pub enum CodecError {
 
 impl CodecError {
     /// Creates a decoding error.
-    pub fn decode(format: &'static str, why: impl ToString) -> CodecError {
+    pub fn decode(format: &'static str, reason: impl ToString) -> CodecError {
         CodecError::Decode {
             format,
-            why: why.to_string(),
+            reason: reason.to_string(),
         }
     }
 
     /// Creates an encoding error.
-    pub fn encode(format: &'static str, why: impl ToString) -> CodecError {
+    pub fn encode(format: &'static str, reason: impl ToString) -> CodecError {
         CodecError::Encode {
             format,
-            why: why.to_string(),
+            reason: reason.to_string(),
         }
     }
 }
 
 /// Runs an animation decoder that is limited to one frame, and returns that frame.
-pub fn first(
+pub fn first_frame(
     decode: impl FnOnce(&mut dyn FnMut(Frame) -> Result<(), CodecError>) -> Result<u32, CodecError>,
 ) -> Result<Picture, CodecError> {
     let mut found = None;

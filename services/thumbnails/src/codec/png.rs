@@ -18,14 +18,14 @@ const NAME: &str = "PNG";
 /// The decoder's memory allowance for row buffers, text and the profile, in addition to the pixels.
 const EXTRA_BYTES: usize = 16 << 20;
 
-fn fault(error: png::DecodingError) -> CodecError {
+fn to_error(error: png::DecodingError) -> CodecError {
     CodecError::decode(NAME, error)
 }
 
 fn open(bytes: &[u8]) -> Result<Reader<Cursor<&[u8]>>, CodecError> {
     let mut decoder = Decoder::new_with_limits(Cursor::new(bytes), Limits { bytes: EXTRA_BYTES });
     decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
-    decoder.read_info().map_err(fault)
+    decoder.read_info().map_err(to_error)
 }
 
 /// Adds a missing `IEND` after the last complete chunk. The decoder still rejects a file that lacks pixels.
@@ -51,7 +51,7 @@ pub fn decode(bytes: &[u8], shrink: u32) -> Result<Picture, CodecError> {
     let (width, height, samples, pixels) = match reader.output_color_type().0 {
         ColorType::Rgb if shrink > 1 && !reader.info().interlaced => shrunk::<3>(&mut reader, shrink)?,
         ColorType::Grayscale if shrink > 1 && !reader.info().interlaced => shrunk::<1>(&mut reader, shrink)?,
-        _ => whole(&mut reader)?,
+        _ => read_frame(&mut reader)?,
     };
     let icc = reader.info().icc_profile.as_ref().map(|icc| icc.as_ref().into());
     let mut picture = Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(NAME, "rows are missing"))?;
@@ -62,12 +62,12 @@ pub fn decode(bytes: &[u8], shrink: u32) -> Result<Picture, CodecError> {
 /// Width, height, sample layout and pixels.
 type Pixels = (u32, u32, Samples, Vec<u8>);
 
-fn whole(reader: &mut Reader<Cursor<&[u8]>>) -> Result<Pixels, CodecError> {
+fn read_frame(reader: &mut Reader<Cursor<&[u8]>>) -> Result<Pixels, CodecError> {
     let len = reader
         .output_buffer_size()
         .ok_or_else(|| CodecError::decode(NAME, "the image is too large"))?;
     let mut pixels = vec![0; len];
-    let frame = reader.next_frame(&mut pixels).map_err(fault)?;
+    let frame = reader.next_frame(&mut pixels).map_err(to_error)?;
     pixels.truncate(frame.buffer_size());
     let (samples, pixels) = match frame.color_type {
         ColorType::Rgb => (Samples::Rgb, pixels),
@@ -95,7 +95,7 @@ fn shrunk<const CHANNELS: usize>(reader: &mut Reader<Cursor<&[u8]>>, shrink: u32
     for y in 0..rows {
         let count = shrink.min(height - y * shrink);
         for _ in 0..count {
-            let row = reader.next_row().map_err(fault)?;
+            let row = reader.next_row().map_err(to_error)?;
             let row = row.ok_or_else(|| CodecError::decode(NAME, "rows are missing"))?;
             sums.iter_mut()
                 .zip(row.data())
@@ -128,7 +128,7 @@ pub struct Settings {
 
 /// Encodes an image as PNG.
 pub fn encode(picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<Vec<u8>, CodecError> {
-    let fault = |error: png::EncodingError| CodecError::encode(NAME, error);
+    let to_error = |error: png::EncodingError| CodecError::encode(NAME, error);
     let mut info = png::Info::with_size(picture.width(), picture.height());
     info.icc_profile = meta.icc.map(|icc| icc.to_vec().into());
     info.exif_metadata = meta.exif.map(|exif| exif.to_vec().into());
@@ -153,11 +153,11 @@ pub fn encode(picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<V
         picture.pixels()
     };
     let mut out = Vec::new();
-    let mut encoder = Encoder::with_info(&mut out, info).map_err(fault)?;
+    let mut encoder = Encoder::with_info(&mut out, info).map_err(to_error)?;
     encoder.set_compression(Compression::Fast);
-    let mut writer = encoder.write_header().map_err(fault)?;
-    writer.write_image_data(data).map_err(fault)?;
-    writer.finish().map_err(fault)?;
+    let mut writer = encoder.write_header().map_err(to_error)?;
+    writer.write_image_data(data).map_err(to_error)?;
+    writer.finish().map_err(to_error)?;
     Ok(out)
 }
 
@@ -199,7 +199,7 @@ mod tests {
         (info.color_type, info.bit_depth) = (color, depth);
         set(&mut info);
         let mut out = Vec::new();
-        let encoder = Encoder::with_info(&mut out, info).expect("sound");
+        let encoder = Encoder::with_info(&mut out, info).expect("valid");
         let mut writer = encoder.write_header().expect("writes");
         writer.write_image_data(data).expect("writes");
         writer.finish().expect("writes");

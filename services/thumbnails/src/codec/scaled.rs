@@ -11,17 +11,17 @@
 //! For all other kinds of file, and for corrupt files, [`planes`] returns `None` and libjpeg-turbo takes over. Table and section
 //! references are to ITU-T T.81.
 
-mod codes;
+mod huffman;
 mod progressive;
 
-use self::codes::{Bits, Codes, Reach, Reaches};
+use self::huffman::{Bits, HuffmanTable, Skip, SkipTable};
 use crate::bytes::Reader;
 
 /// The largest coefficient magnitude in a valid file. Coefficients are scaled by 8 relative to samples.
 const COEFFICIENT_MAX: i32 = 1 << 14;
 
 /// Maps a zigzag index to a position among the 4x4 lowest frequencies, or to 16 if it is outside them.
-const PLACES: [u8; 64] = {
+const ZIGZAG_TO_4X4: [u8; 64] = {
     let mut places = [16; 64];
     let near: [(usize, u8); 16] = [
         (0, 0),
@@ -117,8 +117,8 @@ struct File {
     /// Component ID, horizontal and vertical sampling factors, and quantization table index.
     components: Vec<(u8, usize, usize, usize)>,
     quantizers: [Option<Quantizers>; 4],
-    firsts: [Option<Codes>; 4],
-    others: [Option<Codes>; 4],
+    firsts: [Option<HuffmanTable>; 4],
+    others: [Option<HuffmanTable>; 4],
     restart: u32,
 }
 
@@ -157,7 +157,7 @@ impl File {
                 0xdd => self.restart = u32::from(body.u16()?),
                 0xda => {
                     let mut scan = self.scan(&mut body)?;
-                    ended(&body)?;
+                    check_end(&body)?;
                     let mut rest = *reader;
                     scan.bytes = rest.rest();
                     return Some(Some(scan));
@@ -167,7 +167,7 @@ impl File {
                 0xe0..=0xef | 0xfe => continue,
                 _ => return None,
             }
-            ended(&body)?;
+            check_end(&body)?;
         }
     }
 
@@ -192,7 +192,7 @@ impl File {
             let counts: [u8; 16] = body.take(16)?.try_into().ok()?;
             let count: usize = counts.iter().map(|count| usize::from(*count)).sum();
             let symbols = body.take(count)?;
-            let codes = Codes::new(&counts, symbols)?;
+            let codes = HuffmanTable::new(&counts, symbols)?;
             let tables = match kind >> 4 {
                 // The DC differences of 8-bit samples have at most 11 bits.
                 0 if symbols.iter().any(|size| *size > 11) => return None,
@@ -254,7 +254,7 @@ impl File {
 }
 
 /// Rejects a segment with trailing bytes, which is corrupt.
-fn ended(segment: &Reader<'_>) -> Option<()> {
+fn check_end(segment: &Reader<'_>) -> Option<()> {
     (segment.left() == 0).then_some(())
 }
 
@@ -312,10 +312,10 @@ struct Component<'a> {
     across: usize,
     down: usize,
     steps: [i32; 64],
-    first: &'a Codes,
-    others: &'a Codes,
+    first: &'a HuffmanTable,
+    others: &'a HuffmanTable,
     /// The index of the decoder's skip table for `others`.
-    reaches: usize,
+    skips: usize,
     /// The DC predictor: the DC value of the previous block.
     level: i32,
     plane: Plane,
@@ -325,7 +325,7 @@ struct Component<'a> {
 struct Decoder<'a> {
     bytes: &'a [u8],
     components: Vec<Component<'a>>,
-    reaches: Vec<(usize, Reaches)>,
+    skips: Vec<(usize, SkipTable)>,
     units: (usize, usize),
     restart: u32,
 }
@@ -336,16 +336,16 @@ impl<'a> Decoder<'a> {
         if scan.parts.len() != file.components.len() {
             return None;
         }
-        let mut reaches: Vec<(usize, Reaches)> = Vec::new();
+        let mut skips: Vec<(usize, SkipTable)> = Vec::new();
         let mut components = Vec::new();
         for (at, &(_, first, other)) in scan.parts.iter().enumerate() {
             let others = file.others.get(other)?.as_ref()?;
-            let known = reaches.iter().position(|(number, _)| *number == other);
-            let reach = match known {
+            let known = skips.iter().position(|(number, _)| *number == other);
+            let table = match known {
                 Some(known) => known,
                 None => {
-                    reaches.push((other, Reaches::new(others)?));
-                    reaches.len() - 1
+                    skips.push((other, SkipTable::new(others)?));
+                    skips.len() - 1
                 }
             };
             let (across, down) = layout.shapes[at];
@@ -355,7 +355,7 @@ impl<'a> Decoder<'a> {
                 steps: **file.quantizers.get(file.components[at].3)?.as_ref()?,
                 first: file.firsts.get(first)?.as_ref()?,
                 others,
-                reaches: reach,
+                skips: table,
                 level: 0,
                 plane: layout.plane(at),
             });
@@ -363,7 +363,7 @@ impl<'a> Decoder<'a> {
         Some(Decoder {
             bytes: scan.bytes,
             components,
-            reaches,
+            skips,
             units: layout.units,
             restart: file.restart,
         })
@@ -381,10 +381,10 @@ impl<'a> Decoder<'a> {
                 }
                 left = left.wrapping_sub(1);
                 for component in &mut self.components {
-                    let reaches = &self.reaches[component.reaches].1;
+                    let skips = &self.skips[component.skips].1;
                     for row in 0..component.down {
                         for column in 0..component.across {
-                            let block = component.block::<SIDE>(&mut bits, reaches)?;
+                            let block = component.block::<SIDE>(&mut bits, skips)?;
                             let top = (down * component.down + row) * SIDE;
                             let left = (across * component.across + column) * SIDE;
                             component.plane.put::<SIDE>(&block, top, left);
@@ -392,7 +392,7 @@ impl<'a> Decoder<'a> {
                     }
                 }
             }
-            if bits.is_over() {
+            if bits.is_overrun() {
                 return None;
             }
         }
@@ -404,7 +404,7 @@ impl<'a> Decoder<'a> {
 impl Component<'_> {
     /// Reads a block and returns the needed coefficients, dequantized, in eighths of a sample.
     #[inline(always)]
-    fn block<const SIDE: usize>(&mut self, bits: &mut Bits<'_>, reaches: &Reaches) -> Option<[i32; 17]> {
+    fn block<const SIDE: usize>(&mut self, bits: &mut Bits<'_>, skips: &SkipTable) -> Option<[i32; 17]> {
         let mut block = [0; 17];
         bits.refill();
         let (_, difference) = bits.coefficient(self.first)?;
@@ -413,45 +413,45 @@ impl Component<'_> {
         let mut at = 0;
         if SIDE == 2 {
             bits.refill();
-            let reach = reaches.next(bits);
-            let ends = reach.passed >= Reach::ENDS;
-            at = usize::from(reach.passed % Reach::ENDS);
-            bits.skip(u32::from(reach.bits));
-            let [first, second, _, fourth] = reach.values.map(i32::from);
+            let skip = skips.next(bits);
+            let ends = skip.advance >= Skip::END_OF_BLOCK;
+            at = usize::from(skip.advance % Skip::END_OF_BLOCK);
+            bits.skip(u32::from(skip.bits));
+            let [first, second, _, fourth] = skip.values.map(i32::from);
             (block[1], block[4], block[5]) = (first * self.steps[1], second * self.steps[2], fourth * self.steps[4]);
             if ends {
                 return Some(block);
             }
         }
-        while at < needed(SIDE) {
+        while at < last_needed_index(SIDE) {
             bits.refill();
-            let (passed, value) = bits.coefficient(self.others)?;
-            if passed == 0 {
+            let (advance, value) = bits.coefficient(self.others)?;
+            if advance == 0 {
                 return Some(block);
             }
-            at += passed;
-            let place = *PLACES.get(at)?;
+            at += advance;
+            let place = *ZIGZAG_TO_4X4.get(at)?;
             block[usize::from(place)] = value * self.steps[at];
         }
         while at < 63 {
             bits.refill();
-            let reach = reaches.next(bits);
-            let next = at + usize::from(reach.passed % Reach::ENDS);
-            let ends = reach.passed >= Reach::ENDS;
+            let skip = skips.next(bits);
+            let next = at + usize::from(skip.advance % Skip::END_OF_BLOCK);
+            let ends = skip.advance >= Skip::END_OF_BLOCK;
             // A block ends implicitly at coefficient 63, so an end-of-block code after that belongs to the next block.
-            if reach.bits > 0 && next + usize::from(ends) <= 63 {
-                bits.skip(u32::from(reach.bits));
+            if skip.bits > 0 && next + usize::from(ends) <= 63 {
+                bits.skip(u32::from(skip.bits));
                 if ends {
                     return Some(block);
                 }
                 at = next;
                 continue;
             }
-            let (passed, _) = bits.coefficient(self.others)?;
-            if passed == 0 {
+            let (advance, _) = bits.coefficient(self.others)?;
+            if advance == 0 {
                 return Some(block);
             }
-            at += passed;
+            at += advance;
         }
         (at == 63).then_some(block)
     }
@@ -463,9 +463,9 @@ impl Plane {
     fn put<const SIDE: usize>(&mut self, block: &[i32; 17], top: usize, left: usize) {
         let start = top * self.stride + left;
         match SIDE {
-            1 => self.put_rows([[bounded(block[0])]], start),
-            2 => self.put_rows(two([block[0], block[1], block[4], block[5]]), start),
-            _ => self.put_rows(four(block), start),
+            1 => self.put_rows([[clamp_coefficient(block[0])]], start),
+            2 => self.put_rows(idct_2x2([block[0], block[1], block[4], block[5]]), start),
+            _ => self.put_rows(idct_4x4(block), start),
         }
     }
 
@@ -485,7 +485,7 @@ impl Plane {
 
 /// Returns the last zigzag index needed for `side` by `side` samples.
 #[inline(always)]
-fn needed(side: usize) -> usize {
+fn last_needed_index(side: usize) -> usize {
     match side {
         1 => 0,
         2 => 4,
@@ -494,14 +494,19 @@ fn needed(side: usize) -> usize {
 }
 
 #[inline(always)]
-fn bounded(coefficient: i32) -> i32 {
+fn clamp_coefficient(coefficient: i32) -> i32 {
     coefficient.clamp(-COEFFICIENT_MAX, COEFFICIENT_MAX)
 }
 
 /// The 2x2 inverse DCT.
 #[inline(always)]
-fn two([mean, across, down, both]: [i32; 4]) -> [[i32; 2]; 2] {
-    let (mean, across, down, both) = (bounded(mean), bounded(across), bounded(down), bounded(both));
+fn idct_2x2([mean, across, down, both]: [i32; 4]) -> [[i32; 2]; 2] {
+    let (mean, across, down, both) = (
+        clamp_coefficient(mean),
+        clamp_coefficient(across),
+        clamp_coefficient(down),
+        clamp_coefficient(both),
+    );
     let (high, low) = (mean + down, mean - down);
     let (high_part, low_part) = (across + both, across - both);
     [[high + high_part, high - high_part], [low + low_part, low - low_part]]
@@ -509,15 +514,15 @@ fn two([mean, across, down, both]: [i32; 4]) -> [[i32; 2]; 2] {
 
 /// The 4x4 inverse DCT.
 #[inline(always)]
-fn four(block: &[i32; 17]) -> [[i32; 4]; 4] {
+fn idct_4x4(block: &[i32; 17]) -> [[i32; 4]; 4] {
     let mut rows = [[0; 4]; 4];
     for (row, values) in rows.iter_mut().enumerate() {
-        let at = |column: usize| bounded(block[row * 4 + column]);
-        *values = wave(at(0), at(1), at(2), at(3));
+        let at = |column: usize| clamp_coefficient(block[row * 4 + column]);
+        *values = idct_4(at(0), at(1), at(2), at(3));
     }
     let mut out = [[0; 4]; 4];
     for column in 0..4 {
-        let values = wave(rows[0][column], rows[1][column], rows[2][column], rows[3][column]);
+        let values = idct_4(rows[0][column], rows[1][column], rows[2][column], rows[3][column]);
         for (row, value) in values.into_iter().enumerate() {
             out[row][column] = value;
         }
@@ -527,7 +532,7 @@ fn four(block: &[i32; 17]) -> [[i32; 4]; 4] {
 
 /// The 4-point inverse DCT. The constants are sqrt(2) times cos(pi/8) and cos(3 pi/8), with 12 fractional bits.
 #[inline(always)]
-fn wave(mean: i32, first: i32, second: i32, third: i32) -> [i32; 4] {
+fn idct_4(mean: i32, first: i32, second: i32, third: i32) -> [i32; 4] {
     const LONG: i32 = 5352;
     const SHORT: i32 = 2217;
     let outer = (first * LONG + third * SHORT + 2048) >> 12;

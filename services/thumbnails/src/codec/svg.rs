@@ -2,9 +2,9 @@
 
 mod cost;
 mod embedded;
+mod expansion;
 mod fonts;
 mod parser;
-mod reach;
 mod sanitize;
 mod xml;
 
@@ -12,12 +12,12 @@ use resvg::tiny_skia::{Pixmap, Transform};
 use resvg::usvg::Tree;
 
 pub use self::cost::BYTES_MAX as RENDER_BYTES_MAX;
-use self::cost::TooMuch;
+use self::cost::LimitError;
 pub use self::embedded::Decode;
 use self::embedded::Images;
+pub use self::expansion::TREE_BYTES_MAX;
 pub use self::fonts::Fonts;
 pub use self::parser::Context;
-pub use self::reach::TREE_BYTES_MAX;
 pub use self::sanitize::sanitize;
 pub use self::xml::is_svg;
 use super::CodecError;
@@ -26,8 +26,8 @@ use crate::picture::{Picture, Samples};
 /// The limit on markup, which excludes embedded files.
 pub const BYTES_MAX: usize = 2 << 20;
 
-fn fault(why: impl ToString) -> CodecError {
-    CodecError::decode("SVG", why)
+fn decode_error(reason: impl ToString) -> CodecError {
+    CodecError::decode("SVG", reason)
 }
 
 /// A parsed SVG.
@@ -63,8 +63,8 @@ impl<'a> Drawing<'a> {
         let transform = Transform::from_scale(width as f32 / tree.size().width(), height as f32 / tree.size().height());
         let check = |tree: &Tree| {
             cost::check(tree, transform, width, height).map_err(|too_much| match too_much {
-                TooMuch::Work => fault("drawing it would take too long"),
-                TooMuch::Memory => fault("drawing it would take too much memory"),
+                LimitError::Work => decode_error("drawing it would take too long"),
+                LimitError::Memory => decode_error("drawing it would take too much memory"),
             })
         };
         let scales = check(&tree)?;
@@ -73,9 +73,9 @@ impl<'a> Drawing<'a> {
             (tree, _) = parser::parse(self.bytes, self.context, self.images.decoded(&scales, decode)?)?;
             check(&tree)?;
         }
-        let mut pixmap = Pixmap::new(width, height).ok_or_else(|| fault("the image is too large"))?;
+        let mut pixmap = Pixmap::new(width, height).ok_or_else(|| decode_error("the image is too large"))?;
         resvg::render(&tree, transform, &mut pixmap.as_mut());
-        Picture::new(width, height, Samples::Rgba, pixmap.take_demultiplied()).ok_or_else(|| fault("the image is empty"))
+        Picture::new(width, height, Samples::Rgba, pixmap.take_demultiplied()).ok_or_else(|| decode_error("the image is empty"))
     }
 }
 
@@ -91,7 +91,7 @@ fn render(bytes: &[u8], scale: f64) -> Result<Picture, CodecError> {
         },
     )?;
     let size = <[u32; 2]>::from(drawing.size()).map(|side| (f64::from(side) * scale) as u32);
-    drawing.draw(size.into(), &|_, _| Err(fault("unexpected image")))
+    drawing.draw(size.into(), &|_, _| Err(decode_error("unexpected image")))
 }
 
 #[cfg(test)]
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn external_references_are_not_loaded() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("secret.svg");
         std::fs::write(&path, svg("<rect width='20' height='10' fill='#0f0'/>")).expect("writes");
         for href in [
@@ -150,7 +150,7 @@ mod tests {
         let prefixes = |count: usize| (0..count).map(|number| format!(" xmlns:p{number} = 'x'")).collect::<String>();
         let attributes = |count: usize| (0..count).map(|number| format!(" a{number}='>'")).collect::<String>();
         let link = "<use xmlns:xlink=\"http://www.w3.org/1999/xlink\" xlink:href='#a'/>";
-        for (inner, is_taken) in [
+        for (inner, is_accepted) in [
             (format!("<g{}/>", prefixes(60)), true),
             (format!("<g{}/>", prefixes(70)), false),
             (format!("<g{}/>", attributes(1000)), true),
@@ -160,7 +160,7 @@ mod tests {
             (link.repeat(1000), true),
             ("<style>xmlns: a</style>".into(), true),
         ] {
-            assert_eq!(render(&svg(&inner), 1.0).is_ok(), is_taken, "{inner:.99}");
+            assert_eq!(render(&svg(&inner), 1.0).is_ok(), is_accepted, "{inner:.99}");
         }
     }
 }

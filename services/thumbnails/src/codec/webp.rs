@@ -19,7 +19,7 @@ pub fn decode(bytes: &[u8], info: &Info) -> Result<Picture, CodecError> {
     let features = features(bytes)?;
     // The still image decoder rejects animations, even those with one frame.
     if features.has_animation != 0 {
-        return super::first(|each| decode_frames(bytes, info, 1, each));
+        return super::first_frame(|each| decode_frames(bytes, info, 1, each));
     }
     let side = |side: c_int| u32::try_from(side).unwrap_or(0);
     let (width, height, has_alpha) = (side(features.width), side(features.height), features.has_alpha != 0);
@@ -74,7 +74,7 @@ pub fn decode_frames<E: From<CodecError>>(
     frames_max: u32,
     mut each: impl FnMut(Frame) -> Result<(), E>,
 ) -> Result<u32, E> {
-    let damaged = || CodecError::decode(NAME, "the animation is corrupt");
+    let corrupt = || CodecError::decode(NAME, "the animation is corrupt");
     let data = raw::WebPData {
         bytes: bytes.as_ptr(),
         size: bytes.len(),
@@ -83,7 +83,7 @@ pub fn decode_frames<E: From<CodecError>>(
     // SAFETY: all zeros is a valid value, and the library sets its defaults. `data` points to a slice that outlives the decoder.
     let frames = unsafe {
         if raw::WebPAnimDecoderOptionsInit(options.as_mut_ptr()) == 0 {
-            return Err(damaged().into());
+            return Err(corrupt().into());
         }
         let mut options = options.assume_init();
         options.color_mode = raw::WEBP_CSP_MODE::MODE_RGBA;
@@ -91,17 +91,17 @@ pub fn decode_frames<E: From<CodecError>>(
         Frames(raw::WebPAnimDecoderNew(&data, &options))
     };
     if frames.0.is_null() {
-        return Err(damaged().into());
+        return Err(corrupt().into());
     }
     let mut canvas = raw::WebPAnimInfo::default();
     // SAFETY: the decoder is valid, and the library only fills the struct.
     if unsafe { raw::WebPAnimDecoderGetInfo(frames.0, &mut canvas) } == 0 {
-        return Err(damaged().into());
+        return Err(corrupt().into());
     }
     if (canvas.canvas_width, canvas.canvas_height) != (info.width, info.height) {
-        return Err(damaged().into());
+        return Err(corrupt().into());
     }
-    let len = bytes_of(info.width, info.height, Samples::Rgba).ok_or_else(damaged)?;
+    let len = bytes_of(info.width, info.height, Samples::Rgba).ok_or_else(corrupt)?;
     let mut before = 0;
     for _ in 0..frames_max.min(canvas.frame_count) {
         let (mut pixels, mut until) = (std::ptr::null_mut(), 0);
@@ -109,11 +109,11 @@ pub fn decode_frames<E: From<CodecError>>(
         // call.
         let pixels = unsafe {
             if raw::WebPAnimDecoderGetNext(frames.0, &mut pixels, &mut until) == 0 || pixels.is_null() {
-                return Err(damaged().into());
+                return Err(corrupt().into());
             }
             std::slice::from_raw_parts(pixels, len).to_vec()
         };
-        let picture = Picture::new(info.width, info.height, Samples::Rgba, pixels).ok_or_else(damaged)?;
+        let picture = Picture::new(info.width, info.height, Samples::Rgba, pixels).ok_or_else(corrupt)?;
         let delay_ms = u32::try_from(until - before).unwrap_or(0);
         before = until;
         each(Frame { picture, delay_ms })?;
@@ -146,11 +146,11 @@ struct Source(raw::WebPPicture);
 
 impl Source {
     fn new(picture: &Picture, is_lossless: bool) -> Result<Source, CodecError> {
-        let fault = || CodecError::encode(NAME, "out of memory");
+        let to_error = || CodecError::encode(NAME, "out of memory");
         if picture.width().max(picture.height()) > SIDE_MAX {
             return Err(CodecError::encode(NAME, format!("a side is longer than {SIDE_MAX}")));
         }
-        let mut source = Source(raw::WebPPicture::new().map_err(|()| fault())?);
+        let mut source = Source(raw::WebPPicture::new().map_err(|()| to_error())?);
         source.0.width = picture.width() as c_int;
         source.0.height = picture.height() as c_int;
         source.0.use_argb = c_int::from(is_lossless);
@@ -161,7 +161,7 @@ impl Source {
         };
         // SAFETY: the source has `height` rows of the given stride, which the library copies into its own memory.
         let done = unsafe { import(&mut source.0, picture.pixels().as_ptr(), picture.stride() as c_int) };
-        if done == 0 { Err(fault()) } else { Ok(source) }
+        if done == 0 { Err(to_error()) } else { Ok(source) }
     }
 }
 
@@ -216,15 +216,15 @@ impl Drop for Animation {
 
 /// Encodes frames of equal size, which play `loops` times (0: indefinitely).
 pub fn encode_frames(frames: &[Frame], loops: u32, settings: Settings) -> Result<Vec<u8>, CodecError> {
-    let fault = || CodecError::encode(NAME, "the frames cannot be assembled");
-    let first = frames.first().ok_or_else(fault)?;
+    let to_error = || CodecError::encode(NAME, "the frames cannot be assembled");
+    let first = frames.first().ok_or_else(to_error)?;
     let config = settings.to_raw()?;
     let mut options = MaybeUninit::<raw::WebPAnimEncoderOptions>::zeroed();
     // SAFETY: all zeros is a valid value, and the library sets its defaults. The ABI version is that of the bindings.
     let animation = unsafe {
         let version = raw::WEBP_MUX_ABI_VERSION as c_int;
         if raw::WebPAnimEncoderOptionsInitInternal(options.as_mut_ptr(), version) == 0 {
-            return Err(fault());
+            return Err(to_error());
         }
         let mut options = options.assume_init();
         options.anim_params.loop_count = loops.min(65_535) as c_int;
@@ -233,14 +233,14 @@ pub fn encode_frames(frames: &[Frame], loops: u32, settings: Settings) -> Result
         Animation(raw::WebPAnimEncoderNewInternal(width, height, &options, version))
     };
     if animation.0.is_null() {
-        return Err(fault());
+        return Err(to_error());
     }
     let mut at = 0i64;
     for frame in frames {
         let mut source = Source::new(&frame.picture, true)?;
         // SAFETY: encoder, picture and config are valid; the picture is copied.
         if unsafe { raw::WebPAnimEncoderAdd(animation.0, &mut source.0, at as c_int, &config) } == 0 {
-            return Err(fault());
+            return Err(to_error());
         }
         at = (at + i64::from(frame.delay_ms)).min(i64::from(c_int::MAX));
     }
@@ -249,7 +249,7 @@ pub fn encode_frames(frames: &[Frame], loops: u32, settings: Settings) -> Result
     unsafe {
         let is_ended = raw::WebPAnimEncoderAdd(animation.0, std::ptr::null_mut(), at as c_int, std::ptr::null()) != 0;
         if !is_ended || raw::WebPAnimEncoderAssemble(animation.0, &mut data) == 0 || data.bytes.is_null() {
-            return Err(fault());
+            return Err(to_error());
         }
         let webp = std::slice::from_raw_parts(data.bytes, data.size).to_vec();
         raw::WebPDataClear(&mut data);
@@ -328,7 +328,7 @@ mod tests {
                     ..Meta::default()
                 };
                 let file = encode(&plain(color), Settings { lossless, ..SETTINGS }, meta).expect("encodes");
-                let info = header::read(&file, 1).expect("sound");
+                let info = header::read(&file, 1).expect("valid");
                 assert_eq!((info.width, info.height, info.orientation), (21, 13, 3));
                 assert_eq!(info.icc.as_deref(), Some(&b"odd"[..]));
                 let picture = decode(&file, &info).expect("decodes").to_rgba();
@@ -337,7 +337,7 @@ mod tests {
                         .pixel(10, 6)
                         .iter()
                         .zip(color)
-                        .all(|(sample, wanted)| sample.abs_diff(wanted) < 6)
+                        .all(|(sample, expected)| sample.abs_diff(expected) < 6)
                 );
                 assert!(decode(&file[..file.len() / 2], &info).is_err());
             }
@@ -353,7 +353,7 @@ mod tests {
             })
             .into();
         let file = encode_frames(&frames, 3, SETTINGS).expect("encodes");
-        let info = header::read(&file, 10).expect("sound");
+        let info = header::read(&file, 10).expect("valid");
         assert_eq!((info.frames, info.width), (3, 21));
         let mut read = Vec::new();
         let loops = decode_frames::<CodecError>(&file, &info, 10, |frame| {
@@ -380,7 +380,7 @@ mod tests {
         let frame = [&[0, 0, 0, 0, 0, 0, 20, 0, 0, 12, 0, 0, 40, 0, 0, 0], &still[12..]].concat();
         chunk(&mut body, b"ANMF", &frame);
         let file = [b"RIFF", &(body.len() as u32).to_le_bytes()[..], &body].concat();
-        let info = header::read(&file, 10).expect("sound");
+        let info = header::read(&file, 10).expect("valid");
         assert_eq!((info.frames, info.width, info.height, info.pixel_bytes), (1, 21, 13, 20));
         assert_eq!(decode(&file, &info).expect("decodes").pixel(5, 5)[..3], [9, 8, 7]);
     }

@@ -13,179 +13,179 @@ use crate::limits::SIDE_MAX;
 use crate::source::objects::Objects;
 
 impl ServerConfig {
-    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
-        faults.require(self.addr.parse::<SocketAddr>().is_ok(), || {
+    pub(super) fn validate(&self, errors: &mut ConfigErrors) {
+        errors.require(self.addr.parse::<SocketAddr>().is_ok(), || {
             format!("server.addr = {:?}: expected IP:PORT", self.addr)
         });
         for (name, addr) in [("status-addr", &self.status_addr), ("metrics-addr", &self.metrics_addr)] {
-            faults.require(addr.is_empty() || addr.parse::<SocketAddr>().is_ok(), || {
+            errors.require(addr.is_empty() || addr.parse::<SocketAddr>().is_ok(), || {
                 format!("server.{name} = {addr:?}: expected IP:PORT or an empty string")
             });
         }
         for (name, path) in [("path-prefix", &self.path_prefix), ("health-path", &self.health_path)] {
-            faults.require(path.is_empty() || (path.starts_with('/') && !path.ends_with('/')), || {
+            errors.require(path.is_empty() || (path.starts_with('/') && !path.ends_with('/')), || {
                 format!("server.{name} = {path:?}: expected a leading slash and no trailing slash")
             });
         }
-        faults.within("server.connections-max", self.connections_max, 10, 1_000_000);
-        faults.within("server.idle", self.idle, Span::secs(1), Span::secs(600));
-        faults.within(
+        errors.within("server.connections-max", self.connections_max, 10, 1_000_000);
+        errors.within("server.idle", self.idle, Span::secs(1), Span::secs(600));
+        errors.within(
             "server.request-timeout",
             self.request_timeout,
             Span::millis(100),
             Span::secs(600),
         );
-        faults.within("server.workers", self.workers, 0, 256);
-        faults.within("server.queue-max", self.queue_max, 1, 100_000);
-        faults.require(self.memory_max >= ByteSize::mib(16), || {
+        errors.within("server.workers", self.workers, 0, 256);
+        errors.within("server.queue-max", self.queue_max, 1, 100_000);
+        errors.require(self.memory_max >= ByteSize::mib(16), || {
             format!("server.memory-max = {}: expected at least 16MiB", self.memory_max)
         });
-        faults.within("server.drain", self.drain, Span::secs(0), Span::secs(60));
+        errors.within("server.drain", self.drain, Span::secs(0), Span::secs(60));
         let origin = &self.allow_origin;
-        faults.require(origin.is_ascii() && !origin.contains(char::is_control), || {
+        errors.require(origin.is_ascii() && !origin.contains(char::is_control), || {
             format!("server.allow-origin = {origin:?}: expected * or an origin")
         });
     }
 }
 
 impl UrlConfig {
-    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
-        match self.grammar() {
-            Err(error) => faults.push(format!("url: {error}")),
-            Ok(grammar) => {
-                faults.require(!grammar.signer.is_open() || self.allow_unsigned, || {
+    pub(super) fn validate(&self, errors: &mut ConfigErrors) {
+        match self.parser() {
+            Err(error) => errors.push(format!("url: {error}")),
+            Ok(parser) => {
+                errors.require(!parser.signer.is_open() || self.allow_unsigned, || {
                     "url.keys is empty: set url.keys and url.salts (IMGPROXY_KEY and IMGPROXY_SALT), \
                      or pass --allow-unsigned (url.allow-unsigned) to let any client request any image"
                         .into()
                 });
-                faults.extend(grammar.check());
+                errors.extend(parser.check());
             }
         }
         let separator = &self.argument_separator;
-        faults.require(!separator.is_empty() && !separator.contains('/'), || {
+        errors.require(!separator.is_empty() && !separator.contains('/'), || {
             format!("url.argument-separator = {separator:?}: expected one or more characters other than a slash")
         });
-        faults.require(!self.only_presets || !self.presets.is_empty(), || {
+        errors.require(!self.only_presets || !self.presets.is_empty(), || {
             "url.only-presets requires url.presets".into()
         });
     }
 }
 
 impl HttpConfig {
-    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
-        faults.within("http.redirects-max", self.redirects_max, 0, 20);
-        faults.within("http.connect-timeout", self.connect_timeout, Span::millis(10), Span::secs(60));
-        faults.within("http.idle-max", self.idle_max, 0, 1000);
-        faults.require(http::HeaderValue::from_str(&self.user_agent).is_ok(), || {
+    pub(super) fn validate(&self, errors: &mut ConfigErrors) {
+        errors.within("http.redirects-max", self.redirects_max, 0, 20);
+        errors.within("http.connect-timeout", self.connect_timeout, Span::millis(10), Span::secs(60));
+        errors.within("http.idle-max", self.idle_max, 0, 1000);
+        errors.require(http::HeaderValue::from_str(&self.user_agent).is_ok(), || {
             format!("http.user-agent = {:?}: expected a valid header value", self.user_agent)
         });
     }
 }
 
 impl ObjectsConfig {
-    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
-        faults.within(
+    pub(super) fn validate(&self, errors: &mut ConfigErrors) {
+        errors.within(
             "objects.connect-timeout",
             self.connect_timeout,
             Span::millis(10),
             Span::secs(60),
         );
         if let Err(error) = Objects::new(self) {
-            faults.push(format!("{error:#}"));
+            errors.push(format!("{error:#}"));
         }
     }
 }
 
 impl FerriteConfig {
-    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
-        faults.within("ferrite.timeout", self.timeout, Span::millis(10), Span::secs(60));
-        faults.within("ferrite.result-max", self.result_max, ByteSize::kib(1), ByteSize::mib(4));
+    pub(super) fn validate(&self, errors: &mut ConfigErrors) {
+        errors.within("ferrite.timeout", self.timeout, Span::millis(10), Span::secs(60));
+        errors.within("ferrite.result-max", self.result_max, ByteSize::kib(1), ByteSize::mib(4));
         let is_used = !self.sources.is_empty() || !self.results.is_empty();
-        faults.require(is_used != self.endpoints.is_empty(), || {
+        errors.require(is_used != self.endpoints.is_empty(), || {
             "ferrite.endpoints must be set together with ferrite.sources or ferrite.results".into()
         });
-        self.access().check(faults, "results-ttl", self.results_ttl, Span::secs(1));
+        self.access().check(errors, "results-ttl", self.results_ttl, Span::secs(1));
     }
 }
 
 impl ClientsConfig {
-    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
-        faults.within("clients.rate", self.rate, 0.0, 1e6);
-        faults.within("clients.burst", self.burst, 1, 1_000_000);
+    pub(super) fn validate(&self, errors: &mut ConfigErrors) {
+        errors.within("clients.rate", self.rate, 0.0, 1e6);
+        errors.within("clients.burst", self.burst, 1, 1_000_000);
         let header = &self.header;
-        faults.require(header.is_empty() || header.parse::<http::HeaderName>().is_ok(), || {
+        errors.require(header.is_empty() || header.parse::<http::HeaderName>().is_ok(), || {
             format!("clients.header = {header:?}: expected a header name")
         });
     }
 }
 
 impl LimitsConfig {
-    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
-        faults.within("limits.source-max", self.source_max, ByteSize::kib(1), ByteSize::gib(1));
+    pub(super) fn validate(&self, errors: &mut ConfigErrors) {
+        errors.within("limits.source-max", self.source_max, ByteSize::kib(1), ByteSize::gib(1));
         for (name, value) in [
             ("resolution-max", self.resolution_max),
             ("frames-resolution-max", self.frames_resolution_max),
         ] {
-            faults.require(value > 0.0 && value <= 1e5, || {
+            errors.require(value > 0.0 && value <= 1e5, || {
                 format!("limits.{name} = {value}: expected more than 0")
             });
         }
-        faults.within("limits.frames-max", self.frames_max, 1, 10_000);
-        faults.within("limits.frames-file-max", self.frames_file_max, 1, 100_000);
-        faults.within("limits.result-side-max", self.result_side_max, 1, SIDE_MAX);
-        faults.require(self.decoded_max >= ByteSize::mib(1), || {
+        errors.within("limits.frames-max", self.frames_max, 1, 10_000);
+        errors.within("limits.frames-file-max", self.frames_file_max, 1, 100_000);
+        errors.within("limits.result-side-max", self.result_side_max, 1, SIDE_MAX);
+        errors.require(self.decoded_max >= ByteSize::mib(1), || {
             format!("limits.decoded-max = {}: expected at least 1MiB", self.decoded_max)
         });
-        faults.within(
+        errors.within(
             "limits.download-timeout",
             self.download_timeout,
             Span::millis(100),
             Span::secs(300),
         );
-        faults.within("limits.downloads-max", self.downloads_max, 1, 10_000);
+        errors.within("limits.downloads-max", self.downloads_max, 1, 10_000);
     }
 }
 
 impl OutputConfig {
-    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
+    pub(super) fn validate(&self, errors: &mut ConfigErrors) {
         for (name, formats) in [
             ("prefer", &self.prefer),
             ("enforce", &self.enforce),
             ("default-formats", &self.default_formats),
         ] {
             let unwritable = formats.iter().filter(|format| !format.is_output());
-            faults.extend(unwritable.map(|format| format!("output.{name}: images cannot be converted to {}", format.name())));
+            errors.extend(unwritable.map(|format| format!("output.{name}: images cannot be converted to {}", format.name())));
         }
-        faults.within("output.watermark-opacity", self.watermark_opacity, 0.0, 1.0);
+        errors.within("output.watermark-opacity", self.watermark_opacity, 0.0, 1.0);
         for (name, quality) in [
             ("jpeg", self.quality_jpeg),
             ("webp", self.quality_webp),
             ("avif", self.quality_avif),
         ] {
-            faults.within(&format!("output.quality-{name}"), quality, 1, 100);
+            errors.within(&format!("output.quality-{name}"), quality, 1, 100);
         }
-        faults.within("output.webp-method", self.webp_method, 0, 6);
-        faults.within("output.avif-speed", self.avif_speed, 0, 9);
-        faults.require(self.png_colors == 0 || (64..=256).contains(&self.png_colors), || {
+        errors.within("output.webp-method", self.webp_method, 0, 6);
+        errors.within("output.avif-speed", self.avif_speed, 0, 9);
+        errors.require(self.png_colors == 0 || (64..=256).contains(&self.png_colors), || {
             format!("output.png-colors = {}: expected 0, or 64 to 256", self.png_colors)
         });
-        faults.within("output.decode-margin", self.decode_margin, 1.0, 8.0);
+        errors.within("output.decode-margin", self.decode_margin, 1.0, 8.0);
     }
 }
 
 impl FallbackConfig {
-    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
-        faults.require(self.status == 0 || (200..600).contains(&self.status), || {
+    pub(super) fn validate(&self, errors: &mut ConfigErrors) {
+        errors.require(self.status == 0 || (200..600).contains(&self.status), || {
             format!("fallback.status = {}: expected 0, or 200 to 599", self.status)
         });
-        faults.within("fallback.ttl", self.ttl, Span::secs(0), Span::secs(24 * 3600));
+        errors.within("fallback.ttl", self.ttl, Span::secs(0), Span::secs(24 * 3600));
     }
 }
 
 impl SvgConfig {
-    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
+    pub(super) fn validate(&self, errors: &mut ConfigErrors) {
         for dir in &self.font_dirs {
-            faults.require(dir.is_dir(), || {
+            errors.require(dir.is_dir(), || {
                 format!("svg.font-dirs: {} is not a directory", dir.display())
             });
         }

@@ -12,7 +12,7 @@ const PROFILE_MAX: usize = 4 << 20;
 
 /// Returns true if the profile, if any, describes the current samples. This is false for CMYK, and for a greyscale profile
 /// because the samples were expanded to RGB.
-pub fn has_own_profile(picture: &Picture) -> bool {
+pub fn profile_matches_samples(picture: &Picture) -> bool {
     let is_own = |icc: &[u8]| icc.get(16..20) == Some(b"RGB ");
     picture.samples() != Samples::Cmyk && picture.icc.as_deref().is_none_or(is_own)
 }
@@ -27,12 +27,12 @@ pub fn to_srgb(picture: Picture) -> Picture {
     let done = match picture.samples() {
         Samples::Cmyk => Some(
             profile
-                .and_then(|profile| inks(&picture, &profile))
-                .unwrap_or_else(|| plain_inks(&picture)),
+                .and_then(|profile| convert_cmyk(&picture, &profile))
+                .unwrap_or_else(|| convert_cmyk_without_profile(&picture)),
         ),
         _ => profile.and_then(|profile| match profile.color_space {
-            DataColorSpace::Rgb => light(&picture, &profile),
-            DataColorSpace::Gray => greys(&picture, &profile),
+            DataColorSpace::Rgb => convert_rgb(&picture, &profile),
+            DataColorSpace::Gray => convert_grey(&picture, &profile),
             _ => None,
         }),
     };
@@ -41,7 +41,7 @@ pub fn to_srgb(picture: Picture) -> Picture {
     picture
 }
 
-fn light(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
+fn convert_rgb(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
     let layout = match picture.samples() {
         Samples::Rgba => Layout::Rgba,
         _ => Layout::Rgb,
@@ -55,7 +55,7 @@ fn light(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
 }
 
 /// Applies a greyscale profile to pixels that were expanded to three equal samples.
-fn greys(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
+fn convert_grey(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
     let samples = picture.samples().bytes();
     let mut pixels = picture.pixels().to_vec();
     if pixels
@@ -72,16 +72,16 @@ fn greys(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
             TransformOptions::default(),
         )
         .ok()?;
-    let (all, mut light) = (Vec::from_iter(0..=255), [0; 256 * 3]);
-    transform.transform(&all, &mut light).ok()?;
+    let (all, mut rgb) = (Vec::from_iter(0..=255), [0; 256 * 3]);
+    transform.transform(&all, &mut rgb).ok()?;
     for pixel in pixels.chunks_exact_mut(samples) {
         let at = usize::from(pixel[0]) * 3;
-        pixel[..3].copy_from_slice(&light[at..at + 3]);
+        pixel[..3].copy_from_slice(&rgb[at..at + 3]);
     }
     Picture::new(picture.width(), picture.height(), picture.samples(), pixels)
 }
 
-fn inks(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
+fn convert_cmyk(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
     if profile.color_space != DataColorSpace::Cmyk {
         return None;
     }
@@ -95,10 +95,10 @@ fn inks(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
         .ok()?;
     let mut pixels = vec![0; picture.pixels().len() / 4 * 3];
     let mut inks = vec![0; picture.stride()];
-    for (row, light) in picture.rows().zip(pixels.chunks_exact_mut(inks.len() / 4 * 3)) {
+    for (row, rgb) in picture.rows().zip(pixels.chunks_exact_mut(inks.len() / 4 * 3)) {
         // In profiles 255 means full ink, but in our samples it means no ink.
         inks.iter_mut().zip(row).for_each(|(ink, stored)| *ink = 255 - stored);
-        transform.transform(&inks, light).ok()?;
+        transform.transform(&inks, rgb).ok()?;
     }
     Picture::new(picture.width(), picture.height(), Samples::Rgb, pixels)
 }
@@ -119,7 +119,7 @@ const DOT_GAINS: [[f32; 4]; 3] = [
 
 /// Converts CMYK without a profile as offset printing shows it, with a Neugebauer model. The constants are a least-squares fit
 /// to the output of `vips thumbnail` for 4,000 random colours, with a mean error of 3 in 255.
-fn plain_inks(picture: &Picture) -> Picture {
+fn convert_cmyk_without_profile(picture: &Picture) -> Picture {
     let convert = |inks: &[u8], channel: usize| {
         let mut values = OVERPRINTS[channel].map(f32::from);
         for ink in (0..4).rev() {
@@ -174,11 +174,11 @@ pub fn lab_to_srgb(lightness: f32, a: f32, b: f32) -> [u8; 3] {
 }
 
 /// Applies the sRGB transfer function to linear light from 0 to 1.
-pub fn linear_to_srgb(light: f32) -> u8 {
-    let encoded = if light <= 0.003_130_8 {
-        12.92 * light
+pub fn linear_to_srgb(linear: f32) -> u8 {
+    let encoded = if linear <= 0.003_130_8 {
+        12.92 * linear
     } else {
-        1.055 * light.powf(1.0 / 2.4) - 0.055
+        1.055 * linear.powf(1.0 / 2.4) - 0.055
     };
     (encoded * 255.0 + 0.5) as u8
 }
@@ -233,11 +233,14 @@ mod tests {
         for pixel in [&[128, 128, 128][..], &[128, 128, 128, 9], &[128, 128, 129]] {
             let mut picture = Picture::filled(2, 2, pixel);
             picture.icc = Some(linear.as_slice().into());
-            assert!(!has_own_profile(&picture));
+            assert!(!profile_matches_samples(&picture));
             let srgb = to_srgb(picture);
-            let wanted = if pixel[2] == 128 { 188 } else { 128 };
-            assert!(srgb.pixel(1, 1)[1].abs_diff(wanted) <= 1, "{:?}", srgb.pixel(1, 1));
-            assert_eq!((srgb.pixel(1, 1).get(3), has_own_profile(&srgb)), (pixel.get(3), true));
+            let expected = if pixel[2] == 128 { 188 } else { 128 };
+            assert!(srgb.pixel(1, 1)[1].abs_diff(expected) <= 1, "{:?}", srgb.pixel(1, 1));
+            assert_eq!(
+                (srgb.pixel(1, 1).get(3), profile_matches_samples(&srgb)),
+                (pixel.get(3), true)
+            );
         }
     }
 

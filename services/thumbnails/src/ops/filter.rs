@@ -153,7 +153,7 @@ mod tests {
 
     fn edge() -> Picture {
         let mut picture = Picture::filled(60, 40, &[20, 20, 20]);
-        picture.put(&Picture::filled(30, 40, &[220, 220, 220]), 30, 0);
+        picture.paste(&Picture::filled(30, 40, &[220, 220, 220]), 30, 0);
         picture
     }
 

@@ -29,7 +29,7 @@ pub fn resize(source: &Picture, part: Option<Part>, width: u32, height: u32) -> 
         return source.clone();
     }
     if let Some(cut) = part.as_pixels(width, height) {
-        return source.cut(cut.0, cut.1, width, height);
+        return source.crop(cut.0, cut.1, width, height);
     }
     if part != whole {
         // Crop first, or the filter would sample pixels outside the rectangle.
@@ -70,7 +70,7 @@ fn convolve<P: PixelTrait>(source: &Picture, part: Part, width: u32, height: u32
         .crop(part.left, part.top, part.width, part.height);
     Resizer::new()
         .resize_typed(&from, &mut to, &options)
-        .expect("the part lies within");
+        .expect("the part is inside the image");
     pixels
 }
 
@@ -97,7 +97,7 @@ impl Part {
             top: self.top - top,
             ..*self
         };
-        let cut = source.cut(left as u32, top as u32, width as u32, height as u32);
+        let cut = source.crop(left as u32, top as u32, width as u32, height as u32);
         let whole = Part {
             left: 0.0,
             top: 0.0,
@@ -109,11 +109,11 @@ impl Part {
 
     /// Returns the top left corner if the rectangle is pixel-aligned and needs no scaling.
     fn as_pixels(&self, width: u32, height: u32) -> Option<(u32, u32)> {
-        let is_whole = self.left.fract() == 0.0
+        let is_aligned = self.left.fract() == 0.0
             && self.top.fract() == 0.0
             && self.width == f64::from(width)
             && self.height == f64::from(height);
-        is_whole.then_some((self.left as u32, self.top as u32))
+        is_aligned.then_some((self.left as u32, self.top as u32))
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn resize_crops_and_scales() {
         let mut source = Picture::filled(40, 20, &[10, 10, 10]);
-        source.put(&Picture::filled(20, 20, &[200, 200, 200]), 20, 0);
+        source.paste(&Picture::filled(20, 20, &[200, 200, 200]), 20, 0);
         let right = Part {
             left: 20.0,
             top: 0.0,
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn colour_of_transparent_pixels_does_not_bleed() {
         let mut source = Picture::filled(16, 16, &[0, 255, 0, 0]);
-        source.put(&Picture::filled(8, 16, &[255, 0, 0, 255]), 0, 0);
+        source.paste(&Picture::filled(8, 16, &[255, 0, 0, 255]), 0, 0);
         let small = resize(&source, None, 4, 4);
         for pixel in small.pixels().chunks_exact(4).filter(|pixel| pixel[3] > 8) {
             assert!(pixel[0] > 240 && pixel[1] < 15, "{pixel:?}");

@@ -11,19 +11,19 @@ use super::resize::resize;
 use crate::picture::Picture;
 
 /// The longer side of the thumbnail that is analysed.
-const LOOK: u32 = 160;
+const ANALYSIS_SIDE: u32 = 160;
 const CONTRAST: f64 = 1.0;
 const DETAIL: f64 = 1.0;
 const SKIN: f64 = 60.0;
 /// The bits per channel of the colour histogram.
-const SHADES: u32 = 3;
+const HISTOGRAM_BITS: u32 = 3;
 /// Scores below this multiple of the mean are treated as noise.
-const STANDS_OUT: f64 = 1.2;
-/// The width of the strip on each side of a border that counts as cut. `CUT` is the weight of that penalty.
+const NOISE_THRESHOLD: f64 = 1.2;
+/// The width of the strip on each side of a border that counts as cut. `CUT_PENALTY` is the weight of that penalty.
 const BORDER: u32 = 2;
-const CUT: f64 = 3.0;
+const CUT_PENALTY: f64 = 3.0;
 /// The bonus for a centred window, as a fraction of the total saliency.
-const MIDDLE: f64 = 0.02;
+const CENTRE_BONUS: f64 = 0.02;
 
 /// Returns the top left corner of the best window of `width` by `height`, which must fit in the image.
 pub fn place(picture: &Picture, width: u32, height: u32) -> (u32, u32) {
@@ -31,10 +31,10 @@ pub fn place(picture: &Picture, width: u32, height: u32) -> (u32, u32) {
     if room_x == 0 && room_y == 0 {
         return (0, 0);
     }
-    let scale = (f64::from(LOOK) / f64::from(picture.width().max(picture.height()))).min(1.0);
+    let scale = (f64::from(ANALYSIS_SIDE) / f64::from(picture.width().max(picture.height()))).min(1.0);
     let side = |side: u32| ((f64::from(side) * scale).round() as u32).max(1);
     let small = resize(picture, None, side(picture.width()), side(picture.height()));
-    let sums = Sums::new(&small);
+    let sums = SummedArea::new(&small);
     let window = (side(width).min(small.width()), side(height).min(small.height()));
     let steps = |room: u32, small: u32, window: u32| if room == 0 { 0 } else { small - window };
     let (steps_x, steps_y) = (
@@ -44,7 +44,7 @@ pub fn place(picture: &Picture, width: u32, height: u32) -> (u32, u32) {
     let mut best = (f64::MIN, 0, 0);
     for y in 0..=steps_y {
         for x in 0..=steps_x {
-            let score = sums.value(x, y, window) + MIDDLE * sums.all() * (middle(x, steps_x) + middle(y, steps_y));
+            let score = sums.value(x, y, window) + CENTRE_BONUS * sums.all() * (centrality(x, steps_x) + centrality(y, steps_y));
             if score > best.0 {
                 best = (score, x, y);
             }
@@ -58,7 +58,7 @@ pub fn place(picture: &Picture, width: u32, height: u32) -> (u32, u32) {
 }
 
 /// Returns 1 at the centre, falling to 0 at both ends.
-fn middle(at: u32, steps: u32) -> f64 {
+fn centrality(at: u32, steps: u32) -> f64 {
     match steps {
         0 => 0.0,
         steps => 1.0 - (f64::from(at) / f64::from(steps) * 2.0 - 1.0).abs(),
@@ -66,14 +66,14 @@ fn middle(at: u32, steps: u32) -> f64 {
 }
 
 /// A summed-area table of saliency.
-struct Sums {
+struct SummedArea {
     width: u32,
     height: u32,
     sums: Vec<f64>,
 }
 
-impl Sums {
-    fn new(picture: &Picture) -> Sums {
+impl SummedArea {
+    fn new(picture: &Picture) -> SummedArea {
         let (width, height) = (picture.width() as usize, picture.height() as usize);
         let scores = scores(picture);
         let mean = scores.iter().sum::<f64>() / scores.len().max(1) as f64;
@@ -81,11 +81,11 @@ impl Sums {
         for y in 0..height {
             let mut row = 0.0;
             for x in 0..width {
-                row += (scores[y * width + x] - mean * STANDS_OUT).max(0.0);
+                row += (scores[y * width + x] - mean * NOISE_THRESHOLD).max(0.0);
                 sums[(y + 1) * (width + 1) + x + 1] = sums[y * (width + 1) + x + 1] + row;
             }
         }
-        Sums {
+        SummedArea {
             width: picture.width(),
             height: picture.height(),
             sums,
@@ -132,7 +132,7 @@ impl Sums {
                 self.within(left, bottom, right, (bottom + BORDER).min(self.height)),
             );
         }
-        self.within(left, top, right, bottom) - CUT * cut
+        self.within(left, top, right, bottom) - CUT_PENALTY * cut
     }
 }
 
@@ -167,9 +167,9 @@ struct Contrast(Vec<f64>);
 
 impl Contrast {
     fn new(pixels: &[&[u8]]) -> Contrast {
-        let mut shades = vec![(0.0, [0.0; 3]); 1 << (3 * SHADES)];
+        let mut shades = vec![(0.0, [0.0; 3]); 1 << (3 * HISTOGRAM_BITS)];
         for pixel in pixels {
-            let (count, sums) = &mut shades[shade(pixel)];
+            let (count, sums) = &mut shades[bin(pixel)];
             *count += 1.0;
             sums.iter_mut()
                 .zip(*pixel)
@@ -196,20 +196,20 @@ impl Contrast {
         Contrast(
             shades
                 .iter()
-                .map(|shade| if shade.0 > 0.0 { contrast(shade) } else { 0.0 })
+                .map(|bin| if bin.0 > 0.0 { contrast(bin) } else { 0.0 })
                 .collect(),
         )
     }
 
     fn of(&self, pixel: &[u8]) -> f64 {
-        self.0[shade(pixel)]
+        self.0[bin(pixel)]
     }
 }
 
-fn shade(pixel: &[u8]) -> usize {
-    pixel[..3]
-        .iter()
-        .fold(0, |shade, sample| shade << SHADES | usize::from(sample >> (8 - SHADES)))
+fn bin(pixel: &[u8]) -> usize {
+    pixel[..3].iter().fold(0, |bin, sample| {
+        bin << HISTOGRAM_BITS | usize::from(sample >> (8 - HISTOGRAM_BITS))
+    })
 }
 
 fn luma(pixel: &[u8]) -> f64 {
@@ -249,7 +249,7 @@ mod tests {
                 } else {
                     [20, 30, 200]
                 };
-                picture.put(&Picture::filled(1, 1, &color), at.0 + x, at.1 + y);
+                picture.paste(&Picture::filled(1, 1, &color), at.0 + x, at.1 + y);
             }
         }
         picture
@@ -279,17 +279,17 @@ mod tests {
         for y in 60..100 {
             for x in 0..160 {
                 let grain = (x * 7 + y * 13) % 11;
-                picture.put(
+                picture.paste(
                     &Picture::filled(1, 1, &[50 + grain as u8 * 3, 120 + grain as u8 * 3, 40]),
                     x,
                     y,
                 );
             }
         }
-        picture.put(&Picture::filled(16, 16, &[255, 235, 140]), 24, 14);
+        picture.paste(&Picture::filled(16, 16, &[255, 235, 140]), 24, 14);
         for (house, kept) in [(108, 108..=140), (2, 2..=34)] {
             let mut picture = picture.clone();
-            picture.put(&Picture::filled(32, 40, &[170, 50, 40]), house, 36);
+            picture.paste(&Picture::filled(32, 40, &[170, 50, 40]), house, 36);
             let (left, top) = place(&picture, 100, 100);
             assert_eq!(top, 0);
             let left = i64::from(left);
@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn skin_is_more_salient_than_grass() {
         let mut picture = Picture::filled(400, 100, &[60, 140, 50]);
-        picture.put(&Picture::filled(60, 100, &[220, 170, 140]), 320, 0);
+        picture.paste(&Picture::filled(60, 100, &[220, 170, 140]), 320, 0);
         let (left, _) = place(&picture, 100, 100);
         assert!((280..=300).contains(&left) || left >= 260, "{left}");
     }

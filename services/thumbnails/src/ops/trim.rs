@@ -34,7 +34,7 @@ pub fn trim(picture: Picture, trim: &Trim) -> Picture {
         top = top.min(bottom);
         bottom = top;
     }
-    picture.cut(left, top, width - left - right, height - top - bottom)
+    picture.crop(left, top, width - left - right, height - top - bottom)
 }
 
 /// The pixel over magenta, which is how imgproxy's `trim` names transparency.
@@ -57,7 +57,7 @@ mod tests {
 
     fn framed() -> Picture {
         let mut picture = Picture::filled(20, 12, &[250, 250, 250]);
-        picture.put(&Picture::filled(10, 4, &[10, 20, 30]), 3, 5);
+        picture.paste(&Picture::filled(10, 4, &[10, 20, 30]), 3, 5);
         picture
     }
 

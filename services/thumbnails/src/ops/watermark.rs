@@ -13,7 +13,7 @@ pub fn draw(picture: Picture, mark: &Picture, watermark: &Watermark, dpr: f64) -
     match watermark.place {
         Place::At(gravity) => {
             let (left, top) = geometry::position_over(canvas.size(), mark.size(), gravity, dpr);
-            lay(&mut canvas, &mark, left, top, watermark.opacity);
+            composite(&mut canvas, &mark, left, top, watermark.opacity);
         }
         Place::Replicate { x, y } => {
             let gap = |gap: f64, side: u32| geometry::offset(gap, side, dpr).max(0);
@@ -21,12 +21,12 @@ pub fn draw(picture: Picture, mark: &Picture, watermark: &Watermark, dpr: f64) -
             let step_y = i64::from(mark.height()) + gap(y, canvas.height());
             for row in 0..=i64::from(canvas.height()) / step_y {
                 for column in 0..=i64::from(canvas.width()) / step_x {
-                    lay(&mut canvas, &mark, column * step_x, row * step_y, watermark.opacity);
+                    composite(&mut canvas, &mark, column * step_x, row * step_y, watermark.opacity);
                 }
             }
         }
     }
-    if has_alpha { canvas } else { canvas.over([255; 3]) }
+    if has_alpha { canvas } else { canvas.flatten([255; 3]) }
 }
 
 /// The limit on the area of a scaled watermark, as a multiple of the image area.
@@ -50,7 +50,7 @@ fn scaled(mark: &Picture, scale: f64, canvas: &Picture) -> Picture {
 }
 
 /// Composites `mark` with the over operator, clipped to the canvas (T. Porter and T. Duff, Compositing digital images, 1984).
-pub fn lay(canvas: &mut Picture, mark: &Picture, left: i64, top: i64, opacity: f64) {
+pub fn composite(canvas: &mut Picture, mark: &Picture, left: i64, top: i64, opacity: f64) {
     let width = i64::from(canvas.width());
     let height = i64::from(canvas.height());
     let stride = canvas.stride() as i64;
@@ -116,7 +116,7 @@ mod tests {
         };
         let marked = draw(white.clone(), &mark, &outwards, 1.0);
         let count = marked.pixels().chunks_exact(3).filter(|pixel| pixel[0] < 255).count();
-        assert_eq!((marked.pixel(39, 18)[0] < 255, count), (true, 2), "it sticks out");
+        assert_eq!((marked.pixel(39, 18)[0] < 255, count), (true, 2), "the watermark is clipped");
         let half = Watermark { scale: 0.5, ..watermark };
         let marked = draw(white.clone(), &mark, &half, 1.0);
         assert_eq!(marked.pixels().chunks_exact(3).filter(|pixel| pixel[0] < 255).count(), 100);

@@ -1,7 +1,7 @@
 //! The last step of the pipeline: chooses the format, quality and metadata of the result, and encodes it.
 
 use super::{Error, Job, Output};
-use crate::codec::{CodecError, Meta, gif, heic, jpeg, jxl, other, png, tiff, webp};
+use crate::codec::{CodecError, Meta, bmp, gif, heic, jpeg, jxl, png, tiff, webp};
 use crate::format::Format;
 use crate::header::Info;
 use crate::ops::resize::resized;
@@ -26,7 +26,7 @@ impl Job<'_> {
                     .unwrap_or(listed[0])
             }
             Format::Svg | Format::Ico => Format::Png,
-            format if format.is_for_web() && format.is_output() => format,
+            format if format.is_browser_supported() && format.is_output() => format,
             _ if is_translucent => Format::Png,
             _ => Format::Jpeg,
         }
@@ -34,12 +34,12 @@ impl Job<'_> {
 
     fn quality(&self, format: Format) -> u8 {
         let of_format = self.options.format_quality.get(&format).copied();
-        let asked = match self.options.quality {
+        let requested = match self.options.quality {
             0 => of_format.unwrap_or(0),
             quality => quality,
         };
         match format {
-            _ if asked > 0 => asked,
+            _ if requested > 0 => requested,
             Format::Webp => self.defaults.quality_webp,
             Format::Avif => self.defaults.quality_avif,
             _ => self.defaults.quality_jpeg,
@@ -55,7 +55,7 @@ impl Job<'_> {
             picture
         } else {
             // This also drops the alpha channel of a fully opaque image, which saves encoding it.
-            picture.over([255; 3])
+            picture.flatten([255; 3])
         };
         let exif = self.exif(info);
         let xmp = self.xmp(info);
@@ -64,11 +64,11 @@ impl Job<'_> {
             icc: icc.as_deref(),
             exif: exif.as_deref(),
             xmp: xmp.as_deref(),
-            iptc: info.iptc.as_deref().filter(|_| !self.strips()),
+            iptc: info.iptc.as_deref().filter(|_| !self.strips_metadata()),
         };
         let mut quality = self.quality(format);
         loop {
-            self.check_time()?;
+            self.check_cancelled()?;
             let bytes = self.write(&picture, format, quality, meta)?;
             let has_quality = matches!(format, Format::Jpeg | Format::Webp | Format::Avif | Format::Heic);
             if self.options.max_bytes == 0 || bytes.len() <= self.options.max_bytes || !has_quality || quality <= 10 {
@@ -124,8 +124,8 @@ impl Job<'_> {
             Format::Heic => heic::encode(picture, quality),
             Format::Jxl => jxl::encode(picture),
             Format::Tiff => tiff::encode(picture),
-            Format::Bmp => other::encode_bmp(picture),
-            Format::Ico => other::encode_ico(picture),
+            Format::Bmp => bmp::encode_bmp(picture),
+            Format::Ico => bmp::encode_ico(picture),
             other => Err(CodecError::encode(other.name(), "this build has no encoder for it")),
         }
     }
@@ -141,7 +141,7 @@ impl Job<'_> {
     /// Returns the EXIF data to embed in the result, if any.
     fn exif(&self, info: &Info) -> Option<Vec<u8>> {
         let exif = info.exif.as_deref()?;
-        match self.strips() {
+        match self.strips_metadata() {
             true if self.options.keep_copyright.unwrap_or(self.defaults.keep_copyright) => exif::copyright(exif),
             true => None,
             false if self.orientation(info) == info.orientation => Some(exif::upright(exif)),
@@ -151,7 +151,7 @@ impl Job<'_> {
 
     /// Returns the XMP packet to embed in the result, if any.
     fn xmp(&self, info: &Info) -> Option<Vec<u8>> {
-        let packet = info.xmp.as_deref().filter(|_| !self.strips())?;
+        let packet = info.xmp.as_deref().filter(|_| !self.strips_metadata())?;
         Some(if self.orientation(info) == info.orientation {
             xmp::upright(packet)
         } else {
@@ -159,7 +159,7 @@ impl Job<'_> {
         })
     }
 
-    fn strips(&self) -> bool {
+    fn strips_metadata(&self) -> bool {
         self.options.strip_metadata.unwrap_or(self.defaults.strip_metadata)
     }
 
@@ -176,7 +176,7 @@ impl Job<'_> {
             .first()
             .ok_or_else(|| CodecError::decode(info.format.name(), "no frames"))?;
         let (width, height) = (first.picture.width(), first.picture.height());
-        self.check_time()?;
+        self.check_cancelled()?;
         let bytes = match format {
             Format::Gif => gif::encode_frames(&frames, loops)?,
             Format::Png => png::encode_frames(&frames, loops)?,

@@ -35,7 +35,7 @@ impl Job<'_> {
             decoded.map_err(|error| CodecError::decode("SVG", format!("embedded image: {error}")))
         };
         let picture = drawing.draw(canvas, &decode);
-        self.check_time()?;
+        self.check_cancelled()?;
         self.trim_and_scale(picture?, &info, plan)
     }
 
@@ -47,7 +47,7 @@ impl Job<'_> {
                 cancelled: self.cancelled,
             },
         );
-        self.check_time()?;
+        self.check_cancelled()?;
         Ok(drawing?)
     }
 
@@ -68,7 +68,7 @@ impl Job<'_> {
         limits.check_result(plan.result())?;
         let across = times(upright.0, f64::from(plan.scaled.0) / f64::from(plan.crop.0));
         let down = times(upright.1, f64::from(plan.scaled.1) / f64::from(plan.crop.1));
-        let canvas = match self.is_lying(&info) {
+        let canvas = match self.swaps_axes(&info) {
             // The scale depends on what trimming leaves.
             _ if self.options.trim.is_some() => (info.width, info.height),
             true => (down, across),
@@ -88,7 +88,7 @@ impl Job<'_> {
 
     /// Decodes an embedded image. The resolution limit applies to all of them together, which `pixels` counts.
     fn embedded(&self, bytes: &[u8], (width, height): (u32, u32), pixels: &Cell<u64>) -> anyhow::Result<Picture> {
-        self.check_time()?;
+        self.check_cancelled()?;
         let options = Options {
             resizing: Resizing::Force,
             width,

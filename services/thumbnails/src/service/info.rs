@@ -10,50 +10,50 @@ use crate::error::Error;
 use crate::format::Format;
 use crate::header::{self, HeaderError, Info};
 use crate::pool::Cancel;
-use crate::source::{Fetched, Want};
-use crate::url::Asked;
+use crate::source::{FetchOptions, Fetched};
+use crate::url::ParsedUrl;
 
 /// The prefix lengths that are tried in turn to read a header. `None` is the whole source.
-const LOOKS: [Option<u64>; 3] = [Some(64 << 10), Some(1 << 20), None];
+const PREFIX_LENGTHS: [Option<u64>; 3] = [Some(64 << 10), Some(1 << 20), None];
 
 impl Service {
     /// Responds with the properties of the source as JSON.
     pub(super) async fn info(&self, path: &str) -> Response<Body> {
-        let asked = match self.grammar.read(path, WallTime::now().seconds()) {
-            Ok(asked) => asked,
-            Err(error) => return self.answers.error(&error.into()),
+        let url = match self.parser.parse(path, WallTime::now().seconds()) {
+            Ok(url) => url,
+            Err(error) => return self.responder.error(&error.into()),
         };
-        match self.look(&asked).await {
-            Ok((info, bytes)) => self.answers.info(&info, bytes),
+        match self.read_header(&url).await {
+            Ok((info, bytes)) => self.responder.info(&info, bytes),
             Err(error) => {
                 error.log();
-                self.answers.error(&error)
+                self.responder.error(&error)
             }
         }
     }
 
     /// Downloads enough of a source to read its header. Also returns the total size of the source, if known.
-    async fn look(&self, asked: &Asked) -> Result<(Info, Option<u64>), Error> {
-        let limits = self.defaults.limits.with(&asked.options);
-        for start in LOOKS {
-            let want = Want {
+    async fn read_header(&self, url: &ParsedUrl) -> Result<(Info, Option<u64>), Error> {
+        let limits = self.defaults.limits.with(&url.options);
+        for start in PREFIX_LENGTHS {
+            let fetch_options = FetchOptions {
                 start,
-                ..Want::whole(limits.source_bytes)
+                ..FetchOptions::whole(limits.source_bytes)
             };
-            let Fetched::Found { bytes, total, .. } = self.sources.fetch(&asked.source, &want).await? else {
+            let Fetched::Found { bytes, total, .. } = self.sources.fetch(&url.source, &fetch_options).await? else {
                 return Err(Error::Failed);
             };
-            let is_whole = start.is_none() || total == Some(bytes.len() as u64);
+            let is_complete = start.is_none() || total == Some(bytes.len() as u64);
             // The root of an SVG may follow a long comment.
             let may_be_svg = bytes.trim_ascii_start().iter().take(4).any(|byte| *byte == b'<');
             match header::read(&bytes, limits.frames_file) {
-                Ok(mut info) if is_whole || header::is_told_by_start(&bytes, &info) => {
+                Ok(mut info) if is_complete || header::is_complete_from_prefix(&bytes, &info) => {
                     if info.format == Format::Svg {
-                        (info.width, info.height) = self.drawn_size(bytes).await?;
+                        (info.width, info.height) = self.svg_size(bytes).await?;
                     }
                     return Ok((info, total));
                 }
-                Err(error) if is_whole || (error == HeaderError::Unknown && !may_be_svg) => {
+                Err(error) if is_complete || (error == HeaderError::Unknown && !may_be_svg) => {
                     return Err(crate::pipeline::Error::from(error).into());
                 }
                 _ => (),
@@ -63,7 +63,7 @@ impl Service {
     }
 
     /// Parses an SVG to find its size.
-    async fn drawn_size(&self, bytes: Bytes) -> Result<(u32, u32), Error> {
+    async fn svg_size(&self, bytes: Bytes) -> Result<(u32, u32), Error> {
         let cancel = Cancel::at(MonoTime::now() + self.timeout);
         let _guard = CancelGuard(cancel.clone());
         let cost = bytes.len() as u64 + svg::TREE_BYTES_MAX;

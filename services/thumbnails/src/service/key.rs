@@ -7,7 +7,7 @@ use blob_store::Key;
 
 use crate::config::{Config, LimitsConfig, OutputConfig, SvgConfig};
 use crate::format::Format;
-use crate::url::Asked;
+use crate::url::ParsedUrl;
 use crate::url::options::Options;
 
 /// The version of the key layout. To correct cached results, raise [`REVISION`] instead.
@@ -53,20 +53,20 @@ impl Keys {
         })
     }
 
-    pub fn of(&self, asked: &Asked, accepted: &[Format]) -> Key {
+    pub fn of(&self, url: &ParsedUrl, accepted: &[Format]) -> Key {
         // These options change only the response headers.
         let options = Options {
             expires: 0,
             filename: None,
             attachment: None,
-            ..asked.options.clone()
+            ..url.options.clone()
         };
         let options = format!("{options:?}").replacen("enforce_thumbnail: false, ", "", 1);
         Key::named(&[
             "thumbnails",
             VERSION,
             &self.fingerprint,
-            &asked.source,
+            &url.source,
             &options,
             &format!("{accepted:?}"),
         ])

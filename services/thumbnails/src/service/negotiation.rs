@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, header};
 
-use super::answer::accepts;
+use super::response::accepts;
 use crate::config::OutputConfig;
 use crate::format::Format;
 use crate::url::options::Options;

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use blob_store::Key;
 
-use super::{Answers, Fallback, Keys, Negotiation, Service};
+use super::{Fallback, Keys, Negotiation, Responder, Service};
 use crate::cache::{Cache, Shared};
 use crate::cluster::Cluster;
 use crate::codec::svg::Fonts;
@@ -17,8 +17,8 @@ use crate::flight::Flights;
 use crate::picture::Picture;
 use crate::pipeline::{Defaults, Job};
 use crate::pool::Pool;
-use crate::rate::Rate;
-use crate::source::{Fetched, Sources, Want};
+use crate::rate::RateLimiter;
+use crate::source::{FetchOptions, Fetched, Sources};
 use crate::url::options::Options;
 
 impl Service {
@@ -42,13 +42,13 @@ impl Service {
             load(bytes, &defaults).context("invalid fallback image")?;
         }
         Ok(Service {
-            grammar: config.url.grammar().map_err(anyhow::Error::msg)?,
+            parser: config.url.parser().map_err(anyhow::Error::msg)?,
             sources,
             defaults: Arc::new(defaults),
             pool: Pool::new(config.server.workers(), config.server.queue_max, config.server.memory_max.0),
             cache: Arc::new(Cache::open(&config.cache, shared)?),
             flights: Flights::default(),
-            answers: Answers::new(config),
+            responder: Responder::new(config),
             negotiation: Negotiation::new(&config.output),
             timeout: config.server.request_timeout.0,
             fresh: config.cache.fresh.0,
@@ -57,7 +57,7 @@ impl Service {
                 name: format!("\0fallback {}", Key::sha256(&bytes)),
                 bytes,
             }),
-            rate: Rate::new(&config.clients),
+            rate: RateLimiter::new(&config.clients),
             keys: Keys::new(config, watermark.as_deref())?,
             server: config.server.clone(),
         })
@@ -72,7 +72,7 @@ async fn read_image(path: &Path, url: &str, sources: &Sources, bytes_max: u64) -
             .decode(data.replace(char::is_whitespace, ""))
             .context("invalid base64")?,
         None if url.is_empty() => return Ok(None),
-        None => match sources.fetch(url, &Want::whole(bytes_max)).await? {
+        None => match sources.fetch(url, &FetchOptions::whole(bytes_max)).await? {
             // The copy releases the memory reservation of the download.
             Fetched::Found { bytes, .. } => bytes.to_vec(),
             Fetched::Unchanged(_) => anyhow::bail!("the origin responded with status 304"),

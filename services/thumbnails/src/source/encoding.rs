@@ -4,7 +4,7 @@ use std::io::Read;
 
 use flate2::bufread::{MultiGzDecoder, ZlibDecoder};
 
-use super::room::{Growing, Room};
+use super::budget::{DownloadBuffer, MemoryBudget};
 use super::{Fetched, SourceError};
 
 /// A content coding that needs decompression.
@@ -30,10 +30,10 @@ pub async fn decode(
     encoding: Option<Encoding>,
     mut fetched: Fetched,
     bytes_max: u64,
-    room: &Room,
+    budget: &MemoryBudget,
 ) -> Result<Fetched, SourceError> {
     if let (Some(encoding), Fetched::Found { bytes, total, .. }) = (encoding, &mut fetched) {
-        let (input, mut output) = (bytes.clone(), Growing::new(room, bytes.len() as u64, bytes_max)?);
+        let (input, mut output) = (bytes.clone(), DownloadBuffer::new(budget, bytes.len() as u64, bytes_max)?);
         let inflate = move || {
             let mut reader: Box<dyn Read> = match encoding {
                 // The header is sometimes set on files that are not compressed.

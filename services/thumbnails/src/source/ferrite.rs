@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use blob_store::Key;
 
-use super::{Fetched, SourceError, Validators, Want};
+use super::{FetchOptions, Fetched, SourceError, Validators};
 use crate::cluster::Cluster;
 
 /// Reads sources under one key prefix.
@@ -24,7 +24,7 @@ impl Ferrite {
     }
 
     /// Reads the value for `name`. Values cannot be read in part, so a request for a prefix returns the whole value.
-    pub async fn fetch(&self, name: &str, want: &Want<'_>) -> Result<Fetched, SourceError> {
+    pub async fn fetch(&self, name: &str, fetch_options: &FetchOptions<'_>) -> Result<Fetched, SourceError> {
         let name = name.trim_start_matches('/');
         if name.is_empty() {
             return Err(SourceError::Address("the name is empty".into()));
@@ -36,14 +36,16 @@ impl Ferrite {
             .map_err(|error| SourceError::Down(base::log::chain(&error).to_string()))?;
         let bytes = value.ok_or(SourceError::NotFound)?;
         let total = bytes.len() as u64;
-        if total > want.bytes_max {
-            return Err(SourceError::TooLarge { max: want.bytes_max });
+        if total > fetch_options.bytes_max {
+            return Err(SourceError::TooLarge {
+                max: fetch_options.bytes_max,
+            });
         }
         let validators = Validators {
             etag: Some(format!("\"{}\"", &Key::sha256(&bytes).to_string()[..32])),
             ..Validators::default()
         };
-        if want.known.is_some_and(|known| known.etag == validators.etag) {
+        if fetch_options.known.is_some_and(|known| known.etag == validators.etag) {
             return Ok(Fetched::Unchanged(validators));
         }
         Ok(Fetched::Found {

@@ -16,10 +16,10 @@ use reqwest::{Client, Response, StatusCode};
 use tokio::sync::Semaphore;
 use url::{Host, Url};
 
+use super::budget::{DownloadBuffer, MemoryBudget};
 use super::encoding::{self, Encoding};
 use super::guard::Guard;
-use super::room::{Growing, Room};
-use super::{Fetched, SourceError, Validators, Want};
+use super::{FetchOptions, Fetched, SourceError, Validators};
 use crate::config::HttpConfig;
 
 /// Fetches sources over HTTP and HTTPS.
@@ -39,19 +39,19 @@ struct NoAddress(String);
 /// reads use the same threads.
 const LOOKUPS_MAX: usize = 16;
 
-struct Guarded {
+struct GuardedResolver {
     guard: Guard,
     lookups: Arc<Semaphore>,
 }
 
-impl Resolve for Guarded {
+impl Resolve for GuardedResolver {
     fn resolve(&self, name: Name) -> Resolving {
         let (guard, lookups) = (self.guard, self.lookups.clone());
         Box::pin(async move {
-            let place = lookups.acquire_owned().await?;
+            let permit = lookups.acquire_owned().await?;
             let host = name.as_str().to_owned();
             let look_up = move || {
-                let _until_it_ends = place;
+                let _permit = permit;
                 (host, 0).to_socket_addrs()
             };
             let found = tokio::task::spawn_blocking(look_up).await??;
@@ -81,7 +81,7 @@ impl Http {
             .referer(false)
             .connect_timeout(config.connect_timeout.0)
             .pool_max_idle_per_host(config.idle_max)
-            .dns_resolver(Arc::new(Guarded {
+            .dns_resolver(Arc::new(GuardedResolver {
                 guard,
                 lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
             }))
@@ -95,37 +95,44 @@ impl Http {
         }))
     }
 
-    /// Downloads `address`, reserving memory for the body from `room`.
-    pub async fn fetch(&self, address: &str, want: &Want<'_>, room: &Room) -> Result<Fetched, SourceError> {
+    /// Downloads `address`, reserving memory for the body from `budget`.
+    pub async fn fetch(
+        &self,
+        address: &str,
+        fetch_options: &FetchOptions<'_>,
+        budget: &MemoryBudget,
+    ) -> Result<Fetched, SourceError> {
         let mut url = Url::parse(address).map_err(|error| SourceError::Address(error.to_string()))?;
         for _ in 0..=self.redirects_max {
             self.check(&url)?;
-            let (mut want, mut response) = (*want, self.send(&url, want).await?);
+            let (mut fetch_options, mut response) = (*fetch_options, self.send(&url, fetch_options).await?);
             // A compressed body is needed in full.
-            if encoding_of(&response).is_some() && want.start.take().is_some() && response.status() == StatusCode::PARTIAL_CONTENT
+            if encoding_of(&response).is_some()
+                && fetch_options.start.take().is_some()
+                && response.status() == StatusCode::PARTIAL_CONTENT
             {
-                response = self.send(&url, &want).await?;
+                response = self.send(&url, &fetch_options).await?;
             }
             match response.status() {
                 status if status.is_redirection() && status != StatusCode::NOT_MODIFIED => url = target(&url, &response)?,
                 _ => {
                     return encoding::decode(
                         encoding_of(&response),
-                        read(response, &want, room).await?,
-                        want.bytes_max,
-                        room,
+                        read(response, &fetch_options, budget).await?,
+                        fetch_options.bytes_max,
+                        budget,
                     )
                     .await;
                 }
             }
         }
-        Err(SourceError::Refused(format!("more than {} redirects", self.redirects_max)))
+        Err(SourceError::Forbidden(format!("more than {} redirects", self.redirects_max)))
     }
 
     /// Checks the scheme and host of a URL before its name is resolved.
     fn check(&self, url: &Url) -> Result<(), SourceError> {
         if !matches!(url.scheme(), "http" | "https") {
-            return Err(SourceError::Refused(format!("a redirect uses the scheme {}", url.scheme())));
+            return Err(SourceError::Forbidden(format!("a redirect uses the scheme {}", url.scheme())));
         }
         // An IP literal bypasses the resolver, so check it here. The URL parser has normalized all notations, including octal and
         // hexadecimal.
@@ -138,7 +145,7 @@ impl Http {
         if let Some(address) = literal
             && !self.guard.allows(address)
         {
-            return Err(SourceError::Refused(format!(
+            return Err(SourceError::Forbidden(format!(
                 "{address} is not a public address (http.allow-private, http.allow-loopback)"
             )));
         }
@@ -146,14 +153,16 @@ impl Http {
         if self.hosts.is_empty() || self.hosts.iter().any(|allowed| matches(allowed, host)) {
             Ok(())
         } else {
-            Err(SourceError::Refused(format!("the host {host} is not in http.allowed-hosts")))
+            Err(SourceError::Forbidden(format!(
+                "the host {host} is not in http.allowed-hosts"
+            )))
         }
     }
 
-    async fn send(&self, url: &Url, want: &Want<'_>) -> Result<Response, SourceError> {
+    async fn send(&self, url: &Url, fetch_options: &FetchOptions<'_>) -> Result<Response, SourceError> {
         let mut request = self.client.get(url.clone()).header(header::ACCEPT, "image/*,*/*;q=0.8");
-        let known = want.known;
-        if let Some(last) = want.start.and_then(|len| len.checked_sub(1)) {
+        let known = fetch_options.known;
+        if let Some(last) = fetch_options.start.and_then(|len| len.checked_sub(1)) {
             request = request.header(header::RANGE, format!("bytes=0-{last}"));
         }
         if let Some(etag) = known.and_then(|known| known.etag.as_deref()) {
@@ -178,26 +187,26 @@ fn target(from: &Url, response: &Response) -> Result<Url, SourceError> {
     from.join(&location).map_err(|error| SourceError::Address(error.to_string()))
 }
 
-async fn read(response: Response, want: &Want<'_>, room: &Room) -> Result<Fetched, SourceError> {
+async fn read(response: Response, fetch_options: &FetchOptions<'_>, budget: &MemoryBudget) -> Result<Fetched, SourceError> {
     let validators = validators(response.headers());
-    let bytes_max = want.bytes_max;
+    let bytes_max = fetch_options.bytes_max;
     let mut total = match response.status() {
         StatusCode::NOT_MODIFIED => return Ok(Fetched::Unchanged(validators)),
         StatusCode::OK => response.content_length(),
-        StatusCode::PARTIAL_CONTENT if want.start.is_some() => total_of_part(response.headers())?,
+        StatusCode::PARTIAL_CONTENT if fetch_options.start.is_some() => total_of_part(response.headers())?,
         StatusCode::NOT_FOUND | StatusCode::GONE => return Err(SourceError::NotFound),
         other => return Err(SourceError::Status(other.as_u16())),
     };
     if total.is_some_and(|total| total > bytes_max) {
         return Err(SourceError::TooLarge { max: bytes_max });
     }
-    let expected = total.unwrap_or(64 << 10).min(want.start.unwrap_or(u64::MAX));
-    let mut source = Growing::new(room, expected, bytes_max)?;
+    let expected = total.unwrap_or(64 << 10).min(fetch_options.start.unwrap_or(u64::MAX));
+    let mut source = DownloadBuffer::new(budget, expected, bytes_max)?;
     let mut body = response.bytes_stream();
     while let Some(part) = body.next().await {
         source.push(&part.map_err(|error| failure(&error))?)?;
         // A server without range support sends the whole body. Stop reading, which drops the connection.
-        if want.start.is_some_and(|start| source.len() >= start) {
+        if fetch_options.start.is_some_and(|start| source.len() >= start) {
             return Ok(Fetched::Found {
                 bytes: source.finish(),
                 validators,
@@ -206,8 +215,8 @@ async fn read(response: Response, want: &Want<'_>, room: &Room) -> Result<Fetche
         }
     }
     // A stream that was reset without an error code looks complete, so check its length.
-    let wanted = total.map(|total| total.min(want.start.unwrap_or(u64::MAX)));
-    source.check_end(wanted)?;
+    let expected_len = total.map(|total| total.min(fetch_options.start.unwrap_or(u64::MAX)));
+    source.check_end(expected_len)?;
     total = total.or(Some(source.len()));
     Ok(Fetched::Found {
         bytes: source.finish(),
@@ -260,8 +269,8 @@ fn failure(error: &reqwest::Error) -> SourceError {
     }
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(inner) = cause {
-        if let Some(refused) = inner.downcast_ref::<NoAddress>() {
-            return SourceError::Refused(refused.to_string());
+        if let Some(rejected) = inner.downcast_ref::<NoAddress>() {
+            return SourceError::Forbidden(rejected.to_string());
         }
         cause = inner.source();
     }
@@ -275,12 +284,12 @@ mod tests {
     fn http(set: impl FnOnce(&mut HttpConfig)) -> Http {
         let mut config = HttpConfig::default();
         set(&mut config);
-        Http::new(&config).expect("valid").expect("is on")
+        Http::new(&config).expect("valid").expect("is enabled")
     }
 
     #[tokio::test]
     async fn non_public_addresses_are_rejected_in_every_notation() {
-        let (http, room) = (http(|_| ()), Room::new(100));
+        let (http, budget) = (http(|_| ()), MemoryBudget::new(100));
         for address in [
             "http://127.0.0.1/",
             "http://127.1/",
@@ -302,15 +311,18 @@ mod tests {
             "http://①②⑦.0.0.1/",
             "http://127.0.0.1:80\\@example.com/",
         ] {
-            let refused = http.fetch(address, &Want::whole(100), &room).await;
-            assert!(matches!(refused, Err(SourceError::Refused(_))), "{address}: {refused:?}");
+            let rejected = http.fetch(address, &FetchOptions::whole(100), &budget).await;
+            assert!(matches!(rejected, Err(SourceError::Forbidden(_))), "{address}: {rejected:?}");
         }
         for address in ["http://", "http:///x", "http://[::1", "http://a b/"] {
-            assert!(http.fetch(address, &Want::whole(100), &room).await.is_err(), "{address}");
+            assert!(
+                http.fetch(address, &FetchOptions::whole(100), &budget).await.is_err(),
+                "{address}"
+            );
         }
         assert!(matches!(
             http.check(&Url::parse("file:///etc/passwd").expect("a URL")),
-            Err(SourceError::Refused(_))
+            Err(SourceError::Forbidden(_))
         ));
     }
 

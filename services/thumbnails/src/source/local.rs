@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 
-use super::{Fetched, SourceError, Validators, Want};
+use super::{FetchOptions, Fetched, SourceError, Validators};
 use crate::config::LocalConfig;
 
 /// The root directory. The kernel ensures that no path escapes it through `..` or a symbolic link.
@@ -32,7 +32,7 @@ impl Local {
     }
 
     /// Reads the file at `path`, relative to the root.
-    pub fn fetch(&self, path: &str, want: &Want<'_>) -> Result<Fetched, SourceError> {
+    pub fn fetch(&self, path: &str, fetch_options: &FetchOptions<'_>) -> Result<Fetched, SourceError> {
         let path = path.trim_start_matches('/');
         if path.is_empty() || path.contains('\0') {
             return Err(SourceError::Address("the path is empty".into()));
@@ -43,7 +43,7 @@ impl Local {
         let file = openat2(&*self.root, path, flags, Mode::empty(), resolve).map_err(|error| match error {
             Errno::NOENT | Errno::NOTDIR | Errno::NAMETOOLONG => SourceError::NotFound,
             Errno::XDEV | Errno::LOOP | Errno::ACCESS | Errno::PERM => {
-                SourceError::Refused("the path is outside local.root or is not readable".into())
+                SourceError::Forbidden("the path is outside local.root or is not readable".into())
             }
             error => SourceError::Down(error.to_string()),
         })?;
@@ -62,17 +62,17 @@ impl Local {
             last_modified: modified.map(httpdate::fmt_http_date),
             ..Validators::default()
         };
-        if want.known.is_some_and(|known| known.etag == validators.etag) {
+        if fetch_options.known.is_some_and(|known| known.etag == validators.etag) {
             return Ok(Fetched::Unchanged(validators));
         }
-        let bytes_max = want.bytes_max;
+        let bytes_max = fetch_options.bytes_max;
         if meta.len() > bytes_max {
             return Err(SourceError::TooLarge { max: bytes_max });
         }
-        let wanted = want.start.unwrap_or(bytes_max + 1);
-        let mut bytes = Vec::with_capacity(meta.len().min(wanted) as usize);
+        let read_max = fetch_options.start.unwrap_or(bytes_max + 1);
+        let mut bytes = Vec::with_capacity(meta.len().min(read_max) as usize);
         // The file may grow while it is read.
-        file.by_ref().take(wanted).read_to_end(&mut bytes).map_err(down)?;
+        file.by_ref().take(read_max).read_to_end(&mut bytes).map_err(down)?;
         if bytes.len() as u64 > bytes_max {
             return Err(SourceError::TooLarge { max: bytes_max });
         }
@@ -92,36 +92,36 @@ mod tests {
 
     #[test]
     fn paths_cannot_escape_the_root() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let root = folder.path().join("root");
-        std::fs::create_dir_all(root.join("inner")).expect("makes");
+        std::fs::create_dir_all(root.join("inner")).expect("creates");
         std::fs::write(folder.path().join("secret"), "secret").expect("writes");
         std::fs::write(root.join("inner/a b"), "picture").expect("writes");
         symlink("../secret", root.join("out")).expect("links");
         symlink(folder.path(), root.join("up")).expect("links");
         symlink("inner/a b", root.join("within")).expect("links");
         symlink("/proc/self/root", root.join("magic")).expect("links");
-        rustix::fs::mknodat(rustix::fs::CWD, root.join("pipe"), rustix::fs::FileType::Fifo, Mode::RWXU, 0).expect("makes");
-        let local = Local::new(&LocalConfig { root }).expect("opens").expect("is on");
+        rustix::fs::mknodat(rustix::fs::CWD, root.join("pipe"), rustix::fs::FileType::Fifo, Mode::RWXU, 0).expect("creates");
+        let local = Local::new(&LocalConfig { root }).expect("opens").expect("is enabled");
         for path in ["inner/a b", "/inner/a b", "///inner/a b", "within", "inner/../inner/a b"] {
             let Ok(Fetched::Found {
                 bytes,
                 validators,
                 total,
-            }) = local.fetch(path, &Want::whole(100))
+            }) = local.fetch(path, &FetchOptions::whole(100))
             else {
                 panic!("{path}")
             };
             assert_eq!((&bytes[..], total), (&b"picture"[..], Some(7)));
             let known = Some(&validators);
-            let again = Want {
+            let again = FetchOptions {
                 known,
-                ..Want::whole(100)
+                ..FetchOptions::whole(100)
             };
             assert!(matches!(local.fetch(path, &again), Ok(Fetched::Unchanged(_))));
-            let start = Want {
+            let start = FetchOptions {
                 start: Some(3),
-                ..Want::whole(100)
+                ..FetchOptions::whole(100)
             };
             let started = local.fetch(path, &start);
             assert!(matches!(started, Ok(Fetched::Found { bytes, total: Some(7), .. }) if bytes == "pic"));
@@ -141,14 +141,14 @@ mod tests {
             "nothing",
             "a\0b",
         ] {
-            let fetched = local.fetch(path, &Want::whole(100));
+            let fetched = local.fetch(path, &FetchOptions::whole(100));
             assert!(
                 fetched.as_ref().is_err_and(|error| error.status().is_client_error()),
                 "{path}: {fetched:?}"
             );
         }
         assert!(matches!(
-            local.fetch("within", &Want::whole(3)),
+            local.fetch("within", &FetchOptions::whole(3)),
             Err(SourceError::TooLarge { max: 3 })
         ));
     }

@@ -1,13 +1,13 @@
 //! Fetches source images, choosing the backend by URL scheme.
 
+mod breakers;
+mod budget;
 mod encoding;
 pub mod ferrite;
 pub mod guard;
 pub mod http;
 pub mod local;
 pub mod objects;
-mod rests;
-mod room;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +19,8 @@ use bytes::Bytes;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::metrics;
-use rests::Rests;
-use room::Room;
+use breakers::Breakers;
+use budget::MemoryBudget;
 
 /// The reason that a source could not be fetched.
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum SourceError {
     Address(String),
     /// An allowlist or the address guard rejected the source.
     #[error("the source is not allowed: {0}")]
-    Refused(String),
+    Forbidden(String),
     #[error("the source was not found")]
     NotFound,
     #[error("the source is larger than {max} bytes (limits.source-max)")]
@@ -54,7 +54,7 @@ impl SourceError {
     pub fn status(&self) -> StatusCode {
         match self {
             SourceError::Address(_) => StatusCode::BAD_REQUEST,
-            SourceError::Scheme(_) | SourceError::Refused(_) => StatusCode::FORBIDDEN,
+            SourceError::Scheme(_) | SourceError::Forbidden(_) => StatusCode::FORBIDDEN,
             SourceError::NotFound => StatusCode::NOT_FOUND,
             SourceError::TooLarge { .. } => StatusCode::UNPROCESSABLE_ENTITY,
             SourceError::Timeout => StatusCode::GATEWAY_TIMEOUT,
@@ -65,7 +65,7 @@ impl SourceError {
     }
 
     /// Returns true if the source is only temporarily unavailable.
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(
             self,
             SourceError::Timeout | SourceError::Down(_) | SourceError::Busy | SourceError::Status(500..)
@@ -75,7 +75,7 @@ impl SourceError {
     fn outcome(&self) -> &'static str {
         match self {
             SourceError::NotFound => "missing",
-            SourceError::Scheme(_) | SourceError::Address(_) | SourceError::Refused(_) | SourceError::TooLarge { .. } => {
+            SourceError::Scheme(_) | SourceError::Address(_) | SourceError::Forbidden(_) | SourceError::TooLarge { .. } => {
                 "refused"
             }
             _ => "failed",
@@ -98,7 +98,7 @@ pub struct Validators {
 
 /// The parameters of a fetch.
 #[derive(Clone, Copy, Debug)]
-pub struct Want<'a> {
+pub struct FetchOptions<'a> {
     /// A larger source is rejected.
     pub bytes_max: u64,
     /// The validators of a cached copy, which make the request conditional.
@@ -107,10 +107,10 @@ pub struct Want<'a> {
     pub start: Option<u64>,
 }
 
-impl Want<'_> {
+impl FetchOptions<'_> {
     /// Requests the whole source unconditionally.
-    pub fn whole(bytes_max: u64) -> Want<'static> {
-        Want {
+    pub fn whole(bytes_max: u64) -> FetchOptions<'static> {
+        FetchOptions {
             bytes_max,
             known: None,
             start: None,
@@ -138,8 +138,8 @@ pub struct Sources {
     objects: Option<objects::Objects>,
     ferrite: Option<ferrite::Ferrite>,
     permits: tokio::sync::Semaphore,
-    room: Room,
-    rests: Rests,
+    budget: MemoryBudget,
+    breakers: Breakers,
     timeout: Duration,
     query_separator: String,
 }
@@ -153,20 +153,20 @@ impl Sources {
             objects: objects::Objects::new(&config.objects)?,
             ferrite: ferrite::Ferrite::new(cluster, &config.ferrite.sources),
             permits: tokio::sync::Semaphore::new(config.limits.downloads_max),
-            room: Room::new(config.server.memory_max.0),
-            rests: Rests::default(),
+            budget: MemoryBudget::new(config.server.memory_max.0),
+            breakers: Breakers::default(),
             query_separator: config.url.query_separator.clone(),
             timeout: config.limits.download_timeout.0,
         })
     }
 
     /// Returns true if the circuit breaker for `address` is open, so a stale result should be served if there is one.
-    pub fn rests(&self, address: &str) -> bool {
-        self.rests.is_on(address, MonoTime::now(), self.timeout)
+    pub fn is_breaker_open(&self, address: &str) -> bool {
+        self.breakers.is_open(address, MonoTime::now(), self.timeout)
     }
 
     /// Fetches the source at `address`.
-    pub async fn fetch(&self, address: &str, want: &Want<'_>) -> Result<Fetched, SourceError> {
+    pub async fn fetch(&self, address: &str, fetch_options: &FetchOptions<'_>) -> Result<Fetched, SourceError> {
         let (scheme, rest) = address.split_once("://").unwrap_or(("", address));
         let kind = match scheme {
             "local" => "local",
@@ -178,15 +178,21 @@ impl Sources {
         let _permit = self.permits.try_acquire().map_err(|_| SourceError::Busy)?;
         let timer = metrics::SOURCE_SECONDS.with_label_values(&[kind]).start_timer();
         let fetch_path = |rest, query| async move {
-            let is_off = || SourceError::Scheme(scheme.to_owned());
+            let disabled = || SourceError::Scheme(scheme.to_owned());
             match kind {
-                "local" => self.held(self.local(rest, want).await?),
+                "local" => self.reserved(self.local(rest, fetch_options).await?),
                 "objects" => {
-                    let objects = self.objects.as_ref().ok_or_else(is_off)?;
-                    objects.fetch(scheme, rest, query, want, &self.room).await
+                    let objects = self.objects.as_ref().ok_or_else(disabled)?;
+                    objects.fetch(scheme, rest, query, fetch_options, &self.budget).await
                 }
-                "ferrite" => self.held(self.ferrite.as_ref().ok_or_else(is_off)?.fetch(rest, want).await?),
-                _ => self.http.as_ref().ok_or_else(is_off)?.fetch(address, want, &self.room).await,
+                "ferrite" => self.reserved(self.ferrite.as_ref().ok_or_else(disabled)?.fetch(rest, fetch_options).await?),
+                _ => {
+                    self.http
+                        .as_ref()
+                        .ok_or_else(disabled)?
+                        .fetch(address, fetch_options, &self.budget)
+                        .await
+                }
             }
         };
         // A file name may contain the query separator, so the full name is tried first. S3 may report a missing key as 403.
@@ -206,7 +212,7 @@ impl Sources {
             Err(_) => Err(SourceError::Timeout),
         };
         timer.observe_duration();
-        self.rests.note(address, fetched.as_ref().err(), MonoTime::now());
+        self.breakers.record(address, fetched.as_ref().err(), MonoTime::now());
         let outcome = match &fetched {
             Ok(Fetched::Found { .. }) => "found",
             Ok(Fetched::Unchanged(_)) => "unchanged",
@@ -217,19 +223,20 @@ impl Sources {
     }
 
     /// Reserves memory for a source that was read in one piece.
-    fn held(&self, mut fetched: Fetched) -> Result<Fetched, SourceError> {
+    fn reserved(&self, mut fetched: Fetched) -> Result<Fetched, SourceError> {
         if let Fetched::Found { bytes, .. } = &mut fetched {
-            *bytes = self.room.hold(std::mem::take(bytes))?;
+            *bytes = self.budget.reserve(std::mem::take(bytes))?;
         }
         Ok(fetched)
     }
 
-    async fn local(&self, path: &str, want: &Want<'_>) -> Result<Fetched, SourceError> {
+    async fn local(&self, path: &str, fetch_options: &FetchOptions<'_>) -> Result<Fetched, SourceError> {
         let local = self.local.clone().ok_or_else(|| SourceError::Scheme("local".into()))?;
-        let (path, known, Want { bytes_max, start, .. }) = (path.to_owned(), want.known.cloned(), *want);
+        let (path, known, FetchOptions { bytes_max, start, .. }) =
+            (path.to_owned(), fetch_options.known.cloned(), *fetch_options);
         let read = move || {
             let known = known.as_ref();
-            local.fetch(&path, &Want { bytes_max, known, start })
+            local.fetch(&path, &FetchOptions { bytes_max, known, start })
         };
         tokio::task::spawn_blocking(read)
             .await

@@ -10,9 +10,9 @@ use futures::StreamExt as _;
 use object_store::path::Path;
 use object_store::{Attribute, ClientOptions, GetOptions, GetRange, GetResult, ObjectStore, RetryConfig};
 
+use super::budget::{DownloadBuffer, MemoryBudget};
 use super::encoding::{self, Encoding};
-use super::room::{Growing, Room};
-use super::{Fetched, SourceError, Validators, Want};
+use super::{FetchOptions, Fetched, SourceError, Validators};
 use crate::config::ObjectsConfig;
 
 /// How many times the store's client retries a transient failure.
@@ -39,7 +39,7 @@ pub struct Objects {
 struct Bucket {
     store: Arc<dyn ObjectStore>,
     /// The allowed key prefixes.
-    folders: Vec<Path>,
+    prefixes: Vec<Path>,
 }
 
 impl Objects {
@@ -50,18 +50,18 @@ impl Objects {
         }
         let mut buckets: BTreeMap<(&'static str, String), Bucket> = BTreeMap::new();
         for address in &config.buckets {
-            let wanted = || format!("objects.buckets has {address:?}: expected s3://BUCKET, gs://BUCKET or abs://CONTAINER");
-            let (scheme, rest) = address.split_once("://").with_context(wanted)?;
-            let scheme = scheme_of(scheme).with_context(wanted)?;
-            let (name, folder) = rest.split_once('/').unwrap_or((rest, ""));
-            anyhow::ensure!(!name.is_empty(), wanted());
-            let folder = Path::parse(folder).with_context(wanted)?;
+            let expected = || format!("objects.buckets has {address:?}: expected s3://BUCKET, gs://BUCKET or abs://CONTAINER");
+            let (scheme, rest) = address.split_once("://").with_context(expected)?;
+            let scheme = scheme_of(scheme).with_context(expected)?;
+            let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+            anyhow::ensure!(!name.is_empty(), expected());
+            let prefix = Path::parse(prefix).with_context(expected)?;
             match buckets.get_mut(&(scheme, name.to_owned())) {
-                Some(bucket) => bucket.folders.push(folder),
+                Some(bucket) => bucket.prefixes.push(prefix),
                 None => {
                     let bucket = Bucket {
                         store: open(scheme, name, config).with_context(|| format!("open {address}"))?,
-                        folders: vec![folder],
+                        prefixes: vec![prefix],
                     };
                     buckets.insert((scheme, name.to_owned()), bucket);
                 }
@@ -90,7 +90,7 @@ impl Objects {
     async fn bucket(&self, scheme: &'static str, name: &str) -> Result<Bucket, SourceError> {
         let id = (scheme, name.to_owned());
         if self.denied.contains(&(scheme, name.to_ascii_lowercase())) {
-            return Err(SourceError::Refused(format!(
+            return Err(SourceError::Forbidden(format!(
                 "the bucket {name} is in objects.denied-buckets"
             )));
         }
@@ -103,7 +103,7 @@ impl Objects {
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
         let wildcard = self.buckets.get(&(scheme, ANY_BUCKET.to_owned())).filter(|_| is_valid);
-        let wildcard = wildcard.ok_or_else(|| SourceError::Refused(format!("the bucket {name} is not in objects.buckets")))?;
+        let wildcard = wildcard.ok_or_else(|| SourceError::Forbidden(format!("the bucket {name} is not in objects.buckets")))?;
         let (name, config) = (name.to_owned(), self.config.clone());
         let opened = tokio::task::spawn_blocking(move || open(scheme, &name, &config)).await;
         let store = opened
@@ -112,7 +112,7 @@ impl Objects {
             .map_err(|error| SourceError::Down(error.to_string()))?;
         let bucket = Bucket {
             store,
-            folders: wildcard.folders.clone(),
+            prefixes: wildcard.prefixes.clone(),
         };
         self.on_demand.insert(id, bucket.clone());
         Ok(bucket)
@@ -124,8 +124,8 @@ impl Objects {
         scheme: &str,
         rest: &str,
         query: Option<&str>,
-        want: &Want<'_>,
-        room: &Room,
+        fetch_options: &FetchOptions<'_>,
+        budget: &MemoryBudget,
     ) -> Result<Fetched, SourceError> {
         let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
         let scheme = scheme_of(scheme).ok_or_else(|| SourceError::Scheme(scheme.to_owned()))?;
@@ -134,8 +134,8 @@ impl Objects {
         if path.as_ref().is_empty() {
             return Err(SourceError::Address("the object key is missing".into()));
         }
-        if !bucket.folders.iter().any(|folder| path.prefix_matches(folder)) {
-            return Err(SourceError::Refused(format!(
+        if !bucket.prefixes.iter().any(|prefix| path.prefix_matches(prefix)) {
+            return Err(SourceError::Forbidden(format!(
                 "{key} is outside the prefixes in objects.buckets"
             )));
         }
@@ -143,8 +143,8 @@ impl Objects {
             version: query
                 .filter(|query| !query.is_empty() && !query.contains('='))
                 .map(str::to_owned),
-            if_none_match: want.known.and_then(|known| known.etag.clone()),
-            range: want.start.map(|len| GetRange::Bounded(0..len)),
+            if_none_match: fetch_options.known.and_then(|known| known.etag.clone()),
+            range: fetch_options.start.map(|len| GetRange::Bounded(0..len)),
             ..GetOptions::default()
         };
         let encoding_of = |found: &GetResult| Encoding::parse(found.attributes.get(&Attribute::ContentEncoding)?);
@@ -154,7 +154,15 @@ impl Objects {
             found = bucket.store.get_opts(&path, options).await;
         }
         match found {
-            Ok(found) => encoding::decode(encoding_of(&found), read(found, want, room).await?, want.bytes_max, room).await,
+            Ok(found) => {
+                encoding::decode(
+                    encoding_of(&found),
+                    read(found, fetch_options, budget).await?,
+                    fetch_options.bytes_max,
+                    budget,
+                )
+                .await
+            }
             Err(object_store::Error::NotModified { .. }) => Ok(Fetched::Unchanged(Validators::default())),
             Err(error) => Err(failure(&error)),
         }
@@ -175,10 +183,12 @@ fn kind_of_option(name: &str) -> Option<&'static str> {
         .map(|(scheme, _)| *scheme)
 }
 
-async fn read(found: GetResult, want: &Want<'_>, room: &Room) -> Result<Fetched, SourceError> {
+async fn read(found: GetResult, fetch_options: &FetchOptions<'_>, budget: &MemoryBudget) -> Result<Fetched, SourceError> {
     let total = found.meta.size;
-    if total > want.bytes_max {
-        return Err(SourceError::TooLarge { max: want.bytes_max });
+    if total > fetch_options.bytes_max {
+        return Err(SourceError::TooLarge {
+            max: fetch_options.bytes_max,
+        });
     }
     let control = found.attributes.get(&Attribute::CacheControl);
     let validators = Validators {
@@ -192,7 +202,7 @@ async fn read(found: GetResult, want: &Want<'_>, room: &Room) -> Result<Fetched,
         ..Validators::default()
     };
     let expected = found.range.end - found.range.start;
-    let mut source = Growing::new(room, expected, want.bytes_max)?;
+    let mut source = DownloadBuffer::new(budget, expected, fetch_options.bytes_max)?;
     let mut body = found.into_stream();
     while let Some(part) = body.next().await {
         source.push(&part.map_err(|error| failure(&error))?)?;
@@ -265,9 +275,9 @@ mod tests {
     fn configuration_errors_are_reported() {
         let azure = [("azure_storage_account_name", "me")];
         let all = config(&["s3://a", "s3://a/b", "gs://c", "abs://d/e"], &azure);
-        assert_eq!(Objects::new(&all).expect("valid").expect("is on").buckets.len(), 3);
+        assert_eq!(Objects::new(&all).expect("valid").expect("is enabled").buckets.len(), 3);
         assert!(Objects::new(&config(&[], &[])).expect("valid").is_none());
-        for (buckets, options, wanted) in [
+        for (buckets, options, expected) in [
             (&["photos"][..], &[][..], "s3://BUCKET"),
             (&["ftp://photos"], &[], "s3://BUCKET"),
             (&["s3://"], &[], "s3://BUCKET"),
@@ -275,8 +285,8 @@ mod tests {
             (&["s3://a"], &[("region", "x")], "aws_"),
             (&["s3://a"], &[("aws_nonsense", "x")], "unknown option"),
         ] {
-            let error = Objects::new(&config(buckets, options)).err().expect("a fault");
-            assert!(format!("{error:#}").contains(wanted), "{error:#}");
+            let error = Objects::new(&config(buckets, options)).err().expect("an error");
+            assert!(format!("{error:#}").contains(expected), "{error:#}");
         }
     }
 
@@ -286,8 +296,8 @@ mod tests {
             &["s3://a/public", "s3://all"],
             &[("aws_endpoint", "http://127.0.0.1:1")],
         ));
-        let objects = objects.expect("valid").expect("is on");
-        let room = Room::new(100);
+        let objects = objects.expect("valid").expect("is enabled");
+        let budget = MemoryBudget::new(100);
         for (scheme, rest) in [
             ("s3", "b/x.jpg"),
             ("s3", "a/private/x.jpg"),
@@ -295,14 +305,14 @@ mod tests {
             ("gs", "a/public/x.jpg"),
             ("s3", "A/public/x.jpg"),
         ] {
-            let refused = objects.fetch(scheme, rest, None, &Want::whole(100), &room).await;
-            assert!(matches!(refused, Err(SourceError::Refused(_))), "{rest}: {refused:?}");
+            let rejected = objects.fetch(scheme, rest, None, &FetchOptions::whole(100), &budget).await;
+            assert!(matches!(rejected, Err(SourceError::Forbidden(_))), "{rest}: {rejected:?}");
         }
         for rest in ["a", "a/", "all/", "a/public/../private/x", "all/a//b"] {
-            let refused = objects.fetch("s3", rest, None, &Want::whole(100), &room).await;
+            let rejected = objects.fetch("s3", rest, None, &FetchOptions::whole(100), &budget).await;
             assert!(
-                refused.as_ref().is_err_and(|error| error.status().is_client_error()),
-                "{rest}: {refused:?}"
+                rejected.as_ref().is_err_and(|error| error.status().is_client_error()),
+                "{rest}: {rejected:?}"
             );
         }
     }

@@ -50,7 +50,7 @@ pub struct Args<'a> {
 }
 
 impl<'a> Args<'a> {
-    pub fn fault(&self) -> UrlError {
+    pub fn invalid(&self) -> UrlError {
         UrlError::Arguments {
             name: self.name.to_owned(),
             args: self.args.join(":"),
@@ -58,7 +58,7 @@ impl<'a> Args<'a> {
     }
 
     pub fn check(&self, holds: bool) -> Result<(), UrlError> {
-        if holds { Ok(()) } else { Err(self.fault()) }
+        if holds { Ok(()) } else { Err(self.invalid()) }
     }
 
     pub fn at_most(&self, count: usize) -> Result<(), UrlError> {
@@ -79,31 +79,31 @@ impl<'a> Args<'a> {
     pub fn one(&self) -> Result<&'a str, UrlError> {
         match self.args {
             [one] => Ok(one),
-            _ => Err(self.fault()),
+            _ => Err(self.invalid()),
         }
     }
 
     pub fn float(&self, number: usize) -> Result<Option<f64>, UrlError> {
         let Some(text) = self.get(number) else { return Ok(None) };
-        let value: f64 = text.parse().map_err(|_| self.fault())?;
+        let value: f64 = text.parse().map_err(|_| self.invalid())?;
         self.check(value.is_finite())?;
         Ok(Some(value.clamp(-f64::from(DIMENSION_MAX), DIMENSION_MAX.into())))
     }
 
     pub fn only_float(&self) -> Result<f64, UrlError> {
         self.at_most(1)?;
-        self.float(0)?.ok_or_else(|| self.fault())
+        self.float(0)?.ok_or_else(|| self.invalid())
     }
 
     pub fn dimension(&self, number: usize) -> Result<Option<u32>, UrlError> {
         let Some(text) = self.get(number) else { return Ok(None) };
-        let value: u64 = text.parse().map_err(|_| self.fault())?;
+        let value: u64 = text.parse().map_err(|_| self.invalid())?;
         Ok(Some(value.min(DIMENSION_MAX.into()) as u32))
     }
 
     pub fn only_dimension(&self) -> Result<u32, UrlError> {
         self.at_most(1)?;
-        self.dimension(0)?.ok_or_else(|| self.fault())
+        self.dimension(0)?.ok_or_else(|| self.invalid())
     }
 
     /// As in imgproxy, an invalid value is false.
@@ -118,7 +118,7 @@ impl<'a> Args<'a> {
 
     /// An integer for which 0 and negative values mean "unlimited".
     pub fn bound(&self) -> Result<Option<u64>, UrlError> {
-        let value: i64 = self.one()?.parse().map_err(|_| self.fault())?;
+        let value: i64 = self.one()?.parse().map_err(|_| self.invalid())?;
         Ok((value > 0).then_some(value as u64))
     }
 
@@ -133,7 +133,7 @@ impl<'a> Args<'a> {
         let quality: u8 = self
             .get(number)
             .and_then(|text| text.parse().ok())
-            .ok_or_else(|| self.fault())?;
+            .ok_or_else(|| self.invalid())?;
         self.check(quality <= 100)?;
         Ok(quality)
     }
@@ -148,7 +148,7 @@ impl<'a> Args<'a> {
     /// Omitted offsets keep their `previous` values.
     pub fn gravity(&self, previous: Gravity) -> Result<Gravity, UrlError> {
         self.at_most(3)?;
-        let anchor = self.get(0).and_then(anchor).ok_or_else(|| self.fault())?;
+        let anchor = self.get(0).and_then(anchor).ok_or_else(|| self.invalid())?;
         let (x, y) = (self.float(1)?, self.float(2)?);
         match anchor {
             Anchor::Smart => self.check(x.is_none() && y.is_none())?,
@@ -187,12 +187,12 @@ impl<'a> Args<'a> {
     pub fn background(&self) -> Result<Option<[u8; 3]>, UrlError> {
         match self.args {
             [""] => Ok(None),
-            [hex] => Ok(Some(color(hex).ok_or_else(|| self.fault())?)),
+            [hex] => Ok(Some(color(hex).ok_or_else(|| self.invalid())?)),
             [red, green, blue] => {
-                let part = |text: &str| text.parse::<u8>().map_err(|_| self.fault());
+                let part = |text: &str| text.parse::<u8>().map_err(|_| self.invalid());
                 Ok(Some([part(red)?, part(green)?, part(blue)?]))
             }
-            _ => Err(self.fault()),
+            _ => Err(self.invalid()),
         }
     }
 
@@ -200,7 +200,7 @@ impl<'a> Args<'a> {
     pub fn filename(&self) -> Result<Option<String>, UrlError> {
         self.at_most(2)?;
         match self.get(0) {
-            Some(name) if self.bool(1) == Some(true) => decode_base64(name).map(Some).ok_or_else(|| self.fault()),
+            Some(name) if self.bool(1) == Some(true) => decode_base64(name).map(Some).ok_or_else(|| self.invalid()),
             name => Ok(name.map(str::to_owned)),
         }
     }

@@ -41,7 +41,7 @@ pub enum UrlError {
     #[error("unknown preset {0:?}")]
     UnknownPreset(String),
     #[error("presets refer to each other in a cycle")]
-    Circle,
+    PresetCycle,
     #[error("invalid arguments for {name}: {args:?}")]
     Arguments { name: String, args: String },
     #[error("unknown format {0:?}")]
@@ -60,7 +60,7 @@ pub enum UrlError {
 
 /// The URL parser and its configuration.
 #[derive(Clone, Debug)]
-pub struct Grammar {
+pub struct UrlParser {
     pub signer: Signer,
     /// The options of each preset, in URL syntax: `rs:fill:100:100/q:70`.
     pub presets: BTreeMap<String, String>,
@@ -81,20 +81,20 @@ pub struct Grammar {
 
 /// A parsed path.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Asked {
+pub struct ParsedUrl {
     pub options: Options,
     pub source: String,
 }
 
-impl Grammar {
+impl UrlParser {
     /// Parses and verifies `path`, which starts with `/` and is exactly as the client sent it. `now` is in seconds since the Unix
     /// epoch.
-    pub fn read(&self, path: &str, now: u64) -> Result<Asked, UrlError> {
-        self.read_over(Options::default(), path, now)
+    pub fn parse(&self, path: &str, now: u64) -> Result<ParsedUrl, UrlError> {
+        self.parse_with(Options::default(), path, now)
     }
 
-    /// Like [`Grammar::read`], starting from `options`.
-    pub fn read_over(&self, mut options: Options, path: &str, now: u64) -> Result<Asked, UrlError> {
+    /// Like [`UrlParser::parse`], starting from `options`.
+    pub fn parse_with(&self, mut options: Options, path: &str, now: u64) -> Result<ParsedUrl, UrlError> {
         if path.len() > PATH_MAX {
             return Err(UrlError::TooLong);
         }
@@ -123,7 +123,7 @@ impl Grammar {
         }
         let source = self.sources.rewrite(source);
         if self.sources.allows(&source) {
-            Ok(Asked { options, source })
+            Ok(ParsedUrl { options, source })
         } else {
             Err(UrlError::SourceNotAllowed)
         }
@@ -177,7 +177,7 @@ impl Grammar {
 
     fn preset(&self, options: &mut Options, name: &str, depth: usize) -> Result<(), UrlError> {
         if depth == DEPTH_MAX {
-            return Err(UrlError::Circle);
+            return Err(UrlError::PresetCycle);
         }
         let preset = self
             .presets
@@ -191,30 +191,30 @@ impl Grammar {
 
     /// Returns the configuration errors in the presets, default options and allowed options.
     pub fn check(&self) -> Vec<String> {
-        let mut faults: Vec<String> = self
+        let mut errors: Vec<String> = self
             .presets
             .keys()
             .filter_map(|name| {
-                let fault = self.preset(&mut Options::default(), name, 0).err()?;
-                Some(format!("url.presets.{name}: {fault}"))
+                let error = self.preset(&mut Options::default(), name, 0).err()?;
+                Some(format!("url.presets.{name}: {error}"))
             })
             .collect();
-        faults.extend(
+        errors.extend(
             self.apply_defaults(&mut Options::default())
                 .err()
-                .map(|fault| format!("url.default-options: {fault}")),
+                .map(|error| format!("url.default-options: {error}")),
         );
-        faults.extend(
+        errors.extend(
             self.allowed
                 .iter()
                 .filter(|name| canonical(name) != Some(name))
                 .map(|name| format!("url.allowed-options: {name:?} is not the long name of an option")),
         );
-        faults
+        errors
     }
 
     /// Normalizes and rewrites `source` as if it had appeared in a URL.
-    pub fn named(&self, source: &str) -> String {
+    pub fn normalize_source(&self, source: &str) -> String {
         self.sources.rewrite(with_slashes(source.to_owned()))
     }
 }
@@ -297,17 +297,17 @@ mod tests {
     use super::*;
     use crate::config::UrlConfig;
 
-    fn grammar() -> Grammar {
-        UrlConfig::default().grammar().expect("valid")
+    fn parser() -> UrlParser {
+        UrlConfig::default().parser().expect("valid")
     }
 
-    fn must_read(path: &str) -> Asked {
-        grammar().read(path, 100).unwrap_or_else(|error| panic!("{path}: {error}"))
+    fn must_parse(path: &str) -> ParsedUrl {
+        parser().parse(path, 100).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
     #[test]
     fn plain_and_base64_sources_are_equivalent() {
-        let plain = must_read("/_/rs:fill:300:400/g:sm/plain/http://example.com/images/curiosity.jpg@png");
+        let plain = must_parse("/_/rs:fill:300:400/g:sm/plain/http://example.com/images/curiosity.jpg@png");
         assert_eq!(plain.source, "http://example.com/images/curiosity.jpg");
         assert_eq!(plain.options.format, Some(Format::Png));
         assert_eq!(
@@ -315,7 +315,7 @@ mod tests {
             (Resizing::Fill, Anchor::Smart)
         );
         let base64 = "/_/rs:fill:300:400/g:sm/aHR0cDovL2V4YW1w/bGUuY29tL2ltYWdl/cy9jdXJpb3NpdHku/anBn.png";
-        assert_eq!(must_read(base64), plain);
+        assert_eq!(must_parse(base64), plain);
     }
 
     #[test]
@@ -329,14 +329,14 @@ mod tests {
             ("/_/w%3A5/plain/x", "x"),
             ("/_/w:1/plain/http://a.b/c@", "http://a.b/c"),
         ] {
-            assert_eq!(must_read(path).source, source, "{path}");
+            assert_eq!(must_parse(path).source, source, "{path}");
         }
     }
 
     #[test]
     fn signatures_survive_proxy_rewrites() {
-        let mut grammar = grammar();
-        grammar.signer = Signer::new(&["aa".into()], &["bb".into()], 32, &[]).expect("valid");
+        let mut parser = parser();
+        parser.signer = Signer::new(&["aa".into()], &["bb".into()], 32, &[]).expect("valid");
         for (signed, received) in [
             ("/rs:fit:300/plain/https://a.b/c%3Ad", "/rs:fit:300/plain/https:/a.b/c%3Ad"),
             (
@@ -349,11 +349,11 @@ mod tests {
             // This path was signed in its altered form.
             ("/w%3A5/plain/http:/a.b/c", "/w%3A5/plain/http:/a.b/c"),
         ] {
-            let signature = grammar.signer.sign(signed);
-            let read = |path: &str| grammar.read(&format!("/{signature}{path}"), 0);
-            assert!(read(signed).is_ok(), "{signed}");
-            assert_eq!(read(received), read(signed), "{received}");
-            assert_eq!(read(&format!("/q:1{received}")), Err(UrlError::Signature), "{received}");
+            let signature = parser.signer.sign(signed);
+            let parse = |path: &str| parser.parse(&format!("/{signature}{path}"), 0);
+            assert!(parse(signed).is_ok(), "{signed}");
+            assert_eq!(parse(received), parse(signed), "{received}");
+            assert_eq!(parse(&format!("/q:1{received}")), Err(UrlError::Signature), "{received}");
         }
     }
 
@@ -378,78 +378,78 @@ mod tests {
             "/_/pr:none/plain/a",
             "/_/_w8.png",
         ] {
-            assert!(grammar().read(path, 100).is_err(), "{path}");
+            assert!(parser().parse(path, 100).is_err(), "{path}");
         }
         assert_eq!(
-            grammar().read(&format!("/_/plain/{}", "a".repeat(9000)), 0),
+            parser().parse(&format!("/_/plain/{}", "a".repeat(9000)), 0),
             Err(UrlError::TooLong)
         );
     }
 
     #[test]
     fn presets_apply_in_order_and_the_default_first() {
-        let mut grammar = grammar();
-        grammar.presets = BTreeMap::from([
+        let mut parser = parser();
+        parser.presets = BTreeMap::from([
             ("default".to_owned(), "q:50/w:10".to_owned()),
             ("sharp".to_owned(), "sh:1/w:20".to_owned()),
             ("both".to_owned(), "pr:sharp/h:7/msr:5".to_owned()),
             ("loop".to_owned(), "pr:loop".to_owned()),
             ("wrong".to_owned(), "w:x".to_owned()),
         ]);
-        let asked = grammar.read("/_/pr:both/plain/a", 0).expect("valid");
+        let parsed = parser.parse("/_/pr:both/plain/a", 0).expect("valid");
         assert_eq!(
-            (asked.options.quality, asked.options.width, asked.options.height),
+            (parsed.options.quality, parsed.options.width, parsed.options.height),
             (50, 20, 7)
         );
-        assert_eq!(asked.options.max_src_resolution, Some(5.0), "presets may move limits");
-        assert_eq!(grammar.read("/_/pr:loop/plain/a", 0), Err(UrlError::Circle));
-        assert_eq!(grammar.check().len(), 2, "{:?}", grammar.check());
-        grammar.only_presets = true;
-        assert_eq!(grammar.read("/_/sharp:both/plain/a", 0).expect("valid").options.height, 7);
-        assert_eq!(grammar.read("/_/w:5/plain/a", 0), Err(UrlError::UnknownPreset("w".into())));
+        assert_eq!(parsed.options.max_src_resolution, Some(5.0), "presets may change limits");
+        assert_eq!(parser.parse("/_/pr:loop/plain/a", 0), Err(UrlError::PresetCycle));
+        assert_eq!(parser.check().len(), 2, "{:?}", parser.check());
+        parser.only_presets = true;
+        assert_eq!(parser.parse("/_/sharp:both/plain/a", 0).expect("valid").options.height, 7);
+        assert_eq!(parser.parse("/_/w:5/plain/a", 0), Err(UrlError::UnknownPreset("w".into())));
     }
 
     #[test]
     fn disallowed_options_are_rejected_in_urls_but_not_presets() {
-        let mut grammar = grammar();
-        grammar.allowed = BTreeSet::from(["width".to_owned(), "preset".to_owned()]);
-        grammar.presets.insert("p".into(), "q:1".into());
-        assert!(grammar.read("/_/w:5/pr:p/plain/a", 0).is_ok());
-        assert_eq!(grammar.read("/_/q:5/plain/a", 0), Err(UrlError::NotAllowed("quality".into())));
-        grammar.allowed.insert("w".into());
-        assert_eq!(grammar.check().len(), 1);
+        let mut parser = parser();
+        parser.allowed = BTreeSet::from(["width".to_owned(), "preset".to_owned()]);
+        parser.presets.insert("p".into(), "q:1".into());
+        assert!(parser.parse("/_/w:5/pr:p/plain/a", 0).is_ok());
+        assert_eq!(parser.parse("/_/q:5/plain/a", 0), Err(UrlError::NotAllowed("quality".into())));
+        parser.allowed.insert("w".into());
+        assert_eq!(parser.check().len(), 1);
     }
 
     #[test]
     fn base_url_is_prepended_to_sources_without_a_scheme() {
-        let mut grammar = grammar();
-        grammar.sources = SourceRules::new(&UrlConfig {
+        let mut parser = parser();
+        parser.sources = SourceRules::new(&UrlConfig {
             base_url: "http://origin/images/".into(),
             ..UrlConfig::default()
         })
         .expect("valid");
         assert_eq!(
-            grammar.read("/_/plain/a/b.jpg", 0).expect("valid").source,
+            parser.parse("/_/plain/a/b.jpg", 0).expect("valid").source,
             "http://origin/images/a/b.jpg"
         );
-        assert_eq!(grammar.read("/_/plain/s3://b/c", 0).expect("valid").source, "s3://b/c");
+        assert_eq!(parser.parse("/_/plain/s3://b/c", 0).expect("valid").source, "s3://b/c");
     }
 
     /// Truncates a path that uses the whole syntax at every offset, and substitutes every ASCII byte at every offset.
     #[test]
     fn corrupt_paths_do_not_panic() {
         let path = "/sig/rs:fill:300:400:1:1:no:1:2/g:fp:0.5:0.5/c:0.5:20:soea/wm:0.5:re:1:2:0.3/fq:jpeg:50/bg:ff0/plain/http://a%20b/c@png";
-        let grammar = grammar();
-        let mut sound = 0;
+        let parser = parser();
+        let mut valid = 0;
         for cut in 0..path.len() {
-            sound += usize::from(grammar.read(&path[..cut], 0).is_ok());
+            valid += usize::from(parser.parse(&path[..cut], 0).is_ok());
             for byte in 0..128u8 {
                 let mut bytes = path.as_bytes().to_vec();
                 bytes[cut] = byte;
                 let text = String::from_utf8(bytes).expect("ASCII");
-                sound += usize::from(grammar.read(&text, 0).is_ok());
+                valid += usize::from(parser.parse(&text, 0).is_ok());
             }
         }
-        assert!(sound > 1000, "{sound}");
+        assert!(valid > 1000, "{valid}");
     }
 }

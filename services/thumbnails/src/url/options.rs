@@ -257,19 +257,19 @@ impl Options {
             "resize" => {
                 args.at_most(5 + 3)?;
                 if let Some(kind) = args.get(0) {
-                    self.resizing = resizing(kind).ok_or_else(|| args.fault())?;
+                    self.resizing = resizing(kind).ok_or_else(|| args.invalid())?;
                 }
                 self.apply_size(args.skip(1))?;
             }
             "size" => self.apply_size(args)?,
-            "resizing_type" => self.resizing = resizing(args.one()?).ok_or_else(|| args.fault())?,
+            "resizing_type" => self.resizing = resizing(args.one()?).ok_or_else(|| args.invalid())?,
             "width" => self.width = args.only_dimension()?,
             "height" => self.height = args.only_dimension()?,
             "min-width" => self.min_width = args.only_dimension()?,
             "min-height" => self.min_height = args.only_dimension()?,
             "zoom" => {
                 args.at_most(2)?;
-                let x = args.float(0)?.ok_or_else(|| args.fault())?;
+                let x = args.float(0)?.ok_or_else(|| args.invalid())?;
                 let y = args.float(1)?.unwrap_or(x);
                 args.check(x > 0.0 && y > 0.0)?;
                 self.zoom = (x, y);
@@ -288,7 +288,7 @@ impl Options {
             "padding" => self.apply_padding(args)?,
             "auto_rotate" => self.auto_rotate = Some(args.only_bool()?),
             "rotate" => {
-                let angle: i64 = args.one()?.parse().map_err(|_| args.fault())?;
+                let angle: i64 = args.one()?.parse().map_err(|_| args.invalid())?;
                 args.check(angle % 90 == 0)?;
                 self.rotate = (angle / 90).rem_euclid(4) as u8;
             }
@@ -309,18 +309,18 @@ impl Options {
             "format_quality" => {
                 args.check(!args.args.is_empty() && args.args.len().is_multiple_of(2))?;
                 for number in (0..args.args.len()).step_by(2) {
-                    let format = args.get(number).and_then(Format::from_name).ok_or_else(|| args.fault())?;
+                    let format = args.get(number).and_then(Format::from_name).ok_or_else(|| args.invalid())?;
                     self.format_quality.insert(format, args.quality(number + 1)?);
                 }
             }
-            "max_bytes" => self.max_bytes = args.one()?.parse().map_err(|_| args.fault())?,
+            "max_bytes" => self.max_bytes = args.one()?.parse().map_err(|_| args.invalid())?,
             "format" => {
-                let format = Format::from_name(args.one()?).ok_or_else(|| args.fault())?;
+                let format = Format::from_name(args.one()?).ok_or_else(|| args.invalid())?;
                 self.format = Some(output(format)?);
             }
             "skip_processing" => {
                 for name in args.args {
-                    self.skip.insert(Format::from_name(name).ok_or_else(|| args.fault())?);
+                    self.skip.insert(Format::from_name(name).ok_or_else(|| args.invalid())?);
                 }
             }
             "raw" => self.raw = args.only_bool()?,
@@ -334,7 +334,7 @@ impl Options {
             "max_src_resolution" => self.max_src_resolution = Some(args.limit()?),
             "max_src_file_size" => self.max_src_file_size = Some(args.bound()?.unwrap_or(SOURCE_BYTES_MAX)),
             "max_animation_frames" => {
-                let frames: u32 = args.one()?.parse().map_err(|_| args.fault())?;
+                let frames: u32 = args.one()?.parse().map_err(|_| args.invalid())?;
                 args.check(frames > 0)?;
                 self.max_animation_frames = Some(frames);
             }
@@ -389,7 +389,7 @@ impl Options {
         };
         args.check(threshold >= 0.0)?;
         let color = match args.get(1) {
-            Some(hex) => Some(color(hex).ok_or_else(|| args.fault())?),
+            Some(hex) => Some(color(hex).ok_or_else(|| args.invalid())?),
             None => None,
         };
         self.trim = Some(Trim {
@@ -414,7 +414,7 @@ impl Options {
 
     fn apply_watermark(&mut self, args: Args<'_>) -> Result<(), UrlError> {
         args.at_most(7)?;
-        let opacity = args.float(0)?.ok_or_else(|| args.fault())?;
+        let opacity = args.float(0)?.ok_or_else(|| args.invalid())?;
         args.check((0.0..=1.0).contains(&opacity))?;
         let previous = self
             .watermark
@@ -428,7 +428,7 @@ impl Options {
             },
             Some("re") => Place::Replicate { x, y },
             Some(name) => {
-                let anchor = anchor(name).ok_or_else(|| args.fault())?;
+                let anchor = anchor(name).ok_or_else(|| args.invalid())?;
                 args.check(!matches!(anchor, Anchor::Smart | Anchor::Focus))?;
                 Place::At(Gravity { anchor, x, y })
             }

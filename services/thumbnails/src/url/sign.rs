@@ -143,7 +143,7 @@ mod tests {
         let short = signer(8);
         let signature = short.sign("/x");
         assert!(short.verify(&signature, "/x"));
-        assert!(short.verify(&format!("{signature}="), "/x"), "padding is taken");
+        assert!(short.verify(&format!("{signature}="), "/x"), "padding is accepted");
         assert!(!short.verify(&signer(32).sign("/x"), "/x"));
         assert!(!signer(32).verify(&signature, "/x"));
     }

@@ -26,13 +26,13 @@ impl Drop for Server {
 }
 
 /// An HTTP response, with lowercase header names.
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub headers: BTreeMap<String, String>,
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", String::as_str)
     }
@@ -101,7 +101,7 @@ impl Server {
         let mut out = BufReader::new(child.stdout.take().expect("is piped"));
         let mut line = |start: &str| {
             let mut line = String::new();
-            out.read_line(&mut line).expect("tells where it listens");
+            out.read_line(&mut line).expect("prints its address");
             line.trim()
                 .strip_prefix(start)
                 .unwrap_or_else(|| panic!("{line:?}"))
@@ -115,11 +115,11 @@ impl Server {
         }
     }
 
-    pub fn get(&self, path: &str) -> Answer {
+    pub fn get(&self, path: &str) -> Response {
         self.call("GET", path, &[])
     }
 
-    pub fn call(&self, method: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
+    pub fn call(&self, method: &str, path: &str, headers: &[(&str, &str)]) -> Response {
         call(&self.addr, method, path, headers)
     }
 
@@ -144,7 +144,7 @@ impl Server {
 }
 
 /// Sends one request on a new connection.
-pub fn call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
+pub fn call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)]) -> Response {
     let mut io = TcpStream::connect(addr).expect("connects");
     let mut head = format!("{method} {path} HTTP/1.1\r\nconnection: close\r\n");
     if headers.iter().all(|(name, _)| *name != "host") {
@@ -155,12 +155,12 @@ pub fn call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)]) -> A
         .for_each(|(name, value)| head += &format!("{name}: {value}\r\n"));
     io.write_all(format!("{head}\r\n").as_bytes()).expect("sends");
     let mut raw = Vec::new();
-    io.read_to_end(&mut raw).expect("an answer");
+    io.read_to_end(&mut raw).expect("a response");
     let end = raw.windows(4).position(|four| four == b"\r\n\r\n").expect("a head");
     let text = String::from_utf8_lossy(&raw[..end]).into_owned();
     let status = text.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status");
     let fields = text.lines().skip(1).filter_map(|line| line.split_once(": "));
-    Answer {
+    Response {
         status,
         headers: fields.map(|(name, value)| (name.to_lowercase(), value.to_owned())).collect(),
         body: raw[end + 4..].to_vec(),

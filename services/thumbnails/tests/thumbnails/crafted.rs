@@ -113,9 +113,12 @@ fn half_inked(x: u32, _: u32) -> [u8; 4] {
 
 #[test]
 fn cmyk_is_converted_with_its_profile_or_the_default_model() {
-    let near = |pixel: &[u8], wanted: [u8; 3]| {
-        let is_near = pixel.iter().zip(wanted).all(|(sample, wanted)| sample.abs_diff(wanted) < 30);
-        assert!(is_near, "{pixel:?}: wanted {wanted:?}");
+    let near = |pixel: &[u8], expected: [u8; 3]| {
+        let is_near = pixel
+            .iter()
+            .zip(expected)
+            .all(|(sample, expected)| sample.abs_diff(expected) < 30);
+        assert!(is_near, "{pixel:?}: expected {expected:?}");
     };
     for text in ["w:0/f:png", "w:32/f:png", "w:16/f:png"] {
         let plain = must_run(&ink_jpeg(16, half_inked, None), text);
@@ -125,12 +128,12 @@ fn cmyk_is_converted_with_its_profile_or_the_default_model() {
         let profiled = must_run(&ink_jpeg(16, half_inked, Some(&odd_profile())), text);
         near(profiled.pixel(left, 4), [250, 0, 0]);
         near(profiled.pixel(right, 4), [255, 255, 255]);
-        assert!(profiled.icc.is_none(), "it is of sRGB now");
+        assert!(profiled.icc.is_none(), "the result is sRGB");
     }
     let kept = must_run(&ink_jpeg(16, half_inked, Some(&odd_profile())), "w:32/scp:0/f:png");
     near(kept.pixel(8, 4), [250, 0, 0]);
-    let damaged = must_run(&ink_jpeg(16, half_inked, Some(b"no profile")), "w:32/f:png");
-    near(damaged.pixel(8, 4), [0, 157, 228]);
+    let corrupt = must_run(&ink_jpeg(16, half_inked, Some(b"no profile")), "w:32/f:png");
+    near(corrupt.pixel(8, 4), [0, 157, 228]);
 }
 
 /// Computes the CRC-32 of a PNG chunk (ISO 3309).
@@ -200,7 +203,7 @@ fn interlaced_png_is_read() {
             picture.pixel(x, y).iter().flat_map(|sample| [*sample, 3]).collect()
         });
         for file in [&shallow, &deep] {
-            let info = thumbnails::header::read(file, 1).expect("sound");
+            let info = thumbnails::header::read(file, 1).expect("valid");
             assert!(info.progressive && info.width == side);
             let whole = must_run(file, "w:0");
             assert_eq!(

@@ -9,14 +9,14 @@ use conformance::playground::{self, Playground};
 use crate::common::{Server, call, quarters, to_png};
 
 /// The timeout is generous, because the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes `value` under `key` with the public client.
 fn put(cluster: &Playground, key: &str, value: Vec<u8>) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let options = ClientOptions {
-            deadline: PATIENCE,
+            deadline: TIMEOUT,
             ..ClientOptions::default()
         };
         let client = RawClient::connect(&cluster.pds, options).await.expect("connects");
@@ -25,16 +25,16 @@ fn put(cluster: &Playground, key: &str, value: Vec<u8>) {
 }
 
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = MonoTime::now() + PATIENCE;
+    let end = MonoTime::now() + TIMEOUT;
     while !holds() {
-        assert!(MonoTime::now() < end, "waited in vain: {what}");
+        assert!(MonoTime::now() < end, "timed out waiting: {what}");
         std::thread::park_timeout(Duration::from_millis(10));
     }
 }
 
 #[test]
 fn a_cluster_has_sources_and_shares_results() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let cluster = Playground::start(&playground::ferrite().expect("is built"), &[]).expect("starts");
     put(&cluster, "photos/a b.png", to_png(&quarters(80, 40)));
     put(&cluster, "secrets/a.png", to_png(&quarters(80, 40)));
@@ -87,15 +87,18 @@ fn a_cluster_has_sources_and_shares_results() {
     drop(cluster);
     std::fs::write(dir.path().join("local.png"), to_png(&quarters(80, 40))).expect("writes");
     for width in 1..6 {
-        let answer = new.get(&format!("/_/w:{width}/plain/local:///local.png"));
+        let response = new.get(&format!("/_/w:{width}/plain/local:///local.png"));
         assert_eq!(
-            (answer.status, answer.header("cache-status")),
+            (response.status, response.header("cache-status")),
             (200, "ferrite-thumbnails; fwd=uri-miss")
         );
     }
     let start = MonoTime::now();
     assert_eq!(new.get("/_/w:9/plain/local:///local.png").status, 200);
-    assert!(MonoTime::now().since(start) < Duration::from_secs(2), "it rests");
+    assert!(
+        MonoTime::now().since(start) < Duration::from_secs(2),
+        "the circuit breaker is open"
+    );
     let gone = new.get("/_/w:21/plain/ferrite:///a%20b.png").status;
     assert!(matches!(gone, 502 | 504), "{gone}");
 }

@@ -7,11 +7,11 @@ use thumbnails::codec::png as png_codec;
 use thumbnails::header;
 use thumbnails::picture::{Frame, Picture, Samples};
 
-use crate::common::{Answer, Server, to_png};
+use crate::common::{Response, Server, to_png};
 use crate::golden::decode;
 
 /// A server over a directory with the gradients `rgb.png` and `rgba.png`, and their conversions `grey.v`, `greya.v` and `cmyk.v`.
-struct Studio {
+struct Fixture {
     server: Server,
     dir: TempDir,
 }
@@ -41,8 +41,8 @@ fn difference(one: Picture, other: Picture) -> f64 {
     differences.sum::<f64>() / one.pixels().len() as f64
 }
 
-impl Studio {
-    fn new(programs: &[&str]) -> Option<Studio> {
+impl Fixture {
+    fn new(programs: &[&str]) -> Option<Fixture> {
         if let Some(missing) = programs
             .iter()
             .chain(&["vips"])
@@ -52,14 +52,14 @@ impl Studio {
             return None;
         }
         let dir = tempfile::tempdir().expect("a directory");
-        let studio = Studio {
+        let fixture = Fixture {
             server: Server::start(dir.path(), "[cache]\nmemory-max = \"0B\"\n"),
             dir,
         };
-        studio.write("rgb.png", &to_png(&gradient(Samples::Rgb)));
-        studio.write("rgba.png", &to_png(&gradient(Samples::Rgba)));
-        studio.run("vips colourspace rgb.png grey.v b-w; vips colourspace rgba.png greya.v b-w; vips copy rgba.png cmyk.v --interpretation cmyk");
-        Some(studio)
+        fixture.write("rgb.png", &to_png(&gradient(Samples::Rgb)));
+        fixture.write("rgba.png", &to_png(&gradient(Samples::Rgba)));
+        fixture.run("vips colourspace rgb.png grey.v b-w; vips colourspace rgba.png greya.v b-w; vips copy rgba.png cmyk.v --interpretation cmyk");
+        Some(fixture)
     }
 
     fn run(&self, script: &str) {
@@ -83,7 +83,7 @@ impl Studio {
         std::fs::read(self.dir.path().join(name)).expect("reads")
     }
 
-    fn get(&self, options: &str, name: &str) -> Answer {
+    fn get(&self, options: &str, name: &str) -> Response {
         self.server.get(&format!("/_/{options}/plain/local:///{name}"))
     }
 
@@ -96,11 +96,11 @@ impl Studio {
     fn must_match(&self, name: &str, reference: &str, scripts: &[&str]) {
         let failures = scripts.iter().filter_map(|script| {
             self.run(script);
-            let answer = self.get("f:png", name);
-            if answer.status != 200 {
-                return Some(format!("{script}: {}", answer.text()));
+            let response = self.get("f:png", name);
+            if response.status != 200 {
+                return Some(format!("{script}: {}", response.text()));
             }
-            let difference = difference(decode(&answer.body), self.by_libvips(reference));
+            let difference = difference(decode(&response.body), self.by_libvips(reference));
             (difference > 3.0).then(|| format!("{script}: differs by {difference:.1}"))
         });
         let failures: Vec<String> = failures.collect();
@@ -110,8 +110,8 @@ impl Studio {
 
 #[test]
 fn tiff_colour_models_match_libvips() {
-    let Some(studio) = Studio::new(&["tiffset"]) else { return };
-    studio.must_match(
+    let Some(fixture) = Fixture::new(&["tiffset"]) else { return };
+    fixture.must_match(
         "a.tif",
         "a.tif",
         &[
@@ -131,10 +131,10 @@ fn tiff_colour_models_match_libvips() {
             "vips copy rgb.png b.tif; tiffmedian b.tif a.tif",
         ],
     );
-    studio.must_match("a.tif", "rgba.png", &["vips copy rgba.png a.tif[premultiply]"]);
-    studio.run("vips cast grey.v a.tif float");
-    studio.get("w:9", "a.tif").must_fail(422, "from 0 to 1");
-    studio.must_match(
+    fixture.must_match("a.tif", "rgba.png", &["vips copy rgba.png a.tif[premultiply]"]);
+    fixture.run("vips cast grey.v a.tif float");
+    fixture.get("w:9", "a.tif").must_fail(422, "from 0 to 1");
+    fixture.must_match(
         "a.tif",
         "b.tif",
         &["vips copy rgb.png b.tif; tiffcp -r 8 b.tif a.tif; tiffset -s 530 1 1 a.tif; tiffset -s 262 6 a.tif; tiff2rgba a.tif b.tif"],
@@ -143,9 +143,9 @@ fn tiff_colour_models_match_libvips() {
 
 #[test]
 fn tiff_compressions_and_layouts_match_libvips() {
-    let Some(studio) = Studio::new(&["tiffcp"]) else { return };
-    studio.run("vips copy rgb.png rgb.tif; vips copy grey.v grey.tif; tiffdither grey.tif bits.tif");
-    studio.must_match(
+    let Some(fixture) = Fixture::new(&["tiffcp"]) else { return };
+    fixture.run("vips copy rgb.png rgb.tif; vips copy grey.v grey.tif; tiffdither grey.tif bits.tif");
+    fixture.must_match(
         "a.tif",
         "a.tif",
         &[
@@ -161,7 +161,7 @@ fn tiff_compressions_and_layouts_match_libvips() {
             "cp rgb.tif a.tif; tiffset -s 274 6 a.tif",
         ],
     );
-    studio.must_match(
+    fixture.must_match(
         "a.tif",
         "rgb.png",
         &[
@@ -173,8 +173,8 @@ fn tiff_compressions_and_layouts_match_libvips() {
 
 #[test]
 fn jpeg_png_and_webp_match_libvips() {
-    let Some(studio) = Studio::new(&[]) else { return };
-    studio.must_match(
+    let Some(fixture) = Fixture::new(&[]) else { return };
+    fixture.must_match(
         "a.jpg",
         "a.jpg",
         &[
@@ -183,7 +183,7 @@ fn jpeg_png_and_webp_match_libvips() {
             "vips icc_transform rgb.png a.jpg cmyk",
         ],
     );
-    studio.must_match(
+    fixture.must_match(
         "a.png",
         "a.png",
         &[
@@ -192,12 +192,12 @@ fn jpeg_png_and_webp_match_libvips() {
             "vips colourspace rgba.png a.png grey16",
         ],
     );
-    studio.must_match(
+    fixture.must_match(
         "a.png",
         "rgb.png",
         &["head -c -12 rgb.png > a.png", "head -c -5 rgb.png > a.png"],
     );
-    studio.must_match(
+    fixture.must_match(
         "a.webp",
         "a.webp",
         &["vips copy rgba.png a.webp", "vips copy rgba.png a.webp[lossless]"],
@@ -206,9 +206,9 @@ fn jpeg_png_and_webp_match_libvips() {
 
 #[test]
 fn jpeg_xl_matches_its_source() {
-    let Some(studio) = Studio::new(&[]) else { return };
+    let Some(fixture) = Fixture::new(&[]) else { return };
     for source in ["rgb.png", "rgba.png", "grey.v", "greya.v"] {
-        studio.must_match(
+        fixture.must_match(
             "a.jxl",
             source,
             &[
@@ -217,7 +217,7 @@ fn jpeg_xl_matches_its_source() {
             ],
         );
     }
-    studio.must_match(
+    fixture.must_match(
         "a.jxl",
         "rgb.png",
         &[
@@ -225,14 +225,14 @@ fn jpeg_xl_matches_its_source() {
             "vips colourspace rgb.png a.jxl[effort=3] rgb16",
         ],
     );
-    studio.run("head -c -40 a.jxl > b.jxl");
-    studio.get("w:9", "b.jxl").must_fail(422, "truncated");
+    fixture.run("head -c -40 a.jxl > b.jxl");
+    fixture.get("w:9", "b.jxl").must_fail(422, "truncated");
 }
 
 #[cfg(feature = "avif")]
 #[test]
 fn avif_matches_its_source() {
-    let Some(studio) = Studio::new(&["avifenc"]) else { return };
+    let Some(fixture) = Fixture::new(&["avifenc"]) else { return };
     let script = |options: &str| format!("avifenc -s 10 --min 0 --max 8 {options} rgba.png a.avif");
     let scripts = [
         "--grid 2x2 -y 420",
@@ -243,15 +243,15 @@ fn avif_matches_its_source() {
         "--cicp 1/13/8",
     ]
     .map(script);
-    studio.must_match("a.avif", "rgba.png", &scripts.each_ref().map(String::as_str));
-    studio.run("vips crop rgba.png b.v 20 10 100 60; vips rot b.v b.png d270");
-    studio.must_match("a.avif", "b.png", &[&script("--crop 20,10,100,60 --irot 1")]);
+    fixture.must_match("a.avif", "rgba.png", &scripts.each_ref().map(String::as_str));
+    fixture.run("vips crop rgba.png b.v 20 10 100 60; vips rot b.v b.png d270");
+    fixture.must_match("a.avif", "b.png", &[&script("--crop 20,10,100,60 --irot 1")]);
 }
 
 #[test]
 fn heic_matches_libvips_and_keeps_to_its_declared_size() {
-    let Some(studio) = Studio::new(&["heif-enc"]) else { return };
-    studio.must_match(
+    let Some(fixture) = Fixture::new(&["heif-enc"]) else { return };
+    fixture.must_match(
         "a.heic",
         "a.heic",
         &[
@@ -263,24 +263,24 @@ fn heic_matches_libvips_and_keeps_to_its_declared_size() {
             "heif-enc -t 100 rgb.png -o a.heic",
         ],
     );
-    assert_eq!(studio.get("eth:0", "a.heic").picture(), ("jpg", 200, 136));
-    assert_eq!(studio.get("eth:1", "a.heic").picture(), ("jpg", 100, 68));
-    let mut file = studio.read("a.heic");
+    assert_eq!(fixture.get("eth:0", "a.heic").picture(), ("jpg", 200, 136));
+    assert_eq!(fixture.get("eth:1", "a.heic").picture(), ("jpg", 100, 68));
+    let mut file = fixture.read("a.heic");
     let width_at = file.windows(4).position(|name| name == b"ispe").expect("has a size") + 8;
     for (width, error) in [(8u32, "larger than the header"), (1 << 20, "megapixels")] {
         file[width_at..width_at + 4].copy_from_slice(&width.to_be_bytes());
-        studio.write("a.heic", &file);
-        studio.get("w:9", "a.heic").must_fail(422, error);
+        fixture.write("a.heic", &file);
+        fixture.get("w:9", "a.heic").must_fail(422, error);
     }
 }
 
 #[test]
 fn missing_libheif_is_reported_with_its_package() {
-    let Some(studio) = Studio::new(&[]) else { return };
-    studio.run("vips copy rgb.png a.heic; touch libheif.so.1");
+    let Some(fixture) = Fixture::new(&[]) else { return };
+    fixture.run("vips copy rgb.png a.heic; touch libheif.so.1");
     let server = Server::with_env(
-        studio.dir.path(),
-        &[("LD_LIBRARY_PATH", studio.dir.path().to_str().expect("UTF-8"))],
+        fixture.dir.path(),
+        &[("LD_LIBRARY_PATH", fixture.dir.path().to_str().expect("UTF-8"))],
     );
     for source in ["a.heic", "rgb.png@heic"] {
         server
@@ -291,15 +291,15 @@ fn missing_libheif_is_reported_with_its_package() {
 
 #[test]
 fn libvips_reads_every_output_format() {
-    let Some(studio) = Studio::new(&[]) else { return };
+    let Some(fixture) = Fixture::new(&[]) else { return };
     for format in ["tiff", "bmp", "ico", "heic", "jxl"] {
         for source in ["rgb.png", "rgba.png"] {
-            let answer = studio.get(&format!("f:{format}"), source);
-            assert_eq!(answer.picture(), (format, 200, 136));
+            let response = fixture.get(&format!("f:{format}"), source);
+            assert_eq!(response.picture(), (format, 200, 136));
             let name = format!("out.{format}");
-            studio.write(&name, &answer.body);
-            for decoded in [studio.by_libvips(&name), decode(&answer.body)] {
-                let difference = difference(decoded, decode(&studio.read(source)));
+            fixture.write(&name, &response.body);
+            for decoded in [fixture.by_libvips(&name), decode(&response.body)] {
+                let difference = difference(decoded, decode(&fixture.read(source)));
                 assert!(difference < 2.0, "{source} as {format}: {difference}");
             }
         }
@@ -308,7 +308,7 @@ fn libvips_reads_every_output_format() {
 
 #[test]
 fn corrupt_files_of_every_decoder_do_not_panic() {
-    let Some(studio) = Studio::new(&["tiffcp"]) else { return };
+    let Some(fixture) = Fixture::new(&["tiffcp"]) else { return };
     let files = [
         "a.tif[compression=jpeg]",
         "a.tif[compression=lzw,tile,tile-width=16,tile-height=16]",
@@ -316,11 +316,11 @@ fn corrupt_files_of_every_decoder_do_not_panic() {
         "a.jxl",
     ]
     .map(|target| {
-        studio.run(&format!("vips crop rgb.png b.png[strip] 0 0 20 6; vips copy b.png {target}"));
-        studio.read(&target[..5])
+        fixture.run(&format!("vips crop rgb.png b.png[strip] 0 0 20 6; vips copy b.png {target}"));
+        fixture.read(&target[..5])
     });
-    studio.run("vips crop grey.v a.tif[compression=ccittfax4,bitdepth=1] 0 90 200 9");
-    let corpus = [&files[..], &[studio.read("a.tif"), animated_png(false)]].concat();
+    fixture.run("vips crop grey.v a.tif[compression=ccittfax4,bitdepth=1] 0 90 200 9");
+    let corpus = [&files[..], &[fixture.read("a.tif"), animated_png(false)]].concat();
     blob_store::fuzz::run(6, 5000, &corpus, thumbnails::fuzz::image_file);
 }
 

@@ -6,7 +6,7 @@ use thumbnails::format::Format;
 use thumbnails::limits::Limits;
 use thumbnails::picture::{Frame, Picture, Samples};
 use thumbnails::pipeline::{Defaults, Error, Job, Output};
-use thumbnails::url::Asked;
+use thumbnails::url::ParsedUrl;
 use thumbnails::url::options::Options;
 use thumbnails::{exif, header, service};
 
@@ -38,9 +38,9 @@ pub fn options(text: &str) -> Options {
         allow_limits: true,
         ..UrlConfig::default()
     };
-    let grammar = config.grammar().expect("valid");
-    let Asked { options, .. } = grammar
-        .read(&format!("/_/{text}/plain/x"), 0)
+    let parser = config.parser().expect("valid");
+    let ParsedUrl { options, .. } = parser
+        .parse(&format!("/_/{text}/plain/x"), 0)
         .unwrap_or_else(|error| panic!("{text}: {error}"));
     options
 }
@@ -59,7 +59,7 @@ pub fn run(bytes: &[u8], text: &str) -> Result<Output, Error> {
 /// Runs the pipeline and decodes its result.
 pub fn must_run(bytes: &[u8], text: &str) -> Picture {
     let output = run(bytes, text).unwrap_or_else(|error| panic!("{text}: {error}"));
-    let info = header::read(&output.bytes, 100).expect("sound");
+    let info = header::read(&output.bytes, 100).expect("valid");
     assert_eq!(
         (info.width, info.height, info.format),
         (output.width, output.height, output.format)
@@ -88,7 +88,7 @@ pub fn check(picture: &Picture, letters: &str, what: &str) {
         (width * 3 / 4, height * 3 / 4),
     ];
     for ((x, y), letter) in places.into_iter().zip(letters.chars()) {
-        let wanted = match letter {
+        let expected = match letter {
             'r' => [220, 30, 30],
             'g' => [30, 200, 30],
             'b' => [30, 30, 220],
@@ -97,14 +97,14 @@ pub fn check(picture: &Picture, letters: &str, what: &str) {
         let near = picture
             .pixel(x, y)
             .iter()
-            .zip(wanted)
-            .all(|(sample, wanted)| sample.abs_diff(wanted) < 24);
+            .zip(expected)
+            .all(|(sample, expected)| sample.abs_diff(expected) < 24);
         assert!(near, "{what}: {letter} at {x},{y} is {:?}", picture.pixel(x, y));
     }
 }
 
 /// Returns EXIF data with an orientation, as cameras write it.
-fn turned(orientation: u8) -> Vec<u8> {
+fn exif_with(orientation: u8) -> Vec<u8> {
     exif::with_orientation(orientation)
 }
 
@@ -118,7 +118,7 @@ fn all_orientations_are_applied_with_and_without_scaling() {
             other => other,
         };
         let stored = quarters(320, 200).oriented(inverse);
-        let exif = turned(orientation);
+        let exif = exif_with(orientation);
         let meta = Meta {
             exif: Some(&exif),
             ..Meta::default()
@@ -173,7 +173,7 @@ fn gravity_selects_the_cropped_area() {
     check(&must_run(&png, "c:100:100:ce"), "rgbw", "the middle");
     // The image is decoded at 1/4 scale, where an offset of three pixels is less than one.
     let jpeg = to_jpeg(&quarters(400, 300), Meta::default(), false);
-    check(&must_run(&jpeg, "c:200:150:nowe:3:3/w:20/f:png"), "rrrr", "a few pixels off");
+    check(&must_run(&jpeg, "c:200:150:nowe:3:3/w:20/f:png"), "rrrr", "a small offset");
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn every_kind_of_jpeg_is_read() {
     }
     let whole = to_jpeg(&picture, Meta::default(), false);
     let cut = must_run(&whole[..whole.len() * 3 / 4], "w:40/f:png");
-    check(&cut, "rg", "a file that breaks off");
+    check(&cut, "rg", "a truncated file");
     let first = 4 + usize::from(u16::from_be_bytes([whole[4], whole[5]]));
     let strays = [&whole[..first], &[0, 7, 0xff, 0], &whole[first..]].concat();
     check(&must_run(&strays, "w:40/f:png"), "rgbw", "stray bytes between segments");
@@ -200,8 +200,8 @@ fn every_kind_of_jpeg_is_read() {
     let p3 = to_jpeg(&Picture::filled(64, 64, &[200, 100, 100]), meta, false);
     let srgb = must_run(&p3, "w:32/f:png");
     assert!(srgb.pixel(9, 9)[0] > 204 && srgb.icc.is_none(), "{:?}", srgb.pixel(9, 9));
-    let kept = run(&p3, "w:32/scp:0").expect("works");
-    assert_eq!(header::read(&kept.bytes, 1).expect("sound").icc.as_deref(), Some(&wide[..]));
+    let kept = run(&p3, "w:32/scp:0").expect("succeeds");
+    assert_eq!(header::read(&kept.bytes, 1).expect("valid").icc.as_deref(), Some(&wide[..]));
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn every_kind_of_png_is_read() {
         (info.color_type, info.bit_depth) = (color, depth);
         info.palette = palette.map(Into::into);
         let mut out = Vec::new();
-        let encoder = png::Encoder::with_info(&mut out, info).expect("sound");
+        let encoder = png::Encoder::with_info(&mut out, info).expect("valid");
         let mut writer = encoder.write_header().expect("writes");
         writer.write_image_data(data).expect("writes");
         writer.finish().expect("writes");
@@ -229,7 +229,7 @@ fn every_kind_of_png_is_read() {
         write(ColorType::Indexed, BitDepth::Eight, &indices, Some(palette)),
     ] {
         check(&must_run(&file, "w:16"), "rgbw", "png");
-        assert!(run(&file[..file.len() / 2], "w:16").is_err(), "half a PNG is none");
+        assert!(run(&file[..file.len() / 2], "w:16").is_err(), "a truncated PNG is rejected");
     }
     let grey = write(ColorType::Grayscale, BitDepth::Sixteen, &[128; 64 * 64 * 2], None);
     assert_eq!(must_run(&grey, "w:16").pixel(3, 3), [128, 128, 128]);
@@ -238,16 +238,16 @@ fn every_kind_of_png_is_read() {
 #[test]
 fn transparency_is_kept_or_flattened_over_the_background() {
     let mut picture = Picture::filled(64, 64, &[0, 0, 0, 0]);
-    picture.put(&Picture::filled(32, 64, &[220, 30, 30, 255]), 0, 0);
+    picture.paste(&Picture::filled(32, 64, &[220, 30, 30, 255]), 0, 0);
     let png = to_png(&picture);
     assert_eq!(must_run(&png, "w:32").pixel(30, 10)[3], 0);
     assert_eq!(must_run(&png, "w:32/f:webp").pixel(30, 10)[3], 0);
-    let near = |picture: &Picture, wanted: [u8; 3]| {
+    let near = |picture: &Picture, expected: [u8; 3]| {
         picture
             .pixel(28, 10)
             .iter()
-            .zip(wanted)
-            .all(|(sample, wanted)| sample.abs_diff(wanted) < 8)
+            .zip(expected)
+            .all(|(sample, expected)| sample.abs_diff(expected) < 8)
     };
     assert!(near(&must_run(&png, "w:32/f:jpg"), [255, 255, 255]));
     assert!(near(&must_run(&png, "w:32/f:jpg/bg:0000ff"), [0, 0, 255]));
@@ -282,7 +282,7 @@ fn max_result_dimension_scales_results_down() {
 #[test]
 fn borders_are_trimmed_and_watermarks_are_drawn() {
     let mut framed = Picture::filled(100, 80, &[255, 255, 255]);
-    framed.put(&quarters(60, 40).cut(0, 0, 60, 40), 10, 20);
+    framed.paste(&quarters(60, 40).crop(0, 0, 60, 40), 10, 20);
     let picture = must_run(&to_png(&framed), "t:10/f:png");
     assert_eq!((picture.width(), picture.height()), (60, 40));
     let marked = must_run(&to_png(&quarters(100, 100)), "wm:1:soea:5:5");
@@ -298,8 +298,8 @@ fn blur_pixelate_and_sharpen_take_effect() {
     let coarse = must_run(&png, "pix:10");
     assert_eq!(coarse.pixel(0, 0), coarse.pixel(9, 9));
     assert_ne!(
-        run(&png, "sh:2").expect("works").bytes,
-        run(&png, "w:0").expect("works").bytes
+        run(&png, "sh:2").expect("succeeds").bytes,
+        run(&png, "w:0").expect("succeeds").bytes
     );
 }
 
@@ -312,20 +312,23 @@ fn noise() -> Vec<u8> {
 #[test]
 fn requested_quality_is_used() {
     let png = noise();
-    let bytes = |text: &str| run(&png, text).expect("works").bytes;
+    let bytes = |text: &str| run(&png, text).expect("succeeds").bytes;
     for format in ["jpg", "webp"] {
         let low = bytes(&format!("f:{format}/q:20"));
         assert!(low.len() < bytes(&format!("f:{format}")).len(), "{format}");
         assert!(
             low == bytes(&format!("f:{format}/fq:{format}:20")),
-            "{format}: that of the format"
+            "{format}: the format's quality applies"
         );
         assert!(
             low == bytes(&format!("f:{format}/q:20/fq:{format}:80")),
-            "{format}: that of all goes first"
+            "{format}: q overrides fq"
         );
     }
-    assert!(bytes("f:jpg") == bytes("f:jpg/fq:webp:20"), "that of another format");
+    assert!(
+        bytes("f:jpg") == bytes("f:jpg/fq:webp:20"),
+        "another format's quality is ignored"
+    );
 }
 
 #[test]
@@ -341,19 +344,19 @@ fn the_configuration_reaches_the_encoders() {
             accepted: &[],
             cancelled: &|| false,
         };
-        job.run().expect("works").bytes
+        job.run().expect("succeeds").bytes
     });
-    assert!(header::read(&jpeg, 1).expect("sound").progressive);
+    assert!(header::read(&jpeg, 1).expect("valid").progressive);
     assert_eq!(png[25], 3, "colours from a palette");
 }
 
 #[test]
 fn max_bytes_limits_the_result_size() {
     let png = noise();
-    let large = run(&png, "f:jpg/q:95").expect("works").bytes.len();
+    let large = run(&png, "f:jpg/q:95").expect("succeeds").bytes.len();
     for format in ["jpg", "webp"] {
         let small = run(&png, &format!("f:{format}/q:95/mb:{}", large / 2))
-            .expect("works")
+            .expect("succeeds")
             .bytes
             .len();
         assert!(small <= large / 2, "{format}: {small} of {large}");
@@ -377,15 +380,15 @@ fn animations_stay_animations() {
     let webp = webp::encode_frames(&frames, 0, settings).expect("encodes");
     for source in [&gif, &webp] {
         for format in ["gif", "webp"] {
-            let output = run(source, &format!("w:30/f:{format}")).expect("works");
-            let info = header::read(&output.bytes, 100).expect("sound");
+            let output = run(source, &format!("w:30/f:{format}")).expect("succeeds");
+            let info = header::read(&output.bytes, 100).expect("valid");
             assert_eq!((info.frames, info.width, info.height), (3, 30, 20), "{format}");
         }
-        let still = run(source, "w:30/f:jpg").expect("works");
-        assert_eq!(header::read(&still.bytes, 100).expect("sound").frames, 1);
+        let still = run(source, "w:30/f:jpg").expect("succeeds");
+        assert_eq!(header::read(&still.bytes, 100).expect("valid").frames, 1);
         assert!(decode(&still.bytes).pixel(5, 5)[0] > 200, "the first frame");
-        let two = run(source, "w:30/maf:2").expect("works");
-        assert_eq!(header::read(&two.bytes, 100).expect("sound").frames, 2);
+        let two = run(source, "w:30/maf:2").expect("succeeds");
+        assert_eq!(header::read(&two.bytes, 100).expect("valid").frames, 2);
     }
     // A client that accepts AVIF and WebP gets the format that supports animation.
     let (options, defaults) = (options("w:30"), defaults());
@@ -396,7 +399,7 @@ fn animations_stay_animations() {
         accepted: &[Format::Avif, Format::Webp],
         cancelled: &|| false,
     };
-    assert_eq!(job.run().expect("works").format, Format::Webp);
+    assert_eq!(job.run().expect("succeeds").format, Format::Webp);
 }
 
 #[test]
@@ -408,12 +411,12 @@ fn svg_is_sharp_at_any_size() {
     assert_eq!((picture.width(), picture.height()), (400, 400));
     check(&picture, "rgbw", "svg");
     assert_eq!(picture.pixel(199, 10), [220, 30, 30], "the edge is sharp");
-    assert_eq!(run(svg, "w:400/skp:svg").expect("works").bytes, svg);
+    assert_eq!(run(svg, "w:400/skp:svg").expect("succeeds").bytes, svg);
 }
 
 #[test]
 fn metadata_is_stripped_unless_requested() {
-    let exif = turned(6);
+    let exif = exif_with(6);
     let meta = Meta {
         exif: Some(&exif),
         xmp: Some(b"<a tiff:Orientation='6'/>"),
@@ -421,35 +424,35 @@ fn metadata_is_stripped_unless_requested() {
         icc: None,
     };
     let jpeg = to_jpeg(&quarters(64, 32), meta, false);
-    let stripped = header::read(&run(&jpeg, "w:16").expect("works").bytes, 1).expect("sound");
+    let stripped = header::read(&run(&jpeg, "w:16").expect("succeeds").bytes, 1).expect("valid");
     assert_eq!((stripped.exif, stripped.xmp, stripped.iptc), (None, None, None));
     for format in ["jpg", "webp", "png"] {
-        let kept = run(&jpeg, &format!("w:16/sm:0/f:{format}")).expect("works").bytes;
-        let kept_again = header::read(&run(&kept, "sm:0/f:jpg").expect("works").bytes, 1).expect("sound");
-        let kept = header::read(&kept, 1).expect("sound");
+        let kept = run(&jpeg, &format!("w:16/sm:0/f:{format}")).expect("succeeds").bytes;
+        let kept_again = header::read(&run(&kept, "sm:0/f:jpg").expect("succeeds").bytes, 1).expect("valid");
+        let kept = header::read(&kept, 1).expect("valid");
         for kept in [&kept, &kept_again] {
             assert_eq!(kept.xmp.as_deref(), Some(&b"<a tiff:Orientation='1'/>"[..]), "{format}");
         }
         let is_jpeg = format == "jpg";
         assert_eq!(kept.iptc.as_deref(), meta.iptc.filter(|_| is_jpeg), "{format}");
-        let as_it_was = run(&jpeg, &format!("w:16/sm:0/ar:0/f:{format}")).expect("works").bytes;
-        let as_it_was = header::read(&as_it_was, 1).expect("sound");
+        let unrotated = run(&jpeg, &format!("w:16/sm:0/ar:0/f:{format}")).expect("succeeds").bytes;
+        let unrotated = header::read(&unrotated, 1).expect("valid");
         assert_eq!(
-            (as_it_was.orientation, as_it_was.xmp.as_deref()),
+            (unrotated.orientation, unrotated.xmp.as_deref()),
             (6, meta.xmp),
-            "{format}: not turned"
+            "{format}: not rotated"
         );
         assert_eq!(
             (kept.exif.is_some(), kept.orientation),
             (true, 1),
-            "{format}: turned, and told so"
+            "{format}: rotated, with its orientation reset"
         );
     }
 }
 
 /// Builds a 4x4 TIFF with a copyright, an XMP packet and IPTC records, as scanners write them.
-fn tiff_with_words() -> Vec<u8> {
-    let (words, packet, records) = (b"somebody\0", b"<a/>x", b"\x1c\x02\x74\0\x03him");
+fn tiff_with_metadata() -> Vec<u8> {
+    let (copyright, packet, records) = (b"somebody\0", b"<a/>x", b"\x1c\x02\x74\0\x03him");
     let mut file = b"II*\0\x08\0\0\0\x0d\0".to_vec();
     let data = 10 + 13 * 12 + 4u32;
     let entries: [(u16, u16, u32, u32); 13] = [
@@ -464,7 +467,7 @@ fn tiff_with_words() -> Vec<u8> {
         (278, 4, 1, 4),
         (279, 4, 1, 16),
         (700, 1, packet.len() as u32, data + 9),
-        (33_432, 2, words.len() as u32, data),
+        (33_432, 2, copyright.len() as u32, data),
         (33_723, 7, records.len() as u32, data + 14),
     ];
     for (tag, kind, count, value) in entries {
@@ -474,7 +477,7 @@ fn tiff_with_words() -> Vec<u8> {
         file.extend(value.to_le_bytes());
     }
     file.extend([0; 4]);
-    file.extend_from_slice(words);
+    file.extend_from_slice(copyright);
     file.extend_from_slice(packet);
     file.extend_from_slice(records);
     file.extend([200; 16]);
@@ -483,13 +486,13 @@ fn tiff_with_words() -> Vec<u8> {
 
 #[test]
 fn tiff_copyright_and_metadata_are_kept() {
-    let file = tiff_with_words();
-    let kept = header::read(&run(&file, "sm:0/f:jpg").expect("works").bytes, 1).expect("sound");
+    let file = tiff_with_metadata();
+    let kept = header::read(&run(&file, "sm:0/f:jpg").expect("succeeds").bytes, 1).expect("valid");
     assert_eq!((kept.orientation, kept.xmp.as_deref()), (1, Some(&b"<a/>x"[..])));
     assert_eq!(kept.iptc.as_deref(), Some(&b"\x1c\x02\x74\0\x03him"[..]));
-    assert_eq!(exif::copyright(&kept.exif.expect("is there")), exif::copyright(&file));
-    let stripped = header::read(&run(&file, "sm:1/kcr:1/f:jpg").expect("works").bytes, 1).expect("sound");
-    assert_eq!(stripped.exif, exif::copyright(&file), "the copyright alone");
+    assert_eq!(exif::copyright(&kept.exif.expect("is present")), exif::copyright(&file));
+    let stripped = header::read(&run(&file, "sm:1/kcr:1/f:jpg").expect("succeeds").bytes, 1).expect("valid");
+    assert_eq!(stripped.exif, exif::copyright(&file), "only the copyright");
 }
 
 #[test]

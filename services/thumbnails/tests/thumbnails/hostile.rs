@@ -15,10 +15,10 @@ use crate::common::{Server, quarters, to_png};
 use crate::golden::{defaults, options};
 
 /// The time limit for one rejection. The test profile is several times slower than a release build.
-const REFUSAL_MS: u128 = 5;
+const REJECTION_MS: u128 = 5;
 
 /// Returns the status and duration of the fastest of three attempts, because the machine may be busy.
-fn refuse(bytes: &[u8], text: &str) -> (u16, u128) {
+fn must_reject(bytes: &[u8], text: &str) -> (u16, u128) {
     let options = options(text);
     let defaults = defaults();
     let job = Job {
@@ -30,9 +30,9 @@ fn refuse(bytes: &[u8], text: &str) -> (u16, u128) {
     };
     let tries = (0..3).map(|_| {
         let start = MonoTime::now();
-        let refused = job.estimate().err().unwrap_or_else(|| panic!("was not refused: {text}"));
+        let rejected = job.estimate().err().unwrap_or_else(|| panic!("was not rejected: {text}"));
         (
-            Error::from(refused).status().as_u16(),
+            Error::from(rejected).status().as_u16(),
             MonoTime::now().since(start).as_millis(),
         )
     });
@@ -130,9 +130,9 @@ fn decompression_bombs_are_rejected_from_their_header() {
         ("a program", b"\x7fELF\x89PNG\r\n\x1a\n".to_vec()),
         ("zeros", vec![0; 1 << 20]),
     ] {
-        let (status, time) = refuse(&bytes, "w:100");
+        let (status, time) = must_reject(&bytes, "w:100");
         assert_eq!(status, 422, "{name}");
-        assert!(time < REFUSAL_MS, "{name}: {time} ms");
+        assert!(time < REJECTION_MS, "{name}: {time} ms");
     }
     // The final crop is small, but the scaled image that it is cut from is huge.
     for (bytes, options) in [
@@ -140,14 +140,14 @@ fn decompression_bombs_are_rejected_from_their_header() {
         (jpeg_of(65_535, 1, 0xc0), "rs:fill:300:300:1"),
         (gif_of(10, 10, 60), "rs:fit:8192:8192:1:1/f:gif"),
     ] {
-        let (status, _) = refuse(&bytes, options);
+        let (status, _) = must_reject(&bytes, options);
         assert_eq!(status, 422, "{options}");
     }
     let mut gif = gif_of(1, 1, 1);
     let frame = gif.iter().position(|byte| *byte == 0x2c).expect("a frame");
     gif[frame + 5..frame + 9].copy_from_slice(&[0, 0x40, 0, 0x40]);
-    assert_eq!(refuse(&gif, "w:100").0, 422, "a frame far beyond its canvas");
-    let (status, _) = refuse(&to_png(&quarters(10, 10)), "w:100000/h:100000/el:1");
+    assert_eq!(must_reject(&gif, "w:100").0, 422, "a frame far beyond its canvas");
+    let (status, _) = must_reject(&to_png(&quarters(10, 10)), "w:100000/h:100000/el:1");
     assert_eq!(status, 422, "a result beyond all bounds");
 }
 
@@ -208,7 +208,7 @@ fn files_with_false_headers_fail_in_the_decoder() {
             accepted: &[],
             cancelled: &|| false,
         };
-        let error = job.run().expect_err("it is less than its header says");
+        let error = job.run().expect_err("the file is smaller than its header declares");
         assert_eq!(Error::from(error).status().as_u16(), 422);
     }
 }
@@ -235,7 +235,7 @@ fn corrupt_files_never_panic() {
         "avif",
     ] {
         let source = crate::golden::run(&to_png(&picture), &format!("f:{format}"))
-            .expect("works")
+            .expect("succeeds")
             .bytes;
         for round in 0..150 {
             let mut bytes = source.clone();
@@ -260,7 +260,7 @@ fn corrupt_files_never_panic() {
 
 #[test]
 fn rejecting_bombs_does_not_grow_server_memory() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let write = |name: &str, bytes: &[u8]| {
         std::fs::File::create(folder.path().join(name))
             .and_then(|mut file| file.write_all(bytes))
@@ -281,14 +281,14 @@ fn rejecting_bombs_does_not_grow_server_memory() {
         }
     }
     let grown = server.rss().saturating_sub(before);
-    assert!(grown < 24 << 20, "{grown} bytes more after refusals alone");
+    assert!(grown < 24 << 20, "{grown} bytes more after only rejections");
     assert_eq!(server.get("/_/w:10/plain/local:///good.png").status, 200);
 }
 
 /// Inflated data is never held in full: rows beyond the declared height are not read, and the profile size is limited.
 #[test]
 fn inflating_files_do_not_grow_server_memory() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let files = [
         ("rows.png", png_that_inflates()),
         ("profile.png", png_with_a_profile_that_inflates()),
@@ -304,8 +304,8 @@ fn inflating_files_do_not_grow_server_memory() {
     for number in 0..20 {
         for (name, _) in &files {
             // The cache buster forces each request to be processed.
-            let answer = server.get(&format!("/_/w:10/cb:{number}/plain/local:///{name}"));
-            assert_eq!(answer.status, 200, "{name}");
+            let response = server.get(&format!("/_/w:10/cb:{number}/plain/local:///{name}"));
+            assert_eq!(response.status, 200, "{name}");
         }
     }
     let grown = server.rss().saturating_sub(before);

@@ -10,7 +10,7 @@ use crate::common::{Server, call, quarters, to_jpeg, to_png};
 use crate::origin::Origin;
 
 fn folder() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     std::fs::write(
         folder.path().join("cat.jpg"),
         to_jpeg(&quarters(400, 300), Meta::default(), false),
@@ -25,7 +25,7 @@ fn folder() -> tempfile::TempDir {
 fn results_have_the_requested_size_and_format() {
     let folder = folder();
     let server = Server::start(folder.path(), "");
-    for (path, wanted) in [
+    for (path, expected) in [
         ("/_/rs:fit:100:100/plain/local:///cat.jpg", ("jpg", 100, 75)),
         ("/_/rs:fill:100:100/g:sm/plain/local:///cat.jpg@png", ("png", 100, 100)),
         ("/_/rs:force:50:60/plain/local:///cat.png@webp", ("webp", 50, 60)),
@@ -41,12 +41,12 @@ fn results_have_the_requested_size_and_format() {
         #[cfg(feature = "avif")]
         ("/_/w:100/plain/local:///cat.png@avif", ("avif", 100, 75)),
     ] {
-        let answer = server.get(path);
-        assert_eq!(answer.status, 200, "{path}: {}", String::from_utf8_lossy(&answer.body));
-        assert_eq!(answer.picture(), wanted, "{path}");
+        let response = server.get(path);
+        assert_eq!(response.status, 200, "{path}: {}", String::from_utf8_lossy(&response.body));
+        assert_eq!(response.picture(), expected, "{path}");
         assert_eq!(
-            answer.header("content-type"),
-            format!("image/{}", wanted.0.replace("jpg", "jpeg"))
+            response.header("content-type"),
+            format!("image/{}", expected.0.replace("jpg", "jpeg"))
         );
     }
 }
@@ -134,9 +134,9 @@ fn errors_have_their_status() {
         ("/_/exp:1000/plain/local:///cat.jpg", 404),
         ("/nothing", 400),
     ] {
-        let answer = server.get(path);
-        assert_eq!(answer.status, status, "{path}: {}", String::from_utf8_lossy(&answer.body));
-        assert_eq!(answer.header("cache-control"), "no-store");
+        let response = server.get(path);
+        assert_eq!(response.status, status, "{path}: {}", String::from_utf8_lossy(&response.body));
+        assert_eq!(response.header("cache-control"), "no-store");
     }
     let info = server.get("/info/_/plain/local:///cat.jpg");
     let json: serde_json::Value = serde_json::from_slice(&info.body).expect("JSON");
@@ -168,9 +168,9 @@ fn fallback_image_is_served_with_a_short_ttl() {
     );
     let server = Server::start(folder.path(), &toml);
     for path in ["/_/w:40/plain/local:///none.jpg@webp", "/_/w:40/plain/local:///no.txt@webp"] {
-        let answer = server.get(path);
-        assert_eq!((answer.status, answer.picture()), (200, ("webp", 40, 40)));
-        assert_eq!(answer.header("cache-control"), "public, max-age=30");
+        let response = server.get(path);
+        assert_eq!((response.status, response.picture()), (200, ("webp", 40, 40)));
+        assert_eq!(response.header("cache-control"), "public, max-age=30");
     }
     assert_eq!(server.get("/_/w:x/plain/local:///none.jpg").status, 400);
 }
@@ -195,7 +195,7 @@ fn http_sources_are_fetched_once_and_then_revalidated() {
         "/huge" => ("200 OK".into(), vec![0; 3 << 20]),
         _ => ("404 Not Found".into(), Vec::new()),
     });
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(
         folder.path(),
         "[http]\nallow-loopback = true\n[limits]\nsource-max = \"1MiB\"\n",
@@ -258,7 +258,7 @@ fn stale_results_are_served_while_the_origin_is_down() {
         "/strict.jpg" => ("200 OK\r\ncache-control: max-age=0, must-revalidate".into(), picture.clone()),
         _ => ("200 OK\r\ncache-control: max-age=0".into(), picture.clone()),
     });
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path(), "[http]\nallow-loopback = true\n");
     let get = |name: &str| server.get(&format!("/_/w:50/plain/http://{}{name}", origin.addr));
     let first = get("/a.jpg");
@@ -272,7 +272,7 @@ fn stale_results_are_served_while_the_origin_is_down() {
         assert_eq!(stale.header("cache-status"), "ferrite-thumbnails; hit; detail=stale");
         assert_eq!(stale.header("cache-control"), "public, max-age=10");
     }
-    assert!(origin.requests() < before + 20, "it is left alone");
+    assert!(origin.requests() < before + 20, "the circuit breaker spares the origin");
     down.store(false, Ordering::SeqCst);
     while get("/a.jpg").header("cache-status") != "ferrite-thumbnails; fwd=stale" {
         std::thread::yield_now();
@@ -286,8 +286,8 @@ fn hanging_origins_time_out() {
             std::thread::park();
         }
     });
-    let folder = tempfile::tempdir().expect("a folder");
-    for (option, why) in [
+    let folder = tempfile::tempdir().expect("a directory");
+    for (option, reason) in [
         ("[limits]\ndownload-timeout", "downloading the source timed out\n"),
         (
             "[server]\nrequest-timeout",
@@ -295,8 +295,8 @@ fn hanging_origins_time_out() {
         ),
     ] {
         let toml = format!("[http]\nallow-loopback = true\n{option} = \"100ms\"\n");
-        let answer = Server::start(folder.path(), &toml).get(&format!("/_/plain/http://{}/a.jpg", origin.addr));
-        assert_eq!((answer.status, &*String::from_utf8_lossy(&answer.body)), (504, why));
+        let response = Server::start(folder.path(), &toml).get(&format!("/_/plain/http://{}/a.jpg", origin.addr));
+        assert_eq!((response.status, &*String::from_utf8_lossy(&response.body)), (504, reason));
     }
 }
 
@@ -314,7 +314,7 @@ fn purge_invalidates_jobs_in_flight() {
         }
         ("200 OK".into(), old.clone())
     });
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path(), "[http]\nallow-loopback = true\n");
     let path = format!("/_/w:50/plain/http://{}/a.jpg", origin.addr);
     std::thread::scope(|scope| {
@@ -330,20 +330,23 @@ fn purge_invalidates_jobs_in_flight() {
             std::thread::yield_now();
         }
         open.store(true, Ordering::SeqCst);
-        for answer in [before, after] {
-            assert_eq!(answer.join().expect("answers").picture(), ("jpg", 50, 50));
+        for response in [before, after] {
+            assert_eq!(response.join().expect("responds").picture(), ("jpg", 50, 50));
         }
     });
 }
 
 #[test]
 fn image_larger_than_the_memory_budget_is_rejected() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     std::fs::write(folder.path().join("large.png"), to_png(&quarters(2000, 1000))).expect("writes");
     let server = Server::start(folder.path(), "[server]\nmemory-max = \"16MiB\"\n");
-    let refused = server.get("/_/plain/local:///large.png@webp");
-    let why = String::from_utf8_lossy(&refused.body);
-    assert!(refused.status == 422 && why.contains("server.memory-max = 16MiB"), "{why}");
+    let rejected = server.get("/_/plain/local:///large.png@webp");
+    let reason = String::from_utf8_lossy(&rejected.body);
+    assert!(
+        rejected.status == 422 && reason.contains("server.memory-max = 16MiB"),
+        "{reason}"
+    );
     assert_eq!(server.get("/_/w:100/plain/local:///large.png@webp").status, 200);
     assert_eq!(server.get("/_/raw:1/plain/local:///large.png").status, 200);
 }
@@ -359,7 +362,7 @@ fn identical_requests_are_coalesced_and_excess_downloads_are_rejected() {
         }
         ("200 OK".into(), picture.clone())
     });
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path(), "[http]\nallow-loopback = true\n[limits]\ndownloads-max = 1\n");
     let path = format!("/_/w:50/plain/http://{}/a.jpg", origin.addr);
     let barrier = Barrier::new(6);
@@ -382,7 +385,7 @@ fn identical_requests_are_coalesced_and_excess_downloads_are_rejected() {
             std::thread::yield_now();
         }
         open.store(true, Ordering::SeqCst);
-        joins.into_iter().map(|join| join.join().expect("answers")).collect()
+        joins.into_iter().map(|join| join.join().expect("responds")).collect()
     });
     assert_eq!(origin.requests(), 1, "{statuses:?}");
     assert!(
@@ -393,7 +396,7 @@ fn identical_requests_are_coalesced_and_excess_downloads_are_rejected() {
 
 #[test]
 fn disk_cache_survives_a_restart() {
-    let (folder, cache) = (folder(), tempfile::tempdir().expect("a folder"));
+    let (folder, cache) = (folder(), tempfile::tempdir().expect("a directory"));
     let toml = format!("[cache]\ndir = \"{}\"\ndisk-max = \"32MiB\"\n", cache.path().display());
     let path = "/_/w:100/plain/local:///cat.jpg";
     let first = {

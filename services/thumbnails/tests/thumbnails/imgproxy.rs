@@ -171,14 +171,14 @@ fn variables_shape_urls_and_results() {
         ],
     );
     let get = |path: &str, headers: &[(&str, &str)]| {
-        let answer = server.call("GET", path, headers);
+        let response = server.call("GET", path, headers);
         assert_eq!(
-            (answer.status, answer.header("cache-control")),
+            (response.status, response.header("cache-control")),
             (200, "public, max-age=77"),
             "{path}"
         );
-        assert!(answer.header("vary").starts_with("Accept, Sec-CH-DPR"));
-        answer
+        assert!(response.header("vary").starts_with("Accept, Sec-CH-DPR"));
+        response
     };
     assert_eq!(get("/_/plain/old/a/png", &[]).picture(), ("gif", 100, 50));
     assert_eq!(

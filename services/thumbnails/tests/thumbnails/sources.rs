@@ -55,7 +55,7 @@ fn object_stores_are_read_by_their_own_protocols() {
          google_base_url = \"http://{at}\"\ngoogle_allow_http = \"true\"\ngoogle_skip_signature = \"true\"\n\
          azure_storage_endpoint = \"http://{at}\"\nazure_allow_http = \"true\"\nazure_storage_account_name = \"me\"\nazure_skip_signature = \"true\"\n"
     );
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path(), &toml);
     for source in [
         "s3://photos/public/a%20b.jpg",
@@ -63,10 +63,10 @@ fn object_stores_are_read_by_their_own_protocols() {
         "abs://box/d.jpg",
         "az://box/d.jpg",
     ] {
-        let answer = server.get(&format!("/_/w:90/plain/{source}"));
-        assert_eq!(answer.status, 200, "{source}: {}", String::from_utf8_lossy(&answer.body));
-        assert_eq!(answer.picture(), ("jpg", 90, 60), "{source}");
-        assert_eq!(answer.header("last-modified"), "Sun, 06 Nov 1994 08:49:37 GMT");
+        let response = server.get(&format!("/_/w:90/plain/{source}"));
+        assert_eq!(response.status, 200, "{source}: {}", String::from_utf8_lossy(&response.body));
+        assert_eq!(response.picture(), ("jpg", 90, 60), "{source}");
+        assert_eq!(response.header("last-modified"), "Sun, 06 Nov 1994 08:49:37 GMT");
         // The object has `max-age=0`, so it is revalidated and found unchanged.
         let before = sent.load(Ordering::SeqCst);
         let again = server.get(&format!("/_/w:90/plain/{source}"));
@@ -85,7 +85,7 @@ fn object_stores_are_read_by_their_own_protocols() {
         assert_eq!(
             sent.load(Ordering::SeqCst) - before,
             64 << 10,
-            "{source}: its start was enough"
+            "{source}: only a prefix was downloaded"
         );
     }
     for (source, status) in [
@@ -125,7 +125,7 @@ fn info_downloads_only_the_header() {
         "/lies.jpg" => ("206 Partial Content\r\ncontent-range: bytes 5-9/10".into(), vec![0; 5]),
         _ => ("404 Not Found".into(), Vec::new()),
     });
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     std::fs::write(folder.path().join("local.jpg"), large_jpeg()).expect("writes");
     let server = Server::start(folder.path(), "[http]\nallow-loopback = true\n");
     let at = format!("http://{}", origin.addr);
@@ -148,23 +148,27 @@ fn info_downloads_only_the_header() {
     assert_eq!(server.get(&format!("/info/_/plain/{at}/small.png")).status, 200);
     let before = origin.requests();
     assert_eq!(server.get(&format!("/info/_/plain/{at}/text")).status, 422);
-    assert_eq!(origin.requests(), before + 1, "what is no picture by its start is none");
+    assert_eq!(origin.requests(), before + 1, "a non-image is rejected from its prefix");
     assert_eq!(server.get(&format!("/info/_/plain/{at}/lies.jpg")).status, 502);
     assert_eq!(server.get(&format!("/info/_/plain/{at}/none")).status, 404);
 }
 
 #[test]
 fn rate_limited_clients_get_retry_after() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     std::fs::write(folder.path().join("a.png"), to_png(&quarters(40, 40))).expect("writes");
     let server = Server::start(folder.path(), "[clients]\nrate = 0.1\nburst = 3\nheader = \"x-client\"\n");
     let path = "/_/w:20/plain/local:///a.png";
     let ask = |client: &str| server.call("GET", path, &[("x-client", client)]);
     assert_eq!([ask("a").status, ask("a").status, ask("a").status], [200; 3]);
-    let refused = ask("a");
-    let wait: u64 = refused.header("retry-after").parse().expect("seconds");
-    assert!(refused.status == 429 && (5..=10).contains(&wait), "{} {wait}", refused.status);
-    assert_eq!(refused.header("cache-control"), "no-store");
+    let rejected = ask("a");
+    let wait: u64 = rejected.header("retry-after").parse().expect("seconds");
+    assert!(
+        rejected.status == 429 && (5..=10).contains(&wait),
+        "{} {wait}",
+        rejected.status
+    );
+    assert_eq!(rejected.header("cache-control"), "no-store");
     assert_eq!(
         server
             .call("GET", "/info/_/plain/local:///a.png", &[("x-client", "a")])
@@ -172,7 +176,11 @@ fn rate_limited_clients_get_retry_after() {
         429
     );
     assert_eq!(ask("b").status, 200, "another client");
-    assert_eq!(server.get(path).status, 200, "one without the header is its address");
+    assert_eq!(
+        server.get(path).status,
+        200,
+        "a client without the header is identified by its address"
+    );
     assert_eq!(server.call("GET", "/health", &[("x-client", "a")]).status, 200);
     assert!(server.metric("ferrite_thumbnails_requests_total{cache=\"none\",status=\"429\"}") >= 2.0);
 }

@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use thumbnails::picture::{Picture, Samples};
 
-use crate::common::{Answer, Server, quarters, to_png};
+use crate::common::{Response, Server, quarters, to_png};
 use crate::golden::decode;
 
 const RED: &str = "<rect width='100%' height='100%' fill='red'/>";
@@ -16,16 +16,16 @@ fn image(attributes: &str, file: &[u8]) -> String {
     format!("<image {attributes} href='data:;base64,{}'/>", BASE64_STANDARD.encode(file))
 }
 
-fn get(config: &str, options: &str, file: impl AsRef<[u8]>) -> Answer {
+fn get(config: &str, options: &str, file: impl AsRef<[u8]>) -> Response {
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("a.svg"), file).expect("writes");
     Server::start(dir.path(), config).get(&format!("{options}/plain/local:///a.svg"))
 }
 
 fn render(options: &str, file: impl AsRef<[u8]>) -> Picture {
-    let answer = get("", options, file);
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    decode(&answer.body).to_rgba()
+    let response = get("", options, file);
+    assert_eq!(response.status, 200, "{}", response.text());
+    decode(&response.body).to_rgba()
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn a_large_embedded_image_is_scaled_without_aliasing() {
     let stripes = Picture::new(1320, 660, Samples::Rgb, [0, 0, 0, 255, 255, 255].repeat(660 * 660)).expect("fits");
     let file = svg(&image(
         "width='120'",
-        &thumbnails::codec::other::encode_bmp(&stripes).expect("encodes"),
+        &thumbnails::codec::bmp::encode_bmp(&stripes).expect("encodes"),
     ));
     assert!(file.len() > thumbnails::codec::svg::BYTES_MAX);
     let picture = render("/_", file);
@@ -152,9 +152,9 @@ fn svg_results_are_sanitized() {
     let active = svg(
         "<script onload='a()'>a()</script><a onclick='a()' href=' Java&#9;Script:a()'><set attributeName='href' to='b'/></a>",
     );
-    let answer = get("", "/_/f:svg", &active);
-    assert_eq!(answer.text(), svg("<a  ></a>"));
-    assert!(answer.header("content-security-policy").contains("sandbox"));
+    let response = get("", "/_/f:svg", &active);
+    assert_eq!(response.text(), svg("<a  ></a>"));
+    assert!(response.header("content-security-policy").contains("sandbox"));
     assert_eq!(
         get("[svg]\nsanitize = false\nrasterize = false\n", "/_", &active).text(),
         active

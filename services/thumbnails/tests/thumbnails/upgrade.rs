@@ -47,13 +47,13 @@ fn a_released_cache_serves_every_result_and_remembers_purges() {
     let results = read("results.txt");
     assert_eq!(results.lines().count(), 6);
     for (hash, path) in results.lines().map(|line| line.split_once(' ').expect("two columns")) {
-        let answer = server.call("GET", path, &[("accept", "image/webp")]);
+        let response = server.call("GET", path, &[("accept", "image/webp")]);
         assert_eq!(
-            answer.header("cache-status"),
+            response.header("cache-status"),
             "ferrite-thumbnails; hit; detail=disk",
             "{path}"
         );
-        assert_eq!(Key::sha256(&answer.body).to_string(), hash, "{path}");
+        assert_eq!(Key::sha256(&response.body).to_string(), hash, "{path}");
     }
     assert_eq!(server.get("/_/plain/local:///purged.png").status, 404);
 }
@@ -61,10 +61,10 @@ fn a_released_cache_serves_every_result_and_remembers_purges() {
 #[test]
 fn a_wrong_result_of_the_release_is_corrected_when_it_expires() {
     let (_dir, server) = start("0s");
-    let answer = server.get("/_/plain/local:///cmyk.tif@png");
-    assert_eq!(answer.header("cache-status"), "ferrite-thumbnails; fwd=stale");
+    let response = server.get("/_/plain/local:///cmyk.tif@png");
+    assert_eq!(response.header("cache-status"), "ferrite-thumbnails; fwd=stale");
     assert!(
-        crate::golden::decode(&answer.body).pixel(0, 0)[1] < 200,
+        crate::golden::decode(&response.body).pixel(0, 0)[1] < 200,
         "0.1.0 gave a green of 255"
     );
 }

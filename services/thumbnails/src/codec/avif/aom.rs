@@ -26,7 +26,7 @@ pub struct Decoded {
 struct Codec(Box<raw::aom_codec_ctx_t>);
 
 impl Codec {
-    fn fault(&mut self) -> String {
+    fn last_error(&mut self) -> String {
         // SAFETY: the context is valid. The library returns a NUL-terminated string that lives as long as the context.
         let text = unsafe { CStr::from_ptr(raw::aom_codec_error(&*self.0)) };
         text.to_string_lossy().into_owned()
@@ -37,7 +37,7 @@ impl Codec {
         let status = unsafe { raw::aom_codec_control(&mut *self.0, control as c_int, value) };
         match status {
             raw::AOM_CODEC_OK => Ok(()),
-            _ => Err(CodecError::encode(NAME, format!("control {control}: {}", self.fault()))),
+            _ => Err(CodecError::encode(NAME, format!("control {control}: {}", self.last_error()))),
         }
     }
 
@@ -66,7 +66,7 @@ impl Drop for Codec {
 }
 
 fn encoder(planes: &Planes, quantizer: u8) -> Result<Codec, CodecError> {
-    let refused = || CodecError::encode(NAME, "the encoder rejected its settings");
+    let rejected = || CodecError::encode(NAME, "the encoder rejected its settings");
     let mut config = MaybeUninit::<raw::aom_codec_enc_cfg_t>::zeroed();
     let mut context = Box::new(MaybeUninit::<raw::aom_codec_ctx_t>::zeroed());
     // SAFETY: both structs hold only numbers and pointers, so all zeros is a valid value. The library fills the configuration
@@ -75,7 +75,7 @@ fn encoder(planes: &Planes, quantizer: u8) -> Result<Codec, CodecError> {
     unsafe {
         let interface = raw::aom_codec_av1_cx();
         if raw::aom_codec_enc_config_default(interface, config.as_mut_ptr(), raw::AOM_USAGE_ALL_INTRA) != raw::AOM_CODEC_OK {
-            return Err(refused());
+            return Err(rejected());
         }
         let mut config = config.assume_init();
         (config.g_w, config.g_h) = (planes.width, planes.height);
@@ -90,7 +90,7 @@ fn encoder(planes: &Planes, quantizer: u8) -> Result<Codec, CodecError> {
         config.monochrome = c_uint::from(planes.is_grey);
         let version = raw::AOM_ENCODER_ABI_VERSION as c_int;
         if raw::aom_codec_enc_init_ver(context.as_mut_ptr(), interface, &config, 0, version) != raw::AOM_CODEC_OK {
-            return Err(refused());
+            return Err(rejected());
         }
         Ok(Codec(Box::from_raw(Box::into_raw(context).cast())))
     }
@@ -134,14 +134,14 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
         }
         let mut image = image.assume_init();
         image.planes = [start, start.add(luma), start.add(luma + color)];
-        let half = planes.half().0 as c_int;
+        let half = planes.chroma_size().0 as c_int;
         image.stride = [planes.width as c_int, half, half];
         image.monochrome = c_int::from(planes.is_grey);
         image.range = raw::AOM_CR_FULL_RANGE;
         raw::aom_codec_encode(&mut *codec.0, &image, 0, 1, 0)
     };
     if status != raw::AOM_CODEC_OK {
-        return Err(CodecError::encode(NAME, codec.fault()));
+        return Err(CodecError::encode(NAME, codec.last_error()));
     }
     let mut out = Vec::new();
     codec.drain(&mut out);
@@ -157,7 +157,7 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
 
 /// Decodes the first frame. Its size must match the size that the container declares.
 pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecError> {
-    let fault = |why: &str| CodecError::decode(NAME, why);
+    let to_error = |reason: &str| CodecError::decode(NAME, reason);
     let mut stream = MaybeUninit::<raw::aom_codec_stream_info_t>::zeroed();
     let mut context = Box::new(MaybeUninit::<raw::aom_codec_ctx_t>::zeroed());
     let config = raw::aom_codec_dec_cfg {
@@ -174,27 +174,27 @@ pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecErr
         // A still image has one sequence header, which bounds the size of all frames. The limits were checked against the
         // declared size, so nothing larger may be decoded.
         if !is_still(bytes) {
-            return Err(fault("the image has more than one frame"));
+            return Err(to_error("the image has more than one frame"));
         }
         if status != raw::AOM_CODEC_OK || (stream.w, stream.h) != (width, height) {
-            return Err(fault("the header and the image differ in size"));
+            return Err(to_error("the header and the image differ in size"));
         }
         let version = raw::AOM_DECODER_ABI_VERSION as c_int;
         if raw::aom_codec_dec_init_ver(context.as_mut_ptr(), interface, &config, 0, version) != raw::AOM_CODEC_OK {
-            return Err(fault("the decoder failed to initialize"));
+            return Err(to_error("the decoder failed to initialize"));
         }
         Codec(Box::from_raw(Box::into_raw(context).cast()))
     };
     // SAFETY: the slice outlives the call.
     if unsafe { raw::aom_codec_decode(&mut *codec.0, bytes.as_ptr(), bytes.len(), std::ptr::null_mut()) } != raw::AOM_CODEC_OK {
-        return Err(CodecError::decode(NAME, codec.fault()));
+        return Err(CodecError::decode(NAME, codec.last_error()));
     }
     let mut iter = std::ptr::null();
     // SAFETY: the context is valid; the picture lives as long as no other call is made.
     let image = unsafe { raw::aom_codec_get_frame(&mut *codec.0, &mut iter).as_ref() };
-    let image = image.ok_or_else(|| fault("the image has no frame"))?;
+    let image = image.ok_or_else(|| to_error("the image has no frame"))?;
     if (image.d_w, image.d_h) != (width, height) {
-        return Err(fault("the header and the image differ in size"));
+        return Err(to_error("the header and the image differ in size"));
     }
     let is_grey = image.monochrome != 0;
     let half = (image.x_chroma_shift == 1, image.y_chroma_shift == 1);
@@ -213,7 +213,7 @@ pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecErr
         },
         is_grey,
         half,
-        planes: planes.collect::<Option<_>>().ok_or_else(|| fault("a plane is missing"))?,
+        planes: planes.collect::<Option<_>>().ok_or_else(|| to_error("a plane is missing"))?,
     })
 }
 
@@ -232,14 +232,14 @@ fn is_still(mut bytes: &[u8]) -> bool {
         } else {
             Some((rest, &rest[rest.len()..]))
         };
-        let Some((unit, behind)) = unit else { return false };
+        let Some((unit, next)) = unit else { return false };
         match kind {
             1 if *sequence.get_or_insert(unit) != unit => return false,
             // A frame, or the header of one whose tiles follow.
             3 | 6 => frames += 1,
             _ => {}
         }
-        bytes = behind;
+        bytes = next;
     }
     frames <= LAYERS_MAX
 }
@@ -285,7 +285,7 @@ mod tests {
     fn still_image_has_one_sequence_header_and_few_frames() {
         // Each OBU is a header (type and has-size flag), a size and a payload.
         let (delimiter, sequence, other, frame) = (&[0x12, 0][..], &[0x0a, 1, 7][..], &[0x0a, 1, 8][..], &[0x32, 2, 1, 1][..]);
-        for (units, wanted) in [
+        for (units, expected) in [
             (&[delimiter, sequence, frame][..], true),
             (&[sequence, frame, sequence, frame], true),
             (&[sequence, frame, other, frame], false),
@@ -294,7 +294,7 @@ mod tests {
             (&[sequence, &[0x30, 1, 2, 3]], true),
             (&[sequence, &[0x32, 200, 1, 1]], false),
         ] {
-            assert_eq!(is_still(&units.concat()), wanted, "{units:?}");
+            assert_eq!(is_still(&units.concat()), expected, "{units:?}");
         }
     }
 }

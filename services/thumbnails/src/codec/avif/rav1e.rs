@@ -24,15 +24,15 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
         matrix_coefficients: MatrixCoefficients::BT601,
     });
     encoder.quantizer = quantizer(settings.quality);
-    let fault = |why: String| CodecError::encode(NAME, why);
+    let to_error = |reason: String| CodecError::encode(NAME, reason);
     let mut context: Context<u8> = Config::new()
         .with_encoder_config(encoder)
         .with_threads(1)
         .new_context()
-        .map_err(|why| fault(why.to_string()))?;
+        .map_err(|reason| to_error(reason.to_string()))?;
     let mut frame = context.new_frame();
     let (luma, color) = planes.lens();
-    let columns = [planes.width as usize, planes.half().0, planes.half().0];
+    let columns = [planes.width as usize, planes.chroma_size().0, planes.chroma_size().0];
     let starts = [0, luma, luma + color];
     let count = if planes.is_grey { 1 } else { 3 };
     for (plane, (start, columns)) in frame.planes.iter_mut().zip(starts.into_iter().zip(columns)).take(count) {
@@ -41,18 +41,18 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
     }
     let mut out = Vec::new();
     let sent = context.send_frame(frame);
-    sent.map_err(|why| fault(why.to_string()))?;
+    sent.map_err(|reason| to_error(reason.to_string()))?;
     context.flush();
     loop {
         match context.receive_packet() {
             Ok(packet) => out.extend(packet.data),
             Err(EncoderStatus::Encoded) => {}
             Err(EncoderStatus::LimitReached) => break,
-            Err(why) => return Err(fault(why.to_string())),
+            Err(reason) => return Err(to_error(reason.to_string())),
         }
     }
     if out.is_empty() {
-        Err(fault("the encoder produced no output".into()))
+        Err(to_error("the encoder produced no output".into()))
     } else {
         Ok(out)
     }

@@ -19,7 +19,7 @@ pub(super) enum Property<'a> {
     /// The decoder configuration.
     Config(&'a [u8]),
     /// Quarter turns to the left.
-    Turn(u8),
+    Rotation(u8),
     /// 0 flips vertically, and 1 flips horizontally.
     Mirror(u8),
     Alpha,
@@ -27,17 +27,17 @@ pub(super) enum Property<'a> {
 }
 
 /// An item's location: whether it is in `idat`, and its extents as offset and length.
-type Place = (bool, Vec<(u64, u64)>);
+type Location = (bool, Vec<(u64, u64)>);
 
 #[derive(Default)]
 pub(super) struct Meta<'a> {
     pub primary: u32,
     /// The type of each item. Items with the XMP media type get the synthetic type `xmp `.
     kinds: BTreeMap<u32, [u8; 4]>,
-    places: BTreeMap<u32, Place>,
+    locations: BTreeMap<u32, Location>,
     properties: Vec<Property<'a>>,
     /// The indices into `properties` for each item.
-    uses: BTreeMap<u32, Vec<usize>>,
+    associations: BTreeMap<u32, Vec<usize>>,
     /// Reference type, source item and target item.
     references: Vec<([u8; 4], u32, u32)>,
     idat: &'a [u8],
@@ -46,7 +46,7 @@ pub(super) struct Meta<'a> {
 /// Combines the rotation and the subsequent mirroring into an EXIF orientation.
 pub(super) fn orientation(properties: &[&Property<'_>]) -> u8 {
     let turn = properties.iter().find_map(|property| {
-        if let Property::Turn(turn) = property {
+        if let Property::Rotation(turn) = property {
             Some(*turn & 3)
         } else {
             None
@@ -92,7 +92,7 @@ pub fn boxes(bytes: &[u8]) -> impl Iterator<Item = ([u8; 4], &[u8])> {
 }
 
 /// Reads the version and flags of a full box, and returns them with a reader for the rest.
-fn full(content: &[u8]) -> Option<(u8, u32, Reader<'_>)> {
+fn full_box(content: &[u8]) -> Option<(u8, u32, Reader<'_>)> {
     let mut reader = Reader::new(content);
     let word = reader.u32()?;
     Some(((word >> 24) as u8, word & 0xff_ffff, reader))
@@ -123,11 +123,11 @@ impl<'a> Meta<'a> {
             }
             match &kind {
                 b"pitm" => {
-                    let (version, _, mut reader) = full(content)?;
+                    let (version, _, mut reader) = full_box(content)?;
                     meta.primary = id(&mut reader, version > 0)?;
                 }
                 b"iinf" => meta.read_kinds(content)?,
-                b"iloc" => meta.read_places(content)?,
+                b"iloc" => meta.read_locations(content)?,
                 b"iprp" => meta.read_properties(content)?,
                 b"iref" => meta.read_references(content)?,
                 b"idat" => meta.idat = content,
@@ -138,10 +138,10 @@ impl<'a> Meta<'a> {
     }
 
     fn read_kinds(&mut self, content: &'a [u8]) -> Option<()> {
-        let (version, _, mut reader) = full(content)?;
+        let (version, _, mut reader) = full_box(content)?;
         id(&mut reader, version > 0)?;
         for (kind, content) in boxes(reader.rest()) {
-            let (version, _, mut reader) = full(content)?;
+            let (version, _, mut reader) = full_box(content)?;
             if &kind == b"infe" && version >= 2 {
                 let item = id(&mut reader, version > 2)?;
                 reader.u16()?;
@@ -159,8 +159,8 @@ impl<'a> Meta<'a> {
         Some(())
     }
 
-    fn read_places(&mut self, content: &'a [u8]) -> Option<()> {
-        let (version, _, mut reader) = full(content)?;
+    fn read_locations(&mut self, content: &'a [u8]) -> Option<()> {
+        let (version, _, mut reader) = full_box(content)?;
         let [sizes, more] = reader.u16()?.to_be_bytes();
         let (offset_size, length_size, base_size) = (sizes >> 4, sizes & 15, more >> 4);
         let index_size = if version > 0 { more & 15 } else { 0 };
@@ -181,7 +181,7 @@ impl<'a> Meta<'a> {
             }
             // Items that are constructed from other items are not supported.
             if method <= 1 {
-                self.places.insert(item, (method == 1, extents)).is_none().then_some(())?;
+                self.locations.insert(item, (method == 1, extents)).is_none().then_some(())?;
             }
         }
         Some(())
@@ -195,15 +195,15 @@ impl<'a> Meta<'a> {
                         self.properties.push(property(kind, content)?);
                     }
                 }
-                b"ipma" => self.read_uses(content)?,
+                b"ipma" => self.read_associations(content)?,
                 _ => (),
             }
         }
         Some(())
     }
 
-    fn read_uses(&mut self, content: &'a [u8]) -> Option<()> {
-        let (version, flags, mut reader) = full(content)?;
+    fn read_associations(&mut self, content: &'a [u8]) -> Option<()> {
+        let (version, flags, mut reader) = full_box(content)?;
         let count = reader.u32()?;
         for _ in 0..count.min(ITEMS_MAX) {
             let item = id(&mut reader, version > 0)?;
@@ -216,7 +216,7 @@ impl<'a> Meta<'a> {
                 };
                 numbers.extend(number.checked_sub(1));
             }
-            if self.uses.insert(item, numbers).is_some() || self.uses.len() > ITEMS_MAX as usize {
+            if self.associations.insert(item, numbers).is_some() || self.associations.len() > ITEMS_MAX as usize {
                 return None;
             }
         }
@@ -224,7 +224,7 @@ impl<'a> Meta<'a> {
     }
 
     fn read_references(&mut self, content: &'a [u8]) -> Option<()> {
-        let (version, _, mut reader) = full(content)?;
+        let (version, _, mut reader) = full_box(content)?;
         for (kind, content) in boxes(reader.rest()) {
             let mut reader = Reader::new(content);
             let from = id(&mut reader, version > 0)?;
@@ -240,7 +240,7 @@ impl<'a> Meta<'a> {
     }
 
     pub fn properties_of(&self, item: u32) -> Vec<&Property<'a>> {
-        let numbers = self.uses.get(&item).into_iter().flatten();
+        let numbers = self.associations.get(&item).into_iter().flatten();
         numbers.filter_map(|number| self.properties.get(*number)).collect()
     }
 
@@ -284,7 +284,7 @@ impl<'a> Meta<'a> {
 
     /// The parts of an item's data. Together they are never larger than the file.
     pub fn extents(&self, bytes: &'a [u8], item: u32) -> Option<Vec<&'a [u8]>> {
-        let (is_idat, extents) = self.places.get(&item)?;
+        let (is_idat, extents) = self.locations.get(&item)?;
         let from = if *is_idat { self.idat } else { bytes };
         let (mut parts, mut bytes_left) = (Vec::new(), bytes.len());
         for (start, len) in extents {
@@ -337,7 +337,7 @@ fn property(kind: [u8; 4], content: &[u8]) -> Option<Property<'_>> {
                 Property::Other
             }
         }
-        b"irot" => Property::Turn(reader.u8()?),
+        b"irot" => Property::Rotation(reader.u8()?),
         b"imir" => Property::Mirror(reader.u8()?),
         b"auxC" => {
             reader.u32()?;
@@ -365,7 +365,7 @@ mod tests {
     fn parses_the_output_of_avif_serialize() {
         let (color, alpha) = (vec![1; 50], vec![2; 20]);
         let file = avif_serialize::serialize_to_vec(&color, Some(&alpha), 30, 20, 8);
-        let read = read(&file).expect("sound");
+        let read = read(&file).expect("valid");
         assert_eq!((read.size(), read.orientation), ((30, 20), 1));
         assert_eq!(read.color.tiles[0].extents, [color]);
         assert_eq!(read.alpha.expect("has alpha").tiles[0].extents, [alpha]);
@@ -376,7 +376,7 @@ mod tests {
         let mut writer = avif_serialize::Aviffy::new();
         writer.set_exif(b"II*\0\x08\0\0\0".to_vec());
         let file = writer.to_vec(&[1; 9], None, 30, 20, 8);
-        let read = read(&file).expect("sound");
+        let read = read(&file).expect("valid");
         assert_eq!((read.exif.as_deref(), read.xmp), (Some(&b"II*\0\x08\0\0\0"[..]), None));
         assert_eq!(after_offset(b"\0\0\0\x02abcd".to_vec()), Some(b"cd".to_vec()));
         assert_eq!(after_offset(b"\0\0\0\x05abcd".to_vec()), None);
@@ -395,22 +395,26 @@ mod tests {
             content.extend((entry.len() as u32 + 4).to_be_bytes());
             content.extend(entry);
         }
-        meta.read_kinds(&content).expect("sound");
+        meta.read_kinds(&content).expect("valid");
         assert_eq!((meta.first_of(b"xmp "), meta.first_of(b"Exif")), (Some(2), Some(3)));
     }
 
     #[test]
     fn rotation_and_mirroring_map_to_exif_orientation() {
-        for (properties, wanted) in [
+        for (properties, expected) in [
             (vec![], 1),
-            (vec![Property::Turn(1)], 8),
-            (vec![Property::Turn(3)], 6),
+            (vec![Property::Rotation(1)], 8),
+            (vec![Property::Rotation(3)], 6),
             (vec![Property::Mirror(1)], 2),
             (vec![Property::Mirror(0)], 4),
-            (vec![Property::Turn(1), Property::Mirror(0)], 5),
-            (vec![Property::Turn(3), Property::Mirror(0)], 7),
+            (vec![Property::Rotation(1), Property::Mirror(0)], 5),
+            (vec![Property::Rotation(3), Property::Mirror(0)], 7),
         ] {
-            assert_eq!(orientation(&properties.iter().collect::<Vec<_>>()), wanted, "{properties:?}");
+            assert_eq!(
+                orientation(&properties.iter().collect::<Vec<_>>()),
+                expected,
+                "{properties:?}"
+            );
         }
     }
 

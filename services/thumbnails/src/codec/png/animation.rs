@@ -2,9 +2,9 @@
 
 use png::{BlendOp, ColorType, Compression, DisposeOp, Encoder};
 
-use super::{NAME, fault, open, whole, with_end_chunk};
+use super::{NAME, open, read_frame, to_error, with_end_chunk};
 use crate::codec::CodecError;
-use crate::ops::watermark::lay;
+use crate::ops::watermark::composite;
 use crate::picture::{Frame, Picture};
 
 /// Decodes up to `frames_max` frames and passes each to `each`, composed on the full canvas. Returns how many times the
@@ -22,22 +22,22 @@ pub fn decode_frames<E: From<CodecError>>(
     canvas.icc = reader.info().icc_profile.as_deref().map(Into::into);
     // Without a frame control chunk, the first image is only for viewers that do not animate.
     if reader.info().frame_control.is_none() {
-        reader.next_frame_info().map_err(fault)?;
+        reader.next_frame_info().map_err(to_error)?;
     }
     for _ in 0..animation.num_frames.min(frames_max) {
-        let (width, height, samples, pixels) = whole(&mut reader)?;
+        let (width, height, samples, pixels) = read_frame(&mut reader)?;
         let part = Picture::new(width, height, samples, pixels).ok_or_else(corrupt)?.to_rgba();
         let control = reader.info().frame_control.ok_or_else(corrupt)?;
         let (left, top) = (control.x_offset.into(), control.y_offset.into());
         let mut picture = canvas.clone();
         match control.blend_op {
-            BlendOp::Source => picture.put(&part, left, top),
-            BlendOp::Over => lay(&mut picture, &part, left, top, 1.0),
+            BlendOp::Source => picture.paste(&part, left, top),
+            BlendOp::Over => composite(&mut picture, &part, left, top, 1.0),
         }
         drop(part);
         match control.dispose_op {
-            DisposeOp::None => canvas.put(&picture, 0, 0),
-            DisposeOp::Background => canvas.put(&Picture::filled(width, height, &[0; 4]), left, top),
+            DisposeOp::None => canvas.paste(&picture, 0, 0),
+            DisposeOp::Background => canvas.paste(&Picture::filled(width, height, &[0; 4]), left, top),
             DisposeOp::Previous => (),
         }
         let per_second = if control.delay_den == 0 {
@@ -55,7 +55,7 @@ pub fn decode_frames<E: From<CodecError>>(
 
 /// Encodes frames of equal size, which play `loops` times (0: indefinitely).
 pub fn encode_frames(frames: &[Frame], loops: u32) -> Result<Vec<u8>, CodecError> {
-    let fault = |error: png::EncodingError| CodecError::encode(NAME, error);
+    let to_error = |error: png::EncodingError| CodecError::encode(NAME, error);
     let (width, height) = frames
         .first()
         .ok_or_else(|| CodecError::encode(NAME, "no frames"))?
@@ -65,15 +65,15 @@ pub fn encode_frames(frames: &[Frame], loops: u32) -> Result<Vec<u8>, CodecError
     let mut encoder = Encoder::new(&mut file, width, height);
     encoder.set_color(ColorType::Rgba);
     encoder.set_compression(Compression::Fast);
-    encoder.set_animated(frames.len() as u32, loops).map_err(fault)?;
-    let mut writer = encoder.write_header().map_err(fault)?;
+    encoder.set_animated(frames.len() as u32, loops).map_err(to_error)?;
+    let mut writer = encoder.write_header().map_err(to_error)?;
     for frame in frames {
         let (delay, per_second) = u16::try_from(frame.delay_ms).map_or(((frame.delay_ms / 1000) as u16, 1), |ms| (ms, 1000));
-        writer.set_frame_delay(delay, per_second).map_err(fault)?;
+        writer.set_frame_delay(delay, per_second).map_err(to_error)?;
         writer
             .write_image_data(frame.picture.clone().to_rgba().pixels())
-            .map_err(fault)?;
+            .map_err(to_error)?;
     }
-    writer.finish().map_err(fault)?;
+    writer.finish().map_err(to_error)?;
     Ok(file)
 }

@@ -3,14 +3,14 @@
 //! Only the needed coefficients of each block are stored. For the others, one bit records whether they are nonzero, because later
 //! scans cannot be parsed without that.
 
-use super::codes::{Bits, Codes};
-use super::{COEFFICIENT_MAX, File, Layout, PLACES, Plane, Scan, needed};
+use super::huffman::{Bits, HuffmanTable};
+use super::{COEFFICIENT_MAX, File, Layout, Plane, Scan, ZIGZAG_TO_4X4, last_needed_index};
 use crate::bytes::Reader;
 
 /// The limit on scans. Each scan costs as much as the first, and normal files have about ten.
 const SCANS_MAX: usize = 100;
 /// The largest successive approximation bit position.
-const LEFT_MAX: u32 = 13;
+const BIT_POSITION_MAX: u32 = 13;
 
 /// Decodes all scans, starting with `first`. `reader` must be at the start of that scan's entropy-coded data.
 pub(super) fn planes<'a>(file: &mut File, layout: &Layout, first: Scan<'a>, mut reader: Reader<'a>) -> Option<Vec<Plane>> {
@@ -18,7 +18,7 @@ pub(super) fn planes<'a>(file: &mut File, layout: &Layout, first: Scan<'a>, mut 
     let mut scan = first;
     for _ in 0..SCANS_MAX {
         let read = match is_needed(&scan, layout) {
-            _ if !is_sound(&scan, file) => return None,
+            _ if !is_valid(&scan, file) => return None,
             true => read(file, layout, &mut components, &scan)?,
             false => next_marker(scan.bytes)?,
         };
@@ -32,7 +32,7 @@ pub(super) fn planes<'a>(file: &mut File, layout: &Layout, first: Scan<'a>, mut 
 }
 
 /// Returns true if the scan parameters are valid (T.81, G.1.1.1) and its Huffman tables are defined.
-fn is_sound(scan: &Scan<'_>, file: &File) -> bool {
+fn is_valid(scan: &Scan<'_>, file: &File) -> bool {
     let (start, end) = scan.band;
     let is_first = scan.before == 0;
     let has_tables = match (start, &scan.parts[..]) {
@@ -43,7 +43,7 @@ fn is_sound(scan: &Scan<'_>, file: &File) -> bool {
         _ => false,
     };
     let is_band = start <= end && end <= 63 && (start > 0 || end == 0);
-    has_tables && is_band && scan.left <= LEFT_MAX && (is_first || scan.before == scan.left + 1)
+    has_tables && is_band && scan.left <= BIT_POSITION_MAX && (is_first || scan.before == scan.left + 1)
 }
 
 /// Returns true if the scan, or a later scan that depends on it, has needed coefficients.
@@ -64,11 +64,11 @@ struct Blocks {
     /// The width and height in blocks, excluding the blocks that only pad MCUs.
     own: (usize, usize),
     /// The stored coefficients, block by block.
-    kept: Vec<i16>,
+    coefficients: Vec<i16>,
     /// For each block, a bit mask of its nonzero coefficients by zigzag index.
-    known: Vec<u64>,
+    nonzero: Vec<u64>,
     /// The number of low bits still missing from each coefficient, or 255 if no scan has covered it.
-    lacks: [u8; 64],
+    missing_bits: [u8; 64],
 }
 
 impl Blocks {
@@ -81,36 +81,41 @@ impl Blocks {
             across: width,
             side,
             own: (own(file.width, across, across_max), own(file.height, down, down_max)),
-            kept: vec![0; width * height * side * side],
+            coefficients: vec![0; width * height * side * side],
             // The masks are not needed if only DC coefficients are decoded.
-            known: vec![0; if side > 1 { width * height } else { 0 }],
-            lacks: [255; 64],
+            nonzero: vec![0; if side > 1 { width * height } else { 0 }],
+            missing_bits: [255; 64],
         }
     }
 
-    /// Returns the index of a coefficient in `kept`, if it is stored.
+    /// Returns the index of a coefficient in `coefficients`, if it is stored.
     #[inline(always)]
     fn place(&self, block: usize, coefficient: usize) -> Option<usize> {
-        let place = usize::from(*PLACES.get(coefficient)?);
+        let place = usize::from(*ZIGZAG_TO_4X4.get(coefficient)?);
         let (row, column) = (place / 4, place % 4);
         (row < self.side && column < self.side).then(|| (block * self.side + row) * self.side + column)
     }
 
     #[inline(always)]
     fn set(&mut self, block: usize, coefficient: usize, value: i32) {
-        if let Some(kept) = self.place(block, coefficient).and_then(|place| self.kept.get_mut(place)) {
-            *kept = value.clamp(-COEFFICIENT_MAX, COEFFICIENT_MAX) as i16;
+        if let Some(stored) = self
+            .place(block, coefficient)
+            .and_then(|place| self.coefficients.get_mut(place))
+        {
+            *stored = value.clamp(-COEFFICIENT_MAX, COEFFICIENT_MAX) as i16;
         }
     }
 
     /// Adds a refinement bit to the magnitude of a nonzero coefficient.
     #[inline(always)]
     fn refine(&mut self, block: usize, coefficient: usize, bit: i32) {
-        if let Some(kept) = self.place(block, coefficient).and_then(|place| self.kept.get_mut(place))
-            && i32::from(*kept) & bit == 0
+        if let Some(stored) = self
+            .place(block, coefficient)
+            .and_then(|place| self.coefficients.get_mut(place))
+            && i32::from(*stored) & bit == 0
         {
-            let step = if *kept < 0 { -bit } else { bit };
-            *kept = (i32::from(*kept) + step).clamp(-COEFFICIENT_MAX, COEFFICIENT_MAX) as i16;
+            let step = if *stored < 0 { -bit } else { bit };
+            *stored = (i32::from(*stored) + step).clamp(-COEFFICIENT_MAX, COEFFICIENT_MAX) as i16;
         }
     }
 }
@@ -120,9 +125,9 @@ fn read(file: &File, layout: &Layout, components: &mut [Blocks], scan: &Scan<'_>
     let (start, end) = scan.band;
     let is_first = scan.before == 0;
     for (component, ..) in &scan.parts {
-        for lacks in &mut components[*component].lacks[start..=end] {
-            let wanted = if is_first { 255 } else { scan.before as u8 };
-            if std::mem::replace(lacks, scan.left as u8) != wanted {
+        for missing_bits in &mut components[*component].missing_bits[start..=end] {
+            let expected = if is_first { 255 } else { scan.before as u8 };
+            if std::mem::replace(missing_bits, scan.left as u8) != expected {
                 return None;
             }
         }
@@ -140,14 +145,14 @@ fn read(file: &File, layout: &Layout, components: &mut [Blocks], scan: &Scan<'_>
         };
         band.read(&mut bits, codes, &mut components[component], is_first, file.restart)?;
     } else {
-        means(&mut bits, file, layout, components, scan)?;
+        read_dc(&mut bits, file, layout, components, scan)?;
     }
     bits.marker()?;
     Some(bits.at)
 }
 
 /// Decodes a DC scan, either the first or a refinement.
-fn means(bits: &mut Bits<'_>, file: &File, layout: &Layout, components: &mut [Blocks], scan: &Scan<'_>) -> Option<()> {
+fn read_dc(bits: &mut Bits<'_>, file: &File, layout: &Layout, components: &mut [Blocks], scan: &Scan<'_>) -> Option<()> {
     let mut levels = [0i32; 4];
     let mut restarts = Restarts::new(file.restart);
     // A scan of one component proceeds block by block and omits the blocks that pad MCUs.
@@ -175,13 +180,13 @@ fn means(bits: &mut Bits<'_>, file: &File, layout: &Layout, components: &mut [Bl
                             levels[at] = (levels[at] + difference).clamp(-COEFFICIENT_MAX, COEFFICIENT_MAX);
                             blocks.set(block, 0, levels[at] << scan.left);
                         } else {
-                            *blocks.kept.get_mut(place)? |= (bits.number(1) << scan.left) as i16;
+                            *blocks.coefficients.get_mut(place)? |= (bits.number(1) << scan.left) as i16;
                         }
                     }
                 }
             }
         }
-        if bits.is_over() {
+        if bits.is_overrun() {
             return None;
         }
     }
@@ -234,7 +239,7 @@ fn mask(start: usize, end: usize) -> u64 {
 }
 
 impl Band {
-    fn read(&self, bits: &mut Bits<'_>, codes: &Codes, blocks: &mut Blocks, is_first: bool, restart: u32) -> Option<()> {
+    fn read(&self, bits: &mut Bits<'_>, codes: &HuffmanTable, blocks: &mut Blocks, is_first: bool, restart: u32) -> Option<()> {
         let mut restarts = Restarts::new(restart);
         // The EOB run: the number of following blocks without new coefficients.
         let mut run = 0u32;
@@ -246,11 +251,11 @@ impl Band {
                 let block = y * blocks.across + x;
                 match is_first {
                     true if run > 0 => run -= 1,
-                    true => run = self.first(bits, codes, blocks, block)?,
-                    false => run = self.more(bits, codes, blocks, block, run)?,
+                    true => run = self.first_ac(bits, codes, blocks, block)?,
+                    false => run = self.refine_ac(bits, codes, blocks, block, run)?,
                 }
             }
-            if bits.is_over() {
+            if bits.is_overrun() {
                 return None;
             }
         }
@@ -259,18 +264,18 @@ impl Band {
 
     /// Decodes a block of the band's first scan. Returns the remaining EOB run.
     #[inline(always)]
-    fn first(&self, bits: &mut Bits<'_>, codes: &Codes, blocks: &mut Blocks, block: usize) -> Option<u32> {
+    fn first_ac(&self, bits: &mut Bits<'_>, codes: &HuffmanTable, blocks: &mut Blocks, block: usize) -> Option<u32> {
         let mut at = self.start;
-        let mut known = 0;
+        let mut nonzero = 0;
         let mut run = 0;
         while at <= self.end {
             bits.refill();
-            let (passed, value) = bits.coefficient(codes)?;
-            if passed == 0 {
+            let (advance, value) = bits.coefficient(codes)?;
+            if advance == 0 {
                 run = (1 << value) - 1 + bits.number(value as u32);
                 break;
             }
-            at += passed - 1;
+            at += advance - 1;
             if value == 0 {
                 at += 1;
                 continue;
@@ -278,27 +283,34 @@ impl Band {
             if at > self.end {
                 return None;
             }
-            known |= 1 << at;
-            if at <= needed(blocks.side) {
+            nonzero |= 1 << at;
+            if at <= last_needed_index(blocks.side) {
                 blocks.set(block, at, value << self.left);
             }
             at += 1;
         }
-        *blocks.known.get_mut(block)? |= known;
+        *blocks.nonzero.get_mut(block)? |= nonzero;
         Some(run)
     }
 
     /// Decodes a block of a refinement scan, which has one more bit for each nonzero coefficient and may add new ones. Returns
     /// the remaining EOB run.
     #[inline(always)]
-    fn more(&self, bits: &mut Bits<'_>, codes: &Codes, blocks: &mut Blocks, block: usize, mut run: u32) -> Option<u32> {
+    fn refine_ac(
+        &self,
+        bits: &mut Bits<'_>,
+        codes: &HuffmanTable,
+        blocks: &mut Blocks,
+        block: usize,
+        mut run: u32,
+    ) -> Option<u32> {
         let mut at = self.start;
-        let old = *blocks.known.get(block)?;
+        let old = *blocks.nonzero.get(block)?;
         let mut new = 0;
         while run == 0 && at <= self.end {
             bits.refill();
-            let (passed, value) = bits.coefficient(codes)?;
-            if passed == 0 {
+            let (advance, value) = bits.coefficient(codes)?;
+            if advance == 0 {
                 run = (1 << value) + bits.number(value as u32);
                 break;
             }
@@ -307,7 +319,7 @@ impl Band {
             }
             // Skip the run of coefficients that are still zero, or stop at the end of the band.
             let mut free = !old & mask(at, self.end + 1);
-            for _ in 1..passed {
+            for _ in 1..advance {
                 free &= free.wrapping_sub(1);
             }
             let place = if free == 0 {
@@ -329,14 +341,14 @@ impl Band {
             self.corrections(bits, blocks, block, old & mask(at, self.end + 1));
             run -= 1;
         }
-        *blocks.known.get_mut(block)? |= new;
+        *blocks.nonzero.get_mut(block)? |= new;
         Some(run)
     }
 
     /// Reads and applies one correction bit for each coefficient in `which`.
     #[inline(always)]
     fn corrections(&self, bits: &mut Bits<'_>, blocks: &mut Blocks, block: usize, which: u64) {
-        let mut near = which & mask(0, needed(blocks.side) + 1);
+        let mut near = which & mask(0, last_needed_index(blocks.side) + 1);
         let mut far = (which ^ near).count_ones();
         while near != 0 {
             let coefficient = near.trailing_zeros() as usize;
@@ -363,15 +375,15 @@ fn finish(file: &File, layout: &Layout, components: &[Blocks]) -> Option<Vec<Pla
         for (coefficient, step) in steps.iter().enumerate() {
             if let Some(place) = blocks.place(0, coefficient) {
                 kept_steps[place] = *step;
-                if blocks.lacks[coefficient] != 0 {
+                if blocks.missing_bits[coefficient] != 0 {
                     return None;
                 }
             }
         }
         let mut plane = layout.plane(at);
-        for (number, kept) in blocks.kept.chunks_exact(side * side).enumerate() {
+        for (number, coefficients) in blocks.coefficients.chunks_exact(side * side).enumerate() {
             let mut block = [0; 17];
-            for (place, (value, step)) in kept.iter().zip(kept_steps).enumerate() {
+            for (place, (value, step)) in coefficients.iter().zip(kept_steps).enumerate() {
                 block[place / side * 4 + place % side] = i32::from(*value) * step;
             }
             let (top, left) = (number / blocks.across * side, number % blocks.across * side);

@@ -25,20 +25,20 @@ const DASH: f64 = 200.0;
 
 /// The limit that a drawing exceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TooMuch {
+pub enum LimitError {
     Work,
     Memory,
 }
 
 /// Checks that rendering `tree` at `width` by `height` pixels stays within the work and memory limits. Returns the largest scale
 /// at which each placeholder of an embedded image is drawn.
-pub fn check(tree: &Tree, transform: Transform, width: u32, height: u32) -> Result<HashMap<u32, f32>, TooMuch> {
+pub fn check(tree: &Tree, transform: Transform, width: u32, height: u32) -> Result<HashMap<u32, f32>, LimitError> {
     let mut cost = Cost::default();
     let (width, height) = (width as f32, height as f32);
     // Layers may be larger than the image, because content outside it can be blurred into it.
     let bounds = Rect::from_xywh(-2.0 * width, -2.0 * height, 5.0 * width, 5.0 * height);
     let canvas = Canvas {
-        bounds: bounds.ok_or(TooMuch::Memory)?,
+        bounds: bounds.ok_or(LimitError::Memory)?,
         width,
         height,
         held: 0.0,
@@ -63,13 +63,13 @@ impl Canvas {
         f64::from(self.width) * f64::from(self.height)
     }
 
-    fn holding(self, more: f64) -> Result<Canvas, TooMuch> {
+    fn holding(self, more: f64) -> Result<Canvas, LimitError> {
         let held = self.held + more;
         if held <= BYTES_MAX as f64 {
             Ok(Canvas { held, ..self })
         } else {
             // This also rejects NaN.
-            Err(TooMuch::Memory)
+            Err(LimitError::Memory)
         }
     }
 
@@ -95,16 +95,16 @@ struct Cost {
 impl Cost {
     /// Adds work and fails above the limit. This also bounds the walk itself, which takes as long as rendering for nested
     /// patterns.
-    fn add(&mut self, work: f64) -> Result<(), TooMuch> {
+    fn add(&mut self, work: f64) -> Result<(), LimitError> {
         self.work += work;
         if self.work <= WORK_MAX as f64 {
             Ok(())
         } else {
-            Err(TooMuch::Work)
+            Err(LimitError::Work)
         }
     }
 
-    fn children(&mut self, group: &Group, transform: Transform, canvas: Canvas) -> Result<(), TooMuch> {
+    fn children(&mut self, group: &Group, transform: Transform, canvas: Canvas) -> Result<(), LimitError> {
         for node in group.children() {
             self.add(NODE)?;
             match node {
@@ -117,7 +117,7 @@ impl Cost {
         Ok(())
     }
 
-    fn image(&mut self, image: &Image, transform: Transform, canvas: Canvas) -> Result<(), TooMuch> {
+    fn image(&mut self, image: &Image, transform: Transform, canvas: Canvas) -> Result<(), LimitError> {
         if let ImageKind::SVG(tree) = image.kind() {
             self.add(canvas.pixels() * 2.0)?;
             return self.children(tree.root(), transform, canvas.holding(canvas.pixels() * 4.0)?);
@@ -135,7 +135,7 @@ impl Cost {
         self.add(pixels * 5.0 + width * height * 30.0)
     }
 
-    fn group(&mut self, group: &Group, transform: Transform, canvas: Canvas) -> Result<(), TooMuch> {
+    fn group(&mut self, group: &Group, transform: Transform, canvas: Canvas) -> Result<(), LimitError> {
         if !group.should_isolate() {
             return self.children(group, transform, canvas);
         }
@@ -159,7 +159,7 @@ impl Cost {
     }
 
     /// The renderer keeps the result of every primitive until the last one finishes.
-    fn filter(&mut self, filter: &Filter, transform: Transform, layer: Canvas) -> Result<(), TooMuch> {
+    fn filter(&mut self, filter: &Filter, transform: Transform, layer: Canvas) -> Result<(), LimitError> {
         let count = filter.primitives().len() as f64;
         let layer = layer.holding(layer.pixels() * 4.0 * (count + 3.0))?;
         for primitive in filter.primitives() {
@@ -171,7 +171,7 @@ impl Cost {
         Ok(())
     }
 
-    fn clip(&mut self, clip: &ClipPath, transform: Transform, layer: Canvas) -> Result<(), TooMuch> {
+    fn clip(&mut self, clip: &ClipPath, transform: Transform, layer: Canvas) -> Result<(), LimitError> {
         let layer = layer.holding(layer.pixels() * 5.0)?;
         self.add(layer.pixels() * 4.0)?;
         self.clip_children(clip.root(), transform.pre_concat(clip.transform()), layer)?;
@@ -182,7 +182,7 @@ impl Cost {
     }
 
     /// Inside a clip path, a group needs a layer only if it is itself clipped.
-    fn clip_children(&mut self, group: &Group, transform: Transform, layer: Canvas) -> Result<(), TooMuch> {
+    fn clip_children(&mut self, group: &Group, transform: Transform, layer: Canvas) -> Result<(), LimitError> {
         for node in group.children() {
             self.add(NODE)?;
             match node {
@@ -207,7 +207,7 @@ impl Cost {
         Ok(())
     }
 
-    fn mask(&mut self, mask: &Mask, transform: Transform, layer: Canvas) -> Result<(), TooMuch> {
+    fn mask(&mut self, mask: &Mask, transform: Transform, layer: Canvas) -> Result<(), LimitError> {
         let layer = layer.holding(layer.pixels() * 6.0)?;
         self.add(layer.pixels() * 6.0)?;
         self.children(mask.root(), transform, layer)?;
@@ -217,7 +217,7 @@ impl Cost {
         }
     }
 
-    fn path(&mut self, path: &Path, transform: Transform, canvas: Canvas) -> Result<(), TooMuch> {
+    fn path(&mut self, path: &Path, transform: Transform, canvas: Canvas) -> Result<(), LimitError> {
         let edges = Edges::new(path, transform, canvas);
         if let Some(fill) = path.fill() {
             self.paint(fill.paint(), transform, canvas)?;
@@ -242,12 +242,12 @@ impl Cost {
 
     /// Adds the cost of scan conversion: the pixels, the rows that each edge crosses, and inserting each edge into the active
     /// edge list.
-    fn scan(&mut self, (width, height): (f64, f64), edges: Edges) -> Result<(), TooMuch> {
+    fn scan(&mut self, (width, height): (f64, f64), edges: Edges) -> Result<(), LimitError> {
         let in_a_row = edges.rows / height;
         self.add(width * height * 1.5 + edges.rows * 10.0 + edges.count * (20.0 + in_a_row * 4.0))
     }
 
-    fn paint(&mut self, paint: &Paint, transform: Transform, canvas: Canvas) -> Result<(), TooMuch> {
+    fn paint(&mut self, paint: &Paint, transform: Transform, canvas: Canvas) -> Result<(), LimitError> {
         match paint {
             Paint::Pattern(pattern) => self.pattern(pattern, transform, canvas),
             _ => Ok(()),
@@ -255,7 +255,7 @@ impl Cost {
     }
 
     /// The renderer draws the whole tile again for each path.
-    fn pattern(&mut self, pattern: &Pattern, transform: Transform, canvas: Canvas) -> Result<(), TooMuch> {
+    fn pattern(&mut self, pattern: &Pattern, transform: Transform, canvas: Canvas) -> Result<(), LimitError> {
         let (x, y) = transform.pre_concat(pattern.transform()).get_scale();
         let tile = Canvas {
             width: (pattern.rect().width() * x).round(),
@@ -291,7 +291,7 @@ impl Edges {
 }
 
 /// Returns the position and canvas of a group's layer, or `None` if the layer is out of bounds.
-fn layer(rect: NonZeroRect, transform: Transform, canvas: Canvas) -> Result<Option<(Rect, Canvas)>, TooMuch> {
+fn layer(rect: NonZeroRect, transform: Transform, canvas: Canvas) -> Result<Option<(Rect, Canvas)>, LimitError> {
     let Some(rect) = rect.transform(transform) else {
         return Ok(None);
     };
@@ -346,11 +346,11 @@ fn length(path: &Path) -> f32 {
 mod tests {
     use super::*;
 
-    fn cost(inner: &str, side: u32) -> Result<(), TooMuch> {
+    fn cost(inner: &str, side: u32) -> Result<(), LimitError> {
         let svg = format!(
             "<svg xmlns='http://www.w3.org/2000/svg' xmlns:xlink='http://www.w3.org/1999/xlink' width='100' height='100'>{inner}</svg>"
         );
-        let tree = Tree::from_str(&svg, &Default::default()).expect("sound");
+        let tree = Tree::from_str(&svg, &Default::default()).expect("valid");
         let scale = side as f32 / 100.0;
         check(&tree, Transform::from_scale(scale, scale), side, side).map(drop)
     }
@@ -387,39 +387,39 @@ mod tests {
             .collect();
         let crossing = format!("<path d='M0 0{crossing}'/>");
         let dashes = "<path d='M0 0L100 100' stroke='#000' stroke-dasharray='0.000001'/>".repeat(30);
-        for (name, inner, side, wanted) in [
+        for (name, inner, side, expected) in [
             (
                 "octaves",
                 filter("<feTurbulence baseFrequency='0.1' numOctaves='5000'/>", 1),
                 100,
-                TooMuch::Work,
+                LimitError::Work,
             ),
             (
                 "noise over noise",
                 filter("<feTurbulence baseFrequency='0.1' numOctaves='10'/>", 20),
                 600,
-                TooMuch::Work,
+                LimitError::Work,
             ),
             (
                 "wide dilation",
                 filter("<feMorphology operator='dilate' radius='90'/>", 1),
                 600,
-                TooMuch::Work,
+                LimitError::Work,
             ),
-            ("many results", filter("<feFlood/>", 40), 1500, TooMuch::Memory),
-            ("layers within layers", nested("opacity='0.5'", 100), 300, TooMuch::Memory),
+            ("many results", filter("<feFlood/>", 40), 1500, LimitError::Memory),
+            ("layers within layers", nested("opacity='0.5'", 100), 300, LimitError::Memory),
             (
                 "layers one after the other",
                 nested("opacity='0.5'", 1).repeat(3000),
                 400,
-                TooMuch::Work,
+                LimitError::Work,
             ),
-            ("patterns of patterns", patterns, 1000, TooMuch::Work),
-            ("a tile larger than memory", tile.into(), 100, TooMuch::Memory),
-            ("lines across lines", crossing, 1000, TooMuch::Work),
-            ("dashes", dashes, 100, TooMuch::Work),
+            ("patterns of patterns", patterns, 1000, LimitError::Work),
+            ("a tile larger than memory", tile.into(), 100, LimitError::Memory),
+            ("lines across lines", crossing, 1000, LimitError::Work),
+            ("dashes", dashes, 100, LimitError::Work),
         ] {
-            assert_eq!(cost(&inner, side), Err(wanted), "{name}");
+            assert_eq!(cost(&inner, side), Err(expected), "{name}");
         }
     }
 

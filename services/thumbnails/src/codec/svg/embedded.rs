@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use resvg::usvg::{ImageKind, Options, Tree};
 
-use super::fault;
+use super::decode_error;
 use crate::codec::{CodecError, Meta, png};
 use crate::header::{self, Info};
 use crate::picture::Picture;
@@ -45,7 +45,7 @@ impl Images {
         if let Some(image) = self.0.get(&data) {
             return Ok(image.substitute.clone());
         }
-        let header = header::read(&data, 1).map_err(|error| fault(format!("embedded image: {error}")));
+        let header = header::read(&data, 1).map_err(|error| decode_error(format!("embedded image: {error}")));
         let Info {
             width,
             height,
@@ -72,7 +72,7 @@ impl Images {
             let side = |side: u32| ((side as f32 * scale).ceil() as u32).clamp(1, side);
             let size = (side(image.size.0), side(image.size.1));
             let left = pixels_left.checked_sub(u64::from(size.0) * u64::from(size.1));
-            pixels_left = left.ok_or_else(|| fault("the embedded images are too large; request a smaller result"))?;
+            pixels_left = left.ok_or_else(|| decode_error("the embedded images are too large; request a smaller result"))?;
             let file = png::encode(&decode(data, size)?, png::Settings { colors: 0 }, Meta::default())?;
             let raster = ImageKind::PNG(Arc::new(file));
             image.substitute = if size == image.size {
@@ -92,5 +92,5 @@ fn stretched(raster: ImageKind, (width, height): (u32, u32)) -> Result<ImageKind
         format!("<svg xmlns='http://www.w3.org/2000/svg' {size}><image {size} preserveAspectRatio='none' href='a'/></svg>");
     let mut options = Options::default();
     options.image_href_resolver.resolve_string = Box::new(move |_, _| Some(raster.clone()));
-    Tree::from_str(&text, &options).map(ImageKind::SVG).map_err(fault)
+    Tree::from_str(&text, &options).map(ImageKind::SVG).map_err(decode_error)
 }

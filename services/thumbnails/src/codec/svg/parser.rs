@@ -7,7 +7,7 @@ use resvg::usvg::{FontResolver, ImageHrefResolver, ImageKind, Options, Tree};
 
 use super::embedded::Images;
 use super::fonts::{select, select_fallback};
-use super::{BYTES_MAX, Fonts, fault, reach, xml};
+use super::{BYTES_MAX, Fonts, decode_error, expansion, xml};
 use crate::codec::CodecError;
 
 /// How deep SVGs may be embedded in each other.
@@ -48,7 +48,7 @@ pub fn parse(bytes: &[u8], context: Context<'_>, images: Images) -> Result<(Tree
             ..State::default()
         }),
     };
-    let tree = parser.tree(bytes, 0, reach::DEPTH_MAX)?;
+    let tree = parser.tree(bytes, 0, expansion::DEPTH_MAX)?;
     let State { images, error, .. } = parser.state.into_inner();
     error.map_or(Ok((tree, images)), Err)
 }
@@ -59,12 +59,12 @@ impl Parser<'_> {
         let mut state = self.state.lock();
         state.markup_bytes += xml::markup_len(&text);
         if state.markup_bytes > BYTES_MAX {
-            return Err(fault(format!("the markup is longer than {BYTES_MAX} bytes")));
+            return Err(decode_error(format!("the markup is longer than {BYTES_MAX} bytes")));
         }
         let document = xml::parse(&text)?;
-        let fits = |size: &reach::Size| state.elements + size.count <= reach::ELEMENTS_MAX && size.height <= depth_left;
-        let size = reach::measure(&document).filter(fits);
-        let size = size.ok_or_else(|| fault("its text and references expand to too many elements"))?;
+        let fits = |size: &expansion::Size| state.elements + size.count <= expansion::ELEMENTS_MAX && size.height <= depth_left;
+        let size = expansion::measure(&document).filter(fits);
+        let size = size.ok_or_else(|| decode_error("its text and references expand to too many elements"))?;
         state.elements += size.count;
         drop(state);
         let mut options = Options {
@@ -79,7 +79,7 @@ impl Parser<'_> {
         if document.descendants().any(|node| node.has_tag_name("text")) {
             options.fontdb = self.context.fonts.database();
         }
-        Tree::from_xmltree(&document, &options).map_err(fault)
+        Tree::from_xmltree(&document, &options).map_err(decode_error)
     }
 
     fn image(&self, data: Arc<Vec<u8>>, nesting: usize, depth_left: usize) -> Option<ImageKind> {
@@ -87,7 +87,7 @@ impl Parser<'_> {
             return None;
         }
         let image = match xml::is_svg(&data) {
-            true if nesting == NESTING_MAX => Err(fault(format!("SVGs are embedded more than {NESTING_MAX} levels deep"))),
+            true if nesting == NESTING_MAX => Err(decode_error(format!("SVGs are embedded more than {NESTING_MAX} levels deep"))),
             true => self.tree(&data, nesting + 1, depth_left).map(ImageKind::SVG),
             false => self.state.lock().images.substitute(data),
         };
@@ -109,7 +109,7 @@ impl Parser<'_> {
                 let found = select_fallback(character, tried, database);
                 // A missing symbol is drawn as a box, but missing letters make the text unreadable.
                 if found.is_none() && character.is_alphabetic() && select_fallback(character, &tried[..1], database).is_none() {
-                    self.fail(fault(format!(
+                    self.fail(decode_error(format!(
                         "no font has the character {character:?}: install one, or add it to svg.font-dirs"
                     )));
                 }
@@ -120,7 +120,7 @@ impl Parser<'_> {
 
     fn should_stop(&self) -> bool {
         if (self.context.cancelled)() {
-            self.fail(fault("the request was cancelled"));
+            self.fail(decode_error("the request was cancelled"));
         }
         self.state.lock().error.is_some()
     }

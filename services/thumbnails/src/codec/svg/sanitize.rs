@@ -3,7 +3,7 @@
 
 use resvg::usvg::roxmltree::{Attribute, Node};
 
-use super::{fault, xml};
+use super::{decode_error, xml};
 use crate::codec::CodecError;
 
 const ACTIVE_ELEMENTS: [&str; 9] = [
@@ -17,7 +17,9 @@ pub fn sanitize(bytes: &[u8]) -> Result<Vec<u8>, CodecError> {
     let document = xml::parse(&text)?;
     // A browser adds the default attributes that these declare, and our parser does not.
     if text[..document.root_element().range().start].contains("<!ATTLIST") {
-        return Err(fault("a document type with attribute declarations cannot be sanitized"));
+        return Err(decode_error(
+            "a document type with attribute declarations cannot be sanitized",
+        ));
     }
     let mut removed = Vec::new();
     for node in document.descendants() {

@@ -7,7 +7,7 @@ use encoding_rs::{Encoding, UTF_8};
 use memchr::{memchr, memmem};
 use resvg::usvg::roxmltree::{Document, ParsingOptions};
 
-use super::{BYTES_MAX, fault};
+use super::{BYTES_MAX, decode_error};
 use crate::codec::CodecError;
 
 /// The limit on distinct namespace prefixes. Drawing programs declare about ten.
@@ -58,7 +58,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, CodecError> {
     // A declaration that is readable as ASCII is not in UTF-16, whatever it says.
     match declared.map_or(UTF_8, Encoding::output_encoding).decode(bytes) {
         (text, _, false) => Ok(text),
-        (_, encoding, true) => Err(fault(format!(
+        (_, encoding, true) => Err(decode_error(format!(
             "the text is not valid {}; declare its encoding",
             encoding.name()
         ))),
@@ -77,8 +77,8 @@ pub fn markup_len(text: &str) -> usize {
 
 /// Parses a document, unless that would take too much time or memory.
 pub fn parse(text: &str) -> Result<Document<'_>, CodecError> {
-    if !is_parsed_soon(text) {
-        return Err(fault("too many prefixes or attributes"));
+    if !is_cheap_to_parse(text) {
+        return Err(decode_error("too many prefixes or attributes"));
     }
     check_entities(text)?;
     let options = ParsingOptions {
@@ -86,15 +86,15 @@ pub fn parse(text: &str) -> Result<Document<'_>, CodecError> {
         nodes_limit: NODES_MAX,
         ..ParsingOptions::default()
     };
-    Document::parse_with_options(text, options).map_err(fault)
+    Document::parse_with_options(text, options).map_err(decode_error)
 }
 
 fn check_entities(text: &str) -> Result<(), CodecError> {
     let (mut lens, mut declarations) = (HashMap::new(), 0);
     for declaration in text.split("<!ENTITY").skip(1) {
         let entity = plain_entity(declaration);
-        let (name, value) =
-            entity.ok_or_else(|| fault("entities must be short text, without markup, other entities or external files"))?;
+        let (name, value) = entity
+            .ok_or_else(|| decode_error("entities must be short text, without markup, other entities or external files"))?;
         let len = lens.entry(name).or_insert(0);
         *len = value.len().max(*len);
         declarations += 1;
@@ -102,7 +102,7 @@ fn check_entities(text: &str) -> Result<(), CodecError> {
     let references = text.split('&').skip(1).filter_map(|rest| lens.get(rest.split_once(';')?.0));
     // The parser searches all declarations for each reference.
     if references.clone().count() * declarations > PAIRS_MAX || references.sum::<usize>() > EXPANDED_BYTES_MAX {
-        Err(fault("the entities expand to too much text"))
+        Err(decode_error("the entities expand to too much text"))
     } else {
         Ok(())
     }
@@ -133,7 +133,7 @@ fn plain_entity(declaration: &str) -> Option<(&str, &str)> {
 
 /// Returns true if parsing will finish quickly, which matters because it cannot be cancelled. The parser compares all pairs of
 /// attributes in an element. At each element that declares a prefix, it also compares all pairs of prefixes in scope.
-fn is_parsed_soon(text: &str) -> bool {
+fn is_cheap_to_parse(text: &str) -> bool {
     // Attribute values cannot contain `<`.
     let elements = text
         .split('<')

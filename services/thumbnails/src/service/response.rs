@@ -29,7 +29,7 @@ const STALE_TTL: Duration = Duration::from_secs(10);
 const DOCUMENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; font-src data:; sandbox";
 
 /// The response builder, with the settings that apply to all responses.
-pub struct Answers {
+pub struct Responder {
     allow_origin: Option<HeaderValue>,
     ttl: Duration,
     passthrough: bool,
@@ -48,11 +48,11 @@ pub struct Context<'a> {
     pub cached: Cached,
 }
 
-impl Answers {
+impl Responder {
     /// Creates the builder from the configuration.
-    pub fn new(config: &Config) -> Answers {
+    pub fn new(config: &Config) -> Responder {
         let origin = &config.server.allow_origin;
-        Answers {
+        Responder {
             allow_origin: HeaderValue::from_str(origin).ok().filter(|_| !origin.is_empty()),
             ttl: config.output.ttl.0,
             passthrough: config.output.cache_control_passthrough,
@@ -70,7 +70,7 @@ impl Answers {
             builder = builder.header(header::LAST_MODIFIED, value(at));
         }
         builder = self.lifetime(builder, &entry.head, context);
-        if is_known(entry, context.headers) {
+        if is_not_modified(entry, context.headers) {
             return finish(builder.status(StatusCode::NOT_MODIFIED), Bytes::new());
         }
         let mut bytes = entry.bytes.clone();
@@ -99,7 +99,7 @@ impl Answers {
     pub fn error(&self, error: &Error) -> Response<Body> {
         let status = error.status();
         let mut builder = self.bare(status).header(header::CACHE_CONTROL, "no-store");
-        if let Error::TooOften { wait } = error {
+        if let Error::RateLimited { wait } = error {
             // Round up to whole seconds, because a client that retries early is rejected again.
             builder = builder.header(header::RETRY_AFTER, wait.as_nanos().div_ceil(1_000_000_000) as u64);
         } else if status == StatusCode::SERVICE_UNAVAILABLE {
@@ -128,8 +128,8 @@ impl Answers {
         let mut json = serde_json::to_value(info).expect("plain values");
         json["bytes"] = bytes.into();
         json["mime"] = info.format.mime().into();
-        let is_lying = info.orientation >= 5;
-        (json["upright-width"], json["upright-height"]) = if is_lying {
+        let swaps_axes = info.orientation >= 5;
+        (json["upright-width"], json["upright-height"]) = if swaps_axes {
             (info.height.into(), info.width.into())
         } else {
             (info.width.into(), info.height.into())
@@ -161,14 +161,14 @@ impl Answers {
     fn lifetime(&self, mut builder: Builder, head: &Head, context: &Context<'_>) -> Builder {
         let (source, now, end) = (&head.source, WallTime::now(), context.options.expires);
         let is_stale = context.cached == Cached::Stale;
-        let passes_on = self.passthrough && !is_stale;
-        if passes_on && end == 0 && (source.cache_control.is_some() || source.expires.is_some()) {
+        let is_passthrough = self.passthrough && !is_stale;
+        if is_passthrough && end == 0 && (source.cache_control.is_some() || source.expires.is_some()) {
             if let Some(expires) = &source.expires {
                 builder = builder.header(header::EXPIRES, value(expires));
             }
             if let Some(control) = &source.cache_control {
                 // The origin's lifetime counts from when it generated its response.
-                let age = freshness::told_age(head, now).as_secs();
+                let age = freshness::origin_age(head, now).as_secs();
                 builder = builder.header(header::CACHE_CONTROL, value(control));
                 if age > 0 || matches!(context.cached, Cached::Hit(_)) {
                     builder = builder.header(header::AGE, age);
@@ -177,12 +177,12 @@ impl Answers {
             return builder;
         }
         let own = if is_stale { STALE_TTL } else { self.ttl };
-        let (scope, told) = if passes_on {
-            (freshness::scope(head), freshness::told_left(head, now))
+        let (scope, remaining) = if is_passthrough {
+            (freshness::scope(head), freshness::origin_remaining(head, now))
         } else {
             ("public".to_owned(), None)
         };
-        let mut ttl = told.unwrap_or(own).as_secs();
+        let mut ttl = remaining.unwrap_or(own).as_secs();
         if end > 0 {
             // Caches must not serve a URL after it expires.
             ttl = ttl.min(end.saturating_sub(now.seconds()));
@@ -302,7 +302,7 @@ fn cache_status(cached: Cached) -> HeaderValue {
 }
 
 /// Returns true if the client already has this result. The ETag takes precedence over the date (RFC 9110, section 13).
-fn is_known(entry: &Entry, headers: &HeaderMap) -> bool {
+fn is_not_modified(entry: &Entry, headers: &HeaderMap) -> bool {
     if let Some(tags) = headers.get(header::IF_NONE_MATCH) {
         let tags = tags.to_str().unwrap_or_default();
         return tags
@@ -325,11 +325,11 @@ pub fn accepts(accept: &str, mime: &str) -> bool {
     accept.split(',').any(|range| {
         let mut parts = range.split(';').map(str::trim);
         let is_named = parts.next().is_some_and(|name| name.eq_ignore_ascii_case(mime));
-        let is_out = parts.any(|part| {
+        let is_excluded = parts.any(|part| {
             part.strip_prefix("q=")
                 .is_some_and(|weight| weight.trim_matches(['0', '.']).is_empty())
         });
-        is_named && !is_out
+        is_named && !is_excluded
     })
 }
 
@@ -352,7 +352,7 @@ mod tests {
         let mut entry = sample("x", 1);
         entry.head.source.last_modified = Some("Sun, 06 Nov 1994 08:49:37 GMT".into());
         let known = |name: HeaderName, text: &'static str| {
-            is_known(&entry, &HeaderMap::from_iter([(name, HeaderValue::from_static(text))]))
+            is_not_modified(&entry, &HeaderMap::from_iter([(name, HeaderValue::from_static(text))]))
         };
         assert!(
             known(header::IF_NONE_MATCH, "\"x\"")
@@ -367,7 +367,7 @@ mod tests {
     }
 
     /// Returns the `Cache-Control` and `Age` headers of a result that is one minute old.
-    fn told(ttl_secs: u64, end_secs: u64, control: Option<&str>) -> (String, String) {
+    fn cache_headers(ttl_secs: u64, end_secs: u64, control: Option<&str>) -> (String, String) {
         let mut config = Config::default();
         config.output.ttl = base::Span::secs(ttl_secs);
         let now = WallTime::now();
@@ -385,9 +385,9 @@ mod tests {
             vary: None,
             cached: Cached::Hit(crate::cache::Tier::Memory),
         };
-        let answer = Answers::new(&config).picture(&entry, &context);
+        let response = Responder::new(&config).picture(&entry, &context);
         let text = |name: HeaderName| {
-            answer
+            response
                 .headers()
                 .get(name)
                 .map_or("", |value| value.to_str().expect("text"))
@@ -398,27 +398,27 @@ mod tests {
 
     #[test]
     fn age_is_sent_only_with_the_origin_lifetime() {
-        let (control, age) = told(10, 0, Some("max-age=100"));
+        let (control, age) = cache_headers(10, 0, Some("max-age=100"));
         assert_eq!(
             (&*control, age.parse::<u64>().expect("a number") >= 60),
             ("max-age=100", true)
         );
-        assert_eq!(told(10, 0, None), ("public, max-age=10".into(), String::new()));
+        assert_eq!(cache_headers(10, 0, None), ("public, max-age=10".into(), String::new()));
     }
 
     #[test]
     fn url_expiry_keeps_the_origin_cache_restrictions() {
-        let of = |control: &str| told(5000, 1000, Some(control)).0;
+        let of = |control: &str| cache_headers(5000, 1000, Some(control)).0;
         for control in ["private", "no-store", "private, no-cache"] {
-            let told = of(control);
-            assert!(told.starts_with(&format!("{control}, max-age=")), "{control}: {told}");
+            let sent = of(control);
+            assert!(sent.starts_with(&format!("{control}, max-age=")), "{control}: {sent}");
         }
         let left = |control: &str| {
-            let told = of(control);
-            let left = told
+            let sent = of(control);
+            let left = sent
                 .strip_prefix("public, max-age=")
                 .and_then(|left| left.parse::<u64>().ok());
-            left.unwrap_or_else(|| panic!("{told}"))
+            left.unwrap_or_else(|| panic!("{sent}"))
         };
         assert!((1..=40).contains(&left("max-age=100, s-maxage=900")));
         assert!((900..=1000).contains(&left("max-age=9000")));

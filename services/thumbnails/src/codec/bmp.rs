@@ -14,15 +14,15 @@ const EXTRA_BYTES: u64 = 64 << 20;
 
 /// Decodes a BMP, or the largest image of an ICO.
 pub fn decode(bytes: &[u8], info: &Info) -> Result<Picture, CodecError> {
-    let fault = |error: image::ImageError| CodecError::decode(info.format.name(), error);
+    let to_error = |error: image::ImageError| CodecError::decode(info.format.name(), error);
     let input = Cursor::new(bytes);
     match info.format {
         Format::Bmp => {
-            let picture = finish(image::codecs::bmp::BmpDecoder::new(input).map_err(fault)?, info)?;
+            let picture = finish(image::codecs::bmp::BmpDecoder::new(input).map_err(to_error)?, info)?;
             Ok(with_undeclared_alpha(picture, bytes))
         }
         Format::Ico => {
-            let icon = header::largest_icon(bytes).map(|(icon, _)| alone(bytes, icon));
+            let icon = header::largest_icon(bytes).map(|(icon, _)| with_single_icon(bytes, icon));
             let icon = icon.ok_or_else(|| CodecError::decode(info.format.name(), "no icon"))?;
             // The ICO decoder accepts only RGBA in an embedded PNG.
             let offset = icon[18..]
@@ -31,7 +31,10 @@ pub fn decode(bytes: &[u8], info: &Info) -> Result<Picture, CodecError> {
             if let Some(png) = icon.get(offset..).filter(|image| image.starts_with(b"\x89PNG")) {
                 return super::png::decode(png, 1);
             }
-            finish(image::codecs::ico::IcoDecoder::new(Cursor::new(icon)).map_err(fault)?, info)
+            finish(
+                image::codecs::ico::IcoDecoder::new(Cursor::new(icon)).map_err(to_error)?,
+                info,
+            )
         }
         _ => Err(CodecError::decode(info.format.name(), "unsupported format")),
     }
@@ -88,7 +91,7 @@ fn write_with(encoder: impl ImageEncoder, picture: &Picture, name: &'static str)
 
 /// Returns a copy of the file whose directory lists only the entry `icon`. The decoder would otherwise prefer colour depth to
 /// size.
-fn alone(bytes: &[u8], icon: usize) -> Vec<u8> {
+fn with_single_icon(bytes: &[u8], icon: usize) -> Vec<u8> {
     const HEAD: usize = 6;
     const ENTRY: usize = 16;
     let mut file = bytes.to_vec();
@@ -99,7 +102,7 @@ fn alone(bytes: &[u8], icon: usize) -> Vec<u8> {
 
 fn finish(mut decoder: impl ImageDecoder, info: &Info) -> Result<Picture, CodecError> {
     let name = info.format.name();
-    let fault = |error: image::ImageError| CodecError::decode(name, error);
+    let to_error = |error: image::ImageError| CodecError::decode(name, error);
     // The limits were checked against the size from our own header parser, so no other size may be decoded. An icon may hold a
     // PNG of any size.
     let (width, height) = decoder.dimensions();
@@ -112,9 +115,9 @@ fn finish(mut decoder: impl ImageDecoder, info: &Info) -> Result<Picture, CodecE
     }
     let mut limits = Limits::no_limits();
     limits.max_alloc = Some(u64::from(width) * u64::from(height) * 16 + EXTRA_BYTES);
-    decoder.set_limits(limits).map_err(fault)?;
+    decoder.set_limits(limits).map_err(to_error)?;
     let icc = decoder.icc_profile().ok().flatten();
-    let image = DynamicImage::from_decoder(decoder).map_err(fault)?;
+    let image = DynamicImage::from_decoder(decoder).map_err(to_error)?;
     let (samples, pixels) = if image.color().has_alpha() {
         (Samples::Rgba, image.into_rgba8().into_raw())
     } else {
@@ -153,7 +156,7 @@ mod tests {
         for (entry, place) in [(6, 38), (22, 38 + small.len() as u32 - 22)] {
             file[entry + 12..entry + 16].copy_from_slice(&place.to_le_bytes());
         }
-        let info = header::read(&file, 1).expect("sound");
+        let info = header::read(&file, 1).expect("valid");
         let picture = decode(&file, &info).expect("decodes");
         assert_eq!((info.width, picture.width(), picture.pixel(0, 0)[0]), (48, 48, 2));
     }
@@ -174,10 +177,10 @@ mod tests {
     fn decodes_bmp_and_ico() {
         let rgb = DynamicImage::from(RgbImage::from_fn(20, 10, |x, y| [x as u8 * 10, y as u8 * 20, 7].into()));
         let rgba = DynamicImage::from(RgbaImage::from_fn(20, 10, |x, y| [x as u8 * 10, y as u8 * 20, 7, 99].into()));
-        for (image, format, wanted) in [(&rgb, ImageFormat::Bmp, Format::Bmp), (&rgba, ImageFormat::Ico, Format::Ico)] {
+        for (image, format, expected) in [(&rgb, ImageFormat::Bmp, Format::Bmp), (&rgba, ImageFormat::Ico, Format::Ico)] {
             let file = write(image, format);
-            let info = header::read(&file, 1).expect("sound");
-            assert_eq!((info.format, info.width, info.height), (wanted, 20, 10));
+            let info = header::read(&file, 1).expect("valid");
+            assert_eq!((info.format, info.width, info.height), (expected, 20, 10));
             let picture = decode(&file, &info).expect("decodes");
             assert_eq!(&picture.pixel(5, 4)[..3], [50, 80, 7]);
             for cut in 1..file.len() {

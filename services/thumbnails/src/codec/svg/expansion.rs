@@ -47,7 +47,7 @@ pub fn measure(document: &Document<'_>) -> Option<Size> {
         return None;
     }
     // The parser copies all declarations for each selector in a group.
-    let number = |wanted: u8| texts.clone().flat_map(str::bytes).filter(|byte| *byte == wanted).count();
+    let number = |expected: u8| texts.clone().flat_map(str::bytes).filter(|byte| *byte == expected).count();
     if number(b',').saturating_mul(number(b':')) > COPIES_MAX {
         return None;
     }
@@ -59,31 +59,31 @@ pub fn measure(document: &Document<'_>) -> Option<Size> {
         .rules
         .retain(|rule| rule.declarations.iter().any(|declaration| counts(declaration.value)));
     // If an ID is duplicated, or also given in a namespace, the parser may use either the first or the last element.
-    let mut named: HashMap<&str, [Node<'_, '_>; 2]> = HashMap::new();
+    let mut referenced: HashMap<&str, [Node<'_, '_>; 2]> = HashMap::new();
     for node in document.descendants() {
         for id in node.attributes().filter(|attribute| attribute.name() == "id") {
-            named.entry(id.value()).or_insert([node; 2])[1] = node;
+            referenced.entry(id.value()).or_insert([node; 2])[1] = node;
         }
     }
     let markers = document.descendants().filter(|node| node.has_tag_name("marker"));
-    let mut reach = Reach {
+    let mut expansion = Expansion {
         styles,
-        named,
-        has_few_markers: markers.take(MARKERS_FEW + 1).count() <= MARKERS_FEW,
+        referenced,
+        has_few_markers: markers.take(FREE_MARKERS_MAX + 1).count() <= FREE_MARKERS_MAX,
         paints: HashMap::new(),
         known: HashMap::new(),
         path: Vec::new(),
-        circles: 0,
+        cycles: 0,
         followed: 0,
     };
-    let size = reach.of(document.root_element(), Way::Within);
-    size.filter(|size| size.count <= ELEMENTS_MAX && are_few(reach.circles))
+    let size = expansion.of(document.root_element(), Edge::Child);
+    size.filter(|size| size.count <= ELEMENTS_MAX && are_few(expansion.cycles))
 }
 
-struct Reach<'a, 'input> {
+struct Expansion<'a, 'input> {
     styles: StyleSheet<'a>,
     /// The first and last element with each ID.
-    named: HashMap<&'a str, [Node<'a, 'input>; 2]>,
+    referenced: HashMap<&'a str, [Node<'a, 'input>; 2]>,
     has_few_markers: bool,
     /// The paint patterns of each element, by node ID.
     paints: HashMap<u32, Paints<'a, 'input>>,
@@ -91,9 +91,9 @@ struct Reach<'a, 'input> {
     /// expanded.
     known: HashMap<u32, Size>,
     /// The stack of elements being counted, each with the way it was reached from the previous one.
-    path: Vec<(u32, Way)>,
+    path: Vec<(u32, Edge)>,
     /// The number of reference cycles found.
-    circles: usize,
+    cycles: usize,
     followed: usize,
 }
 
@@ -102,44 +102,44 @@ struct Reach<'a, 'input> {
 pub struct Size {
     pub count: f64,
     /// An upper bound on the number of path vertices.
-    corners: f64,
+    vertices: f64,
     /// The nesting depth.
     pub height: usize,
 }
 
 /// How one element is reached from another.
 #[derive(Clone, Copy, PartialEq)]
-enum Way {
-    Within,
-    Copied,
+enum Edge {
+    Child,
+    Href,
     /// Through a marker. The parser tracks which markers it is inside.
-    Marked,
+    Marker,
     /// Through `url(#…)`.
-    Walked,
+    Url,
     /// Through a `url(#…)` that is inherited from an ancestor.
     Inherited,
 }
 
 /// The number of markers that may reference each other freely. The parser follows every path that visits no marker twice.
-const MARKERS_FEW: usize = 4;
+const FREE_MARKERS_MAX: usize = 4;
 
 /// Returns true if the parser detects and breaks this cycle quickly. Other cycles overflow its stack or never terminate.
-fn is_cut(circle: &[Way], has_few_markers: bool) -> bool {
-    if !has_few_markers && circle.iter().filter(|way| **way == Way::Marked).count() > 1 {
+fn parser_breaks_cycle(cycle: &[Edge], has_few_markers: bool) -> bool {
+    if !has_few_markers && cycle.iter().filter(|edge| **edge == Edge::Marker).count() > 1 {
         return false;
     }
-    let walked = circle.iter().filter(|way| **way == Way::Walked).count();
+    let urls = cycle.iter().filter(|edge| **edge == Edge::Url).count();
     // The parser detects a pattern, mask or clip path that is referenced from its own content.
-    walked == 0 && !circle.contains(&Way::Inherited)
-        || walked == 1
-            && circle
+    urls == 0 && !cycle.contains(&Edge::Inherited)
+        || urls == 1
+            && cycle
                 .iter()
-                .all(|way| matches!(way, Way::Within | Way::Marked | Way::Walked))
+                .all(|edge| matches!(edge, Edge::Child | Edge::Marker | Edge::Url))
 }
 
 /// The expanded sizes of the elements that one element references.
 #[derive(Default)]
-struct Named {
+struct ReferencedSizes {
     /// Patterns and markers. They are inherited, so they count for the element and for each descendant.
     paints: f64,
     /// Markers that are drawn at every vertex of the element and its descendants.
@@ -147,24 +147,24 @@ struct Named {
     /// Elements that are copied in place of this one.
     copies: f64,
     /// The vertices of those copies.
-    corners: f64,
+    vertices: f64,
     /// Other targets, which are traversed once.
     others: f64,
     height: usize,
 }
 
-impl<'a, 'input> Reach<'a, 'input> {
+impl<'a, 'input> Expansion<'a, 'input> {
     /// Returns the expanded size of `node`, or `None` if it is nested too deeply or is in a cycle that the parser cannot break.
-    fn of(&mut self, node: Node<'a, 'input>, way: Way) -> Option<Size> {
+    fn of(&mut self, node: Node<'a, 'input>, edge: Edge) -> Option<Size> {
         let id = node.id().get();
         if let Some(known) = self.known.get(&id).copied() {
             if known.height == 0 {
                 let inside = self.path.iter().rev().take_while(|(other, _)| *other != id);
-                let circle: Vec<Way> = inside.map(|(_, way)| *way).chain([way]).collect();
-                if !is_cut(&circle, self.has_few_markers) {
+                let cycle: Vec<Edge> = inside.map(|(_, edge)| *edge).chain([edge]).collect();
+                if !parser_breaks_cycle(&cycle, self.has_few_markers) {
                     return None;
                 }
-                self.circles += 1;
+                self.cycles += 1;
             }
             return (self.path.len() + known.height <= DEPTH_MAX).then_some(known);
         }
@@ -172,7 +172,7 @@ impl<'a, 'input> Reach<'a, 'input> {
             return None;
         }
         self.known.insert(id, Size::default());
-        self.path.push((id, way));
+        self.path.push((id, edge));
         let weights = node.attributes().map(|attribute| {
             let is_data = attribute.name() == "href" && attribute.value().starts_with("data:");
             attribute.value().len() as f64 / if is_data { DATA } else { TEXT }
@@ -182,21 +182,21 @@ impl<'a, 'input> Reach<'a, 'input> {
         let lines = node
             .attributes()
             .filter(|attribute| matches!(attribute.name(), "d" | "points"));
-        let mut corners = lines.map(|line| line.value().len() as f64).sum::<f64>() / 2.0;
+        let mut vertices = lines.map(|line| line.value().len() as f64).sum::<f64>() / 2.0;
         let mut height = 0;
         for child in node.children().filter(Node::is_element) {
-            let child = self.of(child, Way::Within)?;
+            let child = self.of(child, Edge::Child)?;
             count += child.count;
-            corners += child.corners;
+            vertices += child.vertices;
             height = height.max(child.height);
         }
-        let named = self.named_by(node)?;
+        let referenced = self.referenced_by(node)?;
         self.path.pop();
-        corners += named.corners;
+        vertices += referenced.vertices;
         let size = Size {
-            count: (count + named.copies) * (1.0 + named.paints) + corners * named.marks + named.others,
-            corners,
-            height: height.max(named.height) + 1,
+            count: (count + referenced.copies) * (1.0 + referenced.paints) + vertices * referenced.marks + referenced.others,
+            vertices,
+            height: height.max(referenced.height) + 1,
         };
         self.known.insert(id, size);
         Some(size)
@@ -225,9 +225,9 @@ impl<'a, 'input> Reach<'a, 'input> {
         bytes * (2.0 + spans / 50.0 + bytes / 2000.0)
     }
 
-    fn named_by(&mut self, node: Node<'a, 'input>) -> Option<Named> {
-        let mut named = Named::default();
-        let Names {
+    fn referenced_by(&mut self, node: Node<'a, 'input>) -> Option<ReferencedSizes> {
+        let mut referenced = ReferencedSizes::default();
+        let References {
             targets,
             is_painted,
             is_unclear,
@@ -241,32 +241,32 @@ impl<'a, 'input> Reach<'a, 'input> {
             return None;
         }
         for (name, target) in targets {
-            let way = match (&name[..], target.tag_name().name()) {
-                ("href", _) => Way::Copied,
-                (_, "marker") => Way::Marked,
-                _ => Way::Walked,
+            let edge = match (&name[..], target.tag_name().name()) {
+                ("href", _) => Edge::Href,
+                (_, "marker") => Edge::Marker,
+                _ => Edge::Url,
             };
-            let Size { count, corners, height } = self.of(target, way)?;
-            named.height = named.height.max(height);
-            match (way, target.tag_name().name()) {
-                (Way::Copied, _) => {
-                    named.copies += count;
-                    named.corners += corners;
+            let Size { count, vertices, height } = self.of(target, edge)?;
+            referenced.height = referenced.height.max(height);
+            match (edge, target.tag_name().name()) {
+                (Edge::Href, _) => {
+                    referenced.copies += count;
+                    referenced.vertices += vertices;
                 }
                 // A gradient is shared by all elements that reference it.
                 (_, "linearGradient" | "radialGradient") => (),
-                (_, "marker") if matches!(&name[..], "marker" | "marker-mid") => named.marks += count,
-                (_, "pattern" | "marker") => named.paints += count,
-                _ => named.others += count,
+                (_, "marker") if matches!(&name[..], "marker" | "marker-mid") => referenced.marks += count,
+                (_, "pattern" | "marker") => referenced.paints += count,
+                _ => referenced.others += count,
             }
         }
         // Inherited patterns were already counted at the ancestor that references them.
         let is_drawn = DRAWN.contains(&node.tag_name().name());
         let inherited = around.iter().zip(is_painted).filter(|(_, is_own)| is_drawn && !is_own);
         for pattern in inherited.flat_map(|(patterns, _)| patterns.iter()) {
-            named.height = named.height.max(self.of(*pattern, Way::Inherited)?.height);
+            referenced.height = referenced.height.max(self.of(*pattern, Edge::Inherited)?.height);
         }
-        Some(named)
+        Some(referenced)
     }
 
     /// Returns the fill and stroke patterns that the children of `node` inherit.
@@ -283,14 +283,14 @@ impl<'a, 'input> Reach<'a, 'input> {
             next = node.parent_element();
         }
         for node in above.into_iter().rev() {
-            let Names { targets, is_painted, .. } = self.names(node);
+            let References { targets, is_painted, .. } = self.names(node);
             found = paints(&targets, is_painted, &found);
             self.paints.insert(node.id().get(), found.clone());
         }
         found
     }
 
-    fn names(&self, node: Node<'a, 'input>) -> Names<'a, 'input> {
+    fn names(&self, node: Node<'a, 'input>) -> References<'a, 'input> {
         let mut values: Vec<(&str, &str)> = Vec::new();
         let mut is_painted = [false; 2];
         for attribute in node.attributes() {
@@ -324,11 +324,11 @@ impl<'a, 'input> Reach<'a, 'input> {
             .into_iter()
             .flat_map(|(name, value)| references(name, value).map(move |id| (name, id)));
         let targets = ids.flat_map(|(name, id)| {
-            let targets = self.named.get(id).into_iter();
+            let targets = self.referenced.get(id).into_iter();
             let targets = targets.flat_map(|[first, last]| std::iter::once(first).chain((first != last).then_some(last)));
             targets.map(move |target| (name.to_owned(), *target))
         });
-        Names {
+        References {
             targets: targets.collect(),
             is_painted,
             is_unclear,
@@ -337,7 +337,7 @@ impl<'a, 'input> Reach<'a, 'input> {
 }
 
 /// The references of an element.
-struct Names<'a, 'input> {
+struct References<'a, 'input> {
     /// Each target with the name of the referencing property.
     targets: Vec<(String, Node<'a, 'input>)>,
     /// Whether the element sets its own fill, and its own stroke.
@@ -363,18 +363,18 @@ fn paints<'a, 'input>(
     around: &Paints<'a, 'input>,
 ) -> Paints<'a, 'input> {
     std::array::from_fn(|at| {
-        let named = targets
+        let referenced = targets
             .iter()
             .filter(|(name, _)| name == PAINTS[at])
             .map(|(_, target)| *target);
-        let mut named: Vec<_> = named.filter(|target| target.has_tag_name("pattern")).collect();
-        if named.is_empty() && !is_own[at] {
+        let mut referenced: Vec<_> = referenced.filter(|target| target.has_tag_name("pattern")).collect();
+        if referenced.is_empty() && !is_own[at] {
             return around[at].clone();
         }
         if !is_own[at] {
-            named.extend(around[at].iter());
+            referenced.extend(around[at].iter());
         }
-        named.into()
+        referenced.into()
     })
 }
 
@@ -424,7 +424,7 @@ mod tests {
 
     fn check(inner: &str) -> bool {
         let svg = format!("<svg xmlns='http://www.w3.org/2000/svg' xmlns:xlink='http://www.w3.org/1999/xlink'>{inner}</svg>");
-        measure(&Document::parse(&svg).expect("sound")).is_some()
+        measure(&Document::parse(&svg).expect("valid")).is_some()
     }
 
     /// Each of 30 levels references the next one twice, so a few kilobytes expand to billions of elements.
@@ -502,24 +502,24 @@ mod tests {
             assert!(!check(&format!("{marker}{marked}")), "a marker at each corner: {marked:.60}");
         }
         let arrow = format!("{marker}<path marker-end='url(#m)' d='{line}'/>");
-        assert!(check(&arrow), "one at the end alone");
-        let circles: String = (0..5000)
+        assert!(check(&arrow), "a marker only at the end");
+        let cycles: String = (0..5000)
             .map(|number| format!("<pattern id='p{number}'><rect fill='url(#p{number})'/></pattern>"))
             .collect();
-        assert!(!check(&circles), "thousands of circles");
+        assert!(!check(&cycles), "thousands of circles");
         let masks: String = ["ab", "bc", "ca"]
             .map(|pair| {
                 let (id, next) = pair.split_at(1);
                 format!("<mask id='{id}'><rect mask='url(#{next})'/></mask>")
             })
             .concat();
-        assert!(!check(&masks), "masks in a circle, which once ended the process");
+        assert!(!check(&masks), "a cycle of masks overflows the parser's stack");
         assert!(
             !check(&format!("{masks}<x id='a'/><x id='b'/><x id='c'/>")),
             "the same under names given twice"
         );
         let inherited = "<g fill='url(#p)'><pattern id='p'><rect/></pattern><rect/></g>";
-        assert!(!check(inherited), "a pattern filled with itself, as what it lies in");
+        assert!(!check(inherited), "a pattern that inherits itself as its fill");
         assert!(
             !check(&format!("<rect id='p'/>{inherited}")),
             "the same under a name given twice"
@@ -573,12 +573,12 @@ mod tests {
             "<style>.c{{stroke:url(#l)}}</style>{gradients}{patterns}<g fill='url(#l)'>{shapes}</g>"
         )));
         let marked = "<style>path{marker-end:url(#a)}</style><marker id='a'><path/></marker><path/>";
-        assert!(check(marked), "the rule means the marker's own path too");
+        assert!(check(marked), "the rule also matches the marker's own path");
         let gradient = "<g fill='url(#a)'><defs><linearGradient id='a'><stop/></linearGradient></defs><path/></g>";
-        assert!(check(gradient), "a gradient within what it fills");
+        assert!(check(gradient), "a gradient inside the element that it fills");
         assert!(
             check("<g id='a'><use href='#a'/><rect fill='url(#none)'/></g>"),
-            "what copies itself is read once"
+            "an element that references itself is read once"
         );
     }
 }

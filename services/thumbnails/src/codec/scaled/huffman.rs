@@ -1,9 +1,9 @@
 //! The bit reader and Huffman tables for the entropy-coded data of a scan.
 
 /// The index width of the skip table, in bits. A wider table skips further but causes more CPU cache misses.
-const LOOK: u32 = 11;
+const SKIP_BITS: u32 = 11;
 /// The index width of the fast table. Most codes fit in it together with their value bits.
-const NEAR: u32 = 11;
+const FAST_BITS: u32 = 11;
 /// The length of the longest Huffman code, in bits.
 const CODE_MAX: u32 = 16;
 
@@ -17,62 +17,62 @@ struct Code {
 
 /// A decoded Huffman code with the value that follows it.
 #[derive(Clone, Copy, Default)]
-struct Number {
+struct FastEntry {
     /// The bits of the code and value together, or 0 if they exceed the table's index width.
     bits: u8,
     /// The number of coefficients covered, including this one, or 0 for end of block.
-    passed: u8,
+    advance: u8,
     /// The coefficient, or 0 for a run of zeros. For end of block, the number of bits that encode the EOB run length.
     value: i16,
 }
 
 /// A Huffman table, indexed by the next bits of the stream.
-pub(super) struct Codes {
+pub(super) struct HuffmanTable {
     /// The fast table, which decodes most codes together with their values.
-    near: Box<[Number; 1 << NEAR]>,
+    fast: Box<[FastEntry; 1 << FAST_BITS]>,
     /// The full table, whose index is as wide as the longest code.
-    far: Box<[Code; 1 << CODE_MAX]>,
+    full: Box<[Code; 1 << CODE_MAX]>,
 }
 
-impl Codes {
-    pub(super) fn new(counts: &[u8; 16], symbols: &[u8]) -> Option<Codes> {
-        let mut far: Box<[Code; 1 << CODE_MAX]> = vec![Code::default(); 1 << CODE_MAX].try_into().ok()?;
+impl HuffmanTable {
+    pub(super) fn new(counts: &[u8; 16], symbols: &[u8]) -> Option<HuffmanTable> {
+        let mut full: Box<[Code; 1 << CODE_MAX]> = vec![Code::default(); 1 << CODE_MAX].try_into().ok()?;
         let (mut code, mut symbols) = (0usize, symbols.iter());
         for (len, count) in (1u8..).zip(counts) {
             for _ in 0..*count {
                 let span = 1usize << (CODE_MAX - u32::from(len));
                 let symbol = *symbols.next()?;
-                far.get_mut(code..code + span)?.fill(Code { len, symbol });
+                full.get_mut(code..code + span)?.fill(Code { len, symbol });
                 code += span;
             }
         }
-        let near: Vec<Number> = (0..1u64 << NEAR)
+        let fast: Vec<FastEntry> = (0..1u64 << FAST_BITS)
             .map(|next| {
-                let code = far[(next << (CODE_MAX - NEAR)) as usize];
+                let code = full[(next << (CODE_MAX - FAST_BITS)) as usize];
                 let size = u32::from(code.symbol & 15);
                 let bits = u32::from(code.len) + size;
-                if code.len == 0 || bits > NEAR {
-                    return Number::default();
+                if code.len == 0 || bits > FAST_BITS {
+                    return FastEntry::default();
                 }
-                let raw = (next >> (NEAR - bits)) as i32 & ((1 << size) - 1);
-                let (passed, value) = meaning(code.symbol, signed(raw, size));
-                Number {
+                let raw = (next >> (FAST_BITS - bits)) as i32 & ((1 << size) - 1);
+                let (advance, value) = interpret(code.symbol, signed(raw, size));
+                FastEntry {
                     bits: bits as u8,
-                    passed: passed as u8,
+                    advance: advance as u8,
                     value: value as i16,
                 }
             })
             .collect();
-        Some(Codes {
-            near: near.try_into().ok()?,
-            far,
+        Some(HuffmanTable {
+            fast: fast.try_into().ok()?,
+            full,
         })
     }
 }
 
-/// Interprets a symbol and its value. Returns `passed` and `value` as defined by [`Number`] (T.81, F.1.2.2.1 and G.1.2.2).
+/// Interprets a symbol and its value. Returns `advance` and `value` as defined by [`FastEntry`] (T.81, F.1.2.2.1 and G.1.2.2).
 #[inline(always)]
-fn meaning(symbol: u8, value: i32) -> (usize, i32) {
+fn interpret(symbol: u8, value: i32) -> (usize, i32) {
     match symbol {
         0xf0 => (16, 0),
         _ if symbol & 15 == 0 => (0, i32::from(symbol >> 4)),
@@ -87,63 +87,65 @@ fn signed(raw: i32, size: u32) -> i32 {
     if is_low { raw - (1 << size) + 1 } else { raw }
 }
 
-/// A skip table entry, which summarizes the complete codes in the next [`LOOK`] bits.
+/// A skip table entry, which summarizes the complete codes in the next [`SKIP_BITS`] bits.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Reach {
+pub(super) struct Skip {
     /// Their total length in bits, or 0 if the first code does not fit.
     pub(super) bits: u8,
-    /// The number of coefficients that they cover, plus [`Reach::ENDS`] if the last code ends the block.
-    pub(super) passed: u8,
+    /// The number of coefficients that they cover, plus [`Skip::END_OF_BLOCK`] if the last code ends the block.
+    pub(super) advance: u8,
     /// The first four AC coefficients. Valid only if the bits directly follow the DC coefficient.
     pub(super) values: [i8; 4],
 }
 
-pub(super) struct Reaches(Box<[Reach; 1 << LOOK]>);
+pub(super) struct SkipTable(Box<[Skip; 1 << SKIP_BITS]>);
 
-impl Reach {
-    pub(super) const ENDS: u8 = 128;
+impl Skip {
+    pub(super) const END_OF_BLOCK: u8 = 128;
 }
 
-impl Reaches {
-    pub(super) fn new(codes: &Codes) -> Option<Reaches> {
-        let table: Vec<Reach> = (0..1u32 << LOOK).map(|bits| Reaches::reach(codes, bits)).collect();
-        Some(Reaches(table.try_into().ok()?))
+impl SkipTable {
+    pub(super) fn new(codes: &HuffmanTable) -> Option<SkipTable> {
+        let table: Vec<Skip> = (0..1u32 << SKIP_BITS)
+            .map(|bits| SkipTable::skip_entry(codes, bits))
+            .collect();
+        Some(SkipTable(table.try_into().ok()?))
     }
 
     #[inline(always)]
-    pub(super) fn next(&self, bits: &Bits<'_>) -> Reach {
-        self.0[(bits.word >> (64 - LOOK)) as usize]
+    pub(super) fn next(&self, bits: &Bits<'_>) -> Skip {
+        self.0[(bits.word >> (64 - SKIP_BITS)) as usize]
     }
 
-    fn reach(codes: &Codes, bits: u32) -> Reach {
-        let mut reach = Reach::default();
+    fn skip_entry(codes: &HuffmanTable, bits: u32) -> Skip {
+        let mut skip = Skip::default();
         loop {
             // All AC coefficients are covered, so the following bits belong to the next block.
-            if reach.passed == 63 {
-                return reach;
+            if skip.advance == 63 {
+                return skip;
             }
-            let left = LOOK - u32::from(reach.bits);
-            let code = codes.far[usize::from((bits << (CODE_MAX - left)) as u16)];
+            let left = SKIP_BITS - u32::from(skip.bits);
+            let code = codes.full[usize::from((bits << (CODE_MAX - left)) as u16)];
             let taken = u32::from(code.len) + u32::from(code.symbol & 15);
             if code.len == 0 || taken > left {
-                return reach;
+                return skip;
             }
             let size = u32::from(code.symbol & 15);
             let raw = (bits >> (left - taken)) as i32 & ((1 << size) - 1);
-            let (step, value) = meaning(code.symbol, signed(raw, size));
-            let passed = reach.passed + step as u8;
+            let (step, value) = interpret(code.symbol, signed(raw, size));
+            let advance = skip.advance + step as u8;
             if step == 0 {
-                reach.bits += taken as u8;
-                reach.passed += Reach::ENDS;
-                return reach;
+                skip.bits += taken as u8;
+                skip.advance += Skip::END_OF_BLOCK;
+                return skip;
             }
-            match (reach.values.get_mut(usize::from(passed) - 1), i8::try_from(value)) {
+            match (skip.values.get_mut(usize::from(advance) - 1), i8::try_from(value)) {
                 (Some(place), Ok(value)) => *place = value,
-                (None, _) if passed <= 63 => (),
-                _ => return reach,
+                (None, _) if advance <= 63 => (),
+                _ => return skip,
             }
-            reach.bits += taken as u8;
-            reach.passed = passed;
+            skip.bits += taken as u8;
+            skip.advance = advance;
         }
     }
 }
@@ -224,15 +226,15 @@ impl<'a> Bits<'a> {
         self.count -= bits;
     }
 
-    /// Decodes the next code and its value. Returns `passed` and `value` as defined by [`Number`].
+    /// Decodes the next code and its value. Returns `advance` and `value` as defined by [`FastEntry`].
     #[inline(always)]
-    pub(super) fn coefficient(&mut self, codes: &Codes) -> Option<(usize, i32)> {
-        let near = codes.near[(self.word >> (64 - NEAR)) as usize];
-        if near.bits > 0 {
-            self.skip(u32::from(near.bits));
-            return Some((usize::from(near.passed), i32::from(near.value)));
+    pub(super) fn coefficient(&mut self, codes: &HuffmanTable) -> Option<(usize, i32)> {
+        let fast = codes.fast[(self.word >> (64 - FAST_BITS)) as usize];
+        if fast.bits > 0 {
+            self.skip(u32::from(fast.bits));
+            return Some((usize::from(fast.advance), i32::from(fast.value)));
         }
-        let code = codes.far[(self.word >> (64 - CODE_MAX)) as usize];
+        let code = codes.full[(self.word >> (64 - CODE_MAX)) as usize];
         if code.len == 0 {
             return None;
         }
@@ -241,7 +243,7 @@ impl<'a> Bits<'a> {
         // Shift in two steps, because `size` may be 0.
         let raw = (self.word >> 32 >> (32 - size)) as i32;
         self.skip(size);
-        Some(meaning(code.symbol, signed(raw, size)))
+        Some(interpret(code.symbol, signed(raw, size)))
     }
 
     /// Reads an unsigned integer of up to 16 bits.
@@ -255,13 +257,13 @@ impl<'a> Bits<'a> {
     }
 
     /// Returns true if bits past the end of the data were consumed.
-    pub(super) fn is_over(self) -> bool {
+    pub(super) fn is_overrun(self) -> bool {
         self.count < self.padding
     }
 
     /// Returns the next marker, or `None` if unread data precedes it.
     pub(super) fn marker(self) -> Option<u8> {
-        if self.is_over() || self.count - self.padding >= 8 {
+        if self.is_overrun() || self.count - self.padding >= 8 {
             return None;
         }
         match self.bytes.get(self.at..self.at + 2)? {
