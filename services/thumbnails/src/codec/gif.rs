@@ -147,9 +147,12 @@ fn quantized(picture: &Picture, width: u16, height: u16) -> gif::Frame<'static> 
         .pixels()
         .chunks_exact(4)
         .zip(opaque.chunks_exact(4))
-        .map(|(pixel, opaque)| match pixel[3] < 128 {
-            true if has_transparency => transparent,
-            _ => quant.index_of(opaque) as u8,
+        .map(|(pixel, opaque)| {
+            if pixel[3] < 128 {
+                transparent
+            } else {
+                quant.index_of(opaque) as u8
+            }
         });
     let indices: Vec<u8> = indices.collect();
     let mut palette = quant.color_map_rgb();

@@ -107,11 +107,14 @@ fn shrunk<const CHANNELS: usize>(reader: &mut Reader<Cursor<&[u8]>>, shrink: u32
             for pixel in square.chunks_exact(CHANNELS) {
                 total.iter_mut().zip(pixel).for_each(|(total, sum)| *total += u32::from(*sum));
             }
-            let mean = total.map(|total| if area.is_power_of_two() {
-total >> area.trailing_zeros()
-} else {
-total / area
-} as u8);
+            let mean = total.map(|total| {
+                let mean = if area.is_power_of_two() {
+                    total >> area.trailing_zeros()
+                } else {
+                    total / area
+                };
+                mean as u8
+            });
             pixels.extend((0..3).map(|channel| mean[channel % CHANNELS]));
         }
         sums.fill(0);

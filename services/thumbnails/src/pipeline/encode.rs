@@ -141,11 +141,13 @@ impl Job<'_> {
     /// Returns the EXIF data to embed in the result, if any.
     fn exif(&self, info: &Info) -> Option<Vec<u8>> {
         let exif = info.exif.as_deref()?;
-        match self.strips_metadata() {
-            true if self.options.keep_copyright.unwrap_or(self.defaults.keep_copyright) => exif::copyright(exif),
-            true => None,
-            false if self.orientation(info) == info.orientation => Some(exif::upright(exif)),
-            false => Some(exif.to_vec()),
+        if self.strips_metadata() {
+            let keeps_copyright = self.options.keep_copyright.unwrap_or(self.defaults.keep_copyright);
+            if keeps_copyright { exif::copyright(exif) } else { None }
+        } else if self.orientation(info) == info.orientation {
+            Some(exif::upright(exif))
+        } else {
+            Some(exif.to_vec())
         }
     }
 

@@ -68,11 +68,13 @@ impl Job<'_> {
         limits.check_result(plan.result())?;
         let across = times(upright.0, f64::from(plan.scaled.0) / f64::from(plan.crop.0));
         let down = times(upright.1, f64::from(plan.scaled.1) / f64::from(plan.crop.1));
-        let canvas = match self.swaps_axes(&info) {
+        let canvas = if self.options.trim.is_some() {
             // The scale depends on what trimming leaves.
-            _ if self.options.trim.is_some() => (info.width, info.height),
-            true => (down, across),
-            false => (across, down),
+            (info.width, info.height)
+        } else if self.swaps_axes(&info) {
+            (down, across)
+        } else {
+            (across, down)
         };
         let pixels = (u64::from(canvas.0) * u64::from(canvas.1)).max(plan.result().0 * plan.result().1);
         let bytes = limits

@@ -17,10 +17,13 @@ pub(super) fn planes<'a>(file: &mut File, layout: &Layout, first: Scan<'a>, mut 
     let mut components: Vec<Blocks> = (0..file.components.len()).map(|at| Blocks::new(file, layout, at)).collect();
     let mut scan = first;
     for _ in 0..SCANS_MAX {
-        let read = match is_needed(&scan, layout) {
-            _ if !is_valid(&scan, file) => return None,
-            true => read(file, layout, &mut components, &scan)?,
-            false => next_marker(scan.bytes)?,
+        if !is_valid(&scan, file) {
+            return None;
+        }
+        let read = if is_needed(&scan, layout) {
+            read(file, layout, &mut components, &scan)?
+        } else {
+            next_marker(scan.bytes)?
         };
         reader.take(read)?;
         match file.read(&mut reader)? {
@@ -249,11 +252,13 @@ impl Band {
                     run = 0;
                 }
                 let block = y * blocks.across + x;
-                match is_first {
-                    true if run > 0 => run -= 1,
-                    true => run = self.first_ac(bits, codes, blocks, block)?,
-                    false => run = self.refine_ac(bits, codes, blocks, block, run)?,
-                }
+                run = if !is_first {
+                    self.refine_ac(bits, codes, blocks, block, run)?
+                } else if run > 0 {
+                    run - 1
+                } else {
+                    self.first_ac(bits, codes, blocks, block)?
+                };
             }
             if bits.is_overrun() {
                 return None;

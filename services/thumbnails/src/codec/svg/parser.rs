@@ -86,10 +86,12 @@ impl Parser<'_> {
         if data.is_empty() || self.should_stop() {
             return None;
         }
-        let image = match xml::is_svg(&data) {
-            true if nesting == NESTING_MAX => Err(decode_error(format!("SVGs are embedded more than {NESTING_MAX} levels deep"))),
-            true => self.tree(&data, nesting + 1, depth_left).map(ImageKind::SVG),
-            false => self.state.lock().images.substitute(data),
+        let image = if !xml::is_svg(&data) {
+            self.state.lock().images.substitute(data)
+        } else if nesting == NESTING_MAX {
+            Err(decode_error(format!("SVGs are embedded more than {NESTING_MAX} levels deep")))
+        } else {
+            self.tree(&data, nesting + 1, depth_left).map(ImageKind::SVG)
         };
         image.map_err(|error| self.fail(error)).ok()
     }
