@@ -36,7 +36,7 @@ async fn hand_over(running: &Running, region: Arc<Region>) {
         .iter()
         .filter(|peer| peer.store_id != own && peer.role() == PeerRole::Voter);
     for peer in others {
-        running.store_locks(id).await;
+        running.persist_locks(id).await;
         let (answer, answered) = oneshot::channel();
         let reply = move |outcome: Result<(), AdminError>| {
             // The receiver is gone if the drain has timed out.

@@ -31,9 +31,9 @@ pub type Started = Arc<OnceLock<Running>>;
 
 impl Running {
     /// Persists a region's in-memory pessimistic locks, which would be lost when its leader or range changes.
-    pub async fn store_locks(&self, region: RegionId) {
+    pub async fn persist_locks(&self, region: RegionId) {
         if let Some(led) = self.raft.led(region) {
-            self.txn.store_locks(&led, MonoTime::now() + STORE_LOCKS_TIME).await;
+            self.txn.persist_locks(&led, MonoTime::now() + STORE_LOCKS_TIME).await;
         }
     }
 }
@@ -90,7 +90,7 @@ fn carry_out(running: &Running, splitter: &Splitter, runtime: &Handle, region: R
             info!(region_id = region.0, target = target.id, "PD requested a merge");
             let running = running.clone();
             runtime.spawn(async move {
-                running.store_locks(region).await;
+                running.persist_locks(region).await;
                 running.raft.merge(region, epoch, target, told(region));
             });
         }
@@ -102,7 +102,7 @@ fn carry_out(running: &Running, splitter: &Splitter, runtime: &Handle, region: R
             );
             let running = running.clone();
             runtime.spawn(async move {
-                running.store_locks(region).await;
+                running.persist_locks(region).await;
                 running.raft.transfer_leader(region, PeerId(peer.id), told(region));
             });
         }

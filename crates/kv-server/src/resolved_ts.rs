@@ -33,7 +33,7 @@ use storage::txn::replica::Leaders;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::debug;
-use txn::safe::{CommitFloors, SafeTime};
+use txn::resolved_ts::{MinCommitTsCache, ResolvedTs};
 
 use crate::leaders::LeaderStores;
 use crate::pd_client::PdLink;
@@ -50,7 +50,7 @@ const LEADER_REQUESTS_MAX: usize = 16;
 type Reports = BTreeMap<(u64, u64), ReplicaProgress>;
 
 /// Computes a store's resolved timestamp.
-pub struct ResolvedTs {
+pub struct StoreResolvedTs {
     raft: RaftStore,
     txn: Arc<Txn>,
     link: Arc<dyn PdLink>,
@@ -74,9 +74,9 @@ enum Activity {
     NoLeader,
 }
 
-impl ResolvedTs {
-    pub fn new(raft: RaftStore, txn: Arc<Txn>, link: Arc<dyn PdLink>, stores: Arc<LeaderStores>) -> Arc<ResolvedTs> {
-        Arc::new(ResolvedTs {
+impl StoreResolvedTs {
+    pub fn new(raft: RaftStore, txn: Arc<Txn>, link: Arc<dyn PdLink>, stores: Arc<LeaderStores>) -> Arc<StoreResolvedTs> {
+        Arc::new(StoreResolvedTs {
             raft,
             txn,
             link,
@@ -138,10 +138,10 @@ impl ResolvedTs {
     async fn run_round(&self, rounds: &mut Rounds) -> anyhow::Result<()> {
         let now = self.link.timestamp(MonoTime::now() + STEP_TIMEOUT).await?;
         let snapshot = self.raft.engine().snapshot();
-        let floors = self.txn.commit_floors().clone();
-        let replicas = spawn_blocking(move || local_replicas(&snapshot, now, &floors)).await??;
+        let cache = self.txn.min_commit_ts_cache().clone();
+        let replicas = spawn_blocking(move || local_replicas(&snapshot, now, &cache)).await??;
         let reports = &self.collect_reports(&replicas, now).await;
-        let resolve = |(region, local): (Arc<Region>, SafeTime)| async move {
+        let resolve = |(region, local): (Arc<Region>, ResolvedTs)| async move {
             let resolved = match activity(&region, local.index, reports) {
                 Activity::Idle => Some(local.safe_ts),
                 Activity::Active { leader } => self.ask_leader(&region, leader).await,
@@ -166,7 +166,7 @@ impl ResolvedTs {
     }
 
     /// Collects the progress of all replicas, omitting the stores that do not respond.
-    async fn collect_reports(&self, replicas: &[(Arc<Region>, SafeTime)], now: Ts) -> Reports {
+    async fn collect_reports(&self, replicas: &[(Arc<Region>, ResolvedTs)], now: Ts) -> Reports {
         let mut by_store: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for (region, _) in replicas {
             for peer in &region.peers {
@@ -224,7 +224,11 @@ fn call(ctx: kv::Context) -> Call {
 
 /// Returns each region with the resolved timestamp that applies if it is idle. Using one snapshot ensures that no part of a split
 /// is missed.
-fn local_replicas(snapshot: &Arc<dyn Snapshot>, now: Ts, floors: &CommitFloors) -> anyhow::Result<Vec<(Arc<Region>, SafeTime)>> {
+fn local_replicas(
+    snapshot: &Arc<dyn Snapshot>,
+    now: Ts,
+    cache: &MinCommitTsCache,
+) -> anyhow::Result<Vec<(Arc<Region>, ResolvedTs)>> {
     let (start, end) = keys::REGION_LOCAL;
     let mut cursor = snapshot.cursor(Cf::Local, start, end)?;
     let mut replicas = Vec::new();
@@ -237,7 +241,7 @@ fn local_replicas(snapshot: &Arc<dyn Snapshot>, now: Ts, floors: &CommitFloors) 
             && let Some(region) = state.region.filter(|region| !region.peers.is_empty()).map(Arc::new)
         {
             let view = RegionView::new(snapshot.clone(), region.clone(), 0);
-            replicas.push((region, SafeTime::of(&view, now, floors)?));
+            replicas.push((region, ResolvedTs::of(&view, now, cache)?));
         }
     }
     Ok(replicas)

@@ -87,7 +87,7 @@ impl Splitter {
         let ones = split::new_regions(&region, borders, first);
         let epoch = region.region_epoch.unwrap_or_default();
         let parts = split::split(&region, epoch, &ones)?;
-        running.store_locks(id).await;
+        running.persist_locks(id).await;
         let (answer, answered) = oneshot::channel();
         running
             .raft

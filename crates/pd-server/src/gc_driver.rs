@@ -145,7 +145,7 @@ impl GcPolicy for Policy {
     fn may_skip(&self, start_ts: Ts, error: &client::Error) -> bool {
         use client::Error::{Aborted, Refused, RolledBack};
         let text = base::log::chain(error).to_string();
-        let is_store_failure = [::txn::error::ENGINE_FAILED, ::txn::error::DAMAGED]
+        let is_store_failure = [::txn::error::ENGINE_FAILED, ::txn::error::CORRUPT]
             .iter()
             .any(|words| text.contains(words));
         let is_malformed = matches!(error, Aborted { .. } | Refused { .. } | RolledBack { .. }) && !is_store_failure;

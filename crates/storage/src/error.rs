@@ -77,7 +77,7 @@ pub fn of_raw(error: raw::Error) -> WireError {
             tracing::error!(error = %base::log::chain(source), "read storage engine");
             WireError::Text(error.to_string())
         }
-        E::Damaged { what } => {
+        E::Corrupt { what } => {
             tracing::error!(what, "stored data is corrupt or of another API version");
             WireError::Text(error.to_string())
         }

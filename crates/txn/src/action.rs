@@ -3,14 +3,14 @@
 //! The caller holds the latches of the command's keys from before the snapshot until the changes are applied. So what an action
 //! reads about its keys stays true until then.
 
-mod collect;
 mod commit;
+mod gc;
 mod lock;
 mod prewrite;
+mod resolve;
 mod rollback;
 mod shared;
 mod status;
-mod sweep;
 
 #[cfg(test)]
 mod tests;
@@ -24,7 +24,7 @@ use engine::kv::{Modify, RegionSnapshot};
 
 use crate::SHORT_VALUE_MAX;
 use crate::command::{Command, Output, ResolveLock};
-use crate::concurrency::{Concurrency, Guard};
+use crate::concurrency::{ConcurrencyManager, Guard};
 use crate::error::Result;
 use crate::key::Key;
 use crate::lock::{Lock, Locked};
@@ -36,7 +36,7 @@ use crate::write::{Write, WriteKind};
 pub struct Input<'a> {
     /// A snapshot of the command's region.
     pub snapshot: &'a dyn RegionSnapshot,
-    pub concurrency: &'a Concurrency,
+    pub concurrency: &'a ConcurrencyManager,
     /// The in-memory pessimistic locks that the command may meet. They count as if they were in the lock column family.
     pub memory: &'a BTreeMap<Key, Lock>,
     /// Whether to keep new pessimistic locks in memory.
@@ -98,7 +98,7 @@ struct Action<'a> {
     changes: Vec<Modify>,
     memory: Vec<(Key, Option<Lock>)>,
     /// The timestamp of the newest record, or zero, for each key whose records this action has read.
-    seen: BTreeMap<Key, Ts>,
+    newest_record_ts: BTreeMap<Key, Ts>,
     guard: Option<Guard>,
     released: Vec<Released>,
     /// The shared locks that this action has read or created.
@@ -120,7 +120,7 @@ impl<'a> Action<'a> {
             reader,
             changes: Vec::new(),
             memory: Vec::new(),
-            seen: BTreeMap::new(),
+            newest_record_ts: BTreeMap::new(),
             guard: None,
             released: Vec::new(),
             shared: BTreeMap::new(),
@@ -161,15 +161,15 @@ impl<'a> Action<'a> {
                 keys,
             }) => self.resolve_keys(keys, *start_ts, *commit_ts),
             Command::ResolveLock(ResolveLock::Region { txns, found, scan }) => self.resolve_region(txns, found, scan.as_ref()),
-            Command::Collect { safe_point, keys, scan } => self.collect(safe_point, keys, scan.as_ref()),
-            Command::StoreLocks { keys } => Ok(self.store_locks(keys)),
+            Command::Gc { safe_point, keys, scan } => self.gc(safe_point, keys, scan.as_ref()),
+            Command::PersistLocks { keys } => Ok(self.persist_locks(keys)),
             Command::DeleteRange { start, end, notify_only } => self.delete_range(start, end, *notify_only),
         }
     }
 
     /// Returns true if this action has already read that `key` has no record at or above `ts`.
     fn has_no_record_from(&self, key: &Key, ts: Ts) -> bool {
-        self.seen.get(key).is_some_and(|newest| *newest < ts)
+        self.newest_record_ts.get(key).is_some_and(|newest| *newest < ts)
     }
 
     /// Returns the lock on `key` if it belongs to the transaction `start_ts`.
@@ -232,7 +232,7 @@ impl<'a> Action<'a> {
     fn put_commit(&mut self, key: &Key, commit_ts: Ts, mut write: Write, computed: bool) -> Result<()> {
         write.overlapped_rollback =
             computed && !self.has_no_record_from(key, commit_ts) && self.reader.is_rolled_back(key, commit_ts)?;
-        if write.kind == WriteKind::Lock && looks_back(key, commit_ts) {
+        if write.kind == WriteKind::Lock && records_last_version(key, commit_ts) {
             write.last_version = self.reader.last_version(key, commit_ts)?;
         }
         self.put_record(key, commit_ts, &write);
@@ -283,17 +283,17 @@ impl<'a> Action<'a> {
             });
         }
         let inside = |key: &Key| key.encoded() >= start && (end.is_empty() || key.encoded() < end);
-        let gone = self.input.memory.keys().filter(|key| inside(key));
-        self.memory.extend(gone.map(|key| (key.clone(), None)));
+        let deleted = self.input.memory.keys().filter(|key| inside(key));
+        self.memory.extend(deleted.map(|key| (key.clone(), None)));
         Ok(Output::Done)
     }
 }
 
 /// Returns true if a record without data should point to the previous version. One record in sixteen does. That is often enough
 /// for a row that is locked repeatedly, and cheap for other rows. In tests, every record does.
-fn looks_back(key: &Key, commit_ts: Ts) -> bool {
-    let drawn = farmhash::fingerprint64(key.encoded()) ^ commit_ts.0;
-    cfg!(test) || drawn.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60 == 0
+fn records_last_version(key: &Key, commit_ts: Ts) -> bool {
+    let hash = farmhash::fingerprint64(key.encoded()) ^ commit_ts.0;
+    cfg!(test) || hash.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60 == 0
 }
 
 /// Returns true if `version` is a put.

@@ -52,7 +52,7 @@ pub enum Command {
     },
     ResolveLock(ResolveLock),
     /// Deletes one slice of the records that no read at or above `safe_point` needs. The output says where the next slice begins.
-    Collect {
+    Gc {
         safe_point: SafePoints,
         /// Keys with garbage; empty in a request.
         keys: Vec<Key>,
@@ -62,7 +62,7 @@ pub enum Command {
     },
     /// Persists the in-memory pessimistic locks before the region's leader or range changes, and disables new ones for a while.
     /// Without keys it only scans, as [`Command::PessimisticRollback`] does.
-    StoreLocks {
+    PersistLocks {
         keys: Vec<Key>,
     },
     /// Deletes all versions in the encoded range `[start, end)`, outside of any transaction. An empty end means the end of the
@@ -84,8 +84,8 @@ impl Command {
             | Command::Rollback { keys, .. }
             | Command::PessimisticRollback { keys, .. }
             | Command::CheckSecondaryLocks { keys, .. }
-            | Command::Collect { keys, .. }
-            | Command::StoreLocks { keys }
+            | Command::Gc { keys, .. }
+            | Command::PersistLocks { keys }
             | Command::ResolveLock(ResolveLock::Lite { keys, .. }) => Box::new(keys.iter()),
             Command::ResolveLock(ResolveLock::Region { found, .. }) => Box::new(found.iter().map(|(key, _)| key)),
             Command::Cleanup { key, .. }
@@ -106,7 +106,7 @@ impl Command {
     }
 
     /// The greatest of the timestamps that the command reads at or stores. PD must have issued it.
-    pub fn greatest_ts(&self) -> Ts {
+    pub fn max_ts(&self) -> Ts {
         // In these fields, the maximum timestamp stands for "now" or "all".
         let given = |ts: Ts| if ts == Ts::MAX { Ts::default() } else { ts };
         match self {
@@ -125,8 +125,8 @@ impl Command {
             Command::HeartBeat { min_commit_ts, .. } => *min_commit_ts,
             Command::Rollback { start_ts, .. } | Command::CheckSecondaryLocks { start_ts, .. } => *start_ts,
             Command::PessimisticRollback { .. }
-            | Command::Collect { .. }
-            | Command::StoreLocks { .. }
+            | Command::Gc { .. }
+            | Command::PersistLocks { .. }
             | Command::DeleteRange { .. } => Ts::default(),
         }
     }
@@ -161,8 +161,8 @@ impl Command {
             Command::CheckTxnStatus(_) => "check_txn_status",
             Command::CheckSecondaryLocks { .. } => "check_secondary_locks",
             Command::ResolveLock(_) => "resolve_lock",
-            Command::Collect { .. } => "collect",
-            Command::StoreLocks { .. } => "store_locks",
+            Command::Gc { .. } => "collect",
+            Command::PersistLocks { .. } => "store_locks",
             Command::DeleteRange { .. } => "delete_range",
         }
     }
@@ -367,7 +367,7 @@ pub enum Output {
     Status(TxnStatus),
     Secondaries(SecondaryStatus),
     /// `next` is where the next slice begins, or `None` at the end of the region.
-    Collected {
+    GcProgress {
         /// The number of deleted records, not counting their values.
         deleted: u64,
         next: Option<Bytes>,

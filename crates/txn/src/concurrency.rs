@@ -1,4 +1,4 @@
-//! [`Concurrency`]: keeps async commit and 1PC consistent with the reads on a store.
+//! [`ConcurrencyManager`]: keeps async commit and 1PC consistent with the reads on a store.
 //!
 //! # Problem
 //!
@@ -51,8 +51,8 @@ use crate::mvcc::ReadOptions;
 struct Table {
     max_ts: AtomicU64,
     /// Reads raise `max_ts` no further than this. Zero: no cap.
-    horizon: AtomicU64,
-    collected: SafePoint,
+    max_ts_limit: AtomicU64,
+    safe_point: SafePoint,
     /// An upper bound on the number of locks: raised before they are added, lowered after they are removed. While it is zero,
     /// readers skip the lock below.
     count: AtomicUsize,
@@ -60,20 +60,20 @@ struct Table {
 }
 
 /// The `max_ts`, in-memory locks and GC safe points of a store. All its readers and commands share one instance.
-pub struct Concurrency {
+pub struct ConcurrencyManager {
     table: Arc<Table>,
 }
 
-impl Concurrency {
+impl ConcurrencyManager {
     /// `max_ts` must cover all reads that this store served before a restart, unless the scheduler's sync with the TSO covers
     /// them.
-    pub fn new(max_ts: Ts, collected: SafePoint) -> Concurrency {
+    pub fn new(max_ts: Ts, safe_point: SafePoint) -> ConcurrencyManager {
         let table = Table {
             max_ts: AtomicU64::new(max_ts.0),
-            collected,
+            safe_point,
             ..Table::default()
         };
-        Concurrency { table: Arc::new(table) }
+        ConcurrencyManager { table: Arc::new(table) }
     }
 
     /// Returns the greatest known timestamp of a read.
@@ -81,13 +81,13 @@ impl Concurrency {
         Ts(self.table.max_ts.load(SeqCst))
     }
 
-    /// Notes a read at `ts`, or at the [horizon](Concurrency::horizon) if that is lower. A read at the maximum timestamp asks for
+    /// Notes a read at `ts`, or at the [limit](ConcurrencyManager::max_ts_limit) if that is lower. A read at the maximum timestamp asks for
     /// the latest version and is ignored.
     pub fn raise_max_ts(&self, ts: Ts) {
-        let horizon = self.horizon();
+        let max_ts_limit = self.max_ts_limit();
         match ts {
             Ts::MAX => {}
-            _ if horizon.is_some() => self.raise_max_ts_by_tso(ts.min(horizon)),
+            _ if max_ts_limit.is_some() => self.raise_max_ts_by_tso(ts.min(max_ts_limit)),
             _ => self.raise_max_ts_by_tso(ts),
         }
     }
@@ -98,44 +98,46 @@ impl Concurrency {
     }
 
     /// The greatest timestamp that counts as issued by the TSO. Zero until it is first raised, and all timestamps count then.
-    pub fn horizon(&self) -> Ts {
-        Ts(self.table.horizon.load(SeqCst))
+    pub fn max_ts_limit(&self) -> Ts {
+        Ts(self.table.max_ts_limit.load(SeqCst))
     }
 
     /// Once a store uses this, it must call it for every issued timestamp before a request reads at it.
-    pub fn raise_horizon(&self, ts: Ts) {
-        self.table.horizon.fetch_max(ts.0, SeqCst);
+    pub fn raise_max_ts_limit(&self, ts: Ts) {
+        self.table.max_ts_limit.fetch_max(ts.0, SeqCst);
     }
 
     /// The store's GC safe points.
-    pub fn collected(&self) -> &SafePoint {
-        &self.table.collected
+    pub fn safe_point(&self) -> &SafePoint {
+        &self.table.safe_point
     }
 
-    /// Fails with [`Error::TsCollected`] if versions of `key` that are visible at `ts` may be gone. Call it after taking the
+    /// Fails with [`Error::BelowSafePoint`] if versions of `key` that are visible at `ts` may be gone. Call it after taking the
     /// snapshot.
-    pub fn check_collected(&self, key: &Key, ts: Ts) -> Result<()> {
-        self.check_safe_point(ts, |all| all.of(key.encoded()))
+    pub fn check_safe_point(&self, key: &Key, ts: Ts) -> Result<()> {
+        self.check_selected_safe_point(ts, |all| all.of(key.encoded()))
     }
 
-    /// [`check_collected`](Concurrency::check_collected) for encoded ranges, which are computed only if `ts` is old.
-    pub fn check_ranges_collected(&self, ranges: impl FnOnce() -> Vec<KeyRange>, ts: Ts) -> Result<()> {
-        self.check_safe_point(ts, |all| {
+    /// [`check_safe_point`](ConcurrencyManager::check_safe_point) for encoded ranges, which are computed only if `ts` is old.
+    pub fn check_ranges_safe_point(&self, ranges: impl FnOnce() -> Vec<KeyRange>, ts: Ts) -> Result<()> {
+        self.check_selected_safe_point(ts, |all| {
             let of_range = |range: KeyRange| all.of_range(&range.start_key, &range.end_key);
             ranges().into_iter().map(of_range).fold(all.lowest(), Ts::max)
         })
     }
 
-    fn check_safe_point(&self, ts: Ts, select: impl FnOnce(&SafePoints) -> Ts) -> Result<()> {
-        if ts >= self.table.collected.highest() {
+    fn check_selected_safe_point(&self, ts: Ts, select: impl FnOnce(&SafePoints) -> Ts) -> Result<()> {
+        if ts >= self.table.safe_point.highest() {
             return Ok(());
         }
-        let safe_point = select(&self.table.collected.all());
-        (ts >= safe_point).then_some(()).ok_or(Error::TsCollected { ts, safe_point })
+        let safe_point = select(&self.table.safe_point.all());
+        (ts >= safe_point)
+            .then_some(())
+            .ok_or(Error::BelowSafePoint { ts, safe_point })
     }
 
     /// Fails with `Error::Locked` if an in-memory lock on `key` blocks the read. The caller must first pass the read's timestamp
-    /// to [`raise_max_ts`](Concurrency::raise_max_ts), and take its snapshot after this check.
+    /// to [`raise_max_ts`](ConcurrencyManager::raise_max_ts), and take its snapshot after this check.
     pub fn check_key(&self, key: &Key, options: &ReadOptions) -> Result<()> {
         if self.is_empty() {
             return Ok(());
@@ -146,7 +148,7 @@ impl Concurrency {
         }
     }
 
-    /// Like [`check_key`](Concurrency::check_key), for the encoded range `[start, end)`. An empty end is unbounded.
+    /// Like [`check_key`](ConcurrencyManager::check_key), for the encoded range `[start, end)`. An empty end is unbounded.
     pub fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<()> {
         if self.is_empty() {
             return Ok(());
@@ -159,16 +161,16 @@ impl Concurrency {
             .try_for_each(|(key, lock)| options.check_lock(key, lock))
     }
 
-    /// Adds the in-memory locks of an async commit or 1PC, and returns their common `min_commit_ts`. It is at least `floor`, and
+    /// Adds the in-memory locks of an async commit or 1PC, and returns their common `min_commit_ts`. It is at least `lower_bound`, and
     /// above `max_ts` and each lock's `start_ts` and `for_update_ts`. Dropping the guard removes the locks.
     ///
     /// The caller must hold the latches of the keys, so that no other command locks them concurrently.
-    pub fn lock_keys(&self, locks: Vec<(Key, Lock)>, floor: Ts) -> (Ts, Guard) {
+    pub fn lock_keys(&self, locks: Vec<(Key, Lock)>, lower_bound: Ts) -> (Ts, Guard) {
         let own = locks.iter().map(|(_, lock)| lock.start_ts.max(lock.for_update_ts)).max();
         let mut table = self.table.locks.write();
         self.table.count.fetch_add(locks.len(), SeqCst);
         let read = self.max_ts().max(own.unwrap_or_default());
-        let min_commit_ts = Ts(read.0.saturating_add(1)).max(floor);
+        let min_commit_ts = Ts(read.0.saturating_add(1)).max(lower_bound);
         let mut keys = Vec::with_capacity(locks.len());
         for (key, mut lock) in locks {
             lock.min_commit_ts = min_commit_ts;
@@ -178,7 +180,7 @@ impl Concurrency {
             let own = before.as_ref().is_none_or(|before| before.start_ts == start_ts);
             assert!(
                 own,
-                "prewrites of {start_ts} and another are under way on one key: {before:?}"
+                "prewrites of {start_ts} and another transaction are in flight on one key: {before:?}"
             );
             keys.push(key);
         }
@@ -246,7 +248,7 @@ mod tests {
 
     #[test]
     fn min_commit_ts_exceeds_earlier_reads_and_the_lock_blocks_later_reads() {
-        let concurrency = Concurrency::new(Ts(10), Default::default());
+        let concurrency = ConcurrencyManager::new(Ts(10), Default::default());
         for ts in [Ts(30), Ts(20), Ts::MAX] {
             concurrency.raise_max_ts(ts);
         }
@@ -265,9 +267,9 @@ mod tests {
 
     #[test]
     fn reads_raise_max_ts_no_further_than_the_horizon() {
-        let concurrency = Concurrency::new(Ts(10), Default::default());
-        concurrency.raise_horizon(Ts(100));
-        concurrency.raise_horizon(Ts(90));
+        let concurrency = ConcurrencyManager::new(Ts(10), Default::default());
+        concurrency.raise_max_ts_limit(Ts(100));
+        concurrency.raise_max_ts_limit(Ts(90));
         concurrency.raise_max_ts(Ts::MAX);
         assert_eq!(concurrency.max_ts(), Ts(10));
         concurrency.raise_max_ts(Ts(u64::MAX - 1));
@@ -276,7 +278,7 @@ mod tests {
 
     #[test]
     fn min_commit_ts_is_above_the_transactions_own_timestamps_and_not_below_the_floor() {
-        let concurrency = Concurrency::new(Ts(1), Default::default());
+        let concurrency = ConcurrencyManager::new(Ts(1), Default::default());
         assert_eq!(concurrency.lock_keys(vec![lock("a", 25)], Ts(0)).0, Ts(26));
         assert_eq!(concurrency.lock_keys(vec![lock("a", 25)], Ts(40)).0, Ts(40));
         let (key, mut lock) = lock("a", 25);
@@ -286,7 +288,7 @@ mod tests {
 
     #[test]
     fn ranges_are_half_open() {
-        let concurrency = Concurrency::new(Ts(1), Default::default());
+        let concurrency = ConcurrencyManager::new(Ts(1), Default::default());
         let (_, _guard) = concurrency.lock_keys(vec![lock("b", 5), lock("d", 5)], Ts(0));
         let range = |start: &str, end: &str| {
             let bound = |name: &str| match name {
@@ -311,7 +313,7 @@ mod tests {
 
     #[test]
     fn readers_and_prewrites_on_threads_never_miss_each_other() {
-        let concurrency = Arc::new(Concurrency::new(Ts(1), Default::default()));
+        let concurrency = Arc::new(ConcurrencyManager::new(Ts(1), Default::default()));
         let rounds = 2000;
         for round in 1..=rounds {
             let ts = Ts(round * 10);

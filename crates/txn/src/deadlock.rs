@@ -11,33 +11,33 @@ use base::{MonoTime, Ts};
 use bytes::Bytes;
 
 use crate::error::WaitFor;
-use crate::scheduler::{Deadlock, WAIT_RETOLD};
+use crate::scheduler::{Deadlock, WAIT_RECHECK_INTERVAL};
 
 /// An edge expires if it is not resent within this time.
-const EDGE_LIFE: Duration = Duration::from_secs(10);
+const EDGE_TTL: Duration = Duration::from_secs(10);
 /// The interval at which expired edges are removed.
-const SWEEP: Duration = Duration::from_secs(5);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of edges. Further waits are checked but not stored, so their cycles may be found only after a resend.
 const EDGES_MAX: usize = 100_000;
 
-const _: () = assert!(EDGE_LIFE.as_millis() >= 5 * WAIT_RETOLD.as_millis());
+const _: () = assert!(EDGE_TTL.as_millis() >= 5 * WAIT_RECHECK_INTERVAL.as_millis());
 
 /// The holder of a lock and the hash of its key.
-type To = (Ts, u64);
+type EdgeTarget = (Ts, u64);
 
 #[derive(Debug)]
 struct Edge {
     key: Bytes,
     resource_group_tag: Bytes,
-    told: MonoTime,
+    reported_at: MonoTime,
 }
 
 /// A wait-for graph whose edges expire.
 #[derive(Debug, Default)]
 pub struct Detector {
-    waits: BTreeMap<Ts, BTreeMap<To, Edge>>,
+    waits: BTreeMap<Ts, BTreeMap<EdgeTarget, Edge>>,
     len: usize,
-    swept: MonoTime,
+    last_sweep: MonoTime,
 }
 
 impl Detector {
@@ -45,7 +45,7 @@ impl Detector {
     pub fn detect(&mut self, now: MonoTime, wait: &WaitFor) -> Option<Deadlock> {
         self.maybe_sweep(now);
         if let Some(chain) = self.chain(now, wait) {
-            let closing = chain.last().expect("a chain leads somewhere");
+            let closing = chain.last().expect("a wait chain is not empty");
             return Some(Deadlock {
                 wait: wait.clone(),
                 deadlock_key_hash: closing.key_hash,
@@ -53,12 +53,12 @@ impl Detector {
                 chain: chain.into_iter().chain([wait.clone()]).collect(),
             });
         }
-        self.note(now, wait);
+        self.add_edge(now, wait);
         None
     }
 
     /// Removes a wait that has ended.
-    pub fn unwait(&mut self, wait: &WaitFor) {
+    pub fn clean_up_wait(&mut self, wait: &WaitFor) {
         if let Some(edges) = self.waits.get_mut(&wait.waiter) {
             self.len -= usize::from(edges.remove(&(wait.holder, wait.key_hash)).is_some());
             if edges.is_empty() {
@@ -86,7 +86,7 @@ impl Detector {
         while !level.is_empty() && wait.holder != wait.waiter {
             let mut next = BTreeSet::new();
             for waiter in level {
-                for edge in self.living(now, waiter) {
+                for edge in self.live_edges(now, waiter) {
                     let holder = edge.holder;
                     if holder == wait.holder || from.contains_key(&holder) {
                         continue;
@@ -94,7 +94,7 @@ impl Detector {
                     from.insert(holder, edge);
                     next.insert(holder);
                     if holder == wait.waiter {
-                        return Some(way_back(from, wait));
+                        return Some(wait_chain(from, wait));
                     }
                 }
             }
@@ -103,14 +103,14 @@ impl Detector {
         None
     }
 
-    fn living(&self, now: MonoTime, waiter: Ts) -> impl Iterator<Item = WaitFor> {
+    fn live_edges(&self, now: MonoTime, waiter: Ts) -> impl Iterator<Item = WaitFor> {
         let edges = self.waits.get(&waiter).into_iter().flatten();
         edges
-            .filter(move |(_, edge)| now.since(edge.told) < EDGE_LIFE)
+            .filter(move |(_, edge)| now.since(edge.reported_at) < EDGE_TTL)
             .map(move |(to, edge)| wait_for(waiter, to, edge))
     }
 
-    fn note(&mut self, now: MonoTime, wait: &WaitFor) {
+    fn add_edge(&mut self, now: MonoTime, wait: &WaitFor) {
         let to = (wait.holder, wait.key_hash);
         let known = self.waits.get(&wait.waiter).is_some_and(|edges| edges.contains_key(&to));
         if !known && self.len >= EDGES_MAX {
@@ -119,30 +119,30 @@ impl Detector {
         let edge = Edge {
             key: wait.key.clone(),
             resource_group_tag: wait.resource_group_tag.clone(),
-            told: now,
+            reported_at: now,
         };
         self.waits.entry(wait.waiter).or_default().insert(to, edge);
         self.len += usize::from(!known);
     }
 
     fn maybe_sweep(&mut self, now: MonoTime) {
-        if now.since(self.swept) < SWEEP {
+        if now.since(self.last_sweep) < SWEEP_INTERVAL {
             return;
         }
-        self.swept = now;
+        self.last_sweep = now;
         self.waits.retain(|_, edges| {
-            edges.retain(|_, edge| now.since(edge.told) < EDGE_LIFE);
+            edges.retain(|_, edge| now.since(edge.reported_at) < EDGE_TTL);
             !edges.is_empty()
         });
         self.len = self.waits.values().map(BTreeMap::len).sum();
     }
 }
 
-fn edges_of(waiter: Ts, edges: &BTreeMap<To, Edge>) -> impl Iterator<Item = WaitFor> {
+fn edges_of(waiter: Ts, edges: &BTreeMap<EdgeTarget, Edge>) -> impl Iterator<Item = WaitFor> {
     edges.iter().map(move |(to, edge)| wait_for(waiter, to, edge))
 }
 
-fn wait_for(waiter: Ts, to: &To, edge: &Edge) -> WaitFor {
+fn wait_for(waiter: Ts, to: &EdgeTarget, edge: &Edge) -> WaitFor {
     WaitFor {
         waiter,
         holder: to.0,
@@ -153,11 +153,11 @@ fn wait_for(waiter: Ts, to: &To, edge: &Edge) -> WaitFor {
 }
 
 /// Returns the edges from `wait.holder` to `wait.waiter`, in order.
-fn way_back(mut from: BTreeMap<Ts, WaitFor>, wait: &WaitFor) -> Vec<WaitFor> {
+fn wait_chain(mut from: BTreeMap<Ts, WaitFor>, wait: &WaitFor) -> Vec<WaitFor> {
     let mut chain = Vec::new();
     let mut at = wait.waiter;
     while at != wait.holder {
-        let edge = from.remove(&at).expect("each was reached from another, back to the holder");
+        let edge = from.remove(&at).expect("each visited transaction has a predecessor");
         at = edge.waiter;
         chain.push(edge);
     }
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(detector.detect(at(1), &wait(1, 2, "a")), None);
         assert_eq!(detector.detect(at(1), &wait(1, 9, "z")), None);
         assert_eq!(detector.detect(at(1), &wait(2, 3, "b")), None);
-        assert_eq!(detector.detect(at(1), &wait(2, 3, "b")), None, "told again");
+        assert_eq!(detector.detect(at(1), &wait(2, 3, "b")), None, "the edge was refreshed");
         let closing = wait(3, 1, "c");
         let expected = Deadlock {
             wait: closing.clone(),
@@ -198,7 +198,7 @@ mod tests {
             chain: vec![wait(1, 2, "a"), wait(2, 3, "b"), closing.clone()],
         };
         assert_eq!(detector.detect(at(1), &closing), Some(expected));
-        assert_eq!(detector.waits().count(), 3, "the wait refused is not noted");
+        assert_eq!(detector.waits().count(), 3, "a deadlocking wait is not recorded");
     }
 
     #[test]
@@ -207,7 +207,7 @@ mod tests {
         for edge in [wait(1, 2, "a"), wait(2, 3, "b"), wait(3, 4, "c"), wait(1, 4, "d")] {
             assert_eq!(detector.detect(at(1), &edge), None);
         }
-        let found = detector.detect(at(1), &wait(4, 1, "e")).expect("a circle");
+        let found = detector.detect(at(1), &wait(4, 1, "e")).expect("a cycle");
         assert_eq!(found.chain, [wait(1, 4, "d"), wait(4, 1, "e")]);
     }
 
@@ -216,11 +216,11 @@ mod tests {
         let mut detector = Detector::default();
         assert_eq!(detector.detect(at(1), &wait(1, 2, "a")), None);
         assert_eq!(detector.detect(at(1), &wait(1, 2, "b")), None);
-        detector.unwait(&wait(1, 2, "a"));
-        assert!(detector.detect(at(1), &wait(2, 1, "c")).is_some(), "it still waits over b");
-        detector.unwait(&wait(1, 2, "b"));
+        detector.clean_up_wait(&wait(1, 2, "a"));
+        assert!(detector.detect(at(1), &wait(2, 1, "c")).is_some(), "it still waits for b");
+        detector.clean_up_wait(&wait(1, 2, "b"));
         assert_eq!(detector.detect(at(1), &wait(2, 1, "c")), None);
-        detector.unwait(&wait(2, 1, "c"));
+        detector.clean_up_wait(&wait(2, 1, "c"));
         assert_eq!(detector.detect(at(1), &wait(1, 2, "a")), None);
         assert_eq!((detector.len, detector.waits().count()), (1, 1));
         detector.clear();
@@ -245,7 +245,7 @@ mod tests {
             assert_eq!(detector.detect(at(1), &edge), None);
         }
         // Insert a cycle directly, as if each edge had arrived before the detector knew the others.
-        detector.note(at(1), &wait(4, 2, "c"));
+        detector.add_edge(at(1), &wait(4, 2, "c"));
         assert_eq!(detector.detect(at(1), &wait(1, 2, "d")), None);
         assert_eq!(
             detector.detect(at(1), &wait(9, 9, "d")),

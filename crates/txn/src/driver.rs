@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use proto::metapb::Region;
 
 use crate::command::*;
-use crate::concurrency::Concurrency;
+use crate::concurrency::ConcurrencyManager;
 use crate::deadlock::Detector;
 use crate::error::{Error, Result};
 use crate::key::Key;
@@ -29,26 +29,26 @@ pub struct Call(u64);
 
 pub struct Driver {
     pub scheduler: Scheduler,
-    pub concurrency: Arc<Concurrency>,
+    pub concurrency: Arc<ConcurrencyManager>,
     pub kv: Arc<MemKv>,
     pub now: MonoTime,
     /// The term in which this store leads the region.
     pub term: u64,
-    /// The response to timestamp requests. If `None`, the requests wait in `asked`.
+    /// The response to timestamp requests. If `None`, the requests wait in `tso_requests`.
     pub tso: Option<Ts>,
-    pub asked: Vec<TaskId>,
+    pub tso_requests: Vec<TaskId>,
     pub hold_writes: bool,
     pub held: VecDeque<WriteTask>,
     pub detector: Detector,
-    pub told: Vec<Detect>,
-    answers: Arc<Mutex<BTreeMap<u64, Result<Output>>>>,
+    pub detector_messages: Vec<Detect>,
+    responses: Arc<Mutex<BTreeMap<u64, Result<Output>>>>,
     calls: u64,
     wake_at: Option<MonoTime>,
 }
 
 impl Driver {
     pub fn new(config: Config) -> Driver {
-        let concurrency = Arc::new(Concurrency::new(Ts(1), Default::default()));
+        let concurrency = Arc::new(ConcurrencyManager::new(Ts(1), Default::default()));
         Driver {
             scheduler: Scheduler::new(config, concurrency.clone()),
             concurrency,
@@ -56,12 +56,12 @@ impl Driver {
             now: MonoTime(1_000_000_000),
             term: 6,
             tso: Some(Ts(1)),
-            asked: Vec::new(),
+            tso_requests: Vec::new(),
             hold_writes: false,
             held: VecDeque::new(),
             detector: Detector::default(),
-            told: Vec::new(),
-            answers: Arc::default(),
+            detector_messages: Vec::new(),
+            responses: Arc::default(),
             calls: 0,
             wake_at: None,
         }
@@ -74,10 +74,10 @@ impl Driver {
     pub fn submit(&mut self, command: Command) -> Call {
         let call = Call(self.calls);
         self.calls += 1;
-        let answers = self.answers.clone();
+        let responses = self.responses.clone();
         let reply = move |result, _times| {
-            let before = answers.lock().insert(call.0, result);
-            assert!(before.is_none(), "{call:?} was answered twice");
+            let before = responses.lock().insert(call.0, result);
+            assert!(before.is_none(), "{call:?} got two responses");
         };
         self.step(Event::Submit {
             ctx: Driver::ctx(),
@@ -89,21 +89,21 @@ impl Driver {
     }
 
     /// Takes the response to `call`, if it has arrived.
-    pub fn answer(&mut self, call: Call) -> Option<Result<Output>> {
-        self.answers.lock().remove(&call.0)
+    pub fn response(&mut self, call: Call) -> Option<Result<Output>> {
+        self.responses.lock().remove(&call.0)
     }
 
-    pub fn is_open(&self, call: Call) -> bool {
-        !self.answers.lock().contains_key(&call.0)
+    pub fn is_pending(&self, call: Call) -> bool {
+        !self.responses.lock().contains_key(&call.0)
     }
 
     pub fn try_run(&mut self, command: Command) -> Result<Output> {
         let call = self.submit(command);
-        self.answer(call).expect("nothing is held back")
+        self.response(call).expect("the command finishes immediately")
     }
 
     pub fn must(&mut self, command: Command) -> Output {
-        self.try_run(command).expect("the command can be done")
+        self.try_run(command).expect("the command succeeds")
     }
 
     pub fn advance(&mut self, millis: u64) {
@@ -119,18 +119,18 @@ impl Driver {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
             let effects = self.scheduler.step(self.now, event);
-            self.carry_out(effects, &mut events);
+            self.apply_effects(effects, &mut events);
         }
     }
 
-    fn carry_out(&mut self, effects: Effects, events: &mut VecDeque<Event>) {
+    fn apply_effects(&mut self, effects: Effects, events: &mut VecDeque<Event>) {
         self.wake_at = effects.wake_at;
-        effects.answers.into_iter().for_each(|answer| answer.give());
+        effects.responses.into_iter().for_each(|response| response.send());
         for (task, ctx) in effects.snapshots {
             let result = self.snapshot(&ctx);
             events.push_back(Event::Snapshot { task, result });
         }
-        events.extend(effects.jobs.into_iter().map(|job| Event::Ran(job.run())));
+        events.extend(effects.jobs.into_iter().map(|job| Event::JobDone(job.run())));
         for write in effects.writes {
             if self.hold_writes {
                 self.held.push_back(write)
@@ -141,14 +141,14 @@ impl Driver {
         for task in effects.timestamps {
             match self.tso {
                 Some(ts) => events.push_back(Event::Timestamp { task, ts: Some(ts) }),
-                None => self.asked.push(task),
+                None => self.tso_requests.push(task),
             }
         }
         for detect in effects.detect {
-            self.told.push(detect.clone());
+            self.detector_messages.push(detect.clone());
             match detect {
                 Detect::Wait(wait) => events.extend(self.detector.detect(self.now, &wait).map(Event::Deadlock)),
-                Detect::Unwait(wait) => self.detector.unwait(&wait),
+                Detect::CleanUpWait(wait) => self.detector.clean_up_wait(&wait),
             }
         }
     }
@@ -158,7 +158,7 @@ impl Driver {
         let filled = slot.clone();
         let reply = move |result| *filled.lock() = Some(result);
         self.kv.snapshot(ctx, self.now, Box::new(reply));
-        let inner = slot.lock().take().expect("memory answers at once")?;
+        let inner = slot.lock().take().expect("MemKv responds synchronously")?;
         let term = self.term;
         Ok(Arc::new(View { inner, term }))
     }
@@ -172,7 +172,7 @@ impl Driver {
         } else {
             *slot.lock() = Some(Err(kv::Error::StaleCommand));
         }
-        let result = slot.lock().take().expect("memory answers at once");
+        let result = slot.lock().take().expect("MemKv responds synchronously");
         Event::Written {
             task: write.task,
             result,
@@ -180,7 +180,7 @@ impl Driver {
     }
 
     /// Applies the oldest delayed write.
-    pub fn let_write(&mut self) {
+    pub fn release_write(&mut self) {
         let write = self.held.pop_front().expect("a write is held back");
         let event = self.write(write);
         self.step(event);
@@ -200,16 +200,16 @@ impl Driver {
     }
 
     /// Applies all delayed writes and stops delaying new ones.
-    pub fn let_all(&mut self) {
+    pub fn release_writes(&mut self) {
         self.hold_writes = false;
         while !self.held.is_empty() {
-            self.let_write();
+            self.release_write();
         }
     }
 
     /// Writes directly to the store, bypassing the scheduler.
     pub fn store(&self, changes: Vec<Modify>) {
-        let done = |result: std::result::Result<(), kv::Error>| result.expect("memory takes it");
+        let done = |result: std::result::Result<(), kv::Error>| result.expect("MemKv accepts the write");
         self.kv.write(&Driver::ctx(), changes, self.now + DEADLINE, Box::new(done));
     }
 
@@ -341,6 +341,6 @@ pub fn unlock(start_ts: u64, users: &[&str]) -> Command {
 pub fn holder(result: Option<Result<Output>>) -> Ts {
     match result.expect("answered") {
         Err(Error::Locked(locked)) => locked.lock.start_ts,
-        other => panic!("wanted a lock in the way, got {other:?}"),
+        other => panic!("expected a lock error, got {other:?}"),
     }
 }

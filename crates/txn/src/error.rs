@@ -12,8 +12,8 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// Part of the message of [`Error::Engine`]. The wire has no other way to distinguish it from a bad request.
 pub const ENGINE_FAILED: &str = "storage engine failed";
-/// Part of the message of [`Error::Damaged`], for the same reason.
-pub const DAMAGED: &str = "is damaged";
+/// Part of the message of [`Error::Corrupt`], for the same reason.
+pub const CORRUPT: &str = "is damaged";
 
 /// The check that found a write conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,13 +114,13 @@ pub enum Error {
     /// GC may have removed versions that the transaction or snapshot needs.
     // Released clients match "begin anew" to classify this error as retryable in a new transaction.
     #[error("timestamp {ts} is older than the GC safe point {safe_point}: begin anew with a newer timestamp")]
-    TsCollected { ts: Ts, safe_point: Ts },
+    BelowSafePoint { ts: Ts, safe_point: Ts },
     /// The request contradicts itself.
     #[error("bad request: {reason}")]
     Invalid { reason: &'static str },
     /// A stored key, lock or record is corrupt or has an unknown format.
-    #[error("stored {what} {DAMAGED}")]
-    Damaged { what: &'static str },
+    #[error("stored {what} {CORRUPT}")]
+    Corrupt { what: &'static str },
     /// The region could not serve the request. If `proposed` is true, a write was in flight and its outcome may be unknown.
     #[error("region is unavailable")]
     Region { proposed: bool, source: kv::Error },

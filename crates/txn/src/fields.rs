@@ -43,26 +43,26 @@ impl Fields {
         }
     }
 
-    pub fn damaged(&self) -> Error {
-        Error::Damaged { what: self.what }
+    pub fn corrupt(&self) -> Error {
+        Error::Corrupt { what: self.what }
     }
 
     pub fn byte(&mut self) -> Result<u8> {
-        self.rest.try_get_u8().map_err(|_| self.damaged())
+        self.rest.try_get_u8().map_err(|_| self.corrupt())
     }
 
     /// Returns the next tag, which must exceed the previous one, or `None` at the end.
     pub fn tag(&mut self) -> Result<Option<u8>> {
         let Ok(tag) = self.rest.try_get_u8() else { return Ok(None) };
         if tag <= self.last_tag {
-            return Err(self.damaged());
+            return Err(self.corrupt());
         }
         self.last_tag = tag;
         Ok(Some(tag))
     }
 
     pub fn ts(&mut self) -> Result<Ts> {
-        self.rest.try_get_u64().map(Ts).map_err(|_| self.damaged())
+        self.rest.try_get_u64().map(Ts).map_err(|_| self.corrupt())
     }
 
     pub fn number(&mut self) -> Result<u64> {
@@ -78,13 +78,13 @@ impl Fields {
                 return Ok(number);
             }
         }
-        Err(self.damaged())
+        Err(self.corrupt())
     }
 
     pub fn bytes(&mut self) -> Result<Bytes> {
         let len = self.number()?;
         if len > self.rest.len() as u64 {
-            return Err(self.damaged());
+            return Err(self.corrupt());
         }
         Ok(self.rest.split_to(len as usize))
     }
@@ -94,7 +94,7 @@ impl Fields {
         let len = self.number()?;
         // Every item takes at least one byte, so this check keeps a corrupt count from causing a large allocation.
         if len > self.rest.len() as u64 {
-            return Err(self.damaged());
+            return Err(self.corrupt());
         }
         (0..len).map(|_| item(self)).collect()
     }

@@ -10,7 +10,7 @@
 //! Reads and writes below the safe point are rejected. At or below the safe point, a key keeps only its newest put or delete, and
 //! a delete is removed after everything that it hides. Two mechanisms remove the other records:
 //!
-//! - Each store's compactions drop them locally ([`filter`]), except for the newest delete and for puts with a long value.
+//! - Each store's compactions drop them locally ([`install_compaction_filter`]), except for the newest delete and for puts with a long value.
 //! - The [`Worker`] searches the regions that this store leads, and deletes the remaining garbage with replicated writes.
 //!
 //! # Why it is safe
@@ -33,11 +33,11 @@
 //! A round starts when the safe point advances, and covers the regions that the store leads at that time. It skips regions that
 //! were clean and have not been written since, because scanning them would read the whole store and wake hibernated regions.
 //!
-//! The worker submits [`Command::Collect`] to the scheduler like a client, one slice at a time, and pauses after each. A slice is
+//! The worker submits [`Command::Gc`] to the scheduler like a client, one slice at a time, and pauses after each. A slice is
 //! bounded in keys, records and bytes. A region that moves or splits during a round is left to its leader's next round.
 
+mod filter;
 mod safe_point;
-mod sieve;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -46,23 +46,23 @@ use base::{MonoTime, RegionId, Ts};
 use bytes::Bytes;
 use engine::kv;
 
+pub(crate) use self::filter::{Decision, GcFilter};
+pub use self::filter::{garbage_filter, install_compaction_filter};
 pub use self::safe_point::{SafePoint, SafePoints};
-pub(crate) use self::sieve::{Sieve, Verdict};
-pub use self::sieve::{filter, garbage};
 use crate::command::{Command, Output};
 use crate::error::{Error, Result};
 use crate::metrics;
 
 /// The pause after a slice, as a multiple of the slice's duration. GC therefore runs for at most a third of the time.
-const REST: u32 = 2;
+const SLEEP_FACTOR: u32 = 2;
 /// The pause after a transient failure.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum number of retries of one slice. After that, its region is left to the next round.
 const FAILURES_MAX: u32 = 5;
 
 /// A region that this store leads.
 #[derive(Clone, Debug)]
-pub struct Led {
+pub struct LeaderRegion {
     pub ctx: kv::Context,
     /// The region's applied index, which may be slightly stale.
     pub applied: u64,
@@ -70,10 +70,13 @@ pub struct Led {
 
 /// An input to the worker.
 pub enum Event {
-    /// The current safe point and the regions that this store leads. Ignored unless [`Worker::wants`] returns true.
-    SafePoint { safe_point: SafePoints, regions: Vec<Led> },
+    /// The current safe point and the regions that this store leads. Ignored unless [`Worker::needs_round`] returns true.
+    SafePoint {
+        safe_point: SafePoints,
+        regions: Vec<LeaderRegion>,
+    },
     /// The response to [`Effects::submit`].
-    Answer(Result<Output>),
+    Finished(Result<Output>),
     /// The timer event, due at [`Effects::wake_at`].
     Tick,
 }
@@ -95,7 +98,7 @@ pub struct Counts {
     pub deleted: u64,
     pub regions_done: u64,
     /// Regions that were abandoned because they moved, changed or failed.
-    pub regions_left: u64,
+    pub regions_skipped: u64,
 }
 
 /// The state of a region after a complete scan.
@@ -109,14 +112,14 @@ struct Clean {
 }
 
 impl Clean {
-    fn still_is(&self, led: &Led, safe_point: Ts) -> bool {
-        (self.version, self.applied) == (led.ctx.epoch.version, led.applied) && safe_point < self.due
+    fn is_still_clean(&self, leader_region: &LeaderRegion, safe_point: Ts) -> bool {
+        (self.version, self.applied) == (leader_region.ctx.epoch.version, leader_region.applied) && safe_point < self.due
     }
 }
 
 struct Round {
     safe_point: SafePoints,
-    regions: VecDeque<Led>,
+    regions: VecDeque<LeaderRegion>,
     /// Where the current or next slice begins in the first region.
     from: Bytes,
     failures: u32,
@@ -131,7 +134,7 @@ enum State {
         round: Round,
         since: MonoTime,
     },
-    Rests {
+    Sleeping {
         round: Round,
         until: MonoTime,
     },
@@ -158,7 +161,7 @@ impl Default for Worker {
 
 impl Worker {
     /// Returns true if this safe point would start a round.
-    pub fn wants(&self, safe_point: &SafePoints) -> bool {
+    pub fn needs_round(&self, safe_point: &SafePoints) -> bool {
         matches!(self.state, State::Idle) && safe_point.exceeds(&self.done)
     }
 
@@ -176,7 +179,7 @@ impl Worker {
         let (state, submit) = match (state, event) {
             (State::Idle, Event::SafePoint { safe_point, regions }) if safe_point.exceeds(&self.done) => {
                 let round = Round {
-                    regions: self.leave_out_clean(safe_point.highest(), regions),
+                    regions: self.skip_clean_regions(safe_point.highest(), regions),
                     safe_point,
                     from: Bytes::new(),
                     failures: 0,
@@ -184,12 +187,12 @@ impl Worker {
                 };
                 self.submit(now, round)
             }
-            (State::Busy { round, since }, Event::Answer(result)) => self.on_answer(now, round, now.since(since), result),
-            (State::Rests { round, until }, Event::Tick) if now >= until => self.submit(now, round),
+            (State::Busy { round, since }, Event::Finished(result)) => self.on_result(now, round, now.since(since), result),
+            (State::Sleeping { round, until }, Event::Tick) if now >= until => self.submit(now, round),
             (state, _) => (state, None),
         };
         let wake_at = match &state {
-            State::Rests { until, .. } => Some(*until),
+            State::Sleeping { until, .. } => Some(*until),
             State::Idle | State::Busy { .. } => None,
         };
         self.state = state;
@@ -197,27 +200,27 @@ impl Worker {
     }
 
     /// Returns the regions that need a scan. Also forgets the regions that this store no longer leads.
-    fn leave_out_clean(&mut self, safe_point: Ts, regions: Vec<Led>) -> VecDeque<Led> {
+    fn skip_clean_regions(&mut self, safe_point: Ts, regions: Vec<LeaderRegion>) -> VecDeque<LeaderRegion> {
         let mut known = std::mem::take(&mut self.clean);
         let mut left = VecDeque::new();
-        for led in regions {
-            let clean = known.remove(&led.ctx.region);
-            match clean.filter(|clean| clean.still_is(&led, safe_point)) {
+        for leader_region in regions {
+            let clean = known.remove(&leader_region.ctx.region);
+            match clean.filter(|clean| clean.is_still_clean(&leader_region, safe_point)) {
                 Some(clean) => {
-                    self.clean.insert(led.ctx.region, clean);
+                    self.clean.insert(leader_region.ctx.region, clean);
                 }
-                None => left.push_back(led),
+                None => left.push_back(leader_region),
             }
         }
         left
     }
 
     fn submit(&mut self, now: MonoTime, round: Round) -> (State, Option<(kv::Context, Command)>) {
-        let Some(Led { ctx, .. }) = round.regions.front().cloned() else {
+        let Some(LeaderRegion { ctx, .. }) = round.regions.front().cloned() else {
             self.done = round.safe_point;
             return (State::Idle, None);
         };
-        let command = Command::Collect {
+        let command = Command::Gc {
             safe_point: round.safe_point.clone(),
             keys: Vec::new(),
             scan: Some(round.from.clone()),
@@ -225,17 +228,17 @@ impl Worker {
         (State::Busy { round, since: now }, Some((ctx, command)))
     }
 
-    fn on_answer(
+    fn on_result(
         &mut self,
         now: MonoTime,
         mut round: Round,
         took: Duration,
         result: Result<Output>,
     ) -> (State, Option<(kv::Context, Command)>) {
-        let rest = match result {
-            Ok(Output::Collected { deleted, next, due }) => {
+        let pause = match result {
+            Ok(Output::GcProgress { deleted, next, due }) => {
                 self.counts.deleted += deleted;
-                metrics::COLLECTED.inc_by(deleted);
+                metrics::GC_RECORDS.inc_by(deleted);
                 round.failures = 0;
                 round.due = round.due.min(due);
                 match next {
@@ -245,23 +248,23 @@ impl Worker {
                         self.clean.extend(next_region(&mut round));
                     }
                 }
-                took * REST
+                took * SLEEP_FACTOR
             }
-            Err(error) if may_pass(&error) && round.failures < FAILURES_MAX => {
+            Err(error) if is_retryable(&error) && round.failures < FAILURES_MAX => {
                 round.failures += 1;
-                PAUSE
+                RETRY_BACKOFF
             }
             Ok(_) | Err(_) => {
-                self.counts.regions_left += 1;
+                self.counts.regions_skipped += 1;
                 next_region(&mut round);
-                took * REST
+                took * SLEEP_FACTOR
             }
         };
-        if rest.is_zero() || round.regions.is_empty() {
+        if pause.is_zero() || round.regions.is_empty() {
             return self.submit(now, round);
         }
-        let until = now + rest;
-        (State::Rests { round, until }, None)
+        let until = now + pause;
+        (State::Sleeping { round, until }, None)
     }
 }
 
@@ -270,18 +273,18 @@ fn next_region(round: &mut Round) -> Option<(RegionId, Clean)> {
     round.from = Bytes::new();
     round.failures = 0;
     let due = std::mem::replace(&mut round.due, Ts::MAX);
-    round.regions.pop_front().map(|led| {
+    round.regions.pop_front().map(|leader_region| {
         let clean = Clean {
-            version: led.ctx.epoch.version,
-            applied: led.applied,
+            version: leader_region.ctx.epoch.version,
+            applied: leader_region.applied,
             due,
         };
-        (led.ctx.region, clean)
+        (leader_region.ctx.region, clean)
     })
 }
 
 /// Returns true if a retry with the same region on this store may succeed.
-fn may_pass(error: &Error) -> bool {
+fn is_retryable(error: &Error) -> bool {
     let Error::Region { source, .. } = error else {
         return matches!(error, Error::Engine(_));
     };

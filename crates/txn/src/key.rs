@@ -27,7 +27,7 @@ impl Key {
     pub fn user(&self) -> Result<Bytes> {
         match codec::decode_bytes(&self.0) {
             Ok((key, taken)) if taken == self.0.len() => Ok(key.into()),
-            Ok(_) | Err(_) => Err(Error::Damaged { what: "key" }),
+            Ok(_) | Err(_) => Err(Error::Corrupt { what: "key" }),
         }
     }
 
@@ -59,7 +59,7 @@ impl Key {
 
     /// Splits a versioned key into key and timestamp, without copying.
     pub fn split(versioned: &Bytes) -> Result<(Key, Ts)> {
-        let (key, ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Damaged {
+        let (key, ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Corrupt {
             what: "version of a key",
         })?;
         Ok((Key(versioned.slice(..key.len())), ts))

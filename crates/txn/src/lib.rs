@@ -63,7 +63,7 @@ pub mod lock;
 mod metrics;
 pub mod mvcc;
 mod recent;
-pub mod safe;
+pub mod resolved_ts;
 pub mod scheduler;
 pub mod write;
 

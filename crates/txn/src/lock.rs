@@ -151,13 +151,13 @@ impl Lock {
     /// Decodes a stored lock without copying its bytes.
     pub fn decode(bytes: &Bytes) -> Result<Lock> {
         Lock::decode_with(bytes, |fields| {
-            Lock::decode_with(&fields.bytes()?, |nested| Err(nested.damaged()))
+            Lock::decode_with(&fields.bytes()?, |nested| Err(nested.corrupt()))
         })
     }
 
     fn decode_with(bytes: &Bytes, co_holder: fn(&mut Fields) -> Result<Lock>) -> Result<Lock> {
         let mut fields = Fields::new(bytes, "lock");
-        let kind = LockKind::from_byte(fields.byte()?).ok_or_else(|| fields.damaged())?;
+        let kind = LockKind::from_byte(fields.byte()?).ok_or_else(|| fields.corrupt())?;
         let (start_ts, ttl_ms, primary) = (fields.ts()?, fields.number()?, fields.bytes()?);
         let mut lock = Lock::new(kind, primary, start_ts, ttl_ms);
         while let Some(tag) = fields.tag()? {
@@ -173,7 +173,7 @@ impl Lock {
                 SHORT_VALUE => lock.short_value = Some(fields.bytes()?),
                 WITH_CONFLICT => lock.locked_with_conflict = true,
                 SHARED => (lock.is_shared, lock.co_holders) = (true, fields.list(co_holder)?),
-                _ => return Err(fields.damaged()),
+                _ => return Err(fields.corrupt()),
             }
         }
         Ok(lock)

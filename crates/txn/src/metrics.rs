@@ -20,7 +20,7 @@ static PREWRITES: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let help = "Prewrites completed, by commit protocol: 1PC, async commit or 2PC";
     counters("ferrite_txn_prewrites_total", help, &["way"])
 });
-pub(crate) static UNDER_WAY: LazyLock<IntGauge> = LazyLock::new(|| gauge("ferrite_txn_under_way", "Commands in flight"));
+pub(crate) static IN_FLIGHT: LazyLock<IntGauge> = LazyLock::new(|| gauge("ferrite_txn_under_way", "Commands in flight"));
 pub(crate) static QUEUED: LazyLock<IntGauge> =
     LazyLock::new(|| gauge("ferrite_txn_queued", "Commands queued because the scheduler is at capacity"));
 pub(crate) static BUSY: LazyLock<IntCounter> =
@@ -48,11 +48,11 @@ pub(crate) static LOCK_WAIT: LazyLock<Histogram> = LazyLock::new(|| {
 pub(crate) static DEADLOCKS: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_txn_deadlocks_total", "Lock waits aborted because of a deadlock"));
 
-pub(crate) static COLLECTED: LazyLock<IntCounter> =
+pub(crate) static GC_RECORDS: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_txn_gc_records_total", "Records deleted by GC"));
 
 /// The metrics for one combination of labels.
-struct Answered {
+struct Series {
     labels: (&'static str, &'static str, Option<&'static str>),
     commands: IntCounter,
     seconds: Histogram,
@@ -61,17 +61,19 @@ struct Answered {
 
 /// Counts responses. It caches the metrics for the few label combinations in use, because a lookup costs more than an increment.
 #[derive(Default)]
-pub(crate) struct Answers(Vec<Answered>);
+pub(crate) struct CommandMetrics(Vec<Series>);
 
-impl Answers {
+impl CommandMetrics {
     pub fn count(&mut self, command: &'static str, seconds: f64, result: &Result<Output>) {
-        let labels = (command, outcome(result), way(result));
+        let labels = (command, outcome(result), commit_protocol(result));
         let at = self.0.iter().position(|known| known.labels == labels).unwrap_or_else(|| {
-            self.0.push(Answered {
+            self.0.push(Series {
                 labels,
                 commands: COMMANDS.with_label_values(&[command, labels.1]),
                 seconds: COMMAND.with_label_values(&[command]),
-                prewrites: labels.2.map(|way| PREWRITES.with_label_values(&[way])),
+                prewrites: labels
+                    .2
+                    .map(|commit_protocol| PREWRITES.with_label_values(&[commit_protocol])),
             });
             self.0.len() - 1
         });
@@ -83,7 +85,7 @@ impl Answers {
 }
 
 /// Returns the commit protocol of a successful prewrite.
-fn way(result: &Result<Output>) -> Option<&'static str> {
+fn commit_protocol(result: &Result<Output>) -> Option<&'static str> {
     match result {
         Ok(Output::Prewritten(done)) if !done.locked.is_empty() => None,
         Ok(Output::Prewritten(done)) if done.one_phase_commit_ts.is_some() => Some("one-phase"),
@@ -100,7 +102,7 @@ fn outcome(result: &Result<Output>) -> &'static str {
         Err(Error::WriteConflict { .. }) => "conflict",
         Err(Error::Deadlock { .. }) => "deadlock",
         Err(Error::Region { .. }) => "region",
-        Err(Error::Engine(_) | Error::Damaged { .. }) => "failed",
+        Err(Error::Engine(_) | Error::Corrupt { .. }) => "failed",
         Err(_) => "refused",
     }
 }

@@ -23,7 +23,7 @@ pub use batch::{BatchScanner, Visit};
 pub use changes::{ChangeSink, Version, scan_changes};
 pub use get::{get, get_flushed};
 pub use inspect::{History, Locks, find_transaction, history};
-pub(crate) use reader::{Fate, Reader, Versions};
+pub(crate) use reader::{Reader, TxnCommitRecord, Versions};
 pub use scan::{Scan, Scanner};
 
 use crate::error::{ConflictReason, Error, Result};
@@ -73,14 +73,16 @@ impl ReadOptions {
     }
 
     /// Fails if `lock` on `key` blocks this read: with `Error::Locked`, or with a write conflict under `ReadCommittedCheckTs`. It
-    /// ignores `access_locks`, so a caller that can read a lock's value must also check `accesses`.
+    /// ignores `access_locks`, so a caller that can read a lock's value must also check `reads_through`.
     pub fn check_lock(&self, key: &Key, lock: &Lock) -> Result<()> {
         let no_data = matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic);
         if no_data || self.bypass_locks.contains(&lock.start_ts) || injected_bugs::on(injected_bugs::Bug::NoLockCheck) {
             return Ok(());
         }
         match self.isolation {
-            Isolation::Snapshot if self.hides(key, lock) => Err(Error::Locked(Box::new(Locked::new(key.clone(), lock.clone())))),
+            Isolation::Snapshot if self.is_blocked_by(key, lock) => {
+                Err(Error::Locked(Box::new(Locked::new(key.clone(), lock.clone()))))
+            }
             Isolation::Snapshot | Isolation::ReadCommitted => Ok(()),
             Isolation::ReadCommittedCheckTs => Err(Error::WriteConflict {
                 start_ts: self.ts,
@@ -94,7 +96,7 @@ impl ReadOptions {
     }
 
     /// Returns true if the transaction of a put or delete lock may commit, or may have committed, at or before `ts`.
-    fn hides(&self, key: &Key, lock: &Lock) -> bool {
+    fn is_blocked_by(&self, key: &Key, lock: &Lock) -> bool {
         if lock.start_ts > self.ts || lock.min_commit_ts > self.ts {
             return false;
         }
@@ -105,12 +107,12 @@ impl ReadOptions {
     }
 
     /// Returns true if the read must check locks.
-    fn looks_at_locks(&self) -> bool {
+    fn checks_locks(&self) -> bool {
         self.isolation != Isolation::ReadCommitted
     }
 
     /// Returns the greatest commit timestamp that the read must examine.
-    fn newest_looked_at(&self) -> Ts {
+    fn seek_ts(&self) -> Ts {
         match self.isolation {
             Isolation::ReadCommittedCheckTs => Ts::MAX,
             Isolation::Snapshot | Isolation::ReadCommitted => self.ts,
@@ -133,7 +135,7 @@ impl ReadOptions {
     }
 
     /// Whether the transaction of `lock` is known to be committed at or before `ts`.
-    fn accesses(&self, lock: &Lock) -> bool {
+    fn reads_through(&self, lock: &Lock) -> bool {
         self.access_locks.contains(&lock.start_ts)
     }
 }

@@ -23,7 +23,7 @@ mod map;
 mod memory;
 mod rollbacks;
 mod task;
-mod wait;
+mod wait_queue;
 mod waiting;
 
 #[cfg(test)]
@@ -39,23 +39,23 @@ use bytes::Bytes;
 use engine::kv::{self, Modify, SnapshotRef};
 
 use crate::command::{Command, Output};
-use crate::concurrency::Concurrency;
+use crate::concurrency::ConcurrencyManager;
 use crate::error::{Result, WaitFor};
 use crate::metrics;
 use crate::recent::Recent;
 
-pub use job::{Job, Ran};
+pub use job::{Job, JobResult};
 use latch::Latches;
-use map::QuickMap;
-pub use memory::InMemory;
+use map::FastMap;
+pub use memory::MemoryLockSnapshot;
 use memory::MemoryLocks;
-pub(crate) use memory::Reign;
+pub(crate) use memory::TermAndEpoch;
 use rollbacks::Rollbacks;
 use task::Task;
-use wait::Queues;
+use wait_queue::WaitQueues;
 
 /// The interval at which a waiting request checks the lock again and resends its wait to the deadlock detector.
-pub const WAIT_RETOLD: Duration = Duration::from_secs(1);
+pub const WAIT_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Identifies a command in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -66,7 +66,7 @@ pub type Reply = Box<dyn FnOnce(Result<Output>, StageTimes) + Send>;
 
 /// An input to the scheduler.
 pub enum Event {
-    /// A client's command. It gets exactly one response in [`Effects::answers`], at the latest shortly after `deadline`.
+    /// A client's command. It gets exactly one response in [`Effects::responses`], at the latest shortly after `deadline`.
     Submit {
         ctx: kv::Context,
         command: Command,
@@ -79,7 +79,7 @@ pub enum Event {
         result: std::result::Result<SnapshotRef, kv::Error>,
     },
     /// The result of a job from [`Effects::jobs`].
-    Ran(Ran),
+    JobDone(JobResult),
     /// The response to [`Effects::writes`].
     Written {
         task: TaskId,
@@ -110,8 +110,8 @@ pub struct Effects {
     pub timestamps: Vec<TaskId>,
     /// Messages for the deadlock detector. They may be lost.
     pub detect: Vec<Detect>,
-    /// Responses to deliver with [`Answer::give`], outside of any lock.
-    pub answers: Vec<Answer>,
+    /// Responses to deliver with [`Response::give`], outside of any lock.
+    pub responses: Vec<Response>,
     /// When the next [`Event::Tick`] is due. It replaces the previous value.
     pub wake_at: Option<MonoTime>,
 }
@@ -125,14 +125,14 @@ pub struct WriteTask {
 }
 
 /// A response that is ready to be delivered to the client.
-pub struct Answer {
+pub struct Response {
     reply: Reply,
     result: Result<Output>,
     times: StageTimes,
 }
 
-impl Answer {
-    pub fn give(self) {
+impl Response {
+    pub fn send(self) {
         (self.reply)(self.result, self.times);
     }
 }
@@ -143,7 +143,7 @@ pub enum Detect {
     /// Adds a wait. It is resent periodically, because the detector may have moved or lost it.
     Wait(WaitFor),
     /// Removes a wait that has ended.
-    Unwait(WaitFor),
+    CleanUpWait(WaitFor),
 }
 
 /// A wait that would close a cycle.
@@ -199,52 +199,52 @@ impl Default for Config {
 /// The state machine that runs all transactional commands of a store.
 pub struct Scheduler {
     config: Config,
-    concurrency: Arc<Concurrency>,
+    concurrency: Arc<ConcurrencyManager>,
     next_task: u64,
-    tasks: QuickMap<TaskId, Box<Task>>,
+    tasks: FastMap<TaskId, Box<Task>>,
     latches: Latches,
     memory: MemoryLocks,
     /// For each region, the latest leader term and epoch in which `max_ts` was raised to a fresh timestamp.
-    synced: BTreeMap<RegionId, Reign>,
+    synced: BTreeMap<RegionId, TermAndEpoch>,
     /// The requests that wait for other transactions' locks.
-    waits: Queues,
+    waits: WaitQueues,
     rollbacks: Rollbacks,
     /// The expired locks that were reported without a wait, by the `start_ts` of waiter and holder and the hash of the key.
     reported_expired: Recent<(Ts, Ts, u64), ()>,
     /// The commands that wait for admission, in order of arrival.
     queue: BTreeSet<TaskId>,
     /// The number and size of the admitted commands.
-    room: Room,
+    quota: Quota,
     /// The tasks that wait for a TSO timestamp. The first task in each list sent the request.
-    syncing: BTreeMap<Reign, Vec<TaskId>>,
+    syncing: BTreeMap<TermAndEpoch, Vec<TaskId>>,
     /// The timers, at most one per task.
-    alarms: BTreeSet<(MonoTime, TaskId)>,
-    answered: metrics::Answers,
+    timers: BTreeSet<(MonoTime, TaskId)>,
+    metrics: metrics::CommandMetrics,
 }
 
 #[derive(Default)]
-struct Room {
+struct Quota {
     commands: usize,
     bytes: u64,
 }
 
 impl Scheduler {
-    pub fn new(config: Config, concurrency: Arc<Concurrency>) -> Scheduler {
+    pub fn new(config: Config, concurrency: Arc<ConcurrencyManager>) -> Scheduler {
         Scheduler {
             concurrency,
             next_task: 0,
-            tasks: QuickMap::default(),
+            tasks: FastMap::default(),
             latches: Latches::default(),
             memory: MemoryLocks::default(),
             synced: BTreeMap::new(),
-            waits: Queues::default(),
+            waits: WaitQueues::default(),
             rollbacks: Rollbacks::default(),
             reported_expired: Recent::new(config.lock_waiters_max.max(1)),
             queue: BTreeSet::new(),
-            room: Room::default(),
+            quota: Quota::default(),
             syncing: BTreeMap::new(),
-            alarms: BTreeSet::new(),
-            answered: metrics::Answers::default(),
+            timers: BTreeSet::new(),
+            metrics: metrics::CommandMetrics::default(),
             config,
         }
     }
@@ -260,15 +260,15 @@ impl Scheduler {
                 reply,
             } => self.on_submit(now, Task::new(now, ctx, command, deadline, reply).into(), &mut fx),
             Event::Snapshot { task, result } => self.on_snapshot(now, task, result, &mut fx),
-            Event::Ran(ran) => self.on_ran(now, ran, &mut fx),
+            Event::JobDone(job_result) => self.on_job_done(now, job_result, &mut fx),
             Event::Written { task, result } => self.on_written(now, task, result, &mut fx),
             Event::Timestamp { task, ts } => self.on_timestamp(now, task, ts, &mut fx),
             Event::Deadlock(deadlock) => self.on_deadlock(now, deadlock, &mut fx),
             Event::Tick => {}
         }
-        self.on_time(now, &mut fx);
-        fx.wake_at = self.alarms.first().map(|(at, _)| *at);
-        metrics::UNDER_WAY.set(self.room.commands as i64);
+        self.fire_timers(now, &mut fx);
+        fx.wake_at = self.timers.first().map(|(at, _)| *at);
+        metrics::IN_FLIGHT.set(self.quota.commands as i64);
         metrics::QUEUED.set(self.queue.len() as i64);
         metrics::LOCK_WAITERS.set(self.waits.len() as i64);
         fx
@@ -283,7 +283,7 @@ impl Scheduler {
     ///
     /// To see every lock in a range, call this before taking the snapshot. Locks move from memory to the lock column family,
     /// never back.
-    pub fn memory_locks(&self, region: RegionId, start: &[u8], end: &[u8]) -> InMemory {
+    pub fn memory_locks(&self, region: RegionId, start: &[u8], end: &[u8]) -> MemoryLockSnapshot {
         self.memory.in_range(region, start, end)
     }
 

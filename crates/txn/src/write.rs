@@ -93,7 +93,7 @@ impl Write {
     /// Decodes a stored record without copying its bytes.
     pub fn decode(bytes: &Bytes) -> Result<Write> {
         let mut fields = Fields::new(bytes, "commit record");
-        let kind = WriteKind::from_byte(fields.byte()?).ok_or_else(|| fields.damaged())?;
+        let kind = WriteKind::from_byte(fields.byte()?).ok_or_else(|| fields.corrupt())?;
         let mut write = Write::new(kind, fields.ts()?, None);
         while let Some(tag) = fields.tag()? {
             match tag {
@@ -101,7 +101,7 @@ impl Write {
                 OVERLAPPED_ROLLBACK => write.overlapped_rollback = true,
                 PROTECTED => write.protected = true,
                 SHORT_VALUE => write.short_value = Some(fields.bytes()?),
-                _ => return Err(fields.damaged()),
+                _ => return Err(fields.corrupt()),
             }
         }
         Ok(write)

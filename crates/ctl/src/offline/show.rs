@@ -131,7 +131,7 @@ fn wanted(disk: &Disk, region: Option<RegionId>) -> anyhow::Result<Vec<Facts>> {
 pub fn digests(disk: &Disk, out: &mut Output<impl Write>, region: Option<RegionId>) -> anyhow::Result<bool> {
     let all = wanted(disk, region)?;
     for facts in &all {
-        let families = digest::digest(&*disk.engine.snapshot(), &facts.region, gc::garbage, ANY_SAFE_POINT)?;
+        let families = digest::digest(&*disk.engine.snapshot(), &facts.region, gc::garbage_filter, ANY_SAFE_POINT)?;
         out.row(vec![
             ("region", facts.region.id.into()),
             ("applied", facts.applied.index.into()),
@@ -181,7 +181,10 @@ pub fn compare(disk: &Disk, other: &Disk, out: &mut Output<impl Write>, region: 
 fn first_difference(one: &dyn Engine, other: &dyn Engine, region: &Region) -> anyhow::Result<Option<(Cf, Bytes)>> {
     let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
     let open = |engine: &dyn Engine, cf| -> engine::Result<_> {
-        let (mut cursor, mut is_garbage) = (engine.snapshot().cursor(cf, &start, &end)?, gc::garbage(cf, ANY_SAFE_POINT));
+        let (mut cursor, mut is_garbage) = (
+            engine.snapshot().cursor(cf, &start, &end)?,
+            gc::garbage_filter(cf, ANY_SAFE_POINT),
+        );
         let pairs = std::iter::from_fn(move || cursor.next().transpose());
         Ok(pairs.filter(move |pair| !pair.as_ref().is_ok_and(|(key, value)| is_garbage(key, value))))
     };

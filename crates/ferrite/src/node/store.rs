@@ -20,7 +20,7 @@ use kv_server::leaders::LeaderStores;
 use kv_server::load::{self, Counted, Loads};
 use kv_server::operators::{Running, Started, on_news};
 use kv_server::pd_client::{OnNews, PdLink, StorePd, deadline};
-use kv_server::resolved_ts::ResolvedTs;
+use kv_server::resolved_ts::StoreResolvedTs;
 use kv_server::service::{Identity, ImportService, TikvService};
 use kv_server::split::Splitter;
 use kv_server::stale_peers::StalePeers;
@@ -146,7 +146,7 @@ impl StoreNode {
                 loads: loads.clone(),
             }),
             answer: Box::new(move |answer| drop(runtime.spawn(async move { answer() }))),
-            garbage: ::txn::gc::garbage,
+            garbage: ::txn::gc::garbage_filter,
             seed: random_id(),
             fatal: Box::new(|error| end_process(STORE, error)),
         };
@@ -186,7 +186,7 @@ impl StoreNode {
         let tikv =
             TikvService::new(kv.clone(), txn.clone(), Identity { cluster, store: id }, api).with_splits(Arc::new(splits.clone()));
         let tikv = tikv.with_read_pool(config.read_pool.clone());
-        let tikv = tikv.with_resolved_ts(ResolvedTs::new(raft.clone(), txn.clone(), link.clone(), stores.clone()));
+        let tikv = tikv.with_resolved_ts(StoreResolvedTs::new(raft.clone(), txn.clone(), link.clone(), stores.clone()));
         let raw = tikv.raw();
         let importer = Arc::new(Importer::new(import::Parts {
             store: id,

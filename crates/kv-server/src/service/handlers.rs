@@ -33,7 +33,7 @@ pub struct Handlers {
     /// Absent if the server cannot split regions.
     pub(super) splits: Option<Arc<dyn Splits>>,
     /// Absent without Raft.
-    pub(super) resolved_ts: Option<Arc<crate::resolved_ts::ResolvedTs>>,
+    pub(super) resolved_ts: Option<Arc<crate::resolved_ts::StoreResolvedTs>>,
 }
 
 impl Handlers {

@@ -107,7 +107,7 @@ impl TikvService {
     }
 
     /// Serves the store's resolved timestamp.
-    pub fn with_resolved_ts(mut self, resolved_ts: Arc<crate::resolved_ts::ResolvedTs>) -> TikvService {
+    pub fn with_resolved_ts(mut self, resolved_ts: Arc<crate::resolved_ts::StoreResolvedTs>) -> TikvService {
         let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
         handlers.resolved_ts = Some(resolved_ts);
         self

@@ -136,7 +136,7 @@ impl Handlers {
             } else {
                 status.min_commit_ts
             };
-            self.txn.commit_floors().raise(Ts(status.start_ts), Ts(floor));
+            self.txn.min_commit_ts_cache().raise(Ts(status.start_ts), Ts(floor));
         }
         Ok(BroadcastTxnStatusResponse::default())
     }
@@ -407,7 +407,7 @@ impl Handlers {
         })
     }
 
-    pub(super) fn resolved_ts(&self) -> Result<&std::sync::Arc<crate::resolved_ts::ResolvedTs>, Status> {
+    pub(super) fn resolved_ts(&self) -> Result<&std::sync::Arc<crate::resolved_ts::StoreResolvedTs>, Status> {
         self.resolved_ts
             .as_ref()
             .ok_or_else(|| Status::unimplemented("this store has no resolved timestamp"))

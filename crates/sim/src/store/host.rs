@@ -25,7 +25,7 @@ use storage::txn::deadlock::{Detectors, Link, Reporter};
 use storage::txn::gc::Source;
 use storage::txn::replica::Leaders;
 use tonic::Status;
-use txn::gc::{Led, SafePoints};
+use txn::gc::{LeaderRegion, SafePoints};
 use txn::scheduler::{Deadlock, Detect};
 
 use crate::message::Message;
@@ -310,8 +310,8 @@ impl Source for Host {
         Box::pin(pushed.map(|_| self.0.safe_point.lock().0.into()))
     }
 
-    fn regions(&self) -> Vec<Led> {
-        let led = |(&region, delegate): (&RegionId, &Delegate)| Led {
+    fn regions(&self) -> Vec<LeaderRegion> {
+        let led = |(&region, delegate): (&RegionId, &Delegate)| LeaderRegion {
             applied: self.view(delegate).applied().expect("reads have no fail points"),
             ctx: Context {
                 region,

@@ -100,14 +100,14 @@ impl Store {
         self.counts.add(name);
         match event {
             Event::ConfChange { .. } => self.post(now, region, event, out),
-            event => self.store_locks_before(now, region, event),
+            event => self.persist_locks_before(now, region, event),
         }
     }
 
     /// Persists a region's in-memory pessimistic locks, and then posts `event`, which changes its leader or range.
-    fn store_locks_before(&mut self, now: MonoTime, region: RegionId, event: Event) {
+    fn persist_locks_before(&mut self, now: MonoTime, region: RegionId, event: Event) {
         if let Some(region) = self.peer(region).map(|peer| peer.region().clone()) {
-            self.service.store_locks_before(now, region, event);
+            self.service.persist_locks_before(now, region, event);
         }
     }
 
@@ -144,6 +144,6 @@ impl Store {
         let parts = split::new_regions(&region, borders, first);
         self.orders.dividing.insert(id);
         let reply = self.told(id);
-        self.store_locks_before(now, id, Event::Split { epoch, parts, reply });
+        self.persist_locks_before(now, id, Event::Split { epoch, parts, reply });
     }
 }

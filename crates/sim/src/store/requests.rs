@@ -110,7 +110,7 @@ async fn dispatch(txn: &Txn, call: &Call, act: TxnAct) -> storage::txn::Result<T
             )
         }
         TxnAct::Broadcast { start_ts, floor } => {
-            txn.commit_floors().raise(start_ts, floor);
+            txn.min_commit_ts_cache().raise(start_ts, floor);
             TxnReply::Output(Output::Done)
         }
         TxnAct::BatchGet { keys, options } => {

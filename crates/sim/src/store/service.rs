@@ -205,10 +205,10 @@ impl Service {
     }
 
     /// Writes a region's in-memory pessimistic locks, and then posts `event`, which changes its leader or range.
-    pub fn store_locks_before(&mut self, now: MonoTime, region: Arc<proto::metapb::Region>, event: Event) {
+    pub fn persist_locks_before(&mut self, now: MonoTime, region: Arc<proto::metapb::Region>, event: Event) {
         let (txn, host) = (self.txn.clone(), self.host.clone());
         self.executor.spawn(async move {
-            txn.store_locks(&region, now + STORE_LOCKS_TIMEOUT).await;
+            txn.persist_locks(&region, now + STORE_LOCKS_TIMEOUT).await;
             host.act(Action::Post(RegionId(region.id), event));
         });
     }

@@ -47,7 +47,7 @@ impl World {
         let snapshot = running.data().engine.snapshot();
         let pairs_of = |cf| {
             let mut cursor = snapshot.cursor(cf, &start, &end).expect("reads do not fail");
-            let mut is_garbage = txn::gc::garbage(cf, self.pins.collected());
+            let mut is_garbage = txn::gc::garbage_filter(cf, self.pins.collected());
             std::iter::from_fn(move || cursor.next().expect("reads do not fail"))
                 .filter(move |(key, value)| !is_garbage(key, value))
         };

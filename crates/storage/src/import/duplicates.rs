@@ -104,7 +104,7 @@ impl Duplicates {
         match put.short_value {
             _ if self.key_only => Ok(Bytes::new()),
             Some(value) => Ok(value),
-            None => (self.snapshot.get(Cf::Default, &key.at(put.start_ts))?).ok_or(txn::Error::Damaged { what: "value" }),
+            None => (self.snapshot.get(Cf::Default, &key.at(put.start_ts))?).ok_or(txn::Error::Corrupt { what: "value" }),
         }
     }
 }

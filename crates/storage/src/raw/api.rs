@@ -105,7 +105,7 @@ pub fn user_key(api: ApiVersion, region_key: Bytes) -> Result<Bytes, Error> {
         ApiVersion::V1 | ApiVersion::V1Ttl => Ok(region_key),
         ApiVersion::V2 => match codec::decode_bytes(&region_key) {
             Ok((key, taken)) if taken == region_key.len() => Ok(key.into()),
-            Ok(_) | Err(_) => Err(Error::Damaged { what: "key" }),
+            Ok(_) | Err(_) => Err(Error::Corrupt { what: "key" }),
         },
     }
 }
@@ -173,7 +173,7 @@ pub(crate) fn expiry_from_end(api: ApiVersion) -> u8 {
 
 /// Decodes a stored value without copying it. Returns `None` if it has expired by `now` or is marked as deleted.
 pub fn decode_value(api: ApiVersion, mut stored: Bytes, now: WallTime) -> Result<Option<Value>, Error> {
-    let damaged = Error::Damaged { what: "value" };
+    let damaged = Error::Corrupt { what: "value" };
     let has_expiry = match api {
         ApiVersion::V1 => return Ok(Some(Value { user: stored, expiry: 0 })),
         ApiVersion::V1Ttl => true,
@@ -273,7 +273,7 @@ mod tests {
         for (api, stored) in cases {
             let read = decode_value(api, Bytes::from_static(stored), NOW);
             assert!(
-                matches!(read, Err(Error::Damaged { what: "value" })),
+                matches!(read, Err(Error::Corrupt { what: "value" })),
                 "{api:?} {stored:?}: {read:?}"
             );
         }
@@ -320,11 +320,11 @@ mod tests {
         }
         assert!(matches!(
             user_key(V2, Bytes::from_static(b"r\0\0\x01k")),
-            Err(Error::Damaged { what: "key" })
+            Err(Error::Corrupt { what: "key" })
         ));
         let mut tailed = codec::encode_bytes(b"r\0\0\x01k");
         tailed.push(0);
-        assert!(matches!(user_key(V2, tailed.into()), Err(Error::Damaged { what: "key" })));
+        assert!(matches!(user_key(V2, tailed.into()), Err(Error::Corrupt { what: "key" })));
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub enum Error {
     Engine(#[from] engine::Error),
     /// A stored key or value is corrupt, or belongs to another API version.
     #[error("stored {what} is corrupt or of another API version")]
-    Damaged { what: &'static str },
+    Corrupt { what: &'static str },
     #[error("store holds data of API {store}, but the request uses API version {request}")]
     ApiVersion { store: &'static str, request: i32 },
     #[error("key is not an API V2 raw key: expected the prefix `r` and a three-byte keyspace id")]

@@ -24,7 +24,7 @@ impl Txn {
         let ranges = || vec![range.clone()];
         let snapshot = self.read_view(call, options, ranges).await?;
         if base_ts != Ts(0) {
-            self.concurrency.check_ranges_collected(ranges, base_ts)?;
+            self.concurrency.check_ranges_safe_point(ranges, base_ts)?;
         }
         Ok(snapshot)
     }

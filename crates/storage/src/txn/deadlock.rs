@@ -142,8 +142,8 @@ impl Deadlocks {
             Detect::Wait(wait) => Ok(detector
                 .detect(runtime::now(), &wait)
                 .inspect(|deadlock| self.remember(deadlock))),
-            Detect::Unwait(wait) => {
-                detector.unwait(&wait);
+            Detect::CleanUpWait(wait) => {
+                detector.clean_up_wait(&wait);
                 Ok(None)
             }
         }
@@ -209,7 +209,7 @@ fn open_stream(dialer: Dialer, address: String, reporter: Reporter) -> Option<mp
 fn request_of(detect: Detect) -> DeadlockRequest {
     let (tp, wait) = match detect {
         Detect::Wait(wait) => (DeadlockRequestType::Detect, wait),
-        Detect::Unwait(wait) => (DeadlockRequestType::CleanUpWaitFor, wait),
+        Detect::CleanUpWait(wait) => (DeadlockRequestType::CleanUpWaitFor, wait),
     };
     DeadlockRequest {
         tp: tp.into(),
@@ -281,7 +281,7 @@ fn answers(
         let wait = wait_of_entry(request.entry.unwrap_or_default());
         let detect = match kind {
             DeadlockRequestType::Detect => Detect::Wait(wait),
-            DeadlockRequestType::CleanUpWaitFor => Detect::Unwait(wait),
+            DeadlockRequestType::CleanUpWaitFor => Detect::CleanUpWait(wait),
             // Ferrite stores remove each wait individually and never send this.
             DeadlockRequestType::CleanUp => return Ok(None),
         };

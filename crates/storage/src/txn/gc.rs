@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tracing::info;
-use txn::gc::{Effects, Event, Led, SafePoints, Worker};
+use txn::gc::{Effects, Event, LeaderRegion, SafePoints, Worker};
 
 use super::Txn;
 use crate::runtime;
@@ -22,7 +22,7 @@ pub trait Source: Send + Sync + 'static {
     /// Returns the cluster's GC safe points, or zero if they are currently unknown.
     fn safe_point(&self) -> BoxFuture<'_, SafePoints>;
     /// Returns the regions that this store leads.
-    fn regions(&self) -> Vec<Led>;
+    fn regions(&self) -> Vec<LeaderRegion>;
     /// Returns the minimum interval between two calls of [`Source::safe_point`].
     fn poll_interval(&self) -> Duration {
         POLL
@@ -36,7 +36,7 @@ pub async fn run(txn: Arc<Txn>, source: Arc<dyn Source>) {
     let collect = async {
         let mut worker = Worker::default();
         while let Ok(safe_point) = known
-            .wait_for(|safe_point| worker.wants(safe_point))
+            .wait_for(|safe_point| worker.needs_round(safe_point))
             .await
             .map(|known| known.clone())
         {
@@ -52,8 +52,8 @@ async fn follow(txn: &Txn, source: &dyn Source, told: watch::Sender<SafePoints>)
         let next_poll = runtime::now() + source.poll_interval();
         let safe_point = source.safe_point().await;
         if safe_point.exceeds(&told.borrow()) {
-            txn.concurrency.collected().raise_each(&safe_point);
-            txn::gc::filter(&*txn.engine, safe_point.clone());
+            txn.concurrency.safe_point().raise_each(&safe_point);
+            txn::gc::install_compaction_filter(&*txn.engine, safe_point.clone());
             told.send_replace(safe_point);
         }
         runtime::sleep(next_poll.since(runtime::now())).await;
@@ -61,13 +61,13 @@ async fn follow(txn: &Txn, source: &dyn Source, told: watch::Sender<SafePoints>)
 }
 
 /// Runs one round over `regions`.
-async fn round(txn: &Txn, worker: &mut Worker, safe_point: SafePoints, regions: Vec<Led>) {
+async fn round(txn: &Txn, worker: &mut Worker, safe_point: SafePoints, regions: Vec<LeaderRegion>) {
     let (before, lowest) = (worker.counts(), safe_point.lowest());
     let mut event = Event::SafePoint { safe_point, regions };
     loop {
         let Effects { submit, wake_at } = worker.step(runtime::now(), event);
         event = if let Some((ctx, command)) = submit {
-            Event::Answer(txn.submit(ctx, command, runtime::now() + SLICE_WAIT).await)
+            Event::Finished(txn.submit(ctx, command, runtime::now() + SLICE_WAIT).await)
         } else if let Some(at) = wake_at {
             runtime::sleep(at.since(runtime::now())).await;
             Event::Tick
@@ -117,7 +117,7 @@ mod tests {
         memory.fail_next([busy(), busy()]);
         let txn = over(memory.clone());
         let mut worker = Worker::default();
-        let led = Led {
+        let led = LeaderRegion {
             ctx: memory::context(1),
             applied: 0,
         };
@@ -130,6 +130,6 @@ mod tests {
         }
         assert_eq!((left.len(), worker.counts().deleted), (6000, 3000));
         assert!(left.chunks(2).all(|of_key| of_key == [60, 40]));
-        assert!(!worker.wants(&Ts(50).into()) && worker.wants(&Ts(51).into()));
+        assert!(!worker.needs_round(&Ts(50).into()) && worker.needs_round(&Ts(51).into()));
     }
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use base::{MonoTime, Ts};
 use engine::kv;
 use parking_lot::Mutex;
-use txn::concurrency::Concurrency;
+use txn::concurrency::ConcurrencyManager;
 
 use super::Timestamps;
 use crate::runtime;
@@ -29,7 +29,7 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Validates the timestamps of all requests on a store.
 pub(super) struct Horizon {
-    concurrency: Arc<Concurrency>,
+    concurrency: Arc<ConcurrencyManager>,
     timestamps: Timestamps,
     sample: Mutex<Option<Sample>>,
     /// The time and result of the latest query of PD. Held during a query, so that concurrent requests share the next one.
@@ -45,9 +45,9 @@ struct Sample {
 
 impl Horizon {
     /// Starts sampling on the current runtime, until the result is dropped.
-    pub fn start(concurrency: Arc<Concurrency>, timestamps: Timestamps) -> Arc<Horizon> {
+    pub fn start(concurrency: Arc<ConcurrencyManager>, timestamps: Timestamps) -> Arc<Horizon> {
         // Enables the cap on `max_ts`.
-        concurrency.raise_horizon(Ts(1));
+        concurrency.raise_max_ts_limit(Ts(1));
         let horizon = Arc::new(Horizon {
             concurrency,
             timestamps,
@@ -60,12 +60,12 @@ impl Horizon {
 
     /// Checks the greatest timestamp of a request. Call it before the request raises `max_ts`.
     pub async fn admit(&self, ts: Ts) -> txn::Result<()> {
-        if ts <= self.concurrency.horizon() {
+        if ts <= self.concurrency.max_ts_limit() {
             return Ok(());
         }
         let arrived = runtime::now();
         if self.estimate(arrived).is_some_and(|estimate| ts <= estimate) {
-            self.concurrency.raise_horizon(ts);
+            self.concurrency.raise_max_ts_limit(ts);
             return Ok(());
         }
         // Boxed, so that this rare path does not enlarge every request.
@@ -80,7 +80,7 @@ impl Horizon {
         // Without PD, a plausible timestamp must count as issued, or a valid read would not be repeatable.
         let estimate = self.estimate(arrived).unwrap_or_else(|| Ts::compose(runtime::wall().0, 0));
         if ts <= later(estimate, DRIFT_MAX) {
-            self.concurrency.raise_horizon(ts);
+            self.concurrency.raise_max_ts_limit(ts);
             return Ok(());
         }
         Err(txn::Error::Region {
@@ -106,7 +106,7 @@ impl Horizon {
             if let Some(ts) = issued {
                 *self.sample.lock() = Some(Sample { ts, asked });
                 // Stores compute commit timestamps a few logical ticks above issued ones, and clients may read at those.
-                self.concurrency.raise_horizon(later(ts, Duration::from_millis(1)));
+                self.concurrency.raise_max_ts_limit(later(ts, Duration::from_millis(1)));
             }
             *latest = (asked, issued);
         }
@@ -144,7 +144,7 @@ mod tests {
     async fn horizon() -> (Arc<Horizon>, Arc<Mutex<Option<Ts>>>) {
         let pd = Arc::new(Mutex::new(Some(seconds_ahead(0))));
         let answer = pd.clone();
-        let concurrency = Arc::new(Concurrency::new(Ts(0), Default::default()));
+        let concurrency = Arc::new(ConcurrencyManager::new(Ts(0), Default::default()));
         let horizon = Horizon::start(concurrency, Arc::new(move |_| ready(*answer.lock()).boxed()));
         tokio::task::yield_now().await;
         (horizon, pd)

@@ -1,7 +1,7 @@
 //! Serves the transactional requests of one store. It connects the service to the [`txn`] crate.
 //!
 //! Requests arrive from `tikv_service` with the client's keys, which [`keys`] checks and encodes. Commands go through the
-//! [`Scheduler`](txn::scheduler::Scheduler), which `shell` drives. Reads bypass it ([`read`]), and [`Concurrency`] keeps the two
+//! [`Scheduler`](txn::scheduler::Scheduler), which `shell` drives. Reads bypass it ([`read`]), and [`ConcurrencyManager`] keeps the two
 //! consistent. Lock waits are sent to the deadlock detector, which may be on another store ([`deadlock`]). [`gc`] collects old
 //! versions.
 //!
@@ -30,9 +30,9 @@ use proto::deadlock::WaitForEntry;
 use proto::metapb::Region;
 use tokio::sync::oneshot;
 use tracing::debug;
-use txn::concurrency::Concurrency;
-use txn::safe::CommitFloors;
-use txn::scheduler::{Config, Event, InMemory};
+use txn::concurrency::ConcurrencyManager;
+use txn::resolved_ts::MinCommitTsCache;
+use txn::scheduler::{Config, Event, MemoryLockSnapshot};
 use txn::{Command, Error as TxnError, Output};
 
 use crate::ApiVersion;
@@ -89,14 +89,14 @@ pub struct Txn {
     kv: Arc<dyn Kv>,
     engine: Arc<dyn Engine>,
     api: ApiVersion,
-    concurrency: Arc<Concurrency>,
+    concurrency: Arc<ConcurrencyManager>,
     horizon: Arc<Horizon>,
     shell: Arc<Shell>,
     deadlocks: Arc<deadlock::Deadlocks>,
     timestamps: Timestamps,
     leaders: Arc<dyn replica::Leaders>,
     safe_times: replica::SafeTimes,
-    commit_floors: Arc<CommitFloors>,
+    min_commit_ts_cache: Arc<MinCommitTsCache>,
 }
 
 impl Txn {
@@ -104,7 +104,7 @@ impl Txn {
     pub fn new(parts: Parts) -> Txn {
         // `max_ts` can start at zero. Each region raises it to a fresh TSO timestamp before its first async commit, which covers
         // the reads from before a restart.
-        let concurrency = Arc::new(Concurrency::new(Ts(0), parts.safe_point));
+        let concurrency = Arc::new(ConcurrencyManager::new(Ts(0), parts.safe_point));
         let deadlocks = Arc::new(deadlock::Deadlocks::new(parts.detectors));
         let (waits, inbox) = deadlock::queue();
         let shell = Shell::start(
@@ -128,7 +128,7 @@ impl Txn {
             timestamps: parts.timestamps,
             leaders: parts.leaders,
             safe_times: replica::SafeTimes::default(),
-            commit_floors: Arc::default(),
+            min_commit_ts_cache: Arc::default(),
         }
     }
 
@@ -153,7 +153,7 @@ impl Txn {
 
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
     pub async fn run(&self, call: &Call, command: Command) -> Result<Output> {
-        self.horizon.admit(command.greatest_ts()).await?;
+        self.horizon.admit(command.max_ts()).await?;
         Ok(self.submit(call.ctx.clone(), command, call.deadline).await?)
     }
 
@@ -177,20 +177,20 @@ impl Txn {
 
     /// Persists the in-memory pessimistic locks of a region that this store leads, and disables new ones for a while. Locks that
     /// are not written by `deadline` may be lost. That affects a transaction only if another one writes the key.
-    pub async fn store_locks(&self, region: &Region, deadline: MonoTime) {
+    pub async fn persist_locks(&self, region: &Region, deadline: MonoTime) {
         let ctx = kv::Context {
             region: RegionId(region.id),
             epoch: region.region_epoch.unwrap_or_default(),
             ..kv::Context::default()
         };
-        let stored = self.submit(ctx, Command::StoreLocks { keys: Vec::new() }, deadline).await;
+        let stored = self.submit(ctx, Command::PersistLocks { keys: Vec::new() }, deadline).await;
         if let Err(error) = stored {
             debug!(region_id = region.id, error = %base::log::chain(&error), "pessimistic locks in memory may be lost");
         }
     }
 
     /// Returns the in-memory pessimistic locks in a range of the call's region.
-    fn memory_locks(&self, call: &Call, start: &[u8], end: &[u8]) -> InMemory {
+    fn memory_locks(&self, call: &Call, start: &[u8], end: &[u8]) -> MemoryLockSnapshot {
         self.shell
             .look(|scheduler| scheduler.memory_locks(call.ctx.region, start, end))
     }
@@ -202,8 +202,8 @@ impl Txn {
     }
 
     /// What clients have broadcast about their long transactions.
-    pub fn commit_floors(&self) -> &Arc<CommitFloors> {
-        &self.commit_floors
+    pub fn min_commit_ts_cache(&self) -> &Arc<MinCommitTsCache> {
+        &self.min_commit_ts_cache
     }
 
     /// Returns this store's deadlock detector.
@@ -350,11 +350,11 @@ mod tests {
     #[tokio::test]
     async fn a_read_index_below_the_safe_point_is_rejected() {
         let txn = over(Arc::new(MemKv::whole()));
-        txn.concurrency.collected().raise(Ts(50));
+        txn.concurrency.safe_point().raise(Ts(50));
         let call = call(Duration::from_secs(20));
         let refused = txn.read_index(&call, &ReadOptions::snapshot(Ts(49)), Vec::new()).await;
         assert!(
-            matches!(refused, Err(Error::Txn(TxnError::TsCollected { .. }))),
+            matches!(refused, Err(Error::Txn(TxnError::BelowSafePoint { .. }))),
             "{refused:?}"
         );
         for ts in [Ts(50), Ts(0)] {

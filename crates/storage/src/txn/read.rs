@@ -189,7 +189,7 @@ impl Txn {
         if !start.is_empty() {
             check_key(&*snapshot, &start)?;
         }
-        let memory = memory.under(&*snapshot);
+        let memory = memory.valid_for(&*snapshot);
         let scan = move |room: fn() -> ResponseQuota| {
             let locks = Locks::open(&*snapshot, &memory, &start, &end)?;
             gather(locks, limit, room(), |locked| {
@@ -222,7 +222,7 @@ impl Txn {
         let memory = self.memory_locks(call, key.encoded(), b"");
         let snapshot = self.snapshot(call).await?;
         check_key(&*snapshot, key.encoded())?;
-        let memory = memory.under(&*snapshot).remove(&key);
+        let memory = memory.valid_for(&*snapshot).remove(&key);
         history(call, snapshot, key, memory).await
     }
 
@@ -232,7 +232,7 @@ impl Txn {
         self.keys(call)?;
         let memory = self.memory_locks(call, b"", b"");
         let snapshot = self.snapshot(call).await?;
-        let mut memory = memory.under(&*snapshot);
+        let mut memory = memory.valid_for(&*snapshot);
         let (deadline, searched) = (call.deadline, snapshot.clone());
         let found = off_network(move || {
             let is_late = || runtime::now() >= deadline;

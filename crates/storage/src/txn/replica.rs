@@ -26,7 +26,7 @@ use proto::metapb;
 use tonic::Status;
 use txn::Error as TxnError;
 use txn::mvcc::{Isolation, ReadOptions};
-use txn::safe::SafeTime;
+use txn::resolved_ts::ResolvedTs;
 
 use super::read::{off_network, region};
 use super::{Error, Result, Txn};
@@ -86,7 +86,7 @@ impl Leaders for NoLeaders {
 /// The cached resolved timestamp of a region.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
-    time: SafeTime,
+    time: ResolvedTs,
     /// A range version, and the time until which the leader is not asked about it again.
     quiet: (u64, MonoTime),
 }
@@ -107,7 +107,7 @@ impl Entry {
     ///
     /// Within a version, the timestamp never decreases. An old transaction that prewrites late lowers the leader's next result,
     /// but does not invalidate an earlier one.
-    fn learn(&self, version: u64, asked: MonoTime, said: Option<SafeTime>) -> SafeTime {
+    fn learn(&self, version: u64, asked: MonoTime, said: Option<ResolvedTs>) -> ResolvedTs {
         let mut known = self.known.lock();
         let quiet_until = match said {
             Some(_) => asked + ASK_EVERY,
@@ -151,7 +151,7 @@ impl Txn {
         } else {
             self.current_view(call, options, &ranges).await?
         };
-        self.concurrency.check_ranges_collected(ranges, options.ts)?;
+        self.concurrency.check_ranges_safe_point(ranges, options.ts)?;
         Ok(view)
     }
 
@@ -259,7 +259,7 @@ impl Txn {
         // Fail early, so that the follower does not wait for a read that it would reject. A zero timestamp asks only for the
         // index.
         if options.ts.is_some() {
-            self.concurrency.check_ranges_collected(|| ranges, options.ts)?;
+            self.concurrency.check_ranges_safe_point(|| ranges, options.ts)?;
         }
         let applied = crate::offload::point(call.deadline, move || view.applied()).await;
         Ok(applied.map_err(region)?.map_err(TxnError::from)?)
@@ -311,7 +311,7 @@ impl Txn {
     }
 
     /// Returns the resolved timestamp. Asks the leader, unless it was asked recently or the cache covers `ts` by now.
-    async fn ask_safe_time(&self, call: &Call, ts: Ts, entry: &Entry, leader: Option<metapb::Peer>) -> Result<SafeTime> {
+    async fn ask_safe_time(&self, call: &Call, ts: Ts, entry: &Entry, leader: Option<metapb::Peer>) -> Result<ResolvedTs> {
         // Concurrent reads share one request to the leader.
         let late = || region(kv::Error::Deadline);
         let _asking = within(call, entry.asking.lock()).await.ok_or_else(late)?;
@@ -329,16 +329,18 @@ impl Txn {
         let deadline = call.deadline.min(now + ANSWER_WAIT);
         let asked = self.leaders.safe_ts(StoreId(leader.store_id), request, deadline).await;
         let answer = asked.map_err(|status| self.unreachable(call, &status)).ok();
-        let said = answer.filter(|answer| answer.region_error.is_none()).map(|answer| SafeTime {
-            version,
-            safe_ts: Ts(answer.safe_ts),
-            index: answer.index,
-        });
+        let said = answer
+            .filter(|answer| answer.region_error.is_none())
+            .map(|answer| ResolvedTs {
+                version,
+                safe_ts: Ts(answer.safe_ts),
+                index: answer.index,
+            });
         Ok(entry.learn(version, now, said))
     }
 
     /// Computes the resolved timestamp of a region that this store leads.
-    pub async fn safe_time(&self, call: &Call) -> Result<SafeTime> {
+    pub async fn safe_time(&self, call: &Call) -> Result<ResolvedTs> {
         let busy = || {
             region(kv::Error::Busy {
                 reason: "failed to get a timestamp from PD",
@@ -353,8 +355,8 @@ impl Txn {
             runtime::reach("promise_met_lock_in_memory");
         }
         let view = self.leader_view(call).await.map_err(region)?;
-        let floors = self.commit_floors.clone();
-        off_network(move || Ok(SafeTime::of(&*view, now, &floors)?)).await
+        let floors = self.min_commit_ts_cache.clone();
+        off_network(move || Ok(ResolvedTs::of(&*view, now, &floors)?)).await
     }
 
     /// Makes this store's future async commits and 1PCs commit above `ts`, and waits for those in flight that do not.

@@ -14,7 +14,7 @@ use base::MonoTime;
 use engine::kv::Kv;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use txn::concurrency::Concurrency;
+use txn::concurrency::ConcurrencyManager;
 use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask};
 
 use super::Timestamps;
@@ -57,7 +57,7 @@ impl Drop for Busy {
 impl Shell {
     pub fn start(
         kv: Arc<dyn Kv>,
-        concurrency: Arc<Concurrency>,
+        concurrency: Arc<ConcurrencyManager>,
         timestamps: Timestamps,
         waits: Waits,
         config: Config,
@@ -105,11 +105,11 @@ impl Shell {
             writes,
             timestamps,
             detect,
-            answers,
+            responses,
             wake_at,
         } = effects;
-        for answer in answers {
-            answer.give();
+        for response in responses {
+            response.send();
         }
         for (task, ctx) in snapshots {
             let shell = self.clone();
@@ -161,7 +161,7 @@ impl Shell {
 
     fn run_short(self: &Arc<Self>, job: Job) {
         match offload::attempt(|| job.run()) {
-            Some(ran) => self.on(Event::Ran(ran)),
+            Some(job_result) => self.on(Event::JobDone(job_result)),
             None => self.run_blocking(job),
         }
     }
@@ -169,7 +169,7 @@ impl Shell {
     /// The scheduler's limit on running commands bounds these jobs.
     fn run_blocking(self: &Arc<Self>, job: Job) {
         let shell = self.clone();
-        self.spawner.spawn_blocking(move || shell.on(Event::Ran(job.run())));
+        self.spawner.spawn_blocking(move || shell.on(Event::JobDone(job.run())));
     }
 }
 

@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::injected_bugs;
 use crate::key::Key;
 use crate::lock::{Lock, LockKind};
-use crate::mvcc::Fate;
+use crate::mvcc::TxnCommitRecord;
 use crate::write::{Write, WriteKind};
 
 impl Action<'_> {
@@ -18,7 +18,7 @@ impl Action<'_> {
             start_ts,
             commit_ts,
         } = commit;
-        let (mut locked, mut elsewhere) = (false, None);
+        let (mut locked, mut other_commit) = (false, None);
         for key in keys {
             match self.own_lock(key, *start_ts)? {
                 Some(lock) if !lock.is_pessimistic() => {
@@ -27,11 +27,11 @@ impl Action<'_> {
                 }
                 Some(_) | None => {
                     let done = self.committed_at(key, *start_ts, *commit_ts)?;
-                    elsewhere = elsewhere.or((done != *commit_ts).then_some((key, done)));
+                    other_commit = other_commit.or((done != *commit_ts).then_some((key, done)));
                 }
             }
         }
-        match elsewhere {
+        match other_commit {
             None => Ok(Output::Committed { commit_ts: *commit_ts }),
             // A 1PC attempt committed, but its response was lost and the client retried with 2PC. Report the real `commit_ts`.
             Some((_, commit_ts)) if !locked => Ok(Output::Committed { commit_ts }),
@@ -70,9 +70,9 @@ impl Action<'_> {
 
     /// Returns the timestamp at which the transaction committed `key`. Fails if it has no commit record there.
     pub(super) fn committed_at(&self, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<Ts> {
-        match self.reader.fate(key, start_ts)? {
-            Fate::Committed { commit_ts: done } => Ok(done),
-            Fate::RolledBack | Fate::Unknown { .. } => Err(Error::TxnLockNotFound {
+        match self.reader.txn_commit_record(key, start_ts)? {
+            TxnCommitRecord::Committed { commit_ts: done } => Ok(done),
+            TxnCommitRecord::RolledBack | TxnCommitRecord::NotFound { .. } => Err(Error::TxnLockNotFound {
                 start_ts,
                 commit_ts,
                 key: key.clone(),

@@ -28,9 +28,10 @@ impl Action<'_> {
             should_not_exist,
             is_shared,
         } = target;
-        self.input.concurrency.check_collected(key, request.start_ts)?;
+        self.input.concurrency.check_safe_point(key, request.start_ts)?;
         let held = self.held_lock(request, key, *is_shared)?;
-        let asks = request.return_values || request.check_existence || request.lock_only_if_exists || *should_not_exist;
+        let needs_existence =
+            request.return_values || request.check_existence || request.lock_only_if_exists || *should_not_exist;
         let newest = self.reader.record(key, Ts::MAX)?;
         let conflict_ts = match &held {
             // A repeated request for a lock that was granted despite a newer record.
@@ -39,8 +40,8 @@ impl Action<'_> {
             None if *is_shared => self.check_shareable(request, key, newest.as_ref())?,
             None => self.check_lockable(request, key, newest.as_ref())?,
         };
-        let wants_value = request.return_values || conflict_ts.is_some();
-        let version = if wants_value || asks {
+        let needs_value = request.return_values || conflict_ts.is_some();
+        let version = if needs_value || needs_existence {
             self.newest_version(key, newest.as_ref())?
         } else {
             None
@@ -61,7 +62,7 @@ impl Action<'_> {
             self.grant(request, target, held, conflict_ts);
         }
         let value = match version {
-            Some((commit_ts, write)) if wants_value => self.reader.value(key, commit_ts, write)?,
+            Some((commit_ts, write)) if needs_value => self.reader.value(key, commit_ts, write)?,
             _ => None,
         };
         Ok(LockResult {
@@ -174,7 +175,7 @@ impl Action<'_> {
     }
 
     /// Moves the in-memory locks of `keys` to the lock column family. Without keys, finds the locks for the next step.
-    pub(super) fn store_locks(&mut self, keys: &[Key]) -> Output {
+    pub(super) fn persist_locks(&mut self, keys: &[Key]) -> Output {
         let memory = self.input.memory;
         for (key, lock) in keys.iter().filter_map(|key| memory.get_key_value(key)) {
             self.memory.push((key.clone(), None));
@@ -188,7 +189,7 @@ impl Action<'_> {
         let found: Vec<Key> = memory.keys().cloned().collect();
         if !keys.is_empty() || !found.is_empty() {
             let keys = if keys.is_empty() { found } else { Vec::new() };
-            self.next = Some(Command::StoreLocks { keys });
+            self.next = Some(Command::PersistLocks { keys });
         }
         Output::Done
     }

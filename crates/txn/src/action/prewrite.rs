@@ -15,7 +15,7 @@ use crate::error::{ConflictReason, Error, Result};
 use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
 use crate::lock::{Lock, LockKind, Locked};
-use crate::mvcc::{Fate, Versions};
+use crate::mvcc::{TxnCommitRecord, Versions};
 use crate::write::Write;
 
 /// What a prewrite does with a key that has passed its checks.
@@ -135,8 +135,8 @@ impl Action<'_> {
         let (mut locked, mut assertion) = (Vec::new(), None);
         for mutation in &prewrite.mutations {
             // GC may have removed a newer record that conflicts with this prewrite.
-            self.input.concurrency.check_collected(&mutation.key, prewrite.start_ts)?;
-            match self.step(prewrite, mutation) {
+            self.input.concurrency.check_safe_point(&mutation.key, prewrite.start_ts)?;
+            match self.check_mutation(prewrite, mutation) {
                 Ok(Step::Done(lock)) => plan.done.push(lock),
                 Ok(Step::Lock(held)) => plan.locks.push(Planned::new(prewrite, mutation, held)),
                 Ok(Step::Replace(flushed)) => {
@@ -145,9 +145,9 @@ impl Action<'_> {
                 }
                 Ok(Step::Nothing) => {}
                 Err(failed @ Error::AssertionFailed { .. }) => drop(assertion.get_or_insert(failed)),
-                Err(error) => match self.unless_committed(prewrite, mutation, error) {
+                Err(error) => match self.check_already_committed(prewrite, mutation, error) {
                     Err(Error::Locked(lock)) => locked.push(*lock),
-                    Err(error) => return Err(self.make_final(prewrite, mutation, error)),
+                    Err(error) => return Err(self.roll_back_on_failure(prewrite, mutation, error)),
                     committed => return committed,
                 },
             }
@@ -158,13 +158,13 @@ impl Action<'_> {
                 ..Prewritten::default()
             })),
             Some(failed) => Err(failed),
-            None => self.lay(prewrite, plan).map(Output::Prewritten),
+            None => self.write_locks(prewrite, plan).map(Output::Prewritten),
         }
     }
 
     /// Rolls the key back if a duplicate of the failed request could still succeed, for example after a late request has restored
     /// a lost lock. That would commit an async commit or 1PC whose client has already reported the failure.
-    fn make_final(&mut self, prewrite: &Prewrite, mutation: &Mutation, error: Error) -> Error {
+    fn roll_back_on_failure(&mut self, prewrite: &Prewrite, mutation: &Mutation, error: Error) -> Error {
         let is_transient = matches!(
             error,
             Error::PessimisticLockNotFound { .. }
@@ -186,9 +186,9 @@ impl Action<'_> {
     /// Returns success instead of `error` if the request is a duplicate and its transaction has committed, by 1PC or through a
     /// resolver that found all locks of its async commit. This holds even if another transaction has locked the key since.
     ///
-    /// The records of the key `refused` show the outcome. If that key was only checked and so has no record, a written key is
+    /// The records of the key `rejected` show the outcome. If that key was only checked and so has no record, a written key is
     /// used.
-    fn unless_committed(&self, prewrite: &Prewrite, refused: &Mutation, error: Error) -> Result<Output> {
+    fn check_already_committed(&self, prewrite: &Prewrite, rejected: &Mutation, error: Error) -> Result<Output> {
         let late = match &error {
             Error::WriteConflict { conflict_commit_ts, .. } => *conflict_commit_ts > prewrite.start_ts,
             Error::PessimisticLockNotFound { .. } | Error::Locked(_) => true,
@@ -198,15 +198,15 @@ impl Action<'_> {
             return Err(error);
         }
         let mut written = prewrite.mutations.iter().filter(|mutation| mutation.op != Op::CheckNotExists);
-        let witness = match refused.op {
-            Op::CheckNotExists => written.next().unwrap_or(refused),
-            _ => refused,
+        let probe = match rejected.op {
+            Op::CheckNotExists => written.next().unwrap_or(rejected),
+            _ => rejected,
         };
-        if self.has_no_record_from(&witness.key, prewrite.start_ts) {
+        if self.has_no_record_from(&probe.key, prewrite.start_ts) {
             return Err(error);
         }
-        match self.reader.fate(&witness.key, prewrite.start_ts)? {
-            Fate::Committed { commit_ts } => Ok(Output::Prewritten(Prewritten {
+        match self.reader.txn_commit_record(&probe.key, prewrite.start_ts)? {
+            TxnCommitRecord::Committed { commit_ts } => Ok(Output::Prewritten(Prewritten {
                 locked: Vec::new(),
                 min_commit_ts: if prewrite.secondaries.is_some() {
                     commit_ts
@@ -215,11 +215,11 @@ impl Action<'_> {
                 },
                 one_phase_commit_ts: if prewrite.one_phase { commit_ts } else { Ts::default() },
             })),
-            Fate::RolledBack | Fate::Unknown { .. } => Err(error),
+            TxnCommitRecord::RolledBack | TxnCommitRecord::NotFound { .. } => Err(error),
         }
     }
 
-    fn step(&mut self, prewrite: &Prewrite, mutation: &Mutation) -> Result<Step> {
+    fn check_mutation(&mut self, prewrite: &Prewrite, mutation: &Mutation) -> Result<Step> {
         let start_ts = prewrite.start_ts;
         let key = &mutation.key;
         if mutation.op.must_not_exist() {
@@ -229,10 +229,10 @@ impl Action<'_> {
         let must_be_held = prewrite.is_pessimistic() && mutation.check == PessimisticCheck::Locked;
         let held = match self.lock_for(key, start_ts)? {
             Some(lock) if lock.start_ts != start_ts => {
-                self.check_stranger(prewrite, key, lock, must_be_held)?;
+                self.check_conflicting_lock(prewrite, key, lock, must_be_held)?;
                 None
             }
-            Some(lock) if (1..prewrite.generation).contains(&lock.generation) => return self.step_again(mutation, lock),
+            Some(lock) if (1..prewrite.generation).contains(&lock.generation) => return self.check_reflush(mutation, lock),
             Some(lock) if !lock.is_pessimistic() => return Ok(Step::Done(lock)),
             held => held,
         };
@@ -265,8 +265,8 @@ impl Action<'_> {
     /// Plans a key that an earlier flush has locked with `flushed`. No other transaction can have written the key since.
     /// Assertions describe the state before the transaction, so that flush has checked them. An insert checks the transaction's
     /// own write.
-    fn step_again(&self, mutation: &Mutation, flushed: Lock) -> Result<Step> {
-        let is_there = || match flushed.kind {
+    fn check_reflush(&self, mutation: &Mutation, flushed: Lock) -> Result<Step> {
+        let key_exists = || match flushed.kind {
             LockKind::Put => Ok(true),
             LockKind::Delete => Ok(false),
             LockKind::Lock | LockKind::Pessimistic => self
@@ -274,7 +274,7 @@ impl Action<'_> {
                 .version(&mutation.key, Ts::MAX)
                 .map(|found| exists(found.as_ref())),
         };
-        if mutation.op.must_not_exist() && is_there()? {
+        if mutation.op.must_not_exist() && key_exists()? {
             return Err(already_exists(&mutation.key));
         }
         Ok(match mutation.op {
@@ -285,7 +285,7 @@ impl Action<'_> {
     }
 
     /// Returns the error for another transaction's lock on `key`.
-    fn check_stranger(&self, prewrite: &Prewrite, key: &Key, mut lock: Lock, must_be_held: bool) -> Result<()> {
+    fn check_conflicting_lock(&self, prewrite: &Prewrite, key: &Key, mut lock: Lock, must_be_held: bool) -> Result<()> {
         if injected_bugs::on(Bug::NoLockCheck) {
             return Ok(());
         }
@@ -321,9 +321,9 @@ impl Action<'_> {
         let (key, start_ts) = (&mutation.key, prewrite.start_ts);
         let mut versions = Versions::open(self.input.snapshot, key, Ts::MAX)?;
         let conflict = |ts: Ts, write: &Write, reason| Err(prewrite.write_conflict(key, ts, write, reason));
-        let (mut newest, mut seen) = (None, None);
+        let (mut newest, mut newest_record_ts) = (None, None);
         while let Some((ts, write)) = versions.next()? {
-            seen = seen.or(Some(ts));
+            newest_record_ts = newest_record_ts.or(Some(ts));
             if ts == start_ts && write.rolls_back() {
                 return conflict(ts, &write, ConflictReason::SelfRolledBack);
             }
@@ -342,7 +342,8 @@ impl Action<'_> {
                 break;
             }
         }
-        self.seen.insert(key.clone(), seen.unwrap_or_default());
+        self.newest_record_ts
+            .insert(key.clone(), newest_record_ts.unwrap_or_default());
         if mutation.op.must_not_exist() && !prewrite.skips_constraints() {
             let version = self.newest_version(key, newest.as_ref())?;
             if exists(version.as_ref()) {
@@ -361,7 +362,7 @@ impl Action<'_> {
         newest: Option<&Option<(Ts, Write)>>,
         is_held: bool,
     ) -> Result<()> {
-        let wanted = match (prewrite.assertion_level, mutation.assertion) {
+        let must_exist = match (prewrite.assertion_level, mutation.assertion) {
             (AssertionLevel::Off, _) | (_, Assertion::None) => return Ok(()),
             (AssertionLevel::Fast, _) if newest.is_none() => return Ok(()),
             (_, Assertion::Exists) => true,
@@ -371,7 +372,7 @@ impl Action<'_> {
             Some(newest) => self.newest_version(&mutation.key, newest.as_ref())?,
             None => self.reader.version(&mutation.key, Ts::MAX)?,
         };
-        if exists(version.as_ref()) == wanted {
+        if exists(version.as_ref()) == must_exist {
             return Ok(());
         }
         // A failed assertion means corruption. A concurrent write means only that the lock which protected this key may be lost.
@@ -398,30 +399,30 @@ impl Action<'_> {
     }
 
     /// Writes the plan with the fastest commit protocol that the client allows.
-    fn lay(&mut self, prewrite: &Prewrite, mut plan: Plan) -> Result<Prewritten> {
+    fn write_locks(&mut self, prewrite: &Prewrite, mut plan: Plan) -> Result<Prewritten> {
         for (key, flushed) in &plan.replaced {
             self.drop_value(key, flushed);
         }
         let one_phase = prewrite.one_phase && plan.done.is_empty();
         // If an earlier request prewrote keys for 2PC, the transaction stays with 2PC.
         let async_commit = prewrite.secondaries.is_some() && plan.done.iter().all(|lock| lock.use_async_commit);
-        let mut answer = Prewritten::default();
+        let mut result = Prewritten::default();
         // Two holders of a shared lock could compute the same `commit_ts`, so they fall back to 2PC.
         if (one_phase || async_commit)
             && !plan.locks.iter().any(|planned| planned.lock.is_shared)
             && let Some(commit_ts) = self.compute_commit_ts(prewrite, &mut plan, async_commit)
         {
             if one_phase {
-                answer.one_phase_commit_ts = commit_ts;
-                return self.commit_at_once(plan, commit_ts).map(|()| answer);
+                result.one_phase_commit_ts = commit_ts;
+                return self.commit_one_phase(plan, commit_ts).map(|()| result);
             }
-            answer.min_commit_ts = commit_ts;
+            result.min_commit_ts = commit_ts;
         }
         for Planned { mutation, mut lock, .. } in plan.locks {
-            lock.short_value = self.lay_value(mutation, lock.start_ts);
+            lock.short_value = self.write_value(mutation, lock.start_ts);
             self.put_lock(&mutation.key, lock);
         }
-        Ok(answer)
+        Ok(result)
     }
 
     /// Returns the lowest timestamp at which the transaction may commit. It is above all earlier reads, and in-memory locks block
@@ -432,19 +433,19 @@ impl Action<'_> {
         // If all keys were prewritten before, their `min_commit_ts` must not change.
         if !plan.locks.is_empty() || plan.done.is_empty() {
             // A key that skips the conflict check may have a record above the transaction's timestamps.
-            let newest = self.seen.values().copied().max().unwrap_or_default();
+            let newest = self.newest_record_ts.values().copied().max().unwrap_or_default();
             let own = prewrite.start_ts.max(prewrite.for_update_ts).max(newest);
-            let asked = plan.locks.iter().map(|planned| planned.lock.min_commit_ts).max();
-            let floor = Ts(own.0.saturating_add(1))
+            let requested = plan.locks.iter().map(|planned| planned.lock.min_commit_ts).max();
+            let lower_bound = Ts(own.0.saturating_add(1))
                 .max(done)
-                .max(asked.unwrap_or(prewrite.min_commit_ts));
+                .max(requested.unwrap_or(prewrite.min_commit_ts));
             let locks = plan.locks.iter().map(|planned| {
                 let mut lock = planned.lock.clone();
                 // A 1PC is committed as soon as it is written, so even a read of the latest version must wait for it.
                 lock.use_async_commit = true;
                 (planned.mutation.key.clone(), lock)
             });
-            let (min_commit_ts, guard) = self.input.concurrency.lock_keys(locks.collect(), floor);
+            let (min_commit_ts, guard) = self.input.concurrency.lock_keys(locks.collect(), lower_bound);
             self.guard = Some(guard);
             commit_ts = min_commit_ts;
         }
@@ -463,9 +464,9 @@ impl Action<'_> {
     }
 
     /// Commits with 1PC: writes commit records instead of locks.
-    fn commit_at_once(&mut self, plan: Plan, commit_ts: Ts) -> Result<()> {
+    fn commit_one_phase(&mut self, plan: Plan, commit_ts: Ts) -> Result<()> {
         for Planned { mutation, lock, held } in plan.locks {
-            let value = self.lay_value(mutation, lock.start_ts);
+            let value = self.write_value(mutation, lock.start_ts);
             let write = Write::new(record_kind(lock.kind), lock.start_ts, value);
             self.put_commit(&mutation.key, commit_ts, write, true)?;
             if held {
@@ -475,7 +476,7 @@ impl Action<'_> {
         Ok(())
     }
 
-    fn lay_value(&mut self, mutation: &Mutation, start_ts: Ts) -> Option<bytes::Bytes> {
+    fn write_value(&mut self, mutation: &Mutation, start_ts: Ts) -> Option<bytes::Bytes> {
         match &mutation.op {
             Op::Put(value) | Op::Insert(value) => self.put_value(&mutation.key, start_ts, value),
             Op::Delete | Op::Lock | Op::CheckNotExists => None,

@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::injected_bugs;
 use crate::key::Key;
 use crate::lock::{Lock, LockKind, Locked};
-use crate::mvcc::Fate;
+use crate::mvcc::TxnCommitRecord;
 use crate::write::Write;
 
 /// Whether a rollback record must stay until garbage collection.
@@ -46,8 +46,8 @@ impl Action<'_> {
     /// has committed the key.
     pub(super) fn rollback_key(&mut self, key: &Key, start_ts: Ts, protect: Protect) -> Result<()> {
         let lock = self.own_lock(key, start_ts)?;
-        match self.reader.fate(key, start_ts)? {
-            Fate::Committed { commit_ts } => {
+        match self.reader.txn_commit_record(key, start_ts)? {
+            TxnCommitRecord::Committed { commit_ts } => {
                 let key = key.clone();
                 return Err(Error::Committed {
                     start_ts,
@@ -55,10 +55,11 @@ impl Action<'_> {
                     key,
                 });
             }
-            Fate::RolledBack => {}
+            TxnCommitRecord::RolledBack => {}
             // GC may have removed the outcome. Transactions below the safe point have ended and can write nothing more.
-            Fate::Unknown { .. } if lock.is_none() && self.input.concurrency.check_collected(key, start_ts).is_err() => {}
-            Fate::Unknown { overlapped, older } => {
+            TxnCommitRecord::NotFound { .. }
+                if lock.is_none() && self.input.concurrency.check_safe_point(key, start_ts).is_err() => {}
+            TxnCommitRecord::NotFound { overlapped, older } => {
                 let is_primary =
                     |lock: &Lock| key.is_of(&lock.primary) && !injected_bugs::on(injected_bugs::Bug::PrimaryRollbackErased);
                 let by_lock = |lock: &Lock| is_primary(lock) || lock.for_update_ts.is_some() || lock.use_async_commit;
@@ -73,7 +74,7 @@ impl Action<'_> {
     }
 
     /// Writes the rollback record of a transaction that has no record on `key`. The last two arguments come from
-    /// [`Fate::Unknown`].
+    /// [`TxnCommitRecord::NotFound`].
     fn put_rollback(&mut self, key: &Key, start_ts: Ts, protected: bool, overlapped: Option<Write>, older: Option<(Ts, Write)>) {
         if injected_bugs::on(injected_bugs::Bug::LostRollbackRecord) {
             return;

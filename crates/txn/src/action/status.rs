@@ -8,7 +8,7 @@ use crate::command::{CheckTxnStatus, Output, SecondaryStatus, TxnStatus};
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::{Lock, Locked};
-use crate::mvcc::Fate;
+use crate::mvcc::TxnCommitRecord;
 
 impl Action<'_> {
     pub(super) fn heart_beat(&mut self, primary: &Key, start_ts: Ts, advise_ttl_ms: u64, min_commit_ts: Ts) -> Result<Output> {
@@ -92,15 +92,15 @@ impl Action<'_> {
 
     fn check_unlocked(&mut self, check: &CheckTxnStatus) -> Result<TxnStatus> {
         let (key, start_ts) = (&check.primary, check.start_ts);
-        match self.reader.fate(key, start_ts)? {
-            Fate::Committed { commit_ts } => Ok(TxnStatus::Committed { commit_ts }),
-            Fate::RolledBack => Ok(TxnStatus::RolledBack),
-            Fate::Unknown { .. } if !check.rollback_if_not_exist => {
+        match self.reader.txn_commit_record(key, start_ts)? {
+            TxnCommitRecord::Committed { commit_ts } => Ok(TxnStatus::Committed { commit_ts }),
+            TxnCommitRecord::RolledBack => Ok(TxnStatus::RolledBack),
+            TxnCommitRecord::NotFound { .. } if !check.rollback_if_not_exist => {
                 let key = key.clone();
                 Err(Error::TxnNotFound { start_ts, key })
             }
-            Fate::Unknown { .. } if check.resolving_pessimistic_lock => Ok(TxnStatus::NotExistIgnored),
-            Fate::Unknown { .. } => {
+            TxnCommitRecord::NotFound { .. } if check.resolving_pessimistic_lock => Ok(TxnStatus::NotExistIgnored),
+            TxnCommitRecord::NotFound { .. } => {
                 self.rollback_key(key, start_ts, Protect::Yes)?;
                 Ok(TxnStatus::NotExistRolledBack)
             }

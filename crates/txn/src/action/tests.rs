@@ -1,14 +1,14 @@
 //! Runs actions and reads sequentially on an in-memory store.
 
-mod first_phase;
+mod commits;
 mod late;
 mod model;
 mod pairs;
 mod pessimistic;
 mod pipelined;
-mod questions;
+mod prewrites;
 mod reads;
-mod second_phase;
+mod status;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use proto::metapb::RegionEpoch;
 
 use super::{Input, Released, run};
 use crate::command::*;
-use crate::concurrency::Concurrency;
+use crate::concurrency::ConcurrencyManager;
 use crate::error::{ConflictReason, Error, Result};
 use crate::key::Key;
 use crate::lock::Lock;
@@ -145,7 +145,7 @@ fn at_ms(ms: u64) -> Ts {
 /// One region that covers all keys, with the store's in-memory state.
 struct Store {
     kv: MemKv,
-    concurrency: Concurrency,
+    concurrency: ConcurrencyManager,
     memory: BTreeMap<Key, Lock>,
     in_memory_pessimistic: bool,
     released: Vec<Released>,
@@ -157,7 +157,7 @@ impl Store {
     fn new() -> Store {
         Store {
             kv: MemKv::whole(),
-            concurrency: Concurrency::new(Ts(1), Default::default()),
+            concurrency: ConcurrencyManager::new(Ts(1), Default::default()),
             memory: BTreeMap::new(),
             in_memory_pessimistic: false,
             released: Vec::new(),
@@ -317,14 +317,14 @@ impl Store {
 fn conflict<T: std::fmt::Debug>(result: Result<T>) -> ConflictReason {
     match result {
         Err(Error::WriteConflict { reason, .. }) => reason,
-        other => panic!("wanted a write conflict: {other:?}"),
+        other => panic!("expected a write conflict: {other:?}"),
     }
 }
 
 /// Returns the `start_ts` of the lock that blocked a request.
-fn met<T: std::fmt::Debug>(result: Result<T>) -> u64 {
+fn blocking<T: std::fmt::Debug>(result: Result<T>) -> u64 {
     match result {
         Err(Error::Locked(locked)) => locked.lock.start_ts.0,
-        other => panic!("wanted a lock: {other:?}"),
+        other => panic!("expected a lock: {other:?}"),
     }
 }

@@ -21,8 +21,8 @@ fn record(changes: &mut Vec<Modify>, user: &str, commit_ts: u64, write: Write) {
     });
 }
 
-fn led(applied: u64) -> Led {
-    Led {
+fn leader_region(applied: u64) -> LeaderRegion {
+    LeaderRegion {
         ctx: Driver::ctx(),
         applied,
     }
@@ -35,12 +35,12 @@ fn collect(driver: &mut Driver, worker: &mut Worker, safe_point: u64) -> u64 {
 
 /// Like `collect`, with the given applied index.
 fn collect_at(driver: &mut Driver, worker: &mut Worker, safe_point: u64, applied: u64) -> u64 {
-    assert!(worker.wants(&Ts(safe_point).into()));
+    assert!(worker.needs_round(&Ts(safe_point).into()));
     let mut effects = worker.step(
         driver.now,
         Event::SafePoint {
             safe_point: Ts(safe_point).into(),
-            regions: vec![led(applied)],
+            regions: vec![leader_region(applied)],
         },
     );
     let mut slices = 0;
@@ -48,9 +48,9 @@ fn collect_at(driver: &mut Driver, worker: &mut Worker, safe_point: u64, applied
         slices += 1;
         let answer = driver.try_run(command);
         driver.advance(3);
-        effects = worker.step(driver.now, Event::Answer(answer));
+        effects = worker.step(driver.now, Event::Finished(answer));
         if let Some(at) = effects.wake_at {
-            assert!(effects.submit.is_none(), "it rests");
+            assert!(effects.submit.is_none(), "the worker sleeps");
             driver.advance(at.since(driver.now).as_millis() as u64 + 1);
             effects = worker.step(driver.now, Event::Tick);
         }
@@ -63,14 +63,14 @@ fn collect_at(driver: &mut Driver, worker: &mut Worker, safe_point: u64, applied
 fn compact(driver: &Driver, safe_point: u64, mut takes: impl FnMut(&[u8]) -> bool) -> usize {
     let (engine, mut dropped) = (driver.kv.engine(), engine::Batch::new());
     let mut cursor = engine.snapshot().cursor(Cf::Write, b"", b"").expect("memory reads");
-    let mut is_garbage = garbage(Cf::Write, Ts(safe_point));
+    let mut is_garbage = garbage_filter(Cf::Write, Ts(safe_point));
     while let Some((key, record)) = cursor.next().expect("memory reads") {
         if takes(&key) && is_garbage(&key, &record) {
             dropped.delete(Cf::Write, key);
         }
     }
     let count = dropped.len();
-    engine.write(dropped).expect("memory takes it");
+    engine.write(dropped).expect("MemKv accepts the write");
     count
 }
 
@@ -143,7 +143,7 @@ fn reads_at_or_above_the_safe_point_see_the_same_and_garbage_is_gone() {
             values += history.writes.iter().filter(|(_, write)| long(write)).count();
         }
         assert_eq!(rows(&driver, Cf::Default), values, "seed {seed}: values without a record");
-        assert!(!worker.wants(&Ts(safe_point).into()) && worker.wants(&Ts(safe_point + 1).into()));
+        assert!(!worker.needs_round(&Ts(safe_point).into()) && worker.needs_round(&Ts(safe_point + 1).into()));
     }
 }
 
@@ -167,12 +167,12 @@ fn a_delete_is_collected_after_the_versions_that_it_hides() {
     let (mut from, mut slices) = (Some(Bytes::new()), 0);
     while let Some(scan) = from {
         slices += 1;
-        let command = Command::Collect {
+        let command = Command::Gc {
             safe_point: Ts(6000).into(),
             keys: Vec::new(),
             scan: Some(scan),
         };
-        let Output::Collected { next, .. } = driver.must(command) else {
+        let Output::GcProgress { next, .. } = driver.must(command) else {
             panic!("not collected");
         };
         assert_eq!(driver.read(&name, 6000).expect("no locks"), None, "after {slices} slices");
@@ -199,7 +199,7 @@ fn many_keys_are_collected_in_slices_with_pauses() {
     let counts = Counts {
         deleted: 2000,
         regions_done: 1,
-        regions_left: 0,
+        regions_skipped: 0,
     };
     assert_eq!((worker.counts(), rows(&driver, Cf::Write)), (counts, 1000));
 }
@@ -218,9 +218,9 @@ fn clean_regions_are_scanned_only_when_written_or_due() {
     assert_eq!(slices(&mut driver, 40, 1), 0, "what is older is still read");
     assert_eq!(slices(&mut driver, 41, 1), 1, "the older version goes");
     assert_eq!(rows(&driver, Cf::Write), 1);
-    assert_eq!(slices(&mut driver, 42, 2), 1, "collection wrote to it");
+    assert_eq!(slices(&mut driver, 42, 2), 1, "GC wrote to the region");
     assert_eq!(slices(&mut driver, 90, 2), 0);
-    assert_eq!(slices(&mut driver, 91, 3), 1, "somebody wrote to it");
+    assert_eq!(slices(&mut driver, 91, 3), 1, "a client wrote to the region");
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn a_deleted_key_does_not_reappear_on_an_uncompacted_replica() {
     follower.store(changes);
     assert_eq!(compact(&leader, 30, |_| true), 1);
     leader.hold_writes = true;
-    leader.submit(Command::Collect {
+    leader.submit(Command::Gc {
         safe_point: Ts(30).into(),
         keys: Vec::new(),
         scan: Some(Bytes::new()),
@@ -306,44 +306,44 @@ fn compactions_keep_pairs_that_are_not_transaction_records() {
     let rollback = Write::rollback(Ts(5), false).encode();
     let at_5 = |encoded: &'static [u8]| engine::keys::data_key(&crate::Key::from_encoded(encoded.into()).at(Ts(5)));
     let of_txn = engine::keys::data_key(&key("k").at(Ts(5)));
-    assert!(garbage(Cf::Write, Ts(30))(&of_txn, &rollback));
-    assert!(!garbage(Cf::Default, Ts(30))(&of_txn, &rollback));
-    assert!(!garbage(Cf::Write, Ts(30))(&of_txn, b"damaged"));
-    assert!(!garbage(Cf::Write, Ts(30))(&at_5(b"a raw key"), &rollback));
-    assert!(!garbage(Cf::Write, Ts(30))(b"z", &rollback));
+    assert!(garbage_filter(Cf::Write, Ts(30))(&of_txn, &rollback));
+    assert!(!garbage_filter(Cf::Default, Ts(30))(&of_txn, &rollback));
+    assert!(!garbage_filter(Cf::Write, Ts(30))(&of_txn, b"damaged"));
+    assert!(!garbage_filter(Cf::Write, Ts(30))(&at_5(b"a raw key"), &rollback));
+    assert!(!garbage_filter(Cf::Write, Ts(30))(b"z", &rollback));
 }
 
 #[test]
 fn transient_failures_are_retried_and_moved_regions_are_skipped() {
     let mut worker = Worker::default();
     let now = MonoTime(1_000_000_000);
-    let regions = vec![led(1), led(1)];
+    let regions = vec![leader_region(1), leader_region(1)];
     let begin = Event::SafePoint {
         safe_point: Ts(9).into(),
         regions,
     };
     assert!(worker.step(now, begin).submit.is_some());
-    let error = |source| Event::Answer(Err(Error::Region { proposed: false, source }));
+    let error = |source| Event::Finished(Err(Error::Region { proposed: false, source }));
     let paused = worker.step(now, error(kv::Error::StaleCommand));
-    assert_eq!((paused.submit, paused.wake_at), (None, Some(now + PAUSE)));
+    assert_eq!((paused.submit, paused.wake_at), (None, Some(now + RETRY_BACKOFF)));
     assert!(worker.step(now, Event::Tick).submit.is_none(), "not yet");
-    assert!(worker.step(now + PAUSE, Event::Tick).submit.is_some());
+    assert!(worker.step(now + RETRY_BACKOFF, Event::Tick).submit.is_some());
     let moved = kv::Error::NotLeader {
         region: base::RegionId(1),
         leader: None,
     };
-    let next = worker.step(now + PAUSE, error(moved));
+    let next = worker.step(now + RETRY_BACKOFF, error(moved));
     assert!(next.submit.is_some(), "the other region");
-    let done = Event::Answer(Ok(Output::Collected {
+    let done = Event::Finished(Ok(Output::GcProgress {
         deleted: 0,
         next: None,
         due: Ts::MAX,
     }));
-    assert!(worker.step(now + PAUSE, done).submit.is_none());
+    assert!(worker.step(now + RETRY_BACKOFF, done).submit.is_none());
     let counts = Counts {
         deleted: 0,
         regions_done: 1,
-        regions_left: 1,
+        regions_skipped: 1,
     };
     assert_eq!((worker.counts(), worker.done()), (counts, Ts(9)));
 }

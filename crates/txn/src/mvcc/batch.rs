@@ -10,7 +10,7 @@ use engine::kv::SnapshotRef;
 use engine::{Cf, Cursor};
 
 use super::reader::{self, Versions};
-use super::scan::{EMPTY_KEYS_MAX, NEAR, skip_keys_without_put};
+use super::scan::{EMPTY_KEYS_MAX, SEEK_BOUND, skip_keys_without_put};
 use super::values::LongValues;
 use super::{ReadOptions, Scan};
 use crate::error::{Error, Result};
@@ -142,7 +142,7 @@ impl OpenRange {
         let open = |cf| resolver.snapshot.cursor(cf, start, end);
         let mut range = OpenRange {
             records: open(Cf::Write)?,
-            locks: resolver.options.looks_at_locks().then(|| open(Cf::Lock)).transpose()?,
+            locks: resolver.options.checks_locks().then(|| open(Cf::Lock)).transpose()?,
             lock: None,
             next_record: NextRecord::InCursor,
         };
@@ -203,7 +203,7 @@ impl OpenRange {
         let key = resolver.current_key();
         if !resolver.is_resolved {
             (resolver.is_resolved, resolver.candidate) = (true, None);
-            let mut versions = Versions::open(&*resolver.snapshot, &key, resolver.options.newest_looked_at())?;
+            let mut versions = Versions::open(&*resolver.snapshot, &key, resolver.options.seek_ts())?;
             if let Some((commit_ts, write)) = versions.version(&key)? {
                 resolver.options.check_version(&key, commit_ts, &write)?;
                 resolver.emit_record(commit_ts, &write.encode(), visit)?;
@@ -229,7 +229,7 @@ impl OpenRange {
         resolver.spend(1);
         match resolver.options.check_lock(&key, &lock) {
             Ok(()) => {}
-            Err(_) if resolver.options.accesses(&lock) => {
+            Err(_) if resolver.options.reads_through(&lock) => {
                 resolver.start_key(key.encoded());
                 resolver.is_resolved = true;
                 if let Some(found) = reader::value_of_lock(&*resolver.snapshot, &key, &lock)? {
@@ -257,7 +257,7 @@ impl Resolver {
     /// Processes the next record, and emits at most one pair. Returns true if seeking past the key is cheaper than walking on.
     #[inline]
     fn on_record(&mut self, versioned: &[u8], record: &[u8], visit: &mut Visit) -> Result<bool> {
-        let (key, commit_ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Damaged {
+        let (key, commit_ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Corrupt {
             what: "version of a key",
         })?;
         self.spend(1);
@@ -267,7 +267,7 @@ impl Resolver {
             self.start_key(key);
         }
         self.key_records += 1;
-        if !self.is_resolved && commit_ts <= self.options.newest_looked_at() && is_version(record)? {
+        if !self.is_resolved && commit_ts <= self.options.seek_ts() && is_version(record)? {
             if commit_ts > self.options.ts {
                 self.options.check_version(&self.current_key(), commit_ts, &decode(record)?)?;
             }
@@ -279,7 +279,7 @@ impl Resolver {
                 self.emit_record(commit_ts, record, visit)?;
             }
         }
-        Ok(self.key_records > NEAR || self.empty_keys > EMPTY_KEYS_MAX)
+        Ok(self.key_records > SEEK_BOUND || self.empty_keys > EMPTY_KEYS_MAX)
     }
 
     #[inline]
@@ -333,7 +333,7 @@ impl Resolver {
 
     #[inline]
     fn emit(&mut self, value: &[u8], commit_ts: Ts, visit: &mut Visit) -> Result<()> {
-        decode_key(&self.key, &mut self.scratch).ok_or(Error::Damaged { what: "key" })?;
+        decode_key(&self.key, &mut self.scratch).ok_or(Error::Corrupt { what: "key" })?;
         (self.has_emitted, self.empty_keys) = (true, 0);
         if !visit(&self.scratch, if self.scan.key_only { &[] } else { value }, commit_ts) {
             self.steps_left = 0;

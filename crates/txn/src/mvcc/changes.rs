@@ -6,7 +6,7 @@ use engine::kv::RegionSnapshot;
 use engine::{Cf, Cursor};
 
 use super::batch::peek;
-use super::scan::NEAR;
+use super::scan::SEEK_BOUND;
 use crate::error::{Error, Result};
 use crate::write::{Write, WriteKind};
 
@@ -86,7 +86,7 @@ struct ChangeScan {
 impl ChangeScan {
     #[inline]
     fn on_record(&mut self, versioned: &[u8], record: &[u8], sink: &mut impl ChangeSink) -> Result<bool> {
-        let (key, commit_ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Damaged {
+        let (key, commit_ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Corrupt {
             what: "version of a key",
         })?;
         if key != self.key {
@@ -145,11 +145,11 @@ impl ChangeScan {
             if is_found {
                 emit(value);
             }
-            !is_found && steps < NEAR
+            !is_found && steps < SEEK_BOUND
         })?;
         if !is_found {
             let found = self.values.seek(&self.value_key)?.filter(|(key, _)| *key == self.value_key);
-            emit(&found.ok_or(Error::Damaged { what: "value" })?.1);
+            emit(&found.ok_or(Error::Corrupt { what: "value" })?.1);
         }
         Ok(())
     }

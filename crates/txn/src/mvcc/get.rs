@@ -13,19 +13,19 @@ use crate::lock::{Lock, LockKind};
 
 /// Returns the value of `key` that is visible under `options`.
 pub fn get(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> Result<Option<Found>> {
-    if options.looks_at_locks()
+    if options.checks_locks()
         && let Some(bytes) = snapshot.get(Cf::Lock, key.encoded())?
     {
         let lock = Lock::decode(&bytes)?;
         if let Err(locked) = options.check_lock(key, &lock) {
-            return if options.accesses(&lock) {
+            return if options.reads_through(&lock) {
                 reader::value_of_lock(snapshot, key, &lock)
             } else {
                 Err(locked)
             };
         }
     }
-    let Some((commit_ts, write)) = Versions::open(snapshot, key, options.newest_looked_at())?.version(key)? else {
+    let Some((commit_ts, write)) = Versions::open(snapshot, key, options.seek_ts())?.version(key)? else {
         return Ok(None);
     };
     options.check_version(key, commit_ts, &write)?;

@@ -80,7 +80,7 @@ impl<'a> Locks<'a> {
 }
 
 /// The number of records between two checks of the deadline.
-const LOOKS: u32 = 1024;
+const DEADLINE_CHECK_INTERVAL: u32 = 1024;
 /// The approximate overhead of a record or value, in bytes.
 const RECORD_BYTES: usize = 32;
 
@@ -101,22 +101,22 @@ pub fn history(snapshot: &dyn RegionSnapshot, key: &Key, bytes_max: usize) -> Re
         lock: lock.map(|bytes| Lock::decode(&bytes)).transpose()?,
         ..History::default()
     };
-    let mut room = bytes_max;
-    let mut takes = |bytes: usize| {
-        let left = room.checked_sub(bytes);
-        room = left.unwrap_or(0);
+    let mut remaining = bytes_max;
+    let mut reserve = |bytes: usize| {
+        let left = remaining.checked_sub(bytes);
+        remaining = left.unwrap_or(0);
         left.is_some()
     };
     let mut versions = Versions::open(snapshot, key, Ts::MAX)?;
     while let Some(record) = versions.next()? {
-        if !takes(RECORD_BYTES + record.1.short_value.as_ref().map_or(0, Bytes::len)) {
+        if !reserve(RECORD_BYTES + record.1.short_value.as_ref().map_or(0, Bytes::len)) {
             return Ok(None);
         }
         history.writes.push(record);
     }
     let mut values = snapshot.cursor(Cf::Default, key.encoded(), &key.versions_end())?;
     while let Some((versioned, value)) = values.next()? {
-        if !takes(RECORD_BYTES + value.len()) {
+        if !reserve(RECORD_BYTES + value.len()) {
             return Ok(None);
         }
         history.values.push((Key::split(&versioned)?.1, value));
@@ -125,20 +125,20 @@ pub fn history(snapshot: &dyn RegionSnapshot, key: &Key, bytes_max: usize) -> Re
 }
 
 /// Returns the first key in the region that has a lock of the transaction `start_ts`, or else the first that has its record. It
-/// may scan the whole region, but stops once `is_late` returns true. `memory` is as in [`Locks::open`].
+/// may scan the whole region, but stops once `is_past_deadline` returns true. `memory` is as in [`Locks::open`].
 pub fn find_transaction(
     snapshot: &dyn RegionSnapshot,
     memory: &BTreeMap<Key, Lock>,
     start_ts: Ts,
-    is_late: impl Fn() -> bool,
+    is_past_deadline: impl Fn() -> bool,
 ) -> Result<Option<Key>> {
-    let mut looked_at = 0_u32;
-    let mut goes_on = || {
-        looked_at = looked_at.wrapping_add(1);
-        !looked_at.is_multiple_of(LOOKS) || !is_late()
+    let mut scanned = 0_u32;
+    let mut should_continue = || {
+        scanned = scanned.wrapping_add(1);
+        !scanned.is_multiple_of(DEADLINE_CHECK_INTERVAL) || !is_past_deadline()
     };
     let mut locks = Locks::open(snapshot, memory, b"", b"")?;
-    while goes_on()
+    while should_continue()
         && let Some(locked) = locks.next()?
     {
         if locked.lock.start_ts == start_ts {
@@ -146,7 +146,7 @@ pub fn find_transaction(
         }
     }
     let mut records = snapshot.cursor(Cf::Write, b"", b"")?;
-    while goes_on()
+    while should_continue()
         && let Some((versioned, bytes)) = records.next()?
     {
         let (key, commit_ts) = Key::split(&versioned)?;

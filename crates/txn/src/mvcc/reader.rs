@@ -8,7 +8,7 @@ use engine::kv::RegionSnapshot;
 use engine::{Cf, Cursor};
 
 use super::Found;
-use super::scan::NEAR;
+use super::scan::SEEK_BOUND;
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::{Lock, LockKind};
@@ -79,18 +79,18 @@ pub fn value_of_lock(snapshot: &dyn RegionSnapshot, key: &Key, lock: &Lock) -> R
 
 fn long_value(snapshot: &dyn RegionSnapshot, key: &Key, start_ts: Ts) -> Result<Bytes> {
     let value = snapshot.get(Cf::Default, &key.at(start_ts))?;
-    value.ok_or(Error::Damaged { what: "value" })
+    value.ok_or(Error::Corrupt { what: "value" })
 }
 
 /// The outcome of a transaction according to a key's records.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum TxnCommitRecord {
     Committed {
         commit_ts: Ts,
     },
     RolledBack,
     /// The key has no record of the transaction.
-    Unknown {
+    NotFound {
         /// Another transaction's record whose `commit_ts` equals this transaction's `start_ts`.
         overlapped: Option<Write>,
         /// The newest record below `start_ts`.
@@ -129,7 +129,7 @@ impl Reader<'_> {
     /// readers can skip them with one seek.
     pub fn last_version(&self, key: &Key, ts: Ts) -> Result<Option<Ts>> {
         let mut versions = Versions::open(self.snapshot, key, ts)?;
-        for _ in 0..NEAR {
+        for _ in 0..SEEK_BOUND {
             match versions.next()? {
                 Some((_, write)) if !write.is_version() && write.last_version.is_none() => {}
                 _ => return Ok(None),
@@ -165,24 +165,24 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    pub fn fate(&self, key: &Key, start_ts: Ts) -> Result<Fate> {
+    pub fn txn_commit_record(&self, key: &Key, start_ts: Ts) -> Result<TxnCommitRecord> {
         let mut versions = Versions::open(self.snapshot, key, Ts::MAX)?;
         let mut overlapped = None;
         while let Some((ts, write)) = versions.next()? {
             if ts < start_ts {
                 let older = Some((ts, write));
-                return Ok(Fate::Unknown { overlapped, older });
+                return Ok(TxnCommitRecord::NotFound { overlapped, older });
             }
             if ts == start_ts && write.rolls_back() {
-                return Ok(Fate::RolledBack);
+                return Ok(TxnCommitRecord::RolledBack);
             }
             if ts == start_ts {
                 overlapped = Some(write);
             } else if write.start_ts == start_ts && !write.is_rollback() {
-                return Ok(Fate::Committed { commit_ts: ts });
+                return Ok(TxnCommitRecord::Committed { commit_ts: ts });
             }
         }
         let older = None;
-        Ok(Fate::Unknown { overlapped, older })
+        Ok(TxnCommitRecord::NotFound { overlapped, older })
     }
 }

@@ -23,7 +23,7 @@ pub struct Scan {
 }
 
 /// A scan steps over this many consecutive unneeded records before it seeks. A seek costs as much as a few dozen steps.
-pub(super) const NEAR: usize = if cfg!(test) { 1 } else { 16 };
+pub(super) const SEEK_BOUND: usize = if cfg!(test) { 1 } else { 16 };
 
 /// After this many consecutive keys without a value, a scan asks the engine for the next key that may have one.
 pub(super) const EMPTY_KEYS_MAX: usize = if cfg!(test) { 1 } else { 32 };
@@ -60,7 +60,7 @@ impl<'a> Scanner<'a> {
         scan: Scan,
         options: ReadOptions,
     ) -> Result<Scanner<'a>> {
-        let locks = if options.looks_at_locks() {
+        let locks = if options.checks_locks() {
             Some(snapshot.cursor(Cf::Lock, start, end)?)
         } else {
             None
@@ -87,12 +87,12 @@ impl<'a> Scanner<'a> {
     /// If a lock blocks the key, `Error::Locked` replaces the value, and the scan can continue.
     #[allow(clippy::should_implement_trait)] // Errors end the scan but locked keys need not, so an iterator would mislead.
     pub fn next(&mut self) -> Result<Option<(Key, Result<Option<Found>>)>> {
-        let Some(key) = self.nearest() else { return Ok(None) };
+        let Some(key) = self.next_key() else { return Ok(None) };
         let found = match self.read(&key) {
             Err(other) if !matches!(other, Error::Locked(_)) => return Err(other),
             found => found,
         };
-        self.pass(&key)?;
+        self.skip_key(&key)?;
         self.empty_keys = if matches!(found, Ok(None)) { self.empty_keys + 1 } else { 0 };
         if self.empty_keys > EMPTY_KEYS_MAX {
             self.empty_keys = 0;
@@ -101,13 +101,13 @@ impl<'a> Scanner<'a> {
                 .take()
                 .map(|record| (record.key.at(record.commit_ts), record.bytes));
             let next = skip_keys_without_put(&mut *self.records, at, self.scan, &self.options)?;
-            self.stand(next)?;
+            self.set_record(next)?;
         }
         Ok(Some((key, found)))
     }
 
     /// Returns the next key that has a lock or a record.
-    fn nearest(&self) -> Option<Key> {
+    fn next_key(&self) -> Option<Key> {
         let record = self.record.as_ref().map(|record| &record.key);
         let lock = self.lock.as_ref().map(|(key, _)| key);
         match (record, lock) {
@@ -123,7 +123,7 @@ impl<'a> Scanner<'a> {
         if let Some((_, bytes)) = self.lock.as_ref().filter(|(at, _)| at == key) {
             let lock = Lock::decode(bytes)?;
             if let Err(locked) = self.options.check_lock(key, &lock) {
-                if !self.options.accesses(&lock) {
+                if !self.options.reads_through(&lock) {
                     return Err(locked);
                 }
                 let mut found = reader::value_of_lock(self.snapshot, key, &lock)?;
@@ -134,9 +134,9 @@ impl<'a> Scanner<'a> {
             }
         }
         let version = if self.scan.reverse {
-            self.version_from_below(key)?
+            self.version_backward(key)?
         } else {
-            self.version_from_above(key)?
+            self.version_forward(key)?
         };
         let Some((commit_ts, write)) = version.filter(|(_, write)| write.kind == WriteKind::Put) else {
             return Ok(None);
@@ -150,15 +150,15 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns the newest visible version in a forward scan, which meets the newest record first.
-    fn version_from_above(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
-        let newest = self.options.newest_looked_at();
+    fn version_forward(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
+        let newest = self.options.seek_ts();
         let mut skipped = 0;
         while let Some(record) = self.record.as_ref().filter(|record| record.key == *key) {
             if record.commit_ts > newest {
                 skipped += 1;
-                if skipped > NEAR {
+                if skipped > SEEK_BOUND {
                     let sought = self.records.seek(&key.at(newest))?;
-                    self.stand(sought)?;
+                    self.set_record(sought)?;
                 } else {
                     self.step_record()?;
                 }
@@ -172,7 +172,7 @@ impl<'a> Scanner<'a> {
             match write.last_version {
                 Some(last) if last < commit_ts => {
                     let sought = self.records.seek(&key.at(last))?;
-                    self.stand(sought)?;
+                    self.set_record(sought)?;
                 }
                 _ => self.step_record()?,
             }
@@ -181,10 +181,10 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns the newest visible version in a reverse scan, which meets the oldest record first.
-    fn version_from_below(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
+    fn version_backward(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
         let mut newest = None;
         if self.options.isolation != Isolation::ReadCommittedCheckTs {
-            for _ in 0..NEAR {
+            for _ in 0..SEEK_BOUND {
                 let ts = self.options.ts;
                 let Some(record) = self.record.as_ref().filter(|at| at.key == *key && at.commit_ts <= ts) else {
                     return Ok(newest);
@@ -196,7 +196,7 @@ impl<'a> Scanner<'a> {
                 self.step_record()?;
             }
         }
-        let version = Versions::open(self.snapshot, key, self.options.newest_looked_at())?.version(key)?;
+        let version = Versions::open(self.snapshot, key, self.options.seek_ts())?.version(key)?;
         if let Some((commit_ts, write)) = &version {
             self.options.check_version(key, *commit_ts, write)?;
         }
@@ -204,11 +204,11 @@ impl<'a> Scanner<'a> {
     }
 
     /// Moves both cursors past `key`, which must be the next key.
-    fn pass(&mut self, key: &Key) -> Result<()> {
+    fn skip_key(&mut self, key: &Key) -> Result<()> {
         if self.lock.as_ref().is_some_and(|(at, _)| at == key) {
             self.step_lock()?;
         }
-        for _ in 0..NEAR {
+        for _ in 0..SEEK_BOUND {
             if self.record.as_ref().is_none_or(|record| record.key != *key) {
                 return Ok(());
             }
@@ -219,15 +219,15 @@ impl<'a> Scanner<'a> {
         } else {
             self.records.seek(&key.versions_end())?
         };
-        self.stand(sought)
+        self.set_record(sought)
     }
 
     fn step_record(&mut self) -> Result<()> {
         let next = step(&mut *self.records, self.scan.reverse)?;
-        self.stand(next)
+        self.set_record(next)
     }
 
-    fn stand(&mut self, pair: Option<(Bytes, Bytes)>) -> Result<()> {
+    fn set_record(&mut self, pair: Option<(Bytes, Bytes)>) -> Result<()> {
         self.record = match pair {
             Some((versioned, bytes)) => {
                 let (key, commit_ts) = Key::split(&versioned)?;

@@ -32,7 +32,7 @@ impl LongValues {
     pub fn get(&mut self, snapshot: &dyn RegionSnapshot, key: &[u8], start_ts: Ts) -> Result<Bytes> {
         key.clone_into(&mut self.versioned);
         codec::encode_ts_desc(start_ts, &mut self.versioned);
-        self.find(snapshot)?.ok_or(Error::Damaged { what: "value" })
+        self.find(snapshot)?.ok_or(Error::Corrupt { what: "value" })
     }
 
     fn find(&mut self, snapshot: &dyn RegionSnapshot) -> engine::Result<Option<Bytes>> {

@@ -4,9 +4,9 @@ use base::{MonoTime, Ts};
 use engine::Cf;
 use engine::kv::{self, Modify, SnapshotRef};
 
-use super::latch::Claim;
+use super::latch::LatchRequest;
 use super::task::{State, Task, Writing};
-use super::{Answer, Effects, Job, Ran, Reign, Scheduler, TaskId, WriteTask};
+use super::{Effects, Job, JobResult, Response, Scheduler, TaskId, TermAndEpoch, WriteTask};
 use crate::action::Outcome;
 use crate::command::{Command, Output};
 use crate::error::{Error, Result};
@@ -22,7 +22,7 @@ impl Scheduler {
         let id = TaskId(self.next_task);
         self.next_task += 1;
         self.rollbacks.record(task.ctx.region, &task.command);
-        let fits = self.queue.is_empty() && self.has_room(task.bytes);
+        let fits = self.queue.is_empty() && self.has_capacity(task.bytes);
         let may_queue = self.queue.len() < self.config.queue_max;
         self.tasks.insert(id, task);
         if fits {
@@ -36,36 +36,36 @@ impl Scheduler {
         }
     }
 
-    fn has_room(&self, bytes: u64) -> bool {
-        let fits = self.room.bytes + bytes <= self.config.bytes_max || self.room.commands == 0;
-        fits && self.room.commands < self.config.commands_max
+    fn has_capacity(&self, bytes: u64) -> bool {
+        let fits = self.quota.bytes + bytes <= self.config.bytes_max || self.quota.commands == 0;
+        fits && self.quota.commands < self.config.commands_max
     }
 
     fn admit(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
-        self.take_room(id);
+        self.acquire_quota(id);
         self.start(now, id, false, fx);
     }
 
-    pub(super) fn take_room(&mut self, id: TaskId) {
+    pub(super) fn acquire_quota(&mut self, id: TaskId) {
         let task = self.task(id);
         task.admitted = true;
         let bytes = task.bytes;
-        self.room.commands += 1;
-        self.room.bytes += bytes;
+        self.quota.commands += 1;
+        self.quota.bytes += bytes;
     }
 
-    /// Releases the task's latches and, if `room` is set, its quota. Starts the tasks that waited for them. The task itself may
+    /// Releases the task's latches and, if `quota` is set, its quota. Starts the tasks that waited for them. The task itself may
     /// already have been removed from `tasks`.
-    pub(super) fn give_back(&mut self, now: MonoTime, id: TaskId, room: Option<u64>, fx: &mut Effects) {
+    pub(super) fn release_resources(&mut self, now: MonoTime, id: TaskId, quota: Option<u64>, fx: &mut Effects) {
         for next in self.latches.release(id) {
             metrics::LATCH_WAIT.observe(now.since(self.task(next).since).as_secs_f64());
             self.take_snapshot(now, next, fx);
         }
-        let Some(bytes) = room else { return };
-        self.room.commands -= 1;
-        self.room.bytes -= bytes;
+        let Some(bytes) = quota else { return };
+        self.quota.commands -= 1;
+        self.quota.bytes -= bytes;
         while let Some(&next) = self.queue.first()
-            && self.has_room(self.tasks[&next].bytes)
+            && self.has_capacity(self.tasks[&next].bytes)
         {
             self.queue.remove(&next);
             self.admit(now, next, fx);
@@ -77,16 +77,16 @@ impl Scheduler {
         let task = self.task(id);
         let region = task.ctx.region;
         let keys: Vec<Key> = task.command.keys().cloned().collect();
-        let claim = match &*task.command {
-            Command::DeleteRange { .. } => Claim::range(region),
+        let request = match &*task.command {
+            Command::DeleteRange { .. } => LatchRequest::range(region),
             // A command that only scans needs no latches.
             _ if keys.is_empty() => {
                 self.task(id).memory = self.memory.in_range(region, b"", b"");
                 return self.take_snapshot(now, id, fx);
             }
-            _ => Claim::keys(region, keys, urgent),
+            _ => LatchRequest::keys(region, keys, urgent),
         };
-        if self.latches.claim(id, claim) {
+        if self.latches.acquire(id, request) {
             self.take_snapshot(now, id, fx)
         } else {
             self.set_state(now, id, State::Latching)
@@ -100,18 +100,18 @@ impl Scheduler {
 
     pub(super) fn on_snapshot(&mut self, now: MonoTime, id: TaskId, result: KvResult<SnapshotRef>, fx: &mut Effects) {
         let snapshot = match result {
-            _ if self.is_answered(id) => return self.end(now, id, fx),
+            _ if self.has_responded(id) => return self.end(now, id, fx),
             Ok(snapshot) => snapshot,
             Err(error) => return self.pause_or_fail(now, id, false, error, fx),
         };
-        let reign = Reign::of(&*snapshot);
+        let term_epoch = TermAndEpoch::of(&*snapshot);
         let task = self.task(id);
-        task.reign = reign;
-        if !task.needs_max_ts() || self.is_synced(reign) {
+        task.term_epoch = term_epoch;
+        if !task.needs_max_ts() || self.is_synced(term_epoch) {
             return self.run(now, id, snapshot, fx);
         }
         self.set_state(now, id, State::Syncing(snapshot));
-        let waiting = self.syncing.entry(reign).or_default();
+        let waiting = self.syncing.entry(term_epoch).or_default();
         waiting.push(id);
         if waiting.len() == 1 {
             fx.timestamps.push(id);
@@ -119,24 +119,27 @@ impl Scheduler {
     }
 
     /// Returns true if `max_ts` covers all reads that earlier leaders of the region's keys have served.
-    fn is_synced(&self, reign: Reign) -> bool {
-        injected_bugs::on(Bug::MaxTsForgotten) || self.synced.get(&reign.region) == Some(&reign)
+    fn is_synced(&self, term_epoch: TermAndEpoch) -> bool {
+        injected_bugs::on(Bug::MaxTsForgotten) || self.synced.get(&term_epoch.region) == Some(&term_epoch)
     }
 
-    pub(super) fn on_timestamp(&mut self, now: MonoTime, asker: TaskId, ts: Option<Ts>, fx: &mut Effects) {
-        let reign = self.task(asker).reign;
-        let waiting = self.syncing.remove(&reign).expect("the asker waits");
+    pub(super) fn on_timestamp(&mut self, now: MonoTime, requester: TaskId, ts: Option<Ts>, fx: &mut Effects) {
+        let term_epoch = self.task(requester).term_epoch;
+        let waiting = self
+            .syncing
+            .remove(&term_epoch)
+            .expect("the requesting task is waiting for the timestamp");
         if let Some(ts) = ts {
             self.concurrency.raise_max_ts_by_tso(ts);
-            let synced = self.synced.entry(reign.region).or_insert(reign);
-            *synced = reign.max(*synced);
+            let synced = self.synced.entry(term_epoch.region).or_insert(term_epoch);
+            *synced = term_epoch.max(*synced);
         }
         for id in waiting {
             let State::Syncing(snapshot) = std::mem::replace(&mut self.task(id).state, State::Snapshot) else {
                 panic!("{id:?} is not waiting for a timestamp");
             };
             match ts {
-                _ if self.is_answered(id) => self.end(now, id, fx),
+                _ if self.has_responded(id) => self.end(now, id, fx),
                 Some(_) => self.run(now, id, snapshot, fx),
                 None => self.pause_or_fail(now, id, false, NO_TIMESTAMP, fx),
             }
@@ -149,16 +152,16 @@ impl Scheduler {
             return self.fail(now, id, error, fx);
         }
         self.set_state(now, id, State::Running);
-        let task = self.tasks.get_mut(&id).expect("under way");
-        if matches!(&*task.command, Command::StoreLocks { .. }) {
-            self.memory.close(now, task.reign);
+        let task = self.tasks.get_mut(&id).expect("the task exists");
+        if matches!(&*task.command, Command::PersistLocks { .. }) {
+            self.memory.close(now, task.term_epoch);
         }
         let mut keys = task.command.keys().peekable();
         let memory = match &*task.command {
-            _ if keys.peek().is_some() => self.memory.on_keys(task.reign, keys),
+            _ if keys.peek().is_some() => self.memory.on_keys(task.term_epoch, keys),
             // These commands do not search the snapshot for the same locks, so they can use the current in-memory locks.
-            Command::StoreLocks { .. } | Command::DeleteRange { .. } => self.memory.all(task.reign),
-            _ => std::mem::take(&mut task.memory).under(&*snapshot),
+            Command::PersistLocks { .. } | Command::DeleteRange { .. } => self.memory.all(task.term_epoch),
+            _ => std::mem::take(&mut task.memory).valid_for(&*snapshot),
         };
         fx.jobs.push(Job {
             task: id,
@@ -166,14 +169,14 @@ impl Scheduler {
             snapshot,
             concurrency: self.concurrency.clone(),
             memory,
-            in_memory_pessimistic: self.config.in_memory_pessimistic && self.memory.has_room(now, task.reign),
+            in_memory_pessimistic: self.config.in_memory_pessimistic && self.memory.has_capacity(now, task.term_epoch),
         });
     }
 
-    pub(super) fn on_ran(&mut self, now: MonoTime, ran: Ran, fx: &mut Effects) {
-        let Ran { task: id, result } = ran;
+    pub(super) fn on_job_done(&mut self, now: MonoTime, job_result: JobResult, fx: &mut Effects) {
+        let JobResult { task: id, result } = job_result;
         // The command has timed out, and has written nothing yet.
-        if self.is_answered(id) {
+        if self.has_responded(id) {
             drop(result);
             return self.end(now, id, fx);
         }
@@ -197,10 +200,10 @@ impl Scheduler {
         if let Some(locked) = joined.into_iter().find(|locked| self.has_older_writer(id, &locked.key)) {
             return self.on_locked(now, id, Box::new(locked), fx);
         }
-        let reign = self.task(id).reign;
+        let term_epoch = self.task(id).term_epoch;
         let writing = Box::new(Writing {
             output,
-            taken: self.taken(&changes, &memory),
+            acquired: self.acquired(&changes, &memory),
             memory,
             released,
             next,
@@ -214,7 +217,7 @@ impl Scheduler {
         fx.writes.push(WriteTask {
             task: id,
             ctx: kv::Context {
-                term: reign.term,
+                term: term_epoch.term,
                 allow_almost_full: task.ctx.allow_almost_full || !task.command.adds_data(),
                 ..task.ctx.clone()
             },
@@ -224,7 +227,7 @@ impl Scheduler {
     }
 
     /// Returns the new locks on keys that have waiters. No new waiter can appear for a key until its latch is released.
-    fn taken(&self, changes: &[Modify], memory: &[(Key, Option<Lock>)]) -> Vec<(Key, Lock)> {
+    fn acquired(&self, changes: &[Modify], memory: &[(Key, Option<Lock>)]) -> Vec<(Key, Lock)> {
         if self.waits.is_empty() {
             return Vec::new();
         }
@@ -237,7 +240,7 @@ impl Scheduler {
             } => {
                 let key = Key::from_encoded(key.clone());
                 self.waits.first(&key)?;
-                Some((key, Lock::decode(value).expect("an action encoded it")))
+                Some((key, Lock::decode(value).expect("an action encoded the lock")))
             }
             _ => None,
         });
@@ -257,9 +260,9 @@ impl Scheduler {
                 // The write may have been applied anyway, so the in-memory locks that it replaces must not shadow the stored
                 // data. If it was not applied, they are lost, just as in a leader change.
                 if !matches!(error, kv::Error::Busy { .. }) {
-                    let reign = self.task(id).reign;
+                    let term_epoch = self.task(id).term_epoch;
                     let replaced = writing.memory.into_iter().filter(|(_, lock)| lock.is_none());
-                    self.memory.apply(reign, replaced);
+                    self.memory.apply(term_epoch, replaced);
                 }
                 // The guard must be dropped before the latches are released.
                 drop(writing.guard);
@@ -274,36 +277,36 @@ impl Scheduler {
             output,
             memory,
             released,
-            taken,
+            acquired,
             next,
             guard,
         } = *writing;
         // The write is applied, so snapshots now show what the in-memory locks protected.
         drop(guard);
-        let reign = self.task(id).reign;
-        self.memory.apply(reign, memory);
-        for (key, lock) in taken {
-            self.on_taken(now, id, &key, &lock, fx);
+        let term_epoch = self.task(id).term_epoch;
+        self.memory.apply(term_epoch, memory);
+        for (key, lock) in acquired {
+            self.on_acquired(now, id, &key, &lock, fx);
         }
-        self.on_given_up(now, id, fx);
+        self.cancel_rolled_back_waiters(now, id, fx);
         for released in released {
             self.on_released(now, &released.key, released.commit_ts, fx);
         }
         match next {
-            Some(command) if !self.is_answered(id) => self.go_on(now, id, command, fx),
+            Some(command) if !self.has_responded(id) => self.run_next(now, id, command, fx),
             _ => {
-                self.answer(now, id, output, fx);
+                self.respond(now, id, output, fx);
                 self.end(now, id, fx);
             }
         }
     }
 
     /// Continues with `command`, the next batch.
-    fn go_on(&mut self, now: MonoTime, id: TaskId, command: Command, fx: &mut Effects) {
+    fn run_next(&mut self, now: MonoTime, id: TaskId, command: Command, fx: &mut Effects) {
         let task = self.task(id);
         task.command = command.into();
-        task.patience = None;
-        self.give_back(now, id, None, fx);
+        task.backoff = None;
+        self.release_resources(now, id, None, fx);
         self.start(now, id, false, fx);
     }
 
@@ -322,15 +325,15 @@ impl Scheduler {
     }
 
     /// Fires all timers that are due.
-    pub(super) fn on_time(&mut self, now: MonoTime, fx: &mut Effects) {
-        while let Some(&(at, id)) = self.alarms.first()
+    pub(super) fn fire_timers(&mut self, now: MonoTime, fx: &mut Effects) {
+        while let Some(&(at, id)) = self.timers.first()
             && at <= now
         {
-            self.on_alarm(now, id, fx);
+            self.on_timer(now, id, fx);
         }
     }
 
-    fn on_alarm(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
+    fn on_timer(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         let late = |proposed| Error::Region {
             proposed,
             source: kv::Error::Deadline,
@@ -338,7 +341,7 @@ impl Scheduler {
         let task = self.task(id);
         let is_late = now >= task.deadline;
         match &task.state {
-            State::Waiting => self.on_wait_alarm(now, id, fx),
+            State::Waiting => self.on_wait_timer(now, id, fx),
             State::Queued { .. } => {
                 self.queue.remove(&id);
                 self.fail(now, id, busy("too many commands are in flight"), fx);
@@ -346,21 +349,21 @@ impl Scheduler {
             State::Paused { .. } if !is_late => self.take_snapshot(now, id, fx),
             State::Paused { .. } | State::Latching => self.fail(now, id, late(false), fx),
             // Respond now, but keep the task until its outstanding request completes.
-            State::Snapshot | State::Syncing(_) | State::Running => self.answer(now, id, Err(late(false)), fx),
-            State::Writing(_) => self.answer(now, id, Err(late(true)), fx),
+            State::Snapshot | State::Syncing(_) | State::Running => self.respond(now, id, Err(late(false)), fx),
+            State::Writing(_) => self.respond(now, id, Err(late(true)), fx),
         }
     }
 
     pub(super) fn fail(&mut self, now: MonoTime, id: TaskId, error: Error, fx: &mut Effects) {
-        self.answer(now, id, Err(error), fx);
+        self.respond(now, id, Err(error), fx);
         self.end(now, id, fx);
     }
 
     /// Responds to the client, unless the task has already responded.
-    fn answer(&mut self, now: MonoTime, id: TaskId, result: Result<Output>, fx: &mut Effects) {
-        let task = self.tasks.get_mut(&id).expect("under way");
+    fn respond(&mut self, now: MonoTime, id: TaskId, result: Result<Output>, fx: &mut Effects) {
+        let task = self.tasks.get_mut(&id).expect("the task exists");
         if let Some(reply) = task.reply.take() {
-            self.answered
+            self.metrics
                 .count(task.command.name(), now.since(task.submitted).as_secs_f64(), &result);
             // After a conflict, the client retries with a newer timestamp. It is the oldest waiter, so the next one pauses for
             // it.
@@ -371,8 +374,8 @@ impl Scheduler {
                 wait.key.clone()
             });
             let times = task.times(now);
-            fx.answers.push(Answer { reply, result, times });
-            self.arm(id);
+            fx.responses.push(Response { reply, result, times });
+            self.update_timer(id);
             if let Some(key) = turn {
                 self.pass_turn(now, &key, conflict, fx);
             }
@@ -381,41 +384,41 @@ impl Scheduler {
 
     /// Removes a task that has responded and has no outstanding request.
     fn end(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
-        self.untell(id, fx);
-        let task = self.tasks.remove(&id).expect("under way");
-        assert!(task.reply.is_none(), "{id:?} ends without an answer");
+        self.remove_wait_edges(id, fx);
+        let task = self.tasks.remove(&id).expect("the task exists");
+        assert!(task.reply.is_none(), "{id:?} ends without a response");
         assert!(!task.lock_wait.is_some_and(|wait| wait.queued), "{id:?} ends in a queue");
-        assert!(task.alarm.is_none(), "{id:?} ends with an alarm");
-        self.give_back(now, id, task.admitted.then_some(task.bytes), fx);
+        assert!(task.timer.is_none(), "{id:?} ends with a timer set");
+        self.release_resources(now, id, task.admitted.then_some(task.bytes), fx);
     }
 
     /// Returns the task of an event. The shell responds to each request exactly once, and the task exists until then.
     pub(super) fn task(&mut self, id: TaskId) -> &mut Task {
-        self.tasks.get_mut(&id).expect("an event for a task that asked for it")
+        self.tasks.get_mut(&id).expect("the task exists")
     }
 
-    fn is_answered(&self, id: TaskId) -> bool {
+    fn has_responded(&self, id: TaskId) -> bool {
         self.tasks[&id].reply.is_none()
     }
 
     pub(super) fn set_state(&mut self, now: MonoTime, id: TaskId, state: State) {
         let task = self.task(id);
         task.enter(now, state);
-        self.arm(id);
+        self.update_timer(id);
     }
 
     /// Sets the task's timer according to its state.
-    pub(super) fn arm(&mut self, id: TaskId) {
-        let task = self.tasks.get_mut(&id).expect("under way");
+    pub(super) fn update_timer(&mut self, id: TaskId) {
+        let task = self.tasks.get_mut(&id).expect("the task exists");
         let due = task.due();
-        if task.alarm == due {
+        if task.timer == due {
             return;
         }
-        if let Some(at) = std::mem::replace(&mut task.alarm, due) {
-            self.alarms.remove(&(at, id));
+        if let Some(at) = std::mem::replace(&mut task.timer, due) {
+            self.timers.remove(&(at, id));
         }
         if let Some(at) = due {
-            self.alarms.insert((at, id));
+            self.timers.insert((at, id));
         }
     }
 }

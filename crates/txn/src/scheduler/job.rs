@@ -8,7 +8,7 @@ use engine::kv::{SnapshotRef, view};
 use super::TaskId;
 use crate::action::{self, Input, Outcome};
 use crate::command::Command;
-use crate::concurrency::Concurrency;
+use crate::concurrency::ConcurrencyManager;
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::Lock;
@@ -18,7 +18,7 @@ pub struct Job {
     pub task: TaskId,
     pub(super) command: Arc<Command>,
     pub(super) snapshot: SnapshotRef,
-    pub(super) concurrency: Arc<Concurrency>,
+    pub(super) concurrency: Arc<ConcurrencyManager>,
     pub(super) memory: BTreeMap<Key, Lock>,
     pub(super) in_memory_pessimistic: bool,
 }
@@ -36,14 +36,14 @@ impl Job {
 
     /// Runs the action. The only side effect is that an async commit or 1PC adds in-memory locks. Dropping the result removes
     /// them, and the job can then run again.
-    pub fn run(&self) -> Ran {
-        Ran {
+    pub fn run(&self) -> JobResult {
+        JobResult {
             task: self.task,
-            result: Box::new(self.act()),
+            result: Box::new(self.run_action()),
         }
     }
 
-    fn act(&self) -> Result<Outcome> {
+    fn run_action(&self) -> Result<Outcome> {
         let region = self.snapshot.region();
         // A key that the snapshot does not cover would read as absent.
         for key in self.command.keys() {
@@ -60,7 +60,7 @@ impl Job {
 }
 
 /// The result of a job.
-pub struct Ran {
+pub struct JobResult {
     pub task: TaskId,
     /// Boxed to keep events small, because they are moved more often than this field is read.
     pub(super) result: Box<Result<Outcome>>,

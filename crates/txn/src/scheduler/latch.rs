@@ -37,58 +37,58 @@ use std::collections::VecDeque;
 
 use base::RegionId;
 
-use super::{QuickMap, TaskId};
+use super::{FastMap, TaskId};
 use crate::key::Key;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Place {
+enum LatchId {
     Region(RegionId),
     Key(Key),
 }
 
 /// The latches that a command needs.
 #[derive(Debug)]
-pub struct Claim {
+pub struct LatchRequest {
     /// In the order of acquisition.
-    places: Vec<Place>,
+    latch_ids: Vec<LatchId>,
     /// Whether the region latch is exclusive.
-    alone: bool,
+    exclusive: bool,
     /// Whether the claim goes to the front of each queue.
     urgent: bool,
-    /// The number of `places` that are held. The claim waits for the next one.
+    /// The number of `latch_ids` that are held. The claim waits for the next one.
     held: usize,
 }
 
-impl Claim {
+impl LatchRequest {
     /// Creates the claim of a command that reads and writes `keys`, which may be unsorted and contain duplicates.
-    pub fn keys(region: RegionId, mut keys: Vec<Key>, urgent: bool) -> Claim {
+    pub fn keys(region: RegionId, mut keys: Vec<Key>, urgent: bool) -> LatchRequest {
         keys.sort_unstable();
         keys.dedup();
-        let keys = keys.into_iter().map(Place::Key);
-        Claim {
-            places: std::iter::once(Place::Region(region)).chain(keys).collect(),
-            alone: false,
+        let keys = keys.into_iter().map(LatchId::Key);
+        LatchRequest {
+            latch_ids: std::iter::once(LatchId::Region(region)).chain(keys).collect(),
+            exclusive: false,
             urgent,
             held: 0,
         }
     }
 
     /// Creates the claim of a command that deletes a range of `region`.
-    pub fn range(region: RegionId) -> Claim {
-        Claim {
-            places: vec![Place::Region(region)],
-            alone: true,
+    pub fn range(region: RegionId) -> LatchRequest {
+        LatchRequest {
+            latch_ids: vec![LatchId::Region(region)],
+            exclusive: true,
             urgent: false,
             held: 0,
         }
     }
 
-    fn next(&self) -> Option<&Place> {
-        self.places.get(self.held)
+    fn next(&self) -> Option<&LatchId> {
+        self.latch_ids.get(self.held)
     }
 
-    fn is_alone(&self, place: &Place) -> bool {
-        self.alone || matches!(place, Place::Key(_))
+    fn is_exclusive(&self, latch_id: &LatchId) -> bool {
+        self.exclusive || matches!(latch_id, LatchId::Key(_))
     }
 }
 
@@ -96,29 +96,29 @@ impl Claim {
 #[derive(Debug, Default)]
 struct Latch {
     holders: usize,
-    alone: bool,
+    exclusive: bool,
     /// The waiting tasks, each with whether it needs exclusive access.
     waiting: VecDeque<(TaskId, bool)>,
 }
 
 impl Latch {
-    fn fits(&self, alone: bool) -> bool {
-        self.holders == 0 || !(self.alone || alone)
+    fn fits(&self, exclusive: bool) -> bool {
+        self.holders == 0 || !(self.exclusive || exclusive)
     }
 
-    fn take(&mut self, alone: bool) {
+    fn take(&mut self, exclusive: bool) {
         self.holders += 1;
-        self.alone = alone;
+        self.exclusive = exclusive;
     }
 
-    /// Grants the latch to the compatible tasks at the front of the queue, and adds them to `entered`.
-    fn admit(&mut self, entered: &mut Vec<TaskId>) {
-        while let Some(&(task, alone)) = self.waiting.front()
-            && self.fits(alone)
+    /// Grants the latch to the compatible tasks at the front of the queue, and adds them to `granted`.
+    fn admit(&mut self, granted: &mut Vec<TaskId>) {
+        while let Some(&(task, exclusive)) = self.waiting.front()
+            && self.fits(exclusive)
         {
             self.waiting.pop_front();
-            self.take(alone);
-            entered.push(task);
+            self.take(exclusive);
+            granted.push(task);
         }
     }
 }
@@ -126,67 +126,72 @@ impl Latch {
 /// The latches of one store. Their number is bounded by the commands in flight.
 #[derive(Debug, Default)]
 pub struct Latches {
-    latches: QuickMap<Place, Latch>,
-    claims: QuickMap<TaskId, Claim>,
+    latches: FastMap<LatchId, Latch>,
+    requests: FastMap<TaskId, LatchRequest>,
 }
 
 impl Latches {
     /// Returns true if all latches were acquired immediately. Otherwise a later [`release`](Latches::release) returns `task`.
-    pub fn claim(&mut self, task: TaskId, claim: Claim) -> bool {
-        let before = self.claims.insert(task, claim);
-        assert!(before.is_none(), "{task:?} claims while it holds {before:?}");
+    pub fn acquire(&mut self, task: TaskId, request: LatchRequest) -> bool {
+        let before = self.requests.insert(task, request);
+        assert!(before.is_none(), "{task:?} requests latches while it holds {before:?}");
         self.advance(task)
     }
 
     /// Releases the latches of `task` and removes it from the queue that it waits in. Returns the tasks that now hold all their
     /// latches.
     pub fn release(&mut self, task: TaskId) -> Vec<TaskId> {
-        let Some(claim) = self.claims.remove(&task) else {
+        let Some(request) = self.requests.remove(&task) else {
             return Vec::new();
         };
-        let mut entered = Vec::new();
-        for (at, place) in claim.places.into_iter().enumerate().take_while(|(at, _)| *at <= claim.held) {
-            let latch = self.latches.get_mut(&place).expect("held or waited at");
-            if at < claim.held {
+        let mut granted = Vec::new();
+        for (at, latch_id) in request
+            .latch_ids
+            .into_iter()
+            .enumerate()
+            .take_while(|(at, _)| *at <= request.held)
+        {
+            let latch = self.latches.get_mut(&latch_id).expect("a held or awaited latch exists");
+            if at < request.held {
                 latch.holders -= 1;
             } else {
                 latch.waiting.retain(|(waiting, _)| *waiting != task);
             }
-            latch.admit(&mut entered);
+            latch.admit(&mut granted);
             if latch.holders == 0 {
-                self.latches.remove(&place);
+                self.latches.remove(&latch_id);
             }
         }
-        entered.retain(|task| {
-            let claim = self.claims.get_mut(task).expect("waits with a claim");
-            claim.held += 1;
+        granted.retain(|task| {
+            let request = self.requests.get_mut(task).expect("a waiting task has a latch request");
+            request.held += 1;
             self.advance(*task)
         });
-        entered
+        granted
     }
 
     /// Returns the tasks that wait for the latch of `key`, in queue order.
     pub fn waiting(&self, key: &Key) -> impl Iterator<Item = TaskId> {
-        let latch = self.latches.get(&Place::Key(key.clone()));
+        let latch = self.latches.get(&LatchId::Key(key.clone()));
         latch.into_iter().flat_map(|latch| &latch.waiting).map(|(task, _)| *task)
     }
 
     /// Acquires the task's remaining latches until one is taken. Returns true if it holds all of them.
     fn advance(&mut self, task: TaskId) -> bool {
-        let claim = self.claims.get_mut(&task).expect("the caller has one");
-        while let Some(place) = claim.next() {
-            let alone = claim.is_alone(place);
-            let latch = self.latches.get_or_default(place.clone());
-            if !(latch.fits(alone) && (claim.urgent || latch.waiting.is_empty())) {
-                if claim.urgent {
-                    latch.waiting.push_front((task, alone))
+        let request = self.requests.get_mut(&task).expect("the task has a latch request");
+        while let Some(latch_id) = request.next() {
+            let exclusive = request.is_exclusive(latch_id);
+            let latch = self.latches.get_or_default(latch_id.clone());
+            if !(latch.fits(exclusive) && (request.urgent || latch.waiting.is_empty())) {
+                if request.urgent {
+                    latch.waiting.push_front((task, exclusive))
                 } else {
-                    latch.waiting.push_back((task, alone))
+                    latch.waiting.push_back((task, exclusive))
                 }
                 return false;
             }
-            latch.take(alone);
-            claim.held += 1;
+            latch.take(exclusive);
+            request.held += 1;
         }
         true
     }
@@ -198,16 +203,16 @@ mod tests {
 
     const REGION: RegionId = RegionId(7);
 
-    fn keys(names: &[&str]) -> Claim {
-        Claim::keys(
+    fn keys(names: &[&str]) -> LatchRequest {
+        LatchRequest::keys(
             REGION,
             names.iter().map(|name| Key::from_user(name.as_bytes())).collect(),
             false,
         )
     }
 
-    fn urgent(names: &[&str]) -> Claim {
-        Claim {
+    fn urgent(names: &[&str]) -> LatchRequest {
+        LatchRequest {
             urgent: true,
             ..keys(names)
         }
@@ -220,11 +225,11 @@ mod tests {
     #[test]
     fn commands_on_one_key_are_serialized() {
         let mut latches = Latches::default();
-        assert!(latches.claim(TaskId(1), keys(&["a", "b", "a"])));
-        assert!(latches.claim(TaskId(2), keys(&["c"])), "other keys are free");
-        assert!(!latches.claim(TaskId(3), keys(&["c", "b"])));
-        assert!(!latches.claim(TaskId(4), keys(&["b"])), "behind 3");
-        assert!(!latches.claim(TaskId(5), keys(&["a"])));
+        assert!(latches.acquire(TaskId(1), keys(&["a", "b", "a"])));
+        assert!(latches.acquire(TaskId(2), keys(&["c"])), "other keys are free");
+        assert!(!latches.acquire(TaskId(3), keys(&["c", "b"])));
+        assert!(!latches.acquire(TaskId(4), keys(&["b"])), "behind 3");
+        assert!(!latches.acquire(TaskId(5), keys(&["a"])));
         assert_eq!(latches.release(TaskId(2)), tasks(&[]), "3 still waits for b");
         assert_eq!(latches.release(TaskId(1)), tasks(&[5, 3]));
     }
@@ -232,35 +237,35 @@ mod tests {
     #[test]
     fn claims_are_completed_in_order_of_keys() {
         let mut latches = Latches::default();
-        assert!(latches.claim(TaskId(1), keys(&["a"])));
-        assert!(latches.claim(TaskId(2), keys(&["b"])));
-        assert!(!latches.claim(TaskId(3), keys(&["b", "a"])));
+        assert!(latches.acquire(TaskId(1), keys(&["a"])));
+        assert!(latches.acquire(TaskId(2), keys(&["b"])));
+        assert!(!latches.acquire(TaskId(3), keys(&["b", "a"])));
         assert_eq!(latches.release(TaskId(1)), tasks(&[]));
-        assert!(!latches.claim(TaskId(4), keys(&["a"])), "3 holds a while it waits for b");
+        assert!(!latches.acquire(TaskId(4), keys(&["a"])), "3 holds a while it waits for b");
         assert_eq!(latches.release(TaskId(2)), tasks(&[3]));
         assert_eq!(latches.release(TaskId(3)), tasks(&[4]));
         assert_eq!(latches.release(TaskId(4)), tasks(&[]));
-        assert!(latches.latches.is_empty() && latches.claims.is_empty());
+        assert!(latches.latches.is_empty() && latches.requests.is_empty());
     }
 
     #[test]
     fn a_cancelled_claim_releases_its_latches() {
         let mut latches = Latches::default();
-        assert!(latches.claim(TaskId(1), keys(&["b"])));
-        assert!(!latches.claim(TaskId(2), keys(&["a", "b", "c"])));
-        assert!(!latches.claim(TaskId(3), keys(&["a"])));
-        assert!(latches.claim(TaskId(4), keys(&["c"])), "2 has not come to c");
+        assert!(latches.acquire(TaskId(1), keys(&["b"])));
+        assert!(!latches.acquire(TaskId(2), keys(&["a", "b", "c"])));
+        assert!(!latches.acquire(TaskId(3), keys(&["a"])));
+        assert!(latches.acquire(TaskId(4), keys(&["c"])), "2 has not come to c");
         assert_eq!(latches.release(TaskId(2)), tasks(&[3]));
         assert_eq!(latches.release(TaskId(1)), tasks(&[]));
-        assert_eq!(latches.release(TaskId(9)), tasks(&[]), "it never claimed");
+        assert_eq!(latches.release(TaskId(9)), tasks(&[]), "the task never requested latches");
     }
 
     #[test]
     fn urgent_claims_go_first() {
         let mut latches = Latches::default();
-        assert!(latches.claim(TaskId(1), keys(&["a"])));
-        assert!(!latches.claim(TaskId(2), keys(&["a"])));
-        assert!(!latches.claim(TaskId(3), urgent(&["a"])));
+        assert!(latches.acquire(TaskId(1), keys(&["a"])));
+        assert!(!latches.acquire(TaskId(2), keys(&["a"])));
+        assert!(!latches.acquire(TaskId(3), urgent(&["a"])));
         assert_eq!(latches.release(TaskId(1)), tasks(&[3]));
         assert_eq!(latches.release(TaskId(3)), tasks(&[2]));
     }
@@ -268,18 +273,22 @@ mod tests {
     #[test]
     fn a_range_delete_latches_its_region_exclusively() {
         let mut latches = Latches::default();
-        assert!(latches.claim(TaskId(1), keys(&["a"])));
-        assert!(latches.claim(TaskId(2), keys(&["b"])));
-        assert!(!latches.claim(TaskId(3), Claim::range(REGION)));
-        assert!(latches.claim(TaskId(4), Claim::range(RegionId(8))));
-        assert!(!latches.claim(TaskId(5), keys(&["c"])), "behind 3");
-        assert!(!latches.claim(TaskId(6), keys(&["d"])), "behind 3");
+        assert!(latches.acquire(TaskId(1), keys(&["a"])));
+        assert!(latches.acquire(TaskId(2), keys(&["b"])));
+        assert!(!latches.acquire(TaskId(3), LatchRequest::range(REGION)));
+        assert!(latches.acquire(TaskId(4), LatchRequest::range(RegionId(8))));
+        assert!(!latches.acquire(TaskId(5), keys(&["c"])), "behind 3");
+        assert!(!latches.acquire(TaskId(6), keys(&["d"])), "behind 3");
         assert_eq!(latches.release(TaskId(1)), tasks(&[]));
         assert_eq!(latches.release(TaskId(2)), tasks(&[3]));
         assert_eq!(latches.release(TaskId(3)), tasks(&[5, 6]));
-        assert!(!latches.claim(TaskId(7), Claim::range(REGION)));
-        assert!(!latches.claim(TaskId(8), keys(&["e"])));
-        assert_eq!(latches.release(TaskId(7)), tasks(&[8]), "who waited behind one that gave up");
+        assert!(!latches.acquire(TaskId(7), LatchRequest::range(REGION)));
+        assert!(!latches.acquire(TaskId(8), keys(&["e"])));
+        assert_eq!(
+            latches.release(TaskId(7)),
+            tasks(&[8]),
+            "the task behind a cancelled one is granted the latch"
+        );
     }
 
     #[test]
@@ -297,22 +306,22 @@ mod tests {
             let names: Vec<_> = (0..1 + random(3))
                 .map(|_| ["a", "b", "c", "d", "e", "f"][random(6) as usize])
                 .collect();
-            let claim = match random(10) {
+            let request = match random(10) {
                 0 => urgent(&names),
                 _ => keys(&names),
             };
-            if latches.claim(task, claim) {
+            if latches.acquire(task, request) {
                 drop(running.insert(task, names))
             } else {
                 drop(waiting.insert(task, names))
             }
             while running.len() + waiting.len() > 8 {
                 let at = random(running.len() as u64) as usize;
-                let first = *running.keys().nth(at).expect("somebody always runs");
+                let first = *running.keys().nth(at).expect("at least one task holds its latches");
                 running.remove(&first);
                 done += 1;
                 for task in latches.release(first) {
-                    let names = waiting.remove(&task).expect("it waited");
+                    let names = waiting.remove(&task).expect("the task has a lock wait");
                     running.insert(task, names);
                 }
                 let mut all: Vec<_> = running.values().flat_map(std::collections::BTreeSet::from_iter).collect();

@@ -1,4 +1,4 @@
-//! [`QuickMap`]: a hash map without iteration. A command makes about twenty map lookups, so they must be fast. The hash is seeded
+//! [`FastMap`]: a hash map without iteration. A command makes about twenty map lookups, so they must be fast. The hash is seeded
 //! randomly, so exposing the order would make the scheduler nondeterministic.
 
 use std::collections::HashMap;
@@ -6,15 +6,15 @@ use std::hash::Hash;
 use std::ops::Index;
 
 #[derive(Debug)]
-pub(super) struct QuickMap<K, V>(HashMap<K, V, foldhash::fast::RandomState>);
+pub(super) struct FastMap<K, V>(HashMap<K, V, foldhash::fast::RandomState>);
 
-impl<K, V> Default for QuickMap<K, V> {
+impl<K, V> Default for FastMap<K, V> {
     fn default() -> Self {
-        QuickMap(HashMap::default())
+        FastMap(HashMap::default())
     }
 }
 
-impl<K: Hash + Eq, V> QuickMap<K, V> {
+impl<K: Hash + Eq, V> FastMap<K, V> {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -43,7 +43,7 @@ impl<K: Hash + Eq, V> QuickMap<K, V> {
     }
 }
 
-impl<K: Hash + Eq, V> Index<&K> for QuickMap<K, V> {
+impl<K: Hash + Eq, V> Index<&K> for FastMap<K, V> {
     type Output = V;
 
     fn index(&self, key: &K) -> &V {

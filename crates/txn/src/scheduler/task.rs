@@ -7,7 +7,7 @@ use base::stage::{Stage, StageTimes};
 use base::{MonoTime, Ts};
 use engine::kv::{self, SnapshotRef};
 
-use super::{InMemory, Reign, Reply};
+use super::{MemoryLockSnapshot, Reply, TermAndEpoch};
 use crate::action::Released;
 use crate::command::{Command, Output, Wait};
 use crate::concurrency::Guard;
@@ -16,7 +16,7 @@ use crate::key::Key;
 use crate::lock::{Lock, Locked};
 
 /// The initial backoff after a snapshot or write is rejected as busy. It doubles with each attempt.
-const PAUSE: Duration = Duration::from_millis(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(2);
 
 /// The stage that a command is in.
 pub enum State {
@@ -44,7 +44,7 @@ pub struct Writing {
     pub memory: Vec<(Key, Option<Lock>)>,
     pub released: Vec<Released>,
     /// The new locks on keys that have waiters.
-    pub taken: Vec<(Key, Lock)>,
+    pub acquired: Vec<(Key, Lock)>,
     pub next: Option<Command>,
     /// Keeps the in-memory locks visible to readers until snapshots show the write.
     pub guard: Option<Guard>,
@@ -56,13 +56,13 @@ pub struct LockWait {
     pub key: Key,
     pub locked: Box<Locked>,
     /// When the current holder took the lock, if that happened during the wait.
-    pub taken: Option<MonoTime>,
+    pub acquired_at: Option<MonoTime>,
     /// When the wait times out.
     pub until: MonoTime,
     /// When the lock is checked again.
-    pub again: MonoTime,
+    pub recheck_at: MonoTime,
     /// The edges that were last sent to the deadlock detector.
-    pub told: Vec<WaitFor>,
+    pub reported_edges: Vec<WaitFor>,
     /// Whether the request is in its key's queue.
     pub queued: bool,
     /// The lock is believed to be free, and this request is next. If it does not take the lock, the next waiter must be woken.
@@ -81,14 +81,14 @@ pub struct Task {
     pub admitted: bool,
     pub state: State,
     /// The term and range version of its last snapshot.
-    pub reign: Reign,
+    pub term_epoch: TermAndEpoch,
     /// For a command that scans its region for locks: the in-memory locks from before its snapshot.
-    pub memory: InMemory,
+    pub memory: MemoryLockSnapshot,
     /// The next backoff and the time at which retries stop. Set after the first busy rejection.
-    pub patience: Option<(Duration, MonoTime)>,
+    pub backoff: Option<(Duration, MonoTime)>,
     pub lock_wait: Option<LockWait>,
-    /// The time of its entry in the scheduler's `alarms`.
-    pub alarm: Option<MonoTime>,
+    /// The time of its entry in the scheduler's `timers`.
+    pub timer: Option<MonoTime>,
     pub submitted: MonoTime,
     /// When `state` began.
     pub since: MonoTime,
@@ -107,11 +107,11 @@ impl Task {
             reply: Some(reply),
             admitted: false,
             state: State::Latching,
-            reign: Reign::default(),
-            memory: InMemory::default(),
-            patience: None,
+            term_epoch: TermAndEpoch::default(),
+            memory: MemoryLockSnapshot::default(),
+            backoff: None,
             lock_wait: None,
-            alarm: None,
+            timer: None,
             stage: Some(Stage::Latch),
             times: StageTimes::default(),
             submitted: now,
@@ -149,7 +149,7 @@ impl Task {
             State::Waiting => self
                 .lock_wait
                 .as_ref()
-                .map_or(self.deadline, |wait| wait.again.min(wait.until)),
+                .map_or(self.deadline, |wait| wait.recheck_at.min(wait.until)),
             _ => self.deadline,
         };
         // After its response, a task only waits for its outstanding request and needs no timer.
@@ -158,8 +158,8 @@ impl Task {
 
     /// Returns the end of the next backoff, or `None` if there is no time left for a retry.
     pub fn pause(&mut self, now: MonoTime, busy_wait: Duration) -> Option<MonoTime> {
-        let (pause, limit) = self.patience.unwrap_or((PAUSE, now + busy_wait));
-        self.patience = Some((pause * 2, limit));
+        let (pause, limit) = self.backoff.unwrap_or((BACKOFF_MIN, now + busy_wait));
+        self.backoff = Some((pause * 2, limit));
         let until = now + pause;
         (until <= limit.min(self.deadline) && self.reply.is_some()).then_some(until)
     }

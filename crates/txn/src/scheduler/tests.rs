@@ -28,7 +28,7 @@ fn lock_of(driver: &Driver, user: &str) -> Option<Lock> {
 
 fn in_memory(driver: &Driver) -> Vec<Key> {
     let locks = driver.scheduler.memory_locks(RegionId(1), b"", b"");
-    locks.under(&*driver.view()).into_keys().collect()
+    locks.valid_for(&*driver.view()).into_keys().collect()
 }
 
 fn granted(result: Option<Result<Output>>) -> LockResult {

@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 use base::{MonoTime, Ts};
 
 use super::task::{LockWait, State, Task};
-use super::{Deadlock, Detect, Effects, Scheduler, TaskId, WAIT_RETOLD};
+use super::{Deadlock, Detect, Effects, Scheduler, TaskId, WAIT_RECHECK_INTERVAL};
 use crate::command::Command;
 use crate::error::{ConflictReason, Error, WaitFor};
 use crate::injected_bugs::{self, Bug};
@@ -59,15 +59,15 @@ impl Scheduler {
             None if is_full => None,
             None => task.lock_wait_max(lock_wait_max).map(|max| now + max),
         };
-        let taken = match before.as_ref().filter(|before| before.key == locked.key) {
-            Some(before) if before.locked.lock.start_ts == locked.lock.start_ts => before.taken,
+        let acquired_at = match before.as_ref().filter(|before| before.key == locked.key) {
+            Some(before) if before.locked.lock.start_ts == locked.lock.start_ts => before.acquired_at,
             Some(_) => Some(now),
             None => None,
         };
         let Some(until) = until.filter(|until| *until > now) else {
             task.lock_wait = before;
             // Clients do not resolve a lock that has just changed hands.
-            locked.age = taken.filter(|_| !is_expired).map(|taken| now.since(taken));
+            locked.age = acquired_at.filter(|_| !is_expired).map(|acquired_at| now.since(acquired_at));
             return self.fail(now, id, Error::Locked(locked), fx);
         };
         if before.is_none() {
@@ -79,23 +79,23 @@ impl Scheduler {
         task.lock_wait = Some(LockWait {
             key: key.clone(),
             locked,
-            taken,
+            acquired_at,
             until,
-            again: now + WAIT_RETOLD,
-            told: before.map(|before| before.told).unwrap_or_default(),
+            recheck_at: now + WAIT_RECHECK_INTERVAL,
+            reported_edges: before.map(|before| before.reported_edges).unwrap_or_default(),
             queued: true,
             has_turn: false,
         });
         let start_ts = task.start_ts();
         self.waits.enter(key, start_ts, id);
         self.set_state(now, id, State::Waiting);
-        self.tell(id, fx);
+        self.report_wait_edges(id, fx);
         if let Some(key) = passed {
             self.pass_turn(now, &key, false, fx);
         }
         let task = self.task(id);
-        let room = std::mem::take(&mut task.admitted).then_some(task.bytes);
-        self.give_back(now, id, room, fx);
+        let quota = std::mem::take(&mut task.admitted).then_some(task.bytes);
+        self.release_resources(now, id, quota, fx);
     }
 
     /// Returns true if the client should resolve `locked` instead of waiting for it.
@@ -109,7 +109,7 @@ impl Scheduler {
         }
         let (key, lock) = (&locked.key, &locked.lock);
         let first_report = (task.start_ts(), lock.start_ts, farmhash::fingerprint64(key.encoded()));
-        let now = self.concurrency.max_ts().max(self.concurrency.horizon());
+        let now = self.concurrency.max_ts().max(self.concurrency.max_ts_limit());
         task.is_expired_primary(key, lock) || (lock.is_expired(now) && self.reported_expired.raise(first_report, ()))
     }
 
@@ -126,7 +126,7 @@ impl Scheduler {
     pub(super) fn on_released(&mut self, now: MonoTime, key: &Key, commit_ts: Option<Ts>, fx: &mut Effects) {
         if let Some(first) = self.waits.first(key) {
             self.leave_queue(first);
-            set_told(self.task(first), Vec::new(), fx);
+            replace_wait_edges(self.task(first), Vec::new(), fx);
             self.give_turn(now, first, commit_ts, fx);
         }
     }
@@ -135,7 +135,7 @@ impl Scheduler {
     fn give_turn(&mut self, now: MonoTime, id: TaskId, commit_ts: Option<Ts>, fx: &mut Effects) {
         let task = self.task(id);
         let is_shared = task.is_shared_lock();
-        let wait = task.lock_wait.as_mut().expect("it waited");
+        let wait = task.lock_wait.as_mut().expect("the task has a lock wait");
         match &*task.command {
             Command::PessimisticLock(request) if !request.allow_conflict && !is_shared => {
                 metrics::LOCK_WAIT.observe(now.since(task.since).as_secs_f64());
@@ -162,13 +162,13 @@ impl Scheduler {
         let pause = self.config.conflict_pause;
         if let Some(wait) = &mut self.task(next).lock_wait {
             wait.has_turn = true;
-            wait.again = wait.again.min(now + pause);
+            wait.recheck_at = wait.recheck_at.min(now + pause);
         }
-        self.arm(next);
+        self.update_timer(next);
     }
 
     /// Handles a lock that the task `by` has taken on `key`. The key's waiters now wait for that transaction.
-    pub(super) fn on_taken(&mut self, now: MonoTime, by: TaskId, key: &Key, lock: &Lock, fx: &mut Effects) {
+    pub(super) fn on_acquired(&mut self, now: MonoTime, by: TaskId, key: &Key, lock: &Lock, fx: &mut Effects) {
         if let Some(wait) = self.task(by).lock_wait.as_mut().filter(|wait| wait.key == *key) {
             wait.has_turn = false;
         }
@@ -181,7 +181,7 @@ impl Scheduler {
             let Some(wait) = &mut task.lock_wait else { continue };
             let known = std::mem::replace(&mut wait.locked.lock, lock.clone());
             if known.start_ts != lock.start_ts {
-                wait.taken = Some(now);
+                wait.acquired_at = Some(now);
             }
             // The holders are unchanged, as after a prewrite by the holder.
             if !wait.has_turn && !is_expired && known.primary == lock.primary && known.holders().eq(lock.holders()) {
@@ -189,13 +189,13 @@ impl Scheduler {
             }
             wait.has_turn = false;
             // Recheck immediately if the waiter's own transaction holds the lock, or if the lock can be shared or has expired.
-            wait.again = if own || can_join || is_expired {
+            wait.recheck_at = if own || can_join || is_expired {
                 now
             } else {
-                now + WAIT_RETOLD
+                now + WAIT_RECHECK_INTERVAL
             };
-            self.arm(id);
-            self.tell(id, fx);
+            self.update_timer(id);
+            self.report_wait_edges(id, fx);
         }
     }
 
@@ -207,9 +207,14 @@ impl Scheduler {
             chain,
         } = deadlock;
         let key = Key::from_user(&wait.key);
-        let meant = |told: &WaitFor| (told.waiter, told.holder) == (wait.waiter, wait.holder);
-        let told = |id: &TaskId| self.tasks[id].lock_wait.iter().flat_map(|wait| &wait.told);
-        let victims: Vec<TaskId> = self.waits.of(&key).filter(|id| told(id).any(meant)).collect();
+        let is_deadlocked_edge =
+            |reported_edges: &WaitFor| (reported_edges.waiter, reported_edges.holder) == (wait.waiter, wait.holder);
+        let reported_edges = |id: &TaskId| self.tasks[id].lock_wait.iter().flat_map(|wait| &wait.reported_edges);
+        let victims: Vec<TaskId> = self
+            .waits
+            .of(&key)
+            .filter(|id| reported_edges(id).any(is_deadlocked_edge))
+            .collect();
         // Dequeue all victims first. A victim that fails passes its turn on, which must not wake another victim.
         victims.iter().for_each(|id| self.leave_queue(*id));
         for id in victims {
@@ -228,7 +233,7 @@ impl Scheduler {
 
     /// If `by` is a pessimistic rollback, fails its transaction's earlier requests that still wait for the same keys. They would
     /// otherwise take locks that the client has abandoned.
-    pub(super) fn on_given_up(&mut self, now: MonoTime, by: TaskId, fx: &mut Effects) {
+    pub(super) fn cancel_rolled_back_waiters(&mut self, now: MonoTime, by: TaskId, fx: &mut Effects) {
         let command = self.task(by).command.clone();
         let Command::PessimisticRollback {
             keys,
@@ -239,7 +244,7 @@ impl Scheduler {
         else {
             return;
         };
-        let given_up = |id: TaskId| match (&*self.tasks[&id].command, &self.tasks[&id].lock_wait) {
+        let cancelled = |id: TaskId| match (&*self.tasks[&id].command, &self.tasks[&id].lock_wait) {
             (Command::PessimisticLock(lock), Some(wait)) if lock.start_ts == *start_ts => {
                 (id < by && lock.for_update_ts <= *for_update_ts).then(|| (id, wait.locked.clone()))
             }
@@ -250,18 +255,18 @@ impl Scheduler {
             let in_queue = self.waits.of_transaction(key, *start_ts);
             in_queue.chain(self.latches.waiting(key))
         };
-        let given_up: BTreeMap<TaskId, Box<Locked>> = keys.iter().flat_map(waiting).filter_map(given_up).collect();
-        given_up.keys().for_each(|id| self.leave_queue(*id));
-        for (id, locked) in given_up {
+        let cancelled: BTreeMap<TaskId, Box<Locked>> = keys.iter().flat_map(waiting).filter_map(cancelled).collect();
+        cancelled.keys().for_each(|id| self.leave_queue(*id));
+        for (id, locked) in cancelled {
             self.fail(now, id, Error::Locked(locked), fx);
         }
     }
 
     /// Handles the timer of a waiter: fails it if the wait has timed out, and otherwise wakes it.
-    pub(super) fn on_wait_alarm(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
+    pub(super) fn on_wait_timer(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         self.leave_queue(id);
         let task = self.task(id);
-        let wait = task.lock_wait.as_ref().expect("it waits");
+        let wait = task.lock_wait.as_ref().expect("the task has a lock wait");
         if now < wait.until.min(task.deadline) {
             return if wait.has_turn {
                 self.give_turn(now, id, None, fx)
@@ -270,12 +275,12 @@ impl Scheduler {
             };
         }
         let mut locked = wait.locked.clone();
-        locked.age = wait.taken.map(|taken| now.since(taken));
+        locked.age = wait.acquired_at.map(|acquired_at| now.since(acquired_at));
         self.fail(now, id, Error::Locked(locked), fx);
     }
 
     fn leave_queue(&mut self, id: TaskId) {
-        let task = self.tasks.get_mut(&id).expect("under way");
+        let task = self.tasks.get_mut(&id).expect("the task exists");
         let start_ts = task.start_ts();
         if let Some(wait) = task.lock_wait.as_mut().filter(|wait| wait.queued) {
             wait.queued = false;
@@ -287,29 +292,29 @@ impl Scheduler {
     fn wake(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         let task = self.task(id);
         metrics::LOCK_WAIT.observe(now.since(task.since).as_secs_f64());
-        task.lock_wait.as_mut().expect("it waited").has_turn = true;
-        self.take_room(id);
+        task.lock_wait.as_mut().expect("the task has a lock wait").has_turn = true;
+        self.acquire_quota(id);
         self.start(now, id, true, fx);
     }
 
     /// Sends or resends the task's wait edges to the deadlock detector.
-    fn tell(&mut self, id: TaskId, fx: &mut Effects) {
+    fn report_wait_edges(&mut self, id: TaskId, fx: &mut Effects) {
         let task = self.task(id);
         let mut edges = task.wait_edges();
         edges.retain(|edge| task.may_deadlock() && edge.waiter != edge.holder);
-        set_told(task, edges, fx);
+        replace_wait_edges(task, edges, fx);
     }
 
     /// Removes the task's wait edges from the deadlock detector.
-    pub(super) fn untell(&mut self, id: TaskId, fx: &mut Effects) {
-        set_told(self.task(id), Vec::new(), fx);
+    pub(super) fn remove_wait_edges(&mut self, id: TaskId, fx: &mut Effects) {
+        replace_wait_edges(self.task(id), Vec::new(), fx);
     }
 }
 
-fn set_told(task: &mut Task, edges: Vec<WaitFor>, fx: &mut Effects) {
+fn replace_wait_edges(task: &mut Task, edges: Vec<WaitFor>, fx: &mut Effects) {
     let Some(wait) = &mut task.lock_wait else { return };
-    let ended = wait.told.drain(..).filter(|old| !edges.contains(old));
-    fx.detect.extend(ended.map(Detect::Unwait));
+    let ended = wait.reported_edges.drain(..).filter(|old| !edges.contains(old));
+    fx.detect.extend(ended.map(Detect::CleanUpWait));
     fx.detect.extend(edges.iter().cloned().map(Detect::Wait));
-    wait.told = edges;
+    wait.reported_edges = edges;
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ::txn::gc::{Led, SafePoints};
+use ::txn::gc::{LeaderRegion, SafePoints};
 use base::RegionId;
 use bytes::Bytes;
 use engine::kv;
@@ -73,8 +73,8 @@ impl txn::gc::Source for Cluster {
         async { self.link.gc_safe_point(deadline()).await.unwrap_or_default() }.boxed()
     }
 
-    fn regions(&self) -> Vec<Led> {
-        let led = |region: Arc<Region>| Led {
+    fn regions(&self) -> Vec<LeaderRegion> {
+        let led = |region: Arc<Region>| LeaderRegion {
             applied: self.raft.applied(RegionId(region.id)),
             ctx: kv::Context {
                 region: RegionId(region.id),

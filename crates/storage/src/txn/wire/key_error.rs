@@ -92,8 +92,8 @@ fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
         E::PessimisticLockRolledBack { .. } => told.abort = format!("PessimisticLockRolledBack: {text}"),
         E::LockKindMismatch { .. } => told.abort = format!("LockTypeNotMatch: {text}"),
         E::Committed { .. } => told.abort = format!("Committed: {text}"),
-        E::Invalid { .. } | E::TsTooLarge { .. } | E::TsCollected { .. } => told.abort = text,
-        E::Engine(_) | E::Damaged { .. } => return Err(error),
+        E::Invalid { .. } | E::TsTooLarge { .. } | E::BelowSafePoint { .. } => told.abort = text,
+        E::Engine(_) | E::Corrupt { .. } => return Err(error),
         E::Region { .. } => unreachable!("a region's error is not a key's"),
     }
     Ok(told)

@@ -87,7 +87,7 @@ fn all_commands(commit_ts: u64) -> Vec<Command> {
 #[test]
 fn no_command_changes_anything_after_its_transaction_has_ended() {
     let both = ["row", "index"];
-    let sequels: [fn(&mut Store); 5] = [
+    let follow_ups: [fn(&mut Store); 5] = [
         |_| {},
         |store| store.must_prewrite(20, vec![put("row", "2"), put("index", "2")]),
         |store| store.must_rollback(&["row", "index"], 20),
@@ -99,7 +99,7 @@ fn no_command_changes_anything_after_its_transaction_has_ended() {
         |store| {
             store.must_prewrite(20, vec![mutation("row", Op::Delete), mutation("index", Op::Delete)]);
             store.must_commit(&["row", "index"], 20, 21);
-            let collect = Command::Collect {
+            let collect = Command::Gc {
                 safe_point: Ts(30).into(),
                 keys: Vec::new(),
                 scan: None,
@@ -108,7 +108,7 @@ fn no_command_changes_anything_after_its_transaction_has_ended() {
         },
     ];
     for commit_ts in [15, 0] {
-        for (number, sequel) in sequels.iter().enumerate() {
+        for (number, sequel) in follow_ups.iter().enumerate() {
             let mut store = Store::new();
             store.must_lock(&["row"], 10, 10);
             store.prewrite(with_index(&both)).unwrap();

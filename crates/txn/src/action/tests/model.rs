@@ -140,15 +140,15 @@ impl Model {
     fn prewrite(&mut self, request: &Request) -> Answer {
         let Request { start_ts, op, .. } = request;
         let mut done = Vec::new();
-        let mut strangers = false;
+        let mut other_locks = false;
         for key in &request.keys {
             let state = &self.keys[*key];
             match &state.lock {
                 Some(lock) if lock.start_ts != *start_ts => {
                     if request.for_update_ts > 0 || state.committed_by(*start_ts).is_some() {
-                        return self.refused(request, *key);
+                        return self.rejected(request, *key);
                     }
-                    strangers = true;
+                    other_locks = true;
                 }
                 Some(lock) if !lock.is_pessimistic() => done.push((lock.min_commit_ts, lock.asynchronous)),
                 Some(_) if request.for_update_ts == 0 => return Answer::Refused,
@@ -160,23 +160,23 @@ impl Model {
                         _ => state.newest() >= *start_ts,
                     };
                     if newer {
-                        return self.refused(request, *key);
+                        return self.rejected(request, *key);
                     }
                 }
             }
         }
-        if strangers {
+        if other_locks {
             return Answer::Locked;
         }
         let one_phase = request.one_phase && done.is_empty();
         let asynchronous = request.asynchronous && done.iter().all(|(_, asynchronous)| *asynchronous);
-        let promised = done.iter().map(|(min_commit_ts, _)| *min_commit_ts).max();
+        let min_commit_ts_set = done.iter().map(|(min_commit_ts, _)| *min_commit_ts).max();
         let fresh = request.keys.iter().copied().filter(|key| {
             let own = self.own(*key, *start_ts);
             own.is_none_or(ModelLock::is_pessimistic)
         });
         let fresh: Vec<usize> = fresh.collect();
-        let mut commit_ts = promised.unwrap_or(0);
+        let mut commit_ts = min_commit_ts_set.unwrap_or(0);
         if !fresh.is_empty() {
             let held = fresh.iter().filter_map(|key| self.own(*key, *start_ts));
             let held = held.map(|lock| lock.for_update_ts).max().unwrap_or(0);
@@ -207,7 +207,7 @@ impl Model {
     }
 
     /// Rejects a prewrite, unless its transaction has already committed.
-    fn refused(&mut self, request: &Request, key: usize) -> Answer {
+    fn rejected(&mut self, request: &Request, key: usize) -> Answer {
         match self.keys[key].committed_by(request.start_ts) {
             Some(commit_ts) if request.one_phase || request.asynchronous => Answer::At(commit_ts),
             Some(_) => Answer::Done,
@@ -392,31 +392,31 @@ impl Pair {
         let start_ts = self.model.start_ts[txn];
         let chosen: Vec<usize> = (0..KEYS.len()).filter(|n| keys >> n & 1 == 1).collect();
         let users: Vec<&str> = chosen.iter().map(|n| KEYS[*n]).collect();
-        let (wanted, told) = match what % 12 {
+        let (expected, reported) = match what % 12 {
             0..=2 => self.prewrite(chosen, start_ts, other),
             3 => {
                 // Use the greatest `min_commit_ts` of an async commit, or else a TSO timestamp.
                 let own: Vec<&ModelLock> = (0..KEYS.len()).filter_map(|key| self.model.own(key, start_ts)).collect();
-                let promised = if own.iter().all(|lock| lock.asynchronous) {
+                let min_commit_ts_set = if own.iter().all(|lock| lock.asynchronous) {
                     own.iter().map(|lock| lock.min_commit_ts).max().unwrap_or(0)
                 } else {
                     0
                 };
                 let done = self.model.keys.iter().find_map(|key| key.committed_by(start_ts));
-                let commit_ts = match (promised, done) {
+                let commit_ts = match (min_commit_ts_set, done) {
                     (_, Some(done)) => done,
                     (0, None) => self.model.timestamp(),
-                    (promised, None) => promised - u64::from(other % 2 == 1),
+                    (min_commit_ts_set, None) => min_commit_ts_set - u64::from(other % 2 == 1),
                 };
                 if commit_ts <= start_ts {
                     return;
                 }
-                let told = answer(self.store.run(commit(&users, start_ts, commit_ts)));
-                (self.model.commit(&chosen, start_ts, commit_ts), told)
+                let reported = answer(self.store.run(commit(&users, start_ts, commit_ts)));
+                (self.model.commit(&chosen, start_ts, commit_ts), reported)
             }
             4 => {
-                let told = answer(self.store.run(rollback(&users, start_ts)));
-                (self.model.rollback(&chosen, start_ts, false), told)
+                let reported = answer(self.store.run(rollback(&users, start_ts)));
+                (self.model.rollback(&chosen, start_ts, false), reported)
             }
             5 if !users.is_empty() => {
                 // A committed transaction sends only late requests, with a timestamp from before its commit.
@@ -429,8 +429,8 @@ impl Pair {
                     self.model.timestamp()
                 };
                 let request = pessimistic_lock(&users, start_ts, for_update_ts);
-                let told = answer(self.store.run(Command::PessimisticLock(request)));
-                (self.model.lock(&chosen, start_ts, for_update_ts), told)
+                let reported = answer(self.store.run(Command::PessimisticLock(request)));
+                (self.model.lock(&chosen, start_ts, for_update_ts), reported)
             }
             6 if !users.is_empty() => {
                 let for_update_ts = start_ts + u64::from(other % 4);
@@ -440,8 +440,8 @@ impl Pair {
                     for_update_ts: Ts(for_update_ts),
                     scan: None,
                 };
-                let told = answer(self.store.run(release));
-                (self.model.release(&chosen, start_ts, for_update_ts), told)
+                let reported = answer(self.store.run(release));
+                (self.model.release(&chosen, start_ts, for_update_ts), reported)
             }
             7 => {
                 let expired = other % 2 == 0;
@@ -451,8 +451,8 @@ impl Pair {
                     ..check_status(KEYS[0], start_ts, if expired { Ts::MAX } else { Ts(now) })
                 };
                 self.model.max_ts = self.model.max_ts.max(if expired { start_ts } else { now });
-                let told = answer(self.store.run(Command::CheckTxnStatus(check)));
-                (self.model.status(start_ts, expired), told)
+                let reported = answer(self.store.run(Command::CheckTxnStatus(check)));
+                (self.model.status(start_ts, expired), reported)
             }
             8 => {
                 self.model.max_ts = self.model.max_ts.max(start_ts);
@@ -489,7 +489,7 @@ impl Pair {
                 return;
             }
         };
-        assert_eq!(told, wanted, "transaction {start_ts}");
+        assert_eq!(reported, expected, "transaction {start_ts}");
     }
 
     fn prewrite(&mut self, mut keys: Vec<usize>, start_ts: u64, other: u8) -> (Answer, Answer) {
@@ -533,8 +533,8 @@ impl Pair {
         if request.keys.is_empty() {
             return (Answer::Done, Answer::Done);
         }
-        let told = answer(self.store.run(Command::Prewrite(command)));
-        (self.model.prewrite(&request), told)
+        let reported = answer(self.store.run(Command::Prewrite(command)));
+        (self.model.prewrite(&request), reported)
     }
 
     /// Compares every key at every timestamp, with gets and with scans in both directions. Also checks that reads are repeatable.
@@ -542,21 +542,21 @@ impl Pair {
         let snapshot = self.store.snapshot();
         for ts in (0..=self.model.tso + 3).chain([u64::MAX]) {
             let options = ReadOptions::snapshot(Ts(ts));
-            let wanted: Vec<Answer> = self
+            let expected: Vec<Answer> = self
                 .model
                 .keys
                 .iter()
                 .enumerate()
                 .map(|(n, key)| key.read(ts, n == 0))
                 .collect();
-            for (n, wanted) in wanted.iter().enumerate() {
+            for (n, expected) in expected.iter().enumerate() {
                 let found = mvcc::get(&*snapshot, &key(KEYS[n]), &options);
                 let found = match found {
                     Ok(found) => Answer::Value(found.map(|found| found.value)),
                     Err(Error::Locked(_)) => Answer::Locked,
                     Err(other) => panic!("{other}"),
                 };
-                assert_eq!(&found, wanted, "{} at {ts}", KEYS[n]);
+                assert_eq!(&found, expected, "{} at {ts}", KEYS[n]);
                 if let (Some(before), Answer::Value(now)) = (self.read.get(&(n, ts)), &found) {
                     assert_eq!(before, now, "{} at {ts} was read before", KEYS[n]);
                 }
@@ -572,7 +572,7 @@ impl Pair {
                     let n = KEYS.iter().position(|user| key(user) == at).unwrap();
                     found[n] = value.map_or(Answer::Locked, |value| Answer::Value(value.map(|value| value.value)));
                 }
-                assert_eq!(found, wanted, "scan at {ts}, reverse: {reverse}");
+                assert_eq!(found, expected, "scan at {ts}, reverse: {reverse}");
             }
         }
     }
@@ -614,7 +614,7 @@ fn answer(outcome: Result<Output>) -> Answer {
             SecondaryStatus::Committed { commit_ts } => Answer::Committed(commit_ts.0),
             SecondaryStatus::RolledBack => Answer::RolledBack,
         },
-        Ok(Output::Done | Output::PessimisticLocked(_) | Output::HeartBeat { .. } | Output::Collected { .. }) => Answer::Done,
+        Ok(Output::Done | Output::PessimisticLocked(_) | Output::HeartBeat { .. } | Output::GcProgress { .. }) => Answer::Done,
         Err(Error::Locked(_)) => Answer::Locked,
         Err(Error::Committed { commit_ts, .. }) => Answer::Committed(commit_ts.0),
         Err(
@@ -665,7 +665,8 @@ fn histories(config: ProptestConfig) -> std::result::Result<(), String> {
 
 #[test]
 fn random_histories_match_the_model() {
-    let cases = std::env::var("FERRITE_TXN_HISTORIES").map_or(HISTORIES, |told| told.parse().expect("a number of histories"));
+    let cases =
+        std::env::var("FERRITE_TXN_HISTORIES").map_or(HISTORIES, |reported| reported.parse().expect("a number of histories"));
     let config = ProptestConfig {
         cases,
         failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("proptest-regressions"))),

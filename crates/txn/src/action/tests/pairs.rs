@@ -32,20 +32,20 @@ const SECOND: [(&str, Second); 20] = [
         Ok(value.map_or("-".into(), |value| String::from_utf8(value.to_vec()).unwrap()))
     }),
     ("prewrite", |store, ts| {
-        told(store.prewrite(prewrite(ts, vec![put("k", "2")])))
+        reported(store.prewrite(prewrite(ts, vec![put("k", "2")])))
     }),
     ("delete", |store, ts| {
-        told(store.prewrite(prewrite(ts, vec![mutation("k", Op::Delete)])))
+        reported(store.prewrite(prewrite(ts, vec![mutation("k", Op::Delete)])))
     }),
     ("insert", |store, ts| {
-        told(store.prewrite(prewrite(ts, vec![mutation("k", Op::Insert("2".into()))])))
+        reported(store.prewrite(prewrite(ts, vec![mutation("k", Op::Insert("2".into()))])))
     }),
     ("check-none", |store, ts| {
-        told(store.prewrite(prewrite(ts, vec![mutation("k", Op::CheckNotExists)])))
+        reported(store.prewrite(prewrite(ts, vec![mutation("k", Op::CheckNotExists)])))
     }),
-    ("async", |store, ts| told(store.prewrite(asynchronous(ts)))),
+    ("async", |store, ts| reported(store.prewrite(asynchronous(ts)))),
     ("one-phase", |store, ts| {
-        told(store.prewrite(Prewrite {
+        reported(store.prewrite(Prewrite {
             one_phase: true,
             ..prewrite(ts, vec![put("k", "2")])
         }))
@@ -64,13 +64,13 @@ const SECOND: [(&str, Second); 20] = [
         })
     }),
     ("pess-locked", |store, ts| {
-        told(store.prewrite(pessimistic(ts, PessimisticCheck::Locked)))
+        reported(store.prewrite(pessimistic(ts, PessimisticCheck::Locked)))
     }),
     ("pess-late", |store, ts| {
-        told(store.prewrite(pessimistic(ts, PessimisticCheck::Constraint)))
+        reported(store.prewrite(pessimistic(ts, PessimisticCheck::Constraint)))
     }),
     ("pess-retry", |store, ts| {
-        told(store.prewrite(Prewrite {
+        reported(store.prewrite(Prewrite {
             is_retry: true,
             ..pessimistic(ts, PessimisticCheck::Skip)
         }))
@@ -150,7 +150,7 @@ fn pessimistic(start_ts: u64, check: PessimisticCheck) -> Prewrite {
     }
 }
 
-fn told(outcome: Result<Prewritten>) -> Result<String> {
+fn reported(outcome: Result<Prewritten>) -> Result<String> {
     let prewritten = outcome?;
     Ok(match (prewritten.min_commit_ts, prewritten.one_phase_commit_ts) {
         _ if !prewritten.locked.is_empty() => "locked".into(),
@@ -199,8 +199,8 @@ fn line(name: &str, ts: u64, second: Second) -> String {
         store.must_put("k", "0", 1, 2);
         first(&mut store);
         store.released.clear();
-        let told = second(&mut store, ts).unwrap_or_else(|error| error_word(&error).into());
-        format!("{told:8}")
+        let reported = second(&mut store, ts).unwrap_or_else(|error| error_word(&error).into());
+        format!("{reported:8}")
     });
     format!("{name:11} {ts:2} | {}", cells.join(" ")).trim_end().to_owned()
 }
@@ -217,6 +217,6 @@ fn every_pair_of_operations_on_one_key() {
             table += &format!("{}\n", line(name, ts, second));
         }
     }
-    let wanted = include_str!("pairs.txt");
-    assert!(table == wanted, "it came to:\n{table}");
+    let expected = include_str!("pairs.txt");
+    assert!(table == expected, "it came to:\n{table}");
 }

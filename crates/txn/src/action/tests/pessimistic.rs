@@ -11,10 +11,10 @@ fn a_pessimistic_lock_blocks_writers_but_not_readers() {
         assert_eq!(store.must_lock(&["k"], 10, 12), [LockResult::default()]);
         assert!(store.concurrency.max_ts() >= Ts(12), "it read at this timestamp");
         assert_eq!(store.must_get("k", 20), Some("1".into()));
-        assert_eq!(met(store.lock(pessimistic_lock(&["k"], 20, 20))), 10);
-        let met = store.prewrite(prewrite(20, vec![put("k", "2")])).unwrap().locked;
-        assert_eq!(met[0].lock.start_ts, Ts(10));
-        assert_eq!(met[0].lock.for_update_ts, Ts(12));
+        assert_eq!(blocking(store.lock(pessimistic_lock(&["k"], 20, 20))), 10);
+        let blocking = store.prewrite(prewrite(20, vec![put("k", "2")])).unwrap().locked;
+        assert_eq!(blocking[0].lock.start_ts, Ts(10));
+        assert_eq!(blocking[0].lock.for_update_ts, Ts(12));
     }
 }
 
@@ -153,14 +153,14 @@ fn a_fair_lock_reports_the_conflicting_version() {
             allow_conflict: true,
             ..pessimistic_lock(&["k"], 5, 15)
         };
-        let told = LockResult {
+        let reported = LockResult {
             value: Some("1".into()),
             exists: true,
             conflict_ts: Ts(20),
         };
         // A retry returns the same result.
         for _ in 0..2 {
-            assert_eq!(store.lock(request.clone()).unwrap(), vec![told.clone()]);
+            assert_eq!(store.lock(request.clone()).unwrap(), vec![reported.clone()]);
             let lock = store.must_be_locked("k", 5);
             assert!(lock.locked_with_conflict && lock.for_update_ts == Ts(20), "{lock:?}");
         }
@@ -236,7 +236,7 @@ fn pessimistic_rollback_of_a_region_runs_in_batches() {
         store.must_lock(&["z"], 11, 11);
         store.steps = 0;
         store.run(release(&[], 10, 10)).unwrap();
-        assert_eq!(store.steps, 6, "three times one that looks and one that does");
+        assert_eq!(store.steps, 6, "three pairs of a scan step and a write step");
         assert!(users.iter().all(|user| store.lock_of(user).is_none()));
         store.must_be_locked("z", 11);
     }

@@ -120,8 +120,8 @@ fn assertions_are_checked_only_by_the_first_flush_of_a_key() {
         (request.assertion_level, request.mutations[0].assertion) = (AssertionLevel::Strict, assertion);
         request
     };
-    let refused = store.prewrite(asserting(1, Assertion::Exists));
-    assert!(matches!(refused, Err(Error::AssertionFailed { .. })), "{refused:?}");
+    let rejected = store.prewrite(asserting(1, Assertion::Exists));
+    assert!(matches!(rejected, Err(Error::AssertionFailed { .. })), "{rejected:?}");
     store.prewrite(asserting(1, Assertion::NotExists)).unwrap();
     store.prewrite(asserting(2, Assertion::Exists)).unwrap();
 }

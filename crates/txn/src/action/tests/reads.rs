@@ -93,9 +93,9 @@ fn locks_block_reads_by_kind_timestamp_and_isolation() {
         (rc_check(9), "k", lock(Put, 12, 0), true),
         (rc_check(9), "k", lock(Pessimistic, 5, 0), false),
     ];
-    for (options, user, lock, hides) in cases {
+    for (options, user, lock, is_blocked_by) in cases {
         let outcome = options.check_lock(&key(user), &lock);
-        assert_eq!(outcome.is_err(), hides, "{options:?} {user} {lock:?}");
+        assert_eq!(outcome.is_err(), is_blocked_by, "{options:?} {user} {lock:?}");
     }
 }
 
@@ -108,7 +108,7 @@ fn a_committed_transactions_lock_is_read_through() {
         access_locks: [Ts(5)].into(),
         ..ReadOptions::snapshot(Ts(9))
     };
-    assert_eq!(met(store.get("a", 9)), 5);
+    assert_eq!(blocking(store.get("a", 9)), 5);
     let read = ["a", "b", "c"].map(|user| store.get_with(user, &access).unwrap());
     assert_eq!(read, [Some("1".into()), Some(long(1)), None]);
     let scanned = scan(&store, "", "", false, &access);
@@ -288,11 +288,11 @@ fn a_frequently_locked_key_is_read_in_few_steps() {
     }
     for user in ["row", "none"] {
         let records = store.records(user);
-        let told = records
+        let reported = records
             .iter()
             .map(|(_, write)| write.last_version.is_some() || write.is_version());
-        let steps = told.collect::<Vec<_>>();
-        let longest = steps.split(|told| *told).map(<[bool]>::len).max();
+        let steps = reported.collect::<Vec<_>>();
+        let longest = steps.split(|reported| *reported).map(<[bool]>::len).max();
         assert!(longest < Some(300), "{user}: {longest:?}");
     }
 }
@@ -304,7 +304,7 @@ fn locks_of_a_range() {
     store.must_lock(&["b", "e"], 7, 7);
     store.must_prewrite(5, vec![put("a", "1"), put("c", "1")]);
     store.must_prewrite(9, vec![put("d", "1")]);
-    for (start, end, wanted) in [("", "", "abcde"), ("b", "e", "bcd"), ("bb", "", "cde"), ("f", "", "")] {
+    for (start, end, expected) in [("", "", "abcde"), ("b", "e", "bcd"), ("bb", "", "cde"), ("f", "", "")] {
         let bound = |user: &str| match user {
             "" => Bytes::new(),
             user => key(user).encoded().clone(),
@@ -315,7 +315,7 @@ fn locks_of_a_range() {
         while let Some(locked) = locks.next().unwrap() {
             found.extend(locked.key.user().unwrap());
         }
-        assert_eq!(found, wanted.as_bytes(), "[{start}, {end})");
+        assert_eq!(found, expected.as_bytes(), "[{start}, {end})");
     }
 }
 
@@ -327,9 +327,9 @@ fn a_transaction_is_found_by_its_start_ts() {
     store.must_rollback(&["c"], 8);
     store.must_rollback(&["a"], 6);
     assert_eq!(store.records("a")[0].1.kind, WriteKind::Put);
-    for (start_ts, wanted) in [(5, Some("a")), (6, Some("a")), (7, Some("b")), (8, Some("c")), (9, None)] {
+    for (start_ts, expected) in [(5, Some("a")), (6, Some("a")), (7, Some("b")), (8, Some("c")), (9, None)] {
         let found = mvcc::find_transaction(&*store.snapshot(), &store.memory, Ts(start_ts), || false).unwrap();
-        assert_eq!(found, wanted.map(key), "{start_ts}");
+        assert_eq!(found, expected.map(key), "{start_ts}");
     }
 }
 
@@ -355,6 +355,6 @@ fn corruption_is_an_error() {
     store.kv.write(&Store::context(), changes, MonoTime(0), done);
     for user in ["k", "l", "m"] {
         let outcome = store.get(user, 9);
-        assert!(matches!(outcome, Err(Error::Damaged { .. })), "{user}: {outcome:?}");
+        assert!(matches!(outcome, Err(Error::Corrupt { .. })), "{user}: {outcome:?}");
     }
 }

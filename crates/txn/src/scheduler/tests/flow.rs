@@ -26,13 +26,13 @@ fn commands_on_one_key_wait_for_each_other_and_others_do_not() {
     let second = driver.submit(Command::Prewrite(prewrite(20, &["b", "c"])));
     let third = driver.submit(Command::Prewrite(prewrite(30, &["d"])));
     assert_eq!(driver.held.len(), 2, "the second has no latch");
-    driver.let_write();
-    assert!(prewritten(driver.answer(first)).locked.is_empty());
-    let met = prewritten(driver.answer(second)).locked;
-    assert_eq!(met[0].lock.start_ts, Ts(10), "it saw what the first wrote");
-    assert!(driver.is_open(third));
-    driver.let_write();
-    assert!(driver.answer(third).is_some() && driver.scheduler.is_idle());
+    driver.release_write();
+    assert!(prewritten(driver.response(first)).locked.is_empty());
+    let blocking = prewritten(driver.response(second)).locked;
+    assert_eq!(blocking[0].lock.start_ts, Ts(10), "it saw what the first wrote");
+    assert!(driver.is_pending(third));
+    driver.release_write();
+    assert!(driver.response(third).is_some() && driver.scheduler.is_idle());
 }
 
 #[test]
@@ -43,15 +43,15 @@ fn a_latch_is_held_past_the_deadline_while_its_write_is_in_flight() {
     driver.advance(10_000);
     let second = driver.submit(Command::Prewrite(prewrite(20, &["a"])));
     driver.advance(11_000);
-    let late = driver.answer(first).expect("answered at its deadline");
+    let late = driver.response(first).expect("answered at its deadline");
     let unknown = Error::Region {
         proposed: true,
         source: kv::Error::Deadline,
     };
     assert_eq!(format!("{late:?}"), format!("{:?}", Err::<Output, _>(unknown)));
-    assert!(driver.is_open(second), "the write may yet be done");
-    driver.let_write();
-    assert_eq!(prewritten(driver.answer(second)).locked[0].lock.start_ts, Ts(10));
+    assert!(driver.is_pending(second), "the write may still be applied");
+    driver.release_write();
+    assert_eq!(prewritten(driver.response(second)).locked[0].lock.start_ts, Ts(10));
     assert!(driver.scheduler.is_idle());
 }
 
@@ -63,10 +63,10 @@ fn a_timeout_at_a_latch_is_reported_as_not_proposed() {
     let second = driver.submit(Command::Prewrite(prewrite(20, &["a"])));
     driver.advance(21_000);
     assert!(matches!(
-        driver.answer(second),
+        driver.response(second),
         Some(Err(Error::Region { proposed: false, .. }))
     ));
-    driver.let_all();
+    driver.release_writes();
     assert!(driver.scheduler.is_idle());
 }
 
@@ -76,31 +76,31 @@ fn busy_errors_are_retried_for_a_limited_time() {
     driver.kv.fail_next([busy(), busy()]);
     let call = driver.submit(Command::Prewrite(prewrite(10, &["a"])));
     driver.advance(2);
-    assert!(driver.is_open(call), "the second pause is longer");
+    assert!(driver.is_pending(call), "the second pause is longer");
     driver.advance(4);
-    assert!(prewritten(driver.answer(call)).locked.is_empty());
+    assert!(prewritten(driver.response(call)).locked.is_empty());
 
     driver.hold_writes = true;
     let call = driver.submit(commit(10, 11, &["a"]));
     driver.fail_write(busy(), false);
     driver.advance(2);
-    driver.let_write();
-    driver.answer(call).expect("answered").expect("done at the second try");
+    driver.release_write();
+    driver.response(call).expect("answered").expect("done at the second try");
     driver.hold_writes = false;
 
     driver.kv.fail_next(std::iter::repeat_n(busy(), 100));
     let call = driver.submit(Command::Prewrite(prewrite(20, &["b"])));
     driver.advance(499);
-    let refused = driver.answer(call).expect("given up").expect_err("refused");
+    let rejected = driver.response(call).expect("given up").expect_err("refused");
     assert!(
         matches!(
-            refused,
+            rejected,
             Error::Region {
                 source: kv::Error::Busy { .. },
                 ..
             }
         ),
-        "{refused:?}"
+        "{rejected:?}"
     );
     assert!(driver.scheduler.is_idle());
 }
@@ -112,7 +112,7 @@ fn errors_of_a_write_say_that_it_was_proposed() {
     let call = driver.submit(Command::Prewrite(prewrite(10, &["a"])));
     driver.fail_write(kv::Error::StaleCommand, true);
     assert!(matches!(
-        driver.answer(call),
+        driver.response(call),
         Some(Err(Error::Region {
             proposed: true,
             source: kv::Error::StaleCommand
@@ -132,11 +132,11 @@ fn keys_of_other_regions_are_rejected_before_they_are_read() {
     let region = kv::memory::region(1, key("b").encoded(), key("d").encoded());
     driver.kv.set_regions(vec![region]);
     driver.must(Command::Prewrite(prewrite(10, &["b", "c"])));
-    let refused = driver
+    let rejected = driver
         .try_run(Command::Prewrite(prewrite(10, &["c", "d"])))
         .expect_err("d lies behind");
     assert!(matches!(
-        refused,
+        rejected,
         Error::Region {
             proposed: false,
             source: kv::Error::KeyNotInRegion { .. }
@@ -155,21 +155,21 @@ fn commands_over_the_quota_are_queued_and_then_rejected() {
     let names = ["a", "b", "c", "d"];
     let calls = names.map(|name| driver.submit(Command::Prewrite(prewrite(10, &[name]))));
     assert!(
-        matches!(driver.answer(calls[3]), Some(Err(Error::Region { .. }))),
+        matches!(driver.response(calls[3]), Some(Err(Error::Region { .. }))),
         "the queue is full"
     );
     assert_eq!(driver.held.len(), 1);
-    driver.let_write();
-    assert!(driver.answer(calls[0]).is_some() && driver.held.len() == 1);
+    driver.release_write();
+    assert!(driver.response(calls[0]).is_some() && driver.held.len() == 1);
     driver.advance(499);
-    assert!(driver.is_open(calls[2]));
+    assert!(driver.is_pending(calls[2]));
     driver.advance(1);
     assert!(
-        matches!(driver.answer(calls[2]), Some(Err(Error::Region { .. }))),
+        matches!(driver.response(calls[2]), Some(Err(Error::Region { .. }))),
         "it waited too long"
     );
-    driver.let_write();
-    assert!(driver.answer(calls[1]).is_some() && driver.scheduler.is_idle());
+    driver.release_write();
+    assert!(driver.response(calls[1]).is_some() && driver.scheduler.is_idle());
 }
 
 #[test]
@@ -186,11 +186,11 @@ fn a_command_over_the_byte_limit_runs_alone() {
     driver.submit(Command::Prewrite(large));
     driver.submit(Command::Prewrite(prewrite(10, &["c"])));
     assert_eq!(driver.held.len(), 2, "c does not overtake the large one");
-    driver.let_write();
-    driver.let_write();
+    driver.release_write();
+    driver.release_write();
     assert_eq!(driver.held.len(), 1, "the large one goes alone");
-    driver.let_write();
-    driver.let_write();
+    driver.release_write();
+    driver.release_write();
     assert!(driver.scheduler.is_idle());
 }
 
@@ -205,30 +205,34 @@ fn a_new_leader_asks_for_a_timestamp_before_its_first_async_commit() {
     });
     let second = driver.submit(one_phase);
     driver.must(Command::Prewrite(prewrite(10, &["c"])));
-    assert_eq!(driver.asked.len(), 1, "one asks for all, and an ordinary prewrite need not");
-    let task = driver.asked.remove(0);
+    assert_eq!(
+        driver.tso_requests.len(),
+        1,
+        "one TSO request serves all, and a 2PC prewrite needs none"
+    );
+    let task = driver.tso_requests.remove(0);
     driver.step(Event::Timestamp { task, ts: Some(Ts(500)) });
     assert_eq!(
-        prewritten(driver.answer(first)).min_commit_ts,
+        prewritten(driver.response(first)).min_commit_ts,
         Ts(501),
         "others may have read at 500"
     );
-    assert_eq!(prewritten(driver.answer(second)).one_phase_commit_ts, Ts(501));
+    assert_eq!(prewritten(driver.response(second)).one_phase_commit_ts, Ts(501));
     let third = driver.submit(async_commit(20, &["d"]));
     assert!(
-        driver.answer(third).is_some() && driver.asked.is_empty(),
+        driver.response(third).is_some() && driver.tso_requests.is_empty(),
         "still the same leadership"
     );
     driver.term += 1;
     let fourth = driver.submit(async_commit(20, &["e"]));
-    assert!(driver.is_open(fourth) && driver.asked.len() == 1);
-    let task = driver.asked.remove(0);
+    assert!(driver.is_pending(fourth) && driver.tso_requests.len() == 1);
+    let task = driver.tso_requests.remove(0);
     driver.step(Event::Timestamp { task, ts: None });
     driver.advance(1);
-    assert!(driver.is_open(fourth), "it tries again");
+    assert!(driver.is_pending(fourth), "it tries again");
     driver.tso = Some(Ts(600));
     driver.advance(1);
-    assert_eq!(prewritten(driver.answer(fourth)).min_commit_ts, Ts(601));
+    assert_eq!(prewritten(driver.response(fourth)).min_commit_ts, Ts(601));
     assert!(driver.scheduler.is_idle());
 }
 
@@ -243,7 +247,7 @@ fn the_injected_bug_skips_the_max_ts_sync() {
     driver.tso = None;
     let call = driver.submit(async_commit(10, &["a"]));
     inject(None);
-    assert_eq!(prewritten(driver.answer(call)).min_commit_ts, Ts(11));
+    assert_eq!(prewritten(driver.response(call)).min_commit_ts, Ts(11));
 }
 
 #[test]
@@ -252,8 +256,8 @@ fn readers_meet_the_locks_of_an_async_commit_until_snapshots_show_them() {
     driver.hold_writes = true;
     let call = driver.submit(async_commit(10, &["a"]));
     assert!(matches!(driver.read("a", 50), Err(Error::Locked(_))), "in memory");
-    driver.let_write();
-    let min_commit_ts = prewritten(driver.answer(call)).min_commit_ts;
+    driver.release_write();
+    let min_commit_ts = prewritten(driver.response(call)).min_commit_ts;
     assert!(matches!(driver.read("a", 50), Err(Error::Locked(_))), "stored");
     driver.hold_writes = false;
     driver.must(commit(10, min_commit_ts.0, &["a"]));
@@ -262,7 +266,7 @@ fn readers_meet_the_locks_of_an_async_commit_until_snapshots_show_them() {
     driver.hold_writes = true;
     let call = driver.submit(async_commit(60, &["b"]));
     driver.fail_write(kv::Error::StaleCommand, false);
-    assert!(matches!(driver.answer(call), Some(Err(_))));
+    assert!(matches!(driver.response(call), Some(Err(_))));
     assert_eq!(driver.read("b", 90).expect("free"), None, "nothing stays in memory");
 }
 
@@ -282,10 +286,10 @@ fn a_region_sweep_runs_in_batches_under_latches() {
     let mut writes = 0;
     while !driver.held.is_empty() {
         writes += 1;
-        driver.let_write();
+        driver.release_write();
     }
     assert_eq!(writes, 3);
-    assert!(driver.answer(walk).expect("answered").is_ok());
+    assert!(driver.response(walk).expect("answered").is_ok());
     assert!(
         users
             .iter()
@@ -307,8 +311,8 @@ fn a_range_delete_waits_for_commits_in_flight() {
     });
     let late = driver.submit(Command::Prewrite(prewrite(20, &["b"])));
     assert_eq!(driver.held.len(), 1);
-    driver.let_all();
-    assert!(driver.answer(range).is_some() && driver.answer(late).is_some());
+    driver.release_writes();
+    assert!(driver.response(range).is_some() && driver.response(late).is_some());
     assert_eq!(driver.read("a", 30).expect("free"), None);
     assert!(lock_of(&driver, "b").is_some());
 }
@@ -322,7 +326,7 @@ fn a_read_of_the_latest_version_waits_for_a_1pc_in_flight() {
         ..prewrite(10, &["a"])
     }));
     assert!(matches!(driver.read("a", u64::MAX), Err(Error::Locked(_))));
-    driver.let_all();
+    driver.release_writes();
     assert!(driver.read("a", u64::MAX).unwrap().is_some());
 }
 
@@ -350,6 +354,6 @@ fn only_new_values_are_subject_to_the_disk_reserve() {
     ] {
         driver.submit(command.clone());
         assert_eq!(driver.held[0].ctx.allow_almost_full, is_allowed, "{command:?}");
-        driver.let_write();
+        driver.release_write();
     }
 }

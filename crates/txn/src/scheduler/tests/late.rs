@@ -68,7 +68,7 @@ fn an_expired_primary_lock_is_reported_without_a_wait() {
     driver.must(pessimistic(lock(10, &["primary"])));
     for _ in 0..2 {
         let call = driver.submit(pessimistic(lock(after_expiry(), &["primary"])));
-        assert_eq!(holder(driver.answer(call)), Ts(10));
+        assert_eq!(holder(driver.response(call)), Ts(10));
     }
 }
 
@@ -78,9 +78,9 @@ fn an_expired_secondary_lock_is_reported_once_and_then_awaited() {
     driver.must(pessimistic(lock(10, &["primary", "secondary"])));
     let request = pessimistic(lock(after_expiry(), &["secondary"]));
     let first = driver.submit(request.clone());
-    assert_eq!(holder(driver.answer(first)), Ts(10));
+    assert_eq!(holder(driver.response(first)), Ts(10));
     let second = driver.submit(request);
-    assert!(driver.is_open(second), "its client has found the primary lock alive");
+    assert!(driver.is_pending(second), "its client has found the primary lock alive");
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn waiters_stop_when_a_delayed_request_takes_a_lock_that_has_already_expired() {
     }));
     let waiter = driver.submit(pessimistic(lock(after_expiry() + 1, &["a"])));
     driver.must(unlock(after_expiry(), &["a"]));
-    match driver.answer(waiter) {
+    match driver.response(waiter) {
         Some(Err(Error::Locked(locked))) => assert_eq!((locked.lock.start_ts, locked.age), (Ts(10), None)),
         other => panic!("{other:?}"),
     }

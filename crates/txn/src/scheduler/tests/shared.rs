@@ -53,11 +53,11 @@ fn a_writer_waits_for_the_last_holder() {
     assert_eq!(driver.read("k", 45).unwrap(), None);
     driver.must(commit(20, 50, &["k"]));
     driver.must(unlock(10, &["k"]));
-    assert!(driver.is_open(writer));
+    assert!(driver.is_pending(writer));
     assert_eq!(holders(&driver), [30]);
     let (keys, start_ts) = (vec![key("k")], Ts(30));
     driver.must(Command::Rollback { keys, start_ts });
-    granted(driver.answer(writer));
+    granted(driver.response(writer));
     assert_eq!(driver.detector.waits().count(), 0);
 }
 
@@ -107,11 +107,11 @@ fn younger_transactions_do_not_starve_a_writer() {
     driver.must(share(10));
     assert_eq!(holders(&driver), [10]);
     driver.must(unlock(10, &["k"]));
-    granted(driver.answer(writer));
+    granted(driver.response(writer));
     driver.must(unlock(20, &["k"]));
     driver.advance(1);
-    granted(driver.answer(first));
-    granted(driver.answer(second));
+    granted(driver.response(first));
+    granted(driver.response(second));
 }
 
 #[test]
@@ -135,8 +135,8 @@ fn a_holder_cannot_write_or_commit_in_one_phase() {
 fn holders_beyond_the_limit_wait() {
     let mut driver = shared_by(1..=256);
     let next = driver.submit(share(300));
-    assert!(driver.is_open(next));
+    assert!(driver.is_pending(next));
     driver.must(unlock(7, &["k"]));
     driver.advance(1);
-    granted(driver.answer(next));
+    granted(driver.response(next));
 }

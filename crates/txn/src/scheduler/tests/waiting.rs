@@ -39,7 +39,7 @@ fn prewrite_tolerates_a_lost_lock_unless_the_key_was_written() {
 fn persisted_locks_survive_a_leader_change() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a", "b"])));
-    driver.must(Command::StoreLocks { keys: Vec::new() });
+    driver.must(Command::PersistLocks { keys: Vec::new() });
     assert!(in_memory(&driver).is_empty());
     assert_eq!(lock_of(&driver, "a").expect("stored").start_ts, Ts(10));
     driver.must(pessimistic(lock(10, &["c"])));
@@ -80,10 +80,10 @@ fn a_waiter_gets_the_lock_when_it_is_released() {
     driver.must(pessimistic(lock(10, &["a"])));
     let waiting = driver.submit(pessimistic(fair(20, &["a"])));
     driver.advance(500);
-    assert!(driver.is_open(waiting));
+    assert!(driver.is_pending(waiting));
     assert_eq!(driver.scheduler.waits().len(), 1);
     driver.must(unlock(10, &["a"]));
-    assert_eq!(granted(driver.answer(waiting)).conflict_ts, Ts(0));
+    assert_eq!(granted(driver.response(waiting)).conflict_ts, Ts(0));
     assert!(driver.scheduler.is_idle());
     assert_eq!(driver.detector.waits().count(), 0);
 }
@@ -93,16 +93,16 @@ fn a_waiter_gets_the_lock_when_it_is_released() {
 fn a_pessimistic_rollback_cancels_its_waiting_request() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
-    let given_up = driver.submit(pessimistic(lock(20, &["a"])));
+    let cancelled = driver.submit(pessimistic(lock(20, &["a"])));
     let later = driver.submit(pessimistic(PessimisticLock {
         for_update_ts: Ts(25),
         ..fair(20, &["a"])
     }));
     driver.must(unlock(20, &["a"]));
-    assert_eq!(holder(driver.answer(given_up)), Ts(10));
-    assert!(driver.is_open(later), "of a later statement");
+    assert_eq!(holder(driver.response(cancelled)), Ts(10));
+    assert!(driver.is_pending(later), "of a later statement");
     driver.must(unlock(10, &["a"]));
-    granted(driver.answer(later));
+    granted(driver.response(later));
 }
 
 #[test]
@@ -114,13 +114,13 @@ fn a_pessimistic_rollback_cancels_its_woken_request() {
     });
     driver.must(pessimistic(lock(10, &["a"])));
     driver.must(pessimistic(lock(20, &["b"])));
-    let given_up = driver.submit(pessimistic(lock(20, &["a"])));
+    let cancelled = driver.submit(pessimistic(lock(20, &["a"])));
     driver.hold_writes = true;
     driver.submit(unlock(20, &["a", "b"]));
     driver.advance(1000);
-    assert!(driver.is_open(given_up));
-    driver.let_write();
-    assert_eq!(holder(driver.answer(given_up)), Ts(10));
+    assert!(driver.is_pending(cancelled));
+    driver.release_write();
+    assert_eq!(holder(driver.response(cancelled)), Ts(10));
     assert!(driver.scheduler.is_idle());
 }
 
@@ -135,22 +135,22 @@ fn after_a_commit_only_a_fair_waiter_gets_the_lock() {
     };
     let force = driver.submit(pessimistic(force));
     driver.must(commit(10, 100, &["a"]));
-    let refused = driver.answer(legacy).expect("woken");
+    let rejected = driver.response(legacy).expect("woken");
     assert!(
         matches!(
-            refused,
+            rejected,
             Err(Error::WriteConflict {
                 conflict_start_ts: Ts(10),
                 conflict_commit_ts: Ts(100),
                 ..
             })
         ),
-        "{refused:?}"
+        "{rejected:?}"
     );
     driver.advance(9);
-    assert!(driver.is_open(force), "the one turned away may come again first");
+    assert!(driver.is_pending(force), "the waiter that got a conflict may retry first");
     driver.advance(1);
-    let result = granted(driver.answer(force));
+    let result = granted(driver.response(force));
     assert_eq!((result.conflict_ts, result.value), (Ts(100), Some("v10".into())));
     assert!(driver.scheduler.is_idle());
 }
@@ -162,7 +162,7 @@ fn a_waiter_that_retries_after_a_conflict_is_not_overtaken() {
     let old = driver.submit(pessimistic(lock(20, &["a"])));
     let young = driver.submit(pessimistic(lock(30, &["a"])));
     driver.must(commit(10, 100, &["a"]));
-    assert!(matches!(driver.answer(old), Some(Err(Error::WriteConflict { .. }))));
+    assert!(matches!(driver.response(old), Some(Err(Error::WriteConflict { .. }))));
     driver.advance(5);
     let again = PessimisticLock {
         for_update_ts: Ts(110),
@@ -170,10 +170,10 @@ fn a_waiter_that_retries_after_a_conflict_is_not_overtaken() {
     };
     driver.must(pessimistic(again));
     driver.advance(500);
-    assert!(driver.is_open(young), "it waits for the old one now");
+    assert!(driver.is_pending(young), "it waits for the old one now");
     assert_eq!(driver.scheduler.waits()[0].holder, Ts(20));
     driver.advance(500);
-    assert_eq!(holder(driver.answer(young)), Ts(20));
+    assert_eq!(holder(driver.response(young)), Ts(20));
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn all_waiters_get_the_lock_oldest_first() {
         driver.must(unlock(holder, &["a"]));
         for (start_ts, call) in waiting {
             assert_eq!(
-                driver.is_open(call),
+                driver.is_pending(call),
                 start_ts > next,
                 "{start_ts} when it is the turn of {next}"
             );
@@ -214,9 +214,9 @@ fn a_new_request_does_not_overtake_a_woken_waiter() {
     driver.hold_writes = true;
     driver.submit(commit(10, 100, &["a"]));
     let newcomer = driver.submit(force(20));
-    driver.let_write();
-    assert_eq!(granted(driver.answer(waiting)).conflict_ts, Ts(100));
-    assert!(driver.is_open(newcomer));
+    driver.release_write();
+    assert_eq!(granted(driver.response(waiting)).conflict_ts, Ts(100));
+    assert!(driver.is_pending(newcomer));
 }
 
 #[test]
@@ -230,13 +230,13 @@ fn waits_time_out_and_report_the_lock() {
         })
     };
     let call = driver.submit(wait(Wait::No));
-    assert_eq!(holder(driver.answer(call)), Ts(10));
+    assert_eq!(holder(driver.response(call)), Ts(10));
     for (wait_for, millis) in [(Wait::Millis(300), 300), (Wait::Default, 1000), (Wait::Millis(60_000), 1000)] {
         let call = driver.submit(wait(wait_for));
         driver.advance(millis - 1);
-        assert!(driver.is_open(call), "{wait_for:?}");
+        assert!(driver.is_pending(call), "{wait_for:?}");
         driver.advance(1);
-        assert_eq!(holder(driver.answer(call)), Ts(10));
+        assert_eq!(holder(driver.response(call)), Ts(10));
     }
     assert!(driver.scheduler.is_idle());
 }
@@ -244,7 +244,7 @@ fn waits_time_out_and_report_the_lock() {
 #[test]
 fn a_timed_out_wait_reports_the_age_of_a_new_lock() {
     let mut driver = driver();
-    let age = |driver: &mut Driver, call| match driver.answer(call) {
+    let age = |driver: &mut Driver, call| match driver.response(call) {
         Some(Err(Error::Locked(locked))) => (locked.lock.start_ts.0, locked.age.map(|age| age.as_millis())),
         other => panic!("{other:?}"),
     };
@@ -259,7 +259,7 @@ fn a_timed_out_wait_reports_the_age_of_a_new_lock() {
     assert_eq!(
         age(&mut driver, again),
         (20, None),
-        "its client must look whether that one lives"
+        "the client must check whether the holder is alive"
     );
 }
 
@@ -272,8 +272,8 @@ fn waits_are_bounded_in_number() {
     driver.must(pessimistic(lock(10, &["a"])));
     let first = driver.submit(pessimistic(lock(20, &["a"])));
     let second = driver.submit(pessimistic(lock(30, &["a"])));
-    assert_eq!(holder(driver.answer(second)), Ts(10));
-    assert!(driver.is_open(first));
+    assert_eq!(holder(driver.response(second)), Ts(10));
+    assert!(driver.is_pending(first));
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn waiters_hold_no_admission_quota() {
     driver.must(pessimistic(lock(10, &["a"])));
     let waiting = driver.submit(pessimistic(fair(20, &["a"])));
     driver.must(unlock(10, &["a"]));
-    granted(driver.answer(waiting));
+    granted(driver.response(waiting));
     driver.must(Command::Prewrite(prewrite(30, &["z"])));
 }
 
@@ -296,9 +296,9 @@ fn a_waiter_without_fair_locking_retries_after_each_release() {
     driver.must(pessimistic(lock(11, &["b"])));
     for (holder, key) in [(10, "a"), (11, "b")] {
         let both = driver.submit(pessimistic(lock(20, &["a", "b"])));
-        assert!(driver.is_open(both), "{key} is locked");
+        assert!(driver.is_pending(both), "{key} is locked");
         driver.must(unlock(holder, &[key]));
-        assert!(matches!(driver.answer(both), Some(Err(Error::WriteConflict { .. }))));
+        assert!(matches!(driver.response(both), Some(Err(Error::WriteConflict { .. }))));
     }
     driver.must(pessimistic(lock(20, &["a", "b"])));
     assert_eq!(in_memory(&driver), [key("a"), key("b")]);
@@ -314,7 +314,7 @@ fn waiters_notice_locks_lost_in_a_leader_change() {
     let waiting = driver.submit(pessimistic(lock(20, &["a"])));
     driver.term += 1;
     driver.advance(1000);
-    granted(driver.answer(waiting));
+    granted(driver.response(waiting));
 }
 
 /// The sweep takes its snapshot while the lock is in memory, and continues after the lock is persisted.
@@ -352,7 +352,7 @@ fn the_request_that_closes_a_cycle_gets_the_deadlock_error() {
         deadlock_key,
         chain,
         ..
-    })) = driver.answer(second)
+    })) = driver.response(second)
     else {
         panic!("no deadlock");
     };
@@ -365,9 +365,9 @@ fn the_request_that_closes_a_cycle_gets_the_deadlock_error() {
             (Ts(20), Ts(10), Bytes::from_static(b"a"))
         ]
     );
-    assert!(driver.is_open(first));
+    assert!(driver.is_pending(first));
     driver.must(unlock(20, &["b"]));
-    granted(driver.answer(first));
+    granted(driver.response(first));
     assert_eq!(driver.detector.waits().count(), 0);
 }
 
@@ -380,7 +380,7 @@ fn a_first_lock_skips_deadlock_detection() {
         ..lock(20, &["a"])
     };
     driver.submit(pessimistic(first));
-    assert!(driver.told.is_empty());
+    assert!(driver.detector_messages.is_empty());
 }
 
 #[test]
@@ -394,9 +394,9 @@ fn waits_are_resent_after_the_detector_loses_them() {
     let first = driver.submit(pessimistic(lock(10, &["b"])));
     driver.detector.clear();
     let second = driver.submit(pessimistic(lock(20, &["a"])));
-    assert!(driver.is_open(first) && driver.is_open(second));
+    assert!(driver.is_pending(first) && driver.is_pending(second));
     driver.advance(1000);
-    let broken = [first, second].map(|call| driver.answer(call));
+    let broken = [first, second].map(|call| driver.response(call));
     let deadlocks = broken
         .iter()
         .filter(|answer| matches!(answer, Some(Err(Error::Deadlock { .. }))));
@@ -447,7 +447,7 @@ fn every_command_gets_a_response_and_leaks_no_state() {
                     0 => driver.fail_write(kv::Error::StaleCommand, true),
                     1 => driver.fail_write(kv::Error::StaleCommand, false),
                     2 => driver.fail_write(kv::Error::Busy { reason: "full" }, false),
-                    _ => driver.let_write(),
+                    _ => driver.release_write(),
                 }
             }
             if random(4) == 0 {
@@ -456,14 +456,14 @@ fn every_command_gets_a_response_and_leaks_no_state() {
             driver.term += u64::from(random(40) == 0);
         }
         while !driver.scheduler.is_idle() {
-            driver.let_all();
+            driver.release_writes();
             driver.advance(1000);
         }
-        let open = calls.iter().filter(|call| driver.answer(**call).is_none()).count();
+        let open = calls.iter().filter(|call| driver.response(**call).is_none()).count();
         assert_eq!(open, 0, "seed {seed}");
         let scheduler = &driver.scheduler;
-        assert_eq!((scheduler.room.commands, scheduler.room.bytes), (0, 0), "seed {seed}");
-        let left = (scheduler.alarms.len(), scheduler.queue.len(), scheduler.waits.len());
+        assert_eq!((scheduler.quota.commands, scheduler.quota.bytes), (0, 0), "seed {seed}");
+        let left = (scheduler.timers.len(), scheduler.queue.len(), scheduler.waits.len());
         assert_eq!(left, (0, 0, 0), "seed {seed}");
         assert_eq!(driver.detector.waits().count(), 0, "seed {seed}");
     }

@@ -8,7 +8,7 @@ fn a_commit_replaces_the_lock_by_a_record() {
     let mut store = Store::new();
     assert_eq!(store.run(commit(&[], 5, 6)).unwrap(), Output::Committed { commit_ts: Ts(6) });
     store.must_prewrite(5, vec![put("a", "1"), put("b", long(2)), mutation("c", Op::Delete)]);
-    assert_eq!(met(store.get("a", 9)), 5);
+    assert_eq!(blocking(store.get("a", 9)), 5);
     store.must_commit(&["a", "b", "c"], 5, 8);
     assert_eq!(
         (store.must_get("a", 8), store.must_get("b", 8)),
@@ -190,7 +190,7 @@ fn a_cleanup_waits_for_the_ttl() {
         current_ts,
     };
     store.must_prewrite(5, vec![put("k", "1")]);
-    assert_eq!(met(store.run(cleanup(at_ms(1000)))), 5);
+    assert_eq!(blocking(store.run(cleanup(at_ms(1000)))), 5);
     assert_eq!(store.run(cleanup(at_ms(1001))).unwrap(), Output::Done);
     assert_eq!(store.records("k"), [(Ts(5), Write::rollback(Ts(5), true))]);
     let mut store = Store::new();
@@ -253,7 +253,11 @@ fn resolve_of_a_region_runs_in_batches() {
     store.must_prewrite(7, of(2).map(|user| put(user, "7")).collect());
     store.steps = 0;
     assert_eq!(store.run(resolve(&[(5, 10), (7, 0)])).unwrap(), Output::Done);
-    assert!(store.steps > 2, "one step looks, one does 256 at most: {}", store.steps);
+    assert!(
+        store.steps > 2,
+        "one step scans, and the next writes at most 256 keys: {}",
+        store.steps
+    );
     for (n, user) in users.iter().enumerate() {
         match n % 3 {
             0 => assert_eq!(store.must_get(user, 10), Some("5".into()), "{user}"),

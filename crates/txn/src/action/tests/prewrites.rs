@@ -41,12 +41,12 @@ fn a_blocked_prewrite_reports_all_locks_and_writes_nothing() {
     let mut store = Store::new();
     store.must_prewrite(5, vec![put("b", "1"), put("d", "1")]);
     let mutations = ["a", "b", "c", "d"].map(|user| put(user, "2")).to_vec();
-    let met = store.prewrite(prewrite(8, mutations)).unwrap().locked;
-    let met: Vec<_> = met
+    let blocking = store.prewrite(prewrite(8, mutations)).unwrap().locked;
+    let blocking: Vec<_> = blocking
         .iter()
         .map(|locked| (locked.key.clone(), locked.lock.start_ts.0))
         .collect();
-    assert_eq!(met, [(key("b"), 5), (key("d"), 5)], "all of them");
+    assert_eq!(blocking, [(key("b"), 5), (key("d"), 5)], "all of them");
     assert_eq!(store.lock_of("a"), None);
     store.must_be_locked("b", 5);
 }
@@ -222,8 +222,8 @@ fn async_commit_chooses_a_timestamp_above_every_read() {
     assert_eq!(store.prewrite(request.clone()).unwrap().min_commit_ts, Ts(51));
     // A reader below `min_commit_ts` ignores the lock, and any other reader is blocked.
     assert_eq!(store.must_get("p", 50), None);
-    assert_eq!(met(store.get("p", 51)), 10);
-    assert_eq!(met(store.get("p", u64::MAX)), 10, "it may be committed already");
+    assert_eq!(blocking(store.get("p", 51)), 10);
+    assert_eq!(blocking(store.get("p", u64::MAX)), 10, "it may be committed already");
     store.must_commit(&["p", "s"], 10, 51);
     assert_eq!(store.must_get("s", 51), Some(long(1)));
     // A retry after the commit also returns the same timestamp.
@@ -438,7 +438,7 @@ fn prewrites_of_pessimistic_transactions() {
     assert_eq!(
         unlocked(&mut store, retry),
         ConflictReason::SelfRolledBack,
-        "below a record it may bear"
+        "below an existing record"
     );
     // The lock is lost, and the key has been written since.
     let lost = store.prewrite(pessimistic(25, 26, PessimisticCheck::Locked, value()));
@@ -504,7 +504,7 @@ fn one_phase_releases_pessimistic_locks() {
             start_ts: Ts(10),
             commit_ts: Some(Ts(16)),
         };
-        assert_eq!(store.released, [released], "who waited for it may go on");
+        assert_eq!(store.released, [released], "the waiter proceeds");
     }
 }
 
@@ -515,16 +515,16 @@ fn writes_below_the_safe_point_are_rejected() {
     store.must_put("k", "old", 10, 11);
     store.must_prewrite(20, vec![mutation("k", Op::Delete)]);
     store.must_commit(&["k"], 20, 21);
-    let collect = Command::Collect {
+    let collect = Command::Gc {
         safe_point: Ts(30).into(),
         keys: Vec::new(),
         scan: None,
     };
     store.run(collect).expect("collects");
-    assert!(store.records("k").is_empty(), "nothing tells of the delete");
-    let is_refused = |error| matches!(error, Error::TsCollected { safe_point: Ts(30), .. });
-    assert!(store.prewrite(prewrite(15, vec![put("k", "late")])).is_err_and(is_refused));
-    assert!(store.lock(pessimistic_lock(&["k"], 15, 40)).is_err_and(is_refused));
+    assert!(store.records("k").is_empty(), "no record of the delete remains");
+    let is_rejected = |error| matches!(error, Error::BelowSafePoint { safe_point: Ts(30), .. });
+    assert!(store.prewrite(prewrite(15, vec![put("k", "late")])).is_err_and(is_rejected));
+    assert!(store.lock(pessimistic_lock(&["k"], 15, 40)).is_err_and(is_rejected));
     store.must_put("k", "new", 30, 31);
 }
 
@@ -535,7 +535,7 @@ fn a_status_check_below_the_safe_point_writes_no_rollback_record() {
     let mut store = Store::new();
     store.must_put("k", "old", 10, 11);
     store.must_put("k", "new", 20, 21);
-    store.concurrency.collected().raise(Ts(30));
+    store.concurrency.safe_point().raise(Ts(30));
     let before = store.records("k");
     assert_eq!(store.secondaries(&["k"], 5), SecondaryStatus::RolledBack);
     assert_eq!(store.records("k"), before);

@@ -19,7 +19,7 @@ use crate::mvcc::Locks;
 const BATCH: usize = 256;
 
 /// The maximum number of locks that one step examines.
-const LOOKED_AT_MAX: usize = 4096;
+const SCANNED_MAX: usize = 4096;
 
 impl Action<'_> {
     pub(super) fn pessimistic_rollback(
@@ -40,8 +40,8 @@ impl Action<'_> {
             self.next = scan.map(|from| next(Vec::new(), Some(from.clone())));
             return Ok(Output::Done);
         }
-        let wanted = |lock: &Lock| lock.is_pessimistic() && lock.start_ts == start_ts && lock.for_update_ts <= for_update_ts;
-        let (found, scan) = self.look(scan, wanted)?;
+        let is_selected = |lock: &Lock| lock.is_pessimistic() && lock.start_ts == start_ts && lock.for_update_ts <= for_update_ts;
+        let (found, scan) = self.scan_locks(scan, is_selected)?;
         let keys: Vec<Key> = found.into_iter().map(|locked| locked.key).collect();
         if !keys.is_empty() || scan.is_some() {
             self.next = Some(next(keys, scan));
@@ -68,7 +68,7 @@ impl Action<'_> {
             self.next = scan.map(|from| next(Vec::new(), Some(from.clone())));
             return Ok(Output::Done);
         }
-        let (locks, scan) = self.look(scan, |lock| commit_ts(lock.start_ts).is_some())?;
+        let (locks, scan) = self.scan_locks(scan, |lock| commit_ts(lock.start_ts).is_some())?;
         let found: Vec<(Key, Ts)> = locks.into_iter().map(|locked| (locked.key, locked.lock.start_ts)).collect();
         if !found.is_empty() || scan.is_some() {
             self.next = Some(next(found, scan));
@@ -100,17 +100,17 @@ impl Action<'_> {
         self.commit_lock(key, lock, commit_ts)
     }
 
-    /// Returns a batch of the locks that match `wanted`, and where to continue if the scan has not ended.
-    fn look(&self, from: Option<&Bytes>, wanted: impl Fn(&Lock) -> bool) -> Result<(Vec<Locked>, Option<Bytes>)> {
+    /// Returns a batch of the locks that match `is_selected`, and where to continue if the scan has not ended.
+    fn scan_locks(&self, from: Option<&Bytes>, is_selected: impl Fn(&Lock) -> bool) -> Result<(Vec<Locked>, Option<Bytes>)> {
         let from = from.cloned().unwrap_or_default();
         let mut locks = Locks::open(self.input.snapshot, self.input.memory, &from, b"")?;
         let mut found = Vec::new();
-        for looked_at in 0.. {
+        for scanned in 0.. {
             let Some(locked) = locks.next()? else { break };
-            if found.len() == BATCH || looked_at == LOOKED_AT_MAX {
+            if found.len() == BATCH || scanned == SCANNED_MAX {
                 return Ok((found, Some(locked.key.encoded().clone())));
             }
-            if wanted(&locked.lock) {
+            if is_selected(&locked.lock) {
                 found.push(locked);
             }
         }

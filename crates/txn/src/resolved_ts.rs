@@ -39,22 +39,22 @@ use crate::lock::{LockKind, Locked};
 use crate::mvcc::Locks;
 use crate::recent::Recent;
 
-const FLOORS_MAX: usize = 16_384;
+const CACHE_ENTRIES_MAX: usize = 16_384;
 
 /// The timestamps below which long transactions can no longer commit, as their clients have broadcast them. A heartbeat raises
 /// only the primary lock's `min_commit_ts`, so other regions learn of it from here. One per store.
-pub struct CommitFloors(Mutex<Recent<Ts, Ts>>);
+pub struct MinCommitTsCache(Mutex<Recent<Ts, Ts>>);
 
-impl Default for CommitFloors {
-    fn default() -> CommitFloors {
-        CommitFloors(Mutex::new(Recent::new(FLOORS_MAX)))
+impl Default for MinCommitTsCache {
+    fn default() -> MinCommitTsCache {
+        MinCommitTsCache(Mutex::new(Recent::new(CACHE_ENTRIES_MAX)))
     }
 }
 
-impl CommitFloors {
-    /// Records that the primary key of the transaction `start_ts` rejects a commit below `floor`.
-    pub fn raise(&self, start_ts: Ts, floor: Ts) {
-        self.0.lock().raise(start_ts, floor);
+impl MinCommitTsCache {
+    /// Records that the primary key of the transaction `start_ts` rejects a commit below `min_commit_ts`.
+    pub fn raise(&self, start_ts: Ts, min_commit_ts: Ts) {
+        self.0.lock().raise(start_ts, min_commit_ts);
     }
 
     fn get(&self, start_ts: Ts) -> Ts {
@@ -65,14 +65,14 @@ impl CommitFloors {
 /// A resolved timestamp. No more commits occur in the region at or below `safe_ts`, and the log up to `index` holds all earlier
 /// ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SafeTime {
+pub struct ResolvedTs {
     /// The version of the region's range. The timestamp is valid only for this version.
     pub version: u64,
     pub safe_ts: Ts,
     pub index: u64,
 }
 
-impl SafeTime {
+impl ResolvedTs {
     /// Computes the resolved timestamp of the region of `view`. The caller must have done the following, in this order:
     ///
     /// 1. Taken `now` from the TSO.
@@ -80,27 +80,27 @@ impl SafeTime {
     /// 3. Taken `view` as the region's leader.
     ///
     /// Only transactions with locks in `view` can then commit at or below `now`. Each may commit at the `min_commit_ts` of its
-    /// lock, unless its primary lock or `floors` shows a later one.
-    pub fn of(view: &dyn RegionSnapshot, now: Ts, floors: &CommitFloors) -> Result<SafeTime> {
+    /// lock, unless its primary lock or `cache` shows a later one.
+    pub fn of(view: &dyn RegionSnapshot, now: Ts, cache: &MinCommitTsCache) -> Result<ResolvedTs> {
         // By `start_ts`: the lowest commit timestamp that one of the locks allows, and the one that the primary lock allows.
         let mut txns: BTreeMap<Ts, (Ts, Ts)> = BTreeMap::new();
-        let none_in_memory = BTreeMap::new();
-        let mut locks = Locks::open(view, &none_in_memory, b"", b"")?;
+        let no_memory_locks = BTreeMap::new();
+        let mut locks = Locks::open(view, &no_memory_locks, b"", b"")?;
         while let Some(Locked { key, lock, .. }) = locks.next()? {
             if lock.kind == LockKind::Pessimistic || injected_bugs::on(injected_bugs::Bug::SafeTsPastLocks) {
                 continue;
             }
-            let (lowest, of_primary) = txns.entry(lock.start_ts).or_insert((Ts::MAX, Ts(0)));
+            let (lowest, primary_min_commit_ts) = txns.entry(lock.start_ts).or_insert((Ts::MAX, Ts(0)));
             *lowest = lock.start_ts.max(lock.min_commit_ts).min(*lowest);
             if key.is_of(&lock.primary) {
-                *of_primary = lock.min_commit_ts;
+                *primary_min_commit_ts = lock.min_commit_ts;
             }
         }
         let earliest_commits = txns
             .into_iter()
-            .map(|(start_ts, (lowest, of_primary))| lowest.max(of_primary).max(floors.get(start_ts)));
+            .map(|(start_ts, (lowest, primary_min_commit_ts))| lowest.max(primary_min_commit_ts).max(cache.get(start_ts)));
         let safe_ts = earliest_commits.fold(now, |safe_ts, commit_ts| safe_ts.min(Ts(commit_ts.0.saturating_sub(1))));
-        Ok(SafeTime {
+        Ok(ResolvedTs {
             version: view.region().region_epoch.unwrap_or_default().version,
             safe_ts,
             index: view.applied().map_err(Error::from)?,
@@ -123,7 +123,7 @@ mod tests {
     fn prewritten_locks_hold_back_the_resolved_ts() {
         let mut driver = Driver::new(Config::default());
         let safe_ts = |driver: &Driver| {
-            SafeTime::of(&*driver.view(), Ts(100), &CommitFloors::default())
+            ResolvedTs::of(&*driver.view(), Ts(100), &MinCommitTsCache::default())
                 .expect("memory")
                 .safe_ts
         };
@@ -141,8 +141,8 @@ mod tests {
 
     #[test]
     fn heartbeats_and_broadcasts_advance_the_resolved_ts_past_a_long_transaction() {
-        let (mut driver, floors) = (Driver::new(Config::default()), CommitFloors::default());
-        let safe_ts = |driver: &Driver| SafeTime::of(&*driver.view(), Ts(100), &floors).expect("memory").safe_ts;
+        let (mut driver, cache) = (Driver::new(Config::default()), MinCommitTsCache::default());
+        let safe_ts = |driver: &Driver| ResolvedTs::of(&*driver.view(), Ts(100), &cache).expect("memory").safe_ts;
         driver.must(Command::Prewrite(prewrite(10, &["b", "a", "c"])));
         driver.must(Command::HeartBeat {
             primary: key("b"),
@@ -156,17 +156,17 @@ mod tests {
         secondary.primary = "in another region".into();
         driver.must(Command::Prewrite(secondary));
         assert_eq!(safe_ts(&driver), Ts(19));
-        floors.raise(Ts(20), Ts(40));
-        floors.raise(Ts(20), Ts(30));
+        cache.raise(Ts(20), Ts(40));
+        cache.raise(Ts(20), Ts(30));
         assert_eq!(safe_ts(&driver), Ts(39), "a late broadcast changes nothing");
-        floors.raise(Ts(10), Ts(500));
-        floors.raise(Ts(20), Ts(500));
+        cache.raise(Ts(10), Ts(500));
+        cache.raise(Ts(20), Ts(500));
         assert_eq!(safe_ts(&driver), Ts(100));
     }
 
     #[test]
     fn the_resolved_ts_is_valid_for_one_range_version() {
-        let of = SafeTime {
+        let of = ResolvedTs {
             version: 3,
             safe_ts: Ts(50),
             index: 7,

@@ -13,7 +13,7 @@ use engine::{Cf, Cursor};
 use super::Action;
 use crate::command::{Command, Output};
 use crate::error::Result;
-use crate::gc::{SafePoints, Sieve, Verdict};
+use crate::gc::{Decision, GcFilter, SafePoints};
 use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
 use crate::mvcc::Versions;
@@ -22,53 +22,53 @@ use crate::write::Write;
 /// The maximum number of keys that one step collects.
 const BATCH: usize = 256;
 /// The maximum number of records that one step examines.
-const LOOKED_AT_MAX: usize = 4096;
+const SCANNED_MAX: usize = 4096;
 /// The approximate limit on the key bytes that one step deletes.
 const DELETED_BYTES_MAX: usize = 256 << 10;
 /// The search steps over this many records of a key above the safe point, and seeks past the rest.
 const NEWER_MAX: usize = 8;
 /// The maximum number of garbage records per key that are left to compactions. Scans must step over each of them.
-const LEFT_OF_KEY_MAX: usize = 8;
+const DEFERRED_PER_KEY_MAX: usize = 8;
 /// Garbage is left to compactions while it is less than one in this many records of a slice.
-const LEFT_SHARE: usize = 4;
+const DEFERRED_RATIO: usize = 4;
 
 /// The result of a search for garbage.
-struct Found {
+struct GarbageScan {
     /// The keys with garbage, each with the number of records that compactions can drop. `None` if they cannot drop all of them.
     keys: Vec<(Key, Option<usize>)>,
-    looked_at: usize,
+    scanned: usize,
     /// Where to continue, if the search has not reached the end of the region.
     next: Option<Bytes>,
-    /// For [`Output::Collected`]: the timestamp of the oldest record above the safe point. Once the safe point reaches that
+    /// For [`Output::GcProgress`]: the timestamp of the oldest record above the safe point. Once the safe point reaches that
     /// record, it hides older ones or is itself a collectable delete.
     due: Ts,
 }
 
 type Pair = (Bytes, Bytes);
 
-impl Found {
+impl GarbageScan {
     /// Examines the records of one key, starting with `first`. Returns the first record of the next key.
-    fn look_at_key(&mut self, cursor: &mut dyn Cursor, first: Pair, safe_point: &SafePoints) -> Result<Option<Pair>> {
+    fn scan_key(&mut self, cursor: &mut dyn Cursor, first: Pair, safe_point: &SafePoints) -> Result<Option<Pair>> {
         let (key, _) = Key::split(&first.0)?;
         let safe_point = safe_point.of(key.encoded());
-        let (mut sieve, mut newer, mut left) = (Sieve::new(safe_point), 0, 0);
+        let (mut gc_filter, mut newer, mut deferred) = (GcFilter::new(safe_point), 0, 0);
         let mut next = Some(first);
         while let Some((versioned, record)) = &next
             && let (of, ts) = Key::split(versioned)?
             && of == key
         {
-            self.looked_at += 1;
-            match sieve.judge(ts, &Write::decode(record)?) {
-                Verdict::Keep if ts <= safe_point => {}
-                Verdict::Keep if newer < NEWER_MAX => (newer, self.due) = (newer + 1, self.due.min(ts)),
-                Verdict::Keep => {
+            self.scanned += 1;
+            match gc_filter.decide(ts, &Write::decode(record)?) {
+                Decision::Keep if ts <= safe_point => {}
+                Decision::Keep if newer < NEWER_MAX => (newer, self.due) = (newer + 1, self.due.min(ts)),
+                Decision::Keep => {
                     // The skipped records are older than those seen so far.
                     self.due = safe_point;
                     next = cursor.seek(&key.at(safe_point))?;
                     continue;
                 }
-                Verdict::Drop if left < LEFT_OF_KEY_MAX => left += 1,
-                Verdict::Drop | Verdict::DropWithValue | Verdict::DropLast => {
+                Decision::Drop if deferred < DEFERRED_PER_KEY_MAX => deferred += 1,
+                Decision::Drop | Decision::DropWithValue | Decision::DropLast => {
                     let end = key.versions_end();
                     self.keys.push((key, None));
                     return Ok(cursor.seek(&end)?);
@@ -76,69 +76,72 @@ impl Found {
             }
             next = cursor.next()?;
         }
-        if left > 0 {
-            self.keys.push((key, Some(left)));
+        if deferred > 0 {
+            self.keys.push((key, Some(deferred)));
         }
         Ok(next)
     }
 
     /// Returns the keys whose garbage justifies a write.
-    fn worthwhile(&self) -> Vec<Key> {
-        let left: usize = self.keys.iter().filter_map(|(_, left)| *left).sum();
-        let is_heaped = left * LEFT_SHARE >= self.looked_at;
-        let keys = self.keys.iter().filter(|(_, left)| is_heaped || left.is_none());
+    fn keys_to_gc(&self) -> Vec<Key> {
+        let deferred: usize = self.keys.iter().filter_map(|(_, deferred)| *deferred).sum();
+        let has_much_garbage = deferred * DEFERRED_RATIO >= self.scanned;
+        let keys = self
+            .keys
+            .iter()
+            .filter(|(_, deferred)| has_much_garbage || deferred.is_none());
         keys.map(|(key, _)| key.clone()).collect()
     }
 }
 
 impl Action<'_> {
-    pub(super) fn collect(&mut self, safe_point: &SafePoints, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
-        self.input.concurrency.collected().raise_each(safe_point);
+    pub(super) fn gc(&mut self, safe_point: &SafePoints, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
+        self.input.concurrency.safe_point().raise_each(safe_point);
         if !keys.is_empty() {
-            return self.collect_keys(safe_point, keys, scan);
+            return self.gc_keys(safe_point, keys, scan);
         }
-        let found = self.look_for_garbage(safe_point, scan)?;
-        let (keys, Found { next, due, .. }) = (found.worthwhile(), found);
+        let found = self.scan_for_garbage(safe_point, scan)?;
+        let (keys, GarbageScan { next, due, .. }) = (found.keys_to_gc(), found);
         if !keys.is_empty() {
             let (safe_point, scan) = (safe_point.clone(), next.clone());
-            self.next = Some(Command::Collect { safe_point, keys, scan });
+            self.next = Some(Command::Gc { safe_point, keys, scan });
         }
-        Ok(Output::Collected { deleted: 0, next, due })
+        Ok(Output::GcProgress { deleted: 0, next, due })
     }
 
-    fn look_for_garbage(&self, safe_point: &SafePoints, from: Option<&Bytes>) -> Result<Found> {
+    fn scan_for_garbage(&self, safe_point: &SafePoints, from: Option<&Bytes>) -> Result<GarbageScan> {
         let mut cursor = self.input.snapshot.cursor(Cf::Write, from.map_or(b"", |from| from), b"")?;
-        let mut found = Found {
+        let mut found = GarbageScan {
             keys: Vec::new(),
-            looked_at: 0,
+            scanned: 0,
             next: None,
             due: Ts::MAX,
         };
         let mut next = cursor.next()?;
         while let Some(first) = next {
-            if found.keys.len() == BATCH || found.looked_at >= LOOKED_AT_MAX {
+            if found.keys.len() == BATCH || found.scanned >= SCANNED_MAX {
                 found.next = Some(Key::split(&first.0)?.0.encoded().clone());
                 break;
             }
-            next = found.look_at_key(&mut *cursor, first, safe_point)?;
+            next = found.scan_key(&mut *cursor, first, safe_point)?;
         }
         Ok(found)
     }
 
-    fn collect_keys(&mut self, safe_point: &SafePoints, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
+    fn gc_keys(&mut self, safe_point: &SafePoints, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
         let (mut bytes, mut deletes, mut next) = (0, Vec::new(), scan);
         'keys: for key in keys {
             let safe_point = safe_point.of(key.encoded());
             let mut versions = Versions::open(self.input.snapshot, key, safe_point)?;
-            let (mut sieve, mut last) = (Sieve::new(safe_point), None);
+            let (mut gc_filter, mut last) = (GcFilter::new(safe_point), None);
             while let Some((ts, write)) = versions.next()? {
-                match sieve.judge(ts, &write) {
-                    Verdict::Keep => {}
-                    Verdict::Drop => bytes += self.drop_pair(Cf::Write, key.at(ts)),
-                    Verdict::DropWithValue => {
+                match gc_filter.decide(ts, &write) {
+                    Decision::Keep => {}
+                    Decision::Drop => bytes += self.drop_pair(Cf::Write, key.at(ts)),
+                    Decision::DropWithValue => {
                         bytes += self.drop_pair(Cf::Write, key.at(ts)) + self.drop_pair(Cf::Default, key.at(write.start_ts));
                     }
-                    Verdict::DropLast => last = Some(ts),
+                    Decision::DropLast => last = Some(ts),
                 }
                 if bytes > DELETED_BYTES_MAX {
                     next = Some(key.encoded());
@@ -151,7 +154,7 @@ impl Action<'_> {
         }
         self.drop_deletes(&deletes);
         let is_record = |change: &&Modify| matches!(change, Modify::Delete { cf: Cf::Write, .. });
-        Ok(Output::Collected {
+        Ok(Output::GcProgress {
             deleted: self.changes.iter().filter(is_record).count() as u64,
             next: next.cloned(),
             // This step has just written to the slice.

@@ -119,7 +119,7 @@ fn readers_push_locks_that_can_be_pushed() {
         caller_start_ts: Ts(ts),
         ..check_status("k", 5, current_ts)
     };
-    assert_eq!(met(store.get("k", 20)), 5);
+    assert_eq!(blocking(store.get("k", 20)), 5);
     let (lock, pushed) = is_locked(store.status(caller(20, Ts(0))).unwrap());
     assert_eq!((lock.min_commit_ts, pushed), (Ts(21), true));
     assert_eq!(store.must_get("k", 20), None, "it need not wait");
@@ -178,7 +178,11 @@ fn an_async_commit_is_not_decided_by_its_primary() {
         ..check.clone()
     };
     let (lock, pushed) = is_locked(store.status(young).unwrap());
-    assert_eq!((lock.min_commit_ts, pushed), (Ts(6), false), "a promise is not moved");
+    assert_eq!(
+        (lock.min_commit_ts, pushed),
+        (Ts(6), false),
+        "min_commit_ts of an async commit is fixed"
+    );
     let forced = CheckTxnStatus {
         force_sync_commit: true,
         ..check
@@ -321,7 +325,7 @@ fn a_stale_pessimistic_lock_does_not_decide_a_prewritten_transaction() {
         assert_eq!(store.lock_of("k"), None);
         assert!(
             store.prewrite(prewrite(5, vec![put("k", "1")])).is_err(),
-            "its fate is sealed"
+            "the transaction is rolled back"
         );
     }
 }

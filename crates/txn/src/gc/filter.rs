@@ -13,14 +13,14 @@ use crate::injected_bugs::{self, Bug};
 use crate::write::{Write, WriteKind};
 
 /// Classifies the records of one key, newest first. If it sees only some of them, it errs towards keeping records.
-pub(crate) struct Sieve {
+pub(crate) struct GcFilter {
     safe_point: Ts,
     /// Whether the newest version at or below the safe point has been seen.
     covered: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum Decision {
     Keep,
     /// Any replica may drop the record at any time.
     Drop,
@@ -30,29 +30,29 @@ pub(crate) enum Verdict {
     DropLast,
 }
 
-impl Sieve {
-    pub fn new(safe_point: Ts) -> Sieve {
+impl GcFilter {
+    pub fn new(safe_point: Ts) -> GcFilter {
         let covered = injected_bugs::on(Bug::NewestVersionCollected);
-        Sieve { safe_point, covered }
+        GcFilter { safe_point, covered }
     }
 
-    pub fn judge(&mut self, ts: Ts, write: &Write) -> Verdict {
+    pub fn decide(&mut self, ts: Ts, write: &Write) -> Decision {
         if ts > self.safe_point {
-            return Verdict::Keep;
+            return Decision::Keep;
         }
         let covered = self.covered;
         self.covered |= write.is_version();
         match write.kind {
-            WriteKind::Put if !covered => Verdict::Keep,
-            WriteKind::Delete if !covered => Verdict::DropLast,
-            WriteKind::Put if write.short_value.is_none() => Verdict::DropWithValue,
-            WriteKind::Put | WriteKind::Delete | WriteKind::Lock | WriteKind::Rollback => Verdict::Drop,
+            WriteKind::Put if !covered => Decision::Keep,
+            WriteKind::Delete if !covered => Decision::DropLast,
+            WriteKind::Put if write.short_value.is_none() => Decision::DropWithValue,
+            WriteKind::Put | WriteKind::Delete | WriteKind::Lock | WriteKind::Rollback => Decision::Drop,
         }
     }
 }
 
 /// Makes the compactions of `engine` drop garbage up to `safe_point`. The store must already reject older reads.
-pub fn filter(engine: &dyn Engine, safe_point: SafePoints) {
+pub fn install_compaction_filter(engine: &dyn Engine, safe_point: SafePoints) {
     // A deleted version would make the filter drop an older one that was restored. The worker then collects everything.
     if engine.filters_only_live_pairs() {
         engine.set_filter(Cf::Write, std::sync::Arc::new(move || garbage_records(safe_point.clone())));
@@ -61,7 +61,7 @@ pub fn filter(engine: &dyn Engine, safe_point: SafePoints) {
 
 /// Returns a predicate for the pairs of `cf`, with engine keys, that a replica may drop locally. Replicas differ only in those
 /// pairs.
-pub fn garbage(cf: Cf, safe_point: Ts) -> Pass {
+pub fn garbage_filter(cf: Cf, safe_point: Ts) -> Pass {
     match cf {
         Cf::Write => garbage_records(safe_point.into()),
         _ => Box::new(|_, _| false),
@@ -69,7 +69,7 @@ pub fn garbage(cf: Cf, safe_point: Ts) -> Pass {
 }
 
 fn garbage_records(safe_points: SafePoints) -> Pass {
-    let (mut last, mut sieve) = (Vec::new(), Sieve::new(Ts::default()));
+    let (mut last, mut gc_filter) = (Vec::new(), GcFilter::new(Ts::default()));
     Box::new(move |versioned, record| {
         let Ok((data_key, ts)) = codec::decode_ts_desc(versioned) else {
             return false;
@@ -82,9 +82,9 @@ fn garbage_records(safe_points: SafePoints) -> Pass {
         }
         if key != last {
             key.clone_into(&mut last);
-            sieve = Sieve::new(safe_point);
+            gc_filter = GcFilter::new(safe_point);
         }
-        let verdict = Write::decode(&Bytes::copy_from_slice(record)).map(|write| sieve.judge(ts, &write));
-        matches!(verdict, Ok(Verdict::Drop))
+        let decision = Write::decode(&Bytes::copy_from_slice(record)).map(|write| gc_filter.decide(ts, &write));
+        matches!(decision, Ok(Decision::Drop))
     })
 }

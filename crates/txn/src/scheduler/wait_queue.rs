@@ -1,4 +1,4 @@
-//! [`Queues`]: the pessimistic lock requests that wait for a key to be released.
+//! [`WaitQueues`]: the pessimistic lock requests that wait for a key to be released.
 //!
 //! The oldest transaction is next, regardless of arrival order. So a transaction that gets a conflict and retries keeps its
 //! position, and none starves. The scheduler limits the total number of waiters. It also rechecks each waiter periodically,
@@ -13,12 +13,12 @@ use crate::key::Key;
 
 /// The waiting tasks by key. A task waits for at most one key.
 #[derive(Debug, Default)]
-pub struct Queues {
+pub struct WaitQueues {
     queues: BTreeMap<Key, BTreeSet<(Ts, TaskId)>>,
     len: usize,
 }
 
-impl Queues {
+impl WaitQueues {
     /// Adds a task of the transaction `start_ts` to the queue of `key`.
     pub fn enter(&mut self, key: Key, start_ts: Ts, task: TaskId) {
         let new = self.queues.entry(key).or_default().insert((start_ts, task));
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn waiters_are_ordered_by_start_ts_and_then_by_arrival() {
         let (a, b) = (Key::from_user(b"a"), Key::from_user(b"b"));
-        let mut queues = Queues::default();
+        let mut queues = WaitQueues::default();
         queues.enter(a.clone(), Ts(30), TaskId(1));
         queues.enter(a.clone(), Ts(10), TaskId(3));
         queues.enter(a.clone(), Ts(10), TaskId(2));
