@@ -4,7 +4,7 @@ use base::codec;
 use bytes::Bytes;
 use proto::ferrite_backup::{Family, Rewrite, Span};
 use storage::ApiVersion;
-use storage::txn::keys::border;
+use storage::txn::keys::encode_boundary;
 
 use crate::span;
 
@@ -45,7 +45,7 @@ impl Prefixes {
         };
         let [start, end] = [start, end].map(|key| {
             if span::is_encoded(self.api, span.family()) {
-                border(&key)
+                encode_boundary(&key)
             } else {
                 Bytes::from(key)
             }
@@ -78,7 +78,7 @@ mod tests {
             for family in [Family::Txn, Family::RawDefault] {
                 let span = |bounds: [&'static str; 2]| {
                     let [start, end] = bounds.map(|key| match family {
-                        Family::Txn => border(key.as_bytes()),
+                        Family::Txn => encode_boundary(key.as_bytes()),
                         _ => key.into(),
                     });
                     let family = family.into();

@@ -20,7 +20,7 @@ use proto::backup::StorageBackend;
 use proto::ferrite_backup::{Family, RegionSpan, Span};
 use proto::metapb::Region;
 use storage::ApiVersion;
-use storage::call::{Act, Call};
+use storage::call::{Call, OpKind};
 use storage::error::{WireError, of_region};
 use storage::import::{self, Importer};
 use storage::txn::Txn;
@@ -173,7 +173,7 @@ fn raw_cf(family: Family) -> Option<Cf> {
 
 /// Every request here can be repeated, like a read.
 fn region_error(error: kv::Error) -> WireError {
-    of_region(error, Act::Read)
+    of_region(error, OpKind::Read)
 }
 
 fn read_error(error: impl Into<txn::Error>) -> WireError {

@@ -13,7 +13,7 @@ use proto::metapb::Region;
 use proto::pdpb;
 use proto::tikvpb::tikv_client::TikvClient;
 use serde_json::{Value, json};
-use storage::txn::keys::border;
+use storage::txn::keys::encode_boundary;
 use tls::Dialer;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -65,7 +65,7 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
         Some(keyspace) => Bytes::copy_from_slice(&(u32::from_be_bytes(*keyspace) + 1).to_be_bytes()),
         None => Bytes::new(),
     };
-    let (mut found, mut from, mut start) = (Vec::new(), border(&prefix), prefix.clone());
+    let (mut found, mut from, mut start) = (Vec::new(), encode_boundary(&prefix), prefix.clone());
     loop {
         let ask = async |mut store: TikvClient<Channel>, context| {
             let request = kvrpcpb::ScanLockRequest {
@@ -85,7 +85,7 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
             eprintln!("stopped after {} locks of region {id}; --limit 0 prints all", args.limit);
         }
         found.extend(answer.locks);
-        if region.end_key.is_empty() || (!end.is_empty() && region.end_key >= border(&end)) {
+        if region.end_key.is_empty() || (!end.is_empty() && region.end_key >= encode_boundary(&end)) {
             break;
         }
         // An empty start key means the start of the region.

@@ -25,7 +25,7 @@ use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use storage::ApiVersion;
-use storage::txn::deadlock::Detectors;
+use storage::txn::deadlock::DetectorLocator;
 use storage::txn::{self, Txn};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -66,11 +66,11 @@ fn serve() -> SocketAddr {
 /// Runs the deadlock detector on the only store.
 struct Here;
 
-impl Detectors for Here {
-    fn here(&self) -> Option<(RegionId, u64)> {
+impl DetectorLocator for Here {
+    fn local_leadership(&self) -> Option<(RegionId, u64)> {
         Some((RegionId(1), 1))
     }
-    fn there(&self) -> BoxFuture<'static, Option<String>> {
+    fn leader_address(&self) -> BoxFuture<'static, Option<String>> {
         Box::pin(std::future::ready(None))
     }
 }

@@ -198,7 +198,7 @@ impl StoreResolvedTs {
             ..kv::Context::default()
         });
         if leader == self.raft.store_id() {
-            return Some(self.txn.safe_time(&call).await.ok()?.safe_ts);
+            return Some(self.txn.resolve_ts(&call).await.ok()?.safe_ts);
         }
         let request = SafeTsRequest {
             cluster_id: self.raft.cluster_id().0,

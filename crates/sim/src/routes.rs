@@ -10,7 +10,7 @@ use client::routing::{Cause, RegionCache, Retry};
 use engine::kv::{Context, Error};
 use proto::errorpb;
 use proto::metapb::{Peer, Region};
-use storage::call::Act;
+use storage::call::OpKind;
 use storage::error::WireError;
 
 pub use client::routing::{Region as Route, Step};
@@ -80,7 +80,7 @@ pub fn wait(retry: &mut Retry, now: MonoTime, step: Step) -> Option<Duration> {
 
 /// The error as the server sends it to a unary call.
 fn wire(error: Error) -> errorpb::Error {
-    match storage::error::of_region(error, Act::Write).for_unary() {
+    match storage::error::of_region(error, OpKind::Write).for_unary() {
         WireError::Region(error) => *error,
         other => unreachable!("a plain write fails only with region errors, not with {other:?}"),
     }

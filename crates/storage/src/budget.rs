@@ -37,11 +37,14 @@ where
         outcome => return outcome,
     }
     // Boxed, so that this rare path does not enlarge every request.
-    Box::pin(in_turn(deadline, read(ResponseQuota::beyond_budget))).await
+    Box::pin(run_beyond_budget(deadline, read(ResponseQuota::beyond_budget))).await
 }
 
 /// Waits for the [`Turn`], and holds it while `read` runs. Fails with [`LimitExceeded::Answers`] if the deadline comes first.
-pub(crate) async fn in_turn<T, E: BudgetError>(deadline: MonoTime, read: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+pub(crate) async fn run_beyond_budget<T, E: BudgetError>(
+    deadline: MonoTime,
+    read: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
     let turn = trace::wait(Stage::Queue, pin!(runtime::timeout_at(deadline, Turn::wait()))).await;
     let _turn = turn.ok_or(LimitExceeded::Answers)??;
     read.await

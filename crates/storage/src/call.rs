@@ -14,7 +14,7 @@ use crate::trace::{self, Stage};
 
 /// The kind of operation that failed with a region error. It determines whether the client may retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum OpKind {
     /// Changes nothing.
     Read,
     /// An idempotent write.
@@ -41,15 +41,15 @@ pub struct Call {
 
 /// Returns a snapshot of the call's region that contains every write acknowledged before `now`.
 pub async fn snapshot(kv: &dyn Kv, call: &Call, now: MonoTime) -> Result<SnapshotRef, kv::Error> {
-    let mut patience = Patience::of(call);
+    let mut backoff = Backoff::of(call);
     loop {
-        let (answer, answered) = oneshot::channel();
-        kv.snapshot(&call.ctx, now, Box::new(move |snapshot| drop(answer.send(snapshot))));
-        match trace::wait(Stage::Snapshot, pin!(settle(call, answered)))
+        let (sender, receiver) = oneshot::channel();
+        kv.snapshot(&call.ctx, now, Box::new(move |snapshot| drop(sender.send(snapshot))));
+        match trace::wait(Stage::Snapshot, pin!(await_reply(call, receiver)))
             .await
             .unwrap_or_else(Err)
         {
-            Err(error) if patience.again(&error).await => {}
+            Err(error) if backoff.should_retry(&error).await => {}
             outcome => return outcome,
         }
     }
@@ -57,15 +57,15 @@ pub async fn snapshot(kv: &dyn Kv, call: &Call, now: MonoTime) -> Result<Snapsho
 
 /// Returns a snapshot of the call's region once this replica has applied the log up to `index`.
 pub async fn snapshot_at(kv: &dyn Kv, call: &Call, index: u64) -> Result<SnapshotRef, kv::Error> {
-    let mut patience = Patience::of(call);
+    let mut backoff = Backoff::of(call);
     loop {
-        let (answer, answered) = oneshot::channel();
-        kv.snapshot_at(&call.ctx, index, Box::new(move |snapshot| drop(answer.send(snapshot))));
-        match trace::wait(Stage::Snapshot, pin!(settle(call, answered)))
+        let (sender, receiver) = oneshot::channel();
+        kv.snapshot_at(&call.ctx, index, Box::new(move |snapshot| drop(sender.send(snapshot))));
+        match trace::wait(Stage::Snapshot, pin!(await_reply(call, receiver)))
             .await
             .unwrap_or_else(Err)
         {
-            Err(error) if patience.again(&error).await => {}
+            Err(error) if backoff.should_retry(&error).await => {}
             outcome => return outcome,
         }
     }
@@ -73,12 +73,12 @@ pub async fn snapshot_at(kv: &dyn Kv, call: &Call, index: u64) -> Result<Snapsho
 
 /// Waits for a response from the Raft layer until the call's deadline. Under a leader lease the response is already there, so the
 /// fast path uses neither a timer nor the executor.
-pub async fn settle<T>(call: &Call, mut answered: oneshot::Receiver<T>) -> Result<T, kv::Error> {
-    match answered.try_recv() {
+pub async fn await_reply<T>(call: &Call, mut receiver: oneshot::Receiver<T>) -> Result<T, kv::Error> {
+    match receiver.try_recv() {
         Ok(answer) => Ok(answer),
         // The sender was dropped without a response, so the store's threads have stopped.
         Err(oneshot::error::TryRecvError::Closed) => Err(kv::Error::Shutdown),
-        Err(oneshot::error::TryRecvError::Empty) => match within(call, answered).await {
+        Err(oneshot::error::TryRecvError::Empty) => match with_deadline(call, receiver).await {
             Some(answer) => answer.map_err(|_| kv::Error::Shutdown),
             None => Err(kv::Error::Deadline),
         },
@@ -86,27 +86,27 @@ pub async fn settle<T>(call: &Call, mut answered: oneshot::Receiver<T>) -> Resul
 }
 
 /// Returns the output of `work`, or `None` if the call's deadline comes first.
-pub async fn within<F: Future>(call: &Call, work: F) -> Option<F::Output> {
+pub async fn with_deadline<F: Future>(call: &Call, work: F) -> Option<F::Output> {
     runtime::timeout_at(call.deadline, work).await
 }
 
 /// A bounded exponential backoff for requests that a lower layer rejects as busy. Nothing was proposed in that case, and the
 /// client could only retry too.
-pub struct Patience {
+pub struct Backoff {
     until: MonoTime,
     pause: Duration,
 }
 
-impl Patience {
-    pub fn of(call: &Call) -> Patience {
-        Patience {
+impl Backoff {
+    pub fn of(call: &Call) -> Backoff {
+        Backoff {
             until: call.deadline.min(call.now + BUSY_WAIT_MAX),
             pause: BUSY_PAUSE,
         }
     }
 
     /// Backs off and returns true if `error` is worth a retry and there is time left.
-    pub async fn again(&mut self, error: &kv::Error) -> bool {
+    pub async fn should_retry(&mut self, error: &kv::Error) -> bool {
         matches!(error, kv::Error::Busy { .. }) && self.pause().await
     }
 

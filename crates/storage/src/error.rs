@@ -22,7 +22,7 @@ use proto::errorpb;
 use proto::kvrpcpb::KeyError;
 use proto::metapb::Region;
 
-use crate::call::Act;
+use crate::call::OpKind;
 use crate::raw;
 use crate::txn as transaction;
 use crate::txn::wire::key_error;
@@ -70,8 +70,8 @@ const UNDETERMINED: &str = "result is undetermined: the write may or may not hav
 pub fn of_raw(error: raw::Error) -> WireError {
     use raw::Error as E;
     match error {
-        E::Region { act, source } => of_region(source, act),
-        E::LimitExceeded(LimitExceeded::Answers) => answers_wait(),
+        E::Region { kind, source } => of_region(source, kind),
+        E::LimitExceeded(LimitExceeded::Answers) => response_budget_exhausted(),
         E::Engine(engine::Error::Corrupt { .. }) => corrupt_replica(),
         E::Engine(ref source) => {
             tracing::error!(error = %base::log::chain(source), "read storage engine");
@@ -86,7 +86,7 @@ pub fn of_raw(error: raw::Error) -> WireError {
         | E::Cf
         | E::Panicked(_)
         | E::LimitExceeded(_)
-        | E::RangeTurned
+        | E::InvertedRange
         | E::TtlNotEnabled
         | E::TtlCount { .. }
         | E::ChecksumAlgorithm(_) => WireError::Text(error.to_string()),
@@ -100,10 +100,10 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
         E::Txn(txn::Error::Region { proposed, source }) => of_region_of_transaction(source, proposed),
         E::Txn(txn::Error::Engine(engine::Error::Corrupt { .. })) => corrupt_replica(),
         E::Txn(error) => WireError::Key(Box::new(key_error(error))),
-        E::LimitExceeded(LimitExceeded::Answers) => answers_wait(),
+        E::LimitExceeded(LimitExceeded::Answers) => response_budget_exhausted(),
         // Clients match the first word.
         E::LimitExceeded(LimitExceeded::Key(_)) => WireError::Text(format!("KeyTooLarge: {error}")),
-        E::ApiVersion { .. } | E::NoTransactions | E::KeyMode | E::Panicked(_) | E::LimitExceeded(_) | E::RangeTurned => {
+        E::ApiVersion { .. } | E::NoTransactions | E::KeyMode | E::Panicked(_) | E::LimitExceeded(_) | E::InvertedRange => {
             WireError::Text(error.to_string())
         }
     }
@@ -113,7 +113,7 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
 pub fn of_import(error: crate::import::Error) -> Option<Box<errorpb::Error>> {
     use crate::import::Error as E;
     let wire = match error {
-        E::Region { act, source } => of_region(source, act),
+        E::Region { act: kind, source } => of_region(source, kind),
         // Import tools respond to `StaleCommand` by writing the files again.
         E::NotStaged | E::Replica { .. } => WireError::Region(Box::new(errorpb::Error {
             message: error.to_string(),
@@ -134,11 +134,11 @@ pub fn of_import(error: crate::import::Error) -> Option<Box<errorpb::Error>> {
 /// proposes. The engine has logged the location.
 fn corrupt_replica() -> WireError {
     let reason = "this replica's data is corrupt; see `ferrite ctl status` and the store's log";
-    of_region(kv::Error::Busy { reason }, Act::Read)
+    of_region(kv::Error::Busy { reason }, OpKind::Read)
 }
 
-fn answers_wait() -> WireError {
-    of_region(kv::Error::Busy { reason: ANSWERS_WAIT }, Act::Read)
+fn response_budget_exhausted() -> WireError {
+    of_region(kv::Error::Busy { reason: ANSWERS_WAIT }, OpKind::Read)
 }
 
 /// Converts the region error of a transactional request, which is always idempotent. If the deadline passed before anything was
@@ -158,14 +158,14 @@ fn of_region_of_transaction(source: kv::Error, proposed: bool) -> WireError {
         source => source,
     };
     match (source, proposed) {
-        (kv::Error::Deadline, false) => of_region(kv::Error::StaleCommand, Act::Read),
-        (source, false) => of_region(source, Act::Read),
-        (source, true) => of_region(source, Act::Write),
+        (kv::Error::Deadline, false) => of_region(kv::Error::StaleCommand, OpKind::Read),
+        (source, false) => of_region(source, OpKind::Read),
+        (source, true) => of_region(source, OpKind::Write),
     }
 }
 
-/// Converts a region error that occurred during `act`.
-pub fn of_region(error: kv::Error, act: Act) -> WireError {
+/// Converts a region error that occurred during `kind`.
+pub fn of_region(error: kv::Error, kind: OpKind) -> WireError {
     use kv::Error as E;
     let mut wire = errorpb::Error {
         message: error.to_string(),
@@ -238,20 +238,20 @@ pub fn of_region(error: kv::Error, act: Act) -> WireError {
             });
         }
         E::Busy { reason } => wire.server_is_busy = Some(busy(reason)),
-        E::StaleCommand => match act {
-            Act::Read | Act::Write => wire.stale_command = Some(errorpb::StaleCommand {}),
-            Act::Swap => return WireError::Text(UNDETERMINED.into()),
+        E::StaleCommand => match kind {
+            OpKind::Read | OpKind::Write => wire.stale_command = Some(errorpb::StaleCommand {}),
+            OpKind::Swap => return WireError::Text(UNDETERMINED.into()),
         },
-        E::Deadline => match act {
-            Act::Read => wire.server_is_busy = Some(busy(DEADLINE)),
-            Act::Write => wire.undetermined_result = Some(undetermined()),
-            Act::Swap => return WireError::Text(UNDETERMINED.into()),
+        E::Deadline => match kind {
+            OpKind::Read => wire.server_is_busy = Some(busy(DEADLINE)),
+            OpKind::Write => wire.undetermined_result = Some(undetermined()),
+            OpKind::Swap => return WireError::Text(UNDETERMINED.into()),
         },
         // Another store will lead soon.
-        E::Shutdown => match act {
-            Act::Read => wire.stale_command = Some(errorpb::StaleCommand {}),
-            Act::Write => wire.undetermined_result = Some(undetermined()),
-            Act::Swap => return WireError::Text(UNDETERMINED.into()),
+        E::Shutdown => match kind {
+            OpKind::Read => wire.stale_command = Some(errorpb::StaleCommand {}),
+            OpKind::Write => wire.undetermined_result = Some(undetermined()),
+            OpKind::Swap => return WireError::Text(UNDETERMINED.into()),
         },
     }
     WireError::Region(Box::new(wire))

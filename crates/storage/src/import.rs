@@ -36,7 +36,7 @@ use tonic::{Code, Status};
 
 pub use self::duplicates::Duplicates;
 pub use self::writer::Writer;
-use crate::call::{self, Act, Call};
+use crate::call::{self, Call, OpKind};
 use crate::raw::{self, Raw};
 use crate::txn::Txn;
 use crate::{ApiVersion, runtime};
@@ -57,9 +57,9 @@ const UNPIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Why a file was not staged or ingested.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// With [`Act::Read`], nothing was proposed.
+    /// With [`OpKind::Read`], nothing was proposed.
     #[error("region is unavailable")]
-    Region { act: Act, source: kv::Error },
+    Region { act: OpKind, source: kv::Error },
     #[error("invalid import request: {0}")]
     Invalid(&'static str),
     #[error("the file is not staged, or differs from the leader's; stage it again")]
@@ -80,7 +80,10 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
     fn not_proposed(source: kv::Error) -> Error {
-        Error::Region { act: Act::Read, source }
+        Error::Region {
+            act: OpKind::Read,
+            source,
+        }
     }
 
     fn of_file(store: StoreId, error: io::Error) -> Error {
@@ -196,7 +199,7 @@ impl Importer {
             Ok(pinned) => self.propose(&call, &region, &pinned, ingest).await,
             Err(error) => Err(error),
         };
-        if !matches!(result, Ok(()) | Err(Error::Region { act: Act::Write, .. })) {
+        if !matches!(result, Ok(()) | Err(Error::Region { act: OpKind::Write, .. })) {
             runtime::reach("ingest_unpinned");
             request.unpin = true;
             // The sweep handles replicas that miss this.
@@ -358,10 +361,13 @@ impl Importer {
             drop((sender.send(result), latch));
         };
         self.parts.replication.propose(&call.ctx, ingest, Box::new(reply));
-        match call::settle(call, receiver).await.unwrap_or_else(Err) {
+        match call::await_reply(call, receiver).await.unwrap_or_else(Err) {
             Ok(()) => Ok(()),
             Err(source @ kv::Error::Busy { .. }) => Err(Error::not_proposed(source)),
-            Err(source) => Err(Error::Region { act: Act::Write, source }),
+            Err(source) => Err(Error::Region {
+                act: OpKind::Write,
+                source,
+            }),
         }
     }
 }

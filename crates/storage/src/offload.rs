@@ -72,7 +72,7 @@ impl Scans {
         assert!(self.0.set(pool).is_ok(), "the read pool is already in use");
     }
 
-    /// Runs the future of `read`, which may await only [`Turns::row`], under the memory [`budget`] of responses.
+    /// Runs the future of `read`, which may await only [`SliceTimer::row`], under the memory [`budget`] of responses.
     pub(crate) async fn run<T, E, F>(
         &self,
         deadline: MonoTime,
@@ -85,8 +85,8 @@ impl Scans {
         F: Future<Output = Result<T, E>> + Send + 'static,
     {
         let read = &read;
-        budget::run(deadline, |room| async move {
-            let outcome = self.run_in_slices(deadline, || read.clone()(room())).await;
+        budget::run(deadline, |quota| async move {
+            let outcome = self.run_in_slices(deadline, || read.clone()(quota())).await;
             outcome.map_err(unavailable)?
         })
         .await
@@ -126,12 +126,12 @@ fn run_slice<T, E: From<Panicked>>(scan: &mut (impl Future<Output = Result<T, E>
 
 /// Divides a read into time slices.
 #[derive(Default)]
-pub(crate) struct Turns {
+pub(crate) struct SliceTimer {
     rows: u32,
     slice_start: Option<MonoTime>,
 }
 
-impl Turns {
+impl SliceTimer {
     /// Call this once per row. It suspends the read at the end of a slice.
     #[inline]
     pub fn row(&mut self) -> impl Future<Output = ()> + use<> {
@@ -189,9 +189,9 @@ mod tests {
     #[tokio::test]
     async fn a_long_scan_continues_in_the_pool() {
         let scan = || async {
-            let (mut turns, first) = (Turns::default(), thread::current().id());
+            let (mut slice_timer, first) = (SliceTimer::default(), thread::current().id());
             while thread::current().id() == first {
-                turns.row().await;
+                slice_timer.row().await;
             }
             Ok::<_, Panicked>((first, thread::current()))
         };
@@ -205,9 +205,9 @@ mod tests {
         let scans = Scans::default();
         for panics in [true, false] {
             let scan = move || async move {
-                let (mut turns, first) = (Turns::default(), thread::current().id());
+                let (mut slice_timer, first) = (SliceTimer::default(), thread::current().id());
                 while thread::current().id() == first {
-                    turns.row().await;
+                    slice_timer.row().await;
                 }
                 assert!(!panics, "a bug in a read");
                 Ok::<_, Panicked>(())

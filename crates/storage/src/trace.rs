@@ -97,14 +97,14 @@ pub fn record_keys(is_on: bool) {
 
 /// Notes a key of the current request. The first one is kept.
 #[inline]
-pub(crate) fn note_key(key: &[u8]) {
+pub(crate) fn record_key(key: &[u8]) {
     if RECORDS_KEYS.load(Ordering::Relaxed) {
         KEY.set(KEY.take().or_else(|| Some(key[..key.len().min(KEY_BYTES_MAX)].into())));
     }
 }
 
 /// Notes how the current request's command spent its time in the transaction scheduler.
-pub(crate) fn note_scheduler_times(times: StageTimes) {
+pub(crate) fn record_scheduler_times(times: StageTimes) {
     SCHEDULER_TIMES.set(Some(times));
 }
 

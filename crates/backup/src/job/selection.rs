@@ -5,7 +5,7 @@ use client::{KeyRange, Keyspace};
 use proto::ferrite_backup::{Family, Span};
 use proto::keyspacepb::KeyspaceMeta;
 use storage::ApiVersion;
-use storage::txn::keys::border;
+use storage::txn::keys::encode_boundary;
 
 use crate::{Error, Result, span};
 
@@ -29,7 +29,7 @@ impl Selection {
         let [txn, raw] = match keyspace_id {
             Some(id) => keyspace_spans(id, range),
             None => [
-                new_span(Family::Txn, border(&range.start), border(&range.end)),
+                new_span(Family::Txn, encode_boundary(&range.start), encode_boundary(&range.end)),
                 new_span(Family::RawDefault, range.start.clone(), range.end.clone()),
             ],
         };
@@ -43,7 +43,7 @@ impl Selection {
         }
         let raw =
             [Family::RawDefault, Family::RawLock, Family::RawWrite].map(|family| new_span(family, start.clone(), end.clone()));
-        let txn = new_span(Family::Txn, border(start), border(end));
+        let txn = new_span(Family::Txn, encode_boundary(start), encode_boundary(end));
         match (api, &self.keyspace) {
             (ApiVersion::V1, None) => Ok([txn].into_iter().chain(raw).collect()),
             (ApiVersion::V1Ttl, None) => Ok(raw.into()),
@@ -58,7 +58,7 @@ impl Selection {
 pub(super) fn keyspace_spans(id: u32, range: &KeyRange) -> [Span; 2] {
     [(Family::Txn, b'x'), (Family::RawDefault, b'r')].map(|(family, mode)| {
         let prefix = u32::from(mode) << 24 | id & KEYSPACE_ID_MAX;
-        let key = |prefix: u32, key: &[u8]| border(&[&prefix.to_be_bytes(), key].concat());
+        let key = |prefix: u32, key: &[u8]| encode_boundary(&[&prefix.to_be_bytes(), key].concat());
         new_span(
             family,
             key(prefix, &range.start),

@@ -15,7 +15,7 @@ use proto::import_sstpb::{DownloadRequest, DownloadRequestType, DownloadResponse
 use proto::kvrpcpb::KeyError;
 use storage::error::WireError;
 use storage::import::Writer;
-use storage::txn::keys::border;
+use storage::txn::keys::encode_boundary;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
@@ -135,8 +135,8 @@ impl BackupService {
         {
             let span = Span {
                 family: Family::Txn.into(),
-                start: border(start),
-                end: border(end),
+                start: encode_boundary(start),
+                end: encode_boundary(end),
             };
             let first = regions.partition_point(|region| !span::is_before(&span.start, &region.end_key));
             parts.extend(regions[first..].iter().map_while(|region| {

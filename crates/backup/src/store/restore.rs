@@ -52,7 +52,7 @@ impl BackupService {
         self.parts
             .kv
             .write(&call.ctx, vec![Modify::DeleteRange { cf, start, end }], call.deadline, reply);
-        call::settle(&call, receiver).await.flatten().map_err(region_error)
+        call::await_reply(&call, receiver).await.flatten().map_err(region_error)
     }
 
     pub(super) async fn stage_span(&self, request: StageRequest) -> Served<StageResponse> {

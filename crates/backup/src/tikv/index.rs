@@ -9,7 +9,7 @@ use proto::backup::{BackupMeta, File, MetaFile, RawRange};
 use proto::ferrite_backup::{DataFile, Family, Manifest, Piece, Span, TikvFiles};
 use storage::ApiVersion;
 use storage::raw::api::wire_version;
-use storage::txn::keys::border;
+use storage::txn::keys::encode_boundary;
 
 use super::cipher::{IV_BYTES, decrypt};
 use super::{DEFAULT_CF, EncryptionKey, RAW_FAMILIES, Tables, WRITE_CF, cf_name, sha256};
@@ -366,7 +366,7 @@ fn new_span(api: ApiVersion, family: Family, start: &[u8], end: &[u8]) -> Span {
     let is_encoded = span::is_encoded(api, family);
     let [start, end] = [start, end].map(|key| {
         if is_encoded {
-            border(key)
+            encode_boundary(key)
         } else {
             Bytes::copy_from_slice(key)
         }

@@ -9,7 +9,7 @@ use futures::future::{join, join_all};
 use net::limits::ResponseQuota;
 use proto::coprocessor::{KeyRange, Request, Response, StoreBatchTask, StoreBatchTaskResponse};
 use proto::kvrpcpb::{Context, ExecDetailsV2, ScanDetailV2, TimeDetail, TimeDetailV2};
-use storage::call::{Act, Call};
+use storage::call::{Call, OpKind};
 use storage::error::{self, WireError};
 use storage::read_pool::{Interrupt, Step, Times};
 use storage::txn::ranges::RangeView;
@@ -109,7 +109,7 @@ impl Handlers {
                     running: None,
                 };
                 let done = self.read_pool.run(call.deadline, move |interrupt| task.step(interrupt)).await;
-                let done = done.map_err(|source: kv::Error| error::of_region(source, Act::Read));
+                let done = done.map_err(|source: kv::Error| error::of_region(source, OpKind::Read));
                 let response = done.and_then(|(done, times)| Ok(done?.into_response(ranges, times)));
                 room().take(response.as_ref().map_or(0, |response| response.data.len()))?;
                 Ok::<_, transaction::Error>(response)

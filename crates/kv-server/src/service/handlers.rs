@@ -9,7 +9,7 @@ use net::limits::{self, Admission};
 use proto::kvrpcpb::*;
 use proto::metapb::Region;
 use storage::ApiVersion;
-use storage::call::{Act, Call};
+use storage::call::{Call, OpKind};
 use storage::error::{self, WireError};
 use storage::raw::{self, Fetch, Get, Raw, Scan, Swap};
 use storage::read_pool::ReadPool;
@@ -320,7 +320,7 @@ impl Handlers {
         let keys = split_keys.into_iter().map(region_key).collect::<Result<Vec<_>, Status>>()?;
         let work = |call: Call| async move {
             let divided = splits.split(call.ctx, keys, call.deadline).await;
-            divided.map_err(|source| error::of_region(source, Act::Read))
+            divided.map_err(|source| error::of_region(source, OpKind::Read))
         };
         self.run(
             Rpc::SplitRegion,
@@ -412,7 +412,7 @@ impl Handlers {
         work: impl AsyncFnOnce(Call) -> Result<T, E>,
     ) -> Result<T, WireError> {
         // Nothing has been written yet, so report these as read failures, which clients may retry.
-        let refuse = |source| Err(error::of_region(source, Act::Read));
+        let refuse = |source| Err(error::of_region(source, OpKind::Read));
         let (wanted, actual) = (envelope.store, self.identity.store.0);
         if wanted != 0 && wanted != actual {
             return refuse(kv::Error::StoreNotMatch { wanted, actual });

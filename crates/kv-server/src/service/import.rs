@@ -13,7 +13,7 @@ use proto::ferrite_raft::{Done, PinRequest};
 use proto::import_sstpb::import_sst_server::{ImportSst, ImportSstServer};
 use proto::import_sstpb::*;
 use proto::{errorpb, kvrpcpb};
-use storage::call::{Act, Call};
+use storage::call::{Call, OpKind};
 use storage::error::of_import;
 use storage::import::{self, Duplicates, Importer, Writer, unblock};
 use tonic::codegen::BoxStream;
@@ -74,7 +74,7 @@ impl ImportService {
         }
         let (wanted, actual) = (envelope.store, self.identity.store.0);
         if wanted != 0 && wanted != actual {
-            let (act, source) = (Act::Read, kv::Error::StoreNotMatch { wanted, actual });
+            let (act, source) = (OpKind::Read, kv::Error::StoreNotMatch { wanted, actual });
             return Err(import::Error::Region { act, source });
         }
         Ok(envelope.into_call(Arrival::read(timeout.or(Some(INGEST_TIMEOUT)))))

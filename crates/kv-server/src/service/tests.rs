@@ -29,7 +29,7 @@ use proto::tikvpb::batch_commands_response::response::Cmd as Answer;
 use storage::ApiVersion::{V1, V1Ttl, V2};
 use storage::raw;
 use storage::txn::Parts;
-use storage::txn::deadlock::Detectors;
+use storage::txn::deadlock::DetectorLocator;
 
 use super::*;
 
@@ -182,11 +182,11 @@ const TSO: u64 = 1000;
 
 fn transactions(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> Arc<Txn> {
     struct Here;
-    impl Detectors for Here {
-        fn here(&self) -> Option<(RegionId, u64)> {
+    impl DetectorLocator for Here {
+        fn local_leadership(&self) -> Option<(RegionId, u64)> {
             Some((RegionId(1), 1))
         }
-        fn there(&self) -> BoxFuture<'static, Option<String>> {
+        fn leader_address(&self) -> BoxFuture<'static, Option<String>> {
             Box::pin(std::future::ready(None))
         }
     }

@@ -7,7 +7,7 @@ use proto::kvrpcpb::*;
 use storage::call::Call;
 use storage::txn::keys::Keys;
 use storage::txn::read::Scan;
-use storage::txn::wire::{self, Wanted};
+use storage::txn::wire::{self, LockResponseOptions};
 use storage::txn::{Error, Result as TxnResult};
 use tonic::Status;
 use txn::{Command, Error as TxnError, Output};
@@ -193,7 +193,7 @@ impl Handlers {
         arrival: Arrival,
     ) -> Result<PessimisticLockResponse, Status> {
         let mut context = request.context.take();
-        let wanted = Wanted::of(&request);
+        let wanted = LockResponseOptions::of(&request);
         let tag = context
             .as_mut()
             .map(|context| std::mem::take(&mut context.resource_group_tag));
@@ -202,7 +202,7 @@ impl Handlers {
         let mut answer = self
             .command(Rpc::KvPessimisticLock, context, arrival, command, answer)
             .await?;
-        wire::refused_results(&mut answer, wanted);
+        wire::fill_failed_results(&mut answer, wanted);
         Ok(answer)
     }
 
@@ -390,7 +390,7 @@ impl Handlers {
             ..Context::default()
         };
         let work = |call| async move {
-            let time = self.txn.safe_time(&call).await?;
+            let time = self.txn.resolve_ts(&call).await?;
             Ok(SafeTsResponse {
                 safe_ts: time.safe_ts.0,
                 index: time.index,

@@ -21,7 +21,7 @@ use proto::kvrpcpb::{ReadIndexRequest, ReadIndexResponse};
 use raftstore::delegate::Delegate;
 use raftstore::peer::Event;
 use storage::runtime;
-use storage::txn::deadlock::{Detectors, Link, Reporter};
+use storage::txn::deadlock::{DetectorLocator, Link, Reporter};
 use storage::txn::gc::Source;
 use storage::txn::replica::Leaders;
 use tonic::Status;
@@ -258,14 +258,14 @@ fn no_response() -> Status {
 }
 
 /// The address of a store is its ID.
-impl Detectors for Host {
-    fn here(&self) -> Option<(RegionId, u64)> {
+impl DetectorLocator for Host {
+    fn local_leadership(&self) -> Option<(RegionId, u64)> {
         let delegates = self.0.delegates.lock();
         let first = delegates.iter().find(|(_, delegate)| delegate.region.start_key.is_empty());
         first.map(|(&region, delegate)| (region, delegate.term))
     }
 
-    fn there(&self) -> BoxFuture<'static, Option<String>> {
+    fn leader_address(&self) -> BoxFuture<'static, Option<String>> {
         let host = self.clone();
         Box::pin(async move {
             let request = Message::Locate { key: Bytes::new() };

@@ -15,7 +15,7 @@ use futures::future::{BoxFuture, join_all};
 use proto::ferrite_raft::{Ingest, PinRequest};
 use proto::import_sstpb::SstMeta;
 use raftstore::peer::Event;
-use storage::call::{self, Act, Call};
+use storage::call::{self, Call, OpKind};
 use storage::import::{Error, Importer, Replication};
 use storage::runtime;
 use tonic::Status;
@@ -133,7 +133,10 @@ pub async fn write(host: &Host, importer: &Importer, call: &Call, content: Conte
             host.act(Action::Count("ingested"));
             Ok(())
         }
-        Err(Error::Region { act: Act::Write, source }) => {
+        Err(Error::Region {
+            act: OpKind::Write,
+            source,
+        }) => {
             if matches!(source, kv::Error::EpochNotMatch { .. }) {
                 host.act(Action::Count("ingest_overtaken_by_epoch"));
             }

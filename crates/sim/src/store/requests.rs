@@ -43,7 +43,7 @@ pub async fn raw(raw: &Raw, call: &Call, act: Act) -> Result<Option<Bytes>, kv::
     result.map_err(|error| match error {
         // `storage` claims that nothing was proposed. The client records a definite failure, so the checker verifies the claim.
         raw::Error::Region {
-            act: call::Act::Read,
+            kind: call::OpKind::Read,
             source: kv::Error::StaleCommand | kv::Error::Deadline | kv::Error::Shutdown,
         } if is_write => kv::Error::Busy {
             reason: "the write was not proposed",
@@ -172,7 +172,7 @@ pub async fn read_index(txn: &Txn, call: &Call, mut request: ReadIndexRequest) -
 
 pub async fn safe_ts(txn: &Txn, call: &Call) -> SafeTsResponse {
     let mut response = SafeTsResponse::default();
-    match txn.safe_time(call).await {
+    match txn.resolve_ts(call).await {
         Ok(time) => (response.safe_ts, response.index) = (time.safe_ts.0, time.index),
         Err(error) => response.region_error = Some(region_error(&error)),
     }

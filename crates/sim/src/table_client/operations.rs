@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
-use storage::txn::keys::border;
+use storage::txn::keys::encode_boundary;
 use txn::command::{Assertion, AssertionLevel, Commit, Mutation, Op, PessimisticCheck, Prewrite};
 use txn::{Command, Key};
 
@@ -158,8 +158,8 @@ impl Operations {
         let act = |rows: &Range<usize>| match (self.table.kind, self.table.range(rows)) {
             (Kind::Raw, range) => TableAct::RawDeleteRange(range),
             (Kind::Txn, range) => TableAct::Command(Command::DeleteRange {
-                start: border(&range.start),
-                end: border(&range.end),
+                start: encode_boundary(&range.start),
+                end: encode_boundary(&range.end),
                 notify_only: false,
             }),
         };

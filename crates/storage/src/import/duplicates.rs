@@ -9,7 +9,7 @@ use txn::{Key, Write, WriteKind};
 
 use super::{Error, Importer, Result};
 use crate::call::{self, Call};
-use crate::txn::keys::border;
+use crate::txn::keys::encode_boundary;
 
 const BATCH_BYTES: usize = 1 << 20;
 /// Bounds the time for which a batch occupies its thread.
@@ -38,13 +38,17 @@ impl Importer {
     /// Starts a search in the part of the request's range that the call's region holds.
     pub async fn duplicates(&self, call: &Call, request: &DuplicateDetectRequest) -> Result<Duplicates> {
         if !request.end_key.is_empty() && request.start_key > request.end_key {
-            return Err(crate::txn::Error::RangeTurned.into());
+            return Err(crate::txn::Error::InvertedRange.into());
         }
         let snapshot = call::snapshot(&*self.parts.kv, call, call.now)
             .await
             .map_err(Error::not_proposed)?;
         Ok(Duplicates {
-            records: snapshot.cursor(Cf::Write, &border(&request.start_key), &border(&request.end_key))?,
+            records: snapshot.cursor(
+                Cf::Write,
+                &encode_boundary(&request.start_key),
+                &encode_boundary(&request.end_key),
+            )?,
             snapshot,
             min_commit_ts: Ts(request.min_commit_ts),
             key_only: request.key_only,

@@ -82,15 +82,15 @@ pub fn raw_range(api: ApiVersion) -> (Bytes, Bytes) {
     match api {
         ApiVersion::V1 | ApiVersion::V1Ttl => (Bytes::new(), Bytes::new()),
         ApiVersion::V2 => {
-            let border = |mode: u8| Bytes::from(codec::encode_bytes(&[mode]));
-            (border(RAW_MODE), border(RAW_MODE + 1))
+            let boundary = |mode: u8| Bytes::from(codec::encode_bytes(&[mode]));
+            (boundary(RAW_MODE), boundary(RAW_MODE + 1))
         }
     }
 }
 
 /// Converts a client's key to a region key. The empty key is valid, except in V2, which requires a prefix.
 pub fn region_key(api: ApiVersion, key: Bytes) -> Result<Bytes, Error> {
-    crate::trace::note_key(&key);
+    crate::trace::record_key(&key);
     limits::check_key(&key)?;
     match api {
         ApiVersion::V1 | ApiVersion::V1Ttl => Ok(key),
@@ -114,7 +114,7 @@ pub fn user_key(api: ApiVersion, region_key: Bytes) -> Result<Bytes, Error> {
 /// keys, which end at `s`. An empty range is valid, but an inverted one is not.
 pub fn region_range(api: ApiVersion, lower: Bytes, upper: Bytes) -> Result<(Bytes, Bytes), Error> {
     if !upper.is_empty() && lower > upper {
-        return Err(Error::RangeTurned);
+        return Err(Error::InvertedRange);
     }
     match api {
         ApiVersion::V1 | ApiVersion::V1Ttl => Ok((lower, upper)),
@@ -173,16 +173,16 @@ pub(crate) fn expiry_from_end(api: ApiVersion) -> u8 {
 
 /// Decodes a stored value without copying it. Returns `None` if it has expired by `now` or is marked as deleted.
 pub fn decode_value(api: ApiVersion, mut stored: Bytes, now: WallTime) -> Result<Option<Value>, Error> {
-    let damaged = Error::Corrupt { what: "value" };
+    let corrupt = Error::Corrupt { what: "value" };
     let has_expiry = match api {
         ApiVersion::V1 => return Ok(Some(Value { user: stored, expiry: 0 })),
         ApiVersion::V1Ttl => true,
         ApiVersion::V2 => {
             let Some((&flags, rest)) = stored.split_last() else {
-                return Err(damaged);
+                return Err(corrupt);
             };
             if flags & !(FLAG_EXPIRY | FLAG_DELETED) != 0 {
-                return Err(damaged);
+                return Err(corrupt);
             }
             stored.truncate(rest.len());
             if flags & FLAG_DELETED != 0 {
@@ -194,7 +194,7 @@ pub fn decode_value(api: ApiVersion, mut stored: Bytes, now: WallTime) -> Result
     let mut expiry = 0;
     if has_expiry {
         let Some((rest, bytes)) = stored.split_last_chunk::<8>() else {
-            return Err(damaged);
+            return Err(corrupt);
         };
         expiry = u64::from_be_bytes(*bytes);
         stored.truncate(rest.len());
@@ -335,7 +335,7 @@ mod tests {
         for (lower, upper) in [(&b""[..], &b""[..]), (b"a", b""), (b"", b"b"), (b"a", b"a"), (b"a", b"b")] {
             assert_eq!(range(V1, lower, upper).expect("in order"), (lower.into(), upper.into()));
         }
-        assert!(matches!(range(V1, b"b", b"a"), Err(Error::RangeTurned)));
+        assert!(matches!(range(V1, b"b", b"a"), Err(Error::InvertedRange)));
         for (lower, upper) in [
             (&b"r"[..], &b"s"[..]),
             (b"r\0\0\x01a", b"r\0\0\x02"),

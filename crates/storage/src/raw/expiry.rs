@@ -19,7 +19,7 @@ use super::api;
 use super::forecast::Forecast;
 use super::read::read_failed;
 use super::{Raw, Result};
-use crate::call::{Act, Call};
+use crate::call::{Call, OpKind};
 use crate::{ApiVersion, offload, runtime};
 
 static EXPIRED_REMOVED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
@@ -32,14 +32,14 @@ static EXPIRED_REMOVED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
 /// A value stays this long after it has expired, because the next leader's clock may be behind.
 const GRACE: Duration = Duration::from_secs(30);
 /// How often the forecasts are checked.
-const POLL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of pairs and bytes that a slice examines.
 const SLICE_ROWS: usize = 1_000;
 const SLICE_BYTES: usize = 1 << 20;
 /// The pause after a slice of a routine sweep, as a multiple of the time spent reading it. Urgent sweeps do not pause.
-const REST: u32 = 9;
+const SLEEP_FACTOR: u32 = 9;
 /// The timeout of one slice, including retries.
-const SLICE_WAIT: Duration = Duration::from_secs(10);
+const SLICE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What is known about each region that was swept since this store leads it.
 #[derive(Default)]
@@ -70,11 +70,11 @@ struct Slice {
 }
 
 impl Schedule {
-    /// Returns the regions of `led` that need a sweep, and forgets all regions that are not in `led`.
-    fn due(&self, led: Vec<kv::Context>, interval: Duration, wall: WallTime) -> Vec<(Reason, kv::Context)> {
+    /// Returns the regions of `leader_regions` that need a sweep, and forgets all regions that are not in `leader_regions`.
+    fn due(&self, leader_regions: Vec<kv::Context>, interval: Duration, wall: WallTime) -> Vec<(Reason, kv::Context)> {
         let mut regions = self.0.lock();
         let (mut known, mut due, now) = (std::mem::take(&mut *regions), Vec::new(), runtime::now());
-        for ctx in led {
+        for ctx in leader_regions {
             let last = known.remove(&ctx.region).filter(|last| last.version == ctx.epoch.version);
             let reason = match &last {
                 None => Some(Reason::Unknown),
@@ -95,16 +95,16 @@ impl Schedule {
     }
 }
 
-/// Sweeps the regions that `led` lists, each at least once per `interval`, until aborted. An `interval` of zero disables it.
-pub async fn run(raw: Arc<Raw>, led: impl Fn() -> Vec<kv::Context>, interval: Duration) {
+/// Sweeps the regions that `leader_regions` lists, each at least once per `interval`, until aborted. An `interval` of zero disables it.
+pub async fn run(raw: Arc<Raw>, leader_regions: impl Fn() -> Vec<kv::Context>, interval: Duration) {
     if !api::has_ttl(raw.api) || interval.is_zero() {
         return;
     }
-    let mut rounds = tokio::time::interval(POLL.min(interval));
+    let mut rounds = tokio::time::interval(POLL_INTERVAL.min(interval));
     rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
-        let removed = round(&raw, led(), interval, GRACE).await;
+        let removed = round(&raw, leader_regions(), interval, GRACE).await;
         if removed > 0 {
             info!(removed, "removed expired values");
         }
@@ -112,12 +112,12 @@ pub async fn run(raw: Arc<Raw>, led: impl Fn() -> Vec<kv::Context>, interval: Du
 }
 
 /// Sweeps the regions that are due, and returns the number of removed values. A value stays for `grace` after it has expired.
-pub async fn round(raw: &Raw, led: Vec<kv::Context>, interval: Duration, grace: Duration) -> usize {
+pub async fn round(raw: &Raw, leader_regions: Vec<kv::Context>, interval: Duration, grace: Duration) -> usize {
     let (mut removed, mut routine_start) = (0, None);
-    for (reason, ctx) in raw.sweeps.due(led, interval, wall_behind(grace)) {
+    for (reason, ctx) in raw.sweeps.due(leader_regions, interval, wall_minus(grace)) {
         // Routine sweeps of a large store take long, and other regions may have become urgent.
         let now = runtime::now();
-        if reason != Reason::Expired && now.since(*routine_start.get_or_insert(now)) > POLL {
+        if reason != Reason::Expired && now.since(*routine_start.get_or_insert(now)) > POLL_INTERVAL {
             break;
         }
         match raw.sweep(&ctx, reason, grace).await {
@@ -134,7 +134,7 @@ pub async fn round(raw: &Raw, led: Vec<kv::Context>, interval: Duration, grace: 
     removed
 }
 
-fn wall_behind(grace: Duration) -> WallTime {
+fn wall_minus(grace: Duration) -> WallTime {
     WallTime(runtime::wall().0.saturating_sub(grace.as_millis() as u64))
 }
 
@@ -154,8 +154,8 @@ fn call(api: ApiVersion, ctx: kv::Context, now: MonoTime, grace: Duration) -> Ca
         version: api::wire_version(api) as i32,
         stale: false,
         now,
-        wall: wall_behind(grace),
-        deadline: now + SLICE_WAIT,
+        wall: wall_minus(grace),
+        deadline: now + SLICE_TIMEOUT,
     }
 }
 
@@ -197,12 +197,12 @@ impl Raw {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
                 let call = call(self.api, ctx.clone(), runtime::now(), grace);
-                let snapshot = self.snapshot(&call, call.now, Act::Read).await?;
+                let snapshot = self.snapshot(&call, call.now, OpKind::Read).await?;
                 let (api, wall) = (self.api, call.wall);
                 let read = move || read_slice(api, wall, &*snapshot, cf, &from);
                 let slice = offload::blocking(call.deadline, read).await.map_err(read_failed)??;
                 if reason != Reason::Expired && slice.next.is_some() {
-                    runtime::sleep((runtime::now().since(call.now) * REST).min(SLICE_WAIT / 10)).await;
+                    runtime::sleep((runtime::now().since(call.now) * SLEEP_FACTOR).min(SLICE_TIMEOUT / 10)).await;
                 }
                 self.sweeps.add(ctx.region, slice.live);
                 if !slice.expired.is_empty() {
@@ -217,8 +217,8 @@ impl Raw {
     /// Deletes those of `keys` whose values are still expired.
     async fn remove_expired(&self, call: &Call, cf: Cf, keys: Vec<Bytes>) -> Result<usize> {
         let latches = self.latches.swap(call.ctx.region, keys.iter().map(|key| &key[..]));
-        let held = self.latched(call, Act::Read, latches).await?;
-        let snapshot = self.snapshot(call, runtime::now(), Act::Read).await?;
+        let held = self.latched(call, OpKind::Read, latches).await?;
+        let snapshot = self.snapshot(call, runtime::now(), OpKind::Read).await?;
         let (api, wall, view) = (self.api, call.wall, snapshot.clone());
         let read = move || -> Result<Vec<Modify>> {
             let mut changes = Vec::with_capacity(keys.len());
@@ -234,7 +234,7 @@ impl Raw {
         let changes = offload::blocking(call.deadline, read).await.map_err(read_failed)??;
         let removed = changes.len();
         if removed > 0 {
-            self.write_after(call, &*snapshot, Act::Swap, changes, held).await?;
+            self.write_after(call, &*snapshot, OpKind::Swap, changes, held).await?;
             EXPIRED_REMOVED.inc_by(removed as u64);
         }
         Ok(removed)
@@ -251,7 +251,7 @@ fn read_slice(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf:
     {
         let pair_bytes = key.len() + stored.len();
         (rows, bytes) = (rows + 1, bytes + pair_bytes);
-        slice.next = (rows == SLICE_ROWS || bytes >= SLICE_BYTES).then(|| behind(&key));
+        slice.next = (rows == SLICE_ROWS || bytes >= SLICE_BYTES).then(|| successor(&key));
         match api::decode_value(api, stored, now)? {
             Some(value) => slice.live.add(value.expiry, pair_bytes),
             None => slice.expired.push(key),
@@ -261,7 +261,7 @@ fn read_slice(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf:
 }
 
 /// Returns the smallest key after `key`.
-fn behind(key: &[u8]) -> Bytes {
+fn successor(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
     next.put_u8(0);
@@ -360,7 +360,7 @@ mod tests {
         }
         let raw = Raw::new(memory.clone(), V1Ttl);
         let call = call(V1Ttl, memory::context(1), MonoTime::now(), Duration::ZERO);
-        let snapshot = raw.snapshot(&call, call.now, Act::Read).await.expect("serves");
+        let snapshot = raw.snapshot(&call, call.now, OpKind::Read).await.expect("serves");
         let Slice { expired, next, .. } = read_slice(V1Ttl, call.wall, &*snapshot, Cf::RawDefault, b"").expect("memory");
         assert_eq!((expired.len(), next), (2, None));
         store(&memory, Cf::RawDefault, b"a", value(V1Ttl, 0));

@@ -32,7 +32,7 @@ pub struct Latches {
 #[derive(Default)]
 pub struct Held {
     shared: Vec<OwnedRwLockReadGuard<()>>,
-    alone: Vec<OwnedRwLockWriteGuard<()>>,
+    exclusive: Vec<OwnedRwLockWriteGuard<()>>,
 }
 
 impl Default for Latches {
@@ -49,22 +49,22 @@ impl Latches {
     /// Like [`Latches::share`], but returns `None` instead of waiting for an exclusive holder or waiter, which is rare. Because
     /// it never waits, it can take the latches in any order.
     pub fn try_share<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Option<Held> {
-        let shared = keys.map(|key| self.keys[place(key)].clone().try_read_owned().ok());
+        let shared = keys.map(|key| self.keys[slot(key)].clone().try_read_owned().ok());
         Some(Held {
             shared: shared.collect::<Option<_>>()?,
-            alone: Vec::new(),
+            exclusive: Vec::new(),
         })
     }
 
     /// Takes the latches for blind writes of `keys`.
     pub async fn share<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Held {
-        let places = places(keys);
+        let slots = slots(keys);
         let mut held = Held {
-            shared: Vec::with_capacity(places.len()),
-            alone: Vec::new(),
+            shared: Vec::with_capacity(slots.len()),
+            exclusive: Vec::new(),
         };
-        for place in places {
-            held.shared.push(self.keys[place].clone().read_owned().await);
+        for slot in slots {
+            held.shared.push(self.keys[slot].clone().read_owned().await);
         }
         held
     }
@@ -73,10 +73,10 @@ impl Latches {
     pub async fn swap<'a>(&self, region: RegionId, keys: impl Iterator<Item = &'a [u8]>) -> Held {
         let mut held = Held {
             shared: vec![self.region(region).clone().read_owned().await],
-            alone: Vec::new(),
+            exclusive: Vec::new(),
         };
-        for place in places(keys) {
-            held.alone.push(self.keys[place].clone().write_owned().await);
+        for slot in slots(keys) {
+            held.exclusive.push(self.keys[slot].clone().write_owned().await);
         }
         held
     }
@@ -85,7 +85,7 @@ impl Latches {
     pub async fn range(&self, region: RegionId) -> Held {
         Held {
             shared: Vec::new(),
-            alone: vec![self.region(region).clone().write_owned().await],
+            exclusive: vec![self.region(region).clone().write_owned().await],
         }
     }
 
@@ -94,16 +94,16 @@ impl Latches {
     }
 }
 
-fn place(key: &[u8]) -> usize {
+fn slot(key: &[u8]) -> usize {
     crc32fast::hash(key) as usize % KEYS
 }
 
 /// Returns the distinct table slots of `keys`, in the order of acquisition.
-fn places<'a>(keys: impl Iterator<Item = &'a [u8]>) -> Vec<usize> {
-    let mut places: Vec<usize> = keys.map(place).collect();
-    places.sort_unstable();
-    places.dedup();
-    places
+fn slots<'a>(keys: impl Iterator<Item = &'a [u8]>) -> Vec<usize> {
+    let mut slots: Vec<usize> = keys.map(slot).collect();
+    slots.sort_unstable();
+    slots.dedup();
+    slots
 }
 
 #[cfg(test)]
@@ -123,9 +123,9 @@ mod tests {
         let one = latches.try_share(keys(&["a", "b", "a"])).expect("free");
         let two = latches.share(keys(&["b", "a", "b"])).now_or_never().expect("shared");
         let mut swap = Box::pin(latches.swap(REGION, keys(&["b"])));
-        assert!(swap.as_mut().now_or_never().is_none(), "two writes are under way");
+        assert!(swap.as_mut().now_or_never().is_none(), "two writes are in flight");
         drop(one);
-        assert!(swap.as_mut().now_or_never().is_none(), "a write is under way");
+        assert!(swap.as_mut().now_or_never().is_none(), "a write is in flight");
         let mut late = Box::pin(latches.share(keys(&["b"])));
         assert!(
             late.as_mut().now_or_never().is_none(),

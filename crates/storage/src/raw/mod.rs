@@ -20,7 +20,7 @@ use engine::kv::{self, Kv, RegionSnapshot, SnapshotRef, view};
 use net::limits::LimitExceeded;
 
 use crate::ApiVersion;
-use crate::call::{self, Act, Call};
+use crate::call::{self, Call, OpKind};
 use crate::offload::Scans;
 use latch::Latches;
 
@@ -32,7 +32,7 @@ pub use write::{Swap, Swapped};
 pub enum Error {
     /// The region could not serve the request. Most of these errors show the client where or when to retry.
     #[error("region is unavailable")]
-    Region { act: Act, source: kv::Error },
+    Region { kind: OpKind, source: kv::Error },
     /// Reading the store failed.
     #[error("storage engine failed")]
     Engine(#[from] engine::Error),
@@ -50,7 +50,7 @@ pub enum Error {
     #[error(transparent)]
     Panicked(#[from] crate::panic::Panicked),
     #[error("range ends before it starts")]
-    RangeTurned,
+    InvertedRange,
     #[error("API V1 does not support TTL: create the cluster with --api-version v1ttl or v2")]
     TtlNotEnabled,
     #[error("{ttls} TTLs for {pairs} pairs: expected one, or one per pair")]
@@ -84,7 +84,7 @@ impl Raw {
 
     /// Excludes read-modify-write operations from the call's region until the result is dropped. Returns `None` at the deadline.
     pub(crate) async fn latch_region(&self, call: &Call) -> Option<impl Send + use<>> {
-        call::within(call, self.latches.range(call.ctx.region)).await
+        call::with_deadline(call, self.latches.range(call.ctx.region)).await
     }
 
     /// Rejects a range operation whose client took the region from PD's view for transactions ([`proto::TXN_VIEW_ROLE`]). The
@@ -94,18 +94,18 @@ impl Raw {
         if self.api == ApiVersion::V2 {
             return Ok(());
         }
-        let current = vec![self.snapshot(call, call.now, Act::Read).await?.region().clone()];
+        let current = vec![self.snapshot(call, call.now, OpKind::Read).await?.region().clone()];
         Err(read::read_failed(kv::Error::EpochNotMatch { current }))
     }
 
     /// Returns a snapshot of the call's region that contains every write acknowledged before `now`.
-    async fn snapshot(&self, call: &Call, now: MonoTime, act: Act) -> Result<SnapshotRef> {
+    async fn snapshot(&self, call: &Call, now: MonoTime, kind: OpKind) -> Result<SnapshotRef> {
         let snapshot = call::snapshot(&*self.kv, call, now).await;
-        snapshot.map_err(|source| Error::Region { act, source })
+        snapshot.map_err(|source| Error::Region { kind, source })
     }
 }
 
 /// Rejects a key outside of the snapshot's region, which would wrongly read as absent.
-fn check_key(snapshot: &dyn RegionSnapshot, act: Act, key: &[u8]) -> Result<()> {
-    view::check_key(snapshot.region(), key).map_err(|source| Error::Region { act, source })
+fn check_key(snapshot: &dyn RegionSnapshot, kind: OpKind, key: &[u8]) -> Result<()> {
+    view::check_key(snapshot.region(), key).map_err(|source| Error::Region { kind, source })
 }

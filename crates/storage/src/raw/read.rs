@@ -15,8 +15,8 @@ use proto::kvrpcpb::{ChecksumAlgorithm, KeyRange, KvPair};
 use super::api::{self, Value};
 use super::{Error, Raw, Result, check_key};
 use crate::budget::BudgetError as _;
-use crate::call::{self, Act, Call};
-use crate::offload::{self, Turns};
+use crate::call::{self, Call, OpKind};
+use crate::offload::{self, SliceTimer};
 use crate::{ApiVersion, budget};
 
 /// A scan allocates space for at most this many pairs before it has found them.
@@ -69,10 +69,10 @@ impl Raw {
     pub async fn get(&self, call: &Call, cf: &str, key: Bytes) -> Result<Option<Bytes>> {
         let (snapshot, cf, key) = self.prepare_get(call, cf, key).await?;
         let (api, wall, deadline) = (self.api, call.wall, call.deadline);
-        let get = |room: fn() -> ResponseQuota| {
+        let get = |quota: fn() -> ResponseQuota| {
             let (snapshot, key) = (snapshot.clone(), key.clone());
             let read = move || read_value(api, wall, &*snapshot, cf, &key);
-            offload::point(deadline, read).map(move |value| admit(value.map_err(read_failed)??, &mut room()))
+            offload::point(deadline, read).map(move |value| admit(value.map_err(read_failed)??, &mut quota()))
         };
         budget::run(deadline, get).await
     }
@@ -80,27 +80,27 @@ impl Raw {
     /// Runs several gets on one snapshot. Each has its own result, as from [`Raw::get`].
     pub async fn get_each(&self, call: &Call, gets: Vec<Get>) -> impl Iterator<Item = Fetch<Result<Option<Bytes>>>> {
         let snapshot = call::snapshot(&*self.kv, call, call.now).await;
-        let mut room = ResponseQuota::of_gets();
+        let mut quota = ResponseQuota::of_gets();
         let (api, wall, deadline) = (self.api, call.wall, call.deadline);
         let get = move |Get { key, cf }| {
             let cf = self.check(call, &cf)?;
             let key = api::region_key(self.api, key)?;
             let snapshot = snapshot.as_ref().map_err(|source| read_failed(source.clone()))?;
             let cached = offload::attempt(|| read_value(api, wall, &**snapshot, cf, &key));
-            let is_over_budget = match cached.map(|value| admit(value?, &mut room)) {
+            let is_over_budget = match cached.map(|value| admit(value?, &mut quota)) {
                 Some(Err(error)) if error.is_over_budget() => true,
                 Some(outcome) => return Ok(Fetch::Ready(outcome)),
                 None => false,
             };
             let snapshot = snapshot.clone();
-            let get = move |room: fn() -> ResponseQuota| {
+            let get = move |quota: fn() -> ResponseQuota| {
                 let (snapshot, key) = (snapshot.clone(), key.clone());
-                let read = move || admit(read_value(api, wall, &*snapshot, cf, &key)?, &mut room());
+                let read = move || admit(read_value(api, wall, &*snapshot, cf, &key)?, &mut quota());
                 offload::blocking(deadline, read).map(|done| done.map_err(read_failed)?)
             };
             // Each get alone could count as small, and a group of them would then bypass the budget.
             Ok(Fetch::Pending(if is_over_budget {
-                budget::in_turn(deadline, get(ResponseQuota::beyond_budget)).boxed()
+                budget::run_beyond_budget(deadline, get(ResponseQuota::beyond_budget)).boxed()
             } else {
                 budget::run(deadline, get).boxed()
             }))
@@ -124,7 +124,7 @@ impl Raw {
     async fn prepare_get(&self, call: &Call, cf: &str, key: Bytes) -> Result<(SnapshotRef, Cf, Bytes)> {
         let cf = self.check(call, cf)?;
         let key = api::region_key(self.api, key)?;
-        Ok((self.snapshot(call, call.now, Act::Read).await?, cf, key))
+        Ok((self.snapshot(call, call.now, OpKind::Read).await?, cf, key))
     }
 
     /// Returns the pairs of those `keys` that exist, in request order.
@@ -134,18 +134,21 @@ impl Raw {
             .iter()
             .map(|key| api::region_key(self.api, key.clone()))
             .collect::<Result<Vec<_>>>()?;
-        let snapshot = self.snapshot(call, call.now, Act::Read).await?;
+        let snapshot = self.snapshot(call, call.now, OpKind::Read).await?;
         let (api, wall) = (self.api, call.wall);
-        let read = move |room| async move {
-            let mut turns = Turns::default();
-            let mut answer = Answer { pairs: Vec::new(), room };
+        let read = move |quota| async move {
+            let mut slice_timer = SliceTimer::default();
+            let mut collector = PairCollector {
+                pairs: Vec::new(),
+                quota,
+            };
             for (key, region_key) in keys.into_iter().zip(region_keys) {
-                turns.row().await;
+                slice_timer.row().await;
                 if let Some(value) = read_value(api, wall, &*snapshot, cf, &region_key)? {
-                    answer.push(key, value.user)?;
+                    collector.push(key, value.user)?;
                 }
             }
-            Ok(answer.pairs)
+            Ok(collector.pairs)
         };
         self.scans.run(call.deadline, read, read_failed).await
     }
@@ -168,16 +171,19 @@ impl Raw {
             .into_iter()
             .map(|range| self.bounds(range, scan.reverse))
             // A range that starts after its end has no pairs.
-            .filter(|bounds| !matches!(bounds, Err(Error::RangeTurned)))
+            .filter(|bounds| !matches!(bounds, Err(Error::InvertedRange)))
             .collect::<Result<Vec<_>>>()?;
-        let snapshot = self.snapshot(call, call.now, Act::Read).await?;
+        let snapshot = self.snapshot(call, call.now, OpKind::Read).await?;
         let (api, wall) = (self.api, call.wall);
-        let read = move |room| async move {
-            let mut turns = Turns::default();
-            let mut answer = Answer { pairs: Vec::new(), room };
+        let read = move |quota| async move {
+            let mut slice_timer = SliceTimer::default();
+            let mut collector = PairCollector {
+                pairs: Vec::new(),
+                quota,
+            };
             for (lower, upper) in bounds {
                 // An empty range costs as much as a row, and there may be many.
-                turns.row().await;
+                slice_timer.row().await;
                 // An empty range belongs to no region. The Rust client sends one to the previous region if a scan starts at a
                 // boundary.
                 if lower == upper && !upper.is_empty() {
@@ -185,21 +191,21 @@ impl Raw {
                 }
                 let mut rows = Rows::new(&*snapshot, cf, lower, upper, scan.reverse)?;
                 let mut left = scan.limit;
-                answer.pairs.reserve(left.min(PAIRS_RESERVED));
+                collector.pairs.reserve(left.min(PAIRS_RESERVED));
                 while left > 0 {
                     let Some((key, stored)) = rows.next()? else { break };
-                    turns.row().await;
+                    slice_timer.row().await;
                     let Some(value) = api::decode_value(api, stored, wall)? else {
                         continue;
                     };
-                    answer.push(
+                    collector.push(
                         api::user_key(api, key)?,
                         if scan.key_only { Bytes::new() } else { value.user },
                     )?;
                     left -= 1;
                 }
             }
-            Ok(answer.pairs)
+            Ok(collector.pairs)
         };
         self.scans.run(call.deadline, read, read_failed).await
     }
@@ -215,16 +221,16 @@ impl Raw {
             .into_iter()
             .map(|range| self.bounds(range, false))
             .collect::<Result<Vec<_>>>()?;
-        let snapshot = self.snapshot(call, call.now, Act::Read).await?;
+        let snapshot = self.snapshot(call, call.now, OpKind::Read).await?;
         let (api, wall) = (self.api, call.wall);
         let read = move |_| async move {
-            let mut turns = Turns::default();
+            let mut slice_timer = SliceTimer::default();
             let mut sum = Checksum::default();
             for (lower, upper) in bounds {
-                turns.row().await;
+                slice_timer.row().await;
                 let mut rows = Rows::new(&*snapshot, cf, lower, upper, false)?;
                 while let Some((key, stored)) = rows.next()? {
-                    turns.row().await;
+                    slice_timer.row().await;
                     let Some(value) = api::decode_value(api, stored, wall)? else {
                         continue;
                     };
@@ -267,7 +273,7 @@ impl Raw {
 }
 
 fn read_value(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf: Cf, key: &[u8]) -> Result<Option<Value>> {
-    check_key(snapshot, Act::Read, key)?;
+    check_key(snapshot, OpKind::Read, key)?;
     offload::contained(|| match snapshot.get(cf, key)? {
         Some(stored) => api::decode_value(api, stored, now),
         None => Ok(None),
@@ -275,25 +281,28 @@ fn read_value(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf:
 }
 
 /// Charges a value to the response quota and returns it.
-fn admit(value: Option<Value>, room: &mut ResponseQuota) -> Result<Option<Bytes>> {
+fn admit(value: Option<Value>, quota: &mut ResponseQuota) -> Result<Option<Bytes>> {
     let Some(Value { user, .. }) = value else { return Ok(None) };
-    room.take(user.len())?;
+    quota.take(user.len())?;
     Ok(Some(user))
 }
 
 pub(super) fn read_failed(source: kv::Error) -> Error {
-    Error::Region { act: Act::Read, source }
+    Error::Region {
+        kind: OpKind::Read,
+        source,
+    }
 }
 
 /// The pairs of a response, with a limit on their size.
-struct Answer {
+struct PairCollector {
     pairs: Vec<KvPair>,
-    room: ResponseQuota,
+    quota: ResponseQuota,
 }
 
-impl Answer {
+impl PairCollector {
     fn push(&mut self, key: Bytes, value: Bytes) -> Result<()> {
-        self.room.take(key.len() + value.len())?;
+        self.quota.take(key.len() + value.len())?;
         self.pairs.push(KvPair {
             key,
             value,
@@ -315,15 +324,18 @@ impl Rows {
     fn new(snapshot: &dyn RegionSnapshot, cf: Cf, lower: Bytes, upper: Bytes, reverse: bool) -> Result<Rows> {
         let region = snapshot.region();
         // A reverse scan starts at the region's end or, with the Rust client, beyond it.
-        let meets = (region.end_key.is_empty() || lower < region.end_key) && (upper.is_empty() || upper > region.start_key);
+        let overlaps = (region.end_key.is_empty() || lower < region.end_key) && (upper.is_empty() || upper > region.start_key);
         if !reverse {
-            check_key(snapshot, Act::Read, &lower)?;
-        } else if !meets {
+            check_key(snapshot, OpKind::Read, &lower)?;
+        } else if !overlaps {
             let source = kv::Error::KeyNotInRegion {
                 key: upper,
                 region: region.clone(),
             };
-            return Err(Error::Region { act: Act::Read, source });
+            return Err(Error::Region {
+                kind: OpKind::Read,
+                source,
+            });
         }
         Ok(Rows {
             cursor: snapshot.cursor(cf, &lower, &upper)?,

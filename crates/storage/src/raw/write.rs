@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::api::{self, Value};
 use super::latch::Held;
 use super::{Error, Raw, Result};
-use crate::call::{Act, Call, Patience, settle, within};
+use crate::call::{Backoff, Call, OpKind, await_reply, with_deadline};
 use crate::injected_bugs::{self, Bug};
 use crate::runtime;
 use crate::trace::{self, Stage};
@@ -92,8 +92,8 @@ impl Raw {
         if start == end && !end.is_empty() {
             return Ok(());
         }
-        let held = self.latched(call, Act::Write, self.latches.range(call.ctx.region)).await?;
-        self.write(call, Act::Write, vec![Modify::DeleteRange { cf, start, end }], held)
+        let held = self.latched(call, OpKind::Write, self.latches.range(call.ctx.region)).await?;
+        self.write(call, OpKind::Write, vec![Modify::DeleteRange { cf, start, end }], held)
             .await
     }
 
@@ -114,13 +114,13 @@ impl Raw {
         // errors are reported as for a read.
         let keys = (!injected_bugs::on(Bug::SwapWithoutLatch)).then_some(&key[..]).into_iter();
         let held = self
-            .latched(call, Act::Read, self.latches.swap(call.ctx.region, keys))
+            .latched(call, OpKind::Read, self.latches.swap(call.ctx.region, keys))
             .await?;
-        let snapshot = self.snapshot(call, runtime::now(), Act::Read).await?;
+        let snapshot = self.snapshot(call, runtime::now(), OpKind::Read).await?;
         let previous = self.read(call, snapshot.clone(), cf, key).await?.map(|value| value.user);
         let swapped = previous == swap.expected;
         if swapped {
-            self.write_after(call, &*snapshot, Act::Swap, vec![change], held).await?;
+            self.write_after(call, &*snapshot, OpKind::Swap, vec![change], held).await?;
         }
         Ok(Swapped { swapped, previous })
     }
@@ -137,23 +137,23 @@ impl Raw {
         }
         let keys = changes.iter().map(|change| match change {
             Modify::Put { key, .. } | Modify::Delete { key, .. } => &key[..],
-            Modify::DeleteRange { .. } => unreachable!("a range is not a change of single keys"),
+            Modify::DeleteRange { .. } => unreachable!("a range delete is not a point write"),
         });
         let held = match self.latches.try_share(keys.clone()) {
             Some(held) => held,
             // Boxed, so that this rare path does not enlarge every write.
-            None => Box::pin(self.latched(call, Act::Write, self.latches.share(keys))).await?,
+            None => Box::pin(self.latched(call, OpKind::Write, self.latches.share(keys))).await?,
         };
-        self.write(call, Act::Write, changes, held).await
+        self.write(call, OpKind::Write, changes, held).await
     }
 
     /// Waits for latches until the call's deadline.
-    pub(super) async fn latched(&self, call: &Call, act: Act, latches: impl Future<Output = Held>) -> Result<Held> {
+    pub(super) async fn latched(&self, call: &Call, kind: OpKind, latches: impl Future<Output = Held>) -> Result<Held> {
         // Nothing has been proposed: the request may be sent again.
-        trace::wait(Stage::Latch, pin!(within(call, latches)))
+        trace::wait(Stage::Latch, pin!(with_deadline(call, latches)))
             .await
             .ok_or(Error::Region {
-                act,
+                kind,
                 source: kv::Error::StaleCommand,
             })
     }
@@ -164,40 +164,40 @@ impl Raw {
         &self,
         call: &Call,
         snapshot: &dyn RegionSnapshot,
-        act: Act,
+        kind: OpKind,
         changes: Vec<Modify>,
         held: Held,
     ) -> Result<()> {
         let mut call = call.clone();
         call.ctx.term = snapshot.term();
-        self.write(&call, act, changes, held).await
+        self.write(&call, kind, changes, held).await
     }
 
     /// Replicates `changes`. The reply callback owns the latches and releases them when the write finishes, even if the caller
     /// has gone. It returns them only after a busy error, for the retry.
-    async fn write(&self, call: &Call, act: Act, changes: Vec<Modify>, held: Held) -> Result<()> {
-        let mut patience = Patience::of(call);
+    async fn write(&self, call: &Call, kind: OpKind, changes: Vec<Modify>, held: Held) -> Result<()> {
+        let mut backoff = Backoff::of(call);
         let mut held = Some(held);
         loop {
-            let (answer, answered) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             let mut latches = held.take();
             let reply = move |outcome| {
                 latches = latches.filter(|_| matches!(outcome, Err(kv::Error::Busy { .. })));
-                drop(answer.send((outcome, latches)));
+                drop(sender.send((outcome, latches)));
             };
             self.kv.write(&call.ctx, changes.clone(), call.deadline, Box::new(reply));
-            let source = match trace::wait(Stage::Replicate, pin!(settle(call, answered))).await {
+            let source = match trace::wait(Stage::Replicate, pin!(await_reply(call, receiver))).await {
                 Ok((Ok(()), _)) => {
                     self.forecast_expiry(call, &changes);
                     return Ok(());
                 }
-                Ok((Err(error), latches)) if patience.again(&error).await => {
+                Ok((Err(error), latches)) if backoff.should_retry(&error).await => {
                     held = latches;
                     continue;
                 }
                 Ok((Err(error), _)) | Err(error) => error,
             };
-            return Err(Error::Region { act, source });
+            return Err(Error::Region { kind, source });
         }
     }
 }

@@ -13,8 +13,8 @@ use proto::metapb::Region;
 use txn::Error as TxnError;
 use txn::mvcc::Locks;
 
-use super::keys::border;
-use super::read::{gather, off_network};
+use super::keys::encode_boundary;
+use super::read::{collect_locks, run_blocking_read};
 use super::{Error, Result, Txn};
 use crate::{ApiVersion, runtime};
 
@@ -30,9 +30,9 @@ impl Txn {
             }));
         }
         if start > end {
-            return Err(Error::RangeTurned);
+            return Err(Error::InvertedRange);
         }
-        let (start, end) = (border(start), border(end));
+        let (start, end) = (encode_boundary(start), encode_boundary(end));
         let families: &[Cf] = match self.api {
             ApiVersion::V1 => &Cf::TXN,
             ApiVersion::V1Ttl | ApiVersion::V2 => &Cf::DATA,
@@ -50,13 +50,13 @@ impl Txn {
     /// Returns the locks from `start` on whose transactions began at or before `max_ts`, in all replicas on this store, including
     /// followers.
     pub async fn physical_scan_locks(&self, start: &[u8], max_ts: Ts, limit: usize) -> Result<Vec<LockInfo>> {
-        let start = border(start);
+        let start = encode_boundary(start);
         let engine = self.engine.clone();
-        off_network(move || {
+        run_blocking_read(move || {
             let whole = RegionView::new(engine.snapshot(), Arc::new(Region::default()), 0);
-            let none_in_memory = BTreeMap::new();
-            let locks = Locks::open(&whole, &none_in_memory, &start, b"")?;
-            gather(locks, limit, ResponseQuota::default(), |locked| {
+            let no_memory_locks = BTreeMap::new();
+            let locks = Locks::open(&whole, &no_memory_locks, &start, b"")?;
+            collect_locks(locks, limit, ResponseQuota::default(), |locked| {
                 locked.lock.start_ts <= max_ts
             })
         })

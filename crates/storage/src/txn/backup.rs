@@ -19,8 +19,9 @@ impl Txn {
         options: &mut ReadOptions,
         base_ts: Ts,
     ) -> Result<SnapshotRef> {
-        self.note_read(options.ts).await?;
-        self.await_memory(call, &range.start_key, &range.end_key, options).await?;
+        self.record_read(options.ts).await?;
+        self.wait_for_memory_locks(call, &range.start_key, &range.end_key, options)
+            .await?;
         let ranges = || vec![range.clone()];
         let snapshot = self.read_view(call, options, ranges).await?;
         if base_ts != Ts(0) {

@@ -31,17 +31,17 @@ use crate::runtime;
 /// The maximum number of unsent messages. Further ones are dropped.
 const QUEUE_MAX: usize = 4096;
 /// The minimum interval between two lookups of the detector.
-const LOOK: Duration = Duration::from_millis(300);
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(300);
 /// Deadlocks that are kept for the dashboard.
 const RECENT_MAX: usize = 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Locates the store that runs the deadlock detector.
-pub trait Detectors: Send + Sync + 'static {
+pub trait DetectorLocator: Send + Sync + 'static {
     /// Returns the region with the first key and its term, if this store leads it.
-    fn here(&self) -> Option<(RegionId, u64)>;
+    fn local_leadership(&self) -> Option<(RegionId, u64)>;
     /// Returns the `host:port` of the other store that leads that region, if known.
-    fn there(&self) -> BoxFuture<'static, Option<String>>;
+    fn leader_address(&self) -> BoxFuture<'static, Option<String>>;
     /// Returns the dialer for connections to that store.
     fn dialer(&self) -> Dialer {
         Dialer::plain()
@@ -83,23 +83,23 @@ impl Reporter {
 }
 
 /// The scheduler's end of the queue.
-pub struct Waits(mpsc::Sender<Detect>);
+pub struct DetectSender(mpsc::Sender<Detect>);
 
-impl Waits {
+impl DetectSender {
     /// Queues a message without blocking. Drops it if the queue is full.
-    pub fn tell(&self, detect: Detect) {
+    pub fn send(&self, detect: Detect) {
         let _lossy = self.0.try_send(detect);
     }
 }
 
-pub fn queue() -> (Waits, mpsc::Receiver<Detect>) {
+pub fn queue() -> (DetectSender, mpsc::Receiver<Detect>) {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-    (Waits(sender), receiver)
+    (DetectSender(sender), receiver)
 }
 
 /// This store's deadlock detector, which is active while the store leads the region with the first key.
 pub struct Deadlocks {
-    detectors: Arc<dyn Detectors>,
+    detectors: Arc<dyn DetectorLocator>,
     /// The wait-for graph, with the region and term in which it was built.
     detector: Mutex<(Option<(RegionId, u64)>, Detector)>,
     /// Locked after `detector`.
@@ -107,7 +107,7 @@ pub struct Deadlocks {
 }
 
 impl Deadlocks {
-    pub fn new(detectors: Arc<dyn Detectors>) -> Deadlocks {
+    pub fn new(detectors: Arc<dyn DetectorLocator>) -> Deadlocks {
         Deadlocks {
             detectors,
             detector: Mutex::default(),
@@ -128,14 +128,14 @@ impl Deadlocks {
 
     /// Processes a message if this store is the detector. Otherwise returns the message as `Err`.
     pub fn detect(&self, detect: Detect) -> Result<Option<Deadlock>, Detect> {
-        let reign = self.detectors.here();
+        let leadership = self.detectors.local_leadership();
         let mut detector = self.detector.lock();
         let (known, detector) = &mut *detector;
-        if *known != reign {
+        if *known != leadership {
             detector.clear();
-            *known = reign;
+            *known = leadership;
         }
-        if reign.is_none() {
+        if leadership.is_none() {
             return Err(detect);
         }
         match detect {
@@ -153,17 +153,17 @@ impl Deadlocks {
 /// Sends waits to the local or remote detector and reports deadlocks to the scheduler, until the shell is dropped.
 pub async fn run(deadlocks: Arc<Deadlocks>, mut inbox: mpsc::Receiver<Detect>, reporter: Reporter) {
     let mut link: Option<Box<dyn Link>> = None;
-    let mut looked: Option<MonoTime> = None;
+    let mut last_lookup: Option<MonoTime> = None;
     while let Some(detect) = inbox.recv().await {
         match deadlocks.detect(detect) {
             Ok(None) => {}
             Ok(Some(deadlock)) => reporter.report(deadlock),
             Err(detect) => {
                 let is_open = link.as_ref().is_some_and(|link| link.is_open());
-                if !is_open && looked.is_none_or(|at| runtime::now().since(at) > LOOK) {
-                    let address = deadlocks.detectors.there().await;
+                if !is_open && last_lookup.is_none_or(|at| runtime::now().since(at) > LOOKUP_INTERVAL) {
+                    let address = deadlocks.detectors.leader_address().await;
                     link = address.and_then(|address| deadlocks.detectors.connect(address, reporter.clone()));
-                    looked = Some(runtime::now());
+                    last_lookup = Some(runtime::now());
                 }
                 if let Some(link) = &link {
                     link.send(detect);
@@ -190,12 +190,12 @@ fn open_stream(dialer: Dialer, address: String, reporter: Reporter) -> Option<mp
                 .connect(endpoint)
                 .await
                 .map_err(|error| Status::from_error(Box::new(error)))?;
-            let mut answers = DeadlockClient::new(channel)
+            let mut responses = DeadlockClient::new(channel)
                 .detect(ReceiverStream::new(receiver))
                 .await?
                 .into_inner();
-            while let Some(answer) = answers.message().await? {
-                reporter.report(deadlock_of(answer));
+            while let Some(response) = responses.message().await? {
+                reporter.report(deadlock_of(response));
             }
             Ok::<_, Status>(())
         };
@@ -219,7 +219,7 @@ fn request_of(detect: Detect) -> DeadlockRequest {
 }
 
 /// Converts a deadlock to its wire form, whose chain omits the wait that closes the cycle.
-fn answer_of(deadlock: Deadlock) -> DeadlockResponse {
+fn response_of(deadlock: Deadlock) -> DeadlockResponse {
     let mut wait_chain: Vec<WaitForEntry> = deadlock.chain.into_iter().map(wait_entry).collect();
     wait_chain.pop();
     DeadlockResponse {
@@ -230,14 +230,14 @@ fn answer_of(deadlock: Deadlock) -> DeadlockResponse {
     }
 }
 
-fn deadlock_of(answer: DeadlockResponse) -> Deadlock {
-    let wait = wait_of_entry(answer.entry.unwrap_or_default());
-    let chain = answer.wait_chain.into_iter().map(wait_of_entry);
+fn deadlock_of(response: DeadlockResponse) -> Deadlock {
+    let wait = wait_of_entry(response.entry.unwrap_or_default());
+    let chain = response.wait_chain.into_iter().map(wait_of_entry);
     Deadlock {
         chain: chain.chain([wait.clone()]).collect(),
         wait,
-        deadlock_key_hash: answer.deadlock_key_hash,
-        deadlock_key: answer.deadlock_key,
+        deadlock_key_hash: response.deadlock_key_hash,
+        deadlock_key: response.deadlock_key,
     }
 }
 
@@ -265,17 +265,17 @@ impl Service for DeadlockService {
         &self,
         request: Request<Streaming<DeadlockRequest>>,
     ) -> Result<Response<BoxStream<DeadlockResponse>>, Status> {
-        let answers = answers(self.0.deadlocks().clone(), request.into_inner());
-        Ok(Response::new(Box::pin(answers)))
+        let responses = responses(self.0.deadlocks().clone(), request.into_inner());
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
 /// Responds to each wait that would close a cycle. The stream ends if this store is not the detector.
-fn answers(
+fn responses(
     deadlocks: Arc<Deadlocks>,
     requests: Streaming<DeadlockRequest>,
 ) -> impl Stream<Item = Result<DeadlockResponse, Status>> + Send {
-    let answer = move |request: Result<DeadlockRequest, Status>| -> Result<Option<DeadlockResponse>, Status> {
+    let response = move |request: Result<DeadlockRequest, Status>| -> Result<Option<DeadlockResponse>, Status> {
         let request = request?;
         let kind = request.tp();
         let wait = wait_of_entry(request.entry.unwrap_or_default());
@@ -286,17 +286,17 @@ fn answers(
             DeadlockRequestType::CleanUp => return Ok(None),
         };
         match deadlocks.detect(detect) {
-            Ok(found) => Ok(found.map(answer_of)),
+            Ok(found) => Ok(found.map(response_of)),
             Err(_) => Err(Status::failed_precondition("this store is not the deadlock detector")),
         }
     };
     requests
-        .map(answer)
-        .filter_map(|answer| async { answer.transpose() })
-        .scan(false, |ended, answer| {
+        .map(response)
+        .filter_map(|response| async { response.transpose() })
+        .scan(false, |ended, response| {
             // End the stream after the first error.
-            let before = std::mem::replace(ended, answer.is_err());
-            std::future::ready((!before).then_some(answer))
+            let before = std::mem::replace(ended, response.is_err());
+            std::future::ready((!before).then_some(response))
         })
 }
 
@@ -308,13 +308,13 @@ mod tests {
 
     use super::*;
 
-    struct Leads(Mutex<Option<(RegionId, u64)>>);
+    struct Leadership(Mutex<Option<(RegionId, u64)>>);
 
-    impl Detectors for Leads {
-        fn here(&self) -> Option<(RegionId, u64)> {
+    impl DetectorLocator for Leadership {
+        fn local_leadership(&self) -> Option<(RegionId, u64)> {
             *self.0.lock()
         }
-        fn there(&self) -> BoxFuture<'static, Option<String>> {
+        fn leader_address(&self) -> BoxFuture<'static, Option<String>> {
             Box::pin(std::future::ready(None))
         }
     }
@@ -331,15 +331,15 @@ mod tests {
 
     #[test]
     fn a_detector_clears_its_graph_when_it_loses_leadership() {
-        let leads = Arc::new(Leads(Mutex::new(Some((RegionId(1), 6)))));
-        let deadlocks = Deadlocks::new(leads.clone());
+        let leadership = Arc::new(Leadership(Mutex::new(Some((RegionId(1), 6)))));
+        let deadlocks = Deadlocks::new(leadership.clone());
         assert_eq!(deadlocks.detect(Detect::Wait(wait(1, 2))), Ok(None));
-        let circle = deadlocks.detect(Detect::Wait(wait(2, 1))).expect("leads");
-        assert_eq!(circle.map(|circle| circle.chain), Some(vec![wait(1, 2), wait(2, 1)]));
-        *leads.0.lock() = None;
-        let given_back = Detect::Wait(wait(2, 1));
-        assert_eq!(deadlocks.detect(given_back.clone()), Err(given_back));
-        *leads.0.lock() = Some((RegionId(1), 7));
+        let cycle = deadlocks.detect(Detect::Wait(wait(2, 1))).expect("leads");
+        assert_eq!(cycle.map(|cycle| cycle.chain), Some(vec![wait(1, 2), wait(2, 1)]));
+        *leadership.0.lock() = None;
+        let returned = Detect::Wait(wait(2, 1));
+        assert_eq!(deadlocks.detect(returned.clone()), Err(returned));
+        *leadership.0.lock() = Some((RegionId(1), 7));
         assert_eq!(deadlocks.detect(Detect::Wait(wait(2, 1))), Ok(None));
     }
 
@@ -351,7 +351,7 @@ mod tests {
             deadlock_key: Bytes::from_static(b"k"),
             chain: vec![wait(1, 2), wait(2, 3), wait(3, 1)],
         };
-        assert_eq!(answer_of(deadlock.clone()).wait_chain.len(), 2);
-        assert_eq!(deadlock_of(answer_of(deadlock.clone())), deadlock);
+        assert_eq!(response_of(deadlock.clone()).wait_chain.len(), 2);
+        assert_eq!(deadlock_of(response_of(deadlock.clone())), deadlock);
     }
 }

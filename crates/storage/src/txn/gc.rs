@@ -13,9 +13,9 @@ use super::Txn;
 use crate::runtime;
 
 /// The interval at which the safe point is fetched from PD.
-const POLL: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The timeout of one slice. A slice takes milliseconds, so this covers the waits for admission and latches. It is then retried.
-const SLICE_WAIT: Duration = Duration::from_secs(10);
+const SLICE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Supplies the safe points and regions for GC.
 pub trait Source: Send + Sync + 'static {
@@ -25,14 +25,14 @@ pub trait Source: Send + Sync + 'static {
     fn regions(&self) -> Vec<LeaderRegion>;
     /// Returns the minimum interval between two calls of [`Source::safe_point`].
     fn poll_interval(&self) -> Duration {
-        POLL
+        POLL_INTERVAL
     }
 }
 
 /// Collects until aborted.
 pub async fn run(txn: Arc<Txn>, source: Arc<dyn Source>) {
-    let (told, mut known) = watch::channel(SafePoints::default());
-    let follow = follow(&txn, &*source, told);
+    let (sender, mut known) = watch::channel(SafePoints::default());
+    let poll_safe_point = poll_safe_point(&txn, &*source, sender);
     let collect = async {
         let mut worker = Worker::default();
         while let Ok(safe_point) = known
@@ -43,18 +43,18 @@ pub async fn run(txn: Arc<Txn>, source: Arc<dyn Source>) {
             round(&txn, &mut worker, safe_point, source.regions()).await;
         }
     };
-    tokio::join!(follow, collect);
+    tokio::join!(poll_safe_point, collect);
 }
 
 /// Polls the safe point, even while a round is running.
-async fn follow(txn: &Txn, source: &dyn Source, told: watch::Sender<SafePoints>) {
+async fn poll_safe_point(txn: &Txn, source: &dyn Source, sender: watch::Sender<SafePoints>) {
     loop {
         let next_poll = runtime::now() + source.poll_interval();
         let safe_point = source.safe_point().await;
-        if safe_point.exceeds(&told.borrow()) {
+        if safe_point.exceeds(&sender.borrow()) {
             txn.concurrency.safe_point().raise_each(&safe_point);
             txn::gc::install_compaction_filter(&*txn.engine, safe_point.clone());
-            told.send_replace(safe_point);
+            sender.send_replace(safe_point);
         }
         runtime::sleep(next_poll.since(runtime::now())).await;
     }
@@ -67,7 +67,7 @@ async fn round(txn: &Txn, worker: &mut Worker, safe_point: SafePoints, regions: 
     loop {
         let Effects { submit, wake_at } = worker.step(runtime::now(), event);
         event = if let Some((ctx, command)) = submit {
-            Event::Finished(txn.submit(ctx, command, runtime::now() + SLICE_WAIT).await)
+            Event::Finished(txn.submit(ctx, command, runtime::now() + SLICE_TIMEOUT).await)
         } else if let Some(at) = wake_at {
             runtime::sleep(at.since(runtime::now())).await;
             Event::Tick
@@ -117,11 +117,11 @@ mod tests {
         memory.fail_next([busy(), busy()]);
         let txn = over(memory.clone());
         let mut worker = Worker::default();
-        let led = LeaderRegion {
+        let leader_region = LeaderRegion {
             ctx: memory::context(1),
             applied: 0,
         };
-        round(&txn, &mut worker, Ts(50).into(), vec![led]).await;
+        round(&txn, &mut worker, Ts(50).into(), vec![leader_region]).await;
         let mut cursor = memory.engine().snapshot().cursor(Cf::Write, b"", b"").expect("memory");
         let mut left = Vec::new();
         while let Some((key, _)) = cursor.next().expect("memory") {

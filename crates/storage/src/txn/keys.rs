@@ -58,10 +58,10 @@ impl Keys {
     }
 
     pub(crate) fn check(self, key: &[u8]) -> Result<()> {
-        crate::trace::note_key(key);
+        crate::trace::record_key(key);
         check_key(key)?;
         let long_enough = self != Keys::Keyspace || key.len() >= PREFIX_LEN;
-        if self.are_of_mode(key.first()) && long_enough {
+        if self.matches_mode(key.first()) && long_enough {
             Ok(())
         } else {
             Err(Error::KeyMode)
@@ -69,11 +69,11 @@ impl Keys {
     }
 
     /// Returns true if [`Keys::key`] can produce this encoded key. The encoding preserves a key's first byte.
-    pub fn may_name(self, key: &Key) -> bool {
-        self.are_of_mode(key.encoded().first())
+    pub fn contains(self, key: &Key) -> bool {
+        self.matches_mode(key.encoded().first())
     }
 
-    fn are_of_mode(self, first: Option<&u8>) -> bool {
+    fn matches_mode(self, first: Option<&u8>) -> bool {
         match self {
             Keys::All => true,
             Keys::Keyspace => first == Some(&TXN_MODE),
@@ -94,7 +94,7 @@ impl Keys {
     /// Checks and encodes the range `[lower, upper)`. An empty `upper` is unbounded, which only [`Keys::All`] allows.
     pub fn range(self, lower: &[u8], upper: &[u8]) -> Result<(Bytes, Bytes)> {
         if !upper.is_empty() && lower > upper {
-            return Err(Error::RangeTurned);
+            return Err(Error::InvertedRange);
         }
         let begins = |key: &[u8], modes: &[u8]| key.first().is_some_and(|mode| modes.contains(mode));
         let fits = match self {
@@ -104,7 +104,7 @@ impl Keys {
             Keys::Tidb => begins(lower, b"mt") && (begins(upper, b"mt") || upper == b"n" || upper == b"u"),
         };
         if fits {
-            Ok((border(lower), border(upper)))
+            Ok((encode_boundary(lower), encode_boundary(upper)))
         } else {
             Err(Error::KeyMode)
         }
@@ -112,7 +112,7 @@ impl Keys {
 }
 
 /// Encodes a range boundary. An empty one stays empty, which means unbounded.
-pub fn border(key: &[u8]) -> Bytes {
+pub fn encode_boundary(key: &[u8]) -> Bytes {
     if key.is_empty() {
         Bytes::new()
     } else {

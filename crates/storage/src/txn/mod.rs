@@ -11,12 +11,12 @@ mod admin;
 mod backup;
 pub mod deadlock;
 pub mod gc;
-mod horizon;
 pub mod keys;
 pub mod ranges;
 pub mod read;
 pub mod replica;
 mod shell;
+mod ts_validator;
 pub mod wire;
 
 use std::sync::Arc;
@@ -41,9 +41,9 @@ use crate::injected_bugs::{self, Bug};
 use crate::offload::Scans;
 use crate::runtime;
 use crate::trace::{self, Stage};
-use horizon::Horizon;
 use keys::Keys;
 use shell::Shell;
+use ts_validator::TsValidator;
 
 /// Why a transactional request failed.
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +61,7 @@ pub enum Error {
     #[error(transparent)]
     Panicked(#[from] crate::panic::Panicked),
     #[error("range ends before it starts")]
-    RangeTurned,
+    InvertedRange,
 }
 
 pub type Result<T> = std::result::Result<T, Error>;
@@ -77,7 +77,7 @@ pub struct Parts {
     /// The same on all stores of a cluster. It never changes.
     pub api: ApiVersion,
     pub timestamps: Timestamps,
-    pub detectors: Arc<dyn deadlock::Detectors>,
+    pub detectors: Arc<dyn deadlock::DetectorLocator>,
     pub leaders: Arc<dyn replica::Leaders>,
     pub scheduler: Config,
     pub safe_point: txn::gc::SafePoint,
@@ -90,12 +90,12 @@ pub struct Txn {
     engine: Arc<dyn Engine>,
     api: ApiVersion,
     concurrency: Arc<ConcurrencyManager>,
-    horizon: Arc<Horizon>,
+    ts_validator: Arc<TsValidator>,
     shell: Arc<Shell>,
     deadlocks: Arc<deadlock::Deadlocks>,
     timestamps: Timestamps,
     leaders: Arc<dyn replica::Leaders>,
-    safe_times: replica::SafeTimes,
+    resolved_ts_cache: replica::ResolvedTsCache,
     min_commit_ts_cache: Arc<MinCommitTsCache>,
 }
 
@@ -121,13 +121,13 @@ impl Txn {
             kv: parts.kv,
             engine: parts.engine,
             api: parts.api,
-            horizon: Horizon::start(concurrency.clone(), parts.timestamps.clone()),
+            ts_validator: TsValidator::start(concurrency.clone(), parts.timestamps.clone()),
             concurrency,
             shell,
             deadlocks,
             timestamps: parts.timestamps,
             leaders: parts.leaders,
-            safe_times: replica::SafeTimes::default(),
+            resolved_ts_cache: replica::ResolvedTsCache::default(),
             min_commit_ts_cache: Arc::default(),
         }
     }
@@ -139,13 +139,13 @@ impl Txn {
 
     /// Rejects a timestamp that is far ahead of PD.
     pub(crate) async fn check_issued(&self, ts: Ts) -> Result<()> {
-        Ok(self.horizon.admit(ts).await?)
+        Ok(self.ts_validator.validate(ts).await?)
     }
 
     /// Validates the timestamp of a read, and raises `max_ts` to it.
-    async fn note_read(&self, ts: Ts) -> Result<()> {
+    async fn record_read(&self, ts: Ts) -> Result<()> {
         if ts != Ts::MAX && !injected_bugs::on(Bug::ReadNotRecorded) {
-            self.horizon.admit(ts).await?;
+            self.ts_validator.validate(ts).await?;
             self.concurrency.raise_max_ts(ts);
         }
         Ok(())
@@ -153,25 +153,25 @@ impl Txn {
 
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
     pub async fn run(&self, call: &Call, command: Command) -> Result<Output> {
-        self.horizon.admit(command.max_ts()).await?;
+        self.ts_validator.validate(command.max_ts()).await?;
         Ok(self.submit(call.ctx.clone(), command, call.deadline).await?)
     }
 
     /// Submits a client's command or an internal one to the scheduler, and waits for its result.
     async fn submit(&self, ctx: kv::Context, command: Command, deadline: MonoTime) -> txn::Result<Output> {
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.shell.on(Event::Submit {
             ctx,
             command,
             deadline,
-            reply: Box::new(move |outcome, times| drop(answer.send((outcome, times)))),
+            reply: Box::new(move |outcome, times| drop(sender.send((outcome, times)))),
         });
         let stopped = TxnError::Region {
             proposed: true,
             source: kv::Error::Shutdown,
         };
-        let (outcome, times) = trace::wait(Stage::Scheduler, answered).await.or(Err(stopped))?;
-        trace::note_scheduler_times(times);
+        let (outcome, times) = trace::wait(Stage::Scheduler, receiver).await.or(Err(stopped))?;
+        trace::record_scheduler_times(times);
         outcome
     }
 
@@ -192,12 +192,12 @@ impl Txn {
     /// Returns the in-memory pessimistic locks in a range of the call's region.
     fn memory_locks(&self, call: &Call, start: &[u8], end: &[u8]) -> MemoryLockSnapshot {
         self.shell
-            .look(|scheduler| scheduler.memory_locks(call.ctx.region, start, end))
+            .with_scheduler(|scheduler| scheduler.memory_locks(call.ctx.region, start, end))
     }
 
     /// Returns the lock waits on this store.
     pub fn waits(&self) -> Vec<WaitForEntry> {
-        let waits = self.shell.look(|scheduler| scheduler.waits());
+        let waits = self.shell.with_scheduler(|scheduler| scheduler.waits());
         waits.into_iter().map(wire::wait_entry).collect()
     }
 
@@ -227,14 +227,14 @@ mod tests {
 
     use super::*;
 
-    struct Nowhere;
+    struct NoDetector;
 
-    impl deadlock::Detectors for Nowhere {
-        fn here(&self) -> Option<(base::RegionId, u64)> {
+    impl deadlock::DetectorLocator for NoDetector {
+        fn local_leadership(&self) -> Option<(base::RegionId, u64)> {
             None
         }
 
-        fn there(&self) -> BoxFuture<'static, Option<String>> {
+        fn leader_address(&self) -> BoxFuture<'static, Option<String>> {
             ready(None).boxed()
         }
     }
@@ -251,7 +251,7 @@ mod tests {
             kv,
             api: ApiVersion::V1,
             timestamps,
-            detectors: Arc::new(Nowhere),
+            detectors: Arc::new(NoDetector),
             leaders: Arc::new(replica::NoLeaders),
             scheduler: Config::default(),
         })
@@ -352,10 +352,10 @@ mod tests {
         let txn = over(Arc::new(MemKv::whole()));
         txn.concurrency.safe_point().raise(Ts(50));
         let call = call(Duration::from_secs(20));
-        let refused = txn.read_index(&call, &ReadOptions::snapshot(Ts(49)), Vec::new()).await;
+        let rejected = txn.read_index(&call, &ReadOptions::snapshot(Ts(49)), Vec::new()).await;
         assert!(
-            matches!(refused, Err(Error::Txn(TxnError::BelowSafePoint { .. }))),
-            "{refused:?}"
+            matches!(rejected, Err(Error::Txn(TxnError::BelowSafePoint { .. }))),
+            "{rejected:?}"
         );
         for ts in [Ts(50), Ts(0)] {
             let index = txn.read_index(&call, &ReadOptions::snapshot(ts), Vec::new()).await;
@@ -386,16 +386,16 @@ mod tests {
         let leader = Some(proto::metapb::Peer::default());
         let region = base::RegionId(1);
         memory.fail_next([kv::Error::NotLeader { region, leader }]);
-        let refused = get(6).await.expect_err("the leader does not answer");
+        let rejected = get(6).await.expect_err("the leader does not answer");
         assert!(
             matches!(
-                refused,
+                rejected,
                 Error::Txn(TxnError::Region {
                     source: kv::Error::DataIsNotReady { .. },
                     ..
                 })
             ),
-            "clients then go to the leader: {refused:?}"
+            "clients then go to the leader: {rejected:?}"
         );
     }
 
@@ -407,9 +407,9 @@ mod tests {
         let lock = Lock::new(LockKind::Put, Bytes::from_static(b"a"), Ts(1), 1000);
         let (_, _held) = txn.concurrency.lock_keys(vec![(Key::from_user(b"a"), lock)], Ts(0));
         let mut call = call(Duration::ZERO);
-        let stuck = txn.safe_time(&call).await;
+        let stuck = txn.resolve_ts(&call).await;
         assert!(matches!(stuck, Err(Error::Txn(TxnError::Locked(_)))), "{stuck:?}");
         call.ctx = memory::context(2);
-        assert_eq!(txn.safe_time(&call).await.expect("nothing is in its way").safe_ts, Ts(100));
+        assert_eq!(txn.resolve_ts(&call).await.expect("nothing is in its way").safe_ts, Ts(100));
     }
 }

@@ -37,9 +37,9 @@ impl Txn {
         let ranges = non_empty
             .map(|(start, end)| keys.range(start, end))
             .collect::<Result<Vec<_>>>()?;
-        self.note_read(options.ts).await?;
+        self.record_read(options.ts).await?;
         for (start, end) in &ranges {
-            self.await_memory(call, start, end, &options).await?;
+            self.wait_for_memory_locks(call, start, end, &options).await?;
         }
         let to_wire = |(start_key, end_key)| KeyRange { start_key, end_key };
         let snapshot = self

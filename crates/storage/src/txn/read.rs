@@ -17,11 +17,11 @@ use txn::lock::Locked;
 use txn::mvcc::{self, Found, Locks, ReadOptions, Scanner};
 use txn::{Error as TxnError, Key, Lock};
 
-use super::keys::border;
+use super::keys::encode_boundary;
 use super::wire::key_error;
 use super::{Error, Result, Txn, wire};
-use crate::call::{self, Call, Patience};
-use crate::offload::{self, Turns};
+use crate::call::{self, Backoff, Call};
+use crate::offload::{self, SliceTimer};
 use crate::{budget, runtime};
 
 /// The size of a history is known only at its end, so a larger one than this always waits for its turn.
@@ -51,16 +51,16 @@ impl Txn {
     /// Returns the value of `key` that is visible under `options`.
     pub async fn get(&self, call: &Call, key: Bytes, mut options: ReadOptions) -> Result<Option<Found>> {
         let key = self.keys(call)?.key(&key)?;
-        self.note_read(options.ts).await?;
+        self.record_read(options.ts).await?;
         self.concurrency.check_key(&key, &options)?;
         let snapshot = self.read_view(call, &mut options, || vec![range_of(&key)]).await?;
         check_key(&*snapshot, key.encoded())?;
-        let get = |room: fn() -> ResponseQuota| {
+        let get = |quota: fn() -> ResponseQuota| {
             let (snapshot, key, options) = (snapshot.clone(), key.clone(), options.clone());
             let read = move || offload::contained::<_, Error>(|| Ok(mvcc::get(&*snapshot, &key, &options)?));
             async move {
                 let found = offload::point(call.deadline, read).await.map_err(region)??;
-                room().take(found.as_ref().map_or(0, |found| found.value.len()))?;
+                quota().take(found.as_ref().map_or(0, |found| found.value.len()))?;
                 Ok(found)
             }
         };
@@ -70,7 +70,7 @@ impl Txn {
     /// Returns the pairs of those `keys` that have a value or are locked, in request order.
     pub async fn batch_get(&self, call: &Call, keys: Vec<Bytes>, mut options: ReadOptions, with_ts: bool) -> Result<Vec<KvPair>> {
         let region_keys = self.keys(call)?.keys(&keys)?;
-        self.note_read(options.ts).await?;
+        self.record_read(options.ts).await?;
         let check = |key| {
             self.concurrency
                 .check_key(key, &options)
@@ -79,14 +79,14 @@ impl Txn {
         let in_memory: Vec<_> = region_keys.iter().map(check).collect();
         let ranges = || region_keys.iter().map(range_of).collect();
         let snapshot = self.read_view(call, &mut options, ranges).await?;
-        let read = move |room| async move {
-            let mut turns = Turns::default();
-            let mut answer = Answer::new(with_ts, room);
+        let read = move |quota| async move {
+            let mut slice_timer = SliceTimer::default();
+            let mut collector = PairCollector::new(with_ts, quota);
             for ((key, region_key), in_memory) in keys.into_iter().zip(region_keys).zip(in_memory) {
-                turns.row().await;
+                slice_timer.row().await;
                 check_key(&*snapshot, region_key.encoded())?;
                 if in_memory.is_err() {
-                    answer.add(KvPair {
+                    collector.add(KvPair {
                         key,
                         error: in_memory.err(),
                         ..KvPair::default()
@@ -95,11 +95,11 @@ impl Txn {
                 }
                 match mvcc::get(&*snapshot, &region_key, &options) {
                     Ok(None) => {}
-                    Ok(Some(found)) => answer.push(key, found)?,
-                    Err(error) => answer.fail(key, error)?,
+                    Ok(Some(found)) => collector.push(key, found)?,
+                    Err(error) => collector.fail(key, error)?,
                 }
             }
-            Ok(answer.pairs)
+            Ok(collector.pairs)
         };
         self.scans.run(call.deadline, read, region).await
     }
@@ -108,21 +108,21 @@ impl Txn {
     pub async fn batch_get_flushed(&self, call: &Call, keys: Vec<Bytes>, start_ts: Ts) -> Result<Vec<KvPair>> {
         let region_keys = self.keys(call)?.keys(&keys)?;
         let snapshot = self.snapshot(call).await?;
-        let read = move |room| async move {
-            let mut turns = Turns::default();
-            let mut answer = Answer::new(false, room);
+        let read = move |quota| async move {
+            let mut slice_timer = SliceTimer::default();
+            let mut collector = PairCollector::new(false, quota);
             for (key, region_key) in keys.into_iter().zip(region_keys) {
-                turns.row().await;
+                slice_timer.row().await;
                 check_key(&*snapshot, region_key.encoded())?;
                 if let Some(value) = mvcc::get_flushed(&*snapshot, &region_key, start_ts)? {
-                    answer.add(KvPair {
+                    collector.add(KvPair {
                         key,
                         value,
                         ..KvPair::default()
                     })?;
                 }
             }
-            Ok(answer.pairs)
+            Ok(collector.pairs)
         };
         self.scans.run(call.deadline, read, region).await
     }
@@ -138,36 +138,36 @@ impl Txn {
         let Some((lower, upper)) = self.keys(call)?.scan_range(lower, upper)? else {
             return Ok(Vec::new());
         };
-        self.note_read(options.ts).await?;
-        self.await_memory(call, &lower, &upper, &options).await?;
+        self.record_read(options.ts).await?;
+        self.wait_for_memory_locks(call, &lower, &upper, &options).await?;
         let range = || KeyRange {
             start_key: lower.clone(),
             end_key: upper.clone(),
         };
         let snapshot = self.read_view(call, &mut options, || vec![range()]).await?;
-        check_meets(&*snapshot, &lower, &upper, scan.reverse)?;
-        let read = move |room| async move {
-            let mut turns = Turns::default();
-            let mut answer = Answer::new(true, room);
-            let way = mvcc::Scan {
+        check_overlaps(&*snapshot, &lower, &upper, scan.reverse)?;
+        let read = move |quota| async move {
+            let mut slice_timer = SliceTimer::default();
+            let mut collector = PairCollector::new(true, quota);
+            let mode = mvcc::Scan {
                 reverse: scan.reverse,
                 key_only: scan.key_only,
             };
-            let mut scanner = Scanner::new(&*snapshot, &lower, &upper, way, options)?;
+            let mut scanner = Scanner::new(&*snapshot, &lower, &upper, mode, options)?;
             let mut rows = 0;
-            while answer.pairs.len() < scan.limit {
+            while collector.pairs.len() < scan.limit {
                 let Some((key, found)) = scanner.next()? else { break };
-                turns.row().await;
+                slice_timer.row().await;
                 let Some(found) = found.transpose() else { continue };
                 let is_sample = rows % scan.sample_step.max(1) == 0;
                 rows += 1;
                 match found {
-                    Ok(found) if is_sample => answer.push(key.user()?, found)?,
+                    Ok(found) if is_sample => collector.push(key.user()?, found)?,
                     Ok(_) => {}
-                    Err(error) => answer.fail(key.user()?, error)?,
+                    Err(error) => collector.fail(key.user()?, error)?,
                 }
             }
-            Ok(answer.pairs)
+            Ok(collector.pairs)
         };
         self.scans.run(call.deadline, read, region).await
     }
@@ -180,9 +180,10 @@ impl Txn {
     /// may not be valid transactional keys.
     pub async fn scan_locks(&self, call: &Call, start: &[u8], end: &[u8], max_ts: Ts, limit: usize) -> Result<Vec<LockInfo>> {
         let keys = self.keys(call)?;
-        let (start, end) = (border(start), border(end));
-        self.note_read(max_ts).await?;
-        self.await_memory(call, &start, &end, &ReadOptions::snapshot(max_ts)).await?;
+        let (start, end) = (encode_boundary(start), encode_boundary(end));
+        self.record_read(max_ts).await?;
+        self.wait_for_memory_locks(call, &start, &end, &ReadOptions::snapshot(max_ts))
+            .await?;
         // Copy the in-memory locks before the snapshot, because locks move from memory to the lock column family, never back.
         let memory = self.memory_locks(call, &start, &end);
         let snapshot = self.snapshot(call).await?;
@@ -190,27 +191,33 @@ impl Txn {
             check_key(&*snapshot, &start)?;
         }
         let memory = memory.valid_for(&*snapshot);
-        let scan = move |room: fn() -> ResponseQuota| {
+        let scan = move |quota: fn() -> ResponseQuota| {
             let locks = Locks::open(&*snapshot, &memory, &start, &end)?;
-            gather(locks, limit, room(), |locked| {
-                locked.lock.start_ts <= max_ts && keys.may_name(&locked.key)
+            collect_locks(locks, limit, quota(), |locked| {
+                locked.lock.start_ts <= max_ts && keys.contains(&locked.key)
             })
         };
         let scan = Arc::new(scan);
-        budget::run(call.deadline, |room| {
+        budget::run(call.deadline, |quota| {
             let scan = scan.clone();
-            off_network(move || scan(room))
+            run_blocking_read(move || scan(quota))
         })
         .await
     }
 
     /// Waits for the in-memory locks that block the read. Their writes are in flight, so they soon disappear or show in
     /// snapshots. New locks cannot block the read, because they commit above its timestamp. Returns true if it had to wait.
-    pub(super) async fn await_memory(&self, call: &Call, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<bool> {
-        let (mut patience, mut waited) = (Patience::of(call), false);
+    pub(super) async fn wait_for_memory_locks(
+        &self,
+        call: &Call,
+        start: &[u8],
+        end: &[u8],
+        options: &ReadOptions,
+    ) -> Result<bool> {
+        let (mut backoff, mut waited) = (Backoff::of(call), false);
         loop {
             match self.concurrency.check_range(start, end, options) {
-                Err(TxnError::Locked(_)) if patience.pause().await => waited = true,
+                Err(TxnError::Locked(_)) if backoff.pause().await => waited = true,
                 outcome => return Ok(outcome.map(|()| waited)?),
             }
         }
@@ -234,11 +241,11 @@ impl Txn {
         let snapshot = self.snapshot(call).await?;
         let mut memory = memory.valid_for(&*snapshot);
         let (deadline, searched) = (call.deadline, snapshot.clone());
-        let found = off_network(move || {
-            let is_late = || runtime::now() >= deadline;
-            match mvcc::find_transaction(&*searched, &memory, start_ts, is_late)? {
+        let found = run_blocking_read(move || {
+            let is_past_deadline = || runtime::now() >= deadline;
+            match mvcc::find_transaction(&*searched, &memory, start_ts, is_past_deadline)? {
                 Some(key) => Ok(Some((memory.remove(&key), key))),
-                None if is_late() => Err(region(kv::Error::Deadline)),
+                None if is_past_deadline() => Err(region(kv::Error::Deadline)),
                 None => Ok(None),
             }
         });
@@ -264,7 +271,7 @@ fn range_of(key: &Key) -> KeyRange {
 }
 
 /// Runs a potentially long read on a thread that may block.
-pub(super) async fn off_network<T: Send + 'static>(read: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+pub(super) async fn run_blocking_read<T: Send + 'static>(read: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     let done = runtime::unblock(move || offload::contained(read)).await;
     // The runtime is shutting down.
     done.unwrap_or(Err(region(kv::Error::Shutdown)))
@@ -274,10 +281,10 @@ pub(super) async fn off_network<T: Send + 'static>(read: impl FnOnce() -> Result
 async fn history(call: &Call, snapshot: SnapshotRef, key: Key, memory: Option<Lock>) -> Result<MvccInfo> {
     let read = |bytes_max| {
         let (snapshot, key) = (snapshot.clone(), key.clone());
-        off_network(move || Ok(mvcc::history(&*snapshot, &key, bytes_max)?))
+        run_blocking_read(move || Ok(mvcc::history(&*snapshot, &key, bytes_max)?))
     };
     let history = match read(SMALL_HISTORY_BYTES).await? {
-        None => budget::in_turn(call.deadline, read(ANSWER_BYTES_MAX)).await?,
+        None => budget::run_beyond_budget(call.deadline, read(ANSWER_BYTES_MAX)).await?,
         small => small,
     };
     let mut history = history.ok_or(LimitExceeded::Answer)?;
@@ -292,14 +299,14 @@ fn check_key(snapshot: &dyn RegionSnapshot, key: &[u8]) -> Result<()> {
 
 /// Checks that a scan starts inside the region, because pairs would otherwise be skipped silently. A reverse scan starts at the
 /// region's end or, with the Rust client, beyond it.
-fn check_meets(snapshot: &dyn RegionSnapshot, lower: &Bytes, upper: &Bytes, reverse: bool) -> Result<()> {
+fn check_overlaps(snapshot: &dyn RegionSnapshot, lower: &Bytes, upper: &Bytes, reverse: bool) -> Result<()> {
     let bounds = snapshot.region();
-    let meets = (bounds.end_key.is_empty() || *lower < bounds.end_key) && (upper.is_empty() || *upper > bounds.start_key);
+    let overlaps = (bounds.end_key.is_empty() || *lower < bounds.end_key) && (upper.is_empty() || *upper > bounds.start_key);
     match reverse {
         // Regions of raw keys can precede the one that holds the smallest transactional key.
         false if lower.is_empty() && bounds.start_key[..] <= codec::MIN_ENCODED[..] => Ok(()),
         false => check_key(snapshot, lower),
-        true if meets => Ok(()),
+        true if overlaps => Ok(()),
         true => Err(region(kv::Error::KeyNotInRegion {
             key: upper.clone(),
             region: bounds.clone(),
@@ -307,40 +314,40 @@ fn check_meets(snapshot: &dyn RegionSnapshot, lower: &Bytes, upper: &Bytes, reve
     }
 }
 
-/// Collects the locks that match `wanted`: at most `limit`, or all if that is zero. Fails if they exceed the quota `room`.
-pub(super) fn gather(
+/// Collects the locks that match `is_selected`: at most `limit`, or all if that is zero. Fails if they exceed the quota `quota`.
+pub(super) fn collect_locks(
     mut locks: Locks<'_>,
     limit: usize,
-    mut room: ResponseQuota,
-    wanted: impl Fn(&Locked) -> bool,
+    mut quota: ResponseQuota,
+    is_selected: impl Fn(&Locked) -> bool,
 ) -> Result<Vec<LockInfo>> {
     let mut found = Vec::new();
     while (limit == 0 || found.len() < limit || locks.is_within_key())
         && let Some(locked) = locks.next()?
     {
-        if !wanted(&locked) {
+        if !is_selected(&locked) {
             continue;
         }
         let secondaries: usize = locked.lock.secondaries.iter().map(Bytes::len).sum();
-        room.take(locked.key.encoded().len() + locked.lock.primary.len() + secondaries)?;
+        quota.take(locked.key.encoded().len() + locked.lock.primary.len() + secondaries)?;
         found.push(wire::lock_info(&locked)?);
     }
     Ok(found)
 }
 
 /// The pairs of a response, with a limit on their size.
-struct Answer {
+struct PairCollector {
     pairs: Vec<KvPair>,
     with_ts: bool,
-    room: ResponseQuota,
+    quota: ResponseQuota,
 }
 
-impl Answer {
-    fn new(with_ts: bool, room: ResponseQuota) -> Answer {
-        Answer {
+impl PairCollector {
+    fn new(with_ts: bool, quota: ResponseQuota) -> PairCollector {
+        PairCollector {
             pairs: Vec::new(),
             with_ts,
-            room,
+            quota,
         }
     }
 
@@ -366,7 +373,7 @@ impl Answer {
     }
 
     fn add(&mut self, pair: KvPair) -> Result<()> {
-        self.room.take(pair.key.len() + pair.value.len())?;
+        self.quota.take(pair.key.len() + pair.value.len())?;
         self.pairs.push(pair);
         Ok(())
     }
@@ -391,20 +398,20 @@ mod tests {
         let memory: BTreeMap<Key, Lock> = (0..100).map(lock).collect();
         let nothing_stored = RegionView::new(MemEngine::new().snapshot(), Arc::new(Region::default()), 0);
         let seen = Cell::new(0);
-        let gathered = |limit, room| {
+        let collected = |limit, quota| {
             seen.set(0);
             let locks = Locks::open(&nothing_stored, &memory, b"", b"").expect("memory");
-            gather(locks, limit, ResponseQuota::of(room), |_| {
+            collect_locks(locks, limit, ResponseQuota::of(quota), |_| {
                 seen.set(seen.get() + 1);
                 true
             })
         };
-        assert_eq!(gathered(0, 200_000).expect("all fit").len(), 100);
-        assert_eq!(gathered(3, 5_000).expect("so few fit").len(), 3);
-        let refused = gathered(0, 5_000);
+        assert_eq!(collected(0, 200_000).expect("all fit").len(), 100);
+        assert_eq!(collected(3, 5_000).expect("so few fit").len(), 3);
+        let rejected = collected(0, 5_000);
         assert!(
-            matches!(refused, Err(Error::LimitExceeded(LimitExceeded::Answer))),
-            "{refused:?}"
+            matches!(rejected, Err(Error::LimitExceeded(LimitExceeded::Answer))),
+            "{rejected:?}"
         );
         assert_eq!(seen.get(), 5, "what is behind the first that has no room is not looked at");
     }

@@ -28,18 +28,18 @@ use txn::Error as TxnError;
 use txn::mvcc::{Isolation, ReadOptions};
 use txn::resolved_ts::ResolvedTs;
 
-use super::read::{off_network, region};
+use super::read::{region, run_blocking_read};
 use super::{Error, Result, Txn};
-use crate::call::{self, Call, within};
+use crate::call::{self, Call, with_deadline};
 use crate::injected_bugs::{self, Bug};
 use crate::runtime;
 
 /// The minimum intervals between two requests for a region's resolved timestamp: after a success, and after a failure.
-const ASK_EVERY: Duration = Duration::from_millis(100);
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// The timeout of that request, for which the leader must contact PD. It is short because the leader could serve the waiting
 /// reads itself.
-const ANSWER_WAIT: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of regions with a cached resolved timestamp. When it is exceeded, the cache is cleared.
 const REGIONS_MAX: usize = 65_536;
 
@@ -85,49 +85,49 @@ impl Leaders for NoLeaders {
 
 /// The cached resolved timestamp of a region.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
-    time: ResolvedTs,
+struct Cached {
+    resolved: ResolvedTs,
     /// A range version, and the time until which the leader is not asked about it again.
-    quiet: (u64, MonoTime),
+    throttle: (u64, MonoTime),
 }
 
 #[derive(Default)]
 struct Entry {
-    known: Mutex<Known>,
+    cached: Mutex<Cached>,
     /// Held during a request to the leader.
-    asking: tokio::sync::Mutex<()>,
+    request_lock: tokio::sync::Mutex<()>,
 }
 
 impl Entry {
-    fn known(&self) -> Known {
-        *self.known.lock()
+    fn cached(&self) -> Cached {
+        *self.cached.lock()
     }
 
     /// Records the leader's response, if any, for a version of the region. Returns the cached resolved timestamp.
     ///
     /// Within a version, the timestamp never decreases. An old transaction that prewrites late lowers the leader's next result,
     /// but does not invalidate an earlier one.
-    fn learn(&self, version: u64, asked: MonoTime, said: Option<ResolvedTs>) -> ResolvedTs {
-        let mut known = self.known.lock();
-        let quiet_until = match said {
-            Some(_) => asked + ASK_EVERY,
-            None => runtime::now() + ASK_AGAIN,
+    fn update(&self, version: u64, requested_at: MonoTime, reported: Option<ResolvedTs>) -> ResolvedTs {
+        let mut cached = self.cached.lock();
+        let next_request = match reported {
+            Some(_) => requested_at + REFRESH_INTERVAL,
+            None => runtime::now() + RETRY_BACKOFF,
         };
-        known.quiet = (version, quiet_until);
-        if let Some(time) = said
-            && (time.version != known.time.version || time.safe_ts > known.time.safe_ts)
+        cached.throttle = (version, next_request);
+        if let Some(resolved) = reported
+            && (resolved.version != cached.resolved.version || resolved.safe_ts > cached.resolved.safe_ts)
         {
-            known.time = time;
+            cached.resolved = resolved;
         }
-        known.time
+        cached.resolved
     }
 }
 
 /// The cached resolved timestamps of the regions that receive stale reads.
 #[derive(Default)]
-pub struct SafeTimes(Mutex<BTreeMap<RegionId, Arc<Entry>>>);
+pub struct ResolvedTsCache(Mutex<BTreeMap<RegionId, Arc<Entry>>>);
 
-impl SafeTimes {
+impl ResolvedTsCache {
     fn entry(&self, region: RegionId) -> Arc<Entry> {
         let mut regions = self.0.lock();
         if regions.len() >= REGIONS_MAX && !regions.contains_key(&region) {
@@ -165,7 +165,7 @@ impl Txn {
             Err(kv::Error::NotLeader {
                 leader: Some(leader), ..
             }) if call.ctx.replica_read => {
-                let index = self.ask_read_index(call, &leader, options, ranges()).await?;
+                let index = self.request_read_index(call, &leader, options, ranges()).await?;
                 runtime::reach("replica_read");
                 let index = if injected_bugs::on(Bug::FollowerReadBeforeApply) {
                     0
@@ -201,12 +201,13 @@ impl Txn {
         ranges: Vec<KeyRange>,
     ) -> Result<std::result::Result<SnapshotRef, kv::Error>> {
         for range in ranges {
-            self.await_memory(call, &range.start_key, &range.end_key, options).await?;
+            self.wait_for_memory_locks(call, &range.start_key, &range.end_key, options)
+                .await?;
         }
         Ok(self.leader_view(call).await)
     }
 
-    async fn ask_read_index(
+    async fn request_read_index(
         &self,
         call: &Call,
         leader: &metapb::Peer,
@@ -228,23 +229,23 @@ impl Txn {
             start_ts: options.ts.0,
             ranges,
         };
-        let asked = self
+        let result = self
             .leaders
             .read_index(StoreId(leader.store_id), request, call.deadline)
             .await;
-        let answer = asked.map_err(|status| self.unreachable(call, &status))?;
+        let response = result.map_err(|status| self.unreachable(call, &status))?;
         // Whatever blocks the leader also blocks this read. The client retries, here or on the leader.
-        if answer.region_error.is_some() || answer.locked.is_some() {
+        if response.region_error.is_some() || response.locked.is_some() {
             return Err(region(kv::Error::ReadIndexNotReady { region: call.ctx.region }));
         }
-        Ok(answer.read_index)
+        Ok(response.read_index)
     }
 
     fn unreachable(&self, call: &Call, status: &Status) -> Error {
         tracing::debug!(
             region_id = call.ctx.region.0,
             reason = status.message(),
-            "ask the leader of a region"
+            "request to the region's leader failed"
         );
         region(kv::Error::ReadIndexNotReady { region: call.ctx.region })
     }
@@ -254,7 +255,7 @@ impl Txn {
         if ranges.is_empty() {
             ranges.push(KeyRange::default());
         }
-        self.note_read(options.ts).await?;
+        self.record_read(options.ts).await?;
         let view = self.leader_view_of(call, options, ranges.clone()).await?.map_err(region)?;
         // Fail early, so that the follower does not wait for a read that it would reject. A zero timestamp asks only for the
         // index.
@@ -273,31 +274,31 @@ impl Txn {
         options: &mut ReadOptions,
         ranges: impl FnOnce() -> Vec<KeyRange>,
     ) -> Result<SnapshotRef> {
-        let entry = self.safe_times.entry(call.ctx.region);
+        let entry = self.resolved_ts_cache.entry(call.ctx.region);
         let (version, ts) = (call.ctx.epoch.version, options.ts);
-        let mut time = entry.known().time;
-        if time.covers(version, ts) {
+        let mut resolved = entry.cached().resolved;
+        if resolved.covers(version, ts) {
             runtime::reach("stale_read_of_a_known_time");
         } else {
-            let heeding_locks = ReadOptions {
+            let with_lock_checks = ReadOptions {
                 isolation: Isolation::Snapshot,
                 ..options.clone()
             };
-            match self.leader_view_of(call, &heeding_locks, ranges()).await? {
-                Err(kv::Error::NotLeader { leader, .. }) => time = self.ask_safe_time(call, ts, &entry, leader).await?,
+            match self.leader_view_of(call, &with_lock_checks, ranges()).await? {
+                Err(kv::Error::NotLeader { leader, .. }) => resolved = self.request_resolved_ts(call, ts, &entry, leader).await?,
                 outcome => {
                     let view = outcome.map_err(region)?;
-                    *options = heeding_locks;
+                    *options = with_lock_checks;
                     return Ok(view);
                 }
             }
         }
-        if !time.covers(version, ts) {
+        if !resolved.covers(version, ts) {
             runtime::reach("stale_read_held_back");
             return Err(region(kv::Error::DataIsNotReady {
                 region: call.ctx.region,
                 peer: call.ctx.peer,
-                safe_ts: time.safe_ts,
+                safe_ts: resolved.safe_ts,
             }));
         }
         let mut call = call.clone();
@@ -305,42 +306,42 @@ impl Txn {
         let index = if injected_bugs::on(Bug::StaleReadBeforeApply) {
             0
         } else {
-            time.index
+            resolved.index
         };
         call::snapshot_at(&*self.kv, &call, index).await.map_err(region)
     }
 
     /// Returns the resolved timestamp. Asks the leader, unless it was asked recently or the cache covers `ts` by now.
-    async fn ask_safe_time(&self, call: &Call, ts: Ts, entry: &Entry, leader: Option<metapb::Peer>) -> Result<ResolvedTs> {
+    async fn request_resolved_ts(&self, call: &Call, ts: Ts, entry: &Entry, leader: Option<metapb::Peer>) -> Result<ResolvedTs> {
         // Concurrent reads share one request to the leader.
         let late = || region(kv::Error::Deadline);
-        let _asking = within(call, entry.asking.lock()).await.ok_or_else(late)?;
+        let _request_guard = with_deadline(call, entry.request_lock.lock()).await.ok_or_else(late)?;
         let (version, now) = (call.ctx.epoch.version, runtime::now());
-        let Known { time, quiet, .. } = entry.known();
-        let is_quiet = quiet.0 == version && now < quiet.1;
-        let Some(leader) = leader.filter(|_| !is_quiet && !time.covers(version, ts)) else {
-            return Ok(time);
+        let Cached { resolved, throttle, .. } = entry.cached();
+        let is_throttled = throttle.0 == version && now < throttle.1;
+        let Some(leader) = leader.filter(|_| !is_throttled && !resolved.covers(version, ts)) else {
+            return Ok(resolved);
         };
         let request = SafeTsRequest {
             cluster_id: call.ctx.cluster.0,
             region_id: call.ctx.region.0,
             epoch: Some(call.ctx.epoch),
         };
-        let deadline = call.deadline.min(now + ANSWER_WAIT);
-        let asked = self.leaders.safe_ts(StoreId(leader.store_id), request, deadline).await;
-        let answer = asked.map_err(|status| self.unreachable(call, &status)).ok();
-        let said = answer
-            .filter(|answer| answer.region_error.is_none())
-            .map(|answer| ResolvedTs {
+        let deadline = call.deadline.min(now + REQUEST_TIMEOUT);
+        let result = self.leaders.safe_ts(StoreId(leader.store_id), request, deadline).await;
+        let response = result.map_err(|status| self.unreachable(call, &status)).ok();
+        let reported = response
+            .filter(|response| response.region_error.is_none())
+            .map(|response| ResolvedTs {
                 version,
-                safe_ts: Ts(answer.safe_ts),
-                index: answer.index,
+                safe_ts: Ts(response.safe_ts),
+                index: response.index,
             });
-        Ok(entry.learn(version, now, said))
+        Ok(entry.update(version, now, reported))
     }
 
     /// Computes the resolved timestamp of a region that this store leads.
-    pub async fn safe_time(&self, call: &Call) -> Result<ResolvedTs> {
+    pub async fn resolve_ts(&self, call: &Call) -> Result<ResolvedTs> {
         let busy = || {
             region(kv::Error::Busy {
                 reason: "failed to get a timestamp from PD",
@@ -351,17 +352,22 @@ impl Txn {
         let now = (self.timestamps)(call.deadline).await.ok_or_else(busy)?;
         self.concurrency.raise_max_ts_by_tso(now);
         let at_now = ReadOptions::snapshot(now);
-        if self.await_memory(call, &range.start_key, &range.end_key, &at_now).await? {
+        if self
+            .wait_for_memory_locks(call, &range.start_key, &range.end_key, &at_now)
+            .await?
+        {
             runtime::reach("promise_met_lock_in_memory");
         }
         let view = self.leader_view(call).await.map_err(region)?;
-        let floors = self.min_commit_ts_cache.clone();
-        off_network(move || Ok(ResolvedTs::of(&*view, now, &floors)?)).await
+        let cache = self.min_commit_ts_cache.clone();
+        run_blocking_read(move || Ok(ResolvedTs::of(&*view, now, &cache)?)).await
     }
 
     /// Makes this store's future async commits and 1PCs commit above `ts`, and waits for those in flight that do not.
     pub async fn fence_async_commits(&self, call: &Call, ts: Ts) -> Result<()> {
-        self.note_read(ts).await?;
-        self.await_memory(call, b"", b"", &ReadOptions::snapshot(ts)).await.map(drop)
+        self.record_read(ts).await?;
+        self.wait_for_memory_locks(call, b"", b"", &ReadOptions::snapshot(ts))
+            .await
+            .map(drop)
     }
 }

@@ -18,19 +18,19 @@ use txn::concurrency::ConcurrencyManager;
 use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask};
 
 use super::Timestamps;
-use super::deadlock::Waits;
+use super::deadlock::DetectSender;
 use crate::offload;
 use crate::runtime::{self, Spawner};
 
 /// The timeout of a TSO request. After that, the commands that need the timestamp fail, and their clients retry.
-const TIMESTAMP_WAIT: Duration = Duration::from_secs(5);
+const TIMESTAMP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Shell {
     scheduler: Mutex<Scheduler>,
     kv: Arc<dyn Kv>,
     timestamps: Timestamps,
-    waits: Waits,
-    alarm: Arc<Alarm>,
+    waits: DetectSender,
+    timer: Arc<Timer>,
     spawner: Spawner,
 }
 
@@ -59,19 +59,19 @@ impl Shell {
         kv: Arc<dyn Kv>,
         concurrency: Arc<ConcurrencyManager>,
         timestamps: Timestamps,
-        waits: Waits,
+        waits: DetectSender,
         config: Config,
     ) -> Arc<Shell> {
-        let alarm = Arc::<Alarm>::default();
+        let timer = Arc::<Timer>::default();
         let shell = Arc::new(Shell {
             scheduler: Mutex::new(Scheduler::new(config, concurrency)),
             kv,
             timestamps,
             waits,
-            alarm: alarm.clone(),
+            timer: timer.clone(),
             spawner: Spawner::current(),
         });
-        runtime::spawn(tick(Arc::downgrade(&shell), alarm));
+        runtime::spawn(tick(Arc::downgrade(&shell), timer));
         shell
     }
 
@@ -90,15 +90,15 @@ impl Shell {
 
     fn step(self: &Arc<Self>, event: Event) {
         let effects = self.scheduler.lock().step(runtime::now(), event);
-        self.carry_out(effects);
+        self.apply_effects(effects);
     }
 
-    /// Calls `look` with the scheduler locked.
-    pub fn look<T>(&self, look: impl FnOnce(&Scheduler) -> T) -> T {
-        look(&self.scheduler.lock())
+    /// Calls `with_scheduler` with the scheduler locked.
+    pub fn with_scheduler<T>(&self, with_scheduler: impl FnOnce(&Scheduler) -> T) -> T {
+        with_scheduler(&self.scheduler.lock())
     }
 
-    fn carry_out(self: &Arc<Self>, effects: Effects) {
+    fn apply_effects(self: &Arc<Self>, effects: Effects) {
         let Effects {
             snapshots,
             jobs,
@@ -124,9 +124,9 @@ impl Shell {
         }
         for task in timestamps {
             let shell = self.clone();
-            let asked = (self.timestamps)(runtime::now() + TIMESTAMP_WAIT);
+            let request = (self.timestamps)(runtime::now() + TIMESTAMP_TIMEOUT);
             self.spawner.spawn(async move {
-                let ts = asked.await;
+                let ts = request.await;
                 if ts.is_some() {
                     runtime::reach("max_ts_synchronised");
                 }
@@ -134,10 +134,10 @@ impl Shell {
             });
         }
         for detect in detect {
-            self.waits.tell(detect);
+            self.waits.send(detect);
         }
         if let Some(at) = wake_at {
-            self.alarm.set(at);
+            self.timer.set(at);
         }
     }
 
@@ -174,21 +174,21 @@ impl Shell {
 }
 
 /// The time of the scheduler's next tick. An early tick is harmless.
-struct Alarm {
+struct Timer {
     at: AtomicU64,
     moved: Notify,
 }
 
-impl Default for Alarm {
-    fn default() -> Alarm {
-        Alarm {
+impl Default for Timer {
+    fn default() -> Timer {
+        Timer {
             at: AtomicU64::new(u64::MAX),
             moved: Notify::new(),
         }
     }
 }
 
-impl Alarm {
+impl Timer {
     fn set(&self, at: MonoTime) {
         if at.0 < self.at.fetch_min(at.0, Ordering::SeqCst) {
             self.moved.notify_one();
@@ -198,23 +198,23 @@ impl Alarm {
 
 impl Drop for Shell {
     fn drop(&mut self) {
-        self.alarm.set(MonoTime(0));
+        self.timer.set(MonoTime(0));
     }
 }
 
 /// Delivers ticks until the shell is dropped.
-async fn tick(shell: Weak<Shell>, alarm: Arc<Alarm>) {
+async fn tick(shell: Weak<Shell>, timer: Arc<Timer>) {
     loop {
-        let at = alarm.at.load(Ordering::SeqCst);
+        let at = timer.at.load(Ordering::SeqCst);
         let wait = MonoTime(at).since(runtime::now());
         if at == u64::MAX {
-            alarm.moved.notified().await;
+            timer.moved.notified().await;
         } else if wait.is_zero() {
-            alarm.at.store(u64::MAX, Ordering::SeqCst);
+            timer.at.store(u64::MAX, Ordering::SeqCst);
             let Some(shell) = shell.upgrade() else { return };
             shell.on(Event::Tick);
         } else {
-            runtime::timeout_at(MonoTime(at), alarm.moved.notified()).await;
+            runtime::timeout_at(MonoTime(at), timer.moved.notified()).await;
         }
     }
 }

@@ -52,7 +52,7 @@ pub fn read_options(context: Option<&mut wire::Context>, version: u64) -> ReadOp
 }
 
 /// Rejects the maximum timestamp, which is valid only for reading the latest version.
-fn check_given(timestamps: &[u64]) -> Result<()> {
+fn check_not_max(timestamps: &[u64]) -> Result<()> {
     if timestamps.contains(&u64::MAX) {
         Err(invalid("a transaction's timestamps must come from the placement driver"))
     } else {
@@ -61,7 +61,7 @@ fn check_given(timestamps: &[u64]) -> Result<()> {
 }
 
 pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> Result<Prewrite> {
-    check_given(&[request.start_version, request.for_update_ts, request.min_commit_ts])?;
+    check_not_max(&[request.start_version, request.for_update_ts, request.min_commit_ts])?;
     // A lock that names an invalid key could never be resolved.
     keys.key(&request.primary_lock)?;
     if request.use_async_commit {
@@ -172,7 +172,7 @@ pub fn commit(request: &wire::CommitRequest, keys: Keys) -> Result<Command> {
 }
 
 pub fn pessimistic_lock(request: wire::PessimisticLockRequest, keys: Keys, resource_group_tag: Bytes) -> Result<Command> {
-    check_given(&[request.start_version, request.for_update_ts])?;
+    check_not_max(&[request.start_version, request.for_update_ts])?;
     keys.key(&request.primary_lock)?;
     let lock_key = |mutation: &wire::Mutation| match wire::Op::try_from(mutation.op) {
         Ok(op @ (wire::Op::PessimisticLock | wire::Op::SharedPessimisticLock)) => Ok(LockKey {
@@ -271,7 +271,7 @@ pub fn flushed(output: Output) -> Result<wire::FlushResponse> {
 
 /// The information that a pessimistic lock request asks for.
 #[derive(Clone, Copy)]
-pub struct Wanted {
+pub struct LockResponseOptions {
     pub values: bool,
     pub existence: bool,
     /// Whether to return one result per key, as fair locking requires.
@@ -279,9 +279,9 @@ pub struct Wanted {
     pub keys: usize,
 }
 
-impl Wanted {
-    pub fn of(request: &wire::PessimisticLockRequest) -> Wanted {
-        Wanted {
+impl LockResponseOptions {
+    pub fn of(request: &wire::PessimisticLockRequest) -> LockResponseOptions {
+        LockResponseOptions {
             values: request.return_values,
             existence: request.check_existence,
             results: request.wake_up_mode() == wire::PessimisticLockWakeUpMode::WakeUpModeForceLock,
@@ -290,33 +290,33 @@ impl Wanted {
     }
 }
 
-pub fn pessimistic_locked(output: Output, wanted: Wanted) -> Result<wire::PessimisticLockResponse> {
+pub fn pessimistic_locked(output: Output, options: LockResponseOptions) -> Result<wire::PessimisticLockResponse> {
     let Output::PessimisticLocked(results) = output else {
         mismatch(output)
     };
-    let mut answer = wire::PessimisticLockResponse::default();
-    if wanted.results {
-        answer.results = results.into_iter().map(key_result).collect();
-        return Ok(answer);
+    let mut response = wire::PessimisticLockResponse::default();
+    if options.results {
+        response.results = results.into_iter().map(key_result).collect();
+        return Ok(response);
     }
-    if wanted.values || wanted.existence {
+    if options.values || options.existence {
         let not_found = |result: &LockResult| !(result.exists || result.value.is_some());
-        answer.not_founds = results.iter().map(not_found).collect();
+        response.not_founds = results.iter().map(not_found).collect();
     }
-    if wanted.values {
-        answer.values = results.into_iter().map(|result| result.value.unwrap_or_default()).collect();
+    if options.values {
+        response.values = results.into_iter().map(|result| result.value.unwrap_or_default()).collect();
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Adds a failed result for each key to an error response, if the client asked for results per key.
-pub fn refused_results(answer: &mut wire::PessimisticLockResponse, wanted: Wanted) {
-    if wanted.results && !answer.errors.is_empty() {
+pub fn fill_failed_results(response: &mut wire::PessimisticLockResponse, options: LockResponseOptions) {
+    if options.results && !response.errors.is_empty() {
         let failed = wire::PessimisticLockKeyResult {
             r#type: ResultType::LockResultFailed.into(),
             ..Default::default()
         };
-        answer.results = vec![failed; wanted.keys];
+        response.results = vec![failed; options.keys];
     }
 }
 
@@ -347,12 +347,12 @@ pub fn heart_beat(output: Output) -> Result<wire::TxnHeartBeatResponse> {
 
 pub fn txn_status(output: Output) -> Result<wire::CheckTxnStatusResponse> {
     let Output::Status(status) = output else { mismatch(output) };
-    let mut answer = wire::CheckTxnStatusResponse::default();
+    let mut response = wire::CheckTxnStatusResponse::default();
     let action = match status {
         TxnStatus::Locked { locked, pushed } => {
             // A TTL of zero would mean that the transaction has ended.
-            answer.lock_ttl = locked.lock.ttl_ms.max(1);
-            answer.lock_info = Some(Box::new(lock_info(&locked)?));
+            response.lock_ttl = locked.lock.ttl_ms.max(1);
+            response.lock_info = Some(Box::new(lock_info(&locked)?));
             if pushed {
                 wire::Action::MinCommitTsPushed
             } else {
@@ -360,7 +360,7 @@ pub fn txn_status(output: Output) -> Result<wire::CheckTxnStatusResponse> {
             }
         }
         TxnStatus::Committed { commit_ts } => {
-            answer.commit_version = commit_ts.0;
+            response.commit_version = commit_ts.0;
             wire::Action::NoAction
         }
         TxnStatus::RolledBack => wire::Action::NoAction,
@@ -369,27 +369,27 @@ pub fn txn_status(output: Output) -> Result<wire::CheckTxnStatusResponse> {
         TxnStatus::NotExistRolledBack => wire::Action::LockNotExistRollback,
         TxnStatus::NotExistIgnored => wire::Action::LockNotExistDoNothing,
     };
-    answer.set_action(action);
-    Ok(answer)
+    response.set_action(action);
+    Ok(response)
 }
 
 pub fn secondaries(output: Output) -> Result<wire::CheckSecondaryLocksResponse> {
     let Output::Secondaries(status) = output else {
         mismatch(output)
     };
-    let mut answer = wire::CheckSecondaryLocksResponse::default();
+    let mut response = wire::CheckSecondaryLocksResponse::default();
     match status {
-        SecondaryStatus::Locked(locks) => answer.locks = locks.iter().map(lock_info).collect::<txn::Result<_>>()?,
-        SecondaryStatus::Committed { commit_ts } => answer.commit_ts = commit_ts.0,
+        SecondaryStatus::Locked(locks) => response.locks = locks.iter().map(lock_info).collect::<txn::Result<_>>()?,
+        SecondaryStatus::Committed { commit_ts } => response.commit_ts = commit_ts.0,
         // A response without locks and without a timestamp means a rollback.
         SecondaryStatus::RolledBack => {}
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Panics, because each command has exactly one kind of output.
 fn mismatch(output: Output) -> ! {
-    unreachable!("an outcome of another command: {output:?}")
+    unreachable!("output of another command: {output:?}")
 }
 
 /// Converts a lock to its wire form.

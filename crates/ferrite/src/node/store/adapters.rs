@@ -17,7 +17,7 @@ use proto::metapb::Region;
 use raftstore::RaftMessage;
 use raftstore::peer::{Report, SplitWanted};
 use raftstore::shell::{RaftStore, Reporter};
-use storage::txn::deadlock::Detectors;
+use storage::txn::deadlock::DetectorLocator;
 use storage::txn::{self};
 use tls::Dialer;
 use tracing::warn;
@@ -46,8 +46,8 @@ pub struct Cluster {
     pub dialer: Dialer,
 }
 
-impl Detectors for Cluster {
-    fn here(&self) -> Option<(RegionId, u64)> {
+impl DetectorLocator for Cluster {
+    fn local_leadership(&self) -> Option<(RegionId, u64)> {
         self.raft.led_first()
     }
 
@@ -55,7 +55,7 @@ impl Detectors for Cluster {
         self.dialer.clone()
     }
 
-    fn there(&self) -> BoxFuture<'static, Option<String>> {
+    fn leader_address(&self) -> BoxFuture<'static, Option<String>> {
         let (link, own) = (self.link.clone(), self.raft.store_id());
         async move {
             let leader = link.leader_of(Bytes::new(), deadline()).await.ok()??;

@@ -5,7 +5,7 @@ use super::*;
 const NO_TTL: &str = "API V1 does not support TTL: create the cluster with --api-version v1ttl or v2";
 use net::limits::KEY_BYTES_MAX;
 use proto::errorpb;
-use storage::call::Act;
+use storage::call::OpKind;
 use storage::error::{WireError, of_region};
 
 /// Returns the region error and the error text of any raw response.
@@ -460,7 +460,7 @@ fn region_errors_depend_on_the_kind_of_operation() {
         WireError::Region(error) => error,
         other => panic!("{other:?}"),
     };
-    for act in [Act::Read, Act::Write, Act::Swap] {
+    for act in [OpKind::Read, OpKind::Write, OpKind::Swap] {
         let hinted = whole(
             E::NotLeader {
                 region,
@@ -520,18 +520,18 @@ fn region_errors_depend_on_the_kind_of_operation() {
         );
     }
     for error in [E::StaleCommand, E::Deadline, E::Shutdown] {
-        let text = of_region(error, Act::Swap);
+        let text = of_region(error, OpKind::Swap);
         assert!(
             matches!(&text, WireError::Text(text) if text.contains("undetermined")),
             "clients would swap twice: {text:?}"
         );
     }
-    assert!(whole(E::StaleCommand, Act::Read).stale_command.is_some());
-    assert!(whole(E::StaleCommand, Act::Write).stale_command.is_some());
-    assert!(whole(E::Shutdown, Act::Read).stale_command.is_some());
-    assert!(whole(E::Shutdown, Act::Write).undetermined_result.is_some());
-    assert!(whole(E::Deadline, Act::Write).undetermined_result.is_some());
-    let busy = whole(E::Deadline, Act::Read).server_is_busy.expect("busy");
+    assert!(whole(E::StaleCommand, OpKind::Read).stale_command.is_some());
+    assert!(whole(E::StaleCommand, OpKind::Write).stale_command.is_some());
+    assert!(whole(E::Shutdown, OpKind::Read).stale_command.is_some());
+    assert!(whole(E::Shutdown, OpKind::Write).undetermined_result.is_some());
+    assert!(whole(E::Deadline, OpKind::Write).undetermined_result.is_some());
+    let busy = whole(E::Deadline, OpKind::Read).server_is_busy.expect("busy");
     assert_eq!(busy.reason, "deadline is exceeded");
 }
 

@@ -8,9 +8,9 @@ use txn::error::ConflictReason;
 /// Converts the error of one key. Logs the errors that need an operator's attention.
 pub fn key_error(error: txn::Error) -> KeyError {
     let text = error.to_string();
-    try_key_error(error, text).unwrap_or_else(|damaged| {
-        tracing::error!(error = %base::log::chain(&damaged), "stored data is corrupt");
-        abort(damaged.to_string())
+    try_key_error(error, text).unwrap_or_else(|corrupt| {
+        tracing::error!(error = %base::log::chain(&corrupt), "stored data is corrupt");
+        abort(corrupt.to_string())
     })
 }
 
@@ -24,12 +24,12 @@ pub fn abort(text: String) -> KeyError {
 /// Fails for engine errors and corrupt data, including a key in the error that cannot be decoded.
 fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
     use txn::Error as E;
-    let mut told = KeyError::default();
+    let mut wire_error = KeyError::default();
     match error {
-        E::Locked(locked) => told.locked = Some(Box::new(super::lock_info(&locked)?)),
+        E::Locked(locked) => wire_error.locked = Some(Box::new(super::lock_info(&locked)?)),
         E::PrimaryMismatch(locked) => {
             let lock_info = Some(Box::new(super::lock_info(&locked)?));
-            told.primary_mismatch = Some(wire::PrimaryMismatch { lock_info });
+            wire_error.primary_mismatch = Some(wire::PrimaryMismatch { lock_info });
         }
         E::WriteConflict {
             start_ts,
@@ -39,7 +39,7 @@ fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
             primary,
             reason,
         } => {
-            told.conflict = Some(wire::WriteConflict {
+            wire_error.conflict = Some(wire::WriteConflict {
                 start_ts: start_ts.0,
                 conflict_ts: conflict_start_ts.0,
                 key: key.user()?,
@@ -48,15 +48,15 @@ fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
                 reason: conflict_reason(reason).into(),
             });
         }
-        E::AlreadyExists { key, .. } => told.already_exist = Some(wire::AlreadyExist { key: key.user()? }),
-        E::Deadlock { .. } => told.deadlock = Some(deadlock_of(error)?),
+        E::AlreadyExists { key, .. } => wire_error.already_exist = Some(wire::AlreadyExist { key: key.user()? }),
+        E::Deadlock { .. } => wire_error.deadlock = Some(deadlock_of(error)?),
         E::CommitTsExpired {
             start_ts,
             commit_ts,
             min_commit_ts,
             key,
         } => {
-            told.commit_ts_expired = Some(wire::CommitTsExpired {
+            wire_error.commit_ts_expired = Some(wire::CommitTsExpired {
                 start_ts: start_ts.0,
                 attempted_commit_ts: commit_ts.0,
                 key: key.user()?,
@@ -64,14 +64,14 @@ fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
             });
         }
         E::TxnNotFound { start_ts, key } => {
-            told.txn_not_found = Some(wire::TxnNotFound {
+            wire_error.txn_not_found = Some(wire::TxnNotFound {
                 start_ts: start_ts.0,
                 primary_key: key.user()?,
             });
         }
         E::TxnLockNotFound { key, .. } => {
-            told.txn_lock_not_found = Some(wire::TxnLockNotFound { key: key.user()? });
-            told.retryable = format!("TxnLockNotFound: {text}");
+            wire_error.txn_lock_not_found = Some(wire::TxnLockNotFound { key: key.user()? });
+            wire_error.retryable = format!("TxnLockNotFound: {text}");
         }
         E::AssertionFailed {
             start_ts,
@@ -80,7 +80,7 @@ fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
             existing_start_ts,
             existing_commit_ts,
         } => {
-            told.assertion_failed = Some(wire::AssertionFailed {
+            wire_error.assertion_failed = Some(wire::AssertionFailed {
                 start_ts: start_ts.0,
                 key: key.user()?,
                 assertion: assertion_of(assertion).into(),
@@ -88,15 +88,15 @@ fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
                 existing_commit_ts: existing_commit_ts.0,
             });
         }
-        E::PessimisticLockNotFound { .. } => told.abort = format!("PessimisticLockNotFound: {text}"),
-        E::PessimisticLockRolledBack { .. } => told.abort = format!("PessimisticLockRolledBack: {text}"),
-        E::LockKindMismatch { .. } => told.abort = format!("LockTypeNotMatch: {text}"),
-        E::Committed { .. } => told.abort = format!("Committed: {text}"),
-        E::Invalid { .. } | E::TsTooLarge { .. } | E::BelowSafePoint { .. } => told.abort = text,
+        E::PessimisticLockNotFound { .. } => wire_error.abort = format!("PessimisticLockNotFound: {text}"),
+        E::PessimisticLockRolledBack { .. } => wire_error.abort = format!("PessimisticLockRolledBack: {text}"),
+        E::LockKindMismatch { .. } => wire_error.abort = format!("LockTypeNotMatch: {text}"),
+        E::Committed { .. } => wire_error.abort = format!("Committed: {text}"),
+        E::Invalid { .. } | E::TsTooLarge { .. } | E::BelowSafePoint { .. } => wire_error.abort = text,
         E::Engine(_) | E::Corrupt { .. } => return Err(error),
-        E::Region { .. } => unreachable!("a region's error is not a key's"),
+        E::Region { .. } => unreachable!("a region error is not a key error"),
     }
-    Ok(told)
+    Ok(wire_error)
 }
 
 fn deadlock_of(error: txn::Error) -> txn::Result<wire::Deadlock> {

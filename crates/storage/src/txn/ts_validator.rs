@@ -24,11 +24,11 @@ use crate::runtime;
 const DRIFT_MAX: Duration = Duration::from_secs(60);
 /// Added to the estimate, so that issued timestamps rarely cost a round trip. TiKV's PD advances its TSO in steps of this size.
 const SLACK: Duration = Duration::from_millis(50);
-const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Validates the timestamps of all requests on a store.
-pub(super) struct Horizon {
+pub(super) struct TsValidator {
     concurrency: Arc<ConcurrencyManager>,
     timestamps: Timestamps,
     sample: Mutex<Option<Sample>>,
@@ -40,26 +40,26 @@ pub(super) struct Horizon {
 struct Sample {
     ts: Ts,
     /// Taken before PD issued `ts`.
-    asked: MonoTime,
+    requested_at: MonoTime,
 }
 
-impl Horizon {
+impl TsValidator {
     /// Starts sampling on the current runtime, until the result is dropped.
-    pub fn start(concurrency: Arc<ConcurrencyManager>, timestamps: Timestamps) -> Arc<Horizon> {
+    pub fn start(concurrency: Arc<ConcurrencyManager>, timestamps: Timestamps) -> Arc<TsValidator> {
         // Enables the cap on `max_ts`.
         concurrency.raise_max_ts_limit(Ts(1));
-        let horizon = Arc::new(Horizon {
+        let ts_validator = Arc::new(TsValidator {
             concurrency,
             timestamps,
             sample: Mutex::default(),
             query: tokio::sync::Mutex::default(),
         });
-        runtime::spawn(keep_sampling(Arc::downgrade(&horizon)));
-        horizon
+        runtime::spawn(sample_periodically(Arc::downgrade(&ts_validator)));
+        ts_validator
     }
 
     /// Checks the greatest timestamp of a request. Call it before the request raises `max_ts`.
-    pub async fn admit(&self, ts: Ts) -> txn::Result<()> {
+    pub async fn validate(&self, ts: Ts) -> txn::Result<()> {
         if ts <= self.concurrency.max_ts_limit() {
             return Ok(());
         }
@@ -94,21 +94,21 @@ impl Horizon {
     /// A timestamp that PD has probably not passed at `now`.
     fn estimate(&self, now: MonoTime) -> Option<Ts> {
         let sample = *self.sample.lock();
-        sample.map(|sample| later(sample.ts, now.since(sample.asked) + SLACK))
+        sample.map(|sample| later(sample.ts, now.since(sample.requested_at) + SLACK))
     }
 
     /// A timestamp that PD issued after `since`.
     async fn query(&self, since: MonoTime) -> Option<Ts> {
         let mut latest = self.query.lock().await;
         if latest.0 <= since {
-            let asked = runtime::now();
-            let issued = (self.timestamps)(asked + SAMPLE_TIMEOUT).await;
+            let requested_at = runtime::now();
+            let issued = (self.timestamps)(requested_at + SAMPLE_TIMEOUT).await;
             if let Some(ts) = issued {
-                *self.sample.lock() = Some(Sample { ts, asked });
+                *self.sample.lock() = Some(Sample { ts, requested_at });
                 // Stores compute commit timestamps a few logical ticks above issued ones, and clients may read at those.
                 self.concurrency.raise_max_ts_limit(later(ts, Duration::from_millis(1)));
             }
-            *latest = (asked, issued);
+            *latest = (requested_at, issued);
         }
         latest.1
     }
@@ -118,11 +118,11 @@ fn later(ts: Ts, by: Duration) -> Ts {
     Ts(ts.0.saturating_add(Ts::compose(by.as_millis() as u64, 0).0))
 }
 
-async fn keep_sampling(horizon: Weak<Horizon>) {
-    while let Some(horizon) = horizon.upgrade() {
-        horizon.query(runtime::now()).await;
-        drop(horizon);
-        runtime::sleep(SAMPLE_EVERY).await;
+async fn sample_periodically(ts_validator: Weak<TsValidator>) {
+    while let Some(ts_validator) = ts_validator.upgrade() {
+        ts_validator.query(runtime::now()).await;
+        drop(ts_validator);
+        runtime::sleep(SAMPLE_INTERVAL).await;
     }
 }
 
@@ -140,44 +140,47 @@ mod tests {
         Ts::compose(NOW_MS + seconds * 1000, 0)
     }
 
-    /// A horizon that has sampled a PD whose answer the caller controls.
-    async fn horizon() -> (Arc<Horizon>, Arc<Mutex<Option<Ts>>>) {
+    /// A validator that has sampled a PD whose answer the caller controls.
+    async fn ts_validator() -> (Arc<TsValidator>, Arc<Mutex<Option<Ts>>>) {
         let pd = Arc::new(Mutex::new(Some(seconds_ahead(0))));
         let answer = pd.clone();
         let concurrency = Arc::new(ConcurrencyManager::new(Ts(0), Default::default()));
-        let horizon = Horizon::start(concurrency, Arc::new(move |_| ready(*answer.lock()).boxed()));
+        let ts_validator = TsValidator::start(concurrency, Arc::new(move |_| ready(*answer.lock()).boxed()));
         tokio::task::yield_now().await;
-        (horizon, pd)
+        (ts_validator, pd)
     }
 
     /// The store's `max_ts` after a read at `ts`.
-    async fn read(horizon: &Horizon, ts: Ts) -> txn::Result<Ts> {
-        horizon.admit(ts).await?;
-        horizon.concurrency.raise_max_ts(ts);
-        Ok(horizon.concurrency.max_ts())
+    async fn read(ts_validator: &TsValidator, ts: Ts) -> txn::Result<Ts> {
+        ts_validator.validate(ts).await?;
+        ts_validator.concurrency.raise_max_ts(ts);
+        Ok(ts_validator.concurrency.max_ts())
     }
 
     #[tokio::test]
     async fn a_future_read_never_raises_max_ts_beyond_pd() {
-        let (horizon, _pd) = horizon().await;
-        assert_eq!(read(&horizon, seconds_ahead(50)).await.unwrap().physical_ms(), NOW_MS + 1);
-        let rejected = read(&horizon, seconds_ahead(1800)).await;
+        let (ts_validator, _pd) = ts_validator().await;
+        assert_eq!(
+            read(&ts_validator, seconds_ahead(50)).await.unwrap().physical_ms(),
+            NOW_MS + 1
+        );
+        let rejected = read(&ts_validator, seconds_ahead(1800)).await;
         assert!(matches!(rejected, Err(txn::Error::TsTooLarge { .. })), "{rejected:?}");
     }
 
     #[tokio::test]
     async fn timestamps_are_accepted_after_the_tso_jumps() {
-        let (horizon, pd) = horizon().await;
+        let (ts_validator, pd) = ts_validator().await;
         *pd.lock() = Some(seconds_ahead(7200));
-        assert_eq!(read(&horizon, seconds_ahead(7200)).await.unwrap(), seconds_ahead(7200));
+        assert_eq!(read(&ts_validator, seconds_ahead(7200)).await.unwrap(), seconds_ahead(7200));
     }
 
     #[tokio::test]
     async fn without_pd_plausible_reads_are_served_and_others_are_retried() {
-        let (horizon, pd) = horizon().await;
+        let (ts_validator, pd) = ts_validator().await;
         *pd.lock() = None;
-        assert_eq!(read(&horizon, seconds_ahead(50)).await.unwrap(), seconds_ahead(50));
-        let deferred = read(&horizon, seconds_ahead(1800)).await;
+        assert_eq!(read(&ts_validator, seconds_ahead(50)).await.unwrap(), seconds_ahead(50));
+        let deferred = read(&ts_validator, seconds_ahead(1800)).await;
         assert!(matches!(deferred, Err(txn::Error::Region { .. })), "{deferred:?}");
     }
 }
