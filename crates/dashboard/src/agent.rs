@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::routing::get;
 use axum::{Json, Router};
 use base::{MonoTime, RegionId, WallTime};
-use kv_server::load::Loads;
+use kv_server::load::LoadStats;
 use kv_server::slow_log::{self, SlowRequest};
 use parking_lot::Mutex;
 use raftstore::shell::RaftStore;
@@ -77,7 +77,7 @@ pub struct Deadlock {
 pub struct LocalStore {
     pub raft: RaftStore,
     pub txn: Arc<Txn>,
-    pub loads: Arc<Loads>,
+    pub loads: Arc<LoadStats>,
 }
 
 pub struct Agent {
@@ -169,7 +169,7 @@ impl Agent {
     }
 }
 
-fn key_loads(loads: &Loads, elapsed: Duration) -> Vec<KeyLoad> {
+fn key_loads(loads: &LoadStats, elapsed: Duration) -> Vec<KeyLoad> {
     let (accesses, weight) = loads.samples.take();
     let rate = (weight / elapsed.as_secs_f64()) as f32;
     let mut by_key = BTreeMap::new();

@@ -13,8 +13,8 @@ use crate::transport::Resolve;
 
 /// The PD timeouts for a store's first lookup and for later ones. The second is short, because regions must be able to elect a
 /// leader without PD.
-const PATIENCE_FIRST: Duration = Duration::from_secs(10);
-const PATIENCE: Duration = Duration::from_secs(1);
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub fn resolve(link: Arc<dyn PdLink>) -> Resolve {
     let known = Arc::new(Mutex::new(BTreeMap::<StoreId, String>::new()));
@@ -22,16 +22,20 @@ pub fn resolve(link: Arc<dyn PdLink>) -> Resolve {
         let (link, known) = (link.clone(), known.clone());
         async move {
             let last = known.lock().get(&store).cloned();
-            let patience = if last.is_some() { PATIENCE } else { PATIENCE_FIRST };
+            let timeout = if last.is_some() {
+                REFRESH_TIMEOUT
+            } else {
+                FIRST_LOOKUP_TIMEOUT
+            };
             // This runs only before connecting, and the cached address may be why the last connection failed.
             link.forget_store(store);
-            match (link.store(store, MonoTime::now() + patience).await, last) {
-                (Ok(told), last) if told.address == pd::stores::UNKNOWN_ADDRESS => {
+            match (link.store(store, MonoTime::now() + timeout).await, last) {
+                (Ok(found), last) if found.address == pd::stores::UNKNOWN_ADDRESS => {
                     last.ok_or_else(|| "the store has not started since the cluster moved".to_owned())
                 }
-                (Ok(told), _) => {
-                    known.lock().insert(store, told.address.clone());
-                    Ok(told.address)
+                (Ok(found), _) => {
+                    known.lock().insert(store, found.address.clone());
+                    Ok(found.address)
                 }
                 // A stale address is safe: another store that now has it rejects messages that are not addressed to it.
                 (Err(Error::Unreachable { .. }), Some(last)) => Ok(last),
@@ -53,7 +57,7 @@ mod tests {
     async fn last_known_address_is_used_while_pd_is_unreachable() {
         let pd = TestPd::start().await;
         must_bootstrap(&mut pd.client().await).await;
-        let (endpoints, deadline) = ([pd.address.to_string()], MonoTime::now() + PATIENCE_FIRST);
+        let (endpoints, deadline) = ([pd.address.to_string()], MonoTime::now() + FIRST_LOOKUP_TIMEOUT);
         let link = StorePd::connect(&endpoints, &tls::Dialer::plain(), Arc::new(|_| {}), deadline).await;
         let resolve = resolve(Arc::new(link.expect("it listens")));
         assert_eq!(resolve(StoreId(1)).await, Ok(store(1).address));

@@ -18,11 +18,11 @@ pub enum Error {
         path: PathBuf,
         source: std::io::Error,
     },
-    #[error("disk of {} is full: {free} free, a new data directory requires {wanted}, a quarter of server.disk-reserve; free up space", .dir.display())]
+    #[error("disk of {} is full: {free} free, a new data directory requires {required}, a quarter of server.disk-reserve; free up space", .dir.display())]
     DiskFull {
         dir: PathBuf,
         free: base::ByteSize,
-        wanted: base::ByteSize,
+        required: base::ByteSize,
     },
 }
 
@@ -72,12 +72,12 @@ impl DataDir {
         }
         let free = free_bytes(path).map_err(fail("read the free space of"))?;
         let is_new = !["store", "pd"].iter().any(|part| path.join(part).exists());
-        let wanted = ByteSize(reserve.0 / 4);
-        if is_new && free < wanted {
+        let required = ByteSize(reserve.0 / 4);
+        if is_new && free < required {
             return Err(Error::DiskFull {
                 dir: path.to_owned(),
                 free,
-                wanted,
+                required,
             });
         }
         match lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id())) {
@@ -118,20 +118,20 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("a/b");
         let held = DataDir::open(&path, ByteSize(0)).expect("a fresh directory");
-        let refused = DataDir::open(&path, ByteSize(0)).expect_err("a directory in use").to_string();
+        let rejected = DataDir::open(&path, ByteSize(0)).expect_err("a directory in use").to_string();
         assert!(
-            refused.contains(&format!("is in use by another process (pid {})", std::process::id())),
-            "{refused}"
+            rejected.contains(&format!("is in use by another process (pid {})", std::process::id())),
+            "{rejected}"
         );
         drop(held);
-        DataDir::open(&path, ByteSize(0)).expect("a directory given back");
+        DataDir::open(&path, ByteSize(0)).expect("a released directory");
     }
 
     #[test]
     fn a_full_disk_rejects_only_a_new_directory() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let refused = DataDir::open(dir.path(), ByteSize(u64::MAX)).expect_err("no disk is that large");
-        assert!(matches!(refused, Error::DiskFull { .. }), "{refused}");
+        let rejected = DataDir::open(dir.path(), ByteSize(u64::MAX)).expect_err("no disk is that large");
+        assert!(matches!(rejected, Error::DiskFull { .. }), "{rejected}");
         std::fs::create_dir(dir.path().join("store")).expect("a directory");
         DataDir::open(dir.path(), ByteSize(u64::MAX)).expect("existing data stays readable");
     }

@@ -11,13 +11,13 @@ use tonic::{Request, Response, Status, async_trait};
 pub struct DebugService {
     engine: Arc<dyn Engine>,
     /// Serializes requests, so that they occupy only one blocking thread.
-    turn: Arc<Mutex<()>>,
+    compaction_lock: Arc<Mutex<()>>,
 }
 
 impl DebugService {
     pub fn server(engine: Arc<dyn Engine>) -> DebugServer {
-        let turn = Arc::default();
-        DebugServer::new(DebugService { engine, turn })
+        let compaction_lock = Arc::default();
+        DebugServer::new(DebugService { engine, compaction_lock })
     }
 }
 
@@ -43,9 +43,9 @@ impl Debug for DebugService {
                 "unknown column family: expected default, lock or write",
             ));
         }
-        let (engine, turn) = (self.engine.clone(), self.turn.clone().lock_owned().await);
+        let (engine, compaction_lock) = (self.engine.clone(), self.compaction_lock.clone().lock_owned().await);
         let compact = move || {
-            let _turn = turn;
+            let _guard = compaction_lock;
             (families.into_iter()).try_for_each(|cf| engine.compact_range(cf, &request.from_key, &request.to_key))
         };
         match tokio::task::spawn_blocking(compact).await {

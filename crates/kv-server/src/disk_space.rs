@@ -161,12 +161,12 @@ fn interval(free: ByteSize, reserve: ByteSize) -> Duration {
 
 /// Applies hysteresis: a disk that was full needs a quarter more than the reserve, so that the state does not flap.
 fn is_full(free: ByteSize, reserve: ByteSize, was_full: bool) -> bool {
-    let wanted = if was_full {
+    let required = if was_full {
         reserve.0.saturating_add(reserve.0 / 4)
     } else {
         reserve.0
     };
-    free.0 < wanted
+    free.0 < required
 }
 
 #[cfg(test)]
@@ -206,10 +206,10 @@ mod tests {
     #[test]
     fn a_disk_that_was_full_needs_more_free_space_than_the_reserve() {
         let reserve = ByteSize(100);
-        let verdicts = [101, 100, 99, 100, 124, 125, 100].iter().scan(false, |was, &free| {
+        let states = [101, 100, 99, 100, 124, 125, 100].iter().scan(false, |was, &free| {
             *was = is_full(ByteSize(free), reserve, *was);
             Some(*was)
         });
-        assert_eq!(verdicts.collect::<Vec<_>>(), [false, false, true, true, true, false, false]);
+        assert_eq!(states.collect::<Vec<_>>(), [false, false, true, true, true, false, false]);
     }
 }

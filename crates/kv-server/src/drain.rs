@@ -13,23 +13,23 @@ use raftstore::command::AdminError;
 use tokio::sync::oneshot;
 use tracing::info;
 
-use crate::operators::Running;
+use crate::operators::RunningStore;
 
 /// The time limit for all transfers together.
-const REGIONS_TIME: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of concurrent transfers.
-const REGIONS_AT_ONCE: usize = 64;
+const CONCURRENT_TRANSFERS_MAX: usize = 64;
 /// Transfers the leadership of every region that this store leads to another voter.
-pub async fn regions(running: &Running) {
+pub async fn regions(running: &RunningStore) {
     let led = running.raft.led_regions();
     let regions = led.len();
-    let all = stream::iter(led).for_each_concurrent(REGIONS_AT_ONCE, |region| hand_over(running, region));
-    let _in_time = tokio::time::timeout(REGIONS_TIME, all).await;
+    let all = stream::iter(led).for_each_concurrent(CONCURRENT_TRANSFERS_MAX, |region| transfer_leadership(running, region));
+    let _in_time = tokio::time::timeout(DRAIN_TIMEOUT, all).await;
     let (_, left) = running.raft.counts();
     info!(regions, left, "transferred region leadership");
 }
 
-async fn hand_over(running: &Running, region: Arc<Region>) {
+async fn transfer_leadership(running: &RunningStore, region: Arc<Region>) {
     let (id, own) = (RegionId(region.id), running.raft.store_id().0);
     let others = region
         .peers
@@ -37,14 +37,14 @@ async fn hand_over(running: &Running, region: Arc<Region>) {
         .filter(|peer| peer.store_id != own && peer.role() == PeerRole::Voter);
     for peer in others {
         running.persist_locks(id).await;
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let reply = move |outcome: Result<(), AdminError>| {
             // The receiver is gone if the drain has timed out.
-            let _late = answer.send(outcome.is_ok());
+            let _late = sender.send(outcome.is_ok());
         };
         running.raft.transfer_leader(id, PeerId(peer.id), Box::new(reply));
         // The transfer is rejected if the peer lags far behind.
-        if answered.await.unwrap_or(false) && soon(|| running.raft.led(id).is_none()).await {
+        if receiver.await.unwrap_or(false) && soon(|| running.raft.led(id).is_none()).await {
             return;
         }
     }

@@ -23,9 +23,9 @@ use tower::ServiceExt;
 use crate::pd_client::PdLink;
 
 /// The timeout for PD requests and for connecting, and the keepalive interval and timeout.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a stream is rejected. Without it, the Go client would reopen the stream in a tight loop.
-const STREAM_PAUSE: Duration = Duration::from_millis(500);
+const STREAM_BACKOFF: Duration = Duration::from_millis(500);
 /// The response bytes buffered per stream and per connection. Hundreds of clients must stop reading before others are blocked.
 const STREAM_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 64 << 20;
@@ -40,25 +40,25 @@ struct Forwarder {
 /// Returns the handler for requests that have the forwarding header.
 pub fn route(link: Arc<dyn PdLink>, dialer: Dialer) -> MethodRouter {
     let channels = Mutex::default();
-    post(answer).with_state(Arc::new(Forwarder { link, dialer, channels }))
+    post(handle).with_state(Arc::new(Forwarder { link, dialer, channels }))
 }
 
-async fn answer(State(forwarder): State<Arc<Forwarder>>, request: Request) -> Response {
+async fn handle(State(forwarder): State<Arc<Forwarder>>, request: Request) -> Response {
     let is_stream = request.uri().path().ends_with("/BatchCommands");
-    let answer = forwarder.pass_on(request).await;
-    if is_stream && answer.is_err() {
-        tokio::time::sleep(STREAM_PAUSE).await;
+    let response = forwarder.forward(request).await;
+    if is_stream && response.is_err() {
+        tokio::time::sleep(STREAM_BACKOFF).await;
     }
-    answer.unwrap_or_else(Status::into_http)
+    response.unwrap_or_else(Status::into_http)
 }
 
 impl Forwarder {
-    async fn pass_on(&self, mut request: Request) -> Result<Response, Status> {
-        let named = request.headers_mut().remove(FORWARDED_HOST);
-        let address = named.as_ref().and_then(|named| named.to_str().ok()).unwrap_or_default();
+    async fn forward(&self, mut request: Request) -> Result<Response, Status> {
+        let header = request.headers_mut().remove(FORWARDED_HOST);
+        let address = header.as_ref().and_then(|header| header.to_str().ok()).unwrap_or_default();
         let channel = self.channel(address).await?;
-        let answer = channel.oneshot(request.map(tonic::body::Body::new)).await;
-        answer.map(|answer| answer.map(Body::new)).map_err(|error| {
+        let response = channel.oneshot(request.map(tonic::body::Body::new)).await;
+        response.map(|response| response.map(Body::new)).map_err(|error| {
             // The store may have moved to another address.
             self.channels.lock().remove(address);
             unavailable(address, &error)
@@ -69,7 +69,7 @@ impl Forwarder {
         if let Some(channel) = self.channels.lock().get(address) {
             return Ok(channel.clone());
         }
-        let stores = self.link.stores(MonoTime::now() + PATIENCE).await;
+        let stores = self.link.stores(MonoTime::now() + TIMEOUT).await;
         let stores = stores.map_err(|error| unavailable(address, &error))?;
         if !stores.iter().any(|store| store.address == address) {
             return Err(Status::permission_denied(format!(
@@ -78,10 +78,10 @@ impl Forwarder {
         }
         let endpoint = self.dialer.endpoint(address).map_err(|error| unavailable(address, &error))?;
         let endpoint = endpoint
-            .connect_timeout(PATIENCE)
+            .connect_timeout(TIMEOUT)
             .tcp_nodelay(true)
-            .http2_keep_alive_interval(PATIENCE)
-            .keep_alive_timeout(PATIENCE)
+            .http2_keep_alive_interval(TIMEOUT)
+            .keep_alive_timeout(TIMEOUT)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         let mut channels = self.channels.lock();

@@ -15,9 +15,9 @@ use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
 
 /// The heartbeat interval that PD's clients expect.
-const PAUSE: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout of the final heartbeat. It is short because it delays the shutdown.
-const LAST_WORD: Duration = Duration::from_millis(700);
+const FINAL_TIMEOUT: Duration = Duration::from_millis(700);
 
 static CAPACITY: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
@@ -28,7 +28,7 @@ static CAPACITY: LazyLock<IntGauge> = LazyLock::new(|| {
 
 /// Sends a store's heartbeats.
 #[derive(Clone)]
-pub struct Heart {
+pub struct StoreHeartbeat {
     pub link: Arc<dyn PdLink>,
     pub raft: RaftStore,
     /// The store's data directory.
@@ -38,22 +38,22 @@ pub struct Heart {
     pub started: WallTime,
 }
 
-impl Heart {
+impl StoreHeartbeat {
     /// Sends heartbeats until aborted.
     pub async fn run(self) {
-        let mut ticks = tokio::time::interval(PAUSE);
+        let mut ticks = tokio::time::interval(INTERVAL);
         loop {
             ticks.tick().await;
-            self.beat(false, deadline()).await;
+            self.send(false, deadline()).await;
         }
     }
 
     /// Reports that the store is shutting down. PD moves no leaders to it until its next heartbeat.
-    pub async fn last(&self) {
-        self.beat(true, MonoTime::now() + LAST_WORD).await;
+    pub async fn send_final(&self) {
+        self.send(true, MonoTime::now() + FINAL_TIMEOUT).await;
     }
 
-    async fn beat(&self, is_busy: bool, deadline: MonoTime) {
+    async fn send(&self, is_busy: bool, deadline: MonoTime) {
         let (regions, _) = self.raft.counts();
         let usage = usage(&self.raft, &self.dir, self.capacity).unwrap_or_default();
         let (used, available) = (usage.used.0, usage.free.0);
@@ -70,7 +70,7 @@ impl Heart {
             ..StoreStats::default()
         };
         if let Err(error) = self.link.store_heartbeat(stats, deadline).await {
-            warn!(error = %base::log::chain(&error), "heartbeat to the placement driver");
+            warn!(error = %base::log::chain(&error), "store heartbeat to PD failed");
         }
     }
 }

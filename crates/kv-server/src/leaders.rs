@@ -49,8 +49,8 @@ impl LeaderStores {
     pub async fn progress(&self, request: ProgressRequest, deadline: MonoTime) -> Result<Vec<ReplicaProgress>, Status> {
         let store = StoreId(request.store_id);
         let request = with_timeout(request, deadline);
-        let ask = async |channel| ReplicaReadsClient::new(channel).progress(request).await;
-        Ok(self.ask(store, deadline, ask, |_| None).await?.replicas)
+        let call = async |channel| ReplicaReadsClient::new(channel).progress(request).await;
+        Ok(self.call(store, deadline, call, |_| None).await?.replicas)
     }
 
     async fn channel(&self, store: StoreId, deadline: MonoTime) -> Result<Channel, Status> {
@@ -72,30 +72,32 @@ impl LeaderStores {
 
     /// Sends a request to a store. If the connection fails, or another store now has the address, the next request resolves the
     /// address again. `error` extracts the region error from a response.
-    async fn ask<T, F>(
+    async fn call<T, F>(
         &self,
         store: StoreId,
         deadline: MonoTime,
-        ask: impl FnOnce(Channel) -> F,
+        call: impl FnOnce(Channel) -> F,
         error: impl Fn(&T) -> Option<&errorpb::Error>,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let asked = async { ask(self.channel(store, deadline).await?).await };
-        let answer = tokio::time::timeout(deadline.since(MonoTime::now()), asked).await;
-        let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the store did not respond in time")));
-        let answer = answer.map(tonic::Response::into_inner);
+        let call_future = async { call(self.channel(store, deadline).await?).await };
+        let response = tokio::time::timeout(deadline.since(MonoTime::now()), call_future).await;
+        let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the store did not respond in time")));
+        let response = response.map(tonic::Response::into_inner);
         // A timeout keeps the connection, because other requests share it.
-        let is_lost = match &answer {
-            Ok(answer) => error(answer).is_some_and(|error| error.store_not_match.is_some() || error.region_not_found.is_some()),
+        let is_stale_channel = match &response {
+            Ok(response) => {
+                error(response).is_some_and(|error| error.store_not_match.is_some() || error.region_not_found.is_some())
+            }
             Err(status) => matches!(status.code(), Code::Unavailable | Code::Unknown),
         };
-        if is_lost {
+        if is_stale_channel {
             self.channels.lock().remove(&store);
             self.link.forget_store(store);
         }
-        answer
+        response
     }
 }
 
@@ -109,8 +111,8 @@ impl Replication for LeaderStores {
     fn pin(&self, mut request: PinRequest, deadline: MonoTime) -> BoxFuture<'_, Result<(), Status>> {
         request.cluster_id = self.raft.cluster_id().0;
         let (store, request) = (StoreId(request.store_id), with_timeout(request, deadline));
-        let ask = async |channel| IngestionClient::new(channel).pin(request).await;
-        self.ask(store, deadline, ask, |_| None)
+        let call = async |channel| IngestionClient::new(channel).pin(request).await;
+        self.call(store, deadline, call, |_| None)
             .map(|result| result.map(drop))
             .boxed()
     }
@@ -140,8 +142,8 @@ impl Leaders for LeaderStores {
         deadline: MonoTime,
     ) -> BoxFuture<'_, Result<ReadIndexResponse, Status>> {
         let request = with_timeout(request, deadline);
-        let ask = async |channel| TikvClient::new(channel).read_index(request).await;
-        self.ask(store, deadline, ask, |answer| answer.region_error.as_deref())
+        let call = async |channel| TikvClient::new(channel).read_index(request).await;
+        self.call(store, deadline, call, |response| response.region_error.as_deref())
             .boxed()
     }
 
@@ -152,8 +154,8 @@ impl Leaders for LeaderStores {
         deadline: MonoTime,
     ) -> BoxFuture<'_, Result<SafeTsResponse, Status>> {
         let request = with_timeout(request, deadline);
-        let ask = async |channel| ReplicaReadsClient::new(channel).safe_ts(request).await;
-        self.ask(store, deadline, ask, |answer| answer.region_error.as_deref())
+        let call = async |channel| ReplicaReadsClient::new(channel).safe_ts(request).await;
+        self.call(store, deadline, call, |response| response.region_error.as_deref())
             .boxed()
     }
 }

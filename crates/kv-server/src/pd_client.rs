@@ -2,7 +2,7 @@
 //!
 //! [`StorePd`] retries each request until its deadline, because PD's leader may change or its only member may restart. Region
 //! heartbeats are queued without blocking. Only the latest of each region is kept, so the queue is bounded by the number of
-//! regions. PD's responses to them are delivered through [`OnNews`].
+//! regions. PD's responses to them are delivered through [`PdEventHandler`].
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -37,8 +37,8 @@ pub enum Error {
     /// No member responded in time. The request may have taken effect.
     #[error("no placement driver responds at {endpoints}: {reason}")]
     Unreachable { endpoints: String, reason: String },
-    #[error("placement driver belongs to cluster {found}, not to {wanted}")]
-    WrongCluster { wanted: ClusterId, found: ClusterId },
+    #[error("placement driver belongs to cluster {found}, not to {expected}")]
+    WrongCluster { expected: ClusterId, found: ClusterId },
     #[error("cluster is already bootstrapped")]
     AlreadyBootstrapped,
     #[error("cluster is not bootstrapped")]
@@ -48,14 +48,14 @@ pub enum Error {
     StoreTombstone,
     /// PD rejected the request, and a retry would fail too.
     #[error("placement driver rejected the request: {reason}")]
-    Refused { reason: String },
+    Rejected { reason: String },
 }
 
 /// A notification from PD to a store.
 #[derive(Clone, Debug, PartialEq)]
-pub enum News {
+pub enum PdEvent {
     /// An operator for the leader of `region`, valid only at `epoch`.
-    Order {
+    Operator {
         region: RegionId,
         epoch: RegionEpoch,
         leader: Peer,
@@ -63,13 +63,13 @@ pub enum News {
     },
     /// PD may have lost its region state, or has more operators. The store should send a heartbeat for every region that it
     /// leads.
-    Forgotten,
+    ReportAllRegions,
     /// PD has an operator for this region. The store should send a heartbeat for it if it is the leader.
-    Wanted(RegionId),
+    ReportRegion(RegionId),
 }
 
 /// Receives PD's notifications. It may be called on any thread and must not block.
-pub type OnNews = Arc<dyn Fn(News) + Send + Sync>;
+pub type PdEventHandler = Arc<dyn Fn(PdEvent) + Send + Sync>;
 
 /// The PD operations that a store needs. Async methods retry until `deadline`.
 #[tonic::async_trait]
@@ -126,35 +126,40 @@ enum Link {
     /// PD runs in this process.
     Local {
         pd: pd::Handle,
-        on_news: OnNews,
+        on_pd_event: PdEventHandler,
     },
     Remote(Arc<Remote>),
 }
 
 impl StorePd {
     /// Creates a client for the PD member in this process.
-    pub fn local(pd: pd::Handle, on_news: OnNews) -> StorePd {
-        let listener = Arc::downgrade(&on_news);
-        pd.on_heartbeat_requests(Box::new(move |wanted| {
-            listener.upgrade().is_some_and(|on_news| {
-                on_news(match wanted {
-                    HeartbeatRequest::AllRegions => News::Forgotten,
-                    HeartbeatRequest::Region(region) => News::Wanted(region),
+    pub fn local(pd: pd::Handle, on_pd_event: PdEventHandler) -> StorePd {
+        let listener = Arc::downgrade(&on_pd_event);
+        pd.on_heartbeat_requests(Box::new(move |request| {
+            listener.upgrade().is_some_and(|on_pd_event| {
+                on_pd_event(match request {
+                    HeartbeatRequest::AllRegions => PdEvent::ReportAllRegions,
+                    HeartbeatRequest::Region(region) => PdEvent::ReportRegion(region),
                 });
                 true
             })
         }));
         StorePd {
             cluster: pd.cluster(),
-            link: Link::Local { pd, on_news },
+            link: Link::Local { pd, on_pd_event },
             stores: Mutex::default(),
         }
     }
 
     /// Connects over the network, waiting until `deadline` for a member to respond. `endpoints` lists some members as `host:port`
     /// or URLs, and the others are discovered through them. Requires a Tokio runtime.
-    pub async fn connect(endpoints: &[String], dialer: &Dialer, on_news: OnNews, deadline: MonoTime) -> Result<StorePd, Error> {
-        let remote = Remote::connect(endpoints, dialer, on_news, deadline).await?;
+    pub async fn connect(
+        endpoints: &[String],
+        dialer: &Dialer,
+        on_pd_event: PdEventHandler,
+        deadline: MonoTime,
+    ) -> Result<StorePd, Error> {
+        let remote = Remote::connect(endpoints, dialer, on_pd_event, deadline).await?;
         Ok(StorePd {
             cluster: remote.cluster(),
             link: Link::Remote(remote),
@@ -162,18 +167,18 @@ impl StorePd {
         })
     }
 
-    async fn ask(&self, request: impl Into<Request>, deadline: MonoTime) -> Result<Reply, Error> {
+    async fn request_pd(&self, request: impl Into<Request>, deadline: MonoTime) -> Result<Reply, Error> {
         let request: Request = request.into();
         match &self.link {
-            Link::Local { pd, .. } => retry(deadline, || "this process".to_owned(), || ask_local(pd, request.clone())).await,
-            Link::Remote(remote) => retry(deadline, || remote.endpoints(), || remote.ask(request.clone())).await,
+            Link::Local { pd, .. } => retry(deadline, || "this process".to_owned(), || request_local(pd, request.clone())).await,
+            Link::Remote(remote) => retry(deadline, || remote.endpoints(), || remote.request_pd(request.clone())).await,
         }
     }
 }
 
 /// Panics on a reply whose type does not match the request.
 fn mismatch(reply: Reply) -> ! {
-    unreachable!("a reply to another request: {reply:?}")
+    unreachable!("reply to another request: {reply:?}")
 }
 
 #[tonic::async_trait]
@@ -183,29 +188,33 @@ impl PdLink for StorePd {
     }
 
     async fn is_bootstrapped(&self, deadline: MonoTime) -> Result<bool, Error> {
-        match self.ask(Request::IsBootstrapped, deadline).await? {
+        match self.request_pd(Request::IsBootstrapped, deadline).await? {
             Reply::Bootstrapped(bootstrapped) => Ok(bootstrapped),
             other => mismatch(other),
         }
     }
 
     async fn bootstrap(&self, store: Store, regions: Vec<Region>, deadline: MonoTime) -> Result<(), Error> {
-        self.ask(Request::Bootstrap { store, regions }, deadline).await.map(drop)
+        self.request_pd(Request::Bootstrap { store, regions }, deadline)
+            .await
+            .map(drop)
     }
 
     async fn alloc_ids(&self, count: u32, deadline: MonoTime) -> Result<u64, Error> {
-        match self.ask(Request::AllocIds { count: count.into() }, deadline).await? {
+        match self.request_pd(Request::AllocIds { count: count.into() }, deadline).await? {
             Reply::Ids { first, .. } => Ok(first),
             other => mismatch(other),
         }
     }
 
     async fn put_store(&self, store: Store, deadline: MonoTime) -> Result<(), Error> {
-        self.ask(Request::PutStore(store), deadline).await.map(drop)
+        self.request_pd(Request::PutStore(store), deadline).await.map(drop)
     }
 
     async fn store_heartbeat(&self, stats: StoreStats, deadline: MonoTime) -> Result<(), Error> {
-        self.ask(ClusterRequest::StoreHeartbeat(stats), deadline).await.map(drop)
+        self.request_pd(ClusterRequest::StoreHeartbeat(stats), deadline)
+            .await
+            .map(drop)
     }
 
     async fn store(&self, id: StoreId, deadline: MonoTime) -> Result<Store, Error> {
@@ -213,7 +222,7 @@ impl PdLink for StorePd {
         if let Some(store) = known {
             return Ok(store);
         }
-        match self.ask(ClusterRequest::Store(id), deadline).await? {
+        match self.request_pd(ClusterRequest::Store(id), deadline).await? {
             Reply::Store(view) => {
                 self.stores.lock().insert(id, view.store.clone());
                 Ok(view.store)
@@ -223,7 +232,7 @@ impl PdLink for StorePd {
     }
 
     async fn stores(&self, deadline: MonoTime) -> Result<Vec<Store>, Error> {
-        match self.ask(ClusterRequest::AllStores, deadline).await? {
+        match self.request_pd(ClusterRequest::AllStores, deadline).await? {
             Reply::Stores(views) => {
                 let stores = views.into_iter().map(|view| view.store);
                 Ok(stores.filter(|store| store.state() != StoreState::Tombstone).collect())
@@ -233,14 +242,20 @@ impl PdLink for StorePd {
     }
 
     async fn region(&self, id: RegionId, deadline: MonoTime) -> Result<Option<Region>, Error> {
-        match self.ask(ClusterRequest::Regions(vec![Lookup::Id(id)]), deadline).await? {
+        match self
+            .request_pd(ClusterRequest::Regions(vec![Lookup::Id(id)]), deadline)
+            .await?
+        {
             Reply::Regions(mut found) => Ok(found.pop().flatten().map(|info| info.region.clone())),
             other => mismatch(other),
         }
     }
 
     async fn leader_of(&self, key: Bytes, deadline: MonoTime) -> Result<Option<StoreId>, Error> {
-        match self.ask(ClusterRequest::Regions(vec![Lookup::Key(key)]), deadline).await? {
+        match self
+            .request_pd(ClusterRequest::Regions(vec![Lookup::Key(key)]), deadline)
+            .await?
+        {
             Reply::Regions(mut found) => {
                 let leader = found.pop().flatten().map(|info| StoreId(info.leader.store_id));
                 Ok(leader.filter(|leader| leader.is_some()))
@@ -250,14 +265,14 @@ impl PdLink for StorePd {
     }
 
     async fn timestamp(&self, deadline: MonoTime) -> Result<Ts, Error> {
-        match self.ask(Request::Tso { count: 1 }, deadline).await? {
+        match self.request_pd(Request::Tso { count: 1 }, deadline).await? {
             Reply::Timestamps { last, .. } => Ok(last),
             other => mismatch(other),
         }
     }
 
     async fn gc_safe_point(&self, deadline: MonoTime) -> Result<txn::gc::SafePoints, Error> {
-        match self.ask(Request::Gc(pd::GcRequest::SafePoints), deadline).await? {
+        match self.request_pd(Request::Gc(pd::GcRequest::SafePoints), deadline).await? {
             Reply::SafePoints(all) => Ok(all.into()),
             other => mismatch(other),
         }
@@ -269,7 +284,7 @@ impl PdLink for StorePd {
 
     fn region_heartbeat(&self, info: RegionInfo) {
         match &self.link {
-            Link::Local { pd, on_news } => heartbeat_local(pd, on_news.clone(), info),
+            Link::Local { pd, on_pd_event } => heartbeat_local(pd, on_pd_event.clone(), info),
             Link::Remote(remote) => remote.region_heartbeat(info),
         }
     }
@@ -278,8 +293,8 @@ impl PdLink for StorePd {
 /// Why one attempt failed.
 enum Failure {
     /// A transient failure, which a retry may fix.
-    Passing(String),
-    Final(Error),
+    Transient(String),
+    Permanent(Error),
 }
 
 /// Retries with exponential backoff until success, a permanent failure or `deadline`. `endpoints` names the members in the error.
@@ -288,41 +303,41 @@ async fn retry<T, F: Future<Output = Result<T, Failure>>>(
     endpoints: impl Fn() -> String,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, Error> {
-    let mut pause = PAUSE_MIN;
+    let mut backoff = BACKOFF_MIN;
     let mut reason = "the request timed out".to_owned();
     loop {
         match tokio::time::timeout(deadline.since(MonoTime::now()), attempt()).await {
             Ok(Ok(done)) => return Ok(done),
-            Ok(Err(Failure::Final(error))) => return Err(error),
-            Ok(Err(Failure::Passing(passing))) => reason = passing,
+            Ok(Err(Failure::Permanent(error))) => return Err(error),
+            Ok(Err(Failure::Transient(transient))) => reason = transient,
             Err(_) => {}
         }
-        if MonoTime::now() + pause >= deadline {
+        if MonoTime::now() + backoff >= deadline {
             return Err(Error::Unreachable {
                 endpoints: endpoints(),
                 reason,
             });
         }
         tracing::debug!(reason, "retrying a PD request");
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-async fn ask_local(pd: &pd::Handle, request: Request) -> Result<Reply, Failure> {
+async fn request_local(pd: &pd::Handle, request: Request) -> Result<Reply, Failure> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     pd.submit(request, Box::new(move |outcome| drop(sender.send(outcome))));
     receiver
         .await
         .unwrap_or(Err(pd::Error::Stopped))
         .map_err(|error| match error {
-            pd::Error::NotLeader | pd::Error::Busy | pd::Error::Stopped => Failure::Passing(error.to_string()),
-            pd::Error::AlreadyBootstrapped => Failure::Final(Error::AlreadyBootstrapped),
-            pd::Error::NotBootstrapped => Failure::Final(Error::NotBootstrapped),
-            pd::Error::StoreTombstone { .. } => Failure::Final(Error::StoreTombstone),
+            pd::Error::NotLeader | pd::Error::Busy | pd::Error::Stopped => Failure::Transient(error.to_string()),
+            pd::Error::AlreadyBootstrapped => Failure::Permanent(Error::AlreadyBootstrapped),
+            pd::Error::NotBootstrapped => Failure::Permanent(Error::NotBootstrapped),
+            pd::Error::StoreTombstone { .. } => Failure::Permanent(Error::StoreTombstone),
             pd::Error::Invalid { .. }
             | pd::Error::MembershipRejected { .. }
             | pd::Error::MemberNotFound { .. }
@@ -333,16 +348,16 @@ async fn ask_local(pd: &pd::Handle, request: Request) -> Result<Reply, Failure> 
             | pd::Error::Etcd(_)
             | pd::Error::SafePointBehind { .. }
             | pd::Error::TxnSafePointBehind { .. }
-            | pd::Error::SafePointAhead { .. } => Failure::Final(Error::Refused {
+            | pd::Error::SafePointAhead { .. } => Failure::Permanent(Error::Rejected {
                 reason: error.to_string(),
             }),
         })
 }
 
-fn heartbeat_local(pd: &pd::Handle, on_news: OnNews, info: RegionInfo) {
+fn heartbeat_local(pd: &pd::Handle, on_pd_event: PdEventHandler, info: RegionInfo) {
     let (region, epoch, leader) = (info.id(), info.region.region_epoch.unwrap_or_default(), info.leader);
-    let told = move |outcome| match outcome {
-        Ok(Reply::Operator(Some(operator))) => on_news(News::Order {
+    let on_reply = move |outcome| match outcome {
+        Ok(Reply::Operator(Some(operator))) => on_pd_event(PdEvent::Operator {
             region,
             epoch,
             leader,
@@ -351,5 +366,5 @@ fn heartbeat_local(pd: &pd::Handle, on_news: OnNews, info: RegionInfo) {
         Ok(_) => {}
         Err(error) => tracing::debug!(region_id = region.0, %error, "region heartbeat was rejected"),
     };
-    pd.submit(ClusterRequest::RegionHeartbeat(info), Box::new(told));
+    pd.submit(ClusterRequest::RegionHeartbeat(info), Box::new(on_reply));
 }

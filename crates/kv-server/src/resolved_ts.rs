@@ -144,7 +144,7 @@ impl StoreResolvedTs {
         let resolve = |(region, local): (Arc<Region>, ResolvedTs)| async move {
             let resolved = match activity(&region, local.index, reports) {
                 Activity::Idle => Some(local.safe_ts),
-                Activity::Active { leader } => self.ask_leader(&region, leader).await,
+                Activity::Active { leader } => self.resolve_on_leader(&region, leader).await,
                 Activity::NoLeader => None,
             };
             ((region.id, local.version), resolved)
@@ -173,7 +173,7 @@ impl StoreResolvedTs {
                 by_store.entry(peer.store_id).or_default().push(region.id);
             }
         }
-        let ask = |(store_id, regions): (u64, Vec<u64>)| async move {
+        let query_store = |(store_id, regions): (u64, Vec<u64>)| async move {
             let request = ProgressRequest {
                 cluster_id: self.raft.cluster_id().0,
                 store_id,
@@ -188,10 +188,14 @@ impl StoreResolvedTs {
             let entry = move |replica: ReplicaProgress| ((replica.region_id, store_id), replica);
             replicas.unwrap_or_default().into_iter().map(entry)
         };
-        join_all(by_store.into_iter().map(ask)).await.into_iter().flatten().collect()
+        join_all(by_store.into_iter().map(query_store))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
-    async fn ask_leader(&self, region: &Region, leader: StoreId) -> Option<Ts> {
+    async fn resolve_on_leader(&self, region: &Region, leader: StoreId) -> Option<Ts> {
         let call = call(kv::Context {
             region: RegionId(region.id),
             epoch: region.region_epoch.unwrap_or_default(),

@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
-use crate::operators::Started;
+use crate::operators::RunningStoreCell;
 use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
 use crate::service::Splits;
@@ -24,7 +24,7 @@ use crate::service::Splits;
 #[derive(Clone)]
 pub struct Splitter {
     link: Arc<dyn PdLink>,
-    started: Started,
+    started: RunningStoreCell,
     runtime: Handle,
 }
 
@@ -39,7 +39,7 @@ enum Error {
 
 impl Splitter {
     /// Requires a Tokio runtime.
-    pub fn new(link: Arc<dyn PdLink>, started: Started) -> Splitter {
+    pub fn new(link: Arc<dyn PdLink>, started: RunningStoreCell) -> Splitter {
         Splitter {
             link,
             started,
@@ -78,25 +78,25 @@ impl Splitter {
             .started
             .get()
             .ok_or(AdminError::Region(kv::Error::RegionNotFound { region: id }))?;
-        let borders = split::split_keys(&region, keys).map_err(AdminError::from)?;
-        if borders.is_empty() {
+        let split_keys = split::split_keys(&region, keys).map_err(AdminError::from)?;
+        if split_keys.is_empty() {
             return Ok(vec![region]);
         }
-        let count = split::ids_needed(&region, borders.len());
+        let count = split::ids_needed(&region, split_keys.len());
         let first = self.link.alloc_ids(count as u32, deadline).await.map_err(Error::Ids)?;
-        let ones = split::new_regions(&region, borders, first);
+        let new_regions = split::new_regions(&region, split_keys, first);
         let epoch = region.region_epoch.unwrap_or_default();
-        let parts = split::split(&region, epoch, &ones)?;
+        let parts = split::split(&region, epoch, &new_regions)?;
         running.persist_locks(id).await;
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         running
             .raft
-            .split(id, epoch, ones, Box::new(move |outcome| drop(answer.send(outcome))));
-        let outcome = tokio::time::timeout(deadline.since(MonoTime::now()), answered).await;
+            .split(id, epoch, new_regions, Box::new(move |outcome| drop(sender.send(outcome))));
+        let outcome = tokio::time::timeout(deadline.since(MonoTime::now()), receiver).await;
         // After a timeout or a shutdown, the split may or may not take effect.
         outcome
             .map_err(|_| kv::Error::Deadline)
-            .and_then(|told| told.map_err(|_| kv::Error::Shutdown))
+            .and_then(|reply| reply.map_err(|_| kv::Error::Shutdown))
             .map_err(AdminError::from)??;
         Ok(parts.children.into_iter().chain([parts.region]).collect())
     }

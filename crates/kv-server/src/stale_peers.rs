@@ -30,26 +30,26 @@ impl StalePeers {
 
     /// Sends the query in the background. Another store notifies the peer if it was removed. Without a response, the peer retries
     /// later.
-    pub fn ask(&self, question: RaftMessage) {
+    pub fn ask(&self, query: RaftMessage) {
         let (link, transport) = (self.link.clone(), self.transport.clone());
         self.runtime.spawn(async move {
-            match questions(&*link, &question).await {
+            match questions(&*link, &query).await {
                 Ok(questions) => transport.send(questions),
                 Err(error) => {
-                    debug!(region_id = question.region_id, error = %base::log::chain(&error), "look up a region's current peers");
+                    debug!(region_id = query.region_id, error = %base::log::chain(&error), "failed to look up a region's current peers");
                 }
             }
         });
     }
 }
 
-async fn questions(link: &dyn PdLink, question: &RaftMessage) -> Result<Vec<RaftMessage>, Error> {
-    let region = link.region(RegionId(question.region_id), deadline()).await?;
-    let questions = store::questions(question, region.as_ref());
+async fn questions(link: &dyn PdLink, query: &RaftMessage) -> Result<Vec<RaftMessage>, Error> {
+    let region = link.region(RegionId(query.region_id), deadline()).await?;
+    let questions = store::questions(query, region.as_ref());
     if questions.is_empty() {
         let stores = link.stores(deadline()).await?;
         Ok(store::membership_queries_to(
-            question,
+            query,
             stores.iter().map(|store| StoreId(store.id)),
         ))
     } else {

@@ -12,7 +12,7 @@ mod config;
 mod frames;
 mod link;
 mod metrics;
-mod pace;
+mod rate_limiter;
 pub mod service;
 mod snapshot;
 mod transfers;
@@ -36,7 +36,7 @@ use txn::gc::SafePoint;
 
 pub use self::config::TransportConfig;
 use link::Queue;
-use pace::Pace;
+use rate_limiter::RateLimiter;
 
 /// The maximum message size. It fits the largest Raft entry with its envelope, and a snapshot chunk with one large pair.
 const MESSAGE_MAX: usize = 96 << 20;
@@ -87,7 +87,7 @@ impl Network {
             snapshots,
             dialer,
             links: Mutex::default(),
-            outgoing: snapshot::Outgoing::new(config.snapshots_max, Pace::new(config.snapshot_rate)),
+            outgoing: snapshot::Outgoing::new(config.snapshots_max, RateLimiter::new(config.snapshot_rate)),
             stop: CancellationToken::new(),
         }))
     }
@@ -110,13 +110,13 @@ impl Network {
     async fn resolve(&self, store: StoreId) -> Result<String, ConnectError> {
         (self.0.resolve)(store)
             .await
-            .map_err(|why| ConnectError::Unknown { store, why })
+            .map_err(|reason| ConnectError::Unknown { store, reason })
     }
 
     /// Opens a connection for Raft messages.
     async fn dial(&self, store: StoreId) -> Result<Box<dyn tls::Stream>, ConnectError> {
         let address = self.resolve(store).await?;
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, self.0.dialer.stream(&address, watch_peer)).await;
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, self.0.dialer.stream(&address, enable_keepalive)).await;
         stream
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             .map_err(|source| ConnectError::Stream { address, source })
@@ -147,7 +147,7 @@ impl Network {
 }
 
 /// Enables TCP keepalive, so that the kernel closes a connection to an unresponsive peer.
-fn watch_peer(tcp: &TcpStream) -> io::Result<()> {
+fn enable_keepalive(tcp: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(tcp, true)?;
     sockopt::set_tcp_keepidle(tcp, KEEPALIVE)?;
     sockopt::set_tcp_keepintvl(tcp, Duration::from_secs(1))?;
@@ -191,8 +191,8 @@ impl raftstore::Transport for Network {
 
 #[derive(Debug, thiserror::Error)]
 enum ConnectError {
-    #[error("resolve the address of store {store}: {why}")]
-    Unknown { store: StoreId, why: String },
+    #[error("resolve the address of store {store}: {reason}")]
+    Unknown { store: StoreId, reason: String },
     #[error("connect to {address}")]
     Stream { address: String, source: io::Error },
     #[error("dial {address}")]

@@ -33,17 +33,17 @@ use crate::pd_client::{self, PdLink};
 /// The maximum number of regions in a response. Each takes about 300 bytes.
 const PAGE: usize = 1000;
 /// The timeout for a request to PD or to a region.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The unsafe recovery service of one store.
-pub struct RescueService {
+pub struct UnsafeRecoveryService {
     raft: RaftStore,
     link: Arc<dyn PdLink>,
 }
 
-impl RescueService {
-    pub fn new(raft: RaftStore, link: Arc<dyn PdLink>) -> RescueService {
-        RescueService { raft, link }
+impl UnsafeRecoveryService {
+    pub fn new(raft: RaftStore, link: Arc<dyn PdLink>) -> UnsafeRecoveryService {
+        UnsafeRecoveryService { raft, link }
     }
 
     /// Returns the gRPC server.
@@ -72,7 +72,7 @@ impl RescueService {
         let lost: BTreeSet<StoreId> = request.lost_stores.iter().copied().map(StoreId).collect();
         for &store in &lost {
             self.link.forget_store(store);
-            match self.link.store(store, MonoTime::now() + PATIENCE).await {
+            match self.link.store(store, MonoTime::now() + TIMEOUT).await {
                 Ok(known) if known.state() == StoreState::Tombstone => {}
                 Err(pd_client::Error::StoreTombstone) => {}
                 Ok(_) => return Err(format!("the placement driver has not removed store {store}")),
@@ -89,23 +89,23 @@ impl RescueService {
         }
     }
 
-    async fn carry_out(&self, request: &GoOnRequest) -> Result<(), String> {
+    async fn execute(&self, request: &GoOnRequest) -> Result<(), String> {
         self.check(request).await?;
-        let order = match request.above {
+        let step = match request.above {
             None => RecoveryStep::ApplyLog,
             Some(above) => RecoveryStep::OnlyVoter {
                 above,
                 rolls_back: request.rolls_back,
             },
         };
-        warn!(region_id = request.region_id, ?order, lost_stores = ?request.lost_stores, "region recovered without its lost voters");
-        let (answer, answered) = oneshot::channel();
+        warn!(region_id = request.region_id, ?step, lost_stores = ?request.lost_stores, "region recovered without its lost voters");
+        let (sender, receiver) = oneshot::channel();
         self.raft.unsafe_recovery(
             RegionId(request.region_id),
-            order,
-            Box::new(move |done| drop(answer.send(done))),
+            step,
+            Box::new(move |done| drop(sender.send(done))),
         );
-        match tokio::time::timeout(PATIENCE, answered).await {
+        match tokio::time::timeout(TIMEOUT, receiver).await {
             Ok(Ok(Ok(()))) => Ok(()),
             Ok(Ok(Err(refused))) => Err(refused.to_string()),
             Ok(Err(_)) | Err(_) => Err("the request timed out: check the region's state".to_owned()),
@@ -114,24 +114,24 @@ impl RescueService {
 }
 
 #[async_trait]
-impl Rescue for RescueService {
+impl Rescue for UnsafeRecoveryService {
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportAnswer>, Status> {
         let request = request.into_inner();
         self.check_cluster(request.cluster_id)?;
         let facts = self.facts().await?;
-        let wanted = facts
+        let selected = facts
             .iter()
             .filter(|facts| facts.state.holds_range() && facts.region.id > request.after_region);
         Ok(Response::new(ReportAnswer {
             store_id: self.raft.store_id().0,
-            regions: wanted.take(PAGE).map(to_wire).collect(),
+            regions: selected.take(PAGE).map(to_wire).collect(),
         }))
     }
 
     async fn go_on(&self, request: Request<GoOnRequest>) -> Result<Response<GoOnAnswer>, Status> {
         let request = request.into_inner();
         self.check_cluster(request.cluster_id)?;
-        let refused = self.carry_out(&request).await.err().unwrap_or_default();
+        let refused = self.execute(&request).await.err().unwrap_or_default();
         Ok(Response::new(GoOnAnswer { refused }))
     }
 
@@ -142,12 +142,12 @@ impl Rescue for RescueService {
             return Err(Status::invalid_argument("the digest number must not be zero"));
         }
         let region = RegionId(request.region_id);
-        let wanted = digest::Request {
+        let selected = digest::Request {
             number: request.number,
             safe_point: base::Ts(request.safe_point),
         };
         if request.begins
-            && let Err(refused) = self.begin_digest(region, wanted).await
+            && let Err(refused) = self.begin_digest(region, selected).await
         {
             return Ok(Response::new(DigestAnswer {
                 refused,
@@ -171,13 +171,13 @@ impl Rescue for RescueService {
     }
 }
 
-impl RescueService {
+impl UnsafeRecoveryService {
     /// Proposes the digest entry, and waits until this store has applied it.
-    async fn begin_digest(&self, region: RegionId, wanted: digest::Request) -> Result<(), String> {
-        let (answer, answered) = oneshot::channel();
+    async fn begin_digest(&self, region: RegionId, selected: digest::Request) -> Result<(), String> {
+        let (sender, receiver) = oneshot::channel();
         self.raft
-            .begin_digest(region, wanted, Box::new(move |done| drop(answer.send(done))));
-        match tokio::time::timeout(PATIENCE, answered).await {
+            .begin_digest(region, selected, Box::new(move |done| drop(sender.send(done))));
+        match tokio::time::timeout(TIMEOUT, receiver).await {
             Ok(Ok(done)) => done.map_err(|refused| refused.to_string()),
             Ok(Err(_)) | Err(_) => Err("the request timed out".to_owned()),
         }

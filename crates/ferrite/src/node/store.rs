@@ -15,17 +15,17 @@ use bytes::Bytes;
 use engine::kv;
 use kv_server::data_dir::free_bytes;
 use kv_server::debug::DebugService;
-use kv_server::heartbeat::Heart;
+use kv_server::heartbeat::StoreHeartbeat;
 use kv_server::leaders::LeaderStores;
-use kv_server::load::{self, Counted, Loads};
-use kv_server::operators::{Running, Started, on_news};
-use kv_server::pd_client::{OnNews, PdLink, StorePd, deadline};
+use kv_server::load::{self, LoadStats, LoadTrackingKv};
+use kv_server::operators::{RunningStore, RunningStoreCell, on_pd_event};
+use kv_server::pd_client::{PdEventHandler, PdLink, StorePd, deadline};
 use kv_server::resolved_ts::StoreResolvedTs;
 use kv_server::service::{Identity, ImportService, TikvService};
 use kv_server::split::Splitter;
 use kv_server::stale_peers::StalePeers;
 use kv_server::transport::{Network, service};
-use kv_server::unsafe_recovery::RescueService;
+use kv_server::unsafe_recovery::UnsafeRecoveryService;
 use kv_server::{addresses, disk_space, drain, forward};
 use net::listen::{self, Listener};
 use net::security::Security;
@@ -64,10 +64,10 @@ pub struct StoreNode {
     pub id: StoreId,
     /// The `host:port` that clients and other stores connect to.
     pub address: String,
-    running: Running,
+    running: RunningStore,
     network: Network,
     listener: Listener,
-    heart: Heart,
+    heartbeat: StoreHeartbeat,
     space: Arc<disk_space::SpaceGuard>,
     heartbeats: JoinHandle<()>,
     /// Background tasks that are aborted when the store stops.
@@ -87,10 +87,10 @@ impl StoreNode {
         let address = with_address(&config.server.advertise_addr, port.local_addr()?);
         kv_server::private_dir::enforce(dir);
         let disk = Disk::open(config, dir).await?;
-        let started = Started::default();
+        let started = RunningStoreCell::default();
         let splitter: Arc<OnceLock<Splitter>> = Arc::default();
-        let news = on_news(started.clone(), splitter.clone());
-        let link: Arc<dyn PdLink> = Arc::new(connect(pd, news, dir, &disk, &security.dialer).await?);
+        let pd_events = on_pd_event(started.clone(), splitter.clone());
+        let link: Arc<dyn PdLink> = Arc::new(connect(pd, pd_events, dir, &disk, &security.dialer).await?);
         let splits = splitter.get_or_init(|| Splitter::new(link.clone(), started.clone())).clone();
         let id = disk.identify(&*link).await?;
         let meta = Store {
@@ -128,7 +128,7 @@ impl StoreNode {
         );
         let transport: Arc<dyn Transport> = Arc::new(network.clone());
         let runtime = tokio::runtime::Handle::current();
-        let loads: Arc<Loads> = Arc::default();
+        let loads: Arc<LoadStats> = Arc::default();
         let parts = Parts {
             store: id,
             cluster,
@@ -155,7 +155,7 @@ impl StoreNode {
         let into = raft.clone();
         let deliver: service::Deliver = Arc::new(move |messages| into.on_messages(messages));
         let into = raft.clone();
-        let begin: service::Begin = Arc::new(move |message| into.receive_snapshot(message));
+        let begin: service::BeginSnapshot = Arc::new(move |message| into.receive_snapshot(message));
         let receiver = service::Receiver::new(cluster, id, safe_point.clone(), deliver, begin, &config.transport);
         let (_, health) = tonic_health::server::health_reporter();
         let api = config.server.api_version;
@@ -164,7 +164,7 @@ impl StoreNode {
             link: link.clone(),
             dialer: security.dialer.clone(),
         });
-        let kv: Arc<dyn kv::Kv> = Arc::new(Counted::new(Arc::new(raft.clone()), loads.clone()));
+        let kv: Arc<dyn kv::Kv> = Arc::new(LoadTrackingKv::new(Arc::new(raft.clone()), loads.clone()));
         let stores = Arc::new(LeaderStores::new(raft.clone(), link.clone(), security.dialer.clone()));
         let txn = Arc::new(Txn::new(txn::Parts {
             kv: kv.clone(),
@@ -176,7 +176,7 @@ impl StoreNode {
             scheduler: Default::default(),
             safe_point,
         }));
-        let running = Running {
+        let running = RunningStore {
             raft: raft.clone(),
             txn: txn.clone(),
         };
@@ -224,7 +224,7 @@ impl StoreNode {
             .add_service(backups.server())
             .add_service(backups.br_server())
             .add_service(DeadlockService(txn.clone()).into_server())
-            .add_service(RescueService::new(raft.clone(), link.clone()).into_server())
+            .add_service(UnsafeRecoveryService::new(raft.clone(), link.clone()).into_server())
             .add_service(DebugService::server(raft.engine().clone()))
             .add_service(health)
             .into_axum_router()
@@ -248,15 +248,19 @@ impl StoreNode {
         let led = move || source.regions().into_iter().map(|led| led.ctx).collect();
         let collector = tokio::spawn(txn::gc::run(txn, asks));
         let sweeper = tokio::spawn(expiry::run(raw, led, config.server.expired_sweep.0));
-        let divider = tokio::spawn(load::watch(loads, busy_limits(config), divide_busy(raft.clone(), splits)));
-        let heart = Heart {
+        let divider = tokio::spawn(load::split_hot_regions(
+            loads,
+            busy_limits(config),
+            divide_busy(raft.clone(), splits),
+        ));
+        let heartbeat = StoreHeartbeat {
             link,
             raft: raft.clone(),
             dir: disk.dir.clone(),
             capacity: config.server.capacity,
             started: WallTime::now(),
         };
-        let heartbeats = tokio::spawn(heart.clone().run());
+        let heartbeats = tokio::spawn(heartbeat.clone().run());
         let watcher = disk_space::Watcher {
             raft: raft.clone(),
             disk: disk.files.clone(),
@@ -272,7 +276,7 @@ impl StoreNode {
             running,
             network,
             listener,
-            heart,
+            heartbeat,
             space: disk.guard.clone(),
             heartbeats,
             tasks: vec![room, collector, sweeper, divider, tokio::spawn(imports.sweep())],
@@ -295,7 +299,7 @@ impl StoreNode {
     pub async fn hand_over(&self) {
         // Stop the heartbeats first. Otherwise PD would see a store with few leaders and transfer them back.
         self.heartbeats.abort();
-        self.heart.last().await;
+        self.heartbeat.send_final().await;
         drain::regions(&self.running).await;
     }
 
@@ -364,14 +368,14 @@ fn store_report(raft: &RaftStore, address: &str, api_version: ApiVersion, dir: &
 }
 
 /// Connects to PD. An existing store retries indefinitely. A new store gives up, because the address is probably mistyped.
-async fn connect(pd: PdAt, on_news: OnNews, dir: &Path, disk: &Disk, dialer: &Dialer) -> anyhow::Result<StorePd> {
+async fn connect(pd: PdAt, on_pd_event: PdEventHandler, dir: &Path, disk: &Disk, dialer: &Dialer) -> anyhow::Result<StorePd> {
     let endpoints = match pd {
-        PdAt::Here(handle) => return Ok(StorePd::local(handle, on_news)),
+        PdAt::Here(handle) => return Ok(StorePd::local(handle, on_pd_event)),
         PdAt::There(endpoints) => endpoints,
     };
     let is_known = store::read_ident(&*disk.engine)?.is_some();
     loop {
-        match StorePd::connect(&endpoints, dialer, on_news.clone(), deadline()).await {
+        match StorePd::connect(&endpoints, dialer, on_pd_event.clone(), deadline()).await {
             Ok(link) => return Ok(link),
             Err(error) if is_known => {
                 warn!(data_dir = %dir.display(), error = %base::log::chain(&error), "wait for the placement driver")

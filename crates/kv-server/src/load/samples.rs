@@ -4,7 +4,7 @@ use base::RegionId;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::GAP;
+use super::SAMPLE_PERIOD;
 
 const SAMPLES_MAX: usize = 512;
 
@@ -34,7 +34,7 @@ impl Samples {
     /// Returns the samples since the last call, and the number of accesses that each represents.
     pub fn take(&self) -> (Vec<Access>, f64) {
         let (kept, offered) = std::mem::take(&mut *self.0.lock());
-        let weight = (offered * GAP) as f64 / kept.len().max(1) as f64;
+        let weight = (offered * SAMPLE_PERIOD) as f64 / kept.len().max(1) as f64;
         (kept, weight)
     }
 }

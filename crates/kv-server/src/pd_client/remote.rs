@@ -19,26 +19,26 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{Error, Failure, News, OnNews, PAUSE_MAX, PAUSE_MIN, retry};
+use super::{BACKOFF_MAX, BACKOFF_MIN, Error, Failure, PdEvent, PdEventHandler, retry};
 
 /// The timeout of one attempt. The caller's deadline limits all attempts together.
-const TRY_TIMEOUT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for asking one endpoint for the leader. It is short, so that a dead member does not use up the time for a
 /// failover.
 const FIND_TIMEOUT: Duration = Duration::from_millis(700);
 /// The keepalive interval and timeout. They are short, so that an unreachable former leader does not keep region heartbeats from
 /// its successor.
-const PING_EVERY: Duration = Duration::from_secs(1);
-const PING_ANSWER_MAX: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The capacity of the stream's send queue. Further heartbeats wait in a map that keeps only the latest of each region.
-const HEARTBEATS_SENDING: usize = 64;
+const HEARTBEAT_QUEUE_MAX: usize = 64;
 
 /// A connection to PD that follows its leader.
 pub struct Remote {
     cluster: ClusterId,
     dialer: Dialer,
     /// The configured URLs. They are never dropped, because they may be DNS names that stay valid when all members are replaced.
-    given: Vec<String>,
+    configured: Vec<String>,
     leader: Mutex<Leader>,
     heartbeats: Arc<Heartbeats>,
     sender: Mutex<Option<JoinHandle<()>>>,
@@ -62,7 +62,7 @@ impl Remote {
     pub async fn connect(
         endpoints: &[String],
         dialer: &Dialer,
-        on_news: OnNews,
+        on_pd_event: PdEventHandler,
         deadline: MonoTime,
     ) -> Result<Arc<Remote>, Error> {
         let endpoints: Vec<String> = endpoints.iter().map(|endpoint| dialer.url(endpoint)).collect();
@@ -75,13 +75,13 @@ impl Remote {
         let remote = Arc::new(Remote {
             cluster: found.cluster,
             dialer: dialer.clone(),
-            given: endpoints,
+            configured: endpoints,
             leader,
             heartbeats,
             sender: Mutex::default(),
         });
         // The task holds a weak reference, so that dropping the client stops it.
-        let task = send_heartbeats(Arc::downgrade(&remote), remote.heartbeats.clone(), on_news);
+        let task = send_heartbeats(Arc::downgrade(&remote), remote.heartbeats.clone(), on_pd_event);
         *remote.sender.lock() = Some(tokio::spawn(task));
         Ok(remote)
     }
@@ -96,23 +96,23 @@ impl Remote {
     }
 
     /// Makes one attempt at a request.
-    pub async fn ask(&self, request: Request) -> Result<Reply, Failure> {
+    pub async fn request_pd(&self, request: Request) -> Result<Reply, Failure> {
         let client = self.client().await?;
         if matches!(request, Request::Cluster(ClusterRequest::StoreHeartbeat(_))) {
-            self.learn_members(client.clone()).await;
+            self.refresh_members(client.clone()).await;
         }
-        let outcome = tokio::time::timeout(TRY_TIMEOUT, call(client, self.header(), request)).await;
-        let outcome = outcome.unwrap_or_else(|_| Err(Refusal::Status(Status::deadline_exceeded("the request timed out"))));
-        outcome.map_err(|refusal| self.on_refusal(refusal))
+        let outcome = tokio::time::timeout(ATTEMPT_TIMEOUT, call(client, self.header(), request)).await;
+        let outcome = outcome.unwrap_or_else(|_| Err(CallError::Status(Status::deadline_exceeded("the request timed out"))));
+        outcome.map_err(|error| self.on_call_error(error))
     }
 
     /// Refreshes the member list. Membership can change without a leader change, until none of the known members is left.
-    async fn learn_members(&self, mut leader: PdClient<Channel>) {
-        let told = tokio::time::timeout(FIND_TIMEOUT, leader.get_members(GetMembersRequest::default())).await;
-        let Ok(Ok(told)) = told else { return };
-        let told = told.into_inner();
-        if told.header.is_some_and(|header| header.cluster_id == self.cluster.0) && !told.members.is_empty() {
-            self.leader.lock().endpoints = told.members.into_iter().flat_map(|member| member.client_urls).collect();
+    async fn refresh_members(&self, mut leader: PdClient<Channel>) {
+        let response = tokio::time::timeout(FIND_TIMEOUT, leader.get_members(GetMembersRequest::default())).await;
+        let Ok(Ok(response)) = response else { return };
+        let response = response.into_inner();
+        if response.header.is_some_and(|header| header.cluster_id == self.cluster.0) && !response.members.is_empty() {
+            self.leader.lock().endpoints = response.members.into_iter().flat_map(|member| member.client_urls).collect();
         }
     }
 
@@ -138,7 +138,12 @@ impl Remote {
                 None => leader.endpoints.clone(),
             }
         };
-        let others: Vec<String> = self.given.iter().filter(|url| !endpoints.contains(url)).cloned().collect();
+        let others: Vec<String> = self
+            .configured
+            .iter()
+            .filter(|url| !endpoints.contains(url))
+            .cloned()
+            .collect();
         endpoints.extend(others);
         let found = find_leader(&endpoints, &self.dialer, Some(self.cluster)).await?;
         *self.leader.lock() = Leader {
@@ -148,12 +153,12 @@ impl Remote {
         Ok(found.client)
     }
 
-    fn on_refusal(&self, refusal: Refusal) -> Failure {
-        match refusal {
-            Refusal::Header(error) => Failure::Final(of_header(error)),
-            Refusal::Status(status) => {
+    fn on_call_error(&self, error: CallError) -> Failure {
+        match error {
+            CallError::Header(error) => Failure::Permanent(of_header(error)),
+            CallError::Status(status) => {
                 self.leader.lock().client = None;
-                Failure::Passing(status.message().to_owned())
+                Failure::Transient(status.message().to_owned())
             }
         }
     }
@@ -168,14 +173,14 @@ impl Drop for Remote {
 }
 
 /// Why a request to the leader failed.
-enum Refusal {
+enum CallError {
     Header(proto::pdpb::Error),
     Status(Status),
 }
 
-impl From<Status> for Refusal {
-    fn from(status: Status) -> Refusal {
-        Refusal::Status(status)
+impl From<Status> for CallError {
+    fn from(status: Status) -> CallError {
+        CallError::Status(status)
     }
 }
 
@@ -184,22 +189,22 @@ fn of_header(error: proto::pdpb::Error) -> Error {
         ErrorType::AlreadyBootstrapped => Error::AlreadyBootstrapped,
         ErrorType::NotBootstrapped => Error::NotBootstrapped,
         ErrorType::StoreTombstone => Error::StoreTombstone,
-        _ => Error::Refused { reason: error.message },
+        _ => Error::Rejected { reason: error.message },
     }
 }
 
-fn check(header: Option<ResponseHeader>) -> Result<(), Refusal> {
+fn check(header: Option<ResponseHeader>) -> Result<(), CallError> {
     header
         .and_then(|header| header.error)
-        .map_or(Ok(()), |error| Err(Refusal::Header(error)))
+        .map_or(Ok(()), |error| Err(CallError::Header(error)))
 }
 
-async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Request) -> Result<Reply, Refusal> {
+async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Request) -> Result<Reply, CallError> {
     let header = Some(header);
     match request {
         Request::IsBootstrapped => {
-            let answer = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
-            check(answer.header).map(|()| Reply::Bootstrapped(answer.bootstrapped))
+            let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
+            check(response.header).map(|()| Reply::Bootstrapped(response.bootstrapped))
         }
         Request::Bootstrap { store, regions } => {
             let mut regions = regions.into_iter();
@@ -214,10 +219,10 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
         }
         Request::AllocIds { count } => {
             let count = u32::try_from(count).unwrap_or(u32::MAX);
-            let answer = client.alloc_id(AllocIdRequest { header, count }).await?.into_inner();
+            let response = client.alloc_id(AllocIdRequest { header, count }).await?.into_inner();
             // The response contains the last id of the range.
-            check(answer.header).map(|()| Reply::Ids {
-                first: answer.id + 1 - u64::from(count),
+            check(response.header).map(|()| Reply::Ids {
+                first: response.id + 1 - u64::from(count),
                 count: count.into(),
             })
         }
@@ -237,27 +242,27 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
             check(client.store_heartbeat(request).await?.into_inner().header).map(|()| Reply::Done)
         }
         Request::Cluster(ClusterRequest::Store(id)) => {
-            let answer = client
+            let response = client
                 .get_store(GetStoreRequest { header, store_id: id.0 })
                 .await?
                 .into_inner();
-            let view = view(answer.store.unwrap_or_default(), answer.stats);
-            check(answer.header).map(|()| Reply::Store(Box::new(view)))
+            let view = view(response.store.unwrap_or_default(), response.stats);
+            check(response.header).map(|()| Reply::Store(Box::new(view)))
         }
         Request::Cluster(ClusterRequest::AllStores) => {
             let request = GetAllStoresRequest {
                 header,
                 exclude_tombstone_stores: true,
             };
-            let answer = client.get_all_stores(request).await?.into_inner();
-            let views = answer.stores.into_iter().map(|store| view(store, None));
-            check(answer.header).map(|()| Reply::Stores(views.collect()))
+            let response = client.get_all_stores(request).await?.into_inner();
+            let views = response.stores.into_iter().map(|store| view(store, None));
+            check(response.header).map(|()| Reply::Stores(views.collect()))
         }
         Request::Cluster(ClusterRequest::Regions(lookups)) => {
             let mut found = Vec::new();
             for lookup in lookups {
                 let header = header.clone();
-                let answer = match lookup {
+                let response = match lookup {
                     pd::Lookup::Id(id) => {
                         let request = GetRegionByIdRequest {
                             header,
@@ -274,15 +279,15 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
                         };
                         client.get_region(request).await?.into_inner()
                     }
-                    pd::Lookup::Previous(_) => unreachable!("stores know regions by id or key"),
+                    pd::Lookup::Previous(_) => unreachable!("stores look up regions by id or key"),
                 };
-                check(answer.header)?;
+                check(response.header)?;
                 let info = |region| RegionInfo {
                     region,
-                    leader: answer.leader.unwrap_or_default(),
+                    leader: response.leader.unwrap_or_default(),
                     ..RegionInfo::default()
                 };
-                found.push(answer.region.map(info).map(Arc::new));
+                found.push(response.region.map(info).map(Arc::new));
             }
             Ok(Reply::Regions(found))
         }
@@ -293,14 +298,14 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
                 ..TsoRequest::default()
             };
             // Stores need timestamps too rarely to keep a stream open.
-            let mut answers = client.tso(tokio_stream::once(request)).await?.into_inner();
-            let answer = answers.message().await?;
-            let answer = answer.ok_or_else(|| Status::unavailable("the timestamp stream ended"))?;
-            check(answer.header)?;
-            let timestamp = answer.timestamp.unwrap_or_default();
+            let mut responses = client.tso(tokio_stream::once(request)).await?.into_inner();
+            let response = responses.message().await?;
+            let response = response.ok_or_else(|| Status::unavailable("the timestamp stream ended"))?;
+            check(response.header)?;
+            let timestamp = response.timestamp.unwrap_or_default();
             Ok(Reply::Timestamps {
                 last: Ts(((timestamp.physical as u64) << Ts::LOGICAL_BITS) + timestamp.logical as u64),
-                count: answer.count,
+                count: response.count,
             })
         }
         Request::Gc(pd::GcRequest::SafePoints) => {
@@ -309,11 +314,11 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
             match client
                 .get_all_keyspaces_gc_states(request)
                 .await
-                .map(|answer| answer.into_inner())
+                .map(|response| response.into_inner())
             {
-                Ok(answer) => {
-                    check(answer.header)?;
-                    for state in answer.gc_states {
+                Ok(response) => {
+                    check(response.header)?;
+                    for state in response.gc_states {
                         match state.keyspace_scope.filter(|_| state.is_keyspace_level_gc) {
                             Some(scope) => _ = all.keyspaces.insert(scope.keyspace_id, state.gc_safe_point),
                             None => all.shared = all.shared.max(state.gc_safe_point),
@@ -322,15 +327,15 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
                 }
                 // TiKV's PD before version 9.
                 Err(status) if status.code() == tonic::Code::Unimplemented => {
-                    let answer = client.get_gc_safe_point(GetGcSafePointRequest { header }).await?.into_inner();
-                    check(answer.header)?;
-                    all.shared = answer.safe_point;
+                    let response = client.get_gc_safe_point(GetGcSafePointRequest { header }).await?.into_inner();
+                    check(response.header)?;
+                    all.shared = response.safe_point;
                 }
                 Err(status) => return Err(status.into()),
             }
             Ok(Reply::SafePoints(all))
         }
-        other => unreachable!("stores do not ask {other:?}"),
+        other => unreachable!("stores do not send {other:?}"),
     }
 }
 
@@ -353,36 +358,36 @@ struct Found {
 
 /// Asks each endpoint in turn for the leader. Another cluster may have reused an address, so a cluster id mismatch is a permanent
 /// failure only if all endpoints have it.
-async fn find_leader(endpoints: &[String], dialer: &Dialer, wanted: Option<ClusterId>) -> Result<Found, Failure> {
-    let (mut passing, mut foreign) = (None, None);
+async fn find_leader(endpoints: &[String], dialer: &Dialer, expected: Option<ClusterId>) -> Result<Found, Failure> {
+    let (mut transient, mut foreign) = (None, None);
     for endpoint in endpoints {
-        match tokio::time::timeout(FIND_TIMEOUT, leader_by(endpoint, dialer)).await {
-            Ok(Ok(found)) => match wanted.filter(|&wanted| wanted != found.cluster) {
+        match tokio::time::timeout(FIND_TIMEOUT, leader_via(endpoint, dialer)).await {
+            Ok(Ok(found)) => match expected.filter(|&expected| expected != found.cluster) {
                 None => return Ok(found),
-                Some(wanted) => {
+                Some(expected) => {
                     let found = found.cluster;
-                    foreign = Some(Error::WrongCluster { wanted, found });
+                    foreign = Some(Error::WrongCluster { expected, found });
                 }
             },
-            Ok(Err(reason)) => passing = Some(reason),
-            Err(_) => passing = Some("the request timed out".to_owned()),
+            Ok(Err(reason)) => transient = Some(reason),
+            Err(_) => transient = Some("the request timed out".to_owned()),
         }
     }
-    Err(match (passing, foreign) {
-        (None, Some(foreign)) => Failure::Final(foreign),
-        (passing, _) => Failure::Passing(passing.unwrap_or_else(|| "no endpoint is given".to_owned())),
+    Err(match (transient, foreign) {
+        (None, Some(foreign)) => Failure::Permanent(foreign),
+        (transient, _) => Failure::Transient(transient.unwrap_or_else(|| "no endpoint is given".to_owned())),
     })
 }
 
-async fn leader_by(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
+async fn leader_via(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
     let mut seed = dial(endpoint, dialer).await?;
-    let answer = seed
+    let response = seed
         .get_members(GetMembersRequest::default())
         .await
         .map_err(|status| tls::explain_error(&status).unwrap_or_else(|| status.message().to_owned()))?
         .into_inner();
-    let leader = answer.leader.ok_or("PD has no leader")?;
-    let mut endpoints: Vec<String> = answer.members.into_iter().flat_map(|member| member.client_urls).collect();
+    let leader = response.leader.ok_or("PD has no leader")?;
+    let mut endpoints: Vec<String> = response.members.into_iter().flat_map(|member| member.client_urls).collect();
     // Keep the endpoint that worked, in case the advertised addresses are unreachable.
     endpoints.push(endpoint.to_owned());
     endpoints.sort();
@@ -394,7 +399,7 @@ async fn leader_by(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
         client = dial(url, dialer).await?;
     }
     Ok(Found {
-        cluster: ClusterId(answer.header.unwrap_or_default().cluster_id),
+        cluster: ClusterId(response.header.unwrap_or_default().cluster_id),
         endpoints,
         client,
     })
@@ -405,8 +410,8 @@ async fn dial(url: &str, dialer: &Dialer) -> Result<PdClient<Channel>, String> {
     let endpoint = endpoint
         .tcp_nodelay(true)
         .connect_timeout(FIND_TIMEOUT)
-        .http2_keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(PING_ANSWER_MAX)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
     let channel = dialer
         .connect(endpoint)
@@ -416,8 +421,8 @@ async fn dial(url: &str, dialer: &Dialer) -> Result<PdClient<Channel>, String> {
 }
 
 /// Keeps a heartbeat stream open until the client is dropped.
-async fn send_heartbeats(remote: std::sync::Weak<Remote>, heartbeats: Arc<Heartbeats>, on_news: OnNews) {
-    let mut pause = PAUSE_MIN;
+async fn send_heartbeats(remote: std::sync::Weak<Remote>, heartbeats: Arc<Heartbeats>, on_pd_event: PdEventHandler) {
+    let mut backoff = BACKOFF_MIN;
     loop {
         let Some(link) = remote.upgrade() else { return };
         let (header, client) = (link.header(), link.client().await);
@@ -425,28 +430,33 @@ async fn send_heartbeats(remote: std::sync::Weak<Remote>, heartbeats: Arc<Heartb
         let reason = match client {
             Ok(client) => {
                 let opened = MonoTime::now();
-                let status = run_stream(client, header, &heartbeats, &on_news).await;
-                if MonoTime::now().since(opened) > PAUSE_MAX {
-                    pause = PAUSE_MIN;
+                let status = run_stream(client, header, &heartbeats, &on_pd_event).await;
+                if MonoTime::now().since(opened) > BACKOFF_MAX {
+                    backoff = BACKOFF_MIN;
                 }
                 let Some(link) = remote.upgrade() else { return };
                 link.leader.lock().client = None;
                 status.message().to_owned()
             }
-            Err(Failure::Final(error)) => error.to_string(),
-            Err(Failure::Passing(reason)) => reason,
+            Err(Failure::Permanent(error)) => error.to_string(),
+            Err(Failure::Transient(reason)) => reason,
         };
         tracing::debug!(reason, "reopening the heartbeat stream");
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
-/// Sends heartbeats and passes the responses to `on_news` until the stream breaks.
-async fn run_stream(mut client: PdClient<Channel>, header: RequestHeader, heartbeats: &Heartbeats, on_news: &OnNews) -> Status {
-    let (sender, receiver) = mpsc::channel(HEARTBEATS_SENDING);
+/// Sends heartbeats and passes the responses to `on_pd_event` until the stream breaks.
+async fn run_stream(
+    mut client: PdClient<Channel>,
+    header: RequestHeader,
+    heartbeats: &Heartbeats,
+    on_pd_event: &PdEventHandler,
+) -> Status {
+    let (sender, receiver) = mpsc::channel(HEARTBEAT_QUEUE_MAX);
     // A new PD leader may know nothing about the regions.
-    on_news(News::Forgotten);
+    on_pd_event(PdEvent::ReportAllRegions);
     let send = async {
         loop {
             heartbeats.filled.notified().await;
@@ -466,13 +476,13 @@ async fn run_stream(mut client: PdClient<Channel>, header: RequestHeader, heartb
     };
     let receive = async {
         // Sending must not wait for this: Go servers send their response headers only with the first reply.
-        let mut answers = match client.region_heartbeat(ReceiverStream::new(receiver)).await {
-            Ok(answers) => answers.into_inner(),
+        let mut responses = match client.region_heartbeat(ReceiverStream::new(receiver)).await {
+            Ok(responses) => responses.into_inner(),
             Err(status) => return status,
         };
         loop {
-            match answers.next().await {
-                Some(Ok(answer)) => on_answer(answer, on_news),
+            match responses.next().await {
+                Some(Ok(response)) => on_heartbeat_response(response, on_pd_event),
                 Some(Err(status)) => return status,
                 None => return Status::unavailable("the heartbeat stream ended"),
             }
@@ -484,23 +494,23 @@ async fn run_stream(mut client: PdClient<Channel>, header: RequestHeader, heartb
     }
 }
 
-fn on_answer(answer: RegionHeartbeatResponse, on_news: &OnNews) {
-    let region = RegionId(answer.region_id);
+fn on_heartbeat_response(response: RegionHeartbeatResponse, on_pd_event: &PdEventHandler) {
+    let region = RegionId(response.region_id);
     if !region.is_some() {
-        return on_news(News::Forgotten);
+        return on_pd_event(PdEvent::ReportAllRegions);
     }
-    if let Some(error) = answer.header.as_ref().and_then(|header| header.error.as_ref()) {
+    if let Some(error) = response.header.as_ref().and_then(|header| header.error.as_ref()) {
         tracing::debug!(region_id = region.0, error = error.message, "region heartbeat was rejected");
         return;
     }
-    match (operator_of_wire(&answer), answer.target_peer) {
-        (Some(operator), leader) => on_news(News::Order {
+    match (operator_of_wire(&response), response.target_peer) {
+        (Some(operator), leader) => on_pd_event(PdEvent::Operator {
             region,
-            epoch: answer.region_epoch.unwrap_or_default(),
+            epoch: response.region_epoch.unwrap_or_default(),
             leader: leader.unwrap_or_default(),
             operator,
         }),
-        (None, None) => on_news(News::Wanted(region)),
+        (None, None) => on_pd_event(PdEvent::ReportRegion(region)),
         // An unknown operator from a newer PD. Another heartbeat would only return it again.
         (None, Some(_)) => {}
     }
@@ -522,11 +532,11 @@ mod tests {
         let port = net::listen::bind(([127, 0, 0, 1], 0).into(), "--pd-addr").unwrap();
         let pd = net::listen::serve(port, axum::Router::new().fallback(withhold_headers), 1, None).unwrap();
         let client = PdClient::connect(format!("http://{}", pd.address)).await.unwrap();
-        let (heartbeats, on_news): (Heartbeats, OnNews) = (Heartbeats::default(), Arc::new(|_| {}));
+        let (heartbeats, on_pd_event): (Heartbeats, PdEventHandler) = (Heartbeats::default(), Arc::new(|_| {}));
         heartbeats.waiting.lock().insert(RegionId(1), RegionInfo::default());
         heartbeats.filled.notify_one();
         tokio::select! {
-            status = run_stream(client, RequestHeader::default(), &heartbeats, &on_news) => panic!("{status}"),
+            status = run_stream(client, RequestHeader::default(), &heartbeats, &on_pd_event) => panic!("{status}"),
             receipt = tokio::time::timeout(Duration::from_secs(20), receipts.recv()) => assert_eq!(receipt, Ok(Some(true))),
         }
     }
@@ -537,30 +547,32 @@ mod tests {
         const GONE: &str = "http://127.0.0.1:1";
         let pd = TestPd::start().await;
         must_bootstrap(&mut pd.client().await).await;
-        let (given, deadline) = ([pd.address.to_string()], MonoTime::now() + Duration::from_secs(20));
-        let remote = Remote::connect(&given, &Dialer::plain(), Arc::new(|_| {}), deadline).await;
+        let (configured, deadline) = ([pd.address.to_string()], MonoTime::now() + Duration::from_secs(20));
+        let remote = Remote::connect(&configured, &Dialer::plain(), Arc::new(|_| {}), deadline).await;
         let remote = remote.expect("it listens");
 
         remote.leader.lock().endpoints = vec![GONE.to_owned()];
-        let _answer = remote.ask(ClusterRequest::StoreHeartbeat(StoreStats::default()).into()).await;
+        let _answer = remote
+            .request_pd(ClusterRequest::StoreHeartbeat(StoreStats::default()).into())
+            .await;
         assert_ne!(remote.endpoints(), GONE);
 
         *remote.leader.lock() = Leader {
             endpoints: vec![GONE.to_owned()],
             client: None,
         };
-        assert!(remote.ask(Request::IsBootstrapped).await.is_ok());
+        assert!(remote.request_pd(Request::IsBootstrapped).await.is_ok());
     }
 
     #[tokio::test]
     async fn another_cluster_at_one_address_does_not_end_the_search() {
-        let (pd, dialer, wanted) = (TestPd::start().await, Dialer::plain(), Some(ClusterId(1)));
+        let (pd, dialer, expected) = (TestPd::start().await, Dialer::plain(), Some(ClusterId(1)));
         let endpoints = [dialer.url(&pd.address.to_string()), dialer.url("127.0.0.1:1")];
-        let alone = find_leader(&endpoints[..1], &dialer, wanted).await;
-        assert!(matches!(alone, Err(Failure::Final(Error::WrongCluster { .. }))));
+        let alone = find_leader(&endpoints[..1], &dialer, expected).await;
+        assert!(matches!(alone, Err(Failure::Permanent(Error::WrongCluster { .. }))));
         assert!(matches!(
-            find_leader(&endpoints, &dialer, wanted).await,
-            Err(Failure::Passing(_))
+            find_leader(&endpoints, &dialer, expected).await,
+            Err(Failure::Transient(_))
         ));
     }
 }

@@ -12,9 +12,9 @@ fn soon() -> MonoTime {
     MonoTime::now() + Duration::from_secs(20)
 }
 
-fn news() -> (OnNews, mpsc::UnboundedReceiver<News>) {
+fn pd_events() -> (PdEventHandler, mpsc::UnboundedReceiver<PdEvent>) {
     let (sender, receiver) = mpsc::unbounded_channel();
-    (Arc::new(move |news| drop(sender.send(news))), receiver)
+    (Arc::new(move |pd_events| drop(sender.send(pd_events))), receiver)
 }
 
 fn heartbeat(region: Region) -> RegionInfo {
@@ -26,22 +26,22 @@ fn heartbeat(region: Region) -> RegionInfo {
     }
 }
 
-async fn must_hear(news: &mut mpsc::UnboundedReceiver<News>) -> News {
-    tokio::time::timeout(Duration::from_secs(20), news.recv())
+async fn must_receive(pd_events: &mut mpsc::UnboundedReceiver<PdEvent>) -> PdEvent {
+    tokio::time::timeout(Duration::from_secs(20), pd_events.recv())
         .await
-        .expect("news in time")
+        .expect("the event arrives in time")
         .expect("the link lives")
 }
 
 /// Returns an in-process client and a gRPC client of the same PD.
-async fn links(pd: &TestPd) -> Vec<(StorePd, mpsc::UnboundedReceiver<News>)> {
-    let (on_news, local_news) = news();
-    let local = StorePd::local(pd.pd.handle().clone(), on_news);
-    let (on_news, mut remote_news) = news();
-    let remote = StorePd::connect(&[pd.address.to_string()], &tls::Dialer::plain(), on_news, soon())
+async fn links(pd: &TestPd) -> Vec<(StorePd, mpsc::UnboundedReceiver<PdEvent>)> {
+    let (on_pd_event, local_news) = pd_events();
+    let local = StorePd::local(pd.pd.handle().clone(), on_pd_event);
+    let (on_pd_event, mut remote_news) = pd_events();
+    let remote = StorePd::connect(&[pd.address.to_string()], &tls::Dialer::plain(), on_pd_event, soon())
         .await
         .unwrap();
-    assert_eq!(must_hear(&mut remote_news).await, News::Forgotten);
+    assert_eq!(must_receive(&mut remote_news).await, PdEvent::ReportAllRegions);
     vec![(local, local_news), (remote, remote_news)]
 }
 
@@ -75,7 +75,7 @@ async fn a_store_bootstraps_with_a_local_or_remote_client() {
         let unknown = link.store(StoreId(9), soon()).await.unwrap_err();
         assert_eq!(
             unknown,
-            Error::Refused {
+            Error::Rejected {
                 reason: "invalid store ID 9, not found".to_owned()
             }
         );
@@ -111,11 +111,11 @@ async fn heartbeat_responses_carry_operators() {
     for kind in 0..2 {
         let pd = TestPd::start().await;
         must_bootstrap(&mut pd.client().await).await;
-        let (link, mut news) = links(&pd).await.swap_remove(kind);
+        let (link, mut pd_events) = links(&pd).await.swap_remove(kind);
         link.put_store(store(2), soon()).await.unwrap();
         assert_eq!(
-            must_hear(&mut news).await,
-            News::Forgotten,
+            must_receive(&mut pd_events).await,
+            PdEvent::ReportAllRegions,
             "leaders are asked when a store joins"
         );
         let stats = StoreStats {
@@ -124,14 +124,14 @@ async fn heartbeat_responses_carry_operators() {
         };
         link.store_heartbeat(stats, soon()).await.unwrap();
         link.region_heartbeat(heartbeat(region(11, b"m", b"", 2)));
-        let News::Order {
+        let PdEvent::Operator {
             region,
             leader,
             operator: Operator::AddLearner(learner),
             ..
-        } = must_hear(&mut news).await
+        } = must_receive(&mut pd_events).await
         else {
-            panic!("wanted a learner");
+            panic!("expected a learner");
         };
         assert_eq!((region, leader, learner.store_id), (RegionId(11), peer(111, 1), 2));
     }
@@ -141,11 +141,11 @@ async fn heartbeat_responses_carry_operators() {
 async fn client_reconnects_after_a_pd_restart_and_requests_all_heartbeats() {
     let pd = TestPd::start().await;
     must_bootstrap(&mut pd.client().await).await;
-    let (on_news, mut news) = news();
-    let link = StorePd::connect(&[pd.address.to_string()], &tls::Dialer::plain(), on_news, soon())
+    let (on_pd_event, mut pd_events) = pd_events();
+    let link = StorePd::connect(&[pd.address.to_string()], &tls::Dialer::plain(), on_pd_event, soon())
         .await
         .unwrap();
-    assert_eq!(must_hear(&mut news).await, News::Forgotten);
+    assert_eq!(must_receive(&mut pd_events).await, PdEvent::ReportAllRegions);
     link.region_heartbeat(heartbeat(region(11, b"m", b"", 2)));
     let (dir, address) = pd.stop().await;
     let short = MonoTime::now() + Duration::from_millis(200);
@@ -155,7 +155,7 @@ async fn client_reconnects_after_a_pd_restart_and_requests_all_heartbeats() {
     );
     let pd = TestPd::start_in(dir, address).await;
     link.alloc_ids(1, soon()).await.unwrap();
-    assert_eq!(must_hear(&mut news).await, News::Forgotten);
+    assert_eq!(must_receive(&mut pd_events).await, PdEvent::ReportAllRegions);
     link.region_heartbeat(heartbeat(region(12, b"q", b"", 3)));
     loop {
         let found = test_pd::ask_pd(pd.pd.handle(), ClusterRequest::Regions(vec![Lookup::Id(RegionId(12))])).await;
@@ -169,17 +169,17 @@ async fn client_reconnects_after_a_pd_restart_and_requests_all_heartbeats() {
 
 #[tokio::test]
 async fn connecting_to_an_unreachable_pd_fails_by_the_deadline() {
-    let (on_news, _news) = news();
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let (on_pd_event, _news) = pd_events();
+    let unreachable = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let deadline = MonoTime::now() + Duration::from_millis(300);
-    let outcome = StorePd::connect(&[silent.to_string()], &tls::Dialer::plain(), on_news, deadline)
+    let outcome = StorePd::connect(&[unreachable.to_string()], &tls::Dialer::plain(), on_pd_event, deadline)
         .await
         .map(drop);
     let error = outcome.unwrap_err();
     assert!(
         error
             .to_string()
-            .starts_with(&format!("no placement driver responds at http://{silent}")),
+            .starts_with(&format!("no placement driver responds at http://{unreachable}")),
         "{error}"
     );
 }

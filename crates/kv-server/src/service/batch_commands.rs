@@ -27,7 +27,7 @@ use net::limits::{JOINED_ANSWERS_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, S
 use prost::Message;
 use proto::kvrpcpb::{KeyError, RawGetRequest, RawGetResponse};
 use proto::tikvpb::batch_commands_request::request::Cmd as Request;
-use proto::tikvpb::batch_commands_response::Response as Answer;
+use proto::tikvpb::batch_commands_response::Response as BatchResponse;
 use proto::tikvpb::batch_commands_response::response::Cmd as Response;
 use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest, BatchCommandsResponse};
 use storage::raw::{Fetch, Get};
@@ -41,18 +41,18 @@ use super::handlers::Handlers;
 use super::metrics::{BATCH_COMMANDS, BATCH_MESSAGES, BATCH_WAITING};
 
 /// The maximum number of responses in one message.
-const ANSWERS_MAX: usize = 256;
+const RESPONSES_MAX: usize = 256;
 /// The longest delay that an empty command may request.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// A command's id and result. `Err` ends the stream.
-type Outcome = (u64, Result<Answer, Status>);
+type Outcome = (u64, Result<BatchResponse, Status>);
 
 /// A result that waits to be sent, with its share of the response memory. The stream stalls while the client does not read.
 type Waiting = (Outcome, Share);
 
 /// A command in flight.
-type Work = BoxFuture<'static, Result<Answer, Status>>;
+type Work = BoxFuture<'static, Result<BatchResponse, Status>>;
 
 /// The response side of one stream.
 pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
@@ -66,8 +66,8 @@ pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
     waiting: usize,
     /// How many of the waiting commands are pessimistic lock requests.
     waiting_locks: usize,
-    answered: mpsc::Receiver<Waiting>,
-    answer: mpsc::Sender<Waiting>,
+    receiver: mpsc::Receiver<Waiting>,
+    sender: mpsc::Sender<Waiting>,
     /// The queue of the task that awaits writes, created on first use. Bounded by `waiting`.
     writes: Option<mpsc::UnboundedSender<(u64, Work)>>,
     ready: BatchCommandsResponse,
@@ -79,7 +79,7 @@ where
     S: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
 {
     pub fn new(handlers: Arc<Handlers>, commands: S) -> BatchCommands<S> {
-        let (answer, answered) = mpsc::channel(STREAM_COMMANDS_MAX + STREAM_LOCKS_MAX);
+        let (sender, receiver) = mpsc::channel(STREAM_COMMANDS_MAX + STREAM_LOCKS_MAX);
         BatchCommands {
             handlers,
             commands: Some(commands),
@@ -87,8 +87,8 @@ where
             arrival: Arrival::of_batch(),
             waiting: 0,
             waiting_locks: 0,
-            answered,
-            answer,
+            receiver,
+            sender,
             writes: None,
             ready: BatchCommandsResponse::default(),
             ready_bytes: 0,
@@ -100,17 +100,17 @@ where
     fn progress(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         while !self.is_full() {
             if self.waiting > 0
-                && let Poll::Ready(Some((outcome, _share))) = self.answered.poll_recv(cx)
+                && let Poll::Ready(Some((outcome, _share))) = self.receiver.poll_recv(cx)
             {
                 self.waiting -= 1;
                 self.waiting_locks -= usize::from(matches!(
                     outcome.1,
-                    Ok(Answer {
+                    Ok(BatchResponse {
                         cmd: Some(Response::PessimisticLock(_))
                     })
                 ));
                 self.collect(outcome)?;
-            } else if self.has_room()
+            } else if self.has_capacity()
                 && let Some((id, command)) = self.read.pop_front()
             {
                 self.start(cx, id, command)?;
@@ -131,7 +131,7 @@ where
     }
 
     /// Whether the next command may start.
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         match self.read.front() {
             Some((_, Some(Request::PessimisticLock(_)))) => self.waiting_locks < STREAM_LOCKS_MAX,
             _ => self.waiting - self.waiting_locks < STREAM_COMMANDS_MAX,
@@ -161,19 +161,19 @@ where
             return self.start_gets(cx, id, request);
         }
         let is_lock = matches!(command, Some(Request::PessimisticLock(_)));
-        let has_company = self.waiting > 0 && command.as_ref().is_some_and(is_plain_write);
+        let is_batched_write = self.waiting > 0 && command.as_ref().is_some_and(is_plain_write);
         let mut work = run(self.handlers.clone(), command, self.arrival);
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
             return self.collect((id, done));
         }
         self.wait_for(1);
         self.waiting_locks += usize::from(is_lock);
-        if has_company {
+        if is_batched_write {
             // The receiving task ends before the stream only if the runtime shuts down.
             let _sent = self.writes().send((id, work));
         } else {
-            let answer = self.answer.clone();
-            tokio::spawn(async move { tell(&answer, (id, work.await)) });
+            let sender = self.sender.clone();
+            tokio::spawn(async move { send_outcome(&sender, (id, work.await)) });
         }
         Ok(())
     }
@@ -182,33 +182,33 @@ where
     fn start_gets(&mut self, cx: &mut Context<'_>, id: u64, first: RawGetRequest) -> Result<(), Status> {
         let (handlers, arrival) = (self.handlers.clone(), self.arrival);
         let envelope = Envelope::of(first.context.as_deref());
-        let (ids, gets) = self.gets_from(&envelope, id, first);
+        let (ids, gets) = self.take_gets(&envelope, id, first);
         let mut work = Box::pin(async move { handlers.raw_gets(envelope, gets, arrival).await });
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
-            for fetch in each(ids, done?) {
+            for fetch in with_ids(ids, done?) {
                 match fetch {
                     Fetch::Ready(outcome) if !self.is_full() => self.collect(outcome)?,
                     // Values that do not fit, or that need a disk read, are sent in later messages.
                     later => {
                         self.wait_for(1);
-                        send_when_ready(&self.answer, later);
+                        send_when_ready(&self.sender, later);
                     }
                 }
             }
             return Ok(());
         }
         self.wait_for(ids.len());
-        let answer = self.answer.clone();
+        let sender = self.sender.clone();
         tokio::spawn(async move {
             match work.await {
-                Ok(answers) => each(ids, answers).for_each(|fetch| send_when_ready(&answer, fetch)),
-                Err(status) => tell(&answer, (id, Err(status))),
+                Ok(responses) => with_ids(ids, responses).for_each(|fetch| send_when_ready(&sender, fetch)),
+                Err(status) => send_outcome(&sender, (id, Err(status))),
             }
         });
         Ok(())
     }
 
-    /// Counts commands that continue in another task, which sends their results through `answer`.
+    /// Counts commands that continue in another task, which sends their results through `sender`.
     fn wait_for(&mut self, commands: usize) {
         BATCH_WAITING.inc_by(commands as u64);
         self.waiting += commands;
@@ -217,47 +217,47 @@ where
     fn writes(&mut self) -> &mpsc::UnboundedSender<(u64, Work)> {
         self.writes.get_or_insert_with(|| {
             // Bounded by the stream's limit on waiting commands.
-            let (writes, begun) = mpsc::unbounded_channel();
-            tokio::spawn(inline_wake::at_once(await_writes(begun, self.answer.clone())));
+            let (writes, started) = mpsc::unbounded_channel();
+            tokio::spawn(inline_wake::at_once(await_writes(started, self.sender.clone())));
             writes
         })
     }
 
     /// Returns `first` and the queued gets directly behind it that have the same envelope, up to the stream's limits.
-    fn gets_from(&mut self, envelope: &Envelope, id: u64, first: RawGetRequest) -> (Vec<u64>, Vec<Get>) {
-        let room = (ANSWERS_MAX - self.ready.responses.len()).min(STREAM_COMMANDS_MAX + self.waiting_locks - self.waiting);
-        let is_alike = |(_, command): &&(u64, Option<Request>)| match command {
+    fn take_gets(&mut self, envelope: &Envelope, id: u64, first: RawGetRequest) -> (Vec<u64>, Vec<Get>) {
+        let capacity = (RESPONSES_MAX - self.ready.responses.len()).min(STREAM_COMMANDS_MAX + self.waiting_locks - self.waiting);
+        let has_same_envelope = |(_, command): &&(u64, Option<Request>)| match command {
             Some(Request::RawGet(next)) => Envelope::of(next.context.as_deref()) == *envelope,
             _ => false,
         };
-        let alike = self.read.iter().take(room - 1).take_while(is_alike).count();
-        let behind = self.read.drain(..alike).map(|(id, command)| match command {
+        let count = self.read.iter().take(capacity - 1).take_while(has_same_envelope).count();
+        let following = self.read.drain(..count).map(|(id, command)| match command {
             Some(Request::RawGet(next)) => (id, next),
-            _ => unreachable!("they were counted as gets"),
+            _ => unreachable!("these commands were counted as gets"),
         });
         let get = |(id, RawGetRequest { key, cf, .. })| (id, Get { key, cf });
-        std::iter::once((id, first)).chain(behind).map(get).unzip()
+        std::iter::once((id, first)).chain(following).map(get).unzip()
     }
 
     fn collect(&mut self, (id, outcome): Outcome) -> Result<(), Status> {
-        let answer = outcome?;
+        let response = outcome?;
         if self.ready.responses.is_empty() {
-            let expected = (1 + self.answered.len() + self.read.len()).min(ANSWERS_MAX);
+            let expected = (1 + self.receiver.len() + self.read.len()).min(RESPONSES_MAX);
             self.ready.request_ids.reserve(expected);
             self.ready.responses.reserve(expected);
         }
         // client-go reads the feedback from the enclosing message.
-        if let Some(Response::GetHealthFeedback(response)) = &answer.cmd {
-            self.ready.health_feedback = response.health_feedback;
+        if let Some(Response::GetHealthFeedback(health)) = &response.cmd {
+            self.ready.health_feedback = health.health_feedback;
         }
-        self.ready_bytes += answer.encoded_len();
+        self.ready_bytes += response.encoded_len();
         self.ready.request_ids.push(id);
-        self.ready.responses.push(answer);
+        self.ready.responses.push(response);
         Ok(())
     }
 
     fn is_full(&self) -> bool {
-        self.ready.responses.len() >= ANSWERS_MAX || self.ready_bytes >= JOINED_ANSWERS_BYTES
+        self.ready.responses.len() >= RESPONSES_MAX || self.ready_bytes >= JOINED_ANSWERS_BYTES
     }
 }
 
@@ -284,18 +284,18 @@ where
     }
 }
 
-fn tell(answer: &mpsc::Sender<Waiting>, outcome: Outcome) {
-    let share = Share::of(outcome.1.as_ref().map_or(0, Answer::encoded_len));
+fn send_outcome(sender: &mpsc::Sender<Waiting>, outcome: Outcome) {
+    let share = Share::of(outcome.1.as_ref().map_or(0, BatchResponse::encoded_len));
     // The channel has capacity for every command, so sending fails only if the client has disconnected.
-    let _sent = answer.try_send((outcome, share));
+    let _sent = sender.try_send((outcome, share));
 }
 
-fn send_when_ready(answer: &mpsc::Sender<Waiting>, fetch: Fetch<Outcome>) {
+fn send_when_ready(sender: &mpsc::Sender<Waiting>, fetch: Fetch<Outcome>) {
     match fetch {
-        Fetch::Ready(outcome) => tell(answer, outcome),
+        Fetch::Ready(outcome) => send_outcome(sender, outcome),
         Fetch::Pending(outcome) => {
-            let answer = answer.clone();
-            tokio::spawn(async move { tell(&answer, outcome.await) });
+            let sender = sender.clone();
+            tokio::spawn(async move { send_outcome(&sender, outcome.await) });
         }
     }
 }
@@ -307,21 +307,21 @@ fn is_plain_write(command: &Request) -> bool {
 }
 
 /// Drives writes until the stream is dropped and all of them have completed.
-fn await_writes(begun: mpsc::UnboundedReceiver<(u64, Work)>, answer: mpsc::Sender<Waiting>) -> impl Future<Output = ()> + Send {
-    let writes = UnboundedReceiverStream::new(begun).map(|(id, work)| work.map(move |done| (id, done)));
+fn await_writes(started: mpsc::UnboundedReceiver<(u64, Work)>, sender: mpsc::Sender<Waiting>) -> impl Future<Output = ()> + Send {
+    let writes = UnboundedReceiverStream::new(started).map(|(id, work)| work.map(move |done| (id, done)));
     writes.buffer_unordered(STREAM_COMMANDS_MAX).for_each(move |outcome| {
-        tell(&answer, outcome);
+        send_outcome(&sender, outcome);
         std::future::ready(())
     })
 }
 
 /// Pairs the responses to a batch of gets with their ids.
-fn each(ids: Vec<u64>, answers: Vec<Fetch<RawGetResponse>>) -> impl Iterator<Item = Fetch<Outcome>> {
-    let answer = |response| {
+fn with_ids(ids: Vec<u64>, responses: Vec<Fetch<RawGetResponse>>) -> impl Iterator<Item = Fetch<Outcome>> {
+    let wrap = |response| {
         let cmd = Some(Response::RawGet(response));
-        Ok(Answer { cmd })
+        Ok(BatchResponse { cmd })
     };
-    std::iter::zip(ids, answers).map(move |(id, fetch)| fetch.map(move |response| (id, answer(response))))
+    std::iter::zip(ids, responses).map(move |(id, fetch)| fetch.map(move |response| (id, wrap(response))))
 }
 
 /// Returns the future that runs a command. Each kind has its own future type, because a common one would be as large as the
@@ -331,7 +331,7 @@ fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> W
         ($command:ident, $handler:ident, $request:ident) => {
             Box::pin(async move {
                 let response = handlers.$handler($request, arrival).await?;
-                Ok(Answer {
+                Ok(BatchResponse {
                     cmd: Some(Response::$command(response)),
                 })
             })
@@ -344,7 +344,7 @@ fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> W
             if let Response::$command(body) = &mut response {
                 body.$field = $error;
             }
-            Box::pin(std::future::ready(Ok(Answer { cmd: Some(response) })))
+            Box::pin(std::future::ready(Ok(BatchResponse { cmd: Some(response) })))
         }};
     }
     match command {
@@ -390,7 +390,7 @@ fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> W
             reject!(Gc, error, Some(error.into()))
         }
         // The protocol has no response type for a command that it does not define.
-        None => Box::pin(std::future::ready(Ok(Answer::default()))),
+        None => Box::pin(std::future::ready(Ok(BatchResponse::default()))),
     }
 }
 
@@ -398,12 +398,12 @@ fn unsupported(what: &str) -> String {
     format!("{what} is not supported by Ferrite")
 }
 
-async fn empty(request: BatchCommandsEmptyRequest) -> Result<Answer, Status> {
+async fn empty(request: BatchCommandsEmptyRequest) -> Result<BatchResponse, Status> {
     if request.delay_time != 0 {
         tokio::time::sleep(Duration::from_millis(request.delay_time).min(DELAY_MAX)).await;
     }
     let test_id = request.test_id;
-    Ok(Answer {
+    Ok(BatchResponse {
         cmd: Some(Response::Empty(BatchCommandsEmptyResponse { test_id })),
     })
 }

@@ -17,7 +17,7 @@ use storage::txn::{self as transaction, wire};
 use tonic::Status;
 use txn::mvcc::{self, BatchScanner};
 
-use super::answer::Answer;
+use super::error_response::ErrorResponse;
 use super::handlers::Handlers;
 use super::{Arrival, Rpc};
 
@@ -99,7 +99,7 @@ impl Handlers {
             let bounds: Vec<_> = ranges.iter().map(|range| (&range.start, &range.end)).collect();
             let (call, bounds, options, ranges) = (&call, &bounds, &options, &ranges);
             // The size of the response is known only at the end. If it exceeds the budget, the job queues and runs again.
-            let respond = |room: fn() -> ResponseQuota| async move {
+            let respond = |quota: fn() -> ResponseQuota| async move {
                 let mut task = Task {
                     payload: payload.clone(),
                     paging,
@@ -111,12 +111,12 @@ impl Handlers {
                 let done = self.read_pool.run(call.deadline, move |interrupt| task.step(interrupt)).await;
                 let done = done.map_err(|source: kv::Error| error::of_region(source, OpKind::Read));
                 let response = done.and_then(|(done, times)| Ok(done?.into_response(ranges, times)));
-                room().take(response.as_ref().map_or(0, |response| response.data.len()))?;
+                quota().take(response.as_ref().map_or(0, |response| response.data.len()))?;
                 Ok::<_, transaction::Error>(response)
             };
             storage::budget::run(call.deadline, respond).await?
         };
-        self.run(Rpc::Coprocessor, context, arrival, work, |answer, made| *answer = made)
+        self.run(Rpc::Coprocessor, context, arrival, work, |response, built| *response = built)
             .await
     }
 }
@@ -208,8 +208,8 @@ impl Done {
             Some(KeyRange { start, end })
         };
         let (nanos, millis) = (
-            |time: Duration| time.as_nanos() as u64,
-            |time: Duration| time.as_millis() as u64,
+            |resolved: Duration| resolved.as_nanos() as u64,
+            |resolved: Duration| resolved.as_millis() as u64,
         );
         let details = ExecDetailsV2 {
             time_detail: Some(TimeDetail {
@@ -241,8 +241,8 @@ impl Done {
     }
 }
 
-impl Answer for Response {
-    fn fail(&mut self, error: WireError) {
+impl ErrorResponse for Response {
+    fn set_error(&mut self, error: WireError) {
         match error {
             WireError::Region(error) => self.region_error = Some(error),
             WireError::Text(text) => self.other_error = text,

@@ -17,9 +17,9 @@ use storage::trace::{self, Stage};
 use storage::txn::Txn;
 use tonic::Status;
 
-use super::answer::Answer;
 use super::envelope::Envelope;
-use super::metrics::{REFUSED, Timed, count_error};
+use super::error_response::ErrorResponse;
+use super::metrics::{REJECTED, Timed, count_error};
 use super::{Arrival, Identity, Rpc, Splits};
 
 /// Runs requests. A method returns `Err` only for a failure that ends the call or the stream. Other failures are in the response.
@@ -66,26 +66,26 @@ impl Handlers {
         let count = gets.len();
         let mut timed = Timed::several(Rpc::RawGet, arrival.now, count);
         self.check_cluster(&envelope)?;
-        let answer = |outcome: Result<_, WireError>| {
-            let mut answer = RawGetResponse::default();
+        let to_response = |outcome: Result<_, WireError>| {
+            let mut response = RawGetResponse::default();
             match outcome.inspect_err(count_error) {
-                Ok(found) => fill_get(&mut answer, found),
-                Err(failure) => answer.fail(failure),
+                Ok(found) => fill_get(&mut response, found),
+                Err(failure) => response.set_error(failure),
             }
-            answer
+            response
         };
         let work = |call| async move {
             let outcomes = self.raw.get_each(&call, gets).await;
             Ok::<_, WireError>(
                 outcomes
-                    .map(|fetch| fetch.map(move |outcome| answer(outcome.map_err(Into::into))))
+                    .map(|fetch| fetch.map(move |outcome| to_response(outcome.map_err(Into::into))))
                     .collect(),
             )
         };
-        let answers = timed
+        let responses = timed
             .follow(envelope.ctx.region, pin!(self.try_run(envelope, arrival, count, work)))
             .await;
-        Ok(answers.unwrap_or_else(|failure| (0..count).map(|_| Fetch::Ready(answer(Err(failure.clone())))).collect()))
+        Ok(responses.unwrap_or_else(|failure| (0..count).map(|_| Fetch::Ready(to_response(Err(failure.clone())))).collect()))
     }
 
     pub async fn raw_batch_get(&self, request: RawBatchGetRequest, arrival: Arrival) -> Result<RawBatchGetResponse, Status> {
@@ -96,7 +96,7 @@ impl Handlers {
             context,
             arrival,
             work,
-            |answer: &mut RawBatchGetResponse, pairs| answer.pairs = pairs,
+            |response: &mut RawBatchGetResponse, pairs| response.pairs = pairs,
         )
         .await
     }
@@ -175,9 +175,13 @@ impl Handlers {
             reverse,
         };
         let work = |call| async move { self.raw.scan(&call, &cf, range, scan).await };
-        self.run_raw_range(Rpc::RawScan, context, arrival, work, |answer: &mut RawScanResponse, pairs| {
-            answer.kvs = pairs
-        })
+        self.run_raw_range(
+            Rpc::RawScan,
+            context,
+            arrival,
+            work,
+            |response: &mut RawScanResponse, pairs| response.kvs = pairs,
+        )
         .await
     }
 
@@ -201,7 +205,7 @@ impl Handlers {
             context,
             arrival,
             work,
-            |answer: &mut RawBatchScanResponse, pairs| answer.kvs = pairs,
+            |response: &mut RawBatchScanResponse, pairs| response.kvs = pairs,
         )
         .await
     }
@@ -229,9 +233,9 @@ impl Handlers {
             context,
             arrival,
             work,
-            |answer: &mut RawGetKeyTtlResponse, ttl| match ttl {
-                Some(ttl) => answer.ttl = ttl,
-                None => answer.not_found = true,
+            |response: &mut RawGetKeyTtlResponse, ttl| match ttl {
+                Some(ttl) => response.ttl = ttl,
+                None => response.not_found = true,
             },
         )
         .await
@@ -265,10 +269,10 @@ impl Handlers {
             context,
             arrival,
             work,
-            |answer: &mut RawCasResponse, swapped| {
-                answer.succeed = swapped.swapped;
-                answer.previous_not_exist = swapped.previous.is_none();
-                answer.previous_value = swapped.previous.unwrap_or_default();
+            |response: &mut RawCasResponse, swapped| {
+                response.succeed = swapped.swapped;
+                response.previous_not_exist = swapped.previous.is_none();
+                response.previous_value = swapped.previous.unwrap_or_default();
             },
         )
         .await
@@ -286,8 +290,8 @@ impl Handlers {
             context,
             arrival,
             work,
-            |answer: &mut RawChecksumResponse, sum| {
-                (answer.checksum, answer.total_kvs, answer.total_bytes) = (sum.crc64_xor, sum.pairs, sum.bytes);
+            |response: &mut RawChecksumResponse, sum| {
+                (response.checksum, response.total_kvs, response.total_bytes) = (sum.crc64_xor, sum.pairs, sum.bytes);
             },
         )
         .await
@@ -319,22 +323,22 @@ impl Handlers {
         };
         let keys = split_keys.into_iter().map(region_key).collect::<Result<Vec<_>, Status>>()?;
         let work = |call: Call| async move {
-            let divided = splits.split(call.ctx, keys, call.deadline).await;
-            divided.map_err(|source| error::of_region(source, OpKind::Read))
+            let result = splits.split(call.ctx, keys, call.deadline).await;
+            result.map_err(|source| error::of_region(source, OpKind::Read))
         };
         self.run(
             Rpc::SplitRegion,
             context,
             arrival,
             work,
-            |answer: &mut SplitRegionResponse, mut regions: Vec<Region>| {
+            |response: &mut SplitRegionResponse, mut regions: Vec<Region>| {
                 if !is_raw_kv {
                     regions.iter_mut().for_each(round_boundaries);
                 }
                 if let [left, right] = &regions[..] {
-                    (answer.left, answer.right) = (Some(left.clone()), Some(right.clone()));
+                    (response.left, response.right) = (Some(left.clone()), Some(right.clone()));
                 }
-                answer.regions = regions;
+                response.regions = regions;
             },
         )
         .await
@@ -360,7 +364,7 @@ impl Handlers {
     }
 
     /// Checks that a request is addressed to this store, waits for admission, runs `work` and records the latency.
-    pub(super) async fn run<A: Answer, T, E: Into<WireError>>(
+    pub(super) async fn run<A: ErrorResponse, T, E: Into<WireError>>(
         &self,
         rpc: Rpc,
         context: Option<Box<Context>>,
@@ -375,17 +379,17 @@ impl Handlers {
         let outcome = timed
             .follow(envelope.ctx.region, pin!(self.try_run(envelope, arrival, 1, work)))
             .await;
-        let mut answer = A::default();
+        let mut response = A::default();
         match outcome.inspect_err(count_error) {
-            Ok(found) => fill(&mut answer, found),
-            Err(failure) if arrival.batched => answer.fail(failure),
-            Err(failure) => answer.fail(failure.for_unary()),
+            Ok(found) => fill(&mut response, found),
+            Err(failure) if arrival.batched => response.set_error(failure),
+            Err(failure) => response.set_error(failure.for_unary()),
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Like [`Handlers::run`], for raw operations whose client relies on the region's boundaries.
-    async fn run_raw_range<A: Answer, T>(
+    async fn run_raw_range<A: ErrorResponse, T>(
         &self,
         rpc: Rpc,
         context: Option<Box<Context>>,
@@ -408,18 +412,18 @@ impl Handlers {
         &self,
         envelope: Envelope,
         arrival: Arrival,
-        places: usize,
+        permits: usize,
         work: impl AsyncFnOnce(Call) -> Result<T, E>,
     ) -> Result<T, WireError> {
         // Nothing has been written yet, so report these as read failures, which clients may retry.
-        let refuse = |source| Err(error::of_region(source, OpKind::Read));
+        let reject = |source| Err(error::of_region(source, OpKind::Read));
         let (wanted, actual) = (envelope.store, self.identity.store.0);
         if wanted != 0 && wanted != actual {
-            return refuse(kv::Error::StoreNotMatch { wanted, actual });
+            return reject(kv::Error::StoreNotMatch { wanted, actual });
         }
-        let Some(_place) = trace::wait(Stage::Queue, pin!(self.admission.enter(places))).await else {
-            REFUSED.with_label_values(&["queue"]).inc();
-            return refuse(kv::Error::Busy {
+        let Some(_permit) = trace::wait(Stage::Queue, pin!(self.admission.enter(permits))).await else {
+            REJECTED.with_label_values(&["queue"]).inc();
+            return reject(kv::Error::Busy {
                 reason: "too many requests in flight",
             });
         };
@@ -433,7 +437,7 @@ impl Handlers {
         if !wanted.is_some() || wanted == actual {
             return Ok(());
         }
-        REFUSED.with_label_values(&["cluster"]).inc();
+        REJECTED.with_label_values(&["cluster"]).inc();
         Err(Status::invalid_argument(format!(
             "request for cluster {wanted} reached cluster {actual}"
         )))
@@ -449,10 +453,10 @@ fn round_boundaries(region: &mut Region) {
     }
 }
 
-fn fill_get(answer: &mut RawGetResponse, value: Option<Bytes>) {
+fn fill_get(response: &mut RawGetResponse, value: Option<Bytes>) {
     match value {
-        Some(value) => answer.value = value,
-        None => answer.not_found = true,
+        Some(value) => response.value = value,
+        None => response.not_found = true,
     }
 }
 

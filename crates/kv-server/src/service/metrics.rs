@@ -23,7 +23,7 @@ static SECONDS: LazyLock<[Histogram; Rpc::NAMES.len()]> = LazyLock::new(|| {
 pub static IN_FLIGHT: LazyLock<IntGauge> = LazyLock::new(|| gauge("ferrite_server_requests_in_flight", "Requests in flight."));
 
 /// Labels: `queue` (timed out waiting for admission), `cluster` (addressed to another cluster).
-pub static REFUSED: LazyLock<IntCounterVec> = LazyLock::new(|| {
+pub static REJECTED: LazyLock<IntCounterVec> = LazyLock::new(|| {
     counters(
         "ferrite_server_requests_refused_total",
         "Requests rejected before execution.",

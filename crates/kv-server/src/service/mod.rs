@@ -8,10 +8,10 @@
 //! Invariant: a response never has both a region error and another error, except where `answer` repeats the other error as a
 //! region error.
 
-mod answer;
 mod batch_commands;
 mod coprocessor;
 mod envelope;
+mod error_response;
 mod handlers;
 mod import;
 mod metrics;
@@ -108,21 +108,21 @@ impl TikvService {
 
     /// Serves the store's resolved timestamp.
     pub fn with_resolved_ts(mut self, resolved_ts: Arc<crate::resolved_ts::StoreResolvedTs>) -> TikvService {
-        let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
+        let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
         handlers.resolved_ts = Some(resolved_ts);
         self
     }
 
     /// Enables the `SplitRegion` RPC.
     pub fn with_splits(mut self, splits: Arc<dyn Splits>) -> TikvService {
-        let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
+        let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
         handlers.splits = Some(splits);
         self
     }
 
     /// Replaces the default settings of the pool that runs coprocessor requests and long scans.
     pub fn with_read_pool(mut self, config: ReadPoolConfig) -> TikvService {
-        let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
+        let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
         handlers.read_pool = Arc::new(ReadPool::new(config));
         handlers.raw.scans.set_pool(handlers.read_pool.clone());
         handlers.txn.scans.set_pool(handlers.read_pool.clone());

@@ -102,7 +102,7 @@ impl Fixture {
             ..Default::default()
         };
         let Answer::RawGet(answer) = self.unary(Request::RawGet(request)).await else {
-            panic!("another kind of answer")
+            panic!("unexpected response")
         };
         assert_eq!((&answer.region_error, &answer.error[..]), (&None, ""), "get {name}");
         assert!(!answer.not_found || answer.value.is_empty());
@@ -130,7 +130,7 @@ impl Fixture {
             ..Default::default()
         };
         let Answer::RawScan(answer) = self.unary(Request::RawScan(request)).await else {
-            panic!("another kind of answer")
+            panic!("unexpected response")
         };
         assert_eq!(answer.region_error, None);
         self.names(answer.kvs)
@@ -181,8 +181,8 @@ fn service_on(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> Tikv
 const TSO: u64 = 1000;
 
 fn transactions(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> Arc<Txn> {
-    struct Here;
-    impl DetectorLocator for Here {
+    struct LocalDetector;
+    impl DetectorLocator for LocalDetector {
         fn local_leadership(&self) -> Option<(RegionId, u64)> {
             Some((RegionId(1), 1))
         }
@@ -197,7 +197,7 @@ fn transactions(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> Ar
         engine,
         api,
         timestamps: Arc::new(move |_| Box::pin(std::future::ready(Some(Ts(clock.fetch_add(1, Ordering::SeqCst)))))),
-        detectors: Arc::new(Here),
+        detectors: Arc::new(LocalDetector),
         leaders: Arc::new(storage::txn::replica::NoLeaders),
         scheduler: ::txn::scheduler::Config {
             // Long enough that a waiter gets its lock even on a loaded machine.

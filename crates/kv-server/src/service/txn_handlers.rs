@@ -12,7 +12,7 @@ use storage::txn::{Error, Result as TxnResult};
 use tonic::Status;
 use txn::{Command, Error as TxnError, Output};
 
-use super::answer::Answer;
+use super::error_response::ErrorResponse;
 use super::handlers::Handlers;
 use super::metrics::Timed;
 use super::{Arrival, Rpc};
@@ -30,15 +30,15 @@ impl Handlers {
             options.require_commit_ts();
         }
         let work = |call| async move {
-            let mut answer = GetResponse::default();
+            let mut response = GetResponse::default();
             match self.txn.get(&call, key, options).await? {
                 Some(found) => {
-                    answer.value = found.value;
-                    answer.commit_ts = if need_commit_ts { found.commit_ts.0 } else { 0 };
+                    response.value = found.value;
+                    response.commit_ts = if need_commit_ts { found.commit_ts.0 } else { 0 };
                 }
-                None => answer.not_found = true,
+                None => response.not_found = true,
             }
-            Ok(answer)
+            Ok(response)
         };
         self.read(Rpc::KvGet, context, arrival, work).await
     }
@@ -120,7 +120,7 @@ impl Handlers {
                 ..Default::default()
             })
         };
-        self.transact(Rpc::KvBufferBatchGet, context, arrival, work).await
+        self.run_on_leader(Rpc::KvBufferBatchGet, context, arrival, work).await
     }
 
     /// Lets the resolved timestamp advance past the locks of long transactions. Readers and writers still check the primary key.
@@ -131,12 +131,12 @@ impl Handlers {
     ) -> Result<BroadcastTxnStatusResponse, Status> {
         let _timed = Timed::new(Rpc::BroadcastTxnStatus, arrival.now);
         for status in request.txn_status {
-            let floor = if status.commit_ts > 0 {
+            let min_commit_ts = if status.commit_ts > 0 {
                 status.commit_ts
             } else {
                 status.min_commit_ts
             };
-            self.txn.min_commit_ts_cache().raise(Ts(status.start_ts), Ts(floor));
+            self.txn.min_commit_ts_cache().raise(Ts(status.start_ts), Ts(min_commit_ts));
         }
         Ok(BroadcastTxnStatusResponse::default())
     }
@@ -169,7 +169,7 @@ impl Handlers {
                 outcome => outcome.map(|_| CleanupResponse::default()),
             }
         };
-        self.transact(Rpc::KvCleanup, context, arrival, work).await
+        self.run_on_leader(Rpc::KvCleanup, context, arrival, work).await
     }
 
     pub async fn kv_batch_rollback(
@@ -193,17 +193,17 @@ impl Handlers {
         arrival: Arrival,
     ) -> Result<PessimisticLockResponse, Status> {
         let mut context = request.context.take();
-        let wanted = LockResponseOptions::of(&request);
+        let options = LockResponseOptions::of(&request);
         let tag = context
             .as_mut()
             .map(|context| std::mem::take(&mut context.resource_group_tag));
         let command = |keys| wire::pessimistic_lock(request, keys, tag.unwrap_or_default());
-        let answer = |output| wire::pessimistic_locked(output, wanted);
-        let mut answer = self
-            .command(Rpc::KvPessimisticLock, context, arrival, command, answer)
+        let convert = |output| wire::pessimistic_locked(output, options);
+        let mut response = self
+            .command(Rpc::KvPessimisticLock, context, arrival, command, convert)
             .await?;
-        wire::fill_failed_results(&mut answer, wanted);
-        Ok(answer)
+        wire::fill_failed_results(&mut response, options);
+        Ok(response)
     }
 
     pub async fn kv_pessimistic_rollback(
@@ -285,7 +285,7 @@ impl Handlers {
                 ..Default::default()
             })
         };
-        self.transact(Rpc::KvScanLock, context, arrival, work).await
+        self.run_on_leader(Rpc::KvScanLock, context, arrival, work).await
     }
 
     pub async fn kv_resolve_lock(
@@ -331,7 +331,7 @@ impl Handlers {
                 .await
                 .map(|()| Default::default())
         };
-        self.transact(Rpc::UnsafeDestroyRange, context, arrival, work).await
+        self.run_on_leader(Rpc::UnsafeDestroyRange, context, arrival, work).await
     }
 
     pub async fn physical_scan_lock(
@@ -352,7 +352,7 @@ impl Handlers {
                 ..Default::default()
             })
         };
-        self.transact(Rpc::PhysicalScanLock, context, arrival, work).await
+        self.run_on_leader(Rpc::PhysicalScanLock, context, arrival, work).await
     }
 
     /// Returns the index that a follower must apply before it serves a read.
@@ -378,7 +378,7 @@ impl Handlers {
                 ..Default::default()
             })
         };
-        self.transact(Rpc::ReadIndex, context, arrival, work).await
+        self.run_on_leader(Rpc::ReadIndex, context, arrival, work).await
     }
 
     /// Returns the region's resolved timestamp to a replica that serves stale reads.
@@ -390,14 +390,14 @@ impl Handlers {
             ..Context::default()
         };
         let work = |call| async move {
-            let time = self.txn.resolve_ts(&call).await?;
+            let resolved = self.txn.resolve_ts(&call).await?;
             Ok(SafeTsResponse {
-                safe_ts: time.safe_ts.0,
-                index: time.index,
+                safe_ts: resolved.safe_ts.0,
+                index: resolved.index,
                 ..Default::default()
             })
         };
-        self.transact(Rpc::SafeTs, Some(context.into()), arrival, work).await
+        self.run_on_leader(Rpc::SafeTs, Some(context.into()), arrival, work).await
     }
 
     pub async fn get_store_safe_ts(&self, _request: StoreSafeTsRequest, arrival: Arrival) -> Result<StoreSafeTsResponse, Status> {
@@ -424,7 +424,7 @@ impl Handlers {
                 ..Default::default()
             })
         };
-        self.transact(Rpc::GetLockWaitInfo, request.context, arrival, work).await
+        self.run_on_leader(Rpc::GetLockWaitInfo, request.context, arrival, work).await
     }
 
     pub async fn mvcc_get_by_key(&self, request: MvccGetByKeyRequest, arrival: Arrival) -> Result<MvccGetByKeyResponse, Status> {
@@ -435,7 +435,7 @@ impl Handlers {
                 ..Default::default()
             })
         };
-        self.transact(Rpc::MvccGetByKey, context, arrival, work).await
+        self.run_on_leader(Rpc::MvccGetByKey, context, arrival, work).await
     }
 
     pub async fn mvcc_get_by_start_ts(
@@ -445,44 +445,45 @@ impl Handlers {
     ) -> Result<MvccGetByStartTsResponse, Status> {
         let MvccGetByStartTsRequest { context, start_ts } = request;
         let work = |call| async move {
-            let mut answer = MvccGetByStartTsResponse::default();
+            let mut response = MvccGetByStartTsResponse::default();
             if let Some((key, info)) = self.txn.find(&call, Ts(start_ts)).await? {
-                (answer.key, answer.info) = (key, Some(info));
+                (response.key, response.info) = (key, Some(info));
             }
-            Ok(answer)
+            Ok(response)
         };
-        self.transact(Rpc::MvccGetByStartTs, context, arrival, work).await
+        self.run_on_leader(Rpc::MvccGetByStartTs, context, arrival, work).await
     }
 
     /// Runs one command of a transaction.
-    async fn command<A: Answer>(
+    async fn command<A: ErrorResponse>(
         &self,
         rpc: Rpc,
         context: Option<Box<Context>>,
         arrival: Arrival,
         command: impl FnOnce(Keys) -> TxnResult<Command>,
-        answer: impl FnOnce(Output) -> TxnResult<A>,
+        convert: impl FnOnce(Output) -> TxnResult<A>,
     ) -> Result<A, Status> {
         let work = |call: Call| async move {
             let command = command(self.txn.keys(&call)?)?;
-            answer(self.txn.run(&call, command).await?)
+            convert(self.txn.run(&call, command).await?)
         };
-        self.transact(rpc, context, arrival, work).await
+        self.run_on_leader(rpc, context, arrival, work).await
     }
 
     /// Runs a read of a transaction, which any replica may serve.
-    async fn read<A: Answer>(
+    async fn read<A: ErrorResponse>(
         &self,
         rpc: Rpc,
         context: Option<Box<Context>>,
         arrival: Arrival,
         work: impl AsyncFnOnce(Call) -> TxnResult<A>,
     ) -> Result<A, Status> {
-        self.run(rpc, context, arrival, work, |answer, made| *answer = made).await
+        self.run(rpc, context, arrival, work, |response, built| *response = built)
+            .await
     }
 
     /// Runs `work`, which builds the response, and requires this store to be the region's leader.
-    async fn transact<A: Answer>(
+    async fn run_on_leader<A: ErrorResponse>(
         &self,
         rpc: Rpc,
         mut context: Option<Box<Context>>,
@@ -492,11 +493,12 @@ impl Handlers {
         if let Some(context) = &mut context {
             (context.replica_read, context.stale_read) = (false, false);
         }
-        self.run(rpc, context, arrival, work, |answer, made| *answer = made).await
+        self.run(rpc, context, arrival, work, |response, built| *response = built)
+            .await
     }
 }
 
 /// Builds a response without a payload.
-fn done<A: Answer>(_: Output) -> TxnResult<A> {
+fn done<A: ErrorResponse>(_: Output) -> TxnResult<A> {
     Ok(A::default())
 }

@@ -22,5 +22,5 @@ pub fn put(batch: &RaftBatch, into: &mut BytesMut) {
     let len = batch.encoded_len();
     into.reserve(size_of::<u32>() + len);
     into.put_u32(len as u32);
-    batch.encode(into).expect("there is room");
+    batch.encode(into).expect("the capacity was reserved");
 }

@@ -37,9 +37,9 @@ pub struct Queue {
     messages_max: usize,
     waiting: Mutex<Waiting>,
     /// Present while connected. The lock is held only for nonblocking writes.
-    out: Mutex<Option<Out>>,
+    writer: Mutex<Option<Writer>>,
     /// Notifies the background task that it has work to do.
-    left_over: Notify,
+    has_pending: Notify,
 }
 
 #[derive(Default)]
@@ -61,8 +61,8 @@ impl Queue {
         Queue {
             messages_max,
             waiting: Mutex::default(),
-            out: Mutex::default(),
-            left_over: Notify::new(),
+            writer: Mutex::default(),
+            has_pending: Notify::new(),
         }
     }
 
@@ -108,35 +108,35 @@ impl Queue {
     /// sends the rest.
     pub fn send(&self) {
         // The holder of the lock checks the queue again after it unlocks.
-        let Some(mut out) = self.out.try_lock() else { return };
-        let sent = match &mut *out {
-            Some(out) => {
+        let Some(mut writer) = self.writer.try_lock() else { return };
+        let sent = match &mut *writer {
+            Some(writer) => {
                 // The socket keeps only one waker, which must be the background task's.
-                let task = out.task.clone();
-                out.poll_batch(&mut Context::from_waker(&task), self)
+                let task = writer.task.clone();
+                writer.poll_batch(&mut Context::from_waker(&task), self)
             }
             None => Poll::Pending,
         };
-        drop(out);
+        drop(writer);
         if !matches!(sent, Poll::Ready(Ok(()))) || !self.is_empty() {
-            self.left_over.notify_one();
+            self.has_pending.notify_one();
         }
     }
 
     /// Whether the connection has nothing left to write.
     fn is_idle(&self) -> bool {
-        self.out.lock().as_ref().is_none_or(|out| out.is_idle)
+        self.writer.lock().as_ref().is_none_or(|writer| writer.is_idle)
     }
 
     /// Sends queued and future messages until the connection breaks.
-    async fn keep_sending(&self) -> io::Error {
+    async fn send_loop(&self) -> io::Error {
         loop {
             // Check the queue last. A sender that found the connection locked relies on this check to see its message.
             while !self.is_idle() || !self.is_empty() {
-                let batch = std::future::poll_fn(|cx| match &mut *self.out.lock() {
-                    Some(out) => {
-                        out.task.clone_from(cx.waker());
-                        out.poll_batch(cx, self)
+                let batch = std::future::poll_fn(|cx| match &mut *self.writer.lock() {
+                    Some(writer) => {
+                        writer.task.clone_from(cx.waker());
+                        writer.poll_batch(cx, self)
                     }
                     None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
                 });
@@ -144,13 +144,13 @@ impl Queue {
                     return error;
                 }
             }
-            self.left_over.notified().await;
+            self.has_pending.notified().await;
         }
     }
 
     /// Drops the connection and the queued messages. After a reconnect, Raft sends newer ones.
     fn clear(&self) {
-        *self.out.lock() = None;
+        *self.writer.lock() = None;
         let dropped = std::mem::take(&mut *self.waiting.lock()).messages.len();
         metrics::QUEUED.sub(dropped as i64);
         metrics::DROPPED.with_label_values(&["broken"]).inc_by(dropped as u64);
@@ -158,7 +158,7 @@ impl Queue {
 }
 
 /// The sending half of a connection.
-struct Out {
+struct Writer {
     cluster: ClusterId,
     safe_point: SafePoint,
     /// The version of the safe points that this connection carried last.
@@ -172,10 +172,10 @@ struct Out {
     task: Waker,
 }
 
-impl Out {
+impl Writer {
     /// Finishes writing the previous batch, then writes the next one.
     fn poll_batch(&mut self, cx: &mut Context<'_>, queue: &Queue) -> Poll<io::Result<()>> {
-        ready!(self.poll_rest(cx))?;
+        ready!(self.poll_flush_buffer(cx))?;
         let messages = queue.take();
         if messages.is_empty() {
             return Poll::Ready(Ok(()));
@@ -191,10 +191,10 @@ impl Out {
         };
         frames::put(&batch, &mut self.bytes);
         self.is_idle = false;
-        self.poll_rest(cx)
+        self.poll_flush_buffer(cx)
     }
 
-    fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_flush_buffer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.is_idle {
             return Poll::Ready(Ok(()));
         }
@@ -215,21 +215,21 @@ pub async fn run(network: Network, store: StoreId, queue: Arc<Queue>) {
     let stop = network.0.stop.clone();
     let keep = async {
         let mut backoff = BACKOFF_MIN;
-        let mut told = false;
+        let mut has_logged = false;
         loop {
             while queue.is_empty() {
-                queue.left_over.notified().await;
+                queue.has_pending.notified().await;
             }
             let began = MonoTime::now();
             let outcome = connection(&network, store, &queue).await;
             queue.clear();
             // Warn only about the first of consecutive failures.
             match outcome {
-                Err(error) if !told => warn!(store_id = store.0, %error, "connection to store failed"),
+                Err(error) if !has_logged => warn!(store_id = store.0, %error, "connection to store failed"),
                 outcome => debug!(store_id = store.0, ?outcome, "connection to store closed"),
             }
-            let lived = MonoTime::now().since(began) > BACKOFF_MAX * 4;
-            (backoff, told) = if lived {
+            let was_stable = MonoTime::now().since(began) > BACKOFF_MAX * 4;
+            (backoff, has_logged) = if was_stable {
                 (BACKOFF_MIN, false)
             } else {
                 ((backoff * 2).min(BACKOFF_MAX), true)
@@ -249,8 +249,8 @@ async fn connection(network: &Network, store: StoreId, queue: &Queue) -> Result<
     })?;
     metrics::CONNECTS.with_label_values(&["ok"]).inc();
     info!(store_id = store.0, "connected to store");
-    let (answers, connection) = tokio::io::split(connection);
-    *queue.out.lock() = Some(Out {
+    let (reader, connection) = tokio::io::split(connection);
+    *queue.writer.lock() = Some(Writer {
         cluster: network.0.cluster,
         safe_point: network.0.safe_point.clone(),
         safe_point_sent: 0,
@@ -259,17 +259,17 @@ async fn connection(network: &Network, store: StoreId, queue: &Queue) -> Result<
         is_idle: false,
         task: Waker::noop().clone(),
     });
-    let mut refusals = FramedRead::new(answers, frames::codec());
-    let refused = |text: BytesMut| Err(String::from_utf8_lossy(&text).into_owned());
+    let mut rejections = FramedRead::new(reader, frames::codec());
+    let rejected = |text: BytesMut| Err(String::from_utf8_lossy(&text).into_owned());
     tokio::select! {
-        ended = refusals.next() => match ended {
+        ended = rejections.next() => match ended {
             None => Ok(()),
-            Some(Ok(text)) => refused(text),
+            Some(Ok(text)) => rejected(text),
             Some(Err(error)) => Err(error.to_string()),
         },
         // The receiver may have sent a reason before it closed the connection.
-        error = queue.keep_sending() => match refusals.next().await {
-            Some(Ok(text)) => refused(text),
+        error = queue.send_loop() => match rejections.next().await {
+            Some(Ok(text)) => rejected(text),
             _ => Err(error.to_string()),
         },
     }

@@ -20,19 +20,19 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 use txn::gc::SafePoint;
 
-use super::pace::Pace;
+use super::rate_limiter::RateLimiter;
 use super::transfers::{Stream, Transfers};
 use super::{MESSAGE_MAX, frames, metrics};
 use crate::transport::TransportConfig;
 
 /// The timeout for the next part of a snapshot. It frees the slot of a stalled sender for others.
-const PART_WAIT_MAX: Duration = Duration::from_secs(30);
+const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delivers messages to the store. It must not block, and drops messages if a queue is full.
 pub type Deliver = Arc<dyn Fn(Vec<RaftMessage>) + Send + Sync>;
 
 /// Starts receiving the Raft snapshot that accompanies a message. May block.
-pub type Begin = Arc<dyn Fn(&RaftMessage) -> io::Result<Receiving> + Send + Sync>;
+pub type BeginSnapshot = Arc<dyn Fn(&RaftMessage) -> io::Result<Receiving> + Send + Sync>;
 
 /// Serves `StoreTransport` for one store.
 #[derive(Clone)]
@@ -40,11 +40,11 @@ pub struct Receiver {
     pub cluster: ClusterId,
     pub store: StoreId,
     pub deliver: Deliver,
-    pub begin: Begin,
+    pub begin: BeginSnapshot,
     safe_point: SafePoint,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     transfers: Transfers,
-    pace: Arc<Pace>,
+    limiter: Arc<RateLimiter>,
 }
 
 impl Receiver {
@@ -53,7 +53,7 @@ impl Receiver {
         store: StoreId,
         safe_point: SafePoint,
         deliver: Deliver,
-        begin: Begin,
+        begin: BeginSnapshot,
         config: &TransportConfig,
     ) -> Receiver {
         Receiver {
@@ -62,9 +62,9 @@ impl Receiver {
             deliver,
             begin,
             safe_point,
-            places: Arc::new(Semaphore::new(config.snapshots_max)),
+            permits: Arc::new(Semaphore::new(config.snapshots_max)),
             transfers: Transfers::default(),
-            pace: Arc::new(Pace::new(config.snapshot_rate)),
+            limiter: Arc::new(RateLimiter::new(config.snapshot_rate)),
         }
     }
 
@@ -77,44 +77,44 @@ impl Receiver {
         Protocol {
             first_byte: frames::PREFACE[0],
             role: net::access::Role::Peer,
-            serve: Arc::new(move |connection| self.clone().take_messages(connection).boxed()),
+            serve: Arc::new(move |connection| self.clone().receive_messages(connection).boxed()),
         }
     }
 
     /// Receives messages until the sender disconnects or is rejected. A rejected sender is sent the reason.
-    async fn take_messages(self, mut connection: Connection) {
+    async fn receive_messages(self, mut connection: Connection) {
         let mut preface = [0; frames::PREFACE.len()];
         if connection.read_exact(&mut preface).await.is_err() {
             return;
         }
         let mut frames = Framed::new(connection, frames::codec());
-        let refusal = if preface == *frames::PREFACE {
+        let rejection = if preface == *frames::PREFACE {
             loop {
                 let frame = match frames.next().await {
                     Some(Ok(frame)) => frame,
                     Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => break error.to_string(),
                     _ => return,
                 };
-                if let Err(why) = self.take(frame.freeze()) {
-                    break why;
+                if let Err(reason) = self.take(frame.freeze()) {
+                    break reason;
                 }
             }
         } else {
             "this release does not support the sender's protocol version".to_owned()
         };
         // If this fails, the sender still notices the closed connection.
-        let _told = frames.send(Bytes::from(refusal)).await;
+        let _sent = frames.send(Bytes::from(rejection)).await;
     }
 
     fn take(&self, frame: Bytes) -> Result<(), String> {
         let batch = RaftBatch::decode(frame).map_err(|error| error.to_string())?;
-        let refused = |status: Status| status.message().to_owned();
-        self.check_cluster(batch.cluster_id).map_err(refused)?;
+        let rejected = |status: Status| status.message().to_owned();
+        self.check_cluster(batch.cluster_id).map_err(rejected)?;
         batch
             .messages
             .iter()
             .try_for_each(|message| self.check_store(message))
-            .map_err(refused)?;
+            .map_err(rejected)?;
         metrics::RECEIVED.inc_by(batch.messages.len() as u64);
         self.raise_safe_points(batch.safe_point, batch.safe_points);
         (self.deliver)(batch.messages);
@@ -132,7 +132,7 @@ impl Receiver {
         if found == self.cluster.0 {
             return Ok(());
         }
-        warn!(found, wanted = self.cluster.0, "rejected a message from another cluster");
+        warn!(found, expected = self.cluster.0, "rejected a message from another cluster");
         Err(Status::failed_precondition(format!(
             "message of cluster {found} reached cluster {}",
             self.cluster
@@ -141,13 +141,13 @@ impl Receiver {
 
     /// Rejects a message for another store, so that the sender resolves the address again.
     fn check_store(&self, message: &RaftMessage) -> Result<(), Status> {
-        let wanted = message.to.as_ref().map_or(0, |peer| peer.store_id);
-        if wanted == self.store.0 {
+        let expected = message.to.as_ref().map_or(0, |peer| peer.store_id);
+        if expected == self.store.0 {
             return Ok(());
         }
         metrics::DROPPED.with_label_values(&["wrong_store"]).inc();
         Err(Status::not_found(format!(
-            "message for store {wanted} reached store {}",
+            "message for store {expected} reached store {}",
             self.store
         )))
     }
@@ -157,20 +157,20 @@ impl Receiver {
     async fn receive_snapshot(
         self,
         mut parts: Streaming<SnapshotPart>,
-        place: OwnedSemaphorePermit,
-        tell: oneshot::Sender<Result<(), Status>>,
+        permit: OwnedSemaphorePermit,
+        sender: oneshot::Sender<Result<(), Status>>,
     ) {
         let mut broken = None;
         let outcome = self.receive_parts(&mut parts, &mut broken).await;
-        drop(place);
+        drop(permit);
         metrics::SNAPSHOTS
             .with_label_values(&["received", if outcome.is_ok() { "ok" } else { "failed" }])
             .inc();
         if let Err(status) = &outcome {
-            warn!(error = status.message(), "receive raft snapshot");
+            warn!(error = status.message(), "failed to receive raft snapshot");
         }
         // The RPC handler is gone if the connection broke.
-        let _gone = tell.send(outcome);
+        let _gone = sender.send(outcome);
         if let Some((stream, receiving)) = broken {
             stream.hold(receiving).await;
         }
@@ -199,8 +199,8 @@ impl Receiver {
             }
             None => return Err(Status::aborted("the partially received raft snapshot no longer exists")),
         };
-        let mut whole = false;
-        while !whole {
+        let mut is_complete = false;
+        while !is_complete {
             let part = tokio::select! {
                 biased;
                 () = stream.stopped() => Err(Status::aborted("the sender resumed on another stream")),
@@ -214,9 +214,9 @@ impl Receiver {
                 }
             };
             if let Part::Chunk { pairs, .. } = &part {
-                self.pace.pass(pairs.len() as u64).await;
+                self.limiter.acquire(pairs.len() as u64).await;
             }
-            whole = matches!(part, Part::Tail { .. });
+            is_complete = matches!(part, Part::Tail { .. });
             receiving = blocking(move || receiving.part(&part).map(|()| receiving)).await?;
         }
         blocking(move || Receiving::finish(receiving)).await?;
@@ -230,16 +230,16 @@ impl Receiver {
 #[tonic::async_trait]
 impl StoreTransport for Receiver {
     async fn snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Result<Response<Done>, Status> {
-        let Ok(place) = self.places.clone().try_acquire_owned() else {
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             metrics::SNAPSHOTS.with_label_values(&["received", "refused"]).inc();
             return Err(Status::resource_exhausted(
                 "this store has reached its limit of concurrent incoming raft snapshots",
             ));
         };
         // Spawn a task, because this call is cancelled if the connection breaks, and the received part should be kept.
-        let (tell, told) = oneshot::channel();
-        tokio::spawn(self.clone().receive_snapshot(request.into_inner(), place, tell));
-        let outcome = told.await.map_err(|_| Status::aborted("the store is shutting down"))?;
+        let (sender, receiver) = oneshot::channel();
+        tokio::spawn(self.clone().receive_snapshot(request.into_inner(), permit, sender));
+        let outcome = receiver.await.map_err(|_| Status::aborted("the store is shutting down"))?;
         outcome.map(|()| Response::new(Done {}))
     }
 
@@ -252,7 +252,7 @@ impl StoreTransport for Receiver {
 }
 
 async fn next_part(parts: &mut Streaming<SnapshotPart>) -> Result<Option<WirePart>, Status> {
-    let part = tokio::time::timeout(PART_WAIT_MAX, parts.message()).await;
+    let part = tokio::time::timeout(PART_TIMEOUT, parts.message()).await;
     let part = part.map_err(|_| Status::deadline_exceeded("timed out waiting for the next chunk"))??;
     Ok(part.and_then(|part| part.part))
 }

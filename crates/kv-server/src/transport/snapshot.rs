@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
-use super::pace::Pace;
+use super::rate_limiter::RateLimiter;
 use super::{MESSAGE_MAX, Network, metrics};
 
 /// The maximum number of queued snapshots. More are rejected immediately, and Raft retries later.
@@ -27,7 +27,7 @@ const SEND_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// The delays before each attempt to resume a broken stream. After the last, the failure is reported to Raft, which probes the
 /// peer before it tries again.
-const RETRY_WAITS: [Duration; 4] = [
+const RETRY_BACKOFFS: [Duration; 4] = [
     Duration::from_millis(200),
     Duration::from_millis(500),
     Duration::from_secs(1),
@@ -38,7 +38,7 @@ const RETRY_WAITS: [Duration; 4] = [
 pub struct Outgoing {
     waiting: Arc<Semaphore>,
     sending: Arc<Semaphore>,
-    pace: Arc<Pace>,
+    limiter: Arc<RateLimiter>,
 }
 
 /// Reports the result exactly once, as `false` if it is dropped first. Raft pauses replication to the peer until it has the
@@ -46,27 +46,27 @@ pub struct Outgoing {
 struct Outcome(Option<Box<dyn FnOnce(bool) + Send>>);
 
 impl Outcome {
-    fn tell(mut self, done: bool) {
-        if let Some(tell) = self.0.take() {
-            tell(done);
+    fn report(mut self, done: bool) {
+        if let Some(callback) = self.0.take() {
+            callback(done);
         }
     }
 }
 
 impl Drop for Outcome {
     fn drop(&mut self) {
-        if let Some(tell) = self.0.take() {
-            tell(false);
+        if let Some(callback) = self.0.take() {
+            callback(false);
         }
     }
 }
 
 impl Outgoing {
-    pub fn new(at_once: usize, pace: Pace) -> Outgoing {
+    pub fn new(concurrency: usize, limiter: RateLimiter) -> Outgoing {
         Outgoing {
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
-            sending: Arc::new(Semaphore::new(at_once)),
-            pace: Arc::new(pace),
+            sending: Arc::new(Semaphore::new(concurrency)),
+            limiter: Arc::new(limiter),
         }
     }
 
@@ -76,26 +76,26 @@ impl Outgoing {
         let Some(made) = network.0.snapshots.made(key) else {
             return;
         };
-        let Ok(place) = self.waiting.clone().try_acquire_owned() else {
+        let Ok(permit) = self.waiting.clone().try_acquire_owned() else {
             metrics::SNAPSHOTS.with_label_values(&["sent", "refused"]).inc();
             return;
         };
-        let (sending, pace, stop) = (self.sending.clone(), self.pace.clone(), network.0.stop.clone());
+        let (sending, limiter, stop) = (self.sending.clone(), self.limiter.clone(), network.0.stop.clone());
         let runtime = network.0.runtime.clone();
         let work = async move {
-            let _turn = sending.acquire_owned().await.expect("the semaphore is never closed");
-            drop(place);
+            let _permit = sending.acquire_owned().await.expect("the semaphore is never closed");
+            drop(permit);
             let (region_id, to) = (message.region_id, message.to.as_ref().map_or(0, |peer| peer.store_id));
-            let sent = tokio::time::timeout(SEND_TIME_MAX, send(&network, StoreId(to), message, &made, &pace)).await;
+            let sent = tokio::time::timeout(SEND_TIME_MAX, send(&network, StoreId(to), message, &made, &limiter)).await;
             let sent = sent.unwrap_or_else(|_| Err("timed out".to_owned()));
             metrics::SNAPSHOTS
                 .with_label_values(&["sent", if sent.is_ok() { "ok" } else { "failed" }])
                 .inc();
             match &sent {
                 Ok(bytes) => info!(region_id, store_id = to, bytes, "raft snapshot sent"),
-                Err(error) => warn!(region_id, store_id = to, error, "send raft snapshot"),
+                Err(error) => warn!(region_id, store_id = to, error, "failed to send raft snapshot"),
             }
-            outcome.tell(sent.is_ok());
+            outcome.report(sent.is_ok());
         };
         runtime.spawn(async move { stop.run_until_cancelled(work).await });
     }
@@ -107,11 +107,11 @@ async fn send(
     to: StoreId,
     message: RaftMessage,
     made: &Arc<OutgoingSnapshot>,
-    pace: &Arc<Pace>,
+    limiter: &Arc<RateLimiter>,
 ) -> Result<u64, String> {
-    let mut waits = RETRY_WAITS.iter();
+    let mut waits = RETRY_BACKOFFS.iter();
     loop {
-        let status = match send_rest(network, to, message.clone(), made, pace).await {
+        let status = match send_remaining(network, to, message.clone(), made, limiter).await {
             Ok(bytes) => return Ok(bytes),
             Err(status) => status,
         };
@@ -127,12 +127,12 @@ async fn send(
 }
 
 /// Sends what the receiver does not have yet.
-async fn send_rest(
+async fn send_remaining(
     network: &Network,
     to: StoreId,
     message: RaftMessage,
     made: &Arc<OutgoingSnapshot>,
-    pace: &Arc<Pace>,
+    limiter: &Arc<RateLimiter>,
 ) -> Result<u64, Status> {
     let channel = network
         .connect(to)
@@ -180,18 +180,18 @@ async fn send_rest(
     let head = futures::stream::iter([SnapshotPart {
         part: Some(WirePart::Head(head)),
     }]);
-    let pace = pace.clone();
-    let paced = ReceiverStream::new(parts).then(move |part| {
-        let pace = pace.clone();
+    let limiter = limiter.clone();
+    let throttled = ReceiverStream::new(parts).then(move |part| {
+        let limiter = limiter.clone();
         async move {
-            pace.pass(bytes_of(&part)).await;
+            limiter.acquire(bytes_of(&part)).await;
             part
         }
     });
-    let answer = client.snapshot(head.chain(paced)).await;
+    let response = client.snapshot(head.chain(throttled)).await;
     match reader.await {
-        Ok(Ok(bytes)) => answer.map(|_done| bytes),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => answer.map(|_done| 0),
+        Ok(Ok(bytes)) => response.map(|_done| bytes),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => response.map(|_done| 0),
         // The read error ended the stream early, and is more informative than the receiver's response.
         Ok(Err(error)) => Err(Status::data_loss(format!("read the region: {error}"))),
         Err(_) => Err(Status::aborted("the store is shutting down")),

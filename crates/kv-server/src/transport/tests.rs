@@ -23,7 +23,7 @@ use super::*;
 const CLUSTER: ClusterId = ClusterId(7);
 const SENDER: StoreId = StoreId(1);
 const RECEIVER: StoreId = StoreId(2);
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn message(index: u64) -> RaftMessage {
     let peer = |store: StoreId| {
@@ -59,19 +59,19 @@ impl Sink {
         let snapshots = Arc::new(FileSnapshots::open(dir.path()).expect("a fresh directory"));
         let got = Arc::new(Mutex::new(Vec::new()));
         let into = got.clone();
-        let (told, safe_point) = (SafePoint::default(), SafePoint::default());
-        let (known, at_delivery) = (told.clone(), safe_point.clone());
+        let (reported, safe_point) = (SafePoint::default(), SafePoint::default());
+        let (known, at_delivery) = (reported.clone(), safe_point.clone());
         let deliver: service::Deliver = Arc::new(move |messages| {
             at_delivery.raise(known.highest());
             into.lock().extend(messages);
         });
         let folder = snapshots.clone();
-        let begin: service::Begin = Arc::new(move |message| {
+        let begin: service::BeginSnapshot = Arc::new(move |message| {
             let meta = message.snapshot.as_ref().expect("a raft snapshot");
             let key = raftstore::message::snapshot_key(RegionId(message.region_id), meta);
             folder.receive(key, meta.region.as_ref().expect("its region"))
         });
-        let receiver = service::Receiver::new(cluster, RECEIVER, told, deliver, begin, &TransportConfig::default());
+        let receiver = service::Receiver::new(cluster, RECEIVER, reported, deliver, begin, &TransportConfig::default());
         let routes = tonic::service::Routes::new(receiver.clone().into_service()).into_axum_router();
         let beside = Some(receiver.into_protocol());
         let served = listen::Served {
@@ -125,7 +125,7 @@ fn free_port() -> TcpListener {
 }
 
 async fn must(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while !holds() {
         assert!(MonoTime::now() < deadline, "gave up waiting until {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -146,7 +146,7 @@ async fn messages_arrive_in_order_and_again_after_a_restart() {
     assert_eq!(sink.indexes(), (0..100).collect::<Vec<_>>());
 
     assert!(
-        sink.listener.stop(PATIENCE).await,
+        sink.listener.stop(TIMEOUT).await,
         "an idle raft stream does not hold up a stop"
     );
     network.send(vec![message(1000)]);
@@ -256,16 +256,16 @@ fn make_snapshot(network: &Network, pairs: usize) -> (RaftMessage, Generated) {
 
 /// Sends a snapshot and waits for the result.
 async fn send_snapshot(network: &Network, message: RaftMessage, key: Key) -> bool {
-    let (tell, told) = tokio::sync::oneshot::channel();
+    let (report, reported) = tokio::sync::oneshot::channel();
     network.send_snapshot(
         message,
         key,
-        Box::new(move |done| tell.send(done).expect("somebody waits for the outcome")),
+        Box::new(move |done| report.send(done).expect("the test waits for the outcome")),
     );
-    tokio::time::timeout(PATIENCE, told)
+    tokio::time::timeout(TIMEOUT, reported)
         .await
         .expect("an outcome comes")
-        .expect("it is told, not dropped")
+        .expect("the outcome is reported")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -301,23 +301,23 @@ async fn the_safe_point_is_raised_before_messages_are_delivered() {
 }
 
 /// A proxy to `address`. It closes its first connections after the byte counts in `cuts`, and leaves later ones open.
-async fn cutting(address: SocketAddr, cuts: &'static [u64], passed: Arc<AtomicU64>) -> SocketAddr {
-    let door = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let here = door.local_addr().expect("it has an address");
+async fn cutting_proxy(address: SocketAddr, cuts: &'static [u64], passed: Arc<AtomicU64>) -> SocketAddr {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let proxy_address = listener.local_addr().expect("it has an address");
     tokio::spawn(async move {
         for number in 0.. {
-            let (caller, _) = door.accept().await.expect("somebody calls");
-            let there = tokio::net::TcpStream::connect(address).await.expect("the store listens");
-            let (passed, most) = (passed.clone(), cuts.get(number).copied().unwrap_or(u64::MAX));
+            let (caller, _) = listener.accept().await.expect("a connection arrives");
+            let upstream = tokio::net::TcpStream::connect(address).await.expect("the store listens");
+            let (passed, limit) = (passed.clone(), cuts.get(number).copied().unwrap_or(u64::MAX));
             tokio::spawn(async move {
-                let ((mut from, mut back), (mut answers, mut to)) = (caller.into_split(), there.into_split());
+                let ((mut from, mut back), (mut answers, mut to)) = (caller.into_split(), upstream.into_split());
                 tokio::spawn(async move { tokio::io::copy(&mut answers, &mut back).await });
-                let copied = tokio::io::copy(&mut (&mut from).take(most), &mut to).await;
+                let copied = tokio::io::copy(&mut (&mut from).take(limit), &mut to).await;
                 passed.fetch_add(copied.unwrap_or(0), Ordering::Relaxed);
             });
         }
     });
-    here
+    proxy_address
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -325,7 +325,7 @@ async fn a_raft_snapshot_resumes_after_a_broken_stream() {
     let (port, dir) = (free_port(), tempfile::tempdir().expect("a temporary directory"));
     let passed = Arc::new(AtomicU64::new(0));
     let address = port.local_addr().expect("it has an address");
-    let address = cutting(address, &[3 << 20, 3 << 20], passed.clone()).await;
+    let address = cutting_proxy(address, &[3 << 20, 3 << 20], passed.clone()).await;
     let network = network(address, &dir);
     let sink = Sink::start(CLUSTER, port);
     let (message, generated) = make_snapshot(&network, 8000);
@@ -344,7 +344,7 @@ async fn a_raft_snapshot_resumes_after_a_broken_stream() {
     network.stop();
     let passed = || passed.load(Ordering::Relaxed);
     must("the last connection ended", || passed() > 8 << 20).await;
-    assert!(passed() < 11 << 20, "{} bytes for 8 MiB: it began anew", passed());
+    assert!(passed() < 11 << 20, "{} bytes for 8 MiB: the transfer restarted", passed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -395,7 +395,7 @@ async fn a_corrupt_or_missing_raft_snapshot_is_rejected() {
     assert!(!send_snapshot(&network, message.clone(), key).await, "it is gone");
     assert!(
         sink.got.lock().is_empty() && !sink.snapshots.contains(key),
-        "damage was delivered"
+        "a corrupt snapshot was delivered"
     );
     assert_eq!(send(parts).await, Ok(()));
 }
@@ -406,10 +406,10 @@ async fn a_snapshot_result_is_reported_even_if_the_transport_stops() {
     let network = network(port.local_addr().expect("it has an address"), &dir);
     let (message, generated) = make_snapshot(&network, 1);
     let key = generated.key;
-    let told = Arc::new(AtomicBool::new(false));
-    let tell = told.clone();
+    let reported = Arc::new(AtomicBool::new(false));
+    let report = reported.clone();
     // Nothing accepts connections on the port, so the sender waits until the transport stops.
-    network.send_snapshot(message, key, Box::new(move |done| tell.store(!done, Ordering::Release)));
+    network.send_snapshot(message, key, Box::new(move |done| report.store(!done, Ordering::Release)));
     network.stop();
-    must("the failure is told", || told.load(Ordering::Acquire)).await;
+    must("the failure is told", || reported.load(Ordering::Acquire)).await;
 }

@@ -10,9 +10,9 @@ use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
 /// How long a partial snapshot is kept. After that, the sender must start over.
-const HELD_FOR: Duration = Duration::from_secs(60);
+const RESUME_WINDOW: Duration = Duration::from_secs(60);
 
-type Rest = Option<Receiving>;
+type Partial = Option<Receiving>;
 
 /// A store's incoming transfers, keyed by the number that the sender assigned.
 #[derive(Clone, Default)]
@@ -23,7 +23,7 @@ struct Transfer {
     /// Cancels the current stream.
     stop: CancellationToken,
     /// The partial snapshot. Locked while a stream is active.
-    rest: Arc<tokio::sync::Mutex<Rest>>,
+    partial: Arc<tokio::sync::Mutex<Partial>>,
 }
 
 /// The exclusive right to add to a transfer. Dropping it ends the transfer.
@@ -31,33 +31,35 @@ pub struct Stream {
     transfers: Transfers,
     number: u64,
     transfer: Transfer,
-    rest: Option<OwnedMutexGuard<Rest>>,
+    partial: Option<OwnedMutexGuard<Partial>>,
 }
 
 impl Transfers {
-    async fn rest(&self, number: u64) -> Option<OwnedMutexGuard<Rest>> {
+    async fn partial(&self, number: u64) -> Option<OwnedMutexGuard<Partial>> {
         let transfer = self.0.lock().get(&number).cloned()?;
         transfer.stop.cancel(); // The old stream may be waiting on a dead connection.
-        Some(transfer.rest.lock_owned().await)
+        Some(transfer.partial.lock_owned().await)
     }
 
     /// Returns how many chunks of a transfer have been kept.
     pub async fn chunks(&self, number: u64) -> u64 {
-        let rest = self.rest(number).await;
-        rest.and_then(|rest| rest.as_ref().map(Receiving::chunks)).unwrap_or(0)
+        let partial = self.partial(number).await;
+        partial
+            .and_then(|partial| partial.as_ref().map(Receiving::chunks))
+            .unwrap_or(0)
     }
 
     /// Starts a stream, and returns the partial snapshot from earlier streams, if there is one.
-    pub async fn begin(&self, number: u64) -> (Stream, Rest) {
-        let held = self.rest(number).await.and_then(|mut rest| rest.take());
+    pub async fn begin(&self, number: u64) -> (Stream, Partial) {
+        let held = self.partial(number).await.and_then(|mut partial| partial.take());
         let transfer = Transfer::default();
-        let rest = transfer.rest.clone().try_lock_owned().ok();
+        let partial = transfer.partial.clone().try_lock_owned().ok();
         self.0.lock().insert(number, transfer.clone());
         let stream = Stream {
             transfers: self.clone(),
             number,
             transfer,
-            rest,
+            partial,
         };
         (stream, held)
     }
@@ -70,11 +72,11 @@ impl Stream {
     }
 
     /// Keeps a partial snapshot until another stream resumes it or the time expires.
-    pub async fn hold(mut self, came: Receiving) {
-        if let Some(mut rest) = self.rest.take() {
-            *rest = Some(came);
+    pub async fn hold(mut self, received: Receiving) {
+        if let Some(mut partial) = self.partial.take() {
+            *partial = Some(received);
         }
-        tokio::time::sleep(HELD_FOR).await;
+        tokio::time::sleep(RESUME_WINDOW).await;
     }
 }
 
@@ -84,7 +86,7 @@ impl Drop for Stream {
         // Keep the entry if another stream has resumed the transfer.
         if all
             .get(&self.number)
-            .is_some_and(|known| Arc::ptr_eq(&known.rest, &self.transfer.rest))
+            .is_some_and(|known| Arc::ptr_eq(&known.partial, &self.transfer.partial))
         {
             all.remove(&self.number);
         }

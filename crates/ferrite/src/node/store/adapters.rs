@@ -8,7 +8,7 @@ use bytes::Bytes;
 use engine::kv;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use kv_server::load::{self, Loads};
+use kv_server::load::{self, LoadStats};
 use kv_server::pd_client::{PdLink, deadline};
 use kv_server::split::Splitter;
 use kv_server::stale_peers::StalePeers;
@@ -87,8 +87,8 @@ impl txn::gc::Source for Cluster {
 }
 
 /// Returns the load thresholds above which a region is hot.
-pub fn busy_limits(config: &Config) -> load::Limits {
-    load::Limits {
+pub fn busy_limits(config: &Config) -> load::SplitThresholds {
+    load::SplitThresholds {
         requests: config.server.split_qps,
         bytes: config.server.split_byte_rate.0,
         cpu: config.server.split_cpu,
@@ -109,7 +109,7 @@ pub struct ToPd {
     pub link: Arc<dyn PdLink>,
     pub splits: Splitter,
     pub stale: StalePeers,
-    pub loads: Arc<Loads>,
+    pub loads: Arc<LoadStats>,
 }
 
 impl Reporter for ToPd {

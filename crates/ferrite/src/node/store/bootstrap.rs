@@ -44,7 +44,7 @@ impl Disk {
             // Another store bootstrapped first, or the response to an earlier attempt was lost.
             Err(pd_client::Error::AlreadyBootstrapped) => self.settle(link, id).await?,
             Err(error) => {
-                if matches!(error, pd_client::Error::Refused { .. }) {
+                if matches!(error, pd_client::Error::Rejected { .. }) {
                     // Erase the regions, because PD would reject them again.
                     self.erase(self.log.regions()).await?;
                 }

@@ -45,7 +45,7 @@ async fn responses_carry_the_ids_of_their_commands() {
     assert_eq!(answers.len(), 200);
     for (id, answer) in answers {
         let Some(Answer::RawGet(answer)) = answer else {
-            panic!("another kind of answer: {answer:?}")
+            panic!("unexpected response: {answer:?}")
         };
         assert_eq!(answer.value, expected[&id], "{id}");
     }
@@ -214,7 +214,7 @@ async fn a_stream_is_not_read_while_too_many_commands_wait() {
         answered += answers.next().await.expect("an answer").expect("ends well").responses.len();
     }
     assert!(futures::poll!(answers.next()).is_pending());
-    assert_eq!(kv.held(), STREAM_COMMANDS_MAX, "as many more were taken as were answered");
+    assert_eq!(kv.held(), STREAM_COMMANDS_MAX, "one command is read for each response");
 }
 
 /// Writes continue after the client disconnects, and release their latches.
@@ -240,7 +240,7 @@ async fn a_dropped_stream_releases_its_latches() {
     assert_eq!(
         *kv.terms.lock(),
         [0, view],
-        "once another may have led since it read, it must not write; a put may at any time"
+        "a swap writes only in the term of its read; a put writes in any term"
     );
     kv.release();
     assert!(swap.await.expect("ends well").into_inner().succeed);

@@ -141,11 +141,11 @@ async fn requests_of_another_api_version() {
             };
             for request in requests(&context, api) {
                 must_fail(&store, request, |_, text| {
-                    let told = format!(
+                    let reported = format!(
                         "store holds data of API {}, but the request uses API version {marked}",
                         raw::api::name(api)
                     );
-                    assert_eq!(text, told);
+                    assert_eq!(text, reported);
                 })
                 .await;
             }
@@ -156,8 +156,8 @@ async fn requests_of_another_api_version() {
 #[tokio::test]
 async fn stale_routing_returns_region_errors() {
     type Breaks = fn(&mut Context);
-    type Told = fn(&errorpb::Error) -> bool;
-    let cases: [(&str, Breaks, Told); 6] = [
+    type Reported = fn(&errorpb::Error) -> bool;
+    let cases: [(&str, Breaks, Reported); 6] = [
         (
             "another region",
             |c| c.region_id = 9,
@@ -205,13 +205,13 @@ async fn stale_routing_returns_region_errors() {
     ];
     for api in ALL {
         let store = Fixture::new(api);
-        for (name, breaks, told) in &cases {
+        for (name, breaks, reported) in &cases {
             let mut context = store.context_of(1);
             breaks(&mut context);
             for request in requests(&context, api) {
                 must_fail(&store, request, |error, _| {
                     let error = error.expect("a region error");
-                    assert!(told(&error), "{api:?} {name}: {error:?}");
+                    assert!(reported(&error), "{api:?} {name}: {error:?}");
                     assert!(!error.message.is_empty() && error.message.len() < 100, "{}", error.message);
                 })
                 .await;
@@ -348,8 +348,8 @@ async fn malformed_requests() {
             "range ends before it starts",
         ),
     ];
-    for (request, told) in cases {
-        must_fail(&store, request, |_, text| assert_eq!(text, told)).await;
+    for (request, reported) in cases {
+        must_fail(&store, request, |_, text| assert_eq!(text, reported)).await;
     }
 }
 
@@ -628,18 +628,21 @@ async fn too_many_requests() {
     };
     let mut first = service.raw_get(tonic::Request::new(get()));
     assert!(futures::poll!(&mut first).is_pending());
-    let refused = service
+    let rejected = service
         .raw_get(tonic::Request::new(get()))
         .await
         .expect("ends well")
         .into_inner();
-    assert!(refused.region_error.is_some_and(|error| error.stale_command.is_some()));
+    assert!(rejected.region_error.is_some_and(|error| error.stale_command.is_some()));
     kv.release();
     assert!(first.await.expect("ends well").into_inner().not_found);
     let mut third = service.raw_get(tonic::Request::new(get()));
     assert!(futures::poll!(&mut third).is_pending());
     kv.release();
-    assert!(third.await.expect("ends well").into_inner().not_found, "the place came free");
+    assert!(
+        third.await.expect("ends well").into_inner().not_found,
+        "the permit was released"
+    );
 }
 
 /// A request retries for a limited time if a region's queue is full. It then fails with an error that every client retries.
@@ -675,10 +678,10 @@ async fn full_queues() {
             max_execution_duration_ms: 12,
             ..store.context_of(1)
         };
-        let hurried = requests(&context, V1)
+        let short_deadline = requests(&context, V1)
             .into_iter()
             .find(|other| std::mem::discriminant(other) == std::mem::discriminant(&request));
-        let (error, _) = failure(store.unary(hurried.expect("of each kind")).await);
+        let (error, _) = failure(store.unary(short_deadline.expect("of each kind")).await);
         assert!(error.is_some_and(|error| error.stale_command.is_some()));
         // Use up the remaining injected failures, so that they do not affect the next request.
         while failure(store.unary(request.clone()).await).0.is_some() {}

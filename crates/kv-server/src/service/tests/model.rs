@@ -168,18 +168,18 @@ impl Run {
                     .await
                     .expect("ends well")
                     .into_inner();
-                let told = RawCasResponse {
+                let reported = RawCasResponse {
                     succeed: swapped,
                     previous_not_exist: previous.is_none(),
                     previous_value: previous.unwrap_or_default(),
                     ..Default::default()
                 };
-                assert_eq!(answer, told);
+                assert_eq!(answer, reported);
             }
             6 => {
                 let key = self.key();
                 let there = self.model.get(&key).cloned();
-                let told = RawGetResponse {
+                let reported = RawGetResponse {
                     not_found: there.is_none(),
                     value: there.unwrap_or_default(),
                     ..Default::default()
@@ -191,7 +191,7 @@ impl Run {
                         ..Default::default()
                     }))
                     .await;
-                assert_eq!(answer, Answer::RawGet(told));
+                assert_eq!(answer, Answer::RawGet(reported));
             }
             7 => {
                 let keys: Vec<Bytes> = (0..self.rng.random_range(0..6)).map(|_| self.key()).collect();

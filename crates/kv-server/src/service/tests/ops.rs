@@ -560,8 +560,8 @@ async fn compare_and_swap() {
             (Some("d"), None, (true, some("d")), None),
             (None, None, (true, None), None),
         ];
-        for (step, (expected, value, told, there)) in steps.into_iter().enumerate() {
-            assert_eq!(swap(&store, "k", expected, value, 0).await, told, "{api:?} step {step}");
+        for (step, (expected, value, reported, there)) in steps.into_iter().enumerate() {
+            assert_eq!(swap(&store, "k", expected, value, 0).await, reported, "{api:?} step {step}");
             assert_eq!(store.get("k").await, there, "{api:?} step {step}");
         }
         if api != V1 {
@@ -631,7 +631,7 @@ async fn an_abandoned_write_completes_before_the_next_swap() {
     };
     let mut swap = service.raw_compare_and_swap(tonic::Request::new(request));
     assert!(futures::poll!(&mut swap).is_pending());
-    assert_eq!(kv.held(), 1, "only the put's answer waits: the swap has not got on");
+    assert_eq!(kv.held(), 1, "only the put is in flight: the swap is blocked");
     kv.release();
     let answer = swap.await.expect("ends well").into_inner();
     assert_eq!((answer.succeed, &answer.previous_value[..]), (false, &b"v"[..]));

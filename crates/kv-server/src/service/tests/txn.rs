@@ -10,8 +10,9 @@ pub(super) struct Client {
 
 /// Returns a client for each combination of API version and unary or batched calls.
 pub(super) fn clients() -> Vec<Client> {
-    let ways = [(V1, false), (V1, true), (V2, false), (V2, true)];
-    ways.into_iter()
+    let variants = [(V1, false), (V1, true), (V2, false), (V2, true)];
+    variants
+        .into_iter()
         .map(|(api, batched)| Client {
             store: Fixture::new(api),
             batched,
@@ -31,7 +32,7 @@ macro_rules! rpcs {
                 };
                 match answer {
                     Answer::$kind(answer) => answer,
-                    other => panic!("another kind of answer: {other:?}"),
+                    other => panic!("unexpected response: {other:?}"),
                 }
             })*
         }
@@ -312,9 +313,9 @@ async fn batches_and_scans() {
             client.names(&client.scan(sampled).await.pairs),
             pairs(&[("a", "1"), ("c", "3")])
         );
-        let met = client.scan(client.scan_of("", "z", 55)).await;
+        let blocking = client.scan(client.scan_of("", "z", 55)).await;
         assert_eq!(
-            met.pairs.iter().map(is_locked).collect::<Vec<_>>(),
+            blocking.pairs.iter().map(is_locked).collect::<Vec<_>>(),
             [false, true, false, false],
             "goes on behind a lock"
         );
@@ -549,13 +550,13 @@ async fn pessimistic_locks() {
             )
         );
         // Another transaction holds the lock. The failure is also reported in the per-key results.
-        let refused = PessimisticLockRequest {
+        let rejected = PessimisticLockRequest {
             wake_up_mode: PessimisticLockWakeUpMode::WakeUpModeForceLock.into(),
             ..client.locks_of("a", 40, 40)
         };
-        let refused = client.lock(refused).await;
-        assert_eq!(refused.errors[0].locked.as_ref().expect("no wait").lock_version, 15);
-        let kinds: Vec<_> = refused.results.iter().map(|result| result.r#type()).collect();
+        let rejected = client.lock(rejected).await;
+        assert_eq!(rejected.errors[0].locked.as_ref().expect("no wait").lock_version, 15);
+        let kinds: Vec<_> = rejected.results.iter().map(|result| result.r#type()).collect();
         assert_eq!(kinds, [PessimisticLockKeyResultType::LockResultFailed]);
         let request = PrewriteRequest {
             for_update_ts: 20,
@@ -693,11 +694,11 @@ async fn mvcc_inspection_and_range_deletion() {
             end_key: client.key("c"),
             ..Default::default()
         };
-        let told = DeleteRangeRequest {
+        let reported = DeleteRangeRequest {
             notify_only: true,
             ..range.clone()
         };
-        assert_eq!(client.delete_range(told).await, Default::default());
+        assert_eq!(client.delete_range(reported).await, Default::default());
         assert!(client.get(client.get_of("b", 40)).await.error.is_some(), "only told");
         assert_eq!(client.delete_range(range).await, Default::default());
         assert_eq!(client.must_get("b", 40).await, None);

@@ -293,10 +293,10 @@ async fn routing_failures_return_region_errors() {
 /// The keys belong to a different region than the one that the request addresses.
 #[tokio::test]
 async fn keys_outside_the_region() {
-    let border = ::txn::Key::from_user(b"m");
+    let boundary = ::txn::Key::from_user(b"m");
     let regions = vec![
-        memory::region(1, b"", border.encoded()),
-        memory::region(2, border.encoded(), b""),
+        memory::region(1, b"", boundary.encoded()),
+        memory::region(2, boundary.encoded(), b""),
     ];
     let store = Fixture::of_regions(V1, regions);
     for request in requests(&store.context_of(1), &text("t"), &text("z")) {
@@ -316,7 +316,7 @@ async fn keys_and_requests_of_another_api_version() {
         (V2, 2, "r\0\0\x01k", "not a transactional key"),
         (V2, 0, "k", "not a transactional key"),
     ];
-    for (api, marked, key, told) in cases {
+    for (api, marked, key, reported) in cases {
         let store = Fixture::new(api);
         let context = Context {
             api_version: marked,
@@ -324,10 +324,10 @@ async fn keys_and_requests_of_another_api_version() {
         };
         for request in requests(&context, &text(key), &text("z")) {
             // A lock scan accepts any range.
-            if matches!(request, Request::ScanLock(_)) && told == "not a transactional key" {
+            if matches!(request, Request::ScanLock(_)) && reported == "not a transactional key" {
                 continue;
             }
-            must_fail(&store, request, |_, text| assert!(text.contains(told), "{api:?}: {text}")).await;
+            must_fail(&store, request, |_, text| assert!(text.contains(reported), "{api:?}: {text}")).await;
         }
     }
     let tidb = Fixture::new(V2);

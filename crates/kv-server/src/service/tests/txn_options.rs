@@ -129,8 +129,8 @@ async fn prewrite_checks_for_update_ts_constraints() {
             }],
             ..pessimistic(&client, "a", 10, PessimisticAction::DoPessimisticCheck)
         };
-        let refused = client.prewrite(expecting(11)).await.errors;
-        assert!(refused[0].abort.contains("PessimisticLockNotFound"), "{refused:?}");
+        let rejected = client.prewrite(expecting(11)).await.errors;
+        assert!(rejected[0].abort.contains("PessimisticLockNotFound"), "{rejected:?}");
         client.must_prewrite(expecting(12)).await;
     }
 }

@@ -69,7 +69,7 @@ async fn many_waiters_do_not_block_the_release_of_a_lock() {
         wait_timeout: 60_000,
         ..client.locks_of("a", ts, ts)
     };
-    let crowd = (11..)
+    let waiters = (11..)
         .take(2 * STREAM_COMMANDS_MAX)
         .map(|ts| (ts, Request::PessimisticLock(wait(ts))));
     let release = PessimisticRollbackRequest {
@@ -78,7 +78,7 @@ async fn many_waiters_do_not_block_the_release_of_a_lock() {
         for_update_ts: 10,
         keys: client.keys(&["a"]),
     };
-    let commands = crowd.chain([(0, Request::PessimisticRollback(release))]).collect();
+    let commands = waiters.chain([(0, Request::PessimisticRollback(release))]).collect();
     let stream = futures::stream::iter([Ok(message(commands))]).chain(futures::stream::pending());
     let mut answers = BatchCommands::new(client.store.service.handlers.clone(), stream);
     let mut is_released = false;
@@ -87,7 +87,7 @@ async fn many_waiters_do_not_block_the_release_of_a_lock() {
         is_released = message.request_ids.contains(&0);
         for answer in message.responses {
             let gave_up = matches!(&answer.cmd, Some(Answer::PessimisticLock(lock)) if !lock.errors.is_empty());
-            assert!(!gave_up, "somebody waited in vain before the release was read");
+            assert!(!gave_up, "a waiter timed out before the release was read");
         }
     }
 }
@@ -114,9 +114,9 @@ async fn a_wait_that_times_out_reports_the_lock() {
 fn lock_age_is_zero_only_if_unknown() {
     let lock = ::txn::Lock::new(::txn::LockKind::Pessimistic, text("a"), base::Ts(10), 3000);
     let mut locked = ::txn::lock::Locked::new(::txn::Key::from_user(b"a"), lock);
-    for (micros, told) in [(None, 0), (Some(0), 1), (Some(250_900), 250)] {
+    for (micros, reported) in [(None, 0), (Some(0), 1), (Some(250_900), 250)] {
         locked.age = micros.map(std::time::Duration::from_micros);
         let info = storage::txn::wire::lock_info(&locked).expect("its key is well formed");
-        assert_eq!(info.duration_to_last_update_ms, told);
+        assert_eq!(info.duration_to_last_update_ms, reported);
     }
 }

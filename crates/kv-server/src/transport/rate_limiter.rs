@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 type LogWrites = (u64, Duration);
 
 /// A rate limiter that concurrent transfers share.
-pub struct Pace(Mutex<State>);
+pub struct RateLimiter(Mutex<State>);
 
 struct State {
     rate: Rate,
@@ -20,18 +20,18 @@ struct State {
     next: MonoTime,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Creates a limiter that never exceeds `rate_max` bytes per second.
-    pub fn new(rate_max: ByteSize) -> Pace {
-        assert!(rate_max.0 > 0, "a rate of zero never lets anything through");
-        Pace(Mutex::new(State {
+    pub fn new(rate_max: ByteSize) -> RateLimiter {
+        assert!(rate_max.0 > 0, "the snapshot rate must be positive");
+        RateLimiter(Mutex::new(State {
             rate: Rate::new(rate_max.0),
             next: MonoTime::default(),
         }))
     }
 
     /// Waits until `bytes` more may be transferred.
-    pub async fn pass(&self, bytes: u64) {
+    pub async fn acquire(&self, bytes: u64) {
         let wait = self.wait(MonoTime::now(), raftstore::log_writes(), bytes);
         tokio::time::sleep(wait).await;
     }
@@ -39,7 +39,7 @@ impl Pace {
     /// Reserves `bytes` and returns how long after `now` they may be transferred. Call it once for each part.
     fn wait(&self, now: MonoTime, log_writes: LogWrites, bytes: u64) -> Duration {
         let mut state = self.0.lock();
-        state.rate.look(now, log_writes);
+        state.rate.adjust(now, log_writes);
         let start = state.next.max(now);
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(state.rate.bytes_per_second);
         state.next = start + Duration::from_nanos(nanos as u64);
@@ -48,9 +48,9 @@ impl Pace {
 }
 
 /// The interval between rate adjustments: long enough to observe some log writes, and short enough that few are slowed down.
-const LOOK: Duration = Duration::from_millis(250);
+const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 /// After this idle time, earlier snapshots no longer affect the disk, and the rate is reset.
-const REST: Duration = Duration::from_secs(1);
+const IDLE_RESET: Duration = Duration::from_secs(1);
 /// The initial and minimum rate, however busy the disk is. At this rate, four regions of 144 MiB, the default number of
 /// concurrent snapshots, take 144 seconds in total.
 const RATE_MIN: u64 = 4 << 20;
@@ -61,10 +61,10 @@ const RATE_STEP: u64 = 2 << 20;
 struct Rate {
     bytes_per_second: u64,
     max: u64,
-    looked: MonoTime,
+    last_adjusted: MonoTime,
     seen: LogWrites,
     /// The baseline latency of a log write without snapshot traffic.
-    usual: Duration,
+    baseline: Duration,
 }
 
 impl Rate {
@@ -72,32 +72,32 @@ impl Rate {
         Rate {
             bytes_per_second: max.min(RATE_MIN),
             max,
-            looked: MonoTime::default(),
+            last_adjusted: MonoTime::default(),
             seen: LogWrites::default(),
-            usual: Duration::ZERO,
+            baseline: Duration::ZERO,
         }
     }
 
-    fn look(&mut self, now: MonoTime, (count, took): LogWrites) {
-        let since = now.since(self.looked);
-        if since < LOOK {
+    fn adjust(&mut self, now: MonoTime, (count, took): LogWrites) {
+        let since = now.since(self.last_adjusted);
+        if since < ADJUST_INTERVAL {
             return;
         }
         let writes = u32::try_from(count.saturating_sub(self.seen.0)).unwrap_or(u32::MAX);
         let mean = took.saturating_sub(self.seen.1).checked_div(writes);
         // Without writes, nothing was slowed down.
-        let mean = mean.unwrap_or(self.usual);
-        (self.looked, self.seen) = (now, (count, took));
+        let mean = mean.unwrap_or(self.baseline);
+        (self.last_adjusted, self.seen) = (now, (count, took));
         let rate_min = self.max.min(RATE_MIN);
-        if since >= REST {
-            (self.bytes_per_second, self.usual) = (rate_min, mean);
+        if since >= IDLE_RESET {
+            (self.bytes_per_second, self.baseline) = (rate_min, mean);
             return;
         }
         // At the minimum rate, slow writes are caused by the store's own load, so they raise the baseline.
-        if mean < self.usual || self.bytes_per_second == rate_min {
-            self.usual = (self.usual * 7 + mean) / 8;
+        if mean < self.baseline || self.bytes_per_second == rate_min {
+            self.baseline = (self.baseline * 7 + mean) / 8;
         }
-        let rate = if mean > self.usual * 3 / 2 {
+        let rate = if mean > self.baseline * 3 / 2 {
             self.bytes_per_second / 2
         } else {
             self.bytes_per_second + RATE_STEP
@@ -112,8 +112,8 @@ mod tests {
 
     #[test]
     fn bytes_are_paced_and_idle_time_allows_no_burst() {
-        let pace = Pace::new(ByteSize::mib(1));
-        let wait = |now, bytes| pace.wait(now, LogWrites::default(), bytes);
+        let limiter = RateLimiter::new(ByteSize::mib(1));
+        let wait = |now, bytes| limiter.wait(now, LogWrites::default(), bytes);
         let start = MonoTime(5_000_000_000);
         assert_eq!(wait(start, 512 << 10), Duration::ZERO);
         assert_eq!(wait(start, 512 << 10), Duration::from_millis(500));
@@ -134,11 +134,11 @@ mod tests {
         /// Returns the lowest and the highest rate, in MiB per second, over `looks` adjustments.
         fn run(&mut self, looks: u32, alone: Duration, bears_mib: u64) -> (u64, u64) {
             let rates = (0..looks).map(|_| {
-                let is_overfed = self.rate.bytes_per_second > bears_mib << 20;
-                let took = if is_overfed { alone * 4 } else { alone };
+                let is_overloaded = self.rate.bytes_per_second > bears_mib << 20;
+                let took = if is_overloaded { alone * 4 } else { alone };
                 self.writes = (self.writes.0 + 50, self.writes.1 + took * 50);
-                self.now = self.now + LOOK;
-                self.rate.look(self.now, self.writes);
+                self.now = self.now + ADJUST_INTERVAL;
+                self.rate.adjust(self.now, self.writes);
                 self.rate.bytes_per_second >> 20
             });
             rates.fold((u64::MAX, 0), |(low, high), rate| (low.min(rate), high.max(rate)))
@@ -153,19 +153,15 @@ mod tests {
             now: MonoTime(5_000_000_000),
             writes: (1000, quick * 1000),
         };
-        disk.rate.look(disk.now, disk.writes);
-        assert_eq!(
-            disk.run(100, quick, 1000),
-            (6, 128),
-            "nobody is in the way: as fast as it may"
-        );
+        disk.rate.adjust(disk.now, disk.writes);
+        assert_eq!(disk.run(100, quick, 1000), (6, 128), "an idle disk allows the maximum rate");
         disk.run(10, quick, 32);
         let (low, high) = disk.run(100, quick, 32);
         assert!(low >= 16 && high <= 34, "{low} to {high} MiB");
         // Writes become slower for reasons unrelated to snapshots.
         disk.run(40, quick * 5, 1000);
         assert_eq!(disk.run(100, quick * 5, 1000).1, 128);
-        disk.now = disk.now + REST;
-        assert_eq!(disk.run(1, quick, 1000), (4, 4), "it begins slowly again");
+        disk.now = disk.now + IDLE_RESET;
+        assert_eq!(disk.run(1, quick, 1000), (4, 4), "the rate restarts from the minimum");
     }
 }

@@ -9,16 +9,16 @@ use proto::kvrpcpb::*;
 use storage::error::WireError;
 
 /// A response that can carry an error.
-pub trait Answer: Default {
+pub trait ErrorResponse: Default {
     /// Sets the field that clients check for this kind of error. Called at most once, on an empty response.
-    fn fail(&mut self, error: WireError);
+    fn set_error(&mut self, error: WireError);
 }
 
 /// Responses whose `error` field is a string.
 macro_rules! with_text {
-    ($($answer:ty),*) => {$(
-        impl Answer for $answer {
-            fn fail(&mut self, error: WireError) {
+    ($($type_name:ty),*) => {$(
+        impl ErrorResponse for $type_name {
+            fn set_error(&mut self, error: WireError) {
                 match error {
                     WireError::Region(error) => self.region_error = Some(error),
                     WireError::Text(text) => self.error = text,
@@ -47,9 +47,9 @@ with_text!(
 
 /// Responses in which clients check only `region_error`, each with the way to set its own error field.
 macro_rules! with_unchecked_error {
-    ($($answer:ty: |$this:ident, $error:ident| $set:expr;)*) => {$(
-        impl Answer for $answer {
-            fn fail(&mut self, error: WireError) {
+    ($($type_name:ty: |$this:ident, $error:ident| $set:expr;)*) => {$(
+        impl ErrorResponse for $type_name {
+            fn set_error(&mut self, error: WireError) {
                 self.region_error = Some(match key_error(error) {
                     Err(error) => error,
                     Ok($error) => {
@@ -103,9 +103,9 @@ fn key_error(error: WireError) -> Result<Box<KeyError>, Box<errorpb::Error>> {
 /// Responses to transactional reads of several pairs. Older clients do not know the `error` field, so a pair without a key
 /// repeats the error.
 macro_rules! with_pairs {
-    ($($answer:ty),*) => {$(
-        impl Answer for $answer {
-            fn fail(&mut self, error: WireError) {
+    ($($type_name:ty),*) => {$(
+        impl ErrorResponse for $type_name {
+            fn set_error(&mut self, error: WireError) {
                 match key_error(error) {
                     Err(error) => self.region_error = Some(error),
                     Ok(error) => (self.error, self.pairs) = (Some(error.clone()), error_pair(error)),
@@ -119,9 +119,9 @@ with_pairs!(BatchGetResponse, ScanResponse);
 
 /// Transactional responses with a single key error.
 macro_rules! with_error {
-    ($($answer:ty),*) => {$(
-        impl Answer for $answer {
-            fn fail(&mut self, error: WireError) {
+    ($($type_name:ty),*) => {$(
+        impl ErrorResponse for $type_name {
+            fn set_error(&mut self, error: WireError) {
                 match key_error(error) {
                     Err(error) => self.region_error = Some(error),
                     Ok(error) => self.error = Some(error),
@@ -145,9 +145,9 @@ with_error!(
 
 /// Responses to other stores, which retry after any error.
 macro_rules! with_region_error {
-    ($($answer:ty),*) => {$(
-        impl Answer for $answer {
-            fn fail(&mut self, error: WireError) {
+    ($($type_name:ty),*) => {$(
+        impl ErrorResponse for $type_name {
+            fn set_error(&mut self, error: WireError) {
                 self.region_error = Some(key_error(error).map_or_else(
                     |error| error,
                     |error| {
@@ -166,9 +166,9 @@ with_region_error!(ReadIndexResponse, SafeTsResponse);
 
 /// Responses with a list of key errors.
 macro_rules! with_errors {
-    ($($answer:ty),*) => {$(
-        impl Answer for $answer {
-            fn fail(&mut self, error: WireError) {
+    ($($type_name:ty),*) => {$(
+        impl ErrorResponse for $type_name {
+            fn set_error(&mut self, error: WireError) {
                 match key_error(error) {
                     Err(error) => self.region_error = Some(error),
                     Ok(error) => self.errors = vec![*error],
@@ -185,8 +185,8 @@ with_errors!(
     PessimisticRollbackResponse
 );
 
-impl Answer for PhysicalScanLockResponse {
-    fn fail(&mut self, error: WireError) {
+impl ErrorResponse for PhysicalScanLockResponse {
+    fn set_error(&mut self, error: WireError) {
         self.error = match key_error(error) {
             // This request does not address a region, so the response has no region error field.
             Err(error) => error.message,
