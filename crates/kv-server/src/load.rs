@@ -1,7 +1,7 @@
 //! Tracks the load of each region, for load-based splitting and for the read statistics reported to PD.
 //!
-//! [`LoadTrackingKv`] wraps the regions. It samples about one access in 32, with its key. For one snapshot in 32, it also measures the
-//! CPU time spent until the snapshot is dropped. Rates are estimated from these samples.
+//! [`LoadTrackingKv`] wraps the regions. It samples about one access in 32, with its key. For one snapshot in 32, it also
+//! measures the CPU time spent until the snapshot is dropped. Rates are estimated from these samples.
 //!
 //! A region that exceeds a limit in ten consecutive checks is split at the median sampled key, provided that both sides get a
 //! fair share of the accesses. A single hot key therefore causes no split. Moving the new regions to other stores is left to PD.

@@ -81,8 +81,8 @@ impl ConcurrencyManager {
         Ts(self.table.max_ts.load(SeqCst))
     }
 
-    /// Notes a read at `ts`, or at the [limit](ConcurrencyManager::max_ts_limit) if that is lower. A read at the maximum timestamp asks for
-    /// the latest version and is ignored.
+    /// Notes a read at `ts`, or at the [limit](ConcurrencyManager::max_ts_limit) if that is lower. A read at the maximum
+    /// timestamp asks for the latest version and is ignored.
     pub fn raise_max_ts(&self, ts: Ts) {
         let max_ts_limit = self.max_ts_limit();
         match ts {
@@ -161,8 +161,8 @@ impl ConcurrencyManager {
             .try_for_each(|(key, lock)| options.check_lock(key, lock))
     }
 
-    /// Adds the in-memory locks of an async commit or 1PC, and returns their common `min_commit_ts`. It is at least `lower_bound`, and
-    /// above `max_ts` and each lock's `start_ts` and `for_update_ts`. Dropping the guard removes the locks.
+    /// Adds the in-memory locks of an async commit or 1PC, and returns their common `min_commit_ts`. It is at least
+    /// `lower_bound`, and above `max_ts` and each lock's `start_ts` and `for_update_ts`. Dropping the guard removes the locks.
     ///
     /// The caller must hold the latches of the keys, so that no other command locks them concurrently.
     pub fn lock_keys(&self, locks: Vec<(Key, Lock)>, lower_bound: Ts) -> (Ts, Guard) {

@@ -10,7 +10,8 @@
 //! Reads and writes below the safe point are rejected. At or below the safe point, a key keeps only its newest put or delete, and
 //! a delete is removed after everything that it hides. Two mechanisms remove the other records:
 //!
-//! - Each store's compactions drop them locally ([`install_compaction_filter`]), except for the newest delete and for puts with a long value.
+//! - Each store's compactions drop them locally ([`install_compaction_filter`]), except for the newest delete and for puts with a
+//!   long value.
 //! - The [`Worker`] searches the regions that this store leads, and deletes the remaining garbage with replicated writes.
 //!
 //! # Why it is safe

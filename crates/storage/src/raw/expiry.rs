@@ -95,7 +95,8 @@ impl Schedule {
     }
 }
 
-/// Sweeps the regions that `leader_regions` lists, each at least once per `interval`, until aborted. An `interval` of zero disables it.
+/// Sweeps the regions that `leader_regions` lists, each at least once per `interval`, until aborted. An `interval` of zero
+/// disables it.
 pub async fn run(raw: Arc<Raw>, leader_regions: impl Fn() -> Vec<kv::Context>, interval: Duration) {
     if !api::has_ttl(raw.api) || interval.is_zero() {
         return;

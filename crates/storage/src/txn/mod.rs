@@ -1,9 +1,9 @@
 //! Serves the transactional requests of one store. It connects the service to the [`txn`] crate.
 //!
 //! Requests arrive from `tikv_service` with the client's keys, which [`keys`] checks and encodes. Commands go through the
-//! [`Scheduler`](txn::scheduler::Scheduler), which `shell` drives. Reads bypass it ([`read`]), and [`ConcurrencyManager`] keeps the two
-//! consistent. Lock waits are sent to the deadlock detector, which may be on another store ([`deadlock`]). [`gc`] collects old
-//! versions.
+//! [`Scheduler`](txn::scheduler::Scheduler), which `shell` drives. Reads bypass it ([`read`]), and [`ConcurrencyManager`] keeps
+//! the two consistent. Lock waits are sent to the deadlock detector, which may be on another store ([`deadlock`]). [`gc`]
+//! collects old versions.
 //!
 //! The logic of the commands is in `txn`, and the conversion to wire errors is in [`crate::error`].
 

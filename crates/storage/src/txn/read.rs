@@ -302,16 +302,19 @@ fn check_key(snapshot: &dyn RegionSnapshot, key: &[u8]) -> Result<()> {
 fn check_overlaps(snapshot: &dyn RegionSnapshot, lower: &Bytes, upper: &Bytes, reverse: bool) -> Result<()> {
     let bounds = snapshot.region();
     let overlaps = (bounds.end_key.is_empty() || *lower < bounds.end_key) && (upper.is_empty() || *upper > bounds.start_key);
-    match reverse {
-        // Regions of raw keys can precede the one that holds the smallest transactional key.
-        false if lower.is_empty() && bounds.start_key[..] <= codec::MIN_ENCODED[..] => Ok(()),
-        false => check_key(snapshot, lower),
-        true if overlaps => Ok(()),
-        true => Err(region(kv::Error::KeyNotInRegion {
-            key: upper.clone(),
-            region: bounds.clone(),
-        })),
+    if reverse {
+        return overlaps.then_some(()).ok_or_else(|| {
+            region(kv::Error::KeyNotInRegion {
+                key: upper.clone(),
+                region: bounds.clone(),
+            })
+        });
     }
+    // Regions of raw keys can precede the one that holds the smallest transactional key.
+    if lower.is_empty() && bounds.start_key[..] <= codec::MIN_ENCODED[..] {
+        return Ok(());
+    }
+    check_key(snapshot, lower)
 }
 
 /// Collects the locks that match `is_selected`: at most `limit`, or all if that is zero. Fails if they exceed the quota `quota`.
