@@ -171,10 +171,10 @@ impl Cached {
             Cached::Heap(content) => Ok(Some(content.clone())),
             Cached::File(CachedFile { file, at, .. }) => {
                 let mut content = vec![0; len];
-                match wait || !file.is_on_disk() {
-                    true => file.file.read_exact_at(&mut content, *at)?,
-                    false if read_nonblocking(&file.file, &mut content, *at)? => {}
-                    false => return Ok(None),
+                if wait || !file.is_on_disk() {
+                    file.file.read_exact_at(&mut content, *at)?;
+                } else if !read_nonblocking(&file.file, &mut content, *at)? {
+                    return Ok(None);
                 }
                 Ok(Some(content.into()))
             }

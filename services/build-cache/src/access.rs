@@ -70,11 +70,13 @@ impl Caller {
     }
 
     fn check(&self, role: Role, action: &'static str) -> Result<(), Error> {
-        match self.0.role >= role {
-            true => Ok(()),
+        if self.0.role >= role {
+            Ok(())
+        } else if self.is_anonymous() {
             // An anonymous caller may succeed by sending credentials.
-            false if self.is_anonymous() => Err(Error::Unauthenticated),
-            false => Err(Error::Forbidden(action)),
+            Err(Error::Unauthenticated)
+        } else {
+            Err(Error::Forbidden(action))
         }
     }
 }
