@@ -16,7 +16,7 @@ pub const FRAME: usize = 128 << 10;
 pub const SMALL: usize = 64 << 10;
 
 /// Content is stored raw unless it compresses to at most this many tenths of its size.
-const WORTH_TENTHS: usize = 9;
+const COMPRESSED_TENTHS_MAX: usize = 9;
 /// The magic number of the seek table's skippable frame.
 const TABLE_MAGIC: u32 = 0x184D_2A5E;
 /// The last four bytes of a seek table.
@@ -63,7 +63,7 @@ impl Codec {
             None => self.compressor().map_err(Error::io("create a zstd context"))?,
         };
         let frame = compressor.compress(bytes).map_err(Error::io("compress"))?;
-        give_back(&self.compressors, compressor);
+        return_to_pool(&self.compressors, compressor);
         Ok(frame)
     }
 
@@ -82,7 +82,7 @@ impl Codec {
             None => Decompressor::new().map_err(Error::io("create a zstd context"))?,
         };
         let content = decompressor.decompress(frame, len).map_err(|_| Error::Corrupt)?;
-        give_back(&self.decompressors, decompressor);
+        return_to_pool(&self.decompressors, decompressor);
         if content.len() == len {
             Ok(content)
         } else {
@@ -94,7 +94,7 @@ impl Codec {
     pub(crate) fn fit(&self, bytes: &[u8]) -> Result<(Form, Vec<u8>), Error> {
         if !is_compressed(bytes) {
             let frame = self.compress(bytes)?;
-            if is_worth(bytes.len(), frame.len()) {
+            if is_compressible(bytes.len(), frame.len()) {
                 return Ok((Form::Zstd, frame));
             }
         }
@@ -102,20 +102,20 @@ impl Codec {
     }
 
     /// Returns true if content that starts with `head` is worth compressing.
-    pub(crate) fn is_worth(&self, head: &[u8]) -> Result<bool, Error> {
-        Ok(!is_compressed(head) && is_worth(head.len(), self.compress(head)?.len()))
+    pub(crate) fn is_compressible(&self, head: &[u8]) -> Result<bool, Error> {
+        Ok(!is_compressed(head) && is_compressible(head.len(), self.compress(head)?.len()))
     }
 }
 
-fn give_back<T>(pool: &Mutex<Vec<T>>, context: T) {
+fn return_to_pool<T>(pool: &Mutex<Vec<T>>, context: T) {
     let mut pool = pool.lock();
     if pool.len() < POOL_MAX {
         pool.push(context);
     }
 }
 
-pub(crate) fn is_worth(original: usize, compressed: usize) -> bool {
-    compressed * 10 <= original * WORTH_TENTHS
+pub(crate) fn is_compressible(original: usize, compressed: usize) -> bool {
+    compressed * 10 <= original * COMPRESSED_TENTHS_MAX
 }
 
 /// Returns true if `head` starts with the magic number of a compressed format.

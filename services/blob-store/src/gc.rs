@@ -25,7 +25,7 @@ const USES_INTERVAL: Duration = Duration::from_secs(10);
 /// The blobs that are evicted under one acquisition of the lock.
 const BATCH: usize = 64;
 /// A segment with a higher percentage of live bytes is not compacted. Evicting more is cheaper.
-const ALIVE_MAX: u64 = 70;
+const LIVE_PERCENT_MAX: u64 = 70;
 /// A smaller log is never compacted.
 const LOG_MIN: u64 = 1 << 20;
 /// The size of a blob's journal record.
@@ -34,7 +34,7 @@ const RECORD: u64 = 79;
 /// The main loop of the collector. `sweep` is true after an unclean shutdown, and makes it delete orphaned files, one directory
 /// per round.
 pub(crate) fn run(inner: &Arc<Inner>, sweep: bool) {
-    let mut noted = MonoTime::now();
+    let mut uses_journaled_at = MonoTime::now();
     let mut folders = if sweep { 0..DIRECTORIES } else { 0..0 };
     while !inner.stop.is_stopped() {
         match folders.next() {
@@ -48,8 +48,8 @@ pub(crate) fn run(inner: &Arc<Inner>, sweep: bool) {
             return;
         }
         let mut done = collect(inner);
-        if MonoTime::now().since(noted) >= USES_INTERVAL {
-            noted = MonoTime::now();
+        if MonoTime::now().since(uses_journaled_at) >= USES_INTERVAL {
+            uses_journaled_at = MonoTime::now();
             done = done.and(inner.journal_uses());
         }
         if let Err(error) = done {
@@ -170,7 +170,7 @@ fn free_space(inner: &Inner, target: u64) -> Result<usize, Error> {
             break;
         }
         match emptiest {
-            Some((id, percent)) if dead >= over && percent <= ALIVE_MAX => compact_segment(inner, id)?,
+            Some((id, percent)) if dead >= over && percent <= LIVE_PERCENT_MAX => compact_segment(inner, id)?,
             _ => {
                 let evicted = evict(inner, over.saturating_sub(dead).max(1))?;
                 dropped += evicted;

@@ -62,14 +62,14 @@ pub struct Entry {
     pub used_at: u32,
     /// The id of the space that it was uploaded to.
     pub space: u16,
-    /// One bit each for [`Form`], suspect, protected, noted and read.
+    /// One bit each for [`Form`], suspect, protected, use queued and read.
     flags: u8,
 }
 
 const ZSTD: u8 = 1;
 const SUSPECT: u8 = 2;
 const PROTECTED: u8 = 4;
-const NOTED: u8 = 8;
+const USE_QUEUED: u8 = 8;
 const READ: u8 = 16;
 
 impl Entry {
@@ -109,8 +109,8 @@ impl Entry {
     }
 
     /// Returns true if a use of the blob is queued for the journal.
-    pub(crate) fn is_noted(&self) -> bool {
-        self.flags & NOTED != 0
+    pub(crate) fn is_use_queued(&self) -> bool {
+        self.flags & USE_QUEUED != 0
     }
 
     /// Returns true if the blob was used since startup.
@@ -118,8 +118,8 @@ impl Entry {
         self.flags & READ != 0
     }
 
-    pub(crate) fn set_noted(&mut self, on: bool) {
-        self.set(NOTED, on);
+    pub(crate) fn set_use_queued(&mut self, on: bool) {
+        self.set(USE_QUEUED, on);
     }
 
     pub(crate) fn set_protected(&mut self, on: bool) {

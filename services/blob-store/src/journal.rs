@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_flushed_is_read_again() {
+    fn flushed_records_are_replayed() {
         let dir = tempfile::tempdir().expect("a folder");
         let records = [
             put(1),
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_replaces_what_was_before() {
+    fn a_snapshot_replaces_older_logs() {
         let dir = tempfile::tempdir().expect("a folder");
         let (first, _) = journal(dir.path());
         first.flush(first.queue(&put(1))).expect("writes");
@@ -500,7 +500,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_cut_log_gives_its_prefix(count in 1u64..20, cut in 0usize..2000) {
+        fn a_truncated_log_replays_its_prefix(count in 1u64..20, cut in 0usize..2000) {
             let mut bytes = Vec::new();
             (0..count).for_each(|n| put(n).encode(&mut bytes));
             bytes.truncate(cut);

@@ -14,7 +14,7 @@ pub(crate) static EVICTED_BYTES: LazyLock<IntCounter> =
 pub(crate) static COPIED_BYTES: LazyLock<IntCounter> =
     LazyLock::new(|| base::metrics::counter("ferrite_blob_store_copied_bytes_total", "Bytes copied by segment compaction."));
 
-pub(crate) static REFUSED: LazyLock<IntCounter> = LazyLock::new(|| {
+pub(crate) static REJECTED: LazyLock<IntCounter> = LazyLock::new(|| {
     base::metrics::counter(
         "ferrite_blob_store_refused_total",
         "Uploads rejected because the store was full.",

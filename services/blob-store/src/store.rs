@@ -127,9 +127,9 @@ impl State {
     /// Records a use of a blob. Returns its entry before and after.
     pub(crate) fn touch(&mut self, key: &Key) -> Option<(Entry, Entry)> {
         let touched = self.index.touch_from(key, now())?;
-        if !touched.0.is_noted() && self.uses.len() < USES_MAX {
+        if !touched.0.is_use_queued() && self.uses.len() < USES_MAX {
             self.uses.push(*key);
-            self.index.update(key, |entry| entry.set_noted(true));
+            self.index.update(key, |entry| entry.set_use_queued(true));
         }
         Some(touched)
     }

@@ -92,7 +92,7 @@ fn collect(mut cursor: Cursor) -> Vec<u8> {
 }
 
 #[test]
-fn content_comes_back_in_every_form_and_range() {
+fn content_round_trips_in_every_encoding_and_range() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let mut rng = SmallRng::seed_from_u64(1);
@@ -473,7 +473,7 @@ fn one_process_at_a_time() {
 }
 
 #[test]
-fn the_journal_stays_short_and_whole() {
+fn journal_compaction_keeps_all_entries() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let mut rng = SmallRng::seed_from_u64(3);
@@ -561,7 +561,7 @@ fn sync_always_syncs_each_blob_and_record() {
 }
 
 #[test]
-fn frames_that_fit_are_kept_as_they_came() {
+fn aligned_frames_are_stored_unchanged() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let pack = |bytes: &[u8]| zstd::bulk::compress(bytes, 15).expect("compresses");
@@ -667,7 +667,7 @@ fn journaled_uses_survive_a_kill() {
 }
 
 #[test]
-fn often_read_content_is_read_from_memory_and_stays_right() {
+fn hot_cache_serves_current_content() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let bytes = content(2, 700_000);
@@ -721,7 +721,7 @@ fn cached_small_blobs_match_their_stored_form() {
 }
 
 #[test]
-fn an_upload_that_pauses_holds_nothing_and_goes_on() {
+fn a_paused_upload_frees_its_buffer_and_resumes() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let mut rng = SmallRng::seed_from_u64(8);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::frames::{FRAME, FRAME_GROWTH, Form, SMALL, Table, is_worth, stored_max};
+use crate::frames::{FRAME, FRAME_GROWTH, Form, SMALL, Table, is_compressible, stored_max};
 use crate::index::{Entry, Place};
 use crate::journal::sync_dir;
 use crate::key::{Content, Hasher, Key};
@@ -223,18 +223,18 @@ impl Upload {
         let bytes = if len < SMALL as u64 { len + JOURNAL_COST } else { bytes };
         let taken = self.reservation.grow(bytes, self.timeout);
         if matches!(taken, Err(Error::Full)) {
-            metrics::REFUSED.inc();
+            metrics::REJECTED.inc();
         }
         taken
     }
 
     /// Decides from the first bytes whether to compress, and creates the file.
     fn begin_file(&mut self) -> Result<(), Error> {
-        let is_worth = match &self.frame {
-            Some(frame) => is_worth(self.buffer.len(), frame.len()),
-            None => self.store.codec.is_worth(&self.buffer)?,
+        let is_compressible = match &self.frame {
+            Some(frame) => is_compressible(self.buffer.len(), frame.len()),
+            None => self.store.codec.is_compressible(&self.buffer)?,
         };
-        let form = if is_worth { Form::Zstd } else { Form::Raw };
+        let form = if is_compressible { Form::Zstd } else { Form::Raw };
         self.file = Some(Spill::create(&self.store, form)?);
         Ok(())
     }
@@ -336,7 +336,7 @@ impl Upload {
 
     fn finish_in_segment(&mut self) -> Result<Entry, Error> {
         let (form, mut bytes) = match self.frame.take() {
-            Some(frame) if is_worth(self.buffer.len(), frame.len()) => (Form::Zstd, frame),
+            Some(frame) if is_compressible(self.buffer.len(), frame.len()) => (Form::Zstd, frame),
             Some(_) => (Form::Raw, std::mem::take(&mut self.buffer)),
             None => self.store.codec.fit(&self.buffer)?,
         };

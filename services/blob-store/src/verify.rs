@@ -16,7 +16,7 @@ pub struct Report {
     pub blobs: u64,
     pub bytes: u64,
     /// Corrupt blobs. They are removed.
-    pub damaged: Vec<Key>,
+    pub corrupt: Vec<Key>,
     /// Blobs without a file. They are removed.
     pub missing: Vec<Key>,
     /// Files without a blob.
@@ -26,7 +26,7 @@ pub struct Report {
 impl Report {
     /// Returns true if the index and the disk agree.
     pub fn is_clean(&self) -> bool {
-        self.damaged.is_empty() && self.missing.is_empty() && self.leftover.is_empty()
+        self.corrupt.is_empty() && self.missing.is_empty() && self.leftover.is_empty()
     }
 }
 
@@ -69,7 +69,7 @@ impl Store {
         };
         match blob.check() {
             Err(Error::Corrupt) => {
-                report.damaged.push(entry.key);
+                report.corrupt.push(entry.key);
                 self.inner().forget(&entry.key, entry.place(), "damage")
             }
             other => other,

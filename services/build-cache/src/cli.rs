@@ -163,7 +163,7 @@ fn verify(config: &Config) -> anyhow::Result<ExitCode> {
         report.blobs,
         report.bytes,
         stored.used,
-        report.damaged.len(),
+        report.corrupt.len(),
         report.missing.len(),
         report.leftover.len()
     );

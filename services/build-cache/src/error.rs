@@ -125,7 +125,7 @@ pub fn failure(code: Code) -> Option<Failure> {
     match code {
         Code::Ok | Code::NotFound => None,
         Code::Internal | Code::Unknown | Code::DataLoss | Code::ResourceExhausted | Code::Unavailable => Some(Failure::Failed),
-        _ => Some(Failure::Refused),
+        _ => Some(Failure::Rejected),
     }
 }
 

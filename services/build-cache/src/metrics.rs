@@ -130,7 +130,7 @@ pub struct Meter {
     pub hits: IntCounter,
     pub misses: IntCounter,
     pub stored: IntCounter,
-    pub refused: IntCounter,
+    pub rejected: IntCounter,
     pub failed: IntCounter,
     pub bytes_in: IntCounter,
     pub bytes_out: IntCounter,
@@ -151,7 +151,7 @@ pub enum Op {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// The client is at fault.
-    Refused,
+    Rejected,
     /// The server is at fault or out of space.
     Failed,
 }
@@ -167,7 +167,7 @@ impl Meter {
             hits: requests("hit"),
             misses: requests("miss"),
             stored: requests("stored"),
-            refused: requests("refused"),
+            rejected: requests("refused"),
             failed: requests("failed"),
             bytes_in: bytes("in"),
             bytes_out: bytes("out"),
@@ -185,7 +185,7 @@ impl Meter {
     /// Counts a failure without a latency, for a batch item or an untimed request.
     pub fn fail(&self, failure: Option<Failure>) {
         match failure {
-            Some(Failure::Refused) => self.refused.inc(),
+            Some(Failure::Rejected) => self.rejected.inc(),
             Some(Failure::Failed) => self.failed.inc(),
             None => {}
         }
@@ -193,7 +193,7 @@ impl Meter {
 
     /// Returns the total number of requests.
     pub fn requests(&self) -> u64 {
-        [&self.hits, &self.misses, &self.stored, &self.refused, &self.failed]
+        [&self.hits, &self.misses, &self.stored, &self.rejected, &self.failed]
             .iter()
             .map(|counter| counter.get())
             .sum()

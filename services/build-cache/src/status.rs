@@ -90,7 +90,7 @@ impl Pages {
             json!({
                 "protocol": meter.protocol.name(), "instance": meter.instance,
                 "hits": meter.hits.get(), "misses": meter.misses.get(), "stored": meter.stored.get(),
-                "refused": meter.refused.get(), "failed": meter.failed.get(),
+                "refused": meter.rejected.get(), "failed": meter.failed.get(),
                 "bytes_in": meter.bytes_in.get(), "bytes_out": meter.bytes_out.get(), "bytes_saved": meter.bytes_saved.get(),
             })
         });

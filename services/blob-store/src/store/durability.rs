@@ -64,7 +64,7 @@ impl Inner {
             let has_space = reservation.grow(keys.len() as u64 * USED_COST, Duration::ZERO).is_ok();
             let mut number = 0;
             for key in keys {
-                state.index.update(&key, |entry| entry.set_noted(false));
+                state.index.update(&key, |entry| entry.set_use_queued(false));
                 if let Some(entry) = state.index.get(&key).filter(|_| has_space) {
                     number = self.journal.queue(&Record::Used(key, entry.used_at));
                 }

@@ -20,7 +20,7 @@ fn ten_times_the_limit_never_exceeds_it() {
         let writers: Vec<_> = (0..4u64)
             .map(|writer| {
                 let (store, written) = (&store, &written);
-                scope.spawn(move || write_much(store, writer, 10 * MAX / 4, written))
+                scope.spawn(move || write_random_blobs(store, writer, 10 * MAX / 4, written))
             })
             .collect();
         let watch = scope.spawn(|| {
@@ -48,7 +48,7 @@ fn ten_times_the_limit_never_exceeds_it() {
 }
 
 /// Stores `bytes` of small and large random blobs, and reads each one back.
-fn write_much(store: &Store, seed: u64, bytes: u64, written: &AtomicU64) {
+fn write_random_blobs(store: &Store, seed: u64, bytes: u64, written: &AtomicU64) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let (mut sum, mut n) = (0, 0);
     while sum < bytes {
@@ -111,7 +111,7 @@ fn a_full_store_evicts_for_a_large_blob() {
 }
 
 #[test]
-fn a_reader_keeps_what_was_evicted() {
+fn an_evicted_blob_stays_readable_while_open() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     for len in [3000, 500_000] {

@@ -57,7 +57,8 @@ pub struct TierStats {
     pub failed: u64,
     /// Requests that were skipped because of backoff or overload.
     pub skipped: u64,
-    pub damaged: u64,
+    #[serde(rename = "damaged")]
+    pub corrupt: u64,
     pub sent: u64,
     /// Blobs that were not sent because the queue was full or the tier failed too often.
     pub dropped: u64,
@@ -70,7 +71,7 @@ struct Meter {
     misses: IntCounter,
     failed: IntCounter,
     skipped: IntCounter,
-    damaged: IntCounter,
+    corrupt: IntCounter,
     sent: IntCounter,
     dropped: IntCounter,
     bytes_in: IntCounter,
@@ -90,7 +91,7 @@ impl Meter {
             misses: requests("miss"),
             failed: requests("failed"),
             skipped: requests("skipped"),
-            damaged: requests("damaged"),
+            corrupt: requests("damaged"),
             sent: requests("sent"),
             dropped: requests("dropped"),
             bytes_in: bytes("in"),
@@ -164,7 +165,7 @@ impl Lane {
             misses: meter.misses.get(),
             failed: meter.failed.get(),
             skipped: meter.skipped.get(),
-            damaged: meter.damaged.get(),
+            corrupt: meter.corrupt.get(),
             sent: meter.sent.get(),
             dropped: meter.dropped.get(),
             bytes_in: meter.bytes_in.get(),
@@ -204,7 +205,7 @@ impl Lane {
             Ok(Some(())) => self.meter.hits.inc(),
             Ok(None) => self.meter.misses.inc(),
             Err(Error::Corrupt(what)) => {
-                self.meter.damaged.inc();
+                self.meter.corrupt.inc();
                 tracing::warn!(tier = self.tier.kind(), key = %id.key, what, "corrupt blob in a tier");
                 self.remove(id).await;
             }
@@ -453,7 +454,7 @@ impl Lane {
     }
 
     /// Records the outcome of a request in the breaker, metrics and log. Returns its value on success.
-    fn record_outcome<T>(&self, act: &'static str, outcome: Result<T, Error>) -> Option<T> {
+    fn record_outcome<T>(&self, operation: &'static str, outcome: Result<T, Error>) -> Option<T> {
         let is_healthy = match &outcome {
             Ok(_) | Err(Error::TooLarge | Error::Corrupt(_) | Error::Changed | Error::Local(_)) => true,
             Err(Error::Slow | Error::Object(_) | Error::Ferrite(_)) => false,
@@ -475,9 +476,9 @@ impl Lane {
                 }
                 let message = base::log::chain(&error);
                 if changed {
-                    tracing::warn!(tier = self.tier.kind(), act, error = %message, "the tier failed; backing off")
+                    tracing::warn!(tier = self.tier.kind(), act = operation, error = %message, "the tier failed; backing off")
                 } else {
-                    tracing::debug!(tier = self.tier.kind(), act, error = %message, "the tier failed")
+                    tracing::debug!(tier = self.tier.kind(), act = operation, error = %message, "the tier failed")
                 }
                 None
             }
