@@ -160,10 +160,12 @@ impl Cursor {
     /// Returns the next region and the part of the range that it contains.
     async fn next_part(&self, router: &Router, call: &mut Call) -> Result<(Arc<Region>, KeyRange), Error> {
         let form = &router.form;
-        let mut region = match self.options.reverse {
-            false => router.region(call, &form.border(&self.range.start)).await?,
-            true if self.range.end.is_empty() => router.region_before(call, &Bytes::new()).await?,
-            true => router.region_before(call, &form.border(&self.range.end)).await?,
+        let mut region = if !self.options.reverse {
+            router.region(call, &form.border(&self.range.start)).await?
+        } else if self.range.end.is_empty() {
+            router.region_before(call, &Bytes::new()).await?
+        } else {
+            router.region_before(call, &form.border(&self.range.end)).await?
         };
         // A region between two raw boundaries may hold no transactional key below the end.
         while self.options.reverse && !self.range.end.is_empty() && router.wire_of_border(region.start())? >= self.range.end {
@@ -175,10 +177,12 @@ impl Cursor {
     }
 
     fn page(&self, part: &KeyRange) -> Page {
-        let (start_key, end_key) = match self.options.reverse {
-            false => (part.start.clone(), part.end.clone()),
-            true if part.end.is_empty() => (Bytes::from_static(ABOVE_ALL), part.start.clone()),
-            true => (part.end.clone(), part.start.clone()),
+        let (start_key, end_key) = if !self.options.reverse {
+            (part.start.clone(), part.end.clone())
+        } else if part.end.is_empty() {
+            (Bytes::from_static(ABOVE_ALL), part.start.clone())
+        } else {
+            (part.end.clone(), part.start.clone())
         };
         Page {
             start_key,

@@ -195,10 +195,12 @@ impl Job {
         self.read_bytes += self.pairs.bytes() as u64;
         self.consumer.consume(&self.pairs, read_time)?;
         check_memory(self.limited_bytes(), self.memory_max)?;
-        let last_key = match has_more && self.consumer.pairs_needed() > 0 {
-            false => None,
-            true if self.is_page_full() => Some(std::mem::take(&mut self.last_key)),
-            true => return Ok(None),
+        let last_key = if !has_more || self.consumer.pairs_needed() == 0 {
+            None
+        } else if self.is_page_full() {
+            Some(std::mem::take(&mut self.last_key))
+        } else {
+            return Ok(None);
         };
         let data = self.consumer.finish()?;
         Ok(Some(self.output(data, last_key)))

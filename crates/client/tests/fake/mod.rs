@@ -625,10 +625,10 @@ impl FakeStore {
         let previous = state.pairs.get(&request.key).cloned();
         let expected = (!request.previous_not_exist).then(|| request.previous_value.clone());
         let succeed = previous == expected;
-        match succeed {
-            true if request.delete => drop(state.pairs.remove(&request.key)),
-            true => drop(state.pairs.insert(request.key.clone(), request.value.clone())),
-            false => {}
+        if succeed && request.delete {
+            state.pairs.remove(&request.key);
+        } else if succeed {
+            state.pairs.insert(request.key.clone(), request.value.clone());
         }
         kvrpcpb::RawCasResponse {
             region_error: self.maybe_stale(),

@@ -41,10 +41,12 @@ impl Aggregation {
         Ok(Aggregation {
             aggregates,
             keys: group_by.iter().map(|key| Accumulator::first(key.field_type())).collect(),
-            grouping: match is_streamed {
-                _ if group_by.is_empty() => Grouping::Single,
-                true => Grouping::Streamed(Runs::default()),
-                false => Grouping::Hashed(Numbering::default()),
+            grouping: if group_by.is_empty() {
+                Grouping::Single
+            } else if is_streamed {
+                Grouping::Streamed(Runs::default())
+            } else {
+                Grouping::Hashed(Numbering::default())
             },
             group_by,
             groups: 0,

@@ -208,10 +208,12 @@ fn serve_peers(
 
 fn with_whom(config: &Config) -> With {
     let founders = config.pd.founders();
-    match config.pd.join.is_empty() {
-        true if founders.len() < 2 => With::Alone,
-        true => With::Founders(founders),
-        false => With::Group(config.pd.join.iter().map(|addr| strip_scheme(addr).to_owned()).collect()),
+    if !config.pd.join.is_empty() {
+        With::Group(config.pd.join.iter().map(|addr| strip_scheme(addr).to_owned()).collect())
+    } else if founders.len() < 2 {
+        With::Alone
+    } else {
+        With::Founders(founders)
     }
 }
 
