@@ -328,7 +328,7 @@ impl Records {
             let mut found: BTreeMap<String, String> = found.into_iter().collect();
             keys.zip(calls).for_each(|(key, call)| call.found(found.remove(&key)));
         }
-        self.recorder.judge().unwrap_or_else(|wrong| panic!("{wrong}"));
+        self.recorder.check().unwrap_or_else(|wrong| panic!("{wrong}"));
         let writes = self.acknowledged.load(Ordering::Relaxed);
         println!("{kills} kills, {writes} writes acknowledged, {RECORDS} records right");
     }

@@ -84,8 +84,8 @@ pub enum Violation {
     },
     #[error("write skew in group {group}, though reads were locked: taken {taken:?}")]
     WriteSkew { group: String, taken: Vec<String> },
-    #[error("isolation: {kind}: {why}")]
-    Isolation { kind: String, why: String },
+    #[error("isolation: {kind}: {reason}")]
+    Isolation { kind: String, reason: String },
 }
 
 /// Groups operations by key, and keeps their order within each key.

@@ -137,8 +137,8 @@ pub struct Record {
     #[serde(flatten)]
     pub op: Op,
     /// The reason for a failure or an unknown outcome.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub why: String,
+    #[serde(rename = "why", default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
 }
 
 /// How an operation ended.
@@ -340,7 +340,7 @@ mod tests {
                 time_ns: time as u64,
                 node: String::new(),
                 op,
-                why: String::new(),
+                reason: String::new(),
             };
             history.push(record);
         }

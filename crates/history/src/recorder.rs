@@ -58,7 +58,7 @@ impl Recorder {
     }
 
     /// Checks that each key is linearizable. On failure, saves the history to a temporary file as JSON lines.
-    pub fn judge(&self) -> Result<(), CheckFailure> {
+    pub fn check(&self) -> Result<(), CheckFailure> {
         let history = self.0.lock();
         let operations = history.operations().map_err(|error| error.to_string());
         let result = operations.and_then(|operations| check::register::check(&operations).map_err(|error| error.to_string()));
@@ -94,7 +94,7 @@ fn record(process: u64, kind: Kind, op: Op) -> Record {
         time_ns: MonoTime::now().0,
         node: String::new(),
         op,
-        why: String::new(),
+        reason: String::new(),
     }
 }
 
@@ -121,12 +121,12 @@ mod tests {
         drop(recorder.put("k", "2"));
         for value in ["1", "2"] {
             recorder.get("k").found(Some(value.into()));
-            recorder.judge().expect("both values are allowed");
+            recorder.check().expect("both values are allowed");
         }
         assert_eq!(recorder.acknowledged(), 1);
 
         recorder.get("k").found(Some("1".into()));
-        let failure = recorder.judge().expect_err("the old value came back");
+        let failure = recorder.check().expect_err("the old value came back");
         let path = failure.saved.strip_prefix("is in ").expect("a file");
         let saved = History::read_from(std::fs::read(path).expect("the file exists").as_slice()).expect("a history");
         std::fs::remove_file(path).expect("removes");

@@ -14,10 +14,10 @@ use engine::kv::Error;
 use history::{Kind, Op};
 use proto::metapb::{Peer, Region};
 
-use crate::message::{Act, Message, Request, Response};
+use crate::message::{Message, RawAction, Request, Response};
 use crate::network::Node;
 use crate::rng::Rng;
-use crate::routes::{self, Route, Routes, SILENCE, Step};
+use crate::routes::{self, AFTER_TIMEOUT, Route, Routes, Step};
 
 /// Separates the elements in the value of a list.
 pub const LIST_SEPARATOR: u8 = b',';
@@ -36,23 +36,23 @@ pub struct Ended {
     pub kind: Kind,
     pub op: Op,
     pub node: Option<Node>,
-    pub why: String,
+    pub reason: String,
 }
 
 /// A client's timeouts.
 #[derive(Clone, Debug)]
-pub struct Patience {
+pub struct Timeouts {
     /// The timeout of one attempt.
     pub attempt: Duration,
     /// The timeout of the whole operation.
     pub operation: Duration,
     /// Whether the client keeps using a leader that did not respond.
-    pub stubborn: bool,
+    pub sticky: bool,
 }
 
 pub struct Client {
     rng: Rng,
-    pub patience: Patience,
+    pub timeouts: Timeouts,
     routes: Routes,
     running: Option<Running>,
     next_number: u64,
@@ -72,11 +72,11 @@ struct Running {
 }
 
 impl Client {
-    pub fn new(rng: Rng, patience: Patience, replica_reads: f64, belief: &[Region]) -> Client {
+    pub fn new(rng: Rng, timeouts: Timeouts, replica_reads: f64, cached_regions: &[Region]) -> Client {
         Client {
             rng,
-            patience,
-            routes: Routes::new(belief),
+            timeouts,
+            routes: Routes::new(cached_regions),
             running: None,
             next_number: 0,
             replica_reads,
@@ -84,7 +84,7 @@ impl Client {
     }
 
     /// Replaces the region cache with `regions`, which simulates a client with stale routes.
-    pub fn believe(&mut self, regions: &[Region]) {
+    pub fn set_cached_regions(&mut self, regions: &[Region]) {
         self.routes = Routes::new(regions);
     }
 
@@ -103,7 +103,7 @@ impl Client {
         let replica_read = !op.is_write() && self.rng.chance(self.replica_reads);
         self.running = Some(Running {
             op,
-            retry: Retry::new(now + self.patience.operation, self.rng.seed()),
+            retry: Retry::new(now + self.timeouts.operation, self.rng.seed()),
             replica_read,
             number: 0,
             asked: None,
@@ -122,14 +122,14 @@ impl Client {
         }
         if let Some(route) = &running.route {
             // A timeout of a replica read does not imply that the leader is unreachable.
-            if !self.patience.stubborn && !running.replica_read {
-                self.routes.on_silence(route);
+            if !self.timeouts.sticky && !running.replica_read {
+                self.routes.on_timeout(route);
             }
             if running.op.is_write() {
-                return self.end(Kind::Info, "no answer in time".into(), out);
+                return self.end(Kind::Info, "the request timed out".into(), out);
             }
         }
-        self.retry(now, SILENCE, "no answer in time", out);
+        self.retry(now, AFTER_TIMEOUT, "the request timed out", out);
     }
 
     pub fn on_located(&mut self, region: Region, leader: Peer, out: &mut Out) {
@@ -160,22 +160,22 @@ impl Client {
     }
 
     fn on_error(&mut self, now: MonoTime, error: Error, out: &mut Out) {
-        let running = self.running.as_ref().expect("an error answers a running operation");
-        let why = error.to_string();
+        let running = self.running.as_ref().expect("only a running operation receives errors");
+        let reason = error.to_string();
         if running.op.is_write() && is_outcome_unknown(&error) {
-            return self.end(Kind::Info, why, out);
+            return self.end(Kind::Info, reason, out);
         }
         let route = running.route.as_ref().expect("stores are asked for a region");
-        let step = self.routes.on_refusal(route, error);
-        self.retry(now, step, &why, out);
+        let step = self.routes.on_region_error(route, error);
+        self.retry(now, step, &reason, out);
     }
 
     /// Retries after a backoff, or gives up. The failed attempt must be known to have had no effect.
-    fn retry(&mut self, now: MonoTime, step: Step, why: &str, out: &mut Out) {
+    fn retry(&mut self, now: MonoTime, step: Step, reason: &str, out: &mut Out) {
         let running = self.running.as_mut().expect("only a running operation is tried again");
         let Some(wait) = routes::wait(&mut running.retry, now, step) else {
             // A read that timed out has no outcome. It has no effect either, so it can be recorded as failed.
-            return self.end(Kind::Fail, why.into(), out);
+            return self.end(Kind::Fail, reason.into(), out);
         };
         (running.asked, running.route) = (None, None);
         running.number = self.next_number;
@@ -200,11 +200,11 @@ impl Client {
         } else {
             route.peer
         };
-        let (ctx, act) = (routes::context(&route, &peer, running.replica_read), act(&running.op));
+        let (ctx, action) = (routes::context(&route, &peer, running.replica_read), action(&running.op));
         running.route = Some(route);
         self.send(
             Node::Store(peer.store_id),
-            |id| Message::Request(Request { id, ctx, act }),
+            |id| Message::Request(Request { id, ctx, action }),
             out,
         );
     }
@@ -216,16 +216,16 @@ impl Client {
         running.asked = Some(node);
         self.next_number += 1;
         out.send.push((node, message(running.number)));
-        out.wake.push((self.patience.attempt, running.number));
+        out.wake.push((self.timeouts.attempt, running.number));
     }
 
-    fn end(&mut self, kind: Kind, why: String, out: &mut Out) {
+    fn end(&mut self, kind: Kind, reason: String, out: &mut Out) {
         let running = self.running.take().expect("only a running operation ends");
         out.ended = Some(Ended {
             kind,
             op: running.op,
             node: running.asked,
-            why,
+            reason,
         });
     }
 }
@@ -234,17 +234,17 @@ fn key(op: &Op) -> Bytes {
     Bytes::copy_from_slice(op.key().as_bytes())
 }
 
-fn act(op: &Op) -> Act {
+fn action(op: &Op) -> RawAction {
     match op {
-        Op::Get { .. } | Op::List { .. } => Act::Get { key: key(op) },
-        Op::Put { value, .. } => Act::Put {
+        Op::Get { .. } | Op::List { .. } => RawAction::Get { key: key(op) },
+        Op::Put { value, .. } => RawAction::Put {
             key: key(op),
             value: Bytes::copy_from_slice(value.as_bytes()),
         },
-        Op::Delete { .. } => Act::Delete { key: key(op) },
+        Op::Delete { .. } => RawAction::Delete { key: key(op) },
         Op::Timestamp { .. } => unreachable!("timestamps come from the placement driver"),
         Op::Txn(_) => unreachable!("transactions have clients of their own"),
-        Op::Append { element, .. } => Act::Append {
+        Op::Append { element, .. } => RawAction::Append {
             key: key(op),
             element: Bytes::copy_from_slice(element.as_bytes()),
         },
@@ -304,13 +304,13 @@ mod tests {
         }
     }
 
-    fn client(belief: &[Region]) -> Client {
-        let patience = Patience {
+    fn client(cached_regions: &[Region]) -> Client {
+        let timeouts = Timeouts {
             attempt: Duration::from_secs(1),
             operation: Duration::from_secs(5),
-            stubborn: false,
+            sticky: false,
         };
-        Client::new(Rng::stream(1, "client"), patience, 0.0, belief)
+        Client::new(Rng::stream(1, "client"), timeouts, 0.0, cached_regions)
     }
 
     fn put() -> Op {
@@ -330,7 +330,7 @@ mod tests {
     fn sent(out: Out) -> (Node, Request) {
         match out.send.into_iter().next() {
             Some((node, Message::Request(request))) => (node, request),
-            other => panic!("wanted a request, got {other:?}"),
+            other => panic!("expected a request, got {other:?}"),
         }
     }
 
@@ -407,7 +407,7 @@ mod tests {
         let out = answer(&mut client, &request, Err(Error::Busy { reason: "test" }));
         assert!(out.ended.is_none(), "tried again");
         let late = answer(&mut client, &request, Ok(None));
-        assert!(late.ended.is_none(), "an answer to an attempt given up is not taken");
+        assert!(late.ended.is_none(), "the response to an abandoned attempt is ignored");
     }
 
     #[test]

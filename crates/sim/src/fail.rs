@@ -69,8 +69,8 @@ struct State {
 pub struct Stopped;
 
 /// Why a call failed.
-enum Why {
-    Broken,
+enum DiskFailure {
+    Io,
     Full,
 }
 
@@ -95,7 +95,7 @@ impl FailPoints {
         let failed = self.0.lock().failed.take();
         match (outcome, failed) {
             (Ok(done), None) => Ok(done),
-            (Ok(_), Some(point)) => panic!("a store went on after {point}"),
+            (Ok(_), Some(point)) => panic!("a store continued after {point}"),
             (Err(unwound), Some(point)) if unwound.is::<Stopped>() => Err(point),
             (Err(unwound), _) => resume_unwind(unwound),
         }
@@ -117,30 +117,34 @@ impl FailPoints {
         self.0.lock().failed.get_or_insert(name);
     }
 
-    fn pass(&self, point: Point) -> Result<(), Why> {
+    fn check(&self, point: Point) -> Result<(), DiskFailure> {
         let state = &mut *self.0.lock();
         if state.failed.is_none() && !state.rng.chance(state.share * point.weight) {
             return Ok(());
         }
         state.failed.get_or_insert(point.name);
-        Err(if state.rng.chance(0.5) { Why::Broken } else { Why::Full })
+        Err(if state.rng.chance(0.5) {
+            DiskFailure::Io
+        } else {
+            DiskFailure::Full
+        })
     }
 }
 
 const DIR: &str = "the simulator";
 
 /// A store survives a full disk in the engine, so that is a separate fault and not a fail point.
-impl From<Why> for engine::Error {
-    fn from(_: Why) -> engine::Error {
+impl From<DiskFailure> for engine::Error {
+    fn from(_: DiskFailure) -> engine::Error {
         engine::Error::Poisoned
     }
 }
 
-impl From<Why> for log::Error {
-    fn from(why: Why) -> log::Error {
-        match why {
-            Why::Broken => log::Error::Poisoned,
-            Why::Full => log::Error::DiskFull { dir: DIR.into() },
+impl From<DiskFailure> for log::Error {
+    fn from(failure: DiskFailure) -> log::Error {
+        match failure {
+            DiskFailure::Io => log::Error::Poisoned,
+            DiskFailure::Full => log::Error::DiskFull { dir: DIR.into() },
         }
     }
 }
@@ -148,19 +152,19 @@ impl From<Why> for log::Error {
 /// A wrapper that adds fail points to the engine, the Raft log or the snapshot files.
 pub struct Failing<D: ?Sized> {
     points: Arc<FailPoints>,
-    door: Arc<D>,
+    inner: Arc<D>,
 }
 
 impl<D: ?Sized> Failing<D> {
-    pub fn new(door: &Arc<D>, points: &Arc<FailPoints>) -> Arc<Failing<D>> {
-        let (points, door) = (points.clone(), door.clone());
-        Arc::new(Failing { points, door })
+    pub fn new(inner: &Arc<D>, points: &Arc<FailPoints>) -> Arc<Failing<D>> {
+        let (points, inner) = (points.clone(), inner.clone());
+        Arc::new(Failing { points, inner })
     }
 }
 
 impl std::fmt::Debug for Failing<dyn Engine> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.door.fmt(f)
+        self.inner.fmt(f)
     }
 }
 
@@ -168,130 +172,130 @@ impl Engine for Failing<dyn Engine> {
     fn write(&self, batch: Batch) -> engine::Result<()> {
         let mut local = batch.ops().iter().filter(|op| op.cf() == Cf::Local);
         let is_of_region = local.any(|op| matches!(keys::parse_region_local(op.key()), Some((_, b'm'))));
-        self.points.pass(if is_of_region { REGION_STATE } else { WRITE })?;
-        self.door.write(batch)
+        self.points.check(if is_of_region { REGION_STATE } else { WRITE })?;
+        self.inner.write(batch)
     }
 
     fn sync(&self) -> engine::Result<()> {
-        self.points.pass(SYNC)?;
-        self.door.sync()
+        self.points.check(SYNC)?;
+        self.inner.sync()
     }
 
     fn delete_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<()> {
-        self.points.pass(DELETE_RANGE)?;
-        self.door.delete_range(cf, start, end)
+        self.points.check(DELETE_RANGE)?;
+        self.inner.delete_range(cf, start, end)
     }
 
     fn ingest(&self, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> engine::Result<()> {
-        self.points.pass(INGEST)?;
-        self.door.ingest(cf, pairs)
+        self.points.check(INGEST)?;
+        self.inner.ingest(cf, pairs)
     }
 
     fn get(&self, cf: Cf, key: &[u8]) -> engine::Result<Option<Bytes>> {
-        self.door.get(cf, key)
+        self.inner.get(cf, key)
     }
 
     fn snapshot(&self) -> Arc<dyn Snapshot> {
-        self.door.snapshot()
+        self.inner.snapshot()
     }
 
     fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<()> {
-        self.door.compact_range(cf, start, end)
+        self.inner.compact_range(cf, start, end)
     }
 
     fn set_filter(&self, cf: Cf, filter: Filter) {
-        self.door.set_filter(cf, filter);
+        self.inner.set_filter(cf, filter);
     }
 
     fn check_writable(&self) -> engine::Result<()> {
-        self.door.check_writable()
+        self.inner.check_writable()
     }
 
     fn corruptions(&self) -> Vec<engine::Corruption> {
-        self.door.corruptions()
+        self.inner.corruptions()
     }
 
     fn scrub(&self, bytes: u64) -> engine::Result<engine::Scrubbed> {
-        self.door.scrub(bytes)
+        self.inner.scrub(bytes)
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<u64> {
-        self.door.approximate_size(cf, start, end)
+        self.inner.approximate_size(cf, start, end)
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.door.disk_bytes()
+        self.inner.disk_bytes()
     }
 
     fn name(&self) -> &'static str {
-        self.door.name()
+        self.inner.name()
     }
 }
 
 impl<D: RaftLog> RaftLog for Failing<D> {
     fn write(&self, writes: &[RaftWrite], sync: bool) -> log::Result<()> {
-        self.points.pass(LOG_WRITE)?;
-        self.door.write(writes, sync)
+        self.points.check(LOG_WRITE)?;
+        self.inner.write(writes, sync)
     }
 
     fn sync(&self) -> log::Result<()> {
-        self.points.pass(LOG_SYNC)?;
-        self.door.sync()
+        self.points.check(LOG_SYNC)?;
+        self.inner.sync()
     }
 
     fn remove(&self, region: RegionId) -> log::Result<()> {
-        self.points.pass(LOG_REMOVE)?;
-        self.door.remove(region)
+        self.points.check(LOG_REMOVE)?;
+        self.inner.remove(region)
     }
 
     fn regions(&self) -> Vec<RegionId> {
-        self.door.regions()
+        self.inner.regions()
     }
 
     fn find(&self, region: RegionId) -> log::Result<Option<Found>> {
-        self.door.find(region)
+        self.inner.find(region)
     }
 
     fn entries(&self, region: RegionId, low: u64, high: u64, bytes_max: u64) -> log::Result<Vec<Entry>> {
-        self.door.entries(region, low, high, bytes_max)
+        self.inner.entries(region, low, high, bytes_max)
     }
 
     fn purge(&self) -> log::Result<()> {
-        self.door.purge()
+        self.inner.purge()
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.door.disk_bytes()
+        self.inner.disk_bytes()
     }
 }
 
 impl<D: Snapshots> Snapshots for Failing<D> {
     /// This method cannot return an error, so the process exits before the removal.
     fn remove(&self, key: Key) {
-        if self.points.pass(SNAPSHOT_REMOVE).is_err() {
+        if self.points.check(SNAPSHOT_REMOVE).is_err() {
             resume_unwind(Box::new(Stopped));
         }
-        self.door.remove(key);
+        self.inner.remove(key);
     }
 
     fn generate(&self, job: &Generate) -> raftstore::Result<Generated> {
-        self.door.generate(job)
+        self.inner.generate(job)
     }
 
     fn region(&self, key: Key) -> raftstore::Result<Region> {
-        self.door.region(key)
+        self.inner.region(key)
     }
 
     fn load(&self, key: Key, engine: &dyn Engine) -> raftstore::Result<()> {
-        self.door.load(key, engine)
+        self.inner.load(key, engine)
     }
 
     fn contains(&self, key: Key) -> bool {
-        self.door.contains(key)
+        self.inner.contains(key)
     }
 
     fn received(&self) -> Vec<Key> {
-        self.door.received()
+        self.inner.received()
     }
 }
 
@@ -317,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "a store went on after failed_sync")]
+    #[should_panic(expected = "a store continued after failed_sync")]
     fn an_ignored_error_fails_the_run() {
         let (points, engine) = failing();
         let _never = points.watch(|| drop(engine.sync()));

@@ -109,7 +109,7 @@ fn run_one(args: &Args, seed: u64, injected: Option<Bug>) -> bool {
         report.virtual_time.as_secs_f64(),
         report.counts
     );
-    tell_failure(workload, &report);
+    print_failure(workload, &report);
     report.failure.is_none() != injected.is_some()
 }
 
@@ -134,8 +134,8 @@ fn run_many(args: &Args, injected: Option<Bug>) -> bool {
     let began = base::MonoTime::now();
     let done = AtomicU64::new(0);
     let summary = campaign(plan, move |report| {
-        tell_failure(workload, report);
-        tell_progress(done.fetch_add(1, Ordering::Relaxed) + 1, &plan, began);
+        print_failure(workload, report);
+        print_progress(done.fetch_add(1, Ordering::Relaxed) + 1, &plan, began);
     });
     let real = base::MonoTime::now().since(began);
     let seconds = |span: Duration| format!("{:.1}s", span.as_secs_f64());
@@ -154,7 +154,7 @@ fn run_many(args: &Args, injected: Option<Bug>) -> bool {
 }
 
 /// Prints the progress after every thousand seeds.
-fn tell_progress(done: u64, plan: &Plan, began: base::MonoTime) {
+fn print_progress(done: u64, plan: &Plan, began: base::MonoTime) {
     if done.is_multiple_of(1000) && done < plan.seeds {
         let elapsed = base::MonoTime::now().since(began);
         let left = match plan.time_limit {
@@ -165,7 +165,7 @@ fn tell_progress(done: u64, plan: &Plan, began: base::MonoTime) {
     }
 }
 
-fn tell_failure(workload: Workload, report: &Report) {
+fn print_failure(workload: Workload, report: &Report) {
     if let Some(failure) = &report.failure {
         let (seed, name) = (report.seed, workload.name());
         println!(

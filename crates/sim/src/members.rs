@@ -13,7 +13,7 @@ use history::History;
 use history::check;
 use pd::{Request, State};
 
-use self::clients::{Ask, Client};
+use self::clients::{Client, RequestKind};
 use crate::counts::Counts;
 use crate::disk::DiskOptions;
 use crate::network::{Network, NetworkOptions, Node};
@@ -35,7 +35,7 @@ enum Event {
     Deliver { from: Node, to: Node, message: Message },
     Member(Timer),
     Next { client: u64 },
-    Late { client: u64, id: u64 },
+    Timeout { client: u64, id: u64 },
     Fault,
 }
 
@@ -46,7 +46,7 @@ struct World {
     clients: Vec<Client>,
     history: History,
     ids: BTreeMap<u64, u64>,
-    id_twice: Option<u64>,
+    duplicate_id: Option<u64>,
     counts: Counts,
     trace: Trace,
     rng: Rng,
@@ -57,7 +57,7 @@ struct World {
 /// Runs a seed.
 pub fn run(task: Task) -> (Report, History) {
     let mut world = World::new(task.seed, task.trace);
-    let failure = world.live().err().map(|what| FailureReport {
+    let failure = world.run_phases().err().map(|what| FailureReport {
         step: world.queue.handled(),
         what,
     });
@@ -104,14 +104,14 @@ impl World {
             clients: (1..=CLIENTS).map(|id| Client::new(id, seed)).collect(),
             history: History::new(),
             ids: BTreeMap::new(),
-            id_twice: None,
+            duplicate_id: None,
             counts: Counts::default(),
             trace: Trace::new(print),
             rng,
             chaos: true,
             next_process: CLIENTS + 1,
         };
-        world.carry_out(out);
+        world.apply_effects(out);
         for client in 1..=CLIENTS {
             world.queue.push(BEGIN, Event::Next { client });
         }
@@ -119,7 +119,7 @@ impl World {
         world
     }
 
-    fn live(&mut self) -> Result<(), String> {
+    fn run_phases(&mut self) -> Result<(), String> {
         self.run_for(CHAOS)?;
         self.heal();
         self.run_for(HEAL / 2)?;
@@ -133,13 +133,13 @@ impl World {
         if let Some((client, _)) = stuck {
             return Err(format!("no progress: client {} within {HEAL:?} after healing", client.id));
         }
-        self.judge()
+        self.check()
     }
 
-    fn judge(&mut self) -> Result<(), String> {
+    fn check(&mut self) -> Result<(), String> {
         let operations = self.history.operations().map_err(|error| error.to_string())?;
         check::timestamp::check(&operations).map_err(|violation| violation.to_string())?;
-        self.clients.iter_mut().for_each(|client| client.rest = true);
+        self.clients.iter_mut().for_each(|client| client.is_stopped = true);
         self.run_for(Duration::from_secs(2))?;
         let states: Vec<_> = self.members.states().collect();
         if states.iter().all(|state| *state == states[0]) && states.len() as u64 == MEMBERS {
@@ -153,8 +153,8 @@ impl World {
         let end = self.queue.now() + span;
         while let Some(event) = self.queue.pop(end) {
             self.handle(event);
-            if let Some(id) = self.id_twice {
-                return Err(format!("id {id} was given twice"));
+            if let Some(id) = self.duplicate_id {
+                return Err(format!("id {id} was allocated twice"));
             }
         }
         Ok(())
@@ -179,7 +179,7 @@ impl World {
                 self.members.on_timer(now, timer, &mut self.network, &mut out);
             }
             Event::Next { client } => self.begin(client),
-            Event::Late { client, id } => self.on_late(client, id),
+            Event::Timeout { client, id } => self.on_timeout(client, id),
             Event::Fault if self.chaos => {
                 self.schedule_fault();
                 match self.rng.below(5) {
@@ -190,10 +190,10 @@ impl World {
             }
             Event::Fault => {}
         }
-        self.carry_out(out);
+        self.apply_effects(out);
     }
 
-    fn carry_out(&mut self, out: Out) {
+    fn apply_effects(&mut self, out: Out) {
         for (at, timer) in out.wake {
             self.queue.push(at, Event::Member(timer));
         }
@@ -212,11 +212,11 @@ impl World {
 
     fn heal(&mut self) {
         self.chaos = false;
-        self.network.mend_all();
+        self.network.reconnect_all();
         self.network.options = NetworkOptions::healthy();
         let mut out = Out::default();
         self.members.heal(self.queue.now(), &mut out);
-        self.carry_out(out);
+        self.apply_effects(out);
     }
 
     fn schedule_fault(&mut self) {
@@ -230,9 +230,9 @@ impl World {
 }
 
 /// Builds a client's request.
-fn request(ask: Ask) -> Request {
+fn request(ask: RequestKind) -> Request {
     match ask {
-        Ask::Timestamp => Request::Tso { count: 1 },
-        Ask::Ids => Request::AllocIds { count: 3 },
+        RequestKind::Timestamp => Request::Tso { count: 1 },
+        RequestKind::Ids => Request::AllocIds { count: 3 },
     }
 }

@@ -86,13 +86,13 @@ pub enum Message {
     /// its link.
     Placement(placement::Message),
     /// A region heartbeat.
-    Report(Box<Report>),
+    RegionHeartbeat(Box<Report>),
     /// A store heartbeat.
-    StoreBeat(Box<StoreStats>),
+    StoreHeartbeat(Box<StoreStats>),
     /// Requests a heartbeat for every region that the store leads.
-    WantReports,
+    RequestHeartbeats,
     /// An operator for a region's leader, valid only at this epoch.
-    Order {
+    Operator {
         region: RegionId,
         epoch: RegionEpoch,
         operator: Box<Operator>,
@@ -100,9 +100,9 @@ pub enum Message {
     /// A store asks which peers can confirm that its peer is still a member.
     AskMembership(Box<RaftMessage>),
     /// Like `AskMembership`, for when no other store holds the region or its keys.
-    AskWitnesses(Box<RaftMessage>),
+    AskAllStores(Box<RaftMessage>),
     /// Membership queries to send to other stores.
-    Questions(Vec<RaftMessage>),
+    MembershipQueries(Vec<RaftMessage>),
     /// A store requests ids for new regions and peers.
     AskIds {
         id: u64,
@@ -161,13 +161,13 @@ impl Message {
             Message::Detect(_) => "detect",
             Message::Deadlock(_) => "deadlock",
             Message::Placement(_) => "placement",
-            Message::Report(_) => "report",
-            Message::StoreBeat(_) => "store-beat",
-            Message::WantReports => "want-reports",
-            Message::Order { .. } => "order",
+            Message::RegionHeartbeat(_) => "report",
+            Message::StoreHeartbeat(_) => "store-heartbeat",
+            Message::RequestHeartbeats => "request-heartbeats",
+            Message::Operator { .. } => "operator",
             Message::AskMembership(_) => "ask-membership",
-            Message::AskWitnesses(_) => "ask-witnesses",
-            Message::Questions(_) => "questions",
+            Message::AskAllStores(_) => "ask-all-stores",
+            Message::MembershipQueries(_) => "membership-queries",
             Message::AskIds { .. } => "ask-ids",
             Message::Ids { .. } => "ids",
             Message::Locate { .. } => "locate",
@@ -185,11 +185,11 @@ pub struct Request {
     /// Unique per client and attempt.
     pub id: u64,
     pub ctx: Context,
-    pub act: Act,
+    pub action: RawAction,
 }
 
 #[derive(Clone, Debug)]
-pub enum Act {
+pub enum RawAction {
     Get {
         key: Bytes,
     },
@@ -221,13 +221,13 @@ pub struct TxnRequest {
     /// Unique per client and attempt.
     pub id: u64,
     pub ctx: Context,
-    pub act: TxnAct,
-    pub way: Way,
+    pub action: TxnAction,
+    pub read_mode: ReadMode,
 }
 
 /// Which replicas may serve a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum ReadMode {
     Leader,
     /// Any replica, after it gets a read index from the leader.
     Replica,
@@ -236,7 +236,7 @@ pub enum Way {
 }
 
 #[derive(Clone, Debug)]
-pub enum TxnAct {
+pub enum TxnAction {
     Command(Command),
     Get {
         key: Key,

@@ -143,8 +143,8 @@ impl Network {
         };
         let (left, right) = nodes.split_at(split);
         match shape {
-            Cut::Halves | Cut::Isolate => self.separate(left, right),
-            Cut::OneWay => self.silence(left, right),
+            Cut::Halves | Cut::Isolate => self.cut_both_ways(left, right),
+            Cut::OneWay => self.cut_one_way(left, right),
             Cut::Ring => {
                 let count = nodes.len();
                 for (at, &from) in nodes.iter().enumerate() {
@@ -157,18 +157,18 @@ impl Network {
     }
 
     /// Cuts the links between two groups in both directions.
-    pub fn separate(&mut self, left: &[Node], right: &[Node]) {
-        self.silence(left, right);
-        self.silence(right, left);
+    pub fn cut_both_ways(&mut self, left: &[Node], right: &[Node]) {
+        self.cut_one_way(left, right);
+        self.cut_one_way(right, left);
     }
 
     /// Cuts the links from `from` to `to`.
-    pub fn silence(&mut self, from: &[Node], to: &[Node]) {
+    pub fn cut_one_way(&mut self, from: &[Node], to: &[Node]) {
         self.cut.extend(from.iter().flat_map(|&a| to.iter().map(move |&b| (a, b))));
     }
 
     /// Restores one random cut link, so that links can recover one at a time ("swizzle"). Returns false if none is cut.
-    pub fn mend_one(&mut self) -> bool {
+    pub fn reconnect_one(&mut self) -> bool {
         let cut: Vec<_> = self.cut.iter().copied().collect();
         if cut.is_empty() {
             return false;
@@ -177,12 +177,12 @@ impl Network {
     }
 
     /// Restores the links that have a matching process at either end.
-    pub fn mend_where(&mut self, end: impl Fn(Node) -> bool) {
+    pub fn reconnect_where(&mut self, end: impl Fn(Node) -> bool) {
         self.cut.retain(|(from, to)| !end(*from) && !end(*to));
     }
 
     /// Restores all links, and returns whether any was cut.
-    pub fn mend_all(&mut self) -> bool {
+    pub fn reconnect_all(&mut self) -> bool {
         !std::mem::take(&mut self.cut).is_empty()
     }
 }
@@ -239,7 +239,7 @@ mod tests {
         let mut network = network(|_| {});
         network.cut(Cut::Isolate, &NODES);
         assert_eq!(links(&network).len(), 8);
-        assert!(network.mend_all());
+        assert!(network.reconnect_all());
 
         network.cut(Cut::Ring, &NODES);
         assert_eq!(links(&network).len(), 10);
@@ -248,18 +248,18 @@ mod tests {
                 .iter()
                 .all(|&a| NODES.iter().filter(|&&b| a != b && network.connected(a, b)).count() == 2)
         );
-        network.mend_all();
+        network.reconnect_all();
 
         network.cut(Cut::OneWay, &NODES);
         let cut = links(&network);
         assert!(!cut.is_empty() && cut.iter().all(|&(a, b)| !cut.contains(&(b, a))));
-        network.mend_all();
+        network.reconnect_all();
 
         network.cut(Cut::Halves, &NODES);
         let cut = links(&network);
         assert!(!cut.is_empty() && cut.iter().all(|&(a, b)| cut.contains(&(b, a))));
-        let mended = std::iter::from_fn(|| network.mend_one().then_some(())).count();
-        assert_eq!(mended, cut.len());
-        assert!(links(&network).is_empty() && !network.mend_all());
+        let reconnected = std::iter::from_fn(|| network.reconnect_one().then_some(())).count();
+        assert_eq!(reconnected, cut.len());
+        assert!(links(&network).is_empty() && !network.reconnect_all());
     }
 }

@@ -7,9 +7,9 @@ use raftstore::RaftMessage;
 
 /// A violation of a Raft safety property.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Broken {
-    #[error("region {region}: peer {peer} spoke in term {term}, and in term {before} before")]
-    TermWentBack { region: u64, peer: u64, term: u64, before: u64 },
+pub enum SafetyViolation {
+    #[error("region {region}: peer {peer} sent a message in term {term} after one in term {before}")]
+    TermDecreased { region: u64, peer: u64, term: u64, before: u64 },
     #[error("region {region}: peer {peer} voted for {first} and for {second} in term {term}")]
     VotedTwice {
         region: u64,
@@ -30,11 +30,11 @@ pub enum Broken {
 /// Kinds of raft messages, as the `raft` crate numbers them.
 pub mod kind {
     pub const APPEND: u32 = 3;
-    pub const APPEND_ANSWER: u32 = 4;
+    pub const APPEND_RESPONSE: u32 = 4;
     pub const VOTE: u32 = 6;
     pub const SNAPSHOT: u32 = 7;
     pub const HEARTBEAT: u32 = 8;
-    pub const HEARTBEAT_ANSWER: u32 = 9;
+    pub const HEARTBEAT_RESPONSE: u32 = 9;
     pub const VOTE_REQUEST: u32 = 5;
     pub const TIMEOUT_NOW: u32 = 14;
 }
@@ -51,27 +51,27 @@ pub struct Observer {
 
 impl Observer {
     /// Checks a message as it leaves a store.
-    pub fn hear(&mut self, message: &RaftMessage) -> Result<(), Broken> {
+    pub fn observe(&mut self, message: &RaftMessage) -> Result<(), SafetyViolation> {
         let (Some(from), Some(to)) = (&message.from, &message.to) else {
             return Ok(());
         };
         let (region, peer, term) = (message.region_id, from.id, message.term);
-        let speaks_for_its_term = matches!(
+        let carries_own_term = matches!(
             message.kind,
             kind::APPEND
-                | kind::APPEND_ANSWER
+                | kind::APPEND_RESPONSE
                 | kind::VOTE
                 | kind::SNAPSHOT
                 | kind::HEARTBEAT
-                | kind::HEARTBEAT_ANSWER
+                | kind::HEARTBEAT_RESPONSE
                 | kind::VOTE_REQUEST
         );
-        if !speaks_for_its_term || term == 0 {
+        if !carries_own_term || term == 0 {
             return Ok(());
         }
         let known = self.terms.entry((region, peer)).or_default();
         if term < *known {
-            return Err(Broken::TermWentBack {
+            return Err(SafetyViolation::TermDecreased {
                 region,
                 peer,
                 term,
@@ -80,18 +80,18 @@ impl Observer {
         }
         *known = term;
         match message.kind {
-            kind::VOTE if !message.reject => self.hear_vote(region, peer, term, to.id),
+            kind::VOTE if !message.reject => self.observe_vote(region, peer, term, to.id),
             // A candidate votes for itself.
-            kind::VOTE_REQUEST => self.hear_vote(region, peer, term, peer),
-            kind::APPEND | kind::HEARTBEAT | kind::SNAPSHOT => self.hear_leader(region, term, peer),
+            kind::VOTE_REQUEST => self.observe_vote(region, peer, term, peer),
+            kind::APPEND | kind::HEARTBEAT | kind::SNAPSHOT => self.observe_leader(region, term, peer),
             _ => Ok(()),
         }
     }
 
-    fn hear_vote(&mut self, region: u64, peer: u64, term: u64, candidate: u64) -> Result<(), Broken> {
+    fn observe_vote(&mut self, region: u64, peer: u64, term: u64, candidate: u64) -> Result<(), SafetyViolation> {
         let first = *self.votes.entry((region, peer, term)).or_insert(candidate);
         if first != candidate {
-            return Err(Broken::VotedTwice {
+            return Err(SafetyViolation::VotedTwice {
                 region,
                 peer,
                 term,
@@ -102,10 +102,10 @@ impl Observer {
         Ok(())
     }
 
-    fn hear_leader(&mut self, region: u64, term: u64, peer: u64) -> Result<(), Broken> {
+    fn observe_leader(&mut self, region: u64, term: u64, peer: u64) -> Result<(), SafetyViolation> {
         let first = *self.leaders.entry((region, term)).or_insert(peer);
         if first != peer {
-            return Err(Broken::TwoLeaders {
+            return Err(SafetyViolation::TwoLeaders {
                 region,
                 term,
                 first,
@@ -144,11 +144,11 @@ mod tests {
         }
     }
 
-    fn verdict(messages: &[(u32, u64, u64, u64)]) -> Result<(), Broken> {
+    fn verdict(messages: &[(u32, u64, u64, u64)]) -> Result<(), SafetyViolation> {
         let mut observer = Observer::default();
         messages
             .iter()
-            .try_for_each(|&(kind, from, to, term)| observer.hear(&message(kind, from, to, term)))
+            .try_for_each(|&(kind, from, to, term)| observer.observe(&message(kind, from, to, term)))
     }
 
     #[test]
@@ -169,7 +169,7 @@ mod tests {
         let two_votes = verdict(&[(kind::VOTE, 2, 1, 5), (kind::VOTE, 2, 3, 5)]);
         assert!(matches!(
             two_votes,
-            Err(Broken::VotedTwice {
+            Err(SafetyViolation::VotedTwice {
                 peer: 2,
                 first: 1,
                 second: 3,
@@ -177,10 +177,10 @@ mod tests {
             })
         ));
         let own_vote = verdict(&[(kind::VOTE_REQUEST, 2, 1, 5), (kind::VOTE, 2, 3, 5)]);
-        assert!(matches!(own_vote, Err(Broken::VotedTwice { .. })));
-        let back = verdict(&[(kind::VOTE, 2, 1, 5), (kind::APPEND_ANSWER, 2, 3, 4)]);
-        assert!(matches!(back, Err(Broken::TermWentBack { before: 5, .. })));
+        assert!(matches!(own_vote, Err(SafetyViolation::VotedTwice { .. })));
+        let back = verdict(&[(kind::VOTE, 2, 1, 5), (kind::APPEND_RESPONSE, 2, 3, 4)]);
+        assert!(matches!(back, Err(SafetyViolation::TermDecreased { before: 5, .. })));
         let leaders = verdict(&[(kind::HEARTBEAT, 1, 2, 5), (kind::APPEND, 3, 2, 5)]);
-        assert!(matches!(leaders, Err(Broken::TwoLeaders { term: 5, .. })));
+        assert!(matches!(leaders, Err(SafetyViolation::TwoLeaders { term: 5, .. })));
     }
 }

@@ -27,9 +27,9 @@ pub enum Workload {
     Register,
     /// Appends to lists and reads of them; nothing acknowledged may be missing.
     Append,
-    /// Each client does one or the other, by its number.
+    /// Each client runs `register` or `append`, depending on its number.
     All,
-    /// Transfers between accounts, and reads of all of them: the total stays.
+    /// Transfers between accounts, and reads of all of them: the total never changes.
     Bank,
     /// Transactions that read and append to several lists: strong snapshot isolation.
     Lists,
@@ -37,13 +37,13 @@ pub enum Workload {
     Fork,
     /// Increments: none is lost.
     Counter,
-    /// Transactions that read what the other writes: kept apart when reads are locked.
+    /// Transactions that read each other's keys: no write skew when reads are locked.
     Skew,
     /// Rows with unlocked index entries in other regions, under pessimistic transactions whose commands often arrive twice.
     Rows,
-    /// Each seed does two of the transactional ones.
+    /// Each seed runs two of the transactional workloads.
     Txn,
-    /// Each seed does `register`, `append` or `bank`, while regions divide, merge and move, and members of the placement driver
+    /// Each seed runs `register`, `append` or `bank`, while regions split, merge and move, and PD members
     /// fail.
     Elastic,
     /// The placement driver's members alone: timestamps and ids.
@@ -110,11 +110,11 @@ pub struct TxnOptions {
     /// Mean pause between two steps of a transaction.
     pub pause: Duration,
     /// Share of transactions in which the client crashes.
-    pub deaths: f64,
+    pub client_crashes: f64,
     /// Whether pessimistic locks stay in memory.
     pub in_memory: bool,
     /// Mean time between GC rounds.
-    pub collects: Option<Duration>,
+    pub gc_interval: Option<Duration>,
     /// Share of optimistic transactions that flush their writes while they run.
     pub pipelined: f64,
     /// Share of pessimistic transactions that take shared locks on the keys that they only read.
@@ -138,9 +138,9 @@ impl TxnOptions {
             linearizable: 0.5,
             ttl: Duration::from_secs(3),
             pause: Duration::ZERO,
-            deaths: 0.0,
+            client_crashes: 0.0,
             in_memory: true,
-            collects: None,
+            gc_interval: None,
             pipelined: 0.1,
             shared_locks: 0.5,
             replays: 0.0,
@@ -158,9 +158,9 @@ impl TxnOptions {
             linearizable: *rng.pick(&[0.0, 0.5, 1.0]),
             ttl: millis(rng, 50, 3_000),
             pause: *rng.pick(&[Duration::ZERO, Duration::from_millis(2), Duration::from_millis(20)]),
-            deaths: *rng.pick(&[0.0, 0.02, 0.1]),
+            client_crashes: *rng.pick(&[0.0, 0.02, 0.1]),
             in_memory: rng.chance(0.6),
-            collects: None,
+            gc_interval: None,
             pipelined: *rng.pick(&[0.0, 0.0, 0.3]),
             shared_locks: *rng.pick(&[0.0, 0.5, 1.0]),
             replays: *rng.pick(&[0.0, 0.05, 0.3]),
@@ -171,7 +171,7 @@ impl TxnOptions {
 }
 
 /// Share of runs with GC.
-const COLLECTING: f64 = 0.15;
+const GC_SHARE: f64 = 0.15;
 /// One in this many seeds uses the real engine. It is prime, so that it combines with every workload of `elastic`.
 const REAL_ENGINE_SEEDS: u64 = 23;
 /// One in this many seeds of raw operations stalls merges. Random faults rarely make a source give up.
@@ -192,7 +192,7 @@ pub struct Options {
     /// Mean pause between a client's operations. Each client picks its own value near this one.
     pub think: Duration,
     /// Share of clients that keep using a leader that does not respond.
-    pub stubborn_clients: f64,
+    pub sticky_clients: f64,
     /// Share of reads.
     pub reads: f64,
     /// Share of reads that are replica reads.
@@ -248,7 +248,7 @@ pub struct Options {
     /// The idle time before a region hibernates. Zero disables hibernation.
     pub hibernate_after: Duration,
     /// Periods in which all clients are idle.
-    pub naps: Option<Recurring>,
+    pub idle_periods: Option<Recurring>,
 
     /// The leader lease. With zero, every read needs a quorum.
     pub lease: Duration,
@@ -264,11 +264,11 @@ pub struct Options {
     pub members: u64,
     pub member_faults: Option<Recurring>,
     /// Whether stores execute PD's operators.
-    pub carries_out_orders: bool,
+    pub executes_operators: bool,
     /// Whether some raw puts and deletes are ingested as files.
     pub ingests: bool,
     /// Manual operators that an administrator requests from PD.
-    pub wishes: Option<Recurring>,
+    pub admin_requests: Option<Recurring>,
     /// The time after which a small region is merged into a neighbour. Zero disables these merges.
     pub merge_after: Duration,
     /// The number of keys per region after a split by size. Each version of a key counts.
@@ -284,7 +284,7 @@ impl Options {
             replicas: 3,
             clients: 1,
             think: Duration::from_millis(5),
-            stubborn_clients: 0.0,
+            sticky_clients: 0.0,
             reads: 0.5,
             replica_reads: 0.0,
             key_operations: 400,
@@ -322,7 +322,7 @@ impl Options {
             crash_at_merge: 0.0,
             stalls_merges: false,
             hibernate_after: Duration::ZERO,
-            naps: None,
+            idle_periods: None,
             lease: Duration::from_millis(800),
             log_entries_max: 10_000,
             flush_interval: Duration::from_secs(10),
@@ -331,9 +331,9 @@ impl Options {
             txn: TxnOptions::usual(),
             members: 1,
             member_faults: None,
-            carries_out_orders: false,
+            executes_operators: false,
             ingests: false,
-            wishes: None,
+            admin_requests: None,
             merge_after: Duration::ZERO,
             region_split_keys: SPLIT_KEYS,
         }
@@ -403,7 +403,7 @@ impl Options {
             merges: Some(recurring(rng, (300, 3_000), (1, 2))),
             members: 3,
             member_faults: Some(recurring(rng, (500, 4_000), (1, 2))),
-            carries_out_orders: rng.chance(0.7),
+            executes_operators: rng.chance(0.7),
             ingests: Workload::Elastic.of_seed(seed) == Workload::Register,
             merge_after,
             region_split_keys,
@@ -430,21 +430,21 @@ impl Options {
             partitions: often(usual.partitions),
             clock_jumps: often(usual.clock_jumps),
             transfers: maybe(rng, 0.5, (200, 2_000), (1, 2)),
-            naps: often(usual.naps),
+            idle_periods: often(usual.idle_periods),
             member_faults: often(usual.member_faults),
-            wishes: often(usual.wishes),
+            admin_requests: often(usual.admin_requests),
             apply_mean: *rng.pick(&[Duration::from_micros(50), Duration::from_millis(1), Duration::from_millis(5)]),
             txn: TxnOptions::swarm(rng),
             ..usual
         }
-        .collecting(Rng::stream(seed, "options of collecting").chance(COLLECTING))
+        .with_gc(Rng::stream(seed, "options of collecting").chance(GC_SHARE))
     }
 
-    /// Enables GC if `collects` is set. Old versions must be kept for longer than any transaction's message is in flight. The run
-    /// is therefore longer, and has no pauses or late messages.
-    fn collecting(mut self, collects: bool) -> Options {
-        if collects {
-            self.txn.collects = Some(Duration::from_secs(1));
+    /// Enables GC if `gc_interval` is set. Old versions must be kept for longer than any transaction's message is in flight. The
+    /// run is therefore longer, and has no pauses or late messages.
+    fn with_gc(mut self, gc_interval: bool) -> Options {
+        if gc_interval {
+            self.txn.gc_interval = Some(Duration::from_secs(1));
             (self.chaos, self.think) = (self.chaos * 3, self.think * 3);
             (self.network.late, self.pauses) = (0.0, None);
         }
@@ -468,7 +468,7 @@ impl Options {
             replicas: if stores == 5 && rng.chance(0.4) { 5 } else { 3 },
             clients: rng.between(3, 7),
             think: millis(rng, 20, 200),
-            stubborn_clients: 0.5,
+            sticky_clients: 0.5,
             reads: *rng.pick(&[0.3, 0.5, 0.5, 0.7]),
             replica_reads: *rng.pick(&[0.0, 0.0, 0.2, 0.5]),
             key_operations: rng.between(40, 400),
@@ -508,12 +508,12 @@ impl Options {
             crash_at_merge: *rng.pick(&[0.0, 0.05, 0.2]),
             stalls_merges: false,
             hibernate_after: Duration::from_millis(*rng.pick(&[0, 200, 500, 1000])),
-            naps: maybe(rng, 0.4, (1_000, 5_000), (1_000, 3_000)),
+            idle_periods: maybe(rng, 0.4, (1_000, 5_000), (1_000, 3_000)),
             members: *rng.pick(&[1, 3]),
             member_faults: maybe(rng, 0.7, (500, 5_000), (1, 2)),
-            carries_out_orders: rng.chance(0.5),
+            executes_operators: rng.chance(0.5),
             ingests: false,
-            wishes: maybe(rng, 0.7, (200, 3_000), (1, 2)),
+            admin_requests: maybe(rng, 0.7, (200, 3_000), (1, 2)),
             merge_after,
             region_split_keys,
             ..Options::quiet()
@@ -586,7 +586,7 @@ impl fmt::Display for Options {
         write!(f, " real_engine={} failing_calls={}", self.real_engine, self.failing_calls)?;
         write!(f, " memtable={} cache={}", self.engine.memtable_size, self.engine.cache_size)?;
         write!(f, " api={} tables={:?}", self.api.name(), self.tables.rows)?;
-        write!(f, " collects={:?}", self.txn.collects)?;
+        write!(f, " gc_interval={:?}", self.txn.gc_interval)?;
         let recurring = [
             ("crashes", self.crashes),
             ("pauses", self.pauses),
@@ -598,9 +598,9 @@ impl fmt::Display for Options {
             ("conf_changes", self.conf_changes),
             ("splits", self.splits),
             ("merges", self.merges),
-            ("naps", self.naps),
+            ("idle_periods", self.idle_periods),
             ("member_faults", self.member_faults),
-            ("wishes", self.wishes),
+            ("admin_requests", self.admin_requests),
             ("compactions", self.compactions),
             ("bit_flips", self.bit_flips),
             ("full_disks", self.full_disks),
@@ -631,10 +631,14 @@ impl fmt::Display for Options {
         write!(f, " pessimistic={} async_commit={}", txn.pessimistic, txn.async_commit)?;
         write!(f, " one_phase={} heartbeats={}", txn.one_phase, txn.heartbeats)?;
         write!(f, " linearizable={} in_memory={}", txn.linearizable, txn.in_memory)?;
-        write!(f, " ttl={:?} pause={:?} deaths={}", txn.ttl, txn.pause, txn.deaths)?;
+        write!(
+            f,
+            " ttl={:?} pause={:?} client_crashes={}",
+            txn.ttl, txn.pause, txn.client_crashes
+        )?;
         write!(f, " pipelined={} shared_locks={}", txn.pipelined, txn.shared_locks)?;
         write!(f, " replays={} value_padding={}", txn.replays, txn.value_padding)?;
-        write!(f, " members={} carries_out_orders={}", self.members, self.carries_out_orders)?;
+        write!(f, " members={} executes_operators={}", self.members, self.executes_operators)?;
         write!(f, " ingests={}", self.ingests)?;
         write!(f, " merge_after={:?} split_keys={}", self.merge_after, self.region_split_keys)
     }
@@ -659,10 +663,10 @@ mod tests {
             ("conf_changes", |mix| mix.conf_changes.is_some()),
             ("splits", |mix| mix.splits.is_some()),
             ("merges", |mix| mix.merges.is_some()),
-            ("naps", |mix| mix.naps.is_some()),
+            ("idle_periods", |mix| mix.idle_periods.is_some()),
             ("members", |mix| mix.members > 1),
-            ("orders", |mix| mix.carries_out_orders),
-            ("wishes", |mix| mix.wishes.is_some()),
+            ("operators", |mix| mix.executes_operators),
+            ("admin_requests", |mix| mix.admin_requests.is_some()),
             ("hibernation", |mix| !mix.hibernate_after.is_zero()),
             ("lease", |mix| !mix.lease.is_zero()),
         ] {

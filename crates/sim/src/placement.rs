@@ -57,7 +57,7 @@ pub enum Message {
         reply: Result<Reply, pd::Error>,
     },
     /// Requests heartbeats from region leaders.
-    WantReports,
+    RequestHeartbeats,
 }
 
 impl fmt::Display for Message {
@@ -71,7 +71,7 @@ impl fmt::Display for Message {
             }
             Message::Ask { id, .. } => write!(f, "ask {id}"),
             Message::Answer { id, reply } => write!(f, "answer {id} ok={}", reply.is_ok()),
-            Message::WantReports => f.write_str("want-reports"),
+            Message::RequestHeartbeats => f.write_str("request-heartbeats"),
         }
     }
 }
@@ -81,12 +81,12 @@ impl fmt::Display for Message {
 pub enum Timer {
     Tick {
         member: u64,
-        life: u64,
+        incarnation: u64,
     },
     /// The write with this number is durable.
     Synced {
         member: u64,
-        life: u64,
+        incarnation: u64,
         number: u64,
     },
     Fault(Fault),
@@ -104,7 +104,7 @@ pub struct Out {
 struct Slot {
     /// The member's id. For the first member in a slot, it equals the slot number.
     id: u64,
-    life: u64,
+    incarnation: u64,
     disk: Disk,
     stored: Stored,
     /// `None` while the process is down.
@@ -112,7 +112,7 @@ struct Slot {
     /// While the process is paused, the messages that have arrived.
     inbox: Option<Vec<(Node, Message)>>,
     /// The offset of its wall clock.
-    wall_off_ms: i64,
+    wall_offset_ms: i64,
 }
 
 /// All members of the simulated PD cluster.
@@ -188,12 +188,12 @@ impl Members {
             }
             Slot {
                 id,
-                life: 0,
+                incarnation: 0,
                 disk: Disk::new(Rng::stream(seed, &format!("disk-pd{id}")), disks.clone()),
                 stored,
                 running: None,
                 inbox: None,
-                wall_off_ms: 0,
+                wall_offset_ms: 0,
             }
         };
         let mut members = Members {
@@ -238,13 +238,17 @@ impl Members {
 
     pub fn on_timer(&mut self, now: MonoTime, timer: Timer, network: &mut Network, out: &mut Out) {
         match timer {
-            Timer::Tick { member, life } if self.slots[&member].life == life => {
+            Timer::Tick { member, incarnation } if self.slots[&member].incarnation == incarnation => {
                 out.wake.push((now + TICK, timer));
                 if self.slots[&member].inbox.is_none() {
                     self.with(now, member, out, |running, wall, out| running.on_tick(now, wall, out));
                 }
             }
-            Timer::Synced { member, life, number } if self.slots[&member].life == life => {
+            Timer::Synced {
+                member,
+                incarnation,
+                number,
+            } if self.slots[&member].incarnation == incarnation => {
                 self.with(now, member, out, |running, wall, out| {
                     running.on_synced(now, wall, number, out)
                 });
@@ -264,57 +268,64 @@ impl Members {
         Some(answer)
     }
 
-    /// Runs `act` on a member if it is running, and performs the resulting effects.
-    fn with(&mut self, now: MonoTime, member: u64, out: &mut Out, act: impl FnOnce(&mut Member, WallTime, &mut MemberOut)) {
+    /// Runs `step` on a member if it is running, and performs the resulting effects.
+    fn with(&mut self, now: MonoTime, member: u64, out: &mut Out, step: impl FnOnce(&mut Member, WallTime, &mut MemberOut)) {
         let wall = self.wall(now, member);
-        let slot = self.slots.get_mut(&member).expect("places are never removed");
+        let slot = self.slots.get_mut(&member).expect("slots are never removed");
         let Some(running) = &mut slot.running else { return };
-        let mut wants = MemberOut::default();
-        act(running, wall, &mut wants);
-        let life = slot.life;
-        for number in std::mem::take(&mut wants.writes) {
-            out.wake.push((slot.disk.sync(now), Timer::Synced { member, life, number }));
+        let mut effects = MemberOut::default();
+        step(running, wall, &mut effects);
+        let incarnation = slot.incarnation;
+        for number in std::mem::take(&mut effects.writes) {
+            out.wake.push((
+                slot.disk.sync(now),
+                Timer::Synced {
+                    member,
+                    incarnation,
+                    number,
+                },
+            ));
         }
-        self.note(&wants);
-        let (to_people, sent): (Vec<_>, Vec<_>) = wants.send.into_iter().partition(|(to, _)| *to == Node::Pd);
+        self.note(&effects);
+        let (to_admin, sent): (Vec<_>, Vec<_>) = effects.send.into_iter().partition(|(to, _)| *to == Node::Pd);
         out.send
             .extend(sent.into_iter().map(|(to, message)| (Node::Member(member), to, message)));
-        for (_, message) in to_people {
-            self.on_answer_to_people(now, message, out);
+        for (_, message) in to_admin {
+            self.on_admin_response(now, message, out);
         }
     }
 
     fn wall(&self, now: MonoTime, member: u64) -> WallTime {
-        WallTime(true_wall(now).0.saturating_add_signed(self.slots[&member].wall_off_ms))
+        WallTime(true_wall(now).0.saturating_add_signed(self.slots[&member].wall_offset_ms))
     }
 
     /// Starts a member that is down.
     pub fn start(&mut self, now: MonoTime, id: u64, out: &mut Out) {
         let seed = self.rng.seed();
-        let slot = self.slots.get_mut(&id).expect("places are never removed");
+        let slot = self.slots.get_mut(&id).expect("slots are never removed");
         if slot.running.is_some() {
             return;
         }
         slot.running = Some(Member::new(&slot.stored, founder(slot.id), self.merge_after, seed, now));
-        let life = slot.life;
-        out.wake.push((now + TICK, Timer::Tick { member: id, life }));
+        let incarnation = slot.incarnation;
+        out.wake.push((now + TICK, Timer::Tick { member: id, incarnation }));
         self.with(now, id, out, |running, wall, out| running.begin(now, wall, out));
     }
 
     /// Kills a member's process. A random suffix of its unsynced writes is lost.
     pub fn crash(&mut self, id: u64) {
-        let slot = self.slots.get_mut(&id).expect("places are never removed");
+        let slot = self.slots.get_mut(&id).expect("slots are never removed");
         let Some(running) = slot.running.take() else { return };
-        let mut wants = MemberOut::default();
-        slot.stored = running.crash(|unsynced| self.rng.below(unsynced + 1), &mut wants);
-        (slot.life, slot.inbox) = (slot.life + 1, None);
+        let mut effects = MemberOut::default();
+        slot.stored = running.crash(|unsynced| self.rng.below(unsynced + 1), &mut effects);
+        (slot.incarnation, slot.inbox) = (slot.incarnation + 1, None);
         slot.disk.reset();
         self.counts.add("pd_crash");
-        self.note(&wants);
+        self.note(&effects);
     }
 
-    fn note(&mut self, wants: &MemberOut) {
-        self.leaders_lost += u64::from(wants.lost_leader);
-        wants.notes.iter().for_each(|note| self.counts.add(note));
+    fn note(&mut self, effects: &MemberOut) {
+        self.leaders_lost += u64::from(effects.lost_leader);
+        effects.notes.iter().for_each(|note| self.counts.add(note));
     }
 }

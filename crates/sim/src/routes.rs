@@ -16,7 +16,7 @@ use storage::error::WireError;
 pub use client::routing::{Region as Route, Step};
 
 /// The retry step after a timeout.
-pub const SILENCE: Step = Step::Pause {
+pub const AFTER_TIMEOUT: Step = Step::Pause {
     cause: Cause::Unreachable,
     millis_min: 0,
 };
@@ -47,12 +47,12 @@ impl Routes {
     }
 
     /// Updates the cache from a region error, and returns the retry step.
-    pub fn on_refusal(&mut self, asked: &Route, error: Error) -> Step {
+    pub fn on_region_error(&mut self, asked: &Route, error: Error) -> Step {
         self.0.on_error(asked, &wire(error))
     }
 
     /// Switches to the next peer after the presumed leader timed out.
-    pub fn on_silence(&mut self, asked: &Route) {
+    pub fn on_timeout(&mut self, asked: &Route) {
         self.0.try_next_peer(asked);
     }
 }

@@ -87,7 +87,7 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
 
 fn run_world(task: Task, options: Options) -> (Report, History) {
     let mut world = World::new(task.seed, options, task.workload.of_seed(task.seed), task.trace);
-    let failure = live(&mut world).err().map(|failure| FailureReport {
+    let failure = run_phases(&mut world).err().map(|failure| FailureReport {
         step: world.step_number(),
         what: failure.to_string(),
     });
@@ -105,7 +105,7 @@ fn run_world(task: Task, options: Options) -> (Report, History) {
 }
 
 /// Checks safety while faults are injected, and then liveness after healing.
-fn live(world: &mut World) -> Result<(), Failure> {
+fn run_phases(world: &mut World) -> Result<(), Failure> {
     world.begin_chaos();
     let end = world.options.chaos;
     while world.elapsed() < end {
@@ -119,38 +119,38 @@ fn live(world: &mut World) -> Result<(), Failure> {
 /// Requires a healed cluster to make progress, reads all keys back and checks the history.
 pub fn finish(world: &mut World) -> Result<(), Failure> {
     let bound = world.options.heal;
-    let done = wait_for(world, bound, World::end_wishes)?;
-    demand(done, bound, || "no placement driver hears that wishes are taken back".into())?;
-    world.work_clients();
+    let done = wait_for(world, bound, World::undo_admin_requests)?;
+    require(done, bound, || "PD did not undo the admin requests".into())?;
+    world.resume_clients();
     world.expect_progress();
     let done = world.run_until(bound, |world| world.without_progress().is_empty())?;
-    demand(done, bound, || world.without_progress().join(", "))?;
-    world.rest_clients();
+    require(done, bound, || world.without_progress().join(", "))?;
+    world.stop_clients();
     let done = world.run_until(bound, World::clients_are_done)?;
-    demand(done, bound, || "operations did not end".into())?;
+    require(done, bound, || "operations did not end".into())?;
     world.read_all();
     let done = world.run_until(bound, World::clients_are_done)?;
-    demand(done, bound, || "keys could not be read".into())?;
-    if world.options.carries_out_orders {
+    require(done, bound, || "keys could not be read".into())?;
+    if world.options.executes_operators {
         let mut misplaced = None;
         let done = wait_for(world, bound, |world| {
             // A manual operator that was still in a member's log when the faults ended may have been applied since.
-            let are_over = world.end_wishes();
+            let are_over = world.undo_admin_requests();
             misplaced = world.misplaced();
             are_over && misplaced.is_none()
         })?;
-        demand(done, bound, || {
-            misplaced.unwrap_or_else(|| "wishes are not taken back".into())
+        require(done, bound, || {
+            misplaced.unwrap_or_else(|| "admin requests are still in effect".into())
         })?;
     }
     let done = world.run_until(bound, |world| world.corrupt_store().is_none())?;
-    demand(done, bound, || "a corrupt store was not repaired".into())?;
+    require(done, bound, || "a corrupt store was not repaired".into())?;
     let done = world.run_until(bound, World::replicas_agree)?;
-    demand(done, bound, || "replicas did not catch up".into())?;
+    require(done, bound, || "replicas did not catch up".into())?;
     PROGRESS.set((world.step_number(), world.elapsed()));
     world.check_replicas()?;
     world.check_records()?;
-    judge(world)
+    check_history(world)
 }
 
 /// Runs the simulation and polls `done` until it holds. Returns whether that happened within `bound`.
@@ -165,7 +165,7 @@ fn wait_for(world: &mut World, bound: Duration, mut done: impl FnMut(&mut World)
     Ok(true)
 }
 
-fn demand(done: bool, bound: Duration, what: impl FnOnce() -> String) -> Result<(), Failure> {
+fn require(done: bool, bound: Duration, what: impl FnOnce() -> String) -> Result<(), Failure> {
     if done {
         Ok(())
     } else {
@@ -174,7 +174,7 @@ fn demand(done: bool, bound: Duration, what: impl FnOnce() -> String) -> Result<
 }
 
 /// Checks the history recorded so far.
-pub fn judge(world: &mut World) -> Result<(), Failure> {
+pub fn check_history(world: &mut World) -> Result<(), Failure> {
     if world.is_transactional() {
         let operations = world.history.all_operations()?;
         check::snapshot::check(&operations)?;

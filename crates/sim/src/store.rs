@@ -11,12 +11,12 @@ mod executor;
 mod hibernate;
 mod host;
 pub mod ingest;
-mod orders;
+mod maintenance;
+mod operators;
 mod requests;
 mod service;
 mod tables;
 mod tasks;
-mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -40,9 +40,9 @@ use storage::ApiVersion;
 
 pub use self::data::Data;
 use self::host::{Host, LOCATE_ID};
-use self::orders::Orders;
+use self::maintenance::Integrity;
+use self::operators::PendingSplits;
 use self::service::Service;
-use self::upkeep::Integrity;
 use crate::counts::Counts;
 use crate::disk::Disk;
 use crate::fail::{FailPoints, Failing};
@@ -124,14 +124,14 @@ pub struct Out {
 
 /// The simulation parameters of a store, in addition to its configuration.
 #[derive(Clone)]
-pub struct Pace {
+pub struct StoreOptions {
     pub apply_mean: Duration,
     pub batch_max: usize,
     pub flush_interval: Duration,
     /// Whether pessimistic locks stay in the leader's memory.
     pub pessimistic_in_memory: bool,
     /// Whether the store executes PD's operators.
-    pub carries_out_orders: bool,
+    pub executes_operators: bool,
     /// Whether some raw writes are ingested as files.
     pub ingests: bool,
     pub api: ApiVersion,
@@ -166,13 +166,13 @@ impl Cell {
 pub struct Store {
     id: StoreId,
     config: Arc<Config>,
-    pace: Pace,
+    options: StoreOptions,
     rng: Rng,
     data: Data,
     control: Control,
     cells: BTreeMap<RegionId, Cell>,
     service: Service,
-    orders: Orders,
+    pending_splits: PendingSplits,
     poll_due: bool,
     ticks: u64,
     liveness: StoreLiveness,
@@ -190,12 +190,20 @@ pub struct Store {
 
 impl Store {
     /// Starts a store on existing data. `rng` must differ at each start.
-    pub fn start(id: StoreId, config: Arc<Config>, pace: Pace, data: Data, mut rng: Rng, now: MonoTime, out: &mut Out) -> Store {
-        let points = &pace.fail_points;
+    pub fn start(
+        id: StoreId,
+        config: Arc<Config>,
+        options: StoreOptions,
+        data: Data,
+        mut rng: Rng,
+        now: MonoTime,
+        out: &mut Out,
+    ) -> Store {
+        let points = &options.fail_points;
         let (engine, log) = (Failing::new(&data.engine, points), Failing::new(&data.log, points));
         let snapshots = Failing::new(&data.snapshots, points);
         let seed = rng.seed();
-        let space = upkeep::wait_for_space(&data, points, Rng::stream(seed, "space"));
+        let space = maintenance::wait_for_space(&data, points, Rng::stream(seed, "space"));
         let mut control = Control::new(
             id,
             config.clone(),
@@ -213,17 +221,17 @@ impl Store {
             .collect();
         out.wake.push((now + rng.span(Duration::ZERO, config.tick.0), Timer::Tick));
         out.wake
-            .push((now + rng.span(Duration::ZERO, pace.flush_interval), Timer::Flush));
+            .push((now + rng.span(Duration::ZERO, options.flush_interval), Timer::Flush));
         let liveness = StoreLiveness::new(id, &config);
         let host = Host::new(id, data.engine.clone(), rng.seed() >> 1);
         let task_rng = Rng::stream(rng.seed(), "tasks");
-        let service = Service::start(host, &data, &pace, now, task_rng);
+        let service = Service::start(host, &data, &options, now, task_rng);
         Store {
             id,
             config,
             service,
-            orders: Orders::default(),
-            pace,
+            pending_splits: PendingSplits::default(),
+            options,
             rng,
             data,
             control,
@@ -324,10 +332,10 @@ impl Store {
             | Message::SafeTs { id, .. }
             | Message::FileDone { id, .. } => self.service.host.on_response(id, message),
             Message::Located { .. } => self.service.host.on_response(LOCATE_ID, message),
-            Message::WantReports => self.report_all(now, out),
-            Message::Order { region, epoch, operator } => self.on_order(now, region, epoch, *operator, out),
+            Message::RequestHeartbeats => self.report_all(now, out),
+            Message::Operator { region, epoch, operator } => self.on_operator(now, region, epoch, *operator, out),
             Message::Ids { id, first } => self.on_ids(now, id, first),
-            Message::Questions(questions) => questions.into_iter().for_each(|question| self.send_raft(question, out)),
+            Message::MembershipQueries(questions) => questions.into_iter().for_each(|question| self.send_raft(question, out)),
             Message::AskReadIndex { id, request } => self.service.on_read_index(now, from, id, request),
             Message::AskSafeTs { id, request } => self.service.on_safe_ts(now, from, id, request),
             Message::Stage { id, file } => self.service.on_stage(from, id, *file),
@@ -352,7 +360,7 @@ impl Store {
             .unwrap_or_else(|error| self.stop(&error));
         match decision {
             Decision::Drop => {
-                self.note_refused(&message);
+                self.count_dropped(&message);
                 return false;
             }
             Decision::Answer(answer) => {
@@ -365,7 +373,7 @@ impl Store {
                 };
                 let mut fx = Effects::default();
                 cell.peer.destroy(&mut fx);
-                self.carry_out(now, region, fx, out);
+                self.apply_effects(now, region, fx, out);
                 return false;
             }
             Decision::Clear(regions) => {
@@ -392,7 +400,7 @@ impl Store {
     }
 
     /// Counts messages that were dropped because another region on this store covers their range.
-    fn note_refused(&mut self, message: &RaftMessage) {
+    fn count_dropped(&mut self, message: &RaftMessage) {
         let region = RegionId(message.region_id);
         let is_snapshot = message.snapshot.is_some();
         match self.cells.get(&region) {
@@ -408,9 +416,9 @@ impl Store {
     fn create_split_peer(&mut self, now: MonoTime, created: Vec<NewSplitPeer>, out: &mut Out) {
         for created in created {
             let region = RegionId(created.region.id);
-            self.counts.add("region_born");
+            self.counts.add("split_peer_created");
             self.counts
-                .add_many("region_born_over_waiting_peer", u64::from(created.was_waiting));
+                .add_many("split_replaced_uninitialized_peer", u64::from(created.was_waiting));
             let made = self
                 .control
                 .create_split_peer(&created, now)
@@ -440,7 +448,7 @@ impl Store {
                 let applied = |(&region, cell): (&RegionId, &Cell)| (region, cell.peer.peer_id(), cell.applier.applied().index);
                 let applied = self.cells.iter().map(applied).collect();
                 out.wake.push((disk.sync(now), Timer::Flushed { mark, applied }));
-                out.wake.push((now + self.pace.flush_interval, Timer::Flush));
+                out.wake.push((now + self.options.flush_interval, Timer::Flush));
             }
             Timer::Flushed { mark, applied } => self.on_flushed(now, mark, applied, out),
             Timer::Background(region, peer, work) => self.post_to(now, region, peer, work.call(), out),
@@ -473,13 +481,13 @@ impl Store {
             .collect();
         for region in due {
             let Some(cell) = self.cells.get_mut(&region) else { continue };
-            let batch = cell.mailbox.len().min(self.pace.batch_max);
+            let batch = cell.mailbox.len().min(self.options.batch_max);
             let events: Vec<_> = cell.mailbox.drain(..batch).collect();
             let fx = cell.peer.step(now, events);
             if cell.peer.is_leader() && std::mem::replace(&mut cell.led_term, cell.peer.term()) != cell.peer.term() {
                 self.note_leader(region);
             }
-            self.carry_out(now, region, fx, out);
+            self.apply_effects(now, region, fx, out);
         }
         let left = self.cells.values().any(|cell| !cell.mailbox.is_empty());
         if left && !std::mem::replace(&mut self.poll_due, true) {
@@ -487,11 +495,11 @@ impl Store {
         }
     }
 
-    fn carry_out(&mut self, now: MonoTime, region: RegionId, mut fx: Effects, out: &mut Out) {
+    fn apply_effects(&mut self, now: MonoTime, region: RegionId, mut fx: Effects, out: &mut Out) {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         let peer = cell.peer.peer_id();
         for task in fx.apply {
-            self.give_task(now, region, task, out);
+            self.queue_task(now, region, task, out);
         }
         for fetch in fx.fetch {
             let log = self.data.log.clone();
@@ -510,7 +518,7 @@ impl Store {
         }
         if let Some(wanted) = fx.split_wanted {
             self.counts.add("split_by_size");
-            self.divide(wanted.region, wanted.keys, out);
+            self.begin_split(wanted.region, wanted.keys, out);
         }
         self.counts.add_many(
             "log_compacted",
@@ -549,13 +557,13 @@ impl Store {
             self.post(now, child, Event::Lead, out);
         }
         for report in fx.report_parts {
-            out.send.push((Node::Pd, Message::Report(Box::new(report))));
+            out.send.push((Node::Pd, Message::RegionHeartbeat(Box::new(report))));
         }
         if let Some(report) = fx.report {
-            out.send.push((Node::Pd, Message::Report(Box::new(report))));
+            out.send.push((Node::Pd, Message::RegionHeartbeat(Box::new(report))));
         }
         if let Some(question) = fx.ask_placement {
-            self.counts.add("placement_asked_for_members");
+            self.counts.add("membership_query_sent");
             out.send.push((Node::Pd, Message::AskMembership(question)));
         }
         if let Some(hibernates) = fx.hibernates {
@@ -567,7 +575,7 @@ impl Store {
     }
 
     /// Passes the effects of an applied merge step to the other regions on this store.
-    fn spread_merge(&mut self, now: MonoTime, region: RegionId, outcome: &Outcome, out: &mut Out) {
+    fn propagate_merge(&mut self, now: MonoTime, region: RegionId, outcome: &Outcome, out: &mut Out) {
         if let Some(merged) = outcome.merged {
             self.end_merged(merged);
         }
@@ -628,7 +636,7 @@ impl Store {
             return;
         }
         self.syncing = std::mem::take(&mut self.writes);
-        Failing::new(&self.data.log, &self.pace.fail_points)
+        Failing::new(&self.data.log, &self.options.fail_points)
             .write(&self.syncing, false)
             .unwrap_or_else(|error| self.stop(&error));
         if self.syncing.iter().any(|write| write.sync) {
@@ -661,7 +669,7 @@ impl Store {
         let mut outcome = outcome.unwrap_or_else(|error| self.stop(&error));
         self.resume_with(region, std::mem::take(&mut outcome.resumed));
         self.begin_task(now, region, out);
-        self.spread_merge(now, region, &outcome, out);
+        self.propagate_merge(now, region, &outcome, out);
         outcome.answers.into_iter().for_each(|(reply, result)| reply(result));
         outcome.admin_answers.into_iter().for_each(|(reply, result)| reply(result));
         if let Some(job) = outcome.generate {
@@ -690,7 +698,7 @@ impl Store {
             MergeStep::Prepared { left: false, .. } => ("merge_prepared", true),
             MergeStep::Prepared { left: true, .. } => ("merge_prepared_too_late", true),
             MergeStep::Committed(_) => ("merge_committed", true),
-            MergeStep::Aborted => ("merge_given_up", false),
+            MergeStep::Aborted => ("merge_aborted", false),
             MergeStep::RolledBack => ("merge_rolled_back", false),
         };
         self.counts.add(count);
@@ -763,7 +771,7 @@ impl Store {
 
     /// Stops the store's process after a fatal error.
     fn stop<T>(&self, error: &dyn std::error::Error) -> T {
-        self.pace.fail_points.stop(error)
+        self.options.fail_points.stop(error)
     }
 }
 

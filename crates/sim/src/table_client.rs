@@ -27,7 +27,7 @@ use crate::counts::Counts;
 use crate::message::Message;
 use crate::network::Node;
 use crate::rng::Rng;
-use crate::txn_client::collect::Pins;
+use crate::txn_client::gc::Pins;
 use crate::txn_client::program::{self, Port, Program};
 
 /// How often an idle client checks for a new goal.
@@ -133,7 +133,7 @@ impl TableClient {
         Out {
             send: self.port.take_sends(),
             wake: self.port.take_wakes(),
-            violation: self.port.take_broken(),
+            violation: self.port.take_violation(),
         }
     }
 }

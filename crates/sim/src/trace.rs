@@ -29,11 +29,11 @@ impl Trace {
         self.line.clear();
         write!(self.line, "{} {what}", now.0).expect("writing to a String cannot fail");
         self.hash = (self.hash.rotate_left(5) ^ hash_words(self.line.as_bytes())).wrapping_mul(0x0000_0100_0000_01b3);
-        self.tell(now, what);
+        self.print_line(now, what);
     }
 
     /// Prints an informational line, which is not part of the hash.
-    pub fn tell(&self, now: MonoTime, what: fmt::Arguments<'_>) {
+    pub fn print_line(&self, now: MonoTime, what: fmt::Arguments<'_>) {
         if self.print {
             eprintln!("{:11.6} {what}", std::time::Duration::from_nanos(now.0).as_secs_f64());
         }

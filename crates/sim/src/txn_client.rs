@@ -7,11 +7,11 @@
 //! - [`session`] routes and retries requests.
 //! - [`resolve`] resolves other transactions' locks.
 //! - [`transaction`] runs one [`script`].
-//! - [`collect`] drives GC.
+//! - [`gc`] drives GC.
 //! - [`client`] is the interface to the rest of the simulator.
 
 pub mod client;
-pub mod collect;
+pub mod gc;
 pub mod program;
 pub mod resolve;
 pub mod script;

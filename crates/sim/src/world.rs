@@ -40,10 +40,10 @@ use crate::placement::link::{self, Links};
 use crate::placement::{self, BEGIN, Members};
 use crate::queue::Queue;
 use crate::rng::Rng;
-use crate::store::{self, Data, Pace, Store, Timer};
+use crate::store::{self, Data, Store, StoreOptions, Timer};
 use crate::table_client::TableClient;
 use crate::trace::Trace;
-use crate::txn_client::collect::Pins;
+use crate::txn_client::gc::Pins;
 use crate::workload::txn::TxnGenerator;
 use crate::workload::{Generator, LETTERS};
 
@@ -58,7 +58,7 @@ pub(crate) enum Event {
     },
     StoreTimer {
         store: u64,
-        life: u64,
+        incarnation: u64,
         timer: Timer,
     },
     Member(placement::Timer),
@@ -85,7 +85,7 @@ pub(crate) enum Event {
 
 /// The host of one store: its process, disk and fail points.
 struct Slot {
-    life: u64,
+    incarnation: u64,
     disk: Disk,
     fail_points: Arc<FailPoints>,
     state: State,
@@ -107,7 +107,7 @@ enum Input {
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     #[error(transparent)]
-    Broken(#[from] crate::observer::Broken),
+    SafetyViolation(#[from] crate::observer::SafetyViolation),
     #[error(transparent)]
     Violation(#[from] history::check::Violation),
     #[error("history of the run")]
@@ -116,8 +116,8 @@ pub enum Failure {
     NoProgress { what: String, bound: Duration },
     #[error("replicas of region {region} differ: {what}")]
     ReplicasDiffer { region: u64, what: String },
-    #[error("client {client} was promised otherwise: {what}")]
-    Promise { client: u64, what: String },
+    #[error("client {client} observed a violation: {what}")]
+    Guarantee { client: u64, what: String },
     #[error("records of the stores: {what}")]
     Records { what: String },
     #[error("table {table}: {what}")]
@@ -152,10 +152,10 @@ pub struct World {
     /// Whether random faults are injected.
     chaos: bool,
     /// No client starts an operation before this time.
-    napping_until: MonoTime,
+    idle_until: MonoTime,
     regions: Vec<Region>,
     /// The region before the initial split, for clients with stale routes.
-    ancient: Region,
+    unsplit_region: Region,
     next_process: u64,
 }
 
@@ -191,7 +191,7 @@ fn first_regions(options: &Options) -> (Vec<Region>, Region) {
         ..Default::default()
     };
     let regions: Vec<Region> = (0..options.regions).map(region).collect();
-    let ancient = Region {
+    let unsplit_region = Region {
         start_key: Bytes::new(),
         end_key: Bytes::new(),
         region_epoch: Some(RegionEpoch {
@@ -200,7 +200,7 @@ fn first_regions(options: &Options) -> (Vec<Region>, Region) {
         }),
         ..regions[0].clone()
     };
-    (regions, ancient)
+    (regions, unsplit_region)
 }
 
 impl World {
@@ -208,7 +208,7 @@ impl World {
     pub fn new(seed: u64, options: Options, workload: Workload, print: bool) -> World {
         assert!(
             options.regions as usize <= LETTERS.len(),
-            "{} regions, wanted at most {}",
+            "{} regions, expected at most {}",
             options.regions,
             LETTERS.len()
         );
@@ -229,10 +229,10 @@ impl World {
             ..Config::default()
         };
         assert_eq!(config.validate(), Vec::<String>::new(), "options make a bad configuration");
-        let (regions, ancient) = first_regions(&options);
+        let (regions, unsplit_region) = first_regions(&options);
         let disk = |name: &str| Disk::new(Rng::stream(seed, name), options.disk.clone());
         let slot = |id: u64| Slot {
-            life: 0,
+            incarnation: 0,
             disk: disk(&format!("disk{id}")),
             fail_points: FailPoints::new(Rng::stream(seed, &format!("fail points of store{id}"))),
             state: State::Down(Data::bootstrap(
@@ -272,13 +272,13 @@ impl World {
             admin_outcomes: Arc::default(),
             rng_faults: Rng::stream(seed, "faults"),
             chaos: false,
-            napping_until: MonoTime::default(),
+            idle_until: MonoTime::default(),
             regions,
-            ancient,
+            unsplit_region,
             next_process: 1,
             options,
         };
-        world.carry_out_members(out);
+        world.apply_member_effects(out);
         for id in world.store_ids() {
             world.start(id);
         }
@@ -361,8 +361,12 @@ impl World {
                 self.trace.note(now, format_args!("{from}->{to} {}", Short(&message)));
                 self.deliver(from, to, *message)?;
             }
-            Event::StoreTimer { store, life, timer } => {
-                if self.stores[&store].life == life {
+            Event::StoreTimer {
+                store,
+                incarnation,
+                timer,
+            } => {
+                if self.stores[&store].incarnation == incarnation {
                     self.trace.note(now, format_args!("store{store} {}", timer.name()));
                     self.store_input(store, Input::Timer(timer))?;
                 }
@@ -374,13 +378,13 @@ impl World {
             Event::Link { node } => {
                 let mut out = link::Out::default();
                 self.links.on_timer(now, node, &mut out);
-                self.carry_out_link(node, out);
+                self.apply_link_effects(node, out);
             }
             Event::ClientWake { client, number } if self.is_table_client(client) => self.wake_table_client(client, number)?,
             Event::ClientWake { client, number } if self.is_transactional() => self.wake_txn_client(client, number)?,
             Event::ClientWake { client, number } => self.wake_client(client, number),
-            Event::ClientNext { client } if self.queue.now() < self.napping_until => {
-                self.queue.push(self.napping_until, Event::ClientNext { client });
+            Event::ClientNext { client } if self.queue.now() < self.idle_until => {
+                self.queue.push(self.idle_until, Event::ClientNext { client });
             }
             Event::ClientNext { client } if self.is_transactional() => self.begin_transaction(client)?,
             Event::ClientNext { client } => self.begin_operation(client),
@@ -399,7 +403,7 @@ impl World {
             (to, Message::Placement(message)) => {
                 let mut out = link::Out::default();
                 self.links.on_message(self.queue.now(), to, message, &mut out);
-                self.carry_out_link(to, out);
+                self.apply_link_effects(to, out);
             }
             (Node::Store(store), message) => {
                 if self.stores.contains_key(&store) {
@@ -430,14 +434,15 @@ impl World {
         if let Err(point) = stepped {
             self.counts.add(point);
             // Messages from before the failure may already have been sent.
-            self.carry_out_store(store, out)?;
-            self.crash_for_a_moment(store);
+            self.apply_store_effects(store, out)?;
+            self.crash_and_restart(store);
             return Ok(());
         }
         if self.trace.is_printing() {
-            running
-                .peers()
-                .for_each(|peer| self.trace.tell(now, format_args!("    store{store} {}", Position(peer))));
+            running.peers().for_each(|peer| {
+                self.trace
+                    .print_line(now, format_args!("    store{store} {}", Position(peer)))
+            });
         }
         if running.take_split_recently() {
             self.maybe_crash_after_split(store);
@@ -447,23 +452,30 @@ impl World {
             self.maybe_crash_in_merge(store);
             self.maybe_stall_merge(store);
         }
-        self.carry_out_store(store, out)
+        self.apply_store_effects(store, out)
     }
 
-    fn carry_out_store(&mut self, store: u64, out: store::Out) -> Result<(), Failure> {
-        let life = self.stores[&store].life;
+    fn apply_store_effects(&mut self, store: u64, out: store::Out) -> Result<(), Failure> {
+        let incarnation = self.stores[&store].incarnation;
         for (at, timer) in out.wake {
-            self.queue.push(at, Event::StoreTimer { store, life, timer });
+            self.queue.push(
+                at,
+                Event::StoreTimer {
+                    store,
+                    incarnation,
+                    timer,
+                },
+            );
         }
         for (to, message) in out.send {
             if let Message::Raft(raft) | Message::Snapshot { message: raft, .. } = &message {
-                self.observer.hear(raft)?;
+                self.observer.observe(raft)?;
                 self.counts
                     .add_many("transfer_began", u64::from(raft.kind == kind::TIMEOUT_NOW));
                 self.maybe_crash_at(store, raft);
             }
             if let Message::AskIds { .. } = &message {
-                self.maybe_crash_placement();
+                self.maybe_crash_pd_leader();
             }
             self.send(Node::Store(store), to, message);
         }
@@ -474,7 +486,7 @@ impl World {
         if to == Node::Pd {
             let mut out = link::Out::default();
             self.links.ask(self.queue.now(), from, message, &mut out);
-            return self.carry_out_link(from, out);
+            return self.apply_link_effects(from, out);
         }
         let arrivals = self.network.send(self.queue.now(), from, to, message.is_repeatable());
         let Some((&last, earlier)) = arrivals.split_last() else {
@@ -496,11 +508,11 @@ impl World {
         let slot = self.stores.get_mut(&id).expect("only known stores start");
         let State::Down(data) = &slot.state else { return };
         self.links.forget(Node::Store(id));
-        slot.life += 1;
+        slot.incarnation += 1;
         let in_memory = self.options.txn.in_memory;
-        let pace = Pace {
+        let options = StoreOptions {
             pessimistic_in_memory: in_memory,
-            carries_out_orders: self.options.carries_out_orders,
+            executes_operators: self.options.executes_operators,
             ingests: self.options.ingests,
             api: self.options.api,
             apply_mean: self.options.apply_mean,
@@ -508,17 +520,18 @@ impl World {
             flush_interval: self.options.flush_interval,
             fail_points: slot.fail_points.clone(),
         };
-        let rng = Rng::stream(self.seed, &format!("store{id} life{}", slot.life));
+        let rng = Rng::stream(self.seed, &format!("store{id} life{}", slot.incarnation));
         let mut out = store::Out::default();
-        let start = || Store::start(StoreId(id), self.config.clone(), pace, data.clone(), rng, now, &mut out);
+        let start = || Store::start(StoreId(id), self.config.clone(), options, data.clone(), rng, now, &mut out);
         let Ok(running) = slot.fail_points.watch(start) else {
             self.counts.add("failed_start");
             slot.state = State::Down(data.crash(&mut self.rng_faults, &mut self.counts));
             return self.restart_soon(id);
         };
         slot.state = State::Up(Box::new(running));
-        self.trace.note(now, format_args!("store{id} starts life {}", slot.life));
-        self.carry_out_store(id, out).expect("a store that starts sends nothing");
+        self.trace
+            .note(now, format_args!("store{id} starts incarnation {}", slot.incarnation));
+        self.apply_store_effects(id, out).expect("a store that starts sends nothing");
     }
 
     fn running(&self, store: u64) -> Option<&Store> {
@@ -578,7 +591,7 @@ impl std::fmt::Display for Short<'_> {
                 write!(
                     f,
                     "request {} r{} peer={} epoch={:?} {:?}",
-                    request.id, ctx.region, ctx.peer, ctx.epoch.version, request.act
+                    request.id, ctx.region, ctx.peer, ctx.epoch.version, request.action
                 )
             }
             Message::Response(response) => write!(f, "response {} {:?}", response.id, response.result),
@@ -586,25 +599,29 @@ impl std::fmt::Display for Short<'_> {
                 write!(
                     f,
                     "request {} r{} peer={} {:?} {:?}",
-                    request.id, request.ctx.region, request.ctx.peer, request.way, request.act
+                    request.id, request.ctx.region, request.ctx.peer, request.read_mode, request.action
                 )
             }
             Message::TxnResponse(response) => write!(f, "response {} {:?}", response.id, response.result),
             Message::TableRequest(request) => {
                 let ctx = &request.ctx;
-                write!(f, "request {} r{} peer={} {}", request.id, ctx.region, ctx.peer, request.act)
+                write!(
+                    f,
+                    "request {} r{} peer={} {}",
+                    request.id, ctx.region, ctx.peer, request.action
+                )
             }
             Message::TableResponse(response) => {
                 write!(f, "response {} {:?}", response.id, response.result.as_ref().map(Vec::len))
             }
             Message::Timestamp { id, ts } => write!(f, "timestamp {id} {ts}"),
-            Message::Report(report) => write!(
+            Message::RegionHeartbeat(report) => write!(
                 f,
                 "report r{} term={} {:?}",
                 report.region.id, report.term, report.region.region_epoch
             ),
             Message::Placement(message) => write!(f, "{message}"),
-            Message::Order { region, epoch, operator } => write!(f, "order r{region} {epoch:?} {operator:?}"),
+            Message::Operator { region, epoch, operator } => write!(f, "operator r{region} {epoch:?} {operator:?}"),
             Message::Located { region, leader } => write!(f, "located r{} at {} {:?}", region.id, leader.id, region.region_epoch),
             other => f.write_str(other.name()),
         }

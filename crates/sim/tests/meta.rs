@@ -19,7 +19,7 @@ fn plan(workload: Workload, seeds: u64) -> Plan {
     }
 }
 
-fn must_run_twice_alike(workload: Workload) {
+fn must_be_deterministic(workload: Workload) {
     let seeds = if workload == Workload::Combined { 4 } else { 20 };
     let summary = campaign(
         Plan {
@@ -29,33 +29,33 @@ fn must_run_twice_alike(workload: Workload) {
         |_| {},
     );
     assert_eq!(summary.runs, seeds);
-    assert_eq!(summary.differing, Vec::<u64>::new(), "seeds whose second run was another one");
+    assert_eq!(summary.differing, Vec::<u64>::new(), "seeds whose second run differed");
     assert!(summary.failures.is_empty(), "{:?}", summary.failures);
 }
 
 #[test]
 fn raw_seeds_are_deterministic() {
-    must_run_twice_alike(Workload::All);
+    must_be_deterministic(Workload::All);
 }
 
 #[test]
 fn txn_seeds_are_deterministic() {
-    must_run_twice_alike(Workload::Txn);
+    must_be_deterministic(Workload::Txn);
 }
 
 #[test]
 fn elastic_seeds_are_deterministic() {
-    must_run_twice_alike(Workload::Elastic);
+    must_be_deterministic(Workload::Elastic);
 }
 
 #[test]
 fn members_seeds_are_deterministic() {
-    must_run_twice_alike(Workload::Members);
+    must_be_deterministic(Workload::Members);
 }
 
 #[test]
 fn combined_seeds_are_deterministic() {
-    must_run_twice_alike(Workload::Combined);
+    must_be_deterministic(Workload::Combined);
 }
 
 /// Checks that a seed fails with the bug, and that the same seed passes without it.

@@ -64,7 +64,7 @@ fn one_partition() {
         },
     );
     must_put(&mut world, "ar0", "1");
-    let (old, _) = world.leader(REGION).expect("a leader that took a write");
+    let (old, _) = world.leader(REGION).expect("the region has a leader");
     // Leave the leader with one follower, which is a minority.
     let other = world.store_ids().into_iter().find(|&id| id != old).expect("five stores");
     let (minority, majority): (Vec<_>, Vec<_>) = world
@@ -72,20 +72,20 @@ fn one_partition() {
         .into_iter()
         .map(Node::Store)
         .partition(|&node| node == Node::Store(old) || node == Node::Store(other));
-    world.network.separate(&minority, &majority);
+    world.network.cut_both_ways(&minority, &majority);
     must_put(&mut world, "ar0", "2");
     let (new, _) = world.leader(REGION).expect("the majority's leader");
     assert!(majority.contains(&Node::Store(new)), "store {new} leads from the minority");
     assert_eq!(must_get(&mut world, "ar0").as_deref(), Some("2"));
     // The minority could commit nothing, and must catch up after the partition heals.
     let applied = world.replica(other, REGION).expect("a follower of the minority").applied;
-    world.network.mend_all();
-    world.run_for(Duration::from_secs(3)).expect("promises kept");
+    world.network.reconnect_all();
+    world.run_for(Duration::from_secs(3)).expect("no invariant is violated");
     assert!(
         world.replica(other, REGION).expect("it runs").applied > applied,
         "the minority does not catch up"
     );
-    finish(&mut world).expect("a healthy end");
+    finish(&mut world).expect("the final checks pass");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn a_minority_serves_no_requests() {
         },
     );
     must_put(&mut world, "ar0", "1");
-    let (leader, _) = world.leader(REGION).expect("a leader that took a write");
+    let (leader, _) = world.leader(REGION).expect("the region has a leader");
     for id in world.store_ids().into_iter().filter(|&id| id != leader) {
         world.crash(id);
     }
@@ -113,12 +113,12 @@ fn a_minority_serves_no_requests() {
         },
     ] {
         // Longer than the lease and the quorum check.
-        world.run_for(Duration::from_secs(4)).expect("promises kept");
-        let ended = world.perform(0, op).expect("promises kept");
+        world.run_for(Duration::from_secs(4)).expect("no invariant is violated");
+        let ended = world.perform(0, op).expect("no invariant is violated");
         assert_ne!(ended.kind, Kind::Ok, "one store of three answered {ended:?}");
     }
     world.heal();
-    finish(&mut world).expect("a healthy end");
+    finish(&mut world).expect("the final checks pass");
 }
 
 #[test]
@@ -197,18 +197,18 @@ fn all_stores_crash_at_once() {
         let value = format!("v{round}");
         must_put(&mut world, "ar0", &value);
         world.store_ids().into_iter().for_each(|id| world.crash(id));
-        world.run_for(Duration::from_millis(500)).expect("promises kept");
+        world.run_for(Duration::from_millis(500)).expect("no invariant is violated");
         world.store_ids().into_iter().for_each(|id| world.restart(id));
         assert_eq!(must_get(&mut world, "ar0"), Some(value), "an acknowledged write is gone");
     }
-    finish(&mut world).expect("a healthy end");
+    finish(&mut world).expect("the final checks pass");
 }
 
 /// Partitions a follower, and writes until the leader has compacted its log past the follower's. Returns the follower, still
 /// partitioned.
 fn leave_behind(world: &mut World) -> u64 {
     must_put(world, "ar0", "first");
-    let (leader, _) = world.leader(REGION).expect("a leader that took a write");
+    let (leader, _) = world.leader(REGION).expect("the region has a leader");
     let lagging = world.store_ids().into_iter().find(|&id| id != leader).expect("three stores");
     let others: Vec<_> = world
         .store_ids()
@@ -216,7 +216,7 @@ fn leave_behind(world: &mut World) -> u64 {
         .filter(|&id| id != lagging)
         .map(Node::Store)
         .collect();
-    world.network.separate(&[Node::Store(lagging)], &others);
+    world.network.cut_both_ways(&[Node::Store(lagging)], &others);
     let has = world.replica(lagging, REGION).expect("it runs").last_index;
     for n in 0..150 {
         must_put(world, &format!("ar{n}"), &format!("w{n}"));
@@ -225,7 +225,7 @@ fn leave_behind(world: &mut World) -> u64 {
         world.replica(leader, REGION).is_some_and(|r| r.first_index > has + 1)
     });
     assert!(
-        compacted.expect("promises kept"),
+        compacted.expect("no invariant is violated"),
         "the leader's log still reaches the follower cut off at {has}"
     );
     lagging
@@ -235,8 +235,8 @@ fn leave_behind(world: &mut World) -> u64 {
 fn one_snapshot() {
     let mut world = world(4, compacting());
     let lagging = leave_behind(&mut world);
-    world.network.mend_all();
-    finish(&mut world).expect("a healthy end");
+    world.network.reconnect_all();
+    finish(&mut world).expect("the final checks pass");
     assert!(
         world.all_counts().get("raft_snapshot_installed") > 0,
         "the follower caught up without a raft snapshot"
@@ -256,15 +256,15 @@ fn one_snapshot() {
 fn snapshot_recover() {
     let mut world = world(5, compacting());
     leave_behind(&mut world);
-    world.network.mend_all();
+    world.network.reconnect_all();
     let installed = world.run_until(Duration::from_secs(30), |world| {
         world.all_counts().get("raft_snapshot_installed") > 0
     });
-    assert!(installed.expect("promises kept"), "no raft snapshot came");
+    assert!(installed.expect("no invariant is violated"), "no raft snapshot came");
     world.store_ids().into_iter().for_each(|id| world.crash(id));
     world.store_ids().into_iter().for_each(|id| world.restart(id));
     assert_eq!(must_get(&mut world, "ar149").as_deref(), Some("w149"));
-    finish(&mut world).expect("a healthy end");
+    finish(&mut world).expect("the final checks pass");
 }
 
 #[test]
@@ -273,7 +273,7 @@ fn log_stays_short() {
     for n in 0..400 {
         must_put(&mut world, "ar0", &format!("w{n}"));
     }
-    world.run_for(Duration::from_secs(5)).expect("promises kept");
+    world.run_for(Duration::from_secs(5)).expect("no invariant is violated");
     for replica in world.replicas(REGION) {
         let entries = replica.last_index + 1 - replica.first_index;
         assert!(
@@ -283,7 +283,7 @@ fn log_stays_short() {
             replica.last_index
         );
     }
-    finish(&mut world).expect("a healthy end");
+    finish(&mut world).expect("the final checks pass");
 }
 
 #[test]
@@ -342,10 +342,10 @@ fn transfer_leader() {
         let led = world.run_until(Duration::from_secs(5), |world| {
             world.leader(REGION).is_some_and(|(id, _)| id == store)
         });
-        assert!(led.expect("promises kept"), "store {store} does not lead");
+        assert!(led.expect("no invariant is violated"), "store {store} does not lead");
         must_put(&mut world, "ar0", &format!("by {store}"));
     }
-    finish(&mut world).expect("a healthy end");
+    finish(&mut world).expect("the final checks pass");
 }
 
 #[test]
@@ -367,15 +367,15 @@ fn lease_expires_during_a_pause() {
         op => panic!("{op:?} ended without a value"),
     };
     // This read makes the second client cache the store that is about to be paused.
-    assert_eq!(value(world.perform(1, get()).expect("promises kept")), "ar0 old");
-    let (paused, _) = world.leader(REGION).expect("a leader that took a write");
+    assert_eq!(value(world.perform(1, get()).expect("no invariant is violated")), "ar0 old");
+    let (paused, _) = world.leader(REGION).expect("the region has a leader");
     world.pause(paused);
     must_put(&mut world, "ar0", "new");
-    world.begin(1, get()).expect("promises kept");
-    world.run_for(Duration::from_millis(50)).expect("promises kept");
-    world.resume(paused).expect("promises kept");
-    assert!(value(world.end(1).expect("promises kept")).starts_with("ar0 new"));
-    finish(&mut world).expect("a healthy end");
+    world.begin(1, get()).expect("no invariant is violated");
+    world.run_for(Duration::from_millis(50)).expect("no invariant is violated");
+    world.resume(paused).expect("no invariant is violated");
+    assert!(value(world.end(1).expect("no invariant is violated")).starts_with("ar0 new"));
+    finish(&mut world).expect("the final checks pass");
 }
 
 /// Retries a membership change until the leader has applied it, because an earlier change may still be in flight.
@@ -393,7 +393,7 @@ fn must_change(world: &mut World, region: RegionId, kind: ConfKind, peer: &Peer)
             }
             world.change_membership(region, raftstore::region::epoch(&current), vec![one(kind, peer)]);
         }
-        world.run_for(Duration::from_millis(500)).expect("promises kept");
+        world.run_for(Duration::from_millis(500)).expect("no invariant is violated");
     }
     panic!("the change {kind:?} of {peer:?} does not take place");
 }
@@ -416,16 +416,16 @@ fn basic_conf_change() {
     let first = *raftstore::region::peer_on(&world.regions()[0], base::StoreId(2)).expect("bootstrapped there");
     if world.leader(REGION).is_some_and(|(store, _)| store == 2) {
         world.transfer(REGION, PeerId(added[0].id));
-        world.run_for(Duration::from_secs(2)).expect("promises kept");
+        world.run_for(Duration::from_secs(2)).expect("no invariant is violated");
     }
     must_change(&mut world, REGION, ConfKind::Remove, &first);
     let gone = world.run_until(Duration::from_secs(10), |world| world.replica(2, REGION).is_none());
-    assert!(gone.expect("promises kept"), "the removed peer is still there");
+    assert!(gone.expect("no invariant is violated"), "the removed peer is still there");
     must_put(&mut world, "ar0", "2");
     // Add the store again with a new peer. The old peer's id must not interfere.
     let again = world.new_peer(2);
     must_change(&mut world, REGION, ConfKind::AddVoter, &again);
-    finish(&mut world).expect("a healthy end");
+    finish(&mut world).expect("the final checks pass");
     assert_eq!(world.replicas(REGION).len(), 5);
 }
 
@@ -448,9 +448,12 @@ fn conf_change_remove_leader() {
     let moved = world.run_until(Duration::from_secs(20), |world| {
         world.leader(REGION).is_some_and(|(id, _)| id != store)
     });
-    assert!(moved.expect("promises kept"), "nobody leads after the leader removed itself");
+    assert!(
+        moved.expect("no invariant is violated"),
+        "there is no leader after the leader removed itself"
+    );
     must_put(&mut world, "ar0", "2");
-    finish(&mut world).expect("a healthy end");
+    finish(&mut world).expect("the final checks pass");
     assert!(world.replica(store, REGION).is_none(), "the removed leader keeps its data");
 }
 
@@ -462,31 +465,31 @@ fn a_region_survives_losing_both_stores_of_a_move() {
         12,
         Options {
             stores: 4,
-            carries_out_orders: true,
+            executes_operators: true,
             ..Options::quiet()
         },
     );
     must_put(&mut world, "ar0", "1");
     let want = ManualRequest::Move(StoreId(1), StoreId(4));
-    let asked = world.ask_placement(ClusterRequest::ManualRequest(REGION, want));
-    assert!(asked.is_some(), "nobody leads the placement driver");
+    let asked = world.ask_pd(ClusterRequest::ManualRequest(REGION, want));
+    assert!(asked.is_some(), "PD has no leader");
     let has_moved = (0..30_000).any(|_| {
-        world.run_for(Duration::from_millis(1)).expect("promises kept");
+        world.run_for(Duration::from_millis(1)).expect("no invariant is violated");
         let led = world.leader(REGION);
         let new = led.and_then(|(_, leader)| raftstore::region::peer_on(leader.region(), StoreId(4)));
         new.is_some_and(|peer| peer.role() != PeerRole::Learner)
     });
-    assert!(has_moved, "the new copy never votes");
+    assert!(has_moved, "the new replica never became a voter");
     [1, 4].into_iter().for_each(|store| world.crash(store));
     must_put(&mut world, "ar0", "2");
     world.heal();
-    finish(&mut world).expect("a healthy end");
+    finish(&mut world).expect("the final checks pass");
 }
 
 /// Waits until a region has a leader, and returns the leader's view of it.
 fn must_be_led(world: &mut World, region: RegionId) -> Region {
     let led = world.run_until(Duration::from_secs(10), |world| world.leader(region).is_some());
-    assert!(led.expect("promises kept"), "nobody leads region {region}");
+    assert!(led.expect("no invariant is violated"), "region {region} has no leader");
     (**world.leader(region).expect("it has one").1.region()).clone()
 }
 
@@ -529,15 +532,19 @@ fn stale_peers_are_removed_after_all_known_peers_moved() {
             let epoch = raftstore::region::epoch(leader.region());
             world.merge(store, merged, epoch, target);
         }
-        world.run_for(Duration::from_millis(500)).expect("promises kept");
+        world.run_for(Duration::from_millis(500)).expect("no invariant is violated");
     }
     assert_eq!(world.region_ids().into_iter().collect::<Vec<_>>(), [REGION]);
     world.restart(3);
-    let lies_there = |world: &World| [REGION, merged].map(|region| world.replica(3, region).is_some());
-    assert_eq!(lies_there(&world), [true, true], "it was away when they left");
-    let gone = world.run_until(Duration::from_secs(60), |world| lies_there(world) == [false, false]);
-    assert!(gone.expect("promises kept"), "still there: {:?}", lies_there(&world));
-    finish(&mut world).expect("a healthy end");
+    let has_replicas = |world: &World| [REGION, merged].map(|region| world.replica(3, region).is_some());
+    assert_eq!(has_replicas(&world), [true, true], "store 3 missed the removals");
+    let gone = world.run_until(Duration::from_secs(60), |world| has_replicas(world) == [false, false]);
+    assert!(
+        gone.expect("no invariant is violated"),
+        "still there: {:?}",
+        has_replicas(&world)
+    );
+    finish(&mut world).expect("the final checks pass");
 }
 
 #[test]
@@ -554,9 +561,9 @@ fn a_stale_epoch_changes_nothing() {
     let fourth = world.new_peer(4);
     must_change(&mut world, REGION, ConfKind::AddVoter, &fourth);
     world.change_membership(REGION, old, vec![one(ConfKind::Remove, &fourth)]);
-    world.run_for(Duration::from_secs(3)).expect("promises kept");
-    assert_eq!(world.all_counts().get("admin_refused"), 1);
-    finish(&mut world).expect("a healthy end");
+    world.run_for(Duration::from_secs(3)).expect("no invariant is violated");
+    assert_eq!(world.all_counts().get("admin_rejected"), 1);
+    finish(&mut world).expect("the final checks pass");
     assert_eq!(world.replicas(REGION).len(), 4);
 }
 
@@ -611,14 +618,14 @@ fn an_asymmetric_partition_does_not_stop_the_region() {
     let mut world = world(12, Options::quiet());
     must_put(&mut world, "ar0", "1");
     world.partition(Cut::Ring);
-    let (leader, _) = world.leader(REGION).expect("a leader that took a write");
+    let (leader, _) = world.leader(REGION).expect("the region has a leader");
     let follower = world.store_ids().into_iter().find(|&id| id != leader).expect("three stores");
     // One follower receives nothing from the leader, but can send to all. It must not cause repeated elections.
-    world.network.silence(&[Node::Store(leader)], &[Node::Store(follower)]);
+    world.network.cut_one_way(&[Node::Store(leader)], &[Node::Store(follower)]);
     let before = world.leaders();
     for n in 0..20 {
         must_put(&mut world, "ar0", &format!("w{n}"));
-        world.run_for(Duration::from_millis(500)).expect("promises kept");
+        world.run_for(Duration::from_millis(500)).expect("no invariant is violated");
     }
     assert!(
         world.leaders() <= before + 2,
@@ -626,5 +633,5 @@ fn an_asymmetric_partition_does_not_stop_the_region() {
         world.leaders() - before
     );
     world.heal();
-    finish(&mut world).expect("a healthy end");
+    finish(&mut world).expect("the final checks pass");
 }

@@ -216,7 +216,7 @@ impl Callers {
         while let Some(ended) = self.tasks.join_next().await {
             ended.context("a caller panicked")??;
         }
-        self.recorder.judge()?;
+        self.recorder.check()?;
         let answered = |caller: &Arc<Caller>| caller.seen.lock().expect("no panic inside").waits.len();
         let answered = self.callers.iter().map(answered).sum();
         ensure!(answered > 0, "nothing was answered");

@@ -101,7 +101,7 @@ impl Load {
 
     /// Checks the history and all preloaded values. Returns the number of preloaded values.
     pub async fn check(&self, client: &RawClient) -> Result<u64> {
-        self.recorder.judge()?;
+        self.recorder.check()?;
         check_preloaded(client, 0..self.preloaded).await
     }
 }

@@ -71,7 +71,7 @@ fn check_cycles(operations: &[Operation], model: &str) -> Result<(), Violation> 
         (Valid::Unknown, Some((kind, _))) if kind == "empty-transaction-graph" => Ok(()),
         (_, worst) => Err(Violation::Isolation {
             kind: worst.map_or("unknown".into(), |(kind, _)| kind.clone()),
-            why: worst.map_or("the check was inconclusive".into(), |(_, anomaly)| {
+            reason: worst.map_or("the check was inconclusive".into(), |(_, anomaly)| {
                 anomaly.explanation.clone()
             }),
         }),

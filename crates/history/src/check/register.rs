@@ -180,7 +180,7 @@ mod tests {
                 time_ns: time as u64,
                 node: String::new(),
                 op,
-                why: String::new(),
+                reason: String::new(),
             });
         }
         history.operations().unwrap()

@@ -8,7 +8,7 @@ use super::{Violation, group_of, is_ok, kind_of, txns};
 use crate::Operation;
 
 /// The second letter of the keys of groups that are read without locks.
-pub const OPEN: u8 = b'w';
+pub const UNLOCKED: u8 = b'w';
 /// The second letter of the keys of groups that are read with locks.
 pub const LOCKED: u8 = b'x';
 
@@ -17,7 +17,7 @@ pub fn check(operations: &[Operation]) -> Result<u64, Violation> {
     if let Some((group, taken)) = skewed(operations, LOCKED).into_iter().next() {
         return Err(Violation::WriteSkew { group, taken });
     }
-    Ok(skewed(operations, OPEN).len() as u64)
+    Ok(skewed(operations, UNLOCKED).len() as u64)
 }
 
 /// Returns the groups in which several keys were taken, with those keys.

@@ -8,10 +8,10 @@ use pd::Reply;
 use super::*;
 
 /// The request timeout.
-const PATIENCE: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum RequestKind {
     Timestamp,
     Ids,
 }
@@ -23,13 +23,13 @@ pub(super) struct Client {
     /// Its process number in the history.
     process: u64,
     /// The id of the last request.
-    asked: u64,
-    open: Option<Ask>,
-    believes: u64,
+    request_id: u64,
+    open: Option<RequestKind>,
+    presumed_leader: u64,
     /// The number of successful requests.
     pub done: u64,
     /// Whether it has stopped sending requests.
-    pub rest: bool,
+    pub is_stopped: bool,
 }
 
 impl Client {
@@ -38,11 +38,11 @@ impl Client {
             id,
             rng: Rng::stream(seed, &format!("pd-client{id}")),
             process: id,
-            asked: 0,
+            request_id: 0,
             open: None,
-            believes: 1,
+            presumed_leader: 1,
             done: 0,
-            rest: false,
+            is_stopped: false,
         }
     }
 }
@@ -54,30 +54,40 @@ impl World {
 
     pub(super) fn begin(&mut self, id: u64) {
         let client = self.client(id);
-        if client.rest {
+        if client.is_stopped {
             return;
         }
-        let ask = if client.rng.chance(0.9) { Ask::Timestamp } else { Ask::Ids };
-        (client.open, client.asked) = (Some(ask), client.asked + 1);
+        let ask = if client.rng.chance(0.9) {
+            RequestKind::Timestamp
+        } else {
+            RequestKind::Ids
+        };
+        (client.open, client.request_id) = (Some(ask), client.request_id + 1);
         // This also reaches members that have just restarted or are partitioned from the others.
         let to = if client.rng.chance(0.2) {
             client.rng.between(1, MEMBERS)
         } else {
-            client.believes
+            client.presumed_leader
         };
-        let asked = client.asked;
+        let request_id = client.request_id;
         self.record(id, Kind::Invoke, None);
         let message = Message::Ask {
-            id: asked,
+            id: request_id,
             request: request(ask),
         };
         self.send(Node::Client(id), Node::Member(to), message);
-        self.after(PATIENCE, Event::Late { client: id, id: asked });
+        self.after(
+            REQUEST_TIMEOUT,
+            Event::Timeout {
+                client: id,
+                id: request_id,
+            },
+        );
     }
 
-    pub(super) fn on_answer(&mut self, id: u64, asked: u64, reply: Result<Reply, pd::Error>) {
+    pub(super) fn on_answer(&mut self, id: u64, request_id: u64, reply: Result<Reply, pd::Error>) {
         let client = self.client(id);
-        if client.asked != asked || client.open.is_none() {
+        if client.request_id != request_id || client.open.is_none() {
             return;
         }
         match reply {
@@ -91,25 +101,25 @@ impl World {
                 self.counts.add("pd_ids");
                 for given in first..first + count {
                     if self.ids.insert(given, id).is_some() {
-                        self.id_twice = Some(given);
+                        self.duplicate_id = Some(given);
                     }
                 }
             }
             _ => {
-                client.believes = client.believes % MEMBERS + 1;
+                client.presumed_leader = client.presumed_leader % MEMBERS + 1;
                 self.record(id, Kind::Fail, None);
-                self.counts.add("pd_refused");
+                self.counts.add("pd_rejected");
             }
         }
         self.next(id);
     }
 
-    pub(super) fn on_late(&mut self, id: u64, asked: u64) {
+    pub(super) fn on_timeout(&mut self, id: u64, request_id: u64) {
         let client = self.client(id);
-        if client.asked == asked && client.open.is_some() {
-            client.believes = client.believes % MEMBERS + 1;
+        if client.request_id == request_id && client.open.is_some() {
+            client.presumed_leader = client.presumed_leader % MEMBERS + 1;
             self.record(id, Kind::Info, None);
-            self.counts.add("pd_unanswered");
+            self.counts.add("pd_timed_out");
             self.next(id);
         }
     }
@@ -125,7 +135,7 @@ impl World {
     fn record(&mut self, id: u64, kind: Kind, ts: Option<u64>) {
         let (time_ns, next) = (self.queue.now().0, self.next_process);
         let client = self.client(id);
-        if client.open != Some(Ask::Timestamp) {
+        if client.open != Some(RequestKind::Timestamp) {
             return;
         }
         let process = client.process;
@@ -139,7 +149,7 @@ impl World {
             kind,
             node: String::new(),
             op: Op::Timestamp { ts },
-            why: String::new(),
+            reason: String::new(),
         });
     }
 }

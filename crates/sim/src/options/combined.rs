@@ -11,7 +11,7 @@ use crate::rng::Rng;
 use crate::table_client::table::NAMES;
 
 /// The share of seeds with GC. The others have the pauses and late messages that GC's short lifetime of versions excludes.
-const COLLECTING: f64 = 0.8;
+const GC_SHARE: f64 = 0.8;
 /// The keyspace of the transactional clients on API V2.
 const KEYSPACE_PREFIX: &[u8] = b"x\0\0\x01";
 
@@ -28,7 +28,7 @@ impl Options {
     /// Transactions and tables on the real engine, while regions split, merge and move. Odd seeds use API V2.
     pub(super) fn swarm_combined(seed: u64) -> Options {
         let rng = &mut Rng::stream(seed, "options of combined features");
-        let mut options = Options::swarm_transactional(seed).collecting(rng.chance(COLLECTING));
+        let mut options = Options::swarm_transactional(seed).with_gc(rng.chance(GC_SHARE));
         if seed % 2 == 1 {
             options.api = ApiVersion::V2;
             options.txn.key_prefix = KEYSPACE_PREFIX;

@@ -14,17 +14,17 @@ use crate::network::{Cut, Network, Node};
 pub enum Fault {
     Restart(u64),
     Resume(u64),
-    Mend,
+    Reconnect,
     DiskRecovers(u64),
     /// The only voter that the leader still reached restarts and is partitioned from it.
-    Forget {
+    RestartVoter {
         leader: u64,
         voter: u64,
     },
     /// Retries the removal of the member with this id.
     Remove(u64),
     /// Retries the registration of the new member in this slot.
-    Enlist(u64),
+    Register(u64),
 }
 
 impl Members {
@@ -63,7 +63,7 @@ impl Members {
                 }
             }
             2 | 3 => {
-                ends(Fault::Mend);
+                ends(Fault::Reconnect);
                 self.cut_off(id, network, others);
             }
             4 => {
@@ -76,7 +76,7 @@ impl Members {
             _ => {
                 let to = self.rng.between(1, self.count());
                 let to = MemberId(self.slots[&to].id);
-                self.counts.add("pd_transfer_asked");
+                self.counts.add("pd_transfer_requested");
                 self.with(now, id, out, |running, wall, out| {
                     running.ask_here(now, wall, Request::TransferLeader(to), out);
                 });
@@ -94,19 +94,20 @@ impl Members {
         let voter = leader % self.count() + 1;
         let mut others = self.nodes();
         others.retain(|node| ![Node::Member(leader), Node::Member(voter)].contains(node));
-        network.separate(&[Node::Member(leader)], &others);
+        network.cut_both_ways(&[Node::Member(leader)], &others);
         // Restart soon after the third member's election timeout. Once that member misses an entry, the voter would reject it for
         // its stale log.
         let after = self.rng.span(Duration::from_millis(900), Duration::from_millis(1500));
-        out.wake.push((now + after, Timer::Fault(Fault::Forget { leader, voter })));
+        out.wake
+            .push((now + after, Timer::Fault(Fault::RestartVoter { leader, voter })));
     }
 
     fn forget(&mut self, now: MonoTime, leader: u64, voter: u64, network: &mut Network, out: &mut Out) {
         self.counts.add("pd_forgot_leader");
-        network.separate(&[Node::Member(leader)], &[Node::Member(voter)]);
+        network.cut_both_ways(&[Node::Member(leader)], &[Node::Member(voter)]);
         self.crash(voter);
         self.restart(now, voter, out);
-        out.wake.push((now + Duration::from_secs(2), Timer::Fault(Fault::Mend)));
+        out.wake.push((now + Duration::from_secs(2), Timer::Fault(Fault::Reconnect)));
     }
 
     /// Crashes the leader, and restarts it after a delay.
@@ -123,13 +124,13 @@ impl Members {
         if nodes.len() < 2 || (!others.is_empty() && self.rng.chance(0.4)) {
             // The member still reaches the other members, so it can remain the leader.
             self.counts.add("pd_cut_off_from_stores");
-            return network.separate(&[Node::Member(id)], others);
+            return network.cut_both_ways(&[Node::Member(id)], others);
         }
         if self.rng.chance(0.3) {
             // Partition only two members from each other. The follower among them campaigns whenever the others forget the
             // leader.
             let other = *self.rng.pick(&nodes);
-            return network.separate(&[Node::Member(id)], &[other]);
+            return network.cut_both_ways(&[Node::Member(id)], &[other]);
         }
         let cut = *self.rng.pick(&[Cut::Halves, Cut::OneWay, Cut::Isolate]);
         network.cut(cut, &nodes);
@@ -138,7 +139,7 @@ impl Members {
     /// Offsets a member's wall clock by up to an hour in either direction.
     fn jump(&mut self, id: u64) {
         let off = self.rng.between(0, 7_200_000) as i64 - 3_600_000;
-        self.slots.get_mut(&id).expect("picked from the members").wall_off_ms = off;
+        self.slots.get_mut(&id).expect("picked from the members").wall_offset_ms = off;
         self.counts.add("pd_clock_jump");
     }
 
@@ -164,16 +165,16 @@ impl Members {
         match fault {
             Fault::Restart(id) => self.restart(now, id, out),
             Fault::Resume(id) => self.resume(now, id, out),
-            Fault::Mend => network.mend_where(|node| matches!(node, Node::Member(_))),
-            Fault::DiskRecovers(id) => self.slots.get_mut(&id).expect("places are never removed").disk.slowness = 1,
-            Fault::Forget { leader, voter } => self.forget(now, leader, voter, network, out),
+            Fault::Reconnect => network.reconnect_where(|node| matches!(node, Node::Member(_))),
+            Fault::DiskRecovers(id) => self.slots.get_mut(&id).expect("slots are never removed").disk.slowness = 1,
+            Fault::RestartVoter { leader, voter } => self.forget(now, leader, voter, network, out),
             Fault::Remove(id) => self.remove(now, id, out),
-            Fault::Enlist(place) => self.enlist(now, place, out),
+            Fault::Register(slot_number) => self.register(now, slot_number, out),
         }
     }
 
     fn resume(&mut self, now: MonoTime, id: u64, out: &mut Out) {
-        let slot = self.slots.get_mut(&id).expect("places are never removed");
+        let slot = self.slots.get_mut(&id).expect("slots are never removed");
         let Some(mut inbox) = slot.inbox.take() else { return };
         // Threads resume in any order, so requests may be handled before the Raft thread runs.
         if self.rng.chance(0.7) {
@@ -190,8 +191,8 @@ impl Members {
         let bound = self.states().map(|state| state.tso_bound_ms).max().unwrap_or_default();
         for id in 1..=self.count() {
             let behind = bound.saturating_sub(self.wall(now, id).0) as i64;
-            let slot = self.slots.get_mut(&id).expect("places are never removed");
-            slot.wall_off_ms += behind;
+            let slot = self.slots.get_mut(&id).expect("slots are never removed");
+            slot.wall_offset_ms += behind;
             (slot.disk.options, slot.disk.slowness) = (DiskOptions::healthy(), 1);
             self.restart(now, id, out);
             self.resume(now, id, out);

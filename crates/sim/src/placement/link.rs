@@ -12,12 +12,12 @@ use proto::metapb::RegionEpoch;
 use raftstore::peer::Report;
 use raftstore::store;
 
-use super::Message as Said;
+use super::Message as PdMessage;
 use crate::message::Message;
 use crate::network::Node;
 
 /// A member that does not respond within this time is considered down.
-const PATIENCE: Duration = Duration::from_millis(700);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(700);
 /// The interval between leader lookups while there is no leader.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The maximum number of requests that wait for a leader. The oldest are dropped.
@@ -26,23 +26,23 @@ const WAITING_MAX: usize = 64;
 /// The effects of a link's step.
 #[derive(Default)]
 pub struct Out {
-    pub send: Vec<(Node, Said)>,
+    pub send: Vec<(Node, PdMessage)>,
     /// Messages for the process that owns the link.
     pub deliver: Vec<Message>,
     pub wake: Option<MonoTime>,
-    pub refused: Option<pd::Error>,
+    pub rejected: Option<pd::Error>,
 }
 
-enum What {
+enum Purpose {
     /// A leader lookup.
     Leader,
     /// A region heartbeat.
     Report(RegionId, RegionEpoch),
-    Question(Message),
+    Request(Message),
 }
 
-struct Asked {
-    what: What,
+struct InFlight {
+    purpose: Purpose,
     member: u64,
     at: MonoTime,
 }
@@ -52,11 +52,11 @@ struct Link {
     leader: Option<u64>,
     /// The member that received the last leader lookup.
     endpoint: u64,
-    asked: BTreeMap<u64, Asked>,
+    sent: BTreeMap<u64, InFlight>,
     /// Requests that wait until a leader is found.
     waiting: Vec<Message>,
     /// The time of the next leader lookup.
-    look_at: Option<MonoTime>,
+    lookup_at: Option<MonoTime>,
     wake_at: Option<MonoTime>,
 }
 
@@ -65,7 +65,7 @@ pub struct Links {
     links: BTreeMap<Node, Link>,
     members: u64,
     /// The id of the last request of any process. It is global, so that a restarted process ignores responses to its predecessor.
-    questions: u64,
+    last_id: u64,
 }
 
 impl Links {
@@ -73,7 +73,7 @@ impl Links {
         Links {
             links: BTreeMap::new(),
             members,
-            questions: 0,
+            last_id: 0,
         }
     }
 
@@ -86,47 +86,47 @@ impl Links {
     pub fn ask(&mut self, now: MonoTime, node: Node, message: Message, out: &mut Out) {
         let link = self.links.entry(node).or_default();
         match link.leader {
-            Some(leader) => link.send(now, leader, message, &mut self.questions, out),
+            Some(leader) => link.send(now, leader, message, &mut self.last_id, out),
             None => {
-                link.keep(message);
-                link.look_at.get_or_insert(now);
+                link.enqueue(message);
+                link.lookup_at.get_or_insert(now);
             }
         }
-        self.go_on(now, node, out);
+        self.advance(now, node, out);
     }
 
-    pub fn on_message(&mut self, now: MonoTime, node: Node, said: Said, out: &mut Out) {
+    pub fn on_message(&mut self, now: MonoTime, node: Node, message: PdMessage, out: &mut Out) {
         let link = self.links.entry(node).or_default();
-        match said {
-            Said::WantReports => out.deliver.push(Message::WantReports),
-            Said::Answer { id, reply } => {
-                if let Some(asked) = link.asked.remove(&id) {
-                    link.on_answer(now, node, asked, reply, &mut self.questions, out);
+        match message {
+            PdMessage::RequestHeartbeats => out.deliver.push(Message::RequestHeartbeats),
+            PdMessage::Answer { id, reply } => {
+                if let Some(sent) = link.sent.remove(&id) {
+                    link.on_answer(now, node, sent, reply, &mut self.last_id, out);
                 }
             }
-            Said::Group(_) | Said::Ask { .. } => unreachable!("said to members alone"),
+            PdMessage::Group(_) | PdMessage::Ask { .. } => unreachable!("only members receive this message"),
         }
-        self.go_on(now, node, out);
+        self.advance(now, node, out);
     }
 
     pub fn on_timer(&mut self, now: MonoTime, node: Node, out: &mut Out) {
         if let Some(link) = self.links.get_mut(&node)
             && link.wake_at.take_if(|at| *at <= now).is_some()
         {
-            link.lose_patience(now);
-            self.go_on(now, node, out);
+            link.expire_requests(now);
+            self.advance(now, node, out);
         }
     }
 
     /// Starts a leader lookup if one is due, and schedules the link's next timer.
-    fn go_on(&mut self, now: MonoTime, node: Node, out: &mut Out) {
+    fn advance(&mut self, now: MonoTime, node: Node, out: &mut Out) {
         let Some(link) = self.links.get_mut(&node) else { return };
-        if link.look_at.take_if(|at| *at <= now).is_some() {
+        if link.lookup_at.take_if(|at| *at <= now).is_some() {
             link.endpoint = link.endpoint % self.members + 1;
-            link.say(now, link.endpoint, What::Leader, Request::Members, &mut self.questions, out);
+            link.send_request(now, link.endpoint, Purpose::Leader, Request::Members, &mut self.last_id, out);
         }
-        let oldest = link.asked.first_key_value().map(|(_, asked)| asked.at + PATIENCE);
-        let due = link.look_at.into_iter().chain(oldest).min();
+        let oldest = link.sent.first_key_value().map(|(_, sent)| sent.at + REQUEST_TIMEOUT);
+        let due = link.lookup_at.into_iter().chain(oldest).min();
         if let Some(due) = due.filter(|due| link.wake_at.is_none_or(|at| *due < at)) {
             link.wake_at = Some(due);
             out.wake = Some(due);
@@ -135,32 +135,39 @@ impl Links {
 }
 
 impl Link {
-    fn send(&mut self, now: MonoTime, member: u64, message: Message, questions: &mut u64, out: &mut Out) {
-        let (what, request) = match message {
-            Message::Report(report) => {
+    fn send(&mut self, now: MonoTime, member: u64, message: Message, last_id: &mut u64, out: &mut Out) {
+        let (purpose, request) = match message {
+            Message::RegionHeartbeat(report) => {
                 let epoch = raftstore::region::epoch(&report.region);
-                let what = What::Report(RegionId(report.region.id), epoch);
-                (what, ClusterRequest::RegionHeartbeat(info(*report)).into())
+                let purpose = Purpose::Report(RegionId(report.region.id), epoch);
+                (purpose, ClusterRequest::RegionHeartbeat(info(*report)).into())
             }
             message => {
                 let request = request(&message);
-                (What::Question(message), request)
+                (Purpose::Request(message), request)
             }
         };
-        self.say(now, member, what, request, questions, out);
+        self.send_request(now, member, purpose, request, last_id, out);
     }
 
-    fn say(&mut self, now: MonoTime, member: u64, what: What, request: Request, questions: &mut u64, out: &mut Out) {
-        *questions += 1;
-        self.asked.insert(*questions, Asked { what, member, at: now });
-        let ask = Said::Ask { id: *questions, request };
+    fn send_request(&mut self, now: MonoTime, member: u64, purpose: Purpose, request: Request, last_id: &mut u64, out: &mut Out) {
+        *last_id += 1;
+        self.sent.insert(
+            *last_id,
+            InFlight {
+                purpose,
+                member,
+                at: now,
+            },
+        );
+        let ask = PdMessage::Ask { id: *last_id, request };
         out.send.push((Node::Member(member), ask));
     }
 
     /// Queues a request until a leader is found. Heartbeats are dropped, because finding a leader triggers new ones for all
     /// regions.
-    fn keep(&mut self, message: Message) {
-        if !matches!(message, Message::Report(_) | Message::StoreBeat(_)) {
+    fn enqueue(&mut self, message: Message) {
+        if !matches!(message, Message::RegionHeartbeat(_) | Message::StoreHeartbeat(_)) {
             self.waiting.push(message);
         }
         if self.waiting.len() > WAITING_MAX {
@@ -172,14 +179,14 @@ impl Link {
         &mut self,
         now: MonoTime,
         node: Node,
-        asked: Asked,
+        sent: InFlight,
         reply: Result<Reply, pd::Error>,
-        questions: &mut u64,
+        last_id: &mut u64,
         out: &mut Out,
     ) {
-        match (asked.what, reply) {
+        match (sent.purpose, reply) {
             (
-                What::Leader,
+                Purpose::Leader,
                 Ok(Reply::Members {
                     leader: Some(MemberId(leader)),
                     ..
@@ -188,45 +195,49 @@ impl Link {
                 self.leader = Some(leader);
                 // The leader may not know the regions yet.
                 if matches!(node, Node::Store(_)) {
-                    out.deliver.push(Message::WantReports);
+                    out.deliver.push(Message::RequestHeartbeats);
                 }
                 for message in std::mem::take(&mut self.waiting) {
-                    self.send(now, leader, message, questions, out);
+                    self.send(now, leader, message, last_id, out);
                 }
             }
-            (What::Leader, _) => self.look_at = Some(now + PAUSE),
-            (what, Err(pd::Error::NotLeader | pd::Error::Busy | pd::Error::Stopped)) => {
-                if let What::Question(message) = what {
-                    self.keep(message);
+            (Purpose::Leader, _) => self.lookup_at = Some(now + PAUSE),
+            (purpose, Err(pd::Error::NotLeader | pd::Error::Busy | pd::Error::Stopped)) => {
+                if let Purpose::Request(message) = purpose {
+                    self.enqueue(message);
                 }
-                self.lose(now + PAUSE, asked.member);
+                self.forget_leader(now + PAUSE, sent.member);
             }
-            (_, Err(error)) => out.refused = Some(error),
-            (What::Report(region, epoch), Ok(Reply::Operator(Some(operator)))) => out.deliver.push(Message::Order {
+            (_, Err(error)) => out.rejected = Some(error),
+            (Purpose::Report(region, epoch), Ok(Reply::Operator(Some(operator)))) => out.deliver.push(Message::Operator {
                 region,
                 epoch,
                 operator: Box::new(operator),
             }),
-            (What::Report(..), Ok(_)) => {}
-            (What::Question(message), Ok(reply)) => match answer(message, reply) {
-                Some(more @ Message::AskWitnesses(_)) => self.send(now, asked.member, more, questions, out),
-                told => out.deliver.extend(told),
+            (Purpose::Report(..), Ok(_)) => {}
+            (Purpose::Request(message), Ok(reply)) => match answer(message, reply) {
+                Some(more @ Message::AskAllStores(_)) => self.send(now, sent.member, more, last_id, out),
+                response => out.deliver.extend(response),
             },
         }
     }
 
     /// Forgets `member` as the leader after a rejection or a timeout, and schedules a lookup.
-    fn lose(&mut self, look_at: MonoTime, member: u64) {
+    fn forget_leader(&mut self, lookup_at: MonoTime, member: u64) {
         self.leader.take_if(|leader| *leader == member);
         if self.leader.is_none() {
-            self.look_at.get_or_insert(look_at);
+            self.lookup_at.get_or_insert(lookup_at);
         }
     }
 
-    fn lose_patience(&mut self, now: MonoTime) {
-        while let Some(first) = self.asked.first_entry().filter(|first| first.get().at + PATIENCE <= now) {
+    fn expire_requests(&mut self, now: MonoTime) {
+        while let Some(first) = self
+            .sent
+            .first_entry()
+            .filter(|first| first.get().at + REQUEST_TIMEOUT <= now)
+        {
             let member = first.remove().member;
-            self.lose(now, member);
+            self.forget_leader(now, member);
         }
     }
 }
@@ -257,17 +268,17 @@ fn request(message: &Message) -> Request {
     match message {
         Message::Locate { key } => ClusterRequest::Regions(vec![Lookup::Key(key.clone())]).into(),
         Message::AskMembership(question) => ClusterRequest::Regions(vec![Lookup::Id(RegionId(question.region_id))]).into(),
-        Message::AskWitnesses(_) => ClusterRequest::AllStores.into(),
+        Message::AskAllStores(_) => ClusterRequest::AllStores.into(),
         Message::AskTimestamp { .. } => Request::Tso { count: 1 },
         Message::AskIds { count, .. } => Request::AllocIds { count: *count },
-        Message::StoreBeat(stats) => ClusterRequest::StoreHeartbeat((**stats).clone()).into(),
+        Message::StoreHeartbeat(stats) => ClusterRequest::StoreHeartbeat((**stats).clone()).into(),
         other => unreachable!("{} is not for the placement driver", other.name()),
     }
 }
 
 /// Converts a reply to the message for the requesting process, or to a follow-up request.
-fn answer(asked: Message, reply: Reply) -> Option<Message> {
-    match (asked, reply) {
+fn answer(sent: Message, reply: Reply) -> Option<Message> {
+    match (sent, reply) {
         (Message::Locate { .. }, Reply::Regions(found)) => {
             let info = found.into_iter().next()??;
             Some(Message::Located {
@@ -277,16 +288,16 @@ fn answer(asked: Message, reply: Reply) -> Option<Message> {
         }
         (Message::AskMembership(question), Reply::Regions(found)) => {
             let region = found.iter().flatten().map(|info| &info.region).next();
-            let questions = store::questions(&question, region);
-            Some(if questions.is_empty() {
-                Message::AskWitnesses(question)
+            let queries = store::questions(&question, region);
+            Some(if queries.is_empty() {
+                Message::AskAllStores(question)
             } else {
-                Message::Questions(questions)
+                Message::MembershipQueries(queries)
             })
         }
-        (Message::AskWitnesses(question), Reply::Stores(views)) => {
+        (Message::AskAllStores(question), Reply::Stores(views)) => {
             let stores = views.iter().map(|view| StoreId(view.store.id));
-            Some(Message::Questions(store::membership_queries_to(&question, stores)))
+            Some(Message::MembershipQueries(store::membership_queries_to(&question, stores)))
         }
         (Message::AskTimestamp { id }, Reply::Timestamps { last, .. }) => Some(Message::Timestamp { id, ts: last }),
         (Message::AskIds { id, .. }, Reply::Ids { first, .. }) => Some(Message::Ids { id, first }),

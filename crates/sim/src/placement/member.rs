@@ -15,7 +15,7 @@ use crate::network::Node;
 
 /// The sender of a pending request.
 #[derive(Clone, Debug)]
-struct Asker {
+struct Requester {
     node: Node,
     id: u64,
     /// The region, if the request is a region heartbeat.
@@ -36,7 +36,7 @@ pub(super) struct Out {
 
 /// A running PD member.
 pub(super) struct Member {
-    machine: Machine<Asker>,
+    machine: Machine<Requester>,
     group: Group,
     stored: Stored,
     /// Writes that are not synced yet, each with its number in the disk's queue.
@@ -45,7 +45,7 @@ pub(super) struct Member {
     /// Stores that send region heartbeats to this member.
     reporters: BTreeSet<Node>,
     /// Regions whose last heartbeat response contained an operator.
-    ordered: BTreeSet<RegionId>,
+    with_operator: BTreeSet<RegionId>,
     /// Timestamp and id reservations in flight, by proposal.
     reserving: BTreeMap<ProposalId, &'static str>,
 }
@@ -70,7 +70,7 @@ impl Member {
             unsynced: VecDeque::new(),
             writes: 0,
             reporters: BTreeSet::new(),
-            ordered: BTreeSet::new(),
+            with_operator: BTreeSet::new(),
             reserving: BTreeMap::new(),
         }
     }
@@ -118,9 +118,9 @@ impl Member {
                 if region.is_some() {
                     self.reporters.insert(from);
                 }
-                self.ask(now, wall, Asker { node: from, id, region }, request, out);
+                self.ask(now, wall, Requester { node: from, id, region }, request, out);
             }
-            Message::Answer { .. } | Message::WantReports => {}
+            Message::Answer { .. } | Message::RequestHeartbeats => {}
         }
     }
 
@@ -128,8 +128,8 @@ impl Member {
     pub fn ask_here(&mut self, now: MonoTime, wall: WallTime, request: Request, out: &mut Out) -> Option<Reply> {
         self.ask_for(now, wall, 0, request, out);
         let is_it = |message: &Message| matches!(message, Message::Answer { id: 0, .. });
-        let answered = out.send.iter().rposition(|(to, message)| *to == Node::Pd && is_it(message))?;
-        match out.send.remove(answered) {
+        let response = out.send.iter().rposition(|(to, message)| *to == Node::Pd && is_it(message))?;
+        match out.send.remove(response) {
             (_, Message::Answer { reply, .. }) => reply.ok(),
             _ => None,
         }
@@ -137,12 +137,12 @@ impl Member {
 
     /// Submits an administrator's request with the given id. The response goes to [`Node::Pd`].
     pub fn ask_for(&mut self, now: MonoTime, wall: WallTime, id: u64, request: Request, out: &mut Out) {
-        let asker = Asker {
+        let requester = Requester {
             node: Node::Pd,
             id,
             region: None,
         };
-        self.ask(now, wall, asker, request, out);
+        self.ask(now, wall, requester, request, out);
     }
 
     /// Handles the completed sync of all writes up to `number`.
@@ -158,9 +158,9 @@ impl Member {
         self.step_group(now, wall, events, out);
     }
 
-    fn ask(&mut self, now: MonoTime, wall: WallTime, asker: Asker, request: Request, out: &mut Out) {
-        let effects = self.machine.step(now, wall, [machine::Event::Request(asker, request)]);
-        let events = self.carry_out(effects, out);
+    fn ask(&mut self, now: MonoTime, wall: WallTime, requester: Requester, request: Request, out: &mut Out) {
+        let effects = self.machine.step(now, wall, [machine::Event::Request(requester, request)]);
+        let events = self.apply_effects(effects, out);
         if !events.is_empty() {
             self.step_group(now, wall, events, out);
         }
@@ -170,7 +170,7 @@ impl Member {
         let mut events = Some(events);
         while let Some(now_events) = events.take() {
             let effects = self.group.step(now, now_events);
-            assert!(effects.failed.is_none(), "a member cannot go on: {:?}", effects.failed);
+            assert!(effects.failed.is_none(), "a member failed: {:?}", effects.failed);
             send_all(effects.send, out);
             for numbered in effects.writes {
                 self.writes += 1;
@@ -181,13 +181,13 @@ impl Member {
             let step = self
                 .machine
                 .step(now, wall, effects.events.into_iter().map(machine::Event::Log));
-            events = Some(self.carry_out(step, out)).filter(|events| !events.is_empty());
+            events = Some(self.apply_effects(step, out)).filter(|events| !events.is_empty());
         }
     }
 
     fn note(&mut self, event: &LogEvent, out: &mut Out) {
         match event {
-            LogEvent::Leads => out.notes.push("pd_led"),
+            LogEvent::Leads => out.notes.push("pd_leader_elected"),
             LogEvent::Follows { .. } => self.note_loss(out),
             LogEvent::Committed {
                 proposal: Some(proposal),
@@ -203,24 +203,24 @@ impl Member {
             out.lost_leader = true;
             out.notes.push("pd_lost_leader");
             out.notes.extend(std::mem::take(&mut self.reserving).into_values());
-            if !std::mem::take(&mut self.ordered).is_empty() {
-                out.notes.push("pd_lost_leader_with_orders");
+            if !std::mem::take(&mut self.with_operator).is_empty() {
+                out.notes.push("pd_lost_leader_with_operators");
             }
         }
     }
 
-    fn carry_out(&mut self, effects: machine::Effects<Asker>, out: &mut Out) -> Vec<group::Event> {
-        for (Asker { node, id, region }, reply) in effects.reply {
+    fn apply_effects(&mut self, effects: machine::Effects<Requester>, out: &mut Out) -> Vec<group::Event> {
+        for (Requester { node, id, region }, reply) in effects.reply {
             match (region, &reply) {
-                (Some(region), Ok(Reply::Operator(Some(_)))) => drop(self.ordered.insert(region)),
-                (Some(region), _) => drop(self.ordered.remove(&region)),
+                (Some(region), Ok(Reply::Operator(Some(_)))) => drop(self.with_operator.insert(region)),
+                (Some(region), _) => drop(self.with_operator.remove(&region)),
                 (None, _) => {}
             }
             out.send.push((node, Message::Answer { id, reply }));
         }
         if !effects.heartbeat_requests.is_empty() {
             out.send
-                .extend(self.reporters.iter().map(|node| (*node, Message::WantReports)));
+                .extend(self.reporters.iter().map(|node| (*node, Message::RequestHeartbeats)));
         }
         for proposal in &effects.propose {
             match proposal.command {
@@ -244,6 +244,6 @@ fn send_all(messages: Vec<GroupMessage>, out: &mut Out) {
     for message in messages {
         let to = message.raft.as_ref().and_then(|raft| raft.to).map_or(0, |peer| peer.id);
         out.send
-            .push((Node::Member(replace::place(to)), Message::Group(Box::new(message))));
+            .push((Node::Member(replace::slot_number(to)), Message::Group(Box::new(message))));
     }
 }

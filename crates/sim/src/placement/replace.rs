@@ -18,7 +18,7 @@ const GENERATION: u64 = 100;
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Returns the slot of the member with this id.
-pub(super) fn place(id: u64) -> u64 {
+pub(super) fn slot_number(id: u64) -> u64 {
     id % GENERATION
 }
 
@@ -27,19 +27,19 @@ impl Members {
     pub fn replace_some(&mut self, now: MonoTime, out: &mut Out) {
         let first = self.rng.between(1, self.count());
         let second = Some(first % self.count() + 1).filter(|_| self.rng.chance(0.5));
-        for place in [first].into_iter().chain(second) {
-            self.remove(now, self.slots[&place].id, out);
+        for slot_number in [first].into_iter().chain(second) {
+            self.remove(now, self.slots[&slot_number].id, out);
         }
     }
 
     /// Requests the removal of a member, and retries until it succeeds.
     pub(super) fn remove(&mut self, now: MonoTime, id: u64, out: &mut Out) {
-        if self.slots[&place(id)].id != id {
+        if self.slots[&slot_number(id)].id != id {
             return;
         }
         out.wake.push((now + PAUSE, Timer::Fault(Fault::Remove(id))));
         let Some(leader) = self.leader() else { return };
-        if leader == place(id) {
+        if leader == slot_number(id) {
             let next = self.slots[&(leader % self.count() + 1)].id;
             return self.with(now, leader, out, |running, wall, out| {
                 running.ask_here(now, wall, Request::TransferLeader(MemberId(next)), out);
@@ -52,16 +52,16 @@ impl Members {
 
     /// Handles the response to an administrator's request. A removal's request id is the member's id. Other responses are
     /// ignored.
-    pub(super) fn on_answer_to_people(&mut self, now: MonoTime, message: Message, out: &mut Out) {
+    pub(super) fn on_admin_response(&mut self, now: MonoTime, message: Message, out: &mut Out) {
         let Message::Answer { id, reply: Ok(_) } = message else {
             return;
         };
-        let place = place(id);
-        if id == 0 || self.slots[&place].id != id {
+        let slot_number = slot_number(id);
+        if id == 0 || self.slots[&slot_number].id != id {
             return;
         }
-        self.crash(place);
-        let slot = self.slots.get_mut(&place).expect("places are never removed");
+        self.crash(slot_number);
+        let slot = self.slots.get_mut(&slot_number).expect("slots are never removed");
         slot.id += GENERATION;
         let identity = slot.stored.identity.clone();
         slot.stored = Stored::joining(MemberId(slot.id), identity.group, identity.founders);
@@ -70,19 +70,19 @@ impl Members {
         if self.rng.chance(0.5) {
             self.crash_leader(now, out);
         }
-        self.start(now, place, out);
-        self.enlist(now, place, out);
+        self.start(now, slot_number, out);
+        self.register(now, slot_number, out);
     }
 
     /// Registers a new member, and retries until it appears in its own member list.
-    pub(super) fn enlist(&mut self, now: MonoTime, place: u64, out: &mut Out) {
-        let slot = &self.slots[&place];
+    pub(super) fn register(&mut self, now: MonoTime, slot_number: u64, out: &mut Out) {
+        let slot = &self.slots[&slot_number];
         let me = founder(slot.id);
         let knows_itself = |running: &super::Member| running.state().members.contains_key(&MemberId(me.id));
         if slot.running.as_ref().is_some_and(knows_itself) {
             return;
         }
-        out.wake.push((now + PAUSE, Timer::Fault(Fault::Enlist(place))));
+        out.wake.push((now + PAUSE, Timer::Fault(Fault::Register(slot_number))));
         if let Some(leader) = self.leader() {
             self.with(now, leader, out, |running, wall, out| {
                 running.ask_here(now, wall, Request::Enlist(me), out);

@@ -93,8 +93,8 @@ impl Data {
             .filter(|region| raftstore::region::peer_on(region, store).is_some())
             .cloned()
             .collect();
-        raftstore::store::write_ident(&*data.engine, CLUSTER, store).expect("it takes the identity");
-        raftstore::store::write_regions(&*data.engine, &*data.log, store, &mine).expect("it takes the regions");
+        raftstore::store::write_ident(&*data.engine, CLUSTER, store).expect("write the store identity");
+        raftstore::store::write_regions(&*data.engine, &*data.log, store, &mine).expect("write the initial regions");
         data
     }
 
@@ -111,7 +111,7 @@ impl Data {
             Kind::Memory(engine) => Kind::Memory(engine.crash(keep_of(engine.unsynced(), "crash_lost_engine_batches"))),
             Kind::Real { engine, config, .. } => Kind::real(config, self.free_bytes(), |dir| {
                 let keep = |bytes| keep_of(bytes as usize, "crash_cut_log_of_real_engine") as u64;
-                engine.copy_as_cut(dir.path(), keep).expect("there is room for a copy");
+                engine.copy_as_cut(dir.path(), keep).expect("the disk has space for a copy");
             }),
         };
         Data {

@@ -8,23 +8,26 @@ use super::{Out, Store};
 impl Store {
     pub(super) fn tick(&mut self, now: MonoTime, out: &mut Out) {
         self.ticks += 1;
-        self.maybe_tell_of_life(out);
+        self.maybe_send_store_heartbeat(out);
         self.tick_engine(now, out);
         let registry = self.control.registry().clone();
-        let beat = self.liveness.on_tick(now, || registry.stores());
-        beat.send.into_iter().for_each(|message| self.send_raft(message, out));
-        let turns = self.config.hibernated_tick_interval();
+        let liveness_tick = self.liveness.on_tick(now, || registry.stores());
+        liveness_tick
+            .send
+            .into_iter()
+            .for_each(|message| self.send_raft(message, out));
+        let interval = self.config.hibernated_tick_interval();
         let regions: Vec<_> = self.cells.iter().map(|(&id, cell)| (id, cell.hibernates)).collect();
         for (region, hibernates) in regions {
             if !hibernates {
                 self.post(now, region, Event::Tick, out);
                 continue;
             }
-            for &store in &beat.silent {
-                self.counts.add("store_silent_while_hibernating");
+            for &store in &liveness_tick.silent {
+                self.counts.add("store_unreachable_while_hibernating");
                 self.post(now, region, Event::StoreUnreachable(store), out);
             }
-            if region.0 % turns == self.ticks % turns {
+            if region.0 % interval == self.ticks % interval {
                 self.post(now, region, Event::HibernatedTick, out);
             }
         }

@@ -86,12 +86,12 @@ impl Host {
     }
 
     /// The action is lost if the store has crashed.
-    pub fn act(&self, action: Action) {
+    pub fn enqueue(&self, action: Action) {
         drop(self.0.actions.send(action));
     }
 
     pub fn send(&self, to: Node, message: Message) {
-        self.act(Action::Send(to, message));
+        self.enqueue(Action::Send(to, message));
     }
 
     pub fn id(&self) -> StoreId {
@@ -124,7 +124,7 @@ impl Host {
 
     pub fn on_deadlock(&self, deadlock: Deadlock) {
         if let Some(reporter) = self.0.reporter.lock().clone() {
-            self.act(Action::Call(Box::new(move || reporter.report(deadlock))));
+            self.enqueue(Action::Call(Box::new(move || reporter.report(deadlock))));
         }
     }
 
@@ -161,7 +161,7 @@ impl Host {
 
     fn post_read(&self, ctx: &Context, at: Option<u64>, reply: Reply<SnapshotRef>) {
         let (ctx, reply) = (ctx.clone(), self.defer(reply));
-        self.act(Action::Post(ctx.region, Event::Read { ctx, at, reply }));
+        self.enqueue(Action::Post(ctx.region, Event::Read { ctx, at, reply }));
     }
 
     /// Wraps a callback so that it runs as an [`Action`].
@@ -183,7 +183,7 @@ struct Deferred<T: Send + 'static> {
 impl<T: Send + 'static> Deferred<T> {
     fn complete(&mut self, result: Result<T, kv::Error>) {
         if let Some(reply) = self.reply.take() {
-            self.host.act(Action::Call(Box::new(move || reply(result))));
+            self.host.enqueue(Action::Call(Box::new(move || reply(result))));
         }
     }
 }
@@ -200,7 +200,7 @@ impl Kv for Host {
         let served = self.0.delegates.lock().get(&ctx.region).and_then(lease_read);
         match served {
             Some(Ok(view)) => {
-                self.act(Action::Count("read_under_lease"));
+                self.enqueue(Action::Count("read_under_lease"));
                 reply(Ok(Arc::new(view)));
             }
             Some(Err(error)) => reply(Err(error)),
@@ -219,7 +219,7 @@ impl Kv for Host {
             deadline,
             reply: self.defer(reply),
         };
-        self.act(Action::Post(ctx.region, event));
+        self.enqueue(Action::Post(ctx.region, event));
     }
 }
 

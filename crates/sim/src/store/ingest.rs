@@ -130,7 +130,7 @@ pub async fn write(host: &Host, importer: &Importer, call: &Call, content: Conte
     .await;
     match importer.ingest(call, &[file.meta]).await {
         Ok(()) => {
-            host.act(Action::Count("ingested"));
+            host.enqueue(Action::Count("ingested"));
             Ok(())
         }
         Err(Error::Region {
@@ -138,7 +138,7 @@ pub async fn write(host: &Host, importer: &Importer, call: &Call, content: Conte
             source,
         }) => {
             if matches!(source, kv::Error::EpochNotMatch { .. }) {
-                host.act(Action::Count("ingest_overtaken_by_epoch"));
+                host.enqueue(Action::Count("ingest_overtaken_by_epoch"));
             }
             Err(source)
         }
@@ -168,6 +168,6 @@ impl Replication for Host {
 
     fn propose(&self, ctx: &Context, ingest: Ingest, reply: Reply<()>) {
         let (ctx, reply) = (ctx.clone(), self.defer(reply));
-        self.act(Action::Post(ctx.region, Event::Ingest { ctx, ingest, reply }));
+        self.enqueue(Action::Post(ctx.region, Event::Ingest { ctx, ingest, reply }));
     }
 }

@@ -22,7 +22,7 @@ use txn::mvcc::{Isolation, ReadOptions};
 use txn::{Command, Key, Lock, LockKind, Output, scheduler};
 
 use crate::client::LIST_SEPARATOR;
-use crate::message::{Act, TxnAct, TxnReply, TxnResult};
+use crate::message::{RawAction, TxnAction, TxnReply, TxnResult};
 
 /// Selects the default column family.
 pub const CF: &str = "";
@@ -32,13 +32,13 @@ pub const CORRUPT: kv::Error = kv::Error::Busy {
     reason: "the replica is corrupt",
 };
 
-pub async fn raw(raw: &Raw, call: &Call, act: Act) -> Result<Option<Bytes>, kv::Error> {
-    let is_write = !matches!(act, Act::Get { .. });
-    let result = match act {
-        Act::Get { key } => raw.get(call, CF, key).await,
-        Act::Put { key, value } => raw.put(call, CF, key, value, NO_TTL).await.map(|()| None),
-        Act::Delete { key } => raw.delete(call, CF, key).await.map(|()| None),
-        Act::Append { key, element } => append(raw, call, key, &element).await.map(|()| None),
+pub async fn raw(raw: &Raw, call: &Call, action: RawAction) -> Result<Option<Bytes>, kv::Error> {
+    let is_write = !matches!(action, RawAction::Get { .. });
+    let result = match action {
+        RawAction::Get { key } => raw.get(call, CF, key).await,
+        RawAction::Put { key, value } => raw.put(call, CF, key, value, NO_TTL).await.map(|()| None),
+        RawAction::Delete { key } => raw.delete(call, CF, key).await.map(|()| None),
+        RawAction::Append { key, element } => append(raw, call, key, &element).await.map(|()| None),
     };
     result.map_err(|error| match error {
         // `storage` claims that nothing was proposed. The client records a definite failure, so the checker verifies the claim.
@@ -75,8 +75,8 @@ async fn append(raw: &Raw, call: &Call, key: Bytes, element: &Bytes) -> raw::Res
     }
 }
 
-pub async fn transactional(txn: &Txn, call: &Call, act: TxnAct) -> TxnResult {
-    dispatch(txn, call, act).await.map_err(|error| match error {
+pub async fn transactional(txn: &Txn, call: &Call, action: TxnAction) -> TxnResult {
+    dispatch(txn, call, action).await.map_err(|error| match error {
         storage::txn::Error::Txn(txn::Error::Engine(engine::Error::Corrupt { .. })) => Arc::new(txn::Error::Region {
             proposed: false,
             source: CORRUPT,
@@ -86,20 +86,20 @@ pub async fn transactional(txn: &Txn, call: &Call, act: TxnAct) -> TxnResult {
     })
 }
 
-async fn dispatch(txn: &Txn, call: &Call, act: TxnAct) -> storage::txn::Result<TxnReply> {
-    Ok(match act {
-        TxnAct::Command(Command::PessimisticLock(request)) => TxnReply::Output(pessimistic_lock(txn, call, request).await?),
-        TxnAct::Command(command) => TxnReply::Output(txn.run(call, command).await?),
-        TxnAct::Get { key, options } => {
+async fn dispatch(txn: &Txn, call: &Call, action: TxnAction) -> storage::txn::Result<TxnReply> {
+    Ok(match action {
+        TxnAction::Command(Command::PessimisticLock(request)) => TxnReply::Output(pessimistic_lock(txn, call, request).await?),
+        TxnAction::Command(command) => TxnReply::Output(txn.run(call, command).await?),
+        TxnAction::Get { key, options } => {
             let found = txn.get(call, key.user()?, read_options(call, &options)).await?;
             TxnReply::Value(found.map(|found| found.value))
         }
-        TxnAct::GetVersion { key, options } => {
+        TxnAction::GetVersion { key, options } => {
             let mut options = read_options(call, &options);
             options.require_commit_ts();
             TxnReply::Version(txn.get(call, key.user()?, options).await?)
         }
-        TxnAct::GetFlushed { keys, start_ts } => {
+        TxnAction::GetFlushed { keys, start_ts } => {
             let keys = keys.iter().map(Key::user).collect::<txn::Result<_>>()?;
             let pairs = txn.batch_get_flushed(call, keys, start_ts).await?;
             TxnReply::Flushed(
@@ -109,15 +109,15 @@ async fn dispatch(txn: &Txn, call: &Call, act: TxnAct) -> storage::txn::Result<T
                     .collect(),
             )
         }
-        TxnAct::Broadcast { start_ts, floor } => {
+        TxnAction::Broadcast { start_ts, floor } => {
             txn.min_commit_ts_cache().raise(start_ts, floor);
             TxnReply::Output(Output::Done)
         }
-        TxnAct::BatchGet { keys, options } => {
+        TxnAction::BatchGet { keys, options } => {
             let keys = keys.iter().map(Key::user).collect::<txn::Result<_>>()?;
             pairs(txn.batch_get(call, keys, read_options(call, &options), false).await?)?
         }
-        TxnAct::Scan { start, end, options } => {
+        TxnAction::Scan { start, end, options } => {
             let scan = Scan {
                 start: start.user()?,
                 end: end.user()?,
@@ -128,7 +128,7 @@ async fn dispatch(txn: &Txn, call: &Call, act: TxnAct) -> storage::txn::Result<T
             };
             pairs(txn.scan(call, scan, read_options(call, &options)).await?)?
         }
-        TxnAct::Locks { up_to } => {
+        TxnAction::Locks { up_to } => {
             let locks = txn.scan_locks(call, b"", b"", up_to, 0).await?;
             TxnReply::Locks(locks.into_iter().map(locked).collect())
         }

@@ -19,8 +19,8 @@ use super::executor::Executor;
 use super::host::{Action, Host};
 use super::ingest::{self, Content};
 use super::tables::{self, Services};
-use super::{Data, Out, Pace, Store, Timer, requests};
-use crate::message::{Act, Message, Request, Response, TxnRequest, TxnResponse, Way};
+use super::{Data, Out, Store, StoreOptions, Timer, requests};
+use crate::message::{Message, RawAction, ReadMode, Request, Response, TxnRequest, TxnResponse};
 use crate::network::Node;
 use crate::placement::true_wall;
 use crate::rng::Rng;
@@ -46,29 +46,35 @@ pub struct Service {
 }
 
 impl Service {
-    pub fn start((host, actions): (Host, mpsc::Receiver<Action>), data: &Data, pace: &Pace, now: MonoTime, rng: Rng) -> Service {
+    pub fn start(
+        (host, actions): (Host, mpsc::Receiver<Action>),
+        data: &Data,
+        options: &StoreOptions,
+        now: MonoTime,
+        rng: Rng,
+    ) -> Service {
         let mut executor = Executor::new(now, rng);
         let _entered = executor.enter(now);
         let (shared, tso) = (Arc::new(host.clone()), host.clone());
         let txn = Arc::new(Txn::new(Parts {
             kv: shared.clone(),
             engine: data.engine.clone(),
-            api: pace.api,
+            api: options.api,
             timestamps: Arc::new(move |deadline| tso.clone().timestamp(deadline).boxed()),
             detectors: shared.clone(),
             leaders: shared.clone(),
             scheduler: scheduler::Config {
-                in_memory_pessimistic: pace.pessimistic_in_memory,
+                in_memory_pessimistic: options.pessimistic_in_memory,
                 ..scheduler::Config::default()
             },
             safe_point: Default::default(),
         }));
         executor.spawn(gc::run(txn.clone(), shared.clone()));
-        let raw = pace.ingests.then(|| Arc::new(Raw::new(shared.clone(), pace.api)));
+        let raw = options.ingests.then(|| Arc::new(Raw::new(shared.clone(), options.api)));
         let importer = raw.clone().map(|raw| {
             Arc::new(Importer::new(import::Parts {
                 store: host.id(),
-                api: pace.api,
+                api: options.api,
                 kv: shared.clone(),
                 engine: data.engine.clone(),
                 staging: Arc::new(data.staging.clone()),
@@ -80,12 +86,12 @@ impl Service {
         if let Some(importer) = importer.clone() {
             executor.spawn(ingest::sweep(importer));
         }
-        if let Some(raw) = raw.clone().filter(|_| storage::raw::api::has_ttl(pace.api)) {
+        if let Some(raw) = raw.clone().filter(|_| storage::raw::api::has_ttl(options.api)) {
             executor.spawn(tables::sweep_expired(host.clone(), raw));
         }
         Service {
             host,
-            api: pace.api,
+            api: options.api,
             actions,
             executor,
             wake_at: None,
@@ -96,21 +102,21 @@ impl Service {
     }
 
     pub fn on_raw_request(&mut self, now: MonoTime, from: Node, request: Request) {
-        let Request { id, ctx, act } = request;
+        let Request { id, ctx, action } = request;
         let create = || Arc::new(Raw::new(Arc::new(self.host.clone()), self.api));
         let (raw, call) = (self.raw.get_or_insert_with(create).clone(), call(self.api, now, ctx));
         let (host, importer) = (self.host.clone(), self.importer.clone().filter(|_| id % 3 == 0));
         self.respond(from, async move {
-            let result = match (importer, act) {
-                (Some(importer), Act::Put { key, value }) => {
+            let result = match (importer, action) {
+                (Some(importer), RawAction::Put { key, value }) => {
                     ingest::write(&host, &importer, &call, Content::pair(key, Some(value)))
                         .await
                         .map(|()| None)
                 }
-                (Some(importer), Act::Delete { key }) => ingest::write(&host, &importer, &call, Content::pair(key, None))
+                (Some(importer), RawAction::Delete { key }) => ingest::write(&host, &importer, &call, Content::pair(key, None))
                     .await
                     .map(|()| None),
-                (_, act) => requests::raw(&raw, &call, act).await,
+                (_, action) => requests::raw(&raw, &call, action).await,
             };
             Message::Response(Response { id, result })
         });
@@ -132,9 +138,9 @@ impl Service {
             txn: self.txn.clone(),
             importer: self.importer.clone().expect("the run has ingestion"),
         };
-        let (id, act) = (request.id, request.act);
+        let (id, action) = (request.id, request.action);
         self.executor.spawn(async move {
-            if let Some(result) = runtime::timeout_at(call.deadline, services.serve(&call, act)).await {
+            if let Some(result) = runtime::timeout_at(call.deadline, services.serve(&call, action)).await {
                 services.host.send(from, Message::TableResponse(TableResponse { id, result }));
             }
         });
@@ -157,11 +163,16 @@ impl Service {
     }
 
     pub fn on_txn_request(&mut self, now: MonoTime, from: Node, request: TxnRequest) {
-        let TxnRequest { id, ctx, act, way } = request;
+        let TxnRequest {
+            id,
+            ctx,
+            action,
+            read_mode,
+        } = request;
         let (txn, mut call) = (self.txn.clone(), call(self.api, now, ctx));
-        call.stale = way == Way::Stale;
+        call.stale = read_mode == ReadMode::Stale;
         self.respond(from, async move {
-            let result = requests::transactional(&txn, &call, act).await;
+            let result = requests::transactional(&txn, &call, action).await;
             Message::TxnResponse(TxnResponse { id, result })
         });
     }
@@ -209,7 +220,7 @@ impl Service {
         let (txn, host) = (self.txn.clone(), self.host.clone());
         self.executor.spawn(async move {
             txn.persist_locks(&region, now + STORE_LOCKS_TIMEOUT).await;
-            host.act(Action::Post(RegionId(region.id), event));
+            host.enqueue(Action::Post(RegionId(region.id), event));
         });
     }
 
@@ -265,7 +276,7 @@ impl Store {
             Action::Post(..) => {}
             Action::Call(callback) => callback(),
             Action::Count(site) => self.counts.add(site),
-            Action::OperatorEnded(region, is_done) => self.on_ordered(region, is_done),
+            Action::OperatorEnded(region, is_done) => self.on_operator_ended(region, is_done),
         }
     }
 }

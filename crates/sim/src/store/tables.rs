@@ -16,7 +16,7 @@ use txn::mvcc::ReadOptions;
 use super::host::{Action, Host};
 use super::ingest::{self, RawPair};
 use super::requests::{self, CF, CORRUPT};
-use crate::table_client::message::{Pairs, ScanOptions, TableAct, TableError};
+use crate::table_client::message::{Pairs, ScanOptions, TableAction, TableError};
 
 /// The sweep's timing is scaled down to runs that last seconds.
 const SWEEP_POLL: Duration = Duration::from_millis(500);
@@ -36,44 +36,44 @@ pub async fn sweep_expired(host: Host, raw: Arc<Raw>) {
         runtime::sleep(SWEEP_POLL).await;
         let led = host.regions().into_iter().map(|led| led.ctx).collect();
         if expiry::round(&raw, led, SWEEP_INTERVAL, SWEEP_GRACE).await > 0 {
-            host.act(Action::Count("expired_value_removed"));
+            host.enqueue(Action::Count("expired_value_removed"));
         }
     }
 }
 
 impl Services {
-    pub async fn serve(&self, call: &Call, act: TableAct) -> Result<Pairs, TableError> {
+    pub async fn serve(&self, call: &Call, action: TableAction) -> Result<Pairs, TableError> {
         let options = |ts| requests::read_options(call, &ReadOptions::snapshot(ts));
-        match act {
-            TableAct::Get { keys, ts: None } if keys.len() == 1 => {
+        match action {
+            TableAction::Get { keys, ts: None } if keys.len() == 1 => {
                 let value = self.raw.get(call, CF, keys[0].clone()).await?;
                 Ok(keys.into_iter().zip(value).collect())
             }
-            TableAct::Get { keys, ts: Some(ts) } if keys.len() == 1 => {
+            TableAction::Get { keys, ts: Some(ts) } if keys.len() == 1 => {
                 let found = self.txn.get(call, keys[0].clone(), options(ts)).await?;
                 Ok(keys.into_iter().zip(found.map(|found| found.value)).collect())
             }
-            TableAct::Get { keys, ts: None } => pairs(self.raw.batch_get(call, CF, keys).await?),
-            TableAct::Get { keys, ts: Some(ts) } => pairs(self.txn.batch_get(call, keys, options(ts), false).await?),
-            TableAct::Scan {
+            TableAction::Get { keys, ts: None } => pairs(self.raw.batch_get(call, CF, keys).await?),
+            TableAction::Get { keys, ts: Some(ts) } => pairs(self.txn.batch_get(call, keys, options(ts), false).await?),
+            TableAction::Scan {
                 range,
                 options: scan,
                 ts,
             } if scan.reverse => self.scan(call, range.end, range.start, scan, ts.map(options)).await,
-            TableAct::Scan {
+            TableAction::Scan {
                 range,
                 options: scan,
                 ts,
             } => self.scan(call, range.start, range.end, scan, ts.map(options)).await,
-            TableAct::RawWrite(changes) => written(self.write_raw(call, changes).await),
-            TableAct::RawDeleteRange(range) => written(self.raw.delete_range(call, CF, range.start, range.end).await),
-            TableAct::Command(command) => match self.txn.run(call, command).await? {
+            TableAction::RawWrite(changes) => written(self.write_raw(call, changes).await),
+            TableAction::RawDeleteRange(range) => written(self.raw.delete_range(call, CF, range.start, range.end).await),
+            TableAction::Command(command) => match self.txn.run(call, command).await? {
                 txn::Output::Prewritten(prewritten) if !prewritten.locked.is_empty() => {
                     Err(TableError::Unexpected(format!("{:?}", prewritten.locked)))
                 }
                 _ => Ok(Pairs::new()),
             },
-            TableAct::Ingest(content) => {
+            TableAction::Ingest(content) => {
                 let ingested = ingest::write(&self.host, &self.importer, call, content).await;
                 written(ingested.map_err(TableError::Region))
             }

@@ -18,7 +18,7 @@ impl Store {
     }
 
     /// Queues a task for a region's applier.
-    pub(super) fn give_task(&mut self, now: MonoTime, region: RegionId, task: ApplyTask, out: &mut Out) {
+    pub(super) fn queue_task(&mut self, now: MonoTime, region: RegionId, task: ApplyTask, out: &mut Out) {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         cell.tasks.push_back(task);
         if cell.tasks.len() == 1 {
@@ -30,7 +30,7 @@ impl Store {
     pub(super) fn begin_task(&mut self, now: MonoTime, region: RegionId, out: &mut Out) {
         let Some(cell) = self.cells.get(&region) else { return };
         let Some(task) = cell.tasks.front() else { return };
-        let mut mean = self.pace.apply_mean;
+        let mut mean = self.options.apply_mean;
         if let ApplyTask::Install { key, region, .. } = task
             && self.data.snapshots.contains(*key)
         {
@@ -57,6 +57,6 @@ impl Store {
     }
 
     pub(super) fn resume(&mut self, now: MonoTime, region: RegionId, out: &mut Out) {
-        self.give_task(now, region, ApplyTask::Resume, out);
+        self.queue_task(now, region, ApplyTask::Resume, out);
     }
 }

@@ -17,12 +17,12 @@ pub struct TableRequest {
     pub is_stale_read: bool,
     /// The store proposes nothing after this time.
     pub deadline: MonoTime,
-    pub act: TableAct,
+    pub action: TableAction,
 }
 
 /// Reads are transactional if they have a timestamp, and raw otherwise.
 #[derive(Clone, Debug)]
-pub enum TableAct {
+pub enum TableAction {
     /// A batch get, or a get if there is only one key.
     Get {
         keys: Vec<Bytes>,
@@ -65,21 +65,21 @@ pub enum TableError {
 }
 
 /// A summary for the trace.
-impl fmt::Display for TableAct {
+impl fmt::Display for TableAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            TableAct::Get { keys, ts } => write!(f, "get {} keys from {:?} at {ts:?}", keys.len(), keys.first()),
-            TableAct::Scan { range, options, ts } => write!(f, "scan {range:?} {options:?} at {ts:?}"),
-            TableAct::RawWrite(pairs) => write!(
+            TableAction::Get { keys, ts } => write!(f, "get {} keys from {:?} at {ts:?}", keys.len(), keys.first()),
+            TableAction::Scan { range, options, ts } => write!(f, "scan {range:?} {options:?} at {ts:?}"),
+            TableAction::RawWrite(pairs) => write!(
                 f,
                 "write {} pairs from {:?}",
                 pairs.len(),
                 pairs.first().map(|pair| &pair.key)
             ),
-            TableAct::RawDeleteRange(range) => write!(f, "delete {range:?}"),
-            TableAct::Command(Command::DeleteRange { start, end, .. }) => write!(f, "delete {start:?}..{end:?}"),
-            TableAct::Command(command) => write!(f, "{} from {:?}", command.name(), command.keys().next()),
-            TableAct::Ingest(content) => write!(f, "ingest {content}"),
+            TableAction::RawDeleteRange(range) => write!(f, "delete {range:?}"),
+            TableAction::Command(Command::DeleteRange { start, end, .. }) => write!(f, "delete {start:?}..{end:?}"),
+            TableAction::Command(command) => write!(f, "{} from {:?}", command.name(), command.keys().next()),
+            TableAction::Ingest(content) => write!(f, "ingest {content}"),
         }
     }
 }

@@ -12,13 +12,13 @@ use txn::command::{Assertion, AssertionLevel, Commit, Mutation, Op, PessimisticC
 use txn::{Command, Key};
 
 use super::Status;
-use super::message::{ScanOptions, TableAct};
+use super::message::{ScanOptions, TableAction};
 use super::model::{Model, Read, Value};
 use super::session::{Access, End, Failed, Served, Session};
 use super::table::{Kind, Table};
 use crate::rng::Rng;
 use crate::store::ingest::{Content, RawPair, Version};
-use crate::txn_client::collect::{Pin, Pins};
+use crate::txn_client::gc::{Pin, Pins};
 
 /// Restored versions have timestamps up to this one, which is below every safe point. There are few, so that a restore often
 /// reuses the timestamp of a deleted version.
@@ -122,8 +122,8 @@ impl Operations {
         let started = self.session.wall_seconds();
         match self.table.kind {
             Kind::Raw => {
-                let act = |rows: &Range<usize>| TableAct::RawWrite(raw_pairs(&self.table, &changes, rows));
-                self.session.write(rows.clone(), act).await;
+                let action = |rows: &Range<usize>| TableAction::RawWrite(raw_pairs(&self.table, &changes, rows));
+                self.session.write(rows.clone(), action).await;
             }
             Kind::Txn => {
                 let commit_ts = self.commit(rows.clone(), &changes).await;
@@ -155,15 +155,15 @@ impl Operations {
     }
 
     async fn delete_range(&mut self, rows: Range<usize>) {
-        let act = |rows: &Range<usize>| match (self.table.kind, self.table.range(rows)) {
-            (Kind::Raw, range) => TableAct::RawDeleteRange(range),
-            (Kind::Txn, range) => TableAct::Command(Command::DeleteRange {
+        let action = |rows: &Range<usize>| match (self.table.kind, self.table.range(rows)) {
+            (Kind::Raw, range) => TableAction::RawDeleteRange(range),
+            (Kind::Txn, range) => TableAction::Command(Command::DeleteRange {
                 start: encode_boundary(&range.start),
                 end: encode_boundary(&range.end),
                 notify_only: false,
             }),
         };
-        self.session.write(rows.clone(), act).await;
+        self.session.write(rows.clone(), action).await;
         self.model.delete_range(rows);
         self.count(["raw_range_deleted", "txn_range_deleted"]);
     }
@@ -192,8 +192,8 @@ impl Operations {
         let changes: Changes = rows.clone().map(|row| (row, self.draw_versions(row, recent))).collect();
         let (started, mut failures, mut must_finish) = (self.session.wall_seconds(), 0, false);
         while !rows.is_empty() && (must_finish || failures < INGEST_ATTEMPTS) {
-            let act = |rows: &Range<usize>| TableAct::Ingest(content(&self.table, &changes, rows));
-            match self.session.attempt(&rows, End::First, Access::Leader, act).await {
+            let action = |rows: &Range<usize>| TableAction::Ingest(content(&self.table, &changes, rows));
+            match self.session.attempt(&rows, End::First, Access::Leader, action).await {
                 Ok(served) => {
                     (rows.start, failures) = (served.rows.end, 0);
                     self.record(&changes, served.rows, started);
@@ -224,11 +224,11 @@ impl Operations {
         let (ts, access, _pin) = self.begin_read().await;
         while !rows.is_empty() {
             let started = self.session.wall_seconds();
-            let act = |rows: &Range<usize>| {
+            let action = |rows: &Range<usize>| {
                 let keys = rows.clone().map(|row| self.table.key(row)).collect();
-                TableAct::Get { keys, ts }
+                TableAction::Get { keys, ts }
             };
-            let served = self.session.call(&rows, End::First, access, act).await;
+            let served = self.session.call(&rows, End::First, access, action).await;
             rows.start = served.rows.end;
             self.check(served.rows.clone().collect(), &served, ts, started, false);
         }
@@ -249,11 +249,11 @@ impl Operations {
         let end = if options.reverse { End::Last } else { End::First };
         while !rows.is_empty() {
             let (started, range) = (self.session.wall_seconds(), self.table.range(&rows));
-            let act = |_: &Range<usize>| {
+            let action = |_: &Range<usize>| {
                 let range = range.clone();
-                TableAct::Scan { range, options, ts }
+                TableAction::Scan { range, options, ts }
             };
-            let served = self.session.call(&rows, end, access, act).await;
+            let served = self.session.call(&rows, end, access, action).await;
             self.status.count("scan_crossed_regions", usize::from(served.rows != rows));
             let mut page: Vec<usize> = served.rows.clone().collect();
             if options.reverse {
@@ -306,7 +306,10 @@ impl Operations {
         for (key, value) in &served.pairs {
             match self.table.row(key) {
                 Some(row) => found.push((row, value.clone())),
-                None => self.session.port.broken(format!("a read returned the foreign key {key:?}")),
+                None => self
+                    .session
+                    .port
+                    .report_violation(format!("a read returned the foreign key {key:?}")),
             }
         }
         let is_large = |(_, value): &&(usize, Bytes)| LARGE_VALUE_BYTES.contains(&(value.len() as u64));
@@ -320,7 +323,7 @@ impl Operations {
         };
         match self.model.check(&read) {
             Ok(expired) => self.status.count("expired_value_hidden", expired),
-            Err(violation) => self.session.port.broken(violation.to_string()),
+            Err(violation) => self.session.port.report_violation(violation.to_string()),
         }
     }
 
@@ -404,8 +407,8 @@ fn content(table: &Table, changes: &Changes, rows: &Range<usize>) -> Content {
     }
 }
 
-fn prewrite(mutations: Vec<Mutation>, primary: Bytes, start_ts: Ts) -> TableAct {
-    TableAct::Command(Command::Prewrite(Prewrite {
+fn prewrite(mutations: Vec<Mutation>, primary: Bytes, start_ts: Ts) -> TableAction {
+    TableAction::Command(Command::Prewrite(Prewrite {
         txn_size: mutations.len() as u64,
         mutations,
         primary,
@@ -423,8 +426,8 @@ fn prewrite(mutations: Vec<Mutation>, primary: Bytes, start_ts: Ts) -> TableAct 
     }))
 }
 
-fn commit(keys: Vec<Key>, start_ts: Ts, commit_ts: Ts) -> TableAct {
-    TableAct::Command(Command::Commit(Commit {
+fn commit(keys: Vec<Key>, start_ts: Ts, commit_ts: Ts) -> TableAction {
+    TableAction::Command(Command::Commit(Commit {
         keys,
         start_ts,
         commit_ts,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::Ts;
 use engine::kv;
 
-use super::message::{Pairs, TableAct, TableError, TableRequest};
+use super::message::{Pairs, TableAction, TableError, TableRequest};
 use super::table::Table;
 use crate::message::Message;
 use crate::network::Node;
@@ -87,9 +87,9 @@ impl Session {
     }
 
     /// Sends a request to each region of `rows` in turn, until it succeeds there.
-    pub async fn write(&mut self, mut rows: Range<usize>, act: impl Fn(&Range<usize>) -> TableAct) {
+    pub async fn write(&mut self, mut rows: Range<usize>, action: impl Fn(&Range<usize>) -> TableAction) {
         while !rows.is_empty() {
-            rows.start = self.call(&rows, End::First, Access::Leader, &act).await.rows.end;
+            rows.start = self.call(&rows, End::First, Access::Leader, &action).await.rows.end;
         }
     }
 
@@ -99,23 +99,23 @@ impl Session {
         rows: &Range<usize>,
         end: End,
         access: Access,
-        act: impl Fn(&Range<usize>) -> TableAct,
+        action: impl Fn(&Range<usize>) -> TableAction,
     ) -> Served {
         loop {
-            if let Ok(served) = self.attempt(rows, end, access, &act).await {
+            if let Ok(served) = self.attempt(rows, end, access, &action).await {
                 return served;
             }
         }
     }
 
-    /// Sends one request to the region at an end of `rows`. `act` is given the rows in that region. A failure returns after a
+    /// Sends one request to the region at an end of `rows`. `action` is given the rows in that region. A failure returns after a
     /// backoff.
     pub async fn attempt(
         &mut self,
         rows: &Range<usize>,
         end: End,
         access: Access,
-        act: impl Fn(&Range<usize>) -> TableAct,
+        action: impl Fn(&Range<usize>) -> TableAction,
     ) -> Result<Served, Failed> {
         let route = self.locate(if end == End::First { rows.start } else { rows.end - 1 }).await;
         let is_inside = |row: &usize| route.contains(&self.table.region_key(*row));
@@ -123,7 +123,7 @@ impl Session {
             End::First => rows.start..rows.start + rows.clone().take_while(is_inside).count(),
             End::Last => rows.end - rows.clone().rev().take_while(is_inside).count()..rows.end,
         };
-        match self.send(&route, access, act(&rows)).await {
+        match self.send(&route, access, action(&rows)).await {
             Ok(pairs) => {
                 self.failures = 0;
                 Ok(Served { rows, pairs })
@@ -135,7 +135,7 @@ impl Session {
         }
     }
 
-    async fn send(&mut self, route: &Route, access: Access, act: TableAct) -> Result<Pairs, Failed> {
+    async fn send(&mut self, route: &Route, access: Access, action: TableAction) -> Result<Pairs, Failed> {
         let is_replica_read = access != Access::Leader && self.rng.chance(REPLICA_READS);
         let is_stale_read = is_replica_read && access == Access::Stale && self.rng.chance(0.3);
         let peer = if is_replica_read {
@@ -151,13 +151,13 @@ impl Session {
                 ctx,
                 is_stale_read,
                 deadline,
-                act,
+                action,
             }))
         };
         let response = self.port.ask(Node::Store(peer.store_id), REQUEST_TIMEOUT, request).await;
         let Some(Message::TableResponse(response)) = response else {
             if !is_replica_read {
-                self.routes.on_silence(route);
+                self.routes.on_timeout(route);
             }
             return Err(Failed::MaybeApplied);
         };
@@ -167,12 +167,12 @@ impl Session {
                     kv::Error::StaleCommand | kv::Error::Deadline | kv::Error::Shutdown => Failed::MaybeApplied,
                     _ => Failed::NotApplied,
                 };
-                self.routes.on_refusal(route, error);
+                self.routes.on_region_error(route, error);
                 failed
             }
             TableError::Unexpected(error) => {
                 self.port
-                    .broken(format!("store {} failed a valid request: {error}", peer.store_id));
+                    .report_violation(format!("store {} failed a valid request: {error}", peer.store_id));
                 Failed::MaybeApplied
             }
         })

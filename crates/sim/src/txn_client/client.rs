@@ -9,12 +9,12 @@ use base::MonoTime;
 use history::{Kind, Txn};
 use proto::metapb::Region;
 
-use super::collect::Pins;
+use super::gc::Pins;
 use super::program::{self, Port, Program};
 use super::script::{Mode, Script};
 use super::session::Session;
 use super::transaction::{self, Outcome, Progress};
-use crate::client::Patience;
+use crate::client::Timeouts;
 use crate::message::Message;
 use crate::network::Node;
 use crate::rng::Rng;
@@ -27,16 +27,16 @@ pub struct Out {
     pub wake: Vec<(Duration, u64)>,
     pub ended: Option<Ended>,
     /// A violation of the stores' guarantees that the client detected.
-    pub broken: Option<String>,
+    pub violation: Option<String>,
 }
 
 /// The result of a transaction, to be recorded in the history.
 pub struct Ended {
     pub kind: Kind,
     pub txn: Txn,
-    pub why: String,
+    pub reason: String,
     /// Whether the client crashed and lost its in-memory state.
-    pub died: bool,
+    pub crashed: bool,
 }
 
 pub struct TxnClient {
@@ -44,40 +44,40 @@ pub struct TxnClient {
     session: Session,
     running: Option<(Program<Outcome>, Rc<RefCell<Progress>>)>,
     /// Background work: secondary commits, heartbeats and cleanup.
-    beside: Vec<Program<()>>,
+    background: Vec<Program<()>>,
     /// The number of steps until the client crashes.
-    dies_after: Option<u64>,
+    crashes_after: Option<u64>,
 }
 
 impl TxnClient {
-    pub fn new(rng: Rng, patience: Patience, belief: &[Region], pins: Pins) -> TxnClient {
+    pub fn new(rng: Rng, timeouts: Timeouts, cached_regions: &[Region], pins: Pins) -> TxnClient {
         let port = Port::default();
         TxnClient {
-            session: Session::new(port.clone(), rng, patience, belief, pins),
+            session: Session::new(port.clone(), rng, timeouts, cached_regions, pins),
             port,
             running: None,
-            beside: Vec::new(),
-            dies_after: None,
+            background: Vec::new(),
+            crashes_after: None,
         }
     }
 
     /// Replaces the region cache with these regions.
-    pub fn believe(&mut self, belief: &[Region]) {
-        self.session.believe(belief);
+    pub fn set_cached_regions(&mut self, cached_regions: &[Region]) {
+        self.session.set_cached_regions(cached_regions);
     }
 
     /// Whether neither a transaction nor background work is running.
     pub fn is_idle(&self) -> bool {
-        self.running.is_none() && self.beside.is_empty()
+        self.running.is_none() && self.background.is_empty()
     }
 
     pub fn is_running(&self) -> bool {
         self.running.is_some()
     }
 
-    /// Starts a transaction. None may be running. With `dies_after`, the client crashes if it takes more than that many further
-    /// steps.
-    pub fn begin(&mut self, now: MonoTime, mode: Mode, script: Script, dies_after: Option<u64>, out: &mut Out) {
+    /// Starts a transaction. None may be running. With `crashes_after`, the client crashes if it takes more than that many
+    /// further steps.
+    pub fn begin(&mut self, now: MonoTime, mode: Mode, script: Script, crashes_after: Option<u64>, out: &mut Out) {
         assert!(self.running.is_none(), "one transaction at a time");
         let progress = Rc::new(RefCell::new(Progress {
             txn: script.invocation(),
@@ -86,14 +86,14 @@ impl TxnClient {
         self.port.set_now(now);
         let program = transaction::run(self.session.clone(), mode, script, progress.clone());
         self.running = Some((Box::pin(program), progress));
-        self.dies_after = dies_after;
+        self.crashes_after = crashes_after;
         self.step(out);
     }
 
     /// Starts a GC round in the background.
     pub fn collect(&mut self, now: MonoTime, stores: Vec<u64>, out: &mut Out) {
         self.port.set_now(now);
-        self.port.spawn(self.session.afresh().collect(stores));
+        self.port.spawn(self.session.with_new_deadline().collect(stores));
         self.step(out);
     }
 
@@ -116,39 +116,44 @@ impl TxnClient {
     }
 
     fn step(&mut self, out: &mut Out) {
-        if let Some(left) = &mut self.dies_after {
+        if let Some(left) = &mut self.crashes_after {
             if *left == 0 {
-                return self.die(out);
+                return self.crash(out);
             }
             *left -= 1;
         }
         if let Some((program, progress)) = &mut self.running
             && let Some(outcome) = program::step(program)
         {
-            let Outcome { kind, why } = outcome;
+            let Outcome { kind, reason } = outcome;
             let txn = std::mem::take(&mut progress.borrow_mut().txn);
-            let died = false;
-            out.ended = Some(Ended { kind, txn, why, died });
+            let crashed = false;
+            out.ended = Some(Ended {
+                kind,
+                txn,
+                reason,
+                crashed,
+            });
             self.running = None;
         }
         loop {
-            self.beside.extend(self.port.take_spawned());
-            self.beside.retain_mut(|program| program::step(program).is_none());
+            self.background.extend(self.port.take_spawned());
+            self.background.retain_mut(|program| program::step(program).is_none());
             let spawned = self.port.take_spawned();
             if spawned.is_empty() {
                 break;
             }
-            self.beside.extend(spawned);
+            self.background.extend(spawned);
         }
         out.send.extend(self.port.take_sends());
         out.wake.extend(self.port.take_wakes());
-        out.broken = self.port.take_broken();
+        out.violation = self.port.take_violation();
     }
 
     /// Crashes the client. It drops all running work and unsent messages.
-    fn die(&mut self, out: &mut Out) {
-        self.dies_after = None;
-        self.beside.clear();
+    fn crash(&mut self, out: &mut Out) {
+        self.crashes_after = None;
+        self.background.clear();
         let (kind, txn) = match self.running.take() {
             None => return,
             Some((program, progress)) => {
@@ -159,8 +164,13 @@ impl TxnClient {
             }
         };
         drop((self.port.take_spawned(), self.port.take_sends(), self.port.take_wakes()));
-        let (why, died) = ("the client died".into(), true);
-        out.ended = Some(Ended { kind, txn, why, died });
+        let (reason, crashed) = ("the client crashed".into(), true);
+        out.ended = Some(Ended {
+            kind,
+            txn,
+            reason,
+            crashed,
+        });
     }
 }
 

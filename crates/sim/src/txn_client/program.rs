@@ -29,7 +29,7 @@ pub fn step<T>(program: &mut Program<T>) -> Option<T> {
 enum Arrival {
     Message(Message),
     /// The timer expired.
-    Over,
+    TimedOut,
 }
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ struct Shared {
     /// The waits for region lookups, whose responses carry no request number.
     locating: RefCell<Vec<u64>>,
     spawned: RefCell<Vec<Program<()>>>,
-    broken: RefCell<Option<String>>,
+    violation: RefCell<Option<String>>,
 }
 
 /// A program's interface to the simulation.
@@ -59,9 +59,9 @@ impl Port {
         self.0.now.set(now);
     }
 
-    /// Sends a request to `node`, and waits at most `patience` for the response. `message` receives the request number.
-    pub async fn ask(&self, node: Node, patience: Duration, message: impl FnOnce(u64) -> Message) -> Option<Message> {
-        let wait = self.wait(patience);
+    /// Sends a request to `node`, and waits at most `timeout` for the response. `message` receives the request number.
+    pub async fn ask(&self, node: Node, timeout: Duration, message: impl FnOnce(u64) -> Message) -> Option<Message> {
+        let wait = self.wait(timeout);
         let message = message(wait.number);
         if matches!(message, Message::Locate { .. }) {
             self.0.locating.borrow_mut().push(wait.number);
@@ -69,12 +69,12 @@ impl Port {
         self.0.send.borrow_mut().push((node, message));
         match wait.await {
             Arrival::Message(message) => Some(message),
-            Arrival::Over => None,
+            Arrival::TimedOut => None,
         }
     }
 
     /// Sends a message that has no response.
-    pub fn tell(&self, node: Node, message: Message) {
+    pub fn send(&self, node: Node, message: Message) {
         self.0.send.borrow_mut().push((node, message));
     }
 
@@ -103,12 +103,12 @@ impl Port {
     }
 
     /// Reports a violation of the stores' guarantees that only a client can detect.
-    pub fn broken(&self, what: String) {
-        self.0.broken.borrow_mut().get_or_insert(what);
+    pub fn report_violation(&self, what: String) {
+        self.0.violation.borrow_mut().get_or_insert(what);
     }
 
-    pub fn take_broken(&self) -> Option<String> {
-        self.0.broken.take()
+    pub fn take_violation(&self) -> Option<String> {
+        self.0.violation.take()
     }
 
     pub fn take_sends(&self) -> Vec<(Node, Message)> {
@@ -135,7 +135,7 @@ impl Port {
 
     pub fn on_wake(&self, number: u64) {
         if let Some(slot) = self.0.waits.borrow_mut().get_mut(&number) {
-            slot.get_or_insert(Arrival::Over);
+            slot.get_or_insert(Arrival::TimedOut);
         }
     }
 }

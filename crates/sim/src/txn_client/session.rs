@@ -14,32 +14,32 @@ use proto::metapb::Region;
 use txn::Key;
 use txn::mvcc::Isolation;
 
-use super::collect::{self, Pin, Pins};
+use super::gc::{self, Pin, Pins};
 use super::program::{Port, join_all};
-use crate::client::Patience;
-use crate::message::{Message, TxnAct, TxnReply, TxnRequest, TxnResult, Way};
+use crate::client::Timeouts;
+use crate::message::{Message, ReadMode, TxnAction, TxnReply, TxnRequest, TxnResult};
 use crate::network::Node;
 use crate::rng::Rng;
-use crate::routes::{self, Route, Routes, SILENCE, Step};
+use crate::routes::{self, AFTER_TIMEOUT, Route, Routes, Step};
 
 /// The share of reads that are replica reads. An equal share are stale reads.
-const AWAY: f64 = 0.1;
+const REPLICA_READS: f64 = 0.1;
 
 /// Why a request failed.
 #[derive(Clone, Debug)]
-pub enum Trouble {
+pub enum CallError {
     /// The deadline passed. The request may have taken effect, or may still do so.
-    GaveUp(String),
+    TimedOut(String),
     /// The store rejected the request.
-    Refused(Arc<txn::Error>),
+    Rejected(Arc<txn::Error>),
 }
 
-pub type Attempted<T> = Result<T, Trouble>;
+pub type CallResult<T> = Result<T, CallError>;
 
 struct Inner {
     rng: RefCell<Rng>,
     routes: RefCell<Routes>,
-    patience: Patience,
+    timeouts: Timeouts,
     pins: Pins,
     /// The latest timestamp that was pinned, and when.
     last_held: Cell<Option<(Ts, MonoTime)>>,
@@ -56,7 +56,7 @@ pub struct Session {
 }
 
 /// The keys of one request, and its result.
-pub struct Answered {
+pub struct RegionResponse {
     pub keys: Vec<Key>,
     /// The region that responded.
     pub route: Arc<Route>,
@@ -64,11 +64,11 @@ pub struct Answered {
 }
 
 impl Session {
-    pub fn new(port: Port, rng: Rng, patience: Patience, belief: &[Region], pins: Pins) -> Session {
+    pub fn new(port: Port, rng: Rng, timeouts: Timeouts, cached_regions: &[Region], pins: Pins) -> Session {
         let inner = Inner {
             rng: RefCell::new(rng),
-            routes: RefCell::new(Routes::new(belief)),
-            patience,
+            routes: RefCell::new(Routes::new(cached_regions)),
+            timeouts,
             pins,
             last_held: Cell::default(),
         };
@@ -81,14 +81,14 @@ impl Session {
     }
 
     /// Replaces the region cache with these regions.
-    pub fn believe(&self, belief: &[Region]) {
-        *self.inner.routes.borrow_mut() = Routes::new(belief);
+    pub fn set_cached_regions(&self, cached_regions: &[Region]) {
+        *self.inner.routes.borrow_mut() = Routes::new(cached_regions);
     }
 
     /// Returns a clone with a new deadline.
-    pub fn afresh(&self) -> Session {
+    pub fn with_new_deadline(&self) -> Session {
         Session {
-            deadline: self.port.now() + self.inner.patience.operation,
+            deadline: self.port.now() + self.inner.timeouts.operation,
             ..self.clone()
         }
     }
@@ -102,13 +102,13 @@ impl Session {
     /// The timestamp of the client's previous transaction, if GC cannot have passed it.
     pub fn previous_timestamp(&self) -> Option<Ts> {
         let (ts, held_at) = self.inner.last_held.get()?;
-        (self.port.now().since(held_at) < collect::LINGER).then_some(ts)
+        (self.port.now().since(held_at) < gc::LINGER).then_some(ts)
     }
 
     /// Runs one GC round for these stores.
     pub async fn collect(self, stores: Vec<u64>) {
         let pins = self.inner.pins.clone();
-        collect::round(self, pins, stores).await;
+        gc::round(self, pins, stores).await;
     }
 
     pub fn draw<T>(&self, draw: impl FnOnce(&mut Rng) -> T) -> T {
@@ -116,9 +116,9 @@ impl Session {
     }
 
     /// Waits with exponential backoff. Fails once the deadline has passed.
-    pub async fn back_off(&self, failures: u32, why: &str) -> Attempted<()> {
+    pub async fn back_off(&self, failures: u32, reason: &str) -> CallResult<()> {
         if self.port.now() >= self.deadline {
-            return Err(Trouble::GaveUp(why.to_owned()));
+            return Err(CallError::TimedOut(reason.to_owned()));
         }
         let factor = self.draw(|rng| 0.5 + rng.unit());
         let wait = Duration::from_millis(5 << failures.min(5)).mul_f64(factor);
@@ -134,7 +134,7 @@ impl Session {
     }
 
     /// Returns a timestamp that PD allocated after this call started.
-    pub async fn timestamp(&self) -> Attempted<Ts> {
+    pub async fn timestamp(&self) -> CallResult<Ts> {
         let mut failures = 0;
         loop {
             let ask = |id| Message::AskTimestamp { id };
@@ -147,43 +147,43 @@ impl Session {
     }
 
     /// Sends a request to the region of one key.
-    pub async fn call(&self, key: &Key, act: impl Fn() -> TxnAct) -> Attempted<TxnReply> {
-        Ok(self.call_region(key, act).await?.0)
+    pub async fn call(&self, key: &Key, action: impl Fn() -> TxnAction) -> CallResult<TxnReply> {
+        Ok(self.call_region(key, action).await?.0)
     }
 
     /// Like [`Session::call`], and also returns the first key of the next region, if there is one.
-    pub async fn call_region(&self, key: &Key, act: impl Fn() -> TxnAct) -> Attempted<(TxnReply, Option<Key>)> {
-        let answers = self.call_all(vec![key.clone()], |_, _| act()).await?;
+    pub async fn call_region(&self, key: &Key, action: impl Fn() -> TxnAction) -> CallResult<(TxnReply, Option<Key>)> {
+        let answers = self.call_all(vec![key.clone()], |_, _| action()).await?;
         let answer = answers.into_iter().next().expect("one key makes one request");
         let end = &answer.route.meta.end_key;
         let next = (!end.is_empty()).then(|| first_key_from(end));
-        Ok((answer.result.map_err(Trouble::Refused)?, next))
+        Ok((answer.result.map_err(CallError::Rejected)?, next))
     }
 
     /// Sends requests to all regions of these keys concurrently, and retries until each returns something other than a region
-    /// error. `act` receives the keys of one region, and whether they may have been sent before.
-    pub async fn call_all(&self, keys: Vec<Key>, act: impl Fn(&[Key], bool) -> TxnAct) -> Attempted<Vec<Answered>> {
+    /// error. `action` receives the keys of one region, and whether they may have been sent before.
+    pub async fn call_all(&self, keys: Vec<Key>, action: impl Fn(&[Key], bool) -> TxnAction) -> CallResult<Vec<RegionResponse>> {
         let (mut left, mut done, mut is_retry) = (keys, Vec::new(), false);
         let mut retry = Retry::new(self.deadline, self.draw(Rng::seed));
         loop {
             let groups = self.group(std::mem::take(&mut left)).await?;
             let attempts = groups.into_iter().map(|(route, keys)| {
-                let act = act(&keys, is_retry);
-                async move { (self.attempt(&route, act).await, keys, route) }
+                let action = action(&keys, is_retry);
+                async move { (self.attempt(&route, action).await, keys, route) }
             });
             let mut again = None;
             for (attempt, keys, route) in join_all(attempts).await {
                 match attempt {
-                    Ok(result) => done.push(Answered { keys, route, result }),
+                    Ok(result) => done.push(RegionResponse { keys, route, result }),
                     Err(reason) => {
                         left.extend(keys);
                         again = Some(reason);
                     }
                 }
             }
-            let Some((step, why)) = again else { return Ok(done) };
+            let Some((step, reason)) = again else { return Ok(done) };
             let wait = routes::wait(&mut retry, self.port.now(), step);
-            self.port.sleep(wait.ok_or(Trouble::GaveUp(why))?).await;
+            self.port.sleep(wait.ok_or(CallError::TimedOut(reason))?).await;
             is_retry = true;
         }
     }
@@ -196,7 +196,7 @@ impl Session {
     }
 
     /// Groups keys by region.
-    async fn group(&self, keys: Vec<Key>) -> Attempted<Vec<(Arc<Route>, Vec<Key>)>> {
+    async fn group(&self, keys: Vec<Key>) -> CallResult<Vec<(Arc<Route>, Vec<Key>)>> {
         let mut groups: BTreeMap<RegionId, (Arc<Route>, Vec<Key>)> = BTreeMap::new();
         for key in keys {
             let route = self.find(&key).await?;
@@ -206,7 +206,7 @@ impl Session {
         Ok(groups.into_values().collect())
     }
 
-    async fn find(&self, key: &Key) -> Attempted<Arc<Route>> {
+    async fn find(&self, key: &Key) -> CallResult<Arc<Route>> {
         let mut failures = 0;
         loop {
             let known = self.inner.routes.borrow().find(key.encoded());
@@ -230,41 +230,48 @@ impl Session {
         let Some(Message::Located { region, leader }) = self.port.ask(Node::Pd, Duration::from_millis(500), ask).await else {
             return None;
         };
-        let told = self.inner.routes.borrow_mut().learn(region, Some(leader));
-        told.filter(|route| route.contains(key.encoded()))
+        let learned = self.inner.routes.borrow_mut().learn(region, Some(leader));
+        learned.filter(|route| route.contains(key.encoded()))
     }
 
     /// Makes one attempt. An error contains the retry step and the reason.
-    async fn attempt(&self, route: &Route, act: TxnAct) -> Result<TxnResult, (Step, String)> {
-        let isolation = match &act {
-            TxnAct::Get { options, .. }
-            | TxnAct::GetVersion { options, .. }
-            | TxnAct::BatchGet { options, .. }
-            | TxnAct::Scan { options, .. } => Some(options.isolation),
+    async fn attempt(&self, route: &Route, action: TxnAction) -> Result<TxnResult, (Step, String)> {
+        let isolation = match &action {
+            TxnAction::Get { options, .. }
+            | TxnAction::GetVersion { options, .. }
+            | TxnAction::BatchGet { options, .. }
+            | TxnAction::Scan { options, .. } => Some(options.isolation),
             _ => None,
         };
-        let way = match self.draw(|rng| rng.unit()) {
-            draw if isolation.is_some() && draw < AWAY => Way::Replica,
-            draw if isolation == Some(Isolation::Snapshot) && draw < 2.0 * AWAY => Way::Stale,
-            _ => Way::Leader,
+        let read_mode = match self.draw(|rng| rng.unit()) {
+            draw if isolation.is_some() && draw < REPLICA_READS => ReadMode::Replica,
+            draw if isolation == Some(Isolation::Snapshot) && draw < 2.0 * REPLICA_READS => ReadMode::Stale,
+            _ => ReadMode::Leader,
         };
-        let peer = match way {
-            Way::Leader => route.peer,
-            Way::Replica | Way::Stale => self.draw(|rng| *rng.pick(&route.meta.peers)),
+        let peer = match read_mode {
+            ReadMode::Leader => route.peer,
+            ReadMode::Replica | ReadMode::Stale => self.draw(|rng| *rng.pick(&route.meta.peers)),
         };
         let node = Node::Store(peer.store_id);
-        let ctx = routes::context(route, &peer, way == Way::Replica);
-        let ask = |id| Message::TxnRequest(TxnRequest { id, ctx, act, way });
-        let Some(Message::TxnResponse(response)) = self.port.ask(node, self.inner.patience.attempt, ask).await else {
-            if !self.inner.patience.stubborn && way == Way::Leader {
-                self.inner.routes.borrow_mut().on_silence(route);
+        let ctx = routes::context(route, &peer, read_mode == ReadMode::Replica);
+        let ask = |id| {
+            Message::TxnRequest(TxnRequest {
+                id,
+                ctx,
+                action,
+                read_mode,
+            })
+        };
+        let Some(Message::TxnResponse(response)) = self.port.ask(node, self.inner.timeouts.attempt, ask).await else {
+            if !self.inner.timeouts.sticky && read_mode == ReadMode::Leader {
+                self.inner.routes.borrow_mut().on_timeout(route);
             }
-            return Err((SILENCE, "no answer in time".into()));
+            return Err((AFTER_TIMEOUT, "the request timed out".into()));
         };
         match response.result {
             Err(error) => match &*error {
                 txn::Error::Region { source, .. } => {
-                    let step = self.inner.routes.borrow_mut().on_refusal(route, source.clone());
+                    let step = self.inner.routes.borrow_mut().on_region_error(route, source.clone());
                     Err((step, source.to_string()))
                 }
                 _ => Ok(Err(error)),

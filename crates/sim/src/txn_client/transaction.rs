@@ -18,8 +18,8 @@ use txn::mvcc::Isolation;
 use txn::{Command, Error, Key, Output};
 
 use super::script::{Mode, Script};
-use super::session::{Session, Trouble};
-use crate::message::{TxnAct, TxnReply};
+use super::session::{CallError, Session};
+use crate::message::{TxnAction, TxnReply};
 
 /// A transaction's progress so far, which is recorded if its client crashes.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub struct Progress {
 #[derive(Debug)]
 pub struct Outcome {
     pub kind: Kind,
-    pub why: String,
+    pub reason: String,
 }
 
 /// Mean time that a client waits to let other transactions and late requests act on its keys.
@@ -46,12 +46,12 @@ enum Stop {
     Unknown(String),
 }
 
-impl From<Trouble> for Stop {
+impl From<CallError> for Stop {
     /// A timeout is a definite failure as long as no request that could commit has been sent.
-    fn from(trouble: Trouble) -> Stop {
-        match trouble {
-            Trouble::GaveUp(why) => Stop::Failed(format!("gave up: {why}")),
-            Trouble::Refused(error) => Stop::Failed(error.to_string()),
+    fn from(call_error: CallError) -> Stop {
+        match call_error {
+            CallError::TimedOut(reason) => Stop::Failed(format!("gave up: {reason}")),
+            CallError::Rejected(error) => Stop::Failed(error.to_string()),
         }
     }
 }
@@ -80,23 +80,23 @@ struct Transaction {
     bypass: RefCell<BTreeSet<Ts>>,
     /// Committed transactions whose locked values reads return.
     access: RefCell<BTreeSet<Ts>>,
-    heart: Rc<Cell<Heart>>,
+    heartbeat_state: Rc<Cell<HeartbeatState>>,
 }
 
 /// The state of the heartbeats that keep the primary lock alive.
 #[derive(Clone, Copy)]
-enum Heart {
-    Beats,
+enum HeartbeatState {
+    Running,
     /// Paused while a prewrite waits for another transaction's lock, as in the real client. The deadlock detector cannot see such
     /// waits, so a cycle is broken only when one of its locks expires.
-    StandsStill,
+    Paused,
     Ended,
 }
 
 /// Runs a script, and keeps `progress` up to date.
 pub async fn run(session: Session, mode: Mode, script: Script, progress: Rc<RefCell<Progress>>) -> Outcome {
     let mut transaction = Transaction {
-        session: session.afresh(),
+        session: session.with_new_deadline(),
         mode,
         progress,
         began: session.port.now(),
@@ -111,20 +111,20 @@ pub async fn run(session: Session, mode: Mode, script: Script, progress: Rc<RefC
         is_primary_prewritten: Cell::new(false),
         bypass: RefCell::default(),
         access: RefCell::default(),
-        heart: Rc::new(Cell::new(Heart::Beats)),
+        heartbeat_state: Rc::new(Cell::new(HeartbeatState::Running)),
     };
     let stop = transaction.attempt(&script).await.err();
-    transaction.heart.set(Heart::Ended);
-    let (kind, why) = match stop {
+    transaction.heartbeat_state.set(HeartbeatState::Ended);
+    let (kind, reason) = match stop {
         None => (Kind::Ok, String::new()),
-        Some(Stop::Failed(why)) => (Kind::Fail, why),
-        Some(Stop::Unknown(why)) => (Kind::Info, why),
+        Some(Stop::Failed(reason)) => (Kind::Fail, reason),
+        Some(Stop::Unknown(reason)) => (Kind::Info, reason),
     };
     // If the outcome is unknown, the locks must stay. The primary may be committed, and then the secondaries must commit too.
     if kind == Kind::Fail {
         transaction.clean_up();
     }
-    Outcome { kind, why }
+    Outcome { kind, reason }
 }
 
 impl Transaction {
@@ -164,7 +164,7 @@ impl Transaction {
 
     /// Fails the run.
     fn report_violation(&self, what: String) -> Stop {
-        self.session.port.broken(what.clone());
+        self.session.port.report_violation(what.clone());
         Stop::Failed(what)
     }
 
@@ -220,7 +220,7 @@ impl Transaction {
         if keys.is_empty() {
             return;
         }
-        let (session, start_ts) = (self.session.afresh(), self.start_ts);
+        let (session, start_ts) = (self.session.with_new_deadline(), self.start_ts);
         let has_only_locked = self.mutations.is_empty() && session.draw(|rng| rng.chance(0.5));
         let delay = if self.mode.loses_lock {
             INTERLEAVE_MEAN
@@ -230,22 +230,22 @@ impl Transaction {
         let prewritten_primary = self.primary.clone().filter(|_| self.is_primary_prewritten.get());
         self.session.port.spawn(async move {
             session.pause(delay).await;
-            let act = |keys: &[Key], _| {
+            let action = |keys: &[Key], _| {
                 let keys = keys.to_vec();
-                TxnAct::Command(if has_only_locked {
+                TxnAction::Command(if has_only_locked {
                     pessimistic_rollback(keys, start_ts, Ts::MAX)
                 } else {
                     Command::Rollback { keys, start_ts }
                 })
             };
-            let Ok(answers) = session.call_all(keys, act).await else {
+            let Ok(answers) = session.call_all(keys, action).await else {
                 return;
             };
-            for error in answers.into_iter().filter_map(|answered| answered.result.err()) {
+            for error in answers.into_iter().filter_map(|response| response.result.err()) {
                 if matches!(*error, Error::Committed { .. }) {
                     session
                         .port
-                        .broken(format!("a transaction that failed is committed: {error}"));
+                        .report_violation(format!("a transaction that failed is committed: {error}"));
                 }
             }
             if let Some(primary) = prewritten_primary {
@@ -259,26 +259,31 @@ impl Transaction {
         if !self.mode.heartbeat {
             return;
         }
-        let (session, start_ts, ttl_ms, heart) = (self.session.clone(), self.start_ts, self.mode.ttl_ms, self.heart.clone());
+        let (session, start_ts, ttl_ms, heartbeat_state) = (
+            self.session.clone(),
+            self.start_ts,
+            self.mode.ttl_ms,
+            self.heartbeat_state.clone(),
+        );
         let began = session.port.now();
         self.session.port.spawn(async move {
             loop {
                 session.port.sleep(Duration::from_millis(ttl_ms / 3 + 1)).await;
-                match heart.get() {
-                    Heart::Beats => {}
-                    Heart::StandsStill => continue,
-                    Heart::Ended => return,
+                match heartbeat_state.get() {
+                    HeartbeatState::Running => {}
+                    HeartbeatState::Paused => continue,
+                    HeartbeatState::Ended => return,
                 }
                 let advise_ttl_ms = session.port.now().since(began).as_millis() as u64 + 2 * ttl_ms;
-                let act = || {
-                    TxnAct::Command(Command::HeartBeat {
+                let action = || {
+                    TxnAction::Command(Command::HeartBeat {
                         primary: primary.clone(),
                         start_ts,
                         advise_ttl_ms,
                         min_commit_ts: Ts(0),
                     })
                 };
-                if session.call(&primary, act).await.is_err() {
+                if session.call(&primary, action).await.is_err() {
                     return;
                 }
             }
@@ -299,13 +304,13 @@ async fn check_rollback_is_kept(session: &Session, primary: Key, start_ts: Ts) {
         resolving_pessimistic_lock: false,
         verify_is_primary: true,
     };
-    let act = || TxnAct::Command(Command::CheckTxnStatus(check.clone()));
-    if let Err(Trouble::Refused(error)) = session.call(&primary, act).await
+    let action = || TxnAction::Command(Command::CheckTxnStatus(check.clone()));
+    if let Err(CallError::Rejected(error)) = session.call(&primary, action).await
         && matches!(*error, Error::TxnNotFound { .. })
     {
         session
             .port
-            .broken(format!("the rollback on {primary:?} was erased: {error}"));
+            .report_violation(format!("the rollback on {primary:?} was erased: {error}"));
     }
 }
 
@@ -322,7 +327,7 @@ fn pessimistic_rollback(keys: Vec<Key>, start_ts: Ts, for_update_ts: Ts) -> Comm
 fn output(reply: TxnReply) -> Output {
     match reply {
         TxnReply::Output(output) => output,
-        other => panic!("a command was answered with {other:?}"),
+        other => panic!("a command returned {other:?}"),
     }
 }
 
@@ -334,9 +339,9 @@ fn locked_error(error: &Arc<Error>) -> Option<&txn::lock::Locked> {
 }
 
 /// Converts an error that occurs after `may_commit` is set. A timeout then leaves the outcome unknown.
-fn unknown(trouble: Trouble) -> Stop {
-    match trouble {
-        Trouble::GaveUp(why) => Stop::Unknown(format!("gave up: {why}")),
-        Trouble::Refused(error) => Stop::Failed(error.to_string()),
+fn unknown(call_error: CallError) -> Stop {
+    match call_error {
+        CallError::TimedOut(reason) => Stop::Unknown(format!("gave up: {reason}")),
+        CallError::Rejected(error) => Stop::Failed(error.to_string()),
     }
 }

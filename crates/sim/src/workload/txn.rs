@@ -23,7 +23,7 @@ const GROUP_READS: u64 = 8;
 
 /// The workload that a transaction belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Theme {
+enum Pattern {
     Bank,
     Lists,
     Fork,
@@ -34,7 +34,7 @@ enum Theme {
 
 /// Generates the scripts of all clients.
 pub struct TxnGenerator {
-    themes: Vec<Theme>,
+    patterns: Vec<Pattern>,
     reads: f64,
     key_operations: u64,
     operations: u64,
@@ -70,25 +70,25 @@ impl Group {
 impl TxnGenerator {
     pub fn new(workload: Workload, rng: &mut Rng, reads: f64, key_operations: u64) -> TxnGenerator {
         let all = [
-            Theme::Bank,
-            Theme::Lists,
-            Theme::Fork,
-            Theme::Counter,
-            Theme::Skew,
-            Theme::Rows,
+            Pattern::Bank,
+            Pattern::Lists,
+            Pattern::Fork,
+            Pattern::Counter,
+            Pattern::Skew,
+            Pattern::Rows,
         ];
-        let themes = match workload {
-            Workload::Bank => vec![Theme::Bank],
-            Workload::Lists => vec![Theme::Lists],
-            Workload::Fork => vec![Theme::Fork],
-            Workload::Counter => vec![Theme::Counter],
-            Workload::Skew => vec![Theme::Skew],
-            Workload::Rows => vec![Theme::Rows],
-            // Use only two themes, so that clients conflict.
+        let patterns = match workload {
+            Workload::Bank => vec![Pattern::Bank],
+            Workload::Lists => vec![Pattern::Lists],
+            Workload::Fork => vec![Pattern::Fork],
+            Workload::Counter => vec![Pattern::Counter],
+            Workload::Skew => vec![Pattern::Skew],
+            Workload::Rows => vec![Pattern::Rows],
+            // Use only two patterns, so that clients conflict.
             _ => vec![*rng.pick(&all), *rng.pick(&all)],
         };
         TxnGenerator {
-            themes,
+            patterns,
             reads,
             key_operations,
             operations: 0,
@@ -101,13 +101,13 @@ impl TxnGenerator {
 
     pub fn next(&mut self, rng: &mut Rng) -> Script {
         self.operations += 1;
-        let script = match rng.pick(&self.themes) {
-            Theme::Bank => self.bank(rng),
-            Theme::Lists => self.lists(rng),
-            Theme::Fork => self.fork(rng),
-            Theme::Counter => self.counter(rng),
-            Theme::Skew => self.skew(rng),
-            Theme::Rows => self.rows(rng),
+        let script = match rng.pick(&self.patterns) {
+            Pattern::Bank => self.bank(rng),
+            Pattern::Lists => self.lists(rng),
+            Pattern::Fork => self.fork(rng),
+            Pattern::Counter => self.counter(rng),
+            Pattern::Skew => self.skew(rng),
+            Pattern::Rows => self.rows(rng),
         };
         self.keys.extend(script.reads.iter().cloned());
         match &script.plan {
@@ -211,7 +211,7 @@ impl TxnGenerator {
 
     fn skew(&mut self, rng: &mut Rng) -> Script {
         if self.skew.number == 0 || self.skew.operations >= GROUP_READS {
-            let kind = *rng.pick(&[skew::OPEN, skew::LOCKED]);
+            let kind = *rng.pick(&[skew::UNLOCKED, skew::LOCKED]);
             self.skew.renew(rng, kind);
         }
         self.skew.operations += 1;

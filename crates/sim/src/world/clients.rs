@@ -7,7 +7,7 @@ use engine::kv::Error;
 use history::{Kind, Op, Record};
 
 use super::{Event, Failure, World};
-use crate::client::{Client, Ended, Out, Patience};
+use crate::client::{Client, Ended, Out, Timeouts};
 use crate::message::Message;
 use crate::network::Node;
 use crate::rng::Rng;
@@ -15,7 +15,7 @@ use crate::table_client::{self, TableClient};
 use crate::workload::LETTERS;
 
 /// The share of operations before which a client's region cache is reset to the state before the initial split.
-const AMNESIA: f64 = 0.02;
+const STALE_CACHE_SHARE: f64 = 0.02;
 
 pub(super) struct ClientSlot {
     client: Client,
@@ -36,7 +36,7 @@ enum Goal {
     /// Run generated operations.
     Work,
     /// Start no more operations.
-    Rest,
+    Stop,
     /// Run these reads, and retry each until it succeeds.
     Read(Vec<Op>),
 }
@@ -49,7 +49,7 @@ struct Timestamp {
 }
 
 /// The timeout of a timestamp request.
-const TIMESTAMP_PATIENCE: Duration = Duration::from_secs(1);
+const TIMESTAMP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl World {
     pub(super) fn add_clients(&mut self) {
@@ -57,21 +57,21 @@ impl World {
             let mut rng = Rng::stream(self.seed, &format!("client{id}"));
             // Mix short and long timeouts. A client with a long one still waits when a paused leader resumes.
             let attempt = Duration::from_millis(*rng.pick(&[300, 1000, 1000, 5000]));
-            let stubborn = rng.chance(self.options.stubborn_clients);
-            // A stubborn client keeps sending new requests to the same leader, so that one is pending when that leader resumes.
-            let operation = if stubborn { attempt } else { attempt + Duration::from_secs(5) };
-            let patience = Patience {
+            let sticky = rng.chance(self.options.sticky_clients);
+            // A sticky client keeps sending new requests to the same leader, so that one is pending when that leader resumes.
+            let operation = if sticky { attempt } else { attempt + Duration::from_secs(5) };
+            let timeouts = Timeouts {
                 attempt,
                 operation,
-                stubborn,
+                sticky,
             };
             let think = self.options.think.mul_f64(0.2 + 2.0 * rng.unit());
-            let belief = [self.ancient.clone()];
+            let cached_regions = [self.unsplit_region.clone()];
             let client = Client::new(
                 Rng::stream(self.seed, &format!("client{id} draws")),
-                patience,
+                timeouts,
                 self.options.replica_reads,
-                &belief,
+                &cached_regions,
             );
             let process = self.new_process();
             let timestamp = Timestamp {
@@ -100,13 +100,13 @@ impl World {
 
     pub(super) fn begin_operation(&mut self, id: u64) {
         self.ask_timestamp(id);
-        let ancient = self.ancient.clone();
+        let unsplit_region = self.unsplit_region.clone();
         let slot = &mut self.clients[id as usize];
         if !slot.client.is_idle() {
             return;
         }
         let op = match &mut slot.goal {
-            Goal::Rest => return,
+            Goal::Stop => return,
             Goal::Work => {
                 let letter = *slot.rng.pick(&LETTERS);
                 self.generator.next(&mut slot.rng, id, letter)
@@ -116,9 +116,9 @@ impl World {
                 Some(op) => op.clone(),
             },
         };
-        if matches!(slot.goal, Goal::Work) && slot.rng.chance(AMNESIA) {
-            slot.client.believe(&[ancient]);
-            self.counts.add("request_from_the_past");
+        if matches!(slot.goal, Goal::Work) && slot.rng.chance(STALE_CACHE_SHARE) {
+            slot.client.set_cached_regions(&[unsplit_region]);
+            self.counts.add("request_with_stale_route");
         }
         self.begin_op(id, op);
     }
@@ -128,14 +128,14 @@ impl World {
         self.record(process, Kind::Invoke, op.clone(), String::new(), String::new());
         let (now, mut out) = (self.queue.now(), Out::default());
         self.clients[id as usize].client.begin(now, op, &mut out);
-        self.carry_out_client(id, out);
+        self.apply_client_effects(id, out);
     }
 
     pub(super) fn wake_client(&mut self, id: u64, number: u64) {
         let now = self.queue.now();
         let mut out = Out::default();
         self.clients[id as usize].client.on_wake(now, number, &mut out);
-        self.carry_out_client(id, out);
+        self.apply_client_effects(id, out);
     }
 
     pub(super) fn client_message(&mut self, id: u64, message: Message) {
@@ -145,7 +145,7 @@ impl World {
         match message {
             Message::Response(response) => {
                 if let Err(error) = &response.result {
-                    self.counts.add(refusal(error));
+                    self.counts.add(error_counter(error));
                 }
                 client.on_response(now, response, &mut out);
             }
@@ -153,10 +153,10 @@ impl World {
             Message::Timestamp { id: number, ts } => self.on_timestamp(id, number, ts.0),
             other => panic!("{} is not for a client", other.name()),
         }
-        self.carry_out_client(id, out);
+        self.apply_client_effects(id, out);
     }
 
-    fn carry_out_client(&mut self, id: u64, out: Out) {
+    fn apply_client_effects(&mut self, id: u64, out: Out) {
         for (to, message) in out.send {
             self.send(Node::Client(id), to, message);
         }
@@ -170,7 +170,7 @@ impl World {
     }
 
     fn end_operation(&mut self, id: u64, ended: Ended) {
-        let Ended { kind, op, node, why } = ended;
+        let Ended { kind, op, node, reason } = ended;
         let letter = LETTERS.iter().position(|&letter| op.key().starts_with(letter));
         let process = self.clients[id as usize].process;
         self.counts.add(match kind {
@@ -178,7 +178,7 @@ impl World {
             Kind::Fail => "operation_failed",
             _ => "operation_unknown",
         });
-        self.record(process, kind, op, node.map_or(String::new(), |node| node.to_string()), why);
+        self.record(process, kind, op, node.map_or(String::new(), |node| node.to_string()), reason);
         self.clients[id as usize].last = self.history.records().last().cloned();
         if kind == Kind::Info {
             self.clients[id as usize].process = self.new_process();
@@ -192,12 +192,12 @@ impl World {
         }
         let after = match slot.goal {
             Goal::Work => slot.rng.exponential(slot.think),
-            Goal::Rest | Goal::Read(_) => Duration::ZERO,
+            Goal::Stop | Goal::Read(_) => Duration::ZERO,
         };
         self.queue.push(self.queue.now() + after, Event::ClientNext { client: id });
     }
 
-    pub(super) fn record(&mut self, process: u64, kind: Kind, op: Op, node: String, why: String) {
+    pub(super) fn record(&mut self, process: u64, kind: Kind, op: Op, node: String, reason: String) {
         let time_ns = self.queue.now().0;
         self.history.push(Record {
             process,
@@ -205,7 +205,7 @@ impl World {
             time_ns,
             node,
             op,
-            why,
+            reason,
         });
     }
 
@@ -214,7 +214,7 @@ impl World {
         let timestamp = &mut self.clients[id as usize].timestamp;
         let process = timestamp.process;
         if let Some((_, asked)) = timestamp.asked {
-            if now.since(asked) < TIMESTAMP_PATIENCE {
+            if now.since(asked) < TIMESTAMP_TIMEOUT {
                 return;
             }
             self.record(
@@ -222,7 +222,7 @@ impl World {
                 Kind::Info,
                 Op::Timestamp { ts: None },
                 String::new(),
-                "no answer in time".into(),
+                "the request timed out".into(),
             );
             self.clients[id as usize].timestamp.process = self.new_process();
         }
@@ -244,7 +244,7 @@ impl World {
         let timestamp = &mut self.clients[id as usize].timestamp;
         if timestamp.asked.take_if(|(asked, _)| *asked == number).is_some() {
             let process = timestamp.process;
-            self.counts.add("timestamp_given");
+            self.counts.add("timestamp_allocated");
             self.record(
                 process,
                 Kind::Ok,
@@ -292,7 +292,7 @@ impl World {
 
     /// Starts one operation on an idle client.
     pub fn begin(&mut self, id: u64, op: Op) -> Result<(), Failure> {
-        assert!(self.run_until_idle(id)?, "client {id} does not come to rest");
+        assert!(self.run_until_idle(id)?, "client {id} did not become idle");
         self.generator.know(op.key());
         self.begin_op(id, op);
         Ok(())
@@ -306,7 +306,7 @@ impl World {
 
     /// Waits for a client's operation, and returns its result.
     pub fn end(&mut self, id: u64) -> Result<Record, Failure> {
-        assert!(self.run_until_idle(id)?, "an operation outlasted its patience");
+        assert!(self.run_until_idle(id)?, "an operation exceeded its timeout");
         Ok(self.clients[id as usize]
             .last
             .clone()
@@ -314,11 +314,11 @@ impl World {
     }
 
     /// Makes idle clients resume their workload.
-    pub fn work_clients(&mut self) {
+    pub fn resume_clients(&mut self) {
         self.set_txn_goals(true);
         self.set_table_goals(table_client::Goal::Work);
         for id in 0..self.clients.len() {
-            if matches!(self.clients[id].goal, Goal::Rest) {
+            if matches!(self.clients[id].goal, Goal::Stop) {
                 self.clients[id].goal = Goal::Work;
                 self.queue.push(self.queue.now(), Event::ClientNext { client: id as u64 });
             }
@@ -326,10 +326,10 @@ impl World {
     }
 
     /// Stops the clients from starting new operations.
-    pub fn rest_clients(&mut self) {
+    pub fn stop_clients(&mut self) {
         self.set_txn_goals(false);
         self.set_table_goals(table_client::Goal::Stop);
-        self.clients.iter_mut().for_each(|slot| slot.goal = Goal::Rest);
+        self.clients.iter_mut().for_each(|slot| slot.goal = Goal::Stop);
     }
 
     /// Distributes reads of all keys ever used among the clients.
@@ -357,7 +357,7 @@ impl World {
                 slot.client.is_idle()
                     && match &slot.goal {
                         Goal::Work => false,
-                        Goal::Rest => true,
+                        Goal::Stop => true,
                         Goal::Read(left) => left.is_empty(),
                     }
             })
@@ -365,12 +365,12 @@ impl World {
 }
 
 /// Returns the counter name for a region error.
-pub(super) fn refusal(error: &Error) -> &'static str {
+pub(super) fn error_counter(error: &Error) -> &'static str {
     match error {
-        Error::NotLeader { .. } => "refused_not_leader",
-        Error::RegionNotFound { .. } | Error::StoreNotMatch { .. } | Error::MismatchPeer { .. } => "refused_not_here",
-        Error::EpochNotMatch { .. } | Error::KeyNotInRegion { .. } => "refused_epoch",
-        Error::StaleCommand => "refused_stale_command",
-        _ => "refused_otherwise",
+        Error::NotLeader { .. } => "rejected_not_leader",
+        Error::RegionNotFound { .. } | Error::StoreNotMatch { .. } | Error::MismatchPeer { .. } => "rejected_wrong_peer",
+        Error::EpochNotMatch { .. } | Error::KeyNotInRegion { .. } => "rejected_epoch",
+        Error::StaleCommand => "rejected_stale_command",
+        _ => "rejected_otherwise",
     }
 }

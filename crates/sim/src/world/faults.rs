@@ -29,12 +29,12 @@ pub enum Fault {
     /// A region is split.
     Split(base::RegionId),
     /// PD's leader crashes.
-    PlacementCrash,
+    PdLeaderCrash,
     DiskRecovers(u64),
     /// A full disk gets space again.
     DiskFreed(u64),
     /// Restores all cut links, or one at a time.
-    Mend {
+    Reconnect {
         all: bool,
     },
     Nothing,
@@ -54,11 +54,11 @@ pub enum Kind {
     Split,
     Merge,
     /// All clients are idle for a while.
-    Nap,
+    IdlePeriod,
     /// A fault of a PD member.
     Member,
     /// An administrator requests a scheduling change from PD.
-    Wish,
+    AdminRequest,
     /// An operator compacts a key range on one store.
     Compaction,
     BitFlip,
@@ -88,9 +88,9 @@ impl World {
             Kind::ConfChange,
             Kind::Split,
             Kind::Merge,
-            Kind::Nap,
+            Kind::IdlePeriod,
             Kind::Member,
-            Kind::Wish,
+            Kind::AdminRequest,
             Kind::Compaction,
             Kind::BitFlip,
             Kind::FullDisk,
@@ -111,9 +111,9 @@ impl World {
             Kind::ConfChange => self.options.conf_changes,
             Kind::Split => self.options.splits,
             Kind::Merge => self.options.merges,
-            Kind::Nap => self.options.naps,
+            Kind::IdlePeriod => self.options.idle_periods,
             Kind::Member => self.options.member_faults,
-            Kind::Wish => self.options.wishes,
+            Kind::AdminRequest => self.options.admin_requests,
             Kind::Compaction => self.options.compactions,
             Kind::BitFlip => self.options.bit_flips,
             Kind::FullDisk => self.options.full_disks,
@@ -129,7 +129,7 @@ impl World {
     }
 
     /// Returns a random duration for a fault of this kind.
-    fn lasting(&mut self, kind: Kind) -> Duration {
+    fn draw_duration(&mut self, kind: Kind) -> Duration {
         let mean = self
             .recurring(kind)
             .map_or(Duration::from_millis(300), |recurring| recurring.lasts);
@@ -139,8 +139,8 @@ impl World {
     /// Ends all faults: stores run, and links, disks and clocks are healthy.
     pub fn heal(&mut self) {
         self.chaos = false;
-        self.napping_until = MonoTime::default();
-        self.network.mend_all();
+        self.idle_until = MonoTime::default();
+        self.network.reconnect_all();
         self.network.options = NetworkOptions::healthy();
         (self.options.crash_at_vote, self.options.crash_at_append) = (0.0, 0.0);
         (self.options.crash_at_split, self.options.crash_at_merge) = (0.0, 0.0);
@@ -152,7 +152,7 @@ impl World {
             slot.fail_points.set_share(0.0);
             self.set_free_bytes(id, None);
             self.restart(id);
-            self.resume(id).expect("stores that resume break no promise they kept so far");
+            self.resume(id).expect("resuming a store violates no invariant");
         }
     }
 
@@ -167,22 +167,22 @@ impl World {
                 self.on_recurring(kind);
             }
             Fault::Recurring(_) | Fault::Nothing => {}
-            Fault::Crash(store) if self.chaos => self.crash_for_a_moment(store),
+            Fault::Crash(store) if self.chaos => self.crash_and_restart(store),
             Fault::Crash(_) => {}
             Fault::Split(region) if self.chaos => self.split_region(region),
             Fault::Split(_) => {}
-            Fault::PlacementCrash if self.chaos => {
+            Fault::PdLeaderCrash if self.chaos => {
                 self.with_members(|members, now, _, out| members.crash_leader(now, out));
             }
-            Fault::PlacementCrash => {}
+            Fault::PdLeaderCrash => {}
             Fault::Restart(store) => self.restart(store),
             Fault::Resume(store) => self.resume(store)?,
             Fault::DiskRecovers(store) => self.stores.get_mut(&store).expect("stores are never removed").disk.slowness = 1,
             Fault::DiskFreed(store) => self.set_free_bytes(store, None),
-            Fault::Mend { all: true } => drop(self.mend()),
-            Fault::Mend { all: false } => {
-                if self.network.mend_one() {
-                    self.after(Duration::from_millis(200), Fault::Mend { all: false });
+            Fault::Reconnect { all: true } => drop(self.reconnect()),
+            Fault::Reconnect { all: false } => {
+                if self.network.reconnect_one() {
+                    self.after(Duration::from_millis(200), Fault::Reconnect { all: false });
                 }
             }
         }
@@ -198,7 +198,7 @@ impl World {
             Kind::Crash => self.crash_some(),
             Kind::Pause => {
                 let store = self.pick_store();
-                let lasts = self.lasting(kind);
+                let lasts = self.draw_duration(kind);
                 self.pause(store);
                 if lasts > self.options.lease && !self.options.lease.is_zero() && self.leads_some(store) {
                     self.counts.add("pause_of_leader_over_lease");
@@ -208,16 +208,16 @@ impl World {
             Kind::Partition => {
                 let cut = *self.rng_faults.pick(&[Cut::Halves, Cut::OneWay, Cut::Ring, Cut::Isolate]);
                 self.partition(cut);
-                let lasts = self.lasting(kind);
+                let lasts = self.draw_duration(kind);
                 let all = !self.options.swizzle;
-                self.after(lasts, Fault::Mend { all });
+                self.after(lasts, Fault::Reconnect { all });
             }
             Kind::SlowDisk => {
                 let store = self.pick_store();
                 let slowness = self.rng_faults.between(10, 200) as u32;
                 self.stores.get_mut(&store).expect("picked from the stores").disk.slowness = slowness;
                 self.counts.add("disk_slow");
-                let lasts = self.lasting(kind);
+                let lasts = self.draw_duration(kind);
                 self.after(lasts, Fault::DiskRecovers(store));
             }
             Kind::ClockJump => {
@@ -229,16 +229,16 @@ impl World {
             Kind::ConfChange => self.change_some_membership(),
             Kind::Split => self.split_some(),
             Kind::Merge => self.merge_some(),
-            Kind::Nap => self.napping_until = self.queue.now() + self.lasting(kind),
+            Kind::IdlePeriod => self.idle_until = self.queue.now() + self.draw_duration(kind),
             Kind::Member => {
                 let stores: Vec<_> = self.stores.keys().map(|&id| Node::Store(id)).collect();
                 self.with_members(|members, now, network, out| members.fail(now, network, &stores, out));
             }
-            Kind::Wish => self.wish_something(),
+            Kind::AdminRequest => self.send_random_admin_request(),
             Kind::Compaction => self.compact_some_rows(),
             Kind::BitFlip => self.flip_some_bit(),
             Kind::FullDisk => {
-                let lasts = self.lasting(kind);
+                let lasts = self.draw_duration(kind);
                 self.fill_some_disk(lasts);
             }
         }
@@ -268,12 +268,12 @@ impl World {
         }
         for store in victims {
             self.crash(store);
-            let down = self.lasting(Kind::Crash);
+            let down = self.draw_duration(Kind::Crash);
             self.after(down, Fault::Restart(store));
         }
     }
 
-    pub(super) fn crash_for_a_moment(&mut self, store: u64) {
+    pub(super) fn crash_and_restart(&mut self, store: u64) {
         self.crash(store);
         self.restart_soon(store);
     }
@@ -296,13 +296,14 @@ impl World {
             .add_many("crash_during_snapshot", u64::from(running.streams_snapshot()));
         let is_installing = running.peers().any(|peer| running.is_installing(peer.region_id()));
         self.counts.add_many("crash_while_installing", u64::from(is_installing));
-        let leads_asleep = running.peers().any(|peer| peer.is_leader() && peer.is_hibernating());
-        self.counts.add_many("crash_of_hibernating_leader", u64::from(leads_asleep));
+        let has_hibernated_leader = running.peers().any(|peer| peer.is_leader() && peer.is_hibernating());
+        self.counts
+            .add_many("crash_of_hibernating_leader", u64::from(has_hibernated_leader));
         self.counts.add("crash");
         let data = running.data().crash(&mut self.rng_faults, &mut self.counts);
         slot.state = State::Down(data);
         slot.inbox = None;
-        slot.life += 1;
+        slot.incarnation += 1;
         slot.disk.reset();
         self.note(&format!("store{store} crashes"));
     }
@@ -350,16 +351,16 @@ impl World {
     }
 
     /// Restores all links, and returns whether any was cut.
-    pub fn mend(&mut self) -> bool {
-        self.note("mend");
-        self.network.mend_all()
+    pub fn reconnect(&mut self) -> bool {
+        self.note("reconnect");
+        self.network.reconnect_all()
     }
 
     /// May crash a store just after it sends a vote or an append response, when the acknowledged state must already be durable.
     pub(super) fn maybe_crash_at(&mut self, store: u64, message: &RaftMessage) {
         let (share, site) = match message.kind {
             kind::VOTE if !message.reject => (self.options.crash_at_vote, "crash_at_vote"),
-            kind::APPEND_ANSWER if !message.reject => (self.options.crash_at_append, "crash_at_append_answer"),
+            kind::APPEND_RESPONSE if !message.reject => (self.options.crash_at_append, "crash_at_append_response"),
             _ => return,
         };
         if self.chaos && self.rng_faults.chance(share) {
@@ -370,10 +371,10 @@ impl World {
     }
 
     /// May crash PD's leader around the time at which it allocates the ids for a split.
-    pub(super) fn maybe_crash_placement(&mut self) {
+    pub(super) fn maybe_crash_pd_leader(&mut self) {
         if self.chaos && self.rng_faults.chance(self.options.crash_at_split) {
             let after = Duration::from_millis(self.rng_faults.between(0, 20));
-            self.after(after, Fault::PlacementCrash);
+            self.after(after, Fault::PdLeaderCrash);
         }
     }
 
@@ -438,7 +439,7 @@ impl World {
     /// Asks the region's leader to transfer leadership to a peer.
     pub fn transfer(&mut self, region: RegionId, to: PeerId) {
         let began = self.admin(region, |reply| peer::Event::TransferLeader { to, reply });
-        self.counts.add_many("transfer_asked", u64::from(began));
+        self.counts.add_many("transfer_requested", u64::from(began));
     }
 
     /// Makes several peers of a leaderless region campaign at once. A region with a leader is skipped, because its lease relies
@@ -482,7 +483,7 @@ impl World {
         };
         let mut out = store::Out::default();
         running.post(now, region, event, &mut out);
-        self.carry_out_store(store, out)
+        self.apply_store_effects(store, out)
             .expect("an event in a mailbox sends nothing yet");
     }
 
@@ -491,7 +492,9 @@ impl World {
         let Some((store, _)) = self.leader(region) else { return false };
         let outcomes = self.admin_outcomes.clone();
         let reply = Box::new(move |result: Result<(), raftstore::command::AdminError>| {
-            outcomes.lock().add(if result.is_ok() { "admin_ok" } else { "admin_refused" });
+            outcomes
+                .lock()
+                .add(if result.is_ok() { "admin_ok" } else { "admin_rejected" });
         });
         self.post(store, region, event(reply));
         true
@@ -569,7 +572,7 @@ impl World {
 
     /// Returns a peer with a new id on this store. PD must have a leader.
     pub fn new_peer(&mut self, store: u64) -> Peer {
-        self.maybe_new_peer(store).expect("the placement driver gives an id")
+        self.maybe_new_peer(store).expect("PD allocates an id")
     }
 
     fn maybe_new_peer(&mut self, store: u64) -> Option<Peer> {

@@ -18,19 +18,19 @@ const SHUFFLERS: [Scheduler; 2] = [Scheduler::ShuffleLeader, Scheduler::ShuffleR
 const RULE: (&str, &str) = ("sim", "rule");
 
 impl World {
-    /// Runs `act` on PD's members, and performs the resulting effects.
-    pub(super) fn with_members<R>(&mut self, act: impl FnOnce(&mut Members, MonoTime, &mut Network, &mut Out) -> R) -> R {
+    /// Runs `step` on PD's members, and performs the resulting effects.
+    pub(super) fn with_members<R>(&mut self, step: impl FnOnce(&mut Members, MonoTime, &mut Network, &mut Out) -> R) -> R {
         let mut out = Out::default();
         let leaders_lost = self.members.leaders_lost;
-        let done = act(&mut self.members, self.queue.now(), &mut self.network, &mut out);
+        let done = step(&mut self.members, self.queue.now(), &mut self.network, &mut out);
         if self.members.leaders_lost > leaders_lost {
             self.note_lost_leader();
         }
-        self.carry_out_members(out);
+        self.apply_member_effects(out);
         done
     }
 
-    pub(super) fn carry_out_members(&mut self, out: Out) {
+    pub(super) fn apply_member_effects(&mut self, out: Out) {
         for (at, timer) in out.wake {
             self.queue.push(at, Event::Member(timer));
         }
@@ -39,11 +39,11 @@ impl World {
         }
     }
 
-    pub(super) fn carry_out_link(&mut self, node: Node, out: link::Out) {
+    pub(super) fn apply_link_effects(&mut self, node: Node, out: link::Out) {
         let now = self.queue.now();
-        if let Some(refusal) = out.refused {
-            self.trace.note(now, format_args!("pd refuses {node}: {refusal}"));
-            self.counts.add("placement_refused");
+        if let Some(error) = out.rejected {
+            self.trace.note(now, format_args!("pd rejects {node}: {error}"));
+            self.counts.add("pd_request_rejected");
         }
         if let Some(at) = out.wake {
             self.queue.push(at, Event::Link { node });
@@ -67,18 +67,18 @@ impl World {
     /// Counts the splits and merges that are in flight when PD loses its leader.
     fn note_lost_leader(&mut self) {
         let stores: Vec<_> = self.stores.keys().filter_map(|&id| self.running(id)).collect();
-        let divides = stores.iter().any(|store| store.is_dividing());
+        let splits = stores.iter().any(|store| store.is_splitting());
         let merges = stores
             .iter()
             .flat_map(|store| store.peers())
             .any(|peer| peer.merging().is_some());
-        self.counts.add_many("pd_lost_leader_while_dividing", u64::from(divides));
+        self.counts.add_many("pd_lost_leader_while_splitting", u64::from(splits));
         self.counts.add_many("pd_lost_leader_while_merging", u64::from(merges));
     }
 
     /// Allocates `count` ids and returns the first, or `None` if PD cannot allocate them immediately.
     pub(super) fn take_ids(&mut self, count: u64) -> Option<u64> {
-        match self.ask_placement(Request::AllocIds { count })?? {
+        match self.ask_pd(Request::AllocIds { count })?? {
             Reply::Ids { first, .. } => Some(first),
             _ => None,
         }
@@ -86,7 +86,7 @@ impl World {
 
     /// Sends a request to PD without waiting. Returns `None` if it has no leader, and `Some(None)` if there is no immediate
     /// successful reply.
-    pub fn ask_placement(&mut self, request: impl Into<Request>) -> Option<Option<Reply>> {
+    pub fn ask_pd(&mut self, request: impl Into<Request>) -> Option<Option<Reply>> {
         self.with_members(|members, now, _, out| members.ask_leader(now, request.into(), out))
     }
 
@@ -96,28 +96,28 @@ impl World {
             start: Bytes::new(),
             limit: usize::MAX,
         };
-        match self.ask_placement(request).flatten() {
+        match self.ask_pd(request).flatten() {
             Some(Reply::RulesChecked(report)) => {
                 let (region, fault) = report.faults.into_iter().next()?;
                 Some(format!("region {region}: {fault}"))
             }
-            _ => Some("the placement driver does not answer".to_owned()),
+            _ => Some("PD did not respond".to_owned()),
         }
     }
 
     /// Sends an admin request to PD, and ignores the result.
-    fn wish(&mut self, name: &'static str, request: ClusterRequest) {
-        if self.ask_placement(request).is_some() {
+    fn send_admin_request(&mut self, name: &'static str, request: ClusterRequest) {
+        if self.ask_pd(request).is_some() {
             self.counts.add(name);
         }
     }
 
     fn change_schedule(&mut self, name: &'static str, kind: Change) {
-        self.wish(name, ClusterRequest::Schedule(Schedule { kind: Some(kind) }));
+        self.send_admin_request(name, ClusterRequest::Schedule(Schedule { kind: Some(kind) }));
     }
 
     /// Sends a random request of the kind that `ferrite ctl` or a client would send.
-    pub(super) fn wish_something(&mut self) {
+    pub(super) fn send_random_admin_request(&mut self) {
         let region = self.pick_region();
         let stores = self.store_ids();
         let store = *self.rng_faults.pick(&stores);
@@ -127,34 +127,34 @@ impl World {
             0 => {
                 let regions = self.region_ids().into_iter().collect();
                 let group = "sim".to_owned();
-                self.wish("wish_scatter", ClusterRequest::Scatter { regions, group });
+                self.send_admin_request("admin_scatter", ClusterRequest::Scatter { regions, group });
             }
             1 => {
-                if let Some((_, borders)) = self.borders_within(region) {
-                    let border = self.rng_faults.pick(&borders).clone();
-                    self.wish("wish_split", ClusterRequest::SplitAt(vec![border]));
+                if let Some((_, split_keys)) = self.split_keys_within(region) {
+                    let split_key = self.rng_faults.pick(&split_keys).clone();
+                    self.send_admin_request("admin_split", ClusterRequest::SplitAt(vec![split_key]));
                 }
             }
-            2 => self.wish(
-                "wish_leader",
+            2 => self.send_admin_request(
+                "admin_leader",
                 ClusterRequest::ManualRequest(region, ManualRequest::Leader(StoreId(store))),
             ),
             3 => {
                 let want = ManualRequest::Move(StoreId(store), StoreId(other));
-                self.wish("wish_move", ClusterRequest::ManualRequest(region, want));
+                self.send_admin_request("admin_move", ClusterRequest::ManualRequest(region, want));
             }
             4 => {
                 let scheduler = *self.rng_faults.pick(&SHUFFLERS);
-                self.change_schedule("wish_shuffle", switch(scheduler, on));
+                self.change_schedule("admin_shuffle", switch(scheduler, on));
             }
-            5 if on => self.change_schedule("wish_evict_leaders", Change::EvictLeaders(store)),
-            5 => self.change_schedule("wish_admit_leaders", Change::AdmitLeaders(store)),
+            5 if on => self.change_schedule("admin_evict_leaders", Change::EvictLeaders(store)),
+            5 => self.change_schedule("admin_admit_leaders", Change::AdmitLeaders(store)),
             6 if on => {
                 let rule = self.draw_rule(region);
-                self.change_schedule("wish_rule", Change::PutRule(rule));
+                self.change_schedule("admin_rule", Change::PutRule(rule));
             }
-            6 => self.change_schedule("wish_no_rule", drop_rule()),
-            _ => self.wish("wish_give_up", ClusterRequest::CancelOperator(region)),
+            6 => self.change_schedule("admin_no_rule", drop_rule()),
+            _ => self.send_admin_request("admin_cancel_operator", ClusterRequest::CancelOperator(region)),
         }
     }
 
@@ -170,8 +170,8 @@ impl World {
             (Role::Voter, self.rng_faults.between(voters_min, stores))
         };
         let start_key = self
-            .borders_within(region)
-            .map_or_else(Bytes::new, |(_, borders)| borders[0].clone());
+            .split_keys_within(region)
+            .map_or_else(Bytes::new, |(_, split_keys)| split_keys[0].clone());
         PlacementRule {
             group: RULE.0.to_owned(),
             id: RULE.1.to_owned(),
@@ -184,7 +184,7 @@ impl World {
 
     /// Disables the shuffle schedulers and leader evictions, and returns whether that is complete. Call it until it returns true,
     /// because a request is lost if PD's leader changes.
-    pub fn end_wishes(&mut self) -> bool {
+    pub fn undo_admin_requests(&mut self) -> bool {
         let stores = self.store_ids();
         let is_calm = |state: &State| {
             let evicts = |&store: &u64| state.scheduling.evicts(StoreId(store));
@@ -195,7 +195,7 @@ impl World {
         }
         let calm = SHUFFLERS.map(|one| switch(one, false)).into_iter();
         for kind in calm.chain(stores.into_iter().map(Change::AdmitLeaders)) {
-            self.ask_placement(ClusterRequest::Schedule(Schedule { kind: Some(kind) }));
+            self.ask_pd(ClusterRequest::Schedule(Schedule { kind: Some(kind) }));
         }
         false
     }

@@ -29,26 +29,26 @@ impl World {
     }
 
     /// Returns the leader's view of a region and its possible split keys, or `None` if the region limit is reached.
-    pub(super) fn borders_within(&self, region: RegionId) -> Option<(Region, Vec<Bytes>)> {
+    pub(super) fn split_keys_within(&self, region: RegionId) -> Option<(Region, Vec<Bytes>)> {
         if self.region_ids().len() >= REGIONS_MAX {
             return None;
         }
         let (store, leader) = self.leader(region)?;
         let current = (**leader.region()).clone();
-        let mut borders: Vec<Bytes> = LETTERS.iter().map(|&letter| self.options.boundary(letter)).collect();
+        let mut split_keys: Vec<Bytes> = LETTERS.iter().map(|&letter| self.options.boundary(letter)).collect();
         let held = self.replica(store, region).map_or(Vec::new(), |replica| replica.pairs);
-        let borders_of = |(cf, key, _): &(Cf, Bytes, Bytes)| border(*cf, keys::region_key(key), self.is_transactional());
-        borders.extend(held.iter().filter_map(borders_of));
-        borders.retain(|key| *key > current.start_key && (current.end_key.is_empty() || *key < current.end_key));
-        (!borders.is_empty()).then_some((current, borders))
+        let split_key_of = |(cf, key, _): &(Cf, Bytes, Bytes)| split_key(*cf, keys::region_key(key), self.is_transactional());
+        split_keys.extend(held.iter().filter_map(split_key_of));
+        split_keys.retain(|key| *key > current.start_key && (current.end_key.is_empty() || *key < current.end_key));
+        (!split_keys.is_empty()).then_some((current, split_keys))
     }
 
     pub(super) fn split_region(&mut self, region: RegionId) {
-        let Some((current, borders)) = self.borders_within(region) else {
+        let Some((current, split_keys)) = self.split_keys_within(region) else {
             return;
         };
         let count = self.rng_faults.between(1, 2);
-        let mut cuts: Vec<Bytes> = (0..count).map(|_| self.rng_faults.pick(&borders).clone()).collect();
+        let mut cuts: Vec<Bytes> = (0..count).map(|_| self.rng_faults.pick(&split_keys).clone()).collect();
         cuts.sort();
         cuts.dedup();
         // Sometimes use a stale epoch, which must be rejected.
@@ -59,7 +59,7 @@ impl World {
         self.split(&current, epoch, cuts);
         // Sometimes request two splits at once. The second then applies to a range that has changed.
         if self.rng_faults.chance(0.1) {
-            let again = self.rng_faults.pick(&borders).clone();
+            let again = self.rng_faults.pick(&split_keys).clone();
             self.split(&current, epoch, vec![again]);
         }
     }
@@ -73,12 +73,12 @@ impl World {
         let Some((store, _)) = self.leader(RegionId(region.id)) else {
             return;
         };
-        self.counts.add("split_asked");
+        self.counts.add("split_requested");
         let outcomes = self.admin_outcomes.clone();
         let reply = Box::new(move |outcome: Result<(), AdminError>| {
             outcomes
                 .lock()
-                .add(if outcome.is_ok() { "split_ok" } else { "split_refused" });
+                .add(if outcome.is_ok() { "split_ok" } else { "split_rejected" });
         });
         self.post(store, RegionId(region.id), peer::Event::Split { epoch, parts, reply });
     }
@@ -130,12 +130,12 @@ impl World {
 
     /// Asks a store that leads the region to merge it into `target`.
     pub fn merge(&mut self, store: u64, region: RegionId, epoch: RegionEpoch, target: Region) {
-        self.counts.add("merge_asked");
+        self.counts.add("merge_requested");
         let outcomes = self.admin_outcomes.clone();
         let reply = Box::new(move |outcome: Result<(), AdminError>| {
             outcomes
                 .lock()
-                .add(if outcome.is_ok() { "merge_ok" } else { "merge_refused" });
+                .add(if outcome.is_ok() { "merge_ok" } else { "merge_rejected" });
         });
         let target = Box::new(target);
         self.post(store, region, peer::Event::Merge { epoch, target, reply });
@@ -143,7 +143,7 @@ impl World {
 }
 
 /// Returns a valid split key for a stored key. A boundary must never separate the versions of one user key.
-fn border(cf: Cf, key: Bytes, transactional: bool) -> Option<Bytes> {
+fn split_key(cf: Cf, key: Bytes, transactional: bool) -> Option<Bytes> {
     match (transactional, cf) {
         (true, Cf::Write) => Some(txn::Key::split(&key).ok()?.0.encoded().clone()),
         (true, Cf::RawDefault) | (false, _) => Some(key),

@@ -12,7 +12,7 @@ use super::{Failure, World};
 
 /// The stored records and locks of one transaction, by user key.
 #[derive(Default)]
-struct Left {
+struct Records {
     committed: BTreeMap<Bytes, Ts>,
     rolled_back: BTreeSet<Bytes>,
     locked: BTreeSet<Bytes>,
@@ -24,27 +24,27 @@ impl World {
         if !self.is_transactional() {
             return Ok(());
         }
-        let mut transactions: BTreeMap<Ts, Left> = BTreeMap::new();
+        let mut transactions: BTreeMap<Ts, Records> = BTreeMap::new();
         for region in self.region_ids() {
             let leader = self.leader(region).map(|(store, _)| store);
             let replica = leader.and_then(|store| self.replica(store, region));
             for (cf, key, value) in replica.into_iter().flat_map(|replica| replica.pairs) {
                 let key = keys::region_key(&key);
-                self.gather(&mut transactions, cf, &key, &value)
-                    .map_err(|error| wrong(format!("{cf:?} {key:?}: {error}")))?;
+                self.add_record(&mut transactions, cf, &key, &value)
+                    .map_err(|error| violation(format!("{cf:?} {key:?}: {error}")))?;
             }
         }
         transactions
             .iter()
-            .try_for_each(|(start_ts, left)| check_left(*start_ts, left))?;
+            .try_for_each(|(start_ts, records)| check_atomicity(*start_ts, records))?;
         for operation in self.history.all_operations()? {
             if let Op::Txn(txn) = &operation.op
                 && let Some(start_ts) = txn.start_ts
             {
-                let none = Left::default();
-                let left = transactions.get(&Ts(start_ts)).unwrap_or(&none);
+                let none = Records::default();
+                let records = transactions.get(&Ts(start_ts)).unwrap_or(&none);
                 let may_be_collected = Ts(start_ts) <= self.pins.collected();
-                check_told(txn, operation.outcome, left, may_be_collected)?;
+                check_client_outcome(txn, operation.outcome, records, may_be_collected)?;
             }
         }
         Ok(())
@@ -56,7 +56,7 @@ impl World {
         Ok((!self.is_table_key(&key)).then(|| key.slice(self.options.txn.key_prefix.len()..)))
     }
 
-    fn gather(&self, transactions: &mut BTreeMap<Ts, Left>, cf: Cf, key: &Bytes, value: &Bytes) -> txn::Result<()> {
+    fn add_record(&self, transactions: &mut BTreeMap<Ts, Records>, cf: Cf, key: &Bytes, value: &Bytes) -> txn::Result<()> {
         match cf {
             Cf::Lock => {
                 let lock = Lock::decode(value)?;
@@ -73,8 +73,8 @@ impl World {
                     transactions.entry(commit_ts).or_default().rolled_back.insert(key.clone());
                 }
                 if write.kind != WriteKind::Rollback {
-                    let left = transactions.entry(write.start_ts).or_default();
-                    left.committed.insert(key, commit_ts);
+                    let records = transactions.entry(write.start_ts).or_default();
+                    records.committed.insert(key, commit_ts);
                 }
             }
             Cf::Default | Cf::Local | Cf::RawDefault | Cf::RawLock | Cf::RawWrite => {}
@@ -83,18 +83,18 @@ impl World {
     }
 }
 
-fn check_left(start_ts: Ts, left: &Left) -> Result<(), Failure> {
-    let mut times: BTreeSet<Ts> = left.committed.values().copied().collect();
+fn check_atomicity(start_ts: Ts, records: &Records) -> Result<(), Failure> {
+    let mut times: BTreeSet<Ts> = records.committed.values().copied().collect();
     if times.len() > 1 {
-        return Err(wrong(format!("transaction {start_ts} is committed at {times:?}")));
+        return Err(violation(format!("transaction {start_ts} is committed at {times:?}")));
     }
     if let Some(commit_ts) = times.pop_first().filter(|commit_ts| *commit_ts <= start_ts) {
-        return Err(wrong(format!("transaction {start_ts} is committed at {commit_ts}")));
+        return Err(violation(format!("transaction {start_ts} is committed at {commit_ts}")));
     }
-    match left.rolled_back.first() {
-        Some(key) if !left.committed.is_empty() => {
-            let committed = left.committed.keys();
-            Err(wrong(format!(
+    match records.rolled_back.first() {
+        Some(key) if !records.committed.is_empty() => {
+            let committed = records.committed.keys();
+            Err(violation(format!(
                 "transaction {start_ts} is rolled back on {key:?}, committed on {committed:?}"
             )))
         }
@@ -103,29 +103,31 @@ fn check_left(start_ts: Ts, left: &Left) -> Result<(), Failure> {
 }
 
 /// Checks a transaction's stored records against the result that its client received.
-fn check_told(txn: &Txn, outcome: Outcome, left: &Left, may_be_collected: bool) -> Result<(), Failure> {
+fn check_client_outcome(txn: &Txn, outcome: Outcome, records: &Records, may_be_collected: bool) -> Result<(), Failure> {
     let start_ts = txn.start_ts.unwrap_or_default();
     let missing = txn.writes.iter().map(|write| Bytes::copy_from_slice(write.key.as_bytes()));
     let missing: Vec<_> = missing
-        .filter(|key| !may_be_collected && !left.committed.contains_key(key) && !left.locked.contains(key))
+        .filter(|key| !may_be_collected && !records.committed.contains_key(key) && !records.locked.contains(key))
         .collect();
-    let commit_ts = left.committed.values().next().map(|ts| ts.0);
+    let commit_ts = records.committed.values().next().map(|ts| ts.0);
     match outcome {
-        Outcome::Failed if commit_ts.is_some() => Err(wrong(format!("transaction {start_ts} failed, and is committed"))),
+        Outcome::Failed if commit_ts.is_some() => Err(violation(format!("transaction {start_ts} failed, and is committed"))),
         Outcome::Ok if commit_ts.is_some() && txn.commit_ts.is_some() && commit_ts != txn.commit_ts => {
-            let told = txn.commit_ts;
-            Err(wrong(format!(
-                "transaction {start_ts} is committed at {commit_ts:?}, its client was told {told:?}"
+            let reported = txn.commit_ts;
+            Err(violation(format!(
+                "transaction {start_ts} is committed at {commit_ts:?}, but its client received {reported:?}"
             )))
         }
-        Outcome::Ok if !missing.is_empty() => Err(wrong(format!("transaction {start_ts} is committed, but not on {missing:?}"))),
-        Outcome::Unknown if commit_ts.is_some() && !missing.is_empty() => Err(wrong(format!(
+        Outcome::Ok if !missing.is_empty() => Err(violation(format!(
+            "transaction {start_ts} is committed, but not on {missing:?}"
+        ))),
+        Outcome::Unknown if commit_ts.is_some() && !missing.is_empty() => Err(violation(format!(
             "transaction {start_ts} is committed in part, not on {missing:?}"
         ))),
         _ => Ok(()),
     }
 }
 
-fn wrong(what: String) -> Failure {
+fn violation(what: String) -> Failure {
     Failure::Records { what }
 }

@@ -13,7 +13,7 @@ use txn::error::ConflictReason;
 
 use self::audit::LockAudit;
 use super::{Event, Failure, World};
-use crate::client::Patience;
+use crate::client::Timeouts;
 use crate::message::{Message, TxnReply};
 use crate::network::Node;
 use crate::options::TxnOptions;
@@ -23,7 +23,7 @@ use crate::txn_client::script::{Mode, Plan, Script};
 use crate::workload::LETTERS;
 
 /// The share of transactions before which a client's region cache is reset to the state before the initial split.
-const AMNESIA: f64 = 0.02;
+const STALE_CACHE_SHARE: f64 = 0.02;
 /// The maximum number of steps before a scheduled client crash. Most transactions take fewer.
 const STEPS_MAX: u64 = 25;
 
@@ -43,7 +43,7 @@ pub(super) struct TxnSlot {
 enum Goal {
     /// Run generated transactions.
     Work,
-    Rest,
+    Stop,
     /// Run these scripts, and retry each until it succeeds.
     Read(VecDeque<Script>),
 }
@@ -53,13 +53,13 @@ impl World {
         for id in 0..self.options.clients {
             let mut rng = Rng::stream(self.seed, &format!("client{id}"));
             let attempt = Duration::from_millis(*rng.pick(&[200, 500, 1000, 3000]));
-            let patience = Patience {
+            let timeouts = Timeouts {
                 attempt,
                 operation: attempt + Duration::from_secs(4),
-                stubborn: rng.chance(self.options.stubborn_clients),
+                sticky: rng.chance(self.options.sticky_clients),
             };
             let draws = Rng::stream(self.seed, &format!("client{id} draws"));
-            let client = TxnClient::new(draws, patience, std::slice::from_ref(&self.ancient), self.pins.clone());
+            let client = TxnClient::new(draws, timeouts, std::slice::from_ref(&self.unsplit_region), self.pins.clone());
             let slot = TxnSlot {
                 client,
                 think: self.options.think.mul_f64(0.2 + 2.0 * rng.unit()),
@@ -77,7 +77,7 @@ impl World {
     }
 
     fn schedule_collection(&mut self) {
-        if let Some(every) = self.options.txn.collects {
+        if let Some(every) = self.options.txn.gc_interval {
             let after = self.rng_faults.exponential(every);
             self.queue.push(self.queue.now() + after, Event::Collect);
         }
@@ -93,7 +93,7 @@ impl World {
         }
         let (now, mut out) = (self.queue.now(), Out::default());
         slot.client.collect(now, self.stores.keys().copied().collect(), &mut out);
-        self.carry_out_txn_client(id as u64, out)
+        self.apply_txn_client_effects(id as u64, out)
     }
 
     pub(super) fn begin_transaction(&mut self, id: u64) -> Result<(), Failure> {
@@ -102,7 +102,7 @@ impl World {
             return Ok(());
         }
         let script = match &mut slot.goal {
-            Goal::Rest => return Ok(()),
+            Goal::Stop => return Ok(()),
             Goal::Work => self.txn_generator.next(&mut slot.rng),
             Goal::Read(left) => match left.front() {
                 None => return Ok(()),
@@ -110,36 +110,36 @@ impl World {
             },
         };
         let works = matches!(slot.goal, Goal::Work);
-        if works && slot.rng.chance(AMNESIA) {
-            slot.client.believe(std::slice::from_ref(&self.ancient));
-            self.counts.add("request_from_the_past");
+        if works && slot.rng.chance(STALE_CACHE_SHARE) {
+            slot.client.set_cached_regions(std::slice::from_ref(&self.unsplit_region));
+            self.counts.add("request_with_stale_route");
         }
         let mode = draw_mode(&self.options.txn, &script, &mut slot.rng);
-        let dies = self.chaos && works && slot.rng.chance(self.options.txn.deaths);
-        let dies_after = dies.then(|| slot.rng.between(0, STEPS_MAX));
+        let will_crash = self.chaos && works && slot.rng.chance(self.options.txn.client_crashes);
+        let crashes_after = will_crash.then(|| slot.rng.between(0, STEPS_MAX));
         slot.current = Some(script.clone());
         let process = slot.process;
         let op = Op::Txn(script.invocation());
         self.record(process, Kind::Invoke, op, String::new(), String::new());
         self.trace
-            .tell(self.queue.now(), format_args!("client{id} begins {script:?} {mode:?}"));
+            .print_line(self.queue.now(), format_args!("client{id} begins {script:?} {mode:?}"));
         let (now, mut out) = (self.queue.now(), Out::default());
         let client = &mut self.txn_clients[id as usize].client;
-        client.begin(now, mode, script, dies_after, &mut out);
-        self.carry_out_txn_client(id, out)
+        client.begin(now, mode, script, crashes_after, &mut out);
+        self.apply_txn_client_effects(id, out)
     }
 
     pub(super) fn wake_txn_client(&mut self, id: u64, number: u64) -> Result<(), Failure> {
         let (now, mut out) = (self.queue.now(), Out::default());
         self.txn_clients[id as usize].client.on_wake(now, number, &mut out);
-        self.carry_out_txn_client(id, out)
+        self.apply_txn_client_effects(id, out)
     }
 
     pub(super) fn txn_client_message(&mut self, id: u64, message: Message) -> Result<(), Failure> {
         if let Message::TxnResponse(response) = &message {
             self.audit_response(id, response)?;
             match &response.result {
-                Err(error) => self.counts.add(refusal(error)),
+                Err(error) => self.counts.add(error_counter(error)),
                 Ok(TxnReply::Flushed(_)) => self.counts.add("flush_read_back"),
                 Ok(TxnReply::Output(Output::PessimisticLocked(results)))
                     if results.iter().any(|result| result.conflict_ts.is_some()) =>
@@ -151,12 +151,12 @@ impl World {
         }
         let (now, mut out) = (self.queue.now(), Out::default());
         self.txn_clients[id as usize].client.on_message(now, message, &mut out);
-        self.carry_out_txn_client(id, out)
+        self.apply_txn_client_effects(id, out)
     }
 
-    fn carry_out_txn_client(&mut self, id: u64, out: Out) -> Result<(), Failure> {
-        if let Some(what) = out.broken {
-            return Err(Failure::Promise { client: id, what });
+    fn apply_txn_client_effects(&mut self, id: u64, out: Out) -> Result<(), Failure> {
+        if let Some(what) = out.violation {
+            return Err(Failure::Guarantee { client: id, what });
         }
         for (to, message) in out.send {
             match (to, message) {
@@ -175,19 +175,24 @@ impl World {
     }
 
     fn end_transaction(&mut self, id: u64, ended: Ended) {
-        let Ended { kind, txn, why, died } = ended;
+        let Ended {
+            kind,
+            txn,
+            reason,
+            crashed,
+        } = ended;
         self.counts.add(match kind {
             Kind::Ok => "operation_ok",
             Kind::Fail => "operation_failed",
             _ => "operation_unknown",
         });
-        self.counts.add_many("client_died", u64::from(died));
+        self.counts.add_many("client_crashed", u64::from(crashed));
         self.trace
-            .note(self.queue.now(), format_args!("client{id} ends {kind:?} {txn:?} {why}"));
+            .note(self.queue.now(), format_args!("client{id} ends {kind:?} {txn:?} {reason}"));
         let letters = letters(&txn);
         let process = self.txn_clients[id as usize].process;
-        self.record(process, kind, Op::Txn(txn), String::new(), why);
-        if kind == Kind::Info || died {
+        self.record(process, kind, Op::Txn(txn), String::new(), reason);
+        if kind == Kind::Info || crashed {
             self.txn_clients[id as usize].process = self.new_process();
         }
         let slot = &mut self.txn_clients[id as usize];
@@ -202,7 +207,7 @@ impl World {
         let after = match slot.goal {
             Goal::Work => slot.rng.exponential(slot.think),
             // Delay the retry, because a failed read is usually blocked by another transaction's lock.
-            Goal::Rest | Goal::Read(_) => Duration::from_millis(10),
+            Goal::Stop | Goal::Read(_) => Duration::from_millis(10),
         };
         self.queue.push(self.queue.now() + after, Event::ClientNext { client: id });
     }
@@ -223,7 +228,7 @@ impl World {
 
     pub(super) fn set_txn_goals(&mut self, work: bool) {
         for id in 0..self.txn_clients.len() {
-            self.txn_clients[id].goal = if work { Goal::Work } else { Goal::Rest };
+            self.txn_clients[id].goal = if work { Goal::Work } else { Goal::Stop };
             self.queue.push(self.queue.now(), Event::ClientNext { client: id as u64 });
         }
     }
@@ -242,7 +247,7 @@ impl World {
             slot.client.is_idle()
                 && match &slot.goal {
                     Goal::Work => false,
-                    Goal::Rest => true,
+                    Goal::Stop => true,
                     Goal::Read(left) => left.is_empty(),
                 }
         })
@@ -300,7 +305,7 @@ fn draw_mode(options: &TxnOptions, script: &Script, rng: &mut Rng) -> Mode {
 }
 
 /// Returns the counter name for a transaction error.
-fn refusal(error: &txn::Error) -> &'static str {
+fn error_counter(error: &txn::Error) -> &'static str {
     use txn::Error;
     match error {
         Error::Locked(locked) if locked.lock.is_shared => "met_shared_lock",
@@ -318,7 +323,7 @@ fn refusal(error: &txn::Error) -> &'static str {
         Error::PessimisticLockNotFound { .. } => "pessimistic_lock_not_found",
         Error::PessimisticLockRolledBack { .. } => "pessimistic_lock_rolled_back",
         Error::Committed { .. } => "rollback_of_committed",
-        Error::Region { source, .. } => super::clients::refusal(source),
-        _ => "refused_transaction_otherwise",
+        Error::Region { source, .. } => super::clients::error_counter(source),
+        _ => "rejected_transaction_otherwise",
     }
 }

@@ -11,11 +11,11 @@ use sim::world::World;
 /// Returns a cluster with idle clients, in which every region has a leader.
 pub fn world(seed: u64, options: Options) -> World {
     let mut world = World::new(seed, options, Workload::Register, false);
-    world.rest_clients();
+    world.stop_clients();
     let led = world.run_until(Duration::from_secs(10), |world| {
         world.regions().iter().all(|r| world.leader(base::RegionId(r.id)).is_some())
     });
-    assert!(led.expect("promises kept"), "no leader within ten seconds");
+    assert!(led.expect("no invariant is violated"), "no leader within ten seconds");
     world
 }
 
@@ -36,7 +36,7 @@ pub fn must_put(world: &mut World, key: &str, value: &str) {
                     value: format!("{key} {value}"),
                 },
             )
-            .expect("promises kept");
+            .expect("no invariant is violated");
         if ended.kind == Kind::Ok {
             return;
         }
@@ -55,7 +55,7 @@ pub fn must_get(world: &mut World, key: &str) -> Option<String> {
                     value: None,
                 },
             )
-            .expect("promises kept");
+            .expect("no invariant is violated");
         if let (Kind::Ok, Op::Get { value, .. }) = (ended.kind, ended.op) {
             let given = |value: String| value.split(' ').nth(1).map(String::from);
             return value.and_then(given);

@@ -11,8 +11,8 @@ use txn::mvcc::Isolation;
 use txn::{Command, Error, Key, Output};
 
 use super::*;
-use crate::message::{TxnAct, TxnReply, TxnResponse, TxnResult};
-use crate::txn_client::collect::Pins;
+use crate::message::{TxnAction, TxnReply, TxnResponse, TxnResult};
+use crate::txn_client::gc::Pins;
 use crate::txn_client::script::Plan;
 
 fn region(id: u64, start: &'static str, end: &'static str) -> Region {
@@ -72,20 +72,20 @@ struct Bench {
     ended: Option<Ended>,
     ts: u64,
     /// Requests that await a response.
-    open: Vec<(u64, TxnAct)>,
+    open: Vec<(u64, TxnAction)>,
     now: MonoTime,
 }
 
 impl Bench {
     fn new() -> Bench {
-        let patience = Patience {
+        let timeouts = Timeouts {
             attempt: Duration::from_secs(1),
             operation: Duration::from_secs(3),
-            stubborn: true,
+            sticky: true,
         };
-        let belief = [region(1, "", "m"), region(2, "m", "")];
+        let cached_regions = [region(1, "", "m"), region(2, "m", "")];
         Bench {
-            client: TxnClient::new(Rng::stream(1, "client"), patience, &belief, Pins::default()),
+            client: TxnClient::new(Rng::stream(1, "client"), timeouts, &cached_regions, Pins::default()),
             ended: None,
             ts: 100,
             open: Vec::new(),
@@ -93,19 +93,19 @@ impl Bench {
         }
     }
 
-    fn begin(&mut self, mode: Mode, script: Script, dies_after: Option<u64>) {
+    fn begin(&mut self, mode: Mode, script: Script, crashes_after: Option<u64>) {
         let mut out = Out::default();
-        self.client.begin(self.now, mode, script, dies_after, &mut out);
+        self.client.begin(self.now, mode, script, crashes_after, &mut out);
         self.take(out);
     }
 
     /// Handles the client's output. Answers timestamp requests immediately, and queues the other requests.
     fn take(&mut self, mut out: Out) {
-        assert_eq!(out.broken, None);
+        assert_eq!(out.violation, None);
         self.ended = out.ended.take().or(self.ended.take());
         for (_, message) in out.send {
             match message {
-                Message::TxnRequest(request) => self.open.push((request.id, request.act)),
+                Message::TxnRequest(request) => self.open.push((request.id, request.action)),
                 Message::AskTimestamp { id } => {
                     self.ts += 10;
                     let ts = Ts(self.ts);
@@ -123,7 +123,7 @@ impl Bench {
     }
 
     /// Returns the only pending request.
-    fn asked(&self) -> &TxnAct {
+    fn asked(&self) -> &TxnAction {
         assert_eq!(self.open.len(), 1, "{:?}", self.open);
         &self.open[0].1
     }
@@ -138,15 +138,15 @@ impl Bench {
     }
 
     /// Responds to the oldest request as if there were no conflicts.
-    fn answer_well(&mut self) {
+    fn respond_ok(&mut self) {
         match &self.open[0].1 {
-            TxnAct::Get { .. } => self.answer(Ok(TxnReply::Value(None))),
-            TxnAct::Command(Command::Prewrite(_)) => self.answer_output(Output::Prewritten(Prewritten::default())),
-            TxnAct::Command(Command::Commit(commit)) => {
+            TxnAction::Get { .. } => self.answer(Ok(TxnReply::Value(None))),
+            TxnAction::Command(Command::Prewrite(_)) => self.answer_output(Output::Prewritten(Prewritten::default())),
+            TxnAction::Command(Command::Commit(commit)) => {
                 let commit_ts = commit.commit_ts;
                 self.answer_output(Output::Committed { commit_ts });
             }
-            TxnAct::Command(Command::Rollback { .. } | Command::ResolveLock(_)) => self.answer_output(Output::Done),
+            TxnAction::Command(Command::Rollback { .. } | Command::ResolveLock(_)) => self.answer_output(Output::Done),
             other => panic!("no usual answer to {other:?}"),
         }
     }
@@ -156,17 +156,17 @@ fn key(key: &str) -> Key {
     Key::from_user(key.as_bytes())
 }
 
-fn commit(act: &TxnAct) -> (Vec<Key>, Ts) {
-    match act {
-        TxnAct::Command(Command::Commit(commit)) => (commit.keys.clone(), commit.commit_ts),
-        other => panic!("wanted a commit, got {other:?}"),
+fn commit(action: &TxnAction) -> (Vec<Key>, Ts) {
+    match action {
+        TxnAction::Command(Command::Commit(commit)) => (commit.keys.clone(), commit.commit_ts),
+        other => panic!("expected a commit, got {other:?}"),
     }
 }
 
-fn primary(act: &TxnAct) -> Bytes {
-    match act {
-        TxnAct::Command(Command::Prewrite(prewrite)) => prewrite.primary.clone(),
-        other => panic!("wanted a prewrite, got {other:?}"),
+fn primary(action: &TxnAction) -> Bytes {
+    match action {
+        TxnAction::Command(Command::Prewrite(prewrite)) => prewrite.primary.clone(),
+        other => panic!("expected a prewrite, got {other:?}"),
     }
 }
 
@@ -176,20 +176,20 @@ fn two_phase_commit_is_decided_by_the_primary() {
     let plan = Plan::Transfer { amount: 1, tag: 1 };
     bench.begin(mode(), script(&["am0", "zm0"], plan), None);
     assert_eq!(bench.open.len(), 2, "reads of both regions at once");
-    (0..2).for_each(|_| bench.answer_well());
+    (0..2).for_each(|_| bench.respond_ok());
     let primary = primary(bench.asked());
-    bench.answer_well();
-    bench.answer_well();
+    bench.respond_ok();
+    bench.respond_ok();
     assert!(bench.ended.is_none());
     let (keys, commit_ts) = commit(bench.asked());
     assert_eq!(keys, [Key::from_user(&primary)], "the primary alone");
-    bench.answer_well();
+    bench.respond_ok();
     let ended = bench.ended.take().expect("committed with its primary");
     assert_eq!((ended.kind, ended.txn.commit_ts), (Kind::Ok, Some(commit_ts.0)));
     assert_eq!(ended.txn.writes.len(), 2);
     assert_ne!(commit(bench.asked()).0, keys, "the secondary follows");
     assert!(!bench.client.is_idle());
-    bench.answer_well();
+    bench.respond_ok();
     assert!(bench.client.is_idle());
 }
 
@@ -201,7 +201,7 @@ fn async_commit_completes_with_the_last_prewrite() {
         ..mode()
     };
     bench.begin(mode, script(&["am0", "zm0"], Plan::Transfer { amount: 1, tag: 1 }), None);
-    (0..2).for_each(|_| bench.answer_well());
+    (0..2).for_each(|_| bench.respond_ok());
     for min_commit_ts in [Ts(500), Ts(700)] {
         let prewritten = Prewritten {
             min_commit_ts,
@@ -211,21 +211,21 @@ fn async_commit_completes_with_the_last_prewrite() {
     }
     let ended = bench.ended.take().expect("committed with the last prewrite");
     assert_eq!((ended.kind, ended.txn.commit_ts), (Kind::Ok, Some(700)));
-    assert_eq!(bench.open.len(), 2, "both keys are committed beside");
+    assert_eq!(bench.open.len(), 2, "both keys are committed in the background");
 }
 
 #[test]
 fn a_conflict_fails_and_is_cleaned_up() {
     let mut bench = Bench::new();
     bench.begin(mode(), script(&["an0"], Plan::Increment { tag: 1 }), None);
-    bench.answer_well();
+    bench.respond_ok();
     let conflict = Error::PessimisticLockNotFound {
         start_ts: Ts(1),
         key: key("an0"),
     };
     bench.answer(Err(Arc::new(conflict)));
     assert_eq!(bench.ended.take().map(|ended| ended.kind), Some(Kind::Fail));
-    assert!(matches!(bench.asked(), TxnAct::Command(Command::Rollback { keys, .. }) if keys[..] == [key("an0")]));
+    assert!(matches!(bench.asked(), TxnAction::Command(Command::Rollback { keys, .. }) if keys[..] == [key("an0")]));
 }
 
 #[test]
@@ -235,11 +235,11 @@ fn a_reader_resolves_the_lock_it_meets() {
     let lock = Lock::new(LockKind::Put, "zn0".into(), Ts(50), 0);
     let locked = Locked::new(key("an0"), lock);
     bench.answer(Err(Arc::new(Error::Locked(Box::new(locked)))));
-    assert!(matches!(bench.asked(), TxnAct::Command(Command::CheckTxnStatus(check)) if check.primary == key("zn0")));
+    assert!(matches!(bench.asked(), TxnAction::Command(Command::CheckTxnStatus(check)) if check.primary == key("zn0")));
     bench.answer_output(Output::Status(TxnStatus::Committed { commit_ts: Ts(60) }));
-    let resolves = |act: &TxnAct| matches!(act, TxnAct::Command(Command::ResolveLock(_)));
+    let resolves = |action: &TxnAction| matches!(action, TxnAction::Command(Command::ResolveLock(_)));
     assert!(resolves(bench.asked()));
-    bench.answer_well();
+    bench.respond_ok();
     bench.answer(Ok(TxnReply::Value(Some("7 #1".into()))));
     let ended = bench.ended.take().expect("read");
     assert_eq!(ended.txn.reads[0].value.as_deref(), Some("7 #1"));
@@ -248,15 +248,15 @@ fn a_reader_resolves_the_lock_it_meets() {
 
 #[test]
 fn a_crash_is_a_failure_until_the_commit_is_sent() {
-    let outcome = |dies_after| {
+    let outcome = |crashes_after| {
         let mut bench = Bench::new();
-        bench.begin(mode(), script(&["an0"], Plan::Increment { tag: 1 }), Some(dies_after));
+        bench.begin(mode(), script(&["an0"], Plan::Increment { tag: 1 }), Some(crashes_after));
         while bench.ended.is_none() {
-            bench.answer_well();
+            bench.respond_ok();
         }
         let ended = bench.ended.take().expect("just seen");
-        assert!(bench.client.is_idle() || !ended.died);
-        (ended.kind, ended.died)
+        assert!(bench.client.is_idle() || !ended.crashed);
+        (ended.kind, ended.crashed)
     };
     // Steps: begin, timestamp, read, prewrite, timestamp, commit.
     assert_eq!(outcome(1), (Kind::Fail, true));

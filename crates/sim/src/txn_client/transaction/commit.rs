@@ -5,17 +5,17 @@ use bytes::Bytes;
 use txn::command::{Commit, Mutation, PessimisticCheck, Prewrite, Prewritten};
 use txn::{Command, Error, Key, Output};
 
-use super::{Heart, Stop, Transaction, output, unknown};
+use super::{HeartbeatState, Stop, Transaction, output, unknown};
 use crate::injected_bugs::Bug;
-use crate::message::TxnAct;
-use crate::txn_client::session::{Session, Trouble};
+use crate::message::TxnAction;
+use crate::txn_client::session::{CallError, Session};
 
 /// How this transaction commits.
 #[derive(Clone, Copy)]
-pub(super) struct Way {
+pub(super) struct CommitMode {
     async_commit: bool,
     one_phase: bool,
-    floor: Ts,
+    min_commit_ts: Ts,
 }
 
 impl Transaction {
@@ -26,15 +26,15 @@ impl Transaction {
             None => self.session.draw(|rng| rng.pick(&keys).clone()),
         };
         self.primary = Some(primary.clone());
-        let way = self.way(&keys).await?;
-        self.progress.borrow_mut().may_commit = way.async_commit || way.one_phase;
+        let commit_mode = self.commit_mode(&keys).await?;
+        self.progress.borrow_mut().may_commit = commit_mode.async_commit || commit_mode.one_phase;
         if self.locked.is_empty() {
             self.begin_heartbeats(primary.clone());
         }
         let answers = if self.mode.pipelined {
-            self.flush_all(way).await?
+            self.flush_all(commit_mode).await?
         } else {
-            self.prewrite_all(way).await?
+            self.prewrite_all(commit_mode).await?
         };
         let one_phase = answers
             .iter()
@@ -45,55 +45,60 @@ impl Transaction {
             self.progress.borrow_mut().txn.commit_ts = Some(one_phase.0);
             return Ok(());
         }
-        if way.async_commit && answers.iter().all(|answer| answer.min_commit_ts.is_some()) {
+        if commit_mode.async_commit && answers.iter().all(|answer| answer.min_commit_ts.is_some()) {
             return self.finish_async(keys, &answers);
         }
         self.session.pause(self.mode.pause).await;
         if Bug::SecondaryBeforePrimary.is_injected() {
-            self.commit_wrongly(primary, keys).await
+            self.commit_secondaries_first(primary, keys).await
         } else {
             self.commit_primary(primary, keys).await
         }
     }
 
-    async fn way(&self, keys: &[Key]) -> Result<Way, Stop> {
+    async fn commit_mode(&self, keys: &[Key]) -> Result<CommitMode, Stop> {
         let (async_commit, one_phase) = (
             self.mode.async_commit,
             self.mode.one_phase && self.session.is_one_region(keys),
         );
-        let mut floor = self.start_ts.max(self.for_update_ts);
+        let mut min_commit_ts = self.start_ts.max(self.for_update_ts);
         if self.mode.linearizable && (async_commit || one_phase) {
-            floor = self.session.timestamp().await?;
+            min_commit_ts = self.session.timestamp().await?;
         }
-        Ok(Way {
+        Ok(CommitMode {
             async_commit,
             one_phase,
-            floor: Ts(floor.0 + 1),
+            min_commit_ts: Ts(min_commit_ts.0 + 1),
         })
     }
 
-    pub(super) async fn prewrite_all(&self, way: Way) -> Result<Vec<Prewritten>, Stop> {
-        let goes_first = |key: &Key| self.mode.primary_first && !way.one_phase && self.primary.as_ref() == Some(key);
+    pub(super) async fn prewrite_all(&self, commit_mode: CommitMode) -> Result<Vec<Prewritten>, Stop> {
+        let goes_first = |key: &Key| self.mode.primary_first && !commit_mode.one_phase && self.primary.as_ref() == Some(key);
         let (first, others) = self.mutations.keys().cloned().partition(goes_first);
-        let mut answers = self.prewrite(first, way).await?;
-        answers.extend(self.prewrite(others, way).await?);
+        let mut answers = self.prewrite(first, commit_mode).await?;
+        answers.extend(self.prewrite(others, commit_mode).await?);
         Ok(answers)
     }
 
     /// Prewrites these keys, and returns each region's response.
-    async fn prewrite(&self, keys: Vec<Key>, way: Way) -> Result<Vec<Prewritten>, Stop> {
+    async fn prewrite(&self, keys: Vec<Key>, commit_mode: CommitMode) -> Result<Vec<Prewritten>, Stop> {
         let (mut left, mut done, mut failures) = (keys, Vec::new(), 0);
         let all = left.len();
         while !left.is_empty() {
-            let act = |keys: &[Key], is_retry: bool| {
-                let one_phase = way.one_phase && keys.len() == all;
+            let action = |keys: &[Key], is_retry: bool| {
+                let one_phase = commit_mode.one_phase && keys.len() == all;
                 let is_retry = is_retry || failures > 0;
-                TxnAct::Command(Command::Prewrite(self.prewrite_command(keys, way, one_phase, is_retry)))
+                TxnAction::Command(Command::Prewrite(self.prewrite_command(
+                    keys,
+                    commit_mode,
+                    one_phase,
+                    is_retry,
+                )))
             };
-            let answers = self.session.call_all(std::mem::take(&mut left), act).await;
-            let (mut met, mut failure) = (Vec::new(), None);
-            for answered in answers.map_err(|trouble| self.stop_prewrite(trouble))? {
-                let reply = match answered.result {
+            let answers = self.session.call_all(std::mem::take(&mut left), action).await;
+            let (mut conflicts, mut failure) = (Vec::new(), None);
+            for response in answers.map_err(|call_error| self.stop_prewrite(call_error))? {
+                let reply = match response.result {
                     Ok(reply) => reply,
                     Err(error) => {
                         failure = Some(self.fail(&error, self.start_ts).await);
@@ -101,41 +106,41 @@ impl Transaction {
                     }
                 };
                 let Output::Prewritten(prewritten) = output(reply) else {
-                    panic!("a prewrite was answered with something else");
+                    panic!("a prewrite returned a response of another type");
                 };
                 if prewritten.locked.is_empty() {
-                    if self.primary.as_ref().is_some_and(|primary| answered.keys.contains(primary)) {
+                    if self.primary.as_ref().is_some_and(|primary| response.keys.contains(primary)) {
                         self.is_primary_prewritten.set(true);
                     }
                     done.push(prewritten);
                 } else {
-                    left.extend(answered.keys);
-                    met.extend(prewritten.locked);
+                    left.extend(response.keys);
+                    conflicts.extend(prewritten.locked);
                 }
             }
             if let Some(failure) = failure {
                 return Err(failure);
             }
-            for locked in met {
+            for locked in conflicts {
                 failures += 1;
-                self.heart.set(Heart::StandsStill);
+                self.heartbeat_state.set(HeartbeatState::Paused);
                 let cleared = self.clear(&locked, failures).await;
-                cleared.map_err(|trouble| self.stop_prewrite(trouble))?;
+                cleared.map_err(|call_error| self.stop_prewrite(call_error))?;
             }
         }
-        self.heart.set(Heart::Beats);
+        self.heartbeat_state.set(HeartbeatState::Running);
         Ok(done)
     }
 
     /// Converts a prewrite error. If the prewrites alone can commit the transaction, giving up leaves the outcome unknown.
-    fn stop_prewrite(&self, trouble: Trouble) -> Stop {
-        match Stop::from(trouble) {
-            Stop::Failed(why) if self.progress.borrow().may_commit => Stop::Unknown(why),
+    fn stop_prewrite(&self, call_error: CallError) -> Stop {
+        match Stop::from(call_error) {
+            Stop::Failed(reason) if self.progress.borrow().may_commit => Stop::Unknown(reason),
             stop => stop,
         }
     }
 
-    fn prewrite_command(&self, keys: &[Key], way: Way, one_phase: bool, is_retry: bool) -> Prewrite {
+    fn prewrite_command(&self, keys: &[Key], commit_mode: CommitMode, one_phase: bool, is_retry: bool) -> Prewrite {
         let primary = self.primary.as_ref().expect("chosen before the first prewrite");
         let user = |key: &Key| key.user().expect("encoded here");
         let mutation = |key: &Key| Mutation {
@@ -157,7 +162,7 @@ impl Transaction {
                 .collect::<Vec<Bytes>>()
         };
         let secondaries = if keys.contains(primary) { others() } else { Vec::new() };
-        let bounded = way.async_commit || one_phase;
+        let bounded = commit_mode.async_commit || one_phase;
         Prewrite {
             mutations: keys.iter().map(mutation).collect(),
             primary: user(primary),
@@ -165,13 +170,13 @@ impl Transaction {
             ttl_ms: self.ttl_from_start(),
             txn_size: self.mutations.len() as u64,
             for_update_ts: self.for_update_ts,
-            min_commit_ts: way.floor,
+            min_commit_ts: commit_mode.min_commit_ts,
             max_commit_ts: if bounded {
                 self.mode.commit_bound(self.start_ts)
             } else {
                 Ts(0)
             },
-            secondaries: way.async_commit.then_some(secondaries),
+            secondaries: commit_mode.async_commit.then_some(secondaries),
             one_phase,
             skip_constraint_check: false,
             assertion_level: self.mode.assertion_level,
@@ -188,7 +193,7 @@ impl Transaction {
             .max()
             .expect("no prewrite without keys");
         self.progress.borrow_mut().txn.commit_ts = Some(commit_ts.0);
-        self.commit_beside(keys, commit_ts);
+        self.commit_in_background(keys, commit_ts);
         Ok(())
     }
 
@@ -200,20 +205,20 @@ impl Transaction {
                 Ok(commit_ts) => {
                     self.progress.borrow_mut().txn.commit_ts = Some(commit_ts.0);
                     let secondaries = keys.into_iter().filter(|key| *key != primary).collect();
-                    self.commit_beside(secondaries, commit_ts);
+                    self.commit_in_background(secondaries, commit_ts);
                     return Ok(());
                 }
-                Err(Trouble::Refused(error)) => match *error {
+                Err(CallError::Rejected(error)) => match *error {
                     Error::CommitTsExpired { .. } => {}
-                    _ => return Err(unknown(Trouble::Refused(error))),
+                    _ => return Err(unknown(CallError::Rejected(error))),
                 },
-                Err(trouble) => return Err(unknown(trouble)),
+                Err(call_error) => return Err(unknown(call_error)),
             }
         }
     }
 
     /// The injected bug: commits the secondary keys before the primary.
-    async fn commit_wrongly(&self, primary: Key, keys: Vec<Key>) -> Result<(), Stop> {
+    async fn commit_secondaries_first(&self, primary: Key, keys: Vec<Key>) -> Result<(), Stop> {
         let commit_ts = self.session.timestamp().await?;
         self.progress.borrow_mut().may_commit = true;
         let secondaries: Vec<Key> = keys.into_iter().filter(|key| *key != primary).collect();
@@ -225,14 +230,16 @@ impl Transaction {
     }
 
     /// Commits keys of an already committed transaction in the background.
-    fn commit_beside(&self, keys: Vec<Key>, commit_ts: Ts) {
+    fn commit_in_background(&self, keys: Vec<Key>, commit_ts: Ts) {
         if keys.is_empty() {
             return;
         }
-        let (session, start_ts) = (self.session.afresh(), self.start_ts);
+        let (session, start_ts) = (self.session.with_new_deadline(), self.start_ts);
         self.session.port.spawn(async move {
-            if let Err(Trouble::Refused(error)) = commit(&session, keys, start_ts, commit_ts).await {
-                session.port.broken(format!("a committed transaction's key is not: {error}"));
+            if let Err(CallError::Rejected(error)) = commit(&session, keys, start_ts, commit_ts).await {
+                session
+                    .port
+                    .report_violation(format!("failed to commit a key of a committed transaction: {error}"));
             }
         });
     }
@@ -246,20 +253,20 @@ impl Transaction {
 
 /// Commits keys and returns the actual commit timestamp. It differs from `commit_ts` if a 1PC attempt succeeded but its response
 /// was lost.
-async fn commit(session: &Session, keys: Vec<Key>, start_ts: Ts, commit_ts: Ts) -> Result<Ts, Trouble> {
-    let act = |keys: &[Key], _| {
+async fn commit(session: &Session, keys: Vec<Key>, start_ts: Ts, commit_ts: Ts) -> Result<Ts, CallError> {
+    let action = |keys: &[Key], _| {
         let keys = keys.to_vec();
-        TxnAct::Command(Command::Commit(Commit {
+        TxnAction::Command(Command::Commit(Commit {
             keys,
             start_ts,
             commit_ts,
         }))
     };
     let mut at = commit_ts;
-    for answered in session.call_all(keys, act).await? {
-        let reply = answered.result.map_err(Trouble::Refused)?;
+    for response in session.call_all(keys, action).await? {
+        let reply = response.result.map_err(CallError::Rejected)?;
         let Output::Committed { commit_ts } = output(reply) else {
-            panic!("a commit was answered with something else");
+            panic!("a commit returned a response of another type");
         };
         at = commit_ts;
     }

@@ -8,9 +8,9 @@ use txn::{Command, Error, Key, Output};
 
 use super::read::note;
 use super::{INTERLEAVE_MEAN, Stop, Transaction, output, pessimistic_rollback};
-use crate::message::TxnAct;
+use crate::message::TxnAction;
 use crate::txn_client::script::Script;
-use crate::txn_client::session::Trouble;
+use crate::txn_client::session::CallError;
 
 impl Transaction {
     /// Locks the script's keys one after the other, reading each as it is locked.
@@ -52,8 +52,8 @@ impl Transaction {
             return Ok(());
         }
         let key = self.session.draw(|rng| rng.pick(&self.locked).clone());
-        let act = || TxnAct::Command(pessimistic_rollback(vec![key.clone()], self.start_ts, self.for_update_ts));
-        self.session.call(&key, act).await?;
+        let action = || TxnAction::Command(pessimistic_rollback(vec![key.clone()], self.start_ts, self.for_update_ts));
+        self.session.call(&key, action).await?;
         self.session.pause(INTERLEAVE_MEAN / 4).await;
         Ok(())
     }
@@ -81,8 +81,8 @@ impl Transaction {
         if self.mode.retries_statement {
             // The next request reuses the timestamp, so the store cannot tell it from one that this rollback has overtaken.
             let (_, ts) = self.acquire(&key, &mut request).await?;
-            let act = || TxnAct::Command(pessimistic_rollback(vec![key.clone()], self.start_ts, ts));
-            self.session.call(&key, act).await?;
+            let action = || TxnAction::Command(pessimistic_rollback(vec![key.clone()], self.start_ts, ts));
+            self.session.call(&key, action).await?;
         }
         let (found, ts) = self.acquire(&key, &mut request).await?;
         if request.allow_conflict {
@@ -104,17 +104,17 @@ impl Transaction {
         let mut failures = 0;
         let found = loop {
             (request.ttl_ms, request.min_commit_ts) = (self.ttl_from_start(), Ts(request.for_update_ts.0 + 1));
-            let act = || TxnAct::Command(Command::PessimisticLock(request.clone()));
-            let error = match self.session.call(key, act).await.map(output) {
+            let action = || TxnAction::Command(Command::PessimisticLock(request.clone()));
+            let error = match self.session.call(key, action).await.map(output) {
                 Ok(Output::PessimisticLocked(mut results)) => break results.pop().expect("one result for one key"),
-                Ok(other) => panic!("a pessimistic lock was answered with {other:?}"),
-                Err(Trouble::Refused(error)) => error,
-                Err(trouble) => return Err(trouble.into()),
+                Ok(other) => panic!("a pessimistic lock returned {other:?}"),
+                Err(CallError::Rejected(error)) => error,
+                Err(call_error) => return Err(call_error.into()),
             };
             failures += 1;
             match &*error {
                 Error::WriteConflict { .. } => {
-                    self.session.back_off(0, "conflicts again and again").await?;
+                    self.session.back_off(0, "repeated write conflicts").await?;
                     request.for_update_ts = self.session.timestamp().await?;
                 }
                 Error::Locked(locked) => self.clear(locked, failures).await?,

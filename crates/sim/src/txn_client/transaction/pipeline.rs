@@ -3,14 +3,14 @@
 use txn::command::{Op, Prewritten};
 use txn::{Command, Key};
 
-use super::commit::Way;
+use super::commit::CommitMode;
 use super::{Stop, Transaction};
-use crate::message::{TxnAct, TxnReply};
-use crate::txn_client::session::Trouble;
+use crate::message::{TxnAction, TxnReply};
+use crate::txn_client::session::CallError;
 
 impl Transaction {
     /// Flushes provisional values and then the final ones. A reader that sees a provisional value fails the history check.
-    pub(super) async fn flush_all(&mut self, way: Way) -> Result<Vec<Prewritten>, Stop> {
+    pub(super) async fn flush_all(&mut self, commit_mode: CommitMode) -> Result<Vec<Prewritten>, Stop> {
         let (mut last, provisional) = (self.mutations.clone(), self.mode.value("provisional"));
         for (first, last) in self.mutations.values_mut().zip(last.values_mut()) {
             match last {
@@ -21,11 +21,11 @@ impl Transaction {
             }
         }
         self.generation = 1;
-        self.prewrite_all(way).await?;
+        self.prewrite_all(commit_mode).await?;
         self.raise_min_commit_ts().await?;
         self.session.pause(self.mode.pause).await;
         (self.mutations, self.generation) = (last, 2);
-        let answers = self.prewrite_all(way).await?;
+        let answers = self.prewrite_all(commit_mode).await?;
         self.read_back().await?;
         Ok(answers)
     }
@@ -35,7 +35,7 @@ impl Transaction {
         let primary = self.primary.as_ref().expect("chosen before the first flush");
         let (start_ts, floor) = (self.start_ts, self.session.timestamp().await?);
         let heartbeat = || {
-            TxnAct::Command(Command::HeartBeat {
+            TxnAction::Command(Command::HeartBeat {
                 primary: primary.clone(),
                 start_ts,
                 advise_ttl_ms: self.ttl_from_start(),
@@ -45,7 +45,7 @@ impl Transaction {
         self.session.call(primary, heartbeat).await?;
         let keys = self.mutations.keys().cloned().collect();
         self.session
-            .call_all(keys, |_, _| TxnAct::Broadcast { start_ts, floor })
+            .call_all(keys, |_, _| TxnAction::Broadcast { start_ts, floor })
             .await?;
         Ok(())
     }
@@ -53,12 +53,16 @@ impl Transaction {
     /// Checks that the transaction reads its last writes. A key is missing if a resolver has rolled it back.
     async fn read_back(&self) -> Result<(), Stop> {
         let start_ts = self.start_ts;
-        let act = |keys: &[Key], _| TxnAct::GetFlushed {
+        let action = |keys: &[Key], _| TxnAction::GetFlushed {
             keys: keys.to_vec(),
             start_ts,
         };
-        for answered in self.session.call_all(self.mutations.keys().cloned().collect(), act).await? {
-            let TxnReply::Flushed(pairs) = answered.result.map_err(Trouble::Refused)? else {
+        for response in self
+            .session
+            .call_all(self.mutations.keys().cloned().collect(), action)
+            .await?
+        {
+            let TxnReply::Flushed(pairs) = response.result.map_err(CallError::Rejected)? else {
                 panic!("a read of flushed keys has a response of another type");
             };
             for (key, value) in pairs {

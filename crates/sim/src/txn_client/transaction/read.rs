@@ -8,11 +8,11 @@ use txn::mvcc::{Found, Isolation, ReadOptions};
 use txn::{Error, Key};
 
 use super::{Stop, Transaction, locked_error};
-use crate::message::{TxnAct, TxnReply};
+use crate::message::{TxnAction, TxnReply};
 use crate::txn_client::program::join_all;
-use crate::txn_client::resolve::{Fate, carry_out, fate_of};
+use crate::txn_client::resolve::{OwnerStatus, check_owner, resolve_lock};
 use crate::txn_client::script::{Script, unpadded};
-use crate::txn_client::session::{Attempted, Trouble};
+use crate::txn_client::session::{CallError, CallResult};
 
 /// The minimum number of keys for which a scan or a batch get may replace single gets.
 const SCAN_KEYS_MIN: usize = 4;
@@ -27,7 +27,7 @@ impl Transaction {
             self.batch_get(&script.reads).await?
         } else if self.mode.pause.is_zero() {
             let gets = script.reads.iter().map(|key| self.get(self.mode.key(key), self.start_ts));
-            join_all(gets).await.into_iter().collect::<Attempted<Vec<_>>>()?
+            join_all(gets).await.into_iter().collect::<CallResult<Vec<_>>>()?
         } else {
             let mut values = Vec::new();
             for key in &script.reads {
@@ -69,10 +69,10 @@ impl Transaction {
             let (value, valid_at) = match self.get_version(&key, &options).await {
                 Ok(found) if isolation == Isolation::ReadCommitted => found.map(|found| (found.value, found.commit_ts)).unzip(),
                 Ok(found) => (found.map(|found| found.value), Some(ts)),
-                Err(Trouble::Refused(error)) if matches!(*error, Error::WriteConflict { .. }) => {
+                Err(CallError::Rejected(error)) if matches!(*error, Error::WriteConflict { .. }) => {
                     (self.get(key, self.start_ts).await?, Some(self.start_ts))
                 }
-                Err(trouble) => return Err(trouble.into()),
+                Err(call_error) => return Err(call_error.into()),
             };
             note(&mut self.progress.borrow_mut().txn.reads[at], value.as_ref(), valid_at);
         }
@@ -87,7 +87,7 @@ impl Transaction {
         }
     }
 
-    pub(super) async fn get(&self, key: Key, ts: Ts) -> Attempted<Option<Bytes>> {
+    pub(super) async fn get(&self, key: Key, ts: Ts) -> CallResult<Option<Bytes>> {
         let mut failures = 0;
         loop {
             let options = self.options(ts);
@@ -100,31 +100,31 @@ impl Transaction {
             };
             match result {
                 Ok(value) => return Ok(value),
-                Err(trouble) => failures = self.get_past(trouble, ts, failures).await?,
+                Err(call_error) => failures = self.handle_read_error(call_error, ts, failures).await?,
             }
         }
     }
 
-    async fn get_value(&self, key: &Key, options: &ReadOptions) -> Attempted<Option<Bytes>> {
-        let act = || TxnAct::Get {
+    async fn get_value(&self, key: &Key, options: &ReadOptions) -> CallResult<Option<Bytes>> {
+        let action = || TxnAction::Get {
             key: key.clone(),
             options: options.clone(),
         };
-        match self.session.call(key, act).await? {
+        match self.session.call(key, action).await? {
             TxnReply::Value(value) => Ok(value),
-            other => panic!("a get was answered with {other:?}"),
+            other => panic!("a get returned {other:?}"),
         }
     }
 
     /// Also checks that the version has a commit timestamp within the snapshot.
-    async fn get_version(&self, key: &Key, options: &ReadOptions) -> Attempted<Option<Found>> {
-        let act = || TxnAct::GetVersion {
+    async fn get_version(&self, key: &Key, options: &ReadOptions) -> CallResult<Option<Found>> {
+        let action = || TxnAction::GetVersion {
             key: key.clone(),
             options: options.clone(),
         };
-        let found = match self.session.call(key, act).await? {
+        let found = match self.session.call(key, action).await? {
             TxnReply::Version(found) => found,
-            other => panic!("a get was answered with {other:?}"),
+            other => panic!("a get returned {other:?}"),
         };
         if let Some(Found { commit_ts, .. }) = &found
             && !(Ts(1)..=options.ts).contains(commit_ts)
@@ -133,13 +133,13 @@ impl Transaction {
                 "a read of {key:?} at {} returned the commit timestamp {commit_ts}",
                 options.ts
             );
-            self.session.port.broken(what);
+            self.session.port.report_violation(what);
         }
         Ok(found)
     }
 
     /// Reads `keys` with a scan over their range, region by region.
-    async fn scan(&self, keys: &[String]) -> Attempted<Vec<Option<Bytes>>> {
+    async fn scan(&self, keys: &[String]) -> CallResult<Vec<Option<Bytes>>> {
         let Some(last) = keys.iter().max() else {
             return Ok(Vec::new());
         };
@@ -149,18 +149,18 @@ impl Transaction {
         let (mut found, mut from, mut failures) = (Vec::new(), first.clone(), 0);
         while from < end {
             let options = self.options(self.start_ts);
-            let act = || TxnAct::Scan {
+            let action = || TxnAction::Scan {
                 start: from.clone(),
                 end: end.clone(),
                 options: options.clone(),
             };
-            match self.session.call_region(&from, act).await {
+            match self.session.call_region(&from, action).await {
                 Ok((TxnReply::Pairs(pairs), next)) => {
                     found.extend(pairs);
                     from = next.unwrap_or_else(|| end.clone());
                 }
-                Ok(other) => panic!("a scan was answered with {other:?}"),
-                Err(trouble) => failures = self.get_past(trouble, self.start_ts, failures).await?,
+                Ok(other) => panic!("a scan returned {other:?}"),
+                Err(call_error) => failures = self.handle_read_error(call_error, self.start_ts, failures).await?,
             }
         }
         if self.session.draw(|rng| rng.chance(0.1)) {
@@ -170,39 +170,41 @@ impl Transaction {
     }
 
     /// Scans from a key that is after the end of the range, as a client does that pages one step too far.
-    async fn scan_past_end(&self, start: Key, end: &Key) -> Attempted<()> {
-        let act = || TxnAct::Scan {
+    async fn scan_past_end(&self, start: Key, end: &Key) -> CallResult<()> {
+        let action = || TxnAction::Scan {
             start: start.clone(),
             end: end.clone(),
             options: self.options(self.start_ts),
         };
-        match self.session.call(&start, act).await? {
+        match self.session.call(&start, action).await? {
             TxnReply::Pairs(pairs) if pairs.is_empty() => {}
             other => self
                 .session
                 .port
-                .broken(format!("a scan that starts after its end returned {other:?}")),
+                .report_violation(format!("a scan that starts after its end returned {other:?}")),
         }
         Ok(())
     }
 
     /// Reads `keys` with one batch get per region.
-    async fn batch_get(&self, keys: &[String]) -> Attempted<Vec<Option<Bytes>>> {
+    async fn batch_get(&self, keys: &[String]) -> CallResult<Vec<Option<Bytes>>> {
         let keys: Vec<Key> = keys.iter().map(|key| self.mode.key(key)).collect();
         let (mut found, mut left, mut failures) = (Vec::new(), keys.clone(), 0);
         while !left.is_empty() {
             let options = self.options(self.start_ts);
-            let act = |keys: &[Key], _| TxnAct::BatchGet {
+            let action = |keys: &[Key], _| TxnAction::BatchGet {
                 keys: keys.to_vec(),
                 options: options.clone(),
             };
-            for answered in self.session.call_all(std::mem::take(&mut left), act).await? {
-                match answered.result {
+            for response in self.session.call_all(std::mem::take(&mut left), action).await? {
+                match response.result {
                     Ok(TxnReply::Pairs(pairs)) => found.extend(pairs),
-                    Ok(other) => panic!("a batch get was answered with {other:?}"),
+                    Ok(other) => panic!("a batch get returned {other:?}"),
                     Err(error) => {
-                        failures = self.get_past(Trouble::Refused(error), self.start_ts, failures).await?;
-                        left.extend(answered.keys);
+                        failures = self
+                            .handle_read_error(CallError::Rejected(error), self.start_ts, failures)
+                            .await?;
+                        left.extend(response.keys);
                     }
                 }
             }
@@ -212,47 +214,49 @@ impl Transaction {
 
     /// Bypasses, resolves or waits for a lock that blocks a read, and returns the new failure count. Other errors are returned
     /// unchanged.
-    async fn get_past(&self, trouble: Trouble, ts: Ts, failures: u32) -> Attempted<u32> {
-        let Trouble::Refused(error) = &trouble else {
-            return Err(trouble);
+    async fn handle_read_error(&self, call_error: CallError, ts: Ts, failures: u32) -> CallResult<u32> {
+        let CallError::Rejected(error) = &call_error else {
+            return Err(call_error);
         };
         let Some(locked) = locked_error(error) else {
-            return Err(trouble);
+            return Err(call_error);
         };
         let owner = locked.lock.start_ts;
-        let fate = fate_of(&self.session, locked, ts).await?;
-        match fate {
-            Fate::Running { passable: true } => {
+        let owner_status = check_owner(&self.session, locked, ts).await?;
+        match owner_status {
+            OwnerStatus::Running { can_bypass: true } => {
                 self.bypass.borrow_mut().insert(owner);
             }
-            Fate::Running { passable: false } => {
+            OwnerStatus::Running { can_bypass: false } => {
                 self.session.back_off(failures, "locked by a running transaction").await?;
             }
-            Fate::Committed(_) | Fate::RolledBack if !self.mode.pass_locks => carry_out(&self.session, locked, fate).await?,
-            Fate::Committed(commit_ts) if commit_ts <= ts => {
-                self.access.borrow_mut().insert(owner);
-                self.carry_out_beside(locked.clone(), fate);
+            OwnerStatus::Committed(_) | OwnerStatus::RolledBack if !self.mode.pass_locks => {
+                resolve_lock(&self.session, locked, owner_status).await?
             }
-            Fate::Committed(_) | Fate::RolledBack => {
+            OwnerStatus::Committed(commit_ts) if commit_ts <= ts => {
+                self.access.borrow_mut().insert(owner);
+                self.resolve_in_background(locked.clone(), owner_status);
+            }
+            OwnerStatus::Committed(_) | OwnerStatus::RolledBack => {
                 self.bypass.borrow_mut().insert(owner);
-                self.carry_out_beside(locked.clone(), fate);
+                self.resolve_in_background(locked.clone(), owner_status);
             }
         }
         Ok(failures + 1)
     }
 
-    fn carry_out_beside(&self, locked: Locked, fate: Fate) {
-        let session = self.session.afresh();
+    fn resolve_in_background(&self, locked: Locked, owner_status: OwnerStatus) {
+        let session = self.session.with_new_deadline();
         self.session
             .port
-            .spawn(async move { drop(carry_out(&session, &locked, fate).await) });
+            .spawn(async move { drop(resolve_lock(&session, &locked, owner_status).await) });
     }
 
     /// Resolves a lock that blocks a write, or backs off if its transaction is still running.
-    pub(super) async fn clear(&self, locked: &Locked, failures: u32) -> Attempted<()> {
-        match fate_of(&self.session, locked, Ts(0)).await? {
-            Fate::Running { .. } => self.session.back_off(failures, "locked by a running transaction").await,
-            fate => carry_out(&self.session, locked, fate).await,
+    pub(super) async fn clear(&self, locked: &Locked, failures: u32) -> CallResult<()> {
+        match check_owner(&self.session, locked, Ts(0)).await? {
+            OwnerStatus::Running { .. } => self.session.back_off(failures, "locked by a running transaction").await,
+            owner_status => resolve_lock(&self.session, locked, owner_status).await,
         }
     }
 }

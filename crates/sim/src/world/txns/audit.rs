@@ -12,7 +12,7 @@ use base::Ts;
 use engine::kv::RegionView;
 use txn::{Command, Key, mvcc};
 
-use crate::message::{TxnAct, TxnRequest, TxnResponse};
+use crate::message::{TxnAction, TxnRequest, TxnResponse};
 use crate::world::{Failure, World};
 
 /// A store and the number of times that it has started.
@@ -45,10 +45,10 @@ enum Pending {
 
 impl World {
     pub(super) fn audit_request(&mut self, client: u64, store: u64, request: &TxnRequest) {
-        let (TxnAct::Command(command), Some(slot)) = (&request.act, self.stores.get(&store)) else {
+        let (TxnAction::Command(command), Some(slot)) = (&request.action, self.stores.get(&store)) else {
             return;
         };
-        let (process, audit) = ((store, slot.life), &mut self.txn_clients[client as usize].audit);
+        let (process, audit) = ((store, slot.incarnation), &mut self.txn_clients[client as usize].audit);
         let pending = match command {
             Command::Prewrite(prewrite) => Pending::Prewrite {
                 keys: command.keys().cloned().collect(),
@@ -80,10 +80,10 @@ impl World {
 
     pub(super) fn audit_response(&mut self, client: u64, response: &TxnResponse) -> Result<(), Failure> {
         let audit = &mut self.txn_clients[client as usize].audit;
-        let Some((process @ (store, life), pending)) = audit.pending.remove(&response.id) else {
+        let Some((process @ (store, incarnation), pending)) = audit.pending.remove(&response.id) else {
             return Ok(());
         };
-        if response.result.is_err() || self.stores[&store].life != life {
+        if response.result.is_err() || self.stores[&store].incarnation != incarnation {
             return Ok(());
         }
         match pending {
@@ -104,7 +104,7 @@ impl World {
                 }
                 Ok(())
             }
-            Pending::LateLock { key, start_ts } => Err(Failure::Promise {
+            Pending::LateLock { key, start_ts } => Err(Failure::Guarantee {
                 client,
                 what: format!("store {store} locked {key:?} for transaction {start_ts} after the rollback of that lock"),
             }),

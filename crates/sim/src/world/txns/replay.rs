@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::message::{Message, TxnAct, TxnRequest};
+use crate::message::{Message, TxnAction, TxnRequest};
 use crate::network::Node;
 use crate::world::{Event, Failure, World};
 
@@ -24,7 +24,7 @@ impl World {
     /// Sends a client's request, and may schedule a copy.
     pub(super) fn send_txn_request(&mut self, client: u64, store: u64, request: TxnRequest) {
         let rng = &mut self.txn_clients[client as usize].rng;
-        if self.chaos && matches!(request.act, TxnAct::Command(_)) && rng.chance(self.options.txn.replays) {
+        if self.chaos && matches!(request.action, TxnAction::Command(_)) && rng.chance(self.options.txn.replays) {
             let delay_max = *rng.pick(&DELAYS_MAX);
             let at = self.queue.now() + rng.span(Duration::ZERO, delay_max);
             let request = Box::new(request.clone());

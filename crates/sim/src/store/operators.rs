@@ -18,27 +18,27 @@ use crate::message::Message;
 use crate::network::Node;
 
 /// Ticks between store heartbeats.
-const BEAT_TICKS: u64 = 10;
+const HEARTBEAT_TICKS: u64 = 10;
 /// The maximum number of splits that wait for ids. The oldest are dropped, and their requesters retry.
 const WAITING_MAX: usize = 16;
 const DISK_BYTES: u64 = 1 << 40;
 
 #[derive(Default)]
-pub(super) struct Orders {
+pub(super) struct PendingSplits {
     /// Regions that wait for ids, with their split keys, by request id.
     waiting: BTreeMap<u64, (Region, Vec<Bytes>)>,
     /// Regions whose split has its ids but has not completed.
-    dividing: BTreeSet<RegionId>,
+    in_flight: BTreeSet<RegionId>,
 }
 
 impl Store {
     /// Whether a split with ids from PD is in flight.
-    pub fn is_dividing(&self) -> bool {
-        !self.orders.dividing.is_empty()
+    pub fn is_splitting(&self) -> bool {
+        !self.pending_splits.in_flight.is_empty()
     }
 
-    pub(super) fn maybe_tell_of_life(&mut self, out: &mut Out) {
-        if self.ticks % BEAT_TICKS == 1 {
+    pub(super) fn maybe_send_store_heartbeat(&mut self, out: &mut Out) {
+        if self.ticks % HEARTBEAT_TICKS == 1 {
             let stats = StoreStats {
                 store_id: self.id.0,
                 capacity: DISK_BYTES,
@@ -46,7 +46,7 @@ impl Store {
                 region_count: self.cells.len() as u32,
                 ..StoreStats::default()
             };
-            out.send.push((Node::Pd, Message::StoreBeat(Box::new(stats))));
+            out.send.push((Node::Pd, Message::StoreHeartbeat(Box::new(stats))));
         }
     }
 
@@ -55,11 +55,11 @@ impl Store {
         led.into_iter().for_each(|region| self.post(now, region, Event::Report, out));
     }
 
-    pub(super) fn on_order(&mut self, now: MonoTime, region: RegionId, epoch: RegionEpoch, operator: Operator, out: &mut Out) {
-        if !self.pace.carries_out_orders {
+    pub(super) fn on_operator(&mut self, now: MonoTime, region: RegionId, epoch: RegionEpoch, operator: Operator, out: &mut Out) {
+        if !self.options.executes_operators {
             return;
         }
-        let reply = self.told(region);
+        let reply = self.operator_callback(region);
         let change = |changes: &[(ConfKind, Peer)], reply| {
             let one = |&(kind, peer)| ConfOne {
                 kind: kind as i32,
@@ -69,30 +69,30 @@ impl Store {
             Event::ConfChange { epoch, changes, reply }
         };
         let (name, event) = match operator {
-            Operator::AddLearner(peer) => ("order_add", change(&[(ConfKind::AddLearner, peer)], reply)),
-            Operator::Promote { peer, instead_of: None } => ("order_promote", change(&[(ConfKind::AddVoter, peer)], reply)),
+            Operator::AddLearner(peer) => ("operator_add", change(&[(ConfKind::AddLearner, peer)], reply)),
+            Operator::Promote { peer, instead_of: None } => ("operator_promote", change(&[(ConfKind::AddVoter, peer)], reply)),
             Operator::Promote {
                 peer,
                 instead_of: Some(old),
             } => {
                 let changes = [(ConfKind::AddVoter, peer), (ConfKind::AddLearner, old)];
-                ("order_replace", change(&changes, reply))
+                ("operator_replace", change(&changes, reply))
             }
-            Operator::Remove(peer) => ("order_remove", change(&[(ConfKind::Remove, peer)], reply)),
+            Operator::Remove(peer) => ("operator_remove", change(&[(ConfKind::Remove, peer)], reply)),
             Operator::TransferLeader(peer) => {
                 let to = PeerId(peer.id);
-                ("order_transfer", Event::TransferLeader { to, reply })
+                ("operator_transfer", Event::TransferLeader { to, reply })
             }
             Operator::Merge(target) => {
                 let target = Box::new(target);
-                ("order_merge", Event::Merge { epoch, target, reply })
+                ("operator_merge", Event::Merge { epoch, target, reply })
             }
             Operator::Split(keys) => {
-                self.counts.add("order_split");
+                self.counts.add("operator_split");
                 let led = self.peer(region).filter(|peer| peer.is_leader());
                 let current = led.map(|peer| (**peer.region()).clone());
                 if let Some(region) = current.filter(|region| region.region_epoch == Some(epoch)) {
-                    self.divide(region, keys, out);
+                    self.begin_split(region, keys, out);
                 }
                 return;
             }
@@ -112,38 +112,41 @@ impl Store {
     }
 
     /// Returns a callback that records an operator's result. PD resends a failed operator for as long as it is needed.
-    fn told(&self, region: RegionId) -> AdminReply {
+    fn operator_callback(&self, region: RegionId) -> AdminReply {
         let host = self.service.host.clone();
-        Box::new(move |outcome| host.act(Action::OperatorEnded(region, outcome.is_ok())))
+        Box::new(move |outcome| host.enqueue(Action::OperatorEnded(region, outcome.is_ok())))
     }
 
-    pub(super) fn on_ordered(&mut self, region: RegionId, is_done: bool) {
-        self.counts.add(if is_done { "order_done" } else { "order_refused" });
-        self.orders.dividing.remove(&region);
+    pub(super) fn on_operator_ended(&mut self, region: RegionId, is_done: bool) {
+        self.counts.add(if is_done { "operator_done" } else { "operator_rejected" });
+        self.pending_splits.in_flight.remove(&region);
     }
 
     /// Starts a split of a region that this store leads.
-    pub(super) fn divide(&mut self, region: Region, keys: Vec<Bytes>, out: &mut Out) {
-        let borders = split::split_keys(&region, keys).unwrap_or_default();
-        if borders.is_empty() {
+    pub(super) fn begin_split(&mut self, region: Region, keys: Vec<Bytes>, out: &mut Out) {
+        let split_keys_in_range = split::split_keys(&region, keys).unwrap_or_default();
+        if split_keys_in_range.is_empty() {
             return;
         }
-        let (id, count) = (self.service.host.next_id(), split::ids_needed(&region, borders.len()));
+        let (id, count) = (
+            self.service.host.next_id(),
+            split::ids_needed(&region, split_keys_in_range.len()),
+        );
         out.send.push((Node::Pd, Message::AskIds { id, count }));
-        self.orders.waiting.insert(id, (region, borders));
-        if self.orders.waiting.len() > WAITING_MAX {
-            self.orders.waiting.pop_first();
+        self.pending_splits.waiting.insert(id, (region, split_keys_in_range));
+        if self.pending_splits.waiting.len() > WAITING_MAX {
+            self.pending_splits.waiting.pop_first();
         }
     }
 
     pub(super) fn on_ids(&mut self, now: MonoTime, id: u64, first: u64) {
-        let Some((region, borders)) = self.orders.waiting.remove(&id) else {
+        let Some((region, split_keys_in_range)) = self.pending_splits.waiting.remove(&id) else {
             return;
         };
         let (id, epoch) = (RegionId(region.id), raftstore::region::epoch(&region));
-        let parts = split::new_regions(&region, borders, first);
-        self.orders.dividing.insert(id);
-        let reply = self.told(id);
+        let parts = split::new_regions(&region, split_keys_in_range, first);
+        self.pending_splits.in_flight.insert(id);
+        let reply = self.operator_callback(id);
         self.persist_locks_before(now, id, Event::Split { epoch, parts, reply });
     }
 }

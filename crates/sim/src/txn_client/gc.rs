@@ -13,15 +13,15 @@ use bytes::Bytes;
 use txn::Key;
 
 use super::program::Port;
-use super::resolve::{Fate, carry_out, fate_of};
-use super::session::{Attempted, Session, Trouble};
-use crate::message::{Message, TxnAct, TxnReply};
+use super::resolve::{OwnerStatus, check_owner, resolve_lock};
+use super::session::{CallError, CallResult, Session};
+use crate::message::{Message, TxnAction, TxnReply};
 use crate::network::Node;
 
 /// How long after a transaction's end its requests may still be in flight or queued in a store.
 pub(super) const LINGER: Duration = Duration::from_secs(6);
 /// An allocated timestamp reaches its requester within this time or never.
-const TIMESTAMP_TRAVELS: Duration = Duration::from_millis(600);
+const TIMESTAMP_DELAY_MAX: Duration = Duration::from_millis(600);
 
 /// Timestamps in use by the transactions of all clients.
 #[derive(Clone, Default)]
@@ -72,7 +72,7 @@ impl Pins {
     }
 
     /// Keeps the maximum, because rounds may complete out of order.
-    fn note_collected(&self, safe_point: Ts) {
+    fn record_safe_point(&self, safe_point: Ts) {
         let mut pinned = self.0.borrow_mut();
         pinned.collected = pinned.collected.max(safe_point);
     }
@@ -86,41 +86,41 @@ impl Pins {
 /// Runs one GC round. After a failure, the next round tries again.
 pub async fn round(session: Session, pins: Pins, stores: Vec<u64>) {
     let Ok(now) = session.timestamp().await else { return };
-    session.port.sleep(TIMESTAMP_TRAVELS).await;
+    session.port.sleep(TIMESTAMP_DELAY_MAX).await;
     let lowest = pins.lowest(session.port.now());
     let safe_point = lowest.map_or(now, |lowest| now.min(Ts(lowest.0 - 1)));
-    if safe_point <= pins.collected() || resolve_locks(&session.afresh(), safe_point).await.is_err() {
+    if safe_point <= pins.collected() || resolve_locks(&session.with_new_deadline(), safe_point).await.is_err() {
         return;
     }
-    pins.note_collected(safe_point);
+    pins.record_safe_point(safe_point);
     for store in stores {
-        session.port.tell(Node::Store(store), Message::SafePoint(safe_point));
+        session.port.send(Node::Store(store), Message::SafePoint(safe_point));
     }
 }
 
 /// Resolves all locks, in all regions, of transactions that started at or before `up_to`.
-async fn resolve_locks(session: &Session, up_to: Ts) -> Attempted<()> {
+async fn resolve_locks(session: &Session, up_to: Ts) -> CallResult<()> {
     let (mut from, mut failures) = (Key::from_encoded(Bytes::new()), 0);
     loop {
-        let locks = match session.call_region(&from, || TxnAct::Locks { up_to }).await {
+        let locks = match session.call_region(&from, || TxnAction::Locks { up_to }).await {
             Ok((TxnReply::Locks(locks), next)) if locks.is_empty() => {
                 let Some(next) = next else { return Ok(()) };
                 from = next;
                 continue;
             }
             Ok((TxnReply::Locks(locks), _)) => locks,
-            Ok(other) => panic!("a search for locks was answered with {other:?}"),
+            Ok(other) => panic!("a search for locks returned {other:?}"),
             // A lock is still being written, so retry.
-            Err(Trouble::Refused(_)) => Vec::new(),
-            Err(trouble) => return Err(trouble),
+            Err(CallError::Rejected(_)) => Vec::new(),
+            Err(call_error) => return Err(call_error),
         };
         for locked in locks {
-            let fate = fate_of(session, &locked, Ts(0)).await?;
-            if !matches!(fate, Fate::Running { .. }) {
-                carry_out(session, &locked, fate).await?;
+            let owner_status = check_owner(session, &locked, Ts(0)).await?;
+            if !matches!(owner_status, OwnerStatus::Running { .. }) {
+                resolve_lock(session, &locked, owner_status).await?;
             }
         }
         failures += 1;
-        session.back_off(failures, "locks are in the way of the safe point").await?;
+        session.back_off(failures, "locks block the safe point").await?;
     }
 }
