@@ -314,7 +314,7 @@ impl<T> Machine<T> {
         self.maybe_publish_safe_points(&mut effects);
         self.maybe_expire_leases(now, &mut effects);
         self.maybe_notify_watchers(&mut effects);
-        self.maybe_ask_for_reports(now, &mut effects);
+        self.maybe_request_heartbeats(now, &mut effects);
         effects
     }
 
@@ -326,8 +326,8 @@ impl<T> Machine<T> {
                 command,
             } => self.on_committed(now, wall, index, proposal, command.as_ref(), effects),
             LogEvent::Restored { index, state } => self.on_restored(index, *state, effects),
-            LogEvent::Leads => self.on_leads(now, wall, effects),
-            LogEvent::Follows { leader } => self.on_follows(leader, effects),
+            LogEvent::Leads => self.on_became_leader(now, wall, effects),
+            LogEvent::Follows { leader } => self.on_became_follower(leader, effects),
             LogEvent::Lease { until } => self.on_lease(now, wall, until, effects),
             LogEvent::Refused { proposal, error } => match self.waiting.remove(&proposal) {
                 Some(token) => {
@@ -336,7 +336,7 @@ impl<T> Machine<T> {
                 }
                 None => self.reserve_rejected = true,
             },
-            LogEvent::SnapshotRequested => self.give_snapshot(effects),
+            LogEvent::SnapshotRequested => self.take_snapshot(effects),
             LogEvent::AllUpgraded => {
                 if self.state.feature_level < FEATURE_LEVEL {
                     self.propose(Command::RaiseFeatureLevel(FEATURE_LEVEL), None, effects);
@@ -378,7 +378,7 @@ impl<T> Machine<T> {
             Request::AllocIds { count } => return self.on_alloc_ids(token, count, effects),
             Request::Etcd(ask) => return self.on_etcd(now, token, ask, effects),
             Request::Members => Ok(Step::Reply(self.members())),
-            Request::Enlist(member) => self.plan_enlist(member),
+            Request::RegisterMember(member) => self.plan_registration(member),
             Request::RemoveMember(id) => Ok(members::plan_removal(id)),
             Request::TransferLeader(to) => self.on_transfer_leader(to, effects).map(Step::Reply),
             Request::IsBootstrapped => Ok(Step::Reply(Reply::Bootstrapped(self.state.is_bootstrapped()))),
@@ -434,7 +434,7 @@ impl<T> Machine<T> {
         }
     }
 
-    fn give_snapshot(&mut self, effects: &mut Effects<T>) {
+    fn take_snapshot(&mut self, effects: &mut Effects<T>) {
         self.snapshot = self.applied;
         self.clients.log_bytes = 0;
         effects.snapshot = Some((self.applied, Box::new(self.state.to_record())));
@@ -510,7 +510,7 @@ impl<T> Machine<T> {
         if !self.is_ready() {
             return;
         }
-        if let Some(bound_ms) = self.tso.want_bound() {
+        if let Some(bound_ms) = self.tso.take_due_bound() {
             let gap = crate::gc::clock::gap_between(self.state.tso_bound_ms, bound_ms);
             self.propose(Command::ReserveTso(record::ReserveTso { bound_ms, gap }), None, effects);
         }
@@ -556,7 +556,7 @@ impl<T> Machine<T> {
         self.applied = index;
         // The log accepts proposals again.
         if std::mem::take(&mut self.reserve_rejected) {
-            self.tso.ask_again();
+            self.tso.forget_bound_in_flight();
             self.ids_in_flight = false;
             self.republish_safe_points();
         }
@@ -566,12 +566,12 @@ impl<T> Machine<T> {
         let stores = self.state.stores.len();
         let outcome = self.state.apply(command);
         self.after_gc(command);
-        if schedule::concerns(command) {
+        if schedule::affects_scheduling(command) {
             self.on_scheduling_changed();
         }
         // Regions may now use a new store, or have to leave one.
         if self.state.stores.len() > stores || matches!(command, Command::Schedule(_)) {
-            self.ask_for_reports(now, effects);
+            self.request_heartbeats(now, effects);
         }
         if outcome.is_ok() && matches!(command, Command::Bootstrap(_)) {
             self.regions = first_regions(&self.state);
@@ -581,7 +581,7 @@ impl<T> Machine<T> {
             self.after_etcd(now, write, &outcome);
         }
         if self.applied >= self.snapshot + SNAPSHOT_EVERY || self.is_log_heavy() {
-            self.give_snapshot(effects);
+            self.take_snapshot(effects);
         }
         let Some(id) = proposal else { return };
         match (command, &outcome) {
@@ -612,7 +612,7 @@ impl<T> Machine<T> {
         self.serve_ids(effects);
     }
 
-    fn on_leads(&mut self, now: MonoTime, wall: WallTime, effects: &mut Effects<T>) {
+    fn on_became_leader(&mut self, now: MonoTime, wall: WallTime, effects: &mut Effects<T>) {
         self.leads = true;
         self.leader = None;
         self.lease_until = MonoTime::default();
@@ -638,7 +638,7 @@ impl<T> Machine<T> {
     }
 
     /// Fails all waiting requests, so that their callers retry at the new leader.
-    fn on_follows(&mut self, leader: Option<MemberId>, effects: &mut Effects<T>) {
+    fn on_became_follower(&mut self, leader: Option<MemberId>, effects: &mut Effects<T>) {
         (self.leads, self.leader) = (false, leader);
         effects.status_changed = true;
         effects

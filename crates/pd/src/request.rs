@@ -37,7 +37,7 @@ pub enum Request {
     /// Lists the members and the leader. Followers serve it too.
     Members,
     /// Adds a member, or updates its name and addresses.
-    Enlist(record::Member),
+    RegisterMember(record::Member),
     /// Removes a member, if it is one. The reply comes when the other members no longer need it.
     RemoveMember(MemberId),
     /// Starts a leadership transfer. The reply does not wait for it.
@@ -50,8 +50,8 @@ pub enum Request {
     },
     /// Registers a store's address, labels and version.
     PutStore(Store),
-    /// A request to the etcd store. Followers serve some of them: see [`etcd::Ask::any_member_serves`].
-    Etcd(etcd::Ask),
+    /// A request to the etcd store. Followers serve some of them: see [`etcd::EtcdRequest::any_member_serves`].
+    Etcd(etcd::EtcdRequest),
     /// Creates a keyspace. The leader sets the creation time.
     CreateKeyspace(record::CreateKeyspace),
     /// Looks up a keyspace by name.
@@ -145,7 +145,7 @@ pub enum ManualRequest {
 pub struct RunningOperator {
     pub region: RegionId,
     pub operator: Operator,
-    pub why: OperatorKind,
+    pub kind: OperatorKind,
     pub age: Duration,
 }
 
@@ -226,7 +226,7 @@ pub enum Reply {
     Operator(Option<Operator>),
     Regions(Vec<Option<Arc<RegionInfo>>>),
     Scanned(Vec<Arc<RegionInfo>>),
-    Etcd(Box<etcd::Answer>),
+    Etcd(Box<etcd::EtcdResponse>),
     /// The keyspaces that were found, or the one that was created.
     Keyspaces(Vec<KeyspaceMeta>),
     MaxPeerCount(u32),

@@ -67,7 +67,7 @@ impl Tso {
     }
 
     /// Issues `count` timestamps of one millisecond, and returns the last, as the wire protocol does. `count` must be in
-    /// `1..=BATCH_MAX`. Returns `None` if a higher bound is needed first: see [`Tso::want_bound`].
+    /// `1..=BATCH_MAX`. Returns `None` if a higher bound is needed first: see [`Tso::take_due_bound`].
     pub fn grant(&mut self, now: MonoTime, wall: WallTime, count: u32) -> Option<Ts> {
         assert!((1..=BATCH_MAX).contains(&count), "batch of {count} timestamps");
         self.follow(now, wall);
@@ -96,7 +96,7 @@ impl Tso {
     }
 
     /// Returns the next bound to persist, if one is due and none is in flight. The caller then passes it to [`Tso::on_bound`].
-    pub fn want_bound(&mut self) -> Option<u64> {
+    pub fn take_due_bound(&mut self) -> Option<u64> {
         let is_in_flight = self.asked_ms > self.bound_ms;
         if is_in_flight || self.bound_ms >= self.physical_ms + BOUND_LEFT_MIN_MS {
             return None;
@@ -105,8 +105,8 @@ impl Tso {
         Some(self.asked_ms)
     }
 
-    /// Forgets the bound in flight, which may be lost, so that [`Tso::want_bound`] returns a new one.
-    pub fn ask_again(&mut self) {
+    /// Forgets the bound in flight, which may be lost, so that [`Tso::take_due_bound`] returns a new one.
+    pub fn forget_bound_in_flight(&mut self) {
         self.asked_ms = self.bound_ms;
     }
 
@@ -145,7 +145,7 @@ mod tests {
     fn must_grant_at(now: MonoTime, tso: &mut Tso, wall: u64, count: u32) -> Ts {
         loop {
             let granted = tso.grant(now, WallTime(wall), count);
-            if let Some(bound) = tso.want_bound() {
+            if let Some(bound) = tso.take_due_bound() {
                 tso.on_bound(bound);
             }
             if let Some(ts) = granted {
@@ -158,9 +158,9 @@ mod tests {
     fn no_timestamp_is_issued_before_a_bound_is_durable() {
         let mut tso = Tso::new(0);
         assert_eq!(tso.grant(START, WallTime(5_000), 1), None);
-        let bound = tso.want_bound().expect("a first bound");
+        let bound = tso.take_due_bound().expect("a first bound");
         assert_eq!(bound, 5_000 + BOUND_AHEAD_MS);
-        assert_eq!(tso.want_bound(), None, "one request for a bound at a time");
+        assert_eq!(tso.take_due_bound(), None, "one request for a bound at a time");
         assert_eq!(tso.grant(START, WallTime(5_000), 1), None);
         tso.on_bound(bound);
         assert_eq!(tso.grant(START, WallTime(5_000), 1), Some(Ts::compose(5_000, 0)));
@@ -224,8 +224,8 @@ mod tests {
         let mut tso = Tso::new(0);
         must_grant(&mut tso, 10_000, 1);
         assert!(tso.grant(START, WallTime(11_400), 1).is_some());
-        assert_eq!(tso.want_bound(), None);
+        assert_eq!(tso.take_due_bound(), None);
         assert!(tso.grant(START, WallTime(11_600), 1).is_some());
-        assert_eq!(tso.want_bound(), Some(11_600 + BOUND_AHEAD_MS));
+        assert_eq!(tso.take_due_bound(), Some(11_600 + BOUND_AHEAD_MS));
     }
 }

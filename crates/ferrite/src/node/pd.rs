@@ -15,7 +15,7 @@ use pd::log::file::FileLog;
 use pd::{ClusterRequest, Handle, MemberId, Options, Pd, Reply};
 use pd_server::etcd;
 use pd_server::http_api;
-use pd_server::peers::begin::{self, With};
+use pd_server::peers::bootstrap::{self, Bootstrap};
 use pd_server::peers::{Links, Peers};
 use pd_server::service;
 use pd_server::{clock, gc_driver, health};
@@ -87,8 +87,8 @@ impl PdNode {
         let peer_listener = peer_port
             .map(|port| serve_peers(config, security, port, &handle, &peers))
             .transpose()?;
-        let with = with_whom(config);
-        let log = enter_group(log, &with, &me, &peers, dialer).await?;
+        let mode = bootstrap_mode(config);
+        let log = enter_group(log, &mode, &me, &peers, dialer).await?;
         let group = log.stored().identity.group;
         let options = Options {
             member: MemberId(me.id),
@@ -104,8 +104,8 @@ impl PdNode {
         let fatal = Box::new(|error: &pd::log::Error| end_process(PD, error));
         let started = base::WallTime::now();
         let pd = Pd::start(handle.clone(), log, options, links, random_id(), fatal);
-        let enlist = begin::enlist(handle.clone(), group, me.clone(), with.urls(dialer), dialer.clone());
-        let mut tasks = vec![tokio::spawn(enlist), tokio::spawn(health::watch(handle.clone(), survey))];
+        let register = bootstrap::register(handle.clone(), group, me.clone(), mode.urls(dialer), dialer.clone());
+        let mut tasks = vec![tokio::spawn(register), tokio::spawn(health::watch(handle.clone(), survey))];
         tasks.push(tokio::spawn(collector.run()));
         tasks.push(tokio::spawn(pd_server::jobs::watch(handle.clone())));
         wait_for_leader(&handle).await?;
@@ -206,28 +206,28 @@ fn serve_peers(
     listen::serve(port, served, config.server.connections_max, security.acceptor.clone()).context("serve PD's peer port")
 }
 
-fn with_whom(config: &Config) -> With {
+fn bootstrap_mode(config: &Config) -> Bootstrap {
     let founders = config.pd.founders();
     if !config.pd.join.is_empty() {
-        With::Group(config.pd.join.iter().map(|addr| strip_scheme(addr).to_owned()).collect())
+        Bootstrap::Join(config.pd.join.iter().map(|addr| strip_scheme(addr).to_owned()).collect())
     } else if founders.len() < 2 {
-        With::Alone
+        Bootstrap::Single
     } else {
-        With::Founders(founders)
+        Bootstrap::InitialCluster(founders)
     }
 }
 
 /// Adds a new member to its Raft group. An initial member waits for the other initial members.
-async fn enter_group(mut log: FileLog, with: &With, me: &Member, peers: &Peers, dialer: &Dialer) -> anyhow::Result<FileLog> {
+async fn enter_group(mut log: FileLog, mode: &Bootstrap, me: &Member, peers: &Peers, dialer: &Dialer) -> anyhow::Result<FileLog> {
     if log.stored().identity.group != 0 {
         return Ok(log);
     }
     let member = MemberId(me.id);
-    if !matches!(with, With::Alone) && log.is_new() {
+    if !matches!(mode, Bootstrap::Single) && log.is_new() {
         // Persist the member ID first, because other members will rely on it.
         log = write(log, Stored::joining(member, 0, Vec::new())).await?;
     }
-    let stored = begin::begin(with, me, dialer).await;
+    let stored = bootstrap::initial_log(mode, me, dialer).await;
     let log = write(log, stored).await?;
     peers.enter_group(log.stored().identity.clone());
     Ok(log)

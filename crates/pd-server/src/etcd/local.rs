@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::{Stream, stream};
-use pd::etcd::{Answer, Ask, Changes, KeyRange, Watch};
+use pd::etcd::{Changes, EtcdRequest, EtcdResponse, KeyRange, Watch};
 use pd::{Error, Handle, Reply, Request};
 use proto::etcdserverpb::*;
 use proto::ferrite_pd::etcd_command::Kind;
@@ -18,7 +18,7 @@ pub fn next_watch_id() -> u64 {
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-pub async fn ask(handle: &Handle, ask: Ask) -> Result<Answer, Error> {
+pub async fn ask(handle: &Handle, ask: EtcdRequest) -> Result<EtcdResponse, Error> {
     match service::ask(handle, Request::Etcd(ask)).await? {
         Reply::Etcd(answer) => Ok(*answer),
         other => unreachable!("unexpected reply type: {other:?}"),
@@ -29,7 +29,7 @@ macro_rules! calls {
     ($($name:ident($request:ty) -> $response:ty = $ask:expr, $answer:ident;)*) => {
         $(pub async fn $name(handle: &Handle, request: $request) -> Result<$response, Error> {
             match ask(handle, $ask(request)).await? {
-                Answer::$answer(response) => Ok(response),
+                EtcdResponse::$answer(response) => Ok(response),
                 other => mismatch(other),
             }
         })*
@@ -37,10 +37,10 @@ macro_rules! calls {
 }
 
 calls! {
-    range(RangeRequest) -> RangeResponse = Ask::Range, Range;
-    put(PutRequest) -> PutResponse = |put| Ask::Write(Kind::Put(put)), Put;
-    delete(DeleteRangeRequest) -> DeleteRangeResponse = |delete| Ask::Write(Kind::DeleteRange(delete)), DeleteRange;
-    txn(TxnRequest) -> TxnResponse = |txn| Ask::Write(Kind::Txn(txn)), Txn;
+    range(RangeRequest) -> RangeResponse = EtcdRequest::Range, Range;
+    put(PutRequest) -> PutResponse = |put| EtcdRequest::Write(Kind::Put(put)), Put;
+    delete(DeleteRangeRequest) -> DeleteRangeResponse = |delete| EtcdRequest::Write(Kind::DeleteRange(delete)), DeleteRange;
+    txn(TxnRequest) -> TxnResponse = |txn| EtcdRequest::Write(Kind::Txn(txn)), Txn;
 }
 
 pub fn revision(header: Option<ResponseHeader>) -> i64 {
@@ -77,8 +77,8 @@ pub async fn watch(
 ) -> Result<impl Stream<Item = Result<Changes, Error>> + use<>, Error> {
     let from = match from {
         1.. => from,
-        _ => match ask(handle, Ask::Status).await? {
-            Answer::Status(status) => revision(status.header) + 1,
+        _ => match ask(handle, EtcdRequest::Status).await? {
+            EtcdResponse::Status(status) => revision(status.header) + 1,
             other => mismatch(other),
         },
     };
@@ -108,8 +108,8 @@ struct Watcher {
 
 impl Watcher {
     async fn next(&mut self) -> Result<Changes, Error> {
-        match ask(&self.handle, Ask::Watch(self.watch.clone())).await? {
-            Answer::Changes(changes) => {
+        match ask(&self.handle, EtcdRequest::Watch(self.watch.clone())).await? {
+            EtcdResponse::Changes(changes) => {
                 self.watch.from = changes.next;
                 Ok(changes)
             }
@@ -121,6 +121,7 @@ impl Watcher {
 impl Drop for Watcher {
     /// Frees the store's slot for a pending request.
     fn drop(&mut self) {
-        self.handle.submit(Request::Etcd(Ask::Flush(self.watch.id)), Box::new(drop));
+        self.handle
+            .submit(Request::Etcd(EtcdRequest::Flush(self.watch.id)), Box::new(drop));
     }
 }

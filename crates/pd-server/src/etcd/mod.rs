@@ -5,7 +5,7 @@
 
 use futures::StreamExt;
 use pd::Handle;
-use pd::etcd::{Answer, Ask};
+use pd::etcd::{EtcdRequest, EtcdResponse};
 use proto::etcdserverpb::auth_server::{Auth, AuthServer};
 use proto::etcdserverpb::cluster_server::{Cluster, ClusterServer};
 use proto::etcdserverpb::kv_server::{Kv, KvServer};
@@ -48,7 +48,7 @@ pub fn add(routes: tonic::service::Routes, handle: Handle) -> tonic::service::Ro
 macro_rules! answer {
     ($self:ident, $ask:expr, $kind:ident) => {
         match $self.ask($ask).await? {
-            Answer::$kind(mut answer) => {
+            EtcdResponse::$kind(mut answer) => {
                 answer.header = $self.header(answer.header.map_or(0, |header| header.revision));
                 Ok(Response::new(answer))
             }
@@ -58,13 +58,13 @@ macro_rules! answer {
 }
 
 /// Panics, because each request has exactly one response type.
-fn mismatch(answer: Answer) -> ! {
+fn mismatch(answer: EtcdResponse) -> ! {
     unreachable!("unexpected reply type: {answer:?}")
 }
 
 impl Etcd {
     /// Sends a request to the local member.
-    async fn ask(&self, ask: Ask) -> Result<Answer, Status> {
+    async fn ask(&self, ask: EtcdRequest) -> Result<EtcdResponse, Status> {
         local::ask(&self.handle, ask).await.map_err(error::to_status)
     }
 
@@ -81,23 +81,23 @@ impl Etcd {
 #[tonic::async_trait]
 impl Kv for Etcd {
     async fn range(&self, call: Call<RangeRequest>) -> Outcome<RangeResponse> {
-        answer!(self, Ask::Range(call.into_inner()), Range)
+        answer!(self, EtcdRequest::Range(call.into_inner()), Range)
     }
 
     async fn put(&self, call: Call<PutRequest>) -> Outcome<PutResponse> {
-        answer!(self, Ask::Write(Kind::Put(call.into_inner())), Put)
+        answer!(self, EtcdRequest::Write(Kind::Put(call.into_inner())), Put)
     }
 
     async fn delete_range(&self, call: Call<DeleteRangeRequest>) -> Outcome<DeleteRangeResponse> {
-        answer!(self, Ask::Write(Kind::DeleteRange(call.into_inner())), DeleteRange)
+        answer!(self, EtcdRequest::Write(Kind::DeleteRange(call.into_inner())), DeleteRange)
     }
 
     async fn txn(&self, call: Call<TxnRequest>) -> Outcome<TxnResponse> {
-        answer!(self, Ask::Write(Kind::Txn(call.into_inner())), Txn)
+        answer!(self, EtcdRequest::Write(Kind::Txn(call.into_inner())), Txn)
     }
 
     async fn compact(&self, call: Call<CompactionRequest>) -> Outcome<CompactionResponse> {
-        answer!(self, Ask::Write(Kind::Compact(call.into_inner())), Compact)
+        answer!(self, EtcdRequest::Write(Kind::Compact(call.into_inner())), Compact)
     }
 }
 
@@ -108,11 +108,11 @@ impl Lease for Etcd {
         if lease.id == 0 {
             lease.id = net::random_id() as i64;
         }
-        answer!(self, Ask::Write(Kind::Grant(lease)), Grant)
+        answer!(self, EtcdRequest::Write(Kind::Grant(lease)), Grant)
     }
 
     async fn lease_revoke(&self, call: Call<LeaseRevokeRequest>) -> Outcome<LeaseRevokeResponse> {
-        answer!(self, Ask::Write(Kind::Revoke(call.into_inner())), Revoke)
+        answer!(self, EtcdRequest::Write(Kind::Revoke(call.into_inner())), Revoke)
     }
 
     async fn lease_keep_alive(&self, call: Call<Streaming<LeaseKeepAliveRequest>>) -> Outcome<BoxStream<LeaseKeepAliveResponse>> {
@@ -120,7 +120,7 @@ impl Lease for Etcd {
         let answers = call.into_inner().then(move |request| {
             let service = service.clone();
             async move {
-                let answer: Outcome<LeaseKeepAliveResponse> = answer!(service, Ask::KeepAlive(request?), KeepAlive);
+                let answer: Outcome<LeaseKeepAliveResponse> = answer!(service, EtcdRequest::KeepAlive(request?), KeepAlive);
                 answer.map(Response::into_inner)
             }
         });
@@ -128,11 +128,11 @@ impl Lease for Etcd {
     }
 
     async fn lease_time_to_live(&self, call: Call<LeaseTimeToLiveRequest>) -> Outcome<LeaseTimeToLiveResponse> {
-        answer!(self, Ask::TimeToLive(call.into_inner()), TimeToLive)
+        answer!(self, EtcdRequest::TimeToLive(call.into_inner()), TimeToLive)
     }
 
     async fn lease_leases(&self, _: Call<LeaseLeasesRequest>) -> Outcome<LeaseLeasesResponse> {
-        answer!(self, Ask::Leases, Leases)
+        answer!(self, EtcdRequest::Leases, Leases)
     }
 }
 
@@ -167,7 +167,7 @@ impl Maintenance for Etcd {
     }
 
     async fn status(&self, _: Call<StatusRequest>) -> Outcome<StatusResponse> {
-        let answer: Outcome<StatusResponse> = answer!(self, Ask::Status, Status);
+        let answer: Outcome<StatusResponse> = answer!(self, EtcdRequest::Status, Status);
         let mut answer = answer?;
         let status = answer.get_mut();
         let members = self.handle.status();

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use pd::etcd::{Answer, Ask, KeyRange, Watch as StoreWatch};
+use pd::etcd::{EtcdRequest, EtcdResponse, KeyRange, Watch as StoreWatch};
 use pd::{Handle, Reply, Request};
 use proto::etcdserverpb::watch_create_request::FilterType;
 use proto::etcdserverpb::watch_request::RequestUnion;
@@ -26,7 +26,7 @@ use tonic::{Request as Call, Response, Status, Streaming};
 use super::{Etcd, Outcome, error, local};
 
 /// The most buffered responses. Each has up to a megabyte of events, plus the rest of its last revision.
-const ANSWERS_MAX: usize = 4;
+const RESPONSES_MAX: usize = 4;
 /// The most watches in one stream.
 const WATCHES_MAX: usize = 10_000;
 /// A watch with `progress_notify` gets a progress response after this long without events.
@@ -43,7 +43,7 @@ const NO_WATCH: i64 = -1;
 #[tonic::async_trait]
 impl Watch for Etcd {
     async fn watch(&self, call: Call<Streaming<WatchRequest>>) -> Outcome<BoxStream<WatchResponse>> {
-        let (sender, answers) = mpsc::channel(ANSWERS_MAX);
+        let (sender, answers) = mpsc::channel(RESPONSES_MAX);
         let needs_leader = call.metadata().get(NEEDS_LEADER).is_some_and(|value| value == "true");
         let session = Session {
             service: self.clone(),
@@ -74,7 +74,7 @@ struct ActiveWatch {
 impl ActiveWatch {
     /// Makes the pending request return immediately.
     fn flush(&self, store: &Handle) {
-        store.submit(Request::Etcd(Ask::Flush(self.pending.id)), Box::new(drop));
+        store.submit(Request::Etcd(EtcdRequest::Flush(self.pending.id)), Box::new(drop));
     }
 }
 
@@ -145,8 +145,8 @@ impl Session {
     }
 
     async fn on_request(&mut self, request: RequestUnion) -> Result<(), StreamClosed> {
-        let revision = match self.service.ask(Ask::Status).await {
-            Ok(Answer::Status(status)) => status.header.map_or(0, |header| header.revision),
+        let revision = match self.service.ask(EtcdRequest::Status).await {
+            Ok(EtcdResponse::Status(status)) => status.header.map_or(0, |header| header.revision),
             Ok(other) => super::mismatch(other),
             Err(status) => return Err(self.fail(status).await),
         };
@@ -237,7 +237,7 @@ impl Session {
         watch.pending.id = asked;
         let (sender, receiver) = oneshot::channel();
         // Submit now, not when the future is first polled, because the request may be flushed before that.
-        let request = Request::Etcd(Ask::Watch(watch.pending.clone()));
+        let request = Request::Etcd(EtcdRequest::Watch(watch.pending.clone()));
         let reply = Box::new(move |reply| drop(sender.send(reply)));
         self.service.handle.submit(request, reply);
         let completed = receiver.map(move |reply| (watch_id, asked, reply.unwrap_or(Err(pd::Error::Stopped))));
@@ -250,7 +250,7 @@ impl Session {
         };
         let changes = match reply {
             Ok(Reply::Etcd(answer)) => match *answer {
-                Answer::Changes(changes) => changes,
+                EtcdResponse::Changes(changes) => changes,
                 other => super::mismatch(other),
             },
             Ok(other) => unreachable!("unexpected reply type: {other:?}"),
@@ -258,12 +258,12 @@ impl Session {
         };
         if let Some(compacted) = changes.compacted {
             self.watches.remove(&watch_id);
-            let why = WatchResponse {
+            let cancellation = WatchResponse {
                 compact_revision: compacted,
                 cancel_reason: error::COMPACTED.to_owned(),
                 ..WatchResponse::default()
             };
-            return self.cancel(changes.revision, watch_id, why).await;
+            return self.cancel(changes.revision, watch_id, cancellation).await;
         }
         let sent_to = changes.next - 1;
         watch.pending.from = changes.next;
@@ -280,12 +280,12 @@ impl Session {
         self.note_progress(watch_id, sent_to).await
     }
 
-    /// Reports that a watch has ended, with the details in `why`.
-    async fn cancel(&mut self, revision: i64, watch_id: i64, why: WatchResponse) -> Result<(), StreamClosed> {
+    /// Reports that a watch has ended, with the details in `cancellation`.
+    async fn cancel(&mut self, revision: i64, watch_id: i64, cancellation: WatchResponse) -> Result<(), StreamClosed> {
         let canceled = WatchResponse {
             watch_id,
             canceled: true,
-            ..why
+            ..cancellation
         };
         self.send(revision, canceled).await?;
         self.note_progress(watch_id, i64::MAX).await

@@ -71,11 +71,11 @@ async fn list(State(handle): State<Handle>, uri: Uri) -> Page {
     let kind = parameters(&uri).remove("kind");
     let is_of_kind = |running: &&RunningOperator| {
         kind.as_ref()
-            .is_none_or(|kind| operator_kind(running.why).split(',').any(|own| kind == own))
+            .is_none_or(|kind| operator_kind(running.kind).split(',').any(|own| kind == own))
     };
     let text = |running: &RunningOperator| {
-        let (why, region, age) = (running.why.name(), running.region, running.age.as_secs());
-        format!("{why} (region:{region}, since {age}s): {:?}", running.operator)
+        let (name, region, age) = (running.kind.name(), running.region, running.age.as_secs());
+        format!("{name} (region:{region}, since {age}s): {:?}", running.operator)
     };
     match ask(&handle, ClusterRequest::Operators).await? {
         Reply::Operators(all) => Ok(Json(all.iter().filter(is_of_kind).map(text).collect())),
@@ -85,9 +85,9 @@ async fn list(State(handle): State<Handle>, uri: Uri) -> Page {
 
 async fn status(State(handle): State<Handle>, Path(region): Path<u64>) -> Page {
     match ask(&handle, ClusterRequest::OperatorOf(RegionId(region))).await? {
-        Reply::OperatorOf(Some((why, progress))) => {
-            let (status, why) = (operator_status(progress).as_str_name(), why.name());
-            Ok(Json(format!("status: {status}, operator: {why} (region:{region})").into()))
+        Reply::OperatorOf(Some((kind, progress))) => {
+            let (status, name) = (operator_status(progress).as_str_name(), kind.name());
+            Ok(Json(format!("status: {status}, operator: {name} (region:{region})").into()))
         }
         Reply::OperatorOf(None) => Err(not_found(&format!("operator not found for region {region}"))),
         other => mismatch(other),

@@ -134,7 +134,7 @@ async fn regions_are_found_listed_and_summed() {
 async fn long_lists_are_streamed_completely() {
     let pd = TestPd::start().await;
     let handle = pd.pd.handle().clone();
-    let border = |at: u64| {
+    let boundary = |at: u64| {
         if at.is_multiple_of(2500) {
             Bytes::new()
         } else {
@@ -142,8 +142,8 @@ async fn long_lists_are_streamed_completely() {
         }
     };
     let regions = (0..2500).map(|at| Region {
-        start_key: border(at),
-        end_key: border(at + 1),
+        start_key: boundary(at),
+        end_key: boundary(at + 1),
         ..region(10 + at, b"", b"", 1)
     });
     let bootstrap = Request::Bootstrap {

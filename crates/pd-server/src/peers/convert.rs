@@ -35,7 +35,7 @@ fn operator(running: RunningOperator) -> StandingOperator {
         kind: kind.to_owned(),
         peer,
         age_seconds: running.age.as_secs(),
-        reason: running.why.name().to_owned(),
+        reason: running.kind.name().to_owned(),
     }
 }
 

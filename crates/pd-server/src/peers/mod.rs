@@ -13,7 +13,7 @@ use proto::ferrite_pd::pd_peers_server::{PdPeers, PdPeersServer};
 use proto::ferrite_pd::*;
 use tonic::{Request as Call, Response, Status, Streaming};
 
-pub mod begin;
+pub mod bootstrap;
 pub mod convert;
 pub mod relocate;
 mod transport;
@@ -119,7 +119,7 @@ impl PdPeers for Peers {
         if group != self.identity.lock().group {
             return Err(Status::failed_precondition("this member belongs to another PD group"));
         }
-        self.done(Request::Enlist(member.unwrap_or_default())).await
+        self.done(Request::RegisterMember(member.unwrap_or_default())).await
     }
 
     async fn remove_member(&self, call: Call<RemoveMemberRequest>) -> Result<Response<Done>, Status> {

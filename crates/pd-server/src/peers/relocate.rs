@@ -11,7 +11,7 @@ use proto::ferrite_pd::{HelloAnswer, LogEnd, Member};
 use tls::Dialer;
 use tracing::info;
 
-use super::begin::{LOG_EVERY, PAUSE, hello};
+use super::bootstrap::{LOG_EVERY, PAUSE, hello};
 
 /// What a member with a new address does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

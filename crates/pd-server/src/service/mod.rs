@@ -41,7 +41,7 @@ pub const CLUSTER_VERSION: &str = "8.5.0";
 const REQUEST_BYTES_MAX: usize = 16 << 20;
 
 /// The most heartbeat requests queued for one stream. If there are more, the stream requests heartbeats from all regions.
-const REPORTS_WANTED_MAX: usize = 4096;
+const HEARTBEAT_REQUESTS_MAX: usize = 4096;
 
 /// Returns PD's gRPC services for clients, as routes for the listener.
 pub fn routes(handle: Handle) -> Router {
@@ -50,7 +50,7 @@ pub fn routes(handle: Handle) -> Router {
 
 /// Returns the services of [`routes`] in a form to which more can be added.
 pub fn services(handle: Handle) -> tonic::service::Routes {
-    let reports_wanted = Arc::new(broadcast::Sender::new(REPORTS_WANTED_MAX));
+    let reports_wanted = Arc::new(broadcast::Sender::new(HEARTBEAT_REQUESTS_MAX));
     let listener = Arc::downgrade(&reports_wanted);
     handle.on_heartbeat_requests(Box::new(move |wanted| {
         listener.upgrade().is_some_and(|streams| {
@@ -115,11 +115,11 @@ impl PdService {
         fill: impl FnOnce(Reply) -> A,
     ) -> Result<Response<A>, Status> {
         self.check_cluster(header)?;
-        self.answer_anyone(request, fill).await
+        self.answer_unchecked(request, fill).await
     }
 
     /// Like [`PdService::answer`], but does not check the cluster id.
-    async fn answer_anyone<A: Answer>(
+    async fn answer_unchecked<A: Answer>(
         &self,
         request: impl Into<Request>,
         fill: impl FnOnce(Reply) -> A,
@@ -144,14 +144,14 @@ impl PdService {
         }
     }
 
-    fn check_leads(&self) -> Result<(), Status> {
-        check_leads(&self.handle)
+    fn check_is_leader(&self) -> Result<(), Status> {
+        check_is_leader(&self.handle)
     }
 
     /// Completes when this member is not the leader.
     async fn leadership_lost(&self) {
         let mut changes = self.role_changed.subscribe();
-        while self.check_leads().is_ok() && changes.changed().await.is_ok() {}
+        while self.check_is_leader().is_ok() && changes.changed().await.is_ok() {}
     }
 
     fn check_cluster(&self, header: Option<RequestHeader>) -> Result<(), Status> {
@@ -160,7 +160,7 @@ impl PdService {
 }
 
 /// Returns the error that clients expect from a follower, unless this member considers itself the leader.
-fn check_leads(handle: &Handle) -> Result<(), Status> {
+fn check_is_leader(handle: &Handle) -> Result<(), Status> {
     if handle.status().leads() {
         Ok(())
     } else {
@@ -170,7 +170,7 @@ fn check_leads(handle: &Handle) -> Result<(), Status> {
 
 /// Checks that this member is the leader, and that the request is for this cluster.
 fn check_cluster(handle: &Handle, header: Option<RequestHeader>) -> Result<(), Status> {
-    check_leads(handle)?;
+    check_is_leader(handle)?;
     check_cluster_id(handle, header.map_or(0, |header| header.cluster_id))
 }
 

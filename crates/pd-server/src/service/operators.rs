@@ -64,8 +64,8 @@ pub(crate) fn operator_status(progress: Progress) -> OperatorStatus {
 }
 
 /// Returns the operator kind as TiKV's PD names it.
-pub(crate) fn operator_kind(why: OperatorKind) -> &'static str {
-    match why {
+pub(crate) fn operator_kind(kind: OperatorKind) -> &'static str {
+    match kind {
         OperatorKind::LeaderRule
         | OperatorKind::EvictLeader
         | OperatorKind::GrantLeader

@@ -44,7 +44,7 @@ macro_rules! fill {
 #[tonic::async_trait]
 impl Pd for PdService {
     async fn get_members(&self, _: Call<GetMembersRequest>) -> Outcome<GetMembersResponse> {
-        self.answer_anyone(
+        self.answer_unchecked(
             Request::Members,
             fill!(Reply::Members { all, leader } => members(all, leader)),
         )
@@ -647,12 +647,12 @@ impl Pd for PdService {
                 header,
                 ..GetOperatorResponse::default()
             },
-            Some((why, progress)) => GetOperatorResponse {
+            Some((kind, progress)) => GetOperatorResponse {
                 header,
                 region_id,
-                desc: why.name().into(),
+                desc: kind.name().into(),
                 status: operator_status(progress) as i32,
-                kind: operator_kind(why).into(),
+                kind: operator_kind(kind).into(),
             },
         }))
     }

@@ -51,7 +51,7 @@ struct SimRegion {
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug)]
-pub enum Asker {
+pub enum Requester {
     Nobody,
     Region(usize),
 }
@@ -66,7 +66,7 @@ pub struct Counts {
 
 /// The machine and the simulated stores.
 pub struct World {
-    machine: Machine<Asker>,
+    machine: Machine<Requester>,
     log: MemoryLog,
     round: u64,
     regions: Vec<SimRegion>,
@@ -172,7 +172,7 @@ impl World {
     }
 
     fn ask(&mut self, request: impl Into<Request>) {
-        self.step(vec![Event::Request(Asker::Nobody, request.into())]);
+        self.step(vec![Event::Request(Requester::Nobody, request.into())]);
     }
 
     fn now(&self) -> MonoTime {
@@ -180,7 +180,7 @@ impl World {
     }
 
     /// Steps the machine and its log until neither has more events.
-    fn step(&mut self, events: Vec<Event<Asker>>) {
+    fn step(&mut self, events: Vec<Event<Requester>>) {
         let (now, wall) = (self.now(), WallTime(1_000_000 + 1000 * self.round));
         let mut events = events;
         loop {
@@ -196,14 +196,14 @@ impl World {
         }
     }
 
-    fn take(&mut self, effects: Effects<Asker>) {
+    fn take(&mut self, effects: Effects<Requester>) {
         self.log.propose(effects.propose);
         if let Some((index, state)) = &effects.snapshot {
             self.log.snapshot(*index, state);
         }
         self.reports_wanted |= effects.heartbeat_requests.contains(&HeartbeatRequest::AllRegions);
         for (asker, reply) in effects.reply {
-            if let (Asker::Region(at), Reply::Operator(Some(operator))) = (asker, reply.expect("no request is rejected")) {
+            if let (Requester::Region(at), Reply::Operator(Some(operator))) = (asker, reply.expect("no request is rejected")) {
                 self.on_operator(at, operator);
             }
         }
@@ -226,7 +226,7 @@ impl World {
         self.due.entry(self.round + 1).or_default().push((at, change));
     }
 
-    fn carry_out(&mut self, at: usize, change: Change) {
+    fn execute(&mut self, at: usize, change: Change) {
         let region = &mut self.regions[at];
         // A snapshot arrives independently of the region's current operator.
         region.is_busy &= matches!(change, Change::HasData);
@@ -260,7 +260,7 @@ impl World {
         }
     }
 
-    fn heartbeat(&self, at: usize) -> Event<Asker> {
+    fn heartbeat(&self, at: usize) -> Event<Requester> {
         let held = &self.regions[at];
         let end = if at + 1 == self.regions.len() { 0 } else { at + 1 };
         let leader = held.peers.iter().find(|peer| peer.id == held.leader);
@@ -284,7 +284,7 @@ impl World {
             approximate_keys: 1000,
             ..RegionInfo::default()
         };
-        Event::Request(Asker::Region(at), ClusterRequest::RegionHeartbeat(info).into())
+        Event::Request(Requester::Region(at), ClusterRequest::RegionHeartbeat(info).into())
     }
 
     fn report(&mut self, regions: impl Iterator<Item = usize>) {
@@ -309,7 +309,7 @@ impl World {
     pub fn round(&mut self) {
         self.round += 1;
         let due = self.due.remove(&self.round).unwrap_or_default();
-        due.iter().for_each(|(at, change)| self.carry_out(*at, *change));
+        due.iter().for_each(|(at, change)| self.execute(*at, *change));
         self.report(due.into_iter().map(|(at, _)| at));
         let beating: Vec<u64> = self
             .stores()

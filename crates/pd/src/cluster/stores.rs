@@ -74,7 +74,7 @@ impl StoreHeartbeat {
     }
 
     /// Estimates the bytes of removed regions that are still on the disk, given the new disk usage and the newly removed bytes.
-    fn gone_with(&self, used: u64, left: u64) -> u64 {
+    fn removed_bytes_on_disk(&self, used: u64, left: u64) -> u64 {
         let freed = self.stats.used_size.saturating_sub(used) as f64 / self.compressed();
         (self.gone + left).saturating_sub(freed as u64)
     }
@@ -102,7 +102,9 @@ impl StoreHeartbeats {
         let beat = StoreHeartbeat {
             at: now,
             wall,
-            gone: self.last(store).map_or(0, |last| last.gone_with(stats.used_size, left)),
+            gone: self
+                .last(store)
+                .map_or(0, |last| last.removed_bytes_on_disk(stats.used_size, left)),
             stats,
             known,
         };

@@ -49,7 +49,7 @@ pub const TTL_MAX: i64 = 9_000_000_000;
 
 /// A request to the store.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Ask {
+pub enum EtcdRequest {
     Range(RangeRequest),
     Write(Kind),
     KeepAlive(LeaseKeepAliveRequest),
@@ -63,20 +63,20 @@ pub enum Ask {
     Status,
 }
 
-impl Ask {
+impl EtcdRequest {
     /// Returns true if a follower may serve the request from its local state.
     pub fn any_member_serves(&self) -> bool {
         match self {
-            Ask::Range(request) => request.serializable,
-            Ask::Watch(_) | Ask::Flush(_) | Ask::Status => true,
-            Ask::Write(_) | Ask::KeepAlive(_) | Ask::TimeToLive(_) | Ask::Leases => false,
+            EtcdRequest::Range(request) => request.serializable,
+            EtcdRequest::Watch(_) | EtcdRequest::Flush(_) | EtcdRequest::Status => true,
+            EtcdRequest::Write(_) | EtcdRequest::KeepAlive(_) | EtcdRequest::TimeToLive(_) | EtcdRequest::Leases => false,
         }
     }
 }
 
-/// The response to an [`Ask`]. Its header has only the revision.
+/// The response to an [`EtcdRequest`]. Its header has only the revision.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum EtcdResponse {
     Range(RangeResponse),
     Put(PutResponse),
     DeleteRange(DeleteRangeResponse),

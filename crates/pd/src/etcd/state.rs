@@ -12,7 +12,7 @@ use proto::mvccpb::{Event, KeyValue, event::EventType};
 use super::range::answer;
 use super::store::{NEWEST, Store, weight};
 use super::txn::check_key;
-use super::{Answer, Changes, Error, KeyRange, LIVE_BYTES_MAX, OVERHEAD, TTL_MAX, TTL_MIN, Watch, header};
+use super::{Changes, Error, EtcdResponse, KeyRange, LIVE_BYTES_MAX, OVERHEAD, TTL_MAX, TTL_MIN, Watch, header};
 
 /// A watch response ends at the first revision boundary after this many bytes of keys and values.
 const EVENT_BYTES: usize = 1 << 20;
@@ -57,29 +57,29 @@ impl Etcd {
     }
 
     /// Applies one log command. A rejected command changes nothing.
-    pub fn apply(&mut self, command: &EtcdCommand) -> Result<Answer, Error> {
+    pub fn apply(&mut self, command: &EtcdCommand) -> Result<EtcdResponse, Error> {
         let answer = self.execute(command);
         self.store.finish();
         answer
     }
 
-    fn execute(&mut self, command: &EtcdCommand) -> Result<Answer, Error> {
+    fn execute(&mut self, command: &EtcdCommand) -> Result<EtcdResponse, Error> {
         match command.kind.as_ref().ok_or(Error::Unknown)? {
             Kind::Put(put) => {
                 self.check_lease(put.lease)?;
                 self.check_put(put)?;
                 self.check_space(put_weight(put))?;
-                Ok(Answer::Put(self.put(put)))
+                Ok(EtcdResponse::Put(self.put(put)))
             }
-            Kind::DeleteRange(delete) => Ok(Answer::DeleteRange(self.delete_range(delete))),
-            Kind::Txn(txn) => self.txn(txn).map(Answer::Txn),
+            Kind::DeleteRange(delete) => Ok(EtcdResponse::DeleteRange(self.delete_range(delete))),
+            Kind::Txn(txn) => self.txn(txn).map(EtcdResponse::Txn),
             Kind::Compact(CompactionRequest { revision, .. }) => {
                 self.store.compact(*revision)?;
                 let header = header(self.revision());
-                Ok(Answer::Compact(CompactionResponse { header }))
+                Ok(EtcdResponse::Compact(CompactionResponse { header }))
             }
-            Kind::Grant(lease) => self.grant(lease).map(Answer::Grant),
-            Kind::Revoke(LeaseRevokeRequest { id }) => self.revoke(*id).map(Answer::Revoke),
+            Kind::Grant(lease) => self.grant(lease).map(EtcdResponse::Grant),
+            Kind::Revoke(LeaseRevokeRequest { id }) => self.revoke(*id).map(EtcdResponse::Revoke),
         }
     }
 
@@ -202,7 +202,7 @@ impl Etcd {
                 return Some(changes);
             }
             let is_put = version.version > 0;
-            if !watch.wants(&version.key, is_put) {
+            if !watch.matches(&version.key, is_put) {
                 continue;
             }
             let before = watch.prev_kv.then(|| self.store.get(&version.key, version.mod_revision - 1));

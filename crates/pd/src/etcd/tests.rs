@@ -23,7 +23,7 @@ struct Model {
 }
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Put {
         key: u8,
         value: u8,
@@ -45,18 +45,18 @@ enum Act {
     Compact(i64),
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
+fn actions() -> impl Strategy<Value = Vec<Action>> {
     let (key, lease) = (0..6_u8, 0..3_i64);
     let put = (key.clone(), any::<u8>(), lease.clone(), any::<bool>());
-    let act = prop_oneof![
-        6 => put.prop_map(|(key, value, lease, keep)| Act::Put { key, value, lease, keep }),
-        3 => (key.clone(), 0..7_u8).prop_map(|(from, to)| Act::Delete { from, to }),
-        3 => (key.clone(), 0..3_i64, key).prop_map(|(asked, version, key)| Act::Txn { asked, version, key }),
-        1 => lease.clone().prop_map(Act::Grant),
-        1 => lease.prop_map(Act::Revoke),
-        1 => (0..30_i64).prop_map(Act::Compact),
+    let action = prop_oneof![
+        6 => put.prop_map(|(key, value, lease, keep)| Action::Put { key, value, lease, keep }),
+        3 => (key.clone(), 0..7_u8).prop_map(|(from, to)| Action::Delete { from, to }),
+        3 => (key.clone(), 0..3_i64, key).prop_map(|(asked, version, key)| Action::Txn { asked, version, key }),
+        1 => lease.clone().prop_map(Action::Grant),
+        1 => lease.prop_map(Action::Revoke),
+        1 => (0..30_i64).prop_map(Action::Compact),
     ];
-    prop::collection::vec(act, 1..40)
+    prop::collection::vec(action, 1..40)
 }
 
 fn name(key: u8) -> Bytes {
@@ -93,13 +93,13 @@ fn compare(key: &Bytes, target: CompareTarget, actual: TargetUnion) -> Compare {
     }
 }
 
-fn apply(etcd: &mut Etcd, kind: Kind) -> Result<Answer, Error> {
+fn apply(etcd: &mut Etcd, kind: Kind) -> Result<EtcdResponse, Error> {
     let command = EtcdCommand { kind: Some(kind) };
     check(&command)?;
     etcd.apply(&command)
 }
 
-fn must(etcd: &mut Etcd, kind: Kind) -> Answer {
+fn must(etcd: &mut Etcd, kind: Kind) -> EtcdResponse {
     apply(etcd, kind).expect("the request is valid")
 }
 
@@ -151,9 +151,9 @@ impl Model {
     }
 }
 
-fn act(etcd: &mut Etcd, model: &mut Model, act: Act) {
-    match act {
-        Act::Put { key, value, lease, keep } => {
+fn action(etcd: &mut Etcd, model: &mut Model, action: Action) {
+    match action {
+        Action::Put { key, value, lease, keep } => {
             let (key, value) = (name(key), Bytes::from(vec![value; 3]));
             let known = model.now().get(&key).cloned();
             let request = PutRequest {
@@ -169,20 +169,20 @@ fn act(etcd: &mut Etcd, model: &mut Model, act: Act) {
                     let value = known.as_ref().filter(|_| keep).map_or(value, |known| known.value.clone());
                     model.put(&key, value, lease);
                     let header = header(model.revision());
-                    assert_eq!(answer, Ok(Answer::Put(PutResponse { header, prev_kv: known })));
+                    assert_eq!(answer, Ok(EtcdResponse::Put(PutResponse { header, prev_kv: known })));
                 }
             }
         }
-        Act::Delete { from, to } => {
+        Action::Delete { from, to } => {
             let answer = must(etcd, Kind::DeleteRange(delete(&name(from), &name(to))));
             let deleted = model.delete(|pair| pair.key >= name(from) && pair.key < name(to));
-            let Answer::DeleteRange(answer) = answer else {
+            let EtcdResponse::DeleteRange(answer) = answer else {
                 panic!("{answer:?}")
             };
             assert_eq!((answer.deleted, answer.prev_kvs.len() as i64), (deleted, deleted));
             assert_eq!(answer.header, header(model.revision()));
         }
-        Act::Txn { asked, version, key } => {
+        Action::Txn { asked, version, key } => {
             let txn = TxnRequest {
                 compare: vec![compare(&name(asked), CompareTarget::Version, TargetUnion::Version(version))],
                 success: vec![op(Op::RequestPut(put(&name(key), "txn", 0)))],
@@ -194,12 +194,12 @@ fn act(etcd: &mut Etcd, model: &mut Model, act: Act) {
             } else {
                 model.delete(|pair| pair.key == name(key));
             }
-            let Answer::Txn(answer) = must(etcd, Kind::Txn(txn)) else {
+            let EtcdResponse::Txn(answer) = must(etcd, Kind::Txn(txn)) else {
                 panic!("unexpected response type")
             };
             assert_eq!((answer.succeeded, answer.header), (holds, header(model.revision())));
         }
-        Act::Grant(id) => {
+        Action::Grant(id) => {
             let granted = apply(etcd, Kind::Grant(LeaseGrantRequest { id, ttl: 1 }));
             match id {
                 0 => assert_eq!(granted, Err(Error::LeaseNotFound)),
@@ -207,7 +207,7 @@ fn act(etcd: &mut Etcd, model: &mut Model, act: Act) {
                 _ => model.leases.push(id),
             }
         }
-        Act::Revoke(id) => {
+        Action::Revoke(id) => {
             let is_there = model.leases.contains(&id);
             assert_eq!(apply(etcd, Kind::Revoke(LeaseRevokeRequest { id })).is_ok(), is_there);
             model.leases.retain(|lease| *lease != id);
@@ -215,7 +215,7 @@ fn act(etcd: &mut Etcd, model: &mut Model, act: Act) {
                 model.delete(|pair| pair.lease == id);
             }
         }
-        Act::Compact(revision) => drop(apply(etcd, compaction(revision))),
+        Action::Compact(revision) => drop(apply(etcd, compaction(revision))),
     }
 }
 
@@ -278,10 +278,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn the_store_matches_the_model(acts in acts()) {
+    fn the_store_matches_the_model(actions in actions()) {
         let (mut etcd, mut model) = (Etcd::default(), Model::new());
-        for next in acts {
-            act(&mut etcd, &mut model, next);
+        for next in actions {
+            action(&mut etcd, &mut model, next);
         }
         compare_all(&etcd, &model);
         // A snapshot preserves everything, including the sizes.
@@ -354,7 +354,7 @@ fn transactions_are_atomic() {
         success: vec![op(Op::RequestPut(put(&b, "2", 0))), op(Op::RequestRange(range("a", "\0")))],
         failure: vec![],
     };
-    let Answer::Txn(answer) = must(&mut etcd, Kind::Txn(txn.clone())) else {
+    let EtcdResponse::Txn(answer) = must(&mut etcd, Kind::Txn(txn.clone())) else {
         panic!("unexpected response type")
     };
     assert_eq!((answer.succeeded, answer.header), (true, header(3)));
@@ -384,8 +384,8 @@ fn transactions_are_atomic() {
         (with(Op::RequestTxn(txn.clone())), Error::NestedTxn),
         (many, Error::TooManyOps),
     ];
-    for (txn, why) in rejected {
-        assert_eq!(apply(&mut etcd, Kind::Txn(txn)), Err(why));
+    for (txn, expected) in rejected {
+        assert_eq!(apply(&mut etcd, Kind::Txn(txn)), Err(expected));
         assert_eq!(etcd.revision(), 3, "nothing of it happened");
     }
     let absent = TxnRequest {
@@ -395,7 +395,7 @@ fn transactions_are_atomic() {
         }],
         ..TxnRequest::default()
     };
-    let Answer::Txn(answer) = must(&mut etcd, Kind::Txn(absent)) else {
+    let EtcdResponse::Txn(answer) = must(&mut etcd, Kind::Txn(absent)) else {
         panic!("unexpected response type")
     };
     assert!(!answer.succeeded, "a key that is not there has no value that could differ");
@@ -473,7 +473,7 @@ fn a_watch_completes_once_on_a_matching_change() {
     assert_eq!(watchers.on_change(&etcd), [], "another key, and an earlier revision");
     must(&mut etcd, Kind::Put(put(&name(0), "", 0)));
     let actual = watchers.on_change(&etcd);
-    let [("a", Answer::Changes(changes))] = &actual[..] else {
+    let [("a", EtcdResponse::Changes(changes))] = &actual[..] else {
         panic!("{actual:?}")
     };
     assert_eq!((changes.events.len(), changes.next), (1, 4));
@@ -483,12 +483,12 @@ fn a_watch_completes_once_on_a_matching_change() {
         from: changes.next,
         ..of_a
     };
-    assert_eq!(watchers.wait(&etcd, "a", on), None, "deletions are not wanted");
+    assert_eq!(watchers.wait(&etcd, "a", on), None, "deletions are filtered out");
     let flushed = Changes {
         next: 5,
         revision: 4,
         ..Changes::default()
     };
-    assert_eq!(watchers.flush(&etcd, 1), Some(("a", Answer::Changes(flushed))));
+    assert_eq!(watchers.flush(&etcd, 1), Some(("a", EtcdResponse::Changes(flushed))));
     assert_eq!(watchers.flush(&etcd, 1), None, "it waits no more");
 }

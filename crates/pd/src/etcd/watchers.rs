@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Answer, Changes, Error, Etcd, KeyRange};
+use super::{Changes, Error, Etcd, EtcdResponse, KeyRange};
 
 /// The most pending watches. Each one examines every change.
 pub const WATCHERS_MAX: usize = 10_000;
@@ -13,7 +13,7 @@ pub const WATCHERS_MAX: usize = 10_000;
 /// A watched range and its start revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Watch {
-    /// The id for [`Ask::Flush`](super::Ask::Flush). It must be unique among pending watches.
+    /// The id for [`EtcdRequest::Flush`](super::Ask::Flush). It must be unique among pending watches.
     pub id: u64,
     pub range: KeyRange,
     /// The first revision to report.
@@ -25,7 +25,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub fn wants(&self, key: &[u8], is_put: bool) -> bool {
+    pub fn matches(&self, key: &[u8], is_put: bool) -> bool {
         (if is_put { self.puts } else { self.deletes }) && self.range.contains(key)
     }
 }
@@ -45,9 +45,9 @@ impl<T> Default for Watchers<T> {
 
 impl<T> Watchers<T> {
     /// Returns the response if there are changes already. Otherwise registers the watch.
-    pub fn wait(&mut self, etcd: &Etcd, token: T, mut watch: Watch) -> Option<(T, Result<Answer, Error>)> {
+    pub fn wait(&mut self, etcd: &Etcd, token: T, mut watch: Watch) -> Option<(T, Result<EtcdResponse, Error>)> {
         if let Some(changes) = etcd.changes(&watch) {
-            return Some((token, Ok(Answer::Changes(changes))));
+            return Some((token, Ok(EtcdResponse::Changes(changes))));
         }
         if self.waiting.len() >= WATCHERS_MAX {
             return Some((token, Err(Error::TooManyWatchers)));
@@ -58,18 +58,18 @@ impl<T> Watchers<T> {
     }
 
     /// Completes a pending watch with a response that has only its position.
-    pub fn flush(&mut self, etcd: &Etcd, id: u64) -> Option<(T, Answer)> {
+    pub fn flush(&mut self, etcd: &Etcd, id: u64) -> Option<(T, EtcdResponse)> {
         let (token, watch) = self.waiting.remove(&id)?;
         let changes = Changes {
             next: watch.from,
             revision: etcd.revision(),
             ..Changes::default()
         };
-        Some((token, Answer::Changes(changes)))
+        Some((token, EtcdResponse::Changes(changes)))
     }
 
     /// Completes the watches that have changes to report. Call it after the store has changed.
-    pub fn on_change(&mut self, etcd: &Etcd) -> Vec<(T, Answer)> {
+    pub fn on_change(&mut self, etcd: &Etcd) -> Vec<(T, EtcdResponse)> {
         let mut ready = Vec::new();
         for (id, (_, watch)) in &mut self.waiting {
             match etcd.changes(watch) {
@@ -79,7 +79,7 @@ impl<T> Watchers<T> {
         }
         let answer = |(id, changes)| {
             let (token, _) = self.waiting.remove(&id).expect("the entry was just found");
-            (token, Answer::Changes(changes))
+            (token, EtcdResponse::Changes(changes))
         };
         ready.into_iter().map(answer).collect()
     }

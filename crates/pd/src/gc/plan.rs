@@ -193,7 +193,7 @@ impl Planner<'_> {
             reader: None,
         };
         self.scopes.hold_for_tidb(self.etcd, &mut command);
-        if self.scopes.is_futile(&command) {
+        if self.scopes.is_noop(&command) {
             Decision::Nothing
         } else {
             Decision::Propose(Box::new(Command::AdvanceTxnSafePoint(command)))

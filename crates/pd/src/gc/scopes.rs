@@ -42,7 +42,7 @@ impl Scopes {
     }
 
     /// Returns true if applying `command` would have no effect.
-    pub(super) fn is_futile(&self, command: &record::AdvanceTxnSafePoint) -> bool {
+    pub(super) fn is_noop(&self, command: &record::AdvanceTxnSafePoint) -> bool {
         let before = self.of(command.keyspace);
         let mut after = before.clone();
         after.advance_txn(&self.held_by_unscoped_pins(command)).is_ok() && after == *before

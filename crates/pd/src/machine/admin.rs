@@ -20,7 +20,7 @@ impl<T> Machine<T> {
         let running = |(region, issued): (RegionId, &crate::schedule::operator::Issued)| RunningOperator {
             region,
             operator: issued.operator.clone(),
-            why: issued.why,
+            kind: issued.kind,
             age: issued.age(now),
         };
         Reply::Operators(self.operators.all().map(running).collect())
@@ -28,7 +28,7 @@ impl<T> Machine<T> {
 
     /// Returns the region's running operator, or the result of its last one.
     pub(super) fn operator_of(&self, region: RegionId) -> Option<(OperatorKind, Progress)> {
-        let manual_kind = self.manual.why(region).map(|why| (why, Progress::Running));
+        let manual_kind = self.manual.kind(region).map(|kind| (kind, Progress::Running));
         manual_kind.or_else(|| self.operators.progress(region))
     }
 
@@ -47,8 +47,8 @@ impl<T> Machine<T> {
 
     pub(super) fn on_cancel_operator(&mut self, region: RegionId) -> Result<Reply, Error> {
         let manual_kind = self.manual.cancel(region);
-        if let Some(why) = manual_kind {
-            self.operators.remember(region, why, Progress::Cancelled);
+        if let Some(kind) = manual_kind {
+            self.operators.remember(region, kind, Progress::Cancelled);
         }
         let is_running = matches!(self.operators.progress(region), Some((_, Progress::Running)));
         self.operators.settle(region, Progress::Cancelled);
@@ -62,12 +62,12 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Calls `act` with the region's fit to its rules.
+    /// Calls `action` with the region's fit to its rules.
     fn with_fit<R>(
         &mut self,
         now: MonoTime,
         id: RegionId,
-        act: impl FnOnce(&mut ManualOperators, &Fit<'_>) -> R,
+        action: impl FnOnce(&mut ManualOperators, &Fit<'_>) -> R,
     ) -> Result<R, Error> {
         self.renew_fleet(now);
         let info = self.existing_region(id)?.clone();
@@ -77,7 +77,7 @@ impl<T> Machine<T> {
             self.rules.at(&info.region.start_key),
             self.operators.moves_from(id),
         );
-        Ok(act(&mut self.manual, &fit))
+        Ok(action(&mut self.manual, &fit))
     }
 
     pub(super) fn on_manual_operator(&mut self, now: MonoTime, region: RegionId, want: &ManualRequest) -> Result<Reply, Error> {
@@ -111,7 +111,7 @@ impl<T> Machine<T> {
             "they are not adjacent"
         } else if !Arc::ptr_eq(self.rules.at(&from.start_key), self.rules.at(&into.start_key)) {
             "they have different placement rules"
-        } else if self.manual.why(target).is_some() {
+        } else if self.manual.kind(target).is_some() {
             "the target has an operator"
         } else {
             return Ok(into.clone());

@@ -7,7 +7,7 @@ use proto::ferrite_pd::EtcdCommand;
 use proto::ferrite_pd::etcd_command::Kind;
 
 use super::*;
-use crate::etcd::{self, Answer, Ask, Deadlines, LIVE_BYTES_MAX, Watchers, header};
+use crate::etcd::{self, Deadlines, EtcdRequest, EtcdResponse, LIVE_BYTES_MAX, Watchers, header};
 
 /// A snapshot is taken when the etcd commands in the log exceed the store's size by this many bytes.
 const LOG_BYTES: usize = 16 << 20;
@@ -34,7 +34,7 @@ impl<T> Default for Clients<T> {
     }
 }
 
-fn to_reply(answer: Result<Answer, etcd::Error>) -> Result<Reply, Error> {
+fn to_reply(answer: Result<EtcdResponse, etcd::Error>) -> Result<Reply, Error> {
     answer.map(|answer| Reply::Etcd(Box::new(answer))).map_err(Error::Etcd)
 }
 
@@ -45,40 +45,40 @@ impl<T> Machine<T> {
     }
 
     /// Serves a request. The caller has checked the leader lease if the request needs it.
-    pub(super) fn on_etcd(&mut self, now: MonoTime, token: T, ask: Ask, effects: &mut Effects<T>) {
+    pub(super) fn on_etcd(&mut self, now: MonoTime, token: T, ask: EtcdRequest, effects: &mut Effects<T>) {
         let store = &self.state.etcd;
         let header = header(store.revision());
         let answer = match ask {
-            Ask::Write(kind) => {
+            EtcdRequest::Write(kind) => {
                 let command = EtcdCommand { kind: Some(kind) };
                 match etcd::check(&command) {
                     Ok(()) => return self.propose(Command::Etcd(command), Some(token), effects),
                     Err(error) => Err(error),
                 }
             }
-            Ask::Watch(watch) => {
+            EtcdRequest::Watch(watch) => {
                 let answered = self.clients.watchers.wait(store, token, watch);
                 return effects
                     .reply
                     .extend(answered.map(|(token, answer)| (token, to_reply(answer))));
             }
-            Ask::Flush(id) => {
+            EtcdRequest::Flush(id) => {
                 let flushed = self.clients.watchers.flush(store, id);
                 effects
                     .reply
                     .extend(flushed.map(|(token, answer)| (token, to_reply(Ok(answer)))));
                 return effects.reply.push((token, Ok(Reply::Done)));
             }
-            Ask::Range(request) => store.range(&request).map(Answer::Range),
-            Ask::KeepAlive(LeaseKeepAliveRequest { id }) => {
+            EtcdRequest::Range(request) => store.range(&request).map(EtcdResponse::Range),
+            EtcdRequest::KeepAlive(LeaseKeepAliveRequest { id }) => {
                 // A TTL of zero reports that the lease has expired.
                 let ttl = self.lease_left(now, id).map_or(0, |(lease, _)| lease.ttl);
                 if ttl > 0 {
                     self.clients.deadlines.renew(now, id, ttl);
                 }
-                Ok(Answer::KeepAlive(LeaseKeepAliveResponse { header, id, ttl }))
+                Ok(EtcdResponse::KeepAlive(LeaseKeepAliveResponse { header, id, ttl }))
             }
-            Ask::TimeToLive(LeaseTimeToLiveRequest { id, keys }) => {
+            EtcdRequest::TimeToLive(LeaseTimeToLiveRequest { id, keys }) => {
                 let mut answer = LeaseTimeToLiveResponse {
                     header,
                     id,
@@ -89,13 +89,13 @@ impl<T> Machine<T> {
                     (answer.ttl, answer.granted_ttl) = (left.as_secs() as i64, lease.ttl);
                     answer.keys = lease.keys.iter().filter(|_| keys).cloned().collect();
                 }
-                Ok(Answer::TimeToLive(answer))
+                Ok(EtcdResponse::TimeToLive(answer))
             }
-            Ask::Leases => Ok(Answer::Leases(LeaseLeasesResponse {
+            EtcdRequest::Leases => Ok(EtcdResponse::Leases(LeaseLeasesResponse {
                 header,
                 leases: store.leases().keys().map(|&id| LeaseStatus { id }).collect(),
             })),
-            Ask::Status => Ok(Answer::Status(StatusResponse {
+            EtcdRequest::Status => Ok(EtcdResponse::Status(StatusResponse {
                 header,
                 db_size: store.bytes() as i64,
                 db_size_in_use: store.live_bytes() as i64,

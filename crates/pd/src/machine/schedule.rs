@@ -20,15 +20,15 @@ use crate::schedule::operator::{OperatorKind, Plan, Progress};
 const SHUFFLE_PAUSE: Duration = Duration::from_millis(200);
 
 /// The limit on the average number of requested heartbeats per second.
-const ASKED_PER_SECOND: u64 = 1000;
+const REQUESTS_PER_SECOND: u64 = 1000;
 /// The minimum interval between heartbeat requests while regions wait for an operator.
-const ASKED_AGAIN: Duration = Duration::from_millis(500);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// Above this many regions, PD never requests all heartbeats at once. The regular ones are frequent enough, and such a burst
 /// would delay all other requests.
-const ASKED_MAX: usize = 20_000;
+const REQUESTED_MAX: usize = 20_000;
 
 /// Returns true if `command` may change the schedulers' view of stores or rules.
-pub(super) fn concerns(command: &Command) -> bool {
+pub(super) fn affects_scheduling(command: &Command) -> bool {
     match command {
         Command::Init(_) | Command::Bootstrap(_) | Command::PutStore(_) | Command::PutClusterConfig(_) | Command::Schedule(_) => {
             true
@@ -165,11 +165,11 @@ impl<T> Machine<T> {
         }
         self.labels.refresh(self.state.scheduling.label_rules(), wall.seconds());
         match self.due(now, wall, &info) {
-            Due::Plan(plan, why) => {
+            Due::Plan(plan, kind) => {
                 if let Plan::AddLearner { to, .. } = plan {
                     self.pace(now, to);
                 }
-                self.operators.issue(now, &info, (plan, why), || self.ids.next().map(PeerId))
+                self.operators.issue(now, &info, (plan, kind), || self.ids.next().map(PeerId))
             }
             due => {
                 self.operators.settle(id, Progress::Cancelled);
@@ -209,15 +209,15 @@ impl<T> Machine<T> {
         if fit.is_exact() {
             self.operators.end_move(id);
         }
-        let verdict = check_limited(&fit, |why| self.operators.admits(why, &self.settings));
-        if let Verdict::Do(plan, why) = verdict {
+        let verdict = check_limited(&fit, |kind| self.operators.admits(kind, &self.settings));
+        if let Verdict::Do(plan, kind) = verdict {
             // The manual operator conflicts with the rules, so the two would undo each other forever.
             if self.manual.is_undone_by(info, &plan)
                 && let Some(request) = self.manual.cancel(id)
             {
                 self.operators.remember(id, request, Progress::Cancelled);
             }
-            return Due::Plan(plan, why);
+            return Due::Plan(plan, kind);
         }
         let boundaries = self.rules.boundaries(&info.region.start_key, &info.region.end_key);
         let mut cuts: Vec<_> = boundaries.take(crate::schedule::splits::AT_ONCE).cloned().collect();
@@ -239,10 +239,10 @@ impl<T> Machine<T> {
             return Due::Nothing;
         }
         match self.manual.next(now, &fit) {
-            Some(Next::Do(plan, why)) => return Due::Plan(plan, why),
+            Some(Next::Do(plan, kind)) => return Due::Plan(plan, kind),
             Some(Next::Finish(step)) => return self.finish_manual(id, step),
             Some(Next::Wait) => return Due::Nothing,
-            Some(Next::End(why, end)) => self.operators.remember(id, why, end),
+            Some(Next::End(kind, end)) => self.operators.remember(id, kind, end),
             None => {}
         }
         if verdict == Verdict::Wait
@@ -254,14 +254,14 @@ impl<T> Machine<T> {
         }
         let (scheduling, now_seconds) = (&self.state.scheduling, wall.seconds());
         let runs = |scheduler| scheduling.runs(scheduler, now_seconds);
-        let admits = |why| self.operators.admits(why, &self.settings);
+        let admits = |kind| self.operators.admits(kind, &self.settings);
         let is_to_merge = self.merges.holds(now, id);
         if runs(Scheduler::HotRegion)
             && admits(OperatorKind::HotPeer)
             && !is_to_merge
-            && let Some((plan, why)) = self.hot.plan(now, &fit)
+            && let Some((plan, kind)) = self.hot.plan(now, &fit)
         {
-            return Due::Plan(plan, why);
+            return Due::Plan(plan, kind);
         }
         let is_cooling_down = is_to_merge || self.hot.is_cooling_down(now, id);
         if runs(Scheduler::BalanceLeader)
@@ -281,9 +281,9 @@ impl<T> Machine<T> {
         if now.since(self.shuffled) >= SHUFFLE_PAUSE {
             let leader = runs(Scheduler::ShuffleLeader).then(|| shuffle_leader(&fit, now)).flatten();
             let shuffled = leader.or_else(|| runs(Scheduler::ShuffleRegion).then(|| shuffle_region(&fit, now)).flatten());
-            if let Some((plan, why)) = shuffled {
+            if let Some((plan, kind)) = shuffled {
                 self.shuffled = now;
-                return Due::Plan(plan, why);
+                return Due::Plan(plan, kind);
             }
         }
         if runs(Scheduler::MergeRegion) {
@@ -318,11 +318,11 @@ impl<T> Machine<T> {
     }
 
     /// Requests heartbeats from all regions. This is rate limited, so that requested heartbeats do not dominate the regular ones.
-    pub(super) fn ask_for_reports(&mut self, now: MonoTime, effects: &mut Effects<T>) {
-        if self.regions.len() > ASKED_MAX {
+    pub(super) fn request_heartbeats(&mut self, now: MonoTime, effects: &mut Effects<T>) {
+        if self.regions.len() > REQUESTED_MAX {
             return;
         }
-        let pause = Duration::from_secs(self.regions.len() as u64 / ASKED_PER_SECOND);
+        let pause = Duration::from_secs(self.regions.len() as u64 / REQUESTS_PER_SECOND);
         self.reports_due = now.since(self.reports_asked) < pause;
         if !self.reports_due {
             self.reports_asked = now;
@@ -331,9 +331,9 @@ impl<T> Machine<T> {
     }
 
     /// Requests heartbeats after an operator has finished, so that waiting regions need not wait for their regular ones.
-    pub(super) fn maybe_ask_for_reports(&mut self, now: MonoTime, effects: &mut Effects<T>) {
-        if self.reports_due && now.since(self.reports_asked) >= ASKED_AGAIN && self.is_ready() {
-            self.ask_for_reports(now, effects);
+    pub(super) fn maybe_request_heartbeats(&mut self, now: MonoTime, effects: &mut Effects<T>) {
+        if self.reports_due && now.since(self.reports_asked) >= REQUEST_INTERVAL && self.is_ready() {
+            self.request_heartbeats(now, effects);
         }
     }
 
@@ -342,7 +342,7 @@ impl<T> Machine<T> {
     pub(super) fn after_store_heartbeat(&mut self, now: MonoTime, id: StoreId, effects: &mut Effects<T>) {
         self.renew_fleet(now);
         if self.reports_due {
-            self.ask_for_reports(now, effects);
+            self.request_heartbeats(now, effects);
         }
         let regions = &self.regions;
         let exists = |region| regions.get(&Lookup::Id(region)).is_some();

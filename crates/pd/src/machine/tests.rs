@@ -415,7 +415,7 @@ fn missed_heartbeats_make_a_store_disconnected_then_down() {
     assert_eq!(
         bench.must_store(1).liveness,
         Liveness::Up,
-        "a new run gives the benefit of the doubt"
+        "stores count as up after a restart"
     );
 }
 

@@ -172,9 +172,9 @@ fn group_id(founders: &[record::Member]) -> u64 {
 /// Why a log cannot be opened or written. After an error from an open log, restart and recover instead of using it again.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{act} {path}")]
+    #[error("{action} {path}")]
     Io {
-        act: &'static str,
+        action: &'static str,
         path: String,
         source: std::io::Error,
     },
@@ -195,6 +195,6 @@ impl Error {
     /// Returns true if the disk was full. The write can then be repeated, unlike after a failed sync.
     pub fn is_disk_full(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
-        matches!(self, Error::Io { act, source, .. } if *act != "sync" && matches!(source.kind(), StorageFull | QuotaExceeded))
+        matches!(self, Error::Io { action, source, .. } if *action != "sync" && matches!(source.kind(), StorageFull | QuotaExceeded))
     }
 }

@@ -44,14 +44,15 @@ pub fn balance_leader(fit: &Fit<'_>) -> Option<Plan> {
 /// Adds a peer on a store that is lighter or has more free space. The old peer is removed once the new one has caught up.
 pub fn balance_region(fit: &Fit<'_>) -> Option<Plan> {
     let size = weight(fit);
-    let may_give = |store: &Candidate| store.is_low_on_space() || is_worth_moving(store.weight, fit.fleet.least_weight(), size);
+    let may_be_source =
+        |store: &Candidate| store.is_low_on_space() || is_worth_moving(store.weight, fit.fleet.least_weight(), size);
     let held = fit
         .assigned()
         .filter_map(|(at, peer, rule)| Some((at, fit.store_of(peer)?, rule)));
     // For most regions, no store passes this filter.
-    let mut givers: Vec<(usize, &Candidate, &Rule)> = held.filter(|(_, store, _)| may_give(store)).collect();
-    givers.sort_by_key(|(at, store, _)| std::cmp::Reverse((store.is_low_on_space(), store.weight, fit.peers()[*at].id)));
-    givers.into_iter().find_map(|(at, from, rule)| {
+    let mut sources: Vec<(usize, &Candidate, &Rule)> = held.filter(|(_, store, _)| may_be_source(store)).collect();
+    sources.sort_by_key(|(at, store, _)| std::cmp::Reverse((store.is_low_on_space(), store.weight, fit.peers()[*at].id)));
+    sources.into_iter().find_map(|(at, from, rule)| {
         let others = fit.others_of(rule, Some(at));
         let here = fit.isolation(from, others, rule);
         // This filter rejects most stores and is cheaper than the following ones.

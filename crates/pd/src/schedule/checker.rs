@@ -42,7 +42,7 @@ pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(OperatorKind) -> bool) -> Ve
     for step in steps {
         match step(fit) {
             Verdict::Fine => {}
-            Verdict::Do(plan, why) if admits(why) => return Verdict::Do(plan, why),
+            Verdict::Do(plan, kind) if admits(kind) => return Verdict::Do(plan, kind),
             Verdict::Do(..) | Verdict::Wait => {
                 waits = true;
                 break;
@@ -51,7 +51,7 @@ pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(OperatorKind) -> bool) -> Ve
     }
     // Leadership can be transferred even while peers are missing.
     match change_leader(fit) {
-        Some((plan, why)) => Verdict::Do(plan, why),
+        Some((plan, kind)) => Verdict::Do(plan, kind),
         None if waits => Verdict::Wait,
         None if admits(OperatorKind::Spread) => spread(fit),
         None => Verdict::Fine,
@@ -184,13 +184,13 @@ fn change_leader(fit: &Fit<'_>) -> Option<(Plan, OperatorKind)> {
     let at = fit.peers().iter().position(|peer| fit.is_leader(peer))?;
     let leads_on = fit.store_of(&fit.info.leader)?;
     let (peer, to) = next_leader(fit)?;
-    let why = match leads_on {
+    let kind = match leads_on {
         _ if fit.rule_at(at).is_some() && !fit.may_lead(at) => OperatorKind::LeaderRule,
         store if store.evicts || store.is_draining => OperatorKind::EvictLeader,
         store if to.grants && !store.grants => OperatorKind::GrantLeader,
         _ => return None,
     };
-    Some((Plan::TransferLeader(*peer), why))
+    Some((Plan::TransferLeader(*peer), kind))
 }
 
 /// Moves a peer to a store that is better isolated from the other peers.

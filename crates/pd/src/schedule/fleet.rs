@@ -77,7 +77,7 @@ pub struct Candidate {
     pub arriving: u64,
     pub arriving_max: u64,
     /// `None` until the store has sent a heartbeat to this PD leader.
-    pub room: Option<DiskSpace>,
+    pub space: Option<DiskSpace>,
     /// The directory knew the store's regions at its last heartbeat.
     pub is_known: bool,
     /// The store is being drained.
@@ -99,12 +99,12 @@ impl Candidate {
 
     /// Returns true if the store can take another peer, now or after its incoming peers have arrived.
     pub fn is_open(&self) -> bool {
-        self.liveness == Liveness::Up && !self.is_draining && self.room.is_some() && !self.is_full()
+        self.liveness == Liveness::Up && !self.is_draining && self.space.is_some() && !self.is_full()
     }
 
     /// Returns true if the store reported so little free space that it may reject Raft snapshots.
     pub fn is_full(&self) -> bool {
-        self.room.is_some_and(|room| room.left_with(0.0) < FULL_BELOW)
+        self.space.is_some_and(|space| space.left_with(0.0) < FULL_BELOW)
     }
 
     /// Returns true if the store is low on space and should give up peers.
@@ -122,7 +122,8 @@ impl Candidate {
     /// count as done, so that no more regions move than necessary.
     pub fn left_with(&self, more: f64) -> f64 {
         let held = self.weight.saturating_sub(self.regions * REGION_WEIGHT) as f64;
-        self.room.map_or(1.0, |room| room.left_with(held - room.held as f64 + more))
+        self.space
+            .map_or(1.0, |space| space.left_with(held - space.held as f64 + more))
     }
 
     /// Returns the store's score. The lowest is the best target for a peer: first by ample free space, then by weight.
@@ -292,7 +293,7 @@ fn candidate(now: MonoTime, store: &Store, sources: Sources<'_>) -> Candidate {
         } else {
             sources.scheduling.arriving_max(id).unwrap_or(sources.settings.arriving_max)
         },
-        room: beat.map(DiskSpace::of),
+        space: beat.map(DiskSpace::of),
         is_known: beat.is_some_and(StoreHeartbeat::is_known),
         is_draining: store.state() == StoreState::Offline,
         evicts: sources.scheduling.evicts(id) || beat.is_some_and(|beat| beat.stats.is_busy),

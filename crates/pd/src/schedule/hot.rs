@@ -260,14 +260,14 @@ impl Hot {
         let (plan, pending) = self
             .move_leader(now, fit, rates)
             .or_else(|| self.move_peer(now, fit, rates))?;
-        let why = if pending.of_leader {
+        let kind = if pending.of_leader {
             OperatorKind::HotLeader
         } else {
             OperatorKind::HotPeer
         };
         self.pending.insert(id, pending);
         self.regions.get_mut(&id)?.moved = Some(now);
-        Some((plan, why))
+        Some((plan, kind))
     }
 
     fn move_leader(&self, now: MonoTime, fit: &Fit<'_>, rates: Rates) -> Option<(Plan, PendingMove)> {

@@ -30,7 +30,7 @@ type Places = Vec<(usize, StoreId)>;
 /// The requested placement of one region.
 #[derive(Clone, Debug, PartialEq)]
 struct ManualOperator {
-    why: OperatorKind,
+    kind: OperatorKind,
     /// The peer moves, which run one after the other.
     moves: Moves,
     leader: Option<StoreId>,
@@ -75,13 +75,13 @@ pub struct ManualOperators {
 
 impl ManualOperators {
     /// Returns the origin of the region's pending request.
-    pub fn why(&self, region: RegionId) -> Option<OperatorKind> {
-        self.requests.get(&region).map(|request| request.why)
+    pub fn kind(&self, region: RegionId) -> Option<OperatorKind> {
+        self.requests.get(&region).map(|request| request.kind)
     }
 
     /// Cancels the region's pending request, and returns its origin.
     pub fn cancel(&mut self, region: RegionId) -> Option<OperatorKind> {
-        self.requests.remove(&region).map(|request| request.why)
+        self.requests.remove(&region).map(|request| request.kind)
     }
 
     /// Returns true if the region's request moves no peer, and all its peers are healthy voters. Such a request must not wait for
@@ -189,7 +189,7 @@ impl ManualOperators {
         &mut self,
         now: MonoTime,
         fit: &Fit<'_>,
-        why: OperatorKind,
+        kind: OperatorKind,
         moves: Moves,
         leader: Option<StoreId>,
     ) -> Result<(), Error> {
@@ -198,7 +198,7 @@ impl ManualOperators {
         }
         let until = now + MOVE_TIMEOUT;
         let request = ManualOperator {
-            why,
+            kind,
             moves,
             leader,
             until,
@@ -223,31 +223,31 @@ impl ManualOperators {
 impl ManualOperator {
     fn next(&self, now: MonoTime, fit: &Fit<'_>) -> Next {
         if self.until <= now {
-            return Next::End(self.why, Progress::TimedOut);
+            return Next::End(self.kind, Progress::TimedOut);
         }
         let holds = |store: StoreId| fit.peers().iter().find(|peer| peer.store_id == store.0);
         if let Some((from, to)) = self.moves.iter().find(|(_, to)| holds(*to).is_none()) {
             return match fit.fleet.get(*to) {
                 Some(store) if store.takes_peers() && holds(*from).is_some() => {
                     let (to, instead_of) = (*to, Some(*from));
-                    Next::Do(Plan::AddLearner { to, instead_of }, self.why)
+                    Next::Do(Plan::AddLearner { to, instead_of }, self.kind)
                 }
                 Some(store) if store.is_open() && holds(*from).is_some() => Next::Wait,
-                _ => Next::End(self.why, Progress::Cancelled),
+                _ => Next::End(self.kind, Progress::Cancelled),
             };
         }
         // The rule checker has already removed the replaced peers.
         match self.leader.map(|leader| (leader, holds(leader))) {
-            None => self.last_step.map_or(Next::End(self.why, Progress::Done), Next::Finish),
-            Some((_, Some(peer))) if fit.is_leader(peer) => Next::End(self.why, Progress::Done),
+            None => self.last_step.map_or(Next::End(self.kind, Progress::Done), Next::Finish),
+            Some((_, Some(peer))) if fit.is_leader(peer) => Next::End(self.kind, Progress::Done),
             Some((leader, Some(peer))) if fit.fleet.get(leader).is_some_and(Candidate::may_lead) => {
                 if fit.has_caught_up(peer) {
-                    Next::Do(Plan::TransferLeader(*peer), self.why)
+                    Next::Do(Plan::TransferLeader(*peer), self.kind)
                 } else {
                     Next::Wait
                 }
             }
-            Some(_) => Next::End(self.why, Progress::Cancelled),
+            Some(_) => Next::End(self.kind, Progress::Cancelled),
         }
     }
 }

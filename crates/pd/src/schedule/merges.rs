@@ -77,8 +77,8 @@ impl Merges {
     /// Returns true if the region is the source or the target of a merge. Balancing must not move it, or the two regions would be
     /// separated again forever.
     pub fn holds(&self, now: MonoTime, id: RegionId) -> bool {
-        let concerns = |(source, pair): (&RegionId, &Pair)| pair.until > now && (*source == id || pair.target == id);
-        self.pairs.iter().any(concerns)
+        let affects_scheduling = |(source, pair): (&RegionId, &Pair)| pair.until > now && (*source == id || pair.target == id);
+        self.pairs.iter().any(affects_scheduling)
     }
 
     /// Records that a peer of the source is moving to a store of the target.

@@ -182,7 +182,7 @@ pub struct Issued {
     weight: u64,
     since: MonoTime,
     plan: Plan,
-    pub why: OperatorKind,
+    pub kind: OperatorKind,
     pub operator: Operator,
 }
 
@@ -229,15 +229,15 @@ impl Operators {
 
     /// Returns true if `settings` allow another operator of this origin. Manual operators and the later steps of a move have no
     /// limit.
-    pub fn admits(&self, why: OperatorKind, settings: &Settings) -> bool {
-        let running = |why| self.running.get(&why).copied().unwrap_or(0);
-        match why {
+    pub fn admits(&self, kind: OperatorKind, settings: &Settings) -> bool {
+        let running = |kind| self.running.get(&kind).copied().unwrap_or(0);
+        match kind {
             OperatorKind::Spread if settings.location_replacement == 0 => false,
             OperatorKind::Repair | OperatorKind::Spread => {
                 running(OperatorKind::Repair) + running(OperatorKind::Spread) + (self.catching_up.len() as u64)
                     < settings.replica_limit
             }
-            OperatorKind::BalanceLeader => running(why) < settings.leader_limit,
+            OperatorKind::BalanceLeader => running(kind) < settings.leader_limit,
             OperatorKind::BalanceRegion => (self.moves.len() as u64) < settings.region_limit,
             OperatorKind::HotLeader | OperatorKind::HotPeer => {
                 running(OperatorKind::HotLeader) + running(OperatorKind::HotPeer) < settings.hot_limit
@@ -258,7 +258,7 @@ impl Operators {
 
     /// Returns the status of the region's running operator, or the result of its last one.
     pub fn progress(&self, region: RegionId) -> Option<(OperatorKind, Progress)> {
-        let running = self.issued.get(&region).map(|issued| (issued.why, Progress::Running));
+        let running = self.issued.get(&region).map(|issued| (issued.kind, Progress::Running));
         running.or_else(|| self.ended.get(&region).copied())
     }
 
@@ -343,7 +343,7 @@ impl Operators {
         &mut self,
         now: MonoTime,
         info: &RegionInfo,
-        (plan, why): (Plan, OperatorKind),
+        (plan, kind): (Plan, OperatorKind),
         new_id: impl FnOnce() -> Option<PeerId>,
     ) -> Option<Operator> {
         if let Some(issued) = self.issued.get(&info.id()).filter(|issued| issued.conf_ver == conf_ver(info)) {
@@ -387,7 +387,7 @@ impl Operators {
             weight,
             since: now,
             plan,
-            why,
+            kind,
             operator: operator.clone(),
         };
         self.count(&issued, 1);
@@ -404,7 +404,7 @@ impl Operators {
     pub fn settle(&mut self, region: RegionId, end: Progress) {
         if let Some(issued) = self.issued.remove(&region) {
             self.count(&issued, -1);
-            self.remember(region, issued.why, end);
+            self.remember(region, issued.kind, end);
         }
     }
 
@@ -422,9 +422,9 @@ impl Operators {
     }
 
     /// Records the result of an operator.
-    pub fn remember(&mut self, region: RegionId, why: OperatorKind, end: Progress) {
+    pub fn remember(&mut self, region: RegionId, kind: OperatorKind, end: Progress) {
         assert_ne!(end, Progress::Running, "region {region}: a result must be final");
-        if self.ended.insert(region, (why, end)).is_none() {
+        if self.ended.insert(region, (kind, end)).is_none() {
             self.ends.push_back(region);
         }
         if self.ends.len() > ENDED_MAX
@@ -440,7 +440,7 @@ impl Operators {
     }
 
     fn count(&mut self, issued: &Issued, by: i64) {
-        let running = self.running.entry(issued.why).or_default();
+        let running = self.running.entry(issued.kind).or_default();
         *running = adjusted(*running, by);
         if let Some(store) = issued.arrives_at() {
             let moving = self.moving.entry(store).or_default();

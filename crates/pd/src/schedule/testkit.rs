@@ -97,7 +97,7 @@ fn store(text: &str) -> Candidate {
         leaders: leaders.parse().expect("a number"),
         arriving: if flags == "a" { ARRIVING_MAX } else { 0 },
         arriving_max: ARRIVING_MAX,
-        room: Some(DiskSpace {
+        space: Some(DiskSpace {
             capacity: if flags == "f" || flags == "r" { 1 << 30 } else { 0 },
             available: if flags == "r" { 1 << 27 } else { 0 },
             held: 0,

@@ -54,7 +54,7 @@ fn must_open(dir: &Path) -> Pd {
     assert!(
         pd.handle()
             .wait_for(deadline, |status| status.cluster.is_some() && status.leads()),
-        "a member alone leads at once"
+        "a single member becomes the leader immediately"
     );
     pd
 }
@@ -85,7 +85,7 @@ fn a_member_with_a_stalled_write_gives_up_leadership() {
     let deadline = MonoTime::now() + Duration::from_secs(30);
     // Mark a write as started, as `pd-raft` does in a larger group. A write from the startup may still clear the mark.
     while handle.status().leads() {
-        assert!(MonoTime::now() < deadline, "it leads on");
+        assert!(MonoTime::now() < deadline, "it is still the leader");
         handle.inbox.queue.lock().writing.get_or_insert(MonoTime::now());
         handle.wait_for(MonoTime::now() + TICK, |status| !status.leads());
     }
@@ -128,7 +128,7 @@ fn many_threads_get_different_timestamps_and_ids_over_restarts() {
             of_run.extend(of_asker);
             ids.extend(ids_of_asker);
         }
-        assert!(*of_run.first().unwrap() > highest, "a restart goes on above");
+        assert!(*of_run.first().unwrap() > highest, "timestamps increase across a restart");
         highest = *of_run.last().unwrap();
         timestamps.extend(of_run);
     }

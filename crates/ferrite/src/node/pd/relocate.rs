@@ -8,12 +8,12 @@ use net::security::Security;
 use pd::log::file::FileLog;
 use pd::{Handle, recovery};
 use pd_server::peers::Peers;
-use pd_server::peers::begin::With;
+use pd_server::peers::bootstrap::Bootstrap;
 use pd_server::peers::relocate::{Mover, Plan};
 use proto::ferrite_pd::{LogEnd, Member};
 use tracing::info;
 
-use super::{blocking, open, random_id, serve_peers, with_whom, write};
+use super::{blocking, bootstrap_mode, open, random_id, serve_peers, write};
 use crate::config::{Config, strip_scheme};
 use crate::failure::Failure;
 
@@ -48,9 +48,9 @@ pub(super) async fn open_at(
         },
         state: &state,
     };
-    let listed = match with_whom(config) {
-        with @ With::Founders(_) => with.urls(dialer),
-        With::Alone | With::Group(_) => Vec::new(),
+    let listed = match bootstrap_mode(config) {
+        mode @ Bootstrap::InitialCluster(_) => mode.urls(dialer),
+        Bootstrap::Single | Bootstrap::Join(_) => Vec::new(),
     };
     let plan = if me.peer_urls.iter().any(|url| listed.contains(url)) {
         let handle = Handle::not_started(identity.member);

@@ -1,6 +1,6 @@
 //! The meta storage service.
 
-use pd::etcd::Ask;
+use pd::etcd::EtcdRequest;
 use proto::etcdserverpb::CompactionRequest;
 use proto::ferrite_pd::etcd_command::Kind;
 use proto::meta_storagepb::event::EventType;
@@ -109,7 +109,9 @@ async fn watches_report_changes_and_compaction() {
         revision,
         ..CompactionRequest::default()
     };
-    local::ask(pd.pd.handle(), Ask::Write(Kind::Compact(compact))).await.unwrap();
+    local::ask(pd.pd.handle(), EtcdRequest::Write(Kind::Compact(compact)))
+        .await
+        .unwrap();
     let mut late = client.watch(watch(first)).await.unwrap().into_inner();
     let response = late.message().await.unwrap().unwrap();
     assert_eq!(response.compact_revision, revision);

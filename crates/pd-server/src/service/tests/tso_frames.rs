@@ -96,7 +96,7 @@ async fn a_rejected_frame_gets_an_error_and_closes_the_connection() {
     let pd = Listening::start(|handle| Some(tso::frames(handle)));
     let framed = |body: &[u8]| [&(body.len() as u32).to_be_bytes(), body].concat();
     let too_long = (FRAME_MAX as u32 + 1).to_be_bytes().to_vec();
-    for (bytes, why) in [
+    for (bytes, expected) in [
         (framed(&request(CLUSTER + 1, 1)), "mismatch cluster id"),
         (framed(&request(CLUSTER, u32::MAX)), "timestamps"),
         (framed(b"\xff\xff"), "decode"),
@@ -107,8 +107,8 @@ async fn a_rejected_frame_gets_an_error_and_closes_the_connection() {
         let answer = TsoResponse::decode(frames.next().await.unwrap().unwrap()).unwrap();
         assert_eq!(answer.timestamp, None);
         let returned = must_fail(answer.header, ErrorType::Unknown);
-        assert!(returned.contains(why), "{why}: {returned}");
-        assert!(frames.next().await.is_none(), "{why}");
+        assert!(returned.contains(expected), "{expected}: {returned}");
+        assert!(frames.next().await.is_none(), "{expected}");
     }
     let mut later_release = TcpStream::connect(pd.listener.address).await.unwrap();
     later_release.write_all(b"fertso2\0").await.unwrap();

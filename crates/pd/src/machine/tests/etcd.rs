@@ -5,9 +5,9 @@ use proto::ferrite_pd::EtcdCommand;
 use proto::ferrite_pd::etcd_command::Kind;
 
 use super::*;
-use crate::etcd::{Answer, Ask, KeyRange, Watch};
+use crate::etcd::{EtcdRequest, EtcdResponse, KeyRange, Watch};
 
-fn ask(bench: &mut Bench, ask: Ask) -> Answer {
+fn ask(bench: &mut Bench, ask: EtcdRequest) -> EtcdResponse {
     match bench.must_ask(Request::Etcd(ask)) {
         Reply::Etcd(answer) => *answer,
         other => panic!("{other:?}"),
@@ -15,7 +15,7 @@ fn ask(bench: &mut Bench, ask: Ask) -> Answer {
 }
 
 fn grant(bench: &mut Bench, id: i64, ttl: i64) {
-    ask(bench, Ask::Write(Kind::Grant(LeaseGrantRequest { id, ttl })));
+    ask(bench, EtcdRequest::Write(Kind::Grant(LeaseGrantRequest { id, ttl })));
 }
 
 fn put(key: &'static str, lease: i64) -> Kind {
@@ -27,11 +27,11 @@ fn put(key: &'static str, lease: i64) -> Kind {
 }
 
 fn must_put(bench: &mut Bench, key: &'static str, lease: i64) {
-    ask(bench, Ask::Write(put(key, lease)));
+    ask(bench, EtcdRequest::Write(put(key, lease)));
 }
 
-fn all(serializable: bool) -> Ask {
-    Ask::Range(RangeRequest {
+fn all(serializable: bool) -> EtcdRequest {
+    EtcdRequest::Range(RangeRequest {
         key: "a".into(),
         range_end: "z".into(),
         serializable,
@@ -41,15 +41,15 @@ fn all(serializable: bool) -> Ask {
 
 fn keys(bench: &mut Bench) -> usize {
     match ask(bench, all(false)) {
-        Answer::Range(answer) => answer.kvs.len(),
+        EtcdResponse::Range(answer) => answer.kvs.len(),
         other => panic!("{other:?}"),
     }
 }
 
 /// Renews a lease, and returns its TTL.
 fn keep_alive(bench: &mut Bench, id: i64) -> i64 {
-    match ask(bench, Ask::KeepAlive(LeaseKeepAliveRequest { id })) {
-        Answer::KeepAlive(answer) => answer.ttl,
+    match ask(bench, EtcdRequest::KeepAlive(LeaseKeepAliveRequest { id })) {
+        EtcdResponse::KeepAlive(answer) => answer.ttl,
         other => panic!("{other:?}"),
     }
 }
@@ -74,8 +74,8 @@ fn keys_expire_with_their_lease_unless_it_is_renewed() {
     assert_eq!(keys(&mut bench), 1, "one was kept alive");
     assert_eq!(keep_alive(&mut bench, 2), 0, "it is gone");
     wait(&mut bench, 9);
-    let left = Ask::TimeToLive(LeaseTimeToLiveRequest { id: 1, keys: true });
-    let Answer::TimeToLive(reported) = ask(&mut bench, left) else {
+    let left = EtcdRequest::TimeToLive(LeaseTimeToLiveRequest { id: 1, keys: true });
+    let EtcdResponse::TimeToLive(reported) = ask(&mut bench, left) else {
         panic!("unexpected response type")
     };
     assert_eq!(
@@ -118,12 +118,12 @@ fn a_lease_that_is_being_revoked_cannot_be_renewed() {
     for until in [bench.now, MonoTime(u64::MAX)] {
         bench.step(vec![Event::Log(LogEvent::Lease { until })]);
     }
-    let token = bench.send(Request::Etcd(Ask::KeepAlive(LeaseKeepAliveRequest { id: 1 })));
+    let token = bench.send(Request::Etcd(EtcdRequest::KeepAlive(LeaseKeepAliveRequest { id: 1 })));
     let Some(Ok(Reply::Etcd(answer))) = bench.take_reply(token) else {
         panic!("it is answered at once")
     };
     assert!(
-        matches!(*answer, Answer::KeepAlive(LeaseKeepAliveResponse { ttl: 0, .. })),
+        matches!(*answer, EtcdResponse::KeepAlive(LeaseKeepAliveResponse { ttl: 0, .. })),
         "{answer:?}"
     );
 }
@@ -143,7 +143,7 @@ fn a_follower_serves_serializable_reads_and_watches() {
         deletes: true,
         prev_kv: false,
     };
-    let token = bench.send(Request::Etcd(Ask::Watch(watch)));
+    let token = bench.send(Request::Etcd(EtcdRequest::Watch(watch)));
     assert_eq!(bench.take_reply(token), None);
     let command = EtcdCommand { kind: Some(put("b", 0)) };
     bench.step(vec![Event::Log(LogEvent::Committed {
@@ -164,7 +164,7 @@ fn the_oldest_transaction_of_tidb_holds_the_safe_point() {
             value: ts.into(),
             ..PutRequest::default()
         };
-        ask(&mut bench, Ask::Write(Kind::Put(put)));
+        ask(&mut bench, EtcdRequest::Write(Kind::Put(put)));
     }
     let advance = |target| gc::advance(None, Ts(target));
     let Reply::Advanced(moved) = bench.must_ask(advance(90)) else {
@@ -186,8 +186,8 @@ fn the_txn_safe_point_is_written_for_clients() {
             key: KEY.into(),
             ..RangeRequest::default()
         };
-        match ask(bench, Ask::Range(request)) {
-            Answer::Range(answer) => answer.kvs.first().map(|pair| pair.value.clone()),
+        match ask(bench, EtcdRequest::Range(request)) {
+            EtcdResponse::Range(answer) => answer.kvs.first().map(|pair| pair.value.clone()),
             other => panic!("{other:?}"),
         }
     };
@@ -199,14 +199,14 @@ fn the_txn_safe_point_is_written_for_clients() {
         value: "90".into(),
         ..PutRequest::default()
     };
-    ask(&mut bench, Ask::Write(Kind::Put(by_tidb)));
+    ask(&mut bench, EtcdRequest::Write(Kind::Put(by_tidb)));
     bench.must_ask(gc::advance(None, Ts(85)));
     assert_eq!(reported(&mut bench), Some("90".into()), "it does not go back");
     let delete = DeleteRangeRequest {
         key: KEY.into(),
         ..DeleteRangeRequest::default()
     };
-    ask(&mut bench, Ask::Write(Kind::DeleteRange(delete)));
+    ask(&mut bench, EtcdRequest::Write(Kind::DeleteRange(delete)));
     bench.crash(0);
     assert_eq!(
         reported(&mut bench),

@@ -234,7 +234,7 @@ fn gc_does_not_follow_a_clock_jump() {
 }
 
 fn etcd_write(write: EtcdWrite) -> Request {
-    Request::Etcd(crate::etcd::Ask::Write(write))
+    Request::Etcd(crate::etcd::EtcdRequest::Write(write))
 }
 
 fn min_start_ts(value: &'static str, lease: i64) -> Request {

@@ -437,13 +437,13 @@ fn many_regions_are_not_asked_for_all_the_time() {
     grow(&mut bench, 0..3000);
     bench.now = bench.now + Duration::from_secs(60);
     assert!(join(&mut bench, 5));
-    assert!(!join(&mut bench, 6), "they were asked a moment ago");
+    assert!(!join(&mut bench, 6), "heartbeats were just requested");
     bench.now = bench.now + Duration::from_secs(4);
     beat_of_store(&mut bench, 1, 3000);
     assert_eq!(
         bench.heartbeat_requests,
         [HeartbeatRequest::AllRegions],
-        "and are asked when it is time"
+        "heartbeats are requested again after the interval"
     );
     grow(&mut bench, 3000..21_000);
     bench.now = bench.now + Duration::from_secs(60);
@@ -494,7 +494,7 @@ fn a_lost_store_is_replaced_at_once_and_never_comes_back() {
 }
 
 /// Executes an operator as the region's leader would.
-fn carry_out(info: &mut RegionInfo, operator: Operator) {
+fn execute(info: &mut RegionInfo, operator: Operator) {
     let peers = &mut info.region.peers;
     match operator {
         Operator::AddLearner(peer) => peers.push(peer),
@@ -534,7 +534,7 @@ fn balancing_does_not_undo_the_move_for_a_merge() {
         for info in &mut infos {
             match bench.beat(info.clone()).expect("a good heartbeat") {
                 Some(Operator::Merge(target)) => return assert_eq!((info.id(), target.id), (RegionId(11), 10)),
-                Some(operator) => carry_out(info, operator),
+                Some(operator) => execute(info, operator),
                 None => {}
             }
         }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Tso(u32),
     Alloc(u64),
     Wall(i64),
@@ -14,14 +14,14 @@ enum Act {
     Crash(usize),
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        6 => prop_oneof![1..100_u32, Just(tso::BATCH_MAX)].prop_map(Act::Tso),
-        3 => (1..250_u64).prop_map(Act::Alloc),
-        3 => prop_oneof![-5_000..5_000_i64, Just(-3_600_000), Just(3_600_000)].prop_map(Act::Wall),
-        4 => Just(Act::Sync),
-        1 => Just(Act::Snapshot),
-        2 => (0..4_usize).prop_map(Act::Crash),
+        6 => prop_oneof![1..100_u32, Just(tso::BATCH_MAX)].prop_map(Action::Tso),
+        3 => (1..250_u64).prop_map(Action::Alloc),
+        3 => prop_oneof![-5_000..5_000_i64, Just(-3_600_000), Just(3_600_000)].prop_map(Action::Wall),
+        4 => Just(Action::Sync),
+        1 => Just(Action::Snapshot),
+        2 => (0..4_usize).prop_map(Action::Crash),
     ]
 }
 
@@ -30,17 +30,17 @@ proptest! {
 
     /// Regardless of crashes and clock jumps, ids are unique and each batch of timestamps is above all earlier ones.
     #[test]
-    fn timestamps_and_ids_are_never_issued_twice(acts in prop::collection::vec(act(), 1..120)) {
+    fn timestamps_and_ids_are_never_issued_twice(actions in prop::collection::vec(action(), 1..120)) {
         let mut bench = Bench::new();
         let (mut last, mut ids) = (Ts(0), std::collections::BTreeSet::new());
-        for act in acts {
-            match act {
-                Act::Tso(count) => { bench.send(Request::Tso { count }); }
-                Act::Alloc(count) => { bench.send(Request::AllocIds { count }); }
-                Act::Wall(by) => bench.wall = WallTime(bench.wall.0.saturating_add_signed(by)),
-                Act::Sync => bench.settle(),
-                Act::Snapshot => { bench.settle(); bench.snapshot(); }
-                Act::Crash(kept) => bench.crash(kept.min(bench.log.unsynced())),
+        for action in actions {
+            match action {
+                Action::Tso(count) => { bench.send(Request::Tso { count }); }
+                Action::Alloc(count) => { bench.send(Request::AllocIds { count }); }
+                Action::Wall(by) => bench.wall = WallTime(bench.wall.0.saturating_add_signed(by)),
+                Action::Sync => bench.settle(),
+                Action::Snapshot => { bench.settle(); bench.snapshot(); }
+                Action::Crash(kept) => bench.crash(kept.min(bench.log.unsynced())),
             }
             for (_, reply) in bench.replies.drain(..) {
                 match reply.unwrap() {

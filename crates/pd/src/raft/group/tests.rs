@@ -304,7 +304,7 @@ fn members_join_are_promoted_and_are_removed() {
     for id in [2, 3] {
         cluster.start(Stored::joining(MemberId(id), group, founders.clone()));
         cluster.tick();
-        cluster.ask(1, Request::Enlist(record(id))).unwrap().unwrap();
+        cluster.ask(1, Request::RegisterMember(record(id))).unwrap().unwrap();
         for _ in 0..20 {
             cluster.tick();
         }
@@ -330,7 +330,7 @@ fn members_join_are_promoted_and_are_removed() {
         for _ in 0..60 {
             cluster.tick();
             let leader = cluster.must_lead();
-            let _not_yet = cluster.ask(leader, Request::Enlist(back.clone()));
+            let _not_yet = cluster.ask(leader, Request::RegisterMember(back.clone()));
         }
         assert_eq!(cluster.members_of(back.id), [(1, false), (2, false), (back.id, false)]);
     }
@@ -353,7 +353,7 @@ fn members_join_are_promoted_and_are_removed() {
 #[test]
 fn a_learner_that_never_responded_is_not_promoted() {
     let mut cluster = Cluster::found(&[1]);
-    cluster.ask(1, Request::Enlist(record(2))).unwrap().unwrap();
+    cluster.ask(1, Request::RegisterMember(record(2))).unwrap().unwrap();
     for _ in 0..40 {
         cluster.tick();
     }
@@ -437,11 +437,11 @@ fn a_running_member_is_not_replaced_by_its_namesake() {
     }
     let leader = cluster.must_lead();
     let other = leader % 3 + 1;
-    let namesake = record::Member {
+    let same_name = record::Member {
         name: format!("pd-{other}"),
         ..record(9)
     };
-    let rejected = cluster.ask(leader, Request::Enlist(namesake)).unwrap();
+    let rejected = cluster.ask(leader, Request::RegisterMember(same_name)).unwrap();
     assert_eq!(
         rejected,
         Err(Error::MembershipRejected {

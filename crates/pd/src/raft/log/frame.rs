@@ -170,9 +170,9 @@ pub(super) fn lock(path: &Path) -> Result<File, Error> {
     }
 }
 
-pub(super) fn io_error(act: &'static str, path: &Path) -> impl Fn(io::Error) -> Error {
+pub(super) fn io_error(action: &'static str, path: &Path) -> impl Fn(io::Error) -> Error {
     move |source| Error::Io {
-        act,
+        action,
         path: path.display().to_string(),
         source,
     }

@@ -68,7 +68,7 @@ impl World {
                 self.operators.end_move(info.id());
             }
             let due = match check(&fit) {
-                Verdict::Do(plan, why) => Some((plan, why)),
+                Verdict::Do(plan, kind) => Some((plan, kind)),
                 Verdict::Wait => None,
                 Verdict::Fine => balance_leader(&fit)
                     .or_else(|| balance_region(&fit))
@@ -161,7 +161,7 @@ impl World {
     fn with_disks(mut self, gib: [u64; 4]) -> World {
         for (store, gib) in self.stores.iter_mut().zip(gib) {
             let (capacity, available) = (gib << 30, gib << 30);
-            store.room = Some(DiskSpace {
+            store.space = Some(DiskSpace {
                 capacity,
                 available,
                 held: 0,
@@ -220,7 +220,7 @@ fn removed_regions_count_as_freed_before_compaction() {
             ..StoreStats::default()
         };
         heartbeats.put(MonoTime(1), WallTime(1), stats, known, left);
-        world.stores[3].room = heartbeats.last(StoreId(4)).map(DiskSpace::of);
+        world.stores[3].space = heartbeats.last(StoreId(4)).map(DiskSpace::of);
         world.round();
         world.stores[3].regions
     };
@@ -249,7 +249,7 @@ fn a_drained_store_empties() {
 
 #[test]
 fn size_counts_rather_than_number() {
-    let told = |bytes: u64, on: &str, weights: [u64; 4]| {
+    let plan_for = |bytes: u64, on: &str, weights: [u64; 4]| {
         let mut info = region("1 2 3");
         info.approximate_bytes = bytes;
         let mut all = stores(on);
@@ -259,11 +259,15 @@ fn size_counts_rather_than_number() {
     };
     let (even, mib) = ("1:9/1 2:9/1 3:9/1 4:9/1", 1 << 20);
     let weights = |last: u64| [1000, 1000, 1000, last].map(|weight| weight * mib);
-    assert!(told(80 * mib, even, weights(700)).is_some());
+    assert!(plan_for(80 * mib, even, weights(700)).is_some());
     assert_eq!(
-        told(80 * mib, "1:90/1 2:90/1 3:90/1 4:0/1", weights(1000)),
+        plan_for(80 * mib, "1:90/1 2:90/1 3:90/1 4:0/1", weights(1000)),
         None,
         "the same bytes in fewer regions"
     );
-    assert_eq!(told(180 * mib, even, weights(700)), None, "it would be as uneven as before");
+    assert_eq!(
+        plan_for(180 * mib, even, weights(700)),
+        None,
+        "it would be as uneven as before"
+    );
 }

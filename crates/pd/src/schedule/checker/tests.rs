@@ -28,7 +28,7 @@ fn without_rules_each_case_has_its_plan() {
         ("a learner that lags is waited for", "1 2 +?3", even, "-"),
         ("one that has caught up votes", "1 2 +3", even, "promote 3"),
         (
-            "a learner whose store died goes",
+            "a learner on a dead store is removed",
             "1 2 +3",
             "1:5/2 2:5/2 3:5/1d 4:5/0",
             "remove 3",
@@ -52,7 +52,7 @@ fn without_rules_each_case_has_its_plan() {
             "-",
         ),
         (
-            "unless that is the one that goes",
+            "unless that peer is being removed",
             "1 !2 3 +4",
             "1:5/2 2:5/2d 3:7/1 4:5/0",
             "4 for 2",
@@ -67,7 +67,7 @@ fn without_rules_each_case_has_its_plan() {
         ("but not forever", "1 2 +!!3", even, "remove 3"),
         ("nor if its store is full", "1 2 +?3", "1:5/2 2:5/2 3:5/1f 4:5/0", "remove 3"),
         ("a dead peer is replaced first", "1 2 !3", "1:5/2 2:5/2 3:5/1d 4:9/0", "add 4"),
-        ("then it goes", "1 2 !3 4", "1:5/2 2:5/2 3:5/1d 4:9/0", "remove 3"),
+        ("then it is removed", "1 2 !3 4", "1:5/2 2:5/2 3:5/1d 4:9/0", "remove 3"),
         ("not while the new one lags", "1 2 !3 ?4", "1:5/2 2:5/2 3:5/1d 4:9/0", "-"),
         (
             "a disconnected store is waited for",
@@ -83,7 +83,7 @@ fn without_rules_each_case_has_its_plan() {
         ),
         ("one too many, and it leads", "1 2 3 4", "1:9/2 2:5/2 3:7/1 4:5/0", "lead 4"),
         ("a store that leaves is left", "1 2 3", "1:5/2 2:5/2l 3:5/1 4:5/0", "add 4"),
-        ("and its peer goes", "1 2 3 4", "1:5/2 2:1/2l 3:5/1 4:5/0", "remove 2"),
+        ("and its peer is removed", "1 2 3 4", "1:5/2 2:1/2l 3:5/1 4:5/0", "remove 2"),
         (
             "a leader on it transfers leadership",
             "2 1 3 4",
@@ -110,7 +110,7 @@ fn without_rules_each_case_has_its_plan() {
             "add 4",
         ),
         (
-            "of two in a zone one goes",
+            "one of two peers in a zone is removed",
             "1 2 3 4",
             "1:5/1@z1 2:9/1@z2 3:5/0@z3 4:5/0@z1",
             "remove 4",
@@ -215,7 +215,7 @@ fn placement_rules_select_stores_and_roles() {
             "-",
         ),
         (
-            "one that came for a voter votes",
+            "the replacement of a voter is promoted",
             "3 voter; 1 learner zone=z3",
             "1 2 +4 +3",
             zones,
@@ -284,10 +284,10 @@ fn a_move_continues_from_the_current_state() {
     let (even, leads) = ("1:5/2@z1 2:5/2@z2 3:5/1@z3 4:5/0@z1", "1 leader zone=z1; 2 follower");
     for (name, of, peers, on, expected) in [
         ("the new one votes instead of the old one", "", "2 1 3 +4", even, "4 for 1"),
-        ("which then goes", "", "2 +1 3 4", even, "remove 1"),
+        ("the old voter is then removed", "", "2 +1 3 4", even, "remove 1"),
         ("not while one lags that stays", "", "2 +1 ?3 4", even, "-"),
         (
-            "it stands in for one that died",
+            "the learner replaces a dead voter",
             "",
             "2 +1 !3 4",
             "1:5/2 2:5/2 3:5/1d 4:5/0",
@@ -301,7 +301,7 @@ fn a_move_continues_from_the_current_state() {
             "promote 4",
         ),
         ("and leads", leads, "1 2 3 4", even, "lead 4"),
-        ("before the old one goes", leads, "4 2 3 1", even, "remove 1"),
+        ("before the old peer is removed", leads, "4 2 3 1", even, "remove 1"),
     ] {
         assert_eq!(
             next_plan_while_moving(Some(StoreId(1)), of, peers, on),

@@ -56,7 +56,7 @@ impl World {
             match plan {
                 Plan::TransferLeader(to) => info.leader = to,
                 Plan::AddLearner { to, instead_of } => {
-                    let from = instead_of.expect("a peer goes for the one that comes");
+                    let from = instead_of.expect("the new peer replaces an old one");
                     let moved = info.region.peers.iter_mut().find(|peer| peer.store_id == from.0);
                     let moved = moved.expect("it was there");
                     let led = moved.id == info.leader.id;

@@ -7,19 +7,19 @@ use crate::schedule::testkit::{fleet, peer, region, rules, short};
 
 const NOW: MonoTime = MonoTime(1_000_000_000_000);
 
-fn with_fit<R>(info: &RegionInfo, fleet: &Fleet, act: impl FnOnce(&Fit<'_>) -> R) -> R {
+fn with_fit<R>(info: &RegionInfo, fleet: &Fleet, action: impl FnOnce(&Fit<'_>) -> R) -> R {
     let rules = rules("");
-    act(&Fit::new(info, fleet, rules.at(b""), None))
+    action(&Fit::new(info, fleet, rules.at(b""), None))
 }
 
 /// Executes the region's request to its end, and returns the result.
-fn carry_out(manual: &mut ManualOperators, info: &mut RegionInfo, fleet: &Fleet) -> Option<Progress> {
+fn execute(manual: &mut ManualOperators, info: &mut RegionInfo, fleet: &Fleet) -> Option<Progress> {
     for _ in 0..20 {
         match with_fit(info, fleet, |fit| manual.next(NOW, fit))? {
             Next::End(_, progress) => return Some(progress),
             Next::Do(Plan::TransferLeader(to), _) => info.leader = to,
             Next::Do(Plan::AddLearner { to, instead_of }, _) => {
-                let from = instead_of.expect("a peer goes for the one that comes");
+                let from = instead_of.expect("the new peer replaces an old one");
                 if info.leader.store_id == from.0 {
                     info.leader = *info
                         .region
@@ -49,7 +49,7 @@ fn scattered_peers_stay_apart_from_each_other() {
         let mut info = region("1 2 3");
         info.region.id = id;
         with_fit(&info, &fleet, |fit| manual.scatter(NOW, fit, "table")).expect("the request is accepted");
-        carry_out(&mut manual, &mut info, &fleet);
+        execute(&mut manual, &mut info, &fleet);
         let zones: BTreeSet<u64> = info.region.peers.iter().map(|peer| peer.store_id.min(4)).collect();
         assert_eq!(zones.len(), 3, "{:?}", info.region.peers);
         went += info.region.peers.iter().filter(|peer| peer.store_id > 3).count();
@@ -65,7 +65,7 @@ fn scattering_avoids_stores_that_are_low_on_space() {
         let mut info = region("1 2 3");
         info.region.id = id;
         with_fit(&info, &fleet, |fit| manual.scatter(NOW, fit, "table")).expect("the request is accepted");
-        carry_out(&mut manual, &mut info, &fleet);
+        execute(&mut manual, &mut info, &fleet);
         let on = |store| info.region.peers.iter().filter(|peer| peer.store_id == store).count();
         went = [went[0] + on(4), went[1] + on(5)];
     }
@@ -85,9 +85,9 @@ fn regions_of_a_group_are_spread_evenly() {
         .collect();
     for info in &mut regions {
         with_fit(info, &fleet, |fit| manual.scatter(NOW, fit, "table")).expect("the request is accepted");
-        assert_eq!(manual.why(info.id()), Some(OperatorKind::Scatter));
-        assert_eq!(carry_out(&mut manual, info, &fleet), Some(Progress::Done));
-        assert_eq!(manual.why(info.id()), None);
+        assert_eq!(manual.kind(info.id()), Some(OperatorKind::Scatter));
+        assert_eq!(execute(&mut manual, info, &fleet), Some(Progress::Done));
+        assert_eq!(manual.kind(info.id()), None);
     }
     let on = |store: u64| {
         regions
@@ -106,7 +106,7 @@ fn regions_of_a_group_are_spread_evenly() {
     let before = regions.clone();
     for info in &mut regions {
         with_fit(info, &fleet, |fit| manual.scatter(NOW, fit, "table")).expect("the request is accepted");
-        carry_out(&mut manual, info, &fleet);
+        execute(&mut manual, info, &fleet);
     }
     let moved = regions
         .iter()
@@ -129,7 +129,7 @@ fn manual_operators_are_validated_and_executed() {
         "no peer, and one that must not"
     );
     lead(&mut manual, 2).expect("it may");
-    assert_eq!(carry_out(&mut manual, &mut info, &fleet), Some(Progress::Done));
+    assert_eq!(execute(&mut manual, &mut info, &fleet), Some(Progress::Done));
     assert_eq!(info.leader.store_id, 2);
 
     let go = |manual: &mut ManualOperators, info: &RegionInfo, from, to| {
@@ -139,7 +139,7 @@ fn manual_operators_are_validated_and_executed() {
         assert!(go(&mut manual, &info, from, to).is_err(), "{from} to {to}");
     }
     go(&mut manual, &info, 1, 4).expect("it may");
-    assert_eq!(carry_out(&mut manual, &mut info, &fleet), Some(Progress::Done));
+    assert_eq!(execute(&mut manual, &mut info, &fleet), Some(Progress::Done));
     let on: BTreeSet<u64> = info.region.peers.iter().map(|peer| peer.store_id).collect();
     assert_eq!(on, BTreeSet::from([2, 3, 4]));
 }
@@ -168,5 +168,5 @@ fn a_manual_operator_ends_when_it_cannot_proceed() {
     assert_eq!(end, Some(Next::End(OperatorKind::Manual, Progress::TimedOut)));
     ask(&mut manual).expect("it may");
     manual.prune(NOW, |_| false);
-    assert_eq!(manual.why(info.id()), None);
+    assert_eq!(manual.kind(info.id()), None);
 }

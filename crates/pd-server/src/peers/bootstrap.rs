@@ -23,46 +23,46 @@ use crate::service::forward::FORWARD_HOST_HEADER;
 /// The pause between polling rounds.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);
 /// The timeout of one request. A membership change takes a few disk writes.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of rounds between log lines about missing members.
 pub(super) const LOG_EVERY: u32 = 25;
 
-/// The members that a new member starts with.
+/// How a new member finds its group.
 #[derive(Clone, Debug)]
-pub enum With {
-    Alone,
+pub enum Bootstrap {
+    Single,
     /// All initial members, including this one.
-    Founders(Vec<NamedAddr>),
+    InitialCluster(Vec<NamedAddr>),
     /// An existing group at these addresses.
-    Group(Vec<String>),
+    Join(Vec<String>),
 }
 
-impl With {
+impl Bootstrap {
     /// Returns the URLs at which other members may be running.
     pub fn urls(&self, dialer: &Dialer) -> Vec<String> {
         match self {
-            With::Alone => Vec::new(),
-            With::Founders(all) => all.iter().map(|one| dialer.url(&one.addr)).collect(),
-            With::Group(addrs) => addrs.iter().map(|addr| dialer.url(addr)).collect(),
+            Bootstrap::Single => Vec::new(),
+            Bootstrap::InitialCluster(all) => all.iter().map(|one| dialer.url(&one.addr)).collect(),
+            Bootstrap::Join(addrs) => addrs.iter().map(|addr| dialer.url(addr)).collect(),
         }
     }
 }
 
 /// Returns the initial log of `me`, whose directory is empty. Waits for the other members indefinitely.
-pub async fn begin(with: &With, me: &Member, dialer: &Dialer) -> Stored {
+pub async fn initial_log(mode: &Bootstrap, me: &Member, dialer: &Dialer) -> Stored {
     let id = MemberId(me.id);
-    if let With::Alone = with {
+    if let Bootstrap::Single = mode {
         return Stored::founding(id, vec![me.clone()]);
     }
     for round in 0_u32.. {
-        let answers = hello(&with.urls(dialer), me, dialer).await;
-        if let Some(stored) = decide(with, me, &answers) {
+        let responses = hello(&mode.urls(dialer), me, dialer).await;
+        if let Some(stored) = decide(mode, me, &responses) {
             return stored;
         }
         if round.is_multiple_of(LOG_EVERY) {
-            let missing: Vec<&String> = answers
+            let missing: Vec<&String> = responses
                 .iter()
-                .filter(|(_, answer)| answer.is_none())
+                .filter(|(_, response)| response.is_none())
                 .map(|(url, _)| url)
                 .collect();
             info!(?missing, "waiting for the other PD members");
@@ -74,27 +74,27 @@ pub async fn begin(with: &With, me: &Member, dialer: &Dialer) -> Stored {
 
 /// Sends `Hello` to all URLs except this member's own.
 pub(super) async fn hello(urls: &[String], me: &Member, dialer: &Dialer) -> Vec<(String, Option<HelloAnswer>)> {
-    let asked = urls.iter().filter(|url| !me.peer_urls.contains(url)).map(|url| async move {
-        let ask = async {
+    let requests = urls.iter().filter(|url| !me.peer_urls.contains(url)).map(|url| async move {
+        let call = async {
             let mut client = connect(url, dialer).await.ok()?;
             let request = HelloRequest { from: Some(me.clone()) };
             Some(client.hello(request).await.ok()?.into_inner())
         };
-        let answer = tokio::time::timeout(ANSWER_MAX, ask).await.ok().flatten();
-        (url.clone(), answer)
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await.ok().flatten();
+        (url.clone(), response)
     });
-    futures::future::join_all(asked).await
+    futures::future::join_all(requests).await
 }
 
 /// Returns the initial log, if the responses determine it.
-fn decide(with: &With, me: &Member, answers: &[(String, Option<HelloAnswer>)]) -> Option<Stored> {
+fn decide(mode: &Bootstrap, me: &Member, responses: &[(String, Option<HelloAnswer>)]) -> Option<Stored> {
     let id = MemberId(me.id);
     // The group of a member that is moving may be about to be replaced.
-    let settled = answers
+    let settled = responses
         .iter()
-        .filter_map(|(_, answer)| answer.as_ref())
-        .filter(|answer| answer.moving.is_none());
-    if let Some(found) = settled.clone().find(|answer| answer.group != 0) {
+        .filter_map(|(_, response)| response.as_ref())
+        .filter(|response| response.moving.is_none());
+    if let Some(found) = settled.clone().find(|response| response.group != 0) {
         let founders = found.founders.clone();
         return Some(if founders.iter().any(|founder| founder.id == me.id) {
             Stored::founding(id, founders)
@@ -102,8 +102,11 @@ fn decide(with: &With, me: &Member, answers: &[(String, Option<HelloAnswer>)]) -
             Stored::joining(id, found.group, founders)
         });
     }
-    let With::Founders(all) = with else { return None };
-    let mut founders: Vec<Member> = settled.filter_map(|answer| answer.me.clone()).chain([me.clone()]).collect();
+    let Bootstrap::InitialCluster(all) = mode else { return None };
+    let mut founders: Vec<Member> = settled
+        .filter_map(|response| response.me.clone())
+        .chain([me.clone()])
+        .collect();
     founders.sort_by_key(|founder| founder.id);
     founders.dedup_by_key(|founder| founder.id);
     let names = |name: &str| founders.iter().filter(|founder| founder.name == name).count();
@@ -112,7 +115,7 @@ fn decide(with: &With, me: &Member, answers: &[(String, Option<HelloAnswer>)]) -
 }
 
 /// Registers `me` with the leader, retrying until this member's state lists it with its current name and addresses.
-pub async fn enlist(handle: Handle, group: u64, me: Member, seeds: Vec<String>, dialer: Dialer) {
+pub async fn register(handle: Handle, group: u64, me: Member, seeds: Vec<String>, dialer: Dialer) {
     let mut last_reason = String::new();
     loop {
         let status = handle.status();
@@ -127,7 +130,7 @@ pub async fn enlist(handle: Handle, group: u64, me: Member, seeds: Vec<String>, 
         urls.sort();
         urls.dedup();
         for url in urls {
-            if let Some(reason) = enlist_at(url, group, &me, &dialer).await
+            if let Some(reason) = register_at(url, group, &me, &dialer).await
                 && reason != last_reason
             {
                 warn!(url, reason, "failed to join the PD cluster; retrying");
@@ -140,14 +143,14 @@ pub async fn enlist(handle: Handle, group: u64, me: Member, seeds: Vec<String>, 
 
 /// Sends one registration, and returns the reason if the leader rejects it. Any member forwards the request, because a joining
 /// member may know only a follower.
-async fn enlist_at(url: &str, group: u64, me: &Member, dialer: &Dialer) -> Option<String> {
+async fn register_at(url: &str, group: u64, me: &Member, dialer: &Dialer) -> Option<String> {
     let mut client = connect(url, dialer).await.ok()?;
     let mut request = tonic::Request::new(EnlistRequest {
         group,
         member: Some(me.clone()),
     });
     request.metadata_mut().insert(FORWARD_HOST_HEADER, url.parse().ok()?);
-    match tokio::time::timeout(ANSWER_MAX, client.enlist(request)).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, client.enlist(request)).await {
         Ok(Err(status)) if status.code() != Code::Unavailable => Some(status.message().to_owned()),
         _ => None,
     }
@@ -166,22 +169,22 @@ mod tests {
         }
     }
 
-    fn founders() -> With {
+    fn founders() -> Bootstrap {
         let one = |n: u64| NamedAddr {
             name: format!("pd-{n}"),
             addr: format!("127.0.0.1:{n}"),
         };
-        With::Founders((1..=3).map(one).collect())
+        Bootstrap::InitialCluster((1..=3).map(one).collect())
     }
 
-    fn answer(member: Member, group: u64, founders: &[u64]) -> (String, Option<HelloAnswer>) {
-        let answer = HelloAnswer {
+    fn response(member: Member, group: u64, founders: &[u64]) -> (String, Option<HelloAnswer>) {
+        let response = HelloAnswer {
             me: Some(member),
             group,
             founders: founders.iter().map(|&id| super::tests::member(id)).collect(),
             ..HelloAnswer::default()
         };
-        (String::new(), Some(answer))
+        (String::new(), Some(response))
     }
 
     fn no_response() -> (String, Option<HelloAnswer>) {
@@ -191,33 +194,37 @@ mod tests {
     #[test]
     fn initial_members_start_once_all_respond() {
         let me = member(1);
-        assert_eq!(decide(&founders(), &me, &[answer(member(2), 0, &[]), no_response()]), None);
-        let all = [answer(member(3), 0, &[]), answer(member(2), 0, &[])];
-        let begun = decide(&founders(), &me, &all).expect("all are new");
-        assert_eq!(begun.snapshot.conf_state.voters, [1, 2, 3]);
-        let other = decide(&founders(), &member(3), &[answer(me, 0, &[]), answer(member(2), 0, &[])]);
-        assert_eq!(other.map(|other| other.identity.group), Some(begun.identity.group));
-        let twice = [answer(member(12), 0, &[]), answer(member(2), 0, &[])];
+        assert_eq!(decide(&founders(), &me, &[response(member(2), 0, &[]), no_response()]), None);
+        let all = [response(member(3), 0, &[]), response(member(2), 0, &[])];
+        let log = decide(&founders(), &me, &all).expect("all are new");
+        assert_eq!(log.snapshot.conf_state.voters, [1, 2, 3]);
+        let other = decide(&founders(), &member(3), &[response(me, 0, &[]), response(member(2), 0, &[])]);
+        assert_eq!(other.map(|other| other.identity.group), Some(log.identity.group));
+        let twice = [response(member(12), 0, &[]), response(member(2), 0, &[])];
         assert_eq!(
             decide(&founders(), &member(1), &twice),
             None,
-            "two of one name, none of another"
+            "one name is duplicated and another is missing"
         );
     }
 
     #[test]
     fn a_late_initial_member_starts_with_the_same_group() {
-        let begun = decide(&founders(), &member(1), &[no_response(), answer(member(2), 7, &[1, 2, 3])]);
-        assert_eq!(begun.map(|begun| begun.snapshot.conf_state.voters), Some(vec![1, 2, 3]));
+        let log = decide(&founders(), &member(1), &[no_response(), response(member(2), 7, &[1, 2, 3])]);
+        assert_eq!(log.map(|log| log.snapshot.conf_state.voters), Some(vec![1, 2, 3]));
     }
 
     #[test]
     fn a_member_that_lost_its_data_joins_as_a_new_member() {
-        let joining = decide(&founders(), &member(11), &[no_response(), answer(member(2), 7, &[1, 2, 3])]);
+        let joining = decide(&founders(), &member(11), &[no_response(), response(member(2), 7, &[1, 2, 3])]);
         let joining = joining.expect("there is a group");
         assert_eq!((joining.identity.group, joining.identity.member), (7, MemberId(11)));
         assert_eq!(joining.snapshot.conf_state.voters, Vec::<u64>::new());
-        let group = With::Group(vec!["127.0.0.1:2".into()]);
-        assert_eq!(decide(&group, &member(4), &[answer(member(2), 0, &[])]), None, "no group yet");
+        let group = Bootstrap::Join(vec!["127.0.0.1:2".into()]);
+        assert_eq!(
+            decide(&group, &member(4), &[response(member(2), 0, &[])]),
+            None,
+            "no group yet"
+        );
     }
 }
