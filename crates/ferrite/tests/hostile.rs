@@ -11,7 +11,7 @@ use base::{MonoTime, StoreId};
 use bytes::Bytes;
 use client::{ClientOptions, RawClient};
 use common::{Cluster, Host, PATIENCE, Part};
-use net::limits::{ANSWERS_BYTES_MAX, ANSWERS_WAIT};
+use net::limits::{RESPONSE_BUDGET_BYTES, RESPONSES_BUSY_REASON};
 use plain::{BROKEN, Plain};
 use prost::Message;
 use proto::kvrpcpb::{Context, RawGetRequest, RawScanRequest};
@@ -28,7 +28,7 @@ const MIB: usize = 1 << 20;
 /// The number of 1 MiB values that a scan returns.
 const SCANNED: usize = 32;
 /// The number of scans that together need twice the memory budget for responses.
-const SCANS: usize = 2 * ANSWERS_BYTES_MAX / (SCANNED * MIB);
+const SCANS: usize = 2 * RESPONSE_BUDGET_BYTES / (SCANNED * MIB);
 
 async fn connect(address: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
@@ -119,10 +119,10 @@ async fn memory_of_unread_responses_is_bounded() {
         }
     };
     let mut unread = Vec::new();
-    for _ in 0..ANSWERS_BYTES_MAX / (SCANNED * MIB) {
+    for _ in 0..RESPONSE_BUDGET_BYTES / (SCANNED * MIB) {
         unread.push(begin_scan().await);
     }
-    must_hold(&cluster, ANSWERS_BYTES_MAX + 1..=ANSWERS_BYTES_MAX + SCANNED * MIB).await;
+    must_hold(&cluster, RESPONSE_BUDGET_BYTES + 1..=RESPONSE_BUDGET_BYTES + SCANNED * MIB).await;
     let abandoned: tokio::task::JoinSet<_> = (0..SCANS).map(|_| begin_scan()).collect();
     let (mut patient, request) = (other.clone(), within(10 * PATIENCE));
     let patient = tokio::spawn(async move { patient.raw_scan(request).await });
@@ -132,7 +132,7 @@ async fn memory_of_unread_responses_is_bounded() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let peak = cluster.nodes[0].peak_memory_mib() as usize;
-    assert!(peak < 2 * ANSWERS_BYTES_MAX / MIB, "{peak} MiB at most");
+    assert!(peak < 2 * RESPONSE_BUDGET_BYTES / MIB, "{peak} MiB at most");
     let refused = other
         .raw_scan(within(Duration::from_secs(3)))
         .await
@@ -140,7 +140,7 @@ async fn memory_of_unread_responses_is_bounded() {
         .into_inner();
     let error = refused.region_error.expect("there is no room");
     assert!(
-        error.stale_command.is_some() && error.message.contains(ANSWERS_WAIT),
+        error.stale_command.is_some() && error.message.contains(RESPONSES_BUSY_REASON),
         "{error:?}"
     );
     client.put("small", vec![0; 1000]).await.expect("put");
@@ -161,7 +161,7 @@ async fn memory_of_unread_responses_is_bounded() {
         for _ in 0..streams {
             unread.push(batched.batch_commands(gets(&scan, key)).await.expect("its headers come"));
         }
-        must_hold(&cluster, ANSWERS_BYTES_MAX * 3 / 4..=ANSWERS_BYTES_MAX * 3 / 2).await;
+        must_hold(&cluster, RESPONSE_BUDGET_BYTES * 3 / 4..=RESPONSE_BUDGET_BYTES * 3 / 2).await;
         drop(unread);
         must_hold(&cluster, 0..=0).await;
     }

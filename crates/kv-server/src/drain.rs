@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::{PeerId, RegionId};
 use futures::{StreamExt, stream};
-use net::drain::soon;
+use net::drain::poll_until;
 use proto::metapb::{PeerRole, Region};
 use raftstore::command::AdminError;
 use tokio::sync::oneshot;
@@ -44,7 +44,7 @@ async fn transfer_leadership(running: &RunningStore, region: Arc<Region>) {
         };
         running.raft.transfer_leader(id, PeerId(peer.id), Box::new(reply));
         // The transfer is rejected if the peer lags far behind.
-        if receiver.await.unwrap_or(false) && soon(|| running.raft.led(id).is_none()).await {
+        if receiver.await.unwrap_or(false) && poll_until(|| running.raft.led(id).is_none()).await {
             return;
         }
     }

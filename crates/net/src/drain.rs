@@ -11,7 +11,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Polls `is_true`, and returns false if it does not hold within the timeout of one transfer.
-pub async fn soon(is_true: impl Fn() -> bool) -> bool {
+pub async fn poll_until(is_true: impl Fn() -> bool) -> bool {
     let deadline = MonoTime::now() + TRANSFER_TIMEOUT;
     while !is_true() {
         if MonoTime::now() >= deadline {

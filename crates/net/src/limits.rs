@@ -1,27 +1,27 @@
 //! Request limits, deadlines, and [`Admission`], which limits the requests in flight. A test compares the constants with the
 //! table in `docs/reference/limits.md`.
 
-mod answers;
+mod responses;
 
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::metadata::MetadataMap;
 
-pub use self::answers::{ResponseQuota, Share, Turn, counted};
+pub use self::responses::{ResponseQuota, Share, Turn, counted};
 
 /// The maximum length of a key as the client sends it. Range bounds are limited only by the message size.
 pub const KEY_BYTES_MAX: usize = 8 << 10;
 /// Keys and values in one response: several times the default size of a region, and within protobuf's limit of 2 GiB. A larger
 /// response fails, because clients would take a truncated one for the end of the region.
-pub const ANSWER_BYTES_MAX: usize = 1 << 30;
+pub const RESPONSE_BYTES_MAX: usize = 1 << 30;
 /// Memory of all responses in the process that are being built or have not been sent. Beyond it, large responses wait.
-pub const ANSWERS_BYTES_MAX: usize = 1 << 30;
+pub const RESPONSE_BUDGET_BYTES: usize = 1 << 30;
 /// Reads that wait for that memory. More are rejected as busy, so that they cannot take all of [`REQUESTS_MAX`].
 pub const RESPONSES_WAITING_MAX: usize = 4096;
-pub const SMALL_ANSWER_BYTES: usize = 64 << 10;
+pub const SMALL_RESPONSE_BYTES: usize = 64 << 10;
 /// A `BatchCommands` response message is sent once it reaches this size.
-pub const JOINED_ANSWERS_BYTES: usize = 1 << 20;
+pub const BATCH_RESPONSE_BYTES: usize = 1 << 20;
 /// The maximum number of pending commands on one `BatchCommands` stream. At the limit, the server stops reading the stream.
 pub const STREAM_COMMANDS_MAX: usize = 1024;
 /// A separate limit for pessimistic lock requests, which may wait for the lock holder's later command on the same stream.
@@ -43,15 +43,15 @@ pub const DEADLINE_MAX: Duration = Duration::from_secs(600);
 pub enum LimitExceeded {
     #[error("key of {0} bytes exceeds the limit of {max}", max = KEY_BYTES_MAX)]
     Key(usize),
-    #[error("response exceeds the limit of {max} bytes: request less data", max = ANSWER_BYTES_MAX)]
+    #[error("response exceeds the limit of {max} bytes: request less data", max = RESPONSE_BYTES_MAX)]
     Answer,
     /// Unlike the others, this condition is transient. Clients receive `ServerIsBusy`.
-    #[error("{ANSWERS_WAIT}")]
+    #[error("{RESPONSES_BUSY_REASON}")]
     Answers,
 }
 
 /// The reason in the `ServerIsBusy` error for [`LimitExceeded::Answers`].
-pub const ANSWERS_WAIT: &str = "too many large responses are in flight";
+pub const RESPONSES_BUSY_REASON: &str = "too many large responses are in flight";
 
 /// Rejects a key that is too long.
 pub fn check_key(key: &[u8]) -> Result<(), LimitExceeded> {
@@ -138,14 +138,14 @@ mod tests {
         let rows = [
             ("Request message", format!("{} MiB", MESSAGE_MAX >> 20)),
             ("Key", format!("{} KiB", KEY_BYTES_MAX >> 10)),
-            ("Keys and values in a response", format!("{} GiB", ANSWER_BYTES_MAX >> 30)),
+            ("Keys and values in a response", format!("{} GiB", RESPONSE_BYTES_MAX >> 30)),
             ("Reads that wait for that memory", RESPONSES_WAITING_MAX.to_string()),
             (
                 "Memory of unsent responses",
                 format!(
                     "{} GiB, plus responses of up to {} KiB",
-                    ANSWERS_BYTES_MAX >> 30,
-                    SMALL_ANSWER_BYTES >> 10
+                    RESPONSE_BUDGET_BYTES >> 30,
+                    SMALL_RESPONSE_BYTES >> 10
                 ),
             ),
             ("Pending commands per `BatchCommands` stream", STREAM_COMMANDS_MAX.to_string()),
@@ -206,12 +206,12 @@ mod tests {
     async fn admission_waits_and_then_rejects() {
         let admission = Admission::new(1, Duration::from_millis(5));
         let held = admission.enter(1).await.expect("free");
-        assert!(admission.enter(1).await.is_none(), "refused after the wait");
+        assert!(admission.enter(1).await.is_none(), "rejected after the wait");
         drop(held);
         assert!(admission.enter(1).await.is_some(), "free again");
-        let patient = Admission::new(1, Duration::from_secs(60));
-        let held = patient.enter(1).await.expect("free");
-        let (permit, ()) = tokio::join!(patient.enter(1), async { drop(held) });
-        assert!(permit.is_some(), "came free while waiting");
+        let long_wait = Admission::new(1, Duration::from_secs(60));
+        let held = long_wait.enter(1).await.expect("free");
+        let (permit, ()) = tokio::join!(long_wait.enter(1), async { drop(held) });
+        assert!(permit.is_some(), "a permit was released during the wait");
     }
 }

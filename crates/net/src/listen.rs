@@ -91,7 +91,7 @@ pub struct Served {
     /// The store's service, which bypasses `routes` because their layers would cost as much as a get. Requests with
     /// [`FORWARDED_HOST`] still go to `routes`.
     pub tikv: Option<TikvServer>,
-    pub beside: Option<Protocol>,
+    pub extra_protocol: Option<Protocol>,
     pub policy: Policy,
 }
 
@@ -211,18 +211,18 @@ impl Port {
         // `begin` has logged the reason.
         let Ok(connection) = connection else { return };
         let permissions = self.served.policy.permissions(self.address.ip(), connection.names.as_deref());
-        match self.served.beside.as_ref() {
-            Some(beside) if connection.first_byte() == Some(beside.first_byte) => {
-                if !permissions.has(beside.role) {
-                    return warn!(names = ?connection.names, "connection rejected: {}", beside.role.denial("this protocol"));
+        match self.served.extra_protocol.as_ref() {
+            Some(extra_protocol) if connection.first_byte() == Some(extra_protocol.first_byte) => {
+                if !permissions.has(extra_protocol.role) {
+                    return warn!(names = ?connection.names, "connection rejected: {}", extra_protocol.role.denial("this protocol"));
                 }
                 let _slot = tokio::select! {
-                    slot = self.slots.peer(), if beside.role == Role::Peer => slot,
-                    slot = self.slots.other_client(), if beside.role != Role::Peer => slot,
+                    slot = self.slots.peer(), if extra_protocol.role == Role::Peer => slot,
+                    slot = self.slots.other_client(), if extra_protocol.role != Role::Peer => slot,
                     _ = closed => return,
                 };
                 drop(pending);
-                stop.run_until_cancelled((beside.serve)(connection)).await;
+                stop.run_until_cancelled((extra_protocol.serve)(connection)).await;
             }
             _ => {
                 let slot = self.slots.try_http_client();

@@ -1,6 +1,6 @@
 //! Transfers PD leadership before a graceful shutdown, so that clients do not wait for an election.
 
-use net::drain::soon;
+use net::drain::poll_until;
 use pd::{MemberId, Request};
 use tracing::info;
 
@@ -19,7 +19,7 @@ pub async fn leadership(handle: &pd::Handle) {
         }
         // This fails only if the member is no longer the leader.
         let _outcome = service::ask(handle, Request::TransferLeader(MemberId(member.id))).await;
-        if soon(|| !handle.status().leads()).await {
+        if poll_until(|| !handle.status().leads()).await {
             info!(to = member.name, "transferred PD leadership");
             return;
         }

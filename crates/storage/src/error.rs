@@ -17,7 +17,7 @@
 
 use base::codec;
 use engine::kv;
-use net::limits::{ANSWERS_WAIT, LimitExceeded};
+use net::limits::{LimitExceeded, RESPONSES_BUSY_REASON};
 use proto::errorpb;
 use proto::kvrpcpb::KeyError;
 use proto::metapb::Region;
@@ -138,7 +138,12 @@ fn corrupt_replica() -> WireError {
 }
 
 fn response_budget_exhausted() -> WireError {
-    of_region(kv::Error::Busy { reason: ANSWERS_WAIT }, OpKind::Read)
+    of_region(
+        kv::Error::Busy {
+            reason: RESPONSES_BUSY_REASON,
+        },
+        OpKind::Read,
+    )
 }
 
 /// Converts the region error of a transactional request, which is always idempotent. If the deadline passed before anything was

@@ -180,7 +180,7 @@ fn serve(
     let routes = service::forward::layer(routes, handle.clone(), security.dialer.clone());
     let served = Served {
         routes: pd_server::tidb::extend(routes, handle.clone(), security.dialer.clone()),
-        beside: Some(service::tso::frames(handle.clone())),
+        extra_protocol: Some(service::tso::frames(handle.clone())),
         policy: config.access_policy(),
         ..Served::default()
     };

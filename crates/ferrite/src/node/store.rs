@@ -234,7 +234,7 @@ impl StoreNode {
         let served = listen::Served {
             routes,
             tikv: Some(tikv.into_server()),
-            beside: Some(receiver.into_protocol()),
+            extra_protocol: Some(receiver.into_protocol()),
             policy: config.access_policy(),
         };
         let listener = listen::serve(port, served, config.server.connections_max, security.acceptor.clone());

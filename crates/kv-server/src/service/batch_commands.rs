@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use net::inline_wake;
-use net::limits::{JOINED_ANSWERS_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
+use net::limits::{BATCH_RESPONSE_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
 use prost::Message;
 use proto::kvrpcpb::{KeyError, RawGetRequest, RawGetResponse};
 use proto::tikvpb::batch_commands_request::request::Cmd as Request;
@@ -257,7 +257,7 @@ where
     }
 
     fn is_full(&self) -> bool {
-        self.ready.responses.len() >= RESPONSES_MAX || self.ready_bytes >= JOINED_ANSWERS_BYTES
+        self.ready.responses.len() >= RESPONSES_MAX || self.ready_bytes >= BATCH_RESPONSE_BYTES
     }
 }
 

@@ -73,11 +73,11 @@ impl Sink {
         });
         let receiver = service::Receiver::new(cluster, RECEIVER, reported, deliver, begin, &TransportConfig::default());
         let routes = tonic::service::Routes::new(receiver.clone().into_service()).into_axum_router();
-        let beside = Some(receiver.into_protocol());
+        let extra_protocol = Some(receiver.into_protocol());
         let served = listen::Served {
             routes,
             tikv: None,
-            beside,
+            extra_protocol,
             policy: Default::default(),
         };
         let listener = listen::serve(port, served, 100, None).expect("a bound socket can be served");

@@ -61,7 +61,7 @@ async fn connections_of_http_do_not_keep_the_other_protocol_out() {
         Box::pin(async move { connection.write_all(b"!").await.expect("it is open") })
     };
     let served = Served {
-        beside: Some(Protocol {
+        extra_protocol: Some(Protocol {
             first_byte: b'f',
             role: Role::Client,
             serve: Arc::new(greet),
@@ -119,7 +119,7 @@ async fn requests_that_outlast_the_drain_are_ended() {
     assert!(!listener.stop(Duration::from_millis(20)).await, "all still ran");
     must_run(&count, 0).await;
     for answer in answers {
-        assert!(answer.await.expect("no panic").is_err(), "the client is told");
+        assert!(answer.await.expect("no panic").is_err(), "the client gets an error");
     }
 }
 
@@ -149,7 +149,7 @@ async fn shutdown_waits_only_for_uncancelled_requests() {
     }
     go_on.cancel();
     for answer in awaited {
-        assert!(answer.await.expect("no panic").expect("is answered").status().is_success());
+        assert!(answer.await.expect("no panic").expect("a response").status().is_success());
     }
     assert!(stopped.await.expect("no panic"), "nothing was cut off");
 }

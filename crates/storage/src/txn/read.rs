@@ -11,7 +11,7 @@ use std::sync::Arc;
 use base::{Ts, codec};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::kv::{self, RegionSnapshot, SnapshotRef, view};
-use net::limits::{ANSWER_BYTES_MAX, LimitExceeded, ResponseQuota};
+use net::limits::{LimitExceeded, RESPONSE_BYTES_MAX, ResponseQuota};
 use proto::kvrpcpb::{KeyRange, KvPair, LockInfo, MvccInfo};
 use txn::lock::Locked;
 use txn::mvcc::{self, Found, Locks, ReadOptions, Scanner};
@@ -284,7 +284,7 @@ async fn history(call: &Call, snapshot: SnapshotRef, key: Key, memory: Option<Lo
         run_blocking_read(move || Ok(mvcc::history(&*snapshot, &key, bytes_max)?))
     };
     let history = match read(SMALL_HISTORY_BYTES).await? {
-        None => budget::run_beyond_budget(call.deadline, read(ANSWER_BYTES_MAX)).await?,
+        None => budget::run_beyond_budget(call.deadline, read(RESPONSE_BYTES_MAX)).await?,
         small => small,
     };
     let mut history = history.ok_or(LimitExceeded::Answer)?;

@@ -15,7 +15,7 @@ use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A PD whose listener passes connections with the frame preface to the protocol that `beside` returns.
+/// A PD whose listener passes connections with the frame preface to the protocol that `extra_protocol` returns.
 struct Listening {
     listener: Listener,
     pd: Pd,
@@ -23,13 +23,13 @@ struct Listening {
 }
 
 impl Listening {
-    fn start(beside: impl FnOnce(Handle) -> Option<Protocol>) -> Listening {
+    fn start(extra_protocol: impl FnOnce(Handle) -> Option<Protocol>) -> Listening {
         let dir = tempfile::tempdir().unwrap();
         let port = listen::bind("127.0.0.1:0".parse().unwrap(), "--pd-addr").unwrap();
         let pd = open_alone(&dir.path().join("pd"), format!("http://{}", port.local_addr().unwrap()));
         let served = Served {
             routes: routes(pd.handle().clone()),
-            beside: beside(pd.handle().clone()),
+            extra_protocol: extra_protocol(pd.handle().clone()),
             ..Served::default()
         };
         let listener = listen::serve(port, served, 100, None).unwrap();
@@ -150,8 +150,8 @@ async fn our_client_falls_back_to_grpc_if_frames_are_rejected_or_ignored() {
         role: net::access::Role::Client,
         serve: Arc::new(|connection| std::future::pending().map(move |()| drop(connection)).boxed()),
     };
-    for beside in [None, Some(swallows)] {
-        let pd = Listening::start(|_| beside);
+    for extra_protocol in [None, Some(swallows)] {
+        let pd = Listening::start(|_| extra_protocol);
         let client = pd.client().await;
         let before = pd.timestamp().await;
         assert!(client.timestamp().await.unwrap() > before);

@@ -15,7 +15,7 @@ use proto::kvrpcpb::KvPair;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
 use super::{
-    ANSWER_BYTES_MAX, ANSWERS_BYTES_MAX, JOINED_ANSWERS_BYTES, LimitExceeded, RESPONSES_WAITING_MAX, SMALL_ANSWER_BYTES,
+    BATCH_RESPONSE_BYTES, LimitExceeded, RESPONSE_BUDGET_BYTES, RESPONSE_BYTES_MAX, RESPONSES_WAITING_MAX, SMALL_RESPONSE_BYTES,
 };
 
 /// Responses up to this size are not counted, because a stream has at most about a thousand pending.
@@ -30,7 +30,7 @@ static PROCESS: LazyLock<Budget> = LazyLock::new(|| {
         "ferrite_server_responses_waiting",
         "Reads that wait for memory for their response.",
     );
-    Budget::new(ANSWERS_BYTES_MAX, held, waiting)
+    Budget::new(RESPONSE_BUDGET_BYTES, held, waiting)
 });
 
 struct Budget {
@@ -155,7 +155,7 @@ pub struct ResponseQuota {
 
 impl Default for ResponseQuota {
     fn default() -> ResponseQuota {
-        ResponseQuota::of(ANSWER_BYTES_MAX)
+        ResponseQuota::of(RESPONSE_BYTES_MAX)
     }
 }
 
@@ -165,7 +165,7 @@ impl ResponseQuota {
         ResponseQuota {
             left: bytes,
             uncounted: 0,
-            step: SMALL_ANSWER_BYTES,
+            step: SMALL_RESPONSE_BYTES,
             may_exceed_budget: false,
             share: Share::empty(&PROCESS),
         }
@@ -175,7 +175,7 @@ impl ResponseQuota {
     /// one message.
     pub fn of_gets() -> ResponseQuota {
         ResponseQuota {
-            step: JOINED_ANSWERS_BYTES,
+            step: BATCH_RESPONSE_BYTES,
             ..ResponseQuota::of(usize::MAX)
         }
     }
@@ -218,9 +218,9 @@ mod tests {
         Box::leak(Box::new(Budget::new(bytes_max, gauge(), gauge())))
     }
 
-    fn within(budget: &'static Budget, room: ResponseQuota) -> ResponseQuota {
+    fn within(budget: &'static Budget, quota: ResponseQuota) -> ResponseQuota {
         let share = Share::empty(budget);
-        ResponseQuota { share, ..room }
+        ResponseQuota { share, ..quota }
     }
 
     #[tokio::test]
