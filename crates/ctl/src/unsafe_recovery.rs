@@ -60,7 +60,7 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &Rescue
         if work.carry_out(&plan, &mut told).await? {
             news = MonoTime::now();
         }
-        let is_hopeless = plan.steps.iter().all(|step| matches!(step.choice, Choice::Refused(_)));
+        let is_hopeless = plan.steps.iter().all(|step| matches!(step.choice, Choice::Rejected(_)));
         let patience = if is_hopeless { PATIENCE / 12 } else { PATIENCE };
         if MonoTime::now().since(news) >= patience {
             told.iter()
@@ -148,7 +148,7 @@ impl Work<'_> {
         for step in &plan.steps {
             let id = step.best.id();
             let outcome = match &step.choice {
-                Choice::Refused(reason) => Err(reason.clone()),
+                Choice::Rejected(reason) => Err(reason.clone()),
                 // A log may contain a split, so the regions' ranges are known only after all logs are applied.
                 Choice::OnlyVoter { .. } if waits => continue,
                 Choice::ApplyLog { store } | Choice::OnlyVoter { store, .. } => {

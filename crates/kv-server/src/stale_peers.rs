@@ -33,8 +33,8 @@ impl StalePeers {
     pub fn ask(&self, query: RaftMessage) {
         let (link, transport) = (self.link.clone(), self.transport.clone());
         self.runtime.spawn(async move {
-            match questions(&*link, &query).await {
-                Ok(questions) => transport.send(questions),
+            match membership_queries(&*link, &query).await {
+                Ok(membership_queries) => transport.send(membership_queries),
                 Err(error) => {
                     debug!(region_id = query.region_id, error = %base::log::chain(&error), "failed to look up a region's current peers");
                 }
@@ -43,16 +43,16 @@ impl StalePeers {
     }
 }
 
-async fn questions(link: &dyn PdLink, query: &RaftMessage) -> Result<Vec<RaftMessage>, Error> {
+async fn membership_queries(link: &dyn PdLink, query: &RaftMessage) -> Result<Vec<RaftMessage>, Error> {
     let region = link.region(RegionId(query.region_id), deadline()).await?;
-    let questions = store::questions(query, region.as_ref());
-    if questions.is_empty() {
+    let membership_queries = store::membership_queries(query, region.as_ref());
+    if membership_queries.is_empty() {
         let stores = link.stores(deadline()).await?;
         Ok(store::membership_queries_to(
             query,
             stores.iter().map(|store| StoreId(store.id)),
         ))
     } else {
-        Ok(questions)
+        Ok(membership_queries)
     }
 }

@@ -144,8 +144,8 @@ pub struct Applied {
 #[derive(Default)]
 pub struct Outcome {
     pub applied: Option<Applied>,
-    pub answers: Vec<(Reply<()>, std::result::Result<(), KvError>)>,
-    pub admin_answers: Vec<(AdminReply, std::result::Result<(), AdminError>)>,
+    pub write_results: Vec<(Reply<()>, std::result::Result<(), KvError>)>,
+    pub admin_results: Vec<(AdminReply, std::result::Result<(), AdminError>)>,
     /// A Raft snapshot to generate and report to the peer.
     pub generate: Option<Generate>,
     /// Digests to compute on another thread.
@@ -369,9 +369,9 @@ impl Applier {
         }
         self.applied = position;
         outcome
-            .answers
+            .write_results
             .extend(entry.replies.into_iter().map(|reply| (reply, result.clone())));
-        outcome.admin_answers.extend(entry.admin.map(|reply| (reply, admin_result)));
+        outcome.admin_results.extend(entry.admin.map(|reply| (reply, admin_result)));
         if self.batch.bytes() >= BATCH_BYTES {
             self.write_batch()?;
         }

@@ -23,7 +23,7 @@ pub enum AdminError {
     #[error(transparent)]
     Region(#[from] engine::kv::Error),
     #[error("change of region {region} is rejected: {reason}")]
-    Refused { region: base::RegionId, reason: &'static str },
+    Rejected { region: base::RegionId, reason: &'static str },
 }
 
 /// Returns a slight overestimate of a change's encoded size.
@@ -173,7 +173,7 @@ pub(crate) fn raft_conf_change(changes: &[ConfOne]) -> ConfChangeV2 {
 /// arguments, so the proposing leader and every applier agree. For joint consensus, see Ongaro's thesis, section 4.3.
 pub fn apply_conf_change(region: &Region, epoch: RegionEpoch, changes: &[ConfOne]) -> Result<Region, AdminError> {
     let reject = |reason| {
-        Err(AdminError::Refused {
+        Err(AdminError::Rejected {
             region: base::RegionId(region.id),
             reason,
         })
@@ -410,7 +410,7 @@ mod tests {
             vec![moved],
         ] {
             assert!(
-                matches!(apply_conf_change(&r, NOW, &changes), Err(AdminError::Refused { .. })),
+                matches!(apply_conf_change(&r, NOW, &changes), Err(AdminError::Rejected { .. })),
                 "{changes:?}"
             );
         }

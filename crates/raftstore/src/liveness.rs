@@ -26,7 +26,7 @@ const REFRESH_TICKS: u64 = 10;
 pub struct TickOutput {
     pub send: Vec<RaftMessage>,
     /// The stores that became unreachable in this tick.
-    pub silent: Vec<StoreId>,
+    pub unreachable: Vec<StoreId>,
 }
 
 pub struct StoreLiveness {
@@ -36,7 +36,7 @@ pub struct StoreLiveness {
     ticks: u64,
     /// The time of the last heartbeat from each store that shares a region with this one. It starts when the store is discovered.
     last_heartbeat: BTreeMap<StoreId, MonoTime>,
-    silent: BTreeSet<StoreId>,
+    unreachable: BTreeSet<StoreId>,
     /// The stores whose disks are almost or completely full, including this one.
     full: BTreeMap<StoreId, DiskSpace>,
 }
@@ -49,7 +49,7 @@ impl StoreLiveness {
             timeout: config.election_timeout(),
             ticks: 0,
             last_heartbeat: BTreeMap::new(),
-            silent: BTreeSet::new(),
+            unreachable: BTreeSet::new(),
             full: BTreeMap::new(),
         }
     }
@@ -108,7 +108,7 @@ impl StoreLiveness {
         if self.space(self.me) != DiskSpace::Full || !self.has_majority_better_than(region, DiskSpace::AlmostFull) {
             return Vec::new();
         }
-        let has_space = |store| self.space(store) == DiskSpace::Enough && !self.is_silent(store);
+        let has_space = |store| self.space(store) == DiskSpace::Enough && !self.is_unreachable(store);
         let voters = region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
         voters
             .filter(|peer| has_space(StoreId(peer.store_id)))
@@ -126,7 +126,7 @@ impl StoreLiveness {
     fn has_majority_better_than(&self, region: &Region, limit: DiskSpace) -> bool {
         let is_healthy = |id: &&u64| {
             let store = crate::region::peer_of(region, PeerId(**id)).map(|peer| StoreId(peer.store_id));
-            store.is_some_and(|store| self.space(store) < limit && !self.is_silent(store))
+            store.is_some_and(|store| self.space(store) < limit && !self.is_unreachable(store))
         };
         let conf = crate::region::conf_state(region);
         [&conf.voters, &conf.voters_outgoing]
@@ -147,7 +147,7 @@ impl StoreLiveness {
         let store = StoreId(from.store_id);
         if let Some(last_heartbeat) = self.last_heartbeat.get_mut(&store).filter(|_| to.store_id == self.me.0) {
             *last_heartbeat = now;
-            self.silent.remove(&store);
+            self.unreachable.remove(&store);
             let space = match (message.disk_exhausted, message.disk_full) {
                 (true, _) => DiskSpace::Full,
                 (false, true) => DiskSpace::AlmostFull,
@@ -162,7 +162,7 @@ impl StoreLiveness {
         if self.ticks.is_multiple_of(REFRESH_TICKS) {
             let neighbours = neighbours();
             self.last_heartbeat.retain(|store, _| neighbours.contains(store));
-            self.silent.retain(|store| neighbours.contains(store));
+            self.unreachable.retain(|store| neighbours.contains(store));
             self.full.retain(|store, _| *store == self.me || neighbours.contains(store));
             for store in neighbours.into_iter().filter(|store| *store != self.me) {
                 self.last_heartbeat.entry(store).or_insert(now);
@@ -175,8 +175,8 @@ impl StoreLiveness {
         }
         self.ticks += 1;
         for (&store, &last_heartbeat) in &self.last_heartbeat {
-            if now.since(last_heartbeat) >= self.timeout && self.silent.insert(store) {
-                beat.silent.push(store);
+            if now.since(last_heartbeat) >= self.timeout && self.unreachable.insert(store) {
+                beat.unreachable.push(store);
                 // An unreachable store accepts no writes, so its disk does not matter.
                 self.full.remove(&store);
             }
@@ -185,13 +185,13 @@ impl StoreLiveness {
     }
 
     /// Returns the number of stores that have sent no heartbeat for an election timeout.
-    pub fn silent(&self) -> usize {
-        self.silent.len()
+    pub fn unreachable(&self) -> usize {
+        self.unreachable.len()
     }
 
     /// Returns true if the store has sent no heartbeat for an election timeout.
-    pub fn is_silent(&self, store: StoreId) -> bool {
-        self.silent.contains(&store)
+    pub fn is_unreachable(&self, store: StoreId) -> bool {
+        self.unreachable.contains(&store)
     }
 }
 
@@ -238,7 +238,7 @@ mod tests {
     fn tick(of: &mut StoreLiveness, to: &mut StoreLiveness, now: MonoTime) -> Vec<StoreId> {
         let beat = of.on_tick(now, two);
         beat.send.iter().for_each(|message| to.on_message(message, now));
-        beat.silent
+        beat.unreachable
     }
 
     #[test]
@@ -254,22 +254,26 @@ mod tests {
             if let Some(two) = two {
                 tick(two, one, now);
             }
-            one.on_tick(now, self::two).silent
+            one.on_tick(now, self::two).unreachable
         };
         for _ in 0..50 {
             assert_eq!(step(&mut one, Some(&mut two)), []);
         }
-        let silent: Vec<_> = (0..30).map(|_| step(&mut one, None)).collect();
-        let reported: Vec<_> = silent.iter().enumerate().filter(|(_, stores)| !stores.is_empty()).collect();
+        let unreachable: Vec<_> = (0..30).map(|_| step(&mut one, None)).collect();
+        let reported: Vec<_> = unreachable
+            .iter()
+            .enumerate()
+            .filter(|(_, stores)| !stores.is_empty())
+            .collect();
         assert!(
             matches!(reported[..], [(8..=10, stores)] if *stores == [StoreId(2)]),
             "{reported:?}"
         );
-        assert!(one.is_silent(StoreId(2)) && one.silent() == 1);
+        assert!(one.is_unreachable(StoreId(2)) && one.unreachable() == 1);
         for _ in 0..5 {
             assert_eq!(step(&mut one, Some(&mut two)), []);
         }
-        assert!(!one.is_silent(StoreId(2)) && one.silent() == 0);
+        assert!(!one.is_unreachable(StoreId(2)) && one.unreachable() == 0);
         let reported: usize = (0..30).map(|_| step(&mut one, None).len()).sum();
         assert_eq!(reported, 1);
     }
@@ -283,7 +287,7 @@ mod tests {
         assert_eq!(to, [2]);
         one.on_message(&message(StoreId(3), StoreId(1), DiskSpace::Full), START);
         one.on_message(&message(StoreId(2), StoreId(9), DiskSpace::Full), START + config.tick.0 * 100);
-        assert_eq!(one.on_tick(START + config.tick.0 * 100, two).silent, [StoreId(2)]);
+        assert_eq!(one.on_tick(START + config.tick.0 * 100, two).unreachable, [StoreId(2)]);
         assert!(!one.is_any_full());
     }
 

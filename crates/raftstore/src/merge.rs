@@ -107,7 +107,7 @@ fn check_epoch(region: &Region, epoch: RegionEpoch) -> Result<(), AdminError> {
 fn check_pair(source: &Region, target: &Region) -> Result<(), AdminError> {
     let reject = |reason| {
         let region = base::RegionId(source.id);
-        Err(AdminError::Refused { region, reason })
+        Err(AdminError::Rejected { region, reason })
     };
     let stores = |region: &Region| -> BTreeSet<u64> { region.peers.iter().map(|peer| peer.store_id).collect() };
     let touches = |a: &Region, b: &Region| !a.end_key.is_empty() && a.end_key == b.start_key;
@@ -220,9 +220,9 @@ mod tests {
             learning,
         ] {
             let prepared = prepare(&source, NOW, &target);
-            assert!(matches!(prepared, Err(AdminError::Refused { .. })), "{source:?}");
+            assert!(matches!(prepared, Err(AdminError::Rejected { .. })), "{source:?}");
             assert!(
-                matches!(commit(&target, NOW, &source), Err(AdminError::Refused { .. })),
+                matches!(commit(&target, NOW, &source), Err(AdminError::Rejected { .. })),
                 "{source:?}"
             );
         }

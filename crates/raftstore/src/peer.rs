@@ -390,14 +390,14 @@ impl Peer {
 fn reject(event: Event, region: RegionId, fx: &mut Effects) {
     let error = Error::RegionNotFound { region };
     match event {
-        Event::Write { reply, .. } | Event::Ingest { reply, .. } => fx.answers.push((reply, Err(error))),
+        Event::Write { reply, .. } | Event::Ingest { reply, .. } => fx.write_results.push((reply, Err(error))),
         Event::Read { reply, .. } => fx.read_errors.push((reply, error)),
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }
         | Event::Merge { reply, .. }
         | Event::UnsafeRecovery { reply, .. }
         | Event::Digest { reply, .. }
-        | Event::TransferLeader { reply, .. } => fx.admin_answers.push((reply, Err(error.into()))),
+        | Event::TransferLeader { reply, .. } => fx.admin_results.push((reply, Err(error.into()))),
         _ => {}
     }
 }

@@ -43,7 +43,7 @@ use proto::ferrite_raft::Ingest;
 use proto::metapb;
 
 pub use self::ballast::Ballast;
-use self::mailbox::{Refused, Router};
+use self::mailbox::{Rejected, Router};
 use crate::apply::{Applier, ApplyTask};
 use crate::command::ConfOne;
 use crate::config::Config;
@@ -67,15 +67,15 @@ pub trait Reporter: Send + Sync {
     fn split_wanted(&self, wanted: SplitWanted);
     /// Drops the state of a region that has left this store.
     fn forget(&self, region: RegionId);
-    /// Sends a membership query that no known peer has answered. See [`Effects::ask_placement`].
+    /// Sends a membership query that no known peer has answered. See [`Effects::membership_query`].
     fn ask_membership(&self, question: RaftMessage);
 }
 
 /// A closure that completes several requests.
-pub type Answers = Box<dyn FnOnce() + Send>;
+pub type Completions = Box<dyn FnOnce() + Send>;
 
-/// Runs [`Answers`], ideally on the threads where the callers wait. Waking each from a store thread costs a system call.
-pub type Answerer = Box<dyn Fn(Answers) + Send + Sync>;
+/// Runs [`Completions`], ideally on the threads where the callers wait. Waking each from a store thread costs a system call.
+pub type CompletionRunner = Box<dyn Fn(Completions) + Send + Sync>;
 
 /// The dependencies of a store.
 pub struct Parts {
@@ -89,7 +89,7 @@ pub struct Parts {
     pub space: Space,
     pub transport: Arc<dyn Transport>,
     pub reporter: Arc<dyn Reporter>,
-    pub answer: Answerer,
+    pub answer: CompletionRunner,
     pub garbage: digest::Garbage,
     /// Must differ at each start.
     pub seed: u64,
@@ -113,7 +113,7 @@ pub(crate) struct Shared {
     snapshots: Arc<FileSnapshots>,
     transport: Arc<dyn Transport>,
     reporter: Arc<dyn Reporter>,
-    answer: Answerer,
+    answer: CompletionRunner,
     fatal: Box<dyn Fn(&Error) + Send + Sync>,
     store: Mutex<Store>,
     liveness: Mutex<StoreLiveness>,
@@ -467,7 +467,7 @@ impl Shared {
     fn notify_of_unreachable_stores(&self, region: &metapb::Region) {
         let liveness = self.liveness.lock();
         let stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
-        for store in stores.filter(|store| liveness.is_silent(*store)) {
+        for store in stores.filter(|store| liveness.is_unreachable(*store)) {
             // The region may have been destroyed.
             let _gone = self.peers.send(RegionId(region.id), Event::StoreUnreachable(store));
         }
@@ -517,7 +517,7 @@ impl Shared {
             // The control thread runs for as long as there are senders.
             Ok(Decision::Destroy(peer)) => drop(self.control.send(control::Control::Destroy { region, peer })),
             Ok(Decision::Clear(regions)) => drop(self.control.send(control::Control::Clear(regions))),
-            Ok(Decision::Answer(answer)) => self.send(vec![answer]),
+            Ok(Decision::Respond(answer)) => self.send(vec![answer]),
             Ok(Decision::Drop) => {}
             Err(error) => self.die(&error),
         }
@@ -533,7 +533,7 @@ impl Shared {
         // timeout. A new region's first vote request often arrives during the split, when it is registered but has no mailbox.
         if !is_snapshot {
             match self.peers.try_send(region, event) {
-                Err(Refused::Gone(Event::Raft(early))) if crate::message::is_vote_request(early.kind) => {
+                Err(Rejected::Gone(Event::Raft(early))) if crate::message::is_vote_request(early.kind) => {
                     self.registry.buffer_early_message(*early);
                 }
                 Ok(()) | Err(_) => {}
@@ -581,13 +581,13 @@ impl Shared {
     fn send_request(&self, region: RegionId, event: Event) {
         match self.peers.try_send(region, event) {
             Ok(()) => {}
-            Err(Refused::Full(event)) => answer_error(
+            Err(Rejected::Full(event)) => answer_error(
                 event,
                 KvError::Busy {
                     reason: "too many requests are queued for the region",
                 },
             ),
-            Err(Refused::Gone(event)) => answer_error(event, KvError::RegionNotFound { region }),
+            Err(Rejected::Gone(event)) => answer_error(event, KvError::RegionNotFound { region }),
         }
     }
 }
@@ -609,13 +609,13 @@ pub(crate) fn answer_error(event: Event, error: KvError) {
 
 /// Calls the callbacks in `fx` with their results.
 pub(crate) fn complete_requests(fx: &mut Effects) {
-    for (reply, result) in fx.answers.drain(..) {
+    for (reply, result) in fx.write_results.drain(..) {
         reply(result);
     }
     for (reply, error) in fx.read_errors.drain(..) {
         reply(Err(error));
     }
-    for (reply, result) in fx.admin_answers.drain(..) {
+    for (reply, result) in fx.admin_results.drain(..) {
         reply(result);
     }
 }

@@ -100,7 +100,7 @@ pub struct Parts {
 /// so the proposing leader and every applier agree.
 pub fn split(region: &Region, epoch: RegionEpoch, new_regions: &[SplitOne]) -> Result<Parts, AdminError> {
     let reject = |reason| {
-        Err(AdminError::Refused {
+        Err(AdminError::Rejected {
             region: base::RegionId(region.id),
             reason,
         })
@@ -243,7 +243,7 @@ mod tests {
             vec![short],
         ] {
             assert!(
-                matches!(split(&r, NOW, &new_regions), Err(AdminError::Refused { .. })),
+                matches!(split(&r, NOW, &new_regions), Err(AdminError::Rejected { .. })),
                 "{new_regions:?}"
             );
         }

@@ -43,7 +43,7 @@ pub enum Decision {
     /// Destroy the peers of these merged regions. They block a Raft snapshot, which the leader will resend.
     Clear(Vec<RegionId>),
     /// Send this response, which reports that a peer was removed.
-    Answer(RaftMessage),
+    Respond(RaftMessage),
     Drop,
 }
 
@@ -332,7 +332,7 @@ impl Store {
             key,
             region: region.clone(),
         })?;
-        assert!(outcome.answers.is_empty(), "no request is pending during recovery");
+        assert!(outcome.write_results.is_empty(), "no request is pending during recovery");
         Ok((region, key.position))
     }
 
@@ -381,7 +381,7 @@ impl Store {
             std::cmp::Ordering::Greater => Ok(Decision::Destroy(peer)), // The sender's retry creates the new peer.
             std::cmp::Ordering::Equal => match &range {
                 Some(region) if is_removed(region, message) => {
-                    Ok(Decision::Answer(removed_response(message, region.region_epoch)))
+                    Ok(Decision::Respond(removed_response(message, region.region_epoch)))
                 }
                 // The snapshot would overwrite another region's data.
                 _ if !self.reserve_snapshot_range(message) => {
@@ -412,7 +412,7 @@ impl Store {
                 .filter(|tombstone| tombstone.merged_into.is_some())
                 .map(|tombstone| merged_response(question, &tombstone)),
         };
-        answer.map_or(Decision::Drop, Decision::Answer)
+        answer.map_or(Decision::Drop, Decision::Respond)
     }
 
     fn on_message_for_unknown_peer(&mut self, message: &RaftMessage, now: MonoTime) -> Result<Decision> {
@@ -424,7 +424,7 @@ impl Store {
         if let Some(tombstone) = tombstone.as_ref().filter(|tombstone| tombstone.merged_into.is_some()) {
             // The sender waits for a leader of a region that no longer exists.
             return Ok(if lacks_leader(message) {
-                Decision::Answer(merged_response(message, tombstone))
+                Decision::Respond(merged_response(message, tombstone))
             } else {
                 Decision::Drop
             });
@@ -433,7 +433,7 @@ impl Store {
         if let Some(tombstone) = was_here.as_ref().filter(|tombstone| tombstone.applied.index > 0)
             && message::asks_for_pre_vote(message.kind)
         {
-            return Ok(Decision::Answer(message::removed_peer_vote_response(
+            return Ok(Decision::Respond(message::removed_peer_vote_response(
                 message,
                 tombstone.applied,
             )));
@@ -644,8 +644,8 @@ pub(crate) fn merging_of(state: &RegionState) -> Option<Merging> {
     })
 }
 
-/// Addresses a membership query ([`crate::peer::Effects::ask_placement`]) to every other store that now holds the region.
-pub fn questions(question: &RaftMessage, region: Option<&Region>) -> Vec<RaftMessage> {
+/// Addresses a membership query ([`crate::peer::Effects::membership_query`]) to every other store that now holds the region.
+pub fn membership_queries(question: &RaftMessage, region: Option<&Region>) -> Vec<RaftMessage> {
     let asker = question.from.map_or(0, |peer| peer.store_id);
     let peers = region.into_iter().flat_map(|region| &region.peers);
     let ask = |peer: &PeerMeta| RaftMessage {

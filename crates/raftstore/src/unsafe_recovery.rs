@@ -57,7 +57,7 @@ const APPLY_BYTES: u64 = 8 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum UnsafeRecoveryError {
     #[error("region {region}: {reason}")]
-    Refused { region: RegionId, reason: String },
+    Rejected { region: RegionId, reason: String },
     #[error(transparent)]
     Store(#[from] Error),
 }
@@ -66,7 +66,7 @@ type Result<T> = std::result::Result<T, UnsafeRecoveryError>;
 
 fn reject<T>(region: RegionId, reason: impl Into<String>) -> Result<T> {
     let reason = reason.into();
-    Err(UnsafeRecoveryError::Refused { region, reason })
+    Err(UnsafeRecoveryError::Rejected { region, reason })
 }
 
 /// A stopped store, opened for unsafe recovery. Opening it finishes any work that a crash interrupted, as a normal start does.

@@ -335,7 +335,9 @@ impl Store {
             Message::RequestHeartbeats => self.report_all(now, out),
             Message::Operator { region, epoch, operator } => self.on_operator(now, region, epoch, *operator, out),
             Message::Ids { id, first } => self.on_ids(now, id, first),
-            Message::MembershipQueries(questions) => questions.into_iter().for_each(|question| self.send_raft(question, out)),
+            Message::MembershipQueries(membership_queries) => membership_queries
+                .into_iter()
+                .for_each(|question| self.send_raft(question, out)),
             Message::AskReadIndex { id, request } => self.service.on_read_index(now, from, id, request),
             Message::AskSafeTs { id, request } => self.service.on_safe_ts(now, from, id, request),
             Message::Stage { id, file } => self.service.on_stage(from, id, *file),
@@ -363,7 +365,7 @@ impl Store {
                 self.count_dropped(&message);
                 return false;
             }
-            Decision::Answer(answer) => {
+            Decision::Respond(answer) => {
                 self.send_raft(answer, out);
                 return false;
             }
@@ -526,17 +528,17 @@ impl Store {
         );
         self.writes.extend(fx.writes);
         self.withhold_from_full_stores(region, &mut fx.send);
-        let tell = fx.tell.into_iter();
+        let send_merge = fx.send_merge.into_iter();
         fx.send
             .into_iter()
-            .chain(tell)
+            .chain(send_merge)
             .for_each(|message| self.send_raft(message, out));
         fx.send_snapshot
             .into_iter()
             .for_each(|message| self.send_snapshot(now, message, out));
-        fx.answers.into_iter().for_each(|(reply, result)| reply(result));
+        fx.write_results.into_iter().for_each(|(reply, result)| reply(result));
         fx.read_errors.into_iter().for_each(|(reply, error)| reply(Err(error)));
-        fx.admin_answers.into_iter().for_each(|(reply, result)| reply(result));
+        fx.admin_results.into_iter().for_each(|(reply, result)| reply(result));
         for read in fx.serve {
             let view = RegionView::new(self.data.engine.snapshot(), read.region, read.term);
             (read.reply)(Ok(Arc::new(view)));
@@ -562,7 +564,7 @@ impl Store {
         if let Some(report) = fx.report {
             out.send.push((Node::Pd, Message::RegionHeartbeat(Box::new(report))));
         }
-        if let Some(question) = fx.ask_placement {
+        if let Some(question) = fx.membership_query {
             self.counts.add("membership_query_sent");
             out.send.push((Node::Pd, Message::AskMembership(question)));
         }
@@ -605,9 +607,9 @@ impl Store {
                 .add_many("merge_applied_where_source_led", u64::from(cell.peer.is_leader()));
             let mut fx = Effects::default();
             cell.peer.destroy(&mut fx);
-            fx.answers.into_iter().for_each(|(reply, result)| reply(result));
+            fx.write_results.into_iter().for_each(|(reply, result)| reply(result));
             fx.read_errors.into_iter().for_each(|(reply, error)| reply(Err(error)));
-            fx.admin_answers.into_iter().for_each(|(reply, result)| reply(result));
+            fx.admin_results.into_iter().for_each(|(reply, result)| reply(result));
         }
         self.service.host.publish(region, None);
         self.writes.retain(|write| write.region != region);
@@ -670,8 +672,8 @@ impl Store {
         self.resume_with(region, std::mem::take(&mut outcome.resumed));
         self.begin_task(now, region, out);
         self.propagate_merge(now, region, &outcome, out);
-        outcome.answers.into_iter().for_each(|(reply, result)| reply(result));
-        outcome.admin_answers.into_iter().for_each(|(reply, result)| reply(result));
+        outcome.write_results.into_iter().for_each(|(reply, result)| reply(result));
+        outcome.admin_results.into_iter().for_each(|(reply, result)| reply(result));
         if let Some(job) = outcome.generate {
             let snapshots = self.data.snapshots.clone();
             let work = move || Event::Generated(snapshots.generate(&job).ok());

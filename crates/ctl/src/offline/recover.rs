@@ -190,7 +190,7 @@ fn carry_out(survivors: &Survivors, plan: &Plan, failed: &mut BTreeSet<RegionId>
                     eprintln!("region {id} on store {}: {told}", disk.id);
                     changed = true;
                 }
-                Err(UnsafeRecoveryError::Refused { reason, .. }) => {
+                Err(UnsafeRecoveryError::Rejected { reason, .. }) => {
                     eprintln!("region {id} on store {}: rejected: {reason}", disk.id);
                     failed.insert(id);
                     changed = true;
@@ -214,7 +214,7 @@ fn carry_out_one(unsafe_recovery: &mut UnsafeRecovery, step: &Step) -> Result<St
             ))
         }
         Choice::ApplyLog { .. } => Ok(format!("applied its log up to entry {}", unsafe_recovery.apply_log(id)?)),
-        Choice::Refused(_) => Ok("left unchanged".to_owned()),
+        Choice::Rejected(_) => Ok("left unchanged".to_owned()),
     }
 }
 
@@ -226,7 +226,7 @@ pub(crate) fn row(step: &Step, form: Form) -> Vec<Field> {
         Choice::ApplyLog { .. } => ("apply its log, then check again", None),
         Choice::OnlyVoter { rolls_back: true, .. } => ("abort its merge, make it the only voter", None),
         Choice::OnlyVoter { .. } => ("make it the only voter", None),
-        Choice::Refused(reason) => ("none", Some(reason.as_str())),
+        Choice::Rejected(reason) => ("none", Some(reason.as_str())),
     };
     vec![
         ("region", best.region.id.into()),
@@ -269,7 +269,7 @@ pub(crate) fn tell(plan: &Plan, form: Form) {
 fn farewell(left: &Plan, form: Form) -> bool {
     for step in &left.steps {
         let what = match &step.choice {
-            Choice::Refused(reason) => reason.clone(),
+            Choice::Rejected(reason) => reason.clone(),
             Choice::ApplyLog { store } | Choice::OnlyVoter { store, .. } => {
                 format!(
                     "must be done on the machine of store {store}; then regenerate all reports and repeat this command on every machine"

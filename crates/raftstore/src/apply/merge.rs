@@ -39,10 +39,10 @@ impl Applier {
             for entry in entries {
                 let unknown = engine::kv::Error::Deadline;
                 outcome
-                    .answers
+                    .write_results
                     .extend(entry.replies.into_iter().map(|reply| (reply, Err(unknown.clone()))));
                 outcome
-                    .admin_answers
+                    .admin_results
                     .extend(entry.admin.map(|reply| (reply, Err(unknown.clone().into()))));
             }
         }
@@ -52,7 +52,7 @@ impl Applier {
         let region = RegionId(self.region.id);
         match self.merging {
             None => Ok(()),
-            Some(_) => Err(AdminError::Refused {
+            Some(_) => Err(AdminError::Rejected {
                 region,
                 reason: "the region is merging",
             }),
@@ -106,7 +106,7 @@ impl Applier {
                 .map(|merged| (merged, Step::Commit(source)))
         } else if command.rollback_merge {
             let is_prepared = self.merging.is_some();
-            let error = AdminError::Refused {
+            let error = AdminError::Rejected {
                 region: RegionId(self.region.id),
                 reason: "the region is not merging",
             };

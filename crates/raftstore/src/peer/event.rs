@@ -203,11 +203,11 @@ pub struct Effects {
     /// Messages that are sent together with a Raft snapshot's file.
     pub send_snapshot: Vec<RaftMessage>,
     /// Messages whose receiver can be on this store.
-    pub tell: Vec<RaftMessage>,
+    pub send_merge: Vec<RaftMessage>,
     pub apply: Vec<ApplyTask>,
-    pub answers: Vec<(Reply<()>, Result<(), Error>)>,
+    pub write_results: Vec<(Reply<()>, Result<(), Error>)>,
     pub read_errors: Vec<(Reply<SnapshotRef>, Error)>,
-    pub admin_answers: Vec<(AdminReply, Result<(), AdminError>)>,
+    pub admin_results: Vec<(AdminReply, Result<(), AdminError>)>,
     pub serve: Vec<ServeRead>,
     pub fetch: Vec<Fetch>,
     /// A new delegate for readers on other threads. `Some(None)` withdraws the current one.
@@ -230,8 +230,8 @@ pub struct Effects {
     /// `Some(true)` stops [`Event::Tick`], and `Some(false)` resumes it.
     pub hibernates: Option<bool>,
     /// No known peer has answered whether this one is still a member; they may all have moved. The shell asks PD for the
-    /// region's current stores, and sends them [`crate::store::questions`].
-    pub ask_placement: Option<Box<RaftMessage>>,
+    /// region's current stores, and sends them [`crate::store::membership_queries`].
+    pub membership_query: Option<Box<RaftMessage>>,
     pub transitions: Vec<Transition>,
     /// This peer is no longer a member. Destroy it and its data.
     pub destroy: bool,

@@ -85,7 +85,7 @@ impl Prepared {
 impl Peer {
     pub(super) fn on_merge(&mut self, epoch: RegionEpoch, target: Region, reply: AdminReply, fx: &mut Effects) {
         if let Err(error) = self.check_merge(epoch, &target) {
-            return fx.admin_answers.push((reply, Err(error)));
+            return fx.admin_results.push((reply, Err(error)));
         }
         let peers = self.region.peers.iter().map(|peer| peer.id);
         self.merge.probe = Some(Probe {
@@ -116,7 +116,7 @@ impl Peer {
         };
         match proposed {
             Ok(()) => self.track_proposal(now, Vec::new(), Some(probe.reply)),
-            Err(error) => fx.admin_answers.push((probe.reply, Err(error))),
+            Err(error) => fx.admin_results.push((probe.reply, Err(error))),
         }
     }
 
@@ -153,7 +153,7 @@ impl Peer {
     }
 
     fn rejected(&self, reason: &'static str) -> AdminError {
-        AdminError::Refused {
+        AdminError::Rejected {
             region: self.region_id(),
             reason,
         }
@@ -263,7 +263,7 @@ impl Peer {
         if !self.is_leader() {
             let message = self.message(Kind::WentOn, prepared);
             let leader = self.leader().filter(|leader| leader.id != self.me.id);
-            fx.tell
+            fx.send_merge
                 .extend(leader.map(|leader| self.envelope(self.region.id, leader, message)));
             return;
         }
@@ -317,8 +317,8 @@ impl Peer {
             return;
         };
         let target = &prepared.merging.target;
-        let tell = |peer: &metapb::Peer| self.envelope(target.id, *peer, self.message(kind, prepared));
-        fx.tell.extend(target.peers.iter().map(tell));
+        let message_to = |peer: &metapb::Peer| self.envelope(target.id, *peer, self.message(kind, prepared));
+        fx.send_merge.extend(target.peers.iter().map(message_to));
     }
 
     fn message(&self, kind: Kind, prepared: &Prepared) -> MergeMessage {

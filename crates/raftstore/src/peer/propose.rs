@@ -77,7 +77,7 @@ impl Peer {
     ) {
         let bytes = match self.check_write(now, &ctx, &changes, deadline) {
             Ok(bytes) => bytes,
-            Err(error) => return fx.answers.push((reply, Err(error))),
+            Err(error) => return fx.write_results.push((reply, Err(error))),
         };
         let under = (region::epoch(&self.region), self.term());
         // Range deletions get their own entry, so that they can be routed to the bulk apply threads.
@@ -109,7 +109,7 @@ impl Peer {
         });
         match proposed {
             Ok(()) => self.track_proposal(now, vec![reply], None),
-            Err(error) => fx.answers.push((reply, Err(error))),
+            Err(error) => fx.write_results.push((reply, Err(error))),
         }
     }
 
@@ -183,7 +183,7 @@ impl Peer {
         // The leadership under which the writes were checked may have ended. The crate would forward them to the new leader.
         if !self.is_leader() || self.term() != term {
             let error = self.not_leader();
-            fx.answers
+            fx.write_results
                 .extend(replies.into_iter().map(|reply| (reply, Err(error.clone()))));
             return;
         }
@@ -192,7 +192,7 @@ impl Peer {
             Ok(()) => self.track_proposal(now, replies, None),
             Err(_) => {
                 let error = self.dropped_proposal_error();
-                fx.answers
+                fx.write_results
                     .extend(replies.into_iter().map(|reply| (reply, Err(error.clone()))));
             }
         }
@@ -247,13 +247,13 @@ impl Peer {
             Ok(()) => self.track_proposal(now, Vec::new(), Some(reply)),
             Err(error) => {
                 self.reporting.retry_after = Some(self.config.tick.0);
-                fx.admin_answers.push((reply, Err(error)));
+                fx.admin_results.push((reply, Err(error)));
             }
         }
     }
 
     fn propose_conf_change(&mut self, now: MonoTime, epoch: RegionEpoch, changes: Vec<ConfOne>) -> Result<(), AdminError> {
-        let rejected = |reason| AdminError::Refused {
+        let rejected = |reason| AdminError::Rejected {
             region: self.region_id(),
             reason,
         };
@@ -281,7 +281,7 @@ impl Peer {
         });
         match proposed {
             Ok(()) => self.track_proposal(now, Vec::new(), Some(reply)),
-            Err(error) => fx.admin_answers.push((reply, Err(error))),
+            Err(error) => fx.admin_results.push((reply, Err(error))),
         }
     }
 
@@ -295,11 +295,11 @@ impl Peer {
             let to_store = self.store_of(to.0);
             fx.transitions.push(Transition::LeaderTransfer { to_store });
         }
-        fx.admin_answers.push((reply, outcome));
+        fx.admin_results.push((reply, outcome));
     }
 
     fn transfer_leader(&mut self, now: MonoTime, to: PeerId) -> Result<(), AdminError> {
-        let rejected = |reason| AdminError::Refused {
+        let rejected = |reason| AdminError::Rejected {
             region: self.region_id(),
             reason,
         };

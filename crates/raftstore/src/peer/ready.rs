@@ -223,9 +223,9 @@ impl Peer {
     }
 
     pub(super) fn fail_proposal(&mut self, proposal: Proposal, error: Error, fx: &mut Effects) {
-        fx.answers
+        fx.write_results
             .extend(proposal.replies.into_iter().map(|reply| (reply, Err(error.clone()))));
-        fx.admin_answers
+        fx.admin_results
             .extend(proposal.admin.map(|reply| (reply, Err(error.into()))));
     }
 
@@ -399,7 +399,7 @@ impl Peer {
     pub fn destroy(&mut self, fx: &mut Effects) {
         if let Lifecycle::Recovering(reply) = std::mem::replace(&mut self.lifecycle, Lifecycle::Destroyed) {
             let region = self.region_id();
-            fx.admin_answers.push((reply, Err(Error::RegionNotFound { region }.into())));
+            fx.admin_results.push((reply, Err(Error::RegionNotFound { region }.into())));
         }
         self.lease.revoke();
         self.unpublish(fx);
@@ -416,7 +416,8 @@ impl Peer {
             region: self.region_id(),
         };
         let batched = std::mem::take(&mut self.proposals.batch).into_replies();
-        fx.answers.extend(batched.into_iter().map(|reply| (reply, Err(gone.clone()))));
+        fx.write_results
+            .extend(batched.into_iter().map(|reply| (reply, Err(gone.clone()))));
         self.fail_all_reads(&gone, fx);
     }
 

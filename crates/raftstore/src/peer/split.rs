@@ -30,7 +30,7 @@ impl Peer {
         self.flush_writes(now, fx);
         match self.propose_split(epoch, parts) {
             Ok(()) => self.track_proposal(now, Vec::new(), Some(reply)),
-            Err(error) => fx.admin_answers.push((reply, Err(error))),
+            Err(error) => fx.admin_results.push((reply, Err(error))),
         }
     }
 

@@ -123,7 +123,7 @@ fn settle(peer: &mut Peer, now: MonoTime, mut fx: Effects) -> Effects {
                 index: last.index,
                 term: last.term,
             };
-            all.answers
+            all.write_results
                 .extend(entries.into_iter().flat_map(|e| e.replies).map(|reply| (reply, Ok(()))));
             events.push(Event::Applied(Applied {
                 position,
@@ -131,7 +131,7 @@ fn settle(peer: &mut Peer, now: MonoTime, mut fx: Effects) -> Effects {
             }));
         }
         all.serve.append(&mut fx.serve);
-        all.answers.append(&mut fx.answers);
+        all.write_results.append(&mut fx.write_results);
         all.send.append(&mut fx.send);
         all.publish = fx.publish.take().or(all.publish);
         if events.is_empty() {
@@ -202,13 +202,13 @@ fn write_completes_only_when_durable_and_applied() {
     );
     assert_eq!(fx.writes.len(), 1);
     assert!(
-        fx.writes[0].sync && fx.apply.is_empty() && fx.answers.is_empty(),
+        fx.writes[0].sync && fx.apply.is_empty() && fx.write_results.is_empty(),
         "nothing is applied before it is durable"
     );
     let ready = fx.writes.remove(0).ready;
     let fx = peer.step(START, [Event::Persisted { ready }]);
-    assert!(fx.answers.is_empty() && fx.apply.len() == 1);
-    for (reply, result) in settle(&mut peer, START, fx).answers {
+    assert!(fx.write_results.is_empty() && fx.apply.len() == 1);
+    for (reply, result) in settle(&mut peer, START, fx).write_results {
         reply(result);
     }
     assert_eq!(*done.lock(), Some(Ok(())));
@@ -267,7 +267,7 @@ fn invalid_write_is_not_proposed() {
                     reply,
                 }],
             )
-            .answers
+            .write_results
         {
             reply(result);
         }
@@ -421,7 +421,7 @@ fn writes_during_sync_share_next_entry() {
     }
     let fx = peer.step(START, [Event::Persisted { ready }]);
     assert_eq!((fx.writes.len(), peer.last_index()), (1, last + 1));
-    let answered = settle(&mut peer, START, fx).answers.len();
+    let answered = settle(&mut peer, START, fx).write_results.len();
     assert_eq!(answered, 4);
 }
 
@@ -485,7 +485,7 @@ fn destroyed_peer_fails_batched_write() {
 }
 
 fn run_callbacks(fx: &mut Effects) {
-    for (reply, result) in fx.answers.drain(..) {
+    for (reply, result) in fx.write_results.drain(..) {
         reply(result);
     }
 }
@@ -546,7 +546,7 @@ fn rejected_membership_change_triggers_early_report() {
             reply,
         }],
     );
-    for (reply, result) in fx.admin_answers {
+    for (reply, result) in fx.admin_results {
         reply(result);
     }
     assert!(result_slot.lock().take().is_some_and(|result| result.is_err()));
@@ -571,7 +571,7 @@ fn destroyed_peer_fails_all_requests() {
     let mut fx = Effects::default();
     peer.destroy(&mut fx);
     assert!(matches!(fx.publish, Some(None)));
-    for (reply, result) in fx.answers {
+    for (reply, result) in fx.write_results {
         reply(result);
     }
     assert_eq!(write.lock().take(), Some(Err(Error::Deadline)), "its outcome is not known");

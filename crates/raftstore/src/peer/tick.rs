@@ -66,15 +66,15 @@ impl Peer {
             return;
         }
         if silence.is_multiple_of(UNANSWERED_QUERIES_MAX * pause) {
-            fx.ask_placement = Some(self.membership_question(metapb::Peer::default()).into());
+            fx.membership_query = Some(self.membership_query_to(metapb::Peer::default()).into());
         }
         let members = self.region.peers.iter().filter(|peer| peer.id != self.me.id);
         let unlisted = self.remotes.unlisted.values().filter(|_| !self.is_initialized());
         fx.send
-            .extend(members.chain(unlisted).map(|peer| self.membership_question(*peer)));
+            .extend(members.chain(unlisted).map(|peer| self.membership_query_to(*peer)));
     }
 
-    pub(super) fn membership_question(&self, to: metapb::Peer) -> RaftMessage {
+    pub(super) fn membership_query_to(&self, to: metapb::Peer) -> RaftMessage {
         RaftMessage {
             region_id: self.region.id,
             from: Some(self.me),

@@ -23,18 +23,18 @@ impl Peer {
             RecoveryStep::OnlyVoter { above, rolls_back } => self.only_voter(above, rolls_back).map(Some),
         });
         match done {
-            Ok(None) => fx.admin_answers.push((reply, Ok(()))),
+            Ok(None) => fx.admin_results.push((reply, Ok(()))),
             Ok(Some(region)) => {
                 self.lifecycle = Lifecycle::Recovering(reply);
                 fx.apply.push(ApplyTask::OnlyVoter { region });
             }
-            Err(error) => fx.admin_answers.push((reply, Err(error))),
+            Err(error) => fx.admin_results.push((reply, Err(error))),
         }
     }
 
     fn reject_recovery<T>(&self, reason: &'static str) -> Result<T, AdminError> {
         let region = self.region_id();
-        Err(AdminError::Refused { region, reason })
+        Err(AdminError::Rejected { region, reason })
     }
 
     /// Checks that the region has no leader, and that no work is in flight that could race with the recovery.
@@ -105,7 +105,7 @@ impl Peer {
         (next.compaction.log_bytes, next.size) = (self.compaction.log_bytes, std::mem::take(&mut self.size));
         self.fail_all_requests(Error::Deadline, fx);
         if let Lifecycle::Recovering(reply) = std::mem::replace(self, next).lifecycle {
-            fx.admin_answers.push((reply, Ok(())));
+            fx.admin_results.push((reply, Ok(())));
         }
         fx.region_changed = Some(Arc::clone(&self.region));
         let write = RaftWrite {

@@ -118,11 +118,12 @@ impl Shared {
     /// Ticks the peers that are awake, and sends store heartbeats.
     fn tick(&self, number: u64, now: MonoTime) {
         self.peers.broadcast_awake(|| Event::Tick);
-        let (beat, silent) = self.with_liveness(|liveness| (liveness.on_tick(now, || self.registry.stores()), liveness.silent()));
-        crate::metrics::SILENT.set(silent as i64);
+        let (beat, unreachable) =
+            self.with_liveness(|liveness| (liveness.on_tick(now, || self.registry.stores()), liveness.unreachable()));
+        crate::metrics::SILENT.set(unreachable as i64);
         self.stall.on_tick(stall::ELECTIONS_MAX * self.config.election_ticks);
         self.send(beat.send);
-        for store in beat.silent {
+        for store in beat.unreachable {
             tracing::warn!(store_id = store.0, "a store has sent no message for an election timeout");
             self.peers.broadcast_hibernating(|_| true, || Event::StoreUnreachable(store));
         }

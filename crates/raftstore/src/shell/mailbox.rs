@@ -36,7 +36,7 @@ struct Slot<M> {
 }
 
 /// The reason why an event was rejected, with the event.
-pub enum Refused<E> {
+pub enum Rejected<E> {
     Full(E),
     /// The region is not on this store.
     Gone(E),
@@ -44,23 +44,23 @@ pub enum Refused<E> {
 
 impl<M, E> Mailbox<M, E> {
     /// Queues an event that must not be lost.
-    pub fn send(self: &Arc<Self>, event: E) -> Result<(), Refused<E>> {
+    pub fn send(self: &Arc<Self>, event: E) -> Result<(), Rejected<E>> {
         self.put(event, usize::MAX)
     }
 
     /// Queues a client request, or rejects it if the mailbox is full.
-    pub fn try_send(self: &Arc<Self>, event: E) -> Result<(), Refused<E>> {
+    pub fn try_send(self: &Arc<Self>, event: E) -> Result<(), Rejected<E>> {
         self.put(event, self.requests_max)
     }
 
-    fn put(self: &Arc<Self>, event: E, max: usize) -> Result<(), Refused<E>> {
+    fn put(self: &Arc<Self>, event: E, max: usize) -> Result<(), Rejected<E>> {
         {
             let mut queue = self.queue.lock();
             if self.state.load(Ordering::Acquire) == DROPPED {
-                return Err(Refused::Gone(event));
+                return Err(Rejected::Gone(event));
             }
             if queue.len() >= max {
-                return Err(Refused::Full(event));
+                return Err(Rejected::Full(event));
             }
             queue.push_back(event);
         }
@@ -184,17 +184,17 @@ impl<M, E> Router<M, E> {
         self.ready.items.lock().clear();
     }
 
-    pub fn send(&self, region: RegionId, event: E) -> Result<(), Refused<E>> {
+    pub fn send(&self, region: RegionId, event: E) -> Result<(), Rejected<E>> {
         match self.get(region) {
             Some(mailbox) => mailbox.send(event),
-            None => Err(Refused::Gone(event)),
+            None => Err(Rejected::Gone(event)),
         }
     }
 
-    pub fn try_send(&self, region: RegionId, event: E) -> Result<(), Refused<E>> {
+    pub fn try_send(&self, region: RegionId, event: E) -> Result<(), Rejected<E>> {
         match self.get(region) {
             Some(mailbox) => mailbox.try_send(event),
-            None => Err(Refused::Gone(event)),
+            None => Err(Rejected::Gone(event)),
         }
     }
 
@@ -466,7 +466,7 @@ mod tests {
         let (router, _ready) = Router::<(), u32>::new(2);
         router.insert(ONE, ());
         assert!(router.try_send(ONE, 1).is_ok() && router.try_send(ONE, 2).is_ok());
-        assert!(matches!(router.try_send(ONE, 3), Err(Refused::Full(3))));
+        assert!(matches!(router.try_send(ONE, 3), Err(Rejected::Full(3))));
         assert!(router.send(ONE, 4).is_ok());
     }
 
@@ -476,8 +476,8 @@ mod tests {
         let mailbox = router.insert(ONE, ());
         assert!(mailbox.send(1).is_ok());
         assert_eq!(router.remove(ONE).map(|((), left)| left), Some([1].into()));
-        assert!(matches!(mailbox.send(2), Err(Refused::Gone(2))));
-        assert!(matches!(router.send(ONE, 3), Err(Refused::Gone(3))));
+        assert!(matches!(mailbox.send(2), Err(Rejected::Gone(2))));
+        assert!(matches!(router.send(ONE, 3), Err(Rejected::Gone(3))));
         drop(ready.poll(Duration::ZERO, &mut |(), _| panic!("it is gone")));
     }
 

@@ -70,7 +70,7 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
         }
     }
     batch.messages.append(&mut fx.send);
-    for message in fx.tell.drain(..) {
+    for message in fx.send_merge.drain(..) {
         if message.to.is_some_and(|to| to.store_id == shared.store_id.0) {
             shared.deliver(RegionId(message.region_id), message)
         } else {
@@ -120,7 +120,7 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
     if let Some(report) = fx.report.take() {
         shared.reporter.report(report);
     }
-    if let Some(question) = fx.ask_placement.take() {
+    if let Some(question) = fx.membership_query.take() {
         shared.reporter.ask_membership(*question);
     }
     complete_requests(&mut fx);
@@ -209,14 +209,14 @@ fn finish(shared: &Shared, region: RegionId, outcome: Outcome) -> crate::Result<
     for left in outcome.leaves {
         let _gone = shared.peers.send(left, Event::MergeAborted);
     }
-    let mut answers = outcome.answers;
+    let mut answers = outcome.write_results;
     if answers.len() == 1 {
         answers.drain(..).for_each(|(reply, result)| reply(result));
     } else if !answers.is_empty() {
         let answer = move || answers.into_iter().for_each(|(reply, result)| reply(result));
         (shared.answer)(Box::new(answer));
     }
-    for (reply, result) in outcome.admin_answers {
+    for (reply, result) in outcome.admin_results {
         reply(result);
     }
     if let Some(applied) = outcome.applied {

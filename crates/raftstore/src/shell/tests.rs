@@ -683,7 +683,7 @@ fn unsafe_recovery_keeps_one_survivor_and_removes_the_other() {
         rolls_back: false,
     };
     let led = order(0, 1, only_voter);
-    assert!(matches!(led, Some(Err(AdminError::Refused { .. }))), "it has a leader");
+    assert!(matches!(led, Some(Err(AdminError::Rejected { .. }))), "it has a leader");
     for lost in &all[2..] {
         cluster.net.stores.write().remove(&lost.store_id().0);
         lost.stop().expect("stop");

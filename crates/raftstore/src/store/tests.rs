@@ -272,11 +272,11 @@ fn membership_query_reports_removal_or_merge() {
     };
     let answer = |store: &mut Store, conf_ver| {
         // PD reports replicas on this store, on another store and on the sender's store.
-        let asked = questions(&query(conf_ver), Some(&held(ID.0, 8, &[1, 2, 3])));
+        let asked = membership_queries(&query(conf_ver), Some(&held(ID.0, 8, &[1, 2, 3])));
         let stores: Vec<_> = asked.iter().filter_map(|message| Some(message.to?.store_id)).collect();
         assert_eq!(stores, [1, 2]);
         match store.on_message(&asked[0], MonoTime(0)).expect("memory reads") {
-            Decision::Answer(answer) => Some((answer.to.map_or(0, |to| to.id), answer.merged_into)),
+            Decision::Respond(answer) => Some((answer.to.map_or(0, |to| to.id), answer.merged_into)),
             Decision::Drop | Decision::Deliver => None,
             _ => panic!("a question changes nothing"),
         }
@@ -302,11 +302,11 @@ fn membership_query_reports_removal_or_merge() {
     assert_eq!(answer(&mut tombstone_store, 5), Some((30, 9)), "merged away");
 
     // The stores that now hold the keys may not have applied the merge, so all stores are queried.
-    assert!(questions(&query(5), None).is_empty());
+    assert!(membership_queries(&query(5), None).is_empty());
     let asked = membership_queries_to(&query(5), [1, 2, 3].map(StoreId));
     assert_eq!(asked.len(), 2);
     let answered = tombstone_store.on_message(&asked[0], MonoTime(0)).expect("memory reads");
-    assert!(matches!(answered, Decision::Answer(answer) if answer.merged_into == 9));
+    assert!(matches!(answered, Decision::Respond(answer) if answer.merged_into == 9));
 }
 
 /// One of two voters is removed, and the other crashes before it records that the removal is committed. It then needs a vote from
@@ -343,7 +343,7 @@ fn removed_voter_reports_commit_index_to_remaining_voter() {
             term: 11,
             ..RaftMessage::default()
         };
-        let Decision::Answer(answer) = disk.start().on_message(&request, MonoTime(0)).expect("memory reads") else {
+        let Decision::Respond(answer) = disk.start().on_message(&request, MonoTime(0)).expect("memory reads") else {
             panic!("the tombstone must respond, also after a restart")
         };
         assert_eq!((answer.from, answer.to, answer.term), (request.to, request.from, 10));

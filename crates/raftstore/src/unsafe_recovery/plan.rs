@@ -36,7 +36,7 @@ pub enum Choice {
         rolls_back: bool,
     },
     /// The region cannot be recovered now, for this reason.
-    Refused(String),
+    Rejected(String),
 }
 
 /// A region that lost the majority of its voters.
@@ -101,7 +101,7 @@ pub fn plan(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>, gives_up
                 best: (*facts).clone(),
                 lost: gone,
                 others: view.others(facts),
-                choice: view.choose(facts).unwrap_or_else(Choice::Refused),
+                choice: view.choose(facts).unwrap_or_else(Choice::Rejected),
             }),
         }
     }

@@ -288,7 +288,7 @@ fn answer(sent: Message, reply: Reply) -> Option<Message> {
         }
         (Message::AskMembership(question), Reply::Regions(found)) => {
             let region = found.iter().flatten().map(|info| &info.region).next();
-            let queries = store::questions(&question, region);
+            let queries = store::membership_queries(&question, region);
             Some(if queries.is_empty() {
                 Message::AskAllStores(question)
             } else {

@@ -23,7 +23,7 @@ impl Store {
                 self.post(now, region, Event::Tick, out);
                 continue;
             }
-            for &store in &liveness_tick.silent {
+            for &store in &liveness_tick.unreachable {
                 self.counts.add("store_unreachable_while_hibernating");
                 self.post(now, region, Event::StoreUnreachable(store), out);
             }
@@ -46,8 +46,13 @@ impl Store {
         };
         self.counts.add(name);
         let stores: Vec<_> = cell.peer.region().peers.iter().map(|peer| StoreId(peer.store_id)).collect();
-        let silent = |store: &StoreId| self.liveness.is_silent(*store);
-        for store in stores.into_iter().filter(silent).filter(|_| hibernates).collect::<Vec<_>>() {
+        let unreachable = |store: &StoreId| self.liveness.is_unreachable(*store);
+        for store in stores
+            .into_iter()
+            .filter(unreachable)
+            .filter(|_| hibernates)
+            .collect::<Vec<_>>()
+        {
             self.post(now, region, Event::StoreUnreachable(store), out);
         }
     }

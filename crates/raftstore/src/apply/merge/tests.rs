@@ -153,11 +153,11 @@ fn commit(at: LogPosition) -> Vec<u8> {
 }
 
 fn written(outcome: &Outcome) -> std::result::Result<(), KvError> {
-    outcome.answers[0].1.clone()
+    outcome.write_results[0].1.clone()
 }
 
 fn done(outcome: &Outcome) -> std::result::Result<(), AdminError> {
-    outcome.admin_answers[0].1.clone()
+    outcome.admin_results[0].1.clone()
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn target_waits_for_source_to_apply_prepare() {
         ..next(&store.target, put(3, "y"))
     };
     let held = run(&mut store.target, ApplyTask::Entries(vec![later]));
-    assert!(held.applied.is_none() && held.answers.is_empty());
+    assert!(held.applied.is_none() && held.write_results.is_empty());
     assert!(store.holds("a") && !store.holds("x") && !store.holds("y"));
 
     assert_eq!(store.prepare().wakes, Some(TARGET));
@@ -299,7 +299,7 @@ fn prepared_source_rejects_changes_until_rollback() {
     ] {
         assert!(matches!(
             done(&apply(&mut store.source, change)),
-            Err(AdminError::Refused { .. })
+            Err(AdminError::Rejected { .. })
         ));
     }
     let joins = ConfOne {
@@ -313,14 +313,14 @@ fn prepared_source_rejects_changes_until_rollback() {
         ..next(&store.source, Vec::new())
     };
     let outcome = run(&mut store.source, ApplyTask::Entries(vec![entry]));
-    assert!(matches!(done(&outcome), Err(AdminError::Refused { .. })));
+    assert!(matches!(done(&outcome), Err(AdminError::Rejected { .. })));
     assert!(!store.holds("x"));
 
     assert!(done(&apply(&mut store.source, merge::encode_rollback(epoch(2)))).is_ok());
     assert_eq!(merging_of(&state(&store.engine, SOURCE)), None);
     assert!(written(&apply(&mut store.source, put(3, "x"))).is_ok());
     let again = done(&apply(&mut store.source, merge::encode_rollback(epoch(3))));
-    assert!(matches!(again, Err(AdminError::Refused { .. })), "no merge is prepared");
+    assert!(matches!(again, Err(AdminError::Rejected { .. })), "no merge is prepared");
 }
 
 #[test]

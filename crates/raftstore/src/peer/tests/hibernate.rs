@@ -75,9 +75,10 @@ fn sole_leader_hibernates_and_wakes_on_write() {
     assert_eq!(fx.and_then(|fx| fx.hibernates), Some(true));
     assert!(peer.is_hibernating());
     assert!(now.since(START) >= Config::default().hibernate_after.0);
-    let doze = peer.step(now, [Event::HibernatedTick]);
+    let effects = peer.step(now, [Event::HibernatedTick]);
     assert!(
-        doze.report
+        effects
+            .report
             .is_some_and(|report| report.down.is_empty() && report.pending.is_empty())
     );
     assert!(peer.is_hibernating(), "a report is no reason to wake");
@@ -91,7 +92,7 @@ fn sole_leader_hibernates_and_wakes_on_write() {
     };
     let fx = peer.step(now, [write]);
     assert_eq!(fx.hibernates, Some(false));
-    for (reply, result) in settle(&mut peer, now, fx).answers {
+    for (reply, result) in settle(&mut peer, now, fx).write_results {
         reply(result);
     }
     assert_eq!(*done.lock(), Some(Ok(())));

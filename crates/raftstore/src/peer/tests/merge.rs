@@ -67,7 +67,7 @@ fn ask_to_merge_with(peer: &mut Peer, alive: &[u64]) -> (Slot<Result<(), AdminEr
     };
     let responses = alive.iter().map(|id| from_peer(*id, MsgHeartbeatResponse, TERM, |_| ()));
     let mut fx = peer.step(START, std::iter::once(request).chain(responses));
-    fx.admin_answers.drain(..).for_each(|(reply, outcome)| reply(outcome));
+    fx.admin_results.drain(..).for_each(|(reply, outcome)| reply(outcome));
     (answer, fx)
 }
 
@@ -86,7 +86,10 @@ fn prepared_source() -> (Peer, LogPosition, Effects) {
 
 /// Returns the kind of the merge messages in `fx`, and their number.
 fn merge_messages(fx: &Effects) -> Option<(Kind, usize)> {
-    let mut kinds = fx.tell.iter().filter_map(|message| Some(message.merge.as_ref()?.kind()));
+    let mut kinds = fx
+        .send_merge
+        .iter()
+        .filter_map(|message| Some(message.merge.as_ref()?.kind()));
     let first = kinds.next()?;
     Some((first, 1 + kinds.filter(|kind| *kind == first).count()))
 }
@@ -107,7 +110,7 @@ fn prepare_requires_all_peers_caught_up() {
     let last = peer.last_index();
     let (answer, _) = ask_to_merge(&mut peer);
     assert!(
-        matches!(*answer.lock(), Some(Err(AdminError::Refused { .. }))),
+        matches!(*answer.lock(), Some(Err(AdminError::Rejected { .. }))),
         "peer 3 has not acknowledged the log"
     );
     assert_eq!(peer.last_index(), last);
@@ -137,7 +140,7 @@ fn source_rejects_writes_and_requests_commit_once_replicated() {
         Some((Kind::Commit, 3)),
         "each peer of the target: one of them leads"
     );
-    let message = &fx.tell[0];
+    let message = &fx.send_merge[0];
     let merge = message.merge.as_ref().expect("checked above");
     let source = merge.source.as_ref().expect("it names itself");
     assert_eq!((message.region_id, merge.epoch), (neighbour().id, Some(NOW)));
@@ -190,10 +193,10 @@ fn follower_reports_abort_to_leader() {
         .find(|fx| merge_messages(fx).is_some());
     let fx = fx.expect("the follower reports the abort");
     assert_eq!(merge_messages(&fx), Some((Kind::WentOn, 1)));
-    assert_eq!(fx.tell[0].to.map(|to| to.id), Some(2));
+    assert_eq!(fx.send_merge[0].to.map(|to| to.id), Some(2));
 
     let (mut leader, at, _) = prepared_source();
-    let mut notice = fx.tell[0].clone();
+    let mut notice = fx.send_merge[0].clone();
     let _ = leader.step(START, [Event::Raft(Box::new(notice.clone()))]);
     assert_eq!(leader.merging().map(|(_, left)| left), Some(false), "that was another merge");
     let source = notice
@@ -254,10 +257,10 @@ fn a_source_keeps_serving_if_a_follower_stopped_just_before_the_merge() {
     let (answer, _) = ask_to_merge_with(&mut peer, &[2]);
     for _ in 0..Config::default().election_ticks {
         assert_eq!((peer.last_index(), peer.check_leader(&ctx())), (last, Ok(())));
-        for (reply, outcome) in tick(&mut peer).admin_answers {
+        for (reply, outcome) in tick(&mut peer).admin_results {
             reply(outcome);
         }
     }
-    assert!(matches!(*answer.lock(), Some(Err(AdminError::Refused { .. }))));
+    assert!(matches!(*answer.lock(), Some(Err(AdminError::Rejected { .. }))));
     assert_eq!(peer.last_index(), last);
 }

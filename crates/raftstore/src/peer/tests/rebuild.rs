@@ -146,7 +146,7 @@ fn the_last_good_replica_is_not_removed() {
             reply: Box::new(drop),
         };
         let fx = peer.step(START, [change]);
-        let rejection = matches!(&fx.admin_answers[..], [(_, Err(error))] if error.to_string().contains("rebuilt"));
+        let rejection = matches!(&fx.admin_results[..], [(_, Err(error))] if error.to_string().contains("rebuilt"));
         assert_eq!(rejection, is_rejected);
     }
 }

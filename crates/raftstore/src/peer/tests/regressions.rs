@@ -243,7 +243,7 @@ fn write_in_election_step_leaves_no_pending_proposal() {
     let fx = peer.step(START, [Event::Campaign, write("a", reply)]);
     assert!(peer.is_leader());
     let settled = settle(&mut peer, START, fx);
-    settled.answers.into_iter().for_each(|(reply, outcome)| reply(outcome));
+    settled.write_results.into_iter().for_each(|(reply, outcome)| reply(outcome));
     assert_eq!(written.lock().take(), Some(Ok(())));
     assert!(
         peer.has_settled(),
@@ -292,14 +292,14 @@ fn transfer_to_unresponsive_peer_is_rejected() {
         let (outcome, reply) = slot();
         let transfer = Event::TransferLeader { to: PeerId(to), reply };
         let mut fx = peer.step(now, before.into_iter().chain([transfer]));
-        fx.admin_answers.drain(..).for_each(|(reply, outcome)| reply(outcome));
+        fx.admin_results.drain(..).for_each(|(reply, outcome)| reply(outcome));
         let outcome = outcome.lock().take().expect("an answer");
         (outcome, peer.node.raft.lead_transferee)
     };
     let response = message(MsgHeartbeatResponse, 6);
     assert!(matches!(
         transfer_to(3, Some(response)),
-        (Err(AdminError::Refused { .. }), None)
+        (Err(AdminError::Rejected { .. }), None)
     ));
     assert!(matches!(transfer_to(2, None), (Ok(()), Some(2))));
 }
@@ -386,7 +386,7 @@ fn lost_proposals_of_earlier_term_do_not_block_writes() {
         }];
     });
     let fx = peer.step(START, [replaced]);
-    let mut answers = settle(&mut peer, START, fx).answers;
+    let mut answers = settle(&mut peer, START, fx).write_results;
     for event in [
         Event::Campaign,
         message(MsgRequestPreVoteResponse, 8),
@@ -394,14 +394,14 @@ fn lost_proposals_of_earlier_term_do_not_block_writes() {
         acknowledged(8, 8),
     ] {
         let fx = peer.step(START, [event]);
-        answers.append(&mut settle(&mut peer, START, fx).answers);
+        answers.append(&mut settle(&mut peer, START, fx).write_results);
     }
     assert!(peer.is_leader() && peer.applied_in_term());
     let (written, reply) = slot();
     let fx = peer.step(START, [write("e", reply)]);
-    answers.append(&mut settle(&mut peer, START, fx).answers);
+    answers.append(&mut settle(&mut peer, START, fx).write_results);
     let fx = peer.step(START, [acknowledged(9, 8)]);
-    answers.append(&mut settle(&mut peer, START, fx).answers);
+    answers.append(&mut settle(&mut peer, START, fx).write_results);
     answers.into_iter().for_each(|(reply, outcome)| reply(outcome));
     assert_eq!(written.lock().take(), Some(Ok(())));
     for lost in lost {
@@ -448,7 +448,7 @@ fn snapshot_clears_pending_work_of_former_leader() {
     let _unacknowledged = peer.step(START, [write("a", reply)]);
     peer.snapshots.is_generating = true;
     let fx = peer.step(START, [snapshot(20, 7)]);
-    fx.answers.into_iter().for_each(|(reply, outcome)| reply(outcome));
+    fx.write_results.into_iter().for_each(|(reply, outcome)| reply(outcome));
     assert_eq!(written.lock().take(), Some(Err(Error::Deadline)));
     let ready = fx.writes.last().expect("the snapshot resets the log").ready;
     let _settled = peer.step(START, [Event::Persisted { ready }, installed(20, 7)]);
@@ -543,7 +543,7 @@ fn former_leaders_proposals_time_out_with_unknown_outcome() {
     );
     let late = START + peer.config.election_timeout() * 10;
     let fx = peer.step(late, [Event::Tick]);
-    for (reply, result) in fx.answers {
+    for (reply, result) in fx.write_results {
         reply(result);
     }
     assert_eq!(answer.lock().take(), Some(Err(Error::Deadline)));

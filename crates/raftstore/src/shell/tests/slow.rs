@@ -43,12 +43,12 @@ impl Log {
     }
 
     fn hang_while(&self, fault: u64) {
-        let naps = crossbeam_channel::tick(DELAY);
+        let delays = crossbeam_channel::tick(DELAY);
         for _ in 0..DELAYS_MAX {
             if self.slow.load(Ordering::Relaxed) != fault + self.store {
                 break;
             }
-            naps.recv().expect("a tick channel never closes");
+            delays.recv().expect("a tick channel never closes");
         }
     }
 }

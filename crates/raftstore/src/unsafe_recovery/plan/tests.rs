@@ -76,7 +76,7 @@ fn only_voter(store: u64, version: u64) -> Choice {
 
 fn rejection(plan: &Plan) -> &str {
     match &plan.steps[0].choice {
-        Choice::Refused(reason) => reason,
+        Choice::Rejected(reason) => reason,
         other => panic!("{other:?}"),
     }
 }
