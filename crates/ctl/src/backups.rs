@@ -39,11 +39,11 @@ Repeat an interrupted command to resume it. See docs/how-to/back-up.md.";
 #[command(after_help = EXAMPLES)]
 pub struct BackupArgs {
     #[command(subcommand)]
-    act: Act,
+    action: Action,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Act {
+enum Action {
     Create(CreateArgs),
     /// Describe a backup, or the backups in a directory; exit code 1 if there are none. Needs no cluster.
     List {
@@ -183,11 +183,11 @@ struct SelectionArgs {
 }
 
 pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupArgs) -> Result<bool> {
-    match &args.act {
-        Act::Create(args) => create(global, out, args).await,
-        Act::List { url, read } => list(out, &Location::parse(url)?, &read.load()?).await,
-        Act::Verify { url, read } => verify(out, &Location::parse(url)?, &read.load()?).await,
-        Act::Prune(args) => prune(out, args).await,
+    match &args.action {
+        Action::Create(args) => create(global, out, args).await,
+        Action::List { url, read } => list(out, &Location::parse(url)?, &read.load()?).await,
+        Action::Verify { url, read } => verify(out, &Location::parse(url)?, &read.load()?).await,
+        Action::Prune(args) => prune(out, args).await,
     }
 }
 

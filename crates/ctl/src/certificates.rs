@@ -16,7 +16,7 @@ use super::output::Output;
 const AUTHORITY: &str = "ferrite authority";
 
 /// Every certificate is valid for these hosts.
-const ALWAYS: [&str; 2] = ["localhost", "127.0.0.1"];
+const DEFAULT_HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,20 +40,20 @@ pub struct CertificatesArgs {
     days: u32,
     /// Common names. For a server, use its host name, and add other names and IP addresses after `=`.
     #[arg(required = true, value_name = "NAME[=HOST,...]")]
-    names: Vec<Holder>,
+    names: Vec<Subject>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Holder {
+struct Subject {
     name: String,
     /// Starts with the name. If there are no other hosts, a renewed certificate keeps its previous ones.
     hosts: Vec<String>,
 }
 
-impl FromStr for Holder {
+impl FromStr for Subject {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Holder, String> {
+    fn from_str(text: &str) -> Result<Subject, String> {
         let (name, others) = text.split_once('=').unwrap_or((text, ""));
         let fits = |host: &&str| !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b));
         if !fits(&name) || name.starts_with('.') || name == "ca" {
@@ -62,7 +62,7 @@ impl FromStr for Holder {
         let hosts = std::iter::once(name).chain(others.split(',').filter(|host| !host.is_empty()));
         match hosts.clone().find(|host| !fits(host)) {
             Some(host) => Err(format!("`{host}` is not a host name or IP address")),
-            None => Ok(Holder {
+            None => Ok(Subject {
                 name: name.to_owned(),
                 hosts: hosts.map(str::to_owned).collect(),
             }),
@@ -77,7 +77,7 @@ pub fn run(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Res
     let authority = open_authority(dir)?;
     let valid = Duration::from_secs(u64::from(args.days) * 24 * 60 * 60);
     let mut rows = Vec::new();
-    for Holder { name, hosts } in &args.names {
+    for Subject { name, hosts } in &args.names {
         let files = Files {
             ca: dir.join("ca.pem"),
             cert: dir.join(format!("{name}.pem")),
@@ -87,7 +87,7 @@ pub fn run(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Res
         if hosts.len() == 1 {
             hosts.extend(authority::hosts(&files.cert).into_iter().flatten());
         }
-        hosts.retain(|host| !ALWAYS.contains(&host.as_str()));
+        hosts.retain(|host| !DEFAULT_HOSTS.contains(&host.as_str()));
         let mut seen = BTreeSet::new();
         hosts.retain(|host| seen.insert(host.clone()));
         let issued = authority.issue_for(name, &hosts, valid)?;
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn whom_they_are_for() {
-        let holder = |text: &str| text.parse::<Holder>().map(|holder| (holder.name, holder.hosts.join(" ")));
+        let holder = |text: &str| text.parse::<Subject>().map(|holder| (holder.name, holder.hosts.join(" ")));
         assert_eq!(holder("db-1"), Ok(("db-1".into(), "db-1".into())));
         assert_eq!(holder("a=a.b,10.0.0.4,::1"), Ok(("a".into(), "a a.b 10.0.0.4 ::1".into())));
         for refused in ["", "=a", "../a", ".a", "ca", "a=b/c", "ä"] {

@@ -22,12 +22,12 @@ use super::output::Output;
 use super::unsafe_recovery::dial;
 
 /// The timeout for one region, which may have to elect a leader and then read all its data.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REGION_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(20);
 /// How often a region is compared if the safe point advances during each comparison.
 const TRIES: usize = 3;
 /// The interval between progress messages.
-const NEWS: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Compares the replicas of each region. Returns true if all have responded and are equal.
 pub async fn run(client: &RawClient, out: &mut Output<impl Write>, regions: Vec<pdpb::Region>) -> anyhow::Result<bool> {
@@ -37,12 +37,12 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, regions: Vec<
         stores: stores.into_iter().map(|store| (store.id, store)).collect(),
         links: HashMap::new(),
     };
-    let (mut all_equal, mut told, count) = (true, MonoTime::now(), regions.len());
+    let (mut all_equal, mut last_progress, count) = (true, MonoTime::now(), regions.len());
     let mut rows = Vec::with_capacity(count);
     for (done, region) in regions.into_iter().enumerate() {
-        if MonoTime::now().since(told) >= NEWS {
+        if MonoTime::now().since(last_progress) >= PROGRESS_INTERVAL {
             eprintln!("{done} of {count} regions compared");
-            told = MonoTime::now();
+            last_progress = MonoTime::now();
         }
         let id = region.region.as_ref().map_or(0, |region| region.id);
         let peers = region.region.iter().flat_map(|region| &region.peers);
@@ -115,7 +115,7 @@ impl Work<'_> {
 
     /// Replicas may appear to differ if GC passes `safe_point` on one of them during the comparison.
     async fn compare_at(&mut self, mut region: pdpb::Region, safe_point: Ts) -> anyhow::Result<Option<Verdict>> {
-        let until = MonoTime::now() + PATIENCE;
+        let until = MonoTime::now() + REGION_TIMEOUT;
         let id = region.region.as_ref().map_or(0, |region| region.id);
         let (request, first) = loop {
             // An earlier request may have been applied without a response. Its digest must not be mistaken for this one.
@@ -187,7 +187,7 @@ impl Work<'_> {
                 self.links.entry(store).or_insert(link)
             }
         };
-        let answer = tokio::time::timeout(PATIENCE, link.digest(request)).await??;
+        let answer = tokio::time::timeout(REGION_TIMEOUT, link.digest(request)).await??;
         Ok(answer.into_inner())
     }
 }

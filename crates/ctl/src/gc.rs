@@ -31,11 +31,11 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct GcArgs {
     #[command(subcommand)]
-    act: Option<Act>,
+    action: Option<Action>,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Act {
+enum Action {
     /// List safe points, barriers and TiDB's oldest transactions (the default).
     List,
     /// Delete a barrier or service safe point in all keyspaces; exit code 1 if there is none of this name.
@@ -70,7 +70,7 @@ struct Point {
 pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &GcArgs) -> Result<bool> {
     let connections = Connections::new(client.pd());
     let mut points = safe_points(&connections).await?;
-    let Some(Act::Release { name, yes }) = &args.act else {
+    let Some(Action::Release { name, yes }) = &args.action else {
         points.extend(tidb_transactions(&connections).await?);
         points.sort_by_key(|point| (point.name.is_some(), point.ts));
         out.table(points.iter().map(|point| fields(out, point)).collect())?;

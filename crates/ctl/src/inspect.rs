@@ -85,16 +85,16 @@ pub async fn regions(
     client: &RawClient,
     out: &mut Output<impl Write>,
     args: &RegionArgs,
-    border: impl Fn(Bytes) -> Bytes,
+    boundary: impl Fn(Bytes) -> Bytes,
 ) -> anyhow::Result<bool> {
     if !args.split_at.is_empty() {
-        let borders = args.split_at.iter().map(|key| Ok(border(out.form.parse(key)?)));
-        let borders = borders.collect::<anyhow::Result<Vec<_>>>()?;
-        return split(client, out, borders).await;
+        let boundaries = args.split_at.iter().map(|key| Ok(boundary(out.form.parse(key)?)));
+        let boundaries = boundaries.collect::<anyhow::Result<Vec<_>>>()?;
+        return split(client, out, boundaries).await;
     }
     let one = match (args.id, &args.key) {
         (Some(id), _) => found(client.pd().region_by_id(RegionId(id)).await)?,
-        (None, Some(key)) => Some(client.pd().region(border(out.form.parse(key)?)).await?),
+        (None, Some(key)) => Some(client.pd().region(boundary(out.form.parse(key)?)).await?),
         (None, None) => {
             let all = if args.compare { usize::MAX } else { PAGE };
             let limit = args.limit.unwrap_or(all);
@@ -134,8 +134,8 @@ pub(super) async fn list(client: &RawClient, limit: usize) -> anyhow::Result<Vec
 }
 
 /// Splits at the boundaries, and prints the regions that start at them. Returns true if every boundary starts a region.
-async fn split(client: &RawClient, out: &mut Output<impl Write>, borders: Vec<Bytes>) -> anyhow::Result<bool> {
-    let (hundredths, ids) = client.pd().split_regions(borders).await?;
+async fn split(client: &RawClient, out: &mut Output<impl Write>, boundaries: Vec<Bytes>) -> anyhow::Result<bool> {
+    let (hundredths, ids) = client.pd().split_regions(boundaries).await?;
     let mut regions = Vec::with_capacity(ids.len());
     for id in ids {
         regions.extend(found(client.pd().region_by_id(id).await)?);
@@ -219,14 +219,14 @@ fn region_fields(region: &pdpb::Region, form: Form) -> Vec<Field> {
     let meta = region.region.clone().unwrap_or_default();
     let epoch = meta.region_epoch.unwrap_or_default();
     let leader = region.leader.map(|leader| leader.store_id).filter(|id| *id != 0);
-    let border = |key: &[u8]| if key.is_empty() { Value::Null } else { form.value(key) };
+    let boundary = |key: &[u8]| if key.is_empty() { Value::Null } else { form.value(key) };
     let stores = |peers: Vec<&metapb::Peer>| json!(peers.iter().map(|peer| peer.store_id).collect::<Vec<_>>());
     let voter = |peer: &&metapb::Peer| peer.role() != metapb::PeerRole::Learner;
     let (voters, learners): (Vec<_>, Vec<_>) = meta.peers.iter().partition(voter);
     vec![
         ("id", meta.id.into()),
-        ("start", border(&meta.start_key)),
-        ("end", border(&meta.end_key)),
+        ("start", boundary(&meta.start_key)),
+        ("end", boundary(&meta.end_key)),
         ("leader", json!(leader)),
         ("voters", stores(voters)),
         ("learners", stores(learners)),

@@ -15,11 +15,11 @@ use super::{Args, endpoints, options};
 #[derive(Debug, clap::Args)]
 pub struct JobArgs {
     #[command(subcommand)]
-    act: Option<Act>,
+    action: Option<Action>,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Act {
+enum Action {
     /// List jobs (the default).
     List,
     /// Stop reporting an unfinished job; exit code 1 if there is none with this id. Its keys stay as they are.
@@ -34,7 +34,7 @@ enum Act {
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) -> Result<bool> {
     let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
     let jobs = lease::list(&cluster).await?;
-    let Some(Act::Forget { id, yes }) = &args.act else {
+    let Some(Action::Forget { id, yes }) = &args.action else {
         let states = [
             ("running", jobs.running),
             ("unfinished", jobs.unfinished),

@@ -20,11 +20,11 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct KeyspaceArgs {
     #[command(subcommand)]
-    act: Option<Act>,
+    action: Option<Action>,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Act {
+enum Action {
     /// List keyspaces (the default).
     List,
     /// Create a keyspace. It cannot be deleted.
@@ -40,14 +40,14 @@ enum Act {
 /// Runs `keyspace`.
 pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &KeyspaceArgs) -> anyhow::Result<bool> {
     let cluster_id = client.pd().cluster_id();
-    let answer = match &args.act {
-        None | Some(Act::List) => {
+    let answer = match &args.action {
+        None | Some(Action::List) => {
             asked(client, |mut link| async move {
                 link.list_keyspaces(KeyspacesRequest { cluster_id }).await
             })
             .await?
         }
-        Some(Act::Create { name, id }) => {
+        Some(Action::Create { name, id }) => {
             if let Some(api) = super::inspect::api_version(client.pd()).await? {
                 anyhow::ensure!(
                     api == "v2",

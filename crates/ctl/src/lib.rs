@@ -147,17 +147,17 @@ pub enum Command {
     Job(jobs::JobArgs),
     Store(schedule::StoreArgs),
     #[command(subcommand)]
-    Scheduler(schedule::SchedulerAct),
+    Scheduler(schedule::SchedulerAction),
     Operator(schedule::OperatorArgs),
     #[command(subcommand)]
-    Rule(rule::RuleAct),
+    Rule(rule::RuleAction),
     Hot(schedule::HotArgs),
     Region(inspect::RegionArgs),
     Member(member::MemberArgs),
     Keyspace(keyspace::KeyspaceArgs),
     Gc(gc::GcArgs),
     Compact(compact::CompactArgs),
-    UnsafeRecover(unsafe_recovery::RescueArgs),
+    UnsafeRecover(unsafe_recovery::UnsafeRecoverArgs),
     Offline(offline::OfflineArgs),
     Certificates(certificates::CertificatesArgs),
     /// Print a fresh timestamp.
@@ -175,7 +175,7 @@ impl Command {
     fn names_txn_keys(&self) -> bool {
         match self {
             Command::Region(region) => region.txn,
-            Command::Rule(rule::RuleAct::Set(rule)) => rule.txn,
+            Command::Rule(rule::RuleAction::Set(rule)) => rule.txn,
             _ => false,
         }
     }
@@ -214,7 +214,7 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
     } else {
         None
     };
-    let border = |key: Bytes| match &txn {
+    let boundary = |key: Bytes| match &txn {
         Some(txn) => txn.border(key),
         None => client.border(key),
     };
@@ -245,14 +245,16 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         | Command::Job(_) => {
             unreachable!("transfers connect by themselves")
         }
-        Command::Store(schedule::StoreArgs { act: Some(act), .. }) => schedule::change(&client, act.change()?, time).await,
+        Command::Store(schedule::StoreArgs {
+            action: Some(action), ..
+        }) => schedule::change(&client, action.change()?, time).await,
         Command::Store(schedule::StoreArgs { id: None, .. }) => inspect::stores(&client, &mut out).await,
         Command::Store(schedule::StoreArgs { id: Some(id), .. }) => inspect::store(&client, &mut out, id).await,
-        Command::Scheduler(act) => schedule::scheduler(&client, &mut out, &act, time).await,
+        Command::Scheduler(action) => schedule::scheduler(&client, &mut out, &action, time).await,
         Command::Operator(operator) => schedule::operator(&client, &mut out, &operator).await,
-        Command::Rule(act) => rule::run(&client, &mut out, &act, border, time).await,
+        Command::Rule(action) => rule::run(&client, &mut out, &action, boundary, time).await,
         Command::Hot(hot) => schedule::hot(&client, &mut out, &hot).await,
-        Command::Region(region) => inspect::regions(&client, &mut out, &region, border).await,
+        Command::Region(region) => inspect::regions(&client, &mut out, &region, boundary).await,
         Command::Member(member) => member::run(&client, &mut out, &member, time).await,
         Command::Keyspace(keyspace) => keyspace::run(&client, &mut out, &keyspace).await,
         Command::Gc(gc) => gc::run(&client, &mut out, &gc).boxed_local().await,

@@ -22,7 +22,7 @@ use super::output::{Field, Output};
 use super::text::Form;
 
 /// How long a request is retried after region errors.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// List transaction locks and their waiters.
@@ -38,16 +38,16 @@ pub struct LocksArgs {
 
 /// Prints a key's lock, then its commit records, then the values that are too long for a record, each newest first.
 pub async fn mvcc(client: &TxnClient, out: &mut Output<impl Write>, key: &str) -> anyhow::Result<bool> {
-    let border = client.border(out.form.parse(key)?);
+    let boundary = client.border(out.form.parse(key)?);
     let ask = async |mut store: TikvClient<Channel>, context| {
         let request = kvrpcpb::MvccGetByKeyRequest {
             context: Some(context),
-            key: wire_key(&border),
+            key: wire_key(&boundary),
         };
         let mut answer = store.mvcc_get_by_key(request).await?.into_inner();
         Ok::<_, Status>((answer.region_error.take().map(|error| error.message), answer))
     };
-    let (_, answer) = ask_leader(client, &border, ask).await?;
+    let (_, answer) = ask_leader(client, &boundary, ask).await?;
     check(answer.error)?;
     let rows = history_rows(&answer.info.unwrap_or_default(), out.form);
     if rows.is_empty() {
@@ -104,12 +104,12 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
 /// learns of that a moment later. `ask` returns the region error, if there is one, and the response.
 async fn ask_leader<A>(
     client: &TxnClient,
-    border: &Bytes,
+    boundary: &Bytes,
     ask: impl AsyncFn(TikvClient<Channel>, Box<kvrpcpb::Context>) -> Result<(Option<String>, A), Status>,
 ) -> anyhow::Result<(Region, A)> {
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + RETRY_TIMEOUT;
     loop {
-        let region = client.pd().region(border.clone()).await?;
+        let region = client.pd().region(boundary.clone()).await?;
         let (refused, answer) = ask(leader(client, &region).await?, context(client, &region).into()).await?;
         match refused {
             None => return Ok((region.region.unwrap_or_default(), answer)),
@@ -149,7 +149,7 @@ async fn waits(client: &TxnClient, out: &mut Output<impl Write>, prefix: &Bytes)
 async fn waits_of(client: &TxnClient, address: &str) -> anyhow::Result<kvrpcpb::GetLockWaitInfoResponse> {
     let mut store = dial(address, client.pd().dialer()).await?;
     let asked = store.get_lock_wait_info(kvrpcpb::GetLockWaitInfoRequest::default());
-    let answer = tokio::time::timeout(PATIENCE, asked)
+    let answer = tokio::time::timeout(RETRY_TIMEOUT, asked)
         .await
         .context("the request timed out")??;
     let mut answer = answer.into_inner();
@@ -158,8 +158,8 @@ async fn waits_of(client: &TxnClient, address: &str) -> anyhow::Result<kvrpcpb::
 }
 
 /// Decodes a transactional region boundary into the key that requests use.
-fn wire_key(border: &[u8]) -> Bytes {
-    let (key, _) = codec::decode_bytes(border).expect("the client has encoded it");
+fn wire_key(boundary: &[u8]) -> Bytes {
+    let (key, _) = codec::decode_bytes(boundary).expect("the client has encoded it");
     key.into()
 }
 

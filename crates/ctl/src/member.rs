@@ -19,7 +19,7 @@ use super::output::Output;
 /// The interval between checks of the leader.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a live member may take to become the leader after a transfer.
-const TAKES_OVER: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// List or change PD members.
 ///
@@ -27,11 +27,11 @@ const TAKES_OVER: Duration = Duration::from_secs(3);
 #[derive(Debug, clap::Args)]
 pub struct MemberArgs {
     #[command(subcommand)]
-    act: Option<Act>,
+    action: Option<Action>,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Act {
+enum Action {
     /// List members (the default). A learner does not vote yet.
     List,
     /// Remove a member permanently. A leader transfers leadership first. A majority of the other members must be up.
@@ -52,9 +52,9 @@ enum Act {
 /// Runs the command. `time` is the timeout of a change.
 pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &MemberArgs, time: Duration) -> anyhow::Result<bool> {
     let deadline = MonoTime::now() + time;
-    match &args.act {
-        None | Some(Act::List) => list(client, out).await,
-        Some(Act::Remove { member, yes }) => {
+    match &args.action {
+        None | Some(Action::List) => list(client, out).await,
+        Some(Action::Remove { member, yes }) => {
             let Some(member) = find(&client.pd().members().await?, member) else {
                 return Ok(false);
             };
@@ -65,7 +65,7 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &Member
             eprintln!("removed {}; its DATA_DIR/pd can be deleted", member.name);
             Ok(true)
         }
-        Some(Act::TransferLeader { member }) => {
+        Some(Action::TransferLeader { member }) => {
             let Some(member) = find(&client.pd().members().await?, member) else {
                 return Ok(false);
             };
@@ -148,7 +148,7 @@ async fn transfer(client: &RawClient, to: &Member, deadline: MonoTime) -> anyhow
             if leads != asked {
                 let member_id = to.member_id;
                 let answer = link.transfer_leader(TransferLeaderRequest { cluster_id, member_id }).await;
-                if passes(answer)? {
+                if is_accepted(answer)? {
                     asked = leads;
                 }
             }
@@ -164,10 +164,10 @@ async fn remove(client: &RawClient, member: &Member, deadline: MonoTime) -> anyh
     while MonoTime::now() < deadline {
         let is_done = match leader(client).await? {
             Some((_, leads)) if leads == member_id => {
-                relieve(client, member_id, deadline).await?;
+                transfer_away(client, member_id, deadline).await?;
                 false
             }
-            Some((mut link, _)) => passes(link.remove_member(RemoveMemberRequest { cluster_id, member_id }).await)?,
+            Some((mut link, _)) => is_accepted(link.remove_member(RemoveMemberRequest { cluster_id, member_id }).await)?,
             None => false,
         };
         if is_done {
@@ -179,7 +179,7 @@ async fn remove(client: &RawClient, member: &Member, deadline: MonoTime) -> anyh
 }
 
 /// Transfers leadership away from a member. Tries the other voters in turn, because some may be down.
-async fn relieve(client: &RawClient, member_id: u64, deadline: MonoTime) -> anyhow::Result<()> {
+async fn transfer_away(client: &RawClient, member_id: u64, deadline: MonoTime) -> anyhow::Result<()> {
     let cluster_id = client.pd().cluster_id();
     let learners = learners(client).await?;
     let mut others = client.pd().members().await?.members;
@@ -193,10 +193,10 @@ async fn relieve(client: &RawClient, member_id: u64, deadline: MonoTime) -> anyh
             cluster_id,
             member_id: other.member_id,
         };
-        if !passes(link.transfer_leader(request).await)? {
+        if !is_accepted(link.transfer_leader(request).await)? {
             break;
         }
-        let until = deadline.min(MonoTime::now() + TAKES_OVER);
+        let until = deadline.min(MonoTime::now() + TRANSFER_TIMEOUT);
         while MonoTime::now() < until && leader(client).await?.is_none_or(|(_, leads)| leads == member_id) {
             tokio::time::sleep(PAUSE).await;
         }
@@ -205,7 +205,7 @@ async fn relieve(client: &RawClient, member_id: u64, deadline: MonoTime) -> anyh
 }
 
 /// Returns true if the request succeeded, and false if the leader has changed. Other rejections are errors.
-pub(super) fn passes<T>(answer: Result<T, tonic::Status>) -> anyhow::Result<bool> {
+pub(super) fn is_accepted<T>(answer: Result<T, tonic::Status>) -> anyhow::Result<bool> {
     match answer {
         Ok(_) => Ok(true),
         Err(status) if status.code() == Code::Unavailable => Ok(false),

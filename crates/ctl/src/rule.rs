@@ -18,7 +18,7 @@ use super::schedule::{asked, change, settings};
 use super::text::Form;
 
 /// The number of regions checked per request, and the most violations that are printed.
-const LOOK: u32 = 5000;
+const REGIONS_PER_REQUEST: u32 = 5000;
 const FAULTS_MAX: usize = 1000;
 
 const EXAMPLES: &str = "\
@@ -36,7 +36,7 @@ Examples:
 /// Manage placement rules: the number, role and location of replicas for a key range.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = EXAMPLES)]
-pub enum RuleAct {
+pub enum RuleAction {
     /// List rules. `pd/default` applies where no other rule defines the voters.
     List,
     Set(SetArgs),
@@ -155,33 +155,33 @@ fn name(text: &str) -> anyhow::Result<(String, String)> {
 pub async fn run(
     client: &RawClient,
     out: &mut Output<impl Write>,
-    act: &RuleAct,
-    border: impl Fn(Bytes) -> Bytes,
+    action: &RuleAction,
+    boundary: impl Fn(Bytes) -> Bytes,
     time: Duration,
 ) -> anyhow::Result<bool> {
-    match act {
-        RuleAct::List => list(client, out).await,
-        RuleAct::Set(args) => {
-            let new = rule(out.form, args, border)?;
+    match action {
+        RuleAction::List => list(client, out).await,
+        RuleAction::Set(args) => {
+            let new = rule(out.form, args, boundary)?;
             if !args.yes {
-                check_copies(client, out.form, &args.name, Some(&new)).await?;
+                check_replicas(client, out.form, &args.name, Some(&new)).await?;
             }
             change(client, Kind::PutRule(new), time).await
         }
-        RuleAct::Remove { name: text, yes } => {
+        RuleAction::Remove { name: text, yes } => {
             let (group, id) = name(text)?;
             if !yes {
-                check_copies(client, out.form, text, None).await?;
+                check_replicas(client, out.form, text, None).await?;
             }
             change(client, Kind::DropRule(RuleName { group, id }), time).await
         }
-        RuleAct::Check { strict } => check(client, out, *strict).await,
+        RuleAction::Check { strict } => check(client, out, *strict).await,
     }
 }
 
 /// Fails if replacing the rule `name` with `new` would leave regions with fewer voters than now and than the default. PD
 /// deletes the surplus replicas at once, even if the next command requires them again.
-async fn check_copies(client: &RawClient, form: Form, name: &str, new: Option<&PlacementRule>) -> anyhow::Result<()> {
+async fn check_replicas(client: &RawClient, form: Form, name: &str, new: Option<&PlacementRule>) -> anyhow::Result<()> {
     let name_of = |rule: &PlacementRule| format!("{}/{}", rule.group, rule.id);
     let mut rules = settings(client).await?.rules;
     let default = rules.iter().find(|rule| name_of(rule) == name_of(&default_rule(1)));
@@ -198,17 +198,17 @@ async fn check_copies(client: &RawClient, form: Form, name: &str, new: Option<&P
     }
 }
 
-fn rule(form: Form, args: &SetArgs, border: impl Fn(Bytes) -> Bytes) -> anyhow::Result<PlacementRule> {
-    let border = |key: &Option<String>| match key {
+fn rule(form: Form, args: &SetArgs, boundary: impl Fn(Bytes) -> Bytes) -> anyhow::Result<PlacementRule> {
+    let boundary = |key: &Option<String>| match key {
         None => Ok(Bytes::new()),
-        Some(key) => form.parse(key).map(&border),
+        Some(key) => form.parse(key).map(&boundary),
     };
     let (group, id) = name(&args.name)?;
     Ok(PlacementRule {
         group,
         id,
-        start_key: border(&args.start)?,
-        end_key: border(&args.end)?,
+        start_key: boundary(&args.start)?,
+        end_key: boundary(&args.end)?,
         role: args.role.role() as i32,
         count: args.count,
         constraints: args.constraints.clone(),
@@ -221,13 +221,13 @@ fn rule(form: Form, args: &SetArgs, border: impl Fn(Bytes) -> Bytes) -> anyhow::
 async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
     let answer = settings(client).await?;
     let form = out.form;
-    let border = |key: &[u8]| if key.is_empty() { Value::Null } else { form.value(key) };
+    let boundary = |key: &[u8]| if key.is_empty() { Value::Null } else { form.value(key) };
     let rows = answer.rules.iter().map(|rule| {
         let constraints: Vec<String> = rule.constraints.iter().map(constraint_text).collect();
         vec![
             ("rule", format!("{}/{}", rule.group, rule.id).into()),
-            ("start", border(&rule.start_key)),
-            ("end", border(&rule.end_key)),
+            ("start", boundary(&rule.start_key)),
+            ("end", boundary(&rule.end_key)),
             ("role", rule.role().as_str_name().to_lowercase().into()),
             ("count", rule.count.into()),
             ("constraints", json!(constraints)),
@@ -255,7 +255,7 @@ async fn check(client: &RawClient, out: &mut Output<impl Write>, strict: bool) -
         let request = CheckRulesRequest {
             cluster_id,
             start_key,
-            limit: LOOK,
+            limit: REGIONS_PER_REQUEST,
         };
         let answer = asked(client, |mut link| async move { link.check_rules(request).await }).await?;
         regions += answer.regions;

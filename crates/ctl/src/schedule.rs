@@ -18,7 +18,7 @@ use serde_json::json;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use super::member::{leader, passes};
+use super::member::{is_accepted, leader};
 use super::output::Output;
 
 /// The interval between attempts while PD has no leader.
@@ -52,11 +52,11 @@ Examples:
 pub struct StoreArgs {
     pub id: Option<u64>,
     #[command(subcommand)]
-    pub act: Option<StoreAct>,
+    pub action: Option<StoreAction>,
 }
 
 #[derive(Debug, clap::Subcommand)]
-pub enum StoreAct {
+pub enum StoreAction {
     /// Move all replicas off a store, then remove it permanently.
     ///
     /// Requires as many other stores as regions have replicas.
@@ -82,14 +82,14 @@ pub enum StoreAct {
     },
 }
 
-impl StoreAct {
+impl StoreAction {
     pub fn change(&self) -> anyhow::Result<Kind> {
         Ok(match self {
-            StoreAct::Drain { id } => Kind::DrainStore(*id),
-            StoreAct::Keep { id } => Kind::KeepStore(*id),
-            StoreAct::Remove { id, yes: true } => Kind::LoseStore(*id),
-            StoreAct::Remove { id, .. } => bail!("removing store {id} cannot be undone: pass --yes to confirm"),
-            StoreAct::Limit { store, copies } => {
+            StoreAction::Drain { id } => Kind::DrainStore(*id),
+            StoreAction::Keep { id } => Kind::KeepStore(*id),
+            StoreAction::Remove { id, yes: true } => Kind::LoseStore(*id),
+            StoreAction::Remove { id, .. } => bail!("removing store {id} cannot be undone: pass --yes to confirm"),
+            StoreAction::Limit { store, copies } => {
                 let store = match store.as_str() {
                     "all" => 0,
                     id => id
@@ -106,7 +106,7 @@ impl StoreAct {
 /// Manage the schedulers that balance regions across stores.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = SCHEDULER_EXAMPLES)]
-pub enum SchedulerAct {
+pub enum SchedulerAction {
     /// List the schedulers, and whether they run.
     List,
     /// Start a scheduler.
@@ -215,22 +215,22 @@ fn pause(name: Name, for_seconds: u64) -> anyhow::Result<Kind> {
     }))
 }
 
-impl SchedulerAct {
+impl SchedulerAction {
     /// Returns the change to make, or `None` for a command that only reads.
     fn change(&self) -> anyhow::Result<Option<Kind>> {
         Ok(Some(match self {
-            SchedulerAct::List => return Ok(None),
-            SchedulerAct::Add { scheduler, store } => switch(*scheduler, *store, true)?,
-            SchedulerAct::Remove { scheduler, store } => switch(*scheduler, *store, false)?,
-            SchedulerAct::Pause { scheduler, time } if time.0.as_secs() == 0 => {
+            SchedulerAction::List => return Ok(None),
+            SchedulerAction::Add { scheduler, store } => switch(*scheduler, *store, true)?,
+            SchedulerAction::Remove { scheduler, store } => switch(*scheduler, *store, false)?,
+            SchedulerAction::Pause { scheduler, time } if time.0.as_secs() == 0 => {
                 bail!("{scheduler:?} needs a pause of whole seconds")
             }
-            SchedulerAct::Pause { scheduler, time } => pause(*scheduler, time.0.as_secs())?,
-            SchedulerAct::Resume { scheduler } => pause(*scheduler, 0)?,
-            SchedulerAct::EvictLeaders { store } => Kind::EvictLeaders(*store),
-            SchedulerAct::AdmitLeaders { store } => Kind::AdmitLeaders(*store),
-            SchedulerAct::Balance { state } => Kind::Balance(matches!(state, Switch::On)),
-            SchedulerAct::LocationLabels { keys } => Kind::LocationLabels(LocationLabels { keys: keys.clone() }),
+            SchedulerAction::Pause { scheduler, time } => pause(*scheduler, time.0.as_secs())?,
+            SchedulerAction::Resume { scheduler } => pause(*scheduler, 0)?,
+            SchedulerAction::EvictLeaders { store } => Kind::EvictLeaders(*store),
+            SchedulerAction::AdmitLeaders { store } => Kind::AdmitLeaders(*store),
+            SchedulerAction::Balance { state } => Kind::Balance(matches!(state, Switch::On)),
+            SchedulerAction::LocationLabels { keys } => Kind::LocationLabels(LocationLabels { keys: keys.clone() }),
         }))
     }
 }
@@ -239,10 +239,10 @@ impl SchedulerAct {
 pub async fn scheduler(
     client: &RawClient,
     out: &mut Output<impl Write>,
-    act: &SchedulerAct,
+    action: &SchedulerAction,
     time: Duration,
 ) -> anyhow::Result<bool> {
-    if let Some(kind) = act.change()? {
+    if let Some(kind) = action.change()? {
         return change(client, kind, time).await;
     }
     let answer = settings(client).await?;
@@ -299,7 +299,7 @@ pub async fn change(client: &RawClient, kind: Kind, time: Duration) -> anyhow::R
             let change = Some(Schedule {
                 kind: Some(kind.clone()),
             });
-            if passes(link.change_schedule(ScheduleRequest { cluster_id, change }).await)? {
+            if is_accepted(link.change_schedule(ScheduleRequest { cluster_id, change }).await)? {
                 return Ok(true);
             }
         }
@@ -313,22 +313,22 @@ pub async fn change(client: &RawClient, kind: Kind, time: Duration) -> anyhow::R
 #[command(after_help = OPERATOR_EXAMPLES)]
 pub struct OperatorArgs {
     #[command(subcommand)]
-    act: Option<OperatorAct>,
+    action: Option<OperatorAction>,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum OperatorAct {
+enum OperatorAction {
     /// List running operators (the default).
     List,
     /// Move a region.
     #[command(subcommand)]
-    Add(Wish),
+    Add(ManualOperator),
     /// Cancel a region's operator.
     Remove { region: u64 },
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Wish {
+enum ManualOperator {
     /// Transfer leadership to the replica on another store.
     TransferLeader { region: u64, to_store: u64 },
     /// Move a replica from one store to another.
@@ -341,11 +341,11 @@ enum Wish {
     },
 }
 
-impl Wish {
+impl ManualOperator {
     fn order(&self) -> (u64, Order) {
         match self {
-            Wish::TransferLeader { region, to_store } => (*region, Order::TransferLeader(*to_store)),
-            Wish::TransferPeer {
+            ManualOperator::TransferLeader { region, to_store } => (*region, Order::TransferLeader(*to_store)),
+            ManualOperator::TransferPeer {
                 region,
                 from_store,
                 to_store,
@@ -353,7 +353,7 @@ impl Wish {
                 let (from_store, to_store) = (*from_store, *to_store);
                 (*region, Order::MovePeer(MovePeer { from_store, to_store }))
             }
-            Wish::Scatter { region, group } => (*region, Order::Scatter(group.clone())),
+            ManualOperator::Scatter { region, group } => (*region, Order::Scatter(group.clone())),
         }
     }
 }
@@ -361,9 +361,9 @@ impl Wish {
 /// Runs `operator`.
 pub async fn operator(client: &RawClient, out: &mut Output<impl Write>, args: &OperatorArgs) -> anyhow::Result<bool> {
     let cluster_id = client.pd().cluster_id();
-    match &args.act {
-        None | Some(OperatorAct::List) => operators(client, out).await,
-        Some(OperatorAct::Add(wish)) => {
+    match &args.action {
+        None | Some(OperatorAction::List) => operators(client, out).await,
+        Some(OperatorAction::Add(wish)) => {
             let (region_id, kind) = wish.order();
             let request = AddOperatorRequest {
                 cluster_id,
@@ -373,7 +373,7 @@ pub async fn operator(client: &RawClient, out: &mut Output<impl Write>, args: &O
             asked(client, |mut link| async move { link.add_operator(request).await }).await?;
             Ok(true)
         }
-        Some(OperatorAct::Remove { region }) => {
+        Some(OperatorAction::Remove { region }) => {
             let request = RemoveOperatorRequest {
                 cluster_id,
                 region_id: *region,

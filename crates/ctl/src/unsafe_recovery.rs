@@ -19,51 +19,57 @@ use raftstore::offline::Facts;
 use raftstore::unsafe_recovery::{Choice, Plan, Step};
 use tonic::transport::Channel;
 
-use super::offline::recover::{Loss, row, tell};
+use super::offline::recover::{Loss, print_notes, row};
 use super::output::Output;
 use super::schedule;
 
 /// The interval between queries of the stores.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long the command retries without progress. A region may first have to notice that its leader is gone.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Recover regions that have permanently lost a majority of their replicas, while the other stores run.
 ///
 /// Each region continues from the surviving replica with the most recent log. Writes that only the lost stores had are lost.
 /// Prints the plan; --yes applies it and removes the lost stores. See docs/how-to/recover.md.
 #[derive(Debug, clap::Args)]
-pub struct RescueArgs {
+pub struct UnsafeRecoverArgs {
     #[command(flatten)]
     loss: Loss,
 }
 
 /// Runs the command. Returns true if nothing is left to do.
-pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &RescueArgs, time: Duration) -> anyhow::Result<bool> {
+pub async fn run(
+    client: &RawClient,
+    out: &mut Output<impl Write>,
+    args: &UnsafeRecoverArgs,
+    time: Duration,
+) -> anyhow::Result<bool> {
     let work = Work { client, args, time };
     let first = work.plan().await?;
     out.table(first.steps.iter().map(|step| row(step, out.form)).collect())?;
-    tell(&first, out.form);
+    print_notes(&first, out.form);
     if !args.loss.yes {
         eprintln!("nothing was changed: pass --yes to confirm");
         return Ok(true);
     }
     work.remove_lost().await?;
-    let (mut news, mut told) = (MonoTime::now(), BTreeMap::new());
+    let (mut news, mut rejections) = (MonoTime::now(), BTreeMap::new());
     loop {
         let plan = work.plan().await?;
         if plan.steps.is_empty() {
-            tell(&plan, out.form);
+            print_notes(&plan, out.form);
             eprintln!("done: PD restores the number of replicas once there are enough stores");
             return Ok(plan.holes.is_empty());
         }
-        if work.carry_out(&plan, &mut told).await? {
+        if work.execute(&plan, &mut rejections).await? {
             news = MonoTime::now();
         }
         let is_hopeless = plan.steps.iter().all(|step| matches!(step.choice, Choice::Rejected(_)));
-        let patience = if is_hopeless { PATIENCE / 12 } else { PATIENCE };
+        let patience = if is_hopeless { RETRY_TIMEOUT / 12 } else { RETRY_TIMEOUT };
         if MonoTime::now().since(news) >= patience {
-            told.iter()
+            rejections
+                .iter()
                 .for_each(|(region, reason)| eprintln!("region {region}: {reason}"));
             eprintln!("{} regions are left unchanged", plan.steps.len());
             return Ok(false);
@@ -81,7 +87,7 @@ pub async fn dial(client: &RawClient, store: &Store) -> anyhow::Result<RescueCli
 
 struct Work<'a> {
     client: &'a RawClient,
-    args: &'a RescueArgs,
+    args: &'a UnsafeRecoverArgs,
     time: Duration,
 }
 
@@ -140,8 +146,9 @@ impl Work<'_> {
         }
     }
 
-    /// Sends the steps of a plan. Returns true if anything has changed. Each rejection is printed once, and recorded in `told`.
-    async fn carry_out(&self, plan: &Plan, told: &mut BTreeMap<RegionId, String>) -> anyhow::Result<bool> {
+    /// Sends the steps of a plan. Returns true if anything has changed. Each rejection is printed once, and recorded in
+    /// `rejections`.
+    async fn execute(&self, plan: &Plan, rejections: &mut BTreeMap<RegionId, String>) -> anyhow::Result<bool> {
         let all = self.client.pd().stores(true).await?;
         let waits = plan.steps.iter().any(|step| matches!(step.choice, Choice::ApplyLog { .. }));
         let mut is_new = false;
@@ -162,10 +169,10 @@ impl Work<'_> {
             match outcome {
                 Ok(done) => {
                     eprintln!("region {id} on store {}: {done}", step.best.store);
-                    told.remove(&id);
+                    rejections.remove(&id);
                     is_new = true;
                 }
-                Err(reason) => is_new |= told.insert(id, reason.clone()).as_ref() != Some(&reason),
+                Err(reason) => is_new |= rejections.insert(id, reason.clone()).as_ref() != Some(&reason),
             }
         }
         Ok(is_new)

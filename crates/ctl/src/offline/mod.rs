@@ -44,11 +44,11 @@ pub struct OfflineArgs {
     #[arg(long, value_name = "FILE", env = "FERRITE_CONFIG", global = true)]
     config: Option<PathBuf>,
     #[command(subcommand)]
-    act: Act,
+    action: Action,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Act {
+enum Action {
     /// List regions with range, epoch, peers, applied index and Raft log bounds.
     Regions {
         data_dir: PathBuf,
@@ -103,18 +103,18 @@ pub type LoadSettings = fn(Option<&Path>) -> anyhow::Result<Settings>;
 pub fn run(out: &mut Output<impl Write>, args: &OfflineArgs, load: LoadSettings) -> anyhow::Result<bool> {
     let config = load(args.config.as_deref())?;
     let open = |dir: &Path| Disk::open(dir, &config);
-    match &args.act {
-        Act::Regions { data_dir } => show::regions(&open(data_dir)?, out),
-        Act::Region { data_dir, id } => show::region(&open(data_dir)?, out, RegionId(*id)),
-        Act::Check { data_dir } => show::check(&open(data_dir)?, out),
-        Act::Digest { data_dir, region } => show::digests(&open(data_dir)?, out, region.map(RegionId)),
-        Act::Compare { data_dir, other, region } => show::compare(&open(data_dir)?, &open(other)?, out, region.map(RegionId)),
-        Act::Report { data_dir } => report::print(&open(data_dir)?),
-        Act::UnsafeRecover(args) => recover::recover(out, args, open),
-        Act::DestroyRegion(args) => recover::destroy(args, open),
-        Act::CreateRegion(args) => recover::create(out.form, args, open),
-        Act::UnsafeRecoverPd(args) => member::recover(out, args),
-        Act::FoundPd(args) => found::found(args, open, config.replicas),
+    match &args.action {
+        Action::Regions { data_dir } => show::regions(&open(data_dir)?, out),
+        Action::Region { data_dir, id } => show::region(&open(data_dir)?, out, RegionId(*id)),
+        Action::Check { data_dir } => show::check(&open(data_dir)?, out),
+        Action::Digest { data_dir, region } => show::digests(&open(data_dir)?, out, region.map(RegionId)),
+        Action::Compare { data_dir, other, region } => show::compare(&open(data_dir)?, &open(other)?, out, region.map(RegionId)),
+        Action::Report { data_dir } => report::print(&open(data_dir)?),
+        Action::UnsafeRecover(args) => recover::recover(out, args, open),
+        Action::DestroyRegion(args) => recover::destroy(args, open),
+        Action::CreateRegion(args) => recover::create(out.form, args, open),
+        Action::UnsafeRecoverPd(args) => member::recover(out, args),
+        Action::FoundPd(args) => found::found(args, open, config.replicas),
     }
 }
 
@@ -205,7 +205,7 @@ fn end_process(error: &raftstore::log::Error) {
     std::process::exit(2);
 }
 
-fn border(form: Form, key: &[u8]) -> Value {
+fn boundary(form: Form, key: &[u8]) -> Value {
     if key.is_empty() { Value::Null } else { form.value(key) }
 }
 

@@ -14,8 +14,8 @@ use raftstore::region;
 use raftstore::unsafe_recovery::{Choice, Plan, Step, UnsafeRecovery, UnsafeRecoveryError, plan};
 use serde_json::json;
 
-use super::report::{Report, told};
-use super::{Disk, border};
+use super::report::{Report, reported};
+use super::{Disk, boundary};
 use crate::output::{Field, Output};
 use crate::text::Form;
 
@@ -122,7 +122,7 @@ impl Survivors {
             }
             let (store, facts) = (StoreId(report.store), report.facts()?);
             match here.iter().find(|disk| disk.id == store) {
-                Some(disk) if told(disk.facts()?) != facts => {
+                Some(disk) if reported(disk.facts()?) != facts => {
                     bail!("the report of store {store} is out of date: regenerate it, and repeat this command on every machine");
                 }
                 Some(_) => {}
@@ -150,7 +150,7 @@ pub fn recover(
     let survivors = Survivors::open(args, open)?;
     let first = survivors.plan(args)?;
     out.table(first.steps.iter().map(|step| row(step, out.form)).collect())?;
-    tell(&first, out.form);
+    print_notes(&first, out.form);
     if first.steps.is_empty() {
         return Ok(true);
     }
@@ -166,15 +166,15 @@ pub fn recover(
         // A log may contain a split, so the regions' ranges are known only after all logs are applied.
         plan.steps
             .retain(|step| !waits || matches!(step.choice, Choice::ApplyLog { .. }));
-        if !carry_out(&survivors, &plan, &mut failed)? {
-            return Ok(farewell(&survivors.plan(args)?, out.form));
+        if !execute(&survivors, &plan, &mut failed)? {
+            return Ok(report_remaining(&survivors.plan(args)?, out.form));
         }
     }
     bail!("not finished after {ROUNDS_MAX} rounds; run `ferrite ctl offline check`")
 }
 
 /// Applies the plan's steps to the stores on this machine. Returns true if anything has changed.
-fn carry_out(survivors: &Survivors, plan: &Plan, failed: &mut BTreeSet<RegionId>) -> anyhow::Result<bool> {
+fn execute(survivors: &Survivors, plan: &Plan, failed: &mut BTreeSet<RegionId>) -> anyhow::Result<bool> {
     let mut changed = false;
     for disk in &survivors.here {
         let mine = |step: &&Step| matches!(step.choice, Choice::ApplyLog { store } | Choice::OnlyVoter { store, .. } if store == disk.id);
@@ -185,9 +185,9 @@ fn carry_out(survivors: &Survivors, plan: &Plan, failed: &mut BTreeSet<RegionId>
         let mut unsafe_recovery = disk.unsafe_recovery()?;
         for step in steps {
             let id = step.best.id();
-            match carry_out_one(&mut unsafe_recovery, step) {
-                Ok(told) => {
-                    eprintln!("region {id} on store {}: {told}", disk.id);
+            match execute_step(&mut unsafe_recovery, step) {
+                Ok(reported) => {
+                    eprintln!("region {id} on store {}: {reported}", disk.id);
                     changed = true;
                 }
                 Err(UnsafeRecoveryError::Rejected { reason, .. }) => {
@@ -202,7 +202,7 @@ fn carry_out(survivors: &Survivors, plan: &Plan, failed: &mut BTreeSet<RegionId>
     Ok(changed)
 }
 
-fn carry_out_one(unsafe_recovery: &mut UnsafeRecovery, step: &Step) -> Result<String, UnsafeRecoveryError> {
+fn execute_step(unsafe_recovery: &mut UnsafeRecovery, step: &Step) -> Result<String, UnsafeRecoveryError> {
     let id = step.best.id();
     match step.choice {
         Choice::OnlyVoter { above, rolls_back, .. } => {
@@ -230,8 +230,8 @@ pub(crate) fn row(step: &Step, form: Form) -> Vec<Field> {
     };
     vec![
         ("region", best.region.id.into()),
-        ("start", border(form, &best.region.start_key)),
-        ("end", border(form, &best.region.end_key)),
+        ("start", boundary(form, &best.region.start_key)),
+        ("end", boundary(form, &best.region.end_key)),
         ("store", best.store.0.into()),
         ("last_term", best.log.last.term.into()),
         ("last", best.log.last.index.into()),
@@ -244,7 +244,7 @@ pub(crate) fn row(step: &Step, form: Form) -> Vec<Field> {
 }
 
 /// Prints the parts of the plan that the table does not show.
-pub(crate) fn tell(plan: &Plan, form: Form) {
+pub(crate) fn print_notes(plan: &Plan, form: Form) {
     eprintln!(
         "{} regions keep a majority of their voters, {} do not",
         plan.healthy,
@@ -266,7 +266,7 @@ pub(crate) fn tell(plan: &Plan, form: Form) {
 }
 
 /// Reports the steps that cannot be done on this machine. Returns true if there are none.
-fn farewell(left: &Plan, form: Form) -> bool {
+fn report_remaining(left: &Plan, form: Form) -> bool {
     for step in &left.steps {
         let what = match &step.choice {
             Choice::Rejected(reason) => reason.clone(),
@@ -278,7 +278,7 @@ fn farewell(left: &Plan, form: Form) -> bool {
         };
         eprintln!("region {}: {what}", step.best.id());
     }
-    tell(left, form);
+    print_notes(left, form);
     if left.steps.is_empty() && left.holes.is_empty() {
         eprintln!("done: start the stores, remove the lost ones with `ferrite ctl store remove ID --yes`, and add new ones");
     }

@@ -27,12 +27,12 @@ pub struct Report {
     pub cluster: u64,
     pub store: u64,
     /// Tombstones and peers without data are left out.
-    regions: Vec<One>,
+    regions: Vec<RegionReport>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-struct One {
+struct RegionReport {
     region: Range,
     /// The region after all membership changes that are known to be committed.
     known: Range,
@@ -114,9 +114,9 @@ impl Range {
     }
 }
 
-impl One {
-    fn of(facts: &Facts) -> One {
-        One {
+impl RegionReport {
+    fn of(facts: &Facts) -> RegionReport {
+        RegionReport {
             region: Range::of(&facts.region),
             known: Range::of(&facts.known),
             peer: facts.peer.0,
@@ -165,7 +165,7 @@ impl One {
 }
 
 /// Keeps only the facts that a report contains.
-pub fn told(facts: Vec<Facts>) -> Vec<Facts> {
+pub fn reported(facts: Vec<Facts>) -> Vec<Facts> {
     facts.into_iter().filter(|facts| facts.state.holds_range()).collect()
 }
 
@@ -175,7 +175,7 @@ impl Report {
             format: FORMAT,
             cluster: disk.cluster.0,
             store: disk.id.0,
-            regions: told(disk.facts()?).iter().map(One::of).collect(),
+            regions: reported(disk.facts()?).iter().map(RegionReport::of).collect(),
         })
     }
 
@@ -195,7 +195,7 @@ impl Report {
     }
 
     pub fn facts(&self) -> anyhow::Result<Vec<Facts>> {
-        let of = |one: &One| {
+        let of = |one: &RegionReport| {
             one.facts(StoreId(self.store))
                 .with_context(|| format!("report of store {}, region {}", self.store, one.region.id))
         };

@@ -11,7 +11,7 @@ use raftstore::offline::{self, Facts};
 use serde_json::{Value, json};
 use txn::gc;
 
-use super::{Disk, border, stores};
+use super::{Disk, boundary, stores};
 use crate::output::{Field, Output};
 use crate::text::Form;
 
@@ -30,8 +30,8 @@ fn short(facts: &Facts, form: Form) -> Vec<Field> {
     vec![
         ("id", region.id.into()),
         ("state", facts.state.name().into()),
-        ("start", border(form, &region.start_key)),
-        ("end", border(form, &region.end_key)),
+        ("start", boundary(form, &region.start_key)),
+        ("end", boundary(form, &region.end_key)),
         ("version", epoch.version.into()),
         ("conf_ver", epoch.conf_ver.into()),
         ("stores", stores(region.peers.iter())),
@@ -122,14 +122,14 @@ pub fn check(disk: &Disk, out: &mut Output<impl Write>) -> anyhow::Result<bool> 
 }
 
 /// Returns the regions that hold data, or the requested one.
-fn wanted(disk: &Disk, region: Option<RegionId>) -> anyhow::Result<Vec<Facts>> {
+fn select_regions(disk: &Disk, region: Option<RegionId>) -> anyhow::Result<Vec<Facts>> {
     let mut all = disk.facts()?;
     all.retain(|facts| facts.state.holds_range() && region.is_none_or(|id| facts.id() == id));
     Ok(all)
 }
 
 pub fn digests(disk: &Disk, out: &mut Output<impl Write>, region: Option<RegionId>) -> anyhow::Result<bool> {
-    let all = wanted(disk, region)?;
+    let all = select_regions(disk, region)?;
     for facts in &all {
         let families = digest::digest(&*disk.engine.snapshot(), &facts.region, gc::garbage_filter, ANY_SAFE_POINT)?;
         out.row(vec![
@@ -147,9 +147,9 @@ pub fn compare(disk: &Disk, other: &Disk, out: &mut Output<impl Write>, region: 
     if disk.cluster != other.cluster {
         anyhow::bail!("the stores belong to different clusters");
     }
-    let theirs = wanted(other, region)?;
+    let theirs = select_regions(other, region)?;
     let (mut same, mut rows) = (true, Vec::new());
-    for facts in wanted(disk, region)? {
+    for facts in select_regions(disk, region)? {
         let Some(twin) = theirs.iter().find(|twin| twin.id() == facts.id()) else {
             continue;
         };
