@@ -300,9 +300,9 @@ fn server(check: bool, print_config: bool, config: Result<Config, Failure>) -> a
         config.warnings().iter().for_each(|warning| eprintln!("{warning}"));
         return print(config.to_toml().as_bytes());
     }
-    let faults = config.validate();
-    if !faults.is_empty() {
-        return Err(Failure::Config { faults }.into());
+    let errors = config.validate();
+    if !errors.is_empty() {
+        return Err(Failure::Config { errors }.into());
     }
     log_file::redirect(&config.log.file.clone(), || node::run(config))?;
     Ok(ExitCode::SUCCESS)
@@ -310,14 +310,14 @@ fn server(check: bool, print_config: bool, config: Result<Config, Failure>) -> a
 
 /// Validates the configuration, and prints its errors and warnings to standard error, one per line.
 fn check_config(config: Result<Config, Failure>) -> ExitCode {
-    let (faults, warnings) = match config {
+    let (errors, warnings) = match config {
         Ok(config) => (config.validate(), config.warnings()),
         Err(error) => (vec![base::log::chain(&error).to_string()], Vec::new()),
     };
-    for line in faults.iter().chain(&warnings) {
+    for line in errors.iter().chain(&warnings) {
         eprintln!("{line}");
     }
-    if faults.is_empty() {
+    if errors.is_empty() {
         eprintln!("configuration is valid");
         return ExitCode::SUCCESS;
     }

@@ -12,26 +12,26 @@ pub enum Failure {
     #[error(transparent)]
     Load(#[from] LoadError),
     /// Invalid configuration values, one message each.
-    #[error("{}", .faults.join("\n"))]
-    Config { faults: Vec<String> },
+    #[error("{}", .errors.join("\n"))]
+    Config { errors: Vec<String> },
     #[error("log level")]
     LogLevel(String),
     #[error(transparent)]
     DataDir(#[from] kv_server::data_dir::Error),
-    #[error("data directory {} belongs to cluster {found}, but PD belongs to cluster {wanted}; join with another --data-dir", .dir.display())]
+    #[error("data directory {} belongs to cluster {found}, but PD belongs to cluster {expected}; join with another --data-dir", .dir.display())]
     WrongCluster {
         dir: PathBuf,
         found: ClusterId,
-        wanted: ClusterId,
+        expected: ClusterId,
     },
-    #[error("data directory {} holds data of API version {found}, not {wanted}; start with --api-version {found}", .dir.display())]
+    #[error("data directory {} holds data of API version {found}, not {expected}; start with --api-version {found}", .dir.display())]
     ApiVersion {
         dir: PathBuf,
         found: String,
-        wanted: &'static str,
+        expected: &'static str,
     },
-    #[error("the cluster holds data of API version {found}, not {wanted}; start with --api-version {found}")]
-    ClusterApiVersion { found: String, wanted: &'static str },
+    #[error("the cluster holds data of API version {found}, not {expected}; start with --api-version {found}")]
+    ClusterApiVersion { found: String, expected: &'static str },
     #[error("{} is a copy of a node that is still running at {address}; stop that node, or start the copied cluster with only new addresses in --initial-cluster and --join", .dir.display())]
     OriginalRunning { dir: PathBuf, address: String },
     #[error("{} holds data of TiKV or its PD, which Ferrite cannot open; use an empty --data-dir, and copy the data with `ferrite ctl migrate`", .dir.display())]

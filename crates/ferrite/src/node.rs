@@ -4,7 +4,7 @@
 //! The status port then serves requests while PD and the store start. Shutdown, on SIGTERM or SIGINT, runs in reverse order and
 //! is bounded in time.
 
-mod copy_guard;
+mod duplicate_store;
 mod pd;
 mod store;
 
@@ -25,7 +25,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
 pub use self::pd::PdNode;
-pub use self::store::{PdAt, StoreNode};
+pub use self::store::{PdLocation, StoreNode};
 use crate::config::{Config, Role, listen_addr, strip_scheme};
 use crate::failure::Failure;
 use crate::status::{self, Status};
@@ -126,7 +126,7 @@ impl Node {
         let given = config.pd.join.iter().map(|addr| strip_scheme(addr).to_owned());
         // Connect over the network even if a member runs in this process, because another member may lead and this one may be
         // removed.
-        let at = PdAt::There(pd.iter().map(|pd| pd.address.clone()).chain(members).chain(given).collect());
+        let at = PdLocation::Remote(pd.iter().map(|pd| pd.address.clone()).chain(members).chain(given).collect());
         let has_member = pd.as_ref().is_some_and(|pd| !pd.handle().status().removed);
         let store = match store_port {
             Some(port) => match StoreNode::start(config, security, &data.path().join("store"), at, port, status).await {
@@ -149,7 +149,7 @@ impl Node {
     /// Stops the store and then PD, because the store sends its last heartbeat to PD. Each transfers its leadership first.
     async fn stop(self, drain: Duration) -> anyhow::Result<()> {
         if let Some(store) = self.store {
-            store.hand_over().await;
+            store.transfer_leadership().await;
             store.stop(drain).await?;
         }
         if let Some(pd) = self.pd {
@@ -189,7 +189,7 @@ struct Ports {
 impl Ports {
     fn bind(config: &Config) -> Result<Ports, listen::BindError> {
         let Config { server, pd, .. } = config;
-        let bind = |wanted: bool, addr: &str, flag| wanted.then(|| listen::bind(checked(addr), flag)).transpose();
+        let bind = |is_enabled: bool, addr: &str, flag| is_enabled.then(|| listen::bind(checked(addr), flag)).transpose();
         Ok(Ports {
             pd: bind(server.role.has_pd(), &pd.addr, "--pd-addr")?,
             store: bind(server.role.has_store(), &server.addr, "--addr")?,
@@ -217,7 +217,7 @@ fn checked(addr: &str) -> SocketAddr {
 }
 
 /// Returns the address that others use for a listener: the advertised one, or else the bound one.
-fn with_address(advertised: &str, bound: SocketAddr) -> String {
+fn advertised_address(advertised: &str, bound: SocketAddr) -> String {
     match advertised {
         "" => bound.to_string(),
         given => given.to_owned(),
@@ -230,7 +230,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> anyhow::Result<T> + 
 }
 
 /// Exits the process after an unrecoverable error in `part`. A failed write is never retried; a restart recovers from it.
-fn end_process(part: &str, error: &dyn std::error::Error) {
+fn exit_on_fatal_error(part: &str, error: &dyn std::error::Error) {
     let error = base::log::chain(error).to_string();
     error!(error, "{part} cannot continue");
     eprintln!("ferrite: {error}");
@@ -244,11 +244,11 @@ fn end_process(part: &str, error: &dyn std::error::Error) {
 fn schedule_in_batches() {
     // SAFETY: both calls affect only the calling thread. All zeros is a valid `sched_param`, and the kernel keeps no pointer to
     // it.
-    let is_refused = unsafe {
+    let has_failed = unsafe {
         let param: libc::sched_param = std::mem::zeroed();
         libc::sched_getscheduler(0) == libc::SCHED_OTHER && libc::sched_setscheduler(0, libc::SCHED_BATCH, &param) != 0
     };
-    if is_refused {
+    if has_failed {
         warn!(error = %std::io::Error::last_os_error(), "failed to set the SCHED_BATCH scheduling policy");
     }
 }

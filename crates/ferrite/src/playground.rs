@@ -15,7 +15,7 @@ use tls::authority::{Authority, Files};
 use crate::cli::LogArgs;
 use crate::config::{ApiVersion, Config, SecurityConfig};
 use crate::failure::Failure;
-use crate::node::{self, PD, PdAt, PdNode, STORE, StopSignal, StoreNode};
+use crate::node::{self, PD, PdLocation, PdNode, STORE, StopSignal, StoreNode};
 use crate::status::Status;
 
 const EXAMPLES: &str = "\
@@ -104,15 +104,15 @@ pub fn run(args: PlaygroundArgs) -> anyhow::Result<()> {
     config.log.level = "warn".into();
     args.log.clone().apply(&mut config);
     config.server.api_version = args.api_version.unwrap_or_default();
-    let mut faults = config.validate();
+    let mut errors = config.validate();
     if !(1..=STORES_MAX).contains(&args.stores) {
-        faults.push(format!("--stores {}: expected 1 to {STORES_MAX}", args.stores));
+        errors.push(format!("--stores {}: expected 1 to {STORES_MAX}", args.stores));
     }
     if !(1..=PDS_MAX).contains(&args.pds) {
-        faults.push(format!("--pds {}: expected 1 to {PDS_MAX}", args.pds));
+        errors.push(format!("--pds {}: expected 1 to {PDS_MAX}", args.pds));
     }
-    if !faults.is_empty() {
-        return Err(Failure::Config { faults }.into());
+    if !errors.is_empty() {
+        return Err(Failure::Config { errors }.into());
     }
     // A region cannot have more replicas than there are stores.
     config.pd.replicas = if args.stores >= 3 { 3 } else { 1 };
@@ -140,7 +140,7 @@ impl Playground {
             .as_ref()
             .map(|dir| dir.path().to_owned())
             .or_else(|| args.data_dir.clone())
-            .expect("one of the two is there");
+            .expect("the directory is temporary or configured");
         let data = DataDir::open(&dir, ByteSize(0))?;
         let mut config = config.clone();
         let made = args.tls.then(|| make_certificates(&dir.join("tls"))).transpose()?;
@@ -148,7 +148,7 @@ impl Playground {
             config.security = security;
             files
         });
-        let port = |usual: u16, flag| bind(usual, args.free_ports, flag);
+        let port = |default_port: u16, flag| bind(default_port, args.free_ports, flag);
         let status_listener = port(20180, "--status-addr")?;
         // Stores register this address with PD, and TiDB connects to it.
         config.server.status_addr = status_listener.local_addr()?.to_string();
@@ -159,12 +159,22 @@ impl Playground {
         let addresses: Vec<String> = pds.iter().map(|pd| pd.address.clone()).collect();
         let mut stores = Vec::new();
         for n in 0..args.stores {
-            let place = dir.join(format!("store-{}", n + 1));
+            let dir_of_node = dir.join(format!("store-{}", n + 1));
             let at = match &pds[..] {
-                [alone] => PdAt::Here(alone.handle().clone()),
-                _ => PdAt::There(addresses.clone()),
+                [alone] => PdLocation::Local(alone.handle().clone()),
+                _ => PdLocation::Remote(addresses.clone()),
             };
-            stores.push(StoreNode::start(config, &security, &place, at, port(20160 + n as u16, "--addr")?, &status).await?);
+            stores.push(
+                StoreNode::start(
+                    config,
+                    &security,
+                    &dir_of_node,
+                    at,
+                    port(20160 + n as u16, "--addr")?,
+                    &status,
+                )
+                .await?,
+            );
         }
         let endpoints = Endpoints {
             pd: addresses[0].clone(),
@@ -243,16 +253,16 @@ async fn start_pds(
     let mut config = config.clone();
     config.pd.initial_cluster = ports.iter().enumerate().map(founder).collect::<anyhow::Result<_>>()?;
     let started = ports.into_iter().zip(1..).map(|(port, n)| {
-        let (config, place) = (&config, dir.join(format!("pd-{n}")));
-        async move { PdNode::start(config, security, &place, port, status).await }
+        let (config, dir_of_node) = (&config, dir.join(format!("pd-{n}")));
+        async move { PdNode::start(config, security, &dir_of_node, port, status).await }
     });
     futures::future::try_join_all(started).await
 }
 
 /// Binds the default port on loopback. Uses a free port instead if `free` is set or the default is taken.
-fn bind(usual: u16, free: bool, flag: &'static str) -> Result<TcpListener, listen::BindError> {
+fn bind(default_port: u16, free: bool, flag: &'static str) -> Result<TcpListener, listen::BindError> {
     let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    match listen::bind(at(if free { 0 } else { usual }), flag) {
+    match listen::bind(at(if free { 0 } else { default_port }), flag) {
         Err(listen::BindError::PortTaken { .. }) => listen::bind(at(0), flag),
         outcome => outcome,
     }
@@ -293,9 +303,9 @@ fn describe(endpoints: &Endpoints) -> String {
     } else {
         format!("--pd-addr {pd} ")
     };
-    let fate = if *temporary { "on temporary data" } else { "kept" };
+    let retention = if *temporary { "on temporary data" } else { "kept" };
     format!(
-        "A cluster of {} store(s) is running in this process.\n\n\x20 PD endpoints   {}\n\x20 stores         {}\n\x20 status page    {status}\n\x20 data           {} ({fate})\n\nTry in another terminal:\n\x20 ferrite ctl {pd_flag}{tls_flags}put greeting hello\n\x20 ferrite ctl {pd_flag}{tls_flags}get greeting\n\nPress Ctrl-C to stop.\n",
+        "A cluster of {} store(s) is running in this process.\n\n\x20 PD endpoints   {}\n\x20 stores         {}\n\x20 status page    {status}\n\x20 data           {} ({retention})\n\nTry in another terminal:\n\x20 ferrite ctl {pd_flag}{tls_flags}put greeting hello\n\x20 ferrite ctl {pd_flag}{tls_flags}get greeting\n\nPress Ctrl-C to stop.\n",
         stores.len(),
         pds.join("  "),
         stores.join("  "),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use base::{MonoTime, StoreId};
 use bytes::Bytes;
 use client::{ClientOptions, RawClient};
-use common::{Cluster, Host, PATIENCE, Part};
+use common::{Cluster, Host, Part, TIMEOUT};
 use net::limits::{RESPONSE_BUDGET_BYTES, RESPONSES_BUSY_REASON};
 use plain::{BROKEN, Plain};
 use prost::Message;
@@ -37,7 +37,7 @@ async fn connect(address: &str) -> Channel {
 
 async fn client_of(cluster: &Cluster) -> RawClient {
     let options = ClientOptions {
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
         ..ClientOptions::default()
     };
     RawClient::connect(&cluster.endpoints(), options).await.expect("connect")
@@ -48,8 +48,11 @@ async fn fill(client: &RawClient) -> (String, RawScanRequest) {
     for number in 0..SCANNED {
         client.put(format!("large{number:02}"), vec![0; MIB]).await.expect("put");
     }
-    let told = client.pd().region(Bytes::new()).await.expect("there is one");
-    let (region, leader) = (told.region.expect("is told"), told.leader.expect("is told"));
+    let reported = client.pd().region(Bytes::new()).await.expect("there is one");
+    let (region, leader) = (
+        reported.region.expect("an error response"),
+        reported.leader.expect("an error response"),
+    );
     let (store, _) = client.pd().store(StoreId(leader.store_id)).await.expect("it leads");
     let context = Context {
         region_id: region.id,
@@ -81,13 +84,13 @@ fn gets(scan: &RawScanRequest, key: fn(usize) -> String) -> tokio_stream::Once<B
 }
 
 async fn must_hold(cluster: &Cluster, wanted: std::ops::RangeInclusive<usize>) {
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     loop {
         let held = cluster.nodes[0].metric("ferrite_server_answer_bytes") as usize;
         if wanted.contains(&held) && cluster.nodes[0].metric("ferrite_server_requests_in_flight") == 0.0 {
             return;
         }
-        assert!(MonoTime::now() < deadline, "answers hold {held} bytes, wanted {wanted:?}");
+        assert!(MonoTime::now() < deadline, "responses hold {held} bytes, expected {wanted:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -111,7 +114,7 @@ async fn memory_of_unread_responses_is_bounded() {
 
     let unary = tonic::client::Grpc::new(connect(&address).await);
     let begin_scan = || {
-        let (mut unary, message) = (unary.clone(), Request::new(within(10 * PATIENCE).encode_to_vec().into()));
+        let (mut unary, message) = (unary.clone(), Request::new(within(10 * TIMEOUT).encode_to_vec().into()));
         async move {
             unary.ready().await.expect("connected");
             let path = "/tikvpb.Tikv/RawScan".parse().expect("a path");
@@ -124,9 +127,9 @@ async fn memory_of_unread_responses_is_bounded() {
     }
     must_hold(&cluster, RESPONSE_BUDGET_BYTES + 1..=RESPONSE_BUDGET_BYTES + SCANNED * MIB).await;
     let abandoned: tokio::task::JoinSet<_> = (0..SCANS).map(|_| begin_scan()).collect();
-    let (mut patient, request) = (other.clone(), within(10 * PATIENCE));
+    let (mut patient, request) = (other.clone(), within(10 * TIMEOUT));
     let patient = tokio::spawn(async move { patient.raw_scan(request).await });
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while metric("ferrite_server_responses_waiting") < SCANS + 1 {
         assert!(MonoTime::now() < deadline, "the scans do not wait");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -138,7 +141,7 @@ async fn memory_of_unread_responses_is_bounded() {
         .await
         .expect("is answered")
         .into_inner();
-    let error = refused.region_error.expect("there is no room");
+    let error = refused.region_error.expect("the budget is exhausted");
     assert!(
         error.stale_command.is_some() && error.message.contains(RESPONSES_BUSY_REASON),
         "{error:?}"
@@ -196,7 +199,7 @@ async fn idle_connections_leave_descriptors_for_files_and_the_status_port() {
         connection.write_all(preface).await.expect("it is open");
         idle.push(connection);
     }
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while cluster.nodes[0].metric("ferrite_server_connections_evicted_total") == 0.0 {
         assert!(MonoTime::now() < deadline, "the connections did not reach the limit");
         tokio::time::sleep(Duration::from_millis(20)).await;

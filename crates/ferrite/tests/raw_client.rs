@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::MonoTime;
-use common::{Cluster, PATIENCE};
+use common::{Cluster, TIMEOUT};
 use history::Recorder;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -28,10 +28,10 @@ const KILLS: usize = 10;
 /// Starts three fully replicated stores. The regions are pre-split among the keys of [`raw_api`] and in the middle of record
 /// batches.
 fn three_split() -> Cluster {
-    let borders = ["d".to_owned(), key(25_500), key(50_000), key(75_001)];
-    let cluster = Cluster::three_with(&format!("[pd]\nsplit-keys = {borders:?}\n"));
+    let split_keys = ["d".to_owned(), key(25_500), key(50_000), key(75_001)];
+    let cluster = Cluster::three_with(&format!("[pd]\nsplit-keys = {split_keys:?}\n"));
     cluster.must_be_replicated();
-    assert_eq!(regions(&cluster).len(), borders.len() + 1);
+    assert_eq!(regions(&cluster).len(), split_keys.len() + 1);
     cluster
 }
 
@@ -161,7 +161,7 @@ async fn must_expire(client: &RawClient) {
     assert!((900..=1_000).contains(&left), "{left}");
     assert_eq!(client.get_key_ttl_secs("forever".to_owned()).await.expect("ttl"), Some(0));
     assert_eq!(client.get_key_ttl_secs("absent".to_owned()).await.expect("ttl"), None);
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while client.get("brief".to_owned()).await.expect("get").is_some() {
         assert!(MonoTime::now() < deadline, "a key with one second to live is still there");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -200,7 +200,7 @@ async fn raw_api_of_keyspaces() {
     let refused = plain.get("k".to_owned()).await.expect_err("a client of V1");
     assert!(refused.to_string().contains("store holds data of API V2"), "{refused}");
     let refused = plain.scan("a".to_owned().."z".to_owned(), 1).await;
-    let refused = refused.expect_err("a refusal is no pair");
+    let refused = refused.expect_err("an error is not returned as a pair");
     assert!(refused.to_string().contains("store holds data of API V2"), "{refused}");
 }
 
@@ -219,9 +219,13 @@ async fn time_to_live_on_three_stores_whose_leader_is_killed() {
     let leads = |store: &usize| cluster.nodes[*store].leaders() > 0;
     let leader = cluster.stores().into_iter().find(leads).expect("it has just answered");
     cluster.nodes[leader].kill();
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while client.get("forever".to_owned()).await.is_err() {
-        assert!(MonoTime::now() < deadline, "nobody else leads:\n{}", cluster.logs());
+        assert!(
+            MonoTime::now() < deadline,
+            "no other store became the leader:\n{}",
+            cluster.logs()
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     must_expire(&client).await;
@@ -309,8 +313,8 @@ impl Records {
     }
 
     /// Waits for fifty more acknowledged writes.
-    async fn writes_get_on(&self) {
-        let (from, deadline) = (self.acknowledged.load(Ordering::Relaxed), MonoTime::now() + PATIENCE);
+    async fn wait_for_writes(&self) {
+        let (from, deadline) = (self.acknowledged.load(Ordering::Relaxed), MonoTime::now() + TIMEOUT);
         while self.acknowledged.load(Ordering::Relaxed) < from + 50 {
             assert!(MonoTime::now() < deadline, "writes do not get on");
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -318,7 +322,7 @@ impl Records {
     }
 
     /// Reads all records and checks the history: no acknowledged write is lost, and no read was wrong.
-    async fn must_be_right(mut self, cluster: &Cluster, kills: usize) {
+    async fn verify(mut self, cluster: &Cluster, kills: usize) {
         self.writers.shutdown().await;
         let client = connect(cluster).await;
         for first in (0..RECORDS).step_by(BATCH as usize) {
@@ -341,13 +345,13 @@ async fn stores_killed_while_clients_write() {
     let mut records = Records::load(&cluster).await;
     records.start_writers(&cluster).await;
     for victim in cluster.stores().into_iter().cycle().take(KILLS) {
-        records.writes_get_on().await;
+        records.wait_for_writes().await;
         cluster.nodes[victim].kill();
-        records.writes_get_on().await;
+        records.wait_for_writes().await;
         cluster.nodes[victim].start();
         cluster.nodes[victim].must_be_ready();
     }
-    records.must_be_right(&cluster, KILLS).await;
+    records.verify(&cluster, KILLS).await;
 }
 
 /// Kills all processes at once, including PD, while clients write.
@@ -355,13 +359,13 @@ async fn kill_everything(mut cluster: Cluster, kills: usize) {
     let mut records = Records::load(&cluster).await;
     for _ in 0..kills {
         records.start_writers(&cluster).await;
-        records.writes_get_on().await;
+        records.wait_for_writes().await;
         cluster.nodes.iter_mut().for_each(|node| node.kill());
         records.writers.shutdown().await;
         cluster.nodes.iter_mut().for_each(|node| node.start());
         cluster.nodes.iter_mut().for_each(|node| node.must_be_ready());
     }
-    records.must_be_right(&cluster, kills).await;
+    records.verify(&cluster, kills).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -378,27 +382,30 @@ async fn everything_killed_at_once() {
 fn regions(cluster: &Cluster) -> Vec<serde_json::Value> {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ferrite"));
     command.args(["ctl", "--pd-addr", &cluster.endpoints()[0], "region", "--json"]);
-    let told = command.output().expect("the binary runs");
-    let told = String::from_utf8(told.stdout).expect("text");
-    told.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    let reported = command.output().expect("the binary runs");
+    let reported = String::from_utf8(reported.stdout).expect("text");
+    reported
+        .lines()
+        .map(|line| serde_json::from_str(line).expect("JSON"))
+        .collect()
 }
 
 /// Regions split by size while clients write and stores are killed. No data is lost, and a manual split works.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_split_while_stores_are_killed() {
-    const DIVIDED: u32 = 12_000;
+    const SPLIT_RECORDS: u32 = 12_000;
     const REGIONS: usize = 8;
     let options = "[raft]\nregion-split-size = \"64KiB\"\nregion-max-size = \"96KiB\"\n";
     let mut cluster = Cluster::three_with(options);
     cluster.must_be_replicated();
     let client = connect(&cluster).await;
     let stores = cluster.stores();
-    let mut numbers: Vec<u32> = (0..DIVIDED).collect();
+    let mut numbers: Vec<u32> = (0..SPLIT_RECORDS).collect();
     // Write in scattered order, so that every region grows.
     numbers.sort_by_key(|number| number.wrapping_mul(2_654_435_761));
     for (at, part) in numbers.chunks(100).enumerate() {
         let pairs: Vec<_> = part.iter().map(|&number| (key(number), value(number, 1))).collect();
-        let deadline = MonoTime::now() + PATIENCE;
+        let deadline = MonoTime::now() + TIMEOUT;
         // The write is idempotent, so it is safe to retry after an unknown outcome.
         while let Err(error) = client.batch_put(pairs.clone()).await {
             assert!(
@@ -415,9 +422,9 @@ async fn regions_split_while_stores_are_killed() {
             cluster.nodes[victim].must_be_ready();
         }
     }
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while regions(&cluster).len() < REGIONS {
-        assert!(MonoTime::now() < deadline, "regions do not divide:\n{}", cluster.logs());
+        assert!(MonoTime::now() < deadline, "regions did not split:\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ferrite"));
@@ -429,11 +436,11 @@ async fn regions_split_while_stores_are_killed() {
         "--split-at",
         "record-00000042x",
     ]);
-    let told = command.output().expect("the binary runs");
+    let reported = command.output().expect("the binary runs");
     assert!(
-        told.status.success(),
+        reported.status.success(),
         "{}\n{}",
-        String::from_utf8_lossy(&told.stderr),
+        String::from_utf8_lossy(&reported.stderr),
         cluster.logs()
     );
     assert!(regions(&cluster).iter().any(|region| region["start"] == "record-00000042x"));
@@ -451,7 +458,7 @@ async fn regions_split_while_stores_are_killed() {
             assert!(found == wanted, "{} of {} records are right", found.len(), wanted.len());
         }
     }
-    println!("{} regions, {DIVIDED} records right", regions(&cluster).len());
+    println!("{} regions, {SPLIT_RECORDS} records right", regions(&cluster).len());
 }
 
 /// Regions that have split are merged again after their data is deleted, while clients write and a store is killed.
@@ -465,7 +472,7 @@ async fn regions_merge_when_their_data_is_gone() {
     let put = |number: u32, version: u64| {
         let client = client.clone();
         async move {
-            let deadline = MonoTime::now() + PATIENCE;
+            let deadline = MonoTime::now() + TIMEOUT;
             while let Err(error) = client.put(key(number), value(number, version)).await {
                 assert!(MonoTime::now() < deadline, "writes do not get on: {error}");
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -476,9 +483,9 @@ async fn regions_merge_when_their_data_is_gone() {
         let pairs = (first..first + 100).map(|number| (key(number), value(number, 1)));
         client.batch_put(pairs).await.expect("batch put");
     }
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while regions(&cluster).len() < 3 {
-        assert!(MonoTime::now() < deadline, "regions do not divide:\n{}", cluster.logs());
+        assert!(MonoTime::now() < deadline, "regions did not split:\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let divided = regions(&cluster).len();
@@ -491,7 +498,7 @@ async fn regions_merge_when_their_data_is_gone() {
     }
     client.delete_range(key(PUT - 199)..).await.expect("delete range");
     let victim = cluster.stores()[1];
-    let (mut version, deadline) = (1, MonoTime::now() + 3 * PATIENCE);
+    let (mut version, deadline) = (1, MonoTime::now() + 3 * TIMEOUT);
     while regions(&cluster).len() > 1 {
         assert!(MonoTime::now() < deadline, "regions do not merge:\n{}", cluster.logs());
         version += 1;
@@ -510,11 +517,11 @@ async fn regions_merge_when_their_data_is_gone() {
         assert_eq!(text(found), wanted, "after {version} rounds");
     }
     println!("{divided} regions became one under {version} rounds of writes");
-    println!("{}", stood_still(&cluster));
+    println!("{}", merge_pause_summary(&cluster));
 }
 
 /// Summarizes, over all stores, how long merging regions were unavailable before their merge committed.
-fn stood_still(cluster: &Cluster) -> String {
+fn merge_pause_summary(cluster: &Cluster) -> String {
     let sum = |what: &str| -> f64 {
         let name = format!("ferrite_raftstore_merge_seconds_{what}");
         cluster.nodes.iter().map(|node| node.metric(&name)).sum()
@@ -524,7 +531,7 @@ fn stood_still(cluster: &Cluster) -> String {
     let holds_all = |bound: &f64| sum(&format!("bucket{{le=\"{bound}\"}}")) == copies;
     let bound = base::metrics::latency_buckets().into_iter().find(holds_all);
     format!(
-        "{copies} copies of regions stood still for {:.1} ms on average, at most {:.1} ms",
+        "{copies} merging replicas were unavailable for {:.1} ms on average, at most {:.1} ms",
         seconds / copies * 1e3,
         bound.unwrap_or(f64::INFINITY) * 1e3
     )
@@ -536,9 +543,12 @@ async fn store_serves_grpc_health_checks() {
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
     let cluster = Cluster::one(&[]);
-    let address = cluster.told(&["store"])[0]["address"].as_str().expect("has one").to_owned();
+    let address = cluster.ctl_json(&["store"])[0]["address"]
+        .as_str()
+        .expect("has one")
+        .to_owned();
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).expect("an address");
     let mut health = HealthClient::new(endpoint.connect().await.expect("connects"));
-    let told = health.check(HealthCheckRequest::default()).await.expect("is answered");
-    assert_eq!(told.into_inner().status(), ServingStatus::Serving);
+    let reported = health.check(HealthCheckRequest::default()).await.expect("is answered");
+    assert_eq!(reported.into_inner().status(), ServingStatus::Serving);
 }

@@ -48,7 +48,7 @@ fn serve() -> SocketAddr {
         engine: kv.engine().clone(),
         api: ApiVersion::V1,
         timestamps: Arc::new(move |_| Box::pin(std::future::ready(Some(Ts(clock.fetch_add(1, Ordering::SeqCst)))))),
-        detectors: Arc::new(Here),
+        detectors: Arc::new(LocalDetector),
         leaders: Arc::new(txn::replica::NoLeaders),
         scheduler: Default::default(),
     });
@@ -64,9 +64,9 @@ fn serve() -> SocketAddr {
 }
 
 /// Runs the deadlock detector on the only store.
-struct Here;
+struct LocalDetector;
 
-impl DetectorLocator for Here {
+impl DetectorLocator for LocalDetector {
     fn local_leadership(&self) -> Option<(RegionId, u64)> {
         Some((RegionId(1), 1))
     }
@@ -270,14 +270,14 @@ async fn huge_keys_and_messages() {
         client.raw_put(put("k", large.clone())).await.expect("fits").into_inner(),
         Default::default()
     );
-    let mut roomy = client.max_decoding_message_size(16 << 20);
-    assert_eq!(roomy.raw_get(get("k")).await.expect("fits").into_inner().value, large);
+    let mut large_client = client.max_decoding_message_size(16 << 20);
+    assert_eq!(large_client.raw_get(get("k")).await.expect("fits").into_inner().value, large);
     let scan = RawScanRequest {
         context: context(),
         limit: 10,
         ..Default::default()
     };
-    assert_eq!(roomy.raw_scan(scan).await.expect("fits").into_inner().kvs.len(), 1);
+    assert_eq!(large_client.raw_scan(scan).await.expect("fits").into_inner().kvs.len(), 1);
 }
 
 #[tokio::test]

@@ -167,7 +167,7 @@ impl Translation {
         if self.errors.is_empty() {
             Ok(self.config)
         } else {
-            Err(Failure::Config { faults: self.errors })
+            Err(Failure::Config { errors: self.errors })
         }
     }
 }

@@ -84,15 +84,15 @@ mod tests {
     const ROOT: &str = "../..";
 
     /// Asserts that a generated file is up to date. With `BLESS=1`, which `cargo xtask codegen` sets, it writes the file instead.
-    fn check_fresh(path: &str, wanted: &str) {
+    fn check_fresh(path: &str, expected: &str) {
         let file = Path::new(ROOT).join(path);
         if std::env::var_os("BLESS").is_some() {
-            std::fs::write(&file, wanted).expect("write a generated file");
+            std::fs::write(&file, expected).expect("write a generated file");
             return;
         }
         let found = std::fs::read_to_string(&file).unwrap_or_default();
         assert!(
-            found == wanted,
+            found == expected,
             "{path} is stale; run: BLESS=1 cargo test -p ferrite-server --lib config::docs"
         );
     }

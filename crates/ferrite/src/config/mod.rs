@@ -203,11 +203,11 @@ pub const SECTIONS: [SectionDoc; 10] = [
 
 /// Collects validation errors, one line each: `raft.election-ticks = 1: expected more than raft.heartbeat-ticks (2)`.
 #[derive(Default)]
-struct Faults(Vec<String>);
+struct Errors(Vec<String>);
 
-impl Faults {
-    fn add(&mut self, key: &str, value: impl fmt::Display, wanted: impl fmt::Display) {
-        self.0.push(format!("{key} = {value}: expected {wanted}"));
+impl Errors {
+    fn add(&mut self, key: &str, value: impl fmt::Display, expected: impl fmt::Display) {
+        self.0.push(format!("{key} = {value}: expected {expected}"));
     }
 
     fn within<T: PartialOrd + fmt::Display>(&mut self, key: &str, value: T, min: T, max: T) {
@@ -224,7 +224,7 @@ impl Faults {
 
     fn listener(&mut self, key: &str, addr: &str, is_safe: bool) {
         match listen_addr(addr) {
-            Err(wanted) => self.add(key, format_args!("{addr:?}"), wanted),
+            Err(expected) => self.add(key, format_args!("{addr:?}"), expected),
             Ok(parsed) if !parsed.ip().is_loopback() && !is_safe => self.add(
                 key,
                 format_args!("{addr:?}"),
@@ -244,11 +244,11 @@ impl Faults {
             );
         }
         if !advertised.is_empty() {
-            self.dialled(key, advertised);
+            self.dial_address(key, advertised);
         }
     }
 
-    fn dialled(&mut self, key: &str, addr: &str) {
+    fn dial_address(&mut self, key: &str, addr: &str) {
         let port = addr
             .rsplit_once(':')
             .filter(|(host, _)| !host.is_empty())
@@ -277,7 +277,7 @@ impl PdConfig {
     }
 
     /// Returns the configured address at which other members reach this one. It is not usable if its port is 0.
-    fn dialled(&self) -> &str {
+    fn dial_address(&self) -> &str {
         let by_priority = [&self.advertise_peer_addr, &self.peer_addr, &self.advertise_addr];
         by_priority.into_iter().find(|addr| !addr.is_empty()).unwrap_or(&self.addr)
     }
@@ -320,12 +320,12 @@ impl Config {
     /// Returns one line for each invalid value. It changes nothing, but reads the files in `[security]` and checks whether the
     /// data directory holds PD data.
     pub fn validate(&self) -> Vec<String> {
-        let mut faults = Faults::default();
-        self.validate_server(&mut faults);
-        self.validate_transport(&mut faults);
-        self.validate_security(&mut faults);
+        let mut errors = Errors::default();
+        self.validate_server(&mut errors);
+        self.validate_transport(&mut errors);
+        self.validate_security(&mut errors);
         [
-            faults.0,
+            errors.0,
             self.engine.validate(),
             self.raft.validate(),
             self.raft_log.validate(),
@@ -335,29 +335,29 @@ impl Config {
         .concat()
     }
 
-    fn validate_server(&self, faults: &mut Faults) {
+    fn validate_server(&self, errors: &mut Errors) {
         let Config { server, pd, log, .. } = self;
         let is_safe = server.allow_insecure || self.security.is_on();
         if server.role.has_store() {
-            faults.listener("server.addr", &server.addr, is_safe);
-            faults.advertised("server.advertise-addr", &server.addr, &server.advertise_addr);
+            errors.listener("server.addr", &server.addr, is_safe);
+            errors.advertised("server.advertise-addr", &server.addr, &server.advertise_addr);
         }
         if server.role.has_pd() {
-            faults.listener("pd.addr", &pd.addr, is_safe);
-            faults.advertised("pd.advertise-addr", &pd.addr, &pd.advertise_addr);
+            errors.listener("pd.addr", &pd.addr, is_safe);
+            errors.advertised("pd.advertise-addr", &pd.addr, &pd.advertise_addr);
             if !pd.peer_addr.is_empty() || !pd.advertise_peer_addr.is_empty() {
-                faults.listener("pd.peer-addr", &pd.peer_addr, is_safe);
-                faults.advertised("pd.advertise-peer-addr", &pd.peer_addr, &pd.advertise_peer_addr);
+                errors.listener("pd.peer-addr", &pd.peer_addr, is_safe);
+                errors.advertised("pd.advertise-peer-addr", &pd.peer_addr, &pd.advertise_peer_addr);
             }
-            faults
+            errors
                 .0
                 .extend(pd.initial_settings().err().map(|error| format!("pd: {error}")));
         }
         if !server.advertise_status_addr.is_empty() {
-            faults.dialled("server.advertise-status-addr", &server.advertise_status_addr);
+            errors.dial_address("server.advertise-status-addr", &server.advertise_status_addr);
         }
         if server.capacity.0 > 0 && server.capacity <= server.disk_reserve {
-            faults.add(
+            errors.add(
                 "server.capacity",
                 server.capacity,
                 format_args!("0, or more than server.disk-reserve ({})", server.disk_reserve),
@@ -365,84 +365,86 @@ impl Config {
         }
         if !server.status_addr.is_empty() {
             let is_safe = server.allow_insecure || (self.security.is_on() && self.security.status_client_cert);
-            faults.listener("server.status-addr", &server.status_addr, is_safe);
+            errors.listener("server.status-addr", &server.status_addr, is_safe);
         }
         for addr in &pd.join {
-            faults.dialled("pd.join", strip_scheme(addr));
+            errors.dial_address("pd.join", strip_scheme(addr));
         }
-        self.validate_members(faults);
+        self.validate_members(errors);
         for label in &server.labels {
             if label
                 .split_once('=')
                 .is_none_or(|(key, value)| key.is_empty() || value.is_empty())
             {
-                faults.add("server.labels", format_args!("{label:?}"), "key=value, such as \"zone=z1\"");
+                errors.add("server.labels", format_args!("{label:?}"), "key=value, such as \"zone=z1\"");
             }
         }
         if server.data_dir.as_os_str().is_empty() {
-            faults.add("server.data-dir", "\"\"", "a directory");
+            errors.add("server.data-dir", "\"\"", "a directory");
         }
-        faults.within("server.grpc-threads", server.grpc_threads, 0, 256);
-        faults.within("server.connections-max", server.connections_max, 10, 1_000_000);
-        faults.within("server.drain", server.drain, Span::millis(0), Span::secs(60));
+        errors.within("server.grpc-threads", server.grpc_threads, 0, 256);
+        errors.within("server.connections-max", server.connections_max, 10, 1_000_000);
+        errors.within("server.drain", server.drain, Span::millis(0), Span::secs(60));
         for (name, keys) in [("pd.split-keys", &pd.split_keys), ("pd.split-txn-keys", &pd.split_txn_keys)] {
             if keys.iter().any(String::is_empty) {
-                faults.add(name, format_args!("{keys:?}"), "non-empty keys");
+                errors.add(name, format_args!("{keys:?}"), "non-empty keys");
             }
         }
         if pd.replicas % 2 == 0 || pd.replicas > 7 {
-            faults.add("pd.replicas", pd.replicas, "1, 3, 5 or 7");
+            errors.add("pd.replicas", pd.replicas, "1, 3, 5 or 7");
         }
         if server.expired_sweep > Span::millis(0) && server.expired_sweep < Span::secs(1) {
-            faults.add("server.expired-sweep", server.expired_sweep, "0, or at least 1s");
+            errors.add("server.expired-sweep", server.expired_sweep, "0, or at least 1s");
         }
         if pd.gc_life_time > Span::millis(0) && pd.gc_life_time < Span::secs(1) {
-            faults.add("pd.gc-life-time", pd.gc_life_time, "0, or at least 1s");
+            errors.add("pd.gc-life-time", pd.gc_life_time, "0, or at least 1s");
         }
-        if let Err(why) = base::log::check_filter(&log.level) {
-            faults.add(
+        if let Err(reason) = base::log::check_filter(&log.level) {
+            errors.add(
                 "log.level",
                 format_args!("{:?}", log.level),
-                format_args!("a level such as \"info\", or a filter ({why})"),
+                format_args!("a level such as \"info\", or a filter ({reason})"),
             );
         }
     }
 
-    fn validate_members(&self, faults: &mut Faults) {
+    fn validate_members(&self, errors: &mut Errors) {
         let Config { server, pd, .. } = self;
         if server.role == Role::Store && pd.join.is_empty() {
-            faults.add(
+            errors.add(
                 "pd.join",
                 "[]",
                 "the address of a PD member, because server.role is \"store\"",
             );
         }
         let shown = format!("{:?}", pd.initial_cluster);
-        let mut wanted = |wanted| faults.add("pd.initial-cluster", &shown, wanted);
+        let mut expected = |expected| errors.add("pd.initial-cluster", &shown, expected);
         // An existing member may have moved to an address that is not in the list.
-        let begins = !server.data_dir.join("pd/log").exists();
+        let is_new = !server.data_dir.join("pd/log").exists();
         let founders = pd.founders();
         let names: BTreeSet<&str> = founders.iter().map(|one| &*one.name).collect();
         let addrs: BTreeSet<&str> = founders.iter().map(|one| &*one.addr).collect();
         match founders.len() {
             _ if pd.initial_cluster.is_empty() => return,
-            _ if server.role == Role::Store => wanted("no value, because server.role is \"store\": use pd.join"),
-            _ if !pd.join.is_empty() => wanted("no value, because pd.join is set: a member either starts a cluster or joins one"),
+            _ if server.role == Role::Store => expected("no value, because server.role is \"store\": use pd.join"),
+            _ if !pd.join.is_empty() => {
+                expected("no value, because pd.join is set: a member either starts a cluster or joins one")
+            }
             count if count != pd.initial_cluster.len() => {
-                wanted("name=host:port for each member, such as \"pd-1=10.0.0.1:2379\"")
+                expected("name=host:port for each member, such as \"pd-1=10.0.0.1:2379\"")
             }
-            count if count > MEMBERS_MAX => wanted("at most 7 PD members"),
-            count if names.len() < count || addrs.len() < count => wanted("unique names and addresses"),
-            _ if begins && !addrs.contains(pd.dialled()) && !pd.peer_addr.is_empty() => {
-                wanted("an entry with this member's advertised peer address")
+            count if count > MEMBERS_MAX => expected("at most 7 PD members"),
+            count if names.len() < count || addrs.len() < count => expected("unique names and addresses"),
+            _ if is_new && !addrs.contains(pd.dial_address()) && !pd.peer_addr.is_empty() => {
+                expected("an entry with this member's advertised peer address")
             }
-            _ if begins && !addrs.contains(pd.dialled()) => {
-                wanted("an entry for this member that matches pd.advertise-addr or pd.addr")
+            _ if is_new && !addrs.contains(pd.dial_address()) => {
+                expected("an entry for this member that matches pd.advertise-addr or pd.addr")
             }
             _ => {}
         }
         for founder in &founders {
-            faults.dialled("pd.initial-cluster", &founder.addr);
+            errors.dial_address("pd.initial-cluster", &founder.addr);
         }
     }
 
@@ -487,7 +489,7 @@ impl Config {
         }
     }
 
-    fn validate_security(&self, faults: &mut Faults) {
+    fn validate_security(&self, errors: &mut Errors) {
         let security = &self.security;
         let paths = [
             ("security.ca-path", &security.ca_path),
@@ -501,7 +503,7 @@ impl Config {
                 ("security.admin-allowed-cn", &security.admin_allowed_cn),
             ];
             for (key, names) in lists.into_iter().filter(|(_, names)| !names.is_empty()) {
-                faults.add(
+                errors.add(
                     key,
                     format_args!("{names:?}"),
                     "ca-path, cert-path and key-path to be set too",
@@ -513,19 +515,19 @@ impl Config {
         let missing: Vec<&str> = missing.map(|(key, _)| *key).collect();
         missing
             .iter()
-            .for_each(|key| faults.add(key, "\"\"", "a file, because TLS requires ca-path, cert-path and key-path"));
+            .for_each(|key| errors.add(key, "\"\"", "a file, because TLS requires ca-path, cert-path and key-path"));
         if missing.is_empty()
             && let Err(error) = Security::open(security)
         {
-            faults.0.push(format!("security: {}", base::log::chain(&error)));
+            errors.0.push(format!("security: {}", base::log::chain(&error)));
         }
     }
 
-    fn validate_transport(&self, faults: &mut Faults) {
+    fn validate_transport(&self, errors: &mut Errors) {
         let transport = &self.transport;
-        faults.within("transport.queue-max", transport.queue_max, 128, 1_048_576);
-        faults.at_least("transport.snapshot-rate", transport.snapshot_rate, ByteSize::mib(1));
-        faults.within("transport.snapshots-max", transport.snapshots_max, 1, 64);
+        errors.within("transport.queue-max", transport.queue_max, 128, 1_048_576);
+        errors.at_least("transport.snapshot-rate", transport.snapshot_rate, ByteSize::mib(1));
+        errors.within("transport.snapshots-max", transport.snapshots_max, 1, 64);
     }
 
     /// Serializes the configuration as TOML.

@@ -1,6 +1,6 @@
 use super::*;
 
-fn faults(change: impl FnOnce(&mut Config)) -> Vec<String> {
+fn errors(change: impl FnOnce(&mut Config)) -> Vec<String> {
     let mut config = Config::default();
     change(&mut config);
     config.validate()
@@ -8,17 +8,17 @@ fn faults(change: impl FnOnce(&mut Config)) -> Vec<String> {
 
 #[test]
 fn the_default_is_valid_and_round_trips() {
-    assert_eq!(faults(|_| {}), [""; 0]);
+    assert_eq!(errors(|_| {}), [""; 0]);
     let config = Config::default();
     assert_eq!(
-        Config::parse("printed", &config.to_toml(), None).expect("what is printed is read"),
+        Config::parse("printed", &config.to_toml(), None).expect("the printed configuration parses"),
         config
     );
 }
 
 #[test]
 fn all_invalid_values_are_reported_together() {
-    let told = faults(|c| {
+    let reported = errors(|c| {
         c.raft.election_ticks = 2;
         c.raft.lease = Span::secs(3);
         c.raft.raft_threads = 0;
@@ -28,7 +28,7 @@ fn all_invalid_values_are_reported_together() {
         c.server.advertise_addr = "nowhere".into();
     });
     assert_eq!(
-        told,
+        reported,
         [
             "server.advertise-addr = \"nowhere\": expected host:port, such as \"10.0.0.1:2379\"",
             "pd.split-keys = [\"\", \"m\"]: expected non-empty keys",
@@ -50,19 +50,20 @@ fn non_loopback_addresses_require_allow_insecure() {
         c.server.advertise_addr = "db-1:20160".into();
         c.pd.advertise_addr = "db-1:2379".into();
     };
-    let told = faults(open);
-    assert_eq!(told.len(), 3, "{told:?}");
+    let reported = errors(open);
+    assert_eq!(reported.len(), 3, "{reported:?}");
     assert!(
-        told.iter()
+        reported
+            .iter()
             .all(|fault| fault.contains("loopback") && fault.contains("--allow-insecure")),
-        "{told:?}"
+        "{reported:?}"
     );
-    let allowed = faults(|c| {
+    let allowed = errors(|c| {
         open(c);
         c.server.allow_insecure = true;
     });
     assert_eq!(allowed, [""; 0]);
-    let local = faults(|c| {
+    let local = errors(|c| {
         c.server.addr = "localhost:20160".into();
         c.pd.addr = "[::1]:2379".into();
         c.server.status_addr = String::new();
@@ -72,14 +73,14 @@ fn non_loopback_addresses_require_allow_insecure() {
 
 #[test]
 fn wildcard_listen_address_requires_an_advertised_address() {
-    let told = faults(|c| {
+    let reported = errors(|c| {
         c.server.addr = "0.0.0.0:20160".into();
         c.pd.addr = "[::]:2379".into();
         c.server.allow_insecure = true;
     });
-    let wanted =
+    let expected =
         |key, addr| format!("{key}.advertise-addr = \"\": expected host:port, because other machines cannot connect to {addr}");
-    assert_eq!(told, [wanted("server", "0.0.0.0:20160"), wanted("pd", "[::]:2379")]);
+    assert_eq!(reported, [expected("server", "0.0.0.0:20160"), expected("pd", "[::]:2379")]);
 }
 
 #[test]
@@ -100,7 +101,7 @@ fn warns_if_merged_regions_would_split_again() {
 fn existing_member_may_use_an_address_outside_initial_cluster() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let moved = || {
-        faults(|c| {
+        errors(|c| {
             c.server.data_dir = dir.path().to_owned();
             c.pd.initial_cluster = vec!["a=127.0.0.1:2379".into(), "b=127.0.0.1:3379".into()];
             c.pd.addr = "127.0.0.1:4379".into();
@@ -114,11 +115,11 @@ fn existing_member_may_use_an_address_outside_initial_cluster() {
 
 #[test]
 fn initial_cluster_and_join_are_validated() {
-    assert_eq!(faults(|c| c.server.role = Role::Store).len(), 1);
-    assert_eq!(faults(|c| c.pd.join = vec!["127.0.0.1:2379".into()]), [""; 0]);
+    assert_eq!(errors(|c| c.server.role = Role::Store).len(), 1);
+    assert_eq!(errors(|c| c.pd.join = vec!["127.0.0.1:2379".into()]), [""; 0]);
     let together = |cluster: &[&str]| {
         let cluster: Vec<String> = cluster.iter().map(|one| one.to_string()).collect();
-        faults(move |c| c.pd.initial_cluster = cluster)
+        errors(move |c| c.pd.initial_cluster = cluster)
     };
     assert_eq!(
         together(&["a=127.0.0.1:2379", "b=http://127.0.0.1:3379", "c=h:4379"]),
@@ -140,7 +141,7 @@ fn initial_cluster_and_join_are_validated() {
         pd.member_name("127.0.0.1:3379")
     };
     assert_eq!((names(""), names("z")), ("b".to_owned(), "z".to_owned()));
-    let good = faults(|c| {
+    let good = errors(|c| {
         c.server.role = Role::Store;
         c.pd.join = vec!["http://127.0.0.1:2379/".into()];
     });

@@ -24,13 +24,13 @@ use tls::Dialer;
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
-use super::{PD, blocking, checked, end_process, random_id, with_address};
+use super::{PD, advertised_address, blocking, checked, exit_on_fatal_error, random_id};
 use crate::config::{Config, strip_scheme};
 use crate::failure::Failure;
 use crate::status::{PdReport, Status};
 
 /// The interval between log messages while startup waits for a PD leader.
-const LEADER_PATIENCE: Duration = Duration::from_secs(10);
+const LEADER_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A running PD member.
 pub struct PdNode {
@@ -53,14 +53,14 @@ impl PdNode {
         port: std::net::TcpListener,
         status: &Status,
     ) -> anyhow::Result<PdNode> {
-        let address = with_address(&config.pd.advertise_addr, port.local_addr()?);
+        let address = advertised_address(&config.pd.advertise_addr, port.local_addr()?);
         let dialer = &security.dialer;
         let peer_port = Some(&config.pd.peer_addr).filter(|addr| !addr.is_empty());
         let peer_port = peer_port
             .map(|addr| listen::bind(checked(addr), "--peer-urls or pd.peer-addr"))
             .transpose()?;
         let peer_address = match &peer_port {
-            Some(port) => with_address(&config.pd.advertise_peer_addr, port.local_addr()?),
+            Some(port) => advertised_address(&config.pd.advertise_peer_addr, port.local_addr()?),
             None => address.clone(),
         };
         let mut me = Member {
@@ -101,7 +101,7 @@ impl PdNode {
             merge_after: config.pd.merge_after.0,
         };
         let links = Links::new(group, dialer.url(&peer_address), dialer.clone());
-        let fatal = Box::new(|error: &pd::log::Error| end_process(PD, error));
+        let fatal = Box::new(|error: &pd::log::Error| exit_on_fatal_error(PD, error));
         let started = base::WallTime::now();
         let pd = Pd::start(handle.clone(), log, options, links, random_id(), fatal);
         let register = bootstrap::register(handle.clone(), group, me.clone(), mode.urls(dialer), dialer.clone());
@@ -114,14 +114,14 @@ impl PdNode {
         } else {
             info!(%address, name = me.name, cluster_id = handle.cluster().0, "placement driver started")
         }
-        report(&handle, &address, status);
+        register_status(&handle, &address, status);
         status.part_ready(PD);
-        let reach = gc_driver::LocalPdEndpoint {
+        let endpoint = gc_driver::LocalPdEndpoint {
             address: address.clone(),
             tls: security.client.clone(),
         };
         tasks.push(tokio::spawn(clock::watch(handle.clone(), started)));
-        tasks.push(tokio::spawn(gc_driver::run(handle, reach, config.pd.gc_life_time.0)));
+        tasks.push(tokio::spawn(gc_driver::run(handle, endpoint, config.pd.gc_life_time.0)));
         Ok(PdNode {
             address,
             pd,
@@ -247,7 +247,7 @@ async fn wait_for_leader(handle: &Handle) -> anyhow::Result<()> {
     loop {
         let handle = handle.clone();
         let found = blocking(move || {
-            let deadline = MonoTime::now() + LEADER_PATIENCE;
+            let deadline = MonoTime::now() + LEADER_LOG_INTERVAL;
             let leads = |status: &pd::Status| status.cluster.is_some() && status.leader.is_some();
             Ok(handle.wait_for(deadline, |status| status.removed || leads(status)))
         });
@@ -258,7 +258,7 @@ async fn wait_for_leader(handle: &Handle) -> anyhow::Result<()> {
     }
 }
 
-fn report(handle: &Handle, address: &str, status: &Status) {
+fn register_status(handle: &Handle, address: &str, status: &Status) {
     let (address, handle) = (address.to_owned(), handle.clone());
     status.add_part(move |mut report| {
         let (address, handle) = (address.clone(), handle.clone());

@@ -43,20 +43,20 @@ use tls::Dialer;
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
-use self::adapters::{Cluster, ToPd, busy_limits, divide_busy, timestamps};
+use self::adapters::{Cluster, PdReporter, hot_region_limits, split_hot_region, timestamps};
 pub(super) use self::disk::upgrade;
-use self::disk::{Disk, note_api_version};
-use super::{STORE, blocking, end_process, random_id, with_address};
+use self::disk::{Disk, record_api_version};
+use super::{STORE, advertised_address, blocking, exit_on_fatal_error, random_id};
 use crate::config::{ApiVersion, Config};
 use crate::failure::Failure;
 use crate::status::{Status, StoreReport};
 
 /// How the store reaches PD.
-pub enum PdAt {
+pub enum PdLocation {
     /// In this process.
-    Here(pd::Handle),
+    Local(pd::Handle),
     /// At one of these addresses.
-    There(Vec<String>),
+    Remote(Vec<String>),
 }
 
 /// A running store.
@@ -80,11 +80,11 @@ impl StoreNode {
         config: &Config,
         security: &Security,
         dir: &Path,
-        pd: PdAt,
+        pd: PdLocation,
         port: std::net::TcpListener,
         status: &Status,
     ) -> anyhow::Result<StoreNode> {
-        let address = with_address(&config.server.advertise_addr, port.local_addr()?);
+        let address = advertised_address(&config.server.advertise_addr, port.local_addr()?);
         kv_server::private_dir::enforce(dir);
         let disk = Disk::open(config, dir).await?;
         let started = RunningStoreCell::default();
@@ -105,9 +105,9 @@ impl StoreNode {
             deploy_path: std::env::current_exe().map_or_else(|_| String::new(), |path| path.display().to_string()),
             ..Store::default()
         };
-        super::copy_guard::check(&*link, &security.dialer, &meta, dir).await?;
+        super::duplicate_store::check(&*link, &security.dialer, &meta, dir).await?;
         check_cluster_api(&*link, id, config.server.api_version).await?;
-        note_api_version(&disk.dir, config.server.api_version)?;
+        record_api_version(&disk.dir, config.server.api_version)?;
         disk.maybe_bootstrap(config, &*link, &meta).await?;
         link.put_store(meta, deadline())
             .await
@@ -139,7 +139,7 @@ impl StoreNode {
             staging: disk.staging.clone(),
             space: disk.guard.space(),
             transport: transport.clone(),
-            reporter: Arc::new(ToPd {
+            reporter: Arc::new(PdReporter {
                 link: link.clone(),
                 splits: splits.clone(),
                 stale: StalePeers::new(link.clone(), transport),
@@ -148,18 +148,18 @@ impl StoreNode {
             answer: Box::new(move |answer| drop(runtime.spawn(async move { answer() }))),
             garbage: ::txn::gc::garbage_filter,
             seed: random_id(),
-            fatal: Box::new(|error| end_process(STORE, error)),
+            fatal: Box::new(|error| exit_on_fatal_error(STORE, error)),
         };
         let raft = blocking(move || Ok(RaftStore::start(parts)?)).await?;
 
-        let into = raft.clone();
-        let deliver: service::Deliver = Arc::new(move |messages| into.on_messages(messages));
-        let into = raft.clone();
-        let begin: service::BeginSnapshot = Arc::new(move |message| into.receive_snapshot(message));
+        let receiver_raft = raft.clone();
+        let deliver: service::Deliver = Arc::new(move |messages| receiver_raft.on_messages(messages));
+        let receiver_raft = raft.clone();
+        let begin: service::BeginSnapshot = Arc::new(move |message| receiver_raft.receive_snapshot(message));
         let receiver = service::Receiver::new(cluster, id, safe_point.clone(), deliver, begin, &config.transport);
         let (_, health) = tonic_health::server::health_reporter();
         let api = config.server.api_version;
-        let asks = Arc::new(Cluster {
+        let cluster_view = Arc::new(Cluster {
             raft: raft.clone(),
             link: link.clone(),
             dialer: security.dialer.clone(),
@@ -171,7 +171,7 @@ impl StoreNode {
             engine: disk.engine.clone(),
             api,
             timestamps: timestamps(link.clone()),
-            detectors: asks.clone(),
+            detectors: cluster_view.clone(),
             leaders: stores.clone(),
             scheduler: Default::default(),
             safe_point,
@@ -244,14 +244,14 @@ impl StoreNode {
             txn: txn.clone(),
             loads: loads.clone(),
         });
-        let source = asks.clone();
+        let source = cluster_view.clone();
         let led = move || source.regions().into_iter().map(|led| led.ctx).collect();
-        let collector = tokio::spawn(txn::gc::run(txn, asks));
+        let collector = tokio::spawn(txn::gc::run(txn, cluster_view));
         let sweeper = tokio::spawn(expiry::run(raw, led, config.server.expired_sweep.0));
-        let divider = tokio::spawn(load::split_hot_regions(
+        let load_splitter = tokio::spawn(load::split_hot_regions(
             loads,
-            busy_limits(config),
-            divide_busy(raft.clone(), splits),
+            hot_region_limits(config),
+            split_hot_region(raft.clone(), splits),
         ));
         let heartbeat = StoreHeartbeat {
             link,
@@ -268,7 +268,7 @@ impl StoreNode {
             reserve: config.server.disk_reserve,
             capacity: config.server.capacity,
         };
-        let room = tokio::spawn(watcher.run());
+        let space_watcher = tokio::spawn(watcher.run());
         info!(store_id = id.0, %address, cluster_id = cluster.0, regions = raft.counts().0, "store started");
         let node = StoreNode {
             id,
@@ -279,14 +279,20 @@ impl StoreNode {
             heartbeat,
             space: disk.guard.clone(),
             heartbeats,
-            tasks: vec![room, collector, sweeper, divider, tokio::spawn(imports.sweep())],
+            tasks: vec![
+                space_watcher,
+                collector,
+                sweeper,
+                load_splitter,
+                tokio::spawn(imports.sweep()),
+            ],
         };
-        node.tell(status, config.server.api_version, disk.dir);
+        node.register_status(status, config.server.api_version, disk.dir);
         status.part_ready(STORE);
         Ok(node)
     }
 
-    fn tell(&self, status: &Status, api_version: ApiVersion, dir: PathBuf) {
+    fn register_status(&self, status: &Status, api_version: ApiVersion, dir: PathBuf) {
         let (raft, address) = (self.running.raft.clone(), self.address.clone());
         status.add_part(move |mut report| {
             report.cluster_id = raft.cluster_id().to_string();
@@ -296,7 +302,7 @@ impl StoreNode {
     }
 
     /// Transfers the leadership of its regions to other stores before a shutdown.
-    pub async fn hand_over(&self) {
+    pub async fn transfer_leadership(&self) {
         // Stop the heartbeats first. Otherwise PD would see a store with few leaders and transfer them back.
         self.heartbeats.abort();
         self.heartbeat.send_final().await;
@@ -335,7 +341,7 @@ fn labels(config: &Config) -> Vec<StoreLabel> {
 
 /// Rejects a store whose API version differs from the cluster's. It would misinterpret keys and values, and delete some of them
 /// as expired.
-async fn check_cluster_api(link: &dyn PdLink, own: StoreId, wanted: ApiVersion) -> Result<(), Failure> {
+async fn check_cluster_api(link: &dyn PdLink, own: StoreId, expected: ApiVersion) -> Result<(), Failure> {
     // If the first region has no leader, there is no store to compare with.
     let Ok(Some(leader)) = link.leader_of(Bytes::new(), deadline()).await else {
         return Ok(());
@@ -344,9 +350,9 @@ async fn check_cluster_api(link: &dyn PdLink, own: StoreId, wanted: ApiVersion) 
         return Ok(());
     };
     match other.labels.into_iter().find(|label| label.key == API_LABEL) {
-        Some(label) if leader != own && label.value != wanted.name() => Err(Failure::ClusterApiVersion {
+        Some(label) if leader != own && label.value != expected.name() => Err(Failure::ClusterApiVersion {
             found: label.value,
-            wanted: wanted.name(),
+            expected: expected.name(),
         }),
         _ => Ok(()),
     }
@@ -368,10 +374,16 @@ fn store_report(raft: &RaftStore, address: &str, api_version: ApiVersion, dir: &
 }
 
 /// Connects to PD. An existing store retries indefinitely. A new store gives up, because the address is probably mistyped.
-async fn connect(pd: PdAt, on_pd_event: PdEventHandler, dir: &Path, disk: &Disk, dialer: &Dialer) -> anyhow::Result<StorePd> {
+async fn connect(
+    pd: PdLocation,
+    on_pd_event: PdEventHandler,
+    dir: &Path,
+    disk: &Disk,
+    dialer: &Dialer,
+) -> anyhow::Result<StorePd> {
     let endpoints = match pd {
-        PdAt::Here(handle) => return Ok(StorePd::local(handle, on_pd_event)),
-        PdAt::There(endpoints) => endpoints,
+        PdLocation::Local(handle) => return Ok(StorePd::local(handle, on_pd_event)),
+        PdLocation::Remote(endpoints) => endpoints,
     };
     let is_known = store::read_ident(&*disk.engine)?.is_some();
     loop {

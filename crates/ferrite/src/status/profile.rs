@@ -66,7 +66,7 @@ pub fn routes() -> Router {
 async fn cpu(Query(options): Query<Options>) -> Response {
     let (span, _running) = match options.admit() {
         Ok(admitted) => admitted,
-        Err(refusal) => return refusal,
+        Err(rejection) => return rejection,
     };
     let profiler = match pprof::ProfilerGuardBuilder::default()
         .frequency(SAMPLE_HZ)
@@ -103,7 +103,7 @@ async fn cpu(Query(options): Query<Options>) -> Response {
 async fn heap(Query(options): Query<Options>) -> Response {
     let (span, _running) = match options.admit() {
         Ok(admitted) => admitted,
-        Err(refusal) => return refusal,
+        Err(rejection) => return rejection,
     };
     let sampling = match Sampling::start() {
         Ok(sampling) => sampling,
@@ -121,10 +121,10 @@ async fn heap(Query(options): Query<Options>) -> Response {
     }
 }
 
-fn failed(act: &str, error: impl std::error::Error) -> Response {
+fn failed(action: &str, error: impl std::error::Error) -> Response {
     (
         StatusCode::INTERNAL_SERVER_ERROR,
-        format!("{act}: {}\n", base::log::chain(&error)),
+        format!("{action}: {}\n", base::log::chain(&error)),
     )
         .into_response()
 }

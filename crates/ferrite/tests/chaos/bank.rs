@@ -27,10 +27,10 @@ const ACCOUNTS: u64 = 48;
 const BALANCE: i64 = 1000;
 const TELLERS: u64 = 8;
 /// The time allowed after the last fault for the cluster to recover and for clients to release their locks.
-const QUIET: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time allowed for then reading and locking all accounts. Leftover locks have expired, so a client resolves them without
 /// waiting.
-const MET_WITHIN: Duration = Duration::from_secs(1);
+const LOCK_ALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The observations of the tellers and the auditor.
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl Seen {
     fn check_balances(&self, pairs: &[client::Pair]) -> Result<()> {
         for (&number, &(least, most)) in &*self.changed.lock() {
             let (held, wanted) = (amount(&pairs[number as usize].1)?, BALANCE + least..=BALANCE + most);
-            ensure!(wanted.contains(&held), "account {number} holds {held}, wanted {wanted:?}");
+            ensure!(wanted.contains(&held), "account {number} holds {held}, expected {wanted:?}");
         }
         Ok(())
     }
@@ -75,7 +75,7 @@ pub struct Bank {
     client: TxnClient,
     api: Api,
     seen: Arc<Seen>,
-    staff: JoinSet<Result<()>>,
+    tasks: JoinSet<Result<()>>,
 }
 
 impl Bank {
@@ -89,23 +89,23 @@ impl Bank {
             .await?;
         opening.commit().await.context("open the accounts")?;
         let seen = Arc::new(Seen::default());
-        let mut staff = JoinSet::new();
+        let mut tasks = JoinSet::new();
         for teller in 0..tellers {
             let random = StdRng::seed_from_u64(seed ^ (teller + 1) << 32);
-            staff.spawn(serve(connect().await?, seen.clone(), random));
+            tasks.spawn(serve(connect().await?, seen.clone(), random));
         }
-        staff.spawn(audit(connect().await?, seen.clone()));
+        tasks.spawn(audit(connect().await?, seen.clone()));
         Ok(Bank {
             client,
             api: options.api.clone(),
             seen,
-            staff,
+            tasks,
         })
     }
 
     /// Returns an error if a teller or the auditor has found a violation.
     pub fn check(&mut self) -> Result<()> {
-        match self.staff.try_join_next() {
+        match self.tasks.try_join_next() {
             Some(ended) => ended.context("a teller panicked")?.context("a teller ended"),
             None => Ok(()),
         }
@@ -114,16 +114,16 @@ impl Bank {
     /// Stops the workload after the last fault and verifies the balances. Locks may remain if their clients never learned the
     /// outcome. A lock is stuck if it delays, or survives, a transaction that reads and locks all accounts.
     pub async fn close(mut self, cluster: &Cluster) -> Result<()> {
-        let at_work = self.locks_once(cluster, |locks| locks > 0).await?;
-        ensure!(at_work > 0, "locks are not seen, so that none says nothing");
+        let at_work = self.wait_for_locks(cluster, |locks| locks > 0).await?;
+        ensure!(at_work > 0, "the lock scan misses locks, so an empty result proves nothing");
         self.seen.over.store(true, Relaxed);
-        while let Some(ended) = self.staff.join_next().await {
+        while let Some(ended) = self.tasks.join_next().await {
             ended.context("a teller panicked")??;
         }
         let quiet = MonoTime::now();
-        let left = self.locks_once(cluster, |locks| locks == 0).await?;
+        let left = self.wait_for_locks(cluster, |locks| locks == 0).await?;
         let met = MonoTime::now();
-        self.seen.check_balances(&meet_all(&self.client).await?)?;
+        self.seen.check_balances(&lock_all(&self.client).await?)?;
         let waited = MonoTime::now().since(met);
         let stuck = self.locks(cluster)?;
         let of = |counter: &AtomicU64| counter.load(Relaxed);
@@ -136,20 +136,21 @@ impl Bank {
         );
         goal("bank_money_lost", 0.0, 0.0);
         ensure!(goal("bank_locks_stuck", stuck as f64, 0.0), "{stuck} locks stayed");
-        let is_met = goal("bank_locks_met_s", waited.as_secs_f64(), MET_WITHIN.as_secs_f64());
+        let is_met = goal("bank_locks_met_s", waited.as_secs_f64(), LOCK_ALL_TIMEOUT.as_secs_f64());
         // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
         ensure!(is_met || cfg!(debug_assertions), "locks were in the way for {waited:?}");
         ensure!(committed > 0 && audits > 0, "nothing was done");
         Ok(())
     }
 
-    /// Polls the number of locks on accounts until it satisfies `is_wanted` or [`QUIET`] elapses. Returns the last count.
-    async fn locks_once(&self, cluster: &Cluster, is_wanted: impl Fn(usize) -> bool) -> Result<usize> {
+    /// Polls the number of locks on accounts until it satisfies `is_expected` or [`RECOVERY_TIMEOUT`] elapses. Returns the last
+    /// count.
+    async fn wait_for_locks(&self, cluster: &Cluster, is_expected: impl Fn(usize) -> bool) -> Result<usize> {
         let begun = MonoTime::now();
         loop {
             let locks = self.locks(cluster);
-            if matches!(locks, Ok(locks) if is_wanted(locks)) || MonoTime::now().since(begun) > QUIET {
-                return locks.with_context(|| format!("not quiet within {QUIET:?}"));
+            if matches!(locks, Ok(locks) if is_expected(locks)) || MonoTime::now().since(begun) > RECOVERY_TIMEOUT {
+                return locks.with_context(|| format!("not quiet within {RECOVERY_TIMEOUT:?}"));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -169,7 +170,7 @@ impl Bank {
 }
 
 /// Returns the split keys of four regions, so that transfers span regions.
-pub fn borders() -> [String; 3] {
+pub fn split_keys() -> [String; 3] {
     [12, 24, 36].map(account)
 }
 
@@ -185,7 +186,7 @@ async fn run(seed: u64) -> Result<()> {
     let span = Duration::from_secs(count("FERRITE_CHAOS_BANK_SECONDS", 30));
     let pause = Duration::from_millis(count("FERRITE_CHAOS_BANK_KILL_EVERY_MS", 5000));
     let mut config = tempfile::NamedTempFile::new().context("a file for the configuration")?;
-    writeln!(config, "[pd]\nsplit-txn-keys = {:?}", borders())?;
+    writeln!(config, "[pd]\nsplit-txn-keys = {:?}", split_keys())?;
     let mut cluster = Cluster::three(&["--config", &config.path().display().to_string()]);
     cluster.must_be_replicated();
     let options = ClientOptions {
@@ -193,13 +194,13 @@ async fn run(seed: u64) -> Result<()> {
         ..ClientOptions::default()
     };
     let mut bank = Bank::open(&cluster.endpoints(), &options, seed, TELLERS).await?;
-    let kills = strike(&mut cluster, span, pause, &mut StdRng::seed_from_u64(seed), &mut bank).await?;
+    let kills = inject(&mut cluster, span, pause, &mut StdRng::seed_from_u64(seed), &mut bank).await?;
     println!("bank: {span:?}, {kills} kills");
     bank.close(&cluster).await
 }
 
 /// Repeatedly kills a random process and restarts it halfway to the next kill. Stops early if an invariant is violated.
-async fn strike(cluster: &mut Cluster, span: Duration, pause: Duration, random: &mut StdRng, bank: &mut Bank) -> Result<u64> {
+async fn inject(cluster: &mut Cluster, span: Duration, pause: Duration, random: &mut StdRng, bank: &mut Bank) -> Result<u64> {
     let end = MonoTime::now() + span;
     let mut kills = 0;
     while MonoTime::now() < end {
@@ -221,7 +222,7 @@ async fn serve(client: TxnClient, seen: Arc<Seen>, mut random: StdRng) -> Result
     while !seen.over.load(Relaxed) {
         let from = random.random_range(0..ACCOUNTS);
         let to = (from + random.random_range(1..ACCOUNTS)) % ACCOUNTS;
-        let way = match ways(&mut random) {
+        let way = match draw_commit_mode(&mut random) {
             1 => TxnOptions::default(),
             2 => TxnOptions::two_phase(),
             _ => TxnOptions::pessimistic(),
@@ -251,7 +252,7 @@ async fn serve(client: TxnClient, seen: Arc<Seen>, mut random: StdRng) -> Result
 }
 
 /// Chooses a commit protocol at random, unless `FERRITE_CHAOS_BANK_WAY` selects one.
-fn ways(random: &mut StdRng) -> u64 {
+fn draw_commit_mode(random: &mut StdRng) -> u64 {
     match count("FERRITE_CHAOS_BANK_WAY", 0) {
         0 => random.random_range(1..4),
         way => way,
@@ -296,12 +297,12 @@ fn check_total(ts: Ts, pairs: &[client::Pair]) -> Result<()> {
     let amounts = pairs.iter().map(|(_, value)| amount(value)).collect::<Result<Vec<_>>>()?;
     let (total, wanted) = (amounts.iter().sum::<i64>(), ACCOUNTS as i64 * BALANCE);
     ensure!(pairs.len() as u64 == ACCOUNTS, "at {ts}: {} accounts", pairs.len());
-    ensure!(total == wanted, "at {ts}: {total} in all, wanted {wanted}: {amounts:?}");
+    ensure!(total == wanted, "at {ts}: {total} in total, expected {wanted}: {amounts:?}");
     Ok(())
 }
 
 /// Reads all accounts and then briefly locks them. Returns them in order.
-async fn meet_all(client: &TxnClient) -> Result<Vec<client::Pair>> {
+async fn lock_all(client: &TxnClient) -> Result<Vec<client::Pair>> {
     let accounts = || (0..ACCOUNTS).map(account);
     let now = client.pd().timestamp().await?;
     check_total(now, &client.snapshot(now).batch_get(accounts()).await?)?;

@@ -38,7 +38,7 @@ pub fn options() -> ClientOptions {
 }
 
 /// Returns configuration that splits the initial regions at the given raw and transactional keys.
-pub fn borders(raw: &[String], txn: &[String]) -> String {
+pub fn split_keys(raw: &[String], txn: &[String]) -> String {
     let of = |mode: char, keys: &[String]| {
         let quoted = keys.iter().map(|key| format!("\"{mode}\\u0000\\u0000\\u0000{key}\""));
         quoted.collect::<Vec<_>>()
@@ -48,17 +48,17 @@ pub fn borders(raw: &[String], txn: &[String]) -> String {
 
 /// The API through which a caller accesses its keys.
 #[derive(Clone)]
-pub enum Door {
+pub enum AnyClient {
     Raw(RawClient),
     /// Each call is a transaction.
     Txn(TxnClient),
 }
 
-impl Door {
+impl AnyClient {
     async fn put(&self, key: String, value: Vec<u8>) -> Result<(), Error> {
         match self {
-            Door::Raw(client) => client.put(key, value).await,
-            Door::Txn(client) => {
+            AnyClient::Raw(client) => client.put(key, value).await,
+            AnyClient::Txn(client) => {
                 let mut txn = client.begin(TxnOptions::default());
                 txn.put(key, value).await?;
                 txn.commit().await.map(drop)
@@ -68,8 +68,8 @@ impl Door {
 
     async fn get(&self, key: String) -> Result<Option<Bytes>, Error> {
         match self {
-            Door::Raw(client) => client.get(key).await,
-            Door::Txn(client) => client.snapshot(client.pd().timestamp().await?).get(key).await,
+            AnyClient::Raw(client) => client.get(key).await,
+            AnyClient::Txn(client) => client.snapshot(client.pd().timestamp().await?).get(key).await,
         }
     }
 }
@@ -90,7 +90,7 @@ struct Seen {
 struct Caller {
     /// The prefix of its keys.
     place: String,
-    door: Door,
+    any_client: AnyClient,
     seen: Mutex<Seen>,
     recorder: Arc<Recorder>,
 }
@@ -104,7 +104,7 @@ pub struct Callers {
 }
 
 /// Latency statistics.
-pub struct Pace {
+pub struct Latencies {
     pub calls: usize,
     pub p99: Duration,
     pub longest: Duration,
@@ -112,9 +112,9 @@ pub struct Pace {
     pub place: String,
 }
 
-impl fmt::Display for Pace {
+impl fmt::Display for Latencies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Pace {
+        let Latencies {
             calls,
             p99,
             longest,
@@ -129,12 +129,12 @@ impl fmt::Display for Pace {
 
 impl Callers {
     /// Starts one caller for each key prefix.
-    pub fn start(places: impl IntoIterator<Item = (String, Door)>) -> Callers {
+    pub fn start(places: impl IntoIterator<Item = (String, AnyClient)>) -> Callers {
         let (over, recorder) = (Arc::<AtomicBool>::default(), Arc::<Recorder>::default());
-        let caller = |(place, door)| {
+        let caller = |(place, any_client)| {
             Arc::new(Caller {
                 place,
-                door,
+                any_client,
                 seen: Mutex::default(),
                 recorder: recorder.clone(),
             })
@@ -154,12 +154,12 @@ impl Callers {
     }
 
     /// Returns the statistics of the calls that overlap any of `spans`.
-    pub fn pace(&self, spans: &[Span]) -> Pace {
+    pub fn latencies(&self, spans: &[Span]) -> Latencies {
         let is_in = |wait: &&Span| spans.iter().any(|span| wait.0 < span.1 && wait.1 > span.0);
         let (mut took, mut place) = (Vec::new(), String::new());
         let mut longest = Duration::ZERO;
         for caller in &self.callers {
-            let seen = caller.seen.lock().expect("no panic inside");
+            let seen = caller.seen.lock().expect("the thread did not panic");
             for (begun, answered) in seen.waits.iter().filter(is_in) {
                 let wait = answered.since(*begun);
                 if wait > longest {
@@ -169,7 +169,7 @@ impl Callers {
             }
         }
         took.sort_unstable();
-        Pace {
+        Latencies {
             calls: took.len(),
             p99: took.get(took.len() * 99 / 100).copied().unwrap_or_default(),
             longest,
@@ -179,7 +179,7 @@ impl Callers {
 
     /// Returns the calls that clients have given up on so far.
     pub fn failed(&self) -> Vec<String> {
-        let of = |caller: &Arc<Caller>| caller.seen.lock().expect("no panic inside").failed.clone();
+        let of = |caller: &Arc<Caller>| caller.seen.lock().expect("the thread did not panic").failed.clone();
         self.callers.iter().flat_map(of).collect()
     }
 
@@ -192,16 +192,16 @@ impl Callers {
     }
 
     /// Waits until every caller has completed a call that started after `since`.
-    pub async fn must_be_answered(&mut self, since: MonoTime, within: Duration) -> Result<()> {
+    pub async fn must_make_progress(&mut self, since: MonoTime, within: Duration) -> Result<()> {
         let deadline = MonoTime::now() + within;
         let waits = |caller: &&Arc<Caller>| {
-            let seen = caller.seen.lock().expect("no panic inside");
+            let seen = caller.seen.lock().expect("the thread did not panic");
             seen.waits.last().is_none_or(|last| last.0 < since)
         };
         while let Some(caller) = self.callers.iter().find(waits) {
             if MonoTime::now() >= deadline {
-                let failed = caller.seen.lock().expect("no panic inside").failed.last().cloned();
-                bail!("no answer at {} within {within:?}; last failure: {failed:?}", caller.place);
+                let failed = caller.seen.lock().expect("the thread did not panic").failed.last().cloned();
+                bail!("no response at {} within {within:?}; last failure: {failed:?}", caller.place);
             }
             self.check()?;
             tokio::time::sleep(POLL).await;
@@ -217,9 +217,9 @@ impl Callers {
             ended.context("a caller panicked")??;
         }
         self.recorder.check()?;
-        let answered = |caller: &Arc<Caller>| caller.seen.lock().expect("no panic inside").waits.len();
+        let answered = |caller: &Arc<Caller>| caller.seen.lock().expect("the thread did not panic").waits.len();
         let answered = self.callers.iter().map(answered).sum();
-        ensure!(answered > 0, "nothing was answered");
+        ensure!(answered > 0, "no call succeeded");
         Ok(answered)
     }
 }
@@ -236,7 +236,7 @@ impl Caller {
             let key = key(name, given_up[name]);
             let call = self.recorder.put(&key, value::name(&key, turn));
             match self
-                .note(self.door.put(key.clone(), value::of(&key, turn, VALUE_BYTES)))
+                .note(self.any_client.put(key.clone(), value::of(&key, turn, VALUE_BYTES)))
                 .await?
             {
                 Some(()) => call.acknowledge(),
@@ -258,7 +258,7 @@ impl Caller {
     /// Reads a key and returns whether the read succeeded.
     async fn read(&self, key: &str) -> Result<bool> {
         let call = self.recorder.get(key);
-        let Some(found) = self.note(self.door.get(key.to_owned())).await? else {
+        let Some(found) = self.note(self.any_client.get(key.to_owned())).await? else {
             return Ok(false);
         };
         call.found(value::name_of(key, found.as_ref()));
@@ -267,7 +267,7 @@ impl Caller {
 
     /// Runs a call and records its latency. Returns `None` if the client gave up, and an error if the failure is not retryable.
     async fn note<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Option<T>> {
-        let seen = || self.seen.lock().expect("no panic inside");
+        let seen = || self.seen.lock().expect("the thread did not panic");
         let begun = *seen().since.get_or_insert_with(MonoTime::now);
         let answer = call.await;
         let answered = MonoTime::now();
@@ -281,9 +281,9 @@ impl Caller {
             Err(error) => match error.hint() {
                 Hint::Configuration | Hint::Refused => Err(error.into()),
                 Hint::Retry | Hint::RetryTransaction | Hint::Undetermined => {
-                    let told = base::log::chain(&error).to_string();
+                    let reported = base::log::chain(&error).to_string();
                     seen.failed
-                        .push(format!("{} after {:?}: {told}", self.place, answered.since(begun)));
+                        .push(format!("{} after {:?}: {reported}", self.place, answered.since(begun)));
                     Ok(None)
                 }
             },

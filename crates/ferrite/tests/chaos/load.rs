@@ -15,7 +15,7 @@ const WRITERS: usize = 16;
 /// The number of keys. Each is overwritten many times, so that a resurrected old value would be noticed.
 const KEYS: u64 = 1000;
 /// The number of consecutive writes that go to the same key.
-const RIVALS: u64 = 3;
+const WRITES_PER_KEY: u64 = 3;
 /// The value sizes, used in turn. The last one spans several blocks.
 const VALUE_BYTES: [usize; 4] = [64, 128, 512, 9000];
 /// The size of the values that are loaded before the faults.
@@ -122,14 +122,14 @@ async fn check_preloaded(client: &RawClient, numbers: impl Iterator<Item = u64>)
 async fn write(client: RawClient, recorder: Arc<Recorder>, turns: Arc<AtomicU64>) {
     loop {
         let turn = turns.fetch_add(1, Relaxed);
-        let key = key(turn / RIVALS % KEYS);
+        let key = key(turn / WRITES_PER_KEY % KEYS);
         let value = value::of(&key, turn, VALUE_BYTES[turn as usize % VALUE_BYTES.len()]);
         let call = recorder.put(&key, value::name(&key, turn));
         let Ok(()) = client.put(key.clone(), value).await else {
             return;
         };
         call.acknowledge();
-        if turn.is_multiple_of(RIVALS) {
+        if turn.is_multiple_of(WRITES_PER_KEY) {
             let call = recorder.get(&key);
             let Ok(found) = client.get(key.clone()).await else { return };
             call.found(value::name_of(&key, found.as_ref()));

@@ -39,7 +39,7 @@ const DISK_MIB: u64 = 4096;
 /// The size of the image for the disk-full test.
 const SMALL_DISK_MIB: u64 = 1024;
 /// The free space that is left when the disk is first filled. The load writes more than this in a second.
-const ROOM_LEFT: u64 = 4 << 20;
+const FREE_BYTES_LEFT: u64 = 4 << 20;
 /// How long the disk is kept full.
 const FULL_FOR: Duration = Duration::from_secs(3);
 /// The largest and the smallest allocation used to fill a disk.
@@ -52,7 +52,7 @@ trait Fault {
     /// Returns the store's data directory.
     fn data_dir(&self) -> std::path::PathBuf;
     /// Crashes the store without warning. Afterwards its data can be opened again.
-    fn strike(&mut self, store: Store) -> Result<()>;
+    fn inject(&mut self, store: Store) -> Result<()>;
 }
 
 struct Kill9(tempfile::TempDir);
@@ -66,7 +66,7 @@ impl Fault for Kill9 {
         self.0.path().join("data")
     }
 
-    fn strike(&mut self, mut store: Store) -> Result<()> {
+    fn inject(&mut self, mut store: Store) -> Result<()> {
         store.kill()
     }
 }
@@ -86,7 +86,7 @@ impl Fault for PowerCut {
     }
 
     /// Cuts the disk before killing the process, so that it cannot write more than it could in a real power failure.
-    fn strike(&mut self, mut store: Store) -> Result<()> {
+    fn inject(&mut self, mut store: Store) -> Result<()> {
         self.cuts += 1;
         if self.cuts.is_multiple_of(2) {
             // The kernel may write back the Raft log's sync marker at any time, including just before the power fails.
@@ -112,14 +112,14 @@ impl Fault for DiskFull {
         self.0.path().join("data")
     }
 
-    fn strike(&mut self, mut store: Store) -> Result<()> {
+    fn inject(&mut self, mut store: Store) -> Result<()> {
         let path = self.0.path().join("filler");
         let filler = File::create(&path).context("create the filler")?;
-        fill(&filler, ROOM_LEFT).context("fill the disk")?;
+        fill(&filler, FREE_BYTES_LEFT).context("fill the disk")?;
         // Also take the space that compaction frees, because the load alone might not use it up.
         store.keeps_running(FULL_FOR, || fill(&filler, 0).context("keep the disk full"))?;
         store.kill()?;
-        std::fs::remove_file(&path).context("make room again")
+        std::fs::remove_file(&path).context("free the disk space")
     }
 }
 
@@ -178,27 +178,27 @@ fn must_survive(mut fault: impl Fault, rounds: u64) {
 async fn survive(fault: &mut impl Fault, rounds: u64, random: &mut StdRng) -> Result<()> {
     let mut load = Load::default();
     let mut store = Store::start(&fault.data_dir())?;
-    let mut hasty = store.serves(&[], RESTART_WITHIN * 5).await.context("first start")?;
-    load.preload(&store.patient_client().await?, load::preloaded(preload_mib()))
+    let mut impatient = store.serves(&[], RESTART_WITHIN * 5).await.context("first start")?;
+    load.preload(&store.client_with_long_deadline().await?, load::preloaded(preload_mib()))
         .await
         .context("load ahead of the faults")?;
     let mut restarts = Vec::new();
     for round in 1..=rounds {
-        load.begin(&hasty);
+        load.begin(&impatient);
         // This sleep is not waiting for a condition: it randomizes the moment of the fault.
         tokio::time::sleep(Duration::from_millis(random.random_range(LOAD_MS))).await;
-        fault.strike(store).with_context(|| format!("strike {round}"))?;
+        fault.inject(store).with_context(|| format!("strike {round}"))?;
         load.end().await;
 
         let begin = MonoTime::now();
         store = Store::start(&fault.data_dir())?;
-        hasty = store
+        impatient = store
             .serves(&load.some_keys(), RESTART_WITHIN * 5)
             .await
             .with_context(|| format!("restart {round}"))?;
         restarts.push(MonoTime::now().since(begin));
         let checked = load
-            .read_back(&store.patient_client().await?, round)
+            .read_back(&store.client_with_long_deadline().await?, round)
             .await
             .with_context(|| format!("after {} {round}", fault.name()))?;
         eprintln!(
@@ -207,13 +207,13 @@ async fn survive(fault: &mut impl Fault, rounds: u64, random: &mut StdRng) -> Re
             restarts[restarts.len() - 1]
         );
     }
-    load.check(&store.patient_client().await?).await?;
+    load.check(&store.client_with_long_deadline().await?).await?;
     store.kill()?;
-    tell(fault.name(), &load, restarts)
+    report_goals(fault.name(), &load, restarts)
 }
 
 /// Prints one line per goal, and checks the goals.
-fn tell(name: &str, load: &Load, mut restarts: Vec<Duration>) -> Result<()> {
+fn report_goals(name: &str, load: &Load, mut restarts: Vec<Duration>) -> Result<()> {
     restarts.sort_unstable();
     let (median, longest) = (restarts[restarts.len() / 2], restarts[restarts.len() - 1]);
     let (rounds, acknowledged) = (restarts.len(), load.acknowledged());
@@ -249,7 +249,7 @@ fn count(variable: &str, default: u64) -> u64 {
     match std::env::var(variable) {
         Ok(text) => text
             .parse()
-            .unwrap_or_else(|_| panic!("{variable} = {text}: wanted a number")),
+            .unwrap_or_else(|_| panic!("{variable} = {text}: expected a number")),
         Err(_) => default,
     }
 }

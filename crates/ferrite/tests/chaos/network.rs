@@ -25,16 +25,16 @@ use rand::{Rng, SeedableRng};
 use self::fault::{Fault, Kind};
 use self::lan::Lan;
 use crate::bank::{self, Bank};
-use crate::callers::{self, Callers, Door};
+use crate::callers::{self, AnyClient, Callers};
 use crate::common::{Cluster, Host, Part};
 use crate::{count, goal, runtime};
 
 /// The name of this test in the test binary.
-const ME: &str = "network::network";
+const TEST_NAME: &str = "network::network";
 /// The environment variable that selects the role of the re-executed binary.
 const PART: &str = "FERRITE_CHAOS_PART";
 /// The `unshare` flags for private namespaces. All their processes are killed when the first one exits.
-const ALONE: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
+const UNSHARE_FLAGS: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
 const PDS: usize = 3;
 const STORES: usize = 5;
@@ -43,19 +43,19 @@ const STORE_PORT: u16 = 20160;
 const STATUS_PORT: u16 = 20180;
 const DELAY: Duration = Duration::from_millis(200);
 /// The metric that counts the stores from which a store expects messages but receives none.
-const SILENT: &str = "ferrite_raftstore_silent_stores";
+const UNREACHABLE_STORES: &str = "ferrite_raftstore_silent_stores";
 /// The number of raw regions and of regions for single-key transactions, in addition to the bank's regions.
 const RAW: usize = 8;
 const TXN: usize = 3;
 const TELLERS: u64 = 2;
 /// The duration of a fault. It exceeds every timeout after which the cluster recovers by itself.
-const LASTS: Duration = Duration::from_secs(6);
+const FAULT_DURATION: Duration = Duration::from_secs(6);
 /// The timeout for full recovery after a fault ends.
-const WHOLE_WITHIN: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the cluster must stay healthy to count as recovered.
-const AT_REST: Duration = Duration::from_secs(1);
+const STABLE_FOR: Duration = Duration::from_secs(1);
 /// The limit on how long a key may be unavailable during one fault.
-const AWAY_MAX: Duration = Duration::from_secs(3);
+const UNAVAILABLE_MAX: Duration = Duration::from_secs(3);
 
 #[test]
 fn network() {
@@ -64,7 +64,7 @@ fn network() {
         Err(_) => begin(seed),
         Ok(part) => match part.strip_prefix("relay ") {
             None => runtime().block_on(run(seed)),
-            Some(addresses) => runtime().block_on(pass_on(addresses)),
+            Some(addresses) => runtime().block_on(run_relay(addresses)),
         },
     };
     if let Err(error) = done {
@@ -72,30 +72,35 @@ fn network() {
     }
 }
 
-async fn pass_on(addresses: &str) -> Result<()> {
+async fn run_relay(addresses: &str) -> Result<()> {
     let (from, to) = addresses.split_once(' ').context("two addresses")?;
     relay::run(from.parse()?, to.parse()?, DELAY).await
 }
 
 /// Re-executes the test in private namespaces, and forwards its output.
 fn begin(seed: u64) -> Result<()> {
-    let probe = Command::new("unshare").args(ALONE).args(["nft", "list", "ruleset"]).output();
-    let lacks = match &probe {
+    let probe = Command::new("unshare")
+        .args(UNSHARE_FLAGS)
+        .args(["nft", "list", "ruleset"])
+        .output();
+    let problem = match &probe {
         Err(error) => Some(error.to_string()),
         Ok(output) if output.status.success() => None,
         Ok(output) => Some(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
     };
-    if let Some(lacks) = lacks {
-        let told = format!("no network of its own, which wants root, iproute2 and nftables: {lacks}");
+    if let Some(problem) = problem {
+        let reported = format!("cannot create a network namespace, which requires root, iproute2 and nftables: {problem}");
         // An explicitly requested run must not be skipped. A run in the whole suite may lack these prerequisites.
-        ensure!(std::env::var_os("FERRITE_CHAOS_NETWORK_SECONDS").is_none(), told);
-        testkit::skip_unsupported(&told);
+        ensure!(std::env::var_os("FERRITE_CHAOS_NETWORK_SECONDS").is_none(), reported);
+        testkit::skip_unsupported(&reported);
         return Ok(());
     }
     fault::tidy();
     let mut again = Command::new("unshare");
-    again.args(ALONE).arg(std::env::current_exe().context("find this program")?);
-    again.args(["--exact", ME, "--nocapture"]);
+    again
+        .args(UNSHARE_FLAGS)
+        .arg(std::env::current_exe().context("find this program")?);
+    again.args(["--exact", TEST_NAME, "--nocapture"]);
     again.env(PART, "run").env("FERRITE_CHAOS_SEED", seed.to_string());
     let mut inside = again
         .stdin(Stdio::piped())
@@ -104,8 +109,8 @@ fn begin(seed: u64) -> Result<()> {
         .context("start unshare")?;
     // The pipe stays open while this process lives, and the child exits when it closes.
     let _lives = inside.stdin.take();
-    let told = BufReader::new(inside.stdout.take().expect("it is a pipe"));
-    told.lines().map_while(Result::ok).for_each(|line| println!("{line}"));
+    let reported = BufReader::new(inside.stdout.take().expect("it is a pipe"));
+    reported.lines().map_while(Result::ok).for_each(|line| println!("{line}"));
     let ended = inside.wait().context("wait for the test")?;
     fault::tidy();
     ensure!(ended.success(), "see above");
@@ -128,8 +133,8 @@ async fn run(seed: u64) -> Result<()> {
     let raw: Vec<String> = (0..RAW).map(|region| format!("raw-{region}")).collect();
     let txn: Vec<String> = (0..TXN).map(|region| format!("txn-{region}")).collect();
     let mut config = tempfile::NamedTempFile::new().context("a file for the configuration")?;
-    let of_bank = bank::borders().into_iter().chain(txn.iter().cloned()).collect::<Vec<_>>();
-    writeln!(config, "{}", callers::borders(&raw, &of_bank))?;
+    let of_bank = bank::split_keys().into_iter().chain(txn.iter().cloned()).collect::<Vec<_>>();
+    writeln!(config, "{}", callers::split_keys(&raw, &of_bank))?;
     let config = config.path().display().to_string();
     let args = [&callers::ARGS[..], &["--config", &config, "--allow-insecure"]].concat();
     let parts = [vec![Part::Pd; PDS], vec![Part::Store; STORES]].concat();
@@ -143,8 +148,8 @@ async fn run(seed: u64) -> Result<()> {
     let client = RawClient::connect(&cluster.endpoints(), options.clone()).await?;
     let txns = TxnClient::connect(&cluster.endpoints(), options.clone()).await?;
     let bank = Bank::open(&cluster.endpoints(), &options, seed, TELLERS).await?;
-    let raw = raw.into_iter().map(|place| (place, Door::Raw(client.clone())));
-    let txn = txn.into_iter().map(|place| (place, Door::Txn(txns.clone())));
+    let raw = raw.into_iter().map(|place| (place, AnyClient::Raw(client.clone())));
+    let txn = txn.into_iter().map(|place| (place, AnyClient::Txn(txns.clone())));
     let callers = Callers::start(raw.chain(txn));
     let mut world = World {
         stores: (PDS..PDS + STORES)
@@ -158,8 +163,8 @@ async fn run(seed: u64) -> Result<()> {
         callers,
         bank,
     };
-    let told = world.go_wrong(span).await;
-    told.with_context(|| format!("logs:\n{}", world.cluster.logs()))?;
+    let reported = world.inject_faults(span).await;
+    reported.with_context(|| format!("logs:\n{}", world.cluster.logs()))?;
     let answered = world.callers.end().await?;
     println!("network: {answered} calls answered, none wrong");
     world.bank.close(&world.cluster).await
@@ -186,8 +191,8 @@ struct World {
 
 impl World {
     /// Injects one fault after another, and waits for full recovery between them.
-    async fn go_wrong(&mut self, span: Duration) -> Result<()> {
-        self.must_be_whole().await.context("before anything went wrong")?;
+    async fn inject_faults(&mut self, span: Duration) -> Result<()> {
+        self.must_recover().await.context("before the first fault")?;
         let end = MonoTime::now() + span;
         let mut kinds = Vec::new();
         // For each kind of fault: how often it was injected, and the longest time that a key was unavailable.
@@ -202,21 +207,21 @@ impl World {
             let begun = MonoTime::now();
             fault.begin(&self.lan, &mut self.cluster, self.seed)?;
             // This sleep is not waiting for a condition: the duration of the fault is part of the test.
-            tokio::time::sleep(LASTS).await;
+            tokio::time::sleep(FAULT_DURATION).await;
             fault.end(&self.lan, &mut self.cluster)?;
             let ended = MonoTime::now();
-            let whole = self.must_be_whole().await.with_context(|| format!("after this: {fault}"))?;
-            let pace = self.callers.pace(&[(begun, whole)]);
-            println!("{fault}: {pace}; whole again after {:.1?}", whole.since(ended));
+            let whole = self.must_recover().await.with_context(|| format!("after this: {fault}"))?;
+            let latencies = self.callers.latencies(&[(begun, whole)]);
+            println!("{fault}: {latencies}; recovered after {:.1?}", whole.since(ended));
             let (times, longest) = away.entry(kind).or_default();
-            (*times, *longest) = (*times + 1, pace.longest.max(*longest));
+            (*times, *longest) = (*times + 1, latencies.longest.max(*longest));
         }
         for (kind, (times, longest)) in &away {
             println!("{times:>4} times {kind:?}: a key was away for {longest:.1?} at most");
         }
         println!("network: {} calls given up by clients", self.callers.failed().len());
         let worst = away.values().map(|(_, longest)| *longest).max().unwrap_or_default();
-        let is_met = goal("network_key_away_s_max", worst.as_secs_f64(), AWAY_MAX.as_secs_f64());
+        let is_met = goal("network_key_away_s_max", worst.as_secs_f64(), UNAVAILABLE_MAX.as_secs_f64());
         // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
         ensure!(is_met || cfg!(debug_assertions), "a key was away for {worst:?}");
         Ok(())
@@ -235,7 +240,7 @@ impl World {
         let is_leader = |pd: &usize| leads.ends_with(&self.cluster.nodes[*pd].pd_addr.to_string());
         let pd = (0..PDS).find(is_leader).context("no placement driver leads")?;
         let host = match self.random.random_range(0..3) {
-            0 if kind.is_for_all() => pd,
+            0 if kind.includes_pd() => pd,
             0 => self.random.random_range(PDS..PDS + STORES),
             _ => *most,
         };
@@ -246,16 +251,16 @@ impl World {
 
     /// Waits until every caller gets a response and the cluster is healthy, so that faults do not overlap. Returns the time of
     /// recovery.
-    async fn must_be_whole(&mut self) -> Result<MonoTime> {
-        let deadline = MonoTime::now() + WHOLE_WITHIN;
-        self.callers.must_be_answered(MonoTime::now(), WHOLE_WITHIN).await?;
+    async fn must_recover(&mut self) -> Result<MonoTime> {
+        let deadline = MonoTime::now() + RECOVERY_TIMEOUT;
+        self.callers.must_make_progress(MonoTime::now(), RECOVERY_TIMEOUT).await?;
         let mut since = MonoTime::now();
-        while MonoTime::now().since(since) < AT_REST {
+        while MonoTime::now().since(since) < STABLE_FOR {
             self.callers.check()?;
             self.bank.check()?;
-            if let Some(lacks) = self.lacks().await? {
+            if let Some(problem) = self.problem().await? {
                 since = MonoTime::now();
-                ensure!(since < deadline, "not whole again within {WHOLE_WITHIN:?}: {lacks}");
+                ensure!(since < deadline, "not recovered within {RECOVERY_TIMEOUT:?}: {problem}");
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -263,25 +268,25 @@ impl World {
     }
 
     /// Describes a remaining problem, if any: a process that cannot reach all others, or a region with a missing replica.
-    async fn lacks(&self) -> Result<Option<String>> {
+    async fn problem(&self) -> Result<Option<String>> {
         let (pds, stores) = self.cluster.nodes.split_at(PDS);
         let followed: BTreeSet<String> = pds.iter().map(|pd| pd.report()["pd"]["leader"].to_string()).collect();
         if followed.len() != 1 || followed.contains("\"\"") {
             return Ok(Some(format!("the placement drivers follow {followed:?}")));
         }
-        if let Some(store) = stores.iter().find(|store| store.metric(SILENT) > 0.0) {
-            return Ok(Some(format!("the store at {} does not hear all others", store.status.ip())));
+        if let Some(store) = stores.iter().find(|store| store.metric(UNREACHABLE_STORES) > 0.0) {
+            return Ok(Some(format!("the store at {} cannot reach all others", store.status.ip())));
         }
         let regions = self.client.pd().scan_regions(Bytes::new(), Bytes::new(), 1000).await?;
-        let is_whole = |region: &proto::pdpb::Region| {
+        let is_healthy = |region: &proto::pdpb::Region| {
             let copies = region.region.as_ref().map_or(0, |region| region.peers.len());
             copies == 3 && region.leader.is_some() && region.down_peers.is_empty() && region.pending_peers.is_empty()
         };
-        let lacks = regions.iter().find(|region| !is_whole(region));
+        let problem = regions.iter().find(|region| !is_healthy(region));
         Ok(if regions.is_empty() {
             Some("no region is known".into())
         } else {
-            lacks.map(|region| format!("{region:?}"))
+            problem.map(|region| format!("{region:?}"))
         })
     }
 }

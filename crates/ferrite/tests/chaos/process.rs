@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use base::MonoTime;
 use client::{ClientOptions, RawClient};
 
-use crate::common::{PATIENCE, configure, free_ports};
+use crate::common::{TIMEOUT, configure, free_ports};
 
 /// The interval for polling a starting process.
 const POLL: Duration = Duration::from_millis(5);
@@ -51,8 +51,8 @@ impl Store {
     }
 
     /// Returns a client with a long deadline, for requests that must succeed even if the machine stalls.
-    pub async fn patient_client(&self) -> Result<RawClient> {
-        self.client(PATIENCE).await
+    pub async fn client_with_long_deadline(&self) -> Result<RawClient> {
+        self.client(TIMEOUT).await
     }
 
     /// Returns a client that does not retry writes with an unknown outcome, so that the test knows exactly what was acknowledged.

@@ -32,7 +32,7 @@ pub fn name_of(key: &str, found: Option<&Bytes>) -> Option<String> {
     };
     Some(match number().filter(|number| *value == of(key, *number, value.len())) {
         Some(number) => name(key, number),
-        None => format!("{} damaged bytes", value.len()),
+        None => format!("{} corrupt bytes", value.len()),
     })
 }
 
@@ -41,8 +41,8 @@ fn corrupt_value_gets_a_different_name() {
     let named = |value: &[u8]| name_of("k", Some(&Bytes::copy_from_slice(value))).expect("something was found");
     let mut value = of("k", 2, 100);
     assert_eq!(named(&value), name("k", 2));
-    assert_eq!(named(&value[..99]), "99 damaged bytes");
-    assert_eq!(named(&of("j", 2, 100)), "100 damaged bytes");
+    assert_eq!(named(&value[..99]), "99 corrupt bytes");
+    assert_eq!(named(&of("j", 2, 100)), "100 corrupt bytes");
     value[60] ^= 1;
-    assert_eq!(named(&value), "100 damaged bytes");
+    assert_eq!(named(&value), "100 corrupt bytes");
 }

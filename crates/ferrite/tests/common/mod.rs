@@ -19,9 +19,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// The default timeout. It is generous because the machine may be busy, and a passing test never waits this long.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of log lines per process that are printed when a test fails.
-const LOG_TOLD: usize = 60;
+const LOG_TAIL_LINES: usize = 60;
 /// The environment variable that names a configuration file for the servers of all tests.
 const CONFIG: &str = "FERRITE_TEST_CONFIG";
 
@@ -144,9 +144,9 @@ impl Cluster {
 
     /// Waits until every region has a voter on each store, so that any one store may be killed.
     pub fn must_be_replicated(&self) {
-        let deadline = MonoTime::now() + PATIENCE;
+        let deadline = MonoTime::now() + TIMEOUT;
         while !self.is_replicated(self.stores().len()) {
-            assert!(MonoTime::now() < deadline, "a region has too few copies:\n{}", self.logs());
+            assert!(MonoTime::now() < deadline, "a region has too few replicas:\n{}", self.logs());
             std::thread::park_timeout(Duration::from_millis(10));
         }
     }
@@ -159,7 +159,7 @@ impl Cluster {
     }
 
     /// Runs `ferrite ctl --json` and returns one object per output line, or none if it fails.
-    pub fn told(&self, args: &[&str]) -> Vec<Value> {
+    pub fn ctl_json(&self, args: &[&str]) -> Vec<Value> {
         rows(&self.ctl(&[args, &["--json"]].concat()))
     }
 
@@ -170,10 +170,10 @@ impl Cluster {
         command.output().expect("the binary runs")
     }
 
-    fn is_replicated(&self, copies: usize) -> bool {
-        let regions = self.told(&["region"]);
+    fn is_replicated(&self, replicas: usize) -> bool {
+        let regions = self.ctl_json(&["region"]);
         let voters = |region: &Value| region["voters"].as_array().map(Vec::len);
-        !regions.is_empty() && regions.iter().all(|region| voters(region) == Some(copies))
+        !regions.is_empty() && regions.iter().all(|region| voters(region) == Some(replicas))
     }
 
     /// Returns the last log lines of every process.
@@ -293,7 +293,7 @@ impl Node {
         let reader = base::thread::spawn("test-log", move || {
             lines
                 .map_while(Result::ok)
-                .for_each(|line| log.lock().expect("no panic inside").push(line));
+                .for_each(|line| log.lock().expect("the thread did not panic").push(line));
         });
         self.child = Some(child);
         self.reader = Some(reader);
@@ -301,7 +301,7 @@ impl Node {
 
     /// Waits until the process serves.
     pub fn must_be_ready(&mut self) {
-        let deadline = MonoTime::now() + PATIENCE;
+        let deadline = MonoTime::now() + TIMEOUT;
         loop {
             let child = self.child.as_mut().expect("started before");
             if let Some(ended) = child.try_wait().expect("a child can be waited for") {
@@ -334,8 +334,8 @@ impl Node {
     }
 
     /// Waits until the process ends by itself.
-    pub fn must_end(&mut self) -> std::process::ExitStatus {
-        let deadline = MonoTime::now() + PATIENCE;
+    pub fn must_exit(&mut self) -> std::process::ExitStatus {
+        let deadline = MonoTime::now() + TIMEOUT;
         loop {
             let child = self.child.as_mut().expect("the process runs");
             if let Some(ended) = child.try_wait().expect("a child can be waited for") {
@@ -360,7 +360,7 @@ impl Node {
     /// Reads the log lines that are still in the pipe after the process has exited.
     fn read_log_to_end(&mut self) {
         if let Some(reader) = self.reader.take() {
-            reader.join().expect("no panic inside");
+            reader.join().expect("the thread did not panic");
         }
     }
 
@@ -388,20 +388,20 @@ impl Node {
 
     /// Returns the ID of the process's store.
     pub fn store_id(&self) -> u64 {
-        self.told_of_store("id")
+        self.store_status("id")
     }
 
     /// Returns the number of regions with a peer on the store.
     pub fn regions(&self) -> u64 {
-        self.told_of_store("regions")
+        self.store_status("regions")
     }
 
     /// Returns the number of regions that the store leads.
     pub fn leaders(&self) -> u64 {
-        self.told_of_store("leaders")
+        self.store_status("leaders")
     }
 
-    fn told_of_store(&self, what: &str) -> u64 {
+    fn store_status(&self, what: &str) -> u64 {
         self.report()["stores"][0][what].as_u64().expect("a store")
     }
 
@@ -414,7 +414,7 @@ impl Node {
     /// Returns the peak resident memory of the process, in MiB.
     pub fn peak_memory_mib(&self) -> u64 {
         let pid = self.pid().as_raw_nonzero();
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("Linux tells of its processes");
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("read the process status");
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
         let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
         kib.expect("a figure in kB") >> 10
@@ -422,8 +422,8 @@ impl Node {
 
     /// Returns the last log lines of the process.
     pub fn log(&self) -> String {
-        let log = self.log.lock().expect("no panic inside");
-        log[log.len().saturating_sub(LOG_TOLD)..].join("\n")
+        let log = self.log.lock().expect("the thread did not panic");
+        log[log.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
 }
 
@@ -477,7 +477,7 @@ pub fn free_ports(count: usize) -> Vec<SocketAddr> {
     use rand::{Rng, SeedableRng, rngs::SmallRng};
     static TRIED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     let mut random = SmallRng::from_os_rng();
-    let mut tried = TRIED.lock().expect("no panic inside");
+    let mut tried = TRIED.lock().expect("the thread did not panic");
     let drawn = std::iter::repeat_with(|| random.random_range(10_000..32_000_u16)).take(10_000);
     let new = drawn.filter(|port| tried.insert(*port));
     let addresses = new.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
@@ -498,8 +498,8 @@ fn is_ready(status: SocketAddr, tls: &[String]) -> bool {
 /// Fetches a page of the status port. Returns its status code and body, or `None` if the request fails.
 fn get(status: SocketAddr, path: &str, tls: &[String]) -> Option<(String, String)> {
     let ask = || -> std::io::Result<String> {
-        let mut socket = TcpStream::connect_timeout(&status, PATIENCE)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        let mut socket = TcpStream::connect_timeout(&status, TIMEOUT)?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: {status}\r\nConnection: close\r\n\r\n");
         let mut answer = String::new();
         match tls {

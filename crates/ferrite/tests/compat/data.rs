@@ -184,7 +184,7 @@ fn an_upgrade_without_disk_space_changes_nothing() {
     for free in [0, wal_bytes + (128 << 10)] {
         disk.fill(free as u64);
         cluster.nodes[0].start();
-        assert_eq!(cluster.nodes[0].must_end().code(), Some(2));
+        assert_eq!(cluster.nodes[0].must_exit().code(), Some(2));
         assert!(data() == before, "{}", cluster.logs());
         disk.free();
     }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use client::{Api, ClientOptions, RawClient, TxnClient};
-use common::{Cluster, Host, PATIENCE, Part};
+use common::{Cluster, Host, Part, TIMEOUT};
 
 const CURRENT: &str = env!("CARGO_BIN_EXE_ferrite");
 
@@ -40,7 +40,7 @@ fn released_cluster(nodes: usize, api_version: &str) -> Cluster {
 async fn connect(cluster: &Cluster, api: Api) -> (RawClient, TxnClient) {
     let options = ClientOptions {
         api,
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
         ..ClientOptions::default()
     };
     let raw = RawClient::connect(&cluster.endpoints(), options.clone()).await.unwrap();

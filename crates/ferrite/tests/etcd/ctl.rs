@@ -90,14 +90,14 @@ fn etcdctl_commands_work() {
             .count(),
         3
     );
-    let told = ctl(&["endpoint", "status", "--write-out", "json"]);
-    let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
-    let leaders = told
+    let reported = ctl(&["endpoint", "status", "--write-out", "json"]);
+    let reported: serde_json::Value = serde_json::from_str(&reported).expect("JSON");
+    let leaders = reported
         .as_array()
         .expect("a list")
         .iter()
         .filter(|one| one["Status"]["leader"] == one["Status"]["header"]["member_id"]);
-    assert_eq!(leaders.count(), 1, "{told}");
+    assert_eq!(leaders.count(), 1, "{reported}");
     ctl(&["endpoint", "health"]);
 }
 
@@ -116,9 +116,9 @@ fn etcdctl_election_survives_member_restarts() {
             .split_whitespace()
             .count()
     };
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while candidates() < 2 {
-        assert!(MonoTime::now() < deadline, "the second does not stand for election");
+        assert!(MonoTime::now() < deadline, "the second candidate did not campaign");
     }
     for node in 0..3 {
         cluster.nodes[node].kill();

@@ -35,7 +35,7 @@ async fn campaign(client: &Client, lease: i64) -> i64 {
         failure: op(Op::RequestRange(get)),
     };
     let answer = client.must_txn(txn).await;
-    match answer.responses.into_iter().next().and_then(|told| told.response) {
+    match answer.responses.into_iter().next().and_then(|reported| reported.response) {
         Some(response_op::Response::ResponseRange(mine)) => mine.kvs[0].create_revision,
         _ => answer.header.expect("a header").revision,
     }
@@ -43,8 +43,8 @@ async fn campaign(client: &Client, lease: i64) -> i64 {
 
 /// Returns the lease of the oldest key.
 async fn owner(client: &Client) -> Option<i64> {
-    let standing = client.must_read("owner/").await.kvs;
-    standing
+    let candidates = client.must_read("owner/").await.kvs;
+    candidates
         .into_iter()
         .min_by_key(|pair| pair.create_revision)
         .map(|pair| pair.lease)
@@ -100,7 +100,7 @@ async fn owner_survives_leader_failures_and_is_replaced_when_its_lease_expires()
     }
     stop_first.send(()).await.expect("it runs");
     let last = first_lives.await.expect("it ends");
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while owner(&client).await == Some(first) {
         assert!(MonoTime::now() < deadline, "the lease never ends");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -127,7 +127,7 @@ async fn one_member_keeps_pairs_and_leases_over_a_restart() {
     cluster.nodes[0].must_be_ready();
     assert_eq!(client.must_read("a").await.kvs, before.kvs);
     assert_eq!(client.must_read("b").await.kvs.len(), 1, "the lease has its whole time again");
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while !client.must_read("b").await.kvs.is_empty() {
         assert!(MonoTime::now() < deadline, "the lease never ends");
         tokio::time::sleep(Duration::from_millis(50)).await;

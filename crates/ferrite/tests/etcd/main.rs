@@ -3,10 +3,10 @@
 //!
 //! Tests that need `etcdctl` or `etcd` report a skip if it is not installed (Debian: etcd-client, etcd-server).
 
-mod beside;
 #[path = "../common/mod.rs"]
 mod common;
 mod ctl;
+mod differential;
 mod elections;
 mod watches;
 
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 use bytes::Bytes;
-use common::{Cluster, PATIENCE, Part};
+use common::{Cluster, Part, TIMEOUT};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -65,7 +65,7 @@ impl Client {
 
     /// Connects to the current member, moving to the next one after each failure.
     async fn channel(&self) -> Channel {
-        let deadline = MonoTime::now() + PATIENCE;
+        let deadline = MonoTime::now() + TIMEOUT;
         loop {
             let at = self.next.load(Ordering::Relaxed) % self.addresses.len();
             match connect(&self.addresses[at]).await {
@@ -94,7 +94,7 @@ impl Client {
     }
 
     async fn must_txn(&self, txn: TxnRequest) -> TxnResponse {
-        let deadline = MonoTime::now() + PATIENCE;
+        let deadline = MonoTime::now() + TIMEOUT;
         loop {
             match KvClient::new(self.channel().await).txn(txn.clone()).await {
                 Ok(answer) => return answer.into_inner(),
@@ -109,7 +109,7 @@ impl Client {
             range_end: after(prefix),
             ..RangeRequest::default()
         };
-        let deadline = MonoTime::now() + PATIENCE;
+        let deadline = MonoTime::now() + TIMEOUT;
         loop {
             match KvClient::new(self.channel().await).range(range.clone()).await {
                 Ok(answer) => return answer.into_inner(),
@@ -119,7 +119,7 @@ impl Client {
     }
 
     async fn must_grant(&self, ttl: i64) -> i64 {
-        let deadline = MonoTime::now() + PATIENCE;
+        let deadline = MonoTime::now() + TIMEOUT;
         loop {
             let grant = LeaseGrantRequest { ttl, id: 0 };
             match LeaseClient::new(self.channel().await).lease_grant(grant).await {
@@ -144,17 +144,17 @@ async fn status(address: &str) -> Result<StatusResponse, Status> {
 
 /// Waits for a leader, and returns the index of its node.
 async fn must_lead(cluster: &Cluster, running: &[usize]) -> usize {
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     loop {
         for &node in running {
             let address: SocketAddr = cluster.nodes[node].pd_addr;
-            if let Ok(told) = status(&address.to_string()).await
-                && told.header.is_some_and(|header| header.member_id == told.leader)
+            if let Ok(reported) = status(&address.to_string()).await
+                && reported.header.is_some_and(|header| header.member_id == reported.leader)
             {
                 return node;
             }
         }
-        assert!(MonoTime::now() < deadline, "nobody leads:\n{}", cluster.logs());
+        assert!(MonoTime::now() < deadline, "there is no leader:\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -80,11 +80,11 @@ async fn watch_has_no_gaps_or_duplicates_across_leader_failures() {
         cluster.nodes.iter_mut().for_each(common::Node::must_be_ready);
     }
     let last = client.must_read("w/").await.header.expect("a header").revision;
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while (seen.load(Ordering::Relaxed) as i64) < last + 1 - first {
         assert!(
             MonoTime::now() < deadline,
-            "{seen:?} of {} changes were told",
+            "{seen:?} of {} changes were delivered",
             last + 1 - first
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -98,11 +98,11 @@ async fn watch_has_no_gaps_or_duplicates_across_leader_failures() {
     assert_eq!(
         revisions,
         (first..=last).collect::<Vec<_>>(),
-        "each write is a revision, told once"
+        "each write is a revision, delivered once"
     );
     assert!(revisions.len() >= acknowledged && revisions.len() <= acknowledged + unknown);
     println!(
-        "{KILLS} leaders killed: {} changes told once and in order; {unknown} writes of unknown outcome",
+        "{KILLS} leaders killed: {} changes delivered once and in order; {unknown} writes of unknown outcome",
         revisions.len()
     );
 }

@@ -141,7 +141,7 @@ async fn many_at_once(client: &RawClient) {
             .iter()
             .enumerate()
             .all(|(n, value)| *value == Some(n.to_string().into())),
-        "an answer went astray"
+        "a response went to the wrong caller"
     );
     assert!(client.pd().timestamp().await.expect("timestamp") > before);
 }

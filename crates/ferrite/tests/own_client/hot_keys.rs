@@ -24,7 +24,7 @@ async fn increment(client: &TxnClient, keys: [&'static str; 2], commits: bool) -
 async fn contended_increments_in_two_regions_are_not_lost() {
     let cluster = Cluster::one(&[]);
     let options = ClientOptions {
-        deadline: common::PATIENCE,
+        deadline: common::TIMEOUT,
         ..Default::default()
     };
     let client = &TxnClient::connect(&cluster.endpoints(), options).await.expect("connect");
@@ -49,7 +49,7 @@ async fn contended_increments_in_two_regions_are_not_lost() {
 async fn contended_blind_writes_queue_for_locks_and_stay_atomic() {
     let cluster = Cluster::one(&[]);
     let options = ClientOptions {
-        deadline: common::PATIENCE,
+        deadline: common::TIMEOUT,
         ..Default::default()
     };
     let client = &TxnClient::connect(&cluster.endpoints(), options).await.unwrap();

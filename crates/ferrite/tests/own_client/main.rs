@@ -3,7 +3,7 @@
 mod api;
 #[path = "../common/mod.rs"]
 mod common;
-mod first_hour;
+mod ctl_basics;
 mod hot_keys;
 mod transfer;
 
@@ -18,7 +18,7 @@ async fn exercise(cluster: &Cluster, api: Api) {
         let options = ClientOptions {
             api: api.clone(),
             batch_commands,
-            deadline: common::PATIENCE,
+            deadline: common::TIMEOUT,
             ..Default::default()
         };
         let client = RawClient::connect(&cluster.endpoints(), options).await.expect("connect");
@@ -49,25 +49,25 @@ async fn hot_region_is_split() {
     std::fs::write(config.path(), "[server]\nsplit-qps = 200\n[pd]\nmerge-after = \"0s\"\n").expect("write");
     let cluster = Cluster::one(&["--config", &config.path().display().to_string()]);
     let options = ClientOptions {
-        deadline: common::PATIENCE,
+        deadline: common::TIMEOUT,
         ..Default::default()
     };
     let client = RawClient::connect(&cluster.endpoints(), options).await.expect("connect");
     let key = |number: usize| format!("key{number:04}");
     let pairs = (0..1000).map(|number| (key(number), "value"));
     client.batch_put(pairs).await.expect("batch put");
-    let borders = || -> Vec<String> {
+    let split_keys = || -> Vec<String> {
         let (code, out, err) = ctl(&cluster, &["region", "--json"]);
         assert_eq!(code, 0, "{err}");
         let parse = |line: &str| serde_json::from_str::<serde_json::Value>(line).expect("an object a line");
         let start = |region: serde_json::Value| region["start"].as_str().unwrap_or_default().to_owned();
         out.lines().map(parse).map(start).filter(|start| !start.is_empty()).collect()
     };
-    assert_eq!(borders(), [] as [&str; 0]);
+    assert_eq!(split_keys(), [] as [&str; 0]);
     // The region must be hot for ten consecutive seconds, and each stall of the machine restarts that count.
-    let deadline = base::MonoTime::now() + 4 * common::PATIENCE;
-    while borders().is_empty() {
-        assert!(base::MonoTime::now() < deadline, "the region is not divided");
+    let deadline = base::MonoTime::now() + 4 * common::TIMEOUT;
+    while split_keys().is_empty() {
+        assert!(base::MonoTime::now() < deadline, "the region did not split");
         // Read concurrently, so that the rate does not depend on how quickly each process is scheduled.
         for first in (0..1000).step_by(10) {
             let reads = (first..first + 10).map(|number| client.get(key(number * 7 % 1000)));
@@ -75,8 +75,8 @@ async fn hot_region_is_split() {
             assert!(found.iter().all(Option::is_some), "from {first} on: {found:?}");
         }
     }
-    let border = &borders()[0];
-    assert!(*border > key(150) && *border < key(850), "divided at {border}");
+    let border = &split_keys()[0];
+    assert!(*border > key(150) && *border < key(850), "split at {border}");
 }
 
 /// Runs `ferrite ctl`, and returns its exit code, standard output and standard error.
@@ -118,7 +118,7 @@ fn ctl_swaps_deletes_ranges_and_compacts() {
     let tables = cluster.nodes[0].data_dir().join("store/engine/raw-default/tables");
     let sst_count = || std::fs::read_dir(&tables).expect("the directory exists").count();
     assert_eq!(sst_count(), 0);
-    assert_eq!(cluster.told(&["compact"])[0]["store"], cluster.nodes[0].store_id());
+    assert_eq!(cluster.ctl_json(&["compact"])[0]["store"], cluster.nodes[0].store_id());
     assert!(sst_count() > 0);
     assert_eq!(run("scan --keys-only").1, "a\nc\n");
     assert!(cluster.nodes[0].metric("ferrite_raftstore_region_events_total{kind=\"split\"}") >= 1.0);

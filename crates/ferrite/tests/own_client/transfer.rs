@@ -7,7 +7,7 @@ use base::Ts;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::{Cluster, PATIENCE, rows};
+use crate::common::{Cluster, TIMEOUT, rows};
 
 /// A server, and a working directory for `ctl`.
 struct Site {
@@ -64,7 +64,7 @@ impl Site {
 
     /// Advances GC as far as service safe points allow.
     async fn advance_gc(&self) -> Ts {
-        let pd = client::Pd::connect(&self.cluster.endpoints(), PATIENCE).await.unwrap();
+        let pd = client::Pd::connect(&self.cluster.endpoints(), TIMEOUT).await.unwrap();
         pd.update_gc_safe_point(pd.timestamp().await.unwrap()).await.unwrap()
     }
 }

@@ -8,7 +8,7 @@ use base::MonoTime;
 use client::RawClient;
 use tokio::task::JoinHandle;
 
-use crate::common::PATIENCE;
+use crate::common::TIMEOUT;
 
 /// The statistics of one kind of client.
 #[derive(Clone, Copy, Debug, Default)]
@@ -56,7 +56,7 @@ impl Load {
     }
 
     /// Waits until `more` further timestamps and writes have completed.
-    pub async fn must_go_on(&self, more: u64) {
+    pub async fn must_make_progress(&self, more: u64) {
         let now = || {
             (
                 self.shared.given.load(Ordering::SeqCst),
@@ -64,7 +64,7 @@ impl Load {
             )
         };
         let (given, written) = now();
-        let deadline = MonoTime::now() + PATIENCE;
+        let deadline = MonoTime::now() + TIMEOUT;
         while now().0 < given + more || now().1 < written + more {
             let ended = self.timestamps.iter().chain(&self.writes).any(JoinHandle::is_finished);
             assert!(!ended, "a client failed");
@@ -87,14 +87,14 @@ impl Load {
 }
 
 /// Tracks the gaps between consecutive responses.
-struct Pace {
+struct Gaps {
     last: MonoTime,
     done: Done,
 }
 
-impl Pace {
-    fn new() -> Pace {
-        Pace {
+impl Gaps {
+    fn new() -> Gaps {
+        Gaps {
             last: MonoTime::now(),
             done: Done::default(),
         }
@@ -109,28 +109,28 @@ impl Pace {
 }
 
 async fn ask(client: RawClient, shared: Arc<Shared>) -> Done {
-    let mut pace = Pace::new();
+    let mut gaps = Gaps::new();
     while !shared.stop.load(Ordering::SeqCst) {
         let before = shared.largest.load(Ordering::SeqCst);
         let ts = client.pd().timestamp().await.expect("a timestamp").0;
         assert!(ts > before, "timestamp {ts} was given after {before}");
         shared.largest.fetch_max(ts, Ordering::SeqCst);
         shared.given.fetch_add(1, Ordering::SeqCst);
-        pace.answer();
+        gaps.answer();
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    pace.done
+    gaps.done
 }
 
 async fn write(client: RawClient, shared: Arc<Shared>, writer: usize) -> Done {
-    let mut pace = Pace::new();
+    let mut gaps = Gaps::new();
     while !shared.stop.load(Ordering::SeqCst) {
-        let (key, value) = (format!("{writer}-{}", pace.done.count % 100), format!("{}", pace.done.count));
+        let (key, value) = (format!("{writer}-{}", gaps.done.count % 100), format!("{}", gaps.done.count));
         client.put(key.clone(), value.clone()).await.expect("a write");
         assert_eq!(client.get(key).await.expect("a read").as_deref(), Some(value.as_bytes()));
         shared.written.fetch_add(1, Ordering::SeqCst);
-        pace.answer();
+        gaps.answer();
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    pace.done
+    gaps.done
 }

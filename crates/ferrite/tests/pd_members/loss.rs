@@ -25,7 +25,7 @@ async fn a_leader_whose_disk_is_full_is_replaced_and_resumes_later() {
     assert!(leads.status.success(), "{}", String::from_utf8_lossy(&leads.stderr));
 
     let load = Load::start(&connect(&cluster).await);
-    load.must_go_on(50).await;
+    load.must_make_progress(50).await;
     disk.fill(0);
     // The value is larger than the space that the member can free by releasing its ballast file.
     let mut etcd = KvClient::connect(format!("http://{}", cluster.nodes[full].pd_addr))
@@ -38,18 +38,18 @@ async fn a_leader_whose_disk_is_full_is_replaced_and_resumes_later() {
     };
     assert!(etcd.put(put).await.is_err(), "it acknowledges what it cannot keep");
     must_lead(&cluster, &rest).await;
-    load.must_go_on(50).await;
+    load.must_make_progress(50).await;
 
     disk.free();
     must_vote(&cluster, &name);
-    load.must_go_on(50).await;
+    load.must_make_progress(50).await;
     load.stop().await;
     cluster.nodes[full].kill();
 }
 
 /// Waits until the member is a voter, by retrying a leadership transfer to it.
 fn must_vote(cluster: &Cluster, name: &str) {
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while !cluster.ctl(&["member", "transfer-leader", name]).status.success() {
         assert!(MonoTime::now() < deadline, "{name} never led:\n{}", cluster.logs());
     }
@@ -80,18 +80,18 @@ async fn survivor_of_two_members_recovers_from_removal_or_disk_loss() {
     let before = client.pd().timestamp().await.expect("a timestamp");
     cluster.nodes[2].kill();
     cluster.nodes[2].wipe();
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     loop {
         // The survivor briefly still reports the dead member as the leader.
-        let told = cluster.ctl(&["member", "--timeout", "2s"]);
-        let told = String::from_utf8_lossy(&told.stderr);
-        if told.contains("a majority of its members must be up") {
+        let reported = cluster.ctl(&["member", "--timeout", "2s"]);
+        let reported = String::from_utf8_lossy(&reported.stderr);
+        if reported.contains("a majority of its members must be up") {
             break;
         }
-        assert!(MonoTime::now() < deadline, "{told}");
+        assert!(MonoTime::now() < deadline, "{reported}");
     }
     while cluster.nodes[0].metric("ferrite_pd_leader_known") != 0.0 {
-        assert!(MonoTime::now() < deadline, "it tells of a leader still");
+        assert!(MonoTime::now() < deadline, "it still reports a leader");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 

@@ -6,16 +6,16 @@ mod load;
 mod loss;
 mod placement;
 mod relocate;
-mod rescue;
 #[path = "../common/small_disk.rs"]
 mod small_disk;
 mod tikv_commands;
+mod unsafe_recovery;
 
 use std::time::Duration;
 
 use base::MonoTime;
 use client::{ClientOptions, RawClient};
-use common::{Cluster, PATIENCE, Part};
+use common::{Cluster, Part, TIMEOUT};
 use load::Load;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{GetMembersRequest, GetMembersResponse, GetRegionRequest, RequestHeader};
@@ -23,7 +23,7 @@ use proto::pdpb::{GetMembersRequest, GetMembersResponse, GetRegionRequest, Reque
 /// How often the leader is killed.
 const KILLS: usize = 10;
 
-async fn members_by(address: &str) -> Option<GetMembersResponse> {
+async fn members_at(address: &str) -> Option<GetMembersResponse> {
     let mut client = PdClient::connect(format!("http://{address}")).await.ok()?;
     Some(client.get_members(GetMembersRequest::default()).await.ok()?.into_inner())
 }
@@ -32,7 +32,7 @@ async fn members_by(address: &str) -> Option<GetMembersResponse> {
 async fn leader(cluster: &Cluster, running: &[usize]) -> Option<usize> {
     let mut named = Vec::new();
     for &node in running {
-        let members = members_by(&cluster.nodes[node].pd_addr.to_string()).await?;
+        let members = members_at(&cluster.nodes[node].pd_addr.to_string()).await?;
         named.push(members.leader?.client_urls.into_iter().next()?);
     }
     let leads = |node: &usize| {
@@ -44,19 +44,19 @@ async fn leader(cluster: &Cluster, running: &[usize]) -> Option<usize> {
 }
 
 async fn must_lead(cluster: &Cluster, running: &[usize]) -> usize {
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     loop {
         if let Some(leader) = leader(cluster, running).await {
             return leader;
         }
-        assert!(MonoTime::now() < deadline, "nobody leads:\n{}", cluster.logs());
+        assert!(MonoTime::now() < deadline, "there is no leader:\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 async fn connect(cluster: &Cluster) -> RawClient {
     let options = ClientOptions {
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
         ..ClientOptions::default()
     };
     RawClient::connect(&cluster.endpoints(), options).await.expect("connect")
@@ -64,7 +64,7 @@ async fn connect(cluster: &Cluster) -> RawClient {
 
 /// Returns the sorted member names from `ferrite ctl member`.
 fn names(cluster: &Cluster) -> Vec<String> {
-    let told = String::from_utf8(cluster.ctl(&["member", "list", "--json"]).stdout).expect("text");
+    let reported = String::from_utf8(cluster.ctl(&["member", "list", "--json"]).stdout).expect("text");
     let name = |line: &str| {
         Some(
             serde_json::from_str::<serde_json::Value>(line).ok()?["name"]
@@ -72,7 +72,7 @@ fn names(cluster: &Cluster) -> Vec<String> {
                 .to_owned(),
         )
     };
-    let mut names: Vec<String> = told.lines().filter_map(name).collect();
+    let mut names: Vec<String> = reported.lines().filter_map(name).collect();
     names.sort();
     names
 }
@@ -84,12 +84,12 @@ async fn leader_kills_fail_no_request_and_timestamps_stay_monotonic() {
     let load = Load::start(&connect(&cluster).await);
     for kill in 0..KILLS {
         let leads = must_lead(&cluster, &[0, 1, 2]).await;
-        load.must_go_on(50).await;
+        load.must_make_progress(50).await;
         cluster.nodes[leads].kill();
         let left: Vec<usize> = (0..3).filter(|&node| node != leads).collect();
         let next = must_lead(&cluster, &left).await;
         assert_ne!(next, leads, "kill {kill}");
-        load.must_go_on(50).await;
+        load.must_make_progress(50).await;
         cluster.nodes[leads].start();
         cluster.nodes[leads].must_be_ready();
     }
@@ -105,7 +105,7 @@ async fn leader_kills_fail_no_request_and_timestamps_stay_monotonic() {
 /// Waits until every store leads at least two regions. PD would move leaders to a store with fewer, and a store without leaders
 /// would have nothing to transfer.
 async fn must_lead_evenly(cluster: &Cluster) {
-    let deadline = MonoTime::now() + 2 * PATIENCE;
+    let deadline = MonoTime::now() + 2 * TIMEOUT;
     while cluster.nodes.iter().any(|node| node.leaders() < 2) {
         assert!(MonoTime::now() < deadline, "leaders are not even:\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -126,7 +126,7 @@ async fn graceful_shutdown_transfers_leadership() {
     let mut logs = String::new();
     for node in 0..3 {
         must_lead_evenly(&cluster).await;
-        load.must_go_on(50).await;
+        load.must_make_progress(50).await;
         cluster.nodes[node].stop();
         logs += &cluster.nodes[node].log();
         cluster.nodes[node].start();
@@ -152,7 +152,7 @@ async fn follower_reports_the_leader_rejects_requests_and_forwards() {
     cluster.must_be_replicated();
     let leads = must_lead(&cluster, &[0, 1, 2]).await;
     let follower = cluster.nodes[(leads + 1) % 3].pd_addr;
-    let members = members_by(&follower.to_string()).await.expect("a follower answers");
+    let members = members_at(&follower.to_string()).await.expect("a follower answers");
     assert_eq!(members.members.len(), 3);
     let cluster_id = members.header.expect("a header").cluster_id;
     assert_ne!(cluster_id, 0);
@@ -164,7 +164,10 @@ async fn follower_reports_the_leader_rejects_requests_and_forwards() {
         }),
         ..GetRegionRequest::default()
     };
-    let refused = client.get_region(request()).await.expect_err("a follower refuses");
+    let refused = client
+        .get_region(request())
+        .await
+        .expect_err("a follower rejects the request");
     assert_eq!(refused.code(), tonic::Code::Unavailable);
     assert!(refused.message().contains("not leader"), "{refused}");
     let mut forwarded = tonic::Request::new(request());
@@ -183,7 +186,7 @@ async fn members_are_added_wiped_and_removed_under_load() {
     }
     assert_eq!(names(&cluster).len(), 3);
     let [joined, other] = [1, 2].map(|node| format!("pd-{}", cluster.nodes[node].pd_addr));
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     // Learners become voters once they have caught up. Only voters can lead, and a member may lose its disk only if two other
     // voters remain. The final leader is a member whose address the first joiner was never given.
     for next in [&joined, &other] {
@@ -191,7 +194,7 @@ async fn members_are_added_wiped_and_removed_under_load() {
             assert!(MonoTime::now() < deadline, "{next} never led:\n{}", cluster.logs());
         }
     }
-    load.must_go_on(50).await;
+    load.must_make_progress(50).await;
 
     // One member loses its disk. It rejoins under the same name and replaces its old entry.
     let before = names(&cluster);
@@ -200,12 +203,12 @@ async fn members_are_added_wiped_and_removed_under_load() {
     cluster.nodes[1].start();
     cluster.nodes[1].must_be_ready();
     assert_eq!(names(&cluster), before);
-    load.must_go_on(50).await;
+    load.must_make_progress(50).await;
 
     let removed = cluster.ctl(&["member", "remove", &joined, "--yes", "--timeout", "20s"]);
     assert!(removed.status.success(), "{}", String::from_utf8_lossy(&removed.stderr));
     assert_eq!(names(&cluster).len(), 2);
-    load.must_go_on(50).await;
+    load.must_make_progress(50).await;
     load.stop().await;
 }
 
@@ -222,9 +225,9 @@ async fn combined_process_restarts_after_its_member_or_store_is_removed() {
         cluster.ctl(&["store", "drain", &drained]),
     ];
     assert!(member.status.success() && store.status.success(), "{member:?} {store:?}");
-    let deadline = MonoTime::now() + 2 * PATIENCE;
+    let deadline = MonoTime::now() + 2 * TIMEOUT;
     let is_removed = |store: &serde_json::Value| store["state"] == "removed";
-    while !cluster.told(&["store", &drained]).iter().any(is_removed) {
+    while !cluster.ctl_json(&["store", &drained]).iter().any(is_removed) {
         assert!(MonoTime::now() < deadline, "it is not drained:\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -235,5 +238,5 @@ async fn combined_process_restarts_after_its_member_or_store_is_removed() {
     }
     must_lead(&cluster, &[0, 1]).await;
     assert_eq!(names(&cluster), ["pd-1", "pd-2"]);
-    assert!(cluster.nodes[2].regions() > 0, "its store has its copy still");
+    assert!(cluster.nodes[2].regions() > 0, "its store still has its replica");
 }

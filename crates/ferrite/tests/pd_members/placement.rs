@@ -5,7 +5,7 @@ use std::time::Duration;
 use base::MonoTime;
 use serde_json::Value;
 
-use crate::common::{Cluster, PATIENCE, Part};
+use crate::common::{Cluster, Part, TIMEOUT};
 
 fn must(cluster: &Cluster, line: &[&str]) {
     let output = cluster.ctl(line);
@@ -18,13 +18,17 @@ fn must(cluster: &Cluster, line: &[&str]) {
 
 /// Waits until the output of a command satisfies `wanted`.
 fn wait_for(cluster: &Cluster, line: &[&str], wanted: impl Fn(&[Value]) -> bool) {
-    let deadline = MonoTime::now() + 2 * PATIENCE;
+    let deadline = MonoTime::now() + 2 * TIMEOUT;
     loop {
-        let told = cluster.told(line);
-        if wanted(&told) {
+        let reported = cluster.ctl_json(line);
+        if wanted(&reported) {
             return;
         }
-        assert!(MonoTime::now() < deadline, "{line:?} tells {told:?}\n{}", cluster.logs());
+        assert!(
+            MonoTime::now() < deadline,
+            "{line:?} returned {reported:?}\n{}",
+            cluster.logs()
+        );
         std::thread::park_timeout(Duration::from_millis(50));
     }
 }
@@ -40,7 +44,7 @@ fn zone(cluster: &Cluster, zone: &str) -> Vec<u64> {
     let label = Value::from(format!("zone={zone}"));
     let is_there = |store: &&Value| store["labels"].as_array().is_some_and(|labels| labels.contains(&label));
     let mut ids: Vec<u64> = cluster
-        .told(&["store"])
+        .ctl_json(&["store"])
         .iter()
         .filter(is_there)
         .filter_map(|store| store["id"].as_u64())
@@ -121,7 +125,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
     });
     must(&cluster, &["put", "a", "1"]);
     must(&cluster, &["rule", "check"]);
-    assert_eq!(cluster.told(&["rule", "list"]).len(), 4, "and the default");
+    assert_eq!(cluster.ctl_json(&["rule", "list"]).len(), 4, "and the default");
 
     // Without the rules, each zone has one replica again. Manual operators are executed, but only if the rules allow them.
     for rule in ["app/follower", "app/copy"] {
@@ -143,7 +147,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
     let fewer = ["rule", "set", "app/one", "--count", "1", "--yes"];
     assert!(!cluster.ctl(&fewer[..5]).status.success(), "copies would be deleted");
     must(&cluster, &["scheduler", "remove", "balance-leader"]);
-    let region = cluster.told(&["region"])[0].clone();
+    let region = cluster.ctl_json(&["region"])[0].clone();
     let (id, other) = (region["id"].to_string(), z3[0]);
     must(&cluster, &["operator", "add", "transfer-leader", &id, &other.to_string()]);
     wait_for(&cluster, &["region", &id], |regions| {
@@ -156,7 +160,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
             .success()
     );
     let state = |name: &str| {
-        let all = cluster.told(&["scheduler", "list"]);
+        let all = cluster.ctl_json(&["scheduler", "list"]);
         all.iter()
             .find(|one| one["scheduler"] == name)
             .map(|one| one["state"].clone())
@@ -166,7 +170,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
         (Some("off".into()), Some("on".into()))
     );
     assert_eq!(cluster.ctl(&["hot"]).status.code(), Some(0));
-    assert!(!cluster.told(&["member"]).iter().any(|member| member["role"] == "learner"));
+    assert!(!cluster.ctl_json(&["member"]).iter().any(|member| member["role"] == "learner"));
     must(&cluster, &["put", "a", "2"]);
     must(&cluster, &fewer);
     wait_for(&cluster, &["region"], |regions| {
@@ -179,7 +183,7 @@ fn grant_leader_and_evict_leader_move_leadership() {
     let cluster = Cluster::three(&[]);
     cluster.must_be_replicated();
     let ids: Vec<u64> = cluster
-        .told(&["store"])
+        .ctl_json(&["store"])
         .iter()
         .filter_map(|store| store["id"].as_u64())
         .collect();

@@ -94,7 +94,7 @@ fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
         );
         node.set_command(env!("CARGO_BIN_EXE_ferrite"), &format!("server {flags}"));
         node.start();
-        assert_eq!(node.must_end().code(), Some(2));
+        assert_eq!(node.must_exit().code(), Some(2));
         assert!(node.log().contains("is still running at"), "{}", node.log());
 
         original.nodes[index].kill();

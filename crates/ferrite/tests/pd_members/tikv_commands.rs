@@ -7,11 +7,11 @@ use std::time::Duration;
 use base::MonoTime;
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, Host, PATIENCE, Part};
+use crate::common::{Cluster, Host, Part, TIMEOUT};
 
 /// Repeats `attempt` until it returns a value.
 pub fn eventually<T>(cluster: &Cluster, what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let deadline = MonoTime::now() + 2 * PATIENCE;
+    let deadline = MonoTime::now() + 2 * TIMEOUT;
     loop {
         if let Some(value) = attempt() {
             return value;
@@ -33,7 +33,7 @@ pub fn must_ctl(cluster: &Cluster, line: &str) -> String {
 /// Sends a request to the first PD member, and returns the body of a successful response.
 fn http(cluster: &Cluster, method: &str, path: &str, body: &Value) -> Option<Value> {
     let (mut socket, body) = (TcpStream::connect(cluster.nodes[0].pd_addr).ok()?, body.to_string());
-    socket.set_read_timeout(Some(PATIENCE)).ok()?;
+    socket.set_read_timeout(Some(TIMEOUT)).ok()?;
     let request = format!(
         "{method} /pd/api/v1/{path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()

@@ -106,13 +106,13 @@ fn check_config_reports_validity_by_exit_code() {
     std::fs::write(&file, "[raft]\nelection-ticks = 1\nraft-threads = 0\n").expect("write the file");
     let output = run(&["server", "--check-config", "--config", path]);
     assert_eq!(output.status.code(), Some(1));
-    let told = stderr(&output);
+    let reported = stderr(&output);
     assert!(
-        told.contains("raft.election-ticks = 1: expected more than raft.heartbeat-ticks (2)\n"),
-        "{told}"
+        reported.contains("raft.election-ticks = 1: expected more than raft.heartbeat-ticks (2)\n"),
+        "{reported}"
     );
     assert!(
-        told.contains("raft.raft-threads = 0: expected 1 to 64\n"),
-        "every fault at once: {told}"
+        reported.contains("raft.raft-threads = 0: expected 1 to 64\n"),
+        "every fault at once: {reported}"
     );
 }

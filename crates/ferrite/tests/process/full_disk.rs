@@ -24,10 +24,10 @@ async fn a_full_disk_stops_only_writes() {
         ..ClientOptions::default()
     };
     let endpoints = cluster.endpoints();
-    let raw = RawClient::connect(&endpoints, options(common::PATIENCE))
+    let raw = RawClient::connect(&endpoints, options(common::TIMEOUT))
         .await
         .expect("connect");
-    let txn = TxnClient::connect(&endpoints, options(common::PATIENCE))
+    let txn = TxnClient::connect(&endpoints, options(common::TIMEOUT))
         .await
         .expect("connect");
     raw.put("before", "1").await.expect("put");
@@ -43,10 +43,10 @@ async fn a_full_disk_stops_only_writes() {
     disk.fill(0);
     // The store may accept this before it notices. It needs more space than the Raft log has allocated.
     let large = vec![7; 3 << 20];
-    let hasty = RawClient::connect(&endpoints, options(Duration::from_secs(2)))
+    let impatient = RawClient::connect(&endpoints, options(Duration::from_secs(2)))
         .await
         .expect("connect");
-    let is_acknowledged = hasty.put("racing", large.clone()).await.is_ok();
+    let is_acknowledged = impatient.put("racing", large.clone()).await.is_ok();
     for restart in [
         None,
         Some(common::Node::kill as fn(&mut common::Node)),
@@ -61,7 +61,7 @@ async fn a_full_disk_stops_only_writes() {
         must("the store notices the full disk", || is_full().then_some(()));
         must_read().await;
     }
-    hasty.put("rejected", "1").await.expect_err("the disk is full");
+    impatient.put("rejected", "1").await.expect_err("the disk is full");
 
     disk.free();
     must("the store notices the space", || {

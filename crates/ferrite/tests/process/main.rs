@@ -4,13 +4,13 @@ mod addresses;
 mod command_line;
 #[path = "../common/mod.rs"]
 mod common;
-mod damage;
+mod corruption;
 mod full_disk;
-mod refusals;
 mod repair;
 mod running;
 #[path = "../common/small_disk.rs"]
 mod small_disk;
+mod startup_errors;
 mod tls;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -23,7 +23,7 @@ use std::time::Duration;
 use base::MonoTime;
 
 /// The default timeout. It is generous because the machine may be busy, and a passing test never waits this long.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn ferrite(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite"));
@@ -59,12 +59,17 @@ fn stderr(output: &Output) -> &str {
 }
 
 /// Asserts that startup failed with exit code 2 and one error line that contains `wanted`.
-fn assert_refused(output: &Output, wanted: &str) {
-    let told: Vec<&str> = stderr(output).lines().filter(|line| line.starts_with("ferrite: ")).collect();
-    assert_eq!(told.len(), 1, "one line tells why; standard error was: {}", stderr(output));
-    assert!(told[0].contains(wanted), "wanted {wanted:?} in {:?}", told[0]);
-    assert_eq!(output.status.code(), Some(2), "{}", told[0]);
-    assert!(output.stdout.is_empty(), "talk went to standard output");
+fn assert_rejected(output: &Output, wanted: &str) {
+    let reported: Vec<&str> = stderr(output).lines().filter(|line| line.starts_with("ferrite: ")).collect();
+    assert_eq!(
+        reported.len(),
+        1,
+        "expected one line with the reason; standard error was: {}",
+        stderr(output)
+    );
+    assert!(reported[0].contains(wanted), "expected {wanted:?} in {:?}", reported[0]);
+    assert_eq!(output.status.code(), Some(2), "{}", reported[0]);
+    assert!(output.stdout.is_empty(), "messages went to standard output");
 }
 
 /// A server process on free ports, killed when dropped.
@@ -101,7 +106,7 @@ impl Server {
 
     /// Waits for the log line `message` and returns its field `field`.
     fn logged(&mut self, message: &str, field: &str) -> String {
-        let deadline = MonoTime::now() + PATIENCE;
+        let deadline = MonoTime::now() + TIMEOUT;
         let of = |event: &serde_json::Value| {
             let fields = &event["fields"];
             (fields["message"] == message).then(|| fields[field].as_str().unwrap_or_default().to_owned())
@@ -119,7 +124,7 @@ impl Server {
     }
 
     /// Returns the standard error lines that are not log events.
-    fn told(&mut self) -> Vec<String> {
+    fn messages(&mut self) -> Vec<String> {
         self.seen.extend(self.log.iter());
         self.seen.iter().filter_map(|line| line.as_str().map(str::to_owned)).collect()
     }
@@ -155,7 +160,7 @@ impl Drop for Server {
 
 /// Polls `ask` until it returns a value.
 fn must<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     loop {
         if let Some(answer) = ask() {
             return answer;
@@ -170,7 +175,7 @@ fn get(url: &str) -> (u16, String) {
     let rest = url.strip_prefix("http://").expect("an http URL");
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let mut socket = TcpStream::connect(host).expect("the port answers");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a timeout can be set");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout can be set");
     write!(socket, "GET /{path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").expect("the request is sent");
     let mut answer = Vec::new();
     socket.read_to_end(&mut answer).expect("the answer ends");

@@ -30,7 +30,7 @@ async fn loaded_cluster() -> (Cluster, RawClient) {
     let cluster = Cluster::three(&[]);
     cluster.must_be_replicated();
     let options = ClientOptions {
-        deadline: common::PATIENCE,
+        deadline: common::TIMEOUT,
         ..ClientOptions::default()
     };
     let client = RawClient::connect(&cluster.endpoints(), options).await.expect("connect");

@@ -55,9 +55,9 @@ fn only_one_profile_runs_at_a_time() {
     }
 
     let first = base::thread::spawn("test-profile", move || {
-        must("the CPU profile has its turn", || not_refused(&cpu))
+        must("the CPU profile has its turn", || get_if_admitted(&cpu))
     });
-    must("a second profile is refused", || (get(&heap).0 == 429).then_some(()));
+    must("a second profile is rejected", || (get(&heap).0 == 429).then_some(()));
     // Generate load, so that the profile has samples.
     while !first.is_finished() {
         assert_eq!(get(&format!("{url}metrics")).0, 200);
@@ -70,7 +70,7 @@ fn only_one_profile_runs_at_a_time() {
     let (pd, value) = (server.logged("placement driver started", "address"), "v".repeat(100_000));
     must("a heap profile with a stack in it", || {
         std::thread::scope(|scope| {
-            let profile = scope.spawn(|| not_refused(&heap));
+            let profile = scope.spawn(|| get_if_admitted(&heap));
             while !profile.is_finished() {
                 assert!(run(&["ctl", "--pd-addr", &pd, "put", "k", &value]).status.success());
             }
@@ -81,7 +81,7 @@ fn only_one_profile_runs_at_a_time() {
     });
 }
 
-fn not_refused(url: &str) -> Option<(u16, String)> {
+fn get_if_admitted(url: &str) -> Option<(u16, String)> {
     Some(get(url)).filter(|(code, _)| *code != 429)
 }
 
@@ -122,8 +122,8 @@ fn ctl_within(server: &mut Server, timeout: &str, args: &[&str]) -> (bool, Strin
     let pd = server.logged("placement driver started", "address");
     let (verb, rest) = args.split_first().expect("a command");
     let output = run(&[&["ctl", verb, "--pd-addr", &pd, "--timeout", timeout], rest].concat());
-    let told = format!("{}{}", String::from_utf8_lossy(&output.stdout), stderr(&output));
-    (output.status.success(), told)
+    let reported = format!("{}{}", String::from_utf8_lossy(&output.stdout), stderr(&output));
+    (output.status.success(), reported)
 }
 
 /// Runs a script of `ctl txn` and returns whether it succeeded.
@@ -202,8 +202,8 @@ fn almost_full_disk_rejects_puts_but_accepts_deletes() {
     server.logged("disk is almost full: rejecting writes that add data", "free");
     // Wait until the server is serving, so that startup does not consume the put's short timeout.
     assert_eq!(ctl(&mut server, &["get", "b"]), (true, "1\n".into()));
-    let (done, told) = ctl_within(&mut server, "4s", &["put", "a", "2"]);
-    assert!(!done && told.contains("disk is full"), "{told}");
+    let (done, reported) = ctl_within(&mut server, "4s", &["put", "a", "2"]);
+    assert!(!done && reported.contains("disk is full"), "{reported}");
     assert_eq!(ctl(&mut server, &["get", "a"]), (true, "1\n".into()));
     assert_eq!(ctl(&mut server, &["del", "b"]), (true, String::new()));
     server.signal(Signal::TERM);

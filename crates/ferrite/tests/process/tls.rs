@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use tls::authority::{Authority, Files};
 
-use crate::{Server, assert_refused, ferrite, must, run, run_in, stderr};
+use crate::{Server, assert_rejected, ferrite, must, run, run_in, stderr};
 
 #[test]
 fn unusable_tls_files_are_reported_before_startup() {
@@ -58,7 +58,7 @@ fn unusable_tls_files_are_reported_before_startup() {
         assert_eq!(check(files), (Some(1), wanted.clone()));
         let data_dir = dir.path().join("data");
         let [ca, cert, key] = files;
-        assert_refused(
+        assert_rejected(
             &run_in(&data_dir, &["--ca-path", ca, "--cert-path", cert, "--key-path", key]),
             &wanted,
         );
@@ -88,11 +88,11 @@ fn tls_playground_creates_its_own_ca() {
     let mut line = String::new();
     let read = BufReader::new(child.stdout.take().expect("a pipe")).read_line(&mut line);
     let ended = scopeguard(&mut child);
-    read.expect("it tells where it listens");
-    let told: serde_json::Value = serde_json::from_str(&line).expect("JSON");
+    read.expect("it prints its addresses");
+    let reported: serde_json::Value = serde_json::from_str(&line).expect("JSON");
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-    let (pd, tls) = (text(&told["pd"]), &told["tls"]);
-    assert!(text(&told["status"]).starts_with("https://"), "{line}");
+    let (pd, tls) = (text(&reported["pd"]), &reported["tls"]);
+    assert!(text(&reported["status"]).starts_with("https://"), "{line}");
     let flags = [
         ("--ca-path", text(&tls["ca"])),
         ("--cert-path", text(&tls["cert"])),
@@ -103,7 +103,7 @@ fn tls_playground_creates_its_own_ca() {
     let put = ctl(&[&["put", "greeting", "hello"], &flags[..]].concat());
     assert!(put.status.success(), "{}", stderr(&put));
     assert_eq!(ctl(&[&["get", "greeting"], &flags[..]].concat()).stdout, b"hello\n");
-    must("each store has a copy", || {
+    must("each store has a replica", || {
         let region = ctl(&[&["region", "--json"], &flags[..]].concat()).stdout;
         let region: serde_json::Value = serde_json::from_slice(&region).ok()?;
         (region["voters"].as_array()?.len() == 3).then_some(())
@@ -167,13 +167,13 @@ fn ctl_makes_certificates_for_a_cluster() {
 
 /// Returns a guard that stops the child with SIGINT, so that it removes its temporary directory.
 fn scopeguard(child: &mut std::process::Child) -> impl Drop + '_ {
-    struct Ends<'a>(&'a mut std::process::Child);
-    impl Drop for Ends<'_> {
+    struct KillOnDrop<'a>(&'a mut std::process::Child);
+    impl Drop for KillOnDrop<'_> {
         fn drop(&mut self) {
             let pid = rustix::process::Pid::from_child(self.0);
             let _gone = rustix::process::kill_process(pid, rustix::process::Signal::INT);
             let _status = self.0.wait();
         }
     }
-    Ends(child)
+    KillOnDrop(child)
 }

@@ -12,8 +12,8 @@ use proto::import_sstpb::*;
 use proto::kvrpcpb::Context;
 use tonic::transport::Channel;
 
-use super::replica::{Copies, Way};
-use super::{PATIENCE, Setup, must_become};
+use super::replica::{ReadMode, Replicas};
+use super::{Setup, TIMEOUT, wait_until};
 
 /// Imports into the first region. The leader's store comes first.
 struct Tool {
@@ -25,8 +25,8 @@ struct Tool {
 
 impl Tool {
     async fn connect(setup: &Setup) -> Tool {
-        let replicas = Copies::of(setup, "a").await;
-        let context = replicas.context(0, Way::Leader).expect("a context");
+        let replicas = Replicas::of(setup, "a").await;
+        let context = replicas.context(0, ReadMode::Leader).expect("a context");
         let mut stores = Vec::new();
         for (peer, _) in &replicas.peers {
             let report = setup.cluster.nodes[setup.node_of(peer.store_id)].report();
@@ -106,7 +106,7 @@ async fn now(client: &TxnClient) -> Ts {
 }
 
 async fn must_be_equal_without_files(setup: &Setup) {
-    must_become("the replicas are equal and their files are deleted", async || {
+    wait_until("the replicas are equal and their files are deleted", async || {
         let files = |node: usize| std::fs::read_dir(setup.cluster.nodes[node].data_dir().join("store/ingest"));
         let is_empty = |node| files(node).expect("a directory").next().is_none();
         setup.cluster.stores().into_iter().all(is_empty) && setup.cluster.ctl(&["region", "--compare"]).status.success()
@@ -224,7 +224,7 @@ async fn a_replica_without_the_file_catches_up_by_snapshot() {
             setup.cluster.nodes[absent].must_be_ready();
         }
         // A comparison would wait in vain for a digest whose entry the snapshot skips.
-        must_become("the snapshot is installed", async || {
+        wait_until("the snapshot is installed", async || {
             setup.cluster.nodes[absent].metric(installed) > before
         })
         .await;
@@ -239,7 +239,7 @@ async fn raw_pairs_are_ingested_with_their_ttl() {
     setup.spread_leaders().await;
     let options = ClientOptions {
         api: setup.api.clone(),
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
         ..Default::default()
     };
     let client = RawClient::connect(&setup.cluster.endpoints(), options)

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use client::{Api, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 
-use super::{Setup, must_become};
+use super::{Setup, wait_until};
 use crate::common::goal;
 
 const VALUE_BYTES: usize = 64 << 10;
@@ -80,7 +80,7 @@ async fn a_large_transaction_is_written_in_bounded_memory() {
         last
     };
     let (commit_ts, unseen) = tokio::join!(committed, watched);
-    assert!(looks.load(Relaxed) > 0, "nobody looked");
+    assert!(looks.load(Relaxed) > 0, "no read ran");
     assert!(
         unseen.is_none_or(|ts| ts < commit_ts),
         "not seen at {unseen:?}, committed at {commit_ts}"
@@ -97,7 +97,7 @@ async fn a_large_transaction_is_written_in_bounded_memory() {
     // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
     let is_quick = goal("txn_large_s", took.as_secs_f64(), SECONDS_MAX);
     assert!(is_quick || cfg!(debug_assertions), "{mib} MiB took {took:?}");
-    must_be_there(&client, commit_ts, keys).await;
+    must_be_readable(&client, commit_ts, keys).await;
 }
 
 /// Heartbeats can extend only the primary lock, and they queue behind the transaction's own requests.
@@ -119,21 +119,21 @@ async fn a_large_transaction_locks_its_primary_first_and_for_longer() {
     let (of_primary, of_another) = (hold(key(0)).await, hold(key(1)).await);
     let committed = tokio::spawn(txn.commit());
     let prewritten = || {
-        let locks = setup.cluster.told(&["locks"]).into_iter();
+        let locks = setup.cluster.ctl_json(&["locks"]).into_iter();
         locks.filter(|lock| lock["type"] == "put").collect::<Vec<_>>()
     };
 
     let has_waited = |&(cause, times): &(&str, u64)| cause == "locked" && times > 0;
-    must_become("it waits", async || client.metrics().retries.iter().any(has_waited)).await;
+    wait_until("it waits", async || client.metrics().retries.iter().any(has_waited)).await;
     assert_eq!(prewritten().len(), 0, "keys are locked before the primary");
     of_primary.rollback().await.expect("roll back");
-    must_become("it locks", async || prewritten().len() > 1).await;
+    wait_until("it locks", async || prewritten().len() > 1).await;
     for lock in prewritten() {
         assert!(lock["ttl_ms"].as_u64().expect("a number") >= 19_000, "{lock}");
     }
     of_another.rollback().await.expect("roll back");
     let commit_ts = committed.await.expect("no panic").expect("commit");
-    must_be_there(&client, commit_ts.expect("something was written"), KEYS).await;
+    must_be_readable(&client, commit_ts.expect("something was written"), KEYS).await;
 }
 
 /// Returns the peak memory of each store.
@@ -142,7 +142,7 @@ fn peaks_mib(setup: &Setup) -> Vec<u64> {
     stores.map(|store| setup.cluster.nodes[store].peak_memory_mib()).collect()
 }
 
-async fn must_be_there(client: &TxnClient, commit_ts: Ts, keys: u64) {
+async fn must_be_readable(client: &TxnClient, commit_ts: Ts, keys: u64) {
     let snapshot = client.snapshot(commit_ts);
     let pairs = snapshot.scan(.., ScanOptions::default()).try_collect::<Vec<_>>().await;
     let pairs = pairs.expect("scan");

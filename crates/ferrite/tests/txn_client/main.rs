@@ -1,26 +1,26 @@
 //! Tests transactions against real processes, with the unmodified `tikv-client` crate and with Ferrite's client. The clusters
 //! have three stores and three regions, in API v1 and v2.
 
-mod collect;
 #[path = "../common/mod.rs"]
 mod common;
-mod dead;
+mod ferrite_client;
 mod forward;
+mod gc;
 mod ingest;
+mod killed_clients;
 mod large;
-mod own;
-mod registry;
 mod replica;
 mod secure;
 mod tidb;
+mod tikv_crate;
 
 use std::io::Write;
 
 use client::{Api, ClientOptions, Keyspace, TxnClient};
-use common::{Cluster, PATIENCE};
+use common::{Cluster, TIMEOUT};
 
 /// The keys at which the initial regions are split. The tests use keys in all three regions.
-const BORDERS: [&str; 2] = ["g", "p"];
+const SPLIT_KEYS: [&str; 2] = ["g", "p"];
 
 /// A test cluster and its settings.
 struct Setup {
@@ -56,10 +56,10 @@ impl Setup {
             Api::V2(_) => ("v2", r"x\u0000\u0000\u0000"),
         };
         let mut config = tempfile::NamedTempFile::new().expect("a temporary file");
-        let borders = BORDERS.map(|key| format!("\"{prefix}{key}\"")).join(", ");
+        let split_keys = SPLIT_KEYS.map(|key| format!("\"{prefix}{key}\"")).join(", ");
         // Many tests send requests to a leader without retries, so a one-second stall must not cause an election.
         writeln!(config, "[raft]\nelection-ticks = 40\n{raft}").expect("write");
-        writeln!(config, "[pd]\nsplit-txn-keys = [{borders}]\n{more}").expect("write");
+        writeln!(config, "[pd]\nsplit-txn-keys = [{split_keys}]\n{more}").expect("write");
         let path = config.path().display().to_string();
         let cluster = Cluster::three(&["--api-version", version, "--config", &path]);
         cluster.must_be_replicated();
@@ -90,8 +90,8 @@ impl Setup {
 
     /// Makes `store` the leader of a region, given by its index in key order.
     async fn must_lead(&self, store: u64, region: usize) {
-        must_become("a leader is where it is wanted", async || {
-            let region = &self.cluster.told(&["region"])[region];
+        wait_until("the leader is on the target store", async || {
+            let region = &self.cluster.ctl_json(&["region"])[region];
             let is_there = region["leader"] == store;
             if !is_there {
                 let (region, store) = (region["id"].to_string(), store.to_string());
@@ -103,31 +103,31 @@ impl Setup {
     }
 
     /// Returns the number of prewrites that all stores executed with this commit protocol.
-    fn prewrites(&self, way: &str) -> f64 {
-        let name = format!("ferrite_txn_prewrites_total{{way=\"{way}\"}}");
+    fn prewrites(&self, mode: &str) -> f64 {
+        let name = format!("ferrite_txn_prewrites_total{{way=\"{mode}\"}}");
         let of = |store: usize| self.cluster.nodes[store].metric(&name);
         self.cluster.stores().into_iter().map(of).sum()
     }
 
     async fn own(&self) -> TxnClient {
-        connect_own(&self.cluster.endpoints(), &self.api).await
+        connect_ferrite(&self.cluster.endpoints(), &self.api).await
     }
 
     async fn registry(&self) -> tikv_client::TransactionClient {
-        connect_registry(&self.cluster.endpoints(), &self.api).await
+        connect_tikv(&self.cluster.endpoints(), &self.api).await
     }
 }
 
-async fn connect_own(endpoints: &[String], api: &Api) -> TxnClient {
+async fn connect_ferrite(endpoints: &[String], api: &Api) -> TxnClient {
     let options = ClientOptions {
         api: api.clone(),
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
         ..Default::default()
     };
     TxnClient::connect(endpoints, options).await.expect("connect")
 }
 
-async fn connect_registry(endpoints: &[String], api: &Api) -> tikv_client::TransactionClient {
+async fn connect_tikv(endpoints: &[String], api: &Api) -> tikv_client::TransactionClient {
     let config = tikv_client::Config::default().with_timeout(std::time::Duration::from_secs(10));
     let config = match api {
         Api::V1 => config,
@@ -139,8 +139,8 @@ async fn connect_registry(endpoints: &[String], api: &Api) -> tikv_client::Trans
 }
 
 /// Polls until `done` returns true.
-async fn must_become(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let deadline = base::MonoTime::now() + PATIENCE;
+async fn wait_until(what: &str, mut done: impl AsyncFnMut() -> bool) {
+    let deadline = base::MonoTime::now() + TIMEOUT;
     while !done().await {
         assert!(base::MonoTime::now() < deadline, "not in time: {what}");
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;

@@ -11,25 +11,25 @@ use proto::pdpb::{GetMembersRequest, GetRegionRequest, GetStoreRequest, RequestH
 use proto::tikvpb::tikv_client::TikvClient;
 use tonic::transport::Channel;
 
-use super::{Setup, must_become};
-use crate::common::PATIENCE;
+use super::{Setup, wait_until};
+use crate::common::TIMEOUT;
 
 /// The kind of read.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Way {
+pub enum ReadMode {
     Leader,
     Replica,
     Stale,
 }
 
 /// A region with a connection to each replica, the leader first.
-pub struct Copies {
+pub struct Replicas {
     region: Region,
     pub peers: Vec<(Peer, TikvClient<Channel>)>,
 }
 
-impl Copies {
-    pub async fn of(setup: &Setup, key: &str) -> Copies {
+impl Replicas {
+    pub async fn of(setup: &Setup, key: &str) -> Replicas {
         let endpoint = format!("http://{}", setup.cluster.endpoints()[0]);
         let mut pd = PdClient::connect(endpoint).await.expect("connect");
         let members = pd
@@ -62,23 +62,23 @@ impl Copies {
             peers.push((*peer, client));
         }
         peers.sort_by_key(|(peer, _)| peer.id != leader.id);
-        Copies { region, peers }
+        Replicas { region, peers }
     }
 
-    pub fn context(&self, copy: usize, way: Way) -> Option<Box<Context>> {
+    pub fn context(&self, copy: usize, mode: ReadMode) -> Option<Box<Context>> {
         Some(Box::new(Context {
             region_id: self.region.id,
             region_epoch: self.region.region_epoch,
             peer: Some(self.peers[copy].0),
-            replica_read: way == Way::Replica,
-            stale_read: way == Way::Stale,
+            replica_read: mode == ReadMode::Replica,
+            stale_read: mode == ReadMode::Stale,
             ..Default::default()
         }))
     }
 
-    async fn get(&mut self, copy: usize, way: Way, key: &str, ts: Ts) -> GetResponse {
+    async fn get(&mut self, copy: usize, mode: ReadMode, key: &str, ts: Ts) -> GetResponse {
         let request = GetRequest {
-            context: self.context(copy, way),
+            context: self.context(copy, mode),
             key: Bytes::copy_from_slice(key.as_bytes()),
             version: ts.0,
             ..Default::default()
@@ -87,14 +87,14 @@ impl Copies {
     }
 
     /// Reads a key, retrying while the replica is not ready.
-    async fn must_get(&mut self, copy: usize, way: Way, key: &str, ts: Ts) -> String {
-        let deadline = MonoTime::now() + PATIENCE;
+    async fn must_get(&mut self, copy: usize, mode: ReadMode, key: &str, ts: Ts) -> String {
+        let deadline = MonoTime::now() + TIMEOUT;
         loop {
-            let answer = self.get(copy, way, key, ts).await;
+            let answer = self.get(copy, mode, key, ts).await;
             if answer.region_error.is_none() && answer.error.is_none() {
                 return String::from_utf8_lossy(&answer.value).into_owned();
             }
-            assert!(MonoTime::now() < deadline, "copy {copy}, {way:?}: {answer:?}");
+            assert!(MonoTime::now() < deadline, "copy {copy}, {mode:?}: {answer:?}");
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     }
@@ -112,7 +112,7 @@ async fn every_replica_serves_reads() {
     let setup = Setup::v1();
     setup.spread_leaders().await;
     let client = setup.own().await;
-    let mut copies = Copies::of(&setup, "a").await;
+    let mut replicas = Replicas::of(&setup, "a").await;
     let mut written = Vec::new();
     for round in 0..60 {
         let options = match round % 3 {
@@ -124,8 +124,12 @@ async fn every_replica_serves_reads() {
         let commit_ts = write(&client, options, "a", value.clone()).await;
         let now = client.pd().timestamp().await.expect("timestamp");
         for copy in 0..3 {
-            assert_eq!(copies.must_get(copy, Way::Replica, "a", now).await, value, "copy {copy}");
-            let before = copies.must_get(copy, Way::Replica, "a", Ts(commit_ts.0 - 1)).await;
+            assert_eq!(
+                replicas.must_get(copy, ReadMode::Replica, "a", now).await,
+                value,
+                "copy {copy}"
+            );
+            let before = replicas.must_get(copy, ReadMode::Replica, "a", Ts(commit_ts.0 - 1)).await;
             assert_eq!(
                 before,
                 written.last().map_or("", |(_, value): &(Ts, String)| value),
@@ -134,9 +138,9 @@ async fn every_replica_serves_reads() {
         }
         written.push((commit_ts, value));
     }
-    let refused = copies.get(1, Way::Leader, "a", Ts::MAX).await;
-    let error = refused.region_error.expect("a follower says who leads");
-    assert_eq!(error.not_leader.expect("that").leader, Some(copies.peers[0].0));
+    let refused = replicas.get(1, ReadMode::Leader, "a", Ts::MAX).await;
+    let error = refused.region_error.expect("a follower names the leader");
+    assert_eq!(error.not_leader.expect("that").leader, Some(replicas.peers[0].0));
 
     // Ferrite's client spreads these reads over all stores, and falls back to the leader if a replica is not ready.
     let answered = |node: usize| setup.cluster.nodes[node].metric("ferrite_server_request_seconds_count{rpc=\"kv_get\"}");
@@ -146,7 +150,7 @@ async fn every_replica_serves_reads() {
             let snapshot = client.snapshot(*ts).read_from(from);
             assert_eq!(snapshot.get("a").await.expect("get"), Some(value.clone().into()));
         }
-        let latest = client.snapshot(now_of(&client).await).read_from(from);
+        let latest = client.snapshot(current_ts(&client).await).read_from(from);
         let last = vec![("a".to_owned(), "v59".to_owned())];
         assert_eq!(text(latest.batch_get(["a", "h"]).await.expect("batch get")), last);
         let pairs = latest.scan(.., ScanOptions::default()).try_collect::<Vec<_>>().await;
@@ -160,37 +164,37 @@ async fn every_replica_serves_reads() {
     // Scan and batch get on followers.
     let now = client.pd().timestamp().await.expect("timestamp");
     let request = ScanRequest {
-        context: copies.context(1, Way::Replica),
+        context: replicas.context(1, ReadMode::Replica),
         start_key: Bytes::from_static(b"a"),
         end_key: Bytes::from_static(b"b"),
         limit: 10,
         version: now.0,
         ..Default::default()
     };
-    let scanned = copies.peers[1].1.kv_scan(request).await.expect("answers").into_inner();
+    let scanned = replicas.peers[1].1.kv_scan(request).await.expect("answers").into_inner();
     assert_eq!(values(&scanned.pairs), ["v59"], "{:?}", scanned.region_error);
     let request = kvrpcpb::BatchGetRequest {
-        context: copies.context(2, Way::Replica),
+        context: replicas.context(2, ReadMode::Replica),
         keys: vec![Bytes::from_static(b"a"), Bytes::from_static(b"absent")],
         version: now.0,
         ..Default::default()
     };
-    let found = copies.peers[2].1.kv_batch_get(request).await.expect("answers").into_inner();
+    let found = replicas.peers[2].1.kv_batch_get(request).await.expect("answers").into_inner();
     assert_eq!(values(&found.pairs), ["v59"], "{:?}", found.region_error);
 
     // Stale reads at every past commit. The replicas contact the leader only occasionally.
     for (commit_ts, value) in &written {
         for copy in 0..3 {
             assert_eq!(
-                copies.must_get(copy, Way::Stale, "a", *commit_ts).await,
+                replicas.must_get(copy, ReadMode::Stale, "a", *commit_ts).await,
                 *value,
                 "copy {copy}"
             );
         }
     }
     let future = Ts::compose(now.physical_ms() + 60_000, 0);
-    let refused = copies
-        .get(1, Way::Stale, "a", future)
+    let refused = replicas
+        .get(1, ReadMode::Stale, "a", future)
         .await
         .region_error
         .expect("not over yet");
@@ -201,7 +205,7 @@ async fn every_replica_serves_reads() {
     );
 }
 
-async fn now_of(client: &TxnClient) -> Ts {
+async fn current_ts(client: &TxnClient) -> Ts {
     client.pd().timestamp().await.expect("timestamp")
 }
 
@@ -224,7 +228,7 @@ async fn stale_reads_survive_leader_loss_and_wait_for_locks() {
     setup.spread_leaders().await;
     let client = setup.own().await;
     let commit_ts = write(&client, TxnOptions::default(), "a", "old".to_owned()).await;
-    let mut copies = Copies::of(&setup, "a").await;
+    let mut replicas = Replicas::of(&setup, "a").await;
 
     // Leave a prewrite uncommitted, so the resolved timestamp cannot reach its start timestamp.
     let start_ts = client.pd().timestamp().await.expect("timestamp");
@@ -235,45 +239,45 @@ async fn stale_reads_survive_leader_loss_and_wait_for_locks() {
         ..Default::default()
     };
     let prewrite = kvrpcpb::PrewriteRequest {
-        context: copies.context(0, Way::Leader),
+        context: replicas.context(0, ReadMode::Leader),
         mutations: vec![mutation],
         primary_lock: Bytes::from_static(b"ab"),
         start_version: start_ts.0,
         lock_ttl: 60_000,
         ..Default::default()
     };
-    let answer = copies.peers[0].1.kv_prewrite(prewrite).await.expect("answers").into_inner();
+    let answer = replicas.peers[0].1.kv_prewrite(prewrite).await.expect("answers").into_inner();
     assert!(answer.region_error.is_none() && answer.errors.is_empty(), "{answer:?}");
-    assert_eq!(copies.must_get(1, Way::Stale, "a", commit_ts).await, "old");
+    assert_eq!(replicas.must_get(1, ReadMode::Stale, "a", commit_ts).await, "old");
     let later = client.pd().timestamp().await.expect("timestamp");
-    let refused = copies
-        .get(1, Way::Stale, "a", later)
+    let refused = replicas
+        .get(1, ReadMode::Stale, "a", later)
         .await
         .region_error
         .expect("a lock is in the way");
     assert_eq!(refused.data_is_not_ready.expect("that").safe_ts, start_ts.0 - 1);
     let commit = kvrpcpb::CommitRequest {
-        context: copies.context(0, Way::Leader),
+        context: replicas.context(0, ReadMode::Leader),
         start_version: start_ts.0,
         keys: vec![Bytes::from_static(b"ab")],
         commit_version: client.pd().timestamp().await.expect("timestamp").0,
         ..Default::default()
     };
-    let answer = copies.peers[0].1.kv_commit(commit).await.expect("answers").into_inner();
+    let answer = replicas.peers[0].1.kv_commit(commit).await.expect("answers").into_inner();
     assert!(answer.region_error.is_none() && answer.error.is_none(), "{answer:?}");
     for copy in [1, 2] {
-        assert_eq!(copies.must_get(copy, Way::Stale, "a", later).await, "old");
+        assert_eq!(replicas.must_get(copy, ReadMode::Stale, "a", later).await, "old");
     }
-    must_become("the store's safe timestamp passes the lock", async || {
-        let answer = copies.peers[1].1.get_store_safe_ts(StoreSafeTsRequest::default()).await;
+    wait_until("the store's safe timestamp passes the lock", async || {
+        let answer = replicas.peers[1].1.get_store_safe_ts(StoreSafeTsRequest::default()).await;
         answer.expect("answers").into_inner().safe_ts >= later.0
     })
     .await;
 
     // Kill all stores except one follower.
     let stores: Vec<usize> = setup.cluster.stores();
-    let leader = copies.peers[0].0.store_id;
-    let keep = copies.peers[1].0.store_id;
+    let leader = replicas.peers[0].0.store_id;
+    let keep = replicas.peers[1].0.store_id;
     assert_ne!(leader, keep);
     let kept = setup.node_of(keep);
     for node in stores {
@@ -281,10 +285,10 @@ async fn stale_reads_survive_leader_loss_and_wait_for_locks() {
             setup.cluster.nodes[node].kill();
         }
     }
-    let answer = copies.get(1, Way::Stale, "a", later).await;
+    let answer = replicas.get(1, ReadMode::Stale, "a", later).await;
     assert_eq!((answer.value, answer.region_error), (Bytes::from_static(b"old"), None));
-    must_become("a replica read wants the leader", async || {
-        copies.get(1, Way::Replica, "a", later).await.region_error.is_some()
+    wait_until("a replica read requires the leader", async || {
+        replicas.get(1, ReadMode::Replica, "a", later).await.region_error.is_some()
     })
     .await;
 }

@@ -11,11 +11,11 @@ use proto::tso_frames::PREFACE;
 use tls::authority::{Authority, Files};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::common::{Cluster, PATIENCE};
-use super::must_become;
+use super::common::{Cluster, TIMEOUT};
+use super::wait_until;
 
 /// Writes a new certificate for `name`, signed by `issuer`, and a CA file that trusts `trusted`.
-fn give(files: &Files, trusted: &[&Authority], issuer: &Authority, name: &str) {
+fn issue_certificate(files: &Files, trusted: &[&Authority], issuer: &Authority, name: &str) {
     files.write(trusted, &issuer.issue(name)).expect("writes");
 }
 
@@ -44,8 +44,8 @@ impl Secure {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let issuer = Authority::new("first");
         let (servers, client) = (Files::new(dir.path(), "server"), Files::new(dir.path(), "client"));
-        give(&servers, &[&issuer], &issuer, "ferrite");
-        give(&client, &[&issuer], &issuer, "application");
+        issue_certificate(&servers, &[&issuer], &issuer, "ferrite");
+        issue_certificate(&client, &[&issuer], &issuer, "application");
         let flags = flags(&servers);
         let args: Vec<&str> = flags.iter().map(String::as_str).chain(more.iter().copied()).collect();
         let cluster = Cluster::three(&args);
@@ -77,14 +77,14 @@ impl Secure {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_clients_with_valid_certificates_connect() {
-    let secure = Secure::start(&["--config", &named_alone().path().display().to_string()]);
+    let secure = Secure::start(&["--config", &allowed_names_config().path().display().to_string()]);
     let tls = secure.client.client_options();
-    let raw = secure.raw(Some(tls.clone()), PATIENCE).await.expect("connects");
+    let raw = secure.raw(Some(tls.clone()), TIMEOUT).await.expect("connects");
     raw.put("raw", "1").await.expect("put");
     assert_eq!(raw.get("raw").await.expect("get").as_deref(), Some(&b"1"[..]));
     let options = ClientOptions {
         tls: Some(tls.clone()),
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
         ..ClientOptions::default()
     };
     let txns = TxnClient::connect(&secure.cluster.endpoints(), options)
@@ -110,41 +110,41 @@ async fn only_clients_with_valid_certificates_connect() {
     txn.commit().await.expect("commit");
 
     let refused = async |tls: Option<TlsOptions>| {
-        let error = secure.raw(tls, Duration::from_secs(3)).await.err().expect("is refused");
+        let error = secure.raw(tls, Duration::from_secs(3)).await.err().expect("is rejected");
         (base::log::chain(&error).to_string(), error.hint())
     };
-    let nobody = TlsOptions {
+    let no_certificate = TlsOptions {
         identity: None,
         ..tls.clone()
     };
-    let (told, hint) = refused(Some(nobody)).await;
+    let (reported, hint) = refused(Some(no_certificate)).await;
     assert!(
-        told.contains("requires a client certificate") && hint == Hint::Configuration,
-        "{told}"
+        reported.contains("requires a client certificate") && hint == Hint::Configuration,
+        "{reported}"
     );
     let other = Authority::new("other");
-    let stranger = Files::new(secure.dir.path(), "stranger");
-    give(&stranger, &[&secure.issuer], &other, "application");
-    let (told, hint) = refused(Some(stranger.client_options())).await;
+    let untrusted = Files::new(secure.dir.path(), "stranger");
+    issue_certificate(&untrusted, &[&secure.issuer], &other, "application");
+    let (reported, hint) = refused(Some(untrusted.client_options())).await;
     assert!(
-        told.contains("not signed by the server's CA") && hint == Hint::Configuration,
-        "{told}"
+        reported.contains("not signed by the server's CA") && hint == Hint::Configuration,
+        "{reported}"
     );
-    give(&stranger, &[&other], &secure.issuer, "application");
-    let (told, hint) = refused(Some(stranger.client_options())).await;
+    issue_certificate(&untrusted, &[&other], &secure.issuer, "application");
+    let (reported, hint) = refused(Some(untrusted.client_options())).await;
     assert!(
-        told.contains("not signed by the given CA") && hint == Hint::Configuration,
-        "{told}"
+        reported.contains("not signed by the given CA") && hint == Hint::Configuration,
+        "{reported}"
     );
-    give(&stranger, &[&secure.issuer], &secure.issuer, "somebody");
-    let (told, hint) = refused(Some(stranger.client_options())).await;
+    issue_certificate(&untrusted, &[&secure.issuer], &secure.issuer, "somebody");
+    let (reported, hint) = refused(Some(untrusted.client_options())).await;
     assert!(
-        told.contains("name is not allowed to connect") && hint == Hint::Configuration,
-        "{told}"
+        reported.contains("name is not allowed to connect") && hint == Hint::Configuration,
+        "{reported}"
     );
     // Plaintext connections get no response.
-    let (told, _) = refused(None).await;
-    assert!(told.contains("no placement driver responded"), "{told}");
+    let (reported, _) = refused(None).await;
+    assert!(reported.contains("no placement driver responded"), "{reported}");
 
     // Pass PEM text instead of file paths.
     let read = |path: &Path| Pem::from_option(&std::fs::read_to_string(path).expect("reads"));
@@ -155,7 +155,7 @@ async fn only_clients_with_valid_certificates_connect() {
             key: read(&secure.client.key),
         }),
     };
-    secure.raw(Some(of_text), PATIENCE).await.expect("connects");
+    secure.raw(Some(of_text), TIMEOUT).await.expect("connects");
 
     ctl_works(&secure);
 }
@@ -169,7 +169,7 @@ async fn timestamps_come_in_frames(pd: &client::Pd) {
 }
 
 /// Returns a configuration that allows only the cluster's certificate and one application's.
-fn named_alone() -> tempfile::NamedTempFile {
+fn allowed_names_config() -> tempfile::NamedTempFile {
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
     let text = "[security]\ncert-allowed-cn = [\"ferrite\", \"application\"]\n";
     std::fs::write(config.path(), text).expect("writes");
@@ -186,7 +186,7 @@ async fn an_application_certificate_cannot_act_as_a_store_or_an_operator() {
     .unwrap();
     let secure = Secure::start(&["--config", config.path().to_str().unwrap()]);
     let operator = Files::new(secure.dir.path(), "ops");
-    give(&operator, &[&secure.issuer], &secure.issuer, "ops");
+    issue_certificate(&operator, &[&secure.issuer], &secure.issuer, "ops");
     let ctl = |files: &Files, args: &[&str]| {
         let flags = flags(files);
         secure.cluster.ctl_bare(
@@ -223,7 +223,7 @@ async fn an_application_certificate_cannot_act_as_a_store_or_an_operator() {
     let mut link = dialer.stream(&address, |_| Ok(())).await.unwrap();
     link.write_all(b"ferraft1").await.unwrap();
     link.flush().await.unwrap();
-    must_become("the Raft link is rejected", async || {
+    wait_until("the Raft link is rejected", async || {
         store.log().contains("security.peer-allowed-cn")
     })
     .await;
@@ -238,11 +238,15 @@ fn ctl_works(secure: &Secure) {
     assert_eq!(bare.status.code(), Some(2));
     let ctl = |args: &[&str]| {
         let flags = flags.iter().map(String::as_str);
-        let told = secure
+        let reported = secure
             .cluster
             .ctl_bare(&flags.chain(args.iter().copied()).collect::<Vec<_>>());
-        assert!(told.status.success(), "{args:?}: {}", String::from_utf8_lossy(&told.stderr));
-        String::from_utf8(told.stdout).expect("text")
+        assert!(
+            reported.status.success(),
+            "{args:?}: {}",
+            String::from_utf8_lossy(&reported.stderr)
+        );
+        String::from_utf8(reported.stdout).expect("text")
     };
     assert_eq!(ctl(&["get", "raw"]), "1\n");
     // These commands bypass the client library, and call the stores and PD's own service directly.
@@ -257,9 +261,9 @@ async fn certificates_are_rotated_under_load() {
     let second = Authority::new("second");
     // This client keeps its certificate from the first CA.
     let late = Files::new(secure.dir.path(), "late");
-    give(&late, &[&secure.issuer, &second], &secure.issuer, "late");
+    issue_certificate(&late, &[&secure.issuer, &second], &secure.issuer, "late");
     let raw = secure
-        .raw(Some(secure.client.client_options()), PATIENCE)
+        .raw(Some(secure.client.client_options()), TIMEOUT)
         .await
         .expect("connects");
     let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
@@ -277,27 +281,27 @@ async fn certificates_are_rotated_under_load() {
     });
     let has_worked_on = async || {
         let before = done.load(Ordering::Relaxed);
-        must_become("the client goes on", async || done.load(Ordering::Relaxed) > before + 50).await;
+        wait_until("the client goes on", async || done.load(Ordering::Relaxed) > before + 50).await;
     };
     has_worked_on().await;
 
     // Rotate in three steps: all trust both CAs, all present new certificates, and all stop trusting the old CA.
     let (first, both) = (&secure.issuer, [&secure.issuer, &second]);
-    give(&secure.servers, &both, first, "ferrite");
-    give(&secure.client, &both, first, "application");
+    issue_certificate(&secure.servers, &both, first, "ferrite");
+    issue_certificate(&secure.client, &both, first, "application");
     let connects = async |files: &Files| secure.raw(Some(files.client_options()), Duration::from_secs(3)).await.is_ok();
     let of_second = Files::new(secure.dir.path(), "second");
-    give(&of_second, &both, &second, "application");
-    must_become("the second authority is believed", async || connects(&of_second).await).await;
-    give(&secure.servers, &both, &second, "ferrite");
-    give(&secure.client, &both, &second, "application");
+    issue_certificate(&of_second, &both, &second, "application");
+    wait_until("the second authority is believed", async || connects(&of_second).await).await;
+    issue_certificate(&secure.servers, &both, &second, "ferrite");
+    issue_certificate(&secure.client, &both, &second, "application");
     has_worked_on().await;
-    give(&secure.servers, &[&second], &second, "ferrite");
-    give(&secure.client, &[&second], &second, "application");
-    must_become("the first authority is believed no more", async || !connects(&late).await).await;
+    issue_certificate(&secure.servers, &[&second], &second, "ferrite");
+    issue_certificate(&secure.client, &[&second], &second, "application");
+    wait_until("the first authority is believed no more", async || !connects(&late).await).await;
     let error = secure.raw(Some(late.client_options()), Duration::from_secs(3)).await.err();
-    let told = error.map(|error| base::log::chain(&error).to_string()).unwrap_or_default();
-    assert!(told.contains("not signed by the server's CA"), "{told}");
+    let reported = error.map(|error| base::log::chain(&error).to_string()).unwrap_or_default();
+    assert!(reported.contains("not signed by the server's CA"), "{reported}");
     has_worked_on().await;
 
     // A restarted store, and all that connect to it, use the new certificates.

@@ -10,8 +10,8 @@ use proto::diagnosticspb::{LogLevel, SearchLogRequest, ServerInfoRequest};
 use proto::kvrpcpb::{BatchRollbackRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest, ScanLockRequest};
 use serde_json::Value;
 
-use super::replica::{Copies, Way};
-use super::{Setup, must_become};
+use super::replica::{ReadMode, Replicas};
+use super::{Setup, wait_until};
 use crate::common::Cluster;
 
 const KEY: Bytes = Bytes::from_static(b"a");
@@ -47,10 +47,10 @@ fn mutation(op: Op) -> Vec<Mutation> {
 macro_rules! at_leader {
     ($setup:expr, $rpc:ident, $request:expr) => {{
         let mut response = None;
-        must_become("the leader responds", async || {
-            let (mut copies, mut request) = (Copies::of(&$setup, "a").await, $request.clone());
-            request.context = copies.context(0, Way::Leader);
-            let received = copies.peers[0].1.$rpc(request).await.unwrap().into_inner();
+        wait_until("the leader responds", async || {
+            let (mut replicas, mut request) = (Replicas::of(&$setup, "a").await, $request.clone());
+            request.context = replicas.context(0, ReadMode::Leader);
+            let received = replicas.peers[0].1.$rpc(request).await.unwrap().into_inner();
             response.insert(received).region_error.is_none()
         })
         .await;
@@ -71,7 +71,7 @@ async fn the_resolved_timestamp_stops_at_locks_and_advances_during_hibernation()
         ..Default::default()
     };
     assert_eq!(at_leader!(setup, kv_prewrite, prewrite).errors, []);
-    must_become("it reaches the lock", async || {
+    wait_until("it reaches the lock", async || {
         resolved_ts(&setup.cluster) == start_version - 1
     })
     .await;
@@ -84,7 +84,7 @@ async fn the_resolved_timestamp_stops_at_locks_and_advances_during_hibernation()
 
     let stores = setup.cluster.stores();
     let mut last_awake = now().await;
-    must_become("it advances while all regions hibernate", async || {
+    wait_until("it advances while all regions hibernate", async || {
         let resolved = resolved_ts(&setup.cluster);
         let mut reports = stores.iter().map(|store| setup.cluster.nodes[*store].report());
         if reports.any(|report| report["stores"][0]["hibernating"] != report["stores"][0]["regions"]) {
@@ -97,7 +97,7 @@ async fn the_resolved_timestamp_stops_at_locks_and_advances_during_hibernation()
     setup.cluster.nodes[stores[2]].kill();
     let killed = now().await;
     let survivor = setup.cluster.nodes[stores[0]].store_id().to_string();
-    must_become("it advances without a store", async || {
+    wait_until("it advances without a store", async || {
         resolved_page(&setup.cluster)["stores_min_resolved_ts"][&survivor].as_u64() > Some(killed)
     })
     .await;

@@ -87,7 +87,7 @@ impl txn::gc::Source for Cluster {
 }
 
 /// Returns the load thresholds above which a region is hot.
-pub fn busy_limits(config: &Config) -> load::SplitThresholds {
+pub fn hot_region_limits(config: &Config) -> load::SplitThresholds {
     load::SplitThresholds {
         requests: config.server.split_qps,
         bytes: config.server.split_byte_rate.0,
@@ -96,7 +96,7 @@ pub fn busy_limits(config: &Config) -> load::SplitThresholds {
 }
 
 /// Returns a callback that splits a hot region if this store leads it.
-pub fn divide_busy(raft: RaftStore, splits: Splitter) -> impl Fn(RegionId, Bytes) {
+pub fn split_hot_region(raft: RaftStore, splits: Splitter) -> impl Fn(RegionId, Bytes) {
     move |region, key| {
         if let Some(led) = raft.led(region) {
             let (region, keys) = ((*led).clone(), vec![key]);
@@ -105,14 +105,14 @@ pub fn divide_busy(raft: RaftStore, splits: Splitter) -> impl Fn(RegionId, Bytes
     }
 }
 
-pub struct ToPd {
+pub struct PdReporter {
     pub link: Arc<dyn PdLink>,
     pub splits: Splitter,
     pub stale: StalePeers,
     pub loads: Arc<LoadStats>,
 }
 
-impl Reporter for ToPd {
+impl Reporter for PdReporter {
     fn report(&self, report: Report) {
         let read = self.loads.take_reads(RegionId(report.region.id));
         let down = |(peer, down_seconds)| pd::DownPeer { peer, down_seconds };

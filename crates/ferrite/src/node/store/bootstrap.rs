@@ -29,20 +29,24 @@ impl Disk {
             .is_bootstrapped(deadline())
             .await
             .context("check whether the cluster is bootstrapped")?;
-        let (id, was_begun) = (StoreId(meta.id), self.dir.join(BOOTSTRAPPING).exists());
+        let (id, was_interrupted) = (StoreId(meta.id), self.dir.join(BOOTSTRAPPING).exists());
         if bootstrapped {
-            return if was_begun { self.settle(link, id).await } else { Ok(()) };
+            return if was_interrupted {
+                self.reconcile_with_pd(link, id).await
+            } else {
+                Ok(())
+            };
         }
         // The request of an interrupted start may still be in flight and be accepted at any time, so send the same regions again.
-        let mut regions = if was_begun { self.written().await? } else { Vec::new() };
+        let mut regions = if was_interrupted { self.written().await? } else { Vec::new() };
         if regions.is_empty() {
             regions = first_regions(config, link, id).await?;
             self.write(id, regions.clone()).await?;
         }
         match link.bootstrap(meta.clone(), regions, deadline()).await {
-            Ok(()) => self.close_bootstrap()?,
+            Ok(()) => self.finish_bootstrap()?,
             // Another store bootstrapped first, or the response to an earlier attempt was lost.
-            Err(pd_client::Error::AlreadyBootstrapped) => self.settle(link, id).await?,
+            Err(pd_client::Error::AlreadyBootstrapped) => self.reconcile_with_pd(link, id).await?,
             Err(error) => {
                 if matches!(error, pd_client::Error::Rejected { .. }) {
                     // Erase the regions, because PD would reject them again.
@@ -81,14 +85,14 @@ impl Disk {
     }
 
     /// Keeps the first regions that this store wrote if PD accepted them, and erases them otherwise.
-    async fn settle(&self, link: &dyn PdLink, id: StoreId) -> anyhow::Result<()> {
+    async fn reconcile_with_pd(&self, link: &dyn PdLink, id: StoreId) -> anyhow::Result<()> {
         for region in self.log.regions() {
             let known = link.region(region, deadline()).await.context("look up a region")?;
             if !known.is_some_and(|known| known.peers.iter().any(|peer| peer.store_id == id.0)) {
                 self.erase(vec![region]).await?;
             }
         }
-        self.close_bootstrap()
+        self.finish_bootstrap()
     }
 
     async fn erase(&self, regions: Vec<RegionId>) -> anyhow::Result<()> {
@@ -103,7 +107,7 @@ impl Disk {
 
     /// Removes the marker durably. If it reappeared after a crash, the next start would check, and might erase, regions in
     /// service.
-    fn close_bootstrap(&self) -> anyhow::Result<()> {
+    fn finish_bootstrap(&self) -> anyhow::Result<()> {
         std::fs::remove_file(self.dir.join(BOOTSTRAPPING))
             .and_then(|()| sync_dir(&self.dir))
             .context("remove the bootstrap marker")
@@ -122,13 +126,17 @@ fn erase_region(engine: &dyn Engine, log: &dyn RaftLog, region: RegionId) -> any
 
 /// Builds the regions of a new cluster on `store`. They cover all keys, split at `pd.split-keys` and `pd.split-txn-keys`.
 async fn first_regions(config: &Config, link: &dyn PdLink, store: StoreId) -> anyhow::Result<Vec<Region>> {
-    let raw = config.pd.split_keys.iter().map(|key| border(key, config.server.api_version));
+    let raw = config
+        .pd
+        .split_keys
+        .iter()
+        .map(|key| raw_boundary(key, config.server.api_version));
     let txn = config.pd.split_txn_keys.iter().map(|key| encoded(key));
-    let mut borders: Vec<Bytes> = raw.chain(txn).collect();
-    borders.sort();
-    borders.dedup();
-    let starts: Vec<Bytes> = std::iter::once(Bytes::new()).chain(borders.iter().cloned()).collect();
-    let ends = borders.into_iter().chain([Bytes::new()]);
+    let mut boundaries: Vec<Bytes> = raw.chain(txn).collect();
+    boundaries.sort();
+    boundaries.dedup();
+    let starts: Vec<Bytes> = std::iter::once(Bytes::new()).chain(boundaries.iter().cloned()).collect();
+    let ends = boundaries.into_iter().chain([Bytes::new()]);
     let first = link
         .alloc_ids(2 * starts.len() as u32, deadline())
         .await
@@ -152,7 +160,7 @@ async fn first_regions(config: &Config, link: &dyn PdLink, store: StoreId) -> an
 }
 
 /// Converts a raw key to a region boundary, which is the key itself in API v1 and its encoded form in API v2.
-fn border(key: &str, api: ApiVersion) -> Bytes {
+fn raw_boundary(key: &str, api: ApiVersion) -> Bytes {
     match api {
         ApiVersion::V1 | ApiVersion::V1Ttl => Bytes::copy_from_slice(key.as_bytes()),
         ApiVersion::V2 => encoded(key),

@@ -17,7 +17,7 @@ use tracing::info;
 
 use crate::config::{ApiVersion, Config};
 use crate::failure::Failure;
-use crate::node::{STORE, blocking, end_process};
+use crate::node::{STORE, blocking, exit_on_fatal_error};
 
 /// The file that records the API version of the stored data.
 const API_VERSION: &str = "api-version";
@@ -53,7 +53,7 @@ impl Disk {
             let log = Arc::new(EngineLog::open_waiting(
                 &dir.join("raft-log"),
                 &config.raft_log,
-                Box::new(|error| end_process(STORE, error)),
+                Box::new(|error| exit_on_fatal_error(STORE, error)),
                 guard.space(),
             )?);
             let snapshots = FileSnapshots::open_on(&files, &dir.join("snapshots"), reserve);
@@ -88,7 +88,7 @@ impl Disk {
                 return Err(Failure::WrongCluster {
                     dir: self.dir.clone(),
                     found,
-                    wanted: cluster,
+                    expected: cluster,
                 }
                 .into());
             }
@@ -113,14 +113,14 @@ pub fn sync_dir(dir: &Path) -> std::io::Result<()> {
 }
 
 /// Fails if the data has another API version, because it would be misread.
-fn check_api_version(dir: &Path, wanted: ApiVersion) -> Result<(), Failure> {
+fn check_api_version(dir: &Path, expected: ApiVersion) -> Result<(), Failure> {
     let path = dir.join(API_VERSION);
     match std::fs::read_to_string(&path) {
-        Ok(found) if found.trim() == wanted.name() => Ok(()),
+        Ok(found) if found.trim() == expected.name() => Ok(()),
         Ok(found) => Err(Failure::ApiVersion {
             dir: dir.to_owned(),
             found: found.trim().to_owned(),
-            wanted: wanted.name(),
+            expected: expected.name(),
         }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(source) => Err(Failure::DataDir(data_dir::Error::Dir {
@@ -132,7 +132,7 @@ fn check_api_version(dir: &Path, wanted: ApiVersion) -> Result<(), Failure> {
 }
 
 /// Records the API version at the first start, before any data is written.
-pub fn note_api_version(dir: &Path, version: ApiVersion) -> Result<(), Failure> {
+pub fn record_api_version(dir: &Path, version: ApiVersion) -> Result<(), Failure> {
     let path = dir.join(API_VERSION);
     if path.exists() {
         return Ok(());

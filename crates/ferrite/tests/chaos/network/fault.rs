@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use rustix::process::Pid;
 
 use super::lan::{self, Lan};
-use super::{ME, PART, STORE_PORT};
+use super::{PART, STORE_PORT, TEST_NAME};
 use crate::common::Cluster;
 
 /// The port of the relay that delays a host's connections.
@@ -48,7 +48,7 @@ impl Kind {
     ];
 
     /// Returns true if the fault is also injected into PD members.
-    pub fn is_for_all(self) -> bool {
+    pub fn includes_pd(self) -> bool {
         matches!(self, Kind::Cut | Kind::Deaf | Kind::Mute | Kind::Frozen | Kind::Killed)
     }
 }
@@ -67,14 +67,14 @@ impl fmt::Display for Fault {
         let Fault { host, other, .. } = self;
         match self.kind {
             Kind::Cut => write!(f, "host {host} is cut off"),
-            Kind::Deaf => write!(f, "host {host} hears nobody"),
-            Kind::Mute => write!(f, "nobody hears host {host}"),
+            Kind::Deaf => write!(f, "host {host} receives nothing"),
+            Kind::Mute => write!(f, "messages from host {host} are lost"),
             Kind::Apart => write!(f, "hosts {host} and {other} do not reach each other"),
             Kind::Lossy => write!(f, "host {host} loses a fifth of what it sends"),
             Kind::Late => write!(f, "host {host} is reached 200 ms late"),
             Kind::Narrow => write!(f, "host {host} is sent 8 Mbit a second"),
             Kind::Slow => write!(f, "host {host} has {SLOW_PERCENT}% of a core"),
-            Kind::Frozen => write!(f, "host {host} stands still"),
+            Kind::Frozen => write!(f, "host {host} is paused"),
             Kind::Killed => write!(f, "host {host} is killed"),
         }
     }
@@ -95,16 +95,16 @@ impl Fault {
         let (from, to) = (format!("ip saddr {host}"), format!("ip daddr {host}"));
         let node = &mut cluster.nodes[self.host];
         match self.kind {
-            Kind::Cut => lan.lose(&[from, to]),
-            Kind::Deaf => lan.lose(&[to]),
-            Kind::Mute => lan.lose(&[from]),
-            Kind::Apart => lan.lose(&[format!("{from} ip daddr {other}"), format!("{to} ip saddr {other}")]),
-            Kind::Lossy => lan.lose(&[format!("{from} numgen random mod 100 < 20")]),
+            Kind::Cut => lan.drop_packets(&[from, to]),
+            Kind::Deaf => lan.drop_packets(&[to]),
+            Kind::Mute => lan.drop_packets(&[from]),
+            Kind::Apart => lan.drop_packets(&[format!("{from} ip daddr {other}"), format!("{to} ip saddr {other}")]),
+            Kind::Lossy => lan.drop_packets(&[format!("{from} numgen random mod 100 < 20")]),
             Kind::Late => {
                 self.relay = Some(delay(self.host)?);
                 Ok(())
             }
-            Kind::Narrow => lan.narrow(self.host, Some("8mbit")),
+            Kind::Narrow => lan.limit_bandwidth(self.host, Some("8mbit")),
             Kind::Slow => slow_down(node.pid(), &group(seed)),
             Kind::Frozen => {
                 node.pause();
@@ -120,14 +120,14 @@ impl Fault {
     pub fn end(&mut self, lan: &Lan, cluster: &mut Cluster) -> Result<()> {
         let node = &mut cluster.nodes[self.host];
         match self.kind {
-            Kind::Cut | Kind::Deaf | Kind::Mute | Kind::Apart | Kind::Lossy => lan.lose(&[]),
+            Kind::Cut | Kind::Deaf | Kind::Mute | Kind::Apart | Kind::Lossy => lan.drop_packets(&[]),
             Kind::Late => {
-                lan::feed(&mut lan::on(self.host, &["nft", "delete", "table", "ip", "late"]), "")?;
+                lan::run_with_input(&mut lan::on(self.host, &["nft", "delete", "table", "ip", "late"]), "")?;
                 let mut relay = self.relay.take().context("it began")?;
                 relay.kill().context("end the relay")?;
                 relay.wait().context("end the relay").map(drop)
             }
-            Kind::Narrow => lan.narrow(self.host, None),
+            Kind::Narrow => lan.limit_bandwidth(self.host, None),
             Kind::Slow => speed_up(node.pid()),
             Kind::Frozen => {
                 node.resume();
@@ -146,7 +146,7 @@ impl Fault {
 fn delay(host: usize) -> Result<Child> {
     let address = |port| SocketAddr::from((lan::address(host), port)).to_string();
     let exe = std::env::current_exe().context("find this program")?;
-    let mut relay = lan::on(host, &[&exe.display().to_string(), "--exact", ME, "--nocapture"]);
+    let mut relay = lan::on(host, &[&exe.display().to_string(), "--exact", TEST_NAME, "--nocapture"]);
     relay.env(PART, format!("relay {} {}", address(RELAY_PORT), address(STORE_PORT)));
     let relay = relay
         .stdin(Stdio::null())
@@ -156,8 +156,8 @@ fn delay(host: usize) -> Result<Child> {
     let table = format!(
         "table ip late {{\n chain arrive {{\n  type nat hook prerouting priority -100\n  tcp dport {STORE_PORT} redirect to :{RELAY_PORT}\n }}\n}}\n"
     );
-    lan::feed(&mut lan::on(host, &["nft", "-f", "-"]), &table)?;
-    lan::feed(&mut lan::on(host, &["ss", "-K", "sport", "=", &format!(":{STORE_PORT}")]), "")?;
+    lan::run_with_input(&mut lan::on(host, &["nft", "-f", "-"]), &table)?;
+    lan::run_with_input(&mut lan::on(host, &["ss", "-K", "sport", "=", &format!(":{STORE_PORT}")]), "")?;
     Ok(relay)
 }
 
@@ -192,7 +192,7 @@ fn slow_down(pid: Pid, group: &Path) -> Result<()> {
 }
 
 fn speed_up(pid: Pid) -> Result<()> {
-    std::fs::write(shares().0.join("cgroup.procs"), pid.as_raw_nonzero().to_string()).context("give a process its time back")
+    std::fs::write(shares().0.join("cgroup.procs"), pid.as_raw_nonzero().to_string()).context("remove a CPU limit")
 }
 
 /// Removes the cgroups of earlier runs. Those that still contain a process are in use and are kept.

@@ -24,7 +24,7 @@ async fn interrupted_bootstrap_reuses_its_regions() {
         let link = StorePd::local(pd.pd.handle().clone(), Arc::new(|_| {}));
         if begun {
             link.alloc_ids(50, deadline()).await.expect("ids");
-            std::fs::File::create(dir.path().join(BOOTSTRAPPING)).expect("a note");
+            std::fs::File::create(dir.path().join(BOOTSTRAPPING)).expect("create the marker");
         }
         disk.maybe_bootstrap(&config, &link, &meta).await.expect("bootstrap");
         assert!(!dir.path().join(BOOTSTRAPPING).exists());

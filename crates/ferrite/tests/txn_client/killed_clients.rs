@@ -9,13 +9,13 @@ use client::{Api, Keyspace, TxnOptions};
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use tikv_client::{TimestampExt, TransactionOptions};
 
-use super::registry::optimistic;
-use super::{Setup, connect_own, connect_registry, must_become};
+use super::tikv_crate::optimistic;
+use super::{Setup, connect_ferrite, connect_tikv, wait_until};
 
 /// The environment variable that makes this binary a victim. It holds the client, the commit protocol, the API version, an
 /// endpoint and PD's process ID.
 const VICTIM: &str = "FERRITE_TEST_VICTIM";
-const WAYS: [[&str; 2]; 4] = [
+const COMMIT_MODES: [[&str; 2]; 4] = [
     ["own", "ordinary"],
     ["registry", "ordinary"],
     ["own", "async"],
@@ -38,11 +38,11 @@ fn keys() -> impl Iterator<Item = String> {
 /// itself before its only thread can run the client's background commits.
 #[tokio::test]
 async fn victim() {
-    let Ok(told) = std::env::var(VICTIM) else { return };
-    let [whose, way, api, endpoint, pd] = told.split(' ').collect::<Vec<_>>()[..] else {
-        panic!("{VICTIM} = {told}");
+    let Ok(reported) = std::env::var(VICTIM) else { return };
+    let [whose, mode, api, endpoint, pd] = reported.split(' ').collect::<Vec<_>>()[..] else {
+        panic!("{VICTIM} = {reported}");
     };
-    let (endpoints, is_async) = ([endpoint.to_owned()], way == "async");
+    let (endpoints, is_async) = ([endpoint.to_owned()], mode == "async");
     let api = match api {
         "v1" => Api::V1,
         _ => Api::V2(Keyspace::Id(0)),
@@ -55,24 +55,24 @@ async fn victim() {
     };
     // Each client reads first, so that the region locations are cached before PD is suspended.
     if whose == "own" {
-        let way = if is_async {
+        let mode = if is_async {
             TxnOptions::default()
         } else {
             TxnOptions::two_phase()
         };
-        let mut txn = connect_own(&endpoints, &api).await.begin(way);
+        let mut txn = connect_ferrite(&endpoints, &api).await.begin(mode);
         txn.batch_get(keys()).await.expect("get");
-        txn.batch_put(keys().map(|key| (key, told.clone()))).await.expect("put");
+        txn.batch_put(keys().map(|key| (key, reported.clone()))).await.expect("put");
         stop_time();
         txn.commit().await.expect("commit");
     } else {
-        let way = TransactionOptions::new_optimistic();
-        let way = if is_async { way.use_async_commit() } else { way };
-        let client = connect_registry(&endpoints, &api).await;
-        let mut txn = client.begin_with_options(way).await.expect("begin");
+        let mode = TransactionOptions::new_optimistic();
+        let mode = if is_async { mode.use_async_commit() } else { mode };
+        let client = connect_tikv(&endpoints, &api).await;
+        let mut txn = client.begin_with_options(mode).await.expect("begin");
         drop(txn.batch_get(keys()).await.expect("get"));
         for key in keys() {
-            txn.put(key, told.clone()).await.expect("put");
+            txn.put(key, reported.clone()).await.expect("put");
         }
         stop_time();
         txn.commit().await.expect("commit");
@@ -81,25 +81,27 @@ async fn victim() {
 }
 
 /// Starts a victim, and returns it with the value that it writes.
-fn start_victim(setup: &Setup, [whose, way]: [&str; 2]) -> (Child, String) {
+fn start_victim(setup: &Setup, [whose, mode]: [&str; 2]) -> (Child, String) {
     let api = match setup.api {
         Api::V1 => "v1",
         Api::V2(_) => "v2",
     };
     let pd = setup.cluster.nodes[0].pid().as_raw_nonzero().to_string();
-    let told = [whose, way, api, &setup.cluster.endpoints()[0], &pd].join(" ");
+    let reported = [whose, mode, api, &setup.cluster.endpoints()[0], &pd].join(" ");
     let mut command = Command::new(std::env::current_exe().expect("this binary"));
-    command.args(["--exact", "dead::victim", "--nocapture"]).env(VICTIM, &told);
+    command
+        .args(["--exact", "killed_clients::victim", "--nocapture"])
+        .env(VICTIM, &reported);
     command.stdin(Stdio::null()).stdout(Stdio::null());
-    (command.spawn().expect("the binary runs"), told)
+    (command.spawn().expect("the binary runs"), reported)
 }
 
 /// Makes a victim lock all its keys and die. Returns the value that it wrote.
-async fn leave_locks(setup: &Setup, [whose, way]: [&str; 2]) -> String {
-    let before = setup.prewrites(way);
-    let (mut victim, value) = start_victim(setup, [whose, way]);
-    must_become("all keys are locked", async || {
-        setup.prewrites(way) >= before + FIRST.len() as f64
+async fn leave_locks(setup: &Setup, [whose, mode]: [&str; 2]) -> String {
+    let before = setup.prewrites(mode);
+    let (mut victim, value) = start_victim(setup, [whose, mode]);
+    wait_until("all keys are locked", async || {
+        setup.prewrites(mode) >= before + FIRST.len() as f64
     })
     .await;
     victim.kill().expect("a child can be killed");
@@ -119,11 +121,11 @@ async fn clients_killed_before_they_commit(setup: Setup) {
     };
     // Pin the leaders, because a new leader would need a timestamp from the suspended PD.
     setup.spread_leaders().await;
-    for [whose, way] in WAYS {
-        let value = leave_locks(&setup, [whose, way]).await;
+    for [whose, mode] in COMMIT_MODES {
+        let value = leave_locks(&setup, [whose, mode]).await;
         let (now, left) = locks().await;
-        assert_eq!(left, keys().count(), "locks of {whose}, {way}");
-        let is_async = way == "async";
+        assert_eq!(left, keys().count(), "locks of {whose}, {mode}");
+        let is_async = mode == "async";
         let values: Vec<Bytes> = if is_async {
             // `tikv-client` resolves async commit locks only during GC.
             let pairs = own.snapshot(Ts(now.version())).batch_get(keys()).await.expect("get");
@@ -133,8 +135,8 @@ async fn clients_killed_before_they_commit(setup: Setup) {
             pairs.map(|pair| pair.value().clone().into()).collect()
         };
         let wanted = if is_async { keys().count() } else { 0 };
-        assert_eq!(values, vec![Bytes::from(value); wanted], "{whose}, {way}");
-        assert_eq!(locks().await.1, 0, "locks behind readers of {whose}, {way}");
+        assert_eq!(values, vec![Bytes::from(value); wanted], "{whose}, {mode}");
+        assert_eq!(locks().await.1, 0, "locks behind readers of {whose}, {mode}");
     }
     // No client reads these keys before `tikv-client` runs GC.
     let value = leave_locks(&setup, ["own", "async"]).await;

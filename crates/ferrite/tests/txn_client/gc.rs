@@ -8,8 +8,8 @@ use client::{Api, ClientOptions, Keyspace, TxnClient, TxnOptions};
 use proto::pdpb::pd_client::PdClient;
 use proto::{kvrpcpb, pdpb};
 
-use super::replica::{Copies, Way};
-use super::{PATIENCE, Setup, must_become};
+use super::replica::{ReadMode, Replicas};
+use super::{Setup, TIMEOUT, wait_until};
 
 async fn put(client: &TxnClient, value: &'static str) -> Ts {
     let mut txn = client.begin(TxnOptions::default());
@@ -26,7 +26,7 @@ fn header(client: &TxnClient) -> Option<pdpb::RequestHeader> {
 
 /// Waits until a read at `snapshot` is rejected as older than the safe point.
 async fn must_be_too_old(client: &TxnClient, snapshot: Ts) {
-    must_become("the old version is collected", async || {
+    wait_until("the old version is collected", async || {
         let read = client.snapshot(snapshot).get("k").await;
         matches!(read, Err(error) if error.to_string().contains("older than"))
     })
@@ -59,7 +59,7 @@ async fn automatic_gc_removes_old_versions_in_api_v2() {
     let client = setup.own().await;
     // TiDB's keys are outside all keyspaces, and their locks must be resolved too.
     let options = ClientOptions {
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
         ..Default::default()
     };
     let tidb = TxnClient::connect(&setup.cluster.endpoints(), options)
@@ -105,8 +105,8 @@ async fn automatic_gc_removes_old_versions_in_api_v2() {
 /// Commits {delete `a`, put `z`} in keyspace 1 like a client that dies once the primary, `a`, is committed.
 async fn commit_half(setup: &Setup, client: &TxnClient) {
     let key = |name: &str| format!("x\0\0\x01{name}");
-    let mut copies = Copies::of(setup, &key("a")).await;
-    let context = copies.context(0, Way::Leader).map(|context| {
+    let mut replicas = Replicas::of(setup, &key("a")).await;
+    let context = replicas.context(0, ReadMode::Leader).map(|context| {
         Box::new(kvrpcpb::Context {
             api_version: kvrpcpb::ApiVersion::V2.into(),
             ..*context
@@ -127,7 +127,7 @@ async fn commit_half(setup: &Setup, client: &TxnClient) {
         lock_ttl: 1,
         ..Default::default()
     };
-    let (_, leader) = &mut copies.peers[0];
+    let (_, leader) = &mut replicas.peers[0];
     let answer = leader.kv_prewrite(prewrite).await.expect("answers").into_inner();
     assert!(answer.region_error.is_none() && answer.errors.is_empty(), "{answer:?}");
     let commit = kvrpcpb::CommitRequest {
@@ -149,7 +149,7 @@ async fn partial_commit_survives_gc_by_another_keyspace() {
     setup.spread_leaders().await;
     let options = ClientOptions {
         api: Api::V2(Keyspace::Id(1)),
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
         ..Default::default()
     };
     let client = TxnClient::connect(&setup.cluster.endpoints(), options)
@@ -159,7 +159,7 @@ async fn partial_commit_survives_gc_by_another_keyspace() {
     let registry = setup.registry().await;
     let now = registry.current_timestamp().await.expect("timestamp");
     assert!(registry.gc(now).await.expect("gc"));
-    must_become("the record of the delete is collected", async || {
+    wait_until("the record of the delete is collected", async || {
         let collected = |store: usize| setup.cluster.nodes[store].metric("ferrite_txn_gc_records_total");
         setup.cluster.stores().into_iter().any(|store| collected(store) > 0.0)
     })
@@ -207,7 +207,7 @@ async fn compactions_drop_old_versions_and_replicas_stay_equal() {
 
     let metric = |name: &str| setup.cluster.nodes[node].metric(name);
     let mut round = 0;
-    must_become("compactions dropped the old versions", async || {
+    wait_until("compactions dropped the old versions", async || {
         round += 1;
         write_all(&client, (0..2000).map(|n| format!("{}-{round}", key(n))), Some(&value)).await;
         metric("ferrite_engine_filtered_pairs_total") >= 200.0
@@ -219,7 +219,7 @@ async fn compactions_drop_old_versions_and_replicas_stay_equal() {
     // Only the leader collects deletes, and the heavy writes may have caused an election.
     setup.must_lead(leader, 0).await;
     must_collect(&client, write_all(&client, overwritten(), None).await).await;
-    must_become("the deletes are collected", async || {
+    wait_until("the deletes are collected", async || {
         metric("ferrite_txn_gc_records_total") >= 200.0
     })
     .await;

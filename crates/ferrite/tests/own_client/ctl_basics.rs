@@ -5,12 +5,12 @@ use std::time::Duration;
 use base::MonoTime;
 use tls::authority::{Authority, Files};
 
-use crate::common::{Cluster, PATIENCE, rows};
+use crate::common::{Cluster, TIMEOUT, rows};
 
 #[test]
 fn one_default_server() {
     let cluster = Cluster::one(&[]);
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     let has_statistics = || {
         rows(&cluster.ctl(&["store", "--plain-json"]))
             .iter()
@@ -25,7 +25,7 @@ fn one_default_server() {
     let table = String::from_utf8(cluster.ctl(&["store"]).stdout).unwrap();
     assert!(table.contains("REGIONS  USED") && table.ends_with("iB\n"), "{table}");
     let id = cluster.nodes[0].store_id();
-    assert_eq!(cluster.told(&["store"])[0]["id"], id);
+    assert_eq!(cluster.ctl_json(&["store"])[0]["id"], id);
     assert_eq!(rows(&cluster.ctl(&["store", "--plain-json"]))[0]["id"], id.to_string());
 
     let output = cluster.ctl(&["keyspace", "create", "shop"]);
@@ -33,7 +33,12 @@ fn one_default_server() {
         String::from_utf8_lossy(&output.stderr).contains("--api-version v2"),
         "{output:?}"
     );
-    assert!(cluster.told(&["keyspace"]).iter().all(|keyspace| keyspace["name"] != "shop"));
+    assert!(
+        cluster
+            .ctl_json(&["keyspace"])
+            .iter()
+            .all(|keyspace| keyspace["name"] != "shop")
+    );
 }
 
 #[test]

@@ -10,7 +10,7 @@ use client::RawClient;
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, keys};
 use serde_json::Value;
 
-use crate::common::{Cluster, PATIENCE, Part, rows};
+use crate::common::{Cluster, Part, TIMEOUT, rows};
 use crate::connect;
 
 /// The key prefixes of the initial regions. The tests write to all of them.
@@ -19,7 +19,7 @@ const REGIONS: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// Starts PD and `stores` stores, with five regions.
 fn start(stores: usize) -> (Cluster, tempfile::NamedTempFile) {
     let mut config = tempfile::NamedTempFile::new().expect("a temporary file");
-    writeln!(config, "[pd]\nsplit-keys = [\"b\", \"c\", \"d\", \"e\"]").expect("the disk has room");
+    writeln!(config, "[pd]\nsplit-keys = [\"b\", \"c\", \"d\", \"e\"]").expect("write the file");
     let mut parts = vec![Part::Store; stores + 1];
     parts[0] = Part::Pd;
     let path = config.path().display().to_string();
@@ -31,20 +31,25 @@ fn text(bytes: &[u8]) -> &str {
 }
 
 /// Runs `ferrite ctl` and asserts its exit code.
-fn must_end(cluster: &Cluster, code: i32, args: &[&str]) -> Output {
+fn must_exit(cluster: &Cluster, code: i32, args: &[&str]) -> Output {
     let output = cluster.ctl(args);
-    let told = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "{args:?}: {}{told}", text(&output.stdout));
+    let reported = text(&output.stderr);
+    assert_eq!(
+        output.status.code(),
+        Some(code),
+        "{args:?}: {}{reported}",
+        text(&output.stdout)
+    );
     output
 }
 
 fn must(cluster: &Cluster, args: &[&str]) -> Output {
-    must_end(cluster, 0, args)
+    must_exit(cluster, 0, args)
 }
 
 /// Retries a command until it succeeds.
 fn must_in_time(cluster: &Cluster, args: &[&str]) {
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     loop {
         let output = cluster.ctl(args);
         if output.status.success() {
@@ -56,11 +61,11 @@ fn must_in_time(cluster: &Cluster, args: &[&str]) {
 }
 
 /// Waits until every region has a voter on each of these stores and nowhere else.
-fn must_lie_on(cluster: &Cluster, stores: &[u64]) {
-    let deadline = MonoTime::now() + 2 * PATIENCE;
+fn must_be_placed_on(cluster: &Cluster, stores: &[u64]) {
+    let deadline = MonoTime::now() + 2 * TIMEOUT;
     let mut wanted = stores.to_vec();
     wanted.sort_unstable();
-    let lies = |region: &Value| {
+    let is_placed = |region: &Value| {
         let mut voters: Vec<u64> = region["voters"]
             .as_array()
             .into_iter()
@@ -72,12 +77,12 @@ fn must_lie_on(cluster: &Cluster, stores: &[u64]) {
     };
     loop {
         let regions = rows(&cluster.ctl(&["region", "--json"]));
-        if regions.len() == REGIONS.len() && regions.iter().all(lies) {
+        if regions.len() == REGIONS.len() && regions.iter().all(is_placed) {
             return;
         }
         assert!(
             MonoTime::now() < deadline,
-            "wanted on {wanted:?}: {regions:?}\n{}",
+            "expected on {wanted:?}: {regions:?}\n{}",
             cluster.logs()
         );
         std::thread::park_timeout(std::time::Duration::from_millis(100));
@@ -117,7 +122,7 @@ async fn one_of_five_is_behind() -> (Cluster, tempfile::NamedTempFile, Vec<u64>,
     let (mut cluster, config) = start(5);
     must(&cluster, &["rule", "set", "app/copies", "--count", "5"]);
     let ids: Vec<u64> = (1..=5).map(|node| cluster.nodes[node].store_id()).collect();
-    must_lie_on(&cluster, &ids);
+    must_be_placed_on(&cluster, &ids);
     // Each new leader appends an entry, and the Raft logs must stop growing when the writes stop.
     must(&cluster, &["scheduler", "remove", "balance-leader"]);
     let client = connect(&cluster).await;
@@ -126,7 +131,7 @@ async fn one_of_five_is_behind() -> (Cluster, tempfile::NamedTempFile, Vec<u64>,
     cluster.nodes[1].kill();
     write(&client, &mut written, "late", 20).await;
     // The second store might not be among those three. The comparison waits until every running replica has caught up.
-    let compared = rows(&must_end(&cluster, 1, &["region", "--compare", "--json"]));
+    let compared = rows(&must_exit(&cluster, 1, &["region", "--compare", "--json"]));
     let has_all = |row: &Value| row["equal"].as_array().is_some_and(|equal| equal.len() == 4);
     assert!(compared.iter().all(has_all), "{compared:?}");
     (cluster, config, ids, client, written)
@@ -140,13 +145,13 @@ fn replace_three(cluster: &mut Cluster, left: &[u64]) {
         cluster.nodes[node].must_be_ready();
         stores.push(cluster.nodes[node].store_id());
     }
-    must_lie_on(cluster, &stores);
+    must_be_placed_on(cluster, &stores);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offline_recovery_keeps_the_most_up_to_date_replica() {
     let (mut cluster, _config, ids, _client, mut written) = one_of_five_is_behind().await;
-    let running = must_end(&cluster, 2, &["offline", "regions", &dir(&cluster, 2)]);
+    let running = must_exit(&cluster, 2, &["offline", "regions", &dir(&cluster, 2)]);
     assert!(
         text(&running.stderr).contains("is running: stop it first"),
         "{}",
@@ -166,7 +171,7 @@ async fn offline_recovery_keeps_the_most_up_to_date_replica() {
     write(&client, &mut written, "after", 5).await;
 
     for lost in &ids[2..] {
-        must_end(&cluster, 2, &["store", "remove", &lost.to_string()]);
+        must_exit(&cluster, 2, &["store", "remove", &lost.to_string()]);
         must_in_time(&cluster, &["store", "remove", &lost.to_string(), "--yes"]);
     }
     replace_three(&mut cluster, &ids[..2]);
@@ -212,7 +217,7 @@ fn recover(cluster: &Cluster, ids: &[u64]) {
     let report = |node: usize| -> PathBuf {
         let path = cluster.nodes[node].data_dir().join("report.json");
         let output = must(cluster, &["offline", "report", &dir(cluster, node)]);
-        std::fs::write(&path, output.stdout).expect("the disk has room");
+        std::fs::write(&path, output.stdout).expect("write the file");
         path
     };
     let unsafe_recover = ["offline", "unsafe-recover", "--json", "--lost-stores", &lost];
@@ -238,7 +243,7 @@ fn recover(cluster: &Cluster, ids: &[u64]) {
     );
     let old = with(&of_ahead);
     let stale = ["--yes", "--reports", &old, &behind, &ahead];
-    let refused = must_end(cluster, 2, &[&unsafe_recover[..], &stale].concat());
+    let refused = must_exit(cluster, 2, &[&unsafe_recover[..], &stale].concat());
     assert!(text(&refused.stderr).contains("is out of date"));
     let of_ahead = report(2);
     let again = must(
@@ -256,7 +261,7 @@ fn recover(cluster: &Cluster, ids: &[u64]) {
 async fn a_store_that_lost_its_disk_is_replaced() {
     let (mut cluster, _config) = start(3);
     let ids: Vec<u64> = (1..=3).map(|node| cluster.nodes[node].store_id()).collect();
-    must_lie_on(&cluster, &ids);
+    must_be_placed_on(&cluster, &ids);
     let client = connect(&cluster).await;
     let mut written = Written::new();
     write(&client, &mut written, "early", 20).await;
@@ -265,19 +270,19 @@ async fn a_store_that_lost_its_disk_is_replaced() {
 
     // Do this immediately: the last heartbeat may be 10 s old already, and the store counts as disconnected after 20 s.
     let lost = ids[2].to_string();
-    let early = must_end(&cluster, 2, &["store", "remove", &lost, "--yes"]);
+    let early = must_exit(&cluster, 2, &["store", "remove", &lost, "--yes"]);
     assert!(
         text(&early.stderr).contains("sent a heartbeat in the last 20 s"),
         "{}",
         text(&early.stderr)
     );
     write(&client, &mut written, "late", 20).await;
-    let told = || {
+    let reported = || {
         ["silent_stores", "regions_lacking", "regions_down"].map(|what| cluster.nodes[0].metric(&format!("ferrite_pd_{what}")))
     };
-    let deadline = MonoTime::now() + 2 * PATIENCE;
-    while told() != [1.0, REGIONS.len() as f64, 0.0] {
-        assert!(MonoTime::now() < deadline, "metrics tell {:?}", told());
+    let deadline = MonoTime::now() + 2 * TIMEOUT;
+    while reported() != [1.0, REGIONS.len() as f64, 0.0] {
+        assert!(MonoTime::now() < deadline, "metrics report {:?}", reported());
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }
     must_in_time(&cluster, &["store", "remove", &lost, "--yes"]);
@@ -285,7 +290,7 @@ async fn a_store_that_lost_its_disk_is_replaced() {
     cluster.nodes[3].must_be_ready();
     let new = cluster.nodes[3].store_id();
     assert!(!ids.contains(&new), "a new store has an id of its own");
-    must_lie_on(&cluster, &[ids[0], ids[1], new]);
+    must_be_placed_on(&cluster, &[ids[0], ids[1], new]);
     must_read_all(&client, &written).await;
 
     // Check that the new store's replicas are complete. With another store down, every request needs them.
@@ -304,7 +309,7 @@ async fn online_recovery_survives_the_loss_of_most_stores() {
     cluster.nodes[0].must_be_ready();
     let lost = ids[2..].iter().map(u64::to_string).collect::<Vec<_>>().join(",");
     let unsafe_recover = ["unsafe-recover", "--json", "--lost-stores", &lost];
-    let silent = must_end(&cluster, 2, &unsafe_recover);
+    let silent = must_exit(&cluster, 2, &unsafe_recover);
     assert!(
         text(&silent.stderr).contains("does not respond: start it"),
         "{}",
@@ -316,7 +321,7 @@ async fn online_recovery_survives_the_loss_of_most_stores() {
     let dry = rows(&must(&cluster, &unsafe_recover));
     assert_eq!(dry.len(), REGIONS.len());
     assert!(dry.iter().all(|row| row["store"] == ids[1]), "{dry:?}");
-    let early = must_end(&cluster, 2, &[&unsafe_recover[..], &["--yes"]].concat());
+    let early = must_exit(&cluster, 2, &[&unsafe_recover[..], &["--yes"]].concat());
     assert!(
         text(&early.stderr).contains("sent a heartbeat in the last 20 s"),
         "{}",
@@ -342,7 +347,7 @@ async fn online_recovery_survives_the_loss_of_most_stores() {
 async fn pd_is_rebuilt_from_a_store_after_all_members_are_lost() {
     let (mut cluster, _config) = start(3);
     let ids: Vec<u64> = (1..=3).map(|node| cluster.nodes[node].store_id()).collect();
-    must_lie_on(&cluster, &ids);
+    must_be_placed_on(&cluster, &ids);
     let client = connect(&cluster).await;
     let mut written = Written::new();
     write(&client, &mut written, "early", 20).await;
@@ -360,7 +365,7 @@ async fn pd_is_rebuilt_from_a_store_after_all_members_are_lost() {
         text(&looked.stderr)
     );
     must(&cluster, &found);
-    let again = must_end(&cluster, 2, &found);
+    let again = must_exit(&cluster, 2, &found);
     assert!(
         text(&again.stderr).contains("already holds PD data"),
         "{}",
@@ -372,7 +377,7 @@ async fn pd_is_rebuilt_from_a_store_after_all_members_are_lost() {
     (0..=3).for_each(|node| cluster.nodes[node].start());
     (0..=3).for_each(|node| cluster.nodes[node].must_be_ready());
     assert_eq!([1, 2, 3].map(|node| cluster.nodes[node].store_id()), ids[..]);
-    must_lie_on(&cluster, &ids);
+    must_be_placed_on(&cluster, &ids);
     let client = connect(&cluster).await;
     assert!(client.pd().timestamp().await.expect("a timestamp") > before);
     must_read_all(&client, &written).await;
@@ -390,7 +395,7 @@ fn returning_store_destroys_its_stale_peers() {
         &cluster,
         &["rule", "set", "app/copies", "--count", "3", "--constraint", "zone!=new"],
     );
-    must_lie_on(&cluster, &ids[..3]);
+    must_be_placed_on(&cluster, &ids[..3]);
     cluster.nodes[3].kill();
     must(
         &cluster,
@@ -405,22 +410,26 @@ fn returning_store_destroys_its_stale_peers() {
             "--yes",
         ],
     );
-    must_lie_on(&cluster, &ids[3..]);
+    must_be_placed_on(&cluster, &ids[3..]);
     cluster.nodes[3].start();
     cluster.nodes[3].must_be_ready();
-    let deadline = MonoTime::now() + 2 * PATIENCE;
+    let deadline = MonoTime::now() + 2 * TIMEOUT;
     while cluster.nodes[3].regions() > 0 {
-        assert!(MonoTime::now() < deadline, "copies that left stay:\n{}", cluster.logs());
+        assert!(
+            MonoTime::now() < deadline,
+            "removed replicas still exist:\n{}",
+            cluster.logs()
+        );
         std::thread::park_timeout(std::time::Duration::from_millis(100));
     }
 }
 
 /// Moves the single replica of each region to the store `most`, except that the region `one` moves to the store `there`.
-fn must_lie_apart(cluster: &Cluster, most: u64, (one, there): (&str, u64)) {
-    let deadline = MonoTime::now() + 2 * PATIENCE;
+fn must_place_apart(cluster: &Cluster, most: u64, (one, there): (&str, u64)) {
+    let deadline = MonoTime::now() + 2 * TIMEOUT;
     loop {
         let regions = rows(&cluster.ctl(&["region", "--json"]));
-        let mut lie = regions.len() == REGIONS.len();
+        let mut all_placed = regions.len() == REGIONS.len();
         for region in &regions {
             let (id, voters) = (region["id"].to_string(), &region["voters"]);
             let (to, from) = if id == one { (there, most) } else { (most, there) };
@@ -428,9 +437,9 @@ fn must_lie_apart(cluster: &Cluster, most: u64, (one, there): (&str, u64)) {
                 // PD rejects this while an operator is running. The loop retries it.
                 let _asked = cluster.ctl(&["operator", "add", "transfer-peer", &id, &from.to_string(), &to.to_string()]);
             }
-            lie &= *voters == serde_json::json!([to]) && region["learners"] == serde_json::json!([]);
+            all_placed &= *voters == serde_json::json!([to]) && region["learners"] == serde_json::json!([]);
         }
-        if lie {
+        if all_placed {
             return;
         }
         assert!(MonoTime::now() < deadline, "{regions:?}\n{}", cluster.logs());
@@ -447,13 +456,17 @@ async fn empty_region_replaces_one_that_lost_all_replicas() {
     let (kept, lost) = (1, 2);
     let (kept_id, lost_id) = (ids[0], ids[1].to_string());
     let region = rows(&must(&cluster, &["region", "--json", "--key", "c"]))[0]["id"].to_string();
-    must_lie_apart(&cluster, kept_id, (&region, ids[1]));
+    must_place_apart(&cluster, kept_id, (&region, ids[1]));
     let client = connect(&cluster).await;
     let mut written = Written::new();
     write(&client, &mut written, "early", 10).await;
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     while cluster.nodes[kept].regions() != 4 {
-        assert!(MonoTime::now() < deadline, "the copy that moved stays:\n{}", cluster.logs());
+        assert!(
+            MonoTime::now() < deadline,
+            "the moved replica still exists:\n{}",
+            cluster.logs()
+        );
         std::thread::park_timeout(std::time::Duration::from_millis(50));
     }
     for node in [lost, kept] {
@@ -462,11 +475,11 @@ async fn empty_region_replaces_one_that_lost_all_replicas() {
     cluster.nodes[lost].wipe();
 
     let data = dir(&cluster, kept);
-    let told = must(&cluster, &["offline", "unsafe-recover", "--lost-stores", &lost_id, &data]);
+    let reported = must(&cluster, &["offline", "unsafe-recover", "--lost-stores", &lost_id, &data]);
     let hole = "none of the given stores has data from c to d";
-    assert!(text(&told.stderr).contains(hole), "{}", text(&told.stderr));
+    assert!(text(&reported.stderr).contains(hole), "{}", text(&reported.stderr));
     let create = ["offline", "create-region", &data, "--end", "d", "--yes", "--start"];
-    let taken = must_end(&cluster, 2, &[&create[..], &["b", &region]].concat());
+    let taken = must_exit(&cluster, 2, &[&create[..], &["b", &region]].concat());
     assert!(
         text(&taken.stderr).contains("another region on this store"),
         "{}",
@@ -476,7 +489,7 @@ async fn empty_region_replaces_one_that_lost_all_replicas() {
     must(&cluster, &["offline", "check", &data]);
     cluster.nodes[kept].start();
     cluster.nodes[kept].must_be_ready();
-    must_lie_apart(&cluster, kept_id, (&region, kept_id));
+    must_place_apart(&cluster, kept_id, (&region, kept_id));
     written.retain(|key, _| !key.starts_with('c'));
     let client = connect(&cluster).await;
     assert_eq!(client.get("c-early-0".to_owned()).await.expect("the region serves"), None);
@@ -511,7 +524,7 @@ async fn compare_reports_diverged_and_unreachable_replicas() {
     assert!(all.iter().all(|lists| *lists == [stores.to_vec(), vec![], vec![]]), "{all:?}");
 
     cluster.nodes[3].stop();
-    let all = lists(&must_end(&cluster, 1, &compare));
+    let all = lists(&must_exit(&cluster, 1, &compare));
     assert!(
         all.iter().all(|[_, differ, silent]| differ.is_empty() && *silent == [odd]),
         "{all:?}"
@@ -521,11 +534,11 @@ async fn compare_reports_diverged_and_unreachable_replicas() {
         let disk = disk.expect("the store has ended");
         let mut stray = Batch::new();
         stray.put(Cf::Default, keys::data_key(b"c-stray"), "no write brought it");
-        disk.write(stray).and_then(|()| disk.sync()).expect("the disk has room");
+        disk.write(stray).and_then(|()| disk.sync()).expect("write the file");
     }
     cluster.nodes[3].start();
     cluster.nodes[3].must_be_ready();
-    let all = lists(&must_end(&cluster, 1, &compare));
+    let all = lists(&must_exit(&cluster, 1, &compare));
     for (region, [equal, differ, silent]) in REGIONS.iter().zip(&all) {
         // Replicas are compared with the leader, so a stray key on the leader makes the other two differ.
         let is_odd = if equal.len() == 1 { *equal == [odd] } else { *differ == [odd] };

@@ -4,7 +4,7 @@
 
 use tikv_client::{Backoff, Error, KvPair, RetryOptions, Timestamp, TimestampExt, TransactionClient, TransactionOptions};
 
-use super::{Setup, must_become};
+use super::{Setup, wait_until};
 
 type Pairs = Vec<(String, String)>;
 
@@ -28,7 +28,7 @@ fn bytes(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Returns a long backoff, because the locks of a dead client take three seconds to expire.
-fn patient() -> RetryOptions {
+fn long_backoff() -> RetryOptions {
     let backoff = || Backoff::no_jitter_backoff(2, 500, 30);
     RetryOptions {
         region_backoff: backoff(),
@@ -37,15 +37,15 @@ fn patient() -> RetryOptions {
 }
 
 pub fn optimistic() -> TransactionOptions {
-    TransactionOptions::new_optimistic().retry_options(patient())
+    TransactionOptions::new_optimistic().retry_options(long_backoff())
 }
 
 fn pessimistic() -> TransactionOptions {
-    TransactionOptions::new_pessimistic().retry_options(patient())
+    TransactionOptions::new_pessimistic().retry_options(long_backoff())
 }
 
 /// Returns the options for every commit protocol of the client.
-fn ways() -> [(&'static str, TransactionOptions); 6] {
+fn commit_modes() -> [(&'static str, TransactionOptions); 6] {
     [
         ("optimistic", optimistic()),
         ("optimistic, async commit", optimistic().use_async_commit()),
@@ -56,8 +56,8 @@ fn ways() -> [(&'static str, TransactionOptions); 6] {
     ]
 }
 
-async fn must_write(client: &TransactionClient, way: TransactionOptions, pairs: &[(&str, &str)]) -> Timestamp {
-    let mut txn = client.begin_with_options(way).await.expect("begin");
+async fn must_write(client: &TransactionClient, mode: TransactionOptions, pairs: &[(&str, &str)]) -> Timestamp {
+    let mut txn = client.begin_with_options(mode).await.expect("begin");
     for (key, value) in pairs {
         txn.put(key.to_string(), value.to_string()).await.expect("put");
     }
@@ -74,7 +74,7 @@ async fn get_at(client: &TransactionClient, ts: Timestamp, key: &str) -> Option<
 
 /// Commits within one region and across three, and checks snapshots from before and after.
 async fn commits(client: &TransactionClient) {
-    for (round, (way, options)) in ways().into_iter().enumerate() {
+    for (round, (mode, options)) in commit_modes().into_iter().enumerate() {
         let value = &*format!("v{round}");
         for pairs in [
             vec![("a", value), ("b", value)],
@@ -84,13 +84,13 @@ async fn commits(client: &TransactionClient) {
             must_write(client, options.clone(), &pairs).await;
             let after = now(client).await;
             for (key, _) in &pairs {
-                assert_eq!(get_at(client, after.clone(), key).await, bytes(value), "{way}");
+                assert_eq!(get_at(client, after.clone(), key).await, bytes(value), "{mode}");
             }
             if pairs.len() == 2 {
                 assert_ne!(
                     get_at(client, before, "a").await,
                     bytes(value),
-                    "{way}: a snapshot does not move"
+                    "{mode}: a snapshot does not move"
                 );
             }
         }
@@ -132,7 +132,7 @@ async fn conflicts(client: &TransactionClient) {
     let mut first = client.begin_with_options(optimistic()).await.expect("begin");
     first.put("conflict".to_owned(), "first").await.expect("put");
     must_write(client, optimistic(), &[("conflict", "second")]).await;
-    let error = first.commit().await.expect_err("somebody was faster");
+    let error = first.commit().await.expect_err("another transaction committed first");
     assert!(format!("{error:?}").contains("conflict"), "{error:?}");
     assert_eq!(get_at(client, now(client).await, "conflict").await, bytes("second"));
     // Insert a key that already exists.
@@ -189,7 +189,7 @@ async fn pessimistic_locks(client: &TransactionClient) {
     assert_eq!(get_at(client, now, "hcount").await, bytes("8"));
 }
 
-async fn collection(client: &TransactionClient) {
+async fn garbage_collection(client: &TransactionClient) {
     must_write(client, optimistic(), &[("old", "1")]).await;
     let before = now(client).await;
     must_write(client, optimistic(), &[("old", "2")]).await;
@@ -197,10 +197,10 @@ async fn collection(client: &TransactionClient) {
     let safe_point = now(client).await;
     assert!(
         client.gc(safe_point.clone()).await.expect("gc"),
-        "the safe point is where it was wished"
+        "the safe point is the requested one"
     );
     assert_eq!(get_at(client, safe_point, "old").await, bytes("2"));
-    must_become("an old version is collected", async || {
+    wait_until("an old version is collected", async || {
         let mut snapshot = client.snapshot(Timestamp::from_version(before.version()), optimistic());
         let read = snapshot.get("old".to_owned()).await;
         read.is_err_and(|error| format!("{error:?}").contains("older than"))
@@ -211,30 +211,30 @@ async fn collection(client: &TransactionClient) {
 }
 
 /// Async commit and one-phase commit are used if, and only if, they are requested.
-async fn quicker_ways(setup: &Setup, client: &TransactionClient) {
+async fn async_and_one_phase_commit(setup: &Setup, client: &TransactionClient) {
     let cases = [
         (optimistic(), "ordinary", vec![("a", "w"), ("z", "w")]),
         (optimistic().use_async_commit(), "async", vec![("a", "w"), ("z", "w")]),
         (optimistic().try_one_pc(), "one-phase", vec![("a", "w"), ("b", "w")]),
     ];
     for (options, wanted, pairs) in cases {
-        let ways = ["ordinary", "async", "one-phase"];
-        let before = ways.map(|way| setup.prewrites(way));
+        let commit_modes = ["ordinary", "async", "one-phase"];
+        let before = commit_modes.map(|mode| setup.prewrites(mode));
         must_write(client, options, &pairs).await;
-        for (way, before) in ways.into_iter().zip(before) {
-            assert_eq!(setup.prewrites(way) > before, way == wanted, "{way} for {wanted}");
+        for (mode, before) in commit_modes.into_iter().zip(before) {
+            assert_eq!(setup.prewrites(mode) > before, mode == wanted, "{mode} for {wanted}");
         }
     }
 }
 
 async fn whole_api(setup: &Setup) {
     let client = &setup.registry().await;
-    quicker_ways(setup, client).await;
+    async_and_one_phase_commit(setup, client).await;
     commits(client).await;
     reads(client).await;
     conflicts(client).await;
     pessimistic_locks(client).await;
-    collection(client).await;
+    garbage_collection(client).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

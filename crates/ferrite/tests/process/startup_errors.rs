@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::{Server, assert_refused, run, run_in};
+use crate::{Server, assert_rejected, run, run_in};
 
 #[test]
 fn unknown_config_key() {
@@ -10,7 +10,7 @@ fn unknown_config_key() {
     std::fs::write(&file, "[raft]\nelection-tick = 7\n").expect("write the file");
     let path = file.path().to_str().expect("a plain path");
     let output = run(&["server", "--config", path]);
-    assert_refused(
+    assert_rejected(
         &output,
         &format!("{path}:2: unknown key raft.election-tick; did you mean raft.election-ticks?"),
     );
@@ -18,7 +18,7 @@ fn unknown_config_key() {
 
 #[test]
 fn config_file_missing() {
-    assert_refused(
+    assert_rejected(
         &run(&["server", "--config", "/no/such/file.toml"]),
         "read configuration /no/such/file.toml: No such file",
     );
@@ -31,15 +31,12 @@ fn port_taken() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let addr = taken.local_addr().expect("it has an address").to_string();
     for flag in ["--addr", "--pd-addr", "--status-addr"] {
-        assert_refused(
+        assert_rejected(
             &run_in(&data_dir, &[flag, &addr]),
             &format!("{addr} is in use by another process; choose another address with {flag}"),
         );
     }
-    assert!(
-        !data_dir.exists(),
-        "a start that is refused for its port leaves nothing behind"
-    );
+    assert!(!data_dir.exists(), "a failure to bind leaves no files behind");
 }
 
 #[test]
@@ -48,7 +45,7 @@ fn directory_in_use() {
     let mut first = Server::start(dir.path(), &[]);
     first.status_url();
     let pid = first.child.id();
-    assert_refused(
+    assert_rejected(
         &run_in(dir.path(), &[]),
         &format!(
             "data directory {} is in use by another process (pid {pid})",
@@ -67,18 +64,18 @@ fn lease_longer_than_another_stores_election_timeout() {
     std::fs::write(&file, "[raft]\nelection-ticks = 50\nlease = \"4s\"\n").expect("write the file");
     let args = ["--join", &pd, "--config", file.to_str().expect("a plain path")];
     let output = run_in(&dir.path().join("data"), &args);
-    let said = crate::stderr(&output);
-    assert_eq!(output.status.code(), Some(2), "{said}");
+    let message = crate::stderr(&output);
+    assert_eq!(output.status.code(), Some(2), "{message}");
     assert!(
-        said.contains("raft.lease = 4000ms, but the election timeout of store 1 allows only 800ms"),
-        "{said}"
+        message.contains("raft.lease = 4000ms, but the election timeout of store 1 allows only 800ms"),
+        "{message}"
     );
 }
 
 #[test]
 fn directory_that_cannot_be_made() {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    assert_refused(&run_in(&file.path().join("data"), &[]), "create directory");
+    assert_rejected(&run_in(&file.path().join("data"), &[]), "create directory");
 }
 
 #[test]
@@ -87,16 +84,16 @@ fn disk_full() {
     let file = dir.path().join("ferrite.toml");
     std::fs::write(&file, "[server]\ndisk-reserve = \"1000000TiB\"\n").expect("write the file");
     let config = ["--config", file.to_str().expect("a plain path")];
-    assert_refused(&run_in(&dir.path().join("data"), &config), "is full: ");
+    assert_rejected(&run_in(&dir.path().join("data"), &config), "is full: ");
 }
 
 #[test]
 fn non_loopback_address_without_tls() {
     let output = run(&["server", "--addr", "0.0.0.0:20160"]);
-    assert_refused(&output, "server.addr = \"0.0.0.0:20160\": expected a loopback address");
-    let told = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_rejected(&output, "server.addr = \"0.0.0.0:20160\": expected a loopback address");
+    let reported = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
-        told.contains("unencrypted, unauthenticated") && told.contains("--allow-insecure"),
-        "{told}"
+        reported.contains("unencrypted, unauthenticated") && reported.contains("--allow-insecure"),
+        "{reported}"
     );
 }

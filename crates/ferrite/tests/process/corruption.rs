@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use client::{ClientOptions, RawClient};
 
-use crate::{PATIENCE, Server, assert_refused, must, run_in};
+use crate::{Server, TIMEOUT, assert_rejected, must, run_in};
 
 /// Together the values are large enough for the engine to flush SSTs with its smallest memtable.
 const KEYS: u32 = 3000;
 const VALUE_BYTES: usize = 1500;
 /// The deadline for reads of corrupt data, which the client may retry until then.
-const BRIEFLY: Duration = Duration::from_secs(2);
+const SHORT_DEADLINE: Duration = Duration::from_secs(2);
 
 fn key(number: u32) -> String {
     format!("key-{number:05}")
@@ -31,7 +31,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 async fn connect(server: &mut Server) -> RawClient {
     let pd = server.logged("placement driver started", "address");
     let options = ClientOptions {
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
         ..ClientOptions::default()
     };
     RawClient::connect(&[pd], options).await.expect("connect")
@@ -61,7 +61,7 @@ fn small_memtables(dir: &Path) -> String {
 
 /// Starts a server on corrupt data and reads every key, each within `deadline`. Returns the error from startup or from a failed
 /// read, or `None` if all values were read. Panics if a read returns a wrong value.
-fn told_damage(dir: &Path, deadline: Duration) -> Option<String> {
+fn read_error(dir: &Path, deadline: Duration) -> Option<String> {
     let mut server = Server::start(dir, &[]);
     let ready = must("it serves or ends", || match server.child.try_wait().expect("a child") {
         Some(_) => Some(false),
@@ -72,14 +72,14 @@ fn told_damage(dir: &Path, deadline: Duration) -> Option<String> {
         return failed_read;
     }
     let status = server.wait();
-    let told = server.told();
-    assert_eq!(status.code(), Some(2), "{told:#?}");
+    let reported = server.messages();
+    assert_eq!(status.code(), Some(2), "{reported:#?}");
     assert_eq!(
-        told.iter().filter(|line| line.starts_with("ferrite: ")).count(),
+        reported.iter().filter(|line| line.starts_with("ferrite: ")).count(),
         1,
-        "{told:#?}"
+        "{reported:#?}"
     );
-    Some(told.join("\n"))
+    Some(reported.join("\n"))
 }
 
 async fn check(server: &mut Server, deadline: Duration) -> Result<(), String> {
@@ -133,7 +133,7 @@ fn pd_starts_without_its_corrupt_store() {
     let engine = dir.path().join("store/engine");
     std::fs::remove_dir_all(&engine).expect("a directory");
     std::fs::write(&engine, "no directory").expect("a file");
-    assert_refused(&run_in(dir.path(), &[]), "use --role pd to start only PD");
+    assert_rejected(&run_in(dir.path(), &[]), "use --role pd to start only PD");
     let mut alone = Server::start(dir.path(), &["--role", "pd"]);
     alone.logged("placement driver started", "address");
 }
@@ -146,7 +146,7 @@ fn data_of_another_api_version() {
     drop(server);
     let output = run_in(dir.path(), &["--api-version", "v2"]);
     let at = dir.path().display();
-    assert_refused(
+    assert_rejected(
         &output,
         &format!("data directory {at}/store holds data of API version v1, not v2; start with --api-version v1"),
     );
@@ -161,12 +161,12 @@ fn data_of_another_cluster() {
     let mut cluster = Server::start(other.path(), &[]);
     let pd = cluster.logged("placement driver started", "address");
     let output: Output = run_in(dir.path(), &["--join", &pd]);
-    let said = crate::stderr(&output);
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    let last = said.lines().last().unwrap_or_default();
+    let message = crate::stderr(&output);
+    assert_eq!(output.status.code(), Some(2), "{message}");
+    let last = message.lines().last().unwrap_or_default();
     assert!(
         last.contains("belongs to cluster") && last.contains("join with another --data-dir"),
-        "{said}"
+        "{message}"
     );
 }
 
@@ -181,11 +181,11 @@ fn corrupt_raft_log_tail_is_detected() {
     let end = bytes.iter().rposition(|byte| *byte != 0).expect("it is not empty");
     for offset in [end, end - 100, end - 2_000, end - 40_000] {
         flip(&file, offset);
-        let told = told_damage(dir.path(), BRIEFLY).unwrap_or_default();
-        assert!(told.contains("raft log"), "offset {offset} of {end}: {told}");
+        let reported = read_error(dir.path(), SHORT_DEADLINE).unwrap_or_default();
+        assert!(reported.contains("raft log"), "offset {offset} of {end}: {reported}");
         std::fs::write(&file, &bytes).expect("mend the log");
     }
-    assert_eq!(told_damage(dir.path(), PATIENCE), None, "the mended log serves");
+    assert_eq!(read_error(dir.path(), TIMEOUT), None, "the repaired log is readable");
 }
 
 /// The last write is only in the Raft log, so the engine cannot detect that it is missing.
@@ -199,8 +199,8 @@ fn corrupt_last_write_is_detected() {
     let bytes = std::fs::read(&file).expect("read the log");
     let at = bytes.windows(VALUE_BYTES).rposition(|part| part == value(0).as_bytes());
     flip(&file, at.expect("the value is in the log"));
-    let told = told_damage(dir.path(), BRIEFLY).unwrap_or_default();
-    assert!(told.contains("was synced up to byte"), "{told}");
+    let reported = read_error(dir.path(), SHORT_DEADLINE).unwrap_or_default();
+    assert!(reported.contains("was synced up to byte"), "{reported}");
 }
 
 /// Flips one bit in the middle of each of the engine's largest files.
@@ -215,17 +215,17 @@ fn a_flipped_bit_in_data_files() {
     let mut unnoticed = Vec::new();
     for (size, file) in &tables {
         // Work on a copy, because a running server may replace the files that are to be corrupted next.
-        let damaged = tempfile::tempdir().expect("a temporary directory");
-        copy(dir.path(), damaged.path());
+        let corrupted = tempfile::tempdir().expect("a temporary directory");
+        copy(dir.path(), corrupted.path());
         let name = file.strip_prefix(dir.path()).expect("found below it");
         let offset = *size as usize / 2;
-        flip(&damaged.path().join(name), offset);
-        let told = told_damage(damaged.path(), BRIEFLY);
-        println!("{}: {told:?}", name.display());
-        match told {
-            Some(told) => assert!(
-                told.contains("corrupt") || told.contains("damaged"),
-                "{}: {told}",
+        flip(&corrupted.path().join(name), offset);
+        let reported = read_error(corrupted.path(), SHORT_DEADLINE);
+        println!("{}: {reported:?}", name.display());
+        match reported {
+            Some(reported) => assert!(
+                reported.contains("corrupt") || reported.contains("damaged"),
+                "{}: {reported}",
                 name.display()
             ),
             None => unnoticed.push(name),
@@ -233,8 +233,8 @@ fn a_flipped_bit_in_data_files() {
     }
     // All values were correct, so one file may never have been read: an SST left over from the shutdown, or one whose data is
     // also in the log.
-    assert!(unnoticed.len() <= 1, "nobody noticed the flipped bits in {unnoticed:?}");
-    assert_eq!(told_damage(dir.path(), PATIENCE), None, "the files without damage serve");
+    assert!(unnoticed.len() <= 1, "flipped bits went undetected in {unnoticed:?}");
+    assert_eq!(read_error(dir.path(), TIMEOUT), None, "the intact files are readable");
 }
 
 /// Copies a directory recursively.

@@ -39,8 +39,8 @@ impl Etcd {
         command.args(["--initial-cluster", &format!("one={peer_url}")]);
         let address = client.to_string();
         let child = command.spawn().expect("it is installed");
-        let deadline = MonoTime::now() + PATIENCE;
-        while !status(&address).await.is_ok_and(|told| told.leader != 0) {
+        let deadline = MonoTime::now() + TIMEOUT;
+        while !status(&address).await.is_ok_and(|reported| reported.leader != 0) {
             assert!(MonoTime::now() < deadline, "etcd does not start");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -149,7 +149,7 @@ impl Random {
         } else {
             self.some_revision()
         };
-        let (target, told) = match self.rng.random_range(0..5) {
+        let (target, reported) = match self.rng.random_range(0..5) {
             0 => (0, TargetUnion::Version(number)),
             1 => (1, TargetUnion::CreateRevision(number)),
             2 => (2, TargetUnion::ModRevision(number)),
@@ -161,7 +161,7 @@ impl Random {
             target,
             key: self.key(),
             range_end: if self.flag() { self.end() } else { Bytes::new() },
-            target_union: Some(told).filter(|_| !self.rng.random_ratio(1, 20)),
+            target_union: Some(reported).filter(|_| !self.rng.random_ratio(1, 20)),
         }
     }
 
@@ -211,13 +211,13 @@ macro_rules! both {
         let ours = $client::new(ours.clone()).$method(request.clone()).await;
         let theirs = $client::new(theirs.clone()).$method(request.clone()).await;
         let [ours, theirs] = [ours, theirs].map(|answer| {
-            let told = answer.map(|answer| {
+            let reported = answer.map(|answer| {
                 let mut answer = answer.into_inner();
                 strip(&mut answer.header);
                 $normal(&mut answer);
                 answer
             });
-            told.map_err(|error| (error.code(), error.message().to_owned()))
+            reported.map_err(|error| (error.code(), error.message().to_owned()))
         });
         assert_eq!(ours, theirs, "ours and etcd's answer to {request:#?}");
         ours.ok().and_then(|answer| answer.header).map(|header| header.revision)
@@ -238,7 +238,7 @@ async fn watched(channel: &Channel, wanted: WatchCreateRequest, last: i64, least
     });
     let requests = stream::iter([create(wanted)]).chain(asks);
     let mut answers = client.watch(requests).await.expect("a stream").into_inner();
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     let mut events = Vec::new();
     loop {
         let answer = answers.message().await.expect("it goes on").expect("an answer");
@@ -267,7 +267,7 @@ async fn random_requests_get_the_same_responses_as_from_etcd() {
     let mut random = Random { rng, revision: 1 };
     let mut compacted = 1;
     for _ in 0..requests {
-        let told = match random.rng.random_range(0..40) {
+        let reported = match random.rng.random_range(0..40) {
             0..10 => both!(channels, KvClient, put, random.put(), |_: &mut PutResponse| {}),
             10..14 => both!(
                 channels,
@@ -305,9 +305,9 @@ async fn random_requests_get_the_same_responses_as_from_etcd() {
                     LeaseClient,
                     lease_time_to_live,
                     ask,
-                    |told: &mut LeaseTimeToLiveResponse| {
-                        told.ttl = told.ttl.min(0);
-                        told.keys.sort();
+                    |reported: &mut LeaseTimeToLiveResponse| {
+                        reported.ttl = reported.ttl.min(0);
+                        reported.keys.sort();
                     }
                 )
             }
@@ -316,8 +316,8 @@ async fn random_requests_get_the_same_responses_as_from_etcd() {
                 LeaseClient,
                 lease_leases,
                 LeaseLeasesRequest {},
-                |told: &mut LeaseLeasesResponse| {
-                    told.leases.sort_by_key(|lease| lease.id);
+                |reported: &mut LeaseLeasesResponse| {
+                    reported.leases.sort_by_key(|lease| lease.id);
                 }
             ),
             _ => {
@@ -332,7 +332,7 @@ async fn random_requests_get_the_same_responses_as_from_etcd() {
                 both!(channels, KvClient, compact, compact, |_: &mut CompactionResponse| {})
             }
         };
-        random.revision = told.unwrap_or(random.revision).max(random.revision);
+        random.revision = reported.unwrap_or(random.revision).max(random.revision);
     }
     for _ in 0..10 {
         let wanted = WatchCreateRequest {

@@ -10,11 +10,11 @@ use bytes::Bytes;
 use client::{Api, Error, Hint, Keyspace, LockWait, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 
-use super::common::PATIENCE;
-use super::registry::optimistic;
-use super::{Setup, connect_own, must_become};
+use super::common::TIMEOUT;
+use super::tikv_crate::optimistic;
+use super::{Setup, connect_ferrite, wait_until};
 
-fn ways() -> [TxnOptions; 4] {
+fn commit_modes() -> [TxnOptions; 4] {
     let causal = TxnOptions {
         causal: true,
         ..Default::default()
@@ -45,14 +45,14 @@ async fn now(client: &TxnClient) -> Ts {
 }
 
 async fn commits(client: &TxnClient) {
-    for (round, way) in ways().into_iter().enumerate() {
+    for (round, mode) in commit_modes().into_iter().enumerate() {
         let value = &*format!("v{round}");
         for pairs in [
             vec![("a", value), ("b", value)],
             vec![("a", value), ("h", value), ("z", value)],
         ] {
             let before = now(client).await;
-            let commit_ts = must_write(client, way.clone(), &pairs).await;
+            let commit_ts = must_write(client, mode.clone(), &pairs).await;
             for (key, _) in &pairs {
                 assert_eq!(
                     get(client, commit_ts, key).await,
@@ -71,7 +71,7 @@ async fn commits(client: &TxnClient) {
 /// Tests single-call writes. They are atomic, are ordered after earlier commits, and succeed despite concurrent writers.
 async fn writes_in_one_call(client: &TxnClient) {
     let value = |text: &str| Some(Bytes::copy_from_slice(text.as_bytes()));
-    for options in ways() {
+    for options in commit_modes() {
         let before = must_write(client, options.clone(), &[("one/a", "old"), ("one/z", "old")]).await;
         let changes = vec![("one/a".into(), None), ("one/z".into(), value("new"))];
         let written = client
@@ -134,13 +134,13 @@ async fn scans(client: &TxnClient) {
 }
 
 async fn conflicts(client: &TxnClient) {
-    for way in [TxnOptions::default(), TxnOptions::two_phase()] {
-        let mut first = client.begin(way.clone());
+    for mode in [TxnOptions::default(), TxnOptions::two_phase()] {
+        let mut first = client.begin(mode.clone());
         assert!(first.start_ts().await.expect("begins") > Ts(0));
         first.put("conflict", "1").await.expect("put");
         first.put("qconflict", "1").await.expect("put");
-        let commit_ts = must_write(client, way, &[("conflict", "2"), ("qconflict", "2")]).await;
-        let lost = first.commit().await.expect_err("somebody was faster");
+        let commit_ts = must_write(client, mode, &[("conflict", "2"), ("qconflict", "2")]).await;
+        let lost = first.commit().await.expect_err("another transaction committed first");
         assert!(
             matches!(lost, Error::WriteConflict { conflict_commit_ts, .. } if conflict_commit_ts == commit_ts),
             "{lost:?}"
@@ -163,13 +163,13 @@ async fn pessimistic_locks(client: &TxnClient) {
     let mut holder = client.begin(TxnOptions::pessimistic());
     holder.put("held", "1").await.expect("put");
     let held_since = holder.start_ts().await.expect("has begun");
-    let hasty = TxnOptions {
+    let impatient = TxnOptions {
         lock_wait: LockWait::No,
         ..TxnOptions::pessimistic()
     };
-    let error = client.begin(hasty).put("held", "2").await.expect_err("is locked");
+    let error = client.begin(impatient).put("held", "2").await.expect_err("is locked");
     assert!(
-        matches!(error, Error::Locked { holder: told, .. } if told == held_since),
+        matches!(error, Error::Locked { holder: reported, .. } if reported == held_since),
         "{error:?}"
     );
     // A waiter gets the lock when it is released, and reads the value that the holder committed.
@@ -204,8 +204,8 @@ async fn deadlock(client: &TxnClient) {
     };
     let (first, second) = (ends(first, "qdead"), ends(second, "hdead"));
     let outcomes = [first.await.expect("no panic"), second.await.expect("no panic")];
-    let told: Vec<_> = outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).collect();
-    assert!(matches!(told[..], [Error::Deadlock { .. }]), "{outcomes:?}");
+    let reported: Vec<_> = outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).collect();
+    assert!(matches!(reported[..], [Error::Deadlock { .. }]), "{outcomes:?}");
 }
 
 /// The deadlock detector runs on the leader of the first region. It first receives waits from two other stores, and then moves to
@@ -242,8 +242,8 @@ fn amount(value: &Bytes) -> i64 {
 async fn bank(client: &TxnClient) {
     const ACCOUNTS: [&str; 6] = ["bank0", "bank1", "hbank0", "hbank1", "zbank0", "zbank1"];
     must_write(client, TxnOptions::default(), &ACCOUNTS.map(|account| (account, "100"))).await;
-    let transfer = |client: TxnClient, way: TxnOptions, from: usize, to: usize| async move {
-        let mut txn = client.begin(way);
+    let transfer = |client: TxnClient, mode: TxnOptions, from: usize, to: usize| async move {
+        let mut txn = client.begin(mode);
         for (account, change) in [(from, -1), (to, 1)] {
             let value = txn.get_for_update(ACCOUNTS[account]).await?.expect("accounts are not closed");
             txn.put(ACCOUNTS[account], (amount(&value) + change).to_string()).await?;
@@ -252,14 +252,14 @@ async fn bank(client: &TxnClient) {
     };
     let tellers: Vec<_> = (0..6)
         .map(|teller: usize| {
-            let (client, way) = (client.clone(), ways()[teller % 4].clone());
+            let (client, mode) = (client.clone(), commit_modes()[teller % 4].clone());
             tokio::spawn(async move {
                 for turn in 0..20 {
                     let (from, to) = ((teller + turn) % 6, (teller + turn * 5 + 1) % 6);
                     if from == to {
                         continue;
                     }
-                    while let Err(error) = transfer(client.clone(), way.clone(), from, to).await {
+                    while let Err(error) = transfer(client.clone(), mode.clone(), from, to).await {
                         assert_eq!(error.hint(), Hint::RetryTransaction, "{error:?}");
                     }
                 }
@@ -279,13 +279,13 @@ async fn bank(client: &TxnClient) {
     }
 }
 
-async fn collection(client: &TxnClient) {
+async fn garbage_collection(client: &TxnClient) {
     must_write(client, TxnOptions::default(), &[("old", "1")]).await;
     let before = now(client).await;
     must_write(client, TxnOptions::default(), &[("old", "2")]).await;
     let safe_point = now(client).await;
     assert!(client.gc(safe_point).await.expect("gc") >= safe_point);
-    must_become("an old version is collected", async || {
+    wait_until("an old version is collected", async || {
         let read = client.snapshot(before).get("old").await;
         read.is_err_and(|error| error.to_string().contains("older than"))
     })
@@ -302,7 +302,7 @@ async fn whole_api(setup: &Setup) {
     conflicts(&client).await;
     pessimistic_locks(&client).await;
     bank(&client).await;
-    collection(&client).await;
+    garbage_collection(&client).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -350,13 +350,13 @@ async fn ctl_mvcc_and_locks() {
     assert_eq!((&rows[2]["value"], &rows[3]["value"]), (&"1".into(), &long.as_str().into()));
     // The human-readable output has a header and one line per row.
     for (args, head, lines) in [(&["mvcc", "a"][..], "commit_ts", 4), (&["locks"], "primary", 2)] {
-        let told = String::from_utf8(setup.cluster.ctl(args).stdout).expect("text");
-        let told: Vec<_> = told.lines().map(str::to_lowercase).collect();
+        let reported = String::from_utf8(setup.cluster.ctl(args).stdout).expect("text");
+        let reported: Vec<_> = reported.lines().map(str::to_lowercase).collect();
         assert!(
-            told[0].contains(head) && told[1].contains(&held_since.to_string()),
-            "{told:#?}"
+            reported[0].contains(head) && reported[1].contains(&held_since.to_string()),
+            "{reported:#?}"
         );
-        assert_eq!(told.len(), 1 + lines, "{told:#?}");
+        assert_eq!(reported.len(), 1 + lines, "{reported:#?}");
     }
 
     let waiter = {
@@ -370,7 +370,7 @@ async fn ctl_mvcc_and_locks() {
         })
     };
     let mut rows = Vec::new();
-    must_become("a wait is told", async || {
+    wait_until("the wait is reported", async || {
         rows = ctl_json(&setup, &["locks"]);
         rows.iter().any(|row| row.get("waiter").is_some())
     })
@@ -406,12 +406,12 @@ async fn keyspaces_keep_transactions_apart() {
     assert_eq!(ctl_json(&setup, &["keyspace", "create", "shop"]).len(), 1);
     let endpoints = setup.cluster.endpoints();
     let first = setup.own().await;
-    let shop = connect_own(&endpoints, &Api::V2(Keyspace::Name("shop".into()))).await;
+    let shop = connect_ferrite(&endpoints, &Api::V2(Keyspace::Name("shop".into()))).await;
     must_write(&first, TxnOptions::default(), &[("z", "first"), ("zz", "first")]).await;
     let written = must_write(&shop, TxnOptions::default(), &[("z", "shop")]).await;
     assert_eq!(get(&first, written, "z").await.expect("is there"), "first");
 
-    let config = tikv_client::Config::default().with_timeout(PATIENCE).with_keyspace("shop");
+    let config = tikv_client::Config::default().with_timeout(TIMEOUT).with_keyspace("shop");
     let theirs = tikv_client::TransactionClient::new_with_config(endpoints, config).await;
     let mut txn = (theirs.expect("connects").begin_with_options(optimistic()).await).expect("begins");
     let all = txn.scan("a".to_owned().."zzz".to_owned(), 10).await.expect("scans");
