@@ -138,3 +138,20 @@ fn the_keys_of_a_dead_memcached_are_misses_in_a_multi_get() {
     }
     assert_eq!(client.bytes(24)[..2], [0x81, 0x0a]);
 }
+
+#[test]
+fn a_failing_server_leaves_the_ring_and_comes_back_after_probes() {
+    let mut servers = [redis(), redis(), redis()];
+    let options = "hash = \"murmur\"\neject = true\nprobe-interval = \"50ms\"\neject-failures = 2";
+    let proxy = Proxy::start(&pool(&servers.each_ref(), options));
+    let mut client = proxy.client();
+    servers[1].process.kill();
+    let mut all_work = || (0..60).all(|number| client.ask(&format!("SET k{number} 1")) == "OK");
+    eventually("others have its keys", &mut all_work);
+    let port = servers[1].port;
+    let back = redis_at(port, &[]);
+    eventually("it has keys again", || {
+        all_work();
+        Client::connect(&back.addr).ask("DBSIZE") != "0"
+    });
+}

@@ -1,9 +1,11 @@
 //! Tests the proxy in front of real servers: Debian's redis-server, memcached and nutcracker.
 
 mod admin;
+mod backpressure;
 mod channels;
 mod clients;
 mod cluster;
+mod connections;
 mod dedicated;
 mod failover;
 mod ferrite;
@@ -14,14 +16,18 @@ mod limits;
 mod listeners;
 mod memcached;
 mod migration;
+mod mirror;
+mod modules;
 mod observability;
-mod operation;
 mod parser;
 mod pipelines;
 mod redis;
+mod reload;
 mod seeds;
 mod sentinel;
 mod server_info;
 mod start;
+mod tls;
 mod transactions;
 mod twemproxy;
+mod users;

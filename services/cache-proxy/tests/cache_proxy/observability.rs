@@ -70,3 +70,67 @@ fn a_reload_on_sighup_is_logged_as_json() {
         })
     });
 }
+
+#[test]
+fn activity_appears_in_hotkeys_slowlog_and_metrics() {
+    let server = redis();
+    let config = pool(&[&server], "admin = true").replace(
+        "threads = 2",
+        "threads = 2\nadmin-addr = \"127.0.0.1:0\"\nslow = \"30ms\"\nbig = \"1KiB\"",
+    );
+    let proxy = Proxy::start(&config);
+    let mut client = proxy.client();
+    client.ask("CLIENT SETNAME watcher");
+    for number in 0..2000 {
+        client.ask(&format!("SET cold{number} 1"));
+        client.ask("GET hot");
+    }
+    client.ask(&format!("SET big {}", "x".repeat(2000)));
+    client.ask("BLPOP nothing 0.1");
+    assert!(client.ask("LPUSH big x").starts_with("!WRONGTYPE"));
+    assert!(client.ask("HOTKEYS 1").starts_with("[hot "));
+    assert!(client.ask("HOTKEYS BIG").starts_with("[big "));
+    assert!(client.ask("SLOWLOG GET").contains("[blpop nothing]"));
+    assert!(client.ask("INFO stats").contains("total_commands_processed:40"));
+    assert!(client.ask("DBSIZE").parse::<i64>().expect("a number") > 1000);
+    assert_eq!(client.ask("KEYS big"), "[big]");
+    assert_eq!(client.ask("CONFIG SET maxmemory-policy allkeys-lru"), "OK");
+    let mut cursor = "0".to_owned();
+    let mut seen = 0;
+    loop {
+        let page = client.ask(&format!("SCAN {cursor} COUNT 500"));
+        let mut words = page
+            .trim_matches(['[', ']'])
+            .split([' ', '['])
+            .filter(|word| !word.is_empty());
+        cursor = words.next().expect("a cursor").into();
+        seen += words.count();
+        if cursor == "0" {
+            break;
+        }
+    }
+    assert!(seen > 1000, "{seen}");
+    assert_eq!(client.ask("FLUSHALL"), "OK");
+    assert_eq!(client.ask("DBSIZE"), "0");
+    let page = http(&proxy.addrs[1], "/metrics");
+    assert!(
+        page.contains("ferrite_cache_proxy_request_seconds_count{pool=\"main\",command=\"get\"} 2000"),
+        "{page}"
+    );
+    let of_server = |figure: &str| {
+        let name = format!(
+            "ferrite_cache_proxy_server_{figure}{{pool=\"main\",server=\"{}\"}} ",
+            server.addr
+        );
+        let value = page.lines().find_map(|line| line.strip_prefix(&name)).expect("is there");
+        value.parse::<f64>().expect("a number")
+    };
+    assert_eq!((of_server("healthy"), of_server("errors_total")), (1.0, 1.0));
+    // Every request except the blocking one has a latency.
+    assert!(of_server("seconds_count") > 4000.0 && of_server("seconds_sum") > 0.0);
+    assert!(http(&proxy.addrs[1], "/healthz").contains("200 OK"));
+    let mut other = proxy.client();
+    let id = client.ask("CLIENT ID");
+    assert_eq!(other.ask(&format!("CLIENT KILL ID {id}")), "1");
+    assert!(client.is_closed());
+}

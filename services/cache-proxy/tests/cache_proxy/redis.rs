@@ -249,3 +249,16 @@ fn disconnecting_mid_frame_does_not_affect_other_clients() {
         assert_eq!(steady.ask("GET mine"), number.to_string());
     }
 }
+
+#[test]
+fn random_distribution_uses_every_server() {
+    let servers = [redis(), redis(), redis()];
+    let proxy = Proxy::start(&pool(&servers.each_ref(), "distribution = \"random\""));
+    let mut client = proxy.client();
+    eventually("each server has the key", || {
+        assert_eq!(client.ask("SET k 1"), "OK");
+        let has = |server: &Server| Client::connect(&server.addr).ask("EXISTS k") == "1";
+        servers.iter().all(has)
+    });
+    assert_eq!(client.ask("GET k"), "1");
+}

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
+use chassis::Configuration as _;
 use rustix::process::Signal;
 
 use crate::harness::*;
@@ -108,4 +109,40 @@ fn the_io_uring_key_is_accepted_and_ignored() {
     assert!(!targets.any(|target| target.to_string_lossy().contains("io_uring")));
     std::fs::write(&proxy.file, config(false)).expect("writes");
     eventually("the file is reloaded", || proxy.log().contains("configuration reloaded"));
+}
+
+#[test]
+fn the_command_line_checks_and_converts() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let run = |args: &[&str]| {
+        let ran = std::process::Command::new(env!("CARGO_BIN_EXE_ferrite-cache-proxy"))
+            .args(args)
+            .output();
+        let ran = ran.expect("runs");
+        let text = |bytes| String::from_utf8(bytes).expect("is text");
+        (ran.status.code(), text(ran.stdout), text(ran.stderr))
+    };
+    let file = |name: &str, text: &str| {
+        let path = dir.path().join(name);
+        std::fs::write(&path, text).expect("writes");
+        path.to_str().expect("is text").to_owned()
+    };
+    let bad = file("bad.toml", "[[pools]]\nname = \"a\"\nlisten = \"x\"\nhash-tag = \"{\"\n");
+    let (code, _, output) = run(&["serve", "--config", &bad, "--check-config"]);
+    assert_eq!(code, Some(1));
+    for key in ["listen", "hash-tag", "servers"] {
+        assert!(output.contains(key), "{key} not in {output}");
+    }
+    let yaml = file(
+        "nutcracker.yml",
+        "alpha:\n  listen: 127.0.0.1:22121\n  hash: crc32a\n  distribution: modula\n  redis: true\n  timeout: 400\n  servers:\n   - 10.0.0.1:6379:1 one\n",
+    );
+    let (code, made, _) = run(&["convert", &yaml]);
+    assert_eq!(code, Some(0));
+    let made = file("made.toml", &made);
+    let (code, _, output) = run(&["serve", "--config", &made, "--check-config"]);
+    assert_eq!(code, Some(0), "{output}");
+    let config = cache_proxy::config::Config::load(std::path::Path::new(&made)).expect("reads");
+    assert_eq!(config.pools[0].servers, ["10.0.0.1:6379:1 one"]);
+    assert_eq!(config.pools[0].hash, cache_proxy::hash::Hash::Crc32a);
 }

@@ -1,0 +1,95 @@
+//! TLS for clients and for servers.
+
+use std::io::Read as _;
+
+use crate::harness::*;
+
+/// Writes a new self-signed certificate and its key to `dir`, and returns their paths.
+fn certificate(dir: &std::path::Path, name: &str) -> [String; 2] {
+    let made = rcgen::generate_simple_self_signed(vec!["localhost".into(), "127.0.0.1".into()]).expect("makes");
+    let (cert, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
+    std::fs::write(&cert, made.cert.pem()).expect("writes");
+    std::fs::write(&key, made.signing_key.serialize_pem()).expect("writes");
+    [cert, key].map(|path| path.to_str().expect("is text").to_owned())
+}
+
+/// Starts a server that also accepts TLS, and returns its TLS port.
+fn redis_with_tls(cert: &str, key: &str) -> (Server, String) {
+    let port = free_port().to_string();
+    let server = redis_with(&[
+        "--tls-port",
+        &port,
+        "--tls-cert-file",
+        cert,
+        "--tls-key-file",
+        key,
+        "--tls-ca-cert-file",
+        cert,
+        "--tls-auth-clients",
+        "no",
+    ]);
+    (server, port)
+}
+
+#[test]
+fn a_server_whose_certificate_is_not_trusted_is_sent_nothing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let ([cert, key], [other, _]) = (certificate(dir.path(), "server"), certificate(dir.path(), "other"));
+    let (server, port) = redis_with_tls(&cert, &key);
+    let mut direct = Client::connect(&server.addr);
+    // Once it replies, it listens on both ports.
+    assert_eq!(direct.ask("PING"), "PONG");
+    let set_trusting = |authority: &str| {
+        let config = pool(&[&server], &format!("server-tls = true\nserver-tls-ca = {authority:?}"));
+        let proxy = Proxy::start(&config.replace(&server.addr, &format!("127.0.0.1:{port}")));
+        proxy.client().ask("SET a 1")
+    };
+    let rejected = set_trusting(&other);
+    assert!(
+        rejected.starts_with("!ERR server") && rejected.contains("certificate"),
+        "{rejected}"
+    );
+    assert_eq!(direct.ask("EXISTS a"), "0");
+    assert_eq!(set_trusting(&cert), "OK");
+}
+
+#[test]
+fn tls_on_both_sides() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let make = |name: &str| certificate(dir.path(), name);
+    let ([server_cert, server_key], [cert, key]) = (make("server"), make("proxy"));
+    let (server, port) = redis_with_tls(&server_cert, &server_key);
+    let config = pool(
+        &[&server],
+        &format!("server-tls = true\nserver-tls-ca = {server_cert:?}\ntls-certificate = {cert:?}\ntls-key = {key:?}"),
+    )
+    .replace(&server.addr, &format!("127.0.0.1:{port}"));
+    let proxy = Proxy::start(&config);
+    let proxy_port = proxy.addrs[0].rsplit(':').next().expect("a port");
+    let tool = program("redis-cli", "redis-tools");
+    let ask = |words: &[&str]| {
+        let ran = std::process::Command::new(&tool)
+            .args(["-h", "127.0.0.1", "-p", proxy_port, "--tls", "--cacert", &cert])
+            .args(words)
+            .output();
+        String::from_utf8_lossy(&ran.expect("runs").stdout).trim().to_owned()
+    };
+    assert_eq!(ask(&["SET", "a", "1"]), "OK");
+    assert_eq!(ask(&["GET", "a"]), "1");
+    // Replace the certificate. Clients that trust only the new one must be served.
+    make("proxy");
+    eventually("the new certificate is presented", || ask(&["GET", "a"]) == "1");
+    // Once client certificates are required, a client without one is rejected.
+    let [own, own_key] = make("client");
+    let guarded = config.clone() + &format!("tls-client-ca = {own:?}\n");
+    std::fs::write(&proxy.file, guarded).expect("writes");
+    proxy.process.signal(rustix::process::Signal::HUP);
+    eventually("a certificate is asked for", || ask(&["GET", "a"]) != "1");
+    assert_eq!(ask(&["--cert", &own, "--key", &own_key, "GET", "a"]), "1");
+    // A client without TLS is rejected.
+    let mut bare = proxy.client();
+    bare.send(b"PING\r\n");
+    let mut first = [0u8; 1];
+    let count = bare.io.read(&mut first).unwrap_or(0);
+    assert!(count == 0 || first != *b"+");
+}
