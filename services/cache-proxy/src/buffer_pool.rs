@@ -40,11 +40,11 @@ fn grow(buffer: &mut Vec<u8>, more: usize) {
     }
     let mut larger = take(len);
     larger.extend_from_slice(buffer);
-    give(std::mem::replace(buffer, larger));
+    recycle(std::mem::replace(buffer, larger));
 }
 
 /// Returns a buffer to the pool and discards its contents.
-pub fn give(mut buffer: Vec<u8>) {
+pub fn recycle(mut buffer: Vec<u8>) {
     buffer.clear();
     let capacity = buffer.capacity();
     let Some(size) = (capacity / SIZE_MIN).checked_ilog2() else {
@@ -75,7 +75,7 @@ mod tests {
         let large = take(5000);
         let (at, bytes) = (large.as_ptr(), large.capacity());
         assert_eq!(bytes, 8 * SIZE_MIN);
-        give(large);
+        recycle(large);
         assert_eq!(take(0).capacity(), SIZE_MIN);
         assert_eq!(take(8 * SIZE_MIN + 1).capacity(), 16 * SIZE_MIN);
         assert_eq!(take(usize::MAX).capacity(), CAPACITY_MAX);
@@ -99,10 +99,10 @@ mod tests {
         let buffers: Vec<Vec<u8>> = (0..100).map(|_| take(64 * SIZE_MIN)).collect();
         let small = take(0);
         let at = small.as_ptr();
-        buffers.into_iter().for_each(give);
-        give(small);
-        give(Vec::with_capacity(1000 * SIZE_MIN));
-        give(Vec::new());
+        buffers.into_iter().for_each(recycle);
+        recycle(small);
+        recycle(Vec::with_capacity(1000 * SIZE_MIN));
+        recycle(Vec::new());
         FREE.with_borrow(|free| {
             let kept: usize = free.iter().flatten().map(Vec::capacity).sum();
             assert_eq!(kept, KEPT_MAX + SIZE_MIN);

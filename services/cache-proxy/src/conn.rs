@@ -121,7 +121,7 @@ pub enum ConnError {
     #[error("unexpected reply")]
     UnexpectedReply,
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     #[error("no longer needed")]
     Dropped,
 }
@@ -288,7 +288,7 @@ impl Conn {
         // than sending none of it.
         if inner.pending.len() >= node.in_flight_max.get() && !self.is_dedicated {
             drop(inner);
-            node.stats.refused.add(1);
+            node.stats.rejected.add(1);
             return pending().fail(&format!("ERR server {} has too many requests in flight", node.addr));
         }
         node.stats.requests.add(1);

@@ -218,8 +218,8 @@ fn sent(words: &[&[u8]], block: &[u8]) -> Vec<u8> {
 /// Fuzzes the commands and replies of memcached's text protocol.
 pub fn memcached_text(data: &[u8]) {
     if let Some((key, line)) = frame::single_get(data) {
-        let is_alike = |command: &frame::Command<'_>| command.words == [b"get", key] && command.len == line.len();
-        assert!(matches!(frame::text(data, BYTES_MAX), Text::Command(command) if is_alike(&command)));
+        let is_same = |command: &frame::Command<'_>| command.words == [b"get", key] && command.len == line.len();
+        assert!(matches!(frame::text(data, BYTES_MAX), Text::Command(command) if is_same(&command)));
     }
     let all = read_all(data, || {
         |bytes: &[u8]| match frame::text(bytes, BYTES_MAX) {

@@ -131,7 +131,7 @@ impl Join {
                 }
                 out.push(b"END\r\n");
             }
-            JoinKind::Stats(opaque) => out.push(&stats::answer(&stats::sum(&self.parts), *opaque)),
+            JoinKind::Stats(opaque) => out.push(&stats::encode(&stats::sum(&self.parts), *opaque)),
         }
         false
     }

@@ -34,7 +34,7 @@ impl Link {
     }
 
     /// Sends a request and returns its raw RESP reply.
-    pub async fn ask(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
+    pub async fn call(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
         self.send(request).await?;
         let mut scanner = ReplyScanner::default();
         loop {
@@ -51,7 +51,7 @@ impl Link {
     pub async fn value(&mut self, args: &[&[u8]]) -> io::Result<Value> {
         let mut request = Vec::new();
         write::request(&mut request, args);
-        let reply = self.ask(&request).await?;
+        let reply = self.call(&request).await?;
         match Value::read(&reply) {
             Some(Value::Error(text)) => Err(io::Error::other(text)),
             Some(value) => Ok(value),

@@ -158,7 +158,7 @@ impl Early {
         out.with(|out| out.extend_from_slice(rest.get(..len as usize).unwrap_or_default()));
         self.count -= 1;
         if self.count == 0 {
-            buffer_pool::give(std::mem::take(&mut self.bytes));
+            buffer_pool::recycle(std::mem::take(&mut self.bytes));
         }
     }
 }

@@ -109,7 +109,7 @@ impl PoolStats {
 pub struct NodeStats {
     pub requests: Counter,
     pub failures: Counter,
-    pub refused: Counter,
+    pub rejected: Counter,
     pub timeouts: Counter,
     pub in_flight: Counter,
     pub connections: Counter,

@@ -163,7 +163,7 @@ const NODE_METRICS: &[NodeMetric] = &[
         "server_refused_total",
         "counter",
         "Requests rejected by in-flight-max.",
-        |stats| stats.refused.get(),
+        |stats| stats.rejected.get(),
     ),
     ("server_in_flight", "gauge", "Requests in flight to a server.", |stats| {
         stats.in_flight.get()

@@ -128,7 +128,7 @@ impl OutBuffer {
     /// Drops everything.
     pub fn clear(&mut self) {
         self.recent_len = self.small.len().max(self.recent_len - self.recent_len / 8);
-        buffer_pool::give(std::mem::take(&mut self.small));
+        buffer_pool::recycle(std::mem::take(&mut self.small));
         (self.large, self.written, self.len) = (VecDeque::new(), 0, 0);
     }
 

@@ -175,7 +175,7 @@ impl Node {
     }
 
     /// Returns a dedicated connection without state to the idle list.
-    pub fn give_back(&self, conn: Rc<Conn>) {
+    pub fn release(&self, conn: Rc<Conn>) {
         let mut idle = self.idle.borrow_mut();
         if idle.len() < IDLE_MAX && !conn.is_dead() && !self.is_retired.get() {
             idle.push(conn);

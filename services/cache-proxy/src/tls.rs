@@ -25,7 +25,7 @@ pub fn acceptor(config: &PoolConfig) -> Result<Option<Acceptor>, String> {
 }
 
 /// Returns the TLS options for server connections, if the pool uses TLS for them.
-pub fn of_servers(config: &PoolConfig) -> Option<ClientOptions> {
+pub fn client_options(config: &PoolConfig) -> Option<ClientOptions> {
     if !config.server_tls || config.server_tls_ca.as_os_str().is_empty() {
         return None;
     }
@@ -41,7 +41,7 @@ pub fn of_servers(config: &PoolConfig) -> Option<ClientOptions> {
 
 /// Returns the TLS connector for servers, if the pool uses TLS for them.
 pub fn connector(config: &PoolConfig) -> Result<Option<Connector>, String> {
-    let options = of_servers(config);
+    let options = client_options(config);
     options
         .map(|options| Connector::new(&options, &[]).map_err(describe))
         .transpose()

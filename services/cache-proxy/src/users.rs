@@ -165,11 +165,11 @@ impl User {
             if self.matches_cached(&password) {
                 return true;
             }
-            let is_right = self.secret.as_ref().is_some_and(|secret| secret.verify(&password));
-            if is_right {
+            let is_valid = self.secret.as_ref().is_some_and(|secret| secret.verify(&password));
+            if is_valid {
                 self.known.get_or_init(|| fast_digest(&password));
             }
-            is_right
+            is_valid
         });
         checked.await.unwrap_or(false)
     }

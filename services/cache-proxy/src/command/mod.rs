@@ -64,7 +64,7 @@ pub enum Handling {
     /// In admin mode, scans one server at a time.
     Scan,
     /// Cannot work through a proxy.
-    Refuse,
+    Reject,
 }
 
 const HANDLINGS: &[(&str, Handling, &str)] = &[
@@ -92,7 +92,7 @@ const HANDLINGS: &[(&str, Handling, &str)] = &[
     ("every", Handling::Every, "to every server"),
     ("every-join", Handling::EveryJoin, "to every server, lists joined"),
     ("scan", Handling::Scan, "admin mode: one server at a time"),
-    ("refuse", Handling::Refuse, "refused"),
+    ("refuse", Handling::Reject, "refused"),
 ];
 
 /// Where the keys begin.

@@ -181,8 +181,8 @@ impl PoolConfig {
             },
         );
         let has_users = self.protocol == Protocol::Redis && !self.users.is_empty();
-        let is_guarded = has_users && self.users.iter().all(|user| !user.password.is_empty());
-        let is_open = address.is_public() && !is_guarded && self.tls_client_ca.as_os_str().is_empty();
+        let requires_password = has_users && self.users.iter().all(|user| !user.password.is_empty());
+        let is_open = address.is_public() && !requires_password && self.tls_client_ca.as_os_str().is_empty();
         errors.require(!is_open || allow_insecure, || {
             format!(
                 "pool {:?}: listen = {:?} is reachable from other machines and requires no password: add users with passwords (Redis \

@@ -39,18 +39,18 @@ async fn open(conn: &Conn, plan: &PoolPlan) -> Result<Stream, ConnError> {
         conn.node.lacks_ms.set(!supports_ms(&version));
         // An `ms` may have been queued during the handshake.
         if conn.node.lacks_ms.get() && conn.expects(Form::MetaStore) {
-            return Err(ConnError::Refused(NO_MS.into()));
+            return Err(ConnError::Rejected(NO_MS.into()));
         }
         return link.into_stream().ok_or(ConnError::UnexpectedReply);
     }
     for request in handshake_requests(conn, plan) {
         let reply = link
-            .ask(&request)
+            .call(&request)
             .await
-            .map_err(|error| ConnError::Refused(error.to_string()))?;
+            .map_err(|error| ConnError::Rejected(error.to_string()))?;
         if reply.first() == Some(&b'-') {
             let text = String::from_utf8_lossy(&reply);
-            return Err(ConnError::Refused(text.trim_start_matches('-').trim_end().to_owned()));
+            return Err(ConnError::Rejected(text.trim_start_matches('-').trim_end().to_owned()));
         }
     }
     link.into_stream().ok_or(ConnError::UnexpectedReply)
@@ -66,7 +66,7 @@ pub async fn dial(addr: &str, plan: &PoolPlan) -> Result<Stream, ConnError> {
     let Some(connector) = &plan.connector else {
         return Ok(Stream::Tcp(tcp));
     };
-    let name = crate::tls::server_name(addr, &plan.config.server_tls_name).map_err(ConnError::Refused)?;
+    let name = crate::tls::server_name(addr, &plan.config.server_tls_name).map_err(ConnError::Rejected)?;
     Ok(Stream::TlsClient(Box::new(connector.connect(name, tcp).await?)))
 }
 
@@ -74,7 +74,7 @@ pub async fn dial(addr: &str, plan: &PoolPlan) -> Result<Stream, ConnError> {
 fn handshake_requests(conn: &Conn, plan: &PoolPlan) -> Vec<Vec<u8>> {
     let config = &plan.config;
     let mut requests = Vec::new();
-    let mut ask = |args: &[&[u8]]| {
+    let mut add = |args: &[&[u8]]| {
         let mut request = Vec::new();
         write::request(&mut request, args);
         requests.push(request);
@@ -82,17 +82,17 @@ fn handshake_requests(conn: &Conn, plan: &PoolPlan) -> Vec<Vec<u8>> {
     let (user, password) = (config.server_user.as_bytes(), config.server_password.as_bytes());
     match (password.is_empty(), user.is_empty()) {
         (true, _) => {}
-        (false, true) => ask(&[b"AUTH", password]),
-        (false, false) => ask(&[b"AUTH", user, password]),
+        (false, true) => add(&[b"AUTH", password]),
+        (false, false) => add(&[b"AUTH", user, password]),
     }
     if conn.settings.version == Version::Resp3 {
-        ask(&[b"HELLO", b"3"]);
+        add(&[b"HELLO", b"3"]);
     }
     if conn.settings.db > 0 {
-        ask(&[b"SELECT", conn.settings.db.to_string().as_bytes()]);
+        add(&[b"SELECT", conn.settings.db.to_string().as_bytes()]);
     }
     if conn.node.is_cluster_replica {
-        ask(&[b"READONLY"]);
+        add(&[b"READONLY"]);
     }
     requests
 }

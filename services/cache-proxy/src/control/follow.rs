@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Reads a cluster's slots periodically, and when a redirection or a failure suggests that they changed.
 pub async fn cluster(control: Arc<Control>, plan: Arc<PoolPlan>) {
     loop {
-        match ask_cluster(&control, &plan).await {
+        match query_cluster(&control, &plan).await {
             Ok(mut topology) => {
                 measure(&mut topology, &plan).await;
                 publish(&control, &plan, topology);
@@ -81,7 +81,7 @@ async fn measure(topology: &mut Topology, plan: &PoolPlan) {
 
 /// Queries the known primaries, then the configured seeds, and returns the first valid reply. Skips nodes that were discovered
 /// through earlier seeds, because the new seeds may belong to another cluster.
-async fn ask_cluster(control: &Control, plan: &PoolPlan) -> anyhow::Result<Topology> {
+async fn query_cluster(control: &Control, plan: &PoolPlan) -> anyhow::Result<Topology> {
     let known = control.topology(plan);
     let seeds = plan.config.server_names().into_iter().map(|name| name.addr);
     let addrs = known
@@ -92,8 +92,8 @@ async fn ask_cluster(control: &Control, plan: &PoolPlan) -> anyhow::Result<Topol
         .chain(seeds);
     let mut last = anyhow::anyhow!("no server is known");
     for addr in addrs {
-        let asked = tokio::time::timeout(plan.config.timeout_connect.0, ask_slots(&addr, plan)).await;
-        match asked.context("timed out").and_then(|asked| asked) {
+        let result = tokio::time::timeout(plan.config.timeout_connect.0, query_slots(&addr, plan)).await;
+        match result.context("timed out").and_then(|result| result) {
             Ok(topology) => return Ok(topology),
             Err(error) => last = error.context(addr),
         }
@@ -101,20 +101,20 @@ async fn ask_cluster(control: &Control, plan: &PoolPlan) -> anyhow::Result<Topol
     Err(last)
 }
 
-async fn ask_slots(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
-    let answer = connect(addr, plan).await?.value(&[b"CLUSTER", b"SLOTS"]).await?;
+async fn query_slots(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
+    let reply = connect(addr, plan).await?.value(&[b"CLUSTER", b"SLOTS"]).await?;
     let from = addr.rsplit_once(':').map_or(addr, |(host, _port)| host);
-    let topology = read_slots(&answer, from).context("malformed reply to CLUSTER SLOTS")?;
+    let topology = read_slots(&reply, from).context("malformed reply to CLUSTER SLOTS")?;
     anyhow::ensure!(!topology.nodes.is_empty(), "no slots are assigned");
     Ok(topology)
 }
 
 /// Parses a reply to `CLUSTER SLOTS`. `from` is the host that replied, which replaces omitted hosts.
-fn read_slots(answer: &Value, from: &str) -> Option<Topology> {
+fn read_slots(reply: &Value, from: &str) -> Option<Topology> {
     let mut slots = Box::new([NO_NODE; SLOTS]);
     let mut nodes: Vec<NodeInfo> = Vec::new();
     let mut known: BTreeMap<String, u16> = BTreeMap::new();
-    for range in answer.list() {
+    for range in reply.list() {
         let [first, last, primary, replicas @ ..] = range.list() else {
             return None;
         };
@@ -168,7 +168,7 @@ fn read_slots(answer: &Value, from: &str) -> Option<Topology> {
 /// Asks the sentinels for the master periodically, and when a server fails.
 pub async fn sentinel(control: Arc<Control>, plan: Arc<PoolPlan>) {
     loop {
-        match ask_sentinels(&plan).await {
+        match query_sentinels(&plan).await {
             Ok(mut topology) => {
                 measure(&mut topology, &plan).await;
                 publish_master(&control, &plan, topology);
@@ -193,11 +193,11 @@ fn publish_master(control: &Control, plan: &Arc<PoolPlan>, topology: Topology) {
     publish(control, plan, topology);
 }
 
-async fn ask_sentinels(plan: &PoolPlan) -> anyhow::Result<Topology> {
+async fn query_sentinels(plan: &PoolPlan) -> anyhow::Result<Topology> {
     let mut last = anyhow::anyhow!("no sentinel is known");
     for name in plan.config.server_names() {
-        let asked = tokio::time::timeout(plan.config.timeout_connect.0, ask_sentinel(&name.addr, plan)).await;
-        match asked.context("timed out").and_then(|asked| asked) {
+        let result = tokio::time::timeout(plan.config.timeout_connect.0, query_sentinel(&name.addr, plan)).await;
+        match result.context("timed out").and_then(|result| result) {
             Ok(topology) => return Ok(topology),
             Err(error) => last = error.context(name.addr),
         }
@@ -205,7 +205,7 @@ async fn ask_sentinels(plan: &PoolPlan) -> anyhow::Result<Topology> {
     Err(last)
 }
 
-async fn ask_sentinel(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
+async fn query_sentinel(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
     let config = &plan.config;
     let name = config.sentinel_master.as_bytes();
     let mut link = connect_as(&config.sentinel_user, &config.sentinel_password, addr, plan).await?;
@@ -250,11 +250,11 @@ pub async fn commands(control: Arc<Control>, plan: Arc<PoolPlan>) {
             .filter(|_| !known.is_inherited)
             .map(|node| node.addr.clone());
         if let Some(addr) = addr {
-            match ask_commands(&addr, &plan).await {
-                Ok(answer) => {
+            match query_commands(&addr, &plan).await {
+                Ok(reply) => {
                     control.update_plan(&plan, |plan| {
                         let mut table = (*plan.table).clone();
-                        let learned = table.extend(&answer);
+                        let learned = table.extend(&reply);
                         tracing::info!(pool = plan.config.name, learnt = learned, "learned commands from a server");
                         (learned > 0).then(|| replace_parts(plan, None, Some(Arc::new(table))))
                     });
@@ -271,9 +271,9 @@ pub async fn commands(control: Arc<Control>, plan: Arc<PoolPlan>) {
     }
 }
 
-async fn ask_commands(addr: &str, plan: &PoolPlan) -> anyhow::Result<Value> {
-    let asked = async { Ok(connect(addr, plan).await?.value(&[b"COMMAND"]).await?) };
-    tokio::time::timeout(Duration::from_secs(5), asked)
+async fn query_commands(addr: &str, plan: &PoolPlan) -> anyhow::Result<Value> {
+    let result = async { Ok(connect(addr, plan).await?.value(&[b"COMMAND"]).await?) };
+    tokio::time::timeout(Duration::from_secs(5), result)
         .await
         .context("timed out")?
 }
@@ -284,8 +284,8 @@ mod tests {
 
     #[test]
     fn slots_are_read_with_replicas() {
-        let answer = b"*2\r\n*4\r\n:0\r\n:99\r\n*3\r\n$2\r\nh1\r\n:1\r\n$1\r\na\r\n*3\r\n$0\r\n\r\n:2\r\n$1\r\nb\r\n*3\r\n:100\r\n:16383\r\n*2\r\n$2\r\nh3\r\n:3\r\n";
-        let topology = read_slots(&Value::read(answer).expect("reads"), "seed").expect("is valid");
+        let reply = b"*2\r\n*4\r\n:0\r\n:99\r\n*3\r\n$2\r\nh1\r\n:1\r\n$1\r\na\r\n*3\r\n$0\r\n\r\n:2\r\n$1\r\nb\r\n*3\r\n:100\r\n:16383\r\n*2\r\n$2\r\nh3\r\n:3\r\n";
+        let topology = read_slots(&Value::read(reply).expect("reads"), "seed").expect("is valid");
         let addrs: Vec<_> = topology.nodes.iter().map(|node| node.addr.as_str()).collect();
         assert_eq!(addrs, ["h1:1", "seed:2", "h3:3"]);
         assert_eq!(topology.replicas, [vec![1], vec![], vec![]]);

@@ -29,10 +29,10 @@ pub async fn follow(control: Arc<Control>, plan: Arc<PoolPlan>) {
         let topology = control.topology(&plan);
         let masters = topology.nodes.iter().filter(|node| node.replica_of.is_none());
         let masters: Vec<String> = masters.map(|node| node.addr.clone()).collect();
-        let answers = futures::future::join_all(masters.iter().map(|addr| ask(addr, &plan, timeout))).await;
+        let replies = futures::future::join_all(masters.iter().map(|addr| query(addr, &plan, timeout))).await;
         let mut old = std::mem::take(&mut reports);
-        for (addr, answer) in masters.into_iter().zip(answers) {
-            if let Some(report) = answer.or_else(|| old.remove(&addr)) {
+        for (addr, reply) in masters.into_iter().zip(replies) {
+            if let Some(report) = reply.or_else(|| old.remove(&addr)) {
                 reports.insert(addr, report);
             }
         }
@@ -50,7 +50,7 @@ pub async fn follow(control: Arc<Control>, plan: Arc<PoolPlan>) {
     }
 }
 
-async fn ask(addr: &str, plan: &PoolPlan, timeout: Duration) -> Option<Report> {
+async fn query(addr: &str, plan: &PoolPlan, timeout: Duration) -> Option<Report> {
     let asked = async {
         let mut link = connect(addr, plan).await.ok()?;
         if let Ok(info) = link.value(&[b"INFO"]).await {

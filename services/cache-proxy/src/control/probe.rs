@@ -138,14 +138,14 @@ async fn probe_if_failing(node: &NodeInfo, plan: &PoolPlan) {
 /// Connects to a server and sends it a trivial request, within `timeout-connect`.
 pub async fn probe(addr: &str, plan: &PoolPlan) -> Probe {
     let began = MonoTime::now();
-    match tokio::time::timeout(plan.config.timeout_connect.0, ask(addr, plan)).await {
+    match tokio::time::timeout(plan.config.timeout_connect.0, ping(addr, plan)).await {
         Ok(Ok(())) => Probe::Passed(MonoTime::now().since(began)),
         Ok(Err(error)) if !error.is::<ConnError>() => Probe::Rejected,
         _ => Probe::Unreachable,
     }
 }
 
-async fn ask(addr: &str, plan: &PoolPlan) -> anyhow::Result<()> {
+async fn ping(addr: &str, plan: &PoolPlan) -> anyhow::Result<()> {
     if plan.config.protocol == Protocol::Memcached {
         let mut link = Link::new(crate::conn::dial(addr, plan).await?);
         let line = link.line(b"version\r\n").await?;

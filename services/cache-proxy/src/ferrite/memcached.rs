@@ -1,6 +1,7 @@
 //! memcached commands on a Ferrite pool.
 //!
-//! The text, meta and binary protocols each parse requests into a [`Call`] and format its [`Answer`]. This module runs the calls.
+//! The text, meta and binary protocols each parse requests into a [`Call`] and format its [`Response`]. This module runs the
+//! calls.
 
 mod binary;
 mod meta;
@@ -87,25 +88,25 @@ pub(crate) enum Status {
 
 /// The status of an operation, and the item after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub status: Status,
     pub item: Option<Item>,
 }
 
-impl Answer {
-    fn without_item(status: Status) -> (Answer, Change) {
-        (Answer { status, item: None }, Change::None)
+impl Response {
+    fn without_item(status: Status) -> (Response, Change) {
+        (Response { status, item: None }, Change::None)
     }
 
-    fn found(item: &Item) -> Answer {
-        Answer {
+    fn found(item: &Item) -> Response {
+        Response {
             status: Status::Done,
             item: Some(item.clone()),
         }
     }
 
-    fn put(item: Item) -> (Answer, Change) {
-        (Answer::found(&item), Change::Put(item))
+    fn put(item: Item) -> (Response, Change) {
+        (Response::found(&item), Change::Put(item))
     }
 }
 
@@ -152,39 +153,39 @@ impl Call {
     }
 
     /// Runs the call on one key.
-    fn apply(&self, old: Option<&Item>, now: u64) -> (Answer, Change) {
+    fn apply(&self, old: Option<&Item>, now: u64) -> (Response, Change) {
         if let (Some(expected), Some(old)) = (self.compare, old)
             && cas_token(old) != expected
         {
-            return Answer::without_item(Status::CasMismatch);
+            return Response::without_item(Status::CasMismatch);
         }
         match (&self.operation, old) {
-            (Operation::Clear, _) => Answer::without_item(Status::Done),
+            (Operation::Clear, _) => Response::without_item(Status::Done),
             (Operation::Put(put), old) => put.apply(old, self.compare.is_some(), now),
             (Operation::Count(count), old) => count.apply(old, now),
-            (_, None) => Answer::without_item(Status::Missing),
-            (Operation::Get, Some(old)) => (Answer::found(old), Change::None),
-            (Operation::Touch { time }, Some(old)) => Answer::put(Item {
+            (_, None) => Response::without_item(Status::Missing),
+            (Operation::Get, Some(old)) => (Response::found(old), Change::None),
+            (Operation::Touch { time }, Some(old)) => Response::put(Item {
                 expires: expiry(*time, now),
                 ..old.clone()
             }),
-            (Operation::Delete, Some(_)) => (Answer::without_item(Status::Done).0, Change::Delete),
+            (Operation::Delete, Some(_)) => (Response::without_item(Status::Done).0, Change::Delete),
         }
     }
 
     /// Returns the item to write if the call does not depend on the old one.
-    fn blind(&self, now: u64) -> Option<Item> {
+    fn blind_write(&self, now: u64) -> Option<Item> {
         match &self.operation {
             Operation::Put(put) if put.mode == Mode::Set && self.compare.is_none() => Some(put.item(now)),
             _ => None,
         }
     }
 
-    fn write(&self, out: &mut Vec<u8>, key: &[u8], answer: &Answer, now: u64) {
+    fn write(&self, out: &mut Vec<u8>, key: &[u8], response: &Response, now: u64) {
         match &self.form {
-            Form::Text(form) => form.write(out, key, &self.operation, answer),
-            Form::Meta(form) => form.write(out, answer, now),
-            Form::Binary(form) => form.write(out, key, &self.operation, answer),
+            Form::Text(form) => form.write(out, key, &self.operation, response),
+            Form::Meta(form) => form.write(out, response, now),
+            Form::Binary(form) => form.write(out, key, &self.operation, response),
         }
     }
 }
@@ -198,39 +199,39 @@ impl Put {
         }
     }
 
-    fn apply(&self, old: Option<&Item>, compares: bool, now: u64) -> (Answer, Change) {
+    fn apply(&self, old: Option<&Item>, compares: bool, now: u64) -> (Response, Change) {
         let new = self.item(now);
         match (self.mode, old) {
-            (Mode::Set | Mode::Replace, None) if compares => Answer::without_item(Status::Missing),
-            (Mode::Set, _) | (Mode::Add, None) | (Mode::Replace, Some(_)) => Answer::put(new),
-            (Mode::Append, Some(old)) => Answer::put(old.with([&old.data[..], &new.data].concat())),
-            (Mode::Prepend, Some(old)) => Answer::put(old.with([&new.data[..], &old.data].concat())),
-            (Mode::Append | Mode::Prepend, None) if self.creates => Answer::put(new),
-            _ => Answer::without_item(Status::NotStored),
+            (Mode::Set | Mode::Replace, None) if compares => Response::without_item(Status::Missing),
+            (Mode::Set, _) | (Mode::Add, None) | (Mode::Replace, Some(_)) => Response::put(new),
+            (Mode::Append, Some(old)) => Response::put(old.with([&old.data[..], &new.data].concat())),
+            (Mode::Prepend, Some(old)) => Response::put(old.with([&new.data[..], &old.data].concat())),
+            (Mode::Append | Mode::Prepend, None) if self.creates => Response::put(new),
+            _ => Response::without_item(Status::NotStored),
         }
     }
 }
 
 impl Count {
-    fn apply(&self, old: Option<&Item>, now: u64) -> (Answer, Change) {
+    fn apply(&self, old: Option<&Item>, now: u64) -> (Response, Change) {
         let Some(old) = old else {
             return match self.initial {
-                Some((value, time)) => Answer::put(Item {
+                Some((value, time)) => Response::put(Item {
                     expires: expiry(self.time.unwrap_or(time), now),
                     ..Item::new(value.to_string())
                 }),
-                None => Answer::without_item(Status::Missing),
+                None => Response::without_item(Status::Missing),
             };
         };
         let Some(value) = unsigned(old.data.trim_ascii()) else {
-            return Answer::without_item(Status::NotNumeric);
+            return Response::without_item(Status::NotNumeric);
         };
         let value = if self.is_up {
             value.wrapping_add(self.delta)
         } else {
             value.saturating_sub(self.delta)
         };
-        Answer::put(Item {
+        Response::put(Item {
             expires: self.time.map_or(old.expires, |time| expiry(time, now)),
             ..old.with(value.to_string())
         })
@@ -323,11 +324,11 @@ pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Erro
         (Operation::Get, keys) => return Ok(call.read_reply(&store.read(keys, store.reply_max).await?, now)),
         (Operation::Clear, _) => {
             store.clear().await?;
-            call.write(&mut out, b"", &Answer::without_item(Status::Done).0, now);
+            call.write(&mut out, b"", &Response::without_item(Status::Done).0, now);
         }
-        (_, [key]) if let Some(item) = call.blind(now) => {
+        (_, [key]) if let Some(item) = call.blind_write(now) => {
             store.put([(key, item.clone())]).await?;
-            call.write(&mut out, key, &Answer::found(&item), now);
+            call.write(&mut out, key, &Response::found(&item), now);
         }
         (_, [key]) => out = update(store, call, key).await?,
         (_, keys) => {
@@ -353,9 +354,9 @@ async fn update(store: &Store, call: &Arc<Call>, key: &Bytes) -> Result<Vec<u8>,
 }
 
 fn change(call: &Call, key: &[u8], old: Option<&Item>, now: u64) -> Outcome {
-    let (answer, change) = call.apply(old, now);
+    let (response, change) = call.apply(old, now);
     let mut reply = Vec::new();
-    call.write(&mut reply, key, &answer, now);
+    call.write(&mut reply, key, &response, now);
     Outcome { reply, change }
 }
 
@@ -382,8 +383,8 @@ mod tests {
             compare,
             form: Form::Text(text::Form::Line),
         };
-        let (answer, change) = call.apply(old, NOW);
-        (answer.status, change)
+        let (response, change) = call.apply(old, NOW);
+        (response.status, change)
     }
 
     #[test]

@@ -35,7 +35,7 @@ impl Store {
     pub fn new(config: &PoolConfig, shared: Arc<Shared>) -> Store {
         let options = ClientOptions {
             deadline: config.timeout_request.0,
-            tls: crate::tls::of_servers(config),
+            tls: crate::tls::client_options(config),
             // A repeated write could overwrite a later one.
             retry_undetermined: false,
             ..ClientOptions::default()

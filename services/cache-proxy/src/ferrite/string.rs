@@ -192,8 +192,8 @@ pub fn single(name: &str, args: &[Bytes], old: Option<&Item>, now: u64, version:
                 Some(old) if old.expires > 0 => expire_at(old, 0),
                 _ => Change::None,
             };
-            let did = i64::from(change != Change::None);
-            outcome(change, |out| write::integer(out, did))
+            let changed = i64::from(change != Change::None);
+            outcome(change, |out| write::integer(out, changed))
         }
         "ttl" | "pttl" | "expiretime" | "pexpiretime" => ttl(name, old, now),
         "type" => outcome(Change::None, |out| {

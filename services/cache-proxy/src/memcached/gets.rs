@@ -56,11 +56,11 @@ pub fn split(command: &[u8], reply: &[u8], mut each: impl FnMut(&[u8])) {
     let (mut next, mut answer) = (0, Vec::new());
     for key in command.trim_ascii_end().split(|byte| *byte == b' ').skip(1) {
         // If the key has an item, it is almost always the next one.
-        let is_it = |(known, _): &&(&[u8], &[u8])| *known == key;
-        next += usize::from(items.get(next).filter(is_it).is_some());
+        let has_key = |(known, _): &&(&[u8], &[u8])| *known == key;
+        next += usize::from(items.get(next).filter(has_key).is_some());
         // If a repeated key changed during the command, a later request must not get an older item than an earlier one.
         let (given, later) = items.split_at(next);
-        let Some((_, whole)) = given.iter().rfind(is_it).or_else(|| later.iter().find(is_it)) else {
+        let Some((_, whole)) = given.iter().rfind(has_key).or_else(|| later.iter().find(has_key)) else {
             each(rest);
             continue;
         };

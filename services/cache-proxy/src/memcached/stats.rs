@@ -55,7 +55,7 @@ pub fn sum(answers: &[Bytes]) -> Statistics<'_> {
 }
 
 /// Encodes the reply as text, or as binary packets if `opaque` is set.
-pub fn answer(statistics: &Statistics<'_>, opaque: Option<u32>) -> Vec<u8> {
+pub fn encode(statistics: &Statistics<'_>, opaque: Option<u32>) -> Vec<u8> {
     let Some(opaque) = opaque else {
         let lines = statistics
             .iter()

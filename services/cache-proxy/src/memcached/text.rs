@@ -272,7 +272,7 @@ impl Session {
     /// servers' replies are concatenated. `opaque` is set for a binary request.
     pub(super) fn stats(&self, words: &[&[u8]], opaque: Option<u32>) {
         if !self.view.config.admin || self.view.store.is_some() {
-            let own = stats::answer(&stats::own(&self.pool, &self.view), opaque);
+            let own = stats::encode(&stats::own(&self.pool, &self.view), opaque);
             let record = RequestRecord::new(super::counter(b"stats"));
             return self.mailbox.reply_now(record, |out| out.extend_from_slice(&own));
         }

@@ -118,7 +118,7 @@ impl Session {
         }
         if has_failed {
             conn.send(b"*1\r\n$7\r\nDISCARD\r\n", Pending::new(None, 0, 0));
-            self.hand_back(conn);
+            self.release_dedicated(conn);
             return self.error("EXECABORT Transaction discarded because of previous errors.");
         }
         self.committing = queued.unwrap_or_default();
@@ -378,7 +378,7 @@ impl Session {
     /// Releases the dedicated connection after its reply has arrived, and mirrors a committed transaction.
     pub(super) fn end_blocking(&mut self) {
         if let Some(conn) = self.blocking.take() {
-            self.hand_back(conn);
+            self.release_dedicated(conn);
         }
         let requests = std::mem::take(&mut self.committing);
         if self.mailbox.has_committed.take() {
@@ -386,9 +386,9 @@ impl Session {
         }
     }
 
-    fn hand_back(&self, conn: Rc<Conn>) {
+    fn release_dedicated(&self, conn: Rc<Conn>) {
         let node = Rc::clone(&conn.node);
-        node.give_back(conn);
+        node.release(conn);
     }
 
     /// Returns the server for all subscriptions and messages of the pool. It is the same on all threads.

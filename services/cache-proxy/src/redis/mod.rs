@@ -239,7 +239,7 @@ impl Session {
             [] => Flow::Done,
             args => self.request(Request { bytes, args }),
         };
-        self.parser.give_back(args);
+        self.parser.restore_args(args);
         self.is_fast = self.has_fast_path();
         if flow != Flow::Wait {
             self.login = None;
@@ -380,7 +380,7 @@ impl Session {
             Handling::FanOk | Handling::FanSum | Handling::FanJoin | Handling::FanFirst | Handling::Scan => {
                 self.admin(view, request, command, record)
             }
-            Handling::Refuse => self.error(&format!(
+            Handling::Reject => self.error(&format!(
                 "ERR command '{}' cannot work through a proxy: send it to a server",
                 command.name
             )),
@@ -413,7 +413,7 @@ impl Session {
             let is_open = |at: &u32| user.may_touch(request.arg(*at as usize));
             // A command without keys can see all keys.
             let sees_all =
-                self.keys.is_empty() && !matches!(command.handling, Handling::Local | Handling::Txn | Handling::Refuse);
+                self.keys.is_empty() && !matches!(command.handling, Handling::Local | Handling::Txn | Handling::Reject);
             if sees_all || !self.keys.iter().all(is_open) {
                 return Some("NOPERM No permissions to access a key".into());
             }

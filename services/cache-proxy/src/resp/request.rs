@@ -59,13 +59,13 @@ impl RequestParser {
         &self.args
     }
 
-    /// Takes the arguments while the request is handled. Return them with [`RequestParser::give_back`].
+    /// Takes the arguments while the request is handled. Return them with [`RequestParser::restore_args`].
     pub fn take_args(&mut self) -> Vec<Arg> {
         std::mem::take(&mut self.args)
     }
 
     /// Keeps the allocation for the next request, unless it is large.
-    pub fn give_back(&mut self, args: Vec<Arg>) {
+    pub fn restore_args(&mut self, args: Vec<Arg>) {
         if args.capacity() <= 64 {
             self.args = args;
         }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Answer, Call, Count, Mode, Operation, Put, Status, cas_token};
+use super::{Call, Count, Mode, Operation, Put, Response, Status, cas_token};
 use crate::memcached::binary::{Reply, STATUS_INVALID};
 use crate::memcached::frame::Packet;
 
@@ -92,14 +92,14 @@ impl Form {
         matches!(self.opcode, 0x0c | 0x23)
     }
 
-    pub(super) fn write(self, out: &mut Vec<u8>, key: &[u8], operation: &Operation, answer: &Answer) {
+    pub(super) fn write(self, out: &mut Vec<u8>, key: &[u8], operation: &Operation, response: &Response) {
         let mut reply = Reply {
             opcode: self.opcode,
             opaque: self.opaque,
             ..Reply::default()
         };
         let (flags, number);
-        match (&answer.item, answer.status) {
+        match (&response.item, response.status) {
             (item, Status::Done) => {
                 reply.cas_token = item.as_ref().map_or(0, cas_token);
                 match (operation, item) {

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use super::{Answer, BAD_LINE, Call, Count, Mode, Operation, Put, Status, cas_token, unsigned};
+use super::{BAD_LINE, Call, Count, Mode, Operation, Put, Response, Status, cas_token, unsigned};
 use crate::ferrite::Item;
 use crate::resp::number;
 
@@ -181,9 +181,9 @@ impl Form {
         self.flags.iter().any(|word| word.first() == Some(&flag))
     }
 
-    pub(super) fn write(&self, out: &mut Vec<u8>, answer: &Answer, now: u64) {
-        let item = answer.item.as_ref();
-        match (answer.status, &self.name, item) {
+    pub(super) fn write(&self, out: &mut Vec<u8>, response: &Response, now: u64) {
+        let item = response.item.as_ref();
+        match (response.status, &self.name, item) {
             (Status::Done, b"me", Some(item)) => return self.explain(out, item, now),
             (Status::Done, b"mg" | b"ma", Some(item)) if self.has(b'v') => {
                 out.extend_from_slice(format!("VA {}", item.data.len()).as_bytes());

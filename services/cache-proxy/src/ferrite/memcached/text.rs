@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use super::{Answer, BAD_LINE, Call, Count, Mode, Operation, Put, Status, cas_token, unsigned};
+use super::{BAD_LINE, Call, Count, Mode, Operation, Put, Response, Status, cas_token, unsigned};
 use crate::ferrite::Item;
 use crate::resp::number;
 
@@ -95,10 +95,10 @@ fn mode(name: &[u8]) -> Mode {
 }
 
 impl Form {
-    pub(super) fn write(self, out: &mut Vec<u8>, key: &[u8], operation: &Operation, answer: &Answer) {
-        match (self, &answer.item) {
+    pub(super) fn write(self, out: &mut Vec<u8>, key: &[u8], operation: &Operation, response: &Response) {
+        match (self, &response.item) {
             (Form::Line, item) => {
-                out.extend_from_slice(&line(operation, answer.status, item.as_ref()));
+                out.extend_from_slice(&line(operation, response.status, item.as_ref()));
                 out.extend_from_slice(b"\r\n");
             }
             (Form::Items { with_cas }, Some(item)) => value(out, key, item, with_cas),
