@@ -407,6 +407,7 @@ fn can_reuse_connections(old: &PoolConfig, new: &PoolConfig) -> bool {
                 config.server_tls_ca.clone(),
                 config.server_tls_name.clone(),
             ),
+            (config.server_tls_certificate.clone(), config.server_tls_key.clone()),
             (config.backend, config.ferrite_prefix.clone()),
             (config.backend == crate::config::Backend::Ferrite)
                 .then(|| (config.servers.clone(), config.timeout_request, config.reply_max)),

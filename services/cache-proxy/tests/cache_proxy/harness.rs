@@ -170,6 +170,14 @@ impl Proxy {
         proxy
     }
 
+    /// Replaces the configuration file and signals the proxy. It does not wait for the reload.
+    pub fn reload(&self, config: &str) {
+        let staging = self.file.with_extension("new");
+        std::fs::write(&staging, config).expect("writes");
+        std::fs::rename(&staging, &self.file).expect("renames");
+        self.process.signal(rustix::process::Signal::HUP);
+    }
+
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }

@@ -93,3 +93,27 @@ fn tls_on_both_sides() {
     let count = bare.io.read(&mut first).unwrap_or(0);
     assert!(count == 0 || first != *b"+");
 }
+
+#[test]
+fn a_reload_that_changes_the_client_certificate_replaces_server_connections() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (trusted, untrusted) = (certificate(dir.path(), "server"), certificate(dir.path(), "other"));
+    let (server, port) = redis_with_tls(&trusted[0], &trusted[1]);
+    assert_eq!(Client::connect(&server.addr).ask("CONFIG SET tls-auth-clients yes"), "OK");
+    let config = |[cert, key]: &[String; 2]| {
+        let authority = &trusted[0];
+        let options = format!(
+            "server-tls = true\nserver-tls-ca = {authority:?}\nserver-tls-certificate = {cert:?}\nserver-tls-key = {key:?}"
+        );
+        pool(&[&server], &options).replace(&server.addr, &format!("127.0.0.1:{port}"))
+    };
+    let proxy = Proxy::start(&config(&trusted));
+    let mut client = proxy.client();
+    assert_eq!(client.ask("SET a 1"), "OK");
+    proxy.reload(&config(&untrusted));
+    eventually("the old certificate is out of use", || {
+        client.ask("GET a").starts_with("!ERR server")
+    });
+    proxy.reload(&config(&trusted));
+    eventually("the server accepts the proxy again", || client.ask("GET a") == "1");
+}
