@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use super::{Flow, Request, Session};
+use super::{Flow, Request, Session, cross_server_error};
 use crate::command::{Command, Handling};
 use crate::conn::{Conn, Pending};
 use crate::memcached::scan::Form;
@@ -31,8 +31,7 @@ pub(super) enum Txn {
 pub(super) struct Open {
     /// Set by the first key, which determines the server.
     conn: Option<Rc<Conn>>,
-    /// `PING`, `ECHO` and `TIME` requests that came before the first key, and their number. They are sent once the server is
-    /// known.
+    /// The requests without keys that came before the first key, and their number. They are sent once the server is known.
     deferred: (Vec<u8>, usize),
     /// A request was rejected, so `EXEC` will fail.
     has_failed: bool,
@@ -70,7 +69,7 @@ impl Session {
             "exec" => self.exec(view, request, record),
             "discard" => self.discard(request, record),
             "watch" => self.watch(view, request, record),
-            _ => self.unwatch(request, record),
+            _ => self.unwatch(view, request, record),
         }
     }
 
@@ -152,12 +151,12 @@ impl Session {
 
     fn watch(&mut self, view: &Rc<View>, request: Request<'_>, record: RequestRecord) -> Flow {
         if self.txn.is_open() {
-            self.fail_txn();
+            // As in Redis, this error does not abort the transaction.
             return self.error("ERR WATCH inside MULTI is not allowed");
         }
         let node = match self.one_node(view, request) {
             Ok(node) => node.unwrap_or(NO_NODE),
-            Err(text) => return self.error(text),
+            Err(text) => return self.error(&text),
         };
         let conn = match self.conn_at(view, node) {
             Ok(conn) => conn,
@@ -174,10 +173,9 @@ impl Session {
         Flow::Done
     }
 
-    fn unwatch(&mut self, request: Request<'_>, record: RequestRecord) -> Flow {
+    fn unwatch(&mut self, view: &View, request: Request<'_>, record: RequestRecord) -> Flow {
         if self.txn.is_open() {
-            self.fail_txn();
-            return self.error("ERR UNWATCH inside MULTI is not supported by the proxy");
+            return self.queue_anywhere(view, request, record);
         }
         match std::mem::take(&mut self.txn) {
             Txn::Watching { conn } if !conn.is_dead() => self.finish(conn, request, record),
@@ -210,7 +208,7 @@ impl Session {
             },
             Err(text) => {
                 self.fail_txn();
-                return self.error(text);
+                return self.error(&text);
             }
         };
         let conn = match self.txn_conn(view, node) {
@@ -326,9 +324,7 @@ impl Session {
             .ok_or("ERR no server is available for this key")?;
         match self.txn.conn() {
             Some(conn) if conn.is_dead() => Err(EXPIRED.into()),
-            Some(conn) if !Rc::ptr_eq(&conn.node, node) => {
-                Err("CROSSSLOT the keys of a transaction don't belong to one server; use a hash tag to keep them together".into())
-            }
+            Some(conn) if !Rc::ptr_eq(&conn.node, node) => Err(cross_server_error(view, "the keys of a transaction")),
             Some(conn) => Ok(Rc::clone(conn)),
             None => node.dedicated(&self.pool, self.settings()),
         }
@@ -348,7 +344,7 @@ impl Session {
         }
         let node = match self.one_node(view, request) {
             Ok(node) => node.unwrap_or(NO_NODE),
-            Err(text) => return self.error(text),
+            Err(text) => return self.error(&text),
         };
         if matches!(self.txn, Txn::Watching { .. }) {
             return self.error("ERR blocking commands are not supported while keys are watched");
@@ -409,7 +405,7 @@ impl Session {
         };
         let node = match node {
             Ok(node) => node.unwrap_or_else(|| self.subscriptions_node(view)),
-            Err(text) => return self.error(text),
+            Err(text) => return self.error(&text),
         };
         let Some(node) = view.nodes.get(usize::from(node)) else {
             return self.error("ERR no server is available for subscriptions");

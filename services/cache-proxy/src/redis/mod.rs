@@ -26,6 +26,7 @@ use crate::registry::ClientInfo;
 use crate::resp::request::{Arg, Found, Limits, RequestParser};
 use crate::resp::write::{self, Version};
 use crate::resp::{Malformed, inline};
+use crate::ring::Distribution;
 use crate::session::{End, is_http};
 use crate::topology::NodeInfo;
 use crate::users::User;
@@ -442,19 +443,19 @@ impl Session {
     fn send_to_keys(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
         let node = match self.one_node(view, request) {
             Ok(node) => node,
-            Err(text) => return self.error(text),
+            Err(text) => return self.error(&text),
         };
         let node = node.unwrap_or_else(|| self.pool.any(view));
         self.forward(view, node, request, command, record)
     }
 
     /// Returns the index of the server that owns all keys of the request, or `None` if it has no keys.
-    fn one_node(&self, view: &View, request: Request<'_>) -> Result<Option<u16>, &'static str> {
+    fn one_node(&self, view: &View, request: Request<'_>) -> Result<Option<u16>, String> {
         let mut found = None;
         for at in &self.keys {
             let node = self.pool.find(view, request.arg(*at as usize));
             if found.is_some_and(|known| known != node) {
-                return Err("CROSSSLOT Keys in request don't belong to one server; use a hash tag to keep them together");
+                return Err(cross_server_error(view, "Keys in request"));
             }
             found = Some(node);
         }
@@ -563,6 +564,26 @@ fn limits(bytes: usize) -> Limits {
         args: bytes / ARG_BYTES_MIN,
         bytes,
     }
+}
+
+/// Returns the error for keys of different servers, with the advice that applies to the pool's configuration.
+fn cross_server_error(view: &View, keys: &str) -> String {
+    let advice = match view.config.tag() {
+        _ if view.topology.is_cluster() => "use a hash tag to keep them together, as in {user}:a and {user}:b".into(),
+        _ if view.config.distribution == Distribution::Random => {
+            "set a distribution other than random, and hash-tag, in the pool's configuration".into()
+        }
+        Some((open, close)) => {
+            let tag = format!("{}user{}", char::from(open), char::from(close));
+            format!("use the pool's hash-tag to keep them together, as in {tag}:a and {tag}:b")
+        }
+        None => {
+            "hash tags are off: set hash-tag = \"{}\" in the pool's configuration, which moves keys that contain braces, and \
+                 name the keys like {user}:a and {user}:b"
+                .into()
+        }
+    };
+    format!("CROSSSLOT {keys} don't belong to one server; {advice}")
 }
 
 /// Returns the error for an unknown command, in the wording of Redis.

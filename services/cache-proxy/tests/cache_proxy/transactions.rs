@@ -44,3 +44,42 @@ fn commands_before_the_first_key_are_limited() {
     );
     assert_eq!(replies[5], "(nil)");
 }
+
+#[test]
+fn watch_and_unwatch_inside_multi_behave_as_in_redis() {
+    let (servers, direct) = ([redis(), redis()], redis());
+    let proxy = Proxy::start(&pool(&servers.each_ref(), ""));
+    for script in [
+        "MULTI, WATCH a, INCR a, EXEC",
+        "MULTI, INCR a, WATCH a, INCR a, EXEC",
+        "MULTI, MULTI, INCR a, EXEC",
+        "MULTI, UNWATCH, INCR a, UNWATCH, EXEC",
+        "WATCH a, INCR a, MULTI, WATCH a, UNWATCH, INCR a, EXEC, GET a",
+    ] {
+        assert_eq!(replies(&proxy.addrs[0], script), replies(&direct.addr, script), "{script}");
+    }
+}
+
+#[test]
+fn the_crossslot_error_gives_advice_that_works() {
+    let servers = [redis(), redis()];
+    let keys: Vec<_> = (0..40).map(|number| format!("{{user}}:{}:friends", number * 7919)).collect();
+    let union = format!("SUNION {}", keys.join(" "));
+    let transaction = format!("MULTI, GET {}, DISCARD", keys.join(", GET "));
+    for (setting, advice) in [
+        ("", Some("set hash-tag = \"{}\"")),
+        ("hash-tag = \"<>\"", Some("as in <user>:a")),
+        ("hash-tag = \"{}\"", None),
+    ] {
+        let proxy = Proxy::start(&pool(&servers.each_ref(), &format!("hash = \"murmur\"\n{setting}")));
+        for script in [&union, &transaction] {
+            let error = replies(&proxy.addrs[0], script)
+                .into_iter()
+                .find(|reply| reply.starts_with('!'));
+            match (&error, advice) {
+                (Some(error), Some(advice)) => assert!(error.starts_with("!CROSSSLOT") && error.contains(advice), "{error}"),
+                _ => assert_eq!(error.as_deref(), advice),
+            }
+        }
+    }
+}
