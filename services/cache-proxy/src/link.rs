@@ -36,6 +36,11 @@ impl Link {
     /// Sends a request and returns its raw RESP reply.
     pub async fn call(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
         self.send(request).await?;
+        self.receive().await
+    }
+
+    /// Returns the next raw RESP frame, such as a message on a subscribed connection.
+    pub async fn receive(&mut self) -> io::Result<Vec<u8>> {
         let mut scanner = ReplyScanner::default();
         loop {
             let malformed = |error| io::Error::new(io::ErrorKind::InvalidData, error);
@@ -74,7 +79,8 @@ impl Link {
         }
     }
 
-    async fn send(&mut self, request: &[u8]) -> io::Result<()> {
+    /// Sends a request without waiting for its reply.
+    pub async fn send(&mut self, request: &[u8]) -> io::Result<()> {
         let mut rest = IoSlice::new(request);
         poll_fn(|cx| {
             while !rest.is_empty() {

@@ -1,4 +1,4 @@
-//! Discovers the topology from the servers: a cluster's slots, the sentinels' master, and the commands of modules.
+//! Discovers the topology from the servers: a cluster's slots and the commands of modules.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::probe::{connect, connect_as, probe};
+use super::probe::{connect, probe};
 use super::{Control, replace_parts};
 use crate::config::ReadPolicy;
 use crate::hash::SLOTS;
@@ -34,12 +34,14 @@ pub async fn cluster(control: Arc<Control>, plan: Arc<PoolPlan>) {
     }
 }
 
-async fn wait_for_refresh(plan: &PoolPlan) {
+/// Waits for `refresh-interval`, or until a worker thread suspects that the topology is stale.
+pub async fn wait_for_refresh(plan: &PoolPlan) {
     tokio::time::sleep(PAUSE).await;
     let _elapsed_or_notified = tokio::time::timeout(plan.config.refresh_interval.0, plan.stale.notified()).await;
 }
 
-fn publish(control: &Control, plan: &Arc<PoolPlan>, topology: Topology) {
+/// Publishes a topology if it differs from the current one.
+pub fn publish(control: &Control, plan: &Arc<PoolPlan>, topology: Topology) {
     let old = control.topology(plan);
     let is_same = match (&old.router, &topology.router) {
         (Router::Slots(old), Router::Slots(new)) => old == new,
@@ -66,7 +68,7 @@ fn publish(control: &Control, plan: &Arc<PoolPlan>, topology: Topology) {
 }
 
 /// Probes the nodes if reads may go to replicas.
-async fn measure(topology: &mut Topology, plan: &PoolPlan) {
+pub async fn measure(topology: &mut Topology, plan: &PoolPlan) {
     if plan.config.reads == ReadPolicy::Primary {
         return;
     }
@@ -163,81 +165,6 @@ fn read_slots(reply: &Value, from: &str) -> Option<Topology> {
         replicas,
         is_inherited: false,
     })
-}
-
-/// Asks the sentinels for the master periodically, and when a server fails.
-pub async fn sentinel(control: Arc<Control>, plan: Arc<PoolPlan>) {
-    loop {
-        match query_sentinels(&plan).await {
-            Ok(mut topology) => {
-                measure(&mut topology, &plan).await;
-                publish_master(&control, &plan, topology);
-            }
-            Err(error) => tracing::warn!(
-                pool = plan.config.name,
-                error = format!("{error:#}"),
-                "failed to get the master from the sentinels"
-            ),
-        }
-        wait_for_refresh(&plan).await;
-    }
-}
-
-fn publish_master(control: &Control, plan: &Arc<PoolPlan>, topology: Topology) {
-    let old = control.topology(plan);
-    if old.nodes.first().map(|node| &node.addr) != topology.nodes.first().map(|node| &node.addr) {
-        let master = topology.nodes.first().map_or("", |node| &node.addr);
-        tracing::info!(pool = plan.config.name, master, "the master changed");
-        return control.set_topology(plan, topology);
-    }
-    publish(control, plan, topology);
-}
-
-async fn query_sentinels(plan: &PoolPlan) -> anyhow::Result<Topology> {
-    let mut last = anyhow::anyhow!("no sentinel is known");
-    for name in plan.config.server_names() {
-        let result = tokio::time::timeout(plan.config.timeout_connect.0, query_sentinel(&name.addr, plan)).await;
-        match result.context("timed out").and_then(|result| result) {
-            Ok(topology) => return Ok(topology),
-            Err(error) => last = error.context(name.addr),
-        }
-    }
-    Err(last)
-}
-
-async fn query_sentinel(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
-    let config = &plan.config;
-    let name = config.sentinel_master.as_bytes();
-    let mut link = connect_as(&config.sentinel_user, &config.sentinel_password, addr, plan).await?;
-    let master = link.value(&[b"SENTINEL", b"get-master-addr-by-name", name]).await?;
-    let address = |host: Option<&Value>, port: Option<&Value>| Some(format!("{}:{}", host?.text()?, port?.text()?));
-    let primary =
-        address(master.list().first(), master.list().get(1)).context("the sentinel does not monitor sentinel-master")?;
-    // A sentinel's view may be stale, so the master must confirm its role.
-    let role = connect(&primary, plan).await?.value(&[b"ROLE"]).await?;
-    anyhow::ensure!(
-        role.list().first().and_then(Value::text) == Some("master"),
-        "{primary} is not a master yet"
-    );
-    let mut replicas = Vec::new();
-    if plan.config.reads != ReadPolicy::Primary {
-        for fields in link.value(&[b"SENTINEL", b"replicas", name]).await?.list() {
-            let field = |key: &str| {
-                fields
-                    .list()
-                    .chunks_exact(2)
-                    .find(|pair| pair[0].text() == Some(key))
-                    .map(|pair| &pair[1])
-            };
-            let is_down = field("flags")
-                .and_then(Value::text)
-                .is_some_and(|flags| flags.contains("down"));
-            if !is_down && let Some(addr) = address(field("ip"), field("port")) {
-                replicas.push(addr);
-            }
-        }
-    }
-    Ok(Topology::primary(primary, replicas))
 }
 
 /// Extends the command table from the first server that replies.

@@ -7,6 +7,7 @@ mod follow;
 mod info;
 mod probe;
 mod reload;
+mod sentinel;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -104,7 +105,7 @@ impl Control {
         match config.backend {
             Backend::Servers => tasks.push(tokio::spawn(probe::watch_ring(control, Arc::clone(plan)))),
             Backend::Cluster => tasks.push(tokio::spawn(follow::cluster(control, Arc::clone(plan)))),
-            Backend::Sentinel => tasks.push(tokio::spawn(follow::sentinel(control, Arc::clone(plan)))),
+            Backend::Sentinel => tasks.push(tokio::spawn(sentinel::follow(control, Arc::clone(plan)))),
             Backend::Ferrite => {}
         }
         if matches!(config.backend, Backend::Cluster | Backend::Sentinel) {

@@ -119,3 +119,38 @@ fn cursors_stay_with_the_master() {
     let output = at_replica.ask("INFO commandstats");
     assert!(!output.contains("scan:"), "{output}");
 }
+
+/// The old master stays up and keeps acknowledging writes, and the proxy never polls, so only an event can move it.
+#[test]
+fn a_planned_failover_is_followed_despite_a_hung_and_a_stale_sentinel() {
+    let old = redis_with(&["--repl-diskless-sync-delay", "0"]);
+    let new = redis_with(&["--replicaof", "127.0.0.1", &old.port.to_string()]);
+    let mut at_new = Client::connect(&new.addr);
+    eventually("the replica is in sync", || {
+        at_new.ask("INFO replication").contains("master_link_status:up")
+    });
+    // This sentinel never learns of the failover, and its master confirms the role forever.
+    let unrelated = redis();
+    let [hung, stale, leader] = [&unrelated, &unrelated, &old].map(|master| sentinel(master.port));
+    hung.process.signal(rustix::process::Signal::STOP);
+    let mut at_leader = Client::connect(&leader.addr);
+    assert_eq!(at_leader.ask("AUTH sesame"), "OK");
+    let options = "backend = \"sentinel\"\nsentinel-master = \"main\"\nsentinel-password = \"sesame\"\nrefresh-interval = \"1h\"\n\
+                   timeout-connect = \"1m\"";
+    let proxy = Proxy::start(&pool(&[&hung, &stale, &leader], options));
+    let mut client = proxy.client();
+    eventually("a master is known", || client.ask("SET a 1") == "OK");
+    eventually("the failover starts", || at_leader.ask("SENTINEL FAILOVER main") == "OK");
+    eventually("the replica is promoted", || at_new.ask("ROLE").starts_with("[master"));
+    eventually("writes reach the new master", || {
+        client.ask("SET b 1") == "OK" && at_new.ask("GET b") == "1"
+    });
+    // A reload starts over with the reports of all sentinels.
+    proxy.reload(&pool(&[&hung, &stale, &leader], &format!("{options}\nclients-max = 77")));
+    eventually("the reload is applied", || {
+        client.ask("INFO clients").contains("maxclients:77\r")
+    });
+    eventually("writes stay with the new master", || {
+        client.ask("SET c 1") == "OK" && at_new.ask("GET c") == "1"
+    });
+}
