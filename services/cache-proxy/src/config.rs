@@ -176,8 +176,8 @@ section! { "pools",
         pub reply_max: ByteSize = ByteSize::mib(512),
         /// Client connections on each thread, 1 to 1000000. Further clients get an error and are disconnected. Changes on reload.
         pub clients_max: usize = 10_000,
-        /// Dedicated server connections on each thread, for transactions, blocking commands and subscriptions. 1 to 1000000.
-        /// Changes on reload.
+        /// Dedicated connections from each thread to each server, for transactions, blocking commands, subscriptions and
+        /// client-side caching. 1 to 1000000. Changes on reload.
         pub private_max: usize = 1_000,
         /// Where a `cluster` or `sentinel` pool sends reads: `primary`, `prefer-replica` or `nearest`. Changes on reload.
         pub reads: ReadPolicy = ReadPolicy::Primary,

@@ -7,7 +7,6 @@
 
 mod connect;
 mod gets;
-mod subscriptions;
 
 pub use connect::{dial, next_backoff};
 
@@ -15,7 +14,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -35,8 +34,8 @@ use crate::prefetch::{AHEAD, prefetch};
 use crate::redis::retry;
 use crate::resp::reply::{self, Found, ReplyScanner};
 use crate::resp::write::Version;
+use crate::subscriber::Subscriber;
 use crate::worker::scratch;
-use subscriptions::Subscriptions;
 
 /// The largest capacity that the queue of pending requests keeps while it is empty.
 const PENDING_KEPT: usize = 1024;
@@ -144,10 +143,10 @@ pub struct Conn {
     is_killed: Cell<bool>,
     /// The connection must close once nothing is in flight.
     is_retired: Cell<bool>,
-    /// The client that receives every frame, for subscriptions and `MONITOR`.
-    listener: RefCell<Option<Rc<Mailbox>>>,
-    /// The subscriptions of that client.
-    subscriptions: Cell<Subscriptions>,
+    /// The recipient of every frame, for subscriptions and `MONITOR`.
+    subscriber: RefCell<Option<Weak<Subscriber>>>,
+    /// Since when the subscriber has waited for a confirmation without receiving a frame.
+    unconfirmed_since: Cell<Option<MonoTime>>,
     is_dedicated: bool,
     /// The server's epoch when the connection was opened.
     epoch: u64,
@@ -206,8 +205,8 @@ impl Conn {
             state: Cell::new(State::Connecting),
             is_killed: Cell::new(false),
             is_retired: Cell::new(false),
-            listener: RefCell::default(),
-            subscriptions: Cell::default(),
+            subscriber: RefCell::default(),
+            unconfirmed_since: Cell::default(),
             is_dedicated,
             epoch: node.health.epoch(),
             ended: Notify::new(),
@@ -300,44 +299,37 @@ impl Conn {
         self.signal.wake();
     }
 
-    /// Forwards every frame to `to` from now on, without matching frames to requests.
-    pub fn listen(&self, to: &Rc<Mailbox>) {
-        *self.listener.borrow_mut() = Some(Rc::clone(to));
+    /// Passes every frame to `subscriber` from now on, without matching frames to requests.
+    pub fn set_subscriber(&self, subscriber: Weak<Subscriber>) {
+        *self.subscriber.borrow_mut() = Some(subscriber);
     }
 
-    /// Returns true if frames are forwarded to a subscriber.
+    /// Returns true if frames go to a subscriber.
     pub fn has_subscriber(&self) -> bool {
-        self.listener.borrow().is_some()
+        self.subscriber.borrow().is_some()
     }
 
-    /// Stops forwarding frames.
-    pub fn ignore(&self) {
-        *self.listener.borrow_mut() = None;
+    /// Closes the connection immediately, without notifying its owner.
+    pub fn abandon(&self) {
+        self.subscriber.take();
+        self.kill();
     }
 
-    /// Sends a pub/sub or `MONITOR` request with `channels` channels. It gets no pending entry, because its replies are forwarded
-    /// like any other frame.
-    pub fn send_subscription(&self, request: &[u8], command: &str, channels: usize) {
-        let mut subscriptions = self.subscriptions.get();
-        subscriptions.on_request(command, channels);
-        self.subscriptions.set(subscriptions);
+    /// Sends a request of the subscriber. The request timeout applies until [`Conn::on_confirmed`].
+    pub fn send_subscription(&self, request: &[u8]) {
+        self.unconfirmed_since.update(|since| since.or(Some(clock::now())));
         self.inner.borrow_mut().out.push(request);
         self.signal.wake();
     }
 
-    /// Returns true if the client is subscribed, or has a subscription request in flight.
-    pub fn has_subscriptions(&self) -> bool {
-        self.subscriptions.get().is_any()
-    }
-
-    /// Returns true if the server has not yet confirmed all subscription requests.
-    pub fn awaits_confirmations(&self) -> bool {
-        self.subscriptions.get().awaits_confirmations()
+    /// Records that the server has confirmed all requests of the subscriber.
+    pub fn on_confirmed(&self) {
+        self.unconfirmed_since.set(None);
     }
 
     /// The fast path for replies: delivers the short replies at the start of `bytes`, and returns their total length.
     fn take_short(&self, bytes: &[u8], reply_max: usize) -> usize {
-        if self.listener.borrow().is_some() {
+        if self.has_subscriber() {
             return 0;
         }
         let mut inner = self.inner.borrow_mut();
@@ -370,11 +362,10 @@ impl Conn {
     }
 
     fn deliver_reply(&self, pool: &Rc<Pool>, reply: &[u8]) -> Result<(), ConnError> {
-        if let Some(listener) = self.listener.borrow().as_ref() {
-            let mut subscriptions = self.subscriptions.get();
-            subscriptions.on_frame(reply);
-            self.subscriptions.set(subscriptions);
-            listener.push_message(pool.error_for_client(reply));
+        let subscriber = self.subscriber.borrow().as_ref().and_then(Weak::upgrade);
+        if let Some(subscriber) = subscriber {
+            self.unconfirmed_since.update(|since| since.map(|_| clock::now()));
+            subscriber.on_frame(self, reply);
             return Ok(());
         }
         if reply.first() == Some(&b'>') && !pool.is_memcached() {
@@ -414,10 +405,8 @@ impl Conn {
         if self.is_dedicated {
             pool.meter.stats.dedicated.sub(1);
         }
-        if let Some(listener) = self.listener.borrow_mut().take()
-            && self.has_subscriptions()
-        {
-            listener.abort();
+        if let Some(subscriber) = self.subscriber.take().as_ref().and_then(Weak::upgrade) {
+            subscriber.on_closed(self, error);
         }
         if !matches!(error, ConnError::Dropped) {
             stats.failures.add(1);
@@ -444,7 +433,7 @@ impl Conn {
     fn deadline(&self, timeout: Duration) -> Option<MonoTime> {
         let since = match self.inner.borrow().pending.front() {
             Some(first) => (!first.is_blocking).then_some(first.sent),
-            None => self.subscriptions.get().unconfirmed_since(),
+            None => self.unconfirmed_since.get(),
         };
         since.filter(|_| !timeout.is_zero()).map(|since| since + timeout)
     }
@@ -543,7 +532,7 @@ async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, mut stream: Stream) -> ConnErro
             Poll::Ready(Err(error)) => return Poll::Ready(ConnError::Io(error)),
             Poll::Pending => {}
         }
-        if conn.is_retired.get() && conn.is_idle() && conn.listener.borrow().is_none() {
+        if conn.is_retired.get() && conn.is_idle() && !conn.has_subscriber() {
             return Poll::Ready(ConnError::Dropped);
         }
         poll_hedge(conn, pool, &mut hedge, cx);

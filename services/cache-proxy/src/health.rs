@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base::MonoTime;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 /// The shortest time between two reconnects after `READONLY`. An address that really is a replica must not cause a storm of them.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a new connection checks whether the absent subscribers are back.
+const SUBSCRIBERS_POLL: Duration = Duration::from_millis(5);
 
 /// The health of one server, shared by all threads.
 #[derive(Debug, Default)]
@@ -20,6 +23,10 @@ pub struct Health {
     is_down: AtomicBool,
     /// When all connections were last declared stale, or 0.
     epoch: AtomicU64,
+    /// The subscribers on all threads that have yet to subscribe on this server.
+    absent_subscribers: AtomicUsize,
+    /// Notifies those subscribers that a connection has reached the server.
+    pub reached: Notify,
 }
 
 impl Health {
@@ -61,6 +68,36 @@ impl Health {
     #[inline]
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Relaxed)
+    }
+
+    /// Counts a subscriber that has yet to subscribe on this server.
+    pub fn add_absent_subscriber(&self) {
+        self.absent_subscribers.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Reverts [`Health::add_absent_subscriber`].
+    pub fn remove_absent_subscriber(&self) {
+        self.absent_subscribers.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Returns true if a message on this server would miss a subscriber.
+    pub fn has_absent_subscribers(&self) -> bool {
+        self.absent_subscribers.load(Ordering::Relaxed) > 0
+    }
+
+    /// Has the absent subscribers reconnect, and waits for them for at most `limit`. A new connection calls this before its first
+    /// request, which may publish a message.
+    pub async fn wait_for_subscribers(&self, limit: Duration) {
+        if !self.has_absent_subscribers() {
+            return;
+        }
+        let returned = async {
+            while self.has_absent_subscribers() {
+                self.reached.notify_waiters();
+                tokio::time::sleep(SUBSCRIBERS_POLL).await;
+            }
+        };
+        let _returned_or_elapsed = tokio::time::timeout(limit, returned).await;
     }
 
     /// Returns the number of failures since the last reply.

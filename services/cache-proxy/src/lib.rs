@@ -48,6 +48,7 @@ pub mod registry;
 pub mod resp;
 pub mod ring;
 pub mod session;
+pub mod subscriber;
 pub mod tls;
 pub mod topology;
 pub mod users;

@@ -93,10 +93,21 @@ struct Inner {
     early: Early,
     /// The bytes of separately allocated replies and parts in the slots.
     separate_bytes: usize,
+    /// An upper bound for the bytes of messages among the buffered frames.
+    message_bytes: usize,
     out: OutBuffer,
 }
 
 impl Inner {
+    fn held(&self) -> usize {
+        self.out.len() + self.separate_bytes
+    }
+
+    /// Counts a message that is about to be buffered.
+    fn count_message(&mut self, bytes: usize) {
+        self.message_bytes = self.message_bytes.min(self.held()) + bytes;
+    }
+
     /// Removes the first slot. Its state is dropped in place, because moving a struct that was just written field by field stalls
     /// the CPU's store forwarding.
     #[inline(always)]
@@ -364,7 +375,9 @@ impl Mailbox {
     /// Appends a frame that is not a reply, such as a message to a subscriber.
     pub fn push_message(&self, bytes: &[u8]) {
         if !self.is_closed.get() {
-            self.inner.borrow_mut().out.push(bytes);
+            let mut inner = self.inner.borrow_mut();
+            inner.count_message(bytes.len());
+            inner.out.push(bytes);
             self.signal.wake();
         }
     }
@@ -392,8 +405,14 @@ impl Mailbox {
 
     /// Returns the bytes of buffered replies, including those that wait for earlier replies.
     pub fn held(&self) -> usize {
-        let inner = self.inner.borrow();
-        inner.out.len() + inner.separate_bytes
+        self.inner.borrow().held()
+    }
+
+    /// Returns true if the client has left more than [`MESSAGES_MAX`] of messages unread. Replies do not count.
+    pub fn has_too_many_messages(&self) -> bool {
+        let mut inner = self.inner.borrow_mut();
+        inner.count_message(0);
+        inner.message_bytes > MESSAGES_MAX
     }
 
     /// Returns true if at least `requests` replies are outstanding, or at least `bytes` are ready to be written.

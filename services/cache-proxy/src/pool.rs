@@ -38,6 +38,35 @@ pub struct View {
     pub is_plain: bool,
 }
 
+impl View {
+    /// Returns the servers that are not replicas.
+    pub fn primaries(&self) -> impl Iterator<Item = &Rc<Node>> {
+        self.topology.primaries().filter_map(|at| self.nodes.get(usize::from(at)))
+    }
+
+    /// Returns the index of the server for `PUBLISH`, or [`NO_NODE`]. Any primary reaches all subscribers. The first one that works
+    /// is chosen, so that messages stay in order.
+    pub fn publish_node(&self) -> u16 {
+        let servers = self.topology.nodes.iter().zip(&self.nodes).zip(0..);
+        let primaries = servers.filter(|((info, _), _)| info.replica_of.is_none());
+        let best = primaries.min_by_key(|((info, node), _)| {
+            let health = &node.health;
+            (
+                health.is_down(),
+                health.failures() > 0,
+                health.has_absent_subscribers(),
+                !info.is_healthy,
+            )
+        });
+        best.map_or(NO_NODE, |(_, at)| at)
+    }
+
+    /// Returns true if both views map all keys to the same servers. It does not compare the slots of a cluster.
+    pub fn has_same_routes(&self, other: &View) -> bool {
+        routes(&self.config, &self.topology) == routes(&other.config, &other.topology)
+    }
+}
+
 /// A pool on one thread.
 pub struct Pool {
     pub meter: Rc<Meter>,
@@ -128,22 +157,9 @@ impl Pool {
             }
             stays
         });
-        // Outside a cluster, all messages go through one server. Cluster nodes forward messages to each other.
-        let pubsub_index = |plan: &PoolPlan| usize::from(plan.topology.subscriptions_node(&plan.config));
-        let (before, now) = (old.nodes.get(pubsub_index(&old.plan)), nodes.get(pubsub_index(&plan)));
-        if !plan.topology.is_cluster()
-            && let Some(before) = before
-            && now.is_none_or(|now| !Rc::ptr_eq(before, now))
-        {
-            before.disconnect_subscribers();
-        }
         // Cluster nodes themselves notify blocked clients that a key has moved.
         if !plan.topology.is_cluster() && routes(&old.config, &old.topology) != routes(&plan.config, &plan.topology) {
-            for node in &nodes {
-                node.abort_for_moved_keys();
-                // Sharded channels move like keys.
-                node.kill_dedicated(Conn::has_sharded_channels);
-            }
+            nodes.iter().for_each(|node| node.abort_for_moved_keys());
         }
         let store = match plan.config.backend {
             crate::config::Backend::Ferrite if keeps && old.store.is_some() => old.store.clone(),
@@ -183,17 +199,6 @@ impl Pool {
     /// Returns the pool that requests are mirrored to.
     pub fn mirror(&self) -> Option<Rc<Pool>> {
         self.mirror.borrow().as_ref()?.upgrade()
-    }
-
-    /// Closes an idle dedicated connection to any server, to free capacity for a new one. Returns false if there is none.
-    fn close_one_idle(&self) -> bool {
-        let nodes = self.nodes.borrow();
-        let idle = nodes.values().find_map(|node| {
-            let mut idle = node.idle.borrow_mut();
-            idle.retain(|conn| !conn.is_dead());
-            idle.pop()
-        });
-        idle.inspect(|conn| conn.retire()).is_some()
     }
 
     /// Returns the index of the server of `key`, or [`NO_NODE`].

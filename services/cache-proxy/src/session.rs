@@ -200,7 +200,7 @@ impl Client {
             let waited = mailbox.waiting();
             self.read_all(pool, mailbox, pipeline_max, cx)?;
             self.write_out(pool, mailbox, cx)?;
-            if self.has_too_much_unread(mailbox, view.config.reply_max.as_usize()) {
+            if has_too_much_unread(mailbox, view.config.reply_max.as_usize()) {
                 tracing::warn!(
                     client = mailbox.id,
                     bytes = mailbox.held(),
@@ -289,13 +289,6 @@ impl Client {
             }
         }
         Ok(())
-    }
-
-    /// Returns true if the client has too many unread messages, or too many unread replies while more are outstanding. A single
-    /// reply may have any size, because it can combine the replies of many servers.
-    fn has_too_much_unread(&self, mailbox: &Mailbox, reply_max: usize) -> bool {
-        let held = mailbox.held();
-        held > MESSAGES_MAX && (self.session.is_listening() || (mailbox.waiting() > 1 && held / 2 > reply_max))
     }
 
     /// Buffers the requests of a client that is not reading its replies. Most libraries write a whole pipeline before they read,
@@ -393,4 +386,11 @@ impl Client {
 /// Returns true if the client's next request can be processed. `bytes_in_flight` is the field of [`Client`].
 fn may_process(mailbox: &Mailbox, pipeline_max: usize, bytes_in_flight: usize) -> bool {
     !mailbox.is_full(pipeline_max, BACKLOG_MAX) && (bytes_in_flight < REQUESTS_MAX || mailbox.waiting() == 0)
+}
+
+/// Returns true if the client has too many unread messages, or too many unread replies while more are outstanding. A single
+/// reply may have any size, because it can combine the replies of many servers.
+fn has_too_much_unread(mailbox: &Mailbox, reply_max: usize) -> bool {
+    let held = mailbox.held();
+    mailbox.has_too_many_messages() || (held > MESSAGES_MAX && mailbox.waiting() > 1 && held / 2 > reply_max)
 }

@@ -162,16 +162,6 @@ impl Topology {
         let all = self.nodes.iter().enumerate();
         all.filter(|(_, node)| node.replica_of.is_none()).map(|(at, _)| at as u16)
     }
-
-    /// Returns the index of the server for all subscriptions and messages, or [`NO_NODE`]. It is the first primary that is not
-    /// ejected, or the first primary if all are.
-    pub fn subscriptions_node(&self, config: &PoolConfig) -> u16 {
-        let is_in = |at: &u16| !config.eject || self.nodes.get(usize::from(*at)).is_some_and(|node| node.is_healthy);
-        self.primaries()
-            .find(is_in)
-            .or_else(|| self.primaries().next())
-            .unwrap_or(NO_NODE)
-    }
 }
 
 /// Everything that a worker thread needs to know about a pool.

@@ -42,9 +42,9 @@ pub enum Handling {
     Txn,
     /// Subscribes or unsubscribes.
     PubSub,
-    /// Publishes a message on the pub/sub server.
+    /// Publishes a message on one server, which has all subscribers.
     Publish,
-    /// Queries the pub/sub server.
+    /// Queries the server that messages are published on.
     PubSubInfo,
     /// `MONITOR`, which streams all requests.
     Monitor,
@@ -76,9 +76,9 @@ const HANDLINGS: &[(&str, Handling, &str)] = &[
     ("local", Handling::Local, "answered by the proxy"),
     ("block", Handling::Block, "on a dedicated connection"),
     ("txn", Handling::Txn, "transaction on a dedicated connection"),
-    ("pubsub", Handling::PubSub, "subscription on a dedicated connection"),
-    ("publish", Handling::Publish, "to the pub/sub server"),
-    ("pubsub-info", Handling::PubSubInfo, "to the pub/sub server"),
+    ("pubsub", Handling::PubSub, "subscription on dedicated connections"),
+    ("publish", Handling::Publish, "to the first server that works"),
+    ("pubsub-info", Handling::PubSubInfo, "to the first server that works"),
     (
         "monitor",
         Handling::Monitor,

@@ -15,12 +15,21 @@ use crate::pool::{Pool, TEXT};
 use crate::resp::write::{self, Version};
 use crate::topology::PoolPlan;
 
+/// The longest that a new connection waits for subscribers to return to its server.
+const SUBSCRIBERS_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// Returns a stream that is ready for requests, or fails after the pool's `timeout-connect`.
 pub async fn connect(conn: &Rc<Conn>, pool: &Rc<Pool>) -> Result<Stream, ConnError> {
     let view = pool.view();
     let limit = view.plan.config.timeout_connect.0;
     let connected = tokio::time::timeout(limit, open(conn, &view.plan)).await;
     let stream = connected.unwrap_or(Err(ConnError::Timeout(limit)))?;
+    if !conn.has_subscriber() {
+        // The wait counts towards the timeout of the queued requests.
+        let half = Some(view.config.timeout_request.0 / 2).filter(|half| !half.is_zero());
+        let limit = half.unwrap_or(Duration::MAX).min(SUBSCRIBERS_WAIT_MAX);
+        conn.node.health.wait_for_subscribers(limit).await;
+    }
     if conn.is_killed.get() {
         return Err(ConnError::Dropped);
     }

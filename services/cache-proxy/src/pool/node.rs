@@ -35,7 +35,7 @@ pub struct Node {
     /// The shared connections to that database, by RESP version. They carry almost all traffic.
     plain: [RefCell<Vec<ConnSlot>>; 2],
     others: RefCell<BTreeMap<(u32, u8), ConnSlot>>,
-    pub(super) idle: RefCell<Vec<Rc<Conn>>>,
+    idle: RefCell<Vec<Rc<Conn>>>,
     /// All dedicated connections, in use or idle.
     dedicated_conns: RefCell<Vec<Weak<Conn>>>,
     /// True once the server has been removed from the pool.
@@ -119,23 +119,19 @@ impl Node {
     fn renew(self: &Rc<Node>, pool: &Rc<Pool>, settings: ConnSettings, place: &mut ConnSlot) -> Option<Rc<Conn>> {
         if place.as_ref().is_none_or(|conn| !conn.is_current()) {
             let stale = place.clone().filter(|conn| !conn.is_dead());
-            let conn = self.open(pool, settings, false, stale)?;
+            let conn = (!self.is_backing_off()).then(|| Conn::open(pool, self, settings, false, stale))?;
             place.replace(conn).inspect(|old| old.retire());
         }
         place.clone()
     }
 
-    fn open(
-        self: &Rc<Node>,
-        pool: &Rc<Pool>,
-        settings: ConnSettings,
-        is_dedicated: bool,
-        replaced: Option<Rc<Conn>>,
-    ) -> Option<Rc<Conn>> {
-        if clock::now() < self.retry_at.get() {
-            return None;
-        }
-        Some(Conn::open(pool, self, settings, is_dedicated, replaced))
+    fn is_backing_off(&self) -> bool {
+        clock::now() < self.retry_at.get()
+    }
+
+    /// Returns true once the server has been removed from the pool, or has changed its role in a cluster.
+    pub fn is_retired(&self) -> bool {
+        self.is_retired.get()
     }
 
     /// Returns a dedicated connection, or the error reply for the client.
@@ -150,20 +146,37 @@ impl Node {
             return Ok(idle.swap_remove(at));
         }
         drop(idle);
-        if pool.meter.stats.dedicated.get() >= pool.view().config.private_max as u64 && !pool.close_one_idle() {
-            return Err("ERR too many dedicated server connections (private-max)".into());
+        if self.is_backing_off() {
+            return Err(self.unreachable_error());
         }
-        let conn = self
-            .open(pool, settings, true, None)
-            .ok_or_else(|| self.unreachable_error())?;
+        self.open_dedicated(pool, settings, None)
+    }
+
+    /// Opens a new dedicated connection, even if the server seems to be down. At `private-max` it closes an idle one, or returns the
+    /// error reply for the client. `replaced` is as in [`Conn::open`].
+    pub fn open_dedicated(
+        self: &Rc<Node>,
+        pool: &Rc<Pool>,
+        settings: ConnSettings,
+        replaced: Option<Rc<Conn>>,
+    ) -> Result<Rc<Conn>, String> {
         let mut dedicated_conns = self.dedicated_conns.borrow_mut();
         dedicated_conns.retain(|conn| conn.upgrade().is_some_and(|conn| !conn.is_dead()));
+        if dedicated_conns.len() >= pool.view().config.private_max {
+            let mut idle = self.idle.borrow_mut();
+            idle.retain(|conn| !conn.is_dead());
+            let unused = idle.pop();
+            unused
+                .ok_or("ERR too many dedicated server connections (private-max)")?
+                .retire();
+        }
+        let conn = Conn::open(pool, self, settings, true, replaced);
         dedicated_conns.push(Rc::downgrade(&conn));
         Ok(conn)
     }
 
     /// Kills the dedicated connections that match `matches`.
-    pub(super) fn kill_dedicated(&self, matches: impl Fn(&Conn) -> bool) {
+    fn kill_dedicated(&self, matches: impl Fn(&Conn) -> bool) {
         let dedicated_conns: Vec<_> = self.dedicated_conns.borrow().iter().filter_map(Weak::upgrade).collect();
         dedicated_conns
             .iter()

@@ -1,4 +1,4 @@
-//! Commands that leave state on a server: transactions, blocking commands and subscriptions. They use a dedicated connection.
+//! Commands that leave state on a server: transactions and blocking commands. They use a dedicated connection.
 //!
 //! Requests on different connections can overtake each other. A client therefore switches to a dedicated connection, and back,
 //! only once all of its earlier requests are answered. In the pipeline `SET a 1; MULTI; GET a; EXEC`, `MULTI` waits for the reply
@@ -11,8 +11,8 @@ use crate::command::{Command, Handling};
 use crate::conn::{Conn, Pending};
 use crate::memcached::scan::Form;
 use crate::meter::RequestRecord;
-use crate::pool::{Node, View};
-use crate::resp::write::{self, Version};
+use crate::pool::View;
+use crate::resp::write;
 use crate::topology::NO_NODE;
 
 /// The transaction state of a client.
@@ -88,9 +88,9 @@ impl Session {
     }
 
     fn exec(&mut self, view: &View, request: Request<'_>, record: RequestRecord) -> Flow {
-        // A transaction without keys can run on any server.
+        // A transaction without keys can run on any server, but its messages must stay in order with others.
         if matches!(&self.txn, Txn::Open(open) if open.deferred.1 > 0 && !open.has_failed)
-            && let Err(text) = self.txn_conn(view, self.pool.any(view))
+            && let Err(text) = self.txn_conn(view, view.publish_node())
         {
             self.txn = Txn::None;
             return self.error(&text);
@@ -201,7 +201,10 @@ impl Session {
         }
         let node = match self.one_node(view, request) {
             Ok(Some(node)) => node,
-            Ok(None) if command.handling == Publish && !view.topology.is_cluster() => self.subscriptions_node(view),
+            Ok(None) if command.handling == Publish => {
+                self.keep_for_mirror(view, request);
+                return self.queue_anywhere(view, request, record);
+            }
             Ok(None) => match self.txn.conn() {
                 Some(conn) => self.index_of(view, conn),
                 None => self.pool.any(view),
@@ -218,6 +221,14 @@ impl Session {
                 return self.error(&text);
             }
         };
+        self.keep_for_mirror(view, request);
+        let number = self.mailbox.expect(record);
+        conn.send(request.bytes, Pending::new(Some(&self.mailbox), number, 0));
+        Flow::Done
+    }
+
+    /// Keeps a request of the open transaction, which is mirrored if it commits.
+    fn keep_for_mirror(&mut self, view: &View, request: Request<'_>) {
         if let Txn::Open(open) = &mut self.txn
             && let Some(queued) = &mut open.queued
         {
@@ -228,9 +239,6 @@ impl Session {
                 self.pool.meter.stats.unmirrored.add(1);
             }
         }
-        let number = self.mailbox.expect(record);
-        conn.send(request.bytes, Pending::new(Some(&self.mailbox), number, 0));
-        Flow::Done
     }
 
     /// Queues a command that any server can run, such as `PING`, without tying the transaction to a server.
@@ -387,110 +395,16 @@ impl Session {
         node.release(conn);
     }
 
-    /// Returns the server for all subscriptions and messages of the pool. It is the same on all threads.
-    pub(super) fn subscriptions_node(&self, view: &View) -> u16 {
-        view.topology.subscriptions_node(&view.config)
-    }
-
-    /// Handles the commands that subscribe and unsubscribe.
-    pub(super) fn subscribe(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command) -> Flow {
-        if self.mailbox.waiting() > 0 {
-            return Flow::Wait;
-        }
-        let node = if self.keys.is_empty() {
-            Ok(None)
-        } else {
-            // A sharded channel is on the server of its slot.
-            self.one_node(view, request)
-        };
-        let node = match node {
-            Ok(node) => node.unwrap_or_else(|| self.subscriptions_node(view)),
-            Err(text) => return self.error(&text),
-        };
-        let Some(node) = view.nodes.get(usize::from(node)) else {
-            return self.error("ERR no server is available for subscriptions");
-        };
-        if self.listening.as_ref().is_some_and(|conn| !Rc::ptr_eq(&conn.node, node)) {
-            self.end_listening();
-        }
-        // Every cluster node receives all messages except those of sharded channels. An unsubscribe that names no sharded channel
-        // stays on the current connection.
-        let is_anywhere = self.keys.is_empty() && (view.topology.is_cluster() || command.name.ends_with("unsubscribe"));
-        let is_elsewhere = |conn: &Rc<Conn>| !conn.is_dead() && !Rc::ptr_eq(&conn.node, node);
-        if !is_anywhere && self.listening.as_ref().is_some_and(is_elsewhere) {
-            return self.error(
-                "CROSSSLOT the channels of a client don't belong to one server; use a hash tag to keep sharded channels together",
-            );
-        }
-        self.listen_to(node, request, command)
-    }
-
-    /// Closes the subscription connection if it has no subscriptions left, because dedicated connections are limited.
-    pub(super) fn end_listening(&mut self) {
-        if let Some(conn) = self.listening.take_if(|conn| !conn.has_subscriptions()) {
-            conn.ignore();
-            conn.kill();
-        }
-    }
-
-    /// Sends the request on the subscription connection, and opens one if needed.
-    fn listen_to(&mut self, node: &Rc<Node>, request: Request<'_>, command: &Command) -> Flow {
-        let conn = match self.listening.take_if(|conn| !conn.is_dead()) {
-            Some(conn) => conn,
-            None => match node.dedicated(&self.pool, self.settings()) {
-                Ok(conn) => conn,
-                Err(text) => return self.error(&text),
-            },
-        };
-        conn.listen(&self.mailbox);
-        conn.send_subscription(request.bytes, &command.name, request.args.len() - 1);
-        self.listening = Some(conn);
-        Flow::Done
-    }
-
-    /// Handles `MONITOR`, which requires a pool with one server.
-    pub(super) fn monitor(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command) -> Flow {
-        if !view.config.admin {
-            return self.error("ERR MONITOR shows the requests of all clients: set admin = true in the pool's configuration");
-        }
-        if self.mailbox.waiting() > 0 {
-            return Flow::Wait;
-        }
-        let [node] = view.nodes.as_slice() else {
-            return self.error("ERR MONITOR works with pools of one server; send it to a server");
-        };
-        self.listen_to(node, request, command)
-    }
-
-    /// Returns true if the command is not allowed because the client is subscribed and uses RESP2.
-    pub(super) fn is_denied_while_subscribed(&self, command: &Command) -> bool {
-        let is_allowed =
-            || matches!(command.handling, Handling::PubSub) || matches!(command.name.as_str(), "ping" | "quit" | "reset");
-        self.version == Version::Resp2 && self.is_subscribed() && !is_allowed()
-    }
-
     /// Returns true if the client is in a transaction or still holds a dedicated connection.
     pub(super) fn has_dedicated_state(&self) -> bool {
-        self.blocking.is_some() || self.listening.is_some() || !matches!(self.txn, Txn::None)
-    }
-
-    /// Returns true if subscription confirmations are outstanding. They must precede the replies to later requests.
-    pub(super) fn is_unconfirmed(&self) -> bool {
-        self.listening.as_ref().is_some_and(|conn| conn.awaits_confirmations())
-    }
-
-    /// Returns true if the client is subscribed or has sent `MONITOR`.
-    pub(crate) fn is_subscribed(&self) -> bool {
-        self.listening.as_ref().is_some_and(|conn| conn.has_subscriptions())
+        self.blocking.is_some() || self.subscriber.is_some() || !matches!(self.txn, Txn::None)
     }
 
     /// Closes all dedicated connections of the client, which discards their state on the servers.
     pub(super) fn close_dedicated(&mut self) {
         let txn = std::mem::take(&mut self.txn);
-        let conns = [txn.conn().cloned(), self.blocking.take(), self.listening.take()];
-        for conn in conns.into_iter().flatten() {
-            conn.ignore();
-            conn.kill();
-        }
+        let conns = [txn.conn().cloned(), self.blocking.take()];
+        conns.iter().flatten().for_each(|conn| conn.abandon());
+        self.subscriber = None;
     }
 }

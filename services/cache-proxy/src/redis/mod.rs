@@ -5,6 +5,7 @@ mod dedicated;
 pub(crate) mod fast;
 mod info;
 mod local;
+mod pubsub;
 pub mod retry;
 pub mod split;
 
@@ -28,6 +29,7 @@ use crate::resp::write::{self, Version};
 use crate::resp::{Malformed, inline};
 use crate::ring::Distribution;
 use crate::session::{End, is_http};
+use crate::subscriber::Subscriber;
 use crate::topology::NodeInfo;
 use crate::users::User;
 
@@ -82,8 +84,8 @@ pub struct Session {
     blocking: Option<Rc<Conn>>,
     /// The requests of a transaction whose `EXEC` is in flight, kept for the mirror pool.
     committing: Vec<u8>,
-    /// The connection for subscriptions or `MONITOR`.
-    listening: Option<Rc<Conn>>,
+    /// The client's subscriptions or `MONITOR`.
+    subscriber: Option<Rc<Subscriber>>,
     /// The ordered queue of commands for a Ferrite cluster.
     pub(crate) ferrite: crate::ferrite::Lane,
 }
@@ -129,7 +131,7 @@ impl Session {
             is_settling: false,
             blocking: None,
             committing: Vec::new(),
-            listening: None,
+            subscriber: None,
             ferrite: crate::ferrite::Lane::default(),
         };
         session.user = session.default_user();
@@ -166,6 +168,9 @@ impl Session {
                 self.login = None;
             }
             self.is_settling |= view.topology.is_cluster() && !Arc::ptr_eq(&view.topology, &self.view.topology);
+            if let Some(subscriber) = &self.subscriber {
+                subscriber.on_new_view(&self.view, &view);
+            }
             self.view = view;
             self.find_user();
         }
@@ -275,15 +280,11 @@ impl Session {
     fn request(&mut self, request: Request<'_>) -> Flow {
         self.is_settling |= self.mailbox.order.borrow_mut().take_retried();
         self.is_settling = self.is_settling && self.mailbox.waiting() > 0;
-        if self.is_settling || self.is_blocked() {
+        if self.is_settling || self.is_blocked() || self.is_unconfirmed() {
             return Flow::Wait;
         }
         let view = Rc::clone(&self.view);
-        let found = view.plan.table.find(request.bytes, request.args);
-        if self.is_unconfirmed() && found.is_none_or(|(_, command)| command.handling != Handling::PubSub) {
-            return Flow::Wait;
-        }
-        let Some((index, command)) = found else {
+        let Some((index, command)) = view.plan.table.find(request.bytes, request.args) else {
             if is_http(request.arg(0)) {
                 return Flow::Close;
             }
@@ -359,11 +360,8 @@ impl Session {
             Handling::Block => self.send_to_keys(view, request, command, record),
             Handling::Txn => self.txn(view, request, command, record),
             Handling::PubSub => self.subscribe(view, request, command),
-            Handling::Publish | Handling::PubSubInfo => {
-                let node = self.subscriptions_node(view);
-                self.forward(view, node, request, command, record)
-            }
-            Handling::Monitor => self.monitor(view, request, command),
+            Handling::Publish | Handling::PubSubInfo => self.forward(view, view.publish_node(), request, command, record),
+            Handling::Monitor => self.monitor(view),
             Handling::Every => {
                 // Skip ejected servers: they own no keys, and clients send a missing script again once they return. Include
                 // replicas that serve reads, because they run scripts but do not get them from their primary.
@@ -499,7 +497,7 @@ impl Session {
             return;
         }
         let index = if self.keys.is_empty() {
-            self.subscriptions_node(&view)
+            view.publish_node()
         } else {
             mirror_pool.find(&view, self.first_key(request))
         };

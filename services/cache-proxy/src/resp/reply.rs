@@ -151,6 +151,15 @@ pub fn aggregate(bytes: &[u8]) -> Option<(usize, &[u8])> {
     Some((if *kind == b'%' { 2 * count } else { count }, rest.get(end + 1..)?))
 }
 
+/// Returns the content of the bulk string at the start of `bytes`, and the bytes after it.
+pub fn bulk(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let rest = bytes.strip_prefix(b"$")?;
+    let end = memchr::memchr(b'\n', rest)?;
+    let len = usize::try_from(number(rest.get(..end)?.strip_suffix(b"\r")?)?).ok()?;
+    let (content, after) = rest.get(end + 1..)?.split_at_checked(len)?;
+    Some((content, after.get(2..)?))
+}
+
 /// A parsed reply, for the control plane: health checks, cluster slots and sentinels.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {

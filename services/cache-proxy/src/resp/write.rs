@@ -41,6 +41,11 @@ pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     }
 }
 
+/// Writes the header of a push with `count` elements. In RESP2, that is an array.
+pub fn push(out: &mut Vec<u8>, version: Version, count: usize) {
+    line(out, if version == Version::Resp3 { b'>' } else { b'*' }, count as i64);
+}
+
 /// Writes a bulk string.
 pub fn bulk(out: &mut Vec<u8>, content: &[u8]) {
     line(out, b'$', content.len() as i64);

@@ -13,6 +13,17 @@ pub fn node(first: u16, last: u16) -> (Server, u16) {
     (server, bus)
 }
 
+/// Starts a cluster of two masters, each with half of the slots.
+pub fn two_nodes() -> [Server; 2] {
+    let ((first, bus), (second, _)) = (node(0, 8191), node(8192, 16383));
+    let mut clients = [&first, &second].map(|node| Client::connect(&node.addr));
+    assert_eq!(clients[1].ask(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", first.port)), "OK");
+    for node in &mut clients {
+        eventually("the cluster is up", || node.ask("CLUSTER INFO").contains("cluster_state:ok"));
+    }
+    [first, second]
+}
+
 /// Two nodes. `{b}1` has moved to the target, and `{b}2` is still on the source.
 struct HalfMoved {
     source: Server,
@@ -21,12 +32,8 @@ struct HalfMoved {
 
 impl HalfMoved {
     fn start() -> HalfMoved {
-        let ((source, bus), (target, _)) = (node(0, 8191), node(8192, 16383));
+        let [source, target] = two_nodes();
         let [mut from, mut to] = [&source, &target].map(|node| Client::connect(&node.addr));
-        assert_eq!(to.ask(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", source.port)), "OK");
-        for node in [&mut from, &mut to] {
-            eventually("the cluster is up", || node.ask("CLUSTER INFO").contains("cluster_state:ok"));
-        }
         assert_eq!(from.ask("MSET {b}1 one {b}2 two"), "OK");
         let (slot, from_id, to_id) = (
             from.ask("CLUSTER KEYSLOT b"),
