@@ -35,16 +35,19 @@ use crate::redis::retry;
 use crate::resp::reply::{self, Found, ReplyScanner};
 use crate::resp::write::Version;
 use crate::subscriber::Subscriber;
+use crate::tracker::Tracker;
 use crate::worker::scratch;
 
 /// The largest capacity that the queue of pending requests keeps while it is empty.
 const PENDING_KEPT: usize = 1024;
 
-/// The protocol version and the database of a connection.
+/// The state that a request needs its connection to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ConnSettings {
     pub version: Version,
     pub db: u32,
+    /// The connection belongs to the client's [`Tracker`].
+    pub is_tracked: bool,
 }
 
 /// A request that waits for its reply.
@@ -121,8 +124,18 @@ pub enum ConnError {
     UnexpectedReply,
     #[error("{0}")]
     Rejected(String),
+    /// The server works, but not for this client.
+    #[error("CLIENT TRACKING was rejected: {0}")]
+    TrackingRejected(String),
     #[error("no longer needed")]
     Dropped,
+}
+
+impl ConnError {
+    /// Returns true if the error says nothing about the server's health.
+    fn is_harmless(&self) -> bool {
+        matches!(self, ConnError::Dropped | ConnError::TrackingRejected(_))
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,6 +160,8 @@ pub struct Conn {
     subscriber: RefCell<Option<Weak<Subscriber>>>,
     /// Since when the subscriber has waited for a confirmation without receiving a frame.
     unconfirmed_since: Cell<Option<MonoTime>>,
+    /// The recipient of invalidations.
+    tracker: RefCell<Weak<Tracker>>,
     is_dedicated: bool,
     /// The server's epoch when the connection was opened.
     epoch: u64,
@@ -207,6 +222,7 @@ impl Conn {
             is_retired: Cell::new(false),
             subscriber: RefCell::default(),
             unconfirmed_since: Cell::default(),
+            tracker: RefCell::default(),
             is_dedicated,
             epoch: node.health.epoch(),
             ended: Notify::new(),
@@ -309,9 +325,19 @@ impl Conn {
         self.subscriber.borrow().is_some()
     }
 
+    /// Turns on tracking with the options of `tracker`, which gets the invalidations. Must directly follow [`Conn::open`].
+    pub fn set_tracker(&self, tracker: Weak<Tracker>) {
+        *self.tracker.borrow_mut() = tracker;
+    }
+
+    fn tracker(&self) -> Option<Rc<Tracker>> {
+        self.tracker.borrow().upgrade()
+    }
+
     /// Closes the connection immediately, without notifying its owner.
     pub fn abandon(&self) {
         self.subscriber.take();
+        self.tracker.take();
         self.kill();
     }
 
@@ -369,7 +395,8 @@ impl Conn {
             return Ok(());
         }
         if reply.first() == Some(&b'>') && !pool.is_memcached() {
-            // A push on a shared connection has no recipient. The proxy forwards no command that causes one.
+            // Only tracking causes pushes.
+            self.tracker().inspect(|tracker| tracker.on_push(reply));
             return Ok(());
         }
         let pending = self.inner.borrow_mut().next().ok_or(ConnError::UnexpectedReply)?;
@@ -396,7 +423,7 @@ impl Conn {
 
     /// Fails every pending request, except for reads that can be hedged to another server.
     fn fail(&self, pool: &Rc<Pool>, error: &ConnError) {
-        self.state.set(State::Dead);
+        let was_established = self.state.replace(State::Dead) == State::Up;
         self.ended.notify_one();
         let Inner { pending, .. } = self.inner.take();
         let stats = &self.node.stats;
@@ -408,6 +435,7 @@ impl Conn {
         if let Some(subscriber) = self.subscriber.take().as_ref().and_then(Weak::upgrade) {
             subscriber.on_closed(self, error);
         }
+        self.tracker().inspect(|tracker| tracker.on_closed(self, was_established));
         if !matches!(error, ConnError::Dropped) {
             stats.failures.add(1);
             if matches!(error, ConnError::Timeout(_)) {
@@ -483,14 +511,14 @@ async fn run(conn: Rc<Conn>, pool: Rc<Pool>, replaced: Option<Rc<Conn>>) {
             serve(&conn, &pool, stream).await
         }
         Err(error) => {
-            if !matches!(error, ConnError::Dropped) {
+            if !error.is_harmless() {
                 conn.node.on_connect_failed();
             }
             error
         }
     };
     // A server may close an idle connection at any time.
-    let is_harmless = matches!(error, ConnError::Dropped) || (matches!(error, ConnError::Closed) && conn.is_idle());
+    let is_harmless = error.is_harmless() || (matches!(error, ConnError::Closed) && conn.is_idle());
     if !is_harmless {
         conn.node.health.failed();
         pool.request_refresh();

@@ -16,6 +16,8 @@ pub enum JoinKind {
     Concat,
     /// `OK` if every part is.
     Ok,
+    /// `OK`, whatever the parts are.
+    Barrier,
     /// Numbers are added.
     Sum,
     /// The first part, unless any part is an error. For RESP replies and binary memcached packets.
@@ -96,6 +98,7 @@ impl Join {
                     lists.iter().for_each(|(_, items)| out.extend_from_slice(items));
                 });
             }
+            JoinKind::Barrier => out.push(b"+OK\r\n"),
             JoinKind::Sum => {
                 let value = |part: &Bytes| number(part.get(1..)?.strip_suffix(b"\r\n")?);
                 let sum = self.parts.iter().filter_map(value).sum();
@@ -138,6 +141,7 @@ impl Join {
 
     fn is_error(&self, part: &[u8]) -> bool {
         match self.kind {
+            JoinKind::Barrier => false,
             JoinKind::Items => crate::memcached::is_error(part) && !part.starts_with(b"SERVER_ERROR"),
             JoinKind::Line | JoinKind::Stats(_) | JoinKind::StatsLists => crate::memcached::is_error(part),
             JoinKind::First if part.first() == Some(&binary::REPLY) => part.get(6..8).unwrap_or_default() != [0, 0],

@@ -51,5 +51,6 @@ pub mod session;
 pub mod subscriber;
 pub mod tls;
 pub mod topology;
+pub mod tracker;
 pub mod users;
 pub mod worker;

@@ -33,6 +33,11 @@ impl Link {
         self.read.is_empty().then_some(self.stream)
     }
 
+    /// Returns true if the server has sent data that no call has returned yet.
+    pub fn has_input(&self) -> bool {
+        !self.read.is_empty()
+    }
+
     /// Sends a request and returns its raw RESP reply.
     pub async fn call(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
         self.send(request).await?;

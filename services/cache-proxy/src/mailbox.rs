@@ -91,7 +91,9 @@ struct Inner {
     first: u64,
     slots: VecDeque<Slot>,
     early: Early,
-    /// The bytes of separately allocated replies and parts in the slots.
+    /// The invalidations that wait, each for the replies before a request number. Sorted by that number.
+    deferred: VecDeque<(u64, Bytes)>,
+    /// The bytes of separately allocated replies and parts in the slots, and of deferred invalidations.
     separate_bytes: usize,
     /// An upper bound for the bytes of messages among the buffered frames.
     message_bytes: usize,
@@ -106,6 +108,18 @@ impl Inner {
     /// Counts a message that is about to be buffered.
     fn count_message(&mut self, bytes: usize) {
         self.message_bytes = self.message_bytes.min(self.held()) + bytes;
+    }
+
+    /// Moves the invalidations whose replies have been released to the output.
+    #[cold]
+    fn release_deferred(&mut self) {
+        while let Some((_, frame)) = self.deferred.pop_front_if(|(before, _)| *before <= self.first) {
+            self.separate_bytes -= frame.len();
+            self.out.push_owned(frame);
+        }
+        if self.deferred.is_empty() {
+            self.deferred = VecDeque::new();
+        }
     }
 
     /// Removes the first slot. Its state is dropped in place, because moving a struct that was just written field by field stalls
@@ -366,6 +380,9 @@ impl Mailbox {
             self.meter.done(&slot.record, out.len() - before);
             inner.pop();
         }
+        if !inner.deferred.is_empty() {
+            inner.release_deferred();
+        }
         if inner.slots.is_empty() && inner.slots.capacity() > 64 {
             inner.slots = VecDeque::new();
         }
@@ -380,6 +397,33 @@ impl Mailbox {
             inner.out.push(bytes);
             self.signal.wake();
         }
+    }
+
+    /// Appends an invalidation after all replies that have arrived, because they may hold the value that it invalidates. It does
+    /// not wait for later replies: those are newer, and a blocking command may never return.
+    pub fn invalidate(&self, frame: &[u8]) {
+        let has_arrived = |slot: &Slot| !matches!(slot.state, State::Waiting);
+        let last = self.inner.borrow().slots.iter().rposition(has_arrived);
+        self.push_after(last.map_or(0, |at| at + 1), frame);
+    }
+
+    /// Appends an invalidation after the replies to all requests so far.
+    pub fn invalidate_after_replies(&self, frame: &[u8]) {
+        self.push_after(self.waiting(), frame);
+    }
+
+    /// Appends a message once the first `slots` slots have been released.
+    fn push_after(&self, slots: usize, frame: &[u8]) {
+        if slots == 0 {
+            return self.push_message(frame);
+        }
+        let mut inner = self.inner.borrow_mut();
+        inner.count_message(frame.len());
+        inner.separate_bytes += frame.len();
+        let before = inner.first + slots as u64;
+        let at = inner.deferred.partition_point(|(other, _)| *other <= before);
+        inner.deferred.insert(at, (before, Bytes::copy_from_slice(frame)));
+        self.wake_if_over_limit(inner.separate_bytes);
     }
 
     /// Returns the number of requests whose replies have not been released to the output.
@@ -432,6 +476,7 @@ impl Mailbox {
         let mut inner = self.inner.borrow_mut();
         inner.slots = VecDeque::new();
         inner.early = Early::default();
+        inner.deferred = VecDeque::new();
         inner.out.clear();
     }
 
@@ -579,6 +624,36 @@ mod tests {
         mailbox.suppress(Suppression::None);
         mailbox.reply_now(RequestRecord::default(), text("+F\r\n"));
         assert_eq!((written(&mailbox), mailbox.waiting()), (b"+F\r\n".to_vec(), 0));
+    }
+
+    #[test]
+    fn an_invalidation_follows_the_replies_that_arrived_before_it() {
+        let mailbox = mailbox();
+        let [slow, stale, blocked] = [(); 3].map(|()| mailbox.expect(RequestRecord::default()));
+        mailbox.invalidate(b"first ");
+        mailbox.invalidate_after_replies(b"last ");
+        mailbox.deliver(stale, 0, b"stale ");
+        mailbox.invalidate(b"second ");
+        assert_eq!(written(&mailbox), b"first ");
+        mailbox.deliver(slow, 0, b"slow ");
+        assert_eq!(written(&mailbox), b"slow stale second ");
+        mailbox.deliver(blocked, 0, b"blocked ");
+        assert_eq!((written(&mailbox), mailbox.held()), (b"blocked last ".to_vec(), 0));
+    }
+
+    #[test]
+    fn only_unread_messages_count_towards_their_limit() {
+        let (mailbox, half) = (mailbox(), vec![b'x'; MESSAGES_MAX / 2]);
+        mailbox.push_message(&half);
+        mailbox.with_out(OutBuffer::clear);
+        assert!(!mailbox.has_too_many_messages());
+        mailbox.deliver(mailbox.expect(RequestRecord::default()), 0, &half);
+        mailbox.push_message(&half);
+        mailbox.expect(RequestRecord::default());
+        mailbox.invalidate_after_replies(&half);
+        assert!(!mailbox.has_too_many_messages());
+        mailbox.invalidate(b"x");
+        assert!(mailbox.has_too_many_messages());
     }
 
     #[test]

@@ -21,6 +21,7 @@ use crate::redis::Bucket;
 use crate::redis::split::Splitter;
 use crate::resp::write::Version;
 use crate::topology::{NO_NODE, PoolPlan, Topology};
+use crate::tracker::Tracker;
 
 /// The most redirections that a request follows.
 const HOPS_MAX: u8 = 5;
@@ -78,6 +79,8 @@ pub struct Pool {
     round_robin: Cell<usize>,
     pub splitter: RefCell<Splitter>,
     buckets: RefCell<BTreeMap<String, Bucket>>,
+    /// By client id.
+    trackers: RefCell<BTreeMap<u64, Weak<Tracker>>>,
     is_memcached: bool,
 }
 
@@ -101,6 +104,7 @@ impl Pool {
             round_robin: Cell::new(0),
             splitter: RefCell::default(),
             buckets: RefCell::default(),
+            trackers: RefCell::default(),
             is_memcached,
         });
         pool.apply(plan);
@@ -257,7 +261,38 @@ impl Pool {
             .unwrap_or(0)
     }
 
-    /// Sends a request on a shared connection, or fails it if there is none.
+    /// Registers or removes the tracker of a client.
+    pub fn set_tracker(&self, client: u64, tracker: Option<&Rc<Tracker>>) {
+        let mut trackers = self.trackers.borrow_mut();
+        match tracker {
+            Some(tracker) => trackers.insert(client, Rc::downgrade(tracker)),
+            None => trackers.remove(&client),
+        };
+    }
+
+    fn tracker(&self, client: u64) -> Option<Rc<Tracker>> {
+        self.trackers.borrow().get(&client)?.upgrade()
+    }
+
+    /// Flushes the cache of a tracking client whose request is sent again. The server may not track the second attempt, and an
+    /// invalidation may overtake its reply.
+    pub fn flush_after_resend(&self, settings: ConnSettings, client: u64) {
+        if settings.is_tracked {
+            self.tracker(client).inspect(|tracker| tracker.flush());
+        }
+    }
+
+    /// Returns the connection for one request of the client `lane`: its own if it tracks keys, and otherwise a shared one. The error
+    /// is the reply for the client.
+    #[inline]
+    pub fn conn(self: &Rc<Pool>, node: &Rc<Node>, settings: ConnSettings, lane: u64) -> Result<Rc<Conn>, String> {
+        if settings.is_tracked {
+            return self.tracker(lane).ok_or("ERR the client is gone")?.conn(node);
+        }
+        node.shared(self, settings, lane).ok_or_else(|| node.unreachable_error())
+    }
+
+    /// Sends a request on the connection that [`Pool::conn`] returns, or fails it if there is none.
     pub fn send(
         self: &Rc<Pool>,
         node: Option<&Rc<Node>>,
@@ -280,9 +315,9 @@ impl Pool {
         if has_others && node.shared(self, settings, lane).is_none() {
             return self.hedge(node, settings, request, pending);
         }
-        match node.shared(self, settings, lane) {
-            Some(conn) => conn.send(request, pending),
-            None => pending.fail(&node.unreachable_error()),
+        match self.conn(node, settings, lane) {
+            Ok(conn) => conn.send(request, pending),
+            Err(text) => pending.fail(&text),
         }
     }
 
@@ -354,14 +389,13 @@ impl Pool {
         pending.hops += 1;
         let plan = Arc::clone(&self.view.borrow().plan);
         let node = self.node_of(&plan, &addr, false);
-        let settings = ConnSettings {
-            version: conn.settings.version,
-            db: 0,
-        };
+        let settings = ConnSettings { db: 0, ..conn.settings };
         let lane = pending.to.as_ref().map_or(0, |to| to.id);
-        let Some(target) = node.shared(self, settings, lane) else {
-            return pending.fail(&node.unreachable_error());
+        let target = match self.conn(&node, settings, lane) {
+            Ok(target) => target,
+            Err(text) => return pending.fail(&text),
         };
+        self.flush_after_resend(settings, lane);
         if reply.starts_with(b"-ASK ") {
             target.send(b"*1\r\n$6\r\nASKING\r\n", Pending::new(None, 0, 0));
         }
@@ -443,12 +477,14 @@ fn redirect_addr(reply: &[u8], from: &str) -> Option<String> {
 pub const TEXT: ConnSettings = ConnSettings {
     version: Version::Resp2,
     db: 0,
+    is_tracked: false,
 };
 /// The connection settings for memcached's binary protocol. It needs separate connections, because the first request fixes the
 /// protocol of a connection.
 pub const BINARY: ConnSettings = ConnSettings {
     version: Version::Resp3,
     db: 0,
+    is_tracked: false,
 };
 
 #[cfg(test)]

@@ -157,6 +157,15 @@ impl Topology {
         matches!(self.router, Router::Slots(_))
     }
 
+    /// Returns false if a slot of a Redis Cluster may be on another server than in `other`.
+    pub fn has_same_slot_owners(&self, other: &Topology) -> bool {
+        let (Router::Slots(slots), Router::Slots(others)) = (&self.router, &other.router) else {
+            return self.is_cluster() == other.is_cluster();
+        };
+        let [ours, theirs] = [self, other].map(|topology| topology.nodes.iter().filter(|node| node.replica_of.is_none()));
+        slots == others && ours.map(|node| &node.addr).eq(theirs.map(|node| &node.addr))
+    }
+
     /// Returns the indexes of all primaries.
     pub fn primaries(&self) -> impl Iterator<Item = u16> + '_ {
         let all = self.nodes.iter().enumerate();

@@ -53,16 +53,27 @@ async fn open(conn: &Conn, plan: &PoolPlan) -> Result<Stream, ConnError> {
         return link.into_stream().ok_or(ConnError::UnexpectedReply);
     }
     for request in handshake_requests(conn, plan) {
-        let reply = link
-            .call(&request)
-            .await
-            .map_err(|error| ConnError::Rejected(error.to_string()))?;
-        if reply.first() == Some(&b'-') {
-            let text = String::from_utf8_lossy(&reply);
-            return Err(ConnError::Rejected(text.trim_start_matches('-').trim_end().to_owned()));
+        call(&mut link, &request).await?.map_err(ConnError::Rejected)?;
+    }
+    if let Some(request) = conn.tracker().map(|tracker| tracker.options.request()) {
+        call(&mut link, &request).await?.map_err(ConnError::TrackingRejected)?;
+        // In broadcast mode, invalidations may follow the reply at once.
+        while link.has_input() {
+            let push = link.receive().await?;
+            conn.tracker().inspect(|tracker| tracker.on_push(&push));
         }
     }
     link.into_stream().ok_or(ConnError::UnexpectedReply)
+}
+
+/// Sends a request of the handshake. The inner error is the text of an error reply.
+async fn call(link: &mut Link, request: &[u8]) -> Result<Result<(), String>, ConnError> {
+    let reply = link
+        .call(request)
+        .await
+        .map_err(|error| ConnError::Rejected(error.to_string()))?;
+    let error = reply.strip_prefix(b"-").map(String::from_utf8_lossy);
+    Ok(error.map_or(Ok(()), |text| Err(text.trim_end().to_owned())))
 }
 
 /// Connects to `addr`, which is `HOST:PORT` or the path of a Unix socket, with TLS if the pool requires it.

@@ -125,7 +125,8 @@ impl Node {
         place.clone()
     }
 
-    fn is_backing_off(&self) -> bool {
+    /// Returns true during the pause after a failed connection.
+    pub fn is_backing_off(&self) -> bool {
         clock::now() < self.retry_at.get()
     }
 
@@ -201,8 +202,11 @@ impl Node {
         others.for_each(|conn| conn.retire());
     }
 
-    /// Returns a dedicated connection without state to the idle list.
+    /// Returns a dedicated connection without state to the idle list. A tracker's connection stays with its client.
     pub fn release(&self, conn: Rc<Conn>) {
+        if conn.settings.is_tracked {
+            return;
+        }
         let mut idle = self.idle.borrow_mut();
         if idle.len() < IDLE_MAX && !conn.is_dead() && !self.is_retired.get() {
             idle.push(conn);

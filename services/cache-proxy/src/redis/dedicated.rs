@@ -59,8 +59,7 @@ const EXPIRED: &str = "ERR the connection of the transaction was lost; retry the
 impl Session {
     /// `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
     pub(super) fn txn(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
-        // A transaction must not overtake earlier requests on other connections.
-        if self.mailbox.waiting() > 0 && (self.txn.conn().is_none() || command.name == "multi") {
+        if self.must_wait_for_txn(view) && (self.txn.conn().is_none() || command.name == "multi") {
             return Flow::Wait;
         }
         match command.name.as_str() {
@@ -73,9 +72,21 @@ impl Session {
         }
     }
 
+    /// Returns true if a transaction could overtake earlier requests on other connections.
+    fn must_wait_for_txn(&self, view: &View) -> bool {
+        self.mailbox.waiting() > 0 && !self.can_pipeline_txns(view)
+    }
+
+    /// Returns true if transactions need not wait for other requests, because the client has one connection to each server. In a
+    /// cluster a redirected request could land inside a transaction, and a mirror needs the outcome of each.
+    fn can_pipeline_txns(&self, view: &View) -> bool {
+        self.active_tracker().is_some() && !view.topology.is_cluster() && view.store.is_none() && self.pool.mirror().is_none()
+    }
+
     fn multi(&mut self, record: RequestRecord) -> Flow {
         let conn = self.txn.conn().cloned();
         if let Some(conn) = &conn {
+            self.send_caching(conn);
             conn.send(b"*1\r\n$5\r\nMULTI\r\n", Pending::new(None, 0, 0));
         }
         self.txn = Txn::Open(Open {
@@ -127,6 +138,10 @@ impl Session {
     /// Sends the command that ends a transaction. The connection has no state afterwards.
     fn finish(&mut self, conn: Rc<Conn>, request: Request<'_>, record: RequestRecord) -> Flow {
         let mut pending = Pending::new(Some(&self.mailbox), self.mailbox.expect(record), 0);
+        if self.committing.is_empty() && self.can_pipeline_txns(&self.view) {
+            conn.send(request.bytes, pending);
+            return Flow::Done;
+        }
         pending.expected.form = Form::Exec;
         conn.send(request.bytes, pending);
         // Later requests wait for the reply, so that none overtakes it on another connection.
@@ -158,6 +173,8 @@ impl Session {
             Ok(node) => node.unwrap_or(NO_NODE),
             Err(text) => return self.error(&text),
         };
+        // Reads that the client caches later will use the connection that watches.
+        self.tracker.iter().for_each(|tracker| tracker.activate());
         let conn = match self.conn_at(view, node) {
             Ok(conn) => conn,
             Err(text) => {
@@ -196,7 +213,7 @@ impl Session {
                 command.name
             ));
         }
-        if self.mailbox.waiting() > 0 && self.txn.conn().is_none() {
+        if self.must_wait_for_txn(view) && self.txn.conn().is_none() {
             return Flow::Wait;
         }
         let node = match self.one_node(view, request) {
@@ -314,6 +331,7 @@ impl Session {
         }
         let mut pending = Pending::new(Some(&self.mailbox), self.mailbox.expect(record), 0);
         pending.request_copy = view.topology.is_cluster().then(|| request.bytes.into());
+        self.send_caching(conn);
         conn.send(request.bytes, pending);
         self.mirror(request, command);
         Some(Flow::Done)
@@ -334,7 +352,10 @@ impl Session {
             Some(conn) if conn.is_dead() => Err(EXPIRED.into()),
             Some(conn) if !Rc::ptr_eq(&conn.node, node) => Err(cross_server_error(view, "the keys of a transaction")),
             Some(conn) => Ok(Rc::clone(conn)),
-            None => node.dedicated(&self.pool, self.settings()),
+            None => match self.active_tracker() {
+                Some(tracker) => tracker.conn(node),
+                None => node.dedicated(&self.pool, self.settings()),
+            },
         }
     }
 
@@ -397,7 +418,7 @@ impl Session {
 
     /// Returns true if the client is in a transaction or still holds a dedicated connection.
     pub(super) fn has_dedicated_state(&self) -> bool {
-        self.blocking.is_some() || self.subscriber.is_some() || !matches!(self.txn, Txn::None)
+        self.blocking.is_some() || self.subscriber.is_some() || self.active_tracker().is_some() || !matches!(self.txn, Txn::None)
     }
 
     /// Closes all dedicated connections of the client, which discards their state on the servers.
@@ -405,6 +426,6 @@ impl Session {
         let txn = std::mem::take(&mut self.txn);
         let conns = [txn.conn().cloned(), self.blocking.take()];
         conns.iter().flatten().for_each(|conn| conn.abandon());
-        self.subscriber = None;
+        (self.subscriber, self.tracker) = (None, None);
     }
 }

@@ -111,15 +111,18 @@ impl Session {
                     // The other database uses another connection, so wait for the outstanding replies first.
                     return Flow::Wait;
                 }
-                self.db = db;
+                let is_changed = std::mem::replace(&mut self.db, db) != db;
                 self.update_client_info();
+                if is_changed && let Some(options) = self.tracker.as_ref().map(|tracker| tracker.options.clone()) {
+                    return self.restart_tracking(Some(options), record);
+                }
                 self.reply_now(record, |out| write::simple(out, "OK"))
             }
             _ => self.error("ERR DB index is out of range"),
         }
     }
 
-    fn is_watching(&self) -> bool {
+    pub(super) fn is_watching(&self) -> bool {
         matches!(self.txn, super::Txn::Watching { .. })
     }
 
@@ -194,8 +197,10 @@ impl Session {
             }
         }
         if version != self.version {
-            if self.is_watching() || self.is_subscribed() {
-                return self.error("ERR HELLO is not supported while keys are watched or channels are subscribed to");
+            if self.is_watching() || self.is_subscribed() || self.tracker.is_some() {
+                return self.error(
+                    "ERR HELLO cannot change the protocol while keys are watched or tracked, or channels are subscribed to",
+                );
             }
             if self.mailbox.waiting() > 0 {
                 return Flow::Wait;
@@ -254,11 +259,13 @@ impl Session {
             "client|getname" => {
                 let name = self.client_info.attributes.lock().name.clone();
                 let version = self.version;
-                self.reply_now(record, |out| if name.is_empty() {
-write::null(out, version)
-} else {
-write::bulk(out, name.as_bytes())
-})
+                self.reply_now(record, |out| {
+                    if name.is_empty() {
+                        write::null(out, version)
+                    } else {
+                        write::bulk(out, name.as_bytes())
+                    }
+                })
             }
             "client|setname" => match self.set_name(request.arg(2)) {
                 Ok(()) => self.reply_now(record, |out| write::simple(out, "OK")),
@@ -271,21 +278,18 @@ write::bulk(out, name.as_bytes())
             }
             "client|list" => {
                 let clients = self.pool.meter.registry.clients(&self.view.config.name);
-                let lines: String = clients.iter().map(|client_info| super::info::client_line(client_info)).collect();
+                let lines: String = clients
+                    .iter()
+                    .map(|client_info| super::info::client_line(client_info))
+                    .collect();
                 self.reply_now(record, |out| write::bulk(out, lines.as_bytes()))
             }
             "client|kill" => self.kill(request, record),
             "client|no-evict" | "client|no-touch" => self.reply_now(record, |out| write::simple(out, "OK")),
-            "client|getredir" => self.reply_now(record, |out| write::integer(out, -1)),
+            "client|getredir" => self.reply_now(record, |out| write::integer(out, self.tracking_redirect())),
             "client|reply" => self.reply_mode(request, record),
-            "client|tracking" if request.is(2, "off") => self.reply_now(record, |out| write::simple(out, "OK")),
-            "client|tracking" => self.error(
-                "ERR CLIENT TRACKING cannot work through the proxy: clients share server connections, so the proxy cannot route invalidation \
-                 messages",
-            ),
-            "client|caching" => {
-                self.error("ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled")
-            }
+            "client|tracking" => self.tracking(request, record),
+            "client|caching" => self.caching(request, record),
             "client|trackinginfo" => self.tracking_info(record),
             _ => self.error(&format!("ERR '{}' is not supported by the proxy", name.replace('|', " "))),
         }
@@ -307,20 +311,6 @@ write::bulk(out, name.as_bytes())
             () => return self.error("ERR syntax error"),
         }
         Flow::Done
-    }
-
-    fn tracking_info(&self, record: RequestRecord) -> Flow {
-        let version = self.version;
-        self.reply_now(record, |out| {
-            write::map(out, version, 3);
-            write::bulk(out, b"flags");
-            write::array(out, 1);
-            write::bulk(out, b"off");
-            write::bulk(out, b"redirect");
-            write::integer(out, -1);
-            write::bulk(out, b"prefixes");
-            write::array(out, 0);
-        })
     }
 
     fn set_info(&self, request: Request<'_>, record: RequestRecord) -> Flow {

@@ -8,6 +8,7 @@ mod local;
 mod pubsub;
 pub mod retry;
 pub mod split;
+mod tracking;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use crate::ring::Distribution;
 use crate::session::{End, is_http};
 use crate::subscriber::Subscriber;
 use crate::topology::NodeInfo;
+use crate::tracker::{Mode, Tracker};
 use crate::users::User;
 
 pub(crate) use admin::deliver_scan;
@@ -86,6 +88,8 @@ pub struct Session {
     committing: Vec<u8>,
     /// The client's subscriptions or `MONITOR`.
     subscriber: Option<Rc<Subscriber>>,
+    /// Set while the client has `CLIENT TRACKING` on.
+    tracker: Option<Rc<Tracker>>,
     /// The ordered queue of commands for a Ferrite cluster.
     pub(crate) ferrite: crate::ferrite::Lane,
 }
@@ -132,6 +136,7 @@ impl Session {
             blocking: None,
             committing: Vec::new(),
             subscriber: None,
+            tracker: None,
             ferrite: crate::ferrite::Lane::default(),
         };
         session.user = session.default_user();
@@ -171,6 +176,9 @@ impl Session {
             if let Some(subscriber) = &self.subscriber {
                 subscriber.on_new_view(&self.view, &view);
             }
+            if let Some(tracker) = &self.tracker {
+                tracker.on_new_view(&self.view, &view);
+            }
             self.view = view;
             self.find_user();
         }
@@ -180,7 +188,8 @@ impl Session {
         self.is_fast = self.has_fast_path();
     }
 
-    /// Looks up the client's user in a new plan. A subscriber whose permissions changed is disconnected and must subscribe again.
+    /// Looks up the client's user in a new plan. A client that gets messages or broadcast invalidations is disconnected if its
+    /// permissions changed.
     fn find_user(&mut self) {
         let users = &self.view.plan.users;
         let user = match &self.user {
@@ -192,7 +201,8 @@ impl Session {
             (None, None) => users.is_empty(),
             _ => false,
         };
-        if !is_same && self.is_subscribed() {
+        let is_broadcast = |tracker: &Rc<Tracker>| tracker.options.mode == Mode::Broadcast;
+        if !is_same && (self.is_subscribed() || self.tracker.as_ref().is_some_and(is_broadcast)) {
             self.mailbox.abort();
         }
         self.user = user;
@@ -245,6 +255,9 @@ impl Session {
             [] => Flow::Done,
             args => self.request(Request { bytes, args }),
         };
+        if flow != Flow::Wait && !args.is_empty() {
+            self.end_caching(Request { bytes, args: &args });
+        }
         self.parser.restore_args(args);
         self.is_fast = self.has_fast_path();
         if flow != Flow::Wait {
@@ -269,11 +282,12 @@ impl Session {
         Flow::Done
     }
 
-    /// Returns the protocol version and database that this client's server connections need.
+    /// Returns the state that this client's server connections need.
     fn settings(&self) -> ConnSettings {
         ConnSettings {
             version: self.version,
             db: self.db,
+            is_tracked: self.active_tracker().is_some(),
         }
     }
 
@@ -339,7 +353,9 @@ impl Session {
                 return self.error("ERR transactions are not supported on a Ferrite pool: send the command without MULTI");
             }
             if command.handling != Handling::Local && !is_txn_control && command.name != "unwatch" {
-                return self.send_to_store(view, request, command, record);
+                let flow = self.send_to_store(view, request, command, record);
+                self.invalidate_read(request, command);
+                return flow;
             }
         }
         if self.txn.is_open() && !matches!(command.handling, Handling::Txn | Handling::Local) {
@@ -463,7 +479,8 @@ impl Session {
     fn forward(&mut self, view: &View, node: u16, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
         let number = self.mailbox.expect(record);
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
-        pending.is_read = command.can_use_replica();
+        // A tracking client reads from primaries, so that it needs only one connection to each shard.
+        pending.is_read = command.can_use_replica() && self.active_tracker().is_none();
         let node = self.pool.pick(view, node, pending.is_read);
         self.pool.send(node, self.settings(), self.mailbox.id, request.bytes, pending);
         self.mirror(request, command);
@@ -480,7 +497,10 @@ impl Session {
         }
         self.pool.meter.stats.mirrored.add(1);
         let view = mirror_pool.view();
-        let mut settings = self.settings();
+        let mut settings = ConnSettings {
+            is_tracked: false,
+            ..self.settings()
+        };
         if settings.db == self.view.config.database {
             settings.db = view.config.database;
         }

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use super::{Flow, Request, Session};
 use crate::command::{Command, Handling};
+use crate::conn::ConnSettings;
 use crate::pool::View;
 use crate::resp::write::Version;
 use crate::subscriber::{Kind, Subscriber};
@@ -49,7 +50,10 @@ impl Session {
     }
 
     fn subscriber(&mut self) -> &Rc<Subscriber> {
-        let settings = self.settings();
+        let settings = ConnSettings {
+            is_tracked: false,
+            ..self.settings()
+        };
         self.subscriber
             .get_or_insert_with(|| Subscriber::new(&self.pool, &self.mailbox, settings))
     }

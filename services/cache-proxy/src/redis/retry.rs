@@ -112,6 +112,7 @@ pub fn start(pool: &Rc<Pool>, settings: ConnSettings, pending: Pending) {
         return client.deliver(number, part, TRYAGAIN);
     }
     client.order.borrow_mut().has_retried = true;
+    pool.flush_after_resend(settings, client.id);
     let is_split = command.is_readonly() && matches!(command.handling, Handling::SplitList | Handling::SplitSum);
     let name = command.name.clone();
     let retry = Retry {

@@ -137,7 +137,7 @@ pub(super) fn send(
     let is_cluster = view.topology.is_cluster();
     for (at, part) in splitter.parts.iter().enumerate() {
         let mut pending = Pending::new(to.map(|(mailbox, _)| mailbox), number, at as u16);
-        pending.is_read = command.is_readonly();
+        pending.is_read = command.is_readonly() && !settings.is_tracked;
         let chosen = splitter
             .sorted
             .get(part.start as usize..(part.start + part.count) as usize)
@@ -152,15 +152,15 @@ pub(super) fn send(
                 }
             }
         };
-        let node = pool.pick(view, part.node, command.is_readonly());
+        let node = pool.pick(view, part.node, pending.is_read);
         if is_cluster {
             let mut bytes = Vec::new();
             write_part(&mut bytes);
             pool.send(node, settings, lane, &bytes, pending);
         } else {
-            match node.map(|node| (node, node.shared(pool, settings, lane))) {
-                Some((_, Some(conn))) => conn.send_with(|| pending, |out| out.with(write_part)),
-                Some((node, None)) => pending.fail(&node.unreachable_error()),
+            match node.map(|node| pool.conn(node, settings, lane)) {
+                Some(Ok(conn)) => conn.send_with(|| pending, |out| out.with(write_part)),
+                Some(Err(text)) => pending.fail(&text),
                 None => pending.fail("ERR no server is available for a key of the request"),
             }
         }

@@ -41,6 +41,11 @@ pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     }
 }
 
+/// Writes the header of a set with `count` elements. In RESP2, that is an array.
+pub fn set(out: &mut Vec<u8>, version: Version, count: usize) {
+    line(out, if version == Version::Resp3 { b'~' } else { b'*' }, count as i64);
+}
+
 /// Writes the header of a push with `count` elements. In RESP2, that is an array.
 pub fn push(out: &mut Vec<u8>, version: Version, count: usize) {
     line(out, if version == Version::Resp3 { b'>' } else { b'*' }, count as i64);

@@ -15,7 +15,8 @@ struct Cluster {
     nodes: Vec<Server>,
 }
 
-fn cli(port: u16, args: &[&str]) -> String {
+/// Runs `redis-cli` and returns its output.
+pub fn cli(port: u16, args: &[&str]) -> String {
     let tool = program("redis-cli", "redis-tools");
     let ran = Command::new(tool)
         .args(["-p", &port.to_string()])

@@ -28,6 +28,7 @@ mod sentinel;
 mod server_info;
 mod start;
 mod tls;
+mod tracking;
 mod transactions;
 mod twemproxy;
 mod users;

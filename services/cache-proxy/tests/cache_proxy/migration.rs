@@ -1,6 +1,7 @@
 //! Multi-key commands in a Redis Cluster slot whose migration is half done.
 
 use crate::harness::*;
+use crate::tracking::{FLUSH, tracking};
 
 /// Starts a cluster node that owns a range of slots. Also returns the port of its cluster bus.
 pub fn node(first: u16, last: u16) -> (Server, u16) {
@@ -66,6 +67,34 @@ impl HalfMoved {
         }
         proxy
     }
+}
+
+#[test]
+fn a_cached_read_that_is_redirected_is_followed_by_a_flush() {
+    let cluster = HalfMoved::start();
+    let proxy = cluster.proxy("");
+    let mut client = tracking(&proxy.addrs[0], "ON OPTIN");
+    // `ASKING` cancels `CLIENT CACHING`, so the target does not track this read.
+    assert_eq!(client.ask("CLIENT CACHING YES"), "OK");
+    client.command("GET {b}1");
+    assert_eq!([(); 3].map(|()| client.answer()), [FLUSH, "one", FLUSH]);
+}
+
+#[test]
+fn a_cache_is_flushed_when_a_slot_moves() {
+    let nodes = two_nodes();
+    let proxy = Proxy::start(&pool(&[&nodes[0]], "backend = \"cluster\"\nrefresh-interval = \"100ms\""));
+    let mut client = tracking(&proxy.addrs[0], "ON");
+    eventually("slots are known", || client.ask("GET b") == "(nil)");
+    let [mut from, mut to] = nodes.each_ref().map(|node| Client::connect(&node.addr));
+    let command = format!(
+        "CLUSTER SETSLOT {} NODE {}",
+        from.ask("CLUSTER KEYSLOT b"),
+        to.ask("CLUSTER MYID")
+    );
+    assert!(to.ask("CLUSTER BUMPEPOCH").contains(' '));
+    assert_eq!([to.ask(&command), from.ask(&command)], ["OK", "OK"]);
+    assert_eq!(client.answer(), FLUSH);
 }
 
 #[test]

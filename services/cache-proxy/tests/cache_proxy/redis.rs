@@ -78,7 +78,7 @@ fn client_reply_suppresses_replies() {
     assert!(
         client
             .ask("CLIENT TRACKING ON")
-            .starts_with("!ERR CLIENT TRACKING cannot work")
+            .starts_with("!ERR CLIENT TRACKING through the proxy requires RESP3")
     );
     assert_eq!(client.ask("CLIENT TRACKING OFF"), "OK");
     assert_eq!(client.ask("CLIENT TRACKINGINFO"), "[flags [off] redirect -1 prefixes []]");

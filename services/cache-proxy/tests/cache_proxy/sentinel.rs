@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use crate::harness::*;
+use crate::tracking::{FLUSH, tracking};
 
 /// Starts a sentinel that monitors the master at `port` as `main`, and requires a password.
 pub fn sentinel(port: u16) -> Server {
@@ -125,9 +126,10 @@ fn cursors_stay_with_the_master() {
 fn a_planned_failover_is_followed_despite_a_hung_and_a_stale_sentinel() {
     let old = redis_with(&["--repl-diskless-sync-delay", "0"]);
     let new = redis_with(&["--replicaof", "127.0.0.1", &old.port.to_string()]);
-    let mut at_new = Client::connect(&new.addr);
+    // A sentinel disconnects the clients of a server that it promotes.
+    let at_new = |command: &str| crate::cluster::cli(new.port, &command.split(' ').collect::<Vec<_>>());
     eventually("the replica is in sync", || {
-        at_new.ask("INFO replication").contains("master_link_status:up")
+        at_new("INFO replication").contains("master_link_status:up")
     });
     // This sentinel never learns of the failover, and its master confirms the role forever.
     let unrelated = redis();
@@ -140,17 +142,20 @@ fn a_planned_failover_is_followed_despite_a_hung_and_a_stale_sentinel() {
     let proxy = Proxy::start(&pool(&[&hung, &stale, &leader], options));
     let mut client = proxy.client();
     eventually("a master is known", || client.ask("SET a 1") == "OK");
+    let mut cached = tracking(&proxy.addrs[0], "ON");
+    eventually("both threads know it", || cached.ask("GET a") == "1");
     eventually("the failover starts", || at_leader.ask("SENTINEL FAILOVER main") == "OK");
-    eventually("the replica is promoted", || at_new.ask("ROLE").starts_with("[master"));
+    eventually("the replica is promoted", || at_new("ROLE").starts_with("master"));
     eventually("writes reach the new master", || {
-        client.ask("SET b 1") == "OK" && at_new.ask("GET b") == "1"
+        client.ask("SET b 1") == "OK" && at_new("GET b").trim() == "1"
     });
+    assert_eq!(cached.answer(), FLUSH);
     // A reload starts over with the reports of all sentinels.
     proxy.reload(&pool(&[&hung, &stale, &leader], &format!("{options}\nclients-max = 77")));
     eventually("the reload is applied", || {
         client.ask("INFO clients").contains("maxclients:77\r")
     });
     eventually("writes stay with the new master", || {
-        client.ask("SET c 1") == "OK" && at_new.ask("GET c") == "1"
+        client.ask("SET c 1") == "OK" && at_new("GET c").trim() == "1"
     });
 }

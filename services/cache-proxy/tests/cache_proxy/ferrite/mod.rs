@@ -39,6 +39,7 @@ fn strings_and_items_survive_a_kill() {
     expiry(&proxy);
     two_clients_count_together(&proxy);
     scan(&proxy);
+    nothing_stays_cached(&proxy);
     items(&proxy);
     // Kill the cluster and restart it on other ports. Every acknowledged write must survive.
     let mut client = proxy.client();
@@ -71,6 +72,21 @@ fn a_reload_applies_to_a_busy_client(proxy: &Proxy, pd: &str) {
 }
 
 /// Runs every supported string command.
+fn nothing_stays_cached(proxy: &Proxy) {
+    let mut client = crate::tracking::tracking(&proxy.addrs[0], "ON OPTIN");
+    assert_replies(
+        &mut client,
+        &[("GET cached", "(nil)"), ("CLIENT CACHING YES", "OK"), ("GET cached", "(nil)")],
+    );
+    assert_eq!(client.answer(), "[invalidate [cached]]");
+    assert_eq!(client.ask("CLIENT TRACKING OFF"), "OK");
+    assert!(
+        client
+            .ask("CLIENT TRACKING ON BCAST")
+            .contains("not supported on a Ferrite pool")
+    );
+}
+
 fn strings(proxy: &Proxy) {
     let mut client = proxy.client();
     assert_replies(
