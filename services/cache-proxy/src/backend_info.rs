@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 type Version = [u32; 3];
 
 /// The newest Redis whose commands the proxy knows. It never claims a newer one.
-const VERSION_MAX: Version = [7, 2, 0];
+const VERSION_MAX: Version = [7, 4, 0];
 /// The first Redis with `HELLO` and RESP3. The proxy claims it while no server has reported a version.
 const VERSION_RESP3: Version = [6, 0, 0];
 /// The oldest Redis that has every command and option that a Ferrite pool serves.
@@ -159,7 +159,7 @@ mod tests {
         };
         assert_eq!(of(&["7.0.15", "6.2.10", "6.2.9", "x"]), ("6.2.9".into(), true));
         assert_eq!(of(&["5.0.14", "7.0.0"]), ("5.0.14".into(), false));
-        assert_eq!(of(&["8.0.1"]), ("7.2.0".into(), true));
+        assert_eq!(of(&["8.0.1"]), ("7.4.0".into(), true));
         assert_eq!(of(&[]), ("6.0.0".into(), true));
     }
 

@@ -11,7 +11,7 @@ fn field(info: &str, name: &str) -> String {
 fn claimed_version(server: &Server) -> String {
     let version = field(&Client::connect(&server.addr).ask("INFO server"), "redis_version");
     let numbers = version.split('.').map(|number| number.parse::<u32>().expect("a number"));
-    if numbers.lt([7, 2, 0]) { version } else { "7.2.0".into() }
+    if numbers.lt([7, 4, 0]) { version } else { "7.4.0".into() }
 }
 
 #[test]
