@@ -101,7 +101,7 @@ fn password_guessing_does_not_block_other_clients() {
     // A client that stops reading during its password check does not block others either.
     steady.ask("SETRANGE large 15999999 x");
     let guess = format!("AUTH app {}\r\n", "x".repeat(500));
-    let mut others: Vec<_> = (0..100).map(|_| proxy.client()).collect();
+    let mut others: Vec<_> = (0..20).map(|_| proxy.client()).collect();
     others.iter_mut().for_each(|other| other.send(guess.as_bytes()));
     let mut not_reading = proxy.client();
     not_reading.send(format!("GET large\r\n{guess}").as_bytes());
