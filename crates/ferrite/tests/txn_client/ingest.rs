@@ -279,7 +279,7 @@ async fn ingestions_that_leave_out_different_followers_keep_two_copies() {
     let (client, mut tool) = (setup.own().await, Tool::connect(&setup).await);
     for round in 0..3 {
         let (ts, pairs) = (now(&client).await, [put(format!("a{round}"), "v")]);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             for store in [0, 1 + round % 2] {
                 assert_eq!(tool.write(store, ts, &pairs).await.error, None);
