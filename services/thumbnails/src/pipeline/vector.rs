@@ -30,9 +30,10 @@ impl Job<'_> {
         let drawing = self.drawing()?;
         let Layout { info, plan, canvas, .. } = self.layout(info, drawing.size())?;
         let pixels = Cell::new(0);
-        let decode = |bytes: &[u8], size| {
-            let decoded = self.embedded(bytes, size, &pixels);
-            decoded.map_err(|error| CodecError::decode("SVG", format!("embedded image: {error}")))
+        let decode = |bytes: &[u8], size| match self.embedded(bytes, size, &pixels) {
+            Ok(picture) => Ok(Some(picture)),
+            Err(error) if matches!(error.downcast_ref::<Error>(), Some(Error::Header(_) | Error::Codec(_))) => Ok(None),
+            Err(error) => Err(CodecError::decode("SVG", format!("embedded image: {error}"))),
         };
         let picture = drawing.draw(canvas, &decode);
         self.check_cancelled()?;

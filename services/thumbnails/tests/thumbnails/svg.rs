@@ -80,9 +80,31 @@ fn embedded_images_are_subject_to_the_limits() {
     let config = "[limits]\nresolution-max = 0.01\n";
     assert_eq!(get(config, "/_", svg(&one.repeat(2))).status, 200);
     get(config, "/_", svg(&(one + &other))).must_fail(422, "megapixels");
-    get("", "/_", svg(&image("", b"not an image"))).must_fail(422, "embedded image");
     let nested = (0..3).fold(svg(RED), |inner, _| svg(&image("", inner.as_bytes())));
     get("", "/_", nested).must_fail(422, "levels deep");
+}
+
+#[test]
+fn unreadable_embedded_images_are_left_out() {
+    let png = to_png(&quarters(120, 60));
+    let gif_without_palette = b"GIF89a\x01\0\x01\0\0\0\0,\0\0\0\0\x01\0\x01\0\0\x02\x02\x44\x01\0;";
+    let unclosed_svg = b"<svg xmlns='http://www.w3.org/2000/svg'><g>";
+    let unreadable = [
+        &b"not an image"[..],
+        &png[..20],
+        &png[..png.len() / 2],
+        gif_without_palette,
+        unclosed_svg,
+    ];
+    let unreadable = unreadable.map(|file| image("width='120' height='60'", file)).concat();
+    let picture = render(
+        "/_",
+        svg(&format!("{RED}{}{unreadable}", image("width='60' height='30'", &png))),
+    );
+    assert_eq!(
+        [picture.pixel(45, 5), picture.pixel(100, 50)],
+        [[30, 200, 30, 255], [255, 0, 0, 255]]
+    );
 }
 
 #[test]

@@ -39,6 +39,14 @@ struct State {
     error: Option<CodecError>,
 }
 
+/// The reason that a document has no render tree.
+enum Failure {
+    /// The document itself is not valid SVG. If it is embedded, it is left out.
+    Unreadable(CodecError),
+    /// The documents together exceed their budget.
+    OverBudget(CodecError),
+}
+
 /// Parses `bytes`. Raster images are looked up in `images`, and unknown ones are added to it.
 pub fn parse(bytes: &[u8], context: Context<'_>, images: Images) -> Result<(Tree, Images), CodecError> {
     let parser = Parser {
@@ -48,23 +56,28 @@ pub fn parse(bytes: &[u8], context: Context<'_>, images: Images) -> Result<(Tree
             ..State::default()
         }),
     };
-    let tree = parser.tree(bytes, 0, expansion::DEPTH_MAX)?;
+    let tree = parser
+        .tree(bytes, 0, expansion::DEPTH_MAX)
+        .map_err(|(Failure::Unreadable(error) | Failure::OverBudget(error))| error)?;
     let State { images, error, .. } = parser.state.into_inner();
     error.map_or(Ok((tree, images)), Err)
 }
 
 impl Parser<'_> {
-    fn tree(&self, bytes: &[u8], nesting: usize, depth_left: usize) -> Result<Tree, CodecError> {
-        let text = xml::decode(bytes)?;
+    fn tree(&self, bytes: &[u8], nesting: usize, depth_left: usize) -> Result<Tree, Failure> {
+        let text = xml::decode(bytes).map_err(Failure::Unreadable)?;
         let mut state = self.state.lock();
         state.markup_bytes += xml::markup_len(&text);
         if state.markup_bytes > BYTES_MAX {
-            return Err(decode_error(format!("the markup is longer than {BYTES_MAX} bytes")));
+            return Err(Failure::OverBudget(decode_error(format!(
+                "the markup is longer than {BYTES_MAX} bytes"
+            ))));
         }
-        let document = xml::parse(&text)?;
+        let document = xml::parse(&text).map_err(Failure::Unreadable)?;
         let fits = |size: &expansion::Size| state.elements + size.count <= expansion::ELEMENTS_MAX && size.height <= depth_left;
         let size = expansion::measure(&document).filter(fits);
-        let size = size.ok_or_else(|| decode_error("its text and references expand to too many elements"))?;
+        let size =
+            size.ok_or_else(|| Failure::OverBudget(decode_error("its text and references expand to too many elements")))?;
         state.elements += size.count;
         drop(state);
         let mut options = Options {
@@ -79,21 +92,28 @@ impl Parser<'_> {
         if document.descendants().any(|node| node.has_tag_name("text")) {
             options.fontdb = self.context.fonts.database();
         }
-        Tree::from_xmltree(&document, &options).map_err(decode_error)
+        Tree::from_xmltree(&document, &options).map_err(|error| Failure::Unreadable(decode_error(error)))
     }
 
     fn image(&self, data: Arc<Vec<u8>>, nesting: usize, depth_left: usize) -> Option<ImageKind> {
         if data.is_empty() || self.should_stop() {
             return None;
         }
-        let image = if !xml::is_svg(&data) {
-            self.state.lock().images.substitute(data)
-        } else if nesting == NESTING_MAX {
-            Err(decode_error(format!("SVGs are embedded more than {NESTING_MAX} levels deep")))
-        } else {
-            self.tree(&data, nesting + 1, depth_left).map(ImageKind::SVG)
-        };
-        image.map_err(|error| self.fail(error)).ok()
+        if !xml::is_svg(&data) {
+            return self.state.lock().images.substitute(data);
+        }
+        if nesting == NESTING_MAX {
+            self.fail(decode_error(format!("SVGs are embedded more than {NESTING_MAX} levels deep")));
+            return None;
+        }
+        match self.tree(&data, nesting + 1, depth_left) {
+            Ok(tree) => Some(ImageKind::SVG(tree)),
+            Err(Failure::Unreadable(_)) => None,
+            Err(Failure::OverBudget(error)) => {
+                self.fail(error);
+                None
+            }
+        }
     }
 
     fn font_resolver(&self) -> FontResolver<'_> {
