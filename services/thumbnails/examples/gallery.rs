@@ -128,7 +128,7 @@ fn sources() -> anyhow::Result<Vec<(&'static str, Vec<u8>)>> {
         ("turned.jpg", jpeg::encode(&scene.clone().rotated(3), settings, meta)?),
         ("holes.png", png::encode(&holes(&scene), plain, Meta::default())?),
         ("framed.png", png::encode(&framed, plain, Meta::default())?),
-        ("moving.gif", gif::encode_frames(&moving(), 0)?),
+        ("moving.gif", gif::encode_frames(&moving(), 0, gif::COLORS_MAX)?),
         ("drawing.svg", svg.as_bytes().to_vec()),
     ])
 }

@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 use crate::config::CacheConfig;
 use crate::format::Format;
 use crate::metrics;
+use crate::pipeline::Truncation;
 use crate::source::Validators;
 use memory::Memory;
 use purges::Purges;
@@ -34,6 +35,9 @@ pub struct Head {
     pub revision: u32,
     pub width: u32,
     pub height: u32,
+    /// Set if the result has fewer frames than its source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub truncation: Option<Truncation>,
     /// The ETag of the result, including its quotes.
     pub etag: String,
     pub source: Validators,
@@ -236,6 +240,7 @@ pub(crate) fn sample(text: &str, checked_ms: u64) -> Entry {
             revision: 0,
             width: 3,
             height: 4,
+            truncation: None,
             etag: "\"x\"".into(),
             source: Validators::default(),
             checked_ms,
@@ -254,7 +259,8 @@ mod tests {
 
     #[test]
     fn entries_round_trip_and_garbage_is_rejected() {
-        let entry = sample("picture", 5);
+        let mut entry = sample("picture", 5);
+        entry.head.truncation = Some(Truncation { kept: 2, total: 9 });
         let bytes = encode(&entry);
         assert_eq!(decode(bytes.clone().into()), Some(entry));
         for cut in 0..LEN + 20 {

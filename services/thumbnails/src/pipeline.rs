@@ -7,6 +7,8 @@ mod vector;
 use std::cell::Cell;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use crate::codec::{CodecError, bmp, first_frame, gif, heic, heif, jpeg, jxl, png, svg, tiff, webp};
 use crate::format::Format;
 use crate::geometry::{self, Plan};
@@ -71,6 +73,23 @@ pub struct Output {
     pub bytes: Vec<u8>,
     pub width: u32,
     pub height: u32,
+    pub truncation: Option<Truncation>,
+}
+
+/// The frame counts of a result that has fewer frames than its source. The cache stores them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Truncation {
+    pub kept: u32,
+    pub total: u32,
+}
+
+impl Truncation {
+    fn new(kept: u32, info: &Info) -> Option<Truncation> {
+        (kept < info.frames).then_some(Truncation {
+            kept,
+            total: info.frames,
+        })
+    }
 }
 
 /// A request to process one image.
@@ -189,6 +208,7 @@ impl Job<'_> {
                 },
                 width: info.width,
                 height: info.height,
+                truncation: None,
             });
         }
         let frames = self.frames(&info);

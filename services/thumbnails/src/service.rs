@@ -324,10 +324,10 @@ impl Service {
                 }
             }
         };
-        let (format, width, height, bytes) = if options.raw {
+        let (format, width, height, truncation, bytes) = if options.raw {
             // The copy releases the memory reservation of the download.
             let cost = bytes.len() as u64;
-            let copy = move || (header::sniff(&bytes), 0, 0, bytes.to_vec());
+            let copy = move || (header::sniff(&bytes), 0, 0, None, bytes.to_vec());
             self.run(cost, cancel, copy).await?
         } else {
             let defaults = self.defaults.clone();
@@ -340,7 +340,13 @@ impl Service {
                     cancel,
                 })
                 .await?;
-            (Some(output.format), output.width, output.height, output.bytes)
+            (
+                Some(output.format),
+                output.width,
+                output.height,
+                output.truncation,
+                output.bytes,
+            )
         };
         let etag = format!("\"{}\"", &Key::sha256(&bytes).to_string()[..32]);
         let head = Head {
@@ -348,6 +354,7 @@ impl Service {
             revision: REVISION,
             width,
             height,
+            truncation,
             etag,
             source,
             checked_ms,

@@ -1,11 +1,15 @@
 //! GIF: composes decoded frames according to their disposal methods, and encodes animations.
 
+mod encode;
+mod palette;
+
 use std::io::Cursor;
 use std::num::NonZeroU64;
 
-use color_quant::NeuQuant;
-use gif::{ColorOutput, DecodeOptions, DisposalMethod, Encoder, MemoryLimit, Repeat};
+use gif::{ColorOutput, DecodeOptions, DisposalMethod, MemoryLimit, Repeat};
 
+pub use self::encode::encode_frames;
+pub use self::palette::COLORS_MAX;
 use super::CodecError;
 use crate::header::{Info, gif_frame_max};
 use crate::picture::{Frame, Picture};
@@ -101,67 +105,10 @@ impl Patch {
     }
 }
 
-/// Encodes frames of equal size, which play `loops` times (0: indefinitely).
-pub fn encode_frames(frames: &[Frame], loops: u32) -> Result<Vec<u8>, CodecError> {
-    let to_error = |error: gif::EncodingError| CodecError::encode(NAME, error);
-    let first = frames.first().ok_or_else(|| CodecError::encode(NAME, "no frames"))?;
-    let side = |side: u32| u16::try_from(side).map_err(|_| CodecError::encode(NAME, "a side is longer than 65535"));
-    let (width, height) = (side(first.picture.width())?, side(first.picture.height())?);
-    let mut out = Vec::new();
-    let mut encoder = Encoder::new(&mut out, width, height, &[]).map_err(to_error)?;
-    if frames.len() > 1 {
-        let repeat = match u16::try_from(loops) {
-            Ok(0) | Err(_) => Repeat::Infinite,
-            Ok(loops) => Repeat::Finite(loops - 1),
-        };
-        if loops != 1 {
-            encoder.set_repeat(repeat).map_err(to_error)?;
-        }
-    }
-    let has_transparency = frames.iter().any(|frame| frame.picture.is_translucent());
-    for frame in frames {
-        let mut written = quantized(&frame.picture, width, height);
-        written.delay = u16::try_from(frame.delay_ms / 10).unwrap_or(u16::MAX);
-        // The previous frame must not show through transparent pixels.
-        written.dispose = if has_transparency {
-            DisposalMethod::Background
-        } else {
-            DisposalMethod::Keep
-        };
-        encoder.write_frame(&written).map_err(to_error)?;
-    }
-    drop(encoder);
-    Ok(out)
-}
-
-/// Quantizes an image to 256 colours. One of them is reserved for transparency if the image needs it.
-fn quantized(picture: &Picture, width: u16, height: u16) -> gif::Frame<'static> {
-    let picture = picture.clone().to_rgba();
-    let has_transparency = picture.is_translucent();
-    let colors = if has_transparency { 255 } else { 256 };
-    let mut opaque = picture.pixels().to_vec();
-    opaque.chunks_exact_mut(4).for_each(|pixel| pixel[3] = 255);
-    let quant = NeuQuant::new(10, colors, &opaque);
-    let transparent = colors as u8;
-    let indices = picture
-        .pixels()
-        .chunks_exact(4)
-        .zip(opaque.chunks_exact(4))
-        .map(|(pixel, opaque)| {
-            if pixel[3] < 128 {
-                transparent
-            } else {
-                quant.index_of(opaque) as u8
-            }
-        });
-    let indices: Vec<u8> = indices.collect();
-    let mut palette = quant.color_map_rgb();
-    palette.resize(256 * 3, 0);
-    gif::Frame::from_palette_pixels(width, height, indices, palette, has_transparency.then_some(transparent))
-}
-
 #[cfg(test)]
 mod tests {
+    use gif::Encoder;
+
     use super::*;
     use crate::header;
     use crate::picture::Samples;
@@ -223,7 +170,7 @@ mod tests {
             })
             .into();
         for loops in [0, 1, 3] {
-            let file = encode_frames(&frames, loops).expect("encodes");
+            let file = encode_frames(&frames, loops, COLORS_MAX).expect("encodes");
             let (read, again) = decode(&file, 10);
             assert_eq!((read.len(), again), (3, loops));
             assert!(read[0].picture.pixel(4, 3)[0] > 230 && read[1].picture.pixel(4, 3)[1] > 230);

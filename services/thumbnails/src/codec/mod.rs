@@ -13,6 +13,7 @@ pub mod heif;
 pub mod jpeg;
 pub mod jxl;
 pub mod png;
+mod rect;
 pub mod scaled;
 pub mod svg;
 pub mod tiff;

@@ -1,6 +1,7 @@
 //! Decodes and encodes still and animated WebP with libwebp.
 #![allow(unsafe_code)] // bindings to C; each block has its reason
 
+use std::borrow::Cow;
 use std::ffi::c_int;
 use std::mem::MaybeUninit;
 
@@ -56,6 +57,22 @@ fn features(bytes: &[u8]) -> Result<raw::WebPBitstreamFeatures, CodecError> {
     Ok(features)
 }
 
+/// Ends a truncated file after its last complete chunk, so that an animation keeps its complete frames.
+fn without_partial_chunk(bytes: &[u8]) -> Cow<'_, [u8]> {
+    // The file and each chunk start with a name and a length, and chunks are padded to an even length.
+    let end_of = |start: usize| {
+        Some(start + 8 + (u32::from_le_bytes(*bytes.get(start + 4..)?.first_chunk()?) as usize).next_multiple_of(2))
+    };
+    if bytes.len() < 12 || end_of(0).is_some_and(|end| end <= bytes.len()) {
+        return bytes.into();
+    }
+    let mut len = 12;
+    while let Some(end) = end_of(len).filter(|end| *end <= bytes.len()) {
+        len = end;
+    }
+    [b"RIFF", &(len as u32 - 8).to_le_bytes()[..], &bytes[8..len]].concat().into()
+}
+
 /// An animation decoder, freed when dropped.
 struct Frames(*mut raw::WebPAnimDecoder);
 
@@ -75,6 +92,7 @@ pub fn decode_frames<E: From<CodecError>>(
     mut each: impl FnMut(Frame) -> Result<(), E>,
 ) -> Result<u32, E> {
     let corrupt = || CodecError::decode(NAME, "the animation is corrupt");
+    let bytes = without_partial_chunk(bytes);
     let data = raw::WebPData {
         bytes: bytes.as_ptr(),
         size: bytes.len(),

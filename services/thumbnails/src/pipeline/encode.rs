@@ -1,12 +1,17 @@
 //! The last step of the pipeline: chooses the format, quality and metadata of the result, and encodes it.
 
-use super::{Error, Job, Output};
+use super::{Error, Job, Output, Truncation};
 use crate::codec::{CodecError, Meta, bmp, gif, heic, jpeg, jxl, png, tiff, webp};
 use crate::format::Format;
 use crate::header::Info;
 use crate::ops::resize::resized;
 use crate::picture::{Frame, Picture};
 use crate::{exif, xmp};
+
+/// `max_bytes` does not lower the quality below this.
+const QUALITY_MIN: u8 = 10;
+/// The size of a GIF's palette at the lowest quality.
+const GIF_COLORS_MIN: usize = 8;
 
 impl Job<'_> {
     pub(super) fn format(&self, info: &Info, is_translucent: bool) -> Format {
@@ -39,6 +44,8 @@ impl Job<'_> {
             quality => quality,
         };
         match format {
+            // Only `max_bytes` reduces the palette.
+            Format::Gif => 100,
             _ if requested > 0 => requested,
             Format::Webp => self.defaults.quality_webp,
             Format::Avif => self.defaults.quality_avif,
@@ -66,24 +73,33 @@ impl Job<'_> {
             xmp: xmp.as_deref(),
             iptc: info.iptc.as_deref().filter(|_| !self.strips_metadata()),
         };
+        Ok(Output {
+            format,
+            bytes: self.within_max_bytes(format, |quality| self.write(&picture, format, quality, meta))?,
+            width: picture.width(),
+            height: picture.height(),
+            truncation: Truncation::new(1, info),
+        })
+    }
+
+    /// Calls `write` with ever lower qualities until its result is within `max_bytes`, or the quality cannot be lowered.
+    fn within_max_bytes(&self, format: Format, write: impl Fn(u8) -> Result<Vec<u8>, CodecError>) -> Result<Vec<u8>, Error> {
+        let has_quality = matches!(
+            format,
+            Format::Jpeg | Format::Webp | Format::Avif | Format::Heic | Format::Gif
+        );
         let mut quality = self.quality(format);
         loop {
             self.check_cancelled()?;
-            let bytes = self.write(&picture, format, quality, meta)?;
-            let has_quality = matches!(format, Format::Jpeg | Format::Webp | Format::Avif | Format::Heic);
-            if self.options.max_bytes == 0 || bytes.len() <= self.options.max_bytes || !has_quality || quality <= 10 {
-                return Ok(Output {
-                    format,
-                    width: picture.width(),
-                    height: picture.height(),
-                    bytes,
-                });
+            let bytes = write(quality)?;
+            if self.options.max_bytes == 0 || bytes.len() <= self.options.max_bytes || !has_quality || quality <= QUALITY_MIN {
+                return Ok(bytes);
             }
             // The size falls slightly faster than the quality. Each step lowers the quality by at least 10%, so the loop
             // terminates.
             let excess = self.options.max_bytes as f64 / bytes.len() as f64;
             quality = (f64::from(quality) * excess.clamp(0.5, 0.9)) as u8;
-            quality = quality.max(10);
+            quality = quality.max(QUALITY_MIN);
         }
     }
 
@@ -120,6 +136,7 @@ impl Job<'_> {
                     delay_ms: 0,
                 }],
                 1,
+                gif_colors(quality),
             ),
             Format::Heic => heic::encode(picture, quality),
             Format::Jxl => jxl::encode(picture),
@@ -178,17 +195,17 @@ impl Job<'_> {
             .first()
             .ok_or_else(|| CodecError::decode(info.format.name(), "no frames"))?;
         let (width, height) = (first.picture.width(), first.picture.height());
-        self.check_cancelled()?;
-        let bytes = match format {
-            Format::Gif => gif::encode_frames(&frames, loops)?,
-            Format::Png => png::encode_frames(&frames, loops)?,
-            _ => webp::encode_frames(&frames, loops, self.webp(self.quality(Format::Webp)))?,
-        };
+        let bytes = self.within_max_bytes(format, |quality| match format {
+            Format::Gif => gif::encode_frames(&frames, loops, gif_colors(quality)),
+            Format::Png => png::encode_frames(&frames, loops),
+            _ => webp::encode_frames(&frames, loops, self.webp(quality)),
+        })?;
         Ok(Output {
             format,
             bytes,
             width,
             height,
+            truncation: Truncation::new(frames.len() as u32, info),
         })
     }
 }
@@ -197,6 +214,11 @@ impl Job<'_> {
 /// GIF or WebP, so only a PNG source gives an animated PNG.
 pub(super) fn keeps_animation(format: Format, info: &Info) -> bool {
     format.has_animation() && (format != Format::Png || info.format == Format::Png)
+}
+
+/// Returns the palette size for a quality. It falls steeply, because the file size follows its logarithm.
+fn gif_colors(quality: u8) -> usize {
+    (gif::COLORS_MAX * usize::from(quality).pow(2) / 10_000).max(GIF_COLORS_MIN)
 }
 
 /// Scales an image down to the largest size that `format` allows.

@@ -17,9 +17,12 @@ use crate::config::Config;
 use crate::error::Error;
 use crate::format::Format;
 use crate::header::Info;
+use crate::pipeline::Truncation;
 use crate::url::options::Options;
 
 const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
+/// Says how many frames a result has, if its source has more.
+const ANIMATION_TRUNCATED: HeaderName = HeaderName::from_static("animation-truncated");
 /// The `Retry-After` value when the service is overloaded.
 const RETRY_AFTER_SECS: &str = "1";
 /// Lifetime of a result that is served only because its source is down.
@@ -68,6 +71,12 @@ impl Responder {
             .header(header::ETAG, value(&entry.head.etag));
         if let Some(at) = &entry.head.source.last_modified {
             builder = builder.header(header::LAST_MODIFIED, value(at));
+        }
+        if let Some(Truncation { kept, total }) = entry.head.truncation {
+            builder = builder.header(ANIMATION_TRUNCATED, format!("kept={kept}, total={total}"));
+            if self.allow_origin.is_some() {
+                builder = builder.header(header::ACCESS_CONTROL_EXPOSE_HEADERS, ANIMATION_TRUNCATED);
+            }
         }
         builder = self.lifetime(builder, &entry.head, context);
         if is_not_modified(entry, context.headers) {

@@ -376,7 +376,7 @@ fn animations_stay_animations() {
         method: 2,
         lossless: true,
     };
-    let gif = gif::encode_frames(&frames, 0).expect("encodes");
+    let gif = gif::encode_frames(&frames, 0, gif::COLORS_MAX).expect("encodes");
     let webp = webp::encode_frames(&frames, 0, settings).expect("encodes");
     for source in [&gif, &webp] {
         for format in ["gif", "webp"] {

@@ -1,6 +1,7 @@
 //! Integration tests of the binary and the library: HTTP behaviour, golden images and malicious files. The tests generate their
 //! images.
 
+mod animation;
 mod common;
 mod crafted;
 mod ferrite;

@@ -4,6 +4,7 @@ use png::{BlendOp, ColorType, Compression, DisposeOp, Encoder};
 
 use super::{NAME, open, read_frame, to_error, with_end_chunk};
 use crate::codec::CodecError;
+use crate::codec::rect::Rect;
 use crate::ops::watermark::composite;
 use crate::picture::{Frame, Picture};
 
@@ -24,8 +25,13 @@ pub fn decode_frames<E: From<CodecError>>(
     if reader.info().frame_control.is_none() {
         reader.next_frame_info().map_err(to_error)?;
     }
-    for _ in 0..animation.num_frames.min(frames_max) {
-        let (width, height, samples, pixels) = read_frame(&mut reader)?;
+    for number in 0..animation.num_frames.min(frames_max) {
+        let (width, height, samples, pixels) = match read_frame(&mut reader) {
+            Ok(frame) => frame,
+            // A truncated file keeps the frames decoded so far.
+            Err(_) if number > 0 => break,
+            Err(error) => return Err(error.into()),
+        };
         let part = Picture::new(width, height, samples, pixels).ok_or_else(corrupt)?.to_rgba();
         let control = reader.info().frame_control.ok_or_else(corrupt)?;
         let (left, top) = (control.x_offset.into(), control.y_offset.into());
@@ -53,7 +59,8 @@ pub fn decode_frames<E: From<CodecError>>(
     Ok(animation.num_plays)
 }
 
-/// Encodes frames of equal size, which play `loops` times (0: indefinitely).
+/// Encodes frames of equal size, which play `loops` times (0: indefinitely). Each frame stores only what differs from the
+/// previous one.
 pub fn encode_frames(frames: &[Frame], loops: u32) -> Result<Vec<u8>, CodecError> {
     let to_error = |error: png::EncodingError| CodecError::encode(NAME, error);
     let (width, height) = frames
@@ -67,13 +74,41 @@ pub fn encode_frames(frames: &[Frame], loops: u32) -> Result<Vec<u8>, CodecError
     encoder.set_compression(Compression::Fast);
     encoder.set_animated(frames.len() as u32, loops).map_err(to_error)?;
     let mut writer = encoder.write_header().map_err(to_error)?;
+    let mut previous: Option<Picture> = None;
     for frame in frames {
         let (delay, per_second) = u16::try_from(frame.delay_ms).map_or(((frame.delay_ms / 1000) as u16, 1), |ms| (ms, 1000));
         writer.set_frame_delay(delay, per_second).map_err(to_error)?;
-        writer
-            .write_image_data(frame.picture.clone().to_rgba().pixels())
-            .map_err(to_error)?;
+        let picture = frame.picture.clone().to_rgba();
+        let (rect, blend, pixels) = match &previous {
+            Some(previous) => difference(previous, &picture),
+            None => (Rect::whole((width, height)), BlendOp::Source, picture.pixels().to_vec()),
+        };
+        // The writer checks the size against the current position.
+        writer.reset_frame_position().map_err(to_error)?;
+        writer.set_frame_dimension(rect.width, rect.height).map_err(to_error)?;
+        writer.set_frame_position(rect.left, rect.top).map_err(to_error)?;
+        writer.set_blend_op(blend).map_err(to_error)?;
+        writer.write_image_data(&pixels).map_err(to_error)?;
+        previous = Some(picture);
     }
     writer.finish().map_err(to_error)?;
     Ok(file)
+}
+
+/// Returns the frame that turns one RGBA image into the next.
+fn difference(previous: &Picture, next: &Picture) -> (Rect, BlendOp, Vec<u8>) {
+    let (old, new) = (previous.pixels().as_chunks::<4>().0, next.pixels().as_chunks::<4>().0);
+    let rect = Rect::enclosing(next.size(), |index| old[index] != new[index]).unwrap_or(Rect::PIXEL);
+    // Blending lets unchanged pixels be transparent, which compresses well, but it can only set opaque ones exactly.
+    let blends = rect
+        .indices(next.width())
+        .all(|index| old[index] == new[index] || new[index][3] == 255);
+    let pixels = rect.indices(next.width()).flat_map(|index| {
+        if blends && old[index] == new[index] {
+            [0; 4]
+        } else {
+            new[index]
+        }
+    });
+    (rect, if blends { BlendOp::Over } else { BlendOp::Source }, pixels.collect())
 }
