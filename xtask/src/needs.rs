@@ -36,6 +36,8 @@ const IMAGE_TOOLS: &[Need] = &[
     ("vips", "libvips-tools"),
     ("tiffcp", "libtiff-tools"),
     ("avifenc", "libavif-bin"),
+    ("cjxl", "libjxl-tools"),
+    ("jxl_from_tree", "libjxl-devtools"),
     HEIF,
     ("/usr/share/fonts/truetype/dejavu/DejaVuSans.ttf", "fonts-dejavu-core"),
 ];

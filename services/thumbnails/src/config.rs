@@ -235,8 +235,8 @@ section! { "output",
         pub avif_speed: u8 = 9,
         /// Palette size of PNG results, from 64 to 256. 0: true colour. Fixed at start.
         pub png_colors: usize = 0,
-        /// JPEG and PNG are decoded to at least this multiple of the result size. Higher is sharper and slower. Range: 1 to 8.
-        /// Fixed at start.
+        /// JPEG, PNG, TIFF and AVIF are decoded to at least this multiple of the result size. Higher is sharper and slower.
+        /// Range: 1 to 8. Fixed at start.
         pub decode_margin: f64 = 2.0,
         /// Apply the EXIF orientation. Fixed at start.
         pub auto_rotate: bool = true,

@@ -102,6 +102,16 @@ impl Limits {
         }
     }
 
+    /// Checks that decoding at full size fits in memory with `extra` bytes more, and returns `extra`.
+    pub fn check_extra_memory(&self, info: &Info, extra: u64) -> Result<u64, LimitError> {
+        let (bytes, max) = (decoded_bytes(info, 8).saturating_add(extra), self.decoded_bytes);
+        if bytes > max {
+            Err(LimitError::Memory { bytes, max })
+        } else {
+            Ok(extra)
+        }
+    }
+
     /// Checks that the intermediate images, which may be larger than the result, fit in memory.
     pub fn check_scaled(&self, bytes: u64) -> Result<u64, LimitError> {
         if bytes > self.decoded_bytes {

@@ -51,7 +51,7 @@ pub struct Defaults {
     pub avif_speed: u8,
     /// The PNG palette size, or 0 for true colour.
     pub png_colors: usize,
-    /// A JPEG or PNG is decoded to at least this multiple of the result size.
+    /// An image that can be shrunk while decoding is decoded to at least this multiple of the result size.
     pub decode_margin: f64,
     pub auto_rotate: bool,
     pub strip_metadata: bool,
@@ -115,7 +115,7 @@ impl Job<'_> {
         self.defaults.limits.with(self.options)
     }
 
-    /// Reads the header, checks the limits and estimates the memory. For an SVG, see also [`Job::estimate_canvas`].
+    /// Reads the header, checks the limits and estimates the memory. See also [`Job::estimate_content`].
     pub fn estimate(&self) -> Result<Estimate, Error> {
         let limits = self.limits();
         if self.bytes.len() as u64 > limits.source_bytes {
@@ -155,6 +155,21 @@ impl Job<'_> {
             _ => decoding + working - u64::from(info.width) * u64::from(info.height) * 4,
         };
         Ok(Estimate { info, bytes })
+    }
+
+    /// Returns true if the header does not determine the memory, so that [`Job::estimate_content`] is needed.
+    pub fn needs_content_estimate(&self, info: &Info) -> bool {
+        matches!(info.format, Format::Svg | Format::Jxl) && !self.is_passthrough(info)
+    }
+
+    /// Parses the source and returns the memory that [`Job::estimate`] leaves out: the canvas of an SVG, or the layers of a JPEG
+    /// XL. This is too slow for tokio's threads.
+    pub fn estimate_content(&self, info: &Info) -> Result<u64, Error> {
+        match info.format {
+            Format::Svg => self.estimate_canvas(info),
+            Format::Jxl => Ok(self.limits().check_extra_memory(info, jxl::layer_bytes(self.bytes, info)?)?),
+            _ => Ok(0),
+        }
     }
 
     /// Returns the peak memory of a plan for an image that is decoded at `eighths` of `source`. If the plan enlarges the image,
@@ -269,14 +284,19 @@ impl Job<'_> {
         info.format.has_animation() && info.frames > 1 && self.limits().frames > 1
     }
 
-    /// Returns the scale at which a JPEG or PNG is decoded, in eighths.
+    /// Returns the scale at which a JPEG or PNG is decoded, in eighths. The memory estimate assumes full size for other formats.
     fn eighths(&self, info: &Info, plan: &Plan) -> u32 {
-        let needs_full_size = match info.format {
-            Format::Jpeg => false,
-            Format::Png => info.alpha || info.progressive || info.frames > 1,
-            _ => true,
+        let can_shrink = match info.format {
+            Format::Jpeg => true,
+            Format::Png => !info.alpha && !info.progressive && info.frames == 1,
+            _ => false,
         };
-        if needs_full_size || self.options.trim.is_some() {
+        if can_shrink { self.sufficient_eighths(info, plan) } else { 8 }
+    }
+
+    /// Returns the smallest decoding scale that leaves enough pixels for the result, in eighths.
+    fn sufficient_eighths(&self, info: &Info, plan: &Plan) -> u32 {
+        if self.options.trim.is_some() {
             return 8;
         }
         let margin = self.defaults.decode_margin;
@@ -306,12 +326,15 @@ impl Job<'_> {
             Format::Webp => webp::decode(self.bytes, info)?,
             Format::Gif => first_frame(|each| gif::decode_frames(self.bytes, info, 1, each))?,
             #[cfg(feature = "avif")]
-            Format::Avif => crate::codec::avif::decode(heif::read(self.bytes, self.options.enforce_thumbnail)?)?,
+            Format::Avif => {
+                let file = heif::read(self.bytes, self.options.enforce_thumbnail)?;
+                crate::codec::avif::decode(file, 8 / self.sufficient_eighths(info, &plan))?
+            }
             #[cfg(not(feature = "avif"))]
             Format::Avif => return Err(CodecError::decode("AVIF", "this build has no decoder for it").into()),
             Format::Heic => heic::decode(self.bytes, &heif::read(self.bytes, self.options.enforce_thumbnail)?)?,
-            Format::Jxl => jxl::decode(self.bytes, info)?,
-            Format::Tiff => tiff::decode(self.bytes)?,
+            Format::Jxl => jxl::decode(self.bytes, info, self.estimate_content(info)?)?,
+            Format::Tiff => tiff::decode(self.bytes, 8 / self.sufficient_eighths(info, &plan))?,
             Format::Bmp | Format::Ico => bmp::decode(self.bytes, info)?,
             Format::Svg => unreachable!("drawn above"),
         };

@@ -257,7 +257,10 @@ impl Service {
             options: options.clone(),
         };
         let key = self.keys.of(&url, &[]);
-        if let Some((entry, _)) = self.cached(key, &url.source).await {
+        // These results never expire, so one of an older revision is replaced immediately.
+        if let Some((entry, _)) = self.cached(key, &url.source).await
+            && entry.head.revision >= REVISION
+        {
             return Some(entry);
         }
         let service = self.clone();
@@ -400,14 +403,13 @@ impl Service {
         let mut cost = bytes + task.bytes.len() as u64;
         // The estimate for an SVG's document is an upper bound. If it does not fit, the task runs alone.
         let mut required = if format == Format::Svg { 0 } else { cost };
-        if format == Format::Svg && !task.with_job(|job| job.is_passthrough(&info)) {
-            let task = task.clone();
-            required = self
-                .run(cost, task.cancel.clone(), move || {
-                    task.with_job(|job| job.estimate_canvas(&info))
-                })
+        if task.with_job(|job| job.needs_content_estimate(&info)) {
+            let (task, cancel) = (task.clone(), task.cancel.clone());
+            let content = self
+                .run(cost, cancel, move || task.with_job(|job| job.estimate_content(&info)))
                 .await??;
-            cost += required;
+            required += content;
+            cost += content;
         }
         let max = ByteSize(self.pool.bytes_max());
         if required > max.0 {
@@ -488,6 +490,57 @@ mod tests {
     use crate::codec::{Meta, png};
     use crate::config::Config;
     use crate::picture::Picture;
+
+    #[tokio::test]
+    async fn results_of_an_older_revision_are_rendered_again() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let picture = png::encode(
+            &Picture::filled(2, 2, &[1, 2, 3]),
+            png::Settings { colors: 0 },
+            Meta::default(),
+        );
+        std::fs::write(dir.path().join("a.png"), picture.expect("encodes")).expect("writes");
+        let mut config = Config::default();
+        (config.local.root, config.fallback.path) = (dir.path().to_owned(), dir.path().join("a.png"));
+        config.cache.fresh = base::Span::secs(0);
+        config.server.request_timeout = base::Span::secs(600);
+        let service = Arc::new(Service::new(&config).await.expect("starts"));
+        let fallback = service.fallback.clone().expect("is configured").name;
+        for (requested, cached) in [("local:///a.png", "local:///a.png"), ("local:///missing.png", &fallback)] {
+            let request_and_look_up = async || {
+                let request = Request::get(format!("/_/plain/{requested}")).body(()).expect("a request");
+                service.clone().handle(request, IpAddr::from([127, 0, 0, 1])).await;
+                let key = service.keys.of(
+                    &ParsedUrl {
+                        source: cached.to_owned(),
+                        options: Options::default(),
+                    },
+                    &[],
+                );
+                (key, service.cache.get(key, cached).await.expect("is cached").0)
+            };
+            let (key, correct) = request_and_look_up().await;
+            for (revision, is_replaced) in [(REVISION, false), (REVISION - 1, true)] {
+                let head = Head {
+                    revision,
+                    ..correct.head.clone()
+                };
+                service.cache.put(
+                    key,
+                    cached,
+                    &Arc::new(Entry {
+                        head,
+                        bytes: "wrong".into(),
+                    }),
+                );
+                assert_eq!(
+                    request_and_look_up().await.1.bytes == correct.bytes,
+                    is_replaced,
+                    "{requested}, revision {revision}"
+                );
+            }
+        }
+    }
 
     #[tokio::test]
     async fn full_queue_rejects_only_images_and_drops_abandoned_jobs() {

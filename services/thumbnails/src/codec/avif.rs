@@ -144,7 +144,7 @@ mod tests {
     use crate::ops::color;
 
     fn decode(bytes: &[u8]) -> Result<Picture, crate::pipeline::Error> {
-        Ok(super::decode(crate::codec::heif::read(bytes, false)?)?)
+        Ok(super::decode(crate::codec::heif::read(bytes, false)?, 1)?)
     }
 
     fn picture(alpha: bool) -> Picture {

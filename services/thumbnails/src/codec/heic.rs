@@ -164,7 +164,7 @@ pub fn decode(bytes: &[u8], file: &File<'_>) -> Result<Picture, CodecError> {
         8 => 6,
         own_inverse => own_inverse,
     };
-    file.finish(decoded.oriented(inverse))
+    Ok(file.finish(file.crop(decoded.oriented(inverse))?))
 }
 
 /// Encodes an sRGB image.

@@ -12,7 +12,7 @@ use crate::bytes::Reader;
 use crate::exif;
 use crate::format::Format;
 use crate::header::{HeaderError, Info};
-use crate::ops::color;
+use crate::ops::color::{self, ColorSpace, Transfer};
 use crate::picture::Picture;
 
 /// Identical tiles may share their data, so the tiles together can be this much larger than the file.
@@ -26,7 +26,8 @@ pub struct File<'a> {
     /// The item number, if this is an embedded thumbnail and not the primary image.
     pub thumbnail: Option<u32>,
     pub cicp: Option<Cicp>,
-    is_premultiplied: bool,
+    pub is_premultiplied: bool,
+    peak_nits: Option<f32>,
     crop: Option<Crop>,
     icc: Option<&'a [u8]>,
     exif: Option<Vec<u8>>,
@@ -110,16 +111,25 @@ impl<'a> File<'a> {
                 .iter()
                 .any(|property| matches!(property, Property::Alpha))
         };
+        let alpha_of = |item| meta.referring_to(item, b"auxl").find(is_alpha);
+        let color = Grid::new(meta, bytes, item, codec)?;
+        let alpha = match alpha_of(item) {
+            Some(alpha) => Some(Grid::new(meta, bytes, alpha, codec)?),
+            // Instead of the grid, each of its tiles may have an alpha channel.
+            None => match meta.referred_by(item, b"dimg").map(alpha_of).collect::<Option<Vec<u32>>>() {
+                Some(items) if !items.is_empty() => Some(Grid::from_tiles(meta, bytes, color.size, color.columns, items, codec)?),
+                _ => None,
+            },
+        };
+        let mut coded_items = meta.referred_by(item, b"dimg").take(1).chain([item]);
         let data = |kind| Some(meta.extents(bytes, meta.first_of(kind)?)?.concat());
         let mut file = File {
-            color: Grid::new(meta, bytes, item, codec)?,
-            alpha: match meta.referring_to(item, b"auxl").find(is_alpha) {
-                Some(alpha) => Some(Grid::new(meta, bytes, alpha, codec)?),
-                None => None,
-            },
+            color,
+            alpha,
             thumbnail: (item != meta.primary).then_some(item),
             cicp: None,
-            is_premultiplied: meta.referred_by(item, b"prem").next().is_some(),
+            is_premultiplied: coded_items.any(|item| meta.referred_by(item, b"prem").next().is_some()),
+            peak_nits: None,
             crop: None,
             icc: None,
             exif: data(b"Exif").and_then(after_offset),
@@ -138,6 +148,8 @@ impl<'a> File<'a> {
             match *property {
                 Property::Icc(icc) => file.icc = Some(icc),
                 Property::Cicp(cicp) => file.cicp = Some(cicp),
+                Property::ContentPeak(nits) => file.peak_nits = Some(nits),
+                Property::DisplayPeak(nits) => file.peak_nits = file.peak_nits.or(Some(nits)),
                 Property::Crop(crop) => file.crop = Some(crop),
                 _ => (),
             }
@@ -182,8 +194,12 @@ impl<'a> File<'a> {
         info.xmp = self.xmp;
     }
 
-    /// Crops the decoded image, converts it to straight alpha, and attaches its colour profile.
-    pub fn finish(&self, mut picture: Picture) -> Result<Picture, CodecError> {
+    pub fn is_cropped(&self) -> bool {
+        self.size() != self.color.size
+    }
+
+    /// Returns the visible part of the decoded image.
+    pub fn crop(&self, mut picture: Picture) -> Result<Picture, CodecError> {
         let (width, height) = self.size();
         if picture.width() < width || picture.height() < height {
             return Err(CodecError::decode("HEIF", "the image is smaller than its header declares"));
@@ -198,15 +214,31 @@ impl<'a> File<'a> {
             });
             picture = picture.crop(left, top, width, height);
         }
+        Ok(picture)
+    }
+
+    /// Returns the colour space, unless an ICC profile for SDR overrides the code points or the file has neither.
+    pub fn color_space(&self) -> Option<ColorSpace> {
+        let mut space = match self.icc {
+            Some(icc) => ColorSpace::from_hdr_profile(&color::parse_profile(icc)?)?,
+            None => self
+                .cicp
+                .map(|cicp| ColorSpace::new(cicp.primaries, Transfer::from_cicp(cicp.transfer)))?,
+        };
+        space.peak_nits = self.peak_nits;
+        Some(space)
+    }
+
+    /// Converts the decoded image to straight alpha, and attaches its colour space.
+    pub fn finish(&self, mut picture: Picture) -> Picture {
         if self.is_premultiplied {
             picture.unpremultiply();
         }
-        picture.icc = match (self.icc, self.cicp) {
-            (Some(icc), _) => Some(icc.into()),
-            (None, Some(cicp)) => color::cicp_profile(cicp.primaries, cicp.transfer).map(Into::into),
-            (None, None) => None,
-        };
-        Ok(picture)
+        match self.color_space() {
+            Some(space) => space.apply(&mut picture),
+            None => picture.icc = self.icc.map(Into::into),
+        }
+        picture
     }
 }
 
@@ -221,14 +253,28 @@ impl<'a> Grid<'a> {
                 (side()?, side()?),
                 columns + 1,
                 rows + 1,
-                meta.referred_by(item, b"dimg").collect(),
+                meta.referred_by(item, b"dimg").collect::<Vec<_>>(),
             )
         } else {
             (meta.size(item)?, 1, 1, vec![item])
         };
-        let tile_size = meta.size(*items.first()?)?;
-        let is_covered = tile_size.0.checked_mul(columns)? >= size.0 && tile_size.1.checked_mul(rows)? >= size.1;
-        if !is_covered || items.len() != (columns * rows) as usize {
+        if items.len() != (columns * rows) as usize {
+            return None;
+        }
+        Grid::from_tiles(meta, bytes, size, columns, items, codec)
+    }
+
+    /// Returns `None` unless the tiles in `items`, which are complete rows, cover `size`.
+    fn from_tiles(
+        meta: &Meta<'a>,
+        bytes: &'a [u8],
+        size: (u32, u32),
+        columns: u32,
+        items: Vec<u32>,
+        codec: &[u8; 4],
+    ) -> Option<Grid<'a>> {
+        let (tile_size, rows) = (meta.size(*items.first()?)?, items.len() as u32 / columns);
+        if tile_size.0.checked_mul(columns)? < size.0 || tile_size.1.checked_mul(rows)? < size.1 {
             return None;
         }
         let mut bytes_left = bytes.len() + SHARED_BYTES_MAX;

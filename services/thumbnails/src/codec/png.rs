@@ -1,6 +1,7 @@
 //! PNG: decodes all colour types, bit depths and interlacing, and encodes true colour or a palette.
 
 mod animation;
+mod color;
 
 use std::borrow::Cow;
 use std::io::Cursor;
@@ -11,6 +12,8 @@ use png::{BitDepth, ColorType, Compression, Decoder, Encoder, Limits, Reader, Tr
 
 pub use self::animation::{decode_frames, encode_frames};
 use super::{CodecError, Meta};
+use crate::ops::color::ToneMapper;
+use crate::ops::shrink::Shrinker;
 use crate::picture::{Picture, Samples};
 use crate::xmp;
 
@@ -22,9 +25,18 @@ fn to_error(error: png::DecodingError) -> CodecError {
     CodecError::decode(NAME, error)
 }
 
+fn rows_missing() -> CodecError {
+    CodecError::decode(NAME, "rows are missing")
+}
+
+/// Opens a file to read 8-bit samples.
 fn open(bytes: &[u8]) -> Result<Reader<Cursor<&[u8]>>, CodecError> {
+    open_with(bytes, Transformations::EXPAND | Transformations::STRIP_16)
+}
+
+fn open_with(bytes: &[u8], transformations: Transformations) -> Result<Reader<Cursor<&[u8]>>, CodecError> {
     let mut decoder = Decoder::new_with_limits(Cursor::new(bytes), Limits { bytes: EXTRA_BYTES });
-    decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
+    decoder.set_transformations(transformations);
     decoder.read_info().map_err(to_error)
 }
 
@@ -44,19 +56,47 @@ fn with_end_chunk(bytes: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Decodes the first image to 8-bit RGB or RGBA. Each square of `shrink` (at most 8) by `shrink` pixels is averaged while
-/// decoding, so the full image is never in memory. Interlaced images and images with alpha are not shrunk.
+/// decoding, so the full image is never in memory. Interlaced images, images with alpha and 16-bit HDR are not shrunk.
 pub fn decode(bytes: &[u8], shrink: u32) -> Result<Picture, CodecError> {
     let bytes = with_end_chunk(bytes);
     let mut reader = open(&bytes)?;
+    let info = reader.info();
+    if info.bit_depth == BitDepth::Sixteen
+        && !info.interlaced
+        && let Some(mapper) = color::color_space(info).and_then(|space| space.tone_mapper())
+    {
+        return tone_mapped(&bytes, &mapper);
+    }
     let (width, height, samples, pixels) = match reader.output_color_type().0 {
-        ColorType::Rgb if shrink > 1 && !reader.info().interlaced => shrunk::<3>(&mut reader, shrink)?,
-        ColorType::Grayscale if shrink > 1 && !reader.info().interlaced => shrunk::<1>(&mut reader, shrink)?,
+        ColorType::Rgb | ColorType::Grayscale if shrink > 1 && !info.interlaced => shrunk(&mut reader, shrink)?,
         _ => read_frame(&mut reader)?,
     };
-    let icc = reader.info().icc_profile.as_ref().map(|icc| icc.as_ref().into());
-    let mut picture = Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(NAME, "rows are missing"))?;
-    picture.icc = icc;
+    let mut picture = Picture::new(width, height, samples, pixels).ok_or_else(rows_missing)?;
+    color::apply(reader.info(), &mut picture);
     Ok(picture)
+}
+
+/// Converts a 16-bit image to sRGB one row at a time.
+fn tone_mapped(bytes: &[u8], mapper: &ToneMapper) -> Result<Picture, CodecError> {
+    let mut reader = open_with(bytes, Transformations::EXPAND)?;
+    let ((width, height), channels) = (reader.info().size(), reader.output_color_type().0.samples());
+    let samples = if channels.is_multiple_of(2) {
+        Samples::Rgba
+    } else {
+        Samples::Rgb
+    };
+    let rgb_channels = if channels < 3 { [0; 3] } else { [0, 1, 2] };
+    let mut pixels = Vec::with_capacity(width as usize * height as usize * samples.bytes());
+    for _ in 0..height {
+        let row = reader.next_row().map_err(to_error)?.ok_or_else(rows_missing)?;
+        for pixel in row.data().as_chunks::<2>().0.chunks_exact(channels) {
+            pixels.extend(mapper.map(rgb_channels.map(|channel| f32::from(u16::from_be_bytes(pixel[channel])) / 65_535.0)));
+            if samples == Samples::Rgba {
+                pixels.push(pixel[channels - 1][0]);
+            }
+        }
+    }
+    Picture::new(width, height, samples, pixels).ok_or_else(rows_missing)
 }
 
 /// Width, height, sample layout and pixels.
@@ -85,41 +125,18 @@ fn read_frame(reader: &mut Reader<Cursor<&[u8]>>) -> Result<Pixels, CodecError> 
     Ok((frame.width, frame.height, samples, pixels))
 }
 
-/// Averages squares of `shrink` by `shrink` pixels. The squares at the right and bottom edges may be smaller.
-fn shrunk<const CHANNELS: usize>(reader: &mut Reader<Cursor<&[u8]>>, shrink: u32) -> Result<Pixels, CodecError> {
-    let (width, height) = (reader.info().width, reader.info().height);
-    let (columns, rows) = (width.div_ceil(shrink), height.div_ceil(shrink));
-    // Each sum adds at most 8 bytes, so it fits in 16 bits.
-    let mut sums = vec![0u16; width as usize * CHANNELS];
-    let mut pixels = Vec::with_capacity(columns as usize * rows as usize * 3);
-    for y in 0..rows {
-        let count = shrink.min(height - y * shrink);
-        for _ in 0..count {
-            let row = reader.next_row().map_err(to_error)?;
-            let row = row.ok_or_else(|| CodecError::decode(NAME, "rows are missing"))?;
-            sums.iter_mut()
-                .zip(row.data())
-                .for_each(|(sum, sample)| *sum += u16::from(*sample));
-        }
-        for square in sums.chunks(shrink as usize * CHANNELS) {
-            let area = (square.len() / CHANNELS) as u32 * count;
-            let mut total = [area / 2; CHANNELS];
-            for pixel in square.chunks_exact(CHANNELS) {
-                total.iter_mut().zip(pixel).for_each(|(total, sum)| *total += u32::from(*sum));
-            }
-            let mean = total.map(|total| {
-                let mean = if area.is_power_of_two() {
-                    total >> area.trailing_zeros()
-                } else {
-                    total / area
-                };
-                mean as u8
-            });
-            pixels.extend((0..3).map(|channel| mean[channel % CHANNELS]));
-        }
-        sums.fill(0);
+/// Reads an RGB or greyscale image at a fraction of its size.
+fn shrunk(reader: &mut Reader<Cursor<&[u8]>>, shrink: u32) -> Result<Pixels, CodecError> {
+    let ((width, height), channels) = (reader.info().size(), reader.output_color_type().0.samples());
+    let mut shrinker = Shrinker::new((width, height), channels, shrink);
+    for _ in 0..height {
+        shrinker.push(reader.next_row().map_err(to_error)?.ok_or_else(rows_missing)?.data());
     }
-    Ok((columns, rows, Samples::Rgb, pixels))
+    let mut pixels = shrinker.finish();
+    if channels == 1 {
+        pixels = pixels.iter().flat_map(|grey| [*grey; 3]).collect();
+    }
+    Ok((width.div_ceil(shrink), height.div_ceil(shrink), Samples::Rgb, pixels))
 }
 
 /// PNG encoder settings.

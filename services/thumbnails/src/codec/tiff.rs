@@ -1,10 +1,12 @@
 //! TIFF and BigTIFF: decodes the first page, one strip or tile at a time.
 //!
-//! The `tiff` crate reads the tags and handles LZW, Deflate and PackBits. It rejects palette and Lab images, so it gets a copy of
-//! the file that is labelled as greyscale, returns the raw samples, and this module interprets them.
+//! The `tiff` crate reads the tags and handles LZW, Deflate and PackBits. It rejects palette and Lab images, so except for
+//! plain RGB it gets a copy of the file that is labelled as greyscale. It returns the raw samples, and this module interprets
+//! them.
 
 mod chunk;
 
+use std::borrow::Cow;
 use std::io::Cursor;
 
 use anyhow::{Context as _, bail, ensure};
@@ -18,6 +20,7 @@ use super::channels::{Alpha, Channels, Model};
 use crate::exif;
 use crate::header::{Info, META_MAX};
 use crate::ops::color;
+use crate::ops::shrink::Shrinker;
 use crate::picture::{Picture, Samples};
 
 const NAME: &str = "TIFF";
@@ -26,6 +29,7 @@ const SAMPLES_MAX: u32 = 15;
 const SHARED_BYTES_MAX: u64 = 16 << 20;
 const COMPRESSION_JPEG: u32 = 7;
 const PHOTOMETRIC_GREY: u16 = 1;
+const PHOTOMETRIC_RGB: u32 = 2;
 const PHOTOMETRIC_YCBCR: u32 = 6;
 // Sample formats.
 const UNSIGNED: u32 = 1;
@@ -36,7 +40,7 @@ const T4_OPTIONS: u16 = 292;
 const YCBCR_COEFFICIENTS: u16 = 529;
 const REFERENCE_BLACK_WHITE: u16 = 532;
 
-type Decoder = tiff::decoder::Decoder<Cursor<Vec<u8>>>;
+type Decoder<'a> = tiff::decoder::Decoder<Cursor<Cow<'a, [u8]>>>;
 
 /// How the pixels of the first page are stored.
 struct Layout {
@@ -85,6 +89,27 @@ impl Layout {
     fn chunk_samples(&self) -> usize {
         if self.is_planar { 1 } else { self.samples }
     }
+
+    /// The number of strips or tiles across and down.
+    fn grid(&self) -> (u32, u32) {
+        (self.size.0.div_ceil(self.chunk.0), self.size.1.div_ceil(self.chunk.1))
+    }
+
+    /// Returns true if the decoder accepts the file as it is, which saves a copy.
+    fn is_plain_rgb(&self) -> bool {
+        self.photometric == PHOTOMETRIC_RGB && self.samples == 3 && self.bits >= 8 && !self.is_planar
+    }
+
+    /// Returns true if the strips or tiles can each be shrunk on their own.
+    fn is_divisible_by(&self, shrink: u32) -> bool {
+        let (across, down) = self.grid();
+        (across == 1 || self.chunk.0.is_multiple_of(shrink)) && (down == 1 || self.chunk.1.is_multiple_of(shrink))
+    }
+
+    /// Returns true if the rows of `chunk` are `channels` interleaved unsigned samples of `bits` bits.
+    fn is_interleaved(&self, chunk: &Chunk, channels: usize, bits: usize) -> bool {
+        (self.sample_format, self.bits, chunk.samples) == (UNSIGNED, bits, channels) && !self.is_planar
+    }
 }
 
 /// Fills in the header.
@@ -112,17 +137,22 @@ fn metadata(bytes: &[u8], tag: u16) -> Option<&[u8]> {
     exif::tiff_value(bytes, tag).filter(|value| value.len() <= META_MAX)
 }
 
-/// Decodes the first page.
-pub fn decode(bytes: &[u8]) -> Result<Picture, CodecError> {
-    let picture = read(bytes).and_then(|channels| channels.into_picture().context("the image is empty"));
+/// Decodes the first page. It is shrunk by `shrink` (1, 2, 4 or 8) while decoding, unless it has alpha, a palette, Lab colours or
+/// separate planes.
+pub fn decode(bytes: &[u8], shrink: u32) -> Result<Picture, CodecError> {
+    let picture = read(bytes, shrink).and_then(|channels| channels.into_picture().context("the image is empty"));
     picture.map_err(|error| CodecError::decode(NAME, error))
 }
 
-fn read(bytes: &[u8]) -> anyhow::Result<Channels> {
+fn read(bytes: &[u8], shrink: u32) -> anyhow::Result<Channels> {
     let layout = Layout::read(bytes).context("the header is corrupt")?;
     ensure!(!exif::has_long_number_list(bytes), "a tag has too many values");
-    let relabelled = exif::with_number(bytes, Tag::PhotometricInterpretation.to_u16(), PHOTOMETRIC_GREY);
-    let mut decoder = Decoder::new(Cursor::new(relabelled))?;
+    let file = if layout.is_plain_rgb() {
+        Cow::Borrowed(bytes)
+    } else {
+        exif::with_number(bytes, Tag::PhotometricInterpretation.to_u16(), PHOTOMETRIC_GREY).into()
+    };
+    let mut decoder = Decoder::new(Cursor::new(file))?;
     let model = model(&layout, &mut decoder)?;
     ensure!(
         layout.samples >= model.channels(),
@@ -135,10 +165,26 @@ fn read(bytes: &[u8]) -> anyhow::Result<Channels> {
         Some(1) => Alpha::Premultiplied,
         _ => Alpha::Straight,
     };
-    let (width, height) = layout.size;
+    let can_average = alpha == Alpha::None && !layout.is_planar && !matches!(model, Model::Palette(_) | Model::Lab { .. });
+    let shrink = if can_average { shrink } else { 1 };
+    // JPEG is shrunk by its decoder. Otherwise `image` holds one row of strips or tiles at a time, which goes to the shrinker.
+    let jpeg_shrink = if layout.compression == COMPRESSION_JPEG && layout.is_divisible_by(shrink) {
+        shrink
+    } else {
+        1
+    };
+    let channels = model.channels() + alpha.channels();
+    let mut shrinker = (shrink > jpeg_shrink).then(|| Shrinker::new(layout.size, channels, shrink));
+    let divided = |(width, height): (u32, u32), by: u32| (width.div_ceil(by), height.div_ceil(by));
+    let ((width, height), chunk_size) = (divided(layout.size, jpeg_shrink), divided(layout.chunk, jpeg_shrink));
+    let rows = if shrinker.is_some() {
+        chunk_size.1.min(height)
+    } else {
+        height
+    };
     let mut image = Channels {
-        size: layout.size,
-        samples: vec![0; width as usize * height as usize * (model.channels() + alpha.channels())],
+        size: (width, rows),
+        samples: vec![0; width as usize * rows as usize * channels],
         icc: metadata(bytes, Tag::IccProfile.to_u16()).map(Into::into),
         model,
         alpha,
@@ -153,7 +199,7 @@ fn read(bytes: &[u8]) -> anyhow::Result<Channels> {
         .into_iter()
         .zip(decoder.get_tag_u64_vec(lens)?);
     let tables = exif::tiff_value(bytes, Tag::JPEGTables.to_u16());
-    let (across, down) = (width.div_ceil(layout.chunk.0), height.div_ceil(layout.chunk.1));
+    let (across, down) = layout.grid();
     let mut bytes_left = bytes.len() as u64 + SHARED_BYTES_MAX;
     for ((offset, len), index) in ranges.zip(0u32..) {
         let range = offset as usize..(offset.saturating_add(len) as usize).min(bytes.len());
@@ -162,15 +208,20 @@ fn read(bytes: &[u8]) -> anyhow::Result<Channels> {
         bytes_left = bytes_left
             .checked_sub(cost as u64)
             .context("too many strips or tiles overlap")?;
-        let data = &mut decoder.inner().get_mut()[range];
+        let mut data = stored;
         if layout.is_bit_reversed && layout.compression != COMPRESSION_JPEG {
-            data.iter_mut().zip(stored).for_each(|(to, from)| *to = from.reverse_bits());
+            let reversed = &mut decoder.inner().get_mut().to_mut()[range];
+            reversed
+                .iter_mut()
+                .zip(stored)
+                .for_each(|(to, from)| *to = from.reverse_bits());
+            data = reversed;
         }
-        let corner = (index % across * layout.chunk.0, index / across % down * layout.chunk.1);
-        let size = (layout.chunk.0.min(width - corner.0), layout.chunk.1.min(height - corner.1));
+        let corner = (index % across * chunk_size.0, index / across % down * chunk_size.1);
+        let size = (chunk_size.0.min(width - corner.0), chunk_size.1.min(height - corner.1));
         let chunk = match layout.compression {
             2..=4 => Chunk::fax(data, &layout, size.1)?,
-            COMPRESSION_JPEG => Chunk::jpeg(data, tables, &layout)?,
+            COMPRESSION_JPEG => Chunk::jpeg(data, tables, &layout, jpeg_shrink)?,
             _ => Chunk::generic(&mut decoder, index, &layout)?,
         };
         ensure!(
@@ -185,17 +236,32 @@ fn read(bytes: &[u8]) -> anyhow::Result<Channels> {
                 "floating-point samples must range from 0 to 1"
             );
         }
-        copy(&chunk, (index / across / down) as usize, corner, size, &layout, &mut image)?;
+        match &mut shrinker {
+            None => copy(&chunk, (index / across / down) as usize, corner, size, &layout, &mut image)?,
+            Some(shrinker) if across == 1 && layout.is_interleaved(&chunk, channels, 8) => {
+                chunk.rows().take(size.1 as usize).for_each(|row| shrinker.push(row));
+            }
+            Some(shrinker) => {
+                copy(&chunk, 0, (corner.0, 0), size, &layout, &mut image)?;
+                if index % across == across - 1 {
+                    let rows = image.samples.chunks_exact(width as usize * channels);
+                    rows.take(size.1 as usize).for_each(|row| shrinker.push(row));
+                }
+            }
+        }
+    }
+    if let Some(shrinker) = shrinker {
+        (image.size, image.samples) = (divided(layout.size, shrink), shrinker.finish());
     }
     Ok(image)
 }
 
-fn model(layout: &Layout, decoder: &mut Decoder) -> anyhow::Result<Model> {
+fn model(layout: &Layout, decoder: &mut Decoder<'_>) -> anyhow::Result<Model> {
     ensure!(layout.compression != 6, "old-style JPEG compression is not supported");
     Ok(match layout.photometric {
         0 => Model::InvertedGrey,
         1 => Model::Grey,
-        2 => Model::Rgb,
+        PHOTOMETRIC_RGB => Model::Rgb,
         3 if layout.bits <= 8 => {
             let (map, count) = (decoder.get_tag_u16_vec(Tag::ColorMap)?, 1 << layout.bits);
             ensure!(map.len() >= 3 * count, "the palette is incomplete");
@@ -230,7 +296,7 @@ fn model(layout: &Layout, decoder: &mut Decoder) -> anyhow::Result<Model> {
     })
 }
 
-fn rationals<const N: usize>(decoder: &mut Decoder, tag: u16) -> Option<[f32; N]> {
+fn rationals<const N: usize>(decoder: &mut Decoder<'_>, tag: u16) -> Option<[f32; N]> {
     let Value::List(values) = decoder.get_tag(Tag::from_u16_exhaustive(tag)).ok()? else {
         return None;
     };
@@ -251,6 +317,24 @@ fn copy(
     image: &mut Channels,
 ) -> anyhow::Result<()> {
     let step = image.model.channels() + image.alpha.channels();
+    let is_wide = layout.is_interleaved(chunk, step, 16);
+    if is_wide || layout.is_interleaved(chunk, step, 8) {
+        let rows = image
+            .samples
+            .chunks_exact_mut(image.size.0 as usize * step)
+            .skip(corner.1 as usize);
+        for (to, from) in rows.zip(chunk.rows()).take(size.1 as usize) {
+            let to = &mut to[corner.0 as usize * step..][..size.0 as usize * step];
+            if is_wide {
+                to.iter_mut()
+                    .zip(from.as_chunks().0)
+                    .for_each(|(to, from)| *to = (u16::from_ne_bytes(*from) >> 8) as u8);
+            } else {
+                to.copy_from_slice(&from[..to.len()]);
+            }
+        }
+        return Ok(());
+    }
     for channel in plane..step.min(plane + layout.chunk_samples()) {
         let read = sample_reader(layout, image, channel)?;
         let rows = image

@@ -1,10 +1,12 @@
 //! Colour conversion to sRGB from ICC profiles, CMYK and other colour spaces.
 
-use moxcms::{
-    CicpColorPrimaries, CicpProfile, ColorProfile, DataColorSpace, Layout, MatrixCoefficients, TransferCharacteristics,
-    TransformOptions,
-};
+mod space;
+mod tone_map;
 
+use moxcms::{ColorProfile, DataColorSpace, Layout, TransformOptions};
+
+pub use self::space::{ColorSpace, Transfer};
+pub use self::tone_map::ToneMapper;
 use crate::picture::{Picture, Samples};
 
 /// Larger profiles are ignored. Printer profiles have a few megabytes.
@@ -17,13 +19,24 @@ pub fn profile_matches_samples(picture: &Picture) -> bool {
     picture.samples() != Samples::Cmyk && picture.icc.as_deref().is_none_or(is_own)
 }
 
+/// Returns `None` for a profile that is corrupt or too large.
+pub fn parse_profile(icc: &[u8]) -> Option<ColorProfile> {
+    if icc.len() <= PROFILE_MAX {
+        ColorProfile::new_from_slice(icc).ok()
+    } else {
+        None
+    }
+}
+
 /// Converts an image to sRGB and removes its profile. A profile that is corrupt or does not match the pixels is ignored.
-pub fn to_srgb(picture: Picture) -> Picture {
-    let profile = picture
-        .icc
-        .as_deref()
-        .filter(|icc| icc.len() <= PROFILE_MAX)
-        .and_then(|icc| ColorProfile::new_from_slice(icc).ok());
+pub fn to_srgb(mut picture: Picture) -> Picture {
+    let profile = picture.icc.as_deref().and_then(parse_profile);
+    if picture.samples() != Samples::Cmyk
+        && let Some(hdr) = profile.as_ref().and_then(ColorSpace::from_hdr_profile)
+    {
+        hdr.apply(&mut picture);
+        return picture;
+    }
     let done = match picture.samples() {
         Samples::Cmyk => Some(
             profile
@@ -181,28 +194,6 @@ pub fn linear_to_srgb(linear: f32) -> u8 {
         1.055 * linear.powf(1.0 / 2.4) - 0.055
     };
     (encoded * 255.0 + 0.5) as u8
-}
-
-/// Builds an ICC profile from ITU-T H.273 primaries and transfer code points. Returns `None` for sRGB and for unknown primaries.
-pub fn cicp_profile(primaries: u32, transfer: u32) -> Option<Vec<u8>> {
-    use CicpColorPrimaries::{Bt709, Reserved, Unspecified};
-    let color_primaries = CicpColorPrimaries::try_from(u8::try_from(primaries).ok()?).ok()?;
-    if matches!(color_primaries, Bt709 | Reserved | Unspecified) {
-        return None;
-    }
-    let profile = ColorProfile::new_from_cicp(CicpProfile {
-        color_primaries,
-        transfer_characteristics: match transfer {
-            4 => TransferCharacteristics::Bt470M,
-            8 => TransferCharacteristics::Linear,
-            // Television transfer curves are viewed on the same screens as sRGB. PQ and HLG would make all but the highlights too
-            // dark.
-            _ => TransferCharacteristics::Srgb,
-        },
-        matrix_coefficients: MatrixCoefficients::Identity,
-        full_range: true,
-    });
-    profile.encode().ok()
 }
 
 #[cfg(test)]

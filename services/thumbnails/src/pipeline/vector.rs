@@ -22,7 +22,7 @@ struct Layout {
 
 impl Job<'_> {
     /// Parses an SVG and returns the memory that its pixels need, which [`Job::estimate`] leaves out.
-    pub fn estimate_canvas(&self, info: &Info) -> Result<u64, Error> {
+    pub(super) fn estimate_canvas(&self, info: &Info) -> Result<u64, Error> {
         Ok(self.layout(info, self.drawing()?.size())?.bytes)
     }
 
@@ -116,7 +116,7 @@ impl Job<'_> {
         );
         // The render tree and its layers are not in memory at this point.
         anyhow::ensure!(
-            estimate.bytes <= svg::TREE_BYTES_MAX + svg::RENDER_BYTES_MAX,
+            estimate.bytes + job.estimate_content(&estimate.info)? <= svg::TREE_BYTES_MAX + svg::RENDER_BYTES_MAX,
             "decoding it needs too much memory"
         );
         Ok(job.picture()?)

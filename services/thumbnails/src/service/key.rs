@@ -15,7 +15,7 @@ const VERSION: &str = "5";
 
 /// Raised when the same request gives a different image. A result of an older revision is served until it expires, and is then
 /// rendered again even if its source is unchanged.
-pub const REVISION: u32 = 1;
+pub const REVISION: u32 = 2;
 
 /// The keys of `[output]` that 0.1.0 did not have.
 const ADDED: [&str; 5] = [

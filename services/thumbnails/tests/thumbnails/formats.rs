@@ -7,6 +7,7 @@ use thumbnails::codec::png as png_codec;
 use thumbnails::header;
 use thumbnails::picture::{Frame, Picture, Samples};
 
+use crate::color::{self, assert_swatches};
 use crate::common::{Response, Server, to_png};
 use crate::golden::decode;
 
@@ -246,6 +247,110 @@ fn avif_matches_its_source() {
     fixture.must_match("a.avif", "rgba.png", &scripts.each_ref().map(String::as_str));
     fixture.run("vips crop rgba.png b.v 20 10 100 60; vips rot b.v b.png d270");
     fixture.must_match("a.avif", "b.png", &[&script("--crop 20,10,100,60 --irot 1")]);
+}
+
+#[cfg(feature = "avif")]
+#[test]
+fn avif_with_alpha_on_each_tile_keeps_it() {
+    let Some(fixture) = Fixture::new(&["avifenc"]) else { return };
+    fixture.run("avifenc -s 10 --min 0 --max 8 --grid 2x1 rgba.png grid.avif");
+    let mut file = fixture.read("grid.avif");
+    // Item 1 is the grid of tiles 2 and 3, and item 4 is the alpha grid of tiles 5 and 6. Attach those to the tiles instead.
+    let references = b"\0\0\0\x10dimg\0\x01\0\x02\0\x02\0\x03\
+                       \0\0\0\x0eauxl\0\x05\0\x01\0\x02\0\0\0\x10auxl\0\x06\0\x01\0\x03\0\0";
+    let name_at = file.windows(4).position(|name| name == b"iref").expect("has references");
+    assert_eq!(usize::from(file[name_at - 1]), 12 + references.len());
+    file[name_at + 8..][..references.len()].copy_from_slice(references);
+    fixture.write("tiles.avif", &file);
+    fixture.must_match("tiles.avif", "rgba.png", &["true"]);
+}
+
+#[test]
+fn hdr_is_tone_mapped_in_every_format() {
+    let Some(fixture) = Fixture::new(&["avifenc", "heif-enc", "cjxl"]) else {
+        return;
+    };
+    fixture.write("stored.png", &to_png(&color::stored()));
+    fixture.run("vips copy stored.png stored.ppm[strip]");
+    let avifenc = |cicp: &str| format!("avifenc -s 10 --min 0 --max 0 -d 10 --cicp {cicp} stored.png a.avif");
+    let cjxl = |transfer: &str| format!("cjxl -d 0 -e 1 -x color_space=RGB_D65_202_Rel_{transfer} stored.ppm a.jxl");
+    fixture.write("pq.png", &color::with_pq_profile());
+    for (name, script, expected) in [
+        ("a.avif", avifenc("9/16/9"), color::PQ),
+        ("a.avif", avifenc("9/18/9"), color::HLG),
+        ("a.avif", avifenc("1/8/1"), color::LINEAR),
+        ("a.avif", avifenc("1/1/1"), color::STORED),
+        ("a.jxl", cjxl("PeQ"), color::PQ),
+        ("a.jxl", cjxl("HLG"), color::HLG),
+        ("a.heic", "heif-enc -L -p chroma=444 pq.png -o a.heic".to_owned(), color::PQ),
+    ] {
+        if name != "a.avif" || cfg!(feature = "avif") {
+            fixture.run(&script);
+            assert_swatches(&decode(&fixture.get("f:png", name).body), expected, 4, &script);
+        }
+    }
+}
+
+#[test]
+fn layered_jpeg_xl_decodes_within_the_memory_limit() {
+    let Some(fixture) = Fixture::new(&["jxl_from_tree"]) else {
+        return;
+    };
+    // Each layer is flat. The last one is grey and opaque.
+    let layers = "NotLast\n- Set 128\n".repeat(40);
+    fixture.write(
+        "tree.txt",
+        format!("Width 256\nHeight 256\nRCT 0\nAlpha\n{layers}if c > 2\n- Set 255\n- Set 77\n").as_bytes(),
+    );
+    fixture.run("jxl_from_tree tree.txt a.jxl");
+    let response = fixture.get("f:png", "a.jxl");
+    assert_eq!(response.picture(), ("png", 256, 256));
+    assert_eq!(decode(&response.body).pixel(9, 9), [77; 3]);
+    for (section, key) in [("limits", "decoded-max"), ("server", "memory-max")] {
+        let server = Server::start(fixture.dir.path(), &format!("[{section}]\n{key} = \"48MiB\"\n"));
+        server
+            .get("/_/plain/local:///a.jxl")
+            .must_fail(422, &format!("{section}.{key}"));
+    }
+}
+
+/// Compares shrinking while decoding with scaling the full image.
+#[test]
+fn tiff_and_avif_are_shrunk_while_decoding() {
+    let Some(fixture) = Fixture::new(&["tiffcp", "avifenc"]) else {
+        return;
+    };
+    fixture.run("vips crop rgb.png odd.png 0 0 197 131; vips copy odd.png odd.tif");
+    let full_size = Server::start(
+        fixture.dir.path(),
+        "[cache]\nmemory-max = \"0B\"\n[output]\ndecode-margin = 8.0\n",
+    );
+    for (name, script) in [
+        ("a.tif", "tiffcp -c lzw:2 -r 7 odd.tif a.tif"),
+        ("a.tif", "tiffcp -c zip -t -w 48 -l 16 odd.tif a.tif"),
+        ("a.tif", "tiffcp -c jpeg -r 16 odd.tif a.tif"),
+        ("a.tif", "tiffcp -c jpeg -t -w 64 -l 64 odd.tif a.tif"),
+        ("a.tif", "tiffcp -p separate odd.tif a.tif"),
+        ("a.tif", "vips colourspace odd.png a.tif[tile] rgb16"),
+        ("a.tif", "vips copy grey.v a.tif[bitdepth=4,miniswhite]"),
+        ("a.tif", "vips copy cmyk.v a.tif"),
+        ("a.avif", "avifenc -s 10 -y 420 odd.png a.avif"),
+        ("a.avif", "avifenc -s 10 -y 422 -d 10 -r limited odd.png a.avif"),
+        ("a.avif", "avifenc -s 10 -y 444 -d 12 odd.png a.avif"),
+        ("a.avif", "avifenc -s 10 -y 400 odd.png a.avif"),
+        ("a.avif", "avifenc -s 10 -y 420 --grid 2x2 rgb.png a.avif"),
+    ] {
+        if name == "a.avif" && !cfg!(feature = "avif") {
+            continue;
+        }
+        fixture.run(script);
+        for width in [48, 24, 12] {
+            let options = format!("w:{width}/f:png");
+            let expected = full_size.get(&format!("/_/{options}/plain/local:///{name}"));
+            let difference = difference(decode(&fixture.get(&options, name).body), decode(&expected.body));
+            assert!(difference < 3.0, "{script}, width {width}: {difference}");
+        }
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! images.
 
 mod animation;
+mod color;
 mod common;
 mod crafted;
 mod ferrite;

@@ -12,14 +12,44 @@ use crate::codec::heif::Cicp;
 
 /// A decoded frame with 8 to 12 bits per sample.
 pub struct Decoded {
-    pub width: u32,
     pub depth: u32,
     pub cicp: Cicp,
     pub is_grey: bool,
-    /// Whether chroma is subsampled horizontally and vertically.
-    pub half: (bool, bool),
-    /// Three planes, or one for greyscale, without row padding.
-    pub planes: Vec<Vec<u16>>,
+    image: raw::aom_image_t,
+    /// Owns the planes of `image`.
+    _decoder: Codec,
+}
+
+impl Decoded {
+    /// Returns how many pixels share one sample of a plane, horizontally and vertically.
+    pub fn subsampling(&self, plane: usize) -> (usize, usize) {
+        if plane == 0 {
+            (1, 1)
+        } else {
+            (1 << self.image.x_chroma_shift, 1 << self.image.y_chroma_shift)
+        }
+    }
+
+    /// Returns true if each sample has two bytes, in native byte order.
+    pub fn has_wide_samples(&self) -> bool {
+        self.image.fmt & raw::AOM_IMG_FMT_HIGHBITDEPTH != 0
+    }
+
+    /// Returns a row of a plane. A greyscale frame has only plane 0.
+    pub fn row(&self, plane: usize, y: usize) -> &[u8] {
+        let (step_x, step_y) = self.subsampling(plane);
+        let len = (self.image.d_w as usize).div_ceil(step_x) << usize::from(self.has_wide_samples());
+        let (start, stride) = (
+            self.image.planes[plane],
+            usize::try_from(self.image.stride[plane]).unwrap_or(0),
+        );
+        assert!(
+            !start.is_null() && stride >= len && y < (self.image.d_h as usize).div_ceil(step_y),
+            "plane {plane} has no row {y}"
+        );
+        // SAFETY: as asserted, the row is inside the plane. The plane lives until the decoder is used again, which it never is.
+        unsafe { std::slice::from_raw_parts(start.add(y * stride), len) }
+    }
 }
 
 /// An encoder or decoder, freed when dropped.
@@ -196,14 +226,7 @@ pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecErr
     if (image.d_w, image.d_h) != (width, height) {
         return Err(to_error("the header and the image differ in size"));
     }
-    let is_grey = image.monochrome != 0;
-    let half = (image.x_chroma_shift == 1, image.y_chroma_shift == 1);
-    let planes = (0..if is_grey { 1 } else { 3 }).map(|plane| {
-        let side = |side: u32, is_half: bool| if plane > 0 && is_half { side.div_ceil(2) } else { side } as usize;
-        plane_samples(image, plane, side(width, half.0), side(height, half.1))
-    });
     Ok(Decoded {
-        width,
         depth: image.bit_depth,
         cicp: Cicp {
             primaries: image.cp,
@@ -211,9 +234,9 @@ pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecErr
             matrix: image.mc,
             is_full_range: image.range == raw::AOM_CR_FULL_RANGE,
         },
-        is_grey,
-        half,
-        planes: planes.collect::<Option<_>>().ok_or_else(|| to_error("a plane is missing"))?,
+        is_grey: image.monochrome != 0,
+        image: *image,
+        _decoder: codec,
     })
 }
 
@@ -253,28 +276,6 @@ fn leb128(bytes: &[u8]) -> Option<(usize, &[u8])> {
         .rev()
         .fold(0u64, |number, group| number << 7 | u64::from(group & 0x7f));
     Some((usize::try_from(number).ok()?, rest))
-}
-
-/// Copies the samples of a plane, which may be stored as 8 or 16 bits.
-fn plane_samples(image: &raw::aom_image_t, plane: usize, width: usize, height: usize) -> Option<Vec<u16>> {
-    let is_wide = image.fmt & raw::AOM_IMG_FMT_HIGHBITDEPTH != 0;
-    let start = image.planes[plane];
-    let stride = usize::try_from(image.stride[plane]).ok()?;
-    let bytes = width * if is_wide { 2 } else { 1 };
-    if start.is_null() || stride < bytes {
-        return None;
-    }
-    let mut samples = Vec::with_capacity(width * height);
-    for row in 0..height {
-        // SAFETY: the library's plane has `height` rows, `stride` bytes apart, each of at least `bytes` bytes.
-        let row = unsafe { std::slice::from_raw_parts(start.add(row * stride), bytes) };
-        if is_wide {
-            samples.extend(row.chunks_exact(2).map(|pair| u16::from_ne_bytes([pair[0], pair[1]])))
-        } else {
-            samples.extend(row.iter().copied().map(u16::from))
-        }
-    }
-    Some(samples)
 }
 
 #[cfg(test)]

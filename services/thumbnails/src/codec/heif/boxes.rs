@@ -16,6 +16,10 @@ pub(super) enum Property<'a> {
     Icc(&'a [u8]),
     Cicp(Cicp),
     Crop(Crop),
+    /// The luminance of the brightest pixel, in cd/m².
+    ContentPeak(f32),
+    /// The peak luminance of the mastering display, in cd/m².
+    DisplayPeak(f32),
     /// The decoder configuration.
     Config(&'a [u8]),
     /// Quarter turns to the left.
@@ -326,6 +330,15 @@ fn property(kind: [u8; 4], content: &[u8]) -> Option<Property<'_>> {
             }),
             _ => Property::Other,
         },
+        b"clli" => reader
+            .u16()
+            .filter(|nits| *nits > 0)
+            .map_or(Property::Other, |nits| Property::ContentPeak(nits.into())),
+        // The luminance follows four chromaticities, in units of 0.0001 cd/m².
+        b"mdcv" => reader
+            .take(16)
+            .and_then(|_| reader.u32())
+            .map_or(Property::Other, |units| Property::DisplayPeak(units as f32 / 1e4)),
         b"av1C" | b"hvcC" => Property::Config(content),
         b"clap" => {
             let mut fraction = || Some(f64::from(reader.u32()? as i32) / f64::from(reader.u32()?));

@@ -2,7 +2,7 @@
 
 use png::{BlendOp, ColorType, Compression, DisposeOp, Encoder};
 
-use super::{NAME, open, read_frame, to_error, with_end_chunk};
+use super::{NAME, color, open, read_frame, to_error, with_end_chunk};
 use crate::codec::CodecError;
 use crate::codec::rect::Rect;
 use crate::ops::watermark::composite;
@@ -20,7 +20,6 @@ pub fn decode_frames<E: From<CodecError>>(
     let mut reader = open(&bytes)?;
     let animation = reader.info().animation_control.ok_or_else(corrupt)?;
     let mut canvas = Picture::filled(reader.info().width, reader.info().height, &[0; 4]);
-    canvas.icc = reader.info().icc_profile.as_deref().map(Into::into);
     // Without a frame control chunk, the first image is only for viewers that do not animate.
     if reader.info().frame_control.is_none() {
         reader.next_frame_info().map_err(to_error)?;
@@ -46,6 +45,7 @@ pub fn decode_frames<E: From<CodecError>>(
             DisposeOp::Background => canvas.paste(&Picture::filled(width, height, &[0; 4]), left, top),
             DisposeOp::Previous => (),
         }
+        color::apply(reader.info(), &mut picture);
         let per_second = if control.delay_den == 0 {
             100
         } else {

@@ -6,6 +6,7 @@ use hayro_ccitt::{DecodeSettings, EncodingMode};
 use super::{Decoder, Layout, PHOTOMETRIC_YCBCR};
 use crate::codec::jpeg;
 use crate::header;
+use crate::ops::resize::resized;
 
 /// Decompressed rows, each padded to whole bytes.
 pub struct Chunk {
@@ -33,7 +34,7 @@ impl Chunk {
     }
 
     /// Any compression that the `tiff` crate handles.
-    pub fn generic(decoder: &mut Decoder, index: u32, layout: &Layout) -> anyhow::Result<Chunk> {
+    pub fn generic(decoder: &mut Decoder<'_>, index: u32, layout: &Layout) -> anyhow::Result<Chunk> {
         let size = decoder.chunk_data_dimensions(index);
         ensure!(
             size.0 <= layout.chunk.0 && size.1 <= layout.chunk.1,
@@ -69,8 +70,8 @@ impl Chunk {
         Ok(chunk)
     }
 
-    /// A JPEG whose tables may be stored once for the whole file. YCbCr is converted to RGB.
-    pub fn jpeg(data: &[u8], tables: Option<&[u8]>, layout: &Layout) -> anyhow::Result<Chunk> {
+    /// A JPEG whose tables may be stored once for the whole file. YCbCr is converted to RGB, and the size is divided by `shrink`.
+    pub fn jpeg(data: &[u8], tables: Option<&[u8]>, layout: &Layout, shrink: u32) -> anyhow::Result<Chunk> {
         // The TIFF tags define the colour space. An Adobe segment passes it on to libjpeg, which would otherwise guess.
         let start = b"\xff\xd8\xff\xee\0\x0eAdobe\0\x64\0\0\0\0";
         let transform = [u8::from(layout.photometric == PHOTOMETRIC_YCBCR)];
@@ -88,7 +89,8 @@ impl Chunk {
             fits(info.width, layout.chunk.0) && fits(info.height, layout.chunk.1),
             "a JPEG is larger than its strip or tile"
         );
-        let picture = jpeg::decode(&file, &info, 8)?;
+        let picture = jpeg::decode(&file, &info, if info.lossless { 8 } else { 8 / shrink })?;
+        let picture = resized(picture, info.width.div_ceil(shrink), info.height.div_ceil(shrink));
         let samples = picture.samples().bytes();
         ensure!(
             layout.bits == 8 && samples >= layout.chunk_samples(),
