@@ -246,7 +246,7 @@ mod tests {
         let mut kept = Vec::new();
         for gives_up in [false, true, false] {
             let (waiter, response) = waiter();
-            sender.send(entry(1, waiter)).await.expect("room");
+            sender.send(entry(1, waiter)).await.expect("the queue has capacity");
             if !gives_up {
                 kept.push(response);
             }
@@ -266,7 +266,7 @@ mod tests {
         let mut kept = Vec::new();
         for mib in [1, 2, 2, 5, 1] {
             let (waiter, response) = waiter();
-            sender.send(entry(mib << 20, waiter)).await.expect("room");
+            sender.send(entry(mib << 20, waiter)).await.expect("the queue has capacity");
             kept.push(response);
         }
         drop(sender);
@@ -290,7 +290,7 @@ mod tests {
         let (late, late_answer) = waiter();
         in_flight.add(3, late);
         for response in [early_answer, other_answer, late_answer] {
-            let reported = response.await.expect("told").expect_err("over");
+            let reported = response.await.expect("a response").expect_err("the stream has ended");
             assert!(!is_rejection(&reported) && !was_not_sent(&reported), "{reported}");
             assert!(reported.message().ends_with("too large"), "{reported}");
         }
@@ -299,7 +299,7 @@ mod tests {
         let (only, response) = waiter();
         in_flight.add(1, only);
         in_flight.end(Status::out_of_range("too large"));
-        let reported = response.await.expect("told").expect_err("refused");
+        let reported = response.await.expect("a response").expect_err("rejected");
         assert!(is_rejection(&reported), "it can only be this one");
     }
 }

@@ -53,9 +53,9 @@ impl Region {
         &self.meta.end_key
     }
 
-    /// Returns true if the region contains `border`, a key encoded as a region boundary.
-    pub fn contains(&self, border: &Bytes) -> bool {
-        self.start() <= border && (self.end().is_empty() || border < self.end())
+    /// Returns true if the region contains `boundary`, a key encoded as a region boundary.
+    pub fn contains(&self, boundary: &Bytes) -> bool {
+        self.start() <= boundary && (self.end().is_empty() || boundary < self.end())
     }
 
     /// Returns `(version, conf_ver)`. The version comes first, because it orders regions that overlap.
@@ -106,10 +106,10 @@ pub struct RegionCache {
 }
 
 impl RegionCache {
-    /// Returns the region that contains `border`, a key encoded as a region boundary.
-    pub fn find(&self, border: &Bytes) -> Option<Arc<Region>> {
-        let (_, region) = self.by_start.range::<Bytes, _>(..=border).next_back()?;
-        region.contains(border).then(|| region.clone())
+    /// Returns the region that contains `boundary`, a key encoded as a region boundary.
+    pub fn find(&self, boundary: &Bytes) -> Option<Arc<Region>> {
+        let (_, region) = self.by_start.range::<Bytes, _>(..=boundary).next_back()?;
+        region.contains(boundary).then(|| region.clone())
     }
 
     /// Returns the region that contains the last keys before `end`. An empty `end` is unbounded.
@@ -168,7 +168,7 @@ impl RegionCache {
     }
 
     /// Directs the region's requests to `peer`.
-    fn point_at(&mut self, region: &Region, peer: metapb::Peer, turns: usize) {
+    fn set_peer(&mut self, region: &Region, peer: metapb::Peer, turns: usize) {
         if self.current(region) {
             self.by_start.insert(
                 region.start().clone(),
@@ -185,12 +185,12 @@ impl RegionCache {
     pub fn try_next_peer(&mut self, region: &Region) {
         let peers = &region.meta.peers;
         let at = peers.iter().position(|peer| peer.id == region.peer.id).unwrap_or(0);
-        self.point_at(region, peers[(at + 1) % peers.len()], region.turns + 1);
+        self.set_peer(region, peers[(at + 1) % peers.len()], region.turns + 1);
     }
 
     /// Allows another round over the replicas, for when PD has no newer information.
     pub fn believe(&mut self, region: &Region) {
-        self.point_at(region, region.peer, 0);
+        self.set_peer(region, region.peer, 0);
     }
 
     /// Updates the cache from a region error, and returns what to do next.
@@ -236,7 +236,7 @@ impl RegionCache {
     fn on_not_leader(&mut self, region: &Region, hint: Option<&metapb::Peer>) -> Step {
         match hint.filter(|hint| hint.id != 0 && hint.id != region.peer.id) {
             Some(hint) if region.meta.peers.iter().any(|peer| peer.id == hint.id) => {
-                self.point_at(region, *hint, 0);
+                self.set_peer(region, *hint, 0);
                 Step::Again
             }
             // The leader joined the region after it was cached.

@@ -143,13 +143,15 @@ impl Call {
     }
 
     async fn sleep(&mut self, wait: Option<Duration>, last: Error) -> Result<(), Error> {
-        let Some(wait) = wait else { return Err(self.over(Some(last))) };
+        let Some(wait) = wait else {
+            return Err(self.deadline_error(Some(last)));
+        };
         tracing::debug!(?wait, attempts = self.retry.attempts, last = %base::log::chain(&last), "try again");
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
             // An attempt that has no time for a response would only hide the cause.
             if self.left() < TRY_MIN {
-                return Err(self.over(Some(last)));
+                return Err(self.deadline_error(Some(last)));
             }
         }
         Ok(())
@@ -158,14 +160,14 @@ impl Call {
     /// Converts the last attempt's `error` into the call's error, which is undetermined if any attempt was.
     pub fn failed(&self, error: Error) -> Error {
         if self.undetermined && !matches!(error, Error::Undetermined { .. }) {
-            self.over(Some(error))
+            self.deadline_error(Some(error))
         } else {
             error
         }
     }
 
     /// Returns the call's error after its deadline has passed.
-    pub fn over(&self, last: Option<Error>) -> Error {
+    pub fn deadline_error(&self, last: Option<Error>) -> Error {
         let last = last.map(Box::new);
         if self.undetermined {
             Error::Undetermined { last }

@@ -255,21 +255,21 @@ mod tests {
         for reason in [h2::Reason::ENHANCE_YOUR_CALM, h2::Reason::INADEQUATE_SECURITY] {
             let broken = tonic::Status::from_error(Box::new(h2::Error::from(reason)));
             assert!(!is_rejection(&broken), "{broken:?}");
-            assert!(is_rejection(&tonic::Status::new(broken.code(), "said by the store")));
+            assert!(is_rejection(&tonic::Status::new(broken.code(), "from the store")));
         }
     }
 
     #[test]
     fn with_last_only_fills_a_missing_cause() {
-        let over = |last| Error::DeadlineExceeded {
+        let timed_out = |last| Error::DeadlineExceeded {
             deadline: Duration::from_secs(1),
             attempts: 0,
             last,
         };
         let refused = |message: &str| Error::Refused { message: message.into() };
         let describe = |error: Error| base::log::chain(&error).to_string();
-        assert!(describe(over(None).with_last(|| refused("before"))).contains("before"));
-        let known = over(Some(Box::new(refused("known"))));
+        assert!(describe(timed_out(None).with_last(|| refused("before"))).contains("before"));
+        let known = timed_out(Some(Box::new(refused("known"))));
         assert!(describe(known.with_last(|| refused("before"))).ends_with("known"));
         assert!(!describe(refused("other").with_last(|| refused("before"))).contains("before"));
     }

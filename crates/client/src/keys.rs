@@ -1,4 +1,4 @@
-//! Converts between the three forms of a key: user key, wire key and region boundary (`border` in the API).
+//! Converts between the three forms of a key: user key, wire key and region boundary (`border` in the public API).
 //!
 //! | | On the wire | As a region boundary |
 //! |---|---|---|
@@ -151,7 +151,7 @@ impl KeyForm {
     }
 
     /// Encodes a wire key as a region boundary.
-    pub fn border(&self, wire: &Bytes) -> Bytes {
+    pub fn boundary(&self, wire: &Bytes) -> Bytes {
         match self {
             KeyForm::V1(Mode::Raw) => wire.clone(),
             KeyForm::V1(Mode::Txn) | KeyForm::V2 { .. } => codec::encode_bytes(wire).into(),
@@ -162,12 +162,12 @@ impl KeyForm {
     ///
     /// In API V1, a split among raw keys leaves a boundary that is not encoded. Transactions then use the first key at or above
     /// it. In API V2 such a boundary returns `None`, and means that the cluster runs another API version.
-    pub fn wire_of_border(&self, border: &Bytes) -> Option<Bytes> {
+    pub fn wire_of_boundary(&self, boundary: &Bytes) -> Option<Bytes> {
         match self {
-            KeyForm::V1(Mode::Raw) => Some(border.clone()),
-            _ if border.is_empty() => Some(Bytes::new()),
-            KeyForm::V1(Mode::Txn) => Some(codec::first_key_from(border).into()),
-            KeyForm::V2 { .. } => codec::decode_bytes(border).ok().map(|(key, _)| key.into()),
+            KeyForm::V1(Mode::Raw) => Some(boundary.clone()),
+            _ if boundary.is_empty() => Some(Bytes::new()),
+            KeyForm::V1(Mode::Txn) => Some(codec::first_key_from(boundary).into()),
+            KeyForm::V2 { .. } => codec::decode_bytes(boundary).ok().map(|(key, _)| key.into()),
         }
     }
 }
@@ -193,7 +193,7 @@ mod tests {
     fn v1_leaves_keys_alone() {
         let form = KeyForm::V1(Mode::Raw);
         assert_eq!(form.wire(bytes(b"k")), "k");
-        assert_eq!(form.border(&bytes(b"k")), "k");
+        assert_eq!(form.boundary(&bytes(b"k")), "k");
         assert_eq!(form.wire_range(("a"..).into()), KeyRange::from("a"..));
         assert_eq!(form.keyspace_id(), 0);
     }
@@ -206,19 +206,19 @@ mod tests {
         assert_eq!(wire, b"r\x01\x02\x03key"[..]);
         assert_eq!(form.user(&wire), Some(bytes(b"key")));
         assert_eq!(form.user(&bytes(b"r\x01\x02\x04key")), None);
-        assert_eq!(form.border(&wire), b"r\x01\x02\x03key\0\xfe"[..]);
-        assert_eq!(form.wire_of_border(&form.border(&wire)), Some(wire));
-        assert_eq!(form.wire_of_border(&bytes(b"")), Some(bytes(b"")));
-        assert_eq!(form.wire_of_border(&bytes(b"plain")), None);
+        assert_eq!(form.boundary(&wire), b"r\x01\x02\x03key\0\xfe"[..]);
+        assert_eq!(form.wire_of_boundary(&form.boundary(&wire)), Some(wire));
+        assert_eq!(form.wire_of_boundary(&bytes(b"")), Some(bytes(b"")));
+        assert_eq!(form.wire_of_boundary(&bytes(b"plain")), None);
     }
 
     #[test]
     fn transactions_have_encoded_borders_and_a_prefix_of_their_own() {
         let form = KeyForm::V1(Mode::Txn);
         assert_eq!(form.wire(bytes(b"key")), "key");
-        assert_eq!(form.border(&bytes(b"key")), b"key\0\0\0\0\0\xfa"[..]);
-        assert_eq!(form.wire_of_border(&form.border(&bytes(b"key"))), Some(bytes(b"key")));
-        assert_eq!(form.wire_of_border(&bytes(b"plain")), Some(bytes(b"plain")));
+        assert_eq!(form.boundary(&bytes(b"key")), b"key\0\0\0\0\0\xfa"[..]);
+        assert_eq!(form.wire_of_boundary(&form.boundary(&bytes(b"key"))), Some(bytes(b"key")));
+        assert_eq!(form.wire_of_boundary(&bytes(b"plain")), Some(bytes(b"plain")));
         let form = KeyForm::keyspace(Mode::Txn, 7).expect("fits");
         assert_eq!(form.wire(bytes(b"key")), b"x\0\0\x07key"[..]);
         assert_eq!(form.user(&bytes(b"r\0\0\x07key")), None);

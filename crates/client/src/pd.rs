@@ -77,16 +77,16 @@ impl Pd {
     /// If an address is malformed, no endpoint responds within `deadline`, or the responding endpoints belong to different
     /// clusters.
     pub async fn connect(endpoints: &[impl AsRef<str>], deadline: Duration) -> Result<Pd, Error> {
-        Pd::connect_by(Dialer::plain(), endpoints, deadline).await
+        Pd::connect_with(Dialer::plain(), endpoints, deadline).await
     }
 
     /// Like [`Pd::connect`], with TLS. Also fails if the certificates are invalid or the server rejects them.
     pub async fn connect_secure(endpoints: &[impl AsRef<str>], deadline: Duration, options: &TlsOptions) -> Result<Pd, Error> {
         let dialer = Dialer::new(Some(options)).map_err(Error::Certificates)?;
-        Pd::connect_by(dialer, endpoints, deadline).await
+        Pd::connect_with(dialer, endpoints, deadline).await
     }
 
-    pub(crate) async fn connect_by(dialer: Dialer, endpoints: &[impl AsRef<str>], deadline: Duration) -> Result<Pd, Error> {
+    pub(crate) async fn connect_with(dialer: Dialer, endpoints: &[impl AsRef<str>], deadline: Duration) -> Result<Pd, Error> {
         let seeds: Vec<String> = endpoints
             .iter()
             .map(|endpoint| net::url(&dialer, endpoint.as_ref()))
@@ -106,7 +106,7 @@ impl Pd {
         };
         let others = seeds.iter().filter(|seed| seeds.len() > 1 && **seed != link.url);
         let wait = OTHERS_MAX.min(call.left());
-        let others = others.map(|seed| members_by(&dialer, seed, cluster_id, wait));
+        let others = others.map(|seed| fetch_members(&dialer, seed, cluster_id, wait));
         for reply in join_all(others).await {
             // A member that is starting reports cluster ID 0.
             if let Err(error @ Error::WrongCluster { actual: 1.., .. }) = reply {
@@ -204,19 +204,19 @@ impl Pd {
         Ok((store, response.stats.unwrap_or_default()))
     }
 
-    /// Returns the region that contains `border`, a key encoded as a region boundary. Waits until the region has a leader.
-    pub async fn region(&self, border: Bytes) -> Result<pdpb::Region, Error> {
-        self.region_within(&mut self.begin(), border, false).await
+    /// Returns the region that contains `boundary`, a key encoded as a region boundary. Waits until the region has a leader.
+    pub async fn region(&self, boundary: Bytes) -> Result<pdpb::Region, Error> {
+        self.region_within(&mut self.begin(), boundary, false).await
     }
 
-    /// Returns the region before the one that contains `border`.
-    pub async fn previous_region(&self, border: Bytes) -> Result<pdpb::Region, Error> {
-        self.region_within(&mut self.begin(), border, true).await
+    /// Returns the region before the one that contains `boundary`.
+    pub async fn previous_region(&self, boundary: Bytes) -> Result<pdpb::Region, Error> {
+        self.region_within(&mut self.begin(), boundary, true).await
     }
 
-    pub(crate) async fn region_within(&self, call: &mut Call, border: Bytes, previous: bool) -> Result<pdpb::Region, Error> {
+    pub(crate) async fn region_within(&self, call: &mut Call, boundary: Bytes, previous: bool) -> Result<pdpb::Region, Error> {
         loop {
-            match self.region_now(call, &border, previous).await? {
+            match self.region_now(call, &boundary, previous).await? {
                 Some(region) => return Ok(region),
                 None => call.pause(Cause::Election, 0, no_leader_yet()).await?,
             }
@@ -227,14 +227,14 @@ impl Pd {
     pub(crate) async fn region_now(
         &self,
         call: &mut Call,
-        border: &Bytes,
+        boundary: &Bytes,
         previous: bool,
     ) -> Result<Option<pdpb::Region>, Error> {
         let response = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::GetRegionRequest {
                 header: Some(header),
-                region_key: border.clone(),
+                region_key: boundary.clone(),
                 need_buckets: false,
             };
             async move {
@@ -301,15 +301,15 @@ impl Pd {
         Ok(response.await?.regions)
     }
 
-    /// Splits regions at `borders` and waits a few seconds. Returns the percentage completed and the regions that start at
+    /// Splits regions at `boundaries` and waits a few seconds. Returns the percentage completed and the regions that start at
     /// those keys.
-    pub async fn split_regions(&self, borders: Vec<Bytes>) -> Result<(u64, Vec<RegionId>), Error> {
+    pub async fn split_regions(&self, boundaries: Vec<Bytes>) -> Result<(u64, Vec<RegionId>), Error> {
         let mut call = self.begin();
         let response = self.shared.ask(&mut call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::SplitRegionsRequest {
                 header: Some(header),
-                split_keys: borders.clone(),
+                split_keys: boundaries.clone(),
                 ..pdpb::SplitRegionsRequest::default()
             };
             async move { client.split_regions(request).await }
@@ -355,7 +355,7 @@ impl Pd {
             match response {
                 Ok(Ok(ts)) => return Ok(ts),
                 Ok(Err(error)) => call.pause(Cause::Unreachable, 0, error).await?,
-                Err(_elapsed) => return Err(call.over(None)),
+                Err(_elapsed) => return Err(call.deadline_error(None)),
             }
         }
     }
@@ -410,7 +410,9 @@ impl Shared {
                 Ok(Err(_)) => RequestOutcome::Failed,
                 Err(_) => RequestOutcome::Deadline,
             });
-            let Ok(response) = response else { return Err(call.over(None)) };
+            let Ok(response) = response else {
+                return Err(call.deadline_error(None));
+            };
             match response {
                 Ok(response) => {
                     let response = response.into_inner();
@@ -461,7 +463,10 @@ impl Shared {
         let candidates = self.candidates(asked);
         let mut responses: FuturesUnordered<_> = candidates
             .iter()
-            .map(|address| async move { (address, members_by(&self.dialer, address, self.cluster_id, MEMBERS_MAX).await) })
+            .map(|address| async move {
+                let reply = fetch_members(&self.dialer, address, self.cluster_id, MEMBERS_MAX).await;
+                (address, reply)
+            })
             .collect();
         let mut without_news = 0;
         // Stop waiting for unresponsive members once a majority has reported no new leader.
@@ -470,7 +475,7 @@ impl Shared {
         {
             match reply {
                 Ok(reply) if leader_urls(&reply).is_some_and(|urls| !urls.contains(&asked.url)) => {
-                    match link_by(&self.dialer, address, reply).await {
+                    match connect_to_leader(&self.dialer, address, reply).await {
                         Ok((link, _)) if link.url != asked.url => {
                             *self.link.write() = Arc::new(link);
                             return true;
@@ -518,7 +523,10 @@ async fn find_leader<'a>(
 ) -> Result<(Link, u64), Error> {
     let time = MEMBERS_MAX.min(left);
     let mut asked: FuturesUnordered<_> = candidates
-        .map(|address| async move { link_by(dialer, address, members_by(dialer, address, expected, time).await?).await })
+        .map(|address| async move {
+            let members = fetch_members(dialer, address, expected, time).await?;
+            connect_to_leader(dialer, address, members).await
+        })
         .collect();
     let mut last = Error::Pd {
         kind: PdError::Other,
@@ -536,7 +544,7 @@ async fn find_leader<'a>(
 }
 
 /// Fetches the member list from one member.
-async fn members_by(dialer: &Dialer, address: &str, expected: u64, time: Duration) -> Result<pdpb::GetMembersResponse, Error> {
+async fn fetch_members(dialer: &Dialer, address: &str, expected: u64, time: Duration) -> Result<pdpb::GetMembersResponse, Error> {
     let mut client = PdClient::new(net::to_pd(dialer, address)?);
     let asked = client.get_members(pdpb::GetMembersRequest {
         header: Some(Default::default()),
@@ -560,7 +568,7 @@ fn leader_urls(reply: &pdpb::GetMembersResponse) -> Option<&Vec<String>> {
 }
 
 /// Connects to the leader named by the member at `address`, and returns the link and the cluster ID.
-async fn link_by(dialer: &Dialer, address: &str, reply: pdpb::GetMembersResponse) -> Result<(Link, u64), Error> {
+async fn connect_to_leader(dialer: &Dialer, address: &str, reply: pdpb::GetMembersResponse) -> Result<(Link, u64), Error> {
     let urls = leader_urls(&reply).ok_or_else(|| Error::Pd {
         kind: PdError::Other,
         message: "PD has no leader: a majority of its members must be up and connected".into(),

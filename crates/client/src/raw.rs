@@ -100,7 +100,7 @@ impl RawClient {
 
     /// Encodes `key` as a region boundary.
     pub fn border(&self, key: impl Into<Bytes>) -> Bytes {
-        self.router.form.border(&self.router.form.wire(key.into()))
+        self.router.form.boundary(&self.router.form.wire(key.into()))
     }
 
     /// Returns the value of `key`, or `None` if it does not exist.
@@ -355,10 +355,10 @@ impl RawClient {
         let mut call = self.begin();
         let mut rest = range.clone();
         while !is_empty(&rest) {
-            let region = self.router.region(&mut call, &self.router.form.border(&rest.start)).await?;
+            let region = self.router.region(&mut call, &self.router.form.boundary(&rest.start)).await?;
             let part = KeyRange {
                 start: rest.start.clone(),
-                end: min_end(&rest.end, &self.router.wire_of_border(region.end())?),
+                end: min_end(&rest.end, &self.router.wire_of_boundary(region.end())?),
             };
             let request = make(part.clone());
             let effect = request.effect();

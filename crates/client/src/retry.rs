@@ -150,7 +150,7 @@ mod tests {
         assert_eq!(
             retry.pause(START, Cause::Busy, 200),
             None,
-            "the store asks for more than is left"
+            "the store suggests a longer wait than the deadline allows"
         );
         assert_eq!(retry.pause(START, Cause::Busy, u64::MAX), None, "or than there is");
         assert_eq!(retry.pause(START + millis(99), Cause::Election, 5), None);
@@ -163,7 +163,7 @@ mod tests {
         let waits: Vec<_> = (0..4).map(|_| retry.again(START).expect("far from the deadline")).collect();
         assert_eq!(waits[..3], [Duration::ZERO; 3]);
         assert!(waits[3] > Duration::ZERO);
-        assert_eq!(retry.again(START), Some(Duration::ZERO), "a wait starts the count anew");
+        assert_eq!(retry.again(START), Some(Duration::ZERO), "a wait resets the count");
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub(crate) struct Router {
 impl Router {
     pub async fn connect(endpoints: &[impl AsRef<str>], options: ClientOptions, mode: Mode) -> Result<Router, Error> {
         let dialer = Dialer::new(options.tls.as_ref()).map_err(Error::Certificates)?;
-        let pd = Pd::connect_by(dialer, endpoints, options.deadline).await?;
+        let pd = Pd::connect_with(dialer, endpoints, options.deadline).await?;
         let form = match &options.api {
             Api::V1 => KeyForm::V1(mode),
             Api::V2(Keyspace::Id(id)) => KeyForm::keyspace(mode, *id)?,
@@ -65,24 +65,24 @@ impl Router {
         Call::begin(self.options.deadline, &self.jitter)
     }
 
-    /// Returns the region that contains `border`, a key encoded as a region boundary.
-    pub async fn region(&self, call: &mut Call, border: &Bytes) -> Result<Arc<Region>, Error> {
-        let known = self.cache.lock().find(border);
+    /// Returns the region that contains `boundary`, a key encoded as a region boundary.
+    pub async fn region(&self, call: &mut Call, boundary: &Bytes) -> Result<Arc<Region>, Error> {
+        let known = self.cache.lock().find(boundary);
         self.jitter.counters.on_region(known.is_some());
         if let Some(region) = known {
             let region = self.refresh_if_in_doubt(call, region).await;
-            if region.contains(border) {
+            if region.contains(boundary) {
                 return Ok(region);
             }
         }
-        let reply = Box::pin(self.pd.region_within(call, border.clone(), false)).await;
+        let reply = Box::pin(self.pd.region_within(call, boundary.clone(), false)).await;
         self.learn(reply.map_err(|error| call.failed(error))?)
     }
 
     /// Returns the ID of the region that contains a wire key, if its cached leader is a Ferrite store.
     pub fn region_on_ferrite(&self, key: &Bytes) -> Option<u64> {
-        let border = self.form.border(key);
-        let region = self.cache.lock().find(&border)?;
+        let boundary = self.form.boundary(key);
+        let region = self.cache.lock().find(&boundary)?;
         self.stores.is_ferrite(region.store()).then_some(region.meta.id)
     }
 
@@ -133,24 +133,24 @@ impl Router {
 
     /// Returns the last region. PD has no request for it, so this starts at a high key and follows the end keys.
     async fn last_region(&self, call: &mut Call) -> Result<Arc<Region>, Error> {
-        let mut border = Bytes::from_static(&[0xff; 32]);
+        let mut boundary = Bytes::from_static(&[0xff; 32]);
         loop {
-            let region = self.region(call, &border).await?;
+            let region = self.region(call, &boundary).await?;
             if region.end().is_empty() {
                 return Ok(region);
             }
-            border = region.end().clone();
+            boundary = region.end().clone();
         }
     }
 
     /// Loads the regions of a range in pages, caches those that have a leader, and returns their number.
     pub async fn warm_up(&self, call: &mut Call, range: KeyRange, regions_max: usize) -> Result<usize, Error> {
         let range = self.form.wire_range(range);
-        let mut start = self.form.border(&range.start);
+        let mut start = self.form.boundary(&range.start);
         let end = if range.end.is_empty() {
             range.end
         } else {
-            self.form.border(&range.end)
+            self.form.boundary(&range.end)
         };
         let mut learned = 0;
         while learned < regions_max {
@@ -186,12 +186,12 @@ impl Router {
     }
 
     /// Decodes a region boundary to a wire key.
-    pub fn wire_of_border(&self, border: &Bytes) -> Result<Bytes, Error> {
+    pub fn wire_of_boundary(&self, boundary: &Bytes) -> Result<Bytes, Error> {
         let protocol = || Error::Protocol {
             address: self.pd.leader_url(),
             what: "a region boundary is not memcomparable-encoded: check that the cluster runs API V2".into(),
         };
-        self.form.wire_of_border(border).ok_or_else(protocol)
+        self.form.wire_of_boundary(boundary).ok_or_else(protocol)
     }
 
     /// Converts the pairs of a response to user keys.
@@ -211,9 +211,9 @@ impl Router {
 
     /// Executes a request for one wire key.
     pub async fn single<R: Request>(&self, call: &mut Call, key: &Bytes, request: R) -> Result<R::Response, Error> {
-        let border = self.form.border(key);
+        let boundary = self.form.boundary(key);
         loop {
-            let region = self.region(call, &border).await?;
+            let region = self.region(call, &boundary).await?;
             if let Some(response) = self.one_try(call, &region, request.clone()).await? {
                 return Ok(response);
             }
@@ -308,17 +308,20 @@ impl Router {
         items: Vec<I>,
         key: &impl Fn(&I) -> (&Bytes, usize),
     ) -> Result<VecDeque<Part<I>>, Error> {
-        let mut items: Vec<(Bytes, I)> = items.into_iter().map(|item| (self.form.border(key(&item).0), item)).collect();
+        let mut items: Vec<(Bytes, I)> = items
+            .into_iter()
+            .map(|item| (self.form.boundary(key(&item).0), item))
+            .collect();
         items.sort_by(|a, b| a.0.cmp(&b.0));
         let mut parts: VecDeque<Part<I>> = VecDeque::new();
         let mut bytes = 0;
-        for (border, item) in items {
+        for (boundary, item) in items {
             let size = key(&item).1;
             let fits = parts.back().is_some_and(|(region, part)| {
-                region.contains(&border) && part.len() < PART_ITEMS_MAX && bytes + size <= PART_BYTES_MAX
+                region.contains(&boundary) && part.len() < PART_ITEMS_MAX && bytes + size <= PART_BYTES_MAX
             });
             if !fits {
-                parts.push_back((self.region(call, &border).await?, Vec::new()));
+                parts.push_back((self.region(call, &boundary).await?, Vec::new()));
                 bytes = 0;
             }
             bytes += size;

@@ -77,13 +77,13 @@ pub(crate) fn pairs(pages: impl Pages, cursor: Cursor) -> BoxStream<'static, Res
 async fn read_page(pages: &impl Pages, cursor: &mut Cursor) -> Result<Vec<Pair>, Error> {
     loop {
         match pages.next_page(cursor).await {
-            Err(error) if may_be_too_much(&error) && cursor.shrink() => {}
+            Err(error) if may_be_too_large(&error) && cursor.shrink() => {}
             outcome => return outcome,
         }
     }
 }
 
-fn may_be_too_much(error: &Error) -> bool {
+fn may_be_too_large(error: &Error) -> bool {
     matches!(error, Error::Refused { .. } | Error::Aborted { .. } | Error::Rpc { .. })
 }
 
@@ -161,18 +161,18 @@ impl Cursor {
     async fn next_part(&self, router: &Router, call: &mut Call) -> Result<(Arc<Region>, KeyRange), Error> {
         let form = &router.form;
         let mut region = if !self.options.reverse {
-            router.region(call, &form.border(&self.range.start)).await?
+            router.region(call, &form.boundary(&self.range.start)).await?
         } else if self.range.end.is_empty() {
             router.region_before(call, &Bytes::new()).await?
         } else {
-            router.region_before(call, &form.border(&self.range.end)).await?
+            router.region_before(call, &form.boundary(&self.range.end)).await?
         };
         // A region between two raw boundaries may hold no transactional key below the end.
-        while self.options.reverse && !self.range.end.is_empty() && router.wire_of_border(region.start())? >= self.range.end {
+        while self.options.reverse && !self.range.end.is_empty() && router.wire_of_boundary(region.start())? >= self.range.end {
             region = router.region_before(call, region.start()).await?;
         }
-        let start = router.wire_of_border(region.start())?.max(self.range.start.clone());
-        let end = min_end(&self.range.end, &router.wire_of_border(region.end())?);
+        let start = router.wire_of_boundary(region.start())?.max(self.range.start.clone());
+        let end = min_end(&self.range.end, &router.wire_of_boundary(region.end())?);
         Ok((region, KeyRange { start, end }))
     }
 

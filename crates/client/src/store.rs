@@ -222,7 +222,7 @@ impl Stores {
     }
 
     /// Marks a store's address for reloading after a failure. The address stays if PD does not respond.
-    pub fn doubt(&self, id: StoreId, store: &Arc<Store>) {
+    pub fn mark_stale(&self, id: StoreId, store: &Arc<Store>) {
         if let Some(known) = self.known.lock().get_mut(&id) {
             known.in_doubt |= Arc::ptr_eq(&known.store, store);
         }

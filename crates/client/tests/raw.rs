@@ -225,11 +225,11 @@ async fn a_reverse_scan_sees_what_was_merged_into_the_region_after_it() {
                 .await
                 .expect("connect");
             client.get(key(2000)).await.expect("get");
-            let border = wire(&options, &key(2000));
-            (0..merges).for_each(|_| fake.merge_into(&border));
+            let boundary = wire(&options, &key(2000));
+            (0..merges).for_each(|_| fake.merge_into(&boundary));
             let backward: Vec<usize> = (0..2000).rev().collect();
             assert_eq!(numbers(&collect(&client, ..key(2000), reverse).await), backward);
-            fake.split(&border, 1);
+            fake.split(&boundary, 1);
         }
     }
 }
@@ -247,7 +247,11 @@ async fn a_client_that_was_warmed_up_looks_for_no_region() {
 
         fake.pd_follows.store(true, Ordering::SeqCst);
         let hurry = Duration::from_millis(50);
-        let late = client.with_deadline(hurry).warm_up(.., 10).await.expect_err("nobody leads");
+        let late = client
+            .with_deadline(hurry)
+            .warm_up(.., 10)
+            .await
+            .expect_err("there is no leader");
         assert!(
             matches!(late, Error::DeadlineExceeded { deadline, .. } if deadline == hurry),
             "{late:?}"
@@ -338,7 +342,7 @@ async fn compare_and_delete_is_not_sent_to_tikv() {
     let error = client
         .compare_and_swap("k", Some("v".into()), none)
         .await
-        .expect_err("refused");
+        .expect_err("rejected");
     assert_eq!(error.hint(), Hint::Refused, "{error:?}");
     assert_eq!(client.get("k").await.expect("get"), Some("v".into()));
 }
@@ -387,11 +391,11 @@ async fn hung_store_fails_at_the_deadline() {
         let client = client.with_deadline(Duration::from_millis(300));
         fake.hung_store.store(1, Ordering::SeqCst);
         let began = MonoTime::now();
-        let read = client.get("k").await.expect_err("nobody answers");
+        let read = client.get("k").await.expect_err("no store responds");
         assert!(matches!(read, Error::DeadlineExceeded { .. }), "{read:?}");
         assert_eq!(read.hint(), Hint::Retry);
         fake.lead(&[], 1);
-        let write = client.put("k", "w").await.expect_err("nobody answers");
+        let write = client.put("k", "w").await.expect_err("no store responds");
         assert_eq!(write.hint(), Hint::Undetermined, "{write:?}");
         assert!(MonoTime::now().since(began) < Duration::from_secs(5), "two calls of 300 ms");
     }
@@ -532,7 +536,7 @@ async fn rejection_after_a_lost_response_is_undetermined() {
     for options in setups() {
         let (fake, client) = start(options).await;
         fake.break_after_write.store(1, Ordering::SeqCst);
-        let error = client.put("refused", "v").await.expect_err("refused");
+        let error = client.put("refused", "v").await.expect_err("rejected");
         assert_eq!(error.hint(), Hint::Undetermined, "{error:?}");
     }
 }
@@ -551,7 +555,7 @@ async fn undetermined_swap_is_reported() {
 async fn rejections_are_not_retried() {
     for options in setups() {
         let (fake, client) = start(options).await;
-        let error = client.put("refused", "v").await.expect_err("refused");
+        let error = client.put("refused", "v").await.expect_err("rejected");
         assert!(
             matches!(&error, Error::Refused { message } if message == "key refused"),
             "{error:?}"
@@ -579,7 +583,7 @@ async fn many_callers_share_a_stream() {
             .iter()
             .enumerate()
             .all(|(n, value)| *value == Some(format!("v{n}").into())),
-        "an answer went astray"
+        "a response went to the wrong caller"
     );
     let batches = fake.batches.load(Ordering::SeqCst);
     assert!(batches < 2000, "{batches} messages for 4000 requests");

@@ -2,9 +2,9 @@
 
 #[path = "txn/batched_commit.rs"]
 mod batched_commit;
-#[path = "txn/collection.rs"]
-mod collection;
 mod fake;
+#[path = "txn/gc.rs"]
+mod gc;
 #[path = "txn/heartbeat.rs"]
 mod heartbeat;
 #[path = "txn/locked.rs"]
@@ -293,7 +293,7 @@ async fn the_first_to_commit_wins() {
             txn.put("h", "mine").await.expect("put");
         }
         let commit_ts = second.commit().await.expect("commit").expect("written");
-        let lost = first.commit().await.expect_err("somebody was faster");
+        let lost = first.commit().await.expect_err("another transaction committed first");
         assert_eq!(lost.hint(), Hint::RetryTransaction);
         let Error::WriteConflict {
             start_ts: reported,
@@ -322,7 +322,7 @@ async fn start_timestamp_is_lazy() {
         assert_eq!(txn.get("a").await.expect("get"), Some("blind".into()), "its own");
         let seen = must_write(&client, TxnOptions::default(), &[("a", "seen"), ("h", "seen")]).await;
         let before = fake.timestamp();
-        let committed = txn.commit().await.expect("nobody is in its way").expect("written");
+        let committed = txn.commit().await.expect("there is no conflict").expect("written");
         assert!(committed > seen && committed.0 > before);
         assert_eq!(must_get(&client, "a").await, Some("blind".into()));
         // Count the timestamps taken: the start timestamp, and in 2PC the commit timestamp.
@@ -333,7 +333,7 @@ async fn start_timestamp_is_lazy() {
     let before = fake.timestamp();
     assert_eq!(idle.commit().await.expect("commit"), None);
     client.begin(TxnOptions::pessimistic()).rollback().await.expect("rollback");
-    assert_eq!(fake.timestamp(), before + 1, "nobody was asked");
+    assert_eq!(fake.timestamp(), before + 1, "no timestamp was requested");
 }
 
 #[tokio::test]
@@ -672,7 +672,7 @@ async fn a_lost_answer_does_not_lose_the_outcome() {
             .into_iter()
             .filter(|(_, record)| matches!(record, Record::Put(..)))
             .collect();
-        assert_eq!(puts[0].0, commit_ts.0, "once, and at the timestamp that was told");
+        assert_eq!(puts[0].0, commit_ts.0, "once, and at the reported timestamp");
         assert!(fake.mvcc().locks().is_empty());
     }
 }
@@ -696,7 +696,7 @@ async fn a_split_after_a_lost_answer_does_not_lose_the_outcome() {
             assert_eq!(
                 (records.len(), records[0].0),
                 (1, commit_ts.0),
-                "once, and at the timestamp that was told"
+                "once, and at the reported timestamp"
             );
         }
         assert!(fake.mvcc().locks().is_empty());

@@ -21,7 +21,7 @@ async fn start() -> (Arc<Fake>, TxnClient) {
 async fn invalid_write_is_not_retried() {
     let (fake, client) = start().await;
     let changes = vec![("refused".into(), Some("v".into()))];
-    let error = client.write(changes, TxnOptions::default()).await.expect_err("refused");
+    let error = client.write(changes, TxnOptions::default()).await.expect_err("rejected");
     assert!(
         matches!(&error, Error::Refused { message } if message == "key refused"),
         "{error:?}"

@@ -190,7 +190,7 @@ fn epoch_not_match_updates_the_cache() {
     assert_eq!(
         cache.find(&"a".into()).expect("taken").store(),
         StoreId(2),
-        "the store that answered is asked"
+        "the store that responded is used"
     );
 
     let empty = errorpb::Error {

@@ -147,7 +147,7 @@ impl Router {
         };
         if call.for_ferrite && !store.is_ferrite {
             // The store may be replaced before the next call.
-            self.stores.doubt(id, &store);
+            self.stores.mark_stale(id, &store);
             return Err(Error::Refused {
                 message: "only Ferrite stores support deleting a key with compare-and-swap".into(),
             });
@@ -155,7 +155,7 @@ impl Router {
         let left = call.left();
         // Do not send a request after the deadline, because its outcome would be unknown.
         if left.is_zero() {
-            return Err(call.over(None));
+            return Err(call.deadline_error(None));
         }
         self.complete(context, call, region, peer);
         if is_replica_read {
@@ -207,7 +207,7 @@ impl Router {
                 Failure::Region(error) => {
                     // The store's address may have changed. PD has the new one.
                     if error.store_not_match.is_some() {
-                        self.stores.doubt(id, store);
+                        self.stores.mark_stale(id, store);
                     }
                     self.on_region_error(call, region, store, effect, &error).await
                 }
@@ -227,7 +227,7 @@ impl Router {
                 }
                 Failure::Late => {
                     if store.is_unresponsive(attempt.began) {
-                        self.stores.doubt(id, store);
+                        self.stores.mark_stale(id, store);
                         // A longer attempt has already asked PD for the leader.
                         if attempt.timeout <= LEADER_CHECK_AFTER {
                             self.cache.lock().try_next_peer(region);
@@ -236,7 +236,7 @@ impl Router {
                     if effect != Effect::Read {
                         call.on_undetermined();
                     }
-                    Err(call.over(Some(Error::rpc(&store.address, late()))))
+                    Err(call.deadline_error(Some(Error::rpc(&store.address, late()))))
                 }
             }
         })
@@ -269,7 +269,7 @@ impl Router {
         status: Status,
     ) -> Result<(), Error> {
         if let Some(id) = doubted {
-            self.stores.doubt(id, store);
+            self.stores.mark_stale(id, store);
         }
         call.on_broken();
         call.again(Error::rpc(&store.address, status)).await
@@ -326,13 +326,13 @@ impl Router {
     ) -> Result<(), Error> {
         call.on_broken();
         let not_sent = was_not_sent(&status);
-        let refused = is_rejection(&status);
+        let is_rejected = is_rejection(&status);
         let last = Error::rpc(&store.address, status);
-        if refused {
+        if is_rejected {
             return Err(call.failed(last));
         }
         self.cache.lock().try_next_peer(region);
-        self.stores.doubt(region.store(), store);
+        self.stores.mark_stale(region.store(), store);
         if not_sent || effect == Effect::Read {
             call.pause(Cause::Unreachable, 0, last).await
         } else {
@@ -352,7 +352,7 @@ impl Router {
         if repeat {
             call.pause(cause, 0, last).await
         } else {
-            Err(call.over(Some(last)))
+            Err(call.deadline_error(Some(last)))
         }
     }
 }

@@ -110,8 +110,8 @@ mod tests {
         let (go, gone) = oneshot::channel::<()>();
         let (done, finished) = oneshot::channel();
         let mut work = SpawnOnDrop::new(async move {
-            gone.await.expect("told to go on");
-            done.send(()).expect("somebody listens");
+            gone.await.expect("the test resumes the job");
+            done.send(()).expect("the receiver exists");
         });
         assert!((&mut work).now_or_never().is_none(), "it waits");
         drop(work);

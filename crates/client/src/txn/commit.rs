@@ -33,8 +33,8 @@ use proto::kvrpcpb::{self, LockInfo};
 
 use super::Core;
 use super::background::CLEAN_UP;
-use super::fault::{Fault, check, locked};
 use super::heartbeat::{CommitHeartbeat, LockTtl};
+use super::key_error::{KeyFailure, check, locked};
 use super::plan::{Next, Plan, Step};
 use super::resolve::Purpose;
 use crate::Error;
@@ -117,9 +117,9 @@ impl Core {
                     continue;
                 }
                 for error in response.errors.drain(..) {
-                    match Fault::of(error) {
-                        Fault::Locked(lock) => locks.push(*lock),
-                        fault => return self.after_fault(plan, call, fault),
+                    match KeyFailure::of(error) {
+                        KeyFailure::Locked(lock) => locks.push(*lock),
+                        failure => return self.on_key_failure(plan, call, failure),
                     }
                 }
                 again.extend(steps);
@@ -168,17 +168,17 @@ impl Core {
     }
 
     /// Handles a permanent prewrite error. The transaction fails, unless the error shows that it is already committed.
-    fn after_fault(&self, plan: &Plan, call: &Call, fault: Fault) -> Result<Next, Error> {
-        if let Fault::Conflict(conflict) = &fault
+    fn on_key_failure(&self, plan: &Plan, call: &Call, failure: KeyFailure) -> Result<Next, Error> {
+        if let KeyFailure::Conflict(conflict) = &failure
             && conflict.conflict_ts == plan.start_ts.0
             && conflict.conflict_commit_ts > plan.start_ts.0
         {
             return Ok(Next::Done(Ts(conflict.conflict_commit_ts)));
         }
-        let error = fault.into_error(plan.start_ts, &self.router.form);
+        let error = failure.into_error(plan.start_ts, &self.router.form);
         // A 1PC attempt whose response was lost may have committed, and caused this error in the retry.
         if plan.one_phase && call.is_undetermined() {
-            Err(call.over(Some(error)))
+            Err(call.deadline_error(Some(error)))
         } else {
             Err(error)
         }
@@ -190,10 +190,10 @@ impl Core {
             return Ok((plan.commit_ts_min, Vec::new()));
         }
         let mut commit_ts = self.router.pd.timestamp_within(call).await?;
-        let border = self.router.form.border(&plan.primary);
+        let boundary = self.router.form.boundary(&plan.primary);
         loop {
-            let region = self.router.region(call, &border).await?;
-            let is_near = |key: &Bytes| *key == plan.primary || region.contains(&self.router.form.border(key));
+            let region = self.router.region(call, &boundary).await?;
+            let is_near = |key: &Bytes| *key == plan.primary || region.contains(&self.router.form.boundary(key));
             let (mut near, mut rest): (Vec<_>, Vec<_>) = plan.keys().cloned().partition(is_near);
             rest.extend(split_off_excess(&mut near, &plan.primary));
             assert!(
@@ -216,8 +216,8 @@ impl Core {
                 Ok(()) if response.commit_version != 0 => return Ok((Ts(response.commit_version), rest)),
                 Ok(()) => return Ok((commit_ts, rest)),
                 // A reader has pushed `min_commit_ts` forward.
-                Err(Fault::CommitTsExpired) => commit_ts = self.router.pd.timestamp_within(call).await?,
-                Err(fault) => return Err(fault.into_error(plan.start_ts, &self.router.form)),
+                Err(KeyFailure::CommitTsExpired) => commit_ts = self.router.pd.timestamp_within(call).await?,
+                Err(failure) => return Err(failure.into_error(plan.start_ts, &self.router.form)),
             }
         }
     }
@@ -239,8 +239,8 @@ impl Core {
             let mut call = Call::begin(CLEAN_UP, &core.router.jitter);
             match core.router.many(&mut call, keys, |key| (key, key.len()), make).await {
                 Ok(responses) => {
-                    for fault in responses.into_iter().filter_map(|(_, response)| check(response.error).err()) {
-                        tracing::error!(%start_ts, %commit_ts, ?fault, "commit a key of a committed transaction");
+                    for failure in responses.into_iter().filter_map(|(_, response)| check(response.error).err()) {
+                        tracing::error!(%start_ts, %commit_ts, ?failure, "commit a key of a committed transaction");
                     }
                 }
                 Err(error) => tracing::debug!(%start_ts, error = %base::log::chain(&error), "commit in the background"),
@@ -261,8 +261,8 @@ impl Core {
             let keys = plan.keys().cloned().collect();
             match core.router.many(&mut call, keys, |key| (key, key.len()), make).await {
                 Ok(responses) => {
-                    for fault in responses.into_iter().filter_map(|(_, response)| check(response.error).err()) {
-                        tracing::warn!(start_ts = %plan.start_ts, ?fault, "roll back a failed transaction");
+                    for failure in responses.into_iter().filter_map(|(_, response)| check(response.error).err()) {
+                        tracing::warn!(start_ts = %plan.start_ts, ?failure, "roll back a failed transaction");
                     }
                 }
                 Err(error) => {

@@ -4,7 +4,7 @@ use base::Ts;
 use bytes::Bytes;
 use proto::kvrpcpb::{self, LockInfo};
 
-use super::fault::{Fault, check};
+use super::key_error::{KeyFailure, check};
 use super::resolve::Purpose;
 use super::{Core, TxnClient};
 use crate::Error;
@@ -69,11 +69,11 @@ impl TxnClient {
     /// As [`TxnClient::resolve_locks_everywhere`], but only for the transactions that `policy` selects.
     pub async fn resolve_locks_for_gc(&self, up_to: Ts, policy: &impl GcPolicy) -> Result<usize, Error> {
         let router = &self.core.router;
-        let (mut border, mut start_key, mut resolved) = (Bytes::new(), Bytes::new(), 0);
+        let (mut boundary, mut start_key, mut resolved) = (Bytes::new(), Bytes::new(), 0);
         let mut limit = LOCKS_MAX;
         loop {
             let mut call = self.call();
-            let region = router.region(&mut call, &border).await?;
+            let region = router.region(&mut call, &boundary).await?;
             let request = kvrpcpb::ScanLockRequest {
                 max_version: up_to.0,
                 start_key: start_key.clone(),
@@ -87,11 +87,11 @@ impl TxnClient {
             };
             match check(response.error) {
                 // Locks with many secondary keys may exceed the store's limit for one response.
-                Err(Fault::Refused(_)) if limit > 1 => {
+                Err(KeyFailure::Refused(_)) if limit > 1 => {
                     limit = limit.div_ceil(16);
                     continue;
                 }
-                checked => checked.map_err(|fault| fault.into_error(up_to, &router.form))?,
+                checked => checked.map_err(|failure| failure.into_error(up_to, &router.form))?,
             }
             let next = response.locks.get(limit as usize - 1).map(|lock| after(&lock.key));
             // The primary key's commit record must outlive the lock, even if it is in another keyspace.
@@ -104,7 +104,7 @@ impl TxnClient {
             match next {
                 Some(next) => start_key = next,
                 None if region.end().is_empty() => return Ok(resolved),
-                None => (border, start_key, limit) = (region.end().clone(), Bytes::new(), LOCKS_MAX),
+                None => (boundary, start_key, limit) = (region.end().clone(), Bytes::new(), LOCKS_MAX),
             }
         }
     }
@@ -167,8 +167,8 @@ impl Core {
         up_to: Ts,
     ) -> Result<(Vec<kvrpcpb::LockInfo>, Option<Bytes>), Error> {
         loop {
-            let region = self.router.region(call, &self.router.form.border(&range.start)).await?;
-            let end = min_end(&range.end, &self.router.wire_of_border(region.end())?);
+            let region = self.router.region(call, &self.router.form.boundary(&range.start)).await?;
+            let end = min_end(&range.end, &self.router.wire_of_boundary(region.end())?);
             let request = kvrpcpb::ScanLockRequest {
                 max_version: up_to.0,
                 start_key: range.start.clone(),
@@ -179,7 +179,7 @@ impl Core {
             let Some(response) = self.router.one_try(call, &region, request).await? else {
                 continue;
             };
-            check(response.error).map_err(|fault| fault.into_error(up_to, &self.router.form))?;
+            check(response.error).map_err(|failure| failure.into_error(up_to, &self.router.form))?;
             let next = match response.locks.last() {
                 Some(last) if response.locks.len() >= LOCKS_MAX as usize => Some(after(&last.key)),
                 _ => (end != range.end).then_some(end),

@@ -11,7 +11,7 @@ use proto::kvrpcpb;
 use tokio::task::JoinHandle;
 
 use super::Core;
-use super::fault::check;
+use super::key_error::check;
 use crate::call::Call;
 use crate::route::PARTS_AT_ONCE;
 

@@ -12,8 +12,8 @@ use base::{MonoTime, Ts};
 use bytes::Bytes;
 use proto::kvrpcpb::{self, LockInfo};
 
-use super::fault::{Fault, locked};
 use super::heartbeat::{LockTtl, TTL, TtlManager};
+use super::key_error::{KeyFailure, locked};
 use super::resolve::Purpose;
 use super::{Core, LockWait};
 use crate::Error;
@@ -147,8 +147,8 @@ impl Attempt<'_> {
             let wait_until = give_up.min(MonoTime::now() + call.left().saturating_sub(RESPONSE_TIME_MAX));
             let make = |keys: &[Bytes]| self.request(primary, locks, keys, wait_until);
             let parts = self.core.router.many(call, unlocked, |key| (key, key.len()), make).await?;
-            let faults;
-            (unlocked, faults) = self.process_responses(parts, locks, &mut values)?;
+            let failures;
+            (unlocked, failures) = self.process_responses(parts, locks, &mut values)?;
             if unlocked.is_empty() {
                 let is_late = MonoTime::now().since(begun) > TTL / 2;
                 if !(is_late && primary_waits) {
@@ -163,12 +163,12 @@ impl Attempt<'_> {
             primary_waits |= locks.primary.is_none() && unlocked.contains(primary);
             let mut blocking = Vec::new();
             stale = false;
-            for fault in faults {
-                match fault {
-                    Fault::Locked(lock) => blocking.push(*lock),
+            for failure in failures {
+                match failure {
+                    KeyFailure::Locked(lock) => blocking.push(*lock),
                     // Another transaction committed first. Retry with a newer `for_update_ts`.
-                    Fault::Conflict(conflict) if is_retryable_conflict(&conflict) => stale = true,
-                    fault => return Err(fault.into_error(self.start_ts, &self.core.router.form)),
+                    KeyFailure::Conflict(conflict) if is_retryable_conflict(&conflict) => stale = true,
+                    failure => return Err(failure.into_error(self.start_ts, &self.core.router.form)),
                 }
             }
             if !blocking.is_empty() {
@@ -184,11 +184,11 @@ impl Attempt<'_> {
         parts: Vec<(Vec<Bytes>, kvrpcpb::PessimisticLockResponse)>,
         locks: &mut Locks,
         values: &mut Values,
-    ) -> Result<(Vec<Bytes>, Vec<Fault>), Error> {
-        let (mut unlocked, mut faults) = (Vec::new(), Vec::new());
+    ) -> Result<(Vec<Bytes>, Vec<KeyFailure>), Error> {
+        let (mut unlocked, mut failures) = (Vec::new(), Vec::new());
         for (keys, response) in parts {
             if !response.errors.is_empty() {
-                faults.extend(response.errors.into_iter().map(Fault::of));
+                failures.extend(response.errors.into_iter().map(KeyFailure::of));
                 if keys.len() <= FAIR_KEYS_MAX {
                     keys.iter().for_each(|key| self.core.contention.record(key, MonoTime::now()));
                 }
@@ -214,7 +214,7 @@ impl Attempt<'_> {
                 values.extend(keys.into_iter().zip(found));
             }
         }
-        Ok((unlocked, faults))
+        Ok((unlocked, failures))
     }
 
     fn protocol_error(&self, what: &str) -> Error {

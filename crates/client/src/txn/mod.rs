@@ -1,8 +1,8 @@
 //! Optimistic and pessimistic transactions, using TiKV's variant of Percolator with async commit and 1PC.
 //!
 //! A [`Transaction`] reads through its [`Snapshot`], keeps writes in `buffer` and, if pessimistic, takes `locks`. At commit it
-//! becomes a `plan`, which `commit` executes. `resolve` handles other transactions' locks according to a `verdict`. `buffer`,
-//! `plan`, `fault` and `verdict` perform no I/O.
+//! becomes a `plan`, which `commit` executes. `resolve` handles other transactions' locks according to their `txn_status`.
+//! `buffer`, `plan`, `key_error` and `txn_status` perform no I/O.
 //!
 //! Invariants:
 //!
@@ -14,9 +14,9 @@ mod background;
 mod buffer;
 mod commit;
 mod contention;
-mod fault;
 mod gc;
 mod heartbeat;
+mod key_error;
 mod locks;
 mod merge;
 mod options;
@@ -26,7 +26,7 @@ mod resolve;
 mod snapshot;
 mod start;
 mod transaction;
-mod verdict;
+mod txn_status;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +111,7 @@ impl TxnClient {
 
     /// Encodes `key` as a region boundary.
     pub fn border(&self, key: impl Into<Bytes>) -> Bytes {
-        self.core.router.form.border(&self.core.router.form.wire(key.into()))
+        self.core.router.form.boundary(&self.core.router.form.wire(key.into()))
     }
 
     /// Creates a transaction without contacting the cluster. Its first read, lock or commit takes the start timestamp.

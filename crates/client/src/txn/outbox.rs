@@ -15,8 +15,8 @@ use tokio::runtime::Handle;
 
 use super::Core;
 use super::background::{CLEAN_UP, Slot};
-use super::fault::check;
-use super::verdict::TxnOutcome;
+use super::key_error::check;
+use super::txn_status::TxnOutcome;
 use crate::call::Call;
 
 /// A transaction with more keys gains little from batching, and would delay the others.
@@ -86,8 +86,8 @@ impl Core {
             .await
         {
             Ok(responses) => {
-                for fault in responses.into_iter().filter_map(|(_, response)| check(response.error).err()) {
-                    tracing::error!(?fault, "commit keys of committed transactions");
+                for failure in responses.into_iter().filter_map(|(_, response)| check(response.error).err()) {
+                    tracing::error!(?failure, "commit keys of committed transactions");
                 }
             }
             Err(error) => tracing::debug!(error = %base::log::chain(&error), "commit in the background"),

@@ -9,8 +9,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use proto::kvrpcpb::{self, LockInfo};
 
-use super::fault::{Fault, check, locked};
-use super::verdict::{TxnOutcome, Verdict, is_lock_expired, of_secondaries, of_status};
+use super::key_error::{KeyFailure, check, locked};
+use super::txn_status::{PrimaryStatus, TxnOutcome, is_lock_expired, of_secondaries, of_status};
 use super::{Core, TxnClient};
 use crate::Error;
 use crate::call::Call;
@@ -78,7 +78,7 @@ impl Core {
         let call = &*call;
         let settled = stream::iter(txns.into_values()).map(|locks| async move {
             let mut part = call.part(&self.router.jitter);
-            let settled = self.settle(&mut part, &locks, purpose).await;
+            let settled = self.resolve_txn(&mut part, &locks, purpose).await;
             // The deadline may have passed before the first attempt, which leaves no cause.
             let pushed = settled.map_err(|error| error.with_last(|| locked(&locks[0], &self.router.form)))?;
             Ok::<_, Error>((locks, pushed))
@@ -99,26 +99,26 @@ impl Core {
     }
 
     /// Resolves the locks of one transaction. If it is still alive, returns whether its commit timestamp was pushed.
-    async fn settle(&self, call: &mut Call, locks: &[LockInfo], purpose: Purpose) -> Result<Option<bool>, Error> {
+    async fn resolve_txn(&self, call: &mut Call, locks: &[LockInfo], purpose: Purpose) -> Result<Option<bool>, Error> {
         let lock = locks.iter().find(|lock| !is_pessimistic(lock)).unwrap_or(&locks[0]);
         let mut force_sync = false;
         loop {
-            let verdict = match self.statuses.get(lock.lock_version) {
-                Some(outcome) => Verdict::Ended(outcome),
-                None => self.ask_primary(call, lock, purpose, force_sync).await?,
+            let primary_status = match self.statuses.get(lock.lock_version) {
+                Some(outcome) => PrimaryStatus::Ended(outcome),
+                None => self.check_primary(call, lock, purpose, force_sync).await?,
             };
-            match verdict {
-                Verdict::Alive { pushed } => return Ok(Some(pushed)),
-                Verdict::Release => {
+            match primary_status {
+                PrimaryStatus::Alive { pushed } => return Ok(Some(pushed)),
+                PrimaryStatus::Release => {
                     self.release_pessimistic(call, locks).await?;
                     return Ok(None);
                 }
-                Verdict::Ended(outcome) => {
+                PrimaryStatus::Ended(outcome) => {
                     self.statuses.put(lock.lock_version, outcome);
                     self.release_locks(call, locks, outcome).await?;
                     return Ok(None);
                 }
-                Verdict::AskSecondaries(primary) => match self.ask_secondaries(call, &primary).await? {
+                PrimaryStatus::CheckSecondaries(primary) => match self.check_secondaries(call, &primary).await? {
                     Some(outcome) => {
                         self.release_async(call, &primary, outcome).await?;
                         // Cache the outcome only now. A caller that uses it must not resolve the primary before the secondaries.
@@ -131,7 +131,13 @@ impl Core {
         }
     }
 
-    async fn ask_primary(&self, call: &mut Call, lock: &LockInfo, purpose: Purpose, force_sync: bool) -> Result<Verdict, Error> {
+    async fn check_primary(
+        &self,
+        call: &mut Call,
+        lock: &LockInfo,
+        purpose: Purpose,
+        force_sync: bool,
+    ) -> Result<PrimaryStatus, Error> {
         let (now, caller_start_ts) = match purpose {
             Purpose::Read(ts) => (self.router.pd.timestamp_within(call).await?, ts.0),
             Purpose::Write => (self.router.pd.timestamp_within(call).await?, 0),
@@ -152,13 +158,13 @@ impl Core {
         let mut response = self.router.single(call, &lock.primary_lock, request).await?;
         match check(response.error.take()) {
             Ok(()) => Ok(of_status(response, lock.lock_version, now, force_sync)),
-            Err(Fault::TxnNotFound) => Ok(Verdict::Alive { pushed: false }),
-            Err(Fault::PrimaryMismatch) if is_pessimistic(lock) => Ok(Verdict::Release),
-            Err(fault) => Err(fault.into_error(Ts(lock.lock_version), &self.router.form)),
+            Err(KeyFailure::TxnNotFound) => Ok(PrimaryStatus::Alive { pushed: false }),
+            Err(KeyFailure::PrimaryMismatch) if is_pessimistic(lock) => Ok(PrimaryStatus::Release),
+            Err(failure) => Err(failure.into_error(Ts(lock.lock_version), &self.router.form)),
         }
     }
 
-    async fn ask_secondaries(&self, call: &mut Call, primary: &LockInfo) -> Result<Option<TxnOutcome>, Error> {
+    async fn check_secondaries(&self, call: &mut Call, primary: &LockInfo) -> Result<Option<TxnOutcome>, Error> {
         let make = |keys: &[Bytes]| kvrpcpb::CheckSecondaryLocksRequest {
             keys: keys.to_vec(),
             start_version: primary.lock_version,
@@ -170,7 +176,7 @@ impl Core {
             .await?;
         let mut responses = Vec::with_capacity(asked.len());
         for (keys, mut response) in asked {
-            check(response.error.take()).map_err(|fault| fault.into_error(Ts(primary.lock_version), &self.router.form))?;
+            check(response.error.take()).map_err(|failure| failure.into_error(Ts(primary.lock_version), &self.router.form))?;
             responses.push((keys.len(), response));
         }
         Ok(of_secondaries(primary, &responses))
@@ -213,7 +219,7 @@ impl Core {
             ..Default::default()
         };
         for (_, response) in self.router.many(call, keys, |key| (key, key.len()), make).await? {
-            check(response.error).map_err(|fault| fault.into_error(Ts(start_version), &self.router.form))?;
+            check(response.error).map_err(|failure| failure.into_error(Ts(start_version), &self.router.form))?;
         }
         Ok(())
     }
@@ -241,7 +247,7 @@ impl Core {
         };
         for (_, response) in self.router.many(call, keys, |key| (key, key.len()), make).await? {
             let error = response.errors.into_iter().next();
-            check(error.map(Box::new)).map_err(|fault| fault.into_error(start_ts, &self.router.form))?;
+            check(error.map(Box::new)).map_err(|failure| failure.into_error(start_ts, &self.router.form))?;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use proto::kvrpcpb::{self, KvPair, LockInfo};
 
 use super::Core;
-use super::fault::{Fault, locked};
+use super::key_error::{KeyFailure, locked};
 use super::options::ReadFrom;
 use super::resolve::Purpose;
 use crate::Error;
@@ -35,7 +35,7 @@ pub struct Snapshot {
 }
 
 /// The maximum number of bypassed transactions. The oldest are evicted, and checked again if necessary.
-const PASSED_MAX: usize = 256;
+const BYPASSED_MAX: usize = 256;
 
 impl Snapshot {
     pub(crate) fn new(core: Arc<Core>, ts: Ts, deadline: Duration) -> Snapshot {
@@ -163,9 +163,9 @@ impl Snapshot {
 
     /// Returns the lock that blocked a read. Any other key error fails the read.
     fn lock(&self, error: kvrpcpb::KeyError) -> Result<LockInfo, Error> {
-        match Fault::of(error) {
-            Fault::Locked(lock) => Ok(*lock),
-            fault => Err(fault.into_error(self.ts, &self.core.router.form)),
+        match KeyFailure::of(error) {
+            KeyFailure::Locked(lock) => Ok(*lock),
+            failure => Err(failure.into_error(self.ts, &self.core.router.form)),
         }
     }
 
@@ -176,7 +176,7 @@ impl Snapshot {
         if !resolved.pushed.is_empty() {
             let mut passed = self.passed.lock();
             // Evict before inserting, so that the currently blocking transactions stay even if they are the oldest.
-            while passed.len() + resolved.pushed.len() > PASSED_MAX && passed.pop_first().is_some() {}
+            while passed.len() + resolved.pushed.len() > BYPASSED_MAX && passed.pop_first().is_some() {}
             passed.extend(resolved.pushed.iter().map(|ts| ts.0));
         }
         match resolved.waiting {

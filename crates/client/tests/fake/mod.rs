@@ -154,7 +154,7 @@ impl Fake {
         self.pd_addresses.clone().map(|address| format!("http://{address}"))
     }
 
-    fn border(&self, wire: &[u8]) -> Bytes {
+    fn boundary(&self, wire: &[u8]) -> Bytes {
         if self.encoded {
             codec::encode_bytes(wire).into()
         } else {
@@ -162,31 +162,31 @@ impl Fake {
         }
     }
 
-    fn wire(&self, border: &Bytes) -> Bytes {
-        if self.encoded && !border.is_empty() {
-            codec::decode_bytes(border).expect("a border of ours").0.into()
+    fn wire(&self, boundary: &Bytes) -> Bytes {
+        if self.encoded && !boundary.is_empty() {
+            codec::decode_bytes(boundary).expect("a valid boundary").0.into()
         } else {
-            border.clone()
+            boundary.clone()
         }
     }
 
     /// Splits the region that holds a wire key; the right half gets a new id and is led by `store`.
     pub fn split(&self, key: &[u8], store: u64) {
-        let border = self.border(key);
+        let boundary = self.boundary(key);
         let mut state = self.state.lock();
         let at = state
             .regions
             .iter()
-            .position(|region| holds(region, &border))
+            .position(|region| holds(region, &boundary))
             .expect("regions cover all keys");
         let id = state.next_id;
         state.next_id += 100;
         let old = &mut state.regions[at];
         old.region_epoch.as_mut().expect("set").version += 1;
         let mut new = old.clone();
-        old.end_key = border.clone();
+        old.end_key = boundary.clone();
         new.id = id;
-        new.start_key = border;
+        new.start_key = boundary;
         new.peers.iter_mut().for_each(|peer| peer.id = id + peer.store_id);
         state.regions.insert(at + 1, new);
         state.leaders.insert(id, store);
@@ -194,9 +194,9 @@ impl Fake {
 
     /// Merges the preceding region into the one that contains a wire key. No client may have the source cached.
     pub fn merge_into(&self, key: &[u8]) {
-        let border = self.border(key);
+        let boundary = self.boundary(key);
         let mut state = self.state.lock();
-        let target = state.regions.iter().position(|region| holds(region, &border));
+        let target = state.regions.iter().position(|region| holds(region, &boundary));
         let source = target.and_then(|at| at.checked_sub(1)).expect("there is one before it");
         let source = state.regions.remove(source);
         let target = state.regions.iter_mut().find(|region| region.start_key == source.end_key);
@@ -207,12 +207,12 @@ impl Fake {
 
     /// Moves the leader of the region that holds a wire key.
     pub fn lead(&self, key: &[u8], store: u64) {
-        let border = self.border(key);
+        let boundary = self.boundary(key);
         let mut state = self.state.lock();
         let id = state
             .regions
             .iter()
-            .find(|region| holds(region, &border))
+            .find(|region| holds(region, &boundary))
             .expect("regions cover all keys")
             .id;
         state.leaders.insert(id, store);
@@ -253,8 +253,8 @@ impl State {
     }
 }
 
-fn holds(region: &metapb::Region, border: &Bytes) -> bool {
-    region.start_key <= *border && (region.end_key.is_empty() || *border < region.end_key)
+fn holds(region: &metapb::Region, boundary: &Bytes) -> bool {
+    region.start_key <= *boundary && (region.end_key.is_empty() || *boundary < region.end_key)
 }
 
 #[derive(Clone)]
@@ -297,7 +297,7 @@ impl FakeStore {
             return Err(Box::new(error));
         }
         for key in keys {
-            assert!(holds(&region, &self.fake.border(key)), "{key:?} is not in {region:?}");
+            assert!(holds(&region, &self.fake.boundary(key)), "{key:?} is not in {region:?}");
         }
         Ok(state)
     }

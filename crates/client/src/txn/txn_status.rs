@@ -22,7 +22,7 @@ impl TxnOutcome {
 
 /// The status of a blocking transaction, according to its primary key.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Verdict {
+pub(crate) enum PrimaryStatus {
     Ended(TxnOutcome),
     /// Its pessimistic locks may be released. It may still commit without them.
     Release,
@@ -31,7 +31,7 @@ pub(crate) enum Verdict {
         pushed: bool,
     },
     /// It is an expired async commit, whose secondaries decide the outcome.
-    AskSecondaries(Box<kvrpcpb::LockInfo>),
+    CheckSecondaries(Box<kvrpcpb::LockInfo>),
 }
 
 /// Returns true if more than `ttl_ms` have passed between `start_ts` and `now`.
@@ -40,23 +40,23 @@ pub(crate) fn is_lock_expired(start_ts: u64, ttl_ms: u64, now: Ts) -> bool {
 }
 
 /// Interprets a successful `CheckTxnStatus` response. `force_sync` is true if the request treated the transaction as 2PC.
-pub(crate) fn of_status(response: kvrpcpb::CheckTxnStatusResponse, start_ts: u64, now: Ts, force_sync: bool) -> Verdict {
+pub(crate) fn of_status(response: kvrpcpb::CheckTxnStatusResponse, start_ts: u64, now: Ts, force_sync: bool) -> PrimaryStatus {
     use kvrpcpb::Action;
     let action = response.action();
     if response.lock_ttl > 0 {
         let is_expired = is_lock_expired(start_ts, response.lock_ttl, now) && !force_sync;
         let primary = response.lock_info.filter(|primary| primary.use_async_commit && is_expired);
         return match primary {
-            Some(primary) => Verdict::AskSecondaries(primary),
-            None => Verdict::Alive {
+            Some(primary) => PrimaryStatus::CheckSecondaries(primary),
+            None => PrimaryStatus::Alive {
                 pushed: action == Action::MinCommitTsPushed,
             },
         };
     }
     match (response.commit_version, action) {
-        (0, Action::TtlExpirePessimisticRollback | Action::LockNotExistDoNothing) => Verdict::Release,
-        (0, _) => Verdict::Ended(TxnOutcome::RolledBack),
-        (commit_ts, _) => Verdict::Ended(TxnOutcome::Committed(Ts(commit_ts))),
+        (0, Action::TtlExpirePessimisticRollback | Action::LockNotExistDoNothing) => PrimaryStatus::Release,
+        (0, _) => PrimaryStatus::Ended(TxnOutcome::RolledBack),
+        (commit_ts, _) => PrimaryStatus::Ended(TxnOutcome::Committed(Ts(commit_ts))),
     }
 }
 
@@ -102,7 +102,7 @@ mod tests {
         }
     }
 
-    fn status(lock_ttl: u64, commit_version: u64, action: Action, lock_info: Option<kvrpcpb::LockInfo>) -> Verdict {
+    fn status(lock_ttl: u64, commit_version: u64, action: Action, lock_info: Option<kvrpcpb::LockInfo>) -> PrimaryStatus {
         let response = kvrpcpb::CheckTxnStatusResponse {
             lock_ttl,
             commit_version,
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn verdict_from_the_primary() {
-        let ended = |outcome| Verdict::Ended(outcome);
+        let ended = |outcome| PrimaryStatus::Ended(outcome);
         let cases = [
             (status(0, 9, Action::NoAction, None), ended(TxnOutcome::Committed(Ts(9)))),
             (status(0, 0, Action::NoAction, None), ended(TxnOutcome::RolledBack)),
@@ -124,21 +124,27 @@ mod tests {
                 status(0, 0, Action::LockNotExistRollback, None),
                 ended(TxnOutcome::RolledBack),
             ),
-            (status(0, 0, Action::TtlExpirePessimisticRollback, None), Verdict::Release),
-            (status(0, 0, Action::LockNotExistDoNothing, None), Verdict::Release),
-            (status(2000, 0, Action::NoAction, None), Verdict::Alive { pushed: false }),
+            (
+                status(0, 0, Action::TtlExpirePessimisticRollback, None),
+                PrimaryStatus::Release,
+            ),
+            (status(0, 0, Action::LockNotExistDoNothing, None), PrimaryStatus::Release),
+            (
+                status(2000, 0, Action::NoAction, None),
+                PrimaryStatus::Alive { pushed: false },
+            ),
             (
                 status(2000, 0, Action::MinCommitTsPushed, None),
-                Verdict::Alive { pushed: true },
+                PrimaryStatus::Alive { pushed: true },
             ),
             // A live async commit, then an expired one.
             (
                 status(2000, 0, Action::NoAction, Some(lock(5))),
-                Verdict::Alive { pushed: false },
+                PrimaryStatus::Alive { pushed: false },
             ),
             (
                 status(500, 0, Action::NoAction, Some(lock(5))),
-                Verdict::AskSecondaries(Box::new(lock(5))),
+                PrimaryStatus::CheckSecondaries(Box::new(lock(5))),
             ),
         ];
         for (number, (got, expected)) in cases.into_iter().enumerate() {

@@ -8,7 +8,7 @@ use crate::keys::KeyForm;
 use crate::{Error, WaitFor};
 
 #[derive(Debug)]
-pub(crate) enum Fault {
+pub(crate) enum KeyFailure {
     /// Another transaction's lock must be resolved.
     Locked(Box<kvrpcpb::LockInfo>),
     Conflict(kvrpcpb::WriteConflict),
@@ -31,56 +31,56 @@ pub(crate) enum Fault {
 /// Stores report many errors only as text. These substrings mean that the transaction lost a lock or is too old.
 const RETRYABLE_ABORTS: [&str; 3] = ["PessimisticLock", "LockTypeNotMatch", "begin anew"];
 
-impl Fault {
-    pub fn of(error: kvrpcpb::KeyError) -> Fault {
+impl KeyFailure {
+    pub fn of(error: kvrpcpb::KeyError) -> KeyFailure {
         if let Some(lock) = error.locked {
-            return Fault::Locked(lock);
+            return KeyFailure::Locked(lock);
         }
         if let Some(conflict) = error.conflict {
-            return Fault::Conflict(conflict);
+            return KeyFailure::Conflict(conflict);
         }
         if let Some(exists) = error.already_exist {
-            return Fault::AlreadyExists(exists.key);
+            return KeyFailure::AlreadyExists(exists.key);
         }
         if let Some(deadlock) = error.deadlock {
-            return Fault::Deadlock(deadlock);
+            return KeyFailure::Deadlock(deadlock);
         }
         if error.commit_ts_expired.is_some() {
-            return Fault::CommitTsExpired;
+            return KeyFailure::CommitTsExpired;
         }
         if error.txn_not_found.is_some() {
-            return Fault::TxnNotFound;
+            return KeyFailure::TxnNotFound;
         }
         if error.primary_mismatch.is_some() {
-            return Fault::PrimaryMismatch;
+            return KeyFailure::PrimaryMismatch;
         }
         // Older stores report a missing lock only as a `retryable` message.
         if error.txn_lock_not_found.is_some() || !error.retryable.is_empty() {
-            return Fault::LockNotFound;
+            return KeyFailure::LockNotFound;
         }
         if let Some(too_large) = error.commit_ts_too_large {
-            return Fault::Aborted(format!("commit timestamp {} exceeds max_commit_ts", too_large.commit_ts));
+            return KeyFailure::Aborted(format!("commit timestamp {} exceeds max_commit_ts", too_large.commit_ts));
         }
         match error.assertion_failed {
-            Some(failed) => Fault::Aborted(format!("an assertion failed: {:?}", failed.assertion())),
-            None if RETRYABLE_ABORTS.iter().any(|words| error.abort.contains(words)) => Fault::Aborted(error.abort),
-            None => Fault::Refused(error.abort),
+            Some(failed) => KeyFailure::Aborted(format!("an assertion failed: {:?}", failed.assertion())),
+            None if RETRYABLE_ABORTS.iter().any(|words| error.abort.contains(words)) => KeyFailure::Aborted(error.abort),
+            None => KeyFailure::Refused(error.abort),
         }
     }
 
-    /// Converts the fault to the public error for transaction `start_ts`.
+    /// Converts the failure to the public error for transaction `start_ts`.
     pub fn into_error(self, start_ts: Ts, form: &KeyForm) -> Error {
         let user = |key: Bytes| form.user(&key).unwrap_or(key);
         match self {
-            Fault::Locked(lock) => locked(&lock, form),
-            Fault::Conflict(conflict) => Error::WriteConflict {
+            KeyFailure::Locked(lock) => locked(&lock, form),
+            KeyFailure::Conflict(conflict) => Error::WriteConflict {
                 start_ts,
                 conflict_ts: Ts(conflict.conflict_ts),
                 conflict_commit_ts: Ts(conflict.conflict_commit_ts),
                 key: user(conflict.key),
             },
-            Fault::AlreadyExists(key) => Error::AlreadyExists { key: user(key) },
-            Fault::Deadlock(deadlock) => {
+            KeyFailure::AlreadyExists(key) => Error::AlreadyExists { key: user(key) },
+            KeyFailure::Deadlock(deadlock) => {
                 let edge = |entry: proto::deadlock::WaitForEntry| WaitFor {
                     waiter: Ts(entry.txn),
                     holder: Ts(entry.wait_for_txn),
@@ -93,11 +93,11 @@ impl Fault {
                     chain: deadlock.wait_chain.into_iter().map(edge).collect(),
                 }
             }
-            Fault::TxnNotFound | Fault::LockNotFound => Error::RolledBack { start_ts },
-            Fault::CommitTsExpired => aborted(start_ts, "its commit timestamp has expired"),
-            Fault::PrimaryMismatch => aborted(start_ts, "a lock's primary key does not match the transaction's primary"),
-            Fault::Aborted(message) => aborted(start_ts, &message),
-            Fault::Refused(message) => Error::Refused { message },
+            KeyFailure::TxnNotFound | KeyFailure::LockNotFound => Error::RolledBack { start_ts },
+            KeyFailure::CommitTsExpired => aborted(start_ts, "its commit timestamp has expired"),
+            KeyFailure::PrimaryMismatch => aborted(start_ts, "a lock's primary key does not match the transaction's primary"),
+            KeyFailure::Aborted(message) => aborted(start_ts, &message),
+            KeyFailure::Refused(message) => Error::Refused { message },
         }
     }
 }
@@ -118,6 +118,6 @@ pub(crate) fn locked(lock: &kvrpcpb::LockInfo, form: &KeyForm) -> Error {
 }
 
 /// Converts an optional key error to a result.
-pub(crate) fn check(error: Option<Box<kvrpcpb::KeyError>>) -> Result<(), Fault> {
-    error.map_or(Ok(()), |error| Err(Fault::of(*error)))
+pub(crate) fn check(error: Option<Box<kvrpcpb::KeyError>>) -> Result<(), KeyFailure> {
+    error.map_or(Ok(()), |error| Err(KeyFailure::of(*error)))
 }
