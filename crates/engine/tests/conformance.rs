@@ -389,7 +389,7 @@ fn empty_and_long_keys_are_rejected(kind: Kind) {
         let outcome = engine.ingest(Cf::Default, &mut [(Bytes::from(bad), Bytes::from("refused"))].into_iter());
         assert!(matches!(outcome, Err(Error::Backend { .. })));
     }
-    assert_eq!(get(engine, Cf::Default, "short"), None, "nothing of a refused batch stays");
+    assert_eq!(get(engine, Cf::Default, "short"), None, "a rejected batch writes nothing");
     churn(engine, "v");
     assert_eq!(
         engine.get(Cf::Default, &[b'k'; KEY_BYTES_MAX]).unwrap().as_deref(),
@@ -481,7 +481,7 @@ fn syncs_from_many_threads(kind: Kind) {
 }
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Write(Vec<(usize, String, Option<String>)>),
     DeleteRange(usize, String, String),
     Ingest(usize, std::collections::BTreeMap<String, String>),
@@ -508,7 +508,7 @@ fn bound() -> impl Strategy<Value = String> {
     "[a-d]{0,3}"
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     let value = prop_oneof![4 => "[x-z]{0,4}", 1 => "[x-z]{4}".prop_map(|s| s.repeat(2000))];
     let change = (0..Cf::ALL.len(), key(), prop::option::weighted(0.7, value.clone()));
     let step = prop_oneof![
@@ -518,14 +518,14 @@ fn act() -> impl Strategy<Value = Act> {
         2 => bound().prop_map(Move::SeekForPrev),
     ];
     prop_oneof![
-        12 => prop::collection::vec(change, 1..8).prop_map(Act::Write),
-        1 => (0..Cf::ALL.len(), bound(), bound()).prop_map(|(cf, a, b)| Act::DeleteRange(cf, a, b)),
-        1 => (0..Cf::ALL.len(), prop::collection::btree_map(key(), value, 0..9)).prop_map(|(cf, pairs)| Act::Ingest(cf, pairs)),
-        2 => Just(Act::Snapshot),
-        1 => Just(Act::Forget),
-        1 => Just(Act::Sync),
-        1 => Just(Act::Reopen),
-        6 => (0..Cf::ALL.len(), bound(), bound(), prop::collection::vec(step, 1..20)).prop_map(|(cf, a, b, moves)| Act::Walk(cf, a, b, moves)),
+        12 => prop::collection::vec(change, 1..8).prop_map(Action::Write),
+        1 => (0..Cf::ALL.len(), bound(), bound()).prop_map(|(cf, a, b)| Action::DeleteRange(cf, a, b)),
+        1 => (0..Cf::ALL.len(), prop::collection::btree_map(key(), value, 0..9)).prop_map(|(cf, pairs)| Action::Ingest(cf, pairs)),
+        2 => Just(Action::Snapshot),
+        1 => Just(Action::Forget),
+        1 => Just(Action::Sync),
+        1 => Just(Action::Reopen),
+        6 => (0..Cf::ALL.len(), bound(), bound(), prop::collection::vec(step, 1..20)).prop_map(|(cf, a, b, moves)| Action::Walk(cf, a, b, moves)),
     ]
 }
 
@@ -588,14 +588,14 @@ fn run_walk(snapshot: &dyn Snapshot, model: &Model, cf: usize, start: &str, end:
     }
 }
 
-fn run_acts(kind: Kind, acts: &[Act]) {
+fn run_actions(kind: Kind, actions: &[Action]) {
     let mut fixture = Fixture::new(kind);
     let mut model = Model::default();
     let mut snapshots: Vec<(Arc<dyn Snapshot>, Model)> = Vec::new();
-    for act in acts {
+    for action in actions {
         let engine = fixture.engine();
-        match act {
-            Act::Write(changes) => {
+        match action {
+            Action::Write(changes) => {
                 let mut batch = Batch::new();
                 for (cf, key, value) in changes {
                     match value {
@@ -611,24 +611,24 @@ fn run_acts(kind: Kind, acts: &[Act]) {
                 }
                 engine.write(batch).unwrap();
             }
-            Act::DeleteRange(cf, start, end) => {
+            Action::DeleteRange(cf, start, end) => {
                 engine.delete_range(Cf::ALL[*cf], start.as_bytes(), end.as_bytes()).unwrap();
                 model[*cf].retain(|key, _| !in_range(key, start, end));
             }
-            Act::Ingest(cf, pairs) => {
+            Action::Ingest(cf, pairs) => {
                 let mut iter = pairs.iter().map(|(k, v)| (Bytes::from(k.clone()), Bytes::from(v.clone())));
                 engine.ingest(Cf::ALL[*cf], &mut iter).unwrap();
                 model[*cf].extend(pairs.iter().map(|(k, v)| (k.clone().into(), v.clone().into())));
             }
-            Act::Snapshot => snapshots.push((engine.snapshot(), model.clone())),
-            Act::Forget => drop(snapshots.pop()),
-            Act::Sync => engine.sync().unwrap(),
-            Act::Reopen => {
+            Action::Snapshot => snapshots.push((engine.snapshot(), model.clone())),
+            Action::Forget => drop(snapshots.pop()),
+            Action::Sync => engine.sync().unwrap(),
+            Action::Reopen => {
                 snapshots.clear();
                 fixture.reopen();
                 assert_same(&*fixture.engine().snapshot(), &model, "reopened");
             }
-            Act::Walk(cf, start, end, moves) => {
+            Action::Walk(cf, start, end, moves) => {
                 run_walk(&*engine.snapshot(), &model, *cf, start, end, moves);
                 if let Some((snapshot, model)) = snapshots.first() {
                     run_walk(&**snapshot, model, *cf, start, end, moves);
@@ -767,8 +767,8 @@ fn random_operations_match_a_model(kind: Kind) {
     };
     let mut runner = proptest::test_runner::TestRunner::new(config);
     runner
-        .run(&prop::collection::vec(act(), 1..120), |acts| {
-            run_acts(kind, &acts);
+        .run(&prop::collection::vec(action(), 1..120), |actions| {
+            run_actions(kind, &actions);
             Ok(())
         })
         .unwrap();

@@ -59,7 +59,7 @@ fn must_leave_a_prefix(kind: Kind) {
         let found = writer::check(&*engine, &format!("round {round}"));
         assert!(
             found >= acknowledged,
-            "round {round}: {found} batches, but sync answered for {acknowledged}"
+            "round {round}: {found} batches, but sync acknowledged {acknowledged}"
         );
         assert!(found >= held, "round {round}: {found} batches, {held} were there before");
         held = found;

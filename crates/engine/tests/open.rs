@@ -44,7 +44,7 @@ fn missing_rocksdb_error_names_the_feature() {
     assert!(faults[0].contains("--features rocksdb"), "{faults:?}");
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("CURRENT"), "MANIFEST-000005\n").expect("writes");
-    let error = engine::open(dir.path(), &EngineConfig::default()).expect_err("nobody can read it");
+    let error = engine::open(dir.path(), &EngineConfig::default()).expect_err("the data is unreadable");
     assert!(error.to_string().contains("--features rocksdb"), "{error}");
 }
 

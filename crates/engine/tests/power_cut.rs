@@ -50,7 +50,7 @@ fn power_cut_leaves_a_prefix() {
         println!("cut {cut}: {acknowledged} batches synced, {found} found");
         assert!(
             found >= acknowledged,
-            "cut {cut}: {found} batches, but sync answered for {acknowledged}"
+            "cut {cut}: {found} batches, but sync acknowledged {acknowledged}"
         );
         assert!(found >= held, "cut {cut}: {found} batches, {held} were there before");
         held = found;
@@ -93,7 +93,10 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     let deadline = base::MonoTime::now() + std::time::Duration::from_secs(20);
     while let Err(error) = put(held) {
         assert!(matches!(error, Error::DiskFull { .. }), "{error:?}");
-        assert!(base::MonoTime::now() < deadline, "still refused although there is room");
+        assert!(
+            base::MonoTime::now() < deadline,
+            "writes still fail although there is free space"
+        );
         std::thread::yield_now();
     }
     engine.sync().unwrap();
@@ -138,7 +141,7 @@ fn deleting_a_range_recovers_a_full_disk() {
     assert!(free_bytes() > 36 << 20, "{} bytes are free", free_bytes());
 }
 
-const LACKS: &str = "needs root, mkfs.ext4 and loop devices";
+const REQUIREMENTS: &str = "needs root, mkfs.ext4 and loop devices";
 
 /// An ext4 file system in a file.
 struct Disk {
@@ -160,8 +163,8 @@ impl Disk {
     fn maybe_create() -> Option<Disk> {
         let disk = Disk::create();
         if disk.is_none() {
-            assert!(std::env::var_os(CUTS).is_none(), "{LACKS}");
-            testkit::skip_unsupported(LACKS);
+            assert!(std::env::var_os(CUTS).is_none(), "{REQUIREMENTS}");
+            testkit::skip_unsupported(REQUIREMENTS);
         }
         disk
     }

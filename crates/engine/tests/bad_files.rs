@@ -130,7 +130,7 @@ fn flipped_bits() {
             }
         }
     }
-    println!("kind: (refused, harmless) {kinds:?}");
+    println!("kind: (rejected, harmless) {kinds:?}");
     let detected: u32 = kinds.values().map(|(detected, _)| detected).sum();
     assert!(detected > 20, "{kinds:?}");
 }
