@@ -75,12 +75,12 @@ impl Report {
     pub fn finish(self) -> bool {
         eprintln!("== {} summary", self.verb);
         for (name, outcome, took) in &self.stages {
-            let (word, why) = match outcome {
+            let (word, reason) = match outcome {
                 Outcome::Passed => ("passed", String::new()),
                 Outcome::Failed => ("FAILED", String::new()),
-                Outcome::Skipped(why) => ("skipped", format!("  ({why})")),
+                Outcome::Skipped(reason) => ("skipped", format!("  ({reason})")),
             };
-            eprintln!("{word:>8} {:>7.1}s  {name}{why}", took.as_secs_f64());
+            eprintln!("{word:>8} {:>7.1}s  {name}{reason}", took.as_secs_f64());
         }
         if let Ok(skips) = std::fs::read_to_string(workspace::skip_log()) {
             skips.lines().for_each(|skip| eprintln!("skipped {skip}"));

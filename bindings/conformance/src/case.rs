@@ -71,13 +71,13 @@ pub struct Step {
     pub read_from: Option<String>,
 
     /// The expected value or pairs, or `false` for no value.
-    pub gives: Option<Gives>,
+    pub gives: Option<ExpectedValue>,
     /// A line that the returned text must contain.
     pub gives_line: Option<String>,
     /// The expected number of pairs, or the expected count.
     pub gives_count: Option<usize>,
     /// The expected error class.
-    pub fails: Option<Fails>,
+    pub fails: Option<ExpectedError>,
     pub retryable: Option<bool>,
     pub swapped: Option<bool>,
     pub ttl: Option<Lifetime>,
@@ -101,7 +101,7 @@ pub struct Numbered {
 /// An expected result.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
-pub enum Gives {
+pub enum ExpectedValue {
     /// Always `false`: no value.
     Nothing(#[expect(dead_code, reason = "the variant says it all")] bool),
     Value(String),
@@ -113,7 +113,7 @@ pub enum Gives {
 /// The acceptable error classes.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
-pub enum Fails {
+pub enum ExpectedError {
     One(String),
     Any(Vec<String>),
 }

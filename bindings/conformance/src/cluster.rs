@@ -47,10 +47,10 @@ impl Cluster {
         let ports = free_ports(2 * (STORES + 1))?;
         let config = dir.path().join("ferrite.toml");
         // API V2 encodes all region boundaries like transactional ones. Raw keys start with `r`, and transactional keys with `x`.
-        let border = |mode: char, key: &String| format!("{mode}\0\0\0{key}");
+        let boundary = |mode: char, key: &String| format!("{mode}\0\0\0{key}");
         let boundaries: Vec<String> = ['r', 'x']
             .iter()
-            .flat_map(|mode| split_keys.iter().map(|key| border(*mode, key)))
+            .flat_map(|mode| split_keys.iter().map(|key| boundary(*mode, key)))
             .collect();
         std::fs::write(
             &config,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use base::MonoTime;
 
-use crate::case::{Case, Fails, Gives, Lifetime, Step, load};
+use crate::case::{Case, ExpectedError, ExpectedValue, Lifetime, Step, load};
 use crate::cluster::Cluster;
 use crate::protocol::{Line, hex, hex_pairs, unhex};
 use crate::runner::Runner;
@@ -330,8 +330,8 @@ fn check(participant: &mut Participant, step: &Step, answer: &Line) -> Result<()
     let expected = match &step.fails {
         None if failed => bail!("failed with {}", reported()?),
         None => None,
-        Some(Fails::One(class)) => Some(vec![class.clone()]),
-        Some(Fails::Any(classes)) => Some(classes.clone()),
+        Some(ExpectedError::One(class)) => Some(vec![class.clone()]),
+        Some(ExpectedError::Any(classes)) => Some(classes.clone()),
     };
     if let Some(expected) = expected {
         ensure!(failed, "expected it to fail with {}, but: {answer}", expected.join(" or "));
@@ -354,16 +354,16 @@ fn check(participant: &mut Participant, step: &Step, answer: &Line) -> Result<()
     }
     match &step.gives {
         None => {}
-        Some(Gives::Nothing(_)) => ensure!(!answer.parts.contains_key("value"), "expected no value: {answer}"),
-        Some(Gives::Value(value)) => {
+        Some(ExpectedValue::Nothing(_)) => ensure!(!answer.parts.contains_key("value"), "expected no value: {answer}"),
+        Some(ExpectedValue::Value(value)) => {
             let value = hex(&bytes(value)?);
             ensure!(answer.parts.get("value") == Some(&value), "expected value={value}: {answer}");
         }
-        Some(Gives::Bytes(bytes)) => ensure!(
+        Some(ExpectedValue::Bytes(bytes)) => ensure!(
             answer.text("value") == long_value(*bytes),
             "the value of {bytes} bytes is not as it was put"
         ),
-        Some(Gives::Pairs(pairs)) => {
+        Some(ExpectedValue::Pairs(pairs)) => {
             let pairs = participant.pairs(pairs)?;
             let pairs = hex_pairs(pairs.iter().map(|(key, value)| (&key[..], &value[..])));
             ensure!(answer.text("pairs") == pairs, "expected pairs={pairs}: {answer}");

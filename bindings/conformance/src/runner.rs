@@ -12,7 +12,7 @@ use base::MonoTime;
 use crate::protocol::Line;
 
 /// The limit of unread responses, above which the runner blocks.
-const ANSWERS_MAX: usize = 1024;
+const RESPONSES_MAX: usize = 1024;
 
 /// The runner of one language.
 pub struct Runner {
@@ -35,7 +35,7 @@ impl Runner {
             .spawn()
             .with_context(|| format!("start the runner of {language}: {command}"))?;
         let output = process.stdout.take().context("standard output is a pipe")?;
-        let (sender, answers) = sync_channel(ANSWERS_MAX);
+        let (sender, answers) = sync_channel(RESPONSES_MAX);
         base::thread::spawn("answers", move || {
             for text in BufReader::new(output).lines().map_while(Result::ok) {
                 if sender.send((MonoTime::now(), Line::parse(&text))).is_err() {

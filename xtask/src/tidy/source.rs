@@ -316,10 +316,10 @@ fn is_comment(line: &str) -> bool {
     line.trim_start().starts_with("//")
 }
 
-/// Returns a violation for each line for which `judge` returns a message.
-fn faults(file: &File, judge: impl Fn(&str) -> Option<String>) -> Vec<Fault> {
+/// Returns a violation for each line for which `check` returns a message.
+fn faults(file: &File, check: impl Fn(&str) -> Option<String>) -> Vec<Fault> {
     file.lines()
-        .filter_map(|(line, text)| judge(text).map(|what| Fault { line, what }))
+        .filter_map(|(line, text)| check(text).map(|what| Fault { line, what }))
         .collect()
 }
 
@@ -329,8 +329,8 @@ fn commented(file: &File, matches: impl Fn(&str) -> bool, words: &[&str], what: 
     let mut found = vec![];
     for (line, text) in shipped_lines(file) {
         let above = &lines[line.saturating_sub(5)..line];
-        let said = above.iter().any(|near| words.iter().any(|word| near.contains(word)));
-        if matches(text) && !is_comment(text) && !said {
+        let is_commented = above.iter().any(|near| words.iter().any(|word| near.contains(word)));
+        if matches(text) && !is_comment(text) && !is_commented {
             found.push(Fault {
                 line,
                 what: what.to_owned(),
