@@ -21,7 +21,8 @@ use crate::report::{Origin, Table};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Kind {
     Memory,
-    Fjall,
+    #[value(alias = "fjall")]
+    Lsm,
     /// In builds with the feature `rocksdb`.
     #[cfg(feature = "rocksdb")]
     Rocksdb,
@@ -82,7 +83,7 @@ pub fn run(args: &Args) -> Result<bool> {
     for kind in kinds {
         let name = kind.to_possible_value().expect("no value is skipped").get_name().to_owned();
         eprintln!("measuring {name}");
-        results.push(measure_apart(&name, dir, args.count)?);
+        results.push(measure_in_subprocess(&name, dir, args.count)?);
         columns.push(name.leak()); // a handful of names, once
     }
     let mut table = Table::new(&columns);
@@ -104,7 +105,7 @@ fn figure(value: Option<f64>) -> String {
 }
 
 /// Runs this program again for one engine.
-fn measure_apart(name: &str, dir: &Path, count: u64) -> Result<Value> {
+fn measure_in_subprocess(name: &str, dir: &Path, count: u64) -> Result<Value> {
     let mut command = std::process::Command::new(std::env::current_exe()?);
     command
         .args(["engine", "--alone", name, "--count", &count.to_string(), "--dir"])
@@ -118,7 +119,7 @@ fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
     let config = EngineConfig::default();
     Ok(match kind {
         Kind::Memory => Arc::new(MemEngine::new()),
-        Kind::Fjall => Arc::new(LsmEngine::open(dir, &config)?),
+        Kind::Lsm => Arc::new(LsmEngine::open(dir, &config)?),
         #[cfg(feature = "rocksdb")]
         Kind::Rocksdb => Arc::new(engine::RocksEngine::open(dir, &config)?),
     })
