@@ -33,7 +33,7 @@
 //!
 //! | Modules | Contents |
 //! |---|---|
-//! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`injected`] | Self-contained parts, including the etcd store |
+//! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`injected_bugs`] | Self-contained parts, including the etcd store |
 //! | `error` | [`Error`] |
 //! | [`cluster`], [`tso`] | Regions, stores, labels, placement rules and keyspaces; timestamps |
 //! | [`gc`], [`schedule`] | All GC policy; operators, store scores and the schedulers |
