@@ -1,6 +1,19 @@
 //! Prometheus metrics of the process. Each crate registers its own, in its `metrics.rs`, named `ferrite_<crate>_<what>_<unit>`.
 
-use prometheus::{Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, TextEncoder};
+mod process;
+
+use std::sync::{Mutex, PoisonError};
+
+use prometheus::proto::MetricFamily;
+use prometheus::{
+    Counter, Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, TextEncoder,
+};
+
+pub use self::process::export_process;
+
+type Update = Box<dyn Fn() -> bool + Send>;
+
+static UPDATES: Mutex<Vec<Update>> = Mutex::new(Vec::new());
 
 /// Returns the buckets for latencies in seconds, which double from 50 µs to 6.5 s.
 pub fn latency_buckets() -> Vec<f64> {
@@ -18,6 +31,11 @@ pub fn counter(name: &str, help: &str) -> IntCounter {
     register(IntCounter::new(name, help))
 }
 
+/// Registers a counter that can grow by fractions.
+pub fn float_counter(name: &str, help: &str) -> Counter {
+    register(Counter::new(name, help))
+}
+
 /// Registers a counter with labels.
 pub fn counters(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
     register(IntCounterVec::new(Opts::new(name, help), labels))
@@ -26,6 +44,11 @@ pub fn counters(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
 /// Registers a gauge.
 pub fn gauge(name: &str, help: &str) -> IntGauge {
     register(IntGauge::new(name, help))
+}
+
+/// Registers a gauge with labels.
+pub fn gauges(name: &str, help: &str, labels: &[&str]) -> IntGaugeVec {
+    register(IntGaugeVec::new(Opts::new(name, help), labels))
 }
 
 /// Registers a histogram with custom buckets.
@@ -48,11 +71,26 @@ pub fn latencies(name: &str, help: &str, labels: &[&str]) -> HistogramVec {
     ))
 }
 
+/// Calls `update` before each [`gather`], until it returns false. This suits values that are cheaper to read than to track.
+/// `update` must not call `on_gather` or `gather`.
+pub fn on_gather(update: impl Fn() -> bool + Send + 'static) {
+    UPDATES.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(update));
+}
+
+/// Returns the current values of all metrics of the process.
+pub fn gather() -> Vec<MetricFamily> {
+    UPDATES
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .retain(|update| update());
+    prometheus::gather()
+}
+
 /// Renders all metrics of the process in the Prometheus text format.
 pub fn render() -> String {
     let mut out = Vec::new();
     TextEncoder::new()
-        .encode(&prometheus::gather(), &mut out)
+        .encode(&gather(), &mut out)
         .expect("writing to memory does not fail");
     String::from_utf8(out).expect("the text encoder writes UTF-8")
 }

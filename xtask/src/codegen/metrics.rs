@@ -27,7 +27,7 @@ pub fn page() -> Result<String> {
 /// Returns a table row, by metric name, for each call of the form `function("ferrite_name", "help", ...)`.
 fn registered(source: &str) -> Result<BTreeMap<String, String>> {
     let mut rows = BTreeMap::new();
-    for (at, _) in source.match_indices("\"ferrite_") {
+    for (at, _) in source.match_indices("\"ferrite_").chain(source.match_indices("\"process_")) {
         let Some(call) = source[..at].trim_end().strip_suffix('(') else {
             continue;
         };
@@ -40,7 +40,7 @@ fn registered(source: &str) -> Result<BTreeMap<String, String>> {
         let call = call.strip_suffix("::new").unwrap_or(call);
         let kind = match call.rsplit(|c: char| !c.is_alphanumeric()).next().unwrap_or_default() {
             "counter" | "counters" => "counter",
-            "gauge" => "gauge",
+            "gauge" | "gauges" => "gauge",
             "HistogramOpts" | "histogram" | "latency" | "latencies" | "sizes" => "histogram",
             other => bail!("metric {name} is registered by `{other}`; add its type to {}", file!()),
         };
