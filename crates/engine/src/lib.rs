@@ -383,6 +383,11 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Bytes on disk of the whole engine, for reports.
     fn disk_bytes(&self) -> u64;
 
+    /// Estimates the bytes that compactions must move to a deeper level, if the engine can.
+    fn compaction_backlog(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns the name in status reports: `memory`, `rocksdb`, or `fjall` for the `lsm` engine, whose released name that is.
     fn name(&self) -> &'static str;
 }

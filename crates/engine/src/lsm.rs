@@ -158,6 +158,7 @@ impl Core {
         fs::create_dir_all(dir).map_err(|e| Error::from_io("create directory", dir, e))?;
         let lock = format::lock(dir)?;
         let key = format::prepare(disk, dir)?;
+        metrics::export_lookups();
         let row_cache_bytes = config.cache_size.0 / ROWS_PART;
         let files = Files::new(disk, dir, config.compression, config.cache_size.0 - row_cache_bytes);
         let version = manifest::load(dir, &files, levels::PINNED_CACHES * config.cache_size.0)?;
@@ -348,6 +349,11 @@ impl Engine for LsmEngine {
 
     fn disk_bytes(&self) -> u64 {
         self.core.files.bytes() + log::disk_bytes(&self.core.dir.join("log"))
+    }
+
+    fn compaction_backlog(&self) -> Option<u64> {
+        let version = self.core.readers.version();
+        Some(Cf::ALL.into_iter().map(|cf| self.core.picker.backlog(&version[cf])).sum())
     }
 
     fn name(&self) -> &'static str {

@@ -1,8 +1,10 @@
 //! Metrics of the engines.
 
 use std::sync::LazyLock;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-use base::metrics::{counter, counters, gauge, latency};
+use base::metrics::{counter, counters, gauge, latency, on_gather};
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 
 pub static SYNC_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
@@ -71,3 +73,49 @@ pub static POISONED: LazyLock<IntGauge> = LazyLock::new(|| {
 
 pub static MEMTABLE_BYTES: LazyLock<IntGauge> =
     LazyLock::new(|| gauge("ferrite_engine_memtable_bytes", "Bytes of writes buffered in memtables"));
+
+/// The outcome of a cache lookup.
+#[derive(Clone, Copy)]
+pub(crate) enum Lookup {
+    BlockHit,
+    BlockMiss,
+    RowHit,
+    RowMiss,
+}
+
+/// The labels of each [`Lookup`].
+const LOOKUP_LABELS: [[&str; 2]; 4] = [["block", "hit"], ["block", "miss"], ["row", "hit"], ["row", "miss"]];
+
+/// Lookups since the last gathering. Threads use different stripes, because cached reads would contend for a shared counter.
+#[derive(Default)]
+#[repr(align(128))]
+struct LookupStripe([AtomicU64; LOOKUP_LABELS.len()]);
+
+static LOOKUP_STRIPES: LazyLock<[LookupStripe; 32]> = LazyLock::new(Default::default);
+
+impl Lookup {
+    pub(crate) fn count(self) {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static STRIPE: &'static LookupStripe = &LOOKUP_STRIPES[THREADS.fetch_add(1, Relaxed) % LOOKUP_STRIPES.len()]);
+        STRIPE.with(|stripe| stripe.0[self as usize].fetch_add(1, Relaxed));
+    }
+}
+
+/// Exports the cache lookups of all engines. Later calls have no effect.
+pub(crate) fn export_lookups() {
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    ONCE.call_once(|| {
+        let total = counters(
+            "ferrite_engine_cache_lookups_total",
+            "Hits and misses of the block cache and the row cache",
+            &["cache", "outcome"],
+        );
+        on_gather(move || {
+            for (index, labels) in LOOKUP_LABELS.iter().enumerate() {
+                let new = LOOKUP_STRIPES.iter().map(|stripe| stripe.0[index].swap(0, Relaxed));
+                total.with_label_values(labels).inc_by(new.sum());
+            }
+            true
+        });
+    });
+}

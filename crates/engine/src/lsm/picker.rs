@@ -122,6 +122,17 @@ impl Picker {
         }
     }
 
+    /// Returns the bytes by which the levels exceed their targets. Level 0 counts in full once it needs a compaction.
+    pub fn backlog(self, family: &Family) -> u64 {
+        let excess = |level| match family.run(Position::of_level(level)) {
+            Some(run) if level >= self.base_level(family) => run.bytes.saturating_sub(target_bytes(family, level)),
+            Some(run) => run.bytes,
+            None => 0,
+        };
+        let is_level0_due = self.score(family, 0) >= 1.0;
+        (1..BOTTOM).map(excess).sum::<u64>() + if is_level0_due { family.level0_bytes() } else { 0 }
+    }
+
     /// Merges recently flushed runs with each other, if there are many. They are newer than all inputs of `suspended`.
     pub fn interim(self, cf: Cf, family: &Family, suspended: &Job, free_bytes: u64) -> Option<Job> {
         let is_new = |(position, run): &(Position, &Run)| {

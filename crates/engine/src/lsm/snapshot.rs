@@ -13,6 +13,7 @@ use super::span::Span;
 use super::sst::{Access, key_hash};
 use super::version::Version;
 use super::{Core, prefix, puts};
+use crate::metrics::Lookup;
 use crate::{Cf, Cursor, Result, Snapshot};
 
 /// What a new reader gets. The lock is never held during I/O.
@@ -92,9 +93,12 @@ impl ReadState {
         }
         let (rows, family) = (&self.core.rows, &self.data.version[cf]);
         if let Some(value) = rows.get(family.generation, cf, key) {
+            Lookup::RowHit.count();
             return Ok(Some(value));
         }
-        Ok(family.get(key)?.map(|value| {
+        let found = family.get(key)?;
+        Lookup::RowMiss.count();
+        Ok(found.map(|value| {
             rows.keep(family.generation, cf, key, &value);
             hand_out(&value)
         }))

@@ -16,6 +16,7 @@ use super::block::{Handle, u32_at};
 use super::corruption::{CorruptionCounts, FileCorruption};
 use super::{corrupt, read_error};
 use crate::disk::CachedFile;
+use crate::metrics::Lookup;
 use crate::{Result, nowait};
 
 /// Magic (4), block type (1), checksum of the body (16), stored size (4), uncompressed size (4), checksum of the header (4).
@@ -115,9 +116,11 @@ impl BlockFile {
     pub fn load(&self, handle: Handle, compression: CompressionType, window: &mut Window) -> Result<Bytes> {
         let key = (self.descriptor.number, handle.offset);
         if let Some(block) = self.caches.blocks.get(&key) {
+            Lookup::BlockHit.count();
             return Ok(block);
         }
         let block = self.read(handle, compression, window)?;
+        Lookup::BlockMiss.count();
         self.caches.blocks.insert(key, block.clone());
         Ok(block)
     }
