@@ -53,6 +53,13 @@ static CERTIFICATE_END: LazyLock<IntGauge> = LazyLock::new(|| {
     )
 });
 
+static CA_END: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_server_ca_end_timestamp_seconds",
+        "Expiry time of the CA that signed this process's TLS certificate, in seconds since the Unix epoch.",
+    )
+});
+
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Warnings start this long before the certificate expires.
 const ENDS_SOON: Duration = DAY.saturating_mul(30);
@@ -117,6 +124,7 @@ impl Security {
             checks.tick().await;
             let Some(end) = acceptor.certificate_expiry() else { continue };
             CERTIFICATE_END.set(end);
+            CA_END.set(acceptor.authority_expiry().unwrap_or(0));
             let left = Duration::from_secs((end as u64).saturating_sub(WallTime::now().seconds()));
             let now = MonoTime::now();
             if left < ENDS_SOON && last_warning.is_none_or(|last_warning| now.since(last_warning) >= DAY) {

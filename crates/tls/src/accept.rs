@@ -65,12 +65,19 @@ impl ServerOptions {
             .first()
             .and_then(|first| CertificateInfo::read(first))
             .map(|info| info.not_after);
+        let authority_not_after = match &self.clients {
+            ClientAuth::Anonymous => None,
+            ClientAuth::Optional(roots) | ClientAuth::Required(roots) => {
+                crate::expiry::of_authority(&chain, &roots.certificates()?)
+            }
+        };
         let config = builder.with_single_cert(chain, self.key.key()?);
         let mut config = config.map_err(|error| mismatch(&self.certificate, &self.key, &error))?;
         config.alpn_protocols = protocols(&self.protocols);
         Ok(Loaded {
             config: Arc::new(config),
             not_after,
+            authority_not_after,
         })
     }
 
@@ -88,6 +95,7 @@ struct Loaded {
     config: Arc<ServerConfig>,
     /// The expiry time of the certificate, if it can be parsed.
     not_after: Option<i64>,
+    authority_not_after: Option<i64>,
 }
 
 /// Accepts TLS connections. Clones share their state.
@@ -110,6 +118,11 @@ impl Acceptor {
     /// Returns the expiry time of the current certificate, in seconds since the Unix epoch.
     pub fn certificate_expiry(&self) -> Option<i64> {
         self.0.current().not_after
+    }
+
+    /// Like [`Acceptor::certificate_expiry`], for the CA that signed the certificate. `None` if clients are anonymous.
+    pub fn authority_expiry(&self) -> Option<i64> {
+        self.0.current().authority_not_after
     }
 }
 

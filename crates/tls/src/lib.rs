@@ -17,6 +17,7 @@ mod certificate;
 mod connect;
 mod dial;
 mod error;
+mod expiry;
 mod explain;
 mod names;
 mod pem;
