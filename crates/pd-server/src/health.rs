@@ -80,9 +80,13 @@ pub async fn watch(handle: Handle, latest: LatestSurvey) {
 fn log_change(view: &StoreView, previous: &BTreeMap<u64, &str>) -> &'static str {
     let (kind, is_fault, message) = match (view.store.state(), view.liveness) {
         (StoreState::Tombstone, _) => ("store_removed", false, "store was removed"),
-        (_, Liveness::Disconnected) => ("store_disconnected", true, "store has stopped sending heartbeats"),
-        (_, Liveness::Down) => ("store_down", true, "store is down: its replicas will be recreated elsewhere"),
-        (StoreState::Offline, _) => ("store_offline", false, "store is being removed"),
+        (_, Liveness::Disconnected) => ("store_disconnected", true, "store is down: it has stopped sending heartbeats"),
+        (_, Liveness::Down) => (
+            "store_down",
+            true,
+            "store is still down: its replicas will be recreated elsewhere",
+        ),
+        (StoreState::Offline, _) => ("store_offline", false, "store is draining"),
         (StoreState::Up, _) => ("store_up", false, "store is up"),
     };
     let (store_id, address) = (view.store.id, &view.store.address);

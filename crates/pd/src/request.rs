@@ -162,10 +162,10 @@ pub enum Fault {
     Learner,
     #[error("the peer on store {store} must not be the leader")]
     Leader { store: StoreId },
-    #[error("the peer on store {store} is unreachable or lagging")]
+    #[error("the peer on store {store} is down or lagging")]
     Lags { store: StoreId },
     /// The region has no leader, or will soon lose it.
-    #[error("most of its voters are on unreachable stores: it cannot serve reads or writes")]
+    #[error("most of its voters are on stores that are down: it cannot serve reads or writes")]
     NoMajority,
     /// Most of the range's stores may be down, or this PD leader may be new.
     #[error("no region leader reports the keys from \"{}\" to \"{}\"", .start.escape_ascii(), .end.escape_ascii())]

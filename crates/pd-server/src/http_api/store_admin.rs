@@ -51,36 +51,16 @@ async fn remove(State(handle): State<Handle>, Path(store): Path<u64>, uri: Uri) 
     if is_forced(&uri) {
         change_schedule(&handle, Kind::LoseStore(store)).await
     } else {
-        drain(&handle, store).await
+        change_schedule(&handle, Kind::DrainStore(store)).await
     }
 }
 
 async fn set_state(State(handle): State<Handle>, Path(store): Path<u64>, uri: Uri) -> Page {
     match &parameters(&uri).remove("state").unwrap_or_default().to_ascii_lowercase()[..] {
         b"up" => change_schedule(&handle, Kind::KeepStore(store)).await,
-        b"offline" => drain(&handle, store).await,
+        b"offline" => change_schedule(&handle, Kind::DrainStore(store)).await,
         _ => Err(bad_request("state must be Up or Offline")),
     }
-}
-
-/// Rejects a drain that could not finish.
-async fn drain(handle: &Handle, store: u64) -> Page {
-    let mut up = live_stores(handle).await?;
-    up.retain(|store| store.state() == StoreState::Up);
-    let replicas = scheduling(handle)
-        .await?
-        .rules
-        .iter()
-        .map(|rule| rule.count as usize)
-        .max()
-        .unwrap_or(1);
-    if up.iter().any(|up| up.id == store) && up.len() <= replicas {
-        let left = up.len() - 1;
-        return Err(bad_request(&format!(
-            "removing store {store} would leave {left} stores for {replicas} replicas; add a store first"
-        )));
-    }
-    change_schedule(handle, Kind::DrainStore(store)).await
 }
 
 async fn remove_tombstones(State(handle): State<Handle>) -> Page {

@@ -6,6 +6,7 @@
 //! Where no rule specifies the voters, `pd/default` applies. It has the cluster's replica count and location labels. A leader
 //! rule specifies only the leader, so the default rule supplies the other voters.
 
+mod capacity;
 mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,7 @@ use proto::ferrite_pd::label_constraint::Op;
 use proto::ferrite_pd::placement_rule::Role;
 use proto::metapb::StoreLabel;
 
+pub use self::capacity::Shortfall;
 pub use self::stored::StoredRules;
 use crate::Error;
 use crate::cluster::regions::{ends_after, invalid_reason};

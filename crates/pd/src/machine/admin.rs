@@ -185,6 +185,23 @@ impl<T> Machine<T> {
         Reply::RulesChecked(report)
     }
 
+    /// Rejects a drain if the other stores that are up could not take the store's replicas.
+    pub(super) fn check_drain(&self, now: MonoTime, id: StoreId) -> Result<(), Error> {
+        let store = self.live_store(id)?;
+        let is_target =
+            |other: &&Store| other.id != id.0 && other.state() == StoreState::Up && self.is_up(now, StoreId(other.id));
+        let targets: Vec<_> = self.state.stores.values().filter(is_target).collect();
+        match self.rules.shortfall_without(store, &targets) {
+            Some(shortfall) if store.state() == StoreState::Up => Err(Error::Invalid {
+                reason: format!(
+                    "the drain of store {id} could not finish: without it, {shortfall}; \
+                     first add a store, start one that is down, or change the rule"
+                ),
+            }),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn hot_report(&self, limit: usize) -> Reply {
         Reply::Hot(HotReport {
             stores: self.hot.stores().collect(),

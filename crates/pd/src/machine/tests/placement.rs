@@ -84,6 +84,21 @@ fn unreported_key_ranges_are_a_fault() {
 }
 
 #[test]
+fn a_drain_that_cannot_finish_is_rejected() {
+    let (mut bench, _) = four_stores();
+    schedule(&mut bench, Kind::DrainStore(1)).expect("store 4 can take the replica");
+    let error = schedule(&mut bench, Kind::DrainStore(2)).expect_err("only two stores would remain");
+    assert!(error.to_string().contains("only 2 of its 3 replicas"), "{error}");
+    schedule(&mut bench, Kind::DrainStore(1)).expect("a drain can be repeated");
+    schedule(&mut bench, Kind::KeepStore(1)).expect("a drain can be cancelled");
+
+    bench.now = bench.now + Duration::from_secs(21);
+    (1..=3).for_each(|id| beat_of_store(&mut bench, id, 1));
+    schedule(&mut bench, Kind::DrainStore(1)).expect_err("store 4 is down");
+    schedule(&mut bench, Kind::DrainStore(4)).expect("no rule depends on store 4");
+}
+
+#[test]
 fn a_rule_splits_regions_and_survives_a_restart() {
     let (mut bench, info) = four_stores();
     assert_eq!(faults(&mut bench), [] as [String; 0]);
@@ -115,18 +130,18 @@ fn a_lagging_or_unreachable_replica_is_a_fault() {
     let (mut bench, mut info) = four_stores();
     info.pending_peers = vec![info.region.peers[1]];
     bench.beat(info.clone()).expect("it is taken");
-    assert_eq!(faults(&mut bench), ["the peer on store 2 is unreachable or lagging"]);
+    assert_eq!(faults(&mut bench), ["the peer on store 2 is down or lagging"]);
     info.pending_peers.clear();
     bench.beat(info).expect("it is taken");
     assert_eq!(faults(&mut bench), [] as [String; 0]);
     bench.now = bench.now + Duration::from_secs(21);
     [1, 2, 4].into_iter().for_each(|id| beat_of_store(&mut bench, id, 1));
-    assert_eq!(faults(&mut bench), ["the peer on store 3 is unreachable or lagging"]);
+    assert_eq!(faults(&mut bench), ["the peer on store 3 is down or lagging"]);
     bench.now = bench.now + Duration::from_secs(21);
     [1, 4].into_iter().for_each(|id| beat_of_store(&mut bench, id, 1));
     assert_eq!(
         faults(&mut bench),
-        ["most of its voters are on unreachable stores: it cannot serve reads or writes"]
+        ["most of its voters are on stores that are down: it cannot serve reads or writes"]
     );
 }
 
