@@ -58,3 +58,10 @@ pub static EVENTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
         &["kind"],
     )
 });
+
+pub static TSO_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
+    base::metrics::latency(
+        "ferrite_pd_tso_seconds",
+        "Time to issue a batch of timestamps, without the network",
+    )
+});

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::Ts;
+use base::{MonoTime, Ts};
 use bytes::Bytes;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
 use net::listen::{Connection, Protocol};
@@ -25,7 +25,9 @@ const PREFACE_MAX: Duration = Duration::from_secs(10);
 /// Returns errors as a status, because clients treat every response on the stream as a timestamp.
 pub(super) async fn timestamps(handle: &Handle, request: TsoRequest) -> Result<TsoResponse, Status> {
     check_cluster(handle, request.header)?;
+    let start = MonoTime::now();
     let asked = ask(handle, Request::Tso { count: request.count }).await;
+    pd::metrics::TSO_SECONDS.observe(MonoTime::now().since(start).as_secs_f64());
     match asked.map_err(error::to_status)? {
         Reply::Timestamps { last, count } => Ok(TsoResponse {
             header: header(handle, None),
