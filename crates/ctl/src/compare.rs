@@ -57,35 +57,54 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, regions: Vec<
             Err(error) => {
                 eprintln!("region {id}: {error:#}");
                 Verdict {
-                    silent: all,
+                    unchecked: all,
                     ..Verdict::default()
                 }
             }
         };
-        all_equal &= verdict.differ.is_empty() && verdict.silent.is_empty();
-        let families = &verdict.leader.families;
+        all_equal &= verdict.differ.is_empty() && verdict.corrupt.is_empty() && verdict.unchecked.is_empty();
+        let families = &verdict.reference.families;
         rows.push(vec![
             ("region", id.into()),
-            ("index", verdict.leader.index.into()),
+            ("index", verdict.reference.index.into()),
             ("keys", families.iter().map(|family| family.keys).sum::<u64>().into()),
             ("bytes", families.iter().map(|family| family.bytes).sum::<u64>().into()),
             ("equal", json!(verdict.equal)),
             ("differ", json!(verdict.differ)),
-            ("silent", json!(verdict.silent)),
+            ("corrupt", json!(verdict.corrupt)),
+            (if out.is_json() { "silent" } else { "unchecked" }, json!(verdict.unchecked)),
         ]);
     }
     out.table(rows)?;
     Ok(all_equal)
 }
 
-/// The leader's digest, and the other stores grouped by how their replica compares with it.
+/// The stores of a region, grouped by how their replica compares with the reference.
 #[derive(Default)]
 struct Verdict {
-    leader: DigestAnswer,
+    /// The leader's digest, or a follower's if the leader has none.
+    reference: DigestAnswer,
     equal: Vec<u64>,
     differ: Vec<u64>,
+    corrupt: Vec<u64>,
     /// These stores are down, or their replica is too far behind.
-    silent: Vec<u64>,
+    unchecked: Vec<u64>,
+}
+
+impl Verdict {
+    /// The first digest becomes the reference.
+    fn add(&mut self, store: u64, answer: Option<DigestAnswer>) {
+        let list = match answer {
+            None => &mut self.unchecked,
+            Some(answer) if answer.is_corrupt => &mut self.corrupt,
+            Some(answer) if self.equal.is_empty() || answer == self.reference => {
+                self.reference = answer;
+                &mut self.equal
+            }
+            Some(_) => &mut self.differ,
+        };
+        list.push(store);
+    }
 }
 
 struct Work<'a> {
@@ -143,22 +162,11 @@ impl Work<'_> {
             begins: false,
             ..request
         };
-        let leader = self.digest(first, request, until).await;
-        let leader = leader.context("the leader returned no digest")?;
-        let mut verdict = Verdict {
-            equal: vec![first],
-            leader,
-            differ: Vec::new(),
-            silent: Vec::new(),
-        };
         let peers = region.region.map(|region| region.peers).unwrap_or_default();
-        for store in peers.iter().map(|peer| peer.store_id).filter(|store| *store != first) {
-            let list = match self.digest(store, request, until).await {
-                None => &mut verdict.silent,
-                Some(other) if other == verdict.leader => &mut verdict.equal,
-                Some(_) => &mut verdict.differ,
-            };
-            list.push(store);
+        let followers = peers.iter().map(|peer| peer.store_id).filter(|store| *store != first);
+        let mut verdict = Verdict::default();
+        for store in [first].into_iter().chain(followers) {
+            verdict.add(store, self.digest(store, request, until).await);
         }
         Ok(Some(verdict))
     }
@@ -167,7 +175,7 @@ impl Work<'_> {
     async fn digest(&mut self, store: u64, request: DigestRequest, until: MonoTime) -> Option<DigestAnswer> {
         loop {
             match self.ask(store, request).await {
-                Ok(answer) if answer.index != 0 => return Some(answer),
+                Ok(answer) if answer.index != 0 || answer.is_corrupt => return Some(answer),
                 Ok(_) if MonoTime::now() < until => tokio::time::sleep(PAUSE).await,
                 Ok(_) => return None,
                 Err(error) => {

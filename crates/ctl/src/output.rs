@@ -14,8 +14,8 @@ const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
 /// The fields that hold IDs or timestamps, in addition to those that end in `_id` or `_ts`.
 #[rustfmt::skip]
 const ID_FIELDS: &[&str] = &[
-    "differ", "down", "down_stores", "equal", "gives_way", "holder", "id", "leader", "learners", "lost", "peer", "pending",
-    "region", "silent", "store", "stores", "ts", "vote", "voters", "waiter",
+    "corrupt", "differ", "down", "down_stores", "equal", "gives_way", "holder", "id", "leader", "learners", "lost", "peer",
+    "pending", "region", "silent", "store", "stores", "ts", "vote", "voters", "waiter",
 ];
 
 pub struct Output<W> {

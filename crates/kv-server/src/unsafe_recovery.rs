@@ -154,20 +154,19 @@ impl Rescue for UnsafeRecoveryService {
                 ..DigestAnswer::default()
             }));
         }
-        let digest = self.raft.digest(region, request.number);
         let family = |family: &digest::FamilyDigest| FamilyDigest {
             cf: family.cf as u32,
             keys: family.keys,
             bytes: family.bytes,
             crc: family.crc,
         };
-        Ok(Response::new(digest.map_or_else(DigestAnswer::default, |digest| {
-            DigestAnswer {
-                refused: String::new(),
-                index: digest.index,
-                families: digest.families.iter().map(family).collect(),
-            }
-        })))
+        let mut answer = DigestAnswer::default();
+        match self.raft.digest(region, request.number) {
+            Some(Ok(digest)) => (answer.index, answer.families) = (digest.index, digest.families.iter().map(family).collect()),
+            Some(Err(digest::Corrupt)) => answer.is_corrupt = true,
+            None => {}
+        }
+        Ok(Response::new(answer))
     }
 }
 

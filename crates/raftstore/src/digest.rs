@@ -3,7 +3,7 @@
 //! A log entry requests the digest, so every replica computes it at the same index, even under load. Versions that GC may have
 //! dropped are excluded, because each store compacts on its own schedule. The caller defines them ([`Garbage`]).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use base::{RegionId, Ts};
@@ -98,25 +98,47 @@ pub struct Digest {
     pub families: Vec<FamilyDigest>,
 }
 
-/// The most recent digests, by region and request number.
+/// A replica has no digest because its data is corrupt.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Corrupt;
+
+pub type Outcome = std::result::Result<Digest, Corrupt>;
+
 #[derive(Default)]
-pub(crate) struct Digests(Mutex<VecDeque<(RegionId, u64, Digest)>>);
+pub(crate) struct Digests {
+    /// The most recent outcomes, by region and request number.
+    recent: Mutex<VecDeque<(RegionId, u64, Outcome)>>,
+    /// The replicas that are known to be corrupt. While one waits for a snapshot, it receives no entry that requests a digest.
+    pub corrupt: Mutex<BTreeSet<RegionId>>,
+}
 
 impl Digests {
     pub fn compute(&self, job: &Job, garbage: Garbage) -> Result<()> {
-        let families = digest(&*job.data, &job.region, garbage, job.wanted.safe_point)?;
-        let mut kept = self.0.lock();
-        if kept.len() == KEPT_MAX {
-            kept.pop_front();
+        let outcome = match digest(&*job.data, &job.region, garbage, job.wanted.safe_point) {
+            Ok(families) => Ok(Digest {
+                index: job.index,
+                families,
+            }),
+            Err(Error::Engine {
+                source: engine::Error::Corrupt { .. },
+                ..
+            }) => Err(Corrupt),
+            Err(error) => return Err(error),
+        };
+        let mut recent = self.recent.lock();
+        if recent.len() == KEPT_MAX {
+            recent.pop_front();
         }
-        let index = job.index;
-        kept.push_back((RegionId(job.region.id), job.wanted.number, Digest { index, families }));
+        recent.push_back((RegionId(job.region.id), job.wanted.number, outcome));
         Ok(())
     }
 
-    pub fn get(&self, region: RegionId, number: u64) -> Option<Digest> {
-        let kept = self.0.lock();
-        let found = kept.iter().find(|(of, asked, _)| (*of, *asked) == (region, number));
-        found.map(|(_, _, digest)| digest.clone())
+    pub fn get(&self, region: RegionId, number: u64) -> Option<Outcome> {
+        if self.corrupt.lock().contains(&region) {
+            return Some(Err(Corrupt));
+        }
+        let recent = self.recent.lock();
+        let found = recent.iter().find(|(of, asked, _)| (*of, *asked) == (region, number));
+        found.map(|(_, _, outcome)| outcome.clone())
     }
 }

@@ -48,7 +48,7 @@ use crate::apply::{Applier, ApplyTask};
 use crate::command::ConfOne;
 use crate::config::Config;
 use crate::delegate::Delegate;
-use crate::digest::{self, Digest, Digests};
+use crate::digest::{self, Digests};
 use crate::liveness::StoreLiveness;
 use crate::log::{self, RaftLog};
 use crate::peer::{AdminReply, Effects, Event, Peer, Report, SplitWanted};
@@ -391,7 +391,7 @@ impl RaftStore {
     }
 
     /// Returns this store's digest with that number, once it is computed.
-    pub fn digest(&self, region: RegionId, number: u64) -> Option<Digest> {
+    pub fn digest(&self, region: RegionId, number: u64) -> Option<digest::Outcome> {
         self.shared.digests.get(region, number)
     }
 

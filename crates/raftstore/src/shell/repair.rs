@@ -34,6 +34,7 @@ pub(super) fn start(shared: Arc<Shared>) -> JoinHandle<()> {
             }
             if repair.status() != status || *repair.affected() != affected {
                 log(status, &affected, &repair);
+                shared.digests.corrupt.lock().clone_from(repair.affected());
                 update_metrics(status, repair.status());
                 (status, affected) = (repair.status(), repair.affected().clone());
             }

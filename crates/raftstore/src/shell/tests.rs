@@ -330,7 +330,7 @@ fn region_splits_on_all_stores_and_keeps_serving() {
 }
 
 /// Returns the digests of a region's replicas at one log index.
-fn digests(cluster: &Cluster, region: RegionId, number: u64) -> Vec<Digest> {
+fn digests(cluster: &Cluster, region: RegionId, number: u64) -> Vec<digest::Digest> {
     must("an entry that asks for digests", || {
         let (store, _) = cluster.leader_of(region)?;
         let request = digest::Request {
@@ -340,7 +340,7 @@ fn digests(cluster: &Cluster, region: RegionId, number: u64) -> Vec<Digest> {
         wait::<std::result::Result<(), AdminError>>(|reply| store.begin_digest(region, request, reply))?.ok()
     });
     let stores = cluster.stores();
-    let digest = |store: &RaftStore| must("a digest", || store.digest(region, number));
+    let digest = |store: &RaftStore| must("a digest", || store.digest(region, number)).expect("no corruption");
     stores.iter().map(digest).collect()
 }
 
