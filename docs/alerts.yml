@@ -1,88 +1,246 @@
 # Alerts for Prometheus; docs/how-to/monitor.md explains each. Scrape the status port of every process as job "ferrite".
 groups:
+  # The conditions of `ferrite ctl status`. Every process exports those of the whole cluster. They fire if at least half of
+  # the processes agree, so that one process that is cut off does not report an outage.
+  - name: ferrite-health
+    rules:
+      - alert: FerritePdUnreachable
+        expr: avg by (job) (ferrite_health_condition{code="pd_unreachable", severity="critical"}) >= 0.5
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No PD member is available: start a majority of them, and check the network"
+      - alert: FerritePdNoLeader
+        expr: avg by (job) (ferrite_health_condition{code="pd_no_leader", severity="critical"}) >= 0.5
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "PD has no leader, so no transaction can start: start a majority of its members"
+      - alert: FerriteNoStores
+        expr: avg by (job) (ferrite_health_condition{code="no_stores", severity="critical"}) >= 0.5
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The cluster has no stores"
+      - alert: FerriteAllStoresDown
+        expr: avg by (job) (ferrite_health_condition{code="store_down", severity="critical"}) >= 0.5
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Every store is down"
+      - alert: FerriteRegionsUnavailable
+        expr: avg by (job) (ferrite_health_condition{code="regions_unavailable", severity="critical"}) >= 0.5
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Regions have no quorum: see `ferrite ctl status` and `ferrite ctl rule check`"
+      - alert: FerriteDiskFull
+        expr: ferrite_health_condition{code="disk_full", severity="critical"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full, and the store takes no new data"
+      - alert: FerriteAllStoresCorrupt
+        expr: avg by (job) (ferrite_health_condition{code="corrupt_replicas", severity="critical"}) >= 0.5
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Every store has corrupt replicas: see `ferrite ctl status`"
+      - alert: FerriteCertificateExpired
+        expr: ferrite_health_condition{code="certificate_expired", severity="critical"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} has expired"
+      - alert: FerriteCaExpired
+        expr: ferrite_health_condition{code="ca_expired", severity="critical"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "The CA certificate of {{ $labels.instance }} has expired"
+      - alert: FerritePdOutdated
+        expr: avg by (job) (ferrite_health_condition{code="pd_outdated", severity="warning"}) >= 0.5
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "PD runs release 0.1.0, which reports no health: finish the upgrade"
+      - alert: FerritePdMemberDown
+        expr: avg by (job) (ferrite_health_condition{code="pd_member_down", severity="warning"}) >= 0.5
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A PD member is down: see `ferrite ctl status`"
+      - alert: FerriteStoreDown
+        expr: avg by (job) (ferrite_health_condition{code="store_down", severity="warning"}) >= 0.5
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A store is down: see `ferrite ctl status`"
+      - alert: FerriteCrashLoop
+        expr: avg by (job) (ferrite_health_condition{code="crash_loop", severity="warning"}) >= 0.5
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node crashes repeatedly: see `ferrite ctl status`"
+      - alert: FerriteNodeNotReady
+        expr: ferrite_health_condition{code="node_not_ready", severity="warning"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is not ready: see /ready and its log"
+      - alert: FerriteCorruptReplicas
+        expr: ferrite_health_condition{code="corrupt_replicas", severity="warning"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has corrupt replicas that are not rebuilt yet: see `ferrite ctl status`"
+      - alert: FerriteCorruptMetadata
+        expr: ferrite_health_condition{code="corrupt_metadata", severity="warning"} == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "The metadata of {{ $labels.instance }} is corrupt: replace the store"
+      - alert: FerriteDrainStuck
+        expr: avg by (job) (ferrite_health_condition{code="drain_stuck", severity="warning"}) >= 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The drain of a store cannot finish: see `ferrite ctl status`"
+      - alert: FerriteRuleUnsatisfiable
+        expr: avg by (job) (ferrite_health_condition{code="rule_unsatisfiable", severity="warning"}) >= 0.5
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A placement rule has too few stores: see `ferrite ctl status`"
+      - alert: FerriteRegionsUnderReplicated
+        expr: avg by (job) (ferrite_health_condition{code="regions_under_replicated", severity="warning"}) >= 0.5
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "Regions are under-replicated: see `ferrite ctl rule check`"
+      - alert: FerriteDiskLow
+        expr: ferrite_health_condition{code="disk_low", severity="warning"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Less than 20% of the disk of {{ $labels.instance }} is free: add a store or free up space"
+      - alert: FerriteWriteStall
+        expr: ferrite_health_condition{code="write_stall", severity="warning"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Writes outpace compaction on {{ $labels.instance }}: check the disk, or add stores"
+      - alert: FerriteGcStalled
+        expr: avg by (job) (ferrite_health_condition{code="gc_stalled", severity="warning"}) >= 0.5
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "GC is stalled, and old versions accumulate: see `ferrite ctl gc`"
+      - alert: FerriteClockSkew
+        expr: ferrite_health_condition{code="clock_skew", severity="warning"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is wrong: check NTP"
+      - alert: FerriteCertificateExpiring
+        expr: ferrite_health_condition{code="certificate_expiring", severity="warning"} == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 30 days"
+      - alert: FerriteCaExpiring
+        expr: ferrite_health_condition{code="ca_expiring", severity="warning"} == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "The CA certificate of {{ $labels.instance }} expires within 30 days"
+      - alert: FerriteJobUnfinished
+        expr: avg by (job) (ferrite_health_condition{code="job_unfinished", severity="warning"}) >= 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A restore or migration has left its keys partly written: see `ferrite ctl job`"
+      - alert: FerriteCorruptionRepaired
+        expr: ferrite_health_condition{code="corruption_repaired", severity="notice"} == 1
+        labels:
+          severity: notice
+        annotations:
+          summary: "{{ $labels.instance }} has repaired corruption: check its disk"
+  # What only Prometheus can see: failed scrapes, and trends.
   - name: ferrite
     rules:
       - alert: FerriteDown
         expr: up{job="ferrite"} == 0
         for: 1m
+        labels:
+          severity: warning
         annotations:
           summary: "{{ $labels.instance }} is down"
-      - alert: FerriteNotReady
-        expr: ferrite_server_ready == 0
+      - alert: FerriteAllDown
+        expr: max by (job) (up{job="ferrite"}) == 0
         for: 1m
+        labels:
+          severity: critical
         annotations:
-          summary: "{{ $labels.instance }} is not ready: see /ready and its log"
-      - alert: FerritePlacementDriverAlone
-        expr: ferrite_pd_leader_known == 0
-        for: 1m
-        annotations:
-          summary: "PD on {{ $labels.instance }} has no leader: check the other members and the network"
-      - alert: FerriteRegionsDown
-        expr: ferrite_pd_regions_down > 0
-        for: 1m
-        annotations:
-          summary: "{{ $value }} regions have no quorum: see `ferrite ctl store`"
-      - alert: FerriteStoreSilent
-        expr: ferrite_pd_silent_stores > 0 or ferrite_raftstore_silent_stores > 0
-        for: 2m
-        annotations:
-          summary: "{{ $labels.instance }} cannot reach {{ $value }} stores: see `ferrite ctl store`"
-      - alert: FerriteCopiesMissing
-        expr: ferrite_pd_regions_lacking > 0
-        for: 1h
-        annotations:
-          summary: "{{ $value }} regions are under-replicated: see `ferrite ctl rule check`"
-      - alert: FerriteCertificateEnds
-        expr: ferrite_server_certificate_end_timestamp_seconds - time() < 30 * 24 * 3600
-        annotations:
-          summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-      - alert: FerriteDiskFull
-        expr: ferrite_server_disk_free_bytes / ferrite_server_disk_capacity_bytes < 0.2
-        for: 1m
-        annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left: add a store or free up space"
+          summary: "Every node is down"
       - alert: FerriteDiskFullSoon
         expr: predict_linear(ferrite_server_disk_free_bytes[6h], 24 * 3600) < 0
         for: 1h
+        labels:
+          severity: warning
         annotations:
-          summary: "the disk of {{ $labels.instance }} will be full within a day"
-      - alert: FerriteCorruption
-        expr: ferrite_raftstore_corrupt_replicas + ferrite_raftstore_corrupt_metadata > 0
-        for: 10m
-        annotations:
-          summary: "{{ $labels.instance }} has corruption that it has not repaired: see `ferrite ctl status`"
+          summary: "The disk of {{ $labels.instance }} will be full within a day"
       - alert: FerriteDiskSlow
         expr: histogram_quantile(0.99, rate(ferrite_raftstore_log_write_seconds_bucket[5m])) > 0.05
         for: 10m
+        labels:
+          severity: warning
         annotations:
-          summary: "a log write on {{ $labels.instance }} takes {{ $value | humanizeDuration }}, and every write waits for it"
-      - alert: FerriteWritesStall
-        expr: rate(ferrite_engine_stall_seconds_count[5m]) > 0
-        for: 10m
-        annotations:
-          summary: "writes come faster than the disk of {{ $labels.instance }} takes them"
+          summary: "A log write on {{ $labels.instance }} takes {{ $value | humanizeDuration }}, and every write waits for it"
       - alert: FerriteRefusesRequests
         expr: rate(ferrite_server_requests_refused_total{reason="queue"}[5m]) > 0
         for: 5m
+        labels:
+          severity: warning
         annotations:
           summary: "{{ $labels.instance }} has more requests than it admits"
       - alert: FerriteStoreUnreachable
-        expr: rate(ferrite_server_raft_messages_dropped_total{reason="broken"}[5m]) > 1
+        expr: rate(ferrite_server_raft_messages_dropped_total{reason="broken"}[5m]) > 1 or ferrite_raftstore_silent_stores > 0
         for: 5m
+        labels:
+          severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot reach another store: network, DNS or certificates"
+          summary: "{{ $labels.instance }} cannot reach another store: if none is down, check network, DNS and certificates"
       - alert: FerriteLocksWait
         expr: ferrite_txn_lock_waiters > 100
         for: 5m
+        labels:
+          severity: warning
         annotations:
-          summary: "transactions wait for each other on {{ $labels.instance }}: see `ferrite ctl locks`"
+          summary: "Transactions wait for each other on {{ $labels.instance }}: see `ferrite ctl locks`"
       - alert: FerriteBackupOld
         expr: time() - max by (job) (ferrite_pd_last_backup_timestamp_seconds > 0) > 26 * 3600
         for: 5m
+        labels:
+          severity: warning
         annotations:
-          summary: "the last successful backup is {{ $value | humanizeDuration }} old: see `ferrite ctl job` and PD's log"
-      - alert: FerriteJobUnfinished
-        expr: max by (job) (ferrite_pd_unfinished_jobs) > 0
-        for: 5m
-        annotations:
-          summary: "a restore or migration has left its keys partly written: see `ferrite ctl job`"
+          summary: "The last successful backup is {{ $value | humanizeDuration }} old: see `ferrite ctl job` and PD's log"

@@ -73,6 +73,16 @@ describe('three nodes', () => {
     await tab.page.getByText(/^Reads per second[\d.k]+p99 \d/).waitFor();
   });
 
+  it('chart each node', async () => {
+    const { id, address } = cluster.nodes[2];
+    const line = name => tab.card(name).locator('path[d*="L"]').first().waitFor({ state: 'attached' });
+    await tab.go('Nodes');
+    await tab.card('Leaders').getByText(`store ${id}`, { exact: true }).waitFor();
+    await tab.go(address);
+    await Promise.all(['CPU', 'Memory', 'Open files', 'Regions'].map(line));
+    await tab.find('Latest events', `store ${id} (${address}) started with version`);
+  });
+
   it('list regions by page and by key', async () => {
     await tab.go('Regions');
     await tab.go('Next page');
@@ -171,6 +181,11 @@ describe('three nodes', () => {
     victim.child.kill('SIGKILL');
     await timed(test, 'dead_store', tab.find('Health', 'Store down', victim.address));
     await tab.find('Health', 'PD member down', victim.name);
+    await tab.go('Nodes');
+    await tab.find('Stores', victim.address, /downsince \d\d:\d\d:\d\d/);
+    await tab.go('Events');
+    await tab.find('Latest events', 'warning', `Store down: store ${victim.id} `);
+    await tab.go('Overview');
     await until('/status to agree', async () => JSON.stringify((await report(survivors[0])).health).includes(victim.address));
     await until('ctl to agree', async () => {
       const { code, stdout } = await cluster.ctl('status', '--json');
@@ -180,7 +195,7 @@ describe('three nodes', () => {
       'no PD leader is reachable: requesting pre-votes',
       'started a PD election',
       'became the PD leader',
-      'store has stopped sending heartbeats',
+      'store is down: it has stopped sending heartbeats',
     ]) {
       await until(message, () => survivors.some(node => node.logged(message)));
     }

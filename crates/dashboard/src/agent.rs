@@ -16,13 +16,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use storage::txn::Txn;
 
+use crate::health::readiness::is_crash_loop;
 use crate::heat::KeyLoad;
 use crate::sampler::{self, Counters, Gauges};
-use crate::{Error, INTERVAL, blocking, keys};
+use crate::{Error, INTERVAL, NodeState, Readiness, blocking, keys};
 
 pub const REPORT_PATH: &str = "/dashboard/node/report";
 pub const CLOCK_PATH: &str = "/dashboard/node/clock";
 pub const ACTIVITY_PATH: &str = "/dashboard/node/activity";
+pub const STATE_PATH: &str = "/dashboard/api/state";
+/// The first sample comes early, so that a restart does not hide the process's conditions for long.
+const FIRST_SAMPLE_AFTER: Duration = Duration::from_secs(1);
 /// Limits each list of an [`Activity`].
 pub const ACTIVITY_MAX: usize = 100;
 
@@ -37,6 +41,24 @@ pub struct Report {
     pub rates: Counters,
     pub gauges: Gauges,
     pub keys: Vec<KeyLoad>,
+    /// At the time of the request. Release 0.2.0 has none.
+    pub state: Option<NodeState>,
+}
+
+impl Report {
+    /// The version without the commit.
+    pub fn release(&self) -> &str {
+        match self.version.split(' ').next().unwrap_or_default() {
+            // Release 0.2.0 reports this version. Release 0.1.0 has no agent.
+            "0.1.0" => "0.2.0",
+            release => release,
+        }
+    }
+
+    /// The busy cores. Release 0.2.0 does not measure them.
+    pub fn cpu(&self) -> Option<f64> {
+        self.state.as_ref().map(|_| self.rates.cpu_seconds)
+    }
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -82,13 +104,15 @@ pub struct LocalStore {
 
 pub struct Agent {
     report: Mutex<Report>,
+    readiness: Arc<Readiness>,
+    crashes_ms: Mutex<Vec<u64>>,
     /// A playground has several.
     stores: Mutex<Vec<LocalStore>>,
 }
 
 impl Agent {
     /// Samples the process until the agent is dropped. Call it on the runtime.
-    pub fn start(version: String) -> Arc<Agent> {
+    pub fn start(version: String, readiness: Arc<Readiness>) -> Arc<Agent> {
         let report = Report {
             process: net::random_id(),
             version,
@@ -96,13 +120,15 @@ impl Agent {
         };
         let agent = Arc::new(Agent {
             report: Mutex::new(report),
+            readiness,
+            crashes_ms: Mutex::default(),
             stores: Mutex::default(),
         });
         let (weak, started) = (Arc::downgrade(&agent), MonoTime::now());
         tokio::spawn(async move {
             let (mut sampled, mut totals) = (started, Counters::default());
             loop {
-                tokio::time::sleep(INTERVAL).await;
+                tokio::time::sleep(if sampled == started { FIRST_SAMPLE_AFTER } else { INTERVAL }).await;
                 let Some(agent) = weak.upgrade() else { return };
                 let now = MonoTime::now();
                 totals = blocking(move || agent.sample(&totals, now.since(sampled), now.since(started))).await;
@@ -116,11 +142,17 @@ impl Agent {
         self.stores.lock().push(store);
     }
 
+    /// Sets the times of the crashes that preceded this run, ascending.
+    pub fn set_crashes(&self, crashes_ms: Vec<u64>) {
+        *self.crashes_ms.lock() = crashes_ms;
+    }
+
     /// The routes for the store and PD ports.
     pub fn routes(self: &Arc<Self>) -> Router {
         Router::new()
             .route(CLOCK_PATH, get(async || Json(WallTime::now().0)))
             .route(REPORT_PATH, get(report))
+            .route(STATE_PATH, get(state))
             .route(ACTIVITY_PATH, get(activity))
             .route("/dashboard/node/replica/{store}/{region}", get(replica))
             .with_state(self.clone())
@@ -128,7 +160,7 @@ impl Agent {
 
     /// Renews the report, and returns the new totals.
     fn sample(&self, earlier: &Counters, elapsed: Duration, uptime: Duration) -> Counters {
-        let (totals, gauges) = sampler::read(&prometheus::gather());
+        let (totals, gauges) = sampler::read(&base::metrics::gather());
         let keys = self
             .stores()
             .iter()
@@ -138,6 +170,16 @@ impl Agent {
         report.rates = totals.rates_since(earlier, elapsed);
         (report.gauges, report.keys, report.uptime_seconds) = (gauges, keys, uptime.as_secs());
         totals
+    }
+
+    fn state(&self) -> NodeState {
+        let crashes_ms = self.crashes_ms.lock().clone();
+        NodeState {
+            process: self.report.lock().process,
+            obstacles: self.readiness.obstacles(),
+            has_crashed: !crashes_ms.is_empty(),
+            is_crash_looping: is_crash_loop(&crashes_ms, WallTime::now().0),
+        }
     }
 
     fn stores(&self) -> Vec<LocalStore> {
@@ -191,7 +233,13 @@ fn key_loads(loads: &LoadStats, elapsed: Duration) -> Vec<KeyLoad> {
 }
 
 async fn report(State(agent): State<Arc<Agent>>) -> Json<Report> {
-    Json(agent.report.lock().clone())
+    let mut report = agent.report.lock().clone();
+    report.state = Some(agent.state());
+    Json(report)
+}
+
+async fn state(State(agent): State<Arc<Agent>>) -> Json<NodeState> {
+    Json(agent.state())
 }
 
 async fn activity(State(agent): State<Arc<Agent>>) -> Json<Activity> {

@@ -15,11 +15,12 @@ use tower::limit::GlobalConcurrencyLimitLayer;
 
 use crate::agent::{ACTIVITY_MAX, ACTIVITY_PATH, Activity};
 use crate::client::{self, TIMEOUT};
-use crate::collector::{Cluster, TOPOLOGY_PATH};
+use crate::collector::{Cluster, JOURNAL_PATH, TOPOLOGY_PATH};
 use crate::heat::HeatMap;
 use crate::history::Timeline;
+use crate::journal::{Event, Journal};
 use crate::topology::Topology;
-use crate::{Collector, Error, Summary, blocking, regions};
+use crate::{Collector, Condition, Error, Summary, blocking, regions};
 
 /// Requests that compute or contact other nodes. Further ones wait.
 const CONCURRENCY_MAX: usize = 8;
@@ -31,16 +32,25 @@ struct Period {
     seconds: u64,
 }
 
+#[derive(Deserialize)]
+struct NodePeriod {
+    address: String,
+    seconds: u64,
+}
+
 impl Collector {
     /// The routes for the PD port.
     pub fn routes(self: &Arc<Self>) -> Router {
         Router::new()
             .route("/dashboard/api/history", get(history))
+            .route("/dashboard/api/node-history", get(node_history))
             .route("/dashboard/api/heat", get(heat))
             .route("/dashboard/api/activity", get(activity))
             .route("/dashboard/api/regions", get(regions::list))
             .route_layer(GlobalConcurrencyLimitLayer::new(CONCURRENCY_MAX))
             .route("/dashboard/api/overview", get(overview))
+            .route("/dashboard/api/events", get(events))
+            .route(JOURNAL_PATH, get(journal))
             .route(Summary::PATH, get(summary))
             .route(TOPOLOGY_PATH, get(topology))
             .route(regions::LEADER_PATH, get(regions::list_on_leader))
@@ -50,6 +60,15 @@ impl Collector {
 
 async fn topology(State(collector): Shared) -> Result<Json<Topology>, Error> {
     Ok(Json(collector.reader.read(&collector.pd).await?))
+}
+
+async fn journal(State(collector): Shared) -> Result<Json<Journal>, Error> {
+    Ok(Json(collector.cluster()?.journal.clone()))
+}
+
+/// The newest first.
+async fn events(State(collector): Shared) -> Result<Json<Vec<Event>>, Error> {
+    Ok(Json(collector.cluster()?.journal.events.iter().rev().cloned().collect()))
 }
 
 async fn summary(State(collector): Shared) -> Result<Json<Summary>, Error> {
@@ -70,7 +89,7 @@ async fn overview(State(collector): Shared) -> Result<Json<Value>, Error> {
     Ok(Json(json!({
         "cluster_id": collector.pd.cluster().to_string(),
         "time_ms": cluster.time_ms,
-        "health": crate::health::assess(&cluster),
+        "health": cluster.health(),
         "stores": stores.collect::<Value>(),
         "members": members.collect::<Value>(),
         "regions": topology.regions,
@@ -87,6 +106,9 @@ async fn overview(State(collector): Shared) -> Result<Json<Value>, Error> {
 fn node(cluster: &Cluster, record: &impl Serialize, address: &str, is_up: bool) -> Value {
     let mut node = json!(record);
     node["is_up"] = is_up.into();
+    let down_since = |condition| cluster.journal.since_ms(condition, Some(address)).filter(|_| !is_up);
+    node["down_since_ms"] = json!(down_since(Condition::StoreDown).or(down_since(Condition::PdMemberDown)));
+    node["version"] = json!(cluster.journal.version(address));
     if let Some(report) = cluster.report(address) {
         node["process"] = json!({
             "version": report.version,
@@ -94,6 +116,8 @@ fn node(cluster: &Cluster, record: &impl Serialize, address: &str, is_up: bool) 
             "requests": report.rates.reads.count() + report.rates.writes.count(),
             "log_p99": report.rates.log_writes.quantile(0.99),
             "is_disk_full": report.gauges.is_disk_full,
+            "cpu": report.cpu(),
+            "memory": report.gauges.memory_bytes,
         });
     }
     node
@@ -102,6 +126,14 @@ fn node(cluster: &Cluster, record: &impl Serialize, address: &str, is_up: bool) 
 async fn history(State(collector): Shared, Query(period): Query<Period>) -> Result<Json<Value>, Error> {
     let timeline = Timeline::new(collector.cluster()?.time_ms, period.seconds);
     let points = blocking(move || collector.history.lock().series(timeline)).await;
+    Ok(Json(json!({ "timeline": timeline, "points": points })))
+}
+
+async fn node_history(State(collector): Shared, Query(query): Query<NodePeriod>) -> Result<Json<Value>, Error> {
+    let cluster = collector.cluster()?;
+    let timeline = Timeline::new(cluster.time_ms, query.seconds);
+    let address = cluster.process_address(&query.address).to_owned();
+    let points = blocking(move || collector.node_history.lock().series(&address, timeline)).await;
     Ok(Json(json!({ "timeline": timeline, "points": points })))
 }
 

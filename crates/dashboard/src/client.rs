@@ -13,7 +13,8 @@ use tls::Dialer;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::Summary;
+use crate::agent::{REPORT_PATH, Report, STATE_PATH};
+use crate::{NodeState, Summary};
 
 /// For requests that a node serves from memory.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
@@ -69,19 +70,43 @@ impl Client {
         Client { dialer, channels }
     }
 
-    /// Asks PD members in order, and prefers one that reaches the leader. Returns its address and its summary.
+    /// Asks PD members in order, and returns the address and the summary of the best one. It prefers a member that reaches the
+    /// leader, and then one that is newer than release 0.2.0, which knows fewer conditions.
     pub async fn summary(&self, members: &[String], timeout: Duration) -> Result<(String, Summary), Error> {
         let (mut best, mut tried) = (Err(Error::unavailable("this process is starting")), BTreeSet::new());
+        let rank = |found: &Result<(String, Summary), Error>| {
+            let (_, summary) = found.as_ref().ok()?;
+            Some((summary.is_current, summary.versions.is_some()))
+        };
         for address in members {
             if !tried.insert(address) {
                 continue;
             }
-            match self.json::<Summary>(address, Summary::PATH, timeout).await {
-                Ok(summary) if summary.is_current => return Ok((address.clone(), summary)),
-                outcome => best = best.or(outcome.map(|summary| (address.clone(), summary))),
+            let found = self.json(address, Summary::PATH, timeout).await;
+            let found = found.map(|summary| (address.clone(), summary));
+            if best.is_err() || rank(&found) > rank(&best) {
+                best = found;
+            }
+            if rank(&best) == Some((true, true)) {
+                break;
             }
         }
         best
+    }
+
+    /// Asks a store or PD member for its present state. An older release counts as ready, and its process ID is zero unless
+    /// the caller has the peer role.
+    pub async fn node_state(&self, address: &str) -> Result<NodeState, Error> {
+        match self.json(address, STATE_PATH, TIMEOUT).await {
+            Err(error) if error.status() == StatusCode::NOT_FOUND => {
+                let report = self.json::<Report>(address, REPORT_PATH, TIMEOUT).await;
+                Ok(NodeState {
+                    process: report.map_or(0, |report| report.process),
+                    ..NodeState::default()
+                })
+            }
+            outcome => outcome,
+        }
     }
 
     pub(crate) async fn json<T: DeserializeOwned>(&self, address: &str, path: &str, timeout: Duration) -> Result<T, Error> {

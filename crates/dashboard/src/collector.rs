@@ -1,6 +1,7 @@
 //! The part that runs in every PD member. It polls all agents, and keeps the cluster's state and history.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,18 +14,28 @@ use pd::Handle;
 use pd_server::health::LatestSurvey;
 use serde::{Deserialize, Serialize};
 use tls::Dialer;
+use tokio::sync::Notify;
 
 use crate::agent::{CLOCK_PATH, REPORT_PATH, Report};
 use crate::client::{self, TIMEOUT};
-use crate::heat::Heat;
+use crate::heat::{Heat, KeyLoad};
 use crate::history::{History, Point};
+use crate::journal::Journal;
+use crate::node_history::NodeHistory;
 use crate::topology::{Reader, Store, Topology};
-use crate::{Client, Error, Health, INTERVAL, STARTUP_INTERVAL, blocking, health};
+use crate::{CRASH_LOOP_CRASHES, Client, Error, Health, INTERVAL, STARTUP_INTERVAL, blocking, health};
 
 /// Followers forward the paths below `/pd/` to the leader.
 pub const TOPOLOGY_PATH: &str = "/pd/api/dashboard/topology";
 /// One failed poll can be a restart or an election. This many in a row are a fault.
 pub const FAILURES_MAX: u32 = 2;
+pub const JOURNAL_PATH: &str = "/dashboard/node/journal";
+/// After a first failure, an extra round follows this soon. An election takes one to two seconds.
+const CONFIRM_AFTER: Duration = Duration::from_secs(2);
+/// A starting member waits this many of its short rounds for a leader before it records events.
+const STARTUP_ROUNDS: u32 = 10;
+/// The journal is saved at least this often, because it counts rounds.
+const SAVE_ROUNDS: u64 = 60;
 
 /// The verdict and the size of the cluster, for gateways and `ferrite ctl status`.
 #[derive(Clone, Serialize, Deserialize)]
@@ -39,6 +50,9 @@ pub struct Summary {
     pub regions: usize,
     /// False for a member that is cut off from the PD leader. Another one may know more.
     pub is_current: bool,
+    /// The latest known version at each address. A collector of release 0.2.0 has none.
+    #[serde(default)]
+    pub versions: Option<BTreeMap<String, String>>,
 }
 
 impl Summary {
@@ -53,6 +67,13 @@ pub struct Member {
     pub is_leader: bool,
 }
 
+impl Member {
+    /// Names the member in a message.
+    pub fn label(&self) -> String {
+        format!("{} ({})", self.name, self.address)
+    }
+}
+
 /// What polling has shown about one address.
 #[derive(Clone, Default)]
 pub struct Node {
@@ -62,6 +83,34 @@ pub struct Node {
     pub report: Option<Report>,
     /// The node's clock is at least this far ahead of the collector's, or behind if negative.
     pub clock_offset_ms: i64,
+    /// Polls in a row at which it was not ready.
+    pub unready_polls: u32,
+    /// When its latest restarts were noticed. Release 0.2.0 does not report its crashes, so these stand in for them.
+    pub restarts_ms: Vec<u64>,
+}
+
+impl Node {
+    /// Returns the node after a successful poll.
+    fn with_report(mut self, report: Option<Report>, clock_offset_ms: i64, time_ms: u64) -> Node {
+        if self
+            .report
+            .zip(report.as_ref())
+            .is_some_and(|(old, new)| old.process != new.process)
+        {
+            self.restarts_ms.push(time_ms);
+            self.restarts_ms
+                .drain(..self.restarts_ms.len().saturating_sub(CRASH_LOOP_CRASHES));
+        }
+        let state = report.as_ref().and_then(|report| report.state.as_ref());
+        let is_ready = state.is_none_or(|state| state.obstacles.is_empty());
+        Node {
+            failures: 0,
+            report,
+            clock_offset_ms,
+            unready_polls: if is_ready { 0 } else { self.unready_polls + 1 },
+            restarts_ms: self.restarts_ms,
+        }
+    }
 }
 
 /// The cluster after one round of polling.
@@ -77,6 +126,7 @@ pub struct Cluster {
     pub is_leader_outdated: bool,
     pub members: Vec<Member>,
     pub nodes: BTreeMap<String, Node>,
+    pub journal: Journal,
 }
 
 impl Cluster {
@@ -103,17 +153,48 @@ impl Cluster {
         })
     }
 
+    /// Returns the address under which [`Cluster::processes`] lists the process at `address`.
+    pub fn process_address<'a>(&'a self, address: &'a str) -> &'a str {
+        let process = |address: &str| Some(self.nodes.get(address)?.report.as_ref()?.process);
+        let first = process(address).and_then(|own| self.addresses().find(|other| process(other) == Some(own)));
+        first.map_or(address, String::as_str)
+    }
+
+    /// The address and the label of each store, and then of each PD member.
+    pub fn labels(&self) -> impl Iterator<Item = (&String, String)> {
+        let stores = self.topology.stores.iter().map(|store| (&store.address, store.label()));
+        stores.chain(self.members.iter().map(|member| (&member.address, member.label())))
+    }
+
+    pub fn health(&self) -> Health {
+        Health::of(health::findings(self), &self.journal)
+    }
+
+    /// Records what has changed since the previous round.
+    pub fn update_journal(&mut self) {
+        let findings = health::findings(self);
+        let mut journal = std::mem::take(&mut self.journal);
+        journal.update(self, &findings);
+        self.journal = journal;
+    }
+
     pub fn summary(&self) -> Summary {
+        let version = |address: &String| Some((address.clone(), self.journal.version(address)?.to_owned()));
         let stores = &self.topology.stores;
         Summary {
-            health: health::assess(self),
+            health: self.health(),
             members: self.members.iter().map(|member| member.address.clone()).collect(),
             members_up: self.members.iter().filter(|member| self.responds(&member.address)).count(),
             stores: stores.iter().map(|store| store.address.clone()).collect(),
             stores_up: stores.iter().filter(|store| self.is_up(store)).count(),
             regions: self.topology.regions,
             is_current: self.leader_failures == 0,
+            versions: Some(self.addresses().filter_map(version).collect()),
         }
+    }
+
+    fn has_unconfirmed_fault(&self) -> bool {
+        self.leader_failures == 1 || self.nodes.values().any(|node| node.failures == 1 || node.unready_polls == 1)
     }
 
     fn set_topology(&mut self, mut topology: Topology) {
@@ -139,40 +220,79 @@ impl Cluster {
 /// A node's unparsed report and its clock offset.
 type Poll = Result<(Bytes, i64), Error>;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Round {
+    Regular,
+    /// Checks whether a failure lasts. It adds nothing to the history.
+    Confirming,
+}
+
 pub struct Collector {
     pub(crate) pd: Handle,
     pub(crate) client: Client,
     pub(crate) reader: Reader,
     pub(crate) history: Mutex<History>,
+    pub(crate) node_history: Mutex<NodeHistory>,
     pub(crate) heat: Mutex<Heat>,
     cluster: Mutex<Arc<Cluster>>,
+    journal_file: PathBuf,
+    journal_changed: Notify,
 }
 
 impl Collector {
-    pub fn new(pd: Handle, dialer: Dialer, survey: LatestSurvey, gc_life_time: Duration) -> Arc<Collector> {
+    /// `dir` is the PD member's directory.
+    pub fn new(pd: Handle, dialer: Dialer, survey: LatestSurvey, gc_life_time: Duration, dir: &Path) -> Arc<Collector> {
         Arc::new(Collector {
             pd,
             client: Client::new(dialer),
-            reader: Reader::new(survey, !gc_life_time.is_zero()),
+            reader: Reader::new(survey, gc_life_time),
             history: Mutex::default(),
+            node_history: Mutex::default(),
             heat: Mutex::default(),
             cluster: Mutex::default(),
+            journal_file: dir.join("events.json"),
+            journal_changed: Notify::new(),
         })
     }
 
     /// Polls until aborted, or until this member is removed.
     pub async fn run(self: Arc<Self>) {
+        let path = self.journal_file.clone();
+        let journal = blocking(move || Journal::load(&path)).await;
+        Arc::make_mut(&mut *self.cluster.lock()).journal = journal;
+        tokio::select! {
+            () = self.collect() => {}
+            () = self.save_journal() => {}
+        }
+    }
+
+    async fn collect(self: &Arc<Self>) {
         let mut pause = STARTUP_INTERVAL;
         while !self.pd.status().removed {
             tokio::time::sleep(pause).await;
-            self.round().await;
+            let cluster = self.round(Round::Regular).await;
+            if cluster.topology.stores.is_empty() {
+                pause = STARTUP_INTERVAL;
+                continue;
+            }
+            if cluster.has_unconfirmed_fault() {
+                tokio::time::sleep(CONFIRM_AFTER).await;
+                self.round(Round::Confirming).await;
+            }
             // Rounds start in the middle of the timeline's slots, so that each slot gets one.
             let interval_ms = INTERVAL.as_millis() as u64;
-            pause = if self.cluster.lock().topology.stores.is_empty() {
-                STARTUP_INTERVAL
-            } else {
-                Duration::from_millis(interval_ms - (WallTime::now().0 + interval_ms / 2) % interval_ms)
-            };
+            pause = Duration::from_millis(interval_ms - (WallTime::now().0 + interval_ms / 2) % interval_ms);
+        }
+    }
+
+    /// Runs apart from the rounds, so that a stalled disk does not stop them.
+    async fn save_journal(&self) {
+        loop {
+            self.journal_changed.notified().await;
+            let (cluster, path) = (self.cluster.lock().clone(), self.journal_file.clone());
+            if let Err(error) = blocking(move || cluster.journal.save(&path)).await {
+                tracing::warn!(path = %self.journal_file.display(), %error, "cannot save the dashboard's events");
+            }
         }
     }
 
@@ -209,9 +329,10 @@ impl Collector {
         members.collect()
     }
 
-    async fn round(self: &Arc<Self>) {
+    async fn round(self: &Arc<Self>, round: Round) -> Arc<Cluster> {
         let mut cluster = Cluster::clone(&self.cluster.lock());
         (cluster.time_ms, cluster.members) = (WallTime::now().0, self.members());
+        let is_starting = cluster.topology.stores.is_empty();
         let topology = self.ask_leader(TOPOLOGY_PATH).await.and_then(|body| client::parse(&body));
         cluster.is_leader_outdated = topology.as_ref().is_err_and(|error| error.status() == 404);
         match topology {
@@ -220,9 +341,32 @@ impl Collector {
         }
         let addresses: Vec<String> = cluster.addresses().cloned().collect();
         self.client.retain(&addresses);
-        let polls = join_all(addresses.iter().map(|address| self.poll(address))).await;
+        let polls = join_all(addresses.iter().map(|address| self.poll(address)));
+        let (polls, (leader, others)) = tokio::join!(polls, self.other_journals());
+        cluster.journal = cluster.journal.best(leader, others, is_starting);
         let collector = self.clone();
-        blocking(move || collector.record(cluster, addresses.into_iter().zip(polls))).await;
+        blocking(move || collector.record(round, cluster, addresses.into_iter().zip(polls))).await
+    }
+
+    /// Returns the journals of the leader and of the remaining members. A follower needs only the leader's, unless that runs
+    /// release 0.2.0.
+    async fn other_journals(&self) -> (Option<Journal>, Vec<Journal>) {
+        let status = self.pd.status();
+        let leader = status.leader.filter(|leader| *leader != status.me);
+        if let Some(leader) = leader.and_then(|leader| status.member(leader)) {
+            match self.journal_of(leader).await {
+                Err(Error::Rejected { .. }) => {}
+                outcome => return (outcome.ok(), Vec::new()),
+            }
+        }
+        let others = status.members.iter().filter(|member| member.id != status.me.0);
+        let journals = join_all(others.map(|member| self.journal_of(member))).await;
+        (None, journals.into_iter().flatten().collect())
+    }
+
+    async fn journal_of(&self, member: &proto::ferrite_pd::Member) -> Result<Journal, Error> {
+        let address = member.client_urls.first().map_or("", |url| strip_scheme(url));
+        self.client.json(address, JOURNAL_PATH, TIMEOUT).await
     }
 
     async fn poll(&self, address: &str) -> Poll {
@@ -234,17 +378,13 @@ impl Collector {
         Ok((report, clock.saturating_sub(nearest)))
     }
 
-    fn record(&self, mut cluster: Cluster, polls: impl Iterator<Item = (String, Poll)>) {
+    fn record(&self, round: Round, mut cluster: Cluster, polls: impl Iterator<Item = (String, Poll)>) -> Arc<Cluster> {
         let mut previous = std::mem::take(&mut cluster.nodes);
         let mut keys = BTreeMap::new();
         for (address, poll) in polls {
             let old = previous.remove(&address).unwrap_or_default();
             let mut node = match poll {
-                Ok((body, clock_offset_ms)) => Node {
-                    failures: 0,
-                    report: client::parse(&body).ok(),
-                    clock_offset_ms,
-                },
+                Ok((body, clock_offset_ms)) => old.with_report(client::parse(&body).ok(), clock_offset_ms, cluster.time_ms),
                 Err(Error::Rejected { .. }) => Node::default(),
                 Err(Error::Unreachable { .. }) => Node {
                     failures: old.failures + 1,
@@ -256,6 +396,24 @@ impl Collector {
             }
             cluster.nodes.insert(address, node);
         }
+        if round == Round::Regular {
+            self.record_history(&cluster, keys.into_values().flatten().collect());
+        }
+        let has_stores = !cluster.topology.stores.is_empty();
+        cluster.journal.rounds += u64::from(has_stores && round == Round::Regular);
+        if has_stores || cluster.leader_failures >= STARTUP_ROUNDS {
+            cluster.update_journal();
+        }
+        let cluster = Arc::new(cluster);
+        let old = std::mem::replace(&mut *self.cluster.lock(), cluster.clone());
+        let (old, new) = (&old.journal, &cluster.journal);
+        if old.events != new.events || old.rounds / SAVE_ROUNDS != new.rounds / SAVE_ROUNDS {
+            self.journal_changed.notify_one();
+        }
+        cluster
+    }
+
+    fn record_history(&self, cluster: &Cluster, keys: Vec<KeyLoad>) {
         let disk_used = cluster.topology.stores.iter().map(|store| store.disk_used).sum();
         let mut point = Point {
             time_ms: cluster.time_ms,
@@ -266,9 +424,7 @@ impl Collector {
             .processes()
             .for_each(|(_, _, report)| point.rates.add(&report.rates, 1.0));
         self.history.lock().push(point);
-        self.heat
-            .lock()
-            .push(cluster.time_ms, &keys.into_values().flatten().collect::<Vec<_>>());
-        *self.cluster.lock() = Arc::new(cluster);
+        self.node_history.lock().push(cluster);
+        self.heat.lock().push(cluster.time_ms, &keys);
     }
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use tls::Dialer;
 
 use crate::client::{self, TIMEOUT};
-use crate::{Client, Error, Health, INTERVAL, STARTUP_INTERVAL, Summary};
+use crate::{Client, Error, Health, INTERVAL, Readiness, STARTUP_INTERVAL, Summary, health};
 
 /// A collector may wait for the PD leader and then for stores.
 const RELAY_TIMEOUT: Duration = TIMEOUT.saturating_mul(3);
@@ -30,7 +30,7 @@ macro_rules! assets {
 
 const ASSETS: &[(&str, &str)] = assets! {
     "icon.svg" "style.css" "app.mjs" "api.mjs" "chart.mjs" "dom.mjs" "format.mjs"
-    "activity.mjs" "heat.mjs" "nodes.mjs" "overview.mjs" "profile.mjs" "regions.mjs"
+    "activity.mjs" "events.mjs" "heat.mjs" "node.mjs" "nodes.mjs" "overview.mjs" "profile.mjs" "regions.mjs"
 };
 
 /// Who can reach the status port.
@@ -47,6 +47,8 @@ pub struct Gateway {
     audience: Audience,
     /// The configured PD addresses. They may be names that outlive the members.
     seeds: Mutex<Vec<String>>,
+    /// The advertised addresses of this process's stores and PD members.
+    local: Mutex<Vec<String>>,
     /// The collector in use, and its latest summary.
     latest: Mutex<Option<(String, Summary)>>,
     /// Why the last refresh reached no collector.
@@ -54,14 +56,21 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Follows the cluster until the gateway is dropped. Call it on the runtime.
-    pub fn start(dialer: Dialer, audience: Audience) -> Arc<Gateway> {
+    /// Follows the cluster and exports its health as metrics, until the gateway is dropped. Call it on the runtime.
+    pub fn start(dialer: Dialer, audience: Audience, readiness: Arc<Readiness>) -> Arc<Gateway> {
         let gateway = Arc::new(Gateway {
             client: Client::new(dialer),
             audience,
             seeds: Mutex::default(),
+            local: Mutex::default(),
             latest: Mutex::default(),
             failure: Mutex::default(),
+        });
+        let weak = Arc::downgrade(&gateway);
+        base::metrics::on_gather(move || {
+            let Some(gateway) = weak.upgrade() else { return false };
+            health::metrics::export(gateway.health().as_ref(), readiness.is_ready(), &gateway.local.lock());
+            true
         });
         let weak = Arc::downgrade(&gateway);
         tokio::spawn(async move {
@@ -79,6 +88,11 @@ impl Gateway {
 
     pub fn add_pd(&self, address: &str) {
         self.seeds.lock().push(net::addr::strip_scheme(address).to_owned());
+    }
+
+    /// Registers the advertised address of a store or PD member of this process.
+    pub fn add_local(&self, address: &str) {
+        self.local.lock().push(address.to_owned());
     }
 
     /// The latest verdict, or `None` until a collector has responded for the first time. It never waits.

@@ -1,21 +1,30 @@
-//! The health verdict: a pure function of what a collector has seen.
+//! The health model, from which `ferrite ctl status`, `/ready`, the dashboard and the alerts derive.
+//!
+//! ```text
+//! Readiness ─> /ready
+//!     │ reported by the agent
+//!     v
+//! Cluster ─ checks ─> Findings ─> Health ─> ctl status, /status, the page
+//!                        │           └────> ferrite_health_condition ─> docs/alerts.yml
+//!                        └─> Journal ─> events, and since when a condition holds
+//! ```
+//!
+//! To add a condition, add a row to `condition.rs`, a check to `checks.rs`, a rule to `docs/alerts.yml` and a row to
+//! `docs/how-to/monitor.md`. The tests fail until all four agree. Messages must not contain keys.
 
+mod checks;
+mod condition;
+pub(crate) mod metrics;
+pub(crate) mod readiness;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use serde::{Deserialize, Serialize};
 
-use self::Severity::{Critical, Notice, Warning};
-use crate::collector::{Cluster, FAILURES_MAX};
-use crate::sampler::Gauges;
-use crate::topology::Store;
+pub(crate) use self::checks::findings;
+pub use self::condition::Condition;
+use crate::journal::Journal;
 
-/// Matches the alert rules. PD starts to move replicas away at 15%.
-const DISK_FREE_SHARE_MIN: f64 = 0.2;
-const CLOCK_OFFSET_MS_MAX: u64 = 1000;
-const CERTIFICATE_SECONDS_MIN: u64 = 30 * 24 * 3600;
-/// Seconds of write stalls per second.
-const STALL_SHARE_MAX: f64 = 0.1;
 /// A reason names this many nodes, and counts the rest.
 const NAMES_MAX: usize = 5;
 
@@ -41,13 +50,14 @@ pub enum Severity {
 impl Severity {
     pub fn name(self) -> &'static str {
         match self {
-            Critical => "critical",
-            Warning => "warning",
-            Notice => "notice",
+            Severity::Critical => "critical",
+            Severity::Warning => "warning",
+            Severity::Notice => "notice",
         }
     }
 }
 
+/// A condition that holds, for all the nodes that it affects.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Reason {
     pub severity: Severity,
@@ -55,6 +65,39 @@ pub struct Reason {
     pub code: String,
     pub message: String,
     pub action: String,
+    /// The addresses of the affected nodes. Release 0.2.0 lists none.
+    #[serde(default)]
+    pub nodes: Vec<String>,
+    /// When it was first observed, in milliseconds since the Unix epoch.
+    #[serde(default)]
+    pub since_ms: Option<u64>,
+}
+
+impl Reason {
+    pub fn is(&self, condition: Condition) -> bool {
+        self.code == condition.code() && self.severity == condition.severity()
+    }
+
+    /// Merges findings of one condition.
+    fn of(findings: &[Finding], journal: &Journal) -> Reason {
+        let first = &findings[0];
+        let mut message = first.message();
+        for finding in findings.iter().take(NAMES_MAX).skip(1) {
+            message = format!("{message}, {}", finding.text);
+        }
+        if findings.len() > NAMES_MAX {
+            message = format!("{message} and {} more", findings.len() - NAMES_MAX);
+        }
+        let since = |finding: &Finding| journal.since_ms(finding.condition, finding.node.as_deref());
+        Reason {
+            severity: first.condition.severity(),
+            code: first.condition.code().to_owned(),
+            message,
+            action: first.action.clone().unwrap_or_else(|| first.condition.action().to_owned()),
+            nodes: findings.iter().filter_map(|finding| finding.node.clone()).collect(),
+            since_ms: findings.iter().filter_map(since).min(),
+        }
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -65,259 +108,75 @@ pub struct Health {
 }
 
 impl Health {
-    /// The verdict of a node that reaches no PD member.
+    pub(crate) fn of(mut findings: Vec<Finding>, journal: &Journal) -> Health {
+        findings.sort_by_key(|finding| finding.condition);
+        let groups = findings.chunk_by(|a, b| a.condition == b.condition && a.node.is_some() && b.node.is_some());
+        let reasons: Vec<_> = groups.map(|group| Reason::of(group, journal)).collect();
+        let verdict = match reasons.first().map(|reason| reason.severity) {
+            Some(Severity::Critical) => Verdict::Critical,
+            Some(Severity::Warning) => Verdict::Degraded,
+            Some(Severity::Notice) | None => Verdict::Healthy,
+        };
+        Health { verdict, reasons }
+    }
+
+    /// The health as seen by a node that reaches no PD member.
     pub(crate) fn without_pd(error: &crate::Error) -> Health {
-        let mut reasons = Reasons::default();
-        match error.status().as_u16() {
-            404 => reasons.add_upgrade(),
-            _ => reasons.add(
-                Critical,
-                "pd_unreachable",
-                format!("No PD member is available: {error}"),
-                START_PD,
-            ),
-        }
-        reasons.conclude()
-    }
-}
-
-const START_PD: &str = "Start a majority of the PD members, and check the network.";
-
-#[derive(Default)]
-struct Reasons(Vec<Reason>);
-
-impl Reasons {
-    fn add(&mut self, severity: Severity, code: &str, message: impl Into<String>, action: &str) {
-        self.0.push(Reason {
-            severity,
-            code: code.to_owned(),
-            message: message.into(),
-            action: action.to_owned(),
-        });
-    }
-
-    /// Adds one reason for all of `nodes`, unless there are none.
-    fn add_nodes(&mut self, severity: Severity, code: &str, problem: &str, nodes: Vec<String>, action: &str) {
-        let names = match nodes.len() {
-            0 => return,
-            1..=NAMES_MAX => nodes.join(", "),
-            count => format!("{} and {} more", nodes[..NAMES_MAX].join(", "), count - NAMES_MAX),
+        let finding = match error.status().as_u16() {
+            404 => Finding::new(Condition::PdOutdated),
+            _ => Finding::with_detail(Condition::PdUnreachable, error),
         };
-        self.add(severity, code, format!("{problem}: {names}"), action);
+        Health::of(vec![finding], &Journal::default())
     }
 
-    fn add_upgrade(&mut self) {
-        self.add(
-            Warning,
-            "pd_outdated",
-            "PD runs a release that does not report the cluster's health",
-            "Finish the upgrade.",
-        );
+    /// Returns true if the store or PD member at `address` is down.
+    pub fn is_down(&self, address: &str) -> bool {
+        let codes = [Condition::StoreDown, Condition::PdMemberDown].map(Condition::code);
+        let down = self.reasons.iter().filter(|reason| codes.contains(&reason.code.as_str()));
+        down.flat_map(|reason| &reason.nodes).any(|node| node == address)
+    }
+}
+
+/// One occurrence of a condition.
+pub(crate) struct Finding {
+    pub condition: Condition,
+    /// The address of the affected node, if there is one.
+    pub node: Option<String>,
+    /// With a node: its name and details, which follow the condition's title. Otherwise the whole message.
+    pub text: String,
+    /// Replaces the condition's action.
+    pub action: Option<String>,
+}
+
+impl Finding {
+    pub fn new(condition: Condition) -> Finding {
+        Finding::with_message(condition, condition.title().to_owned())
     }
 
-    fn conclude(mut self) -> Health {
-        self.0.sort_by_key(|reason| reason.severity);
-        let verdict = match self.0.first().map(|reason| reason.severity) {
-            Some(Critical) => Verdict::Critical,
-            Some(Warning) => Verdict::Degraded,
-            Some(Notice) | None => Verdict::Healthy,
-        };
-        Health {
-            verdict,
-            reasons: self.0,
+    pub fn with_detail(condition: Condition, detail: impl std::fmt::Display) -> Finding {
+        Finding::with_message(condition, format!("{}: {detail}", condition.title()))
+    }
+
+    pub fn with_message(condition: Condition, text: String) -> Finding {
+        Finding {
+            condition,
+            node: None,
+            text,
+            action: None,
         }
     }
-}
 
-pub fn assess(cluster: &Cluster) -> Health {
-    let mut reasons = Reasons::default();
-    for check in [
-        check_pd,
-        check_stores,
-        check_corruption,
-        check_regions,
-        check_clocks_and_certificates,
-    ] {
-        check(cluster, &mut reasons);
-    }
-    reasons.0.extend(cluster.topology.jobs.reasons());
-    reasons.conclude()
-}
-
-fn check_pd(cluster: &Cluster, reasons: &mut Reasons) {
-    let has_stores = !cluster.topology.stores.is_empty();
-    if cluster.is_leader_outdated {
-        reasons.add_upgrade();
-    } else if cluster.leader_failures >= if has_stores { FAILURES_MAX } else { 1 } {
-        reasons.add(
-            Critical,
-            "pd_no_leader",
-            "PD has no leader, so no transaction can start",
-            START_PD,
-        );
-    } else if !has_stores {
-        reasons.add(
-            Critical,
-            "no_stores",
-            "The cluster has no stores",
-            "Start one with `ferrite server --join`.",
-        );
-    }
-    let down = cluster.members.iter().filter(|member| !cluster.responds(&member.address));
-    let down = down.map(|member| format!("{} ({})", member.name, member.address));
-    reasons.add_nodes(
-        Warning,
-        "pd_member_down",
-        "PD member down",
-        down.collect(),
-        "Start or replace it.",
-    );
-    if let Some(stall) = &cluster.topology.gc_stall {
-        reasons.add(
-            Warning,
-            "gc_stalled",
-            stall,
-            "Old versions accumulate. Check the PD leader's log.",
-        );
-    }
-}
-
-fn check_stores(cluster: &Cluster, reasons: &mut Reasons) {
-    let stores = |has_problem: &dyn Fn(&Store) -> bool| -> Vec<String> {
-        let matching = cluster.topology.stores.iter().filter(|store| has_problem(store));
-        matching
-            .map(|store| format!("store {} ({})", store.id, store.address))
-            .collect()
-    };
-    let down = stores(&|store| !cluster.is_up(store));
-    let severity = if down.len() == cluster.topology.stores.len() {
-        Critical
-    } else {
-        Warning
-    };
-    let action = "Start it, or remove it with `ferrite ctl store remove`.";
-    reasons.add_nodes(severity, "store_down", "Store down", down, action);
-
-    let is_full = |store: &Store| {
-        cluster
-            .report(&store.address)
-            .is_some_and(|report| report.gauges.is_disk_full)
-    };
-    let is_low =
-        |store: &Store| (store.disk_free as f64) < DISK_FREE_SHARE_MIN * (store.disk_free as f64 + store.disk_used as f64);
-    let action = "Free up space, enlarge the disk or add a store.";
-    reasons.add_nodes(Critical, "disk_full", "Disk full", stores(&is_full), action);
-    let low = stores(&|store| is_low(store) && !is_full(store));
-    reasons.add_nodes(Warning, "disk_low", "Less than 20% of the disk is free", low, action);
-
-    let stalled = stores(&|store| {
-        cluster
-            .report(&store.address)
-            .is_some_and(|report| report.rates.stall_seconds > STALL_SHARE_MAX)
-    });
-    reasons.add_nodes(
-        Warning,
-        "write_stall",
-        "Writes outpace compaction",
-        stalled,
-        "Check the disk, or add stores.",
-    );
-}
-
-fn check_corruption(cluster: &Cluster, reasons: &mut Reasons) {
-    let stores = |has_problem: fn(&Gauges) -> bool| -> Vec<String> {
-        let matches = |store: &&Store| {
-            cluster
-                .report(&store.address)
-                .is_some_and(|report| has_problem(&report.gauges))
-        };
-        let matching = cluster.topology.stores.iter().filter(matches);
-        matching
-            .map(|store| format!("store {} ({})", store.id, store.address))
-            .collect()
-    };
-    let corrupt = stores(|gauges| gauges.corrupt_replicas > 0);
-    let severity = if corrupt.len() == cluster.topology.stores.len() {
-        Critical
-    } else {
-        Warning
-    };
-    let action = "They are rebuilt from good replicas. If this persists, start the stores that are down, or restore a backup.";
-    reasons.add_nodes(severity, "corrupt_replicas", "Corrupt replicas", corrupt, action);
-
-    let corrupt = stores(|gauges| gauges.has_corrupt_metadata);
-    let action = "Replace the store. Its next start may fail.";
-    reasons.add_nodes(Warning, "corrupt_metadata", "Corrupt store metadata", corrupt, action);
-
-    let repaired = stores(|gauges| gauges.corrupt_blocks > 0 && gauges.corrupt_replicas == 0 && !gauges.has_corrupt_metadata);
-    let action = "Check the disk, and replace it if this repeats.";
-    reasons.add_nodes(Notice, "corruption_repaired", "Corruption was repaired", repaired, action);
-}
-
-fn check_regions(cluster: &Cluster, reasons: &mut Reasons) {
-    let regions = |count| {
-        if count == 1 {
-            "1 region has".to_owned()
-        } else {
-            format!("{count} regions have")
-        }
-    };
-    let (topology, action) = (&cluster.topology, "See `ferrite ctl rule check`.");
-    if topology.regions_down > 0 {
-        reasons.add(
-            Critical,
-            "regions_unavailable",
-            regions(topology.regions_down) + " no quorum",
-            action,
-        );
-    }
-    if topology.stores.len() == 1 {
-        reasons.add(
-            Notice,
-            "single_store",
-            "The data is on a single store",
-            "Add two more to tolerate a failure.",
-        );
-    } else if topology.regions_lacking > 0 {
-        let message = regions(topology.regions_lacking) + " a missing or lagging replica";
-        reasons.add(Warning, "regions_under_replicated", message, action);
-    }
-}
-
-fn check_clocks_and_certificates(cluster: &Cluster, reasons: &mut Reasons) {
-    // The collector's own clock may be the wrong one.
-    let mut offsets: Vec<i64> = cluster.processes().map(|(_, node, _)| node.clock_offset_ms).collect();
-    offsets.sort_unstable();
-    let median = offsets.get(offsets.len() / 2).copied().unwrap_or_default();
-    let [mut skewed, mut expiring, mut expired]: [Vec<String>; 3] = Default::default();
-    for (address, node, report) in cluster.processes() {
-        let offset_ms = node.clock_offset_ms.saturating_sub(median);
-        if offset_ms.unsigned_abs() > CLOCK_OFFSET_MS_MAX {
-            skewed.push(format!("{address} ({:+.1} s)", offset_ms as f64 / 1000.0));
-        } else if report.gauges.tso_ahead_seconds > 0 {
-            skewed.push(format!(
-                "{address} ({} s behind its timestamps)",
-                report.gauges.tso_ahead_seconds
-            ));
-        }
-        match report
-            .gauges
-            .certificate_expiry
-            .map(|expiry| expiry.saturating_sub(cluster.time_ms / 1000))
-        {
-            Some(0) => expired.push(address.clone()),
-            Some(left @ ..CERTIFICATE_SECONDS_MIN) => expiring.push(format!("{address} (in {:.1} days)", left as f64 / 86_400.0)),
-            _ => {}
+    pub fn on_node(condition: Condition, address: &str, text: String) -> Finding {
+        Finding {
+            node: Some(address.to_owned()),
+            ..Finding::with_message(condition, text)
         }
     }
-    reasons.add_nodes(
-        Warning,
-        "clock_skew",
-        "Clock skew",
-        skewed,
-        "Check NTP. TTLs and GC depend on the clocks.",
-    );
-    let action = "Replace the files. The process reloads them.";
-    reasons.add_nodes(Critical, "certificate_expired", "Certificate expired", expired, action);
-    reasons.add_nodes(Warning, "certificate_expiring", "Certificate expires soon", expiring, action);
+
+    pub fn message(&self) -> String {
+        match self.node {
+            Some(_) => format!("{}: {}", self.condition.title(), self.text),
+            None => self.text.clone(),
+        }
+    }
 }

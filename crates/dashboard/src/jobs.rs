@@ -4,7 +4,7 @@ use base::Ts;
 use proto::jobs::Jobs;
 use serde::{Deserialize, Serialize};
 
-use crate::{Reason, Severity};
+use crate::health::{Condition, Finding};
 
 /// Of the running and of the unfinished jobs, each.
 const JOBS_MAX: usize = 10;
@@ -40,20 +40,18 @@ impl JobsView {
         }
     }
 
-    /// The jobs' part of the health verdict.
-    pub fn reasons(&self) -> impl Iterator<Item = Reason> {
-        let unfinished = self.unfinished.iter().map(|Job { id, kind }| Reason {
-            severity: Severity::Warning,
-            code: "job_unfinished".to_owned(),
-            message: format!("A {kind} job is unfinished, so its keys are only partly written"),
-            action: format!("Repeat its command, or run `ferrite ctl job forget {id}`. See `ferrite ctl job`."),
+    /// The jobs' part of the health model.
+    pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
+        let unfinished = self.unfinished.iter().map(|Job { id, kind }| {
+            let message = format!("A {kind} job is unfinished, so its keys are only partly written");
+            let action = format!("Repeat its command, or run `ferrite ctl job forget {id}`. See `ferrite ctl job`.");
+            Finding {
+                action: Some(action),
+                ..Finding::with_message(Condition::JobUnfinished, message)
+            }
         });
         let writing = self.running.iter().filter(|job| job.kind != proto::jobs::BACKUP);
-        unfinished.chain(writing.map(|Job { kind, .. }| Reason {
-            severity: Severity::Notice,
-            code: "job_running".to_owned(),
-            message: format!("A {kind} job is running"),
-            action: "Keep clients away from its keys. See `ferrite ctl job`.".to_owned(),
-        }))
+        let running = |job: &Job| Finding::with_message(Condition::JobRunning, format!("A {} job is running", job.kind));
+        unfinished.chain(writing.map(running))
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster's web dashboard, and the health verdict that `ferrite ctl status` prints.
+//! The cluster's web dashboard, and the health model behind it, `ferrite ctl status`, `/ready` and the alerts.
 //!
 //! ```text
 //! browser ─> Gateway ─────────> Collector ──────────────> Agent
@@ -21,7 +21,9 @@ mod health;
 mod heat;
 mod history;
 mod jobs;
+mod journal;
 mod keys;
+mod node_history;
 mod regions;
 mod sampler;
 mod topology;
@@ -36,7 +38,8 @@ pub use agent::{Agent, LocalStore};
 pub use client::{Client, Error};
 pub use collector::{Collector, Summary};
 pub use gateway::{Audience, Gateway};
-pub use health::{Health, Reason, Severity, Verdict};
+pub use health::readiness::{CRASH_LOOP_CRASHES, NodeState, Obstacle, Readiness};
+pub use health::{Condition, Health, Reason, Severity, Verdict};
 
 /// How often agents sample and collectors poll.
 const INTERVAL: Duration = Duration::from_secs(5);

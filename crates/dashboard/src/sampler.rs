@@ -62,10 +62,15 @@ pub struct Counters {
     pub reads: Histogram,
     pub writes: Histogram,
     pub log_writes: Histogram,
+    pub timestamps: Histogram,
     pub region_errors: f64,
     pub key_errors: f64,
     pub other_errors: f64,
     pub stall_seconds: f64,
+    pub cpu_seconds: f64,
+    /// Of the block cache.
+    pub cache_hits: f64,
+    pub cache_misses: f64,
 }
 
 impl Counters {
@@ -73,10 +78,14 @@ impl Counters {
         self.reads.add(&other.reads, factor);
         self.writes.add(&other.writes, factor);
         self.log_writes.add(&other.log_writes, factor);
+        self.timestamps.add(&other.timestamps, factor);
         self.region_errors += other.region_errors * factor;
         self.key_errors += other.key_errors * factor;
         self.other_errors += other.other_errors * factor;
         self.stall_seconds += other.stall_seconds * factor;
+        self.cpu_seconds += other.cpu_seconds * factor;
+        self.cache_hits += other.cache_hits * factor;
+        self.cache_misses += other.cache_misses * factor;
     }
 
     pub fn rates_since(&self, earlier: &Counters, elapsed: Duration) -> Counters {
@@ -97,7 +106,11 @@ pub struct Gauges {
     pub corrupt_blocks: u64,
     /// Seconds since the Unix epoch. `None` without TLS.
     pub certificate_expiry: Option<u64>,
+    pub ca_expiry: Option<u64>,
     pub tso_ahead_seconds: u64,
+    pub memory_bytes: Option<u64>,
+    pub open_files: Option<u64>,
+    pub compaction_backlog_bytes: Option<u64>,
 }
 
 /// Returns the totals since the process started, and the current gauges.
@@ -125,6 +138,19 @@ pub fn read(families: &[MetricFamily]) -> (Counters, Gauges) {
                     gauges.certificate_expiry = Some(level as u64)
                 }
                 "ferrite_pd_tso_ahead_seconds" => gauges.tso_ahead_seconds = level as u64,
+                "ferrite_server_ca_end_timestamp_seconds" if level > 0.0 => gauges.ca_expiry = Some(level as u64),
+                "ferrite_pd_tso_seconds" => counters.timestamps.add_metric(metric),
+                "ferrite_engine_cache_lookups_total" if label == "block" => {
+                    if metric.get_label().iter().any(|label| label.get_value() == "hit") {
+                        counters.cache_hits += count
+                    } else {
+                        counters.cache_misses += count
+                    }
+                }
+                "ferrite_engine_compaction_backlog_bytes" => *gauges.compaction_backlog_bytes.get_or_insert(0) += level as u64,
+                "process_cpu_seconds_total" => counters.cpu_seconds = count,
+                "process_resident_memory_bytes" => gauges.memory_bytes = Some(level as u64),
+                "process_open_fds" => gauges.open_files = Some(level as u64),
                 _ => {}
             }
         }

@@ -3,24 +3,31 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::{MonoTime, Ts};
-use parking_lot::Mutex;
-use pd::gc::{GcStates, Scope};
+use base::Ts;
+use pd::gc::{Gc, GcStates, Scope};
+use pd::rules::RuleSet;
+use pd::schedule::config::Scheduling;
 use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, StoreView};
 use pd_server::health::{Faults, LatestSurvey};
 use pd_server::peers::convert;
 use pd_server::service::{ask, gc_states};
-use proto::metapb::StoreState;
+use proto::metapb::{self, StoreState};
 use serde::{Deserialize, Serialize};
 
 use crate::heat::evenly;
 use crate::jobs::JobsView;
-use crate::keys;
+use crate::journal::Progress;
+use crate::{blocking, keys};
 
 const OPERATORS_MAX: usize = 100;
 const BOUNDARIES_MAX: usize = 32;
+const SAFE_POINTS_MAX: usize = 20;
+const SHORTFALLS_MAX: usize = 5;
 /// GC is stalled if a safe point has not advanced for this long. The GC driver advances it at least once an hour.
 const GC_STALL: Duration = Duration::from_secs(90 * 60);
+/// With a short `pd.gc-life-time`, GC is stalled after this many life times already, but not before [`GC_STALL_MIN`].
+const GC_STALL_LIFE_TIMES: u32 = 10;
+const GC_STALL_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -36,9 +43,38 @@ pub struct Topology {
     pub operator_count: usize,
     /// The oldest ones.
     pub operators: Vec<Operator>,
-    /// Describes a GC safe point that does not advance.
-    pub gc_stall: Option<String>,
+    /// The oldest GC safe points that should be advancing.
+    pub safe_points: Vec<SafePoint>,
+    /// Describes the placement rules for which there are too few stores.
+    pub shortfalls: Vec<String>,
     pub jobs: JobsView,
+}
+
+impl Topology {
+    /// The values that should keep changing.
+    pub fn progress(&self) -> impl Iterator<Item = Progress> {
+        let draining = self.stores.iter().filter(|store| store.is_being_removed);
+        draining
+            .map(Store::drain_progress)
+            .chain(self.safe_points.iter().map(SafePoint::progress))
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SafePoint {
+    pub keyspace: Scope,
+    pub ts: u64,
+    /// GC is stalled if it does not advance for this long.
+    pub stall_seconds: u64,
+    /// What would be the reason for that.
+    pub cause: String,
+}
+
+impl SafePoint {
+    pub fn progress(&self) -> Progress {
+        Progress(format!("gc {:?}", self.keyspace), self.ts)
+    }
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -54,6 +90,22 @@ pub struct Store {
     pub leaders: u64,
     pub disk_used: u64,
     pub disk_free: u64,
+    /// Why the other stores cannot take its replicas, if it is being removed.
+    pub drain_obstacle: Option<String>,
+}
+
+impl Store {
+    /// Names the store in a message.
+    pub fn label(&self) -> String {
+        match self.address.as_str() {
+            "" => format!("store {} (address unknown)", self.id),
+            address => format!("store {} ({address})", self.id),
+        }
+    }
+
+    pub fn drain_progress(&self) -> Progress {
+        Progress(format!("drain {}", self.id), self.regions)
+    }
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -76,19 +128,13 @@ pub struct Operator {
 /// Reads the topology from the local PD member.
 pub struct Reader {
     survey: LatestSurvey,
-    /// Whether PD advances safe points by their age.
-    is_gc_automatic: bool,
-    /// The safe points that should be advancing, and since when they have had their value.
-    safe_points: Mutex<BTreeMap<Scope, (Ts, MonoTime)>>,
+    /// Zero if only clients advance safe points.
+    gc_life_time: Duration,
 }
 
 impl Reader {
-    pub fn new(survey: LatestSurvey, is_gc_automatic: bool) -> Reader {
-        Reader {
-            survey,
-            is_gc_automatic,
-            safe_points: Mutex::default(),
-        }
+    pub fn new(survey: LatestSurvey, gc_life_time: Duration) -> Reader {
+        Reader { survey, gc_life_time }
     }
 
     /// Fails on a follower.
@@ -101,7 +147,15 @@ impl Reader {
         };
         let mut operators = convert::operators(ask(pd, ClusterRequest::Operators).await?).operators;
         operators.sort_by_key(|operator| std::cmp::Reverse(operator.age_seconds));
-        let gc_stall = self.gc_stall(&gc_states(pd).await?, MonoTime::now());
+        let scheduling = convert::scheduling(ask(pd, ClusterRequest::Scheduling).await?).scheduling;
+        let Reply::MaxPeerCount(replicas) = ask(pd, ClusterRequest::MaxPeerCount).await? else {
+            unreachable!("unexpected reply type");
+        };
+        let (stores, shortfalls) = blocking(move || {
+            let rules = Scheduling::from_record(scheduling.unwrap_or_default()).rules(replicas);
+            check_capacity(stores, &rules)
+        })
+        .await;
         let survey = self.survey.lock().clone();
         let [down, lacking] =
             [survey.down, survey.lacking].map(|faults| if faults.is_lasting { faults } else { Faults::default() });
@@ -114,12 +168,8 @@ impl Reader {
             age_seconds: operator.age_seconds,
         });
         Ok(Topology {
-            regions: stores.iter().map(|view| view.load.leaders as usize).sum(),
-            stores: stores
-                .into_iter()
-                .filter(|view| view.store.state() != StoreState::Tombstone)
-                .map(store)
-                .collect(),
+            regions: stores.iter().map(|store| store.leaders as usize).sum(),
+            stores,
             regions_down: down.count,
             regions_lacking: lacking.count,
             faults: down
@@ -131,52 +181,72 @@ impl Reader {
             boundaries: evenly(survey.boundaries, BOUNDARIES_MAX).iter().map(hex::encode).collect(),
             operator_count,
             operators: operators.collect(),
-            gc_stall,
+            safe_points: self.due_safe_points(&gc_states(pd).await?),
+            shortfalls,
             jobs: JobsView::of(&pd_server::jobs::read(pd).await?),
         })
     }
 
-    fn gc_stall(&self, states: &GcStates, now: MonoTime) -> Option<String> {
-        let mut known = self.safe_points.lock();
-        let due = states
-            .scopes()
-            .filter(|(_, gc)| self.is_gc_automatic || gc.gc_safe_point < gc.txn_safe_point);
-        let current = due.map(|(scope, gc)| {
-            let unchanged = known.get(&scope).filter(|(safe_point, _)| *safe_point == gc.gc_safe_point);
-            (scope, unchanged.copied().unwrap_or((gc.gc_safe_point, now)))
-        });
-        *known = current.collect();
-        let (scope, (_, since)) = known.iter().find(|(_, (_, since))| now.since(*since) >= GC_STALL)?;
-        let gc = states.of(*scope);
-        let cause = match gc.live_pins(states.now_seconds).find(|pin| Ts(pin.ts) <= gc.txn_safe_point) {
-            _ if gc.gc_safe_point < gc.txn_safe_point => "old locks cannot be resolved".to_owned(),
-            Some(pin) => format!("the barrier {:?} holds it", pin.name),
-            None if gc.client_until_seconds.is_some() => "the client that runs GC does not advance it".to_owned(),
-            None => "a long transaction or a global barrier may hold it".to_owned(),
+    fn due_safe_points(&self, states: &GcStates) -> Vec<SafePoint> {
+        let is_automatic = !self.gc_life_time.is_zero();
+        let is_due = |(_, gc): &(Scope, &Gc)| is_automatic || gc.gc_safe_point < gc.txn_safe_point;
+        let mut due: Vec<_> = states.scopes().filter(is_due).collect();
+        due.sort_by_key(|(_, gc)| gc.gc_safe_point);
+        let describe = |(keyspace, gc): (Scope, &Gc)| {
+            let stall = if is_automatic && gc.client_until_seconds.is_none() {
+                self.gc_life_time
+                    .saturating_mul(GC_STALL_LIFE_TIMES)
+                    .clamp(GC_STALL_MIN, GC_STALL)
+            } else {
+                GC_STALL
+            };
+            let cause = match gc.live_pins(states.now_seconds).find(|pin| Ts(pin.ts) <= gc.txn_safe_point) {
+                _ if gc.gc_safe_point < gc.txn_safe_point => "old locks cannot be resolved".to_owned(),
+                Some(pin) => format!("the barrier {:?} holds it", pin.name),
+                None if gc.client_until_seconds.is_some() => "the client that runs GC does not advance it".to_owned(),
+                None => "a long transaction or a global barrier may hold it".to_owned(),
+            };
+            SafePoint {
+                keyspace,
+                ts: gc.gc_safe_point.0,
+                stall_seconds: stall.as_secs(),
+                cause,
+            }
         };
-        let (scope, minutes) = (
-            scope.map(|id| format!(" of keyspace {id}")).unwrap_or_default(),
-            now.since(*since).as_secs() / 60,
-        );
-        Some(format!(
-            "The GC safe point{scope} has not advanced for {minutes} minutes: {cause}"
-        ))
+        due.into_iter().take(SAFE_POINTS_MAX).map(describe).collect()
     }
 }
 
-fn store(view: StoreView) -> Store {
-    let stats = view.stats.unwrap_or_default();
-    Store {
-        id: view.store.id,
-        is_silent: view.liveness != Liveness::Up,
-        is_being_removed: view.store.state() == StoreState::Offline,
-        address: view.store.address,
-        labels: view.store.labels.into_iter().map(|label| (label.key, label.value)).collect(),
-        regions: view.load.regions,
-        leaders: view.load.leaders,
-        disk_used: stats.used_size,
-        disk_free: stats.available,
-    }
+/// Returns the stores that have not been removed, and describes the rules that they cannot satisfy even if all are up.
+fn check_capacity(mut views: Vec<StoreView>, rules: &RuleSet) -> (Vec<Store>, Vec<String>) {
+    views.retain(|view| view.store.state() != StoreState::Tombstone);
+    let all: Vec<&metapb::Store> = views.iter().map(|view| &view.store).collect();
+    let mut shortfalls = rules.shortfalls(&all);
+    // A single store is a valid setup, although the default rule asks for three.
+    shortfalls.retain(|shortfall| all.len() > 1 || shortfall.available == 0);
+    let is_target = |view: &&StoreView| view.store.state() == StoreState::Up && view.liveness == Liveness::Up;
+    let targets: Vec<_> = views.iter().filter(is_target).map(|view| &view.store).collect();
+    let stores = views.iter().map(|view| {
+        let is_being_removed = view.store.state() == StoreState::Offline;
+        let shortfall = is_being_removed
+            .then(|| rules.shortfall_without(&view.store, &targets))
+            .flatten();
+        let labels = view.store.labels.iter();
+        Store {
+            id: view.store.id,
+            address: view.store.address.clone(),
+            labels: labels.map(|label| (label.key.clone(), label.value.clone())).collect(),
+            is_silent: view.liveness != Liveness::Up,
+            is_being_removed,
+            regions: view.load.regions,
+            leaders: view.load.leaders,
+            disk_used: view.stats.as_ref().map_or(0, |stats| stats.used_size),
+            disk_free: view.stats.as_ref().map_or(0, |stats| stats.available),
+            drain_obstacle: shortfall.map(|shortfall| format!("without it, {shortfall}")),
+        }
+    });
+    let shortfalls = shortfalls.iter().take(SHORTFALLS_MAX).map(ToString::to_string);
+    (stores.collect(), shortfalls.collect())
 }
 
 /// Keys stay out of the message, so that the gateway can hide them.
@@ -197,34 +267,55 @@ fn region_fault(region: u64, fault: &Fault) -> RegionFault {
 
 #[cfg(test)]
 mod tests {
-    use pd::gc::Gc;
     use proto::ferrite_pd::Pin;
 
     use super::*;
 
     #[test]
-    fn gc_is_stalled_while_a_due_safe_point_does_not_advance() {
-        let states = |safe_point| {
-            let pin = Pin {
-                name: "backup".into(),
-                ts: 5,
-                ..Pin::default()
-            };
-            let shared = Gc::new(Ts(safe_point), Ts(safe_point), None, vec![pin]);
-            GcStates {
-                shared,
-                keyspaces: BTreeMap::new(),
-                now_seconds: 0,
-                tso_bound_ms: 0,
-                last_gap: None,
-            }
+    fn only_automatic_gc_must_advance_and_a_short_life_time_stalls_sooner() {
+        let pin = Pin {
+            name: "backup".into(),
+            ts: 5,
+            ..Pin::default()
         };
-        for is_automatic in [true, false] {
-            let (reader, start) = (Reader::new(LatestSurvey::default(), is_automatic), MonoTime(1));
-            assert_eq!(reader.gc_stall(&states(5), start), None);
-            let stall = reader.gc_stall(&states(5), start + GC_STALL);
-            assert_eq!(stall.map(|text| text.contains("backup")), is_automatic.then_some(true));
-            assert_eq!(reader.gc_stall(&states(6), start + GC_STALL * 2), None);
-        }
+        let states = GcStates {
+            shared: Gc::new(Ts(5), Ts(5), None, vec![pin]),
+            keyspaces: BTreeMap::new(),
+            now_seconds: 0,
+            tso_bound_ms: 0,
+            last_gap: None,
+        };
+        let due = |seconds| {
+            let reader = Reader::new(LatestSurvey::default(), Duration::from_secs(seconds));
+            reader.due_safe_points(&states).pop()
+        };
+        let stall_seconds = [0, 1, 60, 86_400].map(|seconds| due(seconds).map(|due| due.stall_seconds));
+        assert_eq!(stall_seconds, [None, Some(60), Some(600), Some(5400)]);
+        assert!(due(1).unwrap().cause.contains("backup"));
+    }
+
+    #[test]
+    fn rules_ignore_stores_that_are_down_but_drains_do_not() {
+        // Each letter is a store: up, down, draining (offline) or removed (tombstone).
+        let check = |states: &str| {
+            let view = |state| StoreView {
+                store: metapb::Store {
+                    state: match state {
+                        'o' => StoreState::Offline,
+                        't' => StoreState::Tombstone,
+                        _ => StoreState::Up,
+                    } as i32,
+                    ..metapb::Store::default()
+                },
+                stats: None,
+                liveness: if state == 'd' { Liveness::Disconnected } else { Liveness::Up },
+                load: Default::default(),
+            };
+            let (stores, shortfalls) = check_capacity(states.chars().map(view).collect(), &Scheduling::default().rules(3));
+            (shortfalls.len(), stores.iter().any(|store| store.drain_obstacle.is_some()))
+        };
+        assert_eq!(["u", "uud", "uuuo"].map(check), [(0, false); 3]);
+        assert_eq!(["uu", "uut"].map(check), [(1, false); 2]);
+        assert_eq!(["uuo", "uudo"].map(check), [(0, true); 2]);
     }
 }

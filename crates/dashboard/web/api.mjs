@@ -1,10 +1,15 @@
 // The types of the JSON API (see src/api.rs), and the functions that call it.
 
 /**
- * @typedef {{severity: 'critical' | 'warning' | 'notice', code: string, message: string, action: string}} Reason
+ * @typedef {'critical' | 'warning' | 'notice'} Severity
+ * @typedef {{severity: Severity, code: string, message: string, action: string, since_ms?: number | null}} Reason
  * @typedef {{verdict: 'healthy' | 'degraded' | 'critical', reasons: Reason[]}} Health
- * @typedef {{version: string, uptime_seconds: number, requests: number, log_p99: number | null, is_disk_full: boolean}} Process
- * @typedef {{address: string, is_up: boolean, process?: Process}} ClusterNode
+ * @typedef {{time_ms: number, severity: Severity, code: string, node: string | null, message: string,
+ *   is_resolved: boolean}} ClusterEvent
+ * @typedef {{version: string, uptime_seconds: number, requests: number, log_p99: number | null, is_disk_full: boolean,
+ *   cpu?: number | null, memory?: number | null}} Process
+ * @typedef {{address: string, is_up: boolean, down_since_ms?: number | null, version?: string | null,
+ *   process?: Process}} ClusterNode
  * @typedef {ClusterNode & {name: string, is_leader: boolean}} Member
  * @typedef {ClusterNode & {id: number, labels: Record<string, string>, is_being_removed: boolean, regions: number,
  *   leaders: number, disk_used: number, disk_free: number}} Store
@@ -32,7 +37,8 @@
  * @typedef {{slow_requests: [node: string, SlowRequest][], lock_waits: [node: string, LockWait][],
  *   deadlocks: {time_ms: number, cycle: LockWait[]}[], errors: string[]}} Activity
  *
- * @typedef {{overview: Overview, history: History, heat: HeatMap, regions: RegionPage, activity: Activity}} Endpoints
+ * @typedef {{overview: Overview, history: History, heat: HeatMap, regions: RegionPage, activity: Activity,
+ *   events: ClusterEvent[], 'node-history': History}} Endpoints
  */
 
 const TIMEOUT_MS = 30_000;
@@ -52,6 +58,7 @@ export const request = async (path, query, signal) => {
   const response = await fetch(`dashboard/${path}?${new URLSearchParams(query)}`, { signal }).catch(() => {
     throw new Error('This node does not respond. Every other node serves the same dashboard.');
   });
+  if (response.status === 404) throw new Error('The PD members run a release that lacks this page. Finish the upgrade.');
   if (!response.ok) throw new Error((await response.text()) || `HTTP status ${response.status}`);
   return response;
 };

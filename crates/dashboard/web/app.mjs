@@ -3,11 +3,12 @@
 /** @import { Page, View } from './dom.mjs' */
 import { locksPage, slowPage } from './activity.mjs';
 import { get } from './api.mjs';
-import { badge, byId, href, icon, link } from './dom.mjs';
+import { TONES, badge, byId, href, icon, link } from './dom.mjs';
+import { eventsPage } from './events.mjs';
 import * as format from './format.mjs';
 import { heatPage } from './heat.mjs';
 import { nodesPage } from './nodes.mjs';
-import { TONES, overviewPage } from './overview.mjs';
+import { overviewPage } from './overview.mjs';
 import { profilePage } from './profile.mjs';
 import { regionsPage } from './regions.mjs';
 
@@ -17,6 +18,7 @@ const POLL_MS = 2000;
 const PAGES = [
   ['overview', 'Overview', overviewPage, 'M3 13h4l3-8 4 14 3-6h4'],
   ['nodes', 'Nodes', nodesPage, 'M4 4h16v6H4zM4 14h16v6H4zM8 7h.1M8 17h.1'],
+  ['events', 'Events', eventsPage, 'M9 6h11M9 12h11M9 18h11M4 6h.1M4 12h.1M4 18h.1'],
   ['heat', 'Heat map', heatPage, 'M4 4h16v16H4zM4 12h16M12 4v16'],
   ['regions', 'Regions', regionsPage, 'M12 4l9 5-9 5-9-5zM3 15l9 5 9-5'],
   ['slow', 'Slow requests', slowPage, 'M12 3a9 9 0 1 0 .1 0zM12 7v5l3 3'],

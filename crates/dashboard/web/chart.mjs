@@ -17,6 +17,7 @@ export const timeAxis = timeline =>
 
 /** A round number of at least `peak`. @type {(peak: number, unit: format.Format) => number} */
 const axisTop = (peak, unit) => {
+  if (unit === format.percent) return 1;
   if (peak <= 0) return unit === format.latency ? 0.001 : 2;
   if (unit === format.bytes) return 2 ** Math.ceil(Math.log2(peak));
   const magnitude = 10 ** Math.floor(Math.log10(peak));

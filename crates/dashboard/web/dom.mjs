@@ -11,6 +11,14 @@
  * @typedef {(params: URLSearchParams, closed: AbortSignal) => View} Page
  */
 
+export const TONES = /** @type {const} */ ({
+  healthy: 'good',
+  degraded: 'warn',
+  warning: 'warn',
+  critical: 'bad',
+  notice: 'info',
+});
+
 /** @type {<Tag extends keyof HTMLElementTagNameMap>(tag: Tag, className?: string, ...children: Child[]) => HTMLElementTagNameMap[Tag]} */
 export const el = (tag, className, ...children) => {
   const element = document.createElement(tag);
@@ -44,6 +52,12 @@ export const link = (target, ...children) => Object.assign(el('a', '', ...childr
 
 /** @type {(id: number) => Child} */
 export const regionLink = id => (id ? link(href('regions', { id: String(id) }), String(id)) : '–');
+
+/** @type {(address: string) => Child} */
+export const nodeLink = address => (address ? link(href('nodes', { address }), address) : 'unknown');
+
+/** Shows text between backticks as code. @type {(text: string) => Child[]} */
+export const withCode = text => text.split('`').map((part, index) => (index % 2 ? el('code', '', part) : part));
 
 /** @type {(path: string) => SVGElement} */
 export const icon = path => svg('svg', { class: 'icon', viewBox: '0 0 24 24', 'aria-hidden': 'true' }, svg('path', { d: path }));

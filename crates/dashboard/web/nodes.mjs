@@ -1,12 +1,17 @@
 // Stores and PD members.
 
 /** @import { ClusterNode, Store } from './api.mjs' */
-import { badge, card, el, form, href, meter, muted, row, table } from './dom.mjs';
+import { get } from './api.mjs';
+import { chart } from './chart.mjs';
+import { badge, card, el, form, href, meter, muted, nodeLink, row, table } from './dom.mjs';
 import * as format from './format.mjs';
+import { nodePage, version } from './node.mjs';
 import { profileLinks } from './profile.mjs';
 
 /** Labels that stores set for their own use. */
-const INTERNAL_LABELS = ['api-version', 'raft-lease-ms', 'store-level'];
+const INTERNAL_LABELS = ['api-version', 'ferrite-version', 'raft-lease-ms', 'store-level'];
+/** The charts compare as many stores as there are colors. */
+const COLORS = ['blue', 'orange', 'teal', 'purple', 'good', 'muted'];
 
 /** @type {(store: Store) => string[]} */
 const labels = store =>
@@ -18,7 +23,7 @@ const labels = store =>
 const state = store => {
   if (!store.is_up) return ['bad', 'down'];
   if (store.process?.is_disk_full) return ['bad', 'disk full'];
-  return store.is_being_removed ? ['warn', 'removing'] : ['good', 'up'];
+  return store.is_being_removed ? ['warn', 'draining'] : ['good', 'up'];
 };
 
 /** @type {(store: Store) => Node} */
@@ -30,25 +35,57 @@ const disk = ({ disk_used, disk_free, process }) => {
 /** @type {[string, (node: ClusterNode) => Node | string, 'number'?][]} */
 const PROCESS_COLUMNS = [
   ['Uptime', node => format.age(node.process?.uptime_seconds), 'number'],
-  ['Version', ({ process }) => (process ? Object.assign(row(process.version.split(' ')[0]), { title: process.version }) : '–')],
+  ['Version', node => Object.assign(row(version(node)), { title: node.process?.version ?? '' })],
   ['Profile', profileLinks],
 ];
 
+/** @type {(node: ClusterNode, state: Node, nowMs: number) => Node} */
+const withDownSince = ({ down_since_ms }, state, nowMs) =>
+  down_since_ms ? el('span', 'row wrap', state, muted(format.since(down_since_ms, nowMs))) : state;
+
+/** Charts with a line per store. @type {(stores: Store[]) => Promise<HTMLElement[]>} */
+const comparison = async stores => {
+  // Release 0.2.0 keeps no history per node, and the tables are still useful without it.
+  const requests = stores.map(({ address }) => get('node-history', { address, seconds: '900' }));
+  const histories = await Promise.all(requests).catch(() => []);
+  if (histories.length === 0) return [];
+  const [{ timeline, points }] = histories;
+  /** @type {(title: string, unit: format.Format, field: string) => HTMLElement} */
+  const compare = (title, unit, field) => {
+    const merged = points.map((_, slot) =>
+      Object.fromEntries(histories.map((history, index) => [index, history.points[slot]?.[field] ?? null])),
+    );
+    /** @type {import('./chart.mjs').Series[]} */
+    const series = stores.map((store, index) => [String(index), `store ${store.id}`, COLORS[index]]);
+    return chart({ timeline, points: merged }, title, unit, ...series);
+  };
+  const charts = [
+    compare('CPU cores', format.count, 'cpu'),
+    compare('Memory', format.bytes, 'memory'),
+    compare('Leaders', format.count, 'leaders'),
+    compare('Reads per second', format.count, 'reads'),
+    compare('Writes per second', format.count, 'writes'),
+    compare('Raft log sync, p99', format.latency, 'log_p99'),
+  ];
+  return [el('div', 'grid three', ...charts)];
+};
+
 /** @type {import('./dom.mjs').Page} */
-export const nodesPage = params => {
+export const nodesPage = (params, closed) => {
+  if (params.has('address')) return nodePage(params, closed);
   const filter = params.get('filter') ?? '';
   const input = Object.assign(el('input'), { value: filter, placeholder: 'Address, label or state', ariaLabel: 'Filter stores' });
   return {
     controls: [form('Filter', [input], () => (location.hash = href('nodes', { filter: input.value })))],
-    async render({ stores, members }) {
+    async render({ stores, members, time_ms }) {
       const shown = stores.filter(store =>
         [store.id, store.address, state(store)[1], ...labels(store)].join(' ').includes(filter),
       );
       shown.sort((a, b) => Number(state(a)[0] === 'good') - Number(state(b)[0] === 'good'));
       const storeTable = table(shown, 'No store matches.', [
         ['Store', store => el('b', '', String(store.id))],
-        ['Address', store => store.address],
-        ['State', store => badge(...state(store))],
+        ['Address', store => nodeLink(store.address)],
+        ['State', store => withDownSince(store, badge(...state(store)), time_ms)],
         ['Labels', store => el('span', 'row wrap', ...labels(store).map(label => badge('plain', label)))],
         ['Disk', disk],
         ['Regions', store => format.integer(store.regions), 'number'],
@@ -60,14 +97,17 @@ export const nodesPage = params => {
       members.sort((a, b) => a.name.localeCompare(b.name));
       const memberTable = table(members, 'PD is starting.', [
         ['Name', member => el('b', '', member.name)],
-        ['Address', member => member.address],
-        ['State', member => (member.is_up ? badge('good', 'up') : badge('bad', 'down'))],
+        ['Address', member => nodeLink(member.address)],
+        ['State', member => withDownSince(member, member.is_up ? badge('good', 'up') : badge('bad', 'down'), time_ms)],
         ['Role', member => (member.is_leader ? badge('info', 'leader') : badge('plain', 'follower'))],
+        ['CPU', member => format.percent(member.process?.cpu), 'number'],
+        ['Memory', member => format.bytes(member.process?.memory), 'number'],
         ...PROCESS_COLUMNS,
       ]);
       return [
         card('Stores', `${shown.length} of ${stores.length}, problems first`, storeTable),
         card('PD members', '', memberTable),
+        ...(await comparison(shown.slice(0, COLORS.length).sort((a, b) => a.id - b.id))),
       ];
     },
   };

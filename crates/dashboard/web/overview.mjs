@@ -1,30 +1,23 @@
 // The first page: the health verdict, totals and charts.
 
-/** @import { Health, History, Overview } from './api.mjs' */
+/** @import { History, Overview } from './api.mjs' */
 import { get } from './api.mjs';
 import { PERIODS, chart } from './chart.mjs';
-import { badge, el, icon, muted, stats, tabs } from './dom.mjs';
+import { TONES, badge, el, icon, muted, stats, tabs, withCode } from './dom.mjs';
 import * as format from './format.mjs';
 import { heatMap } from './heat.mjs';
 
-export const TONES = /** @type {const} */ ({
-  healthy: 'good',
-  degraded: 'warn',
-  warning: 'warn',
-  critical: 'bad',
-  notice: 'info',
-});
 const HEADLINES = {
   healthy: 'The cluster is healthy',
   degraded: 'The cluster is degraded',
   critical: 'The cluster needs attention now',
 };
 
-/** @type {(health: Health) => HTMLElement} */
-const banner = ({ verdict, reasons }) => {
-  const lines = reasons.map(({ severity, message, action }) => {
-    const advice = action.split('`').map((part, index) => (index % 2 ? el('code', '', part) : part));
-    return el('p', '', badge(TONES[severity], severity), ` ${message}. `, muted(...advice));
+/** @type {(overview: Overview) => HTMLElement} */
+const banner = ({ health: { verdict, reasons }, time_ms }) => {
+  const lines = reasons.map(({ severity, message, action, since_ms }) => {
+    const since = since_ms && severity !== 'notice' ? `, ${format.since(since_ms, time_ms)}` : '';
+    return el('p', '', badge(TONES[severity], severity), ' ', ...withCode(`${message}${since}. `), muted(...withCode(action)));
   });
   if (lines.length === 0) lines.push(el('p', 'muted', 'No problems with nodes, replicas, disks, clocks, GC or certificates.'));
   const symbol = icon(verdict === 'healthy' ? 'M5 13l5 5 9-11' : 'M12 5v9M12 19v.1');
@@ -107,7 +100,7 @@ export const overviewPage = params => {
     async render(overview) {
       const [history, heat] = await Promise.all([get('history', { seconds }), get('heat', { seconds })]);
       return [
-        banner(overview.health),
+        banner(overview),
         totals(overview, history),
         el('div', 'grid three', ...charts(history)),
         heatMap(heat, 'all', 192),

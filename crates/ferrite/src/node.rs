@@ -28,6 +28,7 @@ pub use self::pd::PdNode;
 pub use self::store::{PdLocation, StoreNode};
 use crate::config::{Config, Role, listen_addr, strip_scheme};
 use crate::failure::Failure;
+use crate::status::crashes::CrashMarker;
 use crate::status::{self, Status};
 
 /// Names of the parts that readiness waits for.
@@ -70,6 +71,8 @@ async fn serve(config: &Config) -> anyhow::Result<()> {
     info!(version = crate::VERSION, commit = crate::COMMIT, data_dir = %data.path().display(), grpc_threads = config.grpc_threads(), "start");
     config.warnings().iter().for_each(|warning| warn!("{warning}"));
     let status = Status::new(config, &security, awaited(config.server.role));
+    let crash_marker = CrashMarker::read(data.path(), base::WallTime::now());
+    status.agent.set_crashes(crash_marker.crashes_ms.clone());
     tokio::spawn(security.clone().watch());
     let status_port = ports
         .status
@@ -81,9 +84,11 @@ async fn serve(config: &Config) -> anyhow::Result<()> {
         () = stop_signal.wait() => None,
     };
     if let Some(node) = started {
+        crash_marker.set();
         stop_signal.wait().await;
-        status.stopping();
+        status.stopping().await;
         node.stop(drain).await?;
+        crash_marker.clear();
     }
     if let Some(port) = status_port {
         port.stop(Duration::from_millis(100)).await;

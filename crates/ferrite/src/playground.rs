@@ -92,6 +92,7 @@ pub struct Playground {
     pub endpoints: Endpoints,
     pds: Vec<PdNode>,
     stores: Vec<StoreNode>,
+    status: std::sync::Arc<Status>,
     status_port: Listener,
     data: Option<DataDir>,
     temporary: Option<tempfile::TempDir>,
@@ -189,6 +190,7 @@ impl Playground {
             endpoints,
             pds,
             stores,
+            status,
             status_port,
             data: Some(data),
             temporary,
@@ -197,6 +199,7 @@ impl Playground {
 
     async fn stop(mut self, config: &Config, keep: bool) -> anyhow::Result<()> {
         let drain = config.server.drain.0;
+        self.status.stopping().await;
         for store in self.stores {
             store.stop(drain).await?;
         }

@@ -21,6 +21,10 @@ const STORE_LEVEL_LABEL: &str = "store-level";
 /// From this level on, a store that lacks the files of an ingestion catches up by Raft snapshot.
 pub const STORE_LEVEL_REBUILD: u32 = 1;
 
+/// Stores register their Ferrite version under this label, from release 0.3.0 on. Their `version` is the TiKV version that
+/// clients choose their behavior by.
+pub const VERSION_LABEL: &str = "ferrite-version";
+
 /// The label with which a store of this binary registers.
 pub fn store_level_label() -> StoreLabel {
     StoreLabel {

@@ -1,10 +1,20 @@
-//! Each fault gives its reason and its verdict.
+//! Each condition has a fault that raises it, an alert rule and a row in the manual.
 
+use std::collections::BTreeSet;
+
+use super::condition::Scope;
+use super::readiness::is_crash_loop;
 use super::*;
+use crate::NodeState;
 use crate::agent::Report;
-use crate::collector::{Member, Node};
+use crate::collector::{Cluster, Member, Node};
+use crate::topology::{SafePoint, Store};
 
-fn healthy(stores: u64) -> Cluster {
+const ALERTS: &str = include_str!("../../../../docs/alerts.yml");
+const MANUAL: &str = include_str!("../../../../docs/how-to/monitor.md");
+
+/// The PD member has the address `db-0`, and store `n` has `db-n`.
+pub fn healthy(stores: u64) -> Cluster {
     let mut cluster = Cluster {
         time_ms: 1_000_000,
         ..Cluster::default()
@@ -15,23 +25,19 @@ fn healthy(stores: u64) -> Cluster {
         is_leader: true,
     });
     for id in 0..=stores {
-        let (address, report) = (
-            format!("db-{id}"),
-            Some(Report {
-                process: id,
-                ..Report::default()
-            }),
-        );
-        cluster.nodes.insert(
-            address.clone(),
-            Node {
-                report,
-                ..Node::default()
-            },
-        );
+        let address = format!("db-{id}");
+        let report = Report {
+            process: id,
+            version: "0.3.0 (commit)".into(),
+            uptime_seconds: 1,
+            state: Some(NodeState::default()),
+            ..Report::default()
+        };
+        cluster.nodes.entry(address.clone()).or_default().report = Some(report);
         cluster.topology.stores.extend((id > 0).then(|| Store {
             id,
             address,
+            regions: 1,
             disk_free: 10,
             ..Store::default()
         }));
@@ -39,63 +45,185 @@ fn healthy(stores: u64) -> Cluster {
     cluster
 }
 
-fn node(cluster: &mut Cluster, id: u64) -> &mut Node {
+pub fn node(cluster: &mut Cluster, id: u64) -> &mut Node {
     cluster.nodes.get_mut(&format!("db-{id}")).unwrap()
 }
 
-fn report(cluster: &mut Cluster) -> &mut Report {
+/// Of store 1.
+pub fn report(cluster: &mut Cluster) -> &mut Report {
     node(cluster, 1).report.as_mut().unwrap()
 }
 
+pub fn state(cluster: &mut Cluster) -> &mut NodeState {
+    report(cluster).state.as_mut().unwrap()
+}
+
+fn wait_minutes(cluster: &mut Cluster, minutes: u64) {
+    cluster.update_journal();
+    cluster.journal.rounds += minutes * 60 / crate::INTERVAL.as_secs();
+}
+
+fn hold_gc(cluster: &mut Cluster, minutes: u64) {
+    cluster.topology.safe_points.push(SafePoint {
+        stall_seconds: 90 * 60,
+        ..SafePoint::default()
+    });
+    wait_minutes(cluster, minutes);
+}
+
+fn add_job(cluster: &mut Cluster, list: &str) {
+    cluster.topology.jobs = serde_json::from_value(serde_json::json!({ list: [{ "id": "1", "kind": "restore" }] })).unwrap();
+}
+
+/// Causes `condition` and nothing else. It affects store 1 if it concerns a node.
+fn health_with(condition: Condition) -> Health {
+    use Condition::*;
+    let c = &mut healthy(3);
+    match condition {
+        PdUnreachable => return Health::without_pd(&crate::Error::unavailable("refused")),
+        PdNoLeader => c.leader_failures = 2,
+        NoStores => c.topology.stores.clear(),
+        AllStoresDown => (1..=3).for_each(|id| node(c, id).failures = 2),
+        RegionsUnavailable => c.topology.regions_down = 1,
+        DiskFull => report(c).gauges.is_disk_full = true,
+        AllStoresCorrupt => (1..=3).for_each(|id| node(c, id).report.as_mut().unwrap().gauges.corrupt_replicas = 1),
+        CertificateExpired => report(c).gauges.certificate_expiry = Some(999),
+        CaExpired => report(c).gauges.ca_expiry = Some(999),
+        PdOutdated => (c.is_leader_outdated, c.leader_failures) = (true, 9),
+        PdMemberDown => node(c, 0).failures = 2,
+        StoreDown => node(c, 1).failures = 2,
+        CrashLoop => state(c).is_crash_looping = true,
+        NodeNotReady => node(c, 1).unready_polls = 2,
+        CorruptReplicas => report(c).gauges.corrupt_replicas = 1,
+        CorruptMetadata => report(c).gauges.has_corrupt_metadata = true,
+        DrainStuck => {
+            let store = &mut c.topology.stores[0];
+            (store.is_being_removed, store.drain_obstacle) = (true, Some(String::new()));
+        }
+        RuleUnsatisfiable => c.topology.shortfalls.push(String::new()),
+        RegionsUnderReplicated => c.topology.regions_lacking = 1,
+        DiskLow => c.topology.stores[0].disk_used = 41,
+        WriteStall => report(c).rates.stall_seconds = 0.5,
+        GcStalled => hold_gc(c, 90),
+        ClockSkew => node(c, 1).clock_offset_ms = -1500,
+        CertificateExpiring => report(c).gauges.certificate_expiry = Some(2000),
+        CaExpiring => report(c).gauges.ca_expiry = Some(2000),
+        JobUnfinished => add_job(c, "unfinished"),
+        CorruptionRepaired => report(c).gauges.corrupt_blocks = 1,
+        StoreDraining => c.topology.stores[0].is_being_removed = true,
+        MixedVersions => report(c).version = "0.1.0 (commit)".into(),
+        SingleStore => c.topology.stores.truncate(1),
+        JobRunning => add_job(c, "running"),
+    }
+    c.health()
+}
+
+fn codes_after(fault: impl Fn(&mut Cluster)) -> String {
+    let mut cluster = healthy(3);
+    fault(&mut cluster);
+    let codes: Vec<_> = cluster.health().reasons.into_iter().map(|reason| reason.code).collect();
+    codes.join(" ")
+}
+
 #[test]
-fn each_fault_gives_one_reason() {
-    use Verdict::{Critical, Degraded, Healthy};
-    let check = |verdict, code: &str, fault: fn(&mut Cluster)| {
-        let mut cluster = healthy(3);
-        fault(&mut cluster);
-        let health = assess(&cluster);
-        let codes: String = health.reasons.into_iter().map(|reason| reason.code).collect();
-        assert_eq!((health.verdict, codes.as_str()), (verdict, code));
+fn each_condition_gives_one_reason_its_verdict_and_its_metric() {
+    assert!(Condition::ALL.is_sorted_by_key(|condition| condition.severity()));
+    for &condition in Condition::ALL {
+        let health = health_with(condition);
+        assert!(matches!(&health.reasons[..], [reason] if reason.is(condition)), "{health:?}");
+        let verdict = match condition.severity() {
+            Severity::Critical => Verdict::Critical,
+            Severity::Warning => Verdict::Degraded,
+            Severity::Notice => Verdict::Healthy,
+        };
+        assert_eq!(health.verdict, verdict);
+        let exported = |address: &str| -> Vec<Condition> {
+            let holds = |other: &Condition| metrics::holds_at(&health, *other, &[address.to_owned()]);
+            Condition::ALL.iter().copied().filter(holds).collect()
+        };
+        assert_eq!(exported("db-1"), [condition]);
+        assert_eq!(exported("db-2").is_empty(), condition.scope() == Scope::Node, "{condition:?}");
+    }
+}
+
+#[test]
+fn each_condition_has_an_alert_of_its_severity_and_is_documented() {
+    let rules: Vec<&str> = ALERTS.split("- alert: ").skip(1).collect();
+    let field = |rule: &'static str, name: &str| rule.lines().find_map(|line| line.trim().strip_prefix(name));
+    let mut expected = BTreeSet::new();
+    for &condition in Condition::ALL {
+        let (code, severity) = (condition.code(), condition.severity().name());
+        assert!(MANUAL.contains(&format!("| `{code}` | {severity} |")), "{condition:?}");
+        let series = format!(r#"ferrite_health_condition{{code="{code}", severity="{severity}"}}"#);
+        let expression = match condition.scope() {
+            Scope::Cluster => format!("avg by (job) ({series}) >= 0.5"),
+            Scope::Node => format!("{series} == 1"),
+        };
+        if condition.severity() != Severity::Notice || condition == Condition::CorruptionRepaired {
+            expected.insert((format!("Ferrite{condition:?}"), expression, severity));
+        }
+    }
+    let mut found = BTreeSet::new();
+    for rule in rules {
+        let (name, expression) = (rule.lines().next().unwrap(), field(rule, "expr: ").unwrap());
+        let severity = field(rule, "severity: ").unwrap_or_else(|| panic!("{name} has no severity"));
+        assert!(field(rule, "summary: ").is_some(), "{name} has no summary");
+        if expression.contains("ferrite_health_condition") {
+            found.insert((name.to_owned(), expression.to_owned(), severity));
+        } else {
+            assert!(MANUAL.contains(&format!("| `{name}` | {severity} |")), "{name}");
+        }
+    }
+    let differences: Vec<_> = expected.symmetric_difference(&found).collect();
+    assert!(differences.is_empty(), "{differences:#?}");
+}
+
+#[test]
+fn one_failed_poll_is_not_a_fault() {
+    assert_eq!(codes_after(|c| node(c, 1).failures = 1), "");
+    assert_eq!(codes_after(|c| node(c, 1).unready_polls = 1), "");
+    assert_eq!(codes_after(|c| node(c, 1).report = None), "");
+    assert_eq!(codes_after(|c| c.leader_failures = 1), "");
+    assert_eq!(codes_after(|c| c.topology.stores[0].is_silent = true), "store_down");
+}
+
+#[test]
+fn gc_and_drains_are_stalled_only_without_progress() {
+    assert_eq!(codes_after(|c| hold_gc(c, 89)), "");
+    let advance = |c: &mut Cluster| {
+        hold_gc(c, 90);
+        c.topology.safe_points[0].ts += 1;
     };
-    check(Healthy, "", |c| node(c, 1).failures = 1);
-    check(Healthy, "", |c| node(c, 1).report = None);
-    check(Healthy, "", |c| c.leader_failures = 1);
-    check(Healthy, "single_store", |c| c.topology.stores.truncate(1));
-    check(Degraded, "store_down", |c| node(c, 1).failures = 2);
-    check(Degraded, "store_down", |c| c.topology.stores[0].is_silent = true);
-    check(Degraded, "pd_member_down", |c| node(c, 0).failures = 2);
-    check(Degraded, "pd_outdated", |c| {
-        (c.is_leader_outdated, c.leader_failures) = (true, 9)
-    });
-    check(Degraded, "disk_low", |c| c.topology.stores[0].disk_used = 41);
-    check(Healthy, "corruption_repaired", |c| report(c).gauges.corrupt_blocks = 1);
-    check(Degraded, "corrupt_replicas", |c| report(c).gauges.corrupt_replicas = 1);
-    check(Degraded, "corrupt_metadata", |c| report(c).gauges.has_corrupt_metadata = true);
-    check(Critical, "corrupt_replicassingle_store", |c| {
-        c.topology.stores.truncate(1);
-        report(c).gauges.corrupt_replicas = 1;
-    });
-    check(Degraded, "write_stall", |c| report(c).rates.stall_seconds = 0.5);
-    check(Degraded, "regions_under_replicated", |c| c.topology.regions_lacking = 1);
-    check(Degraded, "gc_stalled", |c| c.topology.gc_stall = Some(String::new()));
-    check(Degraded, "clock_skew", |c| node(c, 2).clock_offset_ms = -1500);
-    check(Degraded, "certificate_expiring", |c| {
-        report(c).gauges.certificate_expiry = Some(2000)
-    });
-    check(Critical, "certificate_expired", |c| {
-        report(c).gauges.certificate_expiry = Some(999)
-    });
-    check(Critical, "disk_full", |c| report(c).gauges.is_disk_full = true);
-    check(Critical, "regions_unavailable", |c| c.topology.regions_down = 1);
-    check(Critical, "pd_no_leader", |c| c.leader_failures = 2);
-    check(Critical, "no_stores", |c| c.topology.stores.clear());
+    assert_eq!(codes_after(advance), "");
+    for (regions, code) in [(1, "drain_stuck"), (0, "store_draining")] {
+        let drain = |c: &mut Cluster| {
+            c.topology.stores[0].is_being_removed = true;
+            wait_minutes(c, 10);
+            c.topology.stores[0].regions = regions;
+        };
+        assert_eq!(codes_after(drain), code);
+    }
+}
+
+#[test]
+fn crash_loop_lasts_until_the_node_has_been_stable() {
+    let is_loop = |seconds: &[u64], now: u64| is_crash_loop(&Vec::from_iter(seconds.iter().map(|s| s * 1000)), now * 1000);
+    assert!(!is_loop(&[0, 3], 4));
+    assert!(is_loop(&[0, 3, 6], 65) && !is_loop(&[0, 3, 6], 66));
+    assert!(is_loop(&[0, 240, 480], 959) && !is_loop(&[0, 240, 480], 960));
+    assert!(!is_loop(&[0, 3600, 7200], 7201));
+    let restart_old_release = |c: &mut Cluster| {
+        report(c).state = None;
+        node(c, 1).restarts_ms = vec![c.time_ms; 3];
+    };
+    assert_eq!(codes_after(restart_old_release), "crash_loop");
 }
 
 #[test]
 fn collector_with_a_wrong_clock_blames_itself() {
     let mut cluster = healthy(3);
     (1..=3).for_each(|id| node(&mut cluster, id).clock_offset_ms = 5000);
-    assert_eq!(assess(&cluster).reasons[0].message, "Clock skew: db-0 (-5.0 s)");
+    assert_eq!(cluster.health().reasons[0].message, "Clock skew: db-0 (-5.0 s)");
 }
 
 #[test]
@@ -105,4 +233,5 @@ fn outage_of_a_zone_is_one_reason() {
     let summary = cluster.summary();
     assert_eq!((summary.stores_up, summary.health.reasons.len()), (67, 1));
     assert!(summary.health.reasons[0].message.ends_with("store 5 (db-5) and 28 more"));
+    assert!(summary.health.is_down("db-33") && !summary.health.is_down("db-34"));
 }

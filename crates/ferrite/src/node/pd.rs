@@ -27,7 +27,7 @@ use tracing::{info, warn};
 use super::{PD, advertised_address, blocking, checked, exit_on_fatal_error, random_id};
 use crate::config::{Config, strip_scheme};
 use crate::failure::Failure;
-use crate::status::{PdReport, Status};
+use crate::status::{PdReport, Status, probes};
 
 /// The interval between log messages while startup waits for a PD leader.
 const LEADER_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -80,10 +80,11 @@ impl PdNode {
         let handle = Handle::not_started(MemberId(me.id));
         let peers = Peers::new(handle.clone(), me.clone(), log.stored().identity.clone());
         let survey = health::LatestSurvey::default();
-        let collector = dashboard::Collector::new(handle.clone(), dialer.clone(), survey.clone(), config.pd.gc_life_time.0);
+        let collector = dashboard::Collector::new(handle.clone(), dialer.clone(), survey.clone(), config.pd.gc_life_time.0, dir);
         let dashboard = collector.routes().merge(status.node_routes());
-        let listener = serve(config, security, port, &handle, &peers, dashboard)?;
+        let listener = serve(config, security, port, &handle, &peers, dashboard, status)?;
         status.gateway.add_pd(&address);
+        status.gateway.add_local(&address);
         let peer_listener = peer_port
             .map(|port| serve_peers(config, security, port, &handle, &peers))
             .transpose()?;
@@ -116,6 +117,7 @@ impl PdNode {
         }
         register_status(&handle, &address, status);
         status.part_ready(PD);
+        tasks.push(tokio::spawn(probes::watch_member(status.readiness.clone(), handle.clone())));
         let endpoint = gc_driver::LocalPdEndpoint {
             address: address.clone(),
             tls: security.client.clone(),
@@ -168,9 +170,11 @@ fn serve(
     handle: &Handle,
     peers: &Peers,
     dashboard: axum::Router,
+    status: &Status,
 ) -> anyhow::Result<Listener> {
     let routes = etcd::add(service::services(handle.clone()), handle.clone())
         .add_service(peers.clone().into_server())
+        .add_service(status.grpc_health())
         .add_service(crate::diagnostics::server())
         .add_service(pd_server::restore::server(handle.clone()))
         .into_axum_router()

@@ -49,7 +49,8 @@ use self::disk::{Disk, record_api_version};
 use super::{STORE, advertised_address, blocking, exit_on_fatal_error, random_id};
 use crate::config::{ApiVersion, Config};
 use crate::failure::Failure;
-use crate::status::{Status, StoreReport};
+use crate::status::metrics::StoreMetrics;
+use crate::status::{Status, StoreReport, probes};
 
 /// How the store reaches PD.
 pub enum PdLocation {
@@ -72,6 +73,7 @@ pub struct StoreNode {
     heartbeats: JoinHandle<()>,
     /// Background tasks that are aborted when the store stops.
     tasks: Vec<JoinHandle<()>>,
+    _metrics: StoreMetrics,
 }
 
 impl StoreNode {
@@ -157,7 +159,7 @@ impl StoreNode {
         let receiver_raft = raft.clone();
         let begin: service::BeginSnapshot = Arc::new(move |message| receiver_raft.receive_snapshot(message));
         let receiver = service::Receiver::new(cluster, id, safe_point.clone(), deliver, begin, &config.transport);
-        let (_, health) = tonic_health::server::health_reporter();
+        let metrics = StoreMetrics::export(raft.clone(), safe_point.clone());
         let api = config.server.api_version;
         let cluster_view = Arc::new(Cluster {
             raft: raft.clone(),
@@ -226,7 +228,7 @@ impl StoreNode {
             .add_service(DeadlockService(txn.clone()).into_server())
             .add_service(UnsafeRecoveryService::new(raft.clone(), link.clone()).into_server())
             .add_service(DebugService::server(raft.engine().clone()))
-            .add_service(health)
+            .add_service(status.grpc_health())
             .into_axum_router()
             .merge(status.node_routes())
             .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
@@ -239,6 +241,8 @@ impl StoreNode {
         };
         let listener = listen::serve(port, served, config.server.connections_max, security.acceptor.clone());
         let listener = listener.context("serve the store")?;
+        status.gateway.add_local(&address);
+        let probe = tokio::spawn(probes::watch_store(status.readiness.clone(), link.clone()));
         status.agent.add_store(dashboard::LocalStore {
             raft: raft.clone(),
             txn: txn.clone(),
@@ -284,8 +288,10 @@ impl StoreNode {
                 collector,
                 sweeper,
                 load_splitter,
+                probe,
                 tokio::spawn(imports.sweep()),
             ],
+            _metrics: metrics,
         };
         node.register_status(status, config.server.api_version, disk.dir);
         status.part_ready(STORE);
@@ -330,7 +336,11 @@ fn labels(config: &Config) -> Vec<StoreLabel> {
         value: value.to_owned(),
     };
     let given = config.server.labels.iter().filter_map(|text| text.split_once('='));
-    let labels = given.chain([(API_LABEL, config.server.api_version.name())]).map(label);
+    let own = [
+        (API_LABEL, config.server.api_version.name()),
+        (pd::upgrade::VERSION_LABEL, crate::VERSION),
+    ];
+    let labels = given.chain(own).map(label);
     labels
         .chain([
             pd::lease_label(config.raft.lease.0, config.raft.lease_max()),

@@ -3,12 +3,14 @@
 //!
 //! The log level is the only thing that it can change. It listens on loopback by default.
 
+pub mod crashes;
 mod folded;
+pub mod metrics;
+pub mod probes;
 mod profile;
 
-use std::collections::BTreeSet;
 use std::future::Future;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{StatusCode, header};
@@ -16,26 +18,21 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use base::MonoTime;
-use dashboard::{Agent, Audience, Gateway, Health};
+use dashboard::{Agent, Audience, Gateway, Health, Obstacle, Readiness};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use net::security::Security;
 use parking_lot::Mutex;
-use prometheus::IntGauge;
 use serde::Serialize;
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::config::{ApiVersion, Config, listen_addr};
 
 /// The limit on concurrent connections, which is enough for a few operators and metric scrapers.
 pub const CONNECTIONS_MAX: usize = 64;
 const LOG_FILTER_BYTES_MAX: usize = 4096;
-
-static READY: LazyLock<IntGauge> = LazyLock::new(|| {
-    base::metrics::gauge(
-        "ferrite_server_ready",
-        "1 if the process is ready, as /ready reports; 0 while a component is starting, waiting or stopping.",
-    )
-});
 
 /// The response of `/status`.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -92,28 +89,34 @@ type Part = Arc<dyn Fn(Report) -> BoxFuture<'static, Report> + Send + Sync>;
 pub struct Status {
     pub agent: Arc<Agent>,
     pub gateway: Arc<Gateway>,
+    pub readiness: Arc<Readiness>,
+    grpc_health: HealthReporter,
     audience: Audience,
     started: MonoTime,
     config: serde_json::Value,
     parts: Mutex<Vec<Part>>,
-    awaited: Mutex<BTreeSet<&'static str>>,
 }
 
 impl Status {
     /// Creates the state. The process is ready once every part in `awaited` has called [`part_ready`](Status::part_ready).
     pub fn new(config: &Config, security: &Security, awaited: impl IntoIterator<Item = &'static str>) -> Arc<Status> {
-        READY.set(0);
+        base::metrics::export_process(crate::VERSION, crate::COMMIT);
+        let readiness = Arc::new(Readiness::default());
+        for part in awaited {
+            readiness.set(Obstacle::Starting(part), true);
+        }
         let audience = audience(config);
-        let gateway = Gateway::start(security.dialer.clone(), audience);
+        let gateway = Gateway::start(security.dialer.clone(), audience, readiness.clone());
         config.pd.join.iter().for_each(|address| gateway.add_pd(address));
         Arc::new(Status {
-            agent: Agent::start(format!("{} ({})", crate::VERSION, crate::COMMIT)),
+            agent: Agent::start(format!("{} ({})", crate::VERSION, crate::COMMIT), readiness.clone()),
             gateway,
+            readiness,
+            grpc_health: HealthReporter::new(),
             audience,
             started: MonoTime::now(),
             config: config_json(config),
             parts: Mutex::default(),
-            awaited: Mutex::new(awaited.into_iter().collect()),
         })
     }
 
@@ -129,19 +132,19 @@ impl Status {
 
     /// Marks `part` as ready.
     pub fn part_ready(&self, part: &'static str) {
-        let mut awaited = self.awaited.lock();
-        awaited.remove(part);
-        READY.set(i64::from(awaited.is_empty()));
+        self.readiness.set(Obstacle::Starting(part), false);
     }
 
     /// Marks the process as not ready during shutdown.
-    pub fn stopping(&self) {
-        self.awaited.lock().insert("the process is shutting down");
-        READY.set(0);
+    pub async fn stopping(&self) {
+        self.readiness.set(Obstacle::ShuttingDown, true);
+        self.grpc_health.set_service_status("", ServingStatus::NotServing).await;
     }
 
-    fn missing(&self) -> Vec<&'static str> {
-        self.awaited.lock().iter().copied().collect()
+    /// The service `grpc.health.v1`. Unlike `/ready`, it ignores PD's quorum: TiKV's clients stop using a store that is not
+    /// serving, although it could still serve their raw requests.
+    pub fn grpc_health(&self) -> HealthServer<HealthService> {
+        HealthServer::new(HealthService::from_health_reporter(self.grpc_health.clone()))
     }
 
     pub async fn report(&self) -> Report {
@@ -150,7 +153,7 @@ impl Status {
             commit: crate::COMMIT,
             pid: std::process::id(),
             uptime_seconds: MonoTime::now().since(self.started).as_secs(),
-            ready: self.missing().is_empty(),
+            ready: self.readiness.is_ready(),
             health: self.gateway.health(),
             ..Report::default()
         };
@@ -206,6 +209,7 @@ pub fn router(status: Arc<Status>) -> Router {
             get(|State(status): State<Arc<Status>>| async move { Json(status.report().await) }),
         )
         .route("/ready", get(ready))
+        .route("/live", get(async || "live\n"))
         .route("/config", get(effective_config))
         .route("/metrics", get(metrics))
         .route(
@@ -248,17 +252,20 @@ async fn effective_config(State(status): State<Arc<Status>>) -> Json<serde_json:
 }
 
 async fn ready(State(status): State<Arc<Status>>) -> Response {
-    let missing = status.missing();
-    if missing.is_empty() {
+    let obstacles = status.readiness.obstacles();
+    if obstacles.is_empty() {
         return (StatusCode::OK, "ready\n").into_response();
     }
     (
         StatusCode::SERVICE_UNAVAILABLE,
-        format!("not ready: {}\n", missing.join(", ")),
+        format!("not ready: {}\n", obstacles.join(", ")),
     )
         .into_response()
 }
 
-async fn metrics() -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], base::metrics::render())
+/// Gathering reads `/proc`, which takes milliseconds with many connections.
+async fn metrics() -> Result<impl IntoResponse, StatusCode> {
+    let text = tokio::task::spawn_blocking(base::metrics::render).await;
+    let text = text.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+    Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text))
 }

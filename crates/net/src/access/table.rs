@@ -85,6 +85,7 @@ const ROUTES: &[(&str, Role)] = &[
     ("/", Client),
     ("/status", Client),
     ("/ready", Client),
+    ("/live", Client),
     ("/config", Client),
     ("/metrics", Client),
     ("/debug/pprof/*", Admin),

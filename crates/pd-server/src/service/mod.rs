@@ -45,10 +45,11 @@ const HEARTBEAT_REQUESTS_MAX: usize = 4096;
 
 /// Returns PD's gRPC services for clients, as routes for the listener.
 pub fn routes(handle: Handle) -> Router {
-    services(handle).into_axum_router()
+    let (_, health) = tonic_health::server::health_reporter();
+    services(handle).add_service(health).into_axum_router()
 }
 
-/// Returns the services of [`routes`] in a form to which more can be added.
+/// Returns the services of [`routes`] except `grpc.health.v1`, in a form to which more can be added.
 pub fn services(handle: Handle) -> tonic::service::Routes {
     let reports_wanted = Arc::new(broadcast::Sender::new(HEARTBEAT_REQUESTS_MAX));
     let listener = Arc::downgrade(&reports_wanted);
@@ -74,13 +75,11 @@ pub fn services(handle: Handle) -> tonic::service::Routes {
         reports_wanted,
         role_changed,
     };
-    let (_, health) = tonic_health::server::health_reporter();
     let pd = PdServer::new(service.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
     tonic::service::Routes::new(pd)
         .add_service(KeyspaceServer::new(service))
         .add_service(meta_storage)
         .add_service(resource_groups)
-        .add_service(health)
 }
 
 /// Submits a request and waits for the reply.

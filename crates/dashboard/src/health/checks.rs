@@ -1,0 +1,204 @@
+//! Finds the conditions that hold. This is a pure function of what a collector has seen.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Condition::{self, *};
+use super::Finding;
+use super::readiness::is_crash_loop;
+use crate::collector::{Cluster, FAILURES_MAX};
+use crate::topology::Store;
+
+/// PD starts to move replicas away at 15%.
+const DISK_FREE_SHARE_MIN: f64 = 0.2;
+const CLOCK_OFFSET_MS_MAX: u64 = 1000;
+const CERTIFICATE_SECONDS_MIN: u64 = 30 * 24 * 3600;
+/// Seconds of write stalls per second.
+const STALL_SHARE_MAX: f64 = 0.1;
+/// A drain is stuck if no replica has left the store for this long.
+const DRAIN_STALL: Duration = Duration::from_secs(10 * 60);
+
+pub fn findings(cluster: &Cluster) -> Vec<Finding> {
+    let mut found: Vec<_> = cluster.topology.jobs.findings().collect();
+    for check in [
+        check_pd,
+        check_stores,
+        check_drains,
+        check_regions,
+        check_gc,
+        check_processes,
+        check_clocks,
+        check_certificates,
+    ] {
+        check(cluster, &mut found);
+    }
+    found
+}
+
+fn check_pd(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let has_stores = !cluster.topology.stores.is_empty();
+    if cluster.is_leader_outdated {
+        found.push(Finding::new(PdOutdated));
+    } else if cluster.leader_failures >= if has_stores { FAILURES_MAX } else { 1 } {
+        found.push(Finding::new(PdNoLeader));
+    } else if !has_stores {
+        found.push(Finding::new(NoStores));
+    }
+    let down = cluster.members.iter().filter(|member| !cluster.responds(&member.address));
+    found.extend(down.map(|member| Finding::on_node(PdMemberDown, &member.address, member.label())));
+}
+
+fn check_stores(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let stores = &cluster.topology.stores;
+    let is_corrupt = |store: &Store| {
+        cluster
+            .report(&store.address)
+            .is_some_and(|report| report.gauges.corrupt_replicas > 0)
+    };
+    let is_any_up = stores.iter().any(|store| cluster.is_up(store));
+    let down = if is_any_up { StoreDown } else { AllStoresDown };
+    let are_all_corrupt = stores.iter().all(is_corrupt);
+    let corrupt = if are_all_corrupt { AllStoresCorrupt } else { CorruptReplicas };
+    let no_report = Default::default();
+    for store in stores {
+        let report = cluster.report(&store.address).unwrap_or(&no_report);
+        let gauges = &report.gauges;
+        let is_low = (store.disk_free as f64) < DISK_FREE_SHARE_MIN * (store.disk_free as f64 + store.disk_used as f64);
+        let is_repaired = gauges.corrupt_blocks > 0 && !is_corrupt(store) && !gauges.has_corrupt_metadata;
+        let conditions = [
+            (down, !cluster.is_up(store)),
+            (DiskFull, gauges.is_disk_full),
+            (DiskLow, is_low && !gauges.is_disk_full),
+            (WriteStall, report.rates.stall_seconds > STALL_SHARE_MAX),
+            (corrupt, is_corrupt(store)),
+            (CorruptMetadata, gauges.has_corrupt_metadata),
+            (CorruptionRepaired, is_repaired),
+        ];
+        let holding = conditions.into_iter().filter(|(_, holds)| *holds);
+        found.extend(holding.map(|(condition, _)| Finding::on_node(condition, &store.address, store.label())));
+    }
+}
+
+fn check_drains(cluster: &Cluster, found: &mut Vec<Finding>) {
+    for store in cluster.topology.stores.iter().filter(|store| store.is_being_removed) {
+        let stalled_for = cluster.journal.unchanged_for(&store.drain_progress());
+        let (condition, detail) = match &store.drain_obstacle {
+            _ if store.regions == 0 && !cluster.is_up(store) => (
+                DrainStuck,
+                "which is empty, but must be started or removed with `ferrite ctl store remove`".to_owned(),
+            ),
+            Some(obstacle) if store.regions > 0 => (DrainStuck, format!("because {obstacle}")),
+            _ if stalled_for >= DRAIN_STALL => (DrainStuck, format!("which has moved no replica for {}", minutes(stalled_for))),
+            _ => (
+                StoreDraining,
+                format!("which holds {}", count(store.regions as usize, "replica")),
+            ),
+        };
+        found.push(Finding::on_node(
+            condition,
+            &store.address,
+            format!("{}, {detail}", store.label()),
+        ));
+    }
+}
+
+fn check_regions(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let topology = &cluster.topology;
+    let regions_have = |number| format!("{} {}", count(number, "region"), if number == 1 { "has" } else { "have" });
+    if topology.regions_down > 0 {
+        let message = regions_have(topology.regions_down) + " no quorum";
+        found.push(Finding::with_message(RegionsUnavailable, message));
+    }
+    if topology.stores.len() == 1 {
+        found.push(Finding::new(SingleStore));
+    } else if topology.regions_lacking > 0 {
+        let message = regions_have(topology.regions_lacking) + " a missing or lagging replica";
+        found.push(Finding::with_message(RegionsUnderReplicated, message));
+    }
+    if !topology.shortfalls.is_empty() {
+        found.push(Finding::with_detail(RuleUnsatisfiable, topology.shortfalls.join("; ")));
+    }
+}
+
+fn check_gc(cluster: &Cluster, found: &mut Vec<Finding>) {
+    found.extend(cluster.topology.safe_points.iter().find_map(|due| {
+        let stalled_for = cluster.journal.unchanged_for(&due.progress());
+        (stalled_for.as_secs() >= due.stall_seconds).then(|| {
+            let scope = due.keyspace.map(|id| format!(" of keyspace {id}")).unwrap_or_default();
+            let (time, cause) = (minutes(stalled_for), &due.cause);
+            Finding::with_message(
+                GcStalled,
+                format!("The GC safe point{scope} has not advanced for {time}: {cause}"),
+            )
+        })
+    }));
+}
+
+/// Uses the latest report also if the last poll failed, as it often does in a crash loop.
+fn check_processes(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let (mut seen, mut versions) = (BTreeSet::new(), BTreeSet::new());
+    for (address, label) in cluster.labels() {
+        let Some(node) = cluster.nodes.get(address) else { continue };
+        let Some(report) = node.report.as_ref().filter(|report| seen.insert(report.process)) else {
+            continue;
+        };
+        let is_crash_looping = match &report.state {
+            Some(state) => state.is_crash_looping && cluster.responds(address),
+            None => is_crash_loop(&node.restarts_ms, cluster.time_ms),
+        };
+        if is_crash_looping {
+            found.push(Finding::on_node(CrashLoop, address, label.clone()));
+        }
+        // Without a PD leader, no node is ready.
+        let is_unready = node.unready_polls >= FAILURES_MAX && node.failures == 0 && cluster.leader_failures == 0;
+        if let Some(state) = report.state.as_ref().filter(|_| is_unready) {
+            let text = format!("{label}, because {}", state.obstacles.join(" and "));
+            found.push(Finding::on_node(NodeNotReady, address, text));
+        }
+        versions.insert(report.release());
+    }
+    if versions.len() > 1 {
+        found.push(Finding::with_detail(MixedVersions, Vec::from_iter(versions).join(", ")));
+    }
+}
+
+fn check_clocks(cluster: &Cluster, found: &mut Vec<Finding>) {
+    // The collector's own clock may be the wrong one.
+    let mut offsets: Vec<i64> = cluster.processes().map(|(_, node, _)| node.clock_offset_ms).collect();
+    offsets.sort_unstable();
+    let median = offsets.get(offsets.len() / 2).copied().unwrap_or_default();
+    for (address, node, report) in cluster.processes() {
+        let offset_ms = node.clock_offset_ms.saturating_sub(median);
+        let skew = match report.gauges.tso_ahead_seconds {
+            _ if offset_ms.unsigned_abs() > CLOCK_OFFSET_MS_MAX => format!("{:+.1} s", offset_ms as f64 / 1000.0),
+            0 => continue,
+            seconds => format!("{seconds} s behind its timestamps"),
+        };
+        found.push(Finding::on_node(ClockSkew, address, format!("{address} ({skew})")));
+    }
+}
+
+fn check_certificates(cluster: &Cluster, found: &mut Vec<Finding>) {
+    for (address, _, report) in cluster.processes() {
+        let mut check = |expiry: Option<u64>, expired: Condition, expiring: Condition| {
+            match expiry.map(|expiry| expiry.saturating_sub(cluster.time_ms / 1000)) {
+                Some(0) => found.push(Finding::on_node(expired, address, address.clone())),
+                Some(left @ ..CERTIFICATE_SECONDS_MIN) => {
+                    let text = format!("{address} (in {:.1} days)", left as f64 / 86_400.0);
+                    found.push(Finding::on_node(expiring, address, text));
+                }
+                _ => {}
+            };
+        };
+        check(report.gauges.certificate_expiry, CertificateExpired, CertificateExpiring);
+        check(report.gauges.ca_expiry, CaExpired, CaExpiring);
+    }
+}
+
+fn minutes(time: Duration) -> String {
+    count(time.as_secs() as usize / 60, "minute")
+}
+
+fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}

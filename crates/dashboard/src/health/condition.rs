@@ -1,0 +1,115 @@
+//! The conditions that the health model knows. Each has a rule in `docs/alerts.yml`, unless it is a notice.
+
+use super::Severity;
+
+/// Whose problem a condition is. This decides which processes export it as a metric.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Every process exports it, because the affected node may be unable to.
+    Cluster,
+    /// The affected process exports it, so that the alert names the node.
+    Node,
+}
+
+macro_rules! conditions {
+    ($($name:ident: $code:literal, $severity:ident, $scope:ident, $title:literal, $action:literal;)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Condition {
+            $(#[doc = $title] $name,)*
+        }
+
+        impl Condition {
+            /// The most severe first.
+            pub const ALL: &[Condition] = &[$(Condition::$name),*];
+
+            /// A stable name for scripts. Two conditions of different severity can share it.
+            pub fn code(self) -> &'static str {
+                match self { $(Condition::$name => $code,)* }
+            }
+
+            pub fn severity(self) -> Severity {
+                match self { $(Condition::$name => Severity::$severity,)* }
+            }
+
+            pub(crate) fn scope(self) -> Scope {
+                match self { $(Condition::$name => Scope::$scope,)* }
+            }
+
+            pub(crate) fn title(self) -> &'static str {
+                match self { $(Condition::$name => $title,)* }
+            }
+
+            /// What an operator should do.
+            pub(crate) fn action(self) -> &'static str {
+                match self { $(Condition::$name => $action,)* }
+            }
+        }
+    };
+}
+
+conditions! {
+    PdUnreachable: "pd_unreachable", Critical, Cluster, "No PD member is available",
+        "Start a majority of the PD members, and check the network.";
+    PdNoLeader: "pd_no_leader", Critical, Cluster, "PD has no leader, so no transaction can start",
+        "Start a majority of the PD members, and check the network.";
+    NoStores: "no_stores", Critical, Cluster, "The cluster has no stores",
+        "Start one with `ferrite server --join`.";
+    AllStoresDown: "store_down", Critical, Cluster, "Store down",
+        "No store is up. Start them.";
+    RegionsUnavailable: "regions_unavailable", Critical, Cluster, "Regions without a quorum",
+        "Start the stores that are down. See `ferrite ctl rule check`.";
+    DiskFull: "disk_full", Critical, Node, "Disk full",
+        "Free up space, enlarge the disk or add a store.";
+    AllStoresCorrupt: "corrupt_replicas", Critical, Cluster, "Corrupt replicas",
+        "Every store has some, so a region may have no good replica. If this persists, restore a backup.";
+    CertificateExpired: "certificate_expired", Critical, Node, "Certificate expired",
+        "Replace the files. The process reloads them.";
+    CaExpired: "ca_expired", Critical, Node, "CA certificate expired",
+        "Create a new CA, and issue new certificates with it.";
+
+    PdOutdated: "pd_outdated", Warning, Cluster, "PD runs a release that does not report the cluster's health",
+        "Finish the upgrade.";
+    PdMemberDown: "pd_member_down", Warning, Cluster, "PD member down",
+        "Start or replace it.";
+    StoreDown: "store_down", Warning, Cluster, "Store down",
+        "Start it, or remove it with `ferrite ctl store remove`.";
+    CrashLoop: "crash_loop", Warning, Cluster, "Crashing repeatedly",
+        "Read its log, and look for out-of-memory kills in the kernel log.";
+    NodeNotReady: "node_not_ready", Warning, Node, "Not ready",
+        "Read its log.";
+    CorruptReplicas: "corrupt_replicas", Warning, Node, "Corrupt replicas",
+        "They are rebuilt from good replicas. If this persists, start the stores that are down, or restore a backup.";
+    CorruptMetadata: "corrupt_metadata", Warning, Node, "Corrupt store metadata",
+        "Replace the store. Its next start may fail.";
+    DrainStuck: "drain_stuck", Warning, Cluster, "Drain cannot finish",
+        "Add or start a store that can take the replicas, or cancel with `ferrite ctl store keep`.";
+    RuleUnsatisfiable: "rule_unsatisfiable", Warning, Cluster, "Placement rules cannot be met",
+        "Add stores with matching labels, or change the rule. See `ferrite ctl rule list`.";
+    RegionsUnderReplicated: "regions_under_replicated", Warning, Cluster, "Regions with a missing or lagging replica",
+        "See `ferrite ctl rule check`.";
+    DiskLow: "disk_low", Warning, Node, "Less than 20% of the disk is free",
+        "Free up space, enlarge the disk or add a store.";
+    WriteStall: "write_stall", Warning, Node, "Writes outpace compaction",
+        "Check the disk, or add stores.";
+    GcStalled: "gc_stalled", Warning, Cluster, "GC is stalled",
+        "Old versions accumulate. See `ferrite ctl gc` and the PD leader's log.";
+    ClockSkew: "clock_skew", Warning, Node, "Clock skew",
+        "Check NTP. TTLs and GC depend on the clocks.";
+    CertificateExpiring: "certificate_expiring", Warning, Node, "Certificate expires soon",
+        "Replace the files. The process reloads them.";
+    CaExpiring: "ca_expiring", Warning, Node, "CA certificate expires soon",
+        "Add a new CA to the CA file of every node and client, and then issue new certificates with it.";
+    JobUnfinished: "job_unfinished", Warning, Cluster, "A job is unfinished",
+        "Repeat its command, or run `ferrite ctl job forget`. See `ferrite ctl job`.";
+
+    CorruptionRepaired: "corruption_repaired", Notice, Node, "Corruption was repaired",
+        "Check the disk, and replace it if this repeats.";
+    StoreDraining: "store_draining", Notice, Cluster, "Draining",
+        "Stop it once `ferrite ctl store` shows it as removed.";
+    MixedVersions: "mixed_versions", Notice, Cluster, "Nodes run different versions",
+        "Finish the upgrade.";
+    SingleStore: "single_store", Notice, Cluster, "The data is on a single store",
+        "Add two more to tolerate a failure.";
+    JobRunning: "job_running", Notice, Cluster, "A job is running",
+        "Keep clients away from its keys. See `ferrite ctl job`.";
+}
