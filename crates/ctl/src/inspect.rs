@@ -1,11 +1,14 @@
 //! `store`, `region`, `tso`: shows PD's view of the cluster.
 
 use std::io::Write;
+use std::time::Duration;
 
-use base::{RegionId, StoreId, WallTime};
+use base::{RegionId, StoreId, WallTime, codec};
 use bytes::Bytes;
 use client::{Error, Pd, PdError, RawClient};
+use dashboard::Summary;
 use pd::stores::DISCONNECTED_AFTER;
+use pd::upgrade::VERSION_LABEL;
 use proto::{metapb, pdpb};
 use serde_json::{Value, json};
 
@@ -15,10 +18,12 @@ use super::text::Form;
 
 /// The number of regions per request to PD.
 pub const PAGE: usize = 1000;
+/// For the health summary, which `store` can do without.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// List, show or split regions, or compare their replicas.
 ///
-/// Boundaries are printed as PD stores them.
+/// Encoded boundaries are decoded and marked, as in `apple (txn)`. With --hex or --json, they are printed as PD stores them.
 #[derive(Debug, clap::Args)]
 pub struct RegionArgs {
     /// Show the region of this id.
@@ -32,7 +37,7 @@ pub struct RegionArgs {
     /// Keys are transactional, not raw.
     #[arg(long)]
     pub txn: bool,
-    /// Compare replicas online; exit code 1 if any differs or does not respond.
+    /// Compare replicas online; exit code 1 if any differs, is corrupt or does not respond.
     #[arg(long, conflicts_with = "split_at")]
     compare: bool,
     /// Maximum number of regions [default: 1000 to list, all to compare]
@@ -40,12 +45,44 @@ pub struct RegionArgs {
     limit: Option<usize>,
 }
 
+/// How region boundaries are printed.
+#[derive(Clone, Copy)]
+enum BoundaryStyle {
+    Stored(Form),
+    Decoded { has_keyspaces: bool },
+}
+
+impl BoundaryStyle {
+    fn value(self, key: &[u8]) -> Value {
+        let has_keyspaces = match self {
+            _ if key.is_empty() => return Value::Null,
+            BoundaryStyle::Stored(form) => return form.value(key),
+            BoundaryStyle::Decoded { has_keyspaces } => has_keyspaces,
+        };
+        let Some((decoded, _)) = codec::decode_bytes(key).ok().filter(|(_, length)| *length == key.len()) else {
+            return Form::Plain.value(key);
+        };
+        let (key, note) = match &decoded[..] {
+            [mode @ (b'r' | b'x'), high, middle, low, key @ ..] if has_keyspaces => {
+                let mode = if *mode == b'r' { "raw" } else { "txn" };
+                (
+                    key,
+                    format!("{mode}, keyspace {}", u32::from_be_bytes([0, *high, *middle, *low])),
+                )
+            }
+            key => (key, if has_keyspaces { "no keyspace" } else { "txn" }.to_owned()),
+        };
+        let space = if key.is_empty() { "" } else { " " };
+        format!("{}{space}({note})", Form::Plain.print(key)).into()
+    }
+}
+
 pub async fn stores(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
     let stores = client.pd().stores(false).await?;
-    let mut rows = Vec::with_capacity(stores.len());
+    let (mut rows, summary) = (Vec::with_capacity(stores.len()), summary(client).await);
     for store in &stores {
-        let mut row = store_fields(store);
-        // The objects of `--json` keep their released fields.
+        let mut row = store_fields(store, summary.as_ref(), out.is_json());
+        // `--json` leaves out the usage, as it did in earlier releases.
         if !out.is_json() || out.is_plain_json() {
             let stats = match store.state() {
                 metapb::StoreState::Tombstone => pdpb::StoreStats::default(),
@@ -73,7 +110,7 @@ pub async fn store(client: &RawClient, out: &mut Output<impl Write>, id: u64) ->
     let Some((store, stats)) = found(client.pd().store(StoreId(id)).await)? else {
         return Ok(false);
     };
-    let mut fields = store_fields(&store);
+    let mut fields = store_fields(&store, summary(client).await.as_ref(), out.is_json());
     fields.push(("status_address", text_or_null(&store.status_address)));
     fields.extend(usage_fields(&stats));
     out.card(fields)?;
@@ -87,10 +124,16 @@ pub async fn regions(
     args: &RegionArgs,
     boundary: impl Fn(Bytes) -> Bytes,
 ) -> anyhow::Result<bool> {
+    let style = match out.form {
+        Form::Plain if !out.is_json() => BoundaryStyle::Decoded {
+            has_keyspaces: api_version(client.pd()).await?.is_some_and(|api| api == "v2"),
+        },
+        form => BoundaryStyle::Stored(form),
+    };
     if !args.split_at.is_empty() {
         let boundaries = args.split_at.iter().map(|key| Ok(boundary(out.form.parse(key)?)));
         let boundaries = boundaries.collect::<anyhow::Result<Vec<_>>>()?;
-        return split(client, out, boundaries).await;
+        return split(client, out, boundaries, style).await;
     }
     let one = match (args.id, &args.key) {
         (Some(id), _) => found(client.pd().region_by_id(RegionId(id)).await)?,
@@ -105,7 +148,7 @@ pub async fn regions(
             if args.compare {
                 return compare::run(client, out, regions).await;
             }
-            out.table(regions.iter().map(|region| region_fields(region, out.form)).collect())?;
+            out.table(regions.iter().map(|region| region_fields(region, style)).collect())?;
             return Ok(true);
         }
     };
@@ -113,7 +156,7 @@ pub async fn regions(
     if args.compare {
         return compare::run(client, out, vec![region]).await;
     }
-    out.card(region_fields(&region, out.form))?;
+    out.card(region_fields(&region, style))?;
     Ok(true)
 }
 
@@ -134,13 +177,18 @@ pub(super) async fn list(client: &RawClient, limit: usize) -> anyhow::Result<Vec
 }
 
 /// Splits at the boundaries, and prints the regions that start at them. Returns true if every boundary starts a region.
-async fn split(client: &RawClient, out: &mut Output<impl Write>, boundaries: Vec<Bytes>) -> anyhow::Result<bool> {
+async fn split(
+    client: &RawClient,
+    out: &mut Output<impl Write>,
+    boundaries: Vec<Bytes>,
+    style: BoundaryStyle,
+) -> anyhow::Result<bool> {
     let (hundredths, ids) = client.pd().split_regions(boundaries).await?;
     let mut regions = Vec::with_capacity(ids.len());
     for id in ids {
         regions.extend(found(client.pd().region_by_id(id).await)?);
     }
-    out.table(regions.iter().map(|region| region_fields(region, out.form)).collect())?;
+    out.table(regions.iter().map(|region| region_fields(region, style)).collect())?;
     if hundredths < 100 {
         eprintln!("only {hundredths}% of the splits have finished; run the command again");
     }
@@ -172,27 +220,47 @@ pub(super) fn found<T>(answer: Result<T, Error>) -> anyhow::Result<Option<T>> {
     }
 }
 
-fn store_fields(store: &metapb::Store) -> Vec<Field> {
-    let heard = WallTime(store.last_heartbeat.max(0) as u64 / 1_000_000);
-    let silence = WallTime::now().0.saturating_sub(heard.0);
+/// Returns the PD leader's health summary, if it has one.
+async fn summary(client: &RawClient) -> Option<Summary> {
+    let leader = client.pd().members().await.ok()?.leader?;
+    let address = net::addr::strip_scheme(leader.client_urls.first()?).to_owned();
+    let collectors = dashboard::Client::new(client.pd().dialer().clone());
+    Some(collectors.summary(&[address], SUMMARY_TIMEOUT).await.ok()?.1)
+}
+
+/// JSON keeps the released values: `silent` and `leaving` as states, and TiKV's version as `version`.
+fn store_fields(store: &metapb::Store, summary: Option<&Summary>, is_json: bool) -> Vec<Field> {
+    let last_heartbeat = WallTime(store.last_heartbeat.max(0) as u64 / 1_000_000);
+    let is_overdue = u128::from(WallTime::now().0.saturating_sub(last_heartbeat.0)) >= DISCONNECTED_AFTER.as_millis();
+    let is_down = is_overdue || summary.is_some_and(|summary| summary.health.is_down(&store.address));
     let state = match store.state() {
-        metapb::StoreState::Up if u128::from(silence) >= DISCONNECTED_AFTER.as_millis() => "silent",
-        metapb::StoreState::Up => "up",
-        metapb::StoreState::Offline => "leaving",
         metapb::StoreState::Tombstone => "removed",
+        metapb::StoreState::Offline if is_json => "leaving",
+        metapb::StoreState::Up if is_json && is_overdue => "silent",
+        _ if is_down && !is_json => "down",
+        metapb::StoreState::Offline => "draining",
+        metapb::StoreState::Up => "up",
     };
-    let labels: Vec<String> = store
-        .labels
-        .iter()
-        .map(|label| format!("{}={}", label.key, label.value))
-        .collect();
-    vec![
+    let (versions, labels): (Vec<_>, Vec<_>) = store.labels.iter().partition(|label| label.key == VERSION_LABEL);
+    let labels: Vec<String> = labels.iter().map(|label| format!("{}={}", label.key, label.value)).collect();
+    // Releases before 0.3.0 register no version, but the collectors recognize 0.2.0.
+    let polled = || summary?.versions.as_ref()?.get(&store.address).filter(|_| state != "removed");
+    let version = versions.last().map(|label| &label.value).or_else(polled);
+    let mut fields = vec![
         ("id", store.id.into()),
         ("state", state.into()),
         ("address", store.address.as_str().into()),
-        ("version", store.version.as_str().into()),
-        ("labels", json!(labels)),
-    ]
+    ];
+    if is_json {
+        fields.extend([
+            ("version", store.version.as_str().into()),
+            ("ferrite_version", json!(version)),
+        ]);
+    } else {
+        fields.push(("version", version.map_or("<0.3.0", String::as_str).into()));
+    }
+    fields.push(("labels", json!(labels)));
+    fields
 }
 
 fn usage_fields(stats: &pdpb::StoreStats) -> [Field; 4] {
@@ -215,18 +283,17 @@ fn usage_columns(stats: &pdpb::StoreStats) -> [Field; 4] {
     columns.map(|(name, text)| (name, (stats.capacity > 0).then_some(text).into()))
 }
 
-fn region_fields(region: &pdpb::Region, form: Form) -> Vec<Field> {
+fn region_fields(region: &pdpb::Region, style: BoundaryStyle) -> Vec<Field> {
     let meta = region.region.clone().unwrap_or_default();
     let epoch = meta.region_epoch.unwrap_or_default();
     let leader = region.leader.map(|leader| leader.store_id).filter(|id| *id != 0);
-    let boundary = |key: &[u8]| if key.is_empty() { Value::Null } else { form.value(key) };
     let stores = |peers: Vec<&metapb::Peer>| json!(peers.iter().map(|peer| peer.store_id).collect::<Vec<_>>());
     let voter = |peer: &&metapb::Peer| peer.role() != metapb::PeerRole::Learner;
     let (voters, learners): (Vec<_>, Vec<_>) = meta.peers.iter().partition(voter);
     vec![
         ("id", meta.id.into()),
-        ("start", boundary(&meta.start_key)),
-        ("end", boundary(&meta.end_key)),
+        ("start", style.value(&meta.start_key)),
+        ("end", style.value(&meta.end_key)),
         ("leader", json!(leader)),
         ("voters", stores(voters)),
         ("learners", stores(learners)),
@@ -242,4 +309,47 @@ fn region_fields(region: &pdpb::Region, form: Form) -> Vec<Field> {
 
 fn text_or_null(text: &str) -> Value {
     if text.is_empty() { Value::Null } else { text.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn boundaries_are_decoded_only_for_people() {
+        let decoded = |has_keyspaces, key: &[u8]| BoundaryStyle::Decoded { has_keyspaces }.value(key);
+        assert_eq!(decoded(false, b"apple"), "apple");
+        assert_eq!(decoded(false, &codec::encode_bytes(b"xylophone\n")), r"xylophone\n (txn)");
+        assert_eq!(decoded(true, &codec::encode_bytes(b"r\0\x01\x02k")), "k (raw, keyspace 258)");
+        assert_eq!(decoded(true, &codec::encode_bytes(b"x\0\0\x07")), "(txn, keyspace 7)");
+        assert_eq!(decoded(true, b""), Value::Null);
+        let stored = BoundaryStyle::Stored(Form::Hex).value(&codec::encode_bytes(b"a"));
+        assert_eq!(stored, "6100000000000000f8");
+    }
+
+    #[test]
+    fn json_keeps_the_released_state_and_version_of_a_store() {
+        let mut store = metapb::Store {
+            version: "8.5.0".into(),
+            ..metapb::Store::default()
+        };
+        let shown = |store: &metapb::Store, is_json| {
+            let fields = store_fields(store, None, is_json).into_iter();
+            Value::from_iter(
+                fields
+                    .filter(|(name, _)| !["id", "address"].contains(name))
+                    .map(|(_, value)| value),
+            )
+        };
+        assert_eq!(shown(&store, false), json!(["down", "<0.3.0", []]));
+        assert_eq!(shown(&store, true), json!(["silent", "8.5.0", null, []]));
+        store.set_state(metapb::StoreState::Offline);
+        store.last_heartbeat = i64::MAX;
+        store.labels.push(metapb::StoreLabel {
+            key: VERSION_LABEL.into(),
+            value: "0.3.0".into(),
+        });
+        assert_eq!(shown(&store, false), json!(["draining", "0.3.0", []]));
+        assert_eq!(shown(&store, true), json!(["leaving", "8.5.0", "0.3.0", []]));
+    }
 }

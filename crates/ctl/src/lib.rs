@@ -17,6 +17,7 @@ mod offline;
 mod output;
 mod progress;
 mod rule;
+mod safe_to_stop;
 mod schedule;
 mod status;
 mod text;
@@ -47,6 +48,7 @@ const EXAMPLES: &str = r#"Examples:
   ferrite ctl scan --prefix user: --limit 10 --json
   ferrite ctl import users.csv               load CSV or JSON Lines; see also export and migrate
   ferrite ctl status                         the cluster's health
+  ferrite ctl safe-to-stop db-2              whether a node can stop without an outage
   ferrite ctl backup create --to DIR         an online backup; see also restore
   ferrite ctl store                          all stores
   ferrite ctl region --key greeting          the region and leader of a key
@@ -142,6 +144,7 @@ pub enum Command {
     Migrate(transfer::migrate::MigrateArgs),
     /// Print the cluster's health and the reasons for it; exit code 1 unless it is healthy.
     Status,
+    SafeToStop(safe_to_stop::SafeToStopArgs),
     Backup(backups::BackupArgs),
     Restore(backups::RestoreArgs),
     Job(jobs::JobArgs),
@@ -197,6 +200,7 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
         Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
         Command::Status => return finish(status::run(&args, &mut out).await, out),
+        Command::SafeToStop(stop) => return finish(safe_to_stop::run(&args, &mut out, stop).boxed_local().await, out),
         _ => {}
     }
     if let Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) = args.command {
@@ -259,7 +263,7 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Keyspace(keyspace) => keyspace::run(&client, &mut out, &keyspace).await,
         Command::Gc(gc) => gc::run(&client, &mut out, &gc).boxed_local().await,
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
-        Command::Status => unreachable!("served above, without a client"),
+        Command::Status | Command::SafeToStop(_) => unreachable!("served above, without a client"),
         Command::Tso => inspect::tso(&client, &mut out).await,
         Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) | Command::Offline(_) | Command::Certificates(_) => {
             unreachable!("served above, by a client of its own or by none")

@@ -98,7 +98,7 @@ async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resul
 }
 
 /// Returns the IDs of the members that do not vote yet. The list is empty while there is no leader.
-async fn learners(client: &RawClient) -> anyhow::Result<Vec<u64>> {
+pub(super) async fn learners(client: &RawClient) -> anyhow::Result<Vec<u64>> {
     let cluster_id = client.pd().cluster_id();
     let Some((mut link, _)) = leader(client).await? else {
         return Ok(Vec::new());

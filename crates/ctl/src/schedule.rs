@@ -59,13 +59,13 @@ pub struct StoreArgs {
 pub enum StoreAction {
     /// Move all replicas off a store, then remove it permanently.
     ///
-    /// Requires as many other stores as regions have replicas.
+    /// It is rejected unless the other stores that are up can satisfy the placement rules.
     Drain { id: u64 },
     /// Cancel the drain of a store.
     Keep { id: u64 },
     /// Permanently remove a store whose disk is lost.
     ///
-    /// It must have been unreachable for 20 s. Its replicas are recreated elsewhere. Regions that lost their majority need
+    /// It must have been down for 20 s. Its replicas are recreated elsewhere. Regions that lost their majority need
     /// `ferrite ctl unsafe-recover`.
     Remove {
         id: u64,

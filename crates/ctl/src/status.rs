@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use base::MonoTime;
-use dashboard::{Client, Summary, Verdict};
+use dashboard::{Client, Severity, Summary, Verdict};
 use serde_json::json;
 use tls::Dialer;
 
@@ -41,7 +41,10 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
             ("regions", json!(summary.regions)),
         ]);
         for reason in &health.reasons {
-            let text = format!("{}. {}", reason.message, reason.action).replace(char::is_control, " ");
+            let since = reason.since_ms.filter(|_| reason.severity != Severity::Notice);
+            let since = since.and_then(|ms| jiff::Timestamp::from_second((ms / 1000) as i64).ok());
+            let since = since.map(|time| format!(", since {time}")).unwrap_or_default();
+            let text = format!("{}{since}. {}", reason.message, reason.action).replace(char::is_control, " ");
             fields.push((reason.severity.name(), json!(text)));
         }
     }

@@ -109,6 +109,7 @@ fn command_lines() {
         "region --split-at k --txn",
         "rule set a/b --start k --txn",
         "member",
+        "safe-to-stop db-1 --wait 10m",
         "tso",
         "txn --keyspace 7 --hex",
     ] {
@@ -126,6 +127,7 @@ fn command_lines() {
         "scan a --prefix p",
         "region 7 --key k",
         "store x",
+        "safe-to-stop",
         "tso --timeout 5",
     ] {
         assert!(parse(bad).is_err(), "{bad}");

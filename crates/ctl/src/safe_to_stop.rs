@@ -1,0 +1,161 @@
+//! `safe-to-stop`: checks that PD and every region keep their quorum without a node.
+//!
+//! PD notices a dead store only after 20 s, and a collector after several seconds. A script that restarts nodes is faster than
+//! that, so this command contacts every node itself. It uses only requests that release 0.2.0 serves too, so that it can guide
+//! an upgrade.
+
+mod quorum;
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::Context;
+use base::{MonoTime, Span};
+use bytes::Bytes;
+use client::RawClient;
+use dashboard::Client;
+use futures::future::join_all;
+use net::addr::strip_scheme;
+use proto::ferrite_pd::CheckRulesRequest;
+use proto::metapb::StoreState;
+use serde_json::json;
+use tls::Dialer;
+
+use self::quorum::{Check, Node, Part};
+use super::Args;
+use super::inspect::PAGE;
+use super::output::Output;
+use super::schedule::asked;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl safe-to-stop 4                      store 4, and the PD member in its process
+  ferrite ctl safe-to-stop db-2 --wait 10m        wait until the previous node of a rolling restart has caught up";
+
+/// Check that PD and every region keep their quorum without a node; exit code 1 if not.
+///
+/// Replicas that lag, and nodes that are down, not ready or in a crash loop, do not count towards a quorum. The check reserves
+/// nothing, so stop one node at a time.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct SafeToStopArgs {
+    /// An advertised address, a store id, a PD member's name, or a host for all nodes on it.
+    node: String,
+    /// Repeat the check for this long, until it is safe.
+    #[arg(long, value_name = "DURATION", value_parser = str::parse::<Span>)]
+    wait: Option<Span>,
+}
+
+/// Returns true if it is safe.
+pub async fn run(args: &Args, out: &mut Output<impl Write>, stop: &SafeToStopArgs) -> anyhow::Result<bool> {
+    let dialer = Dialer::new(super::options(args).tls.as_ref()).context("check --ca-path, --cert-path and --key-path")?;
+    let (probes, deadline) = (
+        Client::new(dialer),
+        MonoTime::now() + stop.wait.map_or(Duration::ZERO, |wait| wait.0),
+    );
+    let mut last_progress = String::new();
+    let reasons = loop {
+        let outcome = match check(args, &probes, &stop.node).await {
+            Ok(Some(reasons)) => Ok(reasons),
+            Ok(None) => anyhow::bail!(
+                "{:?} is not a node of this cluster; see `ferrite ctl store` and `ferrite ctl member`",
+                stop.node
+            ),
+            Err(error) => explain(args, &probes, error).await,
+        };
+        let progress = match &outcome {
+            Ok(reasons) => reasons.join("; "),
+            Err(error) => format!("{error:#}"),
+        };
+        if progress.is_empty() || MonoTime::now() >= deadline {
+            break outcome?;
+        }
+        if progress != last_progress {
+            eprintln!("waiting: {progress}");
+            last_progress = progress;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    };
+    let is_safe = reasons.is_empty();
+    if out.is_json() {
+        out.card(vec![("safe", is_safe.into()), ("reasons", json!(reasons))])?;
+    } else {
+        let mut fields = vec![("safe", json!(if is_safe { "yes" } else { "no" }))];
+        fields.extend(
+            reasons
+                .iter()
+                .map(|reason| ("reason", json!(reason.replace(char::is_control, " ")))),
+        );
+        out.card(fields)?;
+    }
+    Ok(is_safe)
+}
+
+/// Returns why the node must not stop, or `None` if there is no such node.
+async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Option<Vec<String>>> {
+    let client = super::connect(args).await?;
+    let mut nodes = nodes(&client).await?;
+    let states = join_all(nodes.iter().map(async |node| match node.part {
+        Part::RemovedStore(_) => None,
+        Part::Store(_) | Part::Member { .. } => probes.node_state(&node.address).await.ok(),
+    }));
+    let states = states.await;
+    nodes.iter_mut().zip(states).for_each(|(node, state)| node.state = state);
+    let Some(mut check) = Check::new(&nodes, name) else {
+        return Ok(None);
+    };
+    let mut start = Bytes::new();
+    while check.needs_regions() {
+        let request = CheckRulesRequest {
+            cluster_id: client.pd().cluster_id(),
+            start_key: start.clone(),
+            limit: PAGE as u32,
+        };
+        // Before the scan, so that a region that is reported in between counts as unknown.
+        let faults = asked(&client, |mut link| async move { link.check_rules(request).await })
+            .await?
+            .faults;
+        let page = client.pd().scan_regions(start, Bytes::new(), PAGE).await?;
+        for region in &page {
+            let id = region.region.as_ref().map(|meta| meta.id);
+            check.add_region(region, faults.iter().any(|fault| Some(fault.region_id) == id));
+        }
+        match page.last().and_then(|last| last.region.as_ref()) {
+            Some(last) => start = last.end_key.clone(),
+            None => break,
+        }
+    }
+    Ok(Some(check.reasons()))
+}
+
+async fn nodes(client: &RawClient) -> anyhow::Result<Vec<Node>> {
+    let stores = client.pd().stores(false).await?.into_iter().map(|store| Node {
+        part: match store.state() {
+            StoreState::Tombstone => Part::RemovedStore(store.id),
+            StoreState::Up | StoreState::Offline => Part::Store(store.id),
+        },
+        address: store.address,
+        state: None,
+    });
+    let learners = super::member::learners(client).await?;
+    let members = client.pd().members().await?.members.into_iter().map(|member| Node {
+        address: member.client_urls.first().map_or("", |url| strip_scheme(url)).to_owned(),
+        part: Part::Member {
+            is_voter: !learners.contains(&member.member_id),
+            name: member.name,
+        },
+        state: None,
+    });
+    Ok(stores.chain(members).collect())
+}
+
+/// Turns a failed request into a negative result if PD is reachable but has no leader.
+async fn explain(args: &Args, probes: &Client, error: anyhow::Error) -> anyhow::Result<Vec<String>> {
+    let addresses: Vec<String> = super::endpoints(args).into_iter().map(str::to_owned).collect();
+    match probes.summary(&addresses, args.timeout.0).await {
+        Ok((_, summary)) if !summary.is_current => Ok(vec!["PD has no leader".to_owned()]),
+        _ => Err(error),
+    }
+}

@@ -1,0 +1,313 @@
+//! Counts the voters that would remain in PD and in each region. It does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use dashboard::NodeState;
+use proto::metapb::{Peer, PeerRole};
+use proto::pdpb::Region;
+
+/// A store or a PD member.
+pub struct Node {
+    pub part: Part,
+    pub address: String,
+    /// `None` if it is down. A process ID of zero is unknown.
+    pub state: Option<NodeState>,
+}
+
+pub enum Part {
+    Store(u64),
+    RemovedStore(u64),
+    Member { name: String, is_voter: bool },
+}
+
+impl Node {
+    fn host(&self) -> &str {
+        self.address.rsplit_once(':').map_or("", |(host, _)| host)
+    }
+
+    fn is_named(&self, text: &str) -> bool {
+        self.address == net::addr::strip_scheme(text)
+            || match &self.part {
+                Part::Store(id) | Part::RemovedStore(id) => text.parse() == Ok(*id),
+                Part::Member { name, .. } => name == text,
+            }
+    }
+
+    /// Assumes that a host runs one process if a node does not identify its own.
+    fn shares_process_with(&self, other: &Node) -> bool {
+        let is_same_host = self.host() == other.host();
+        match (&self.state, &other.state) {
+            (_, None) => false,
+            // A store does not respond while it starts, but the PD member in its process does.
+            (None, Some(other)) => is_same_host && !other.obstacles.is_empty(),
+            (Some(own), Some(other)) => own.process == other.process && (own.process != 0 || is_same_host),
+        }
+    }
+
+    /// Returns why a quorum cannot rely on this node.
+    fn problem(&self) -> Option<String> {
+        let problem = match &self.state {
+            None => "is down".to_owned(),
+            Some(state) if state.is_crash_looping => "crashes repeatedly".to_owned(),
+            Some(state) => format!("is not ready: {}", state.obstacles.first()?),
+        };
+        Some(match &self.part {
+            Part::Store(id) => format!("store {id} ({}) {problem}", self.address),
+            Part::RemovedStore(id) => format!("store {id} was removed"),
+            Part::Member { name, .. } => format!("PD member {name} ({}) {problem}", self.address),
+        })
+    }
+}
+
+/// The check for one node. It takes the regions one at a time, in key order.
+pub struct Check {
+    pd_reasons: Vec<String>,
+    stopping_stores: BTreeSet<u64>,
+    /// The other stores, and their problems.
+    other_stores: BTreeMap<u64, Option<String>>,
+    /// The first key that no region has covered yet. `None` after the last region.
+    next_key: Option<Bytes>,
+    has_gap: bool,
+    /// The regions that would have no quorum: their number, the first one, and what is wrong with their other voters.
+    regions_lost: usize,
+    first_lost: u64,
+    causes: BTreeSet<String>,
+}
+
+impl Check {
+    /// Returns `None` if `name` matches no node.
+    pub fn new(nodes: &[Node], name: &str) -> Option<Check> {
+        let is_named = |node: &&Node| !name.is_empty() && (node.is_named(name) || node.host() == name);
+        let mut named: Vec<&Node> = nodes.iter().filter(is_named).collect();
+        if named.is_empty() {
+            return None;
+        }
+        named.retain(|node| !matches!(node.part, Part::RemovedStore(_)));
+        let stops = |node: &&Node| {
+            named
+                .iter()
+                .any(|one| std::ptr::eq(*one, *node) || one.shares_process_with(node))
+        };
+        let (stopping, others): (Vec<&Node>, Vec<&Node>) = nodes.iter().partition(stops);
+        let store_id = |node: &Node| match node.part {
+            Part::Store(id) | Part::RemovedStore(id) => Some(id),
+            Part::Member { .. } => None,
+        };
+        Some(Check {
+            pd_reasons: check_pd(&stopping, &others),
+            stopping_stores: stopping.iter().filter_map(|node| store_id(node)).collect(),
+            other_stores: others
+                .iter()
+                .filter_map(|node| Some((store_id(node)?, node.problem())))
+                .collect(),
+            next_key: Some(Bytes::new()),
+            has_gap: false,
+            regions_lost: 0,
+            first_lost: 0,
+            causes: BTreeSet::new(),
+        })
+    }
+
+    pub fn needs_regions(&self) -> bool {
+        !self.stopping_stores.is_empty() && self.next_key.is_some()
+    }
+
+    /// `has_fault` means that `ferrite ctl rule check` lists the region.
+    pub fn add_region(&mut self, region: &Region, has_fault: bool) {
+        let Some(meta) = &region.region else { return };
+        // Until its leader reports it, a new PD leader lists an initial region with the single peer that it had at the bootstrap.
+        self.has_gap |= has_fault && matches!(&meta.peers[..], [only] if !self.stopping_stores.contains(&only.store_id));
+        self.has_gap |= self.next_key.as_ref().is_some_and(|next| meta.start_key > *next);
+        self.next_key = Some(meta.end_key.clone()).filter(|end| !end.is_empty());
+        // During a joint change, both the old and the new voters need a majority.
+        let mut is_lost = false;
+        for joint_role in [PeerRole::DemotingVoter, PeerRole::IncomingVoter] {
+            let voters = meta
+                .peers
+                .iter()
+                .filter(|peer| [PeerRole::Voter, joint_role].contains(&peer.role()));
+            let (stopping, others): (Vec<&Peer>, Vec<&Peer>) =
+                voters.partition(|peer| self.stopping_stores.contains(&peer.store_id));
+            let problems: Vec<String> = others.iter().filter_map(|peer| self.problem(region, peer)).collect();
+            if !stopping.is_empty() && 2 * (others.len() - problems.len()) <= stopping.len() + others.len() {
+                is_lost = true;
+                if problems.is_empty() {
+                    self.causes.insert(TOO_FEW_REPLICAS.to_owned());
+                }
+                self.causes.extend(problems);
+            }
+        }
+        if is_lost {
+            if self.regions_lost == 0 {
+                self.first_lost = meta.id;
+            }
+            self.regions_lost += 1;
+        }
+    }
+
+    /// Returns why the node must not stop.
+    pub fn reasons(self) -> Vec<String> {
+        let has_gap = self.has_gap || self.needs_regions();
+        let mut reasons = self.pd_reasons;
+        if has_gap {
+            reasons.push("PD does not know the replicas of some key ranges yet; see `ferrite ctl rule check`".to_owned());
+        }
+        reasons.extend(match (self.regions_lost, self.first_lost) {
+            (0, _) => None,
+            (1, region) => Some(format!("region {region} would have no quorum")),
+            (count, region) => Some(format!("{count} regions would have no quorum, such as region {region}")),
+        });
+        reasons.extend(self.causes);
+        reasons
+    }
+
+    fn problem(&self, region: &Region, peer: &Peer) -> Option<String> {
+        let down = region.down_peers.iter().filter_map(|down| down.peer.as_ref());
+        let lags = down.chain(&region.pending_peers).any(|other| other.id == peer.id);
+        match self.other_stores.get(&peer.store_id) {
+            Some(Some(problem)) => Some(problem.clone()),
+            Some(None) if !lags => None,
+            // An unknown store has joined during the check.
+            Some(None) | None => Some(format!("replicas on store {} have not caught up", peer.store_id)),
+        }
+    }
+}
+
+const TOO_FEW_REPLICAS: &str = "too few replicas are on other nodes";
+
+fn check_pd(stopping: &[&Node], others: &[&Node]) -> Vec<String> {
+    let is_voter = |node: &&&Node| matches!(node.part, Part::Member { is_voter: true, .. });
+    let [stopping_voters, other_voters] = [stopping, others].map(|nodes| nodes.iter().filter(is_voter).count());
+    let problems: Vec<String> = others.iter().filter(is_voter).filter_map(|node| node.problem()).collect();
+    let (remaining, voters) = (other_voters - problems.len(), stopping_voters + other_voters);
+    if stopping_voters == 0 || 2 * remaining > voters {
+        return Vec::new();
+    }
+    let summary = format!("PD would have no quorum, with {remaining} of {voters} members");
+    [summary].into_iter().chain(problems).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::metapb;
+
+    use super::*;
+
+    /// Store `n` runs on the host `db-n`. The first three share their process with the member `pd-n`.
+    fn cluster() -> Vec<Node> {
+        let node = |part, process, port| Node {
+            part,
+            address: format!("db-{process}:{port}"),
+            state: Some(NodeState {
+                process,
+                ..NodeState::default()
+            }),
+        };
+        let member = |id| Part::Member {
+            name: format!("pd-{id}"),
+            is_voter: true,
+        };
+        let stores = (1..=4).map(|id| node(Part::Store(id), id, 20160));
+        stores.chain((1..=3).map(|id| node(member(id), id, 2379))).collect()
+    }
+
+    /// `peers` lists stores. The prefixes are `?` for pending, `+` for incoming, `-` for demoting and `l` for a learner.
+    fn region(peers: &str) -> Region {
+        let peer = |text: &str| {
+            let id = text[text.len() - 1..].parse().unwrap();
+            let role = match &text[..1] {
+                "+" => PeerRole::IncomingVoter,
+                "-" => PeerRole::DemotingVoter,
+                "l" => PeerRole::Learner,
+                _ => PeerRole::Voter,
+            };
+            Peer {
+                id,
+                store_id: id,
+                role: role.into(),
+                ..Peer::default()
+            }
+        };
+        Region {
+            region: Some(metapb::Region {
+                id: 9,
+                peers: peers.split(' ').map(peer).collect(),
+                ..metapb::Region::default()
+            }),
+            pending_peers: peers.split(' ').filter(|text| text.starts_with('?')).map(peer).collect(),
+            ..Region::default()
+        }
+    }
+
+    fn reasons(nodes: &[Node], name: &str, region: Region) -> String {
+        let mut check = Check::new(nodes, name).unwrap();
+        check.add_region(&region, false);
+        check.reasons().join("; ")
+    }
+
+    #[test]
+    fn every_region_needs_a_majority_of_current_voters() {
+        for (peers, is_safe) in [
+            ("1 2 3", true),
+            ("?1 2 3", true),
+            ("1 ?2 3", false),
+            ("1", false),
+            ("1 2 l3", false),
+            ("1 2 3 4", true),
+            ("1 2 3 ?4", false),
+            ("l1 ?2 ?3", true),
+            ("1 2 -3 +4", true),
+            ("1 2 3 -5", false),
+            ("1 2 -3 +5", false),
+        ] {
+            assert_eq!(reasons(&cluster(), "1", region(peers)).is_empty(), is_safe, "{peers}");
+        }
+    }
+
+    #[test]
+    fn a_store_and_a_member_in_one_process_stop_together() {
+        let mut nodes = cluster();
+        [2, 6].into_iter().for_each(|index| nodes[index].state = None);
+        for name in ["1", "pd-1", "db-1", "db-1:20160", "http://db-1:2379"] {
+            assert_eq!(
+                reasons(&nodes, name, region("1 2 3")),
+                "PD would have no quorum, with 1 of 3 members; PD member pd-3 (db-3:2379) is down; \
+                 region 9 would have no quorum; store 3 (db-3:20160) is down"
+            );
+        }
+        assert_eq!(reasons(&nodes, "3", region("1 2 3")), "");
+        assert_eq!(reasons(&nodes, "4", region("1 2 3")), "");
+        assert!(["7", "db", ""].iter().all(|name| Check::new(&nodes, name).is_none()));
+
+        nodes
+            .iter_mut()
+            .flat_map(|node| &mut node.state)
+            .for_each(|state| state.process = 0);
+        assert!(reasons(&nodes, "1", region("1 2 4")).starts_with("PD would have no quorum, with 1 of 3"));
+    }
+
+    #[test]
+    fn a_region_that_pd_knows_only_from_the_bootstrap_is_unknown() {
+        for is_reported in [true, false] {
+            let mut check = Check::new(&cluster(), "4").unwrap();
+            check.add_region(&region("1"), !is_reported);
+            assert_eq!(check.reasons().is_empty(), is_reported);
+        }
+    }
+
+    #[test]
+    fn unreliable_nodes_and_unknown_regions_do_not_count() {
+        let mut nodes = cluster();
+        nodes[1].state.as_mut().unwrap().is_crash_looping = true;
+        assert!(reasons(&nodes, "1", region("1 2 3")).ends_with("crashes repeatedly"));
+        nodes[2].state.as_mut().unwrap().obstacles.push("it stops".into());
+        assert!(reasons(&nodes, "1", region("1 3 4")).ends_with("is not ready: it stops"));
+        for (start, end) in [("a", ""), ("", "a")] {
+            let mut partial = region("2 3 4");
+            let meta = partial.region.as_mut().unwrap();
+            (meta.start_key, meta.end_key) = (start.into(), end.into());
+            assert!(reasons(&nodes, "1", partial).contains("does not know the replicas"));
+        }
+    }
+}
