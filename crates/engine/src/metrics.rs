@@ -96,7 +96,9 @@ static LOOKUP_STRIPES: LazyLock<[LookupStripe; 32]> = LazyLock::new(Default::def
 impl Lookup {
     pub(crate) fn count(self) {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static STRIPE: &'static LookupStripe = &LOOKUP_STRIPES[THREADS.fetch_add(1, Relaxed) % LOOKUP_STRIPES.len()]);
+        thread_local! {
+            static STRIPE: &'static LookupStripe = &LOOKUP_STRIPES[THREADS.fetch_add(1, Relaxed) % LOOKUP_STRIPES.len()];
+        }
         STRIPE.with(|stripe| stripe.0[self as usize].fetch_add(1, Relaxed));
     }
 }
