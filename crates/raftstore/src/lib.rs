@@ -68,6 +68,11 @@ pub enum Error {
     /// Stored records contradict each other, so none of them can be trusted.
     #[error("region {region}: {what}")]
     Inconsistent { region: RegionId, what: String },
+    #[error(
+        "this store has lost Raft entries that it had acknowledged (region {region}, index {index}), so its disk was probably \
+         rolled back; remove it with `ferrite ctl store remove`, move DATA_DIR/store aside, and start it as a new store"
+    )]
+    LostEntries { region: RegionId, index: u64 },
     #[error("stored {what} cannot be read")]
     Decode { what: &'static str, source: prost::DecodeError },
     #[error("data directory belongs to {found}, not to {wanted}")]

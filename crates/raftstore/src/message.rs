@@ -151,6 +151,14 @@ fn is_well_formed(kind: eraftpb::MessageType, message: &wire::RaftMessage) -> bo
     }
 }
 
+/// Returns the commit index of a heartbeat that proves that its receiver has lost log entries, on which the crate would panic.
+///
+/// A leader never sends a commit index above the last entry that the follower has acknowledged as durable.
+pub fn lost_index(message: &eraftpb::Message, term: u64, last_index: u64) -> Option<u64> {
+    let is_heartbeat = message.msg_type == eraftpb::MessageType::MsgHeartbeat;
+    (is_heartbeat && message.term >= term && message.commit > last_index).then_some(message.commit)
+}
+
 /// Returns true for vote and pre-vote requests.
 pub fn is_vote_request(kind: u32) -> bool {
     use eraftpb::MessageType::{MsgRequestPreVote, MsgRequestVote};

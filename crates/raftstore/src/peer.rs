@@ -285,6 +285,10 @@ impl Peer {
         if !self.correct_rejection(&mut raft) {
             return;
         }
+        if let Some(index) = crate::message::lost_index(&raft, self.term(), self.last_index()) {
+            fx.lost_index = Some(index);
+            return;
+        }
         let from = raft.from;
         self.defer_commit_broadcast(raft.index);
         if is_snapshot && self.is_rebuilt_by(position) {

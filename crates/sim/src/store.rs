@@ -571,6 +571,7 @@ impl Store {
         if let Some(hibernates) = fx.hibernates {
             self.on_hibernates(now, region, hibernates, out);
         }
+        assert_eq!(fx.lost_index, None, "region {region} has lost acknowledged entries");
         if fx.destroy {
             self.destroy(region);
         }

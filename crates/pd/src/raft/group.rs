@@ -537,6 +537,10 @@ impl Group {
             }
         }
         let Some(mut raft) = message::from_wire(wire) else { return };
+        if let Some(index) = message::lost_index(&raft, self.term(), self.last_index()) {
+            fx.failed = Some(Error::LostEntries { index });
+            return;
+        }
         if raft.msg_type == MessageType::MsgSnapshot && !self.admit_snapshot(&mut raft, &state) {
             return;
         }

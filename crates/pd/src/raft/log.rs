@@ -115,6 +115,11 @@ impl Stored {
         }
     }
 
+    /// Returns true if the member has neither formed a group nor received anything from one.
+    pub fn is_empty(&self) -> bool {
+        self.snapshot.conf_state.voters.is_empty() && self.entries.is_empty()
+    }
+
     /// Applies `write`.
     pub fn apply(&mut self, write: &Write) {
         if let Some(snapshot) = &write.snapshot {
@@ -189,6 +194,11 @@ pub enum Error {
     /// A newer version probably wrote the entry.
     #[error("this version does not support the command at log index {index}: start a newer version")]
     UnknownCommand { index: u64 },
+    #[error(
+        "this PD member has lost log entries that it had acknowledged (index {index}), so its disk was probably rolled back; \
+         move DATA_DIR/pd aside and start it with --initial-cluster or --join, to rejoin as a new member"
+    )]
+    LostEntries { index: u64 },
 }
 
 impl Error {

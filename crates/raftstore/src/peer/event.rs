@@ -235,6 +235,8 @@ pub struct Effects {
     pub transitions: Vec<Transition>,
     /// This peer is no longer a member. Destroy it and its data.
     pub destroy: bool,
+    /// This peer once acknowledged this index, which its log no longer has. The store must stop.
+    pub lost_index: Option<u64>,
 }
 
 impl fmt::Debug for Effects {

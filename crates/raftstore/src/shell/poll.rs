@@ -59,6 +59,9 @@ impl Batch {
 
 fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch) {
     let region = peer.region_id();
+    if let Some(index) = fx.lost_index {
+        shared.die(&crate::Error::LostEntries { region, index });
+    }
     for transition in fx.transitions.drain(..) {
         shared.transitions.record(region, transition);
     }

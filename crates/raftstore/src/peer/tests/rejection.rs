@@ -20,3 +20,13 @@ fn a_late_rejection_does_not_move_next_index_below_match_index() {
         assert_eq!((progress.matched, progress.next_idx), (6, 7), "{rejected} {hint} {hint_term}");
     }
 }
+
+#[test]
+fn a_commit_index_beyond_the_log_reports_lost_entries() {
+    for (term, commit, lost) in [(5, 5, None), (4, 9, None), (5, 6, Some(6)), (7, 9, Some(9))] {
+        let heartbeat = from_peer(2, MsgHeartbeat, term, |message| message.commit = commit);
+        let mut peer = peer(&[1, 2, 3]);
+        assert_eq!(peer.step(START, [heartbeat]).lost_index, lost, "{term} {commit}");
+        assert_eq!(peer.committed_index(), 5);
+    }
+}
