@@ -168,7 +168,8 @@ impl Pd {
             .await
     }
 
-    /// Returns the stores in ID order, optionally without removed ones.
+    /// Returns the stores in ID order, optionally without removed ones. After a cluster has moved to new addresses, a store's
+    /// address is empty until it starts.
     pub async fn stores(&self, leave_out_removed: bool) -> Result<Vec<metapb::Store>, Error> {
         let mut call = self.begin();
         let response = self.shared.ask(&mut call, |link, header| {
@@ -181,6 +182,7 @@ impl Pd {
         });
         let mut stores = response.await?.stores;
         stores.sort_by_key(|store| store.id);
+        stores.iter_mut().for_each(crate::store::clear_placeholder_address);
         Ok(stores)
     }
 
@@ -200,7 +202,8 @@ impl Pd {
         });
         let response = response.await?;
         let store = response.store.filter(|store| store.id == id.0);
-        let store = store.ok_or_else(|| not_found(format!("store {id} does not exist")))?;
+        let mut store = store.ok_or_else(|| not_found(format!("store {id} does not exist")))?;
+        crate::store::clear_placeholder_address(&mut store);
         Ok((store, response.stats.unwrap_or_default()))
     }
 

@@ -142,6 +142,13 @@ pub(crate) fn is_removed(error: &Error) -> bool {
     matches!(error, Error::Pd { kind, .. } if *kind == PdError::NotFound)
 }
 
+/// Removes the address that PD reports for a store that has not started since the cluster moved.
+pub(crate) fn clear_placeholder_address(store: &mut metapb::Store) {
+    if store.address == "0.0.0.0:0" {
+        store.address.clear();
+    }
+}
+
 /// The timeout for refreshing a cached entry from PD.
 pub(crate) const PD_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -173,39 +180,44 @@ impl Stores {
         }
     }
 
-    /// Returns a store's connections. Fails with [`PdError::NotFound`] if the store is unknown or removed.
-    pub async fn get(&self, call: &mut Call, id: StoreId) -> Result<Arc<Store>, Error> {
+    /// Returns a store's connections, or `None` if it has no address yet. Fails with [`PdError::NotFound`] if the store is
+    /// unknown or removed.
+    pub async fn get(&self, call: &mut Call, id: StoreId) -> Result<Option<Arc<Store>>, Error> {
         let doubted = match self.known.lock().get_mut(&id) {
             // One caller reloads the address. The others keep using the cached one.
             Some(known) if known.in_doubt => {
                 known.in_doubt = false;
                 Some(known.store.clone())
             }
-            Some(known) => return Ok(known.store.clone()),
+            Some(known) => return Ok(Some(known.store.clone())),
             None => None,
         };
         let Some(doubted) = doubted else {
             let store = Box::pin(self.look_up(call, id)).await?;
-            return Ok(self.known.lock().entry(id).or_insert(store.into()).store.clone());
+            return Ok(store.map(|store| self.known.lock().entry(id).or_insert(store.into()).store.clone()));
         };
         let timeout = PD_REFRESH_TIMEOUT.min(call.left() / 2);
         let reply = tokio::time::timeout(timeout, Box::pin(self.look_up(call, id))).await;
         let mut known = self.known.lock();
         match reply {
-            Ok(Ok(store)) => {
+            Ok(Ok(Some(store))) => {
                 known.insert(id, store.clone().into());
-                Ok(store)
+                Ok(Some(store))
+            }
+            Ok(Ok(None)) => {
+                known.remove(&id);
+                Ok(None)
             }
             Ok(Err(error)) if is_removed(&error) => {
                 known.remove(&id);
                 Err(error)
             }
             // PD may be down while the store is still at its old address.
-            Ok(Err(_)) | Err(_) => Ok(doubted),
+            Ok(Err(_)) | Err(_) => Ok(Some(doubted)),
         }
     }
 
-    async fn look_up(&self, call: &mut Call, id: StoreId) -> Result<Arc<Store>, Error> {
+    async fn look_up(&self, call: &mut Call, id: StoreId) -> Result<Option<Arc<Store>>, Error> {
         let (meta, _) = self.pd.store_within(call, id).await?;
         if meta.state() == metapb::StoreState::Tombstone {
             return Err(Error::Pd {
@@ -213,7 +225,10 @@ impl Stores {
                 message: format!("store {id} was removed"),
             });
         }
-        Store::new(meta, &self.options, self.pd.dialer()).map(Arc::new)
+        if meta.address.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Arc::new(Store::new(meta, &self.options, self.pd.dialer())?)))
     }
 
     /// Returns true if the store is cached and runs Ferrite.

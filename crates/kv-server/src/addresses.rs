@@ -30,7 +30,7 @@ pub fn resolve(link: Arc<dyn PdLink>) -> Resolve {
             // This runs only before connecting, and the cached address may be why the last connection failed.
             link.forget_store(store);
             match (link.store(store, MonoTime::now() + timeout).await, last) {
-                (Ok(found), last) if found.address == pd::stores::UNKNOWN_ADDRESS => {
+                (Ok(found), last) if !pd::stores::has_address(&found) => {
                     last.ok_or_else(|| "the store has not started since the cluster moved".to_owned())
                 }
                 (Ok(found), _) => {

@@ -126,7 +126,7 @@ impl Router {
         self.on_failure(call, region, &attempt, failure).await.map(|()| None)
     }
 
-    /// Chooses the store and fills in the context. If the store was removed, backs off and returns `None`.
+    /// Chooses the store and fills in the context. If it was removed or has no address, backs off and returns `None`.
     async fn prepare_attempt(
         &self,
         call: &mut Call,
@@ -137,7 +137,18 @@ impl Router {
         let (peer, is_replica_read) = choose_peer(call, region, context);
         let id = StoreId(peer.store_id);
         let store = match self.stores.get(call, id).await {
-            Ok(store) => store,
+            Ok(Some(store)) => store,
+            Ok(None) => {
+                if !is_replica_read {
+                    self.cache.lock().try_next_peer(region);
+                }
+                let error = Error::Region {
+                    region: region.meta.id,
+                    message: format!("store {id} has not started since the cluster moved to new addresses"),
+                };
+                call.pause(Cause::Unreachable, 0, error).await?;
+                return Ok(None);
+            }
             Err(error) if is_removed(&error) => {
                 self.cache.lock().forget(region);
                 call.pause(Cause::Stale, 0, error).await?;

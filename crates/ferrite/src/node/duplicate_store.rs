@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::StoreId;
 use kv_server::pd_client::{self, PdLink, deadline};
-use pd::stores::UNKNOWN_ADDRESS;
+use pd::stores::has_address;
 use proto::ferrite_rescue::ReportRequest;
 use proto::ferrite_rescue::rescue_client::RescueClient;
 use proto::metapb::Store;
@@ -21,7 +21,7 @@ pub(super) async fn check(link: &dyn PdLink, dialer: &Dialer, store: &Store, dir
     let registered = link.store(StoreId(store.id), deadline()).await;
     link.forget_store(StoreId(store.id));
     let address = match registered {
-        Ok(registered) if registered.address != store.address && registered.address != UNKNOWN_ADDRESS => registered.address,
+        Ok(registered) if registered.address != store.address && has_address(&registered) => registered.address,
         Err(error @ pd_client::Error::Unreachable { .. }) => return Err(error.into()),
         _ => return Ok(()),
     };

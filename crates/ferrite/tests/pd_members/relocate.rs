@@ -2,6 +2,9 @@
 
 use std::process::Command;
 
+use proto::pdpb::pd_client::PdClient;
+use proto::pdpb::{GetMembersRequest, GetStoreRequest, RequestHeader};
+
 use crate::common::{Cluster, Host, Node, Part};
 use crate::tikv_commands::{eventually, must_ctl};
 
@@ -58,6 +61,38 @@ fn check_copy_is_independent(parts: &[Part]) -> Cluster {
     assert_eq!(must_ctl(&copy, "get k"), "copy\n");
     assert_eq!(store_addresses(&original), addresses);
     copy
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_wait_for_a_store_that_has_not_started_at_its_new_address() {
+    let parts = [Part::Pd, Part::Store];
+    let mut copy = copy_of(&stopped_with_data(&parts), &parts);
+    copy.nodes[0].start();
+    copy.nodes[0].must_be_ready();
+    assert_eq!(store_addresses(&copy), [""]);
+
+    let address = copy.endpoints().remove(0);
+    let mut pd = PdClient::connect(format!("http://{address}")).await.unwrap();
+    let header = pd
+        .get_members(GetMembersRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .header;
+    let header = Some(RequestHeader {
+        cluster_id: header.unwrap().cluster_id,
+        ..RequestHeader::default()
+    });
+    let request = GetStoreRequest { header, store_id: 1 };
+    let error = pd.get_store(request.clone()).await.unwrap_err();
+    assert_eq!(error.code(), tonic::Code::Unavailable, "{error}");
+
+    let client = crate::connect(&copy).await;
+    let read = tokio::spawn(async move { client.get("k").await });
+    copy.nodes[1].start();
+    assert_eq!(read.await.unwrap().unwrap().as_deref(), Some(&b"before"[..]));
+    let store = pd.get_store(request).await.unwrap().into_inner().store.unwrap();
+    assert!(store.address.starts_with("127.0.0.1:"), "{store:?}");
 }
 
 #[test]

@@ -27,6 +27,7 @@ mod meta_storage;
 pub(crate) mod operators;
 mod resource_groups;
 mod rpc;
+mod stores;
 pub mod tso;
 mod txn_view;
 

@@ -130,8 +130,9 @@ impl Pd for PdService {
 
     async fn get_store(&self, call: Call<GetStoreRequest>) -> Outcome<GetStoreResponse> {
         let GetStoreRequest { header, store_id } = call.into_inner();
+        super::stores::wait_for_addresses(&self.handle, header.as_ref(), Some(store_id)).await?;
         let to_response = fill!(Reply::Store(view) => {
-            GetStoreResponse { store: Some(view.store), stats: view.stats, header: None }
+            GetStoreResponse { store: Some(super::stores::to_wire(view.store)), stats: view.stats, header: None }
         });
         self.answer(header, ClusterRequest::Store(StoreId(store_id)), to_response)
             .await
@@ -149,8 +150,9 @@ impl Pd for PdService {
             header,
             exclude_tombstone_stores,
         } = call.into_inner();
+        super::stores::wait_for_addresses(&self.handle, header.as_ref(), None).await?;
         let to_response = fill!(Reply::Stores(views) => {
-            let stores = views.into_iter().map(|view| view.store);
+            let stores = views.into_iter().map(|view| super::stores::to_wire(view.store));
             let is_listed = |store: &metapb::Store| !(exclude_tombstone_stores && store.state() == metapb::StoreState::Tombstone);
             GetAllStoresResponse { stores: stores.filter(is_listed).collect(), header: None }
         });

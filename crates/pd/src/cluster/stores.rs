@@ -15,9 +15,14 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(20);
 /// Long enough for a machine to reboot, but short enough that a second failure in this time is unlikely.
 pub const DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
 
-/// Replaces the address of an [unconfirmed](crate::State::unconfirmed_stores) store. Nothing can listen on port 0, so clients
-/// treat the store as down and retry. They would reject an empty address.
+/// The address of an [unconfirmed](crate::State::unconfirmed_stores) store on the wire, where clients would reject an empty one.
+/// Nothing can listen on port 0, so they treat the store as down.
 pub const UNKNOWN_ADDRESS: &str = "0.0.0.0:0";
+
+/// Returns false for an unconfirmed store, whether it comes from a [`StoreView`] or from the wire.
+pub fn has_address(store: &Store) -> bool {
+    !store.address.is_empty() && store.address != UNKNOWN_ADDRESS
+}
 
 const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 256;

@@ -86,7 +86,7 @@ impl<T> Machine<T> {
             .heartbeats
             .view(now, store, self.regions.load(id), self.settings.down_after());
         if self.state.unconfirmed_stores.contains(&id) {
-            view.store.address = crate::cluster::stores::UNKNOWN_ADDRESS.to_owned();
+            view.store.address.clear();
             view.store.peer_address.clear();
             view.store.status_address.clear();
         }

@@ -146,7 +146,7 @@ fn manual_operators_move_merge_and_halve_regions() {
 fn addresses_are_withheld_after_a_move_until_stores_confirm_them() {
     let (mut bench, _) = four_stores();
     bench.machine.state.unconfirmed_stores = (1..=4).map(StoreId).collect();
-    assert_eq!(bench.must_store(1).store.address, crate::cluster::stores::UNKNOWN_ADDRESS);
+    assert_eq!(bench.must_store(1).store.address, "");
     beat_of_store(&mut bench, 1, 1);
     assert_eq!(bench.must_store(1).store.address, store(1).address);
     for (id, other) in [(2, 3), (3, 2)] {
