@@ -18,7 +18,7 @@ pub enum Failure {
     LogLevel(String),
     #[error(transparent)]
     DataDir(#[from] kv_server::data_dir::Error),
-    #[error("data directory {} belongs to cluster {found}, but PD belongs to cluster {expected}; join with another --data-dir", .dir.display())]
+    #[error("data directory {} belongs to cluster {found}, but PD belongs to cluster {expected}; correct --join, or join with another --data-dir. If the old PD is lost, run `ferrite ctl offline found-pd`", .dir.display())]
     WrongCluster {
         dir: PathBuf,
         found: ClusterId,
@@ -36,6 +36,12 @@ pub enum Failure {
     OriginalRunning { dir: PathBuf, address: String },
     #[error("{} holds data of TiKV or its PD, which Ferrite cannot open; use an empty --data-dir, and copy the data with `ferrite ctl migrate`", .dir.display())]
     UpstreamData { dir: PathBuf },
+    #[error("{dir} holds a store of cluster {cluster} but no PD data, and a new cluster could not use that store; if a PD member survives, pass its address to --join, and if all are lost, run `ferrite ctl offline found-pd {dir}`", dir = .data_dir.display())]
+    PdLost { data_dir: PathBuf, cluster: ClusterId },
+    #[error(
+        "PD's data is older than this store's: PD issues id {next}, but the store already uses {used}; stop PD, and skip ahead with `ferrite ctl offline unsafe-recover-pd`"
+    )]
+    PdRolledBack { next: u64, used: u64 },
     #[error("open the placement driver's data in {}", .dir.display())]
     PdData { dir: PathBuf, source: pd::log::Error },
 }

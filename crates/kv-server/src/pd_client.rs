@@ -159,7 +159,19 @@ impl StorePd {
         on_pd_event: PdEventHandler,
         deadline: MonoTime,
     ) -> Result<StorePd, Error> {
-        let remote = Remote::connect(endpoints, dialer, on_pd_event, deadline).await?;
+        StorePd::connect_to(None, endpoints, dialer, on_pd_event, deadline).await
+    }
+
+    /// Like [`StorePd::connect`], but skips the endpoints of clusters other than `expected`. Fails with [`Error::WrongCluster`]
+    /// if all endpoints belong to another cluster.
+    pub async fn connect_to(
+        expected: Option<ClusterId>,
+        endpoints: &[String],
+        dialer: &Dialer,
+        on_pd_event: PdEventHandler,
+        deadline: MonoTime,
+    ) -> Result<StorePd, Error> {
+        let remote = Remote::connect(endpoints, expected, dialer, on_pd_event, deadline).await?;
         Ok(StorePd {
             cluster: remote.cluster(),
             link: Link::Remote(remote),

@@ -27,7 +27,8 @@ pub struct FoundArgs {
 pub fn found(args: &FoundArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>, replicas: usize) -> anyhow::Result<bool> {
     let (disk, dir) = (open(&args.data_dir)?, args.data_dir.join("pd"));
     let member = MemberId(random_id());
-    if dir.join("log").exists() {
+    // A start that waited for other members leaves a log without data.
+    if dir.join("log").exists() && !FileLog::open(&dir, member).is_ok_and(|log| log.stored().is_empty()) {
         bail!(
             "{} already holds PD data: recover it with `ferrite ctl offline unsafe-recover-pd`, or move it aside if it is corrupt",
             dir.display()

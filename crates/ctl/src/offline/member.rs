@@ -29,13 +29,16 @@ pub fn recover(out: &mut Output<impl Write>, args: &MemberArgs) -> anyhow::Resul
     let dir = args.data_dir.join("pd");
     if !dir.join("log").is_file() {
         bail!(
-            "{} is not a PD data directory: pass the --data-dir of `ferrite server`",
+            "{} is not a PD data directory: pass the --data-dir of `ferrite server`, or use `found-pd` if all PD data is lost",
             args.data_dir.display()
         );
     }
     let _held = hold(&args.data_dir)?;
     let mut log = FileLog::open(&dir, MemberId(random_id()))?;
     let stored = log.stored();
+    if stored.is_empty() {
+        bail!("this member has no data: use another member's, or use `found-pd` if all PD data is lost");
+    }
     let alone = recovery::alone(stored, WallTime::now())?;
     let alone = alone.context("this member's log shows that it was removed: use another member's data")?;
     let last = recovery::last(stored);

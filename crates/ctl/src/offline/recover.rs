@@ -321,7 +321,7 @@ pub fn destroy(args: &DestroyArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>)
 
 /// Returns an ID above all that PD allocates, which count from 1. It fits the 53 bits of a JavaScript number.
 fn fresh_id() -> u64 {
-    (1 << 52) | (random_id() >> 12)
+    pd::recovery::OFFLINE_IDS | (random_id() >> 12)
 }
 
 /// Runs `create-region`.

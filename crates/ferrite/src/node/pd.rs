@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use base::MonoTime;
+use base::{ClusterId, MonoTime};
 use net::listen::{self, Listener, Served};
 use net::security::Security;
 use pd::log::Stored;
@@ -70,7 +70,7 @@ impl PdNode {
             ..Member::default()
         };
         kv_server::private_dir::enforce(dir);
-        let log = relocate::open_at(config, security, dir, peer_port.as_ref().unwrap_or(&port), &me).await?;
+        let mut log = relocate::open_at(config, security, dir, peer_port.as_ref().unwrap_or(&port), &me).await?;
         me.id = log.stored().identity.member.0;
         if config.pd.name.is_empty()
             && let Some(known) = pd::recovery::state(log.stored())?.members.remove(&MemberId(me.id))
@@ -78,7 +78,18 @@ impl PdNode {
             me.name = known.name;
         }
         let handle = Handle::not_started(MemberId(me.id));
-        let peers = Peers::new(handle.clone(), me.clone(), log.stored().identity.clone());
+        let (mode, mut identity) = (bootstrap_mode(config), log.stored().identity.clone());
+        // A member that has received nothing from its group looks for it again, because recovery may have replaced it.
+        if log.stored().is_empty() && !matches!(mode, Bootstrap::Single) {
+            identity.group = 0;
+        }
+        let needs_group = identity.group == 0;
+        let cluster = if needs_group {
+            store_cluster(config, dir).await?
+        } else {
+            None
+        };
+        let peers = Peers::new(handle.clone(), me.clone(), identity).with_store_cluster(cluster);
         let survey = health::LatestSurvey::default();
         let collector = dashboard::Collector::new(handle.clone(), dialer.clone(), survey.clone(), config.pd.gc_life_time.0, dir);
         let dashboard = collector.routes().merge(status.node_routes());
@@ -88,8 +99,10 @@ impl PdNode {
         let peer_listener = peer_port
             .map(|port| serve_peers(config, security, port, &handle, &peers))
             .transpose()?;
-        let mode = bootstrap_mode(config);
-        let log = enter_group(log, &mode, &me, &peers, dialer).await?;
+        if needs_group {
+            log = enter_group(log, config, cluster, &me, dialer).await?;
+            peers.enter_group(log.stored().identity.clone());
+        }
         let group = log.stored().identity.group;
         let options = Options {
             member: MemberId(me.id),
@@ -221,20 +234,38 @@ fn bootstrap_mode(config: &Config) -> Bootstrap {
     }
 }
 
-/// Adds a new member to its Raft group. An initial member waits for the other initial members.
-async fn enter_group(mut log: FileLog, mode: &Bootstrap, me: &Member, peers: &Peers, dialer: &Dialer) -> anyhow::Result<FileLog> {
-    if log.stored().identity.group != 0 {
-        return Ok(log);
-    }
-    let member = MemberId(me.id);
+/// Returns the cluster of the store that shares a data directory with the PD directory `dir`, if there is one.
+async fn store_cluster(config: &Config, dir: &Path) -> anyhow::Result<Option<ClusterId>> {
+    let (config, dir) = (config.clone(), dir.with_file_name("store"));
+    blocking(move || super::store::stored_cluster(&config, &dir).with_context(|| format!("read the store in {}", dir.display())))
+        .await
+}
+
+/// Adds a member without data to its Raft group. An initial member waits for the other initial members. `cluster` is that of the
+/// process's store.
+async fn enter_group(
+    mut log: FileLog,
+    config: &Config,
+    cluster: Option<ClusterId>,
+    me: &Member,
+    dialer: &Dialer,
+) -> anyhow::Result<FileLog> {
+    let mode = bootstrap_mode(config);
     if !matches!(mode, Bootstrap::Single) && log.is_new() {
         // Persist the member ID first, because other members will rely on it.
-        log = write(log, Stored::joining(member, 0, Vec::new())).await?;
+        log = write(log, Stored::joining(MemberId(me.id), 0, Vec::new())).await?;
     }
-    let stored = bootstrap::initial_log(mode, me, dialer).await;
-    let log = write(log, stored).await?;
-    peers.enter_group(log.stored().identity.clone());
-    Ok(log)
+    let stored = bootstrap::initial_log(&mode, me, cluster, dialer)
+        .await
+        .ok_or_else(|| Failure::PdLost {
+            data_dir: config.server.data_dir.clone(),
+            cluster: cluster.unwrap_or_default(),
+        })?;
+    // Keep the term and the vote if an earlier start joined the same group.
+    if stored.identity == log.stored().identity {
+        return Ok(log);
+    }
+    write(log, stored).await
 }
 
 async fn write(mut log: FileLog, stored: Stored) -> anyhow::Result<FileLog> {
@@ -258,7 +289,10 @@ async fn wait_for_leader(handle: &Handle) -> anyhow::Result<()> {
         if found.await? {
             return Ok(());
         }
-        info!("PD has no leader yet: a majority of its members must be up and connected");
+        info!(
+            "PD has no leader yet: a majority of its members must be up and connected; if their data is lost, run `ferrite ctl \
+             offline unsafe-recover-pd` on a survivor"
+        );
     }
 }
 

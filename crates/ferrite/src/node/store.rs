@@ -32,8 +32,8 @@ use net::security::Security;
 use pd_server::service::CLUSTER_VERSION;
 use proto::API_LABEL;
 use proto::metapb::{Store, StoreLabel};
+use raftstore::Transport;
 use raftstore::shell::{Parts, RaftStore};
-use raftstore::{Transport, store};
 use storage::import::{self, Importer};
 use storage::raw::expiry;
 use storage::txn::deadlock::DeadlockService;
@@ -44,8 +44,8 @@ use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
 use self::adapters::{Cluster, PdReporter, hot_region_limits, split_hot_region, timestamps};
-pub(super) use self::disk::upgrade;
 use self::disk::{Disk, record_api_version};
+pub(super) use self::disk::{stored_cluster, upgrade};
 use super::{STORE, advertised_address, blocking, exit_on_fatal_error, random_id};
 use crate::config::{ApiVersion, Config};
 use crate::failure::Failure;
@@ -395,11 +395,15 @@ async fn connect(
         PdLocation::Local(handle) => return Ok(StorePd::local(handle, on_pd_event)),
         PdLocation::Remote(endpoints) => endpoints,
     };
-    let is_known = store::read_ident(&*disk.engine)?.is_some();
+    let cluster = disk::cluster_of(&*disk.engine)?;
     loop {
-        match StorePd::connect(&endpoints, dialer, on_pd_event.clone(), deadline()).await {
+        match StorePd::connect_to(cluster, &endpoints, dialer, on_pd_event.clone(), deadline()).await {
             Ok(link) => return Ok(link),
-            Err(error) if is_known => {
+            Err(kv_server::pd_client::Error::WrongCluster { expected, found }) => {
+                let (dir, found, expected) = (dir.to_owned(), expected, found);
+                return Err(Failure::WrongCluster { dir, found, expected }.into());
+            }
+            Err(error) if cluster.is_some() => {
                 warn!(data_dir = %dir.display(), error = %base::log::chain(&error), "wait for the placement driver")
             }
             Err(error) => return Err(error.into()),

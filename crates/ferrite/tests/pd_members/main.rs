@@ -5,6 +5,7 @@ mod common;
 mod load;
 mod loss;
 mod placement;
+mod recovery;
 mod relocate;
 #[path = "../common/small_disk.rs"]
 mod small_disk;

@@ -61,12 +61,18 @@ struct Heartbeats {
 impl Remote {
     pub async fn connect(
         endpoints: &[String],
+        expected: Option<ClusterId>,
         dialer: &Dialer,
         on_pd_event: PdEventHandler,
         deadline: MonoTime,
     ) -> Result<Arc<Remote>, Error> {
         let endpoints: Vec<String> = endpoints.iter().map(|endpoint| dialer.url(endpoint)).collect();
-        let found = retry(deadline, || endpoints.join(", "), || find_leader(&endpoints, dialer, None)).await?;
+        let found = retry(
+            deadline,
+            || endpoints.join(", "),
+            || find_leader(&endpoints, dialer, expected),
+        )
+        .await?;
         let leader = Mutex::new(Leader {
             endpoints: found.endpoints,
             client: Some(found.client),
@@ -386,7 +392,9 @@ async fn leader_via(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
         .await
         .map_err(|status| tls::explain_error(&status).unwrap_or_else(|| status.message().to_owned()))?
         .into_inner();
-    let leader = response.leader.ok_or("PD has no leader")?;
+    let cluster = ClusterId(response.header.unwrap_or_default().cluster_id);
+    // A member of a new cluster can know its leader before the cluster has an id.
+    let leader = response.leader.filter(|_| cluster.0 != 0).ok_or("PD has no leader")?;
     let mut endpoints: Vec<String> = response.members.into_iter().flat_map(|member| member.client_urls).collect();
     // Keep the endpoint that worked, in case the advertised addresses are unreachable.
     endpoints.push(endpoint.to_owned());
@@ -399,7 +407,7 @@ async fn leader_via(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
         client = dial(url, dialer).await?;
     }
     Ok(Found {
-        cluster: ClusterId(response.header.unwrap_or_default().cluster_id),
+        cluster,
         endpoints,
         client,
     })
@@ -548,7 +556,7 @@ mod tests {
         let pd = TestPd::start().await;
         must_bootstrap(&mut pd.client().await).await;
         let (configured, deadline) = ([pd.address.to_string()], MonoTime::now() + Duration::from_secs(20));
-        let remote = Remote::connect(&configured, &Dialer::plain(), Arc::new(|_| {}), deadline).await;
+        let remote = Remote::connect(&configured, None, &Dialer::plain(), Arc::new(|_| {}), deadline).await;
         let remote = remote.expect("it listens");
 
         remote.leader.lock().endpoints = vec![GONE.to_owned()];

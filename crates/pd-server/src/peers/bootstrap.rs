@@ -6,9 +6,13 @@
 //!
 //! A member that finds a group formed without its id joins as a new member. If it has the name of an unreachable member, it
 //! replaces that member.
+//!
+//! A member whose process has a store with data joins only that store's cluster, and never forms a group: the new cluster would
+//! reject the store. It reports that cluster in `Hello`, so that the other initial members form none either.
 
 use std::time::Duration;
 
+use base::ClusterId;
 use net::addr::NamedAddr;
 use pd::log::Stored;
 use pd::{Handle, MemberId};
@@ -49,15 +53,20 @@ impl Bootstrap {
 }
 
 /// Returns the initial log of `me`, whose directory is empty. Waits for the other members indefinitely.
-pub async fn initial_log(mode: &Bootstrap, me: &Member, dialer: &Dialer) -> Stored {
-    let id = MemberId(me.id);
-    if let Bootstrap::Single = mode {
-        return Stored::founding(id, vec![me.clone()]);
+///
+/// `cluster` is that of the store in the same data directory, if there is one. The result is then `None` if no listed member
+/// belongs to that cluster.
+pub async fn initial_log(mode: &Bootstrap, me: &Member, cluster: Option<ClusterId>, dialer: &Dialer) -> Option<Stored> {
+    if matches!(mode, Bootstrap::Single) && cluster.is_none() {
+        return Some(Stored::founding(MemberId(me.id), vec![me.clone()]));
     }
     for round in 0_u32.. {
         let responses = hello(&mode.urls(dialer), me, dialer).await;
-        if let Some(stored) = decide(mode, me, &responses) {
-            return stored;
+        if let Some(stored) = decide(mode, me, cluster, &responses) {
+            return Some(stored);
+        }
+        if cluster.is_some_and(|cluster| is_lost(cluster, &responses)) {
+            return None;
         }
         if round.is_multiple_of(LOG_EVERY) {
             let missing: Vec<&String> = responses
@@ -65,11 +74,27 @@ pub async fn initial_log(mode: &Bootstrap, me: &Member, dialer: &Dialer) -> Stor
                 .filter(|(_, response)| response.is_none())
                 .map(|(url, _)| url)
                 .collect();
-            info!(?missing, "waiting for the other PD members");
+            let has_lost_data = |response: &HelloAnswer| response.group == 0 && response.cluster_id != 0;
+            if cluster.is_some() || responses.iter().flat_map(|(_, response)| response).any(has_lost_data) {
+                warn!(
+                    ?missing,
+                    "waiting for a PD member that has data; if all have lost it, run `ferrite ctl offline found-pd` on a store"
+                );
+            } else {
+                info!(?missing, "waiting for the other PD members");
+            }
         }
         tokio::time::sleep(PAUSE).await;
     }
     unreachable!("the loop never ends")
+}
+
+/// Returns true if every member has responded, and none can be in a group of `cluster`.
+fn is_lost(cluster: ClusterId, responses: &[(String, Option<HelloAnswer>)]) -> bool {
+    let is_outside = |response: &HelloAnswer| response.group == 0 || ![0, cluster.0].contains(&response.cluster_id);
+    responses
+        .iter()
+        .all(|(_, response)| response.as_ref().is_some_and(is_outside))
 }
 
 /// Sends `Hello` to all URLs except this member's own.
@@ -87,14 +112,26 @@ pub(super) async fn hello(urls: &[String], me: &Member, dialer: &Dialer) -> Vec<
 }
 
 /// Returns the initial log, if the responses determine it.
-fn decide(mode: &Bootstrap, me: &Member, responses: &[(String, Option<HelloAnswer>)]) -> Option<Stored> {
+fn decide(
+    mode: &Bootstrap,
+    me: &Member,
+    cluster: Option<ClusterId>,
+    responses: &[(String, Option<HelloAnswer>)],
+) -> Option<Stored> {
     let id = MemberId(me.id);
     // The group of a member that is moving may be about to be replaced.
     let settled = responses
         .iter()
         .filter_map(|(_, response)| response.as_ref())
         .filter(|response| response.moving.is_none());
-    if let Some(found) = settled.clone().find(|response| response.group != 0) {
+    let may_join =
+        |response: &&HelloAnswer| response.group != 0 && cluster.is_none_or(|cluster| cluster.0 == response.cluster_id);
+    // A member that knows no cluster may be waiting for a group that recovery has replaced.
+    if let Some(found) = settled
+        .clone()
+        .filter(may_join)
+        .min_by_key(|response| response.cluster_id == 0)
+    {
         let founders = found.founders.clone();
         return Some(if founders.iter().any(|founder| founder.id == me.id) {
             Stored::founding(id, founders)
@@ -103,6 +140,9 @@ fn decide(mode: &Bootstrap, me: &Member, responses: &[(String, Option<HelloAnswe
         });
     }
     let Bootstrap::InitialCluster(all) = mode else { return None };
+    if cluster.is_some() || settled.clone().any(|response| response.cluster_id != 0) {
+        return None;
+    }
     let mut founders: Vec<Member> = settled
         .filter_map(|response| response.me.clone())
         .chain([me.clone()])
@@ -194,35 +234,70 @@ mod tests {
     #[test]
     fn initial_members_start_once_all_respond() {
         let me = member(1);
-        assert_eq!(decide(&founders(), &me, &[response(member(2), 0, &[]), no_response()]), None);
+        assert_eq!(
+            decide(&founders(), &me, None, &[response(member(2), 0, &[]), no_response()]),
+            None
+        );
         let all = [response(member(3), 0, &[]), response(member(2), 0, &[])];
-        let log = decide(&founders(), &me, &all).expect("all are new");
+        let log = decide(&founders(), &me, None, &all).expect("all are new");
         assert_eq!(log.snapshot.conf_state.voters, [1, 2, 3]);
-        let other = decide(&founders(), &member(3), &[response(me, 0, &[]), response(member(2), 0, &[])]);
+        let other = decide(
+            &founders(),
+            &member(3),
+            None,
+            &[response(me, 0, &[]), response(member(2), 0, &[])],
+        );
         assert_eq!(other.map(|other| other.identity.group), Some(log.identity.group));
         let twice = [response(member(12), 0, &[]), response(member(2), 0, &[])];
         assert_eq!(
-            decide(&founders(), &member(1), &twice),
+            decide(&founders(), &member(1), None, &twice),
             None,
             "one name is duplicated and another is missing"
         );
     }
 
+    fn of_cluster(cluster_id: u64, group: u64) -> (String, Option<HelloAnswer>) {
+        let (url, response) = response(member(2), group, &[]);
+        (url, response.map(|response| HelloAnswer { cluster_id, ..response }))
+    }
+
+    #[test]
+    fn no_group_is_formed_while_a_store_has_data() {
+        let (me, ours, new) = (member(1), ClusterId(9), response(member(3), 0, &[]));
+        let group = |cluster, responses: &[_]| decide(&founders(), &me, cluster, responses).map(|log| log.identity.group);
+        assert_eq!(group(Some(ours), &[of_cluster(0, 0), new.clone()]), None);
+        assert_eq!(group(None, &[of_cluster(9, 0), new.clone()]), None);
+        assert_eq!(group(Some(ours), &[of_cluster(8, 6), of_cluster(9, 7)]), Some(7));
+        assert_eq!(group(None, &[of_cluster(0, 6), of_cluster(9, 7)]), Some(7));
+        assert!(is_lost(ours, &[new.clone(), of_cluster(9, 0), of_cluster(8, 6)]));
+        assert!(!is_lost(ours, &[new.clone(), no_response()]) && !is_lost(ours, &[new, of_cluster(0, 7)]));
+    }
+
     #[test]
     fn a_late_initial_member_starts_with_the_same_group() {
-        let log = decide(&founders(), &member(1), &[no_response(), response(member(2), 7, &[1, 2, 3])]);
+        let log = decide(
+            &founders(),
+            &member(1),
+            None,
+            &[no_response(), response(member(2), 7, &[1, 2, 3])],
+        );
         assert_eq!(log.map(|log| log.snapshot.conf_state.voters), Some(vec![1, 2, 3]));
     }
 
     #[test]
     fn a_member_that_lost_its_data_joins_as_a_new_member() {
-        let joining = decide(&founders(), &member(11), &[no_response(), response(member(2), 7, &[1, 2, 3])]);
+        let joining = decide(
+            &founders(),
+            &member(11),
+            None,
+            &[no_response(), response(member(2), 7, &[1, 2, 3])],
+        );
         let joining = joining.expect("there is a group");
         assert_eq!((joining.identity.group, joining.identity.member), (7, MemberId(11)));
         assert_eq!(joining.snapshot.conf_state.voters, Vec::<u64>::new());
         let group = Bootstrap::Join(vec!["127.0.0.1:2".into()]);
         assert_eq!(
-            decide(&group, &member(4), &[response(member(2), 0, &[])]),
+            decide(&group, &member(4), None, &[response(member(2), 0, &[])]),
             None,
             "no group yet"
         );

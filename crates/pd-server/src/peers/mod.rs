@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use base::{RegionId, StoreId};
+use base::{ClusterId, RegionId, StoreId};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use pd::log::Identity;
@@ -33,6 +33,7 @@ pub struct Peers {
     me: Member,
     identity: Arc<Mutex<Identity>>,
     moving: Option<LogEnd>,
+    store_cluster: Option<ClusterId>,
 }
 
 impl Peers {
@@ -43,12 +44,19 @@ impl Peers {
             me,
             identity: Arc::new(Mutex::new(identity)),
             moving: None,
+            store_cluster: None,
         }
     }
 
     /// Reports that this member waits for the others at a new address. See [`relocate`].
     pub fn moving(mut self, log_end: LogEnd) -> Peers {
         self.moving = Some(log_end);
+        self
+    }
+
+    /// Reports the cluster of this process's store until the member enters a group. See [`bootstrap`].
+    pub fn with_store_cluster(mut self, cluster: Option<ClusterId>) -> Peers {
+        self.store_cluster = cluster;
         self
     }
 
@@ -109,7 +117,7 @@ impl PdPeers for Peers {
             me: Some(self.me.clone()),
             group,
             founders,
-            cluster_id: self.handle.cluster().0,
+            cluster_id: self.store_cluster.filter(|_| group == 0).unwrap_or(self.handle.cluster()).0,
             moving: self.moving,
         }))
     }

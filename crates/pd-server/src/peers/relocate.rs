@@ -80,9 +80,9 @@ impl Mover<'_> {
             match (moving, *group == self.group) {
                 (Some(end), true) => logs.push((end.term, end.index, other.id)),
                 (None, true) => return Ok(Plan::Stay),
-                (None, false) if *cluster_id != 0 && *cluster_id == self.state.cluster.0 => return Ok(Plan::Rejoin),
                 // An additional member with an empty directory joins later.
                 (None, false) if *group == 0 => {}
+                (None, false) if *cluster_id != 0 && *cluster_id == self.state.cluster.0 => return Ok(Plan::Rejoin),
                 _ => missing.push(url.clone()),
             }
         }
@@ -151,6 +151,7 @@ mod tests {
             ([None, running(3, GROUP, CLUSTER)], Some(Plan::Stay)),
             ([None, running(3, GROUP + 1, CLUSTER)], Some(Plan::Rejoin)),
             ([None, running(3, GROUP + 1, CLUSTER + 1)], None),
+            ([None, running(3, 0, CLUSTER)], None),
         ] {
             let answers = answers.map(|answer| (String::new(), answer));
             assert_eq!(mover.decide(&answers).ok(), plan, "{answers:?}");

@@ -11,6 +11,8 @@ use crate::cluster::regions::{Directory, KeyRange, RegionInfo};
 use crate::raft::log::{Error, FOUNDING, Stored, command_of};
 use crate::state::State;
 
+/// The first of the ids that offline recovery gives to new regions. PD's own ids count from 1.
+pub const OFFLINE_IDS: u64 = 1 << 52;
 /// The number of ids to skip, because lost members may have issued them. It is far more than a cluster uses while a member lags.
 const IDS_SKIPPED: u64 = 1 << 30;
 /// The time to skip, in milliseconds. Timestamps may be ahead of a clock that was set back, and this member may have missed the

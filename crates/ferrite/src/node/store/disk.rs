@@ -92,6 +92,7 @@ impl Disk {
                 }
                 .into());
             }
+            self.check_pd_is_current(link, ident.store_id).await?;
             return Ok(StoreId(ident.store_id));
         }
         let id = StoreId(link.alloc_ids(1, deadline()).await.context("allocate a store id")?);
@@ -100,6 +101,31 @@ impl Disk {
         info!(store_id = id.0, cluster_id = cluster.0, "new store");
         Ok(id)
     }
+
+    /// Fails if PD would allocate an ID that this store already uses, as it does after all its members were rolled back.
+    async fn check_pd_is_current(&self, link: &dyn PdLink, store_id: u64) -> anyhow::Result<()> {
+        let regions = self.log.regions().into_iter().map(|region| region.0);
+        let used = regions.filter(|id| *id < pd::recovery::OFFLINE_IDS).fold(store_id, u64::max);
+        let next = link.alloc_ids(1, deadline()).await.context("allocate an id")?;
+        if next <= used {
+            return Err(Failure::PdRolledBack { next, used }.into());
+        }
+        Ok(())
+    }
+}
+
+/// Returns the cluster that the data in `engine` belongs to, if the store has joined one.
+pub fn cluster_of(engine: &dyn Engine) -> anyhow::Result<Option<ClusterId>> {
+    Ok(store::read_ident(engine)?.map(|ident| ClusterId(ident.cluster_id)))
+}
+
+/// Like [`cluster_of`], for a store in `dir` that is not running or may not exist.
+pub fn stored_cluster(config: &Config, dir: &Path) -> anyhow::Result<Option<ClusterId>> {
+    kv_server::migrate::upgrade(dir, &config.engine)?;
+    if !dir.join("engine").exists() {
+        return Ok(None);
+    }
+    cluster_of(&*engine::open(&dir.join("engine"), &config.engine)?)
 }
 
 /// Upgrades the store in `dir` if an earlier release wrote it. A failure leaves the directory as it was.

@@ -1,0 +1,172 @@
+//! Starts after a lost or rolled-back disk either work or stop with advice, and the advice works.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::common::{Cluster, Node, Part};
+use crate::tikv_commands::{eventually, must_ctl};
+
+fn with_data(parts: &[Part]) -> Cluster {
+    let cluster = Cluster::start(parts, &[]);
+    cluster.must_be_replicated();
+    must_ctl(&cluster, "put k kept");
+    cluster
+}
+
+/// Starts the node, and expects it to stop with `advice`.
+fn must_stop_with(node: &mut Node, advice: &str) {
+    node.start();
+    assert_eq!(node.must_exit().code(), Some(2), "{}", node.log());
+    let log = node.log();
+    let error = log.lines().rfind(|line| line.starts_with("ferrite: "));
+    assert!(
+        error.is_some_and(|line| line.contains(advice)) && !log.contains("panicked"),
+        "{log}"
+    );
+}
+
+fn offline(cluster: &Cluster, command: &str, node: usize) {
+    let output = cluster.ctl(&["offline", command, cluster.nodes[node].data_dir().to_str().unwrap(), "--yes"]);
+    assert!(output.status.success(), "{output:?}");
+}
+
+fn take_snapshot(dir: &Path) {
+    let copied = Command::new("cp").arg("-R").arg(dir).arg(dir.with_extension("old")).status();
+    assert!(copied.unwrap().success());
+}
+
+fn roll_back(dir: &Path) {
+    std::fs::remove_dir_all(dir).unwrap();
+    std::fs::rename(dir.with_extension("old"), dir).unwrap();
+}
+
+fn restart(node: &mut Node) {
+    node.start();
+    node.must_be_ready();
+}
+
+fn must_be_whole(cluster: &Cluster) {
+    eventually(cluster, "three members vote", || {
+        let members = must_ctl(cluster, "member --json");
+        (members.lines().count() == 3 && !members.contains("learner")).then_some(())
+    });
+    must_ctl(cluster, "rule check --strict");
+    assert_eq!(must_ctl(cluster, "get k"), "kept\n");
+}
+
+#[test]
+fn a_single_node_without_pd_data_creates_no_cluster() {
+    let mut cluster = with_data(&[Part::Both]);
+    cluster.nodes[0].kill();
+    std::fs::remove_dir_all(cluster.nodes[0].data_dir().join("pd")).unwrap();
+    must_stop_with(&mut cluster.nodes[0], "ferrite ctl offline found-pd");
+    offline(&cluster, "found-pd", 0);
+    restart(&mut cluster.nodes[0]);
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+}
+
+#[test]
+fn initial_members_without_pd_data_create_no_cluster() {
+    let mut cluster = with_data(&[Part::Both, Part::Pd, Part::Pd]);
+    for node in &mut cluster.nodes {
+        node.kill();
+        std::fs::remove_dir_all(node.data_dir().join("pd")).unwrap();
+    }
+    // These two have no store, so they would form a group with the first.
+    cluster.nodes[1..].iter_mut().for_each(Node::start);
+    must_stop_with(&mut cluster.nodes[0], "ferrite ctl offline found-pd");
+    offline(&cluster, "found-pd", 0);
+    restart(&mut cluster.nodes[0]);
+    cluster.nodes.iter_mut().for_each(Node::must_be_ready);
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+}
+
+#[test]
+fn a_rolled_back_pd_member_stops_with_advice_and_then_rejoins() {
+    let mut cluster = with_data(&[Part::Both, Part::Pd, Part::Pd]);
+    must_ctl(&cluster, "member transfer-leader pd-1");
+    let dir = cluster.nodes[2].data_dir().join("pd");
+    cluster.nodes[2].kill();
+    take_snapshot(&dir);
+    restart(&mut cluster.nodes[2]);
+    // A change can now commit only with the third member's acknowledgement.
+    cluster.nodes[1].kill();
+    must_ctl(&cluster, "store limit all 7");
+    restart(&mut cluster.nodes[1]);
+    cluster.nodes[2].kill();
+    roll_back(&dir);
+
+    cluster.nodes[2].start();
+    // After an election the new leader has forgotten the acknowledgement, and the member catches up instead.
+    let name = ["member", "transfer-leader", "pd-3", "--timeout", "1s"];
+    let has_stopped = eventually(&cluster, "the member stops or catches up", || {
+        let has_stopped = cluster.nodes[2]
+            .log()
+            .contains("ferrite: this PD member has lost log entries");
+        (has_stopped || cluster.ctl(&name).status.success()).then_some(has_stopped)
+    });
+    if has_stopped {
+        assert_eq!(cluster.nodes[2].must_exit().code(), Some(2));
+        std::fs::remove_dir_all(&dir).unwrap();
+        restart(&mut cluster.nodes[2]);
+    }
+    must_ctl(&cluster, "member transfer-leader pd-3");
+}
+
+#[test]
+fn a_store_stops_with_advice_if_all_of_pd_was_rolled_back() {
+    let mut cluster = with_data(&[Part::Pd, Part::Store]);
+    let dir = cluster.nodes[0].data_dir().join("pd");
+    cluster.nodes[0].kill();
+    take_snapshot(&dir);
+    restart(&mut cluster.nodes[0]);
+    cluster.add_store().must_be_ready();
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    roll_back(&dir);
+    restart(&mut cluster.nodes[0]);
+    must_stop_with(&mut cluster.nodes[2], "ferrite ctl offline unsafe-recover-pd");
+    cluster.nodes[0].kill();
+    offline(&cluster, "unsafe-recover-pd", 0);
+    cluster.start_all();
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+}
+
+#[test]
+fn a_store_skips_join_addresses_of_other_clusters() {
+    let (other, mut cluster) = (Cluster::one(&[]), with_data(&[Part::Pd, Part::Store]));
+    let join = [other.endpoints(), vec!["127.0.0.1:1".to_owned()], cluster.endpoints()]
+        .concat()
+        .join(",");
+    let store = &mut cluster.nodes[1];
+    store.kill();
+    let flags = format!("server --join {join} --addr 127.0.0.1:0 --status-addr {}", store.status);
+    store.set_command(env!("CARGO_BIN_EXE_ferrite"), &flags);
+    restart(store);
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+}
+
+/// Follows docs/how-to/recover.md, after one replacement was started too early.
+#[test]
+fn two_of_three_machines_are_replaced() {
+    let mut cluster = with_data(&[Part::Both; 3]);
+    must_ctl(&cluster, "region --compare");
+    let lost = format!("{},{}", cluster.nodes[1].store_id(), cluster.nodes[2].store_id());
+    for node in &mut cluster.nodes[1..] {
+        node.kill();
+        node.wipe();
+    }
+    cluster.nodes[1].start();
+    eventually(&cluster, "the replacement has joined the group without a quorum", || {
+        let snapshot = std::fs::read(cluster.nodes[1].data_dir().join("pd/snapshot")).ok()?;
+        // The snapshot lists the initial members once the member has found their group.
+        String::from_utf8_lossy(&snapshot).contains("pd-1").then_some(())
+    });
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+
+    offline(&cluster, "unsafe-recover-pd", 0);
+    restart(&mut cluster.nodes[0]);
+    must_ctl(&cluster, &format!("unsafe-recover --lost-stores {lost} --yes"));
+    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+    cluster.nodes[1..].iter_mut().for_each(restart);
+    must_be_whole(&cluster);
+}
