@@ -79,6 +79,7 @@ impl Control {
         };
         require_same("server.threads", old.server.threads == new.server.threads);
         require_same("server.admin-addr", old.server.admin_addr == new.server.admin_addr);
+        require_same("server.admin-open", old.server.admin_open == new.server.admin_open);
         require_same("server.drain", old.server.drain == new.server.drain);
         require_same("log", old.log == new.log);
         for pool in &new.pools {

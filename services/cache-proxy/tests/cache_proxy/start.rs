@@ -96,6 +96,10 @@ fn reloading_a_fixed_option_logs_an_error() {
     eventually("the change is rejected", || {
         proxy.log().contains("server.threads: fixed at start")
     });
+    std::fs::write(&proxy.file, config.replace("[server]", "[server]\nadmin-open = true")).expect("writes");
+    eventually("the change is rejected", || {
+        proxy.log().contains("server.admin-open: fixed at start")
+    });
 }
 
 #[test]
