@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -100,14 +101,21 @@ struct Loaded {
 
 /// Accepts TLS connections. Clones share their state.
 #[derive(Clone)]
-pub struct Acceptor(Arc<Reloading<Loaded>>);
+pub struct Acceptor(Arc<Reloading<Loaded>>, Arc<Mutex<ServerOptions>>);
 
 impl Acceptor {
     /// Loads the certificates and the key. An error names the unusable file and the reason.
     pub fn new(options: &ServerOptions) -> Result<Acceptor, Error> {
-        let owned = options.clone();
-        let reloading = Reloading::new(options.sources(), move || owned.load())?;
-        Ok(Acceptor(Arc::new(reloading)))
+        let shared = Arc::new(Mutex::new(options.clone()));
+        let current = shared.clone();
+        let reloading = Reloading::new(options.sources(), move || current.lock().load())?;
+        Ok(Acceptor(Arc::new(reloading), shared))
+    }
+
+    /// Loads the files now, and replaces [`ServerOptions::allowed_cn`] for new connections. An error changes nothing.
+    pub fn reload(&self, allowed_cn: Vec<String>) -> Result<(), Error> {
+        let previous = std::mem::replace(&mut self.1.lock().allowed_cn, allowed_cn);
+        self.0.reload().inspect_err(|_| self.1.lock().allowed_cn = previous)
     }
 
     /// Performs the handshake with the current certificates. The caller must apply a timeout.

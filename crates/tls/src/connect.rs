@@ -81,6 +81,11 @@ impl Connector {
         Ok(Connector(Arc::new(reloading)))
     }
 
+    /// Loads the files now. An error changes nothing.
+    pub fn reload(&self) -> Result<(), Error> {
+        self.0.reload()
+    }
+
     /// Performs the handshake with the current certificates. The server's certificate must cover `name`.
     pub async fn connect<I: AsyncRead + AsyncWrite + Unpin>(&self, name: ServerName<'static>, io: I) -> io::Result<TlsStream<I>> {
         TlsConnector::from(self.0.current()).connect(name, io).await

@@ -68,6 +68,11 @@ impl Dialer {
         Dialer { is_peer: true, ..self }
     }
 
+    /// Loads the certificate files now, if there are any. An error changes nothing.
+    pub fn reload(&self) -> Result<(), Error> {
+        self.connector.as_ref().map_or(Ok(()), Connector::reload)
+    }
+
     pub fn is_secure(&self) -> bool {
         self.connector.is_some()
     }

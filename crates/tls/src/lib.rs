@@ -19,6 +19,7 @@ mod dial;
 mod error;
 mod expiry;
 mod explain;
+mod inspect;
 mod names;
 mod pem;
 mod released;
@@ -29,6 +30,7 @@ pub use connect::{ClientOptions, Connector, Identity};
 pub use dial::{Dialer, PEER_USER_AGENT, Stream, register_own_listener};
 pub use error::Error;
 pub use explain::explain_error;
+pub use inspect::NodeCertificate;
 pub use names::common_names;
 pub use pem::Pem;
 #[doc(hidden)]

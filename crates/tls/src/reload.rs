@@ -80,6 +80,15 @@ impl<T> Reloading<T> {
         self.at(MonoTime::now())
     }
 
+    /// Loads the files now. After an error, the current value stays.
+    pub fn reload(&self) -> Result<(), Error> {
+        let mut state = self.state.lock();
+        let seen = stamps(&self.files);
+        state.current = Arc::new((self.load)()?);
+        (state.seen, state.has_failed) = (seen, false);
+        Ok(())
+    }
+
     fn at(&self, now: MonoTime) -> Arc<T> {
         let mut state = self.state.lock();
         if self.files.is_empty() || now.since(state.checked_at) < CHECK_INTERVAL {
