@@ -20,6 +20,7 @@ mod rule;
 mod safe_to_stop;
 mod schedule;
 mod status;
+mod support;
 mod text;
 mod transfer;
 mod txn;
@@ -57,6 +58,7 @@ const EXAMPLES: &str = r#"Examples:
   ferrite ctl mvcc greeting                  every version and lock of a transaction's key
   ferrite ctl txn < script                   transactions, command by command
   ferrite ctl offline check DATA_DIR         the data of a stopped store
+  ferrite ctl support-bundle                 logs, metrics and profiles of all nodes
   ferrite ctl certificates db-1 db-2         for TLS
 
 Each command has its own --help. For troubleshooting, see docs/how-to/monitor.md.
@@ -163,6 +165,7 @@ pub enum Command {
     UnsafeRecover(unsafe_recovery::UnsafeRecoverArgs),
     Offline(offline::OfflineArgs),
     Certificates(certificates::CertificatesArgs),
+    SupportBundle(support::BundleArgs),
     /// Print a fresh timestamp.
     Tso,
     Txn(txn::TxnArgs),
@@ -198,6 +201,7 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Restore(restore) => return finish(backups::restore(&args, &mut out, restore).boxed_local().await, out),
         Command::Job(job) => return finish(jobs::run(&args, &mut out, job).boxed_local().await, out),
         Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
+        Command::SupportBundle(bundle) => return finish(support::run(&args, &mut out, bundle).boxed_local().await, out),
         Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
         Command::Status => return finish(status::run(&args, &mut out).await, out),
         Command::SafeToStop(stop) => return finish(safe_to_stop::run(&args, &mut out, stop).boxed_local().await, out),
@@ -265,7 +269,12 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
         Command::Status | Command::SafeToStop(_) => unreachable!("served above, without a client"),
         Command::Tso => inspect::tso(&client, &mut out).await,
-        Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) | Command::Offline(_) | Command::Certificates(_) => {
+        Command::Txn(_)
+        | Command::Mvcc { .. }
+        | Command::Locks(_)
+        | Command::Offline(_)
+        | Command::Certificates(_)
+        | Command::SupportBundle(_) => {
             unreachable!("served above, by a client of its own or by none")
         }
     };

@@ -113,7 +113,8 @@ impl Client {
         parse(&self.get(address, path, timeout).await?)
     }
 
-    pub(crate) async fn get(&self, address: &str, path: &str, timeout: Duration) -> Result<Bytes, Error> {
+    /// Returns the body of a successful response.
+    pub async fn get(&self, address: &str, path: &str, timeout: Duration) -> Result<Bytes, Error> {
         let reason = match tokio::time::timeout(timeout, self.exchange(address, path)).await {
             Ok(Ok((StatusCode::OK, body))) => return Ok(body),
             Ok(Ok((status, body))) if body.is_empty() => return Err(Error::new(status, status)),

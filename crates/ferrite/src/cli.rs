@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use anyhow::Context;
 use base::log::LogFormat;
@@ -15,8 +16,8 @@ use futures::FutureExt;
 use crate::compat::{self, PdArgs, TikvArgs};
 use crate::config::{ApiVersion, Config, Role};
 use crate::failure::Failure;
+use crate::node::{self, LoadConfig};
 use crate::playground::{self, PlaygroundArgs};
-use crate::{log_file, node};
 
 /// The text that `--version` prints after the program name.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("FERRITE_COMMIT"), ")");
@@ -51,7 +52,8 @@ Examples:
   ferrite server --config ferrite.toml --check-config
       Validate a configuration. Exit code 1 if it has errors.
 
-Flags override the --config file, which overrides the defaults. --print-config shows the result.";
+Flags override the --config file, which overrides the defaults. --print-config shows the result.
+SIGHUP reloads certificates, allowed names and the log level.";
 
 /// A replicated, transactional key-value database that TiKV's clients use unmodified.
 #[derive(Debug, Parser)]
@@ -81,7 +83,7 @@ enum Command {
 /// Run a store, a placement driver (PD), or both.
 ///
 /// Without flags, this runs both as a single-node database. --join adds a store to an existing cluster.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 #[command(after_help = SERVER_EXAMPLES)]
 pub struct ServerArgs {
     /// What to run: PD, a store, or both [default: all; store with --join].
@@ -265,9 +267,21 @@ fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
 
 fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
-        Command::Server(args) => server(args.check_config, args.print_config, args.into_config()),
-        Command::TikvServer(args) => server(args.common.config_check, args.common.print_config, args.into_config()),
-        Command::PdServer(args) => server(args.common.config_check, args.common.print_config, args.into_config()),
+        Command::Server(args) => server(
+            args.check_config,
+            args.print_config,
+            Arc::new(move || args.clone().into_config()),
+        ),
+        Command::TikvServer(args) => server(
+            args.common.config_check,
+            args.common.print_config,
+            Arc::new(move || args.clone().into_config()),
+        ),
+        Command::PdServer(args) => server(
+            args.common.config_check,
+            args.common.print_config,
+            Arc::new(move || args.clone().into_config()),
+        ),
         Command::Playground(args) => playground::run(args).map(|()| ExitCode::SUCCESS),
         // The future is boxed because tokio polls it in several places, and each would get its own compiled copy of `ctl`.
         Command::Ctl(args) => ctl_runtime()?.block_on(ctl::run(args, offline_settings).boxed_local()),
@@ -291,7 +305,8 @@ fn offline_settings(path: Option<&Path>) -> anyhow::Result<ctl::Settings> {
     })
 }
 
-fn server(check: bool, print_config: bool, config: Result<Config, Failure>) -> anyhow::Result<ExitCode> {
+fn server(check: bool, print_config: bool, load: LoadConfig) -> anyhow::Result<ExitCode> {
+    let config = load();
     if check {
         return Ok(check_config(config));
     }
@@ -304,7 +319,7 @@ fn server(check: bool, print_config: bool, config: Result<Config, Failure>) -> a
     if !errors.is_empty() {
         return Err(Failure::Config { errors }.into());
     }
-    log_file::redirect(&config.log.file.clone(), || node::run(config))?;
+    node::run(&config, load)?;
     Ok(ExitCode::SUCCESS)
 }
 

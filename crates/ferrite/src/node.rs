@@ -6,9 +6,11 @@
 
 mod duplicate_store;
 mod pd;
+mod reload;
 mod store;
 
 use std::future::Future;
+use std::io::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,9 +27,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
 pub use self::pd::PdNode;
+pub use self::reload::LoadConfig;
 pub use self::store::{PdLocation, StoreNode};
 use crate::config::{Config, Role, listen_addr, strip_scheme};
 use crate::failure::Failure;
+use crate::log_file::{self, LogFile};
 use crate::status::crashes::CrashMarker;
 use crate::status::{self, Status};
 
@@ -35,9 +39,9 @@ use crate::status::{self, Status};
 pub const PD: &str = "placement driver";
 pub const STORE: &str = "store";
 
-/// Runs the configured roles until the process receives a stop signal. `config` must be valid.
-pub fn run(config: Config) -> anyhow::Result<()> {
-    run_process(&config, serve(&config))
+/// Runs the configured roles until the process receives a stop signal. `config` must be valid. SIGHUP calls `load`.
+pub fn run(config: &Config, load: LoadConfig) -> anyhow::Result<()> {
+    log_file::redirect(&config.log, |log_file| run_process(config, serve(config, load, log_file)))
 }
 
 /// Sets up logging, resource limits and the `grpc` runtime threads, and then runs `work` as the main task of the process.
@@ -62,8 +66,9 @@ pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()
     outcome
 }
 
-async fn serve(config: &Config) -> anyhow::Result<()> {
+async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::Result<()> {
     let mut stop_signal = StopSignal::new()?;
+    let hangup = signal(SignalKind::hangup()).context("listen for signals")?;
     let security = Security::open(&config.security)?;
     let ports = Ports::bind(config)?;
     ports.register_advertised(config)?;
@@ -74,6 +79,13 @@ async fn serve(config: &Config) -> anyhow::Result<()> {
     let crash_marker = CrashMarker::read(data.path(), base::WallTime::now());
     status.agent.set_crashes(crash_marker.crashes_ms.clone());
     tokio::spawn(security.clone().watch());
+    let reloader = reload::Reloader {
+        load,
+        log_file,
+        security: security.clone(),
+        status: status.clone(),
+    };
+    tokio::spawn(reloader.run(hangup, config.clone()));
     let status_port = ports
         .status
         .map(|port| serve_status(port, config, &status, &security))
@@ -115,7 +127,7 @@ impl Node {
         data: &DataDir,
         pd_port: Option<std::net::TcpListener>,
         store_port: Option<std::net::TcpListener>,
-        status: &Status,
+        status: &Arc<Status>,
     ) -> anyhow::Result<Node> {
         if store_port.is_some() {
             // Before PD starts and raises its feature level: after a failure, the old release must be able to open both parts.
@@ -173,10 +185,8 @@ pub fn serve_status(
     security: &Security,
 ) -> anyhow::Result<Listener> {
     let (routes, tls) = (status::router(status.clone()), security.status_acceptor.clone());
-    let mut policy = config.access_policy();
-    if !config.security.status_client_cert {
-        policy.admins.clear();
-    }
+    let mut policy = config.access_policy(security);
+    policy.allows_anonymous_admins = true;
     let served = listen::Served { policy, ..routes.into() };
     let listener = listen::serve_within(Pools::status(), port, served, status::CONNECTIONS_MAX, tls);
     let listener = listener.context("serve the status port")?;
@@ -238,7 +248,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> anyhow::Result<T> + 
 fn exit_on_fatal_error(part: &str, error: &dyn std::error::Error) {
     let error = base::log::chain(error).to_string();
     error!(error, "{part} cannot continue");
-    eprintln!("ferrite: {error}");
+    // `eprintln!` would panic if the log's disk is full.
+    let _unreported = writeln!(std::io::stderr(), "ferrite: {error}");
     std::process::exit(2);
 }
 

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::Context;
 use base::ByteSize;
@@ -11,6 +12,7 @@ use net::listen::{self, Listener};
 use net::security::Security;
 use serde::Serialize;
 use tls::authority::{Authority, Files};
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::LogArgs;
 use crate::config::{ApiVersion, Config, SecurityConfig};
@@ -119,9 +121,14 @@ pub fn run(args: PlaygroundArgs) -> anyhow::Result<()> {
     config.pd.replicas = if args.stores >= 3 { 3 } else { 1 };
     node::run_process(&config, async {
         let mut stop_signal = StopSignal::new()?;
+        let mut hangup = signal(SignalKind::hangup()).context("listen for signals")?;
         let playground = Playground::start(&config, &args).await?;
         print(&playground.endpoints, args.json)?;
-        stop_signal.wait().await;
+        // A playground has nothing to reload, so SIGHUP means that its terminal has closed.
+        tokio::select! {
+            () = stop_signal.wait() => {}
+            _ = hangup.recv() => {}
+        }
         playground.stop(&config, args.keep).await
     })
 }
@@ -243,7 +250,7 @@ async fn start_pds(
     security: &Security,
     args: &PlaygroundArgs,
     dir: &Path,
-    status: &Status,
+    status: &Arc<Status>,
 ) -> anyhow::Result<Vec<PdNode>> {
     let port = |n: usize| bind(2379 + 1000 * n as u16, args.free_ports, "--pd-addr");
     if args.pds == 1 {

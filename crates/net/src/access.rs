@@ -6,6 +6,7 @@
 //! - An HTTP request must pass [`http_guard`].
 //! - The client certificate must have the [`Role`] that the table in `access/table.rs` assigns to the request.
 
+mod names;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -15,14 +16,19 @@ use std::net::IpAddr;
 use axum::http::{HeaderValue, Method, Request, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
 use http_guard::AllowedHosts;
+use tokio::sync::watch;
 use tonic::Status;
 
+pub use self::names::AllowedNames;
+use self::names::Roles;
 pub use self::table::{route_role, rpc_role};
 
 /// A set of operations that a certificate can be allowed to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Reads and writes data. Every accepted connection has this role.
+    /// Reads metrics and probes. Every other role includes it.
+    Monitor,
+    /// Reads and writes data.
     Client,
     /// Changes the cluster: scheduling, configuration, unsafe recovery, destroying ranges.
     Admin,
@@ -34,7 +40,8 @@ impl Role {
     /// The message for a caller that lacks this role.
     pub(crate) fn denial(self, request: &str) -> String {
         let setting = match self {
-            Role::Client => "cert-allowed-cn",
+            Role::Monitor => "metrics-allowed-cn",
+            Role::Client => "cert-allowed-cn, if that is set, and not in security.metrics-allowed-cn",
             Role::Admin => "admin-allowed-cn",
             Role::Peer => "peer-allowed-cn",
         };
@@ -45,10 +52,10 @@ impl Role {
 /// The access rules of one listener. The default grants every role to every connection.
 #[derive(Clone, Debug, Default)]
 pub struct Policy {
-    /// Common names with the peer role. Empty allows all.
-    pub peers: Vec<String>,
-    /// Common names with the admin role. Empty allows all.
-    pub admins: Vec<String>,
+    /// Shared by the listeners of a process, and replaced when the configuration is reloaded.
+    pub names: watch::Sender<AllowedNames>,
+    /// Grants the admin role to connections without a certificate.
+    pub allows_anonymous_admins: bool,
     /// `server.allowed-hosts`.
     pub allowed_hosts: Vec<String>,
     /// The addresses that this process advertises, which are always valid in `Host`.
@@ -59,31 +66,39 @@ impl Policy {
     /// The permissions of a connection to a listener on `address`. `names` are the common names of its certificate, if it has
     /// one.
     pub(crate) fn permissions(&self, address: IpAddr, names: Option<&[String]>) -> Permissions {
-        let is_listed = |allowed: &[String]| names.unwrap_or_default().iter().any(|name| allowed.contains(name));
+        let mut roles = self.names.borrow().roles(names);
+        roles.is_admin |= names.is_none() && self.allows_anonymous_admins;
         let checks_host = names.is_none() && (address.to_canonical().is_loopback() || !self.allowed_hosts.is_empty());
         Permissions {
-            is_peer: self.peers.is_empty() || is_listed(&self.peers),
-            // Peers forward admin requests under their own certificate.
-            is_admin: self.admins.is_empty() || is_listed(&self.admins) || is_listed(&self.peers),
+            roles,
             hosts: checks_host.then(|| AllowedHosts::new(address, &[&self.allowed_hosts[..], &self.own_hosts].concat())),
+        }
+    }
+
+    /// Completes when a certificate with these common names no longer has exactly the roles of `granted`.
+    pub(crate) fn roles_changed(&self, names: Vec<String>, granted: &Permissions) -> impl Future<Output = ()> + use<> {
+        let (sender, granted) = (self.names.clone(), granted.roles);
+        async move {
+            // This cannot fail while `sender` exists.
+            drop(
+                sender
+                    .subscribe()
+                    .wait_for(|allowed| allowed.roles(Some(&names)) != granted)
+                    .await,
+            );
         }
     }
 }
 
 /// What one connection may do.
 pub(crate) struct Permissions {
-    is_peer: bool,
-    is_admin: bool,
+    roles: Roles,
     hosts: Option<AllowedHosts>,
 }
 
 impl Permissions {
     pub fn has(&self, role: Role) -> bool {
-        match role {
-            Role::Client => true,
-            Role::Admin => self.is_admin,
-            Role::Peer => self.is_peer,
-        }
+        self.roles.has(role)
     }
 
     /// Returns the response to send if `request` is rejected.
@@ -96,7 +111,7 @@ impl Permissions {
     }
 
     fn has_every_role(&self) -> bool {
-        self.is_peer && self.is_admin
+        self.has(Role::Peer) && self.has(Role::Admin)
     }
 
     fn check_rpc<B>(&self, request: &Request<B>) -> Result<(), Response> {
@@ -132,7 +147,7 @@ impl Permissions {
         }
         let role = route_role(request.method().as_str(), request.uri().path());
         // This covers every write, and reads that start work, such as a profile.
-        if role != Some(Role::Client) {
+        if !matches!(role, Some(Role::Monitor | Role::Client)) {
             http_guard::check_write(headers).map_err(forbidden)?;
         }
         match role {
@@ -144,7 +159,7 @@ impl Permissions {
 }
 
 /// Returns true for paths of the form `/package.Service/...`.
-fn is_rpc_path(path: &str) -> bool {
+pub(crate) fn is_rpc_path(path: &str) -> bool {
     let service = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     service.is_some_and(|(service, _)| service.contains('.'))
 }

@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod addr;
+pub mod audit;
 pub mod descriptors;
 pub mod drain;
 mod id;

@@ -35,6 +35,7 @@ pub use self::http::{ConnectionState, unknown_route};
 use self::http::{Gate, Http};
 use self::slots::{Slot, Slots};
 use crate::access::{Policy, Role};
+use crate::audit::Auditor;
 use crate::descriptors::Pools;
 use crate::inline_wake;
 
@@ -46,6 +47,8 @@ pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("tikv-forwarded-h
 
 /// How long to wait for aborted connections to end. That normally takes microseconds.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the requests of a connection may continue after its roles have changed.
+const REVOCATION_GRACE: Duration = Duration::from_secs(5);
 /// The backoff after `accept` fails for lack of a resource, such as file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -201,16 +204,22 @@ impl Port {
 
     async fn serve(self: Arc<Self>, io: TcpStream, pending: Slot) {
         // Use a child token, because all waiters on one token share a mutex.
-        let stop = self.stop.child_token();
+        let (stop, abort) = (self.stop.child_token(), self.abort.child_token());
         // Boxed, so that it can be dropped once the connection has its slot. It would otherwise absorb an eviction.
         let mut closed = Box::pin(stop.run_until_cancelled(self.slots.evicted()));
         let connection = tokio::select! {
-            begun = Connection::begin(io, self.tls.as_ref(), &self.abort) => begun,
+            begun = Connection::begin(io, self.tls.as_ref(), &abort) => begun,
             _ = &mut closed => return,
         };
         // `begin` has logged the reason.
         let Ok(connection) = connection else { return };
         let permissions = self.served.policy.permissions(self.address.ip(), connection.names.as_deref());
+        // A task of its own, so that the connection's task has nothing more to poll. Dropping the set aborts it.
+        let mut revocation = JoinSet::new();
+        if let Some(names) = connection.names.clone() {
+            let changed = self.served.policy.roles_changed(names, &permissions);
+            revocation.spawn(close_after(changed, stop.clone(), abort));
+        }
         match self.served.extra_protocol.as_ref() {
             Some(extra_protocol) if connection.first_byte() == Some(extra_protocol.first_byte) => {
                 if !permissions.has(extra_protocol.role) {
@@ -230,6 +239,7 @@ impl Port {
                 let http = Http {
                     routes: self.served.routes.clone(),
                     tikv: self.served.tikv.clone(),
+                    auditor: Auditor::new(connection.names.as_deref(), connection.peer, permissions.has(Role::Peer)),
                     permissions,
                     gate: gate.clone(),
                     state: ConnectionState::default(),
@@ -262,6 +272,14 @@ impl Port {
         gate.open.cancel();
         slot
     }
+}
+
+/// Closes a connection whose roles have changed. The client gets its new roles when it reconnects.
+async fn close_after(roles_changed: impl Future<Output = ()>, stop: CancellationToken, abort: CancellationToken) {
+    roles_changed.await;
+    stop.cancel();
+    tokio::time::sleep(REVOCATION_GRACE).await;
+    abort.cancel();
 }
 
 async fn accept(listener: &TcpListener) -> TcpStream {

@@ -7,10 +7,14 @@ use std::time::Duration;
 use base::{MonoTime, WallTime, section};
 use prometheus::IntGauge;
 use tls::{Acceptor, ClientAuth, ClientOptions, Dialer, Identity, Pem, ServerOptions};
+use tokio::sync::watch;
+
+use crate::access::AllowedNames;
 
 section! { "security",
     /// Mutual TLS on every port. It is off if `ca-path`, `cert-path` and `key-path` are empty. Either all processes of a cluster
-    /// use it, or none. The files are PEM. They are reloaded when they change, and apply to new connections.
+    /// use it, or none. The files are PEM. They are reloaded when they change, and apply to new connections. SIGHUP reloads
+    /// the lists of names.
     pub struct SecurityConfig {
         /// File with the CA certificates that sign server and client certificates.
         pub ca_path: PathBuf = PathBuf::new(),
@@ -28,6 +32,9 @@ section! { "security",
         /// Common names that may administer the cluster: unsafe recovery, scheduling, cluster configuration, destroying ranges
         /// and profiling. Empty allows every certificate that may connect.
         pub admin_allowed_cn: Vec<String> = Vec::new(),
+        /// Common names that may only read `/metrics`, `/ready` and `/live` on the status port, such as that of Prometheus. They
+        /// have no other role, even if the other lists are empty.
+        pub metrics_allowed_cn: Vec<String> = Vec::new(),
         /// Require a client certificate on the status port. If false, anyone who reaches it can read metrics, configuration and
         /// profiles.
         pub status_client_cert: bool = true,
@@ -40,6 +47,23 @@ impl SecurityConfig {
         [&self.ca_path, &self.cert_path, &self.key_path]
             .iter()
             .any(|path| !path.as_os_str().is_empty())
+    }
+
+    fn allowed_names(&self) -> AllowedNames {
+        AllowedNames {
+            clients: self.cert_allowed_cn.clone(),
+            peers: self.peer_allowed_cn.clone(),
+            admins: self.admin_allowed_cn.clone(),
+            monitors: self.metrics_allowed_cn.clone(),
+        }
+    }
+
+    /// The common names that may connect to the status port. Empty allows all.
+    fn status_allowed_cn(&self) -> Vec<String> {
+        match &self.cert_allowed_cn[..] {
+            [] => Vec::new(),
+            clients => [clients, &self.metrics_allowed_cn].concat(),
+        }
     }
 }
 
@@ -74,6 +98,8 @@ pub struct Security {
     pub dialer: Dialer,
     /// For clients within the process.
     pub client: Option<ClientOptions>,
+    /// For the [`Policy`](crate::access::Policy) of each listener.
+    pub names: watch::Sender<AllowedNames>,
 }
 
 impl Security {
@@ -90,11 +116,11 @@ impl Security {
             certificate: config.cert_path.clone().into(),
             key: config.key_path.clone().into(),
         };
-        let server = |clients| ServerOptions {
+        let server = |clients, allowed_cn| ServerOptions {
             certificate: identity.certificate.clone(),
             key: identity.key.clone(),
             clients,
-            allowed_cn: config.cert_allowed_cn.clone(),
+            allowed_cn,
             protocols: PROTOCOLS.to_vec(),
         };
         let required = || ClientAuth::Required(authority.clone());
@@ -108,11 +134,23 @@ impl Security {
             identity: Some(identity.clone()),
         };
         Ok(Security {
-            acceptor: Some(Acceptor::new(&server(required()))?),
-            status_acceptor: Some(Acceptor::new(&server(of_status))?),
+            acceptor: Some(Acceptor::new(&server(required(), config.cert_allowed_cn.clone()))?),
+            status_acceptor: Some(Acceptor::new(&server(of_status, config.status_allowed_cn()))?),
             dialer: Dialer::new(Some(&client))?.for_peer(),
             client: Some(client),
+            names: watch::Sender::new(config.allowed_names()),
         })
+    }
+
+    /// Loads the certificate files now, and applies the lists of names in `config`. Its other settings are ignored.
+    pub fn reload(&self, config: &SecurityConfig) -> Result<(), tls::Error> {
+        self.dialer.reload()?;
+        if let (Some(acceptor), Some(status_acceptor)) = (&self.acceptor, &self.status_acceptor) {
+            acceptor.reload(config.cert_allowed_cn.clone())?;
+            status_acceptor.reload(config.status_allowed_cn())?;
+        }
+        self.names.send_replace(config.allowed_names());
+        Ok(())
     }
 
     /// Exports the certificate's expiry time as a metric, and logs a daily warning during its last 30 days. Runs until aborted.

@@ -32,7 +32,7 @@ const RENAMED: &[(&str, &str)] = &[
 ];
 
 /// Flags that both commands have.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct CommonArgs {
     /// Configuration file in the format of tikv.toml or pd.toml.
     #[arg(short = 'C', long, value_name = "FILE")]
@@ -76,6 +76,12 @@ impl CommonArgs {
         for key in ["log-format", "log.format"] {
             settings.convert(key, "log.format", |format: String| format.replace("console", "text"));
         }
+        settings.convert("log.file.max-size", "log.file-size", |mib: u32| format!("{mib}MiB"));
+        // Upstream, zero keeps all files.
+        settings.convert("log.file.max-backups", "log.old-files-max", |count: u32| match count {
+            1..1000 => count,
+            _ => 1000,
+        });
         settings.convert("security.redact-info-log", "log.redact-keys", |mode: toml::Value| {
             mode.as_bool() != Some(false) && mode.as_str() != Some("off")
         });

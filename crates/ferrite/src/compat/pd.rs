@@ -24,7 +24,7 @@ pub(super) const URLS: &[(&str, &str)] = &[
 ];
 
 /// Run a PD member with the flags and configuration file of TiKV's PD.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct PdArgs {
     /// Name of this member [default: derived from its address].
     #[arg(long)]

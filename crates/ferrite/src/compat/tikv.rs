@@ -53,7 +53,7 @@ pub(super) const SIZES: &[(&str, &str)] = &[
 ];
 
 /// Run a store with the flags and configuration file of TiKV.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct TikvArgs {
     /// Comma-separated PD addresses [default: 127.0.0.1:2379].
     #[arg(

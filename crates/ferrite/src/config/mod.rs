@@ -4,6 +4,7 @@
 //! and has no side effects. `docs.rs` generates `docs/reference/configuration.md` and `config.example.toml` from the doc comments
 //! of the options, and a test fails if those files are stale.
 
+mod certificate;
 #[cfg(test)]
 mod docs;
 mod load;
@@ -151,10 +152,14 @@ section! { "pd",
 }
 
 section! { "log",
-    /// Logging.
+    /// Logging. SIGHUP reloads `level`, `slow-threshold` and `redact-keys`, and reopens `file`.
     pub struct LoggingConfig {
-        /// File to append the log to. Rotate it with logrotate's `copytruncate`. Empty logs to standard error.
+        /// File to append the log to. Empty logs to standard error.
         pub file: PathBuf = PathBuf::new(),
+        /// Size at which `file` is renamed to `file.1` and a new one is started. 0 disables rotation; otherwise at least 4KiB.
+        pub file_size: ByteSize = ByteSize::mib(256),
+        /// Rotated files to keep, from 1 to 1000.
+        pub old_files_max: usize = 10,
         /// `error`, `warn`, `info`, `debug` or `trace`, or a filter such as `info,raftstore=debug`.
         pub level: String = "info".into(),
         /// Requests that take at least this long are logged with the time of each stage. `"0s"` turns that off.
@@ -399,6 +404,10 @@ impl Config {
         if pd.gc_life_time > Span::millis(0) && pd.gc_life_time < Span::secs(1) {
             errors.add("pd.gc-life-time", pd.gc_life_time, "0, or at least 1s");
         }
+        if log.file_size.0 > 0 && log.file_size < ByteSize::kib(4) {
+            errors.add("log.file-size", log.file_size, "0, or at least 4KiB");
+        }
+        errors.within("log.old-files-max", log.old_files_max, 1, 1000);
         if let Err(reason) = base::log::check_filter(&log.level) {
             errors.add(
                 "log.level",
@@ -475,10 +484,10 @@ impl Config {
     }
 
     /// The access rules of the store's and PD's ports.
-    pub fn access_policy(&self) -> Policy {
+    pub fn access_policy(&self, security: &Security) -> Policy {
         Policy {
-            peers: self.security.peer_allowed_cn.clone(),
-            admins: self.security.admin_allowed_cn.clone(),
+            names: security.names.clone(),
+            allows_anonymous_admins: false,
             allowed_hosts: self.server.allowed_hosts.clone(),
             own_hosts: vec![
                 self.server.advertise_addr.clone(),
@@ -501,6 +510,7 @@ impl Config {
                 ("security.cert-allowed-cn", &security.cert_allowed_cn),
                 ("security.peer-allowed-cn", &security.peer_allowed_cn),
                 ("security.admin-allowed-cn", &security.admin_allowed_cn),
+                ("security.metrics-allowed-cn", &security.metrics_allowed_cn),
             ];
             for (key, names) in lists.into_iter().filter(|(_, names)| !names.is_empty()) {
                 errors.add(
@@ -516,10 +526,13 @@ impl Config {
         missing
             .iter()
             .for_each(|key| errors.add(key, "\"\"", "a file, because TLS requires ca-path, cert-path and key-path"));
-        if missing.is_empty()
-            && let Err(error) = Security::open(security)
-        {
-            errors.0.push(format!("security: {}", base::log::chain(&error)));
+        if !missing.is_empty() {
+            return;
+        }
+        let (certificate, authority) = (security.cert_path.clone().into(), security.ca_path.clone().into());
+        match Security::open(security).and_then(|_| tls::NodeCertificate::load(&certificate, &authority)) {
+            Ok(certificate) => self.validate_certificate(&certificate, errors),
+            Err(error) => errors.0.push(format!("security: {}", base::log::chain(&error))),
         }
     }
 

@@ -4,6 +4,7 @@ mod relocate;
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -51,7 +52,7 @@ impl PdNode {
         security: &Security,
         dir: &Path,
         port: std::net::TcpListener,
-        status: &Status,
+        status: &Arc<Status>,
     ) -> anyhow::Result<PdNode> {
         let address = advertised_address(&config.pd.advertise_addr, port.local_addr()?);
         let dialer = &security.dialer;
@@ -198,7 +199,7 @@ fn serve(
     let served = Served {
         routes: pd_server::tidb::extend(routes, handle.clone(), security.dialer.clone()),
         extra_protocol: Some(service::tso::frames(handle.clone())),
-        policy: config.access_policy(),
+        policy: config.access_policy(security),
         ..Served::default()
     };
     listen::serve(port, served, config.server.connections_max, security.acceptor.clone()).context("serve the placement driver")
@@ -217,7 +218,7 @@ fn serve_peers(
         .fallback(listen::unknown_route);
     let served = Served {
         routes: service::forward::layer(routes, handle.clone(), security.dialer.clone()),
-        policy: config.access_policy(),
+        policy: config.access_policy(security),
         ..Served::default()
     };
     listen::serve(port, served, config.server.connections_max, security.acceptor.clone()).context("serve PD's peer port")

@@ -84,7 +84,7 @@ impl StoreNode {
         dir: &Path,
         pd: PdLocation,
         port: std::net::TcpListener,
-        status: &Status,
+        status: &Arc<Status>,
     ) -> anyhow::Result<StoreNode> {
         let address = advertised_address(&config.server.advertise_addr, port.local_addr()?);
         kv_server::private_dir::enforce(dir);
@@ -237,7 +237,7 @@ impl StoreNode {
             routes,
             tikv: Some(tikv.into_server()),
             extra_protocol: Some(receiver.into_protocol()),
-            policy: config.access_policy(),
+            policy: config.access_policy(security),
         };
         let listener = listen::serve(port, served, config.server.connections_max, security.acceptor.clone());
         let listener = listener.context("serve the store")?;

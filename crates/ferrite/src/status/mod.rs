@@ -8,6 +8,7 @@ mod folded;
 pub mod metrics;
 pub mod probes;
 mod profile;
+mod support;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -93,7 +94,7 @@ pub struct Status {
     grpc_health: HealthReporter,
     audience: Audience,
     started: MonoTime,
-    config: serde_json::Value,
+    config: Mutex<serde_json::Value>,
     parts: Mutex<Vec<Part>>,
 }
 
@@ -115,14 +116,19 @@ impl Status {
             grpc_health: HealthReporter::new(),
             audience,
             started: MonoTime::now(),
-            config: config_json(config),
+            config: Mutex::new(config_json(config)),
             parts: Mutex::default(),
         })
     }
 
-    /// The routes through which the dashboard reaches this process on its store and PD ports.
-    pub fn node_routes(&self) -> Router {
-        self.agent.routes().merge(profile::routes())
+    /// The routes through which the dashboard and support bundles reach this process on its store and PD ports.
+    pub fn node_routes(self: &Arc<Self>) -> Router {
+        self.agent.routes().merge(profile::routes()).merge(support::routes(self))
+    }
+
+    /// Replaces the reported configuration after a reload.
+    pub fn set_config(&self, config: &Config) {
+        *self.config.lock() = config_json(config);
     }
 
     /// Registers a callback that adds to every report. It runs for each request, so it must be fast.
@@ -221,13 +227,14 @@ pub fn router(status: Arc<Status>) -> Router {
         .with_state(status.clone())
         .merge(profile::routes())
         .merge(status.gateway.routes())
+        .merge(support::status_port_routes(&status))
 }
 
 async fn log_level() -> String {
     base::log::filter() + "\n"
 }
 
-/// The change lasts until the process restarts.
+/// The change lasts until the process restarts or reloads its configuration.
 async fn set_log_level(State(status): State<Arc<Status>>, body: String) -> Result<String, (StatusCode, String)> {
     if status.audience == Audience::Anonymous {
         let reason = "changing the log level requires a client certificate; see security.status-client-cert\n";
@@ -246,7 +253,7 @@ async fn set_log_level(State(status): State<Arc<Status>>, body: String) -> Resul
 }
 
 async fn effective_config(State(status): State<Arc<Status>>) -> Json<serde_json::Value> {
-    let mut config = status.config.clone();
+    let mut config = status.config.lock().clone();
     config["log"]["level"] = base::log::filter().into();
     Json(config)
 }

@@ -6,11 +6,14 @@ mod command_line;
 mod common;
 mod corruption;
 mod full_disk;
+mod logs;
+mod reload;
 mod repair;
 mod running;
 #[path = "../common/small_disk.rs"]
 mod small_disk;
 mod startup_errors;
+mod support_bundle;
 mod tls;
 
 use std::io::{BufRead, BufReader, Read, Write};

@@ -74,11 +74,52 @@ fn unusable_tls_files_are_reported_before_startup() {
         "--addr",
         "0.0.0.0:20160",
         "--advertise-addr",
-        "db-1:20160",
+        "localhost:20160",
     ];
     assert_eq!(run(&open).status.code(), Some(1));
     let flags = ["--ca-path", &ca, "--cert-path", &cert, "--key-path", &key];
     assert_eq!(run(&[&open[..], &flags[..]].concat()).status.code(), Some(0));
+}
+
+#[test]
+fn a_certificate_that_does_not_fit_the_node_is_rejected() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (authority, files) = (Authority::new("ours"), Files::new(dir.path(), "db"));
+    let path = dir.path().join("ferrite.toml");
+    let check = |trusted: &Authority, settings: &str| {
+        files.write(&[trusted], &authority.issue("db")).expect("writes");
+        let Files { ca, cert, key } = &files;
+        let config = format!("security.ca-path = {ca:?}\nsecurity.cert-path = {cert:?}\nsecurity.key-path = {key:?}\n{settings}");
+        std::fs::write(&path, config).expect("writes");
+        run(&["server", "--check-config", "--config", path.to_str().expect("a plain path")])
+    };
+    assert!(check(&authority, "security.peer-allowed-cn = ['db']").status.success());
+    for (trusted, settings, expected) in [
+        (&authority, "server.advertise-addr = 'db-2:1'", "the advertised host db-2"),
+        (&authority, "pd.advertise-addr = '[::1]:1'", "the advertised host ::1"),
+        (
+            &authority,
+            "security.peer-allowed-cn = ['db-2']",
+            "security.peer-allowed-cn = ",
+        ),
+        (
+            &authority,
+            "security.cert-allowed-cn = ['app']",
+            "security.cert-allowed-cn = ",
+        ),
+        (
+            &authority,
+            "security.metrics-allowed-cn = ['db']",
+            "could then only read metrics",
+        ),
+        (&Authority::new("theirs"), "", "signed by another CA"),
+    ] {
+        let output = check(trusted, settings);
+        assert!(
+            output.status.code() == Some(1) && stderr(&output).contains(expected),
+            "{output:?}"
+        );
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use super::Role::{self, Admin, Client, Peer};
+use super::Role::{self, Admin, Client, Monitor, Peer};
 
 /// Service, role, and the methods that require it. A test compares this with the protobuf descriptors.
 #[rustfmt::skip]
@@ -84,11 +84,12 @@ const RPCS: &[(&str, Role, &[&str])] = &[
 const ROUTES: &[(&str, Role)] = &[
     ("/", Client),
     ("/status", Client),
-    ("/ready", Client),
-    ("/live", Client),
+    ("/live", Monitor),
+    ("/ready", Monitor),
     ("/config", Client),
-    ("/metrics", Client),
+    ("/metrics", Monitor),
     ("/debug/pprof/*", Admin),
+    ("/debug/support/*", Admin),
     ("/log-level", Client),
     ("/dashboard/assets/*", Client),
     ("/dashboard/api/*", Client),

@@ -73,11 +73,13 @@ fn rpcs_require_http2_and_the_grpc_content_type() {
 
 #[test]
 fn certificates_get_only_their_roles() {
-    let policy = Policy {
+    let policy = Policy::default();
+    policy.names.send_replace(AllowedNames {
+        clients: vec!["app".into(), "ops".into(), "db".into()],
         peers: vec!["db".into()],
         admins: vec!["ops".into()],
-        ..Policy::default()
-    };
+        monitors: vec!["scraper".into()],
+    });
     let rpc = |path| rpc(path, Version::HTTP_2, "application/grpc");
     let requests = [
         (rpc("/tikvpb.Tikv/RawPut"), "app ops db"),
@@ -93,10 +95,13 @@ fn certificates_get_only_their_roles() {
         (Request::delete("/pd/api/v1/config/rule/a/b").body(()).unwrap(), "ops db"),
         (rpc("/resource_manager.ResourceManager/AddResourceGroup"), "ops db"),
         (Request::get("/debug/pprof/heap").body(()).unwrap(), "ops db"),
+        (Request::get("/debug/support/log").body(()).unwrap(), "ops db"),
+        (Request::get("/metrics").body(()).unwrap(), "scraper app ops db"),
+        (Request::get("/config").body(()).unwrap(), "app ops db"),
         (Request::get("/unassigned").body(()).unwrap(), "db"),
     ];
     for (request, allowed) in requests {
-        for name in ["app", "ops", "db"] {
+        for name in ["app", "ops", "db", "scraper", "unlisted"] {
             let permissions = policy.permissions(LOOPBACK.into(), Some(&[name.into()]));
             assert_eq!(
                 permissions.check(&request).is_ok(),
@@ -105,6 +110,15 @@ fn certificates_get_only_their_roles() {
             );
         }
     }
+}
+
+#[test]
+fn a_metrics_certificate_gets_nothing_from_empty_lists() {
+    let policy = Policy::default();
+    policy.names.send_modify(|names| names.monitors = vec!["scraper".into()]);
+    let permissions = policy.permissions(LOOPBACK.into(), Some(&["other".into(), "scraper".into()]));
+    let roles = [Role::Monitor, Role::Client, Role::Admin, Role::Peer];
+    assert_eq!(roles.map(|role| permissions.has(role)), [true, false, false, false]);
 }
 
 #[test]

@@ -36,6 +36,7 @@ pub struct Connection {
     io: Box<dyn Stream>,
     /// The common names of the client certificate, if there is one.
     pub(super) names: Option<Vec<String>>,
+    pub(super) peer: Option<SocketAddr>,
     /// The bytes that protocol detection has read. The next reads return them first.
     seen: Bytes,
     /// Once this completes, a read fails instead of waiting.
@@ -70,6 +71,7 @@ impl Connection {
         Ok(Connection {
             io,
             names,
+            peer,
             seen,
             // Use a child token, because all waiters on one token share a mutex.
             abort: Box::pin(abort.child_token().cancelled_owned()),

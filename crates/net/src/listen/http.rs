@@ -27,6 +27,7 @@ use tracing::debug;
 use super::coalesce::Coalesced;
 use super::{Connection, FORWARDED_HOST};
 use crate::access::{Permissions, Role, rpc_role};
+use crate::audit::Auditor;
 use crate::{inline_wake, limits};
 
 /// The maximum number of concurrent requests on one connection, as in other servers of this protocol. Clients open several
@@ -64,6 +65,7 @@ pub(super) struct Http {
     pub routes: Router,
     pub tikv: Option<TikvServer>,
     pub permissions: Permissions,
+    pub auditor: Arc<Auditor>,
     /// Set if the connection had no slot when it began.
     pub gate: Option<Gate>,
     pub state: ConnectionState,
@@ -140,16 +142,30 @@ impl Http {
         request: Request<Incoming>,
         stop: &CancellationToken,
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        let mut request = if ENDLESS.contains(&request.uri().path()) {
+            let stop = Box::pin(stop.clone().cancelled_owned());
+            request.map(|body| Body::new(EndOnStop { body, stop }))
+        } else {
+            request.map(Body::new)
+        };
+        match self.auditor.begin(&mut request) {
+            Some(recording) => Box::pin(self.admit(request).map_ok(|response| recording.finish(response))),
+            None => self.admit(request),
+        }
+    }
+
+    /// Routes a request if the connection may make it, once the connection has a slot.
+    fn admit(&self, request: Request<Body>) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
         if let Err(rejection) = self.permissions.check(&request) {
             return Box::pin(std::future::ready(Ok(rejection.map(Body::new))));
         }
         let Some(gate) = self.gate.as_ref().filter(|gate| !gate.open.is_cancelled()) else {
-            return self.route(request, stop);
+            return self.route(request);
         };
         if self.is_from_peer(&request) {
             gate.is_peer.cancel();
         }
-        let (opened, response) = (gate.open.clone().cancelled_owned(), self.route(request, stop));
+        let (opened, response) = (gate.open.clone().cancelled_owned(), self.route(request));
         Box::pin(async {
             opened.await;
             response.await
@@ -157,24 +173,14 @@ impl Http {
     }
 
     /// Stores and PD members also make calls that any client may make. Their user agent identifies them then.
-    fn is_from_peer(&self, request: &Request<Incoming>) -> bool {
+    fn is_from_peer(&self, request: &Request<Body>) -> bool {
         let agent = request.headers().get(header::USER_AGENT);
         let has_peer_agent = agent.is_some_and(|agent| agent.as_bytes().starts_with(tls::PEER_USER_AGENT.as_bytes()));
         self.permissions.has(Role::Peer) && (has_peer_agent || rpc_role(request.uri().path()) == Some(Role::Peer))
     }
 
     /// The handler starts only when the result is polled.
-    fn route(
-        &self,
-        request: Request<Incoming>,
-        stop: &CancellationToken,
-    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        let mut request = if ENDLESS.contains(&request.uri().path()) {
-            let stop = Box::pin(stop.clone().cancelled_owned());
-            request.map(|body| Body::new(EndOnStop { body, stop }))
-        } else {
-            request.map(Body::new)
-        };
+    fn route(&self, mut request: Request<Body>) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
         let is_for_store = request.uri().path().starts_with("/tikvpb.Tikv/") && !request.headers().contains_key(FORWARDED_HOST);
         match &self.tikv {
             Some(tikv) if is_for_store => tikv.clone().call(request),

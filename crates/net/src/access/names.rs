@@ -1,0 +1,52 @@
+//! Maps the common names of a certificate to its roles.
+
+use super::Role;
+
+/// The lists of common names in `[security]`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AllowedNames {
+    /// Empty allows all.
+    pub clients: Vec<String>,
+    /// Empty allows all clients.
+    pub peers: Vec<String>,
+    /// Empty allows all clients.
+    pub admins: Vec<String>,
+    /// These have no other role, whatever the other lists say.
+    pub monitors: Vec<String>,
+}
+
+impl AllowedNames {
+    /// Returns the roles of a connection whose certificate has these common names, or of one without a certificate.
+    pub(super) fn roles(&self, names: Option<&[String]>) -> Roles {
+        let is_listed = |listed: &[String]| names.unwrap_or_default().iter().any(|name| listed.contains(name));
+        let is_allowed = |allowed: &[String]| allowed.is_empty() || is_listed(allowed);
+        let is_client = !is_listed(&self.monitors) && (names.is_none() || is_allowed(&self.clients));
+        Roles {
+            is_monitor: is_client || is_listed(&self.monitors),
+            is_client,
+            // Peers forward admin requests under their own certificate.
+            is_admin: is_client && (is_allowed(&self.admins) || is_listed(&self.peers)),
+            is_peer: is_client && is_allowed(&self.peers),
+        }
+    }
+}
+
+/// The roles of one connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Roles {
+    is_monitor: bool,
+    is_client: bool,
+    pub is_admin: bool,
+    is_peer: bool,
+}
+
+impl Roles {
+    pub fn has(self, role: Role) -> bool {
+        match role {
+            Role::Monitor => self.is_monitor,
+            Role::Client => self.is_client,
+            Role::Admin => self.is_admin,
+            Role::Peer => self.is_peer,
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! The audit log: one line for each request that changes the cluster, with its caller, arguments and outcome.
+//!
+//! The listener records requests here before it routes them, so no handler can omit a line. `audit/table.rs` lists the RPCs, and
+//! every HTTP request with an unsafe method counts as a change. A line is written when the response has been sent or the caller
+//! has gone. Keys, values and credentials are left out (`audit/redact.rs`).
+//!
+//! A forwarded request is logged by both nodes. The first one names the caller in [`CALLER_HEADER`], and the second logs that as
+//! `caller` and its own connection as `via`. The header is believed only from a connection with the peer role.
+
+mod redact;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
+use base::MonoTime;
+use bytes::Bytes;
+use hyper::body::{Frame, SizeHint};
+use parking_lot::Mutex;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+pub use self::redact::hide_json_keys;
+use self::table::{Change, Describe, Frequency};
+
+/// Names the original caller of a forwarded request.
+const CALLER_HEADER: HeaderName = HeaderName::from_static("ferrite-caller");
+const CALLER_BYTES_MAX: usize = 256;
+/// A larger body is described only by its size.
+const BODY_BYTES_MAX: usize = 64 << 10;
+/// The limit on each field of a line.
+const FIELD_BYTES_MAX: usize = 2048;
+
+/// Routine and failed requests get this many `info` lines per caller, action and [`WINDOW`]. Further ones are logged at `debug`.
+const REPEATS_MAX: u32 = 5;
+const WINDOW: Duration = Duration::from_secs(600);
+/// The number of distinct callers and actions that are counted per connection. Further ones share a count.
+const COUNTS_MAX: usize = 256;
+
+/// The audit state of one connection.
+pub(crate) struct Auditor {
+    /// The common names of the certificate, if there is one, and the address.
+    connection: String,
+    may_forward: bool,
+    repeats: Mutex<Repeats>,
+}
+
+#[derive(Default)]
+struct Repeats {
+    window_start: MonoTime,
+    counts: HashMap<(String, String), u32>,
+}
+
+/// A change in flight. Its line is written when the request and the response have both dropped it.
+pub(crate) struct Record {
+    auditor: Arc<Auditor>,
+    change: Change,
+    /// The RPC, or the HTTP method and target.
+    action: String,
+    /// The original caller, if the request was forwarded.
+    origin: Option<String>,
+    request: Captured,
+    response: Captured,
+    outcome: Option<Outcome>,
+}
+
+enum Outcome {
+    Http(StatusCode),
+    Rpc(Status),
+}
+
+/// The start of a body, and its whole length.
+#[derive(Default)]
+struct Captured {
+    start: Vec<u8>,
+    length: usize,
+}
+
+/// A [`Record`] that the request and response bodies share.
+pub(crate) struct Recording(Arc<Mutex<Record>>);
+
+impl Auditor {
+    pub fn new(names: Option<&[String]>, address: Option<SocketAddr>, may_forward: bool) -> Arc<Auditor> {
+        let address = address.map(|address| address.to_string()).unwrap_or_default();
+        let connection = match names {
+            Some(names) => format!("{}@{address}", names.join(",").escape_default()),
+            None => address,
+        };
+        Arc::new(Auditor {
+            connection,
+            may_forward,
+            repeats: Mutex::default(),
+        })
+    }
+
+    /// Starts recording `request` if it is a change.
+    pub fn begin(self: &Arc<Self>, request: &mut Request<Body>) -> Option<Recording> {
+        let change = table::change(request.method(), request.uri().path())?;
+        let action = match request.uri().path_and_query() {
+            Some(target) if !change.is_rpc => format!("{} {target}", request.method()),
+            _ => request.uri().path().trim_start_matches('/').to_owned(),
+        };
+        let named = request.headers_mut().remove(CALLER_HEADER).filter(|_| self.may_forward);
+        let origin = named.and_then(|named| Some(truncate(named.to_str().ok()?.to_owned(), CALLER_BYTES_MAX)));
+        if let Ok(caller) = HeaderValue::from_str(origin.as_ref().unwrap_or(&self.connection)) {
+            request.headers_mut().insert(CALLER_HEADER, caller);
+        }
+        let record = Arc::new(Mutex::new(Record {
+            auditor: self.clone(),
+            change,
+            action: truncate(action, FIELD_BYTES_MAX),
+            origin,
+            request: Captured::default(),
+            response: Captured::default(),
+            outcome: None,
+        }));
+        *request.body_mut() = Body::new(Tee {
+            body: std::mem::take(request.body_mut()),
+            record: record.clone(),
+            on_frame: Record::on_request_frame,
+        });
+        Some(Recording(record))
+    }
+}
+
+impl Repeats {
+    /// Counts a request, and returns true if it is within [`REPEATS_MAX`].
+    fn admit(&mut self, now: MonoTime, caller: &str, action: &str) -> bool {
+        if self.counts.is_empty() || now.since(self.window_start) >= WINDOW {
+            (self.window_start, self.counts) = (now, HashMap::new());
+        }
+        let mut kind = (caller.to_owned(), action.to_owned());
+        if self.counts.len() >= COUNTS_MAX && !self.counts.contains_key(&kind) {
+            kind = Default::default();
+        }
+        let count = self.counts.entry(kind).or_default();
+        *count = count.saturating_add(1);
+        *count <= REPEATS_MAX
+    }
+}
+
+impl Recording {
+    /// Records the response.
+    pub fn finish(self, response: Response<Body>) -> Response<Body> {
+        {
+            let mut record = self.0.lock();
+            if !record.change.is_rpc || response.status() != StatusCode::OK {
+                record.outcome = Some(Outcome::Http(response.status()));
+            }
+            record.on_headers(response.headers());
+        }
+        response.map(|body| {
+            Body::new(Tee {
+                body,
+                record: self.0,
+                on_frame: Record::on_response_frame,
+            })
+        })
+    }
+}
+
+impl Record {
+    fn on_request_frame(&mut self, frame: &Frame<Bytes>) {
+        frame.data_ref().inspect(|data| self.request.append(data));
+    }
+
+    fn on_response_frame(&mut self, frame: &Frame<Bytes>) {
+        frame.data_ref().inspect(|data| self.response.append(data));
+        frame.trailers_ref().inspect(|trailers| self.on_headers(trailers));
+    }
+
+    fn on_headers(&mut self, headers: &HeaderMap) {
+        // `Status::from_header_map` would also parse the binary details, which are not logged.
+        let mut wanted = HeaderMap::new();
+        for name in ["grpc-status", "grpc-message"] {
+            wanted.extend(headers.get(name).map(|value| (HeaderName::from_static(name), value.clone())));
+        }
+        if let Some(status) = Status::from_header_map(&wanted) {
+            self.outcome = Some(Outcome::Rpc(status));
+        }
+    }
+
+    fn is_success(&self) -> bool {
+        match &self.outcome {
+            Some(Outcome::Http(status)) => status.is_success(),
+            Some(Outcome::Rpc(status)) => status.code() == Code::Ok,
+            None => false,
+        }
+    }
+
+    fn status(&self) -> String {
+        match &self.outcome {
+            Some(Outcome::Http(status)) => status.as_u16().to_string(),
+            Some(Outcome::Rpc(status)) => format!("{:?}", status.code()),
+            // The change may have taken effect.
+            None => "Abandoned".to_owned(),
+        }
+    }
+
+    fn describe_response(&self) -> Option<String> {
+        match &self.outcome {
+            Some(Outcome::Rpc(status)) if !self.is_success() => Some(truncate(status.message().to_owned(), FIELD_BYTES_MAX)),
+            Some(Outcome::Http(_)) if !self.is_success() => self
+                .response
+                .describe(|body| Some(String::from_utf8_lossy(body).trim().to_owned())),
+            _ => self.response.describe(self.change.response),
+        }
+    }
+}
+
+impl Drop for Record {
+    fn drop(&mut self) {
+        let connection = self.auditor.connection.as_str();
+        let (caller, via) = match &self.origin {
+            Some(origin) => (origin.as_str(), Some(connection)),
+            None => (connection, None),
+        };
+        macro_rules! log {
+            ($level:ident) => {
+                tracing::$level!(
+                    target: "audit",
+                    caller,
+                    via,
+                    action = self.action,
+                    status = self.status(),
+                    request = self.request.describe(self.change.request).map(tracing::field::display),
+                    response = self.describe_response(),
+                    "administrative request"
+                )
+            };
+        }
+        let is_always_logged = self.change.frequency == Frequency::Rare && (self.is_success() || self.outcome.is_none());
+        if is_always_logged || self.auditor.repeats.lock().admit(MonoTime::now(), caller, &self.action) {
+            log!(info)
+        } else {
+            log!(debug)
+        }
+    }
+}
+
+impl Captured {
+    fn append(&mut self, data: &[u8]) {
+        self.length += data.len();
+        if self.length <= BODY_BYTES_MAX {
+            self.start.extend_from_slice(data);
+        }
+    }
+
+    /// Returns `None` for an empty body.
+    fn describe(&self, describe: Describe) -> Option<String> {
+        if self.length == 0 {
+            return None;
+        }
+        let text = Some(&self.start[..])
+            .filter(|start| start.len() == self.length)
+            .and_then(describe);
+        Some(text.map_or_else(|| format!("<{} bytes>", self.length), |text| truncate(text, FIELD_BYTES_MAX)))
+    }
+}
+
+fn truncate(mut text: String, bytes_max: usize) -> String {
+    if text.len() > bytes_max {
+        text.truncate(text.floor_char_boundary(bytes_max));
+        text.push_str("...");
+    }
+    text
+}
+
+/// A body that shows its frames to a [`Record`].
+struct Tee {
+    body: Body,
+    record: Arc<Mutex<Record>>,
+    on_frame: fn(&mut Record, &Frame<Bytes>),
+}
+
+impl hyper::body::Body for Tee {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if let Some(Ok(frame)) = &frame {
+            (self.on_frame)(&mut self.record.lock(), frame);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,83 @@
+//! Describes request and response bodies without the keys and values in them.
+
+use prost::Message;
+use serde_json::Value;
+
+/// The length of the prefix of a gRPC message: a compression flag and a length.
+const GRPC_PREFIX: usize = 5;
+/// The only `bytes` field that holds a name instead of a user's key or value.
+const SERVICE_ID: &str = "service_id: ";
+
+/// Describes a gRPC body of one uncompressed message. Every `bytes` field is hidden, and strings are kept.
+pub(super) fn message<M: Message + Default + std::fmt::Debug>(body: &[u8]) -> Option<String> {
+    let (prefix, encoded) = body.split_at_checked(GRPC_PREFIX)?;
+    let message = M::decode(encoded).ok().filter(|_| prefix[0] == 0)?;
+    Some(hide_bytes(&format!("{message:?}")))
+}
+
+/// Describes a JSON body.
+pub(super) fn json(body: &[u8]) -> Option<String> {
+    let mut value = serde_json::from_slice(body).ok()?;
+    hide_json_keys(&mut value);
+    Some(value.to_string())
+}
+
+/// For bodies that are streams, or whose strings may hold values or credentials.
+pub(super) fn opaque(_body: &[u8]) -> Option<String> {
+    None
+}
+
+/// Hides the strings in fields such as `start_key`, `keys` and `split-keys`. A field named `key` is the name of a label.
+pub fn hide_json_keys(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(hide_json_keys),
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                let name = name.to_ascii_lowercase();
+                if name != "key" && (name.ends_with("key") || name.ends_with("keys")) {
+                    hide_strings(value);
+                } else {
+                    hide_json_keys(value);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+fn hide_strings(value: &mut Value) {
+    match value {
+        Value::String(text) if !text.is_empty() => "<hidden>".clone_into(text),
+        Value::Array(items) => items.iter_mut().for_each(hide_strings),
+        Value::Object(fields) => fields.values_mut().for_each(hide_strings),
+        _ => {}
+    }
+}
+
+/// Replaces the non-empty byte string literals in `Debug` output.
+fn hide_bytes(mut debug: &str) -> String {
+    let mut shown = String::new();
+    while let Some(start) = debug.find('"') {
+        let (before, rest) = debug.split_at(start);
+        let (literal, after) = rest.split_at(literal_length(rest));
+        match before.strip_suffix('b') {
+            Some(before) if literal != "\"\"" && !before.ends_with(SERVICE_ID) => shown.extend([before, "<hidden>"]),
+            _ => shown.extend([before, literal]),
+        }
+        debug = after;
+    }
+    shown + debug
+}
+
+/// Returns the length of the quoted literal at the start of `text`, including its quotes.
+fn literal_length(text: &str) -> usize {
+    let mut bytes = text.bytes().enumerate().skip(1);
+    while let Some((at, byte)) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => return at + 1,
+            _ => {}
+        }
+    }
+    text.len()
+}
