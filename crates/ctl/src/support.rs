@@ -42,8 +42,9 @@ const NODE_FILES: [Source; 5] = [
     ("file.log", "/debug/support/log-file", redact::log),
 ];
 
-const CLUSTER_FILES: [Source; 6] = [
+const CLUSTER_FILES: [Source; 7] = [
     ("health.json", Summary::PATH, redact::json),
+    ("events.json", "/dashboard/api/events", redact::json),
     ("members.json", "/pd/api/v1/members", redact::json),
     ("stores.json", "/pd/api/v1/stores", redact::json),
     ("config.json", "/pd/api/v1/config", redact::json),
@@ -243,7 +244,7 @@ fn read_end(path: &Path) -> std::io::Result<Vec<u8>> {
 fn readme(now: jiff::Timestamp, missing: &[String]) -> String {
     let mut text = format!(
         "Ferrite support bundle, collected at {now:.0} by version {}.\n\n\
-         cluster/  health, members, stores and scheduling, as PD reports them\n\
+         cluster/  health, events, members, stores and scheduling, as PD reports them\n\
          nodes/    status, configuration, metrics, logs and profiles (folded stacks) of each process\n\
          logs/     the files given with --include-log\n\n\
          Keys, values and credentials are left out.\n",

@@ -319,7 +319,7 @@ fn server(check: bool, print_config: bool, load: LoadConfig) -> anyhow::Result<E
     if !errors.is_empty() {
         return Err(Failure::Config { errors }.into());
     }
-    node::run(&config, load)?;
+    node::run_reloadable(&config, load)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -39,8 +39,13 @@ use crate::status::{self, Status};
 pub const PD: &str = "placement driver";
 pub const STORE: &str = "store";
 
-/// Runs the configured roles until the process receives a stop signal. `config` must be valid. SIGHUP calls `load`.
-pub fn run(config: &Config, load: LoadConfig) -> anyhow::Result<()> {
+/// Runs the configured roles until the process receives a stop signal. `config` must be valid.
+pub fn run(config: Config) -> anyhow::Result<()> {
+    run_reloadable(&config.clone(), Arc::new(move || Ok(config.clone())))
+}
+
+/// Like [`run`], but SIGHUP takes the settings from `load`.
+pub fn run_reloadable(config: &Config, load: LoadConfig) -> anyhow::Result<()> {
     log_file::redirect(&config.log, |log_file| run_process(config, serve(config, load, log_file)))
 }
 

@@ -101,7 +101,11 @@ struct Loaded {
 
 /// Accepts TLS connections. Clones share their state.
 #[derive(Clone)]
-pub struct Acceptor(Arc<Reloading<Loaded>>, Arc<Mutex<ServerOptions>>);
+pub struct Acceptor {
+    loaded: Arc<Reloading<Loaded>>,
+    /// Read by each load, so it must not be locked during a call to `loaded`.
+    options: Arc<Mutex<ServerOptions>>,
+}
 
 impl Acceptor {
     /// Loads the certificates and the key. An error names the unusable file and the reason.
@@ -109,28 +113,33 @@ impl Acceptor {
         let shared = Arc::new(Mutex::new(options.clone()));
         let current = shared.clone();
         let reloading = Reloading::new(options.sources(), move || current.lock().load())?;
-        Ok(Acceptor(Arc::new(reloading), shared))
+        Ok(Acceptor {
+            loaded: Arc::new(reloading),
+            options: shared,
+        })
     }
 
     /// Loads the files now, and replaces [`ServerOptions::allowed_cn`] for new connections. An error changes nothing.
     pub fn reload(&self, allowed_cn: Vec<String>) -> Result<(), Error> {
-        let previous = std::mem::replace(&mut self.1.lock().allowed_cn, allowed_cn);
-        self.0.reload().inspect_err(|_| self.1.lock().allowed_cn = previous)
+        let previous = std::mem::replace(&mut self.options.lock().allowed_cn, allowed_cn);
+        self.loaded
+            .reload()
+            .inspect_err(|_| self.options.lock().allowed_cn = previous)
     }
 
     /// Performs the handshake with the current certificates. The caller must apply a timeout.
     pub fn accept<I: AsyncRead + AsyncWrite + Unpin>(&self, io: I) -> Accept<I> {
-        TlsAcceptor::from(self.0.current().config.clone()).accept(io)
+        TlsAcceptor::from(self.loaded.current().config.clone()).accept(io)
     }
 
     /// Returns the expiry time of the current certificate, in seconds since the Unix epoch.
     pub fn certificate_expiry(&self) -> Option<i64> {
-        self.0.current().not_after
+        self.loaded.current().not_after
     }
 
     /// Like [`Acceptor::certificate_expiry`], for the CA that signed the certificate. `None` if clients are anonymous.
     pub fn authority_expiry(&self) -> Option<i64> {
-        self.0.current().authority_not_after
+        self.loaded.current().authority_not_after
     }
 }
 

@@ -114,6 +114,31 @@ fn a_rolled_back_pd_member_stops_with_advice_and_then_rejoins() {
 }
 
 #[test]
+fn a_rolled_back_store_stops_with_advice() {
+    let mut cluster = with_data(&[Part::Both, Part::Store, Part::Store]);
+    let dir = cluster.nodes[2].data_dir().join("store");
+    must_ctl(
+        &cluster,
+        &format!("scheduler add evict-leader {}", cluster.nodes[2].store_id()),
+    );
+    cluster.nodes[2].stop();
+    take_snapshot(&dir);
+    restart(&mut cluster.nodes[2]);
+    must_ctl(&cluster, "put k newer");
+    must_ctl(&cluster, "region --compare");
+    cluster.nodes[2].kill();
+    roll_back(&dir);
+
+    cluster.nodes[2].start();
+    let has_stopped = eventually(&cluster, "the store stops, or catches up after an election", || {
+        let has_stopped = cluster.nodes[2].log().contains("ferrite: this store has lost Raft entries");
+        (has_stopped || cluster.ctl(&["region", "--compare", "--timeout", "1s"]).status.success()).then_some(has_stopped)
+    });
+    assert!(!has_stopped || cluster.nodes[2].must_exit().code() == Some(2));
+    assert_eq!(must_ctl(&cluster, "get k"), "newer\n");
+}
+
+#[test]
 fn a_store_stops_with_advice_if_all_of_pd_was_rolled_back() {
     let mut cluster = with_data(&[Part::Pd, Part::Store]);
     let dir = cluster.nodes[0].data_dir().join("pd");
