@@ -60,7 +60,7 @@ impl FromStr for Subject {
             return Err("expected a name of letters, digits, `-`, `_` and `.`, other than `ca`".into());
         }
         let hosts = std::iter::once(name).chain(others.split(',').filter(|host| !host.is_empty()));
-        match hosts.clone().find(|host| !fits(host)) {
+        match hosts.clone().find(|host| !fits(&host.strip_prefix("*.").unwrap_or(host))) {
             Some(host) => Err(format!("`{host}` is not a host name or IP address")),
             None => Ok(Subject {
                 name: name.to_owned(),
@@ -124,12 +124,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whom_they_are_for() {
-        let holder = |text: &str| text.parse::<Subject>().map(|holder| (holder.name, holder.hosts.join(" ")));
-        assert_eq!(holder("db-1"), Ok(("db-1".into(), "db-1".into())));
-        assert_eq!(holder("a=a.b,10.0.0.4,::1"), Ok(("a".into(), "a a.b 10.0.0.4 ::1".into())));
-        for refused in ["", "=a", "../a", ".a", "ca", "a=b/c", "ä"] {
-            assert!(holder(refused).is_err(), "{refused}");
+    fn subjects_are_parsed() {
+        let subject = |text: &str| text.parse::<Subject>().map(|subject| (subject.name, subject.hosts.join(" ")));
+        assert_eq!(subject("db-1"), Ok(("db-1".into(), "db-1".into())));
+        assert_eq!(subject("a=a.b,10.0.0.4,::1"), Ok(("a".into(), "a a.b 10.0.0.4 ::1".into())));
+        assert_eq!(subject("a=*.b.c"), Ok(("a".into(), "a *.b.c".into())));
+        for invalid in ["", "=a", "../a", ".a", "ca", "a=b/c", "ä", "*.a", "a=*", "a=*.", "a=b.*.c"] {
+            assert!(subject(invalid).is_err(), "{invalid}");
         }
     }
 }
