@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use base::log::LogFormat;
+use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
@@ -134,7 +135,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "FILE", help_heading = "TLS")]
     key_path: Option<PathBuf>,
     /// Allow non-loopback addresses without TLS.
-    #[arg(long, help_heading = "Addresses")]
+    #[arg(long, env = "FERRITE_ALLOW_INSECURE", value_parser = BoolishValueParser::new(), help_heading = "Addresses")]
     allow_insecure: bool,
 
     /// Configuration file (TOML); docs/reference/configuration.md lists the options.

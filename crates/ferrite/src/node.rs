@@ -102,6 +102,9 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     };
     if let Some(node) = started {
         crash_marker.set();
+        if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+            warn!(%error, "failed to notify systemd");
+        }
         stop_signal.wait().await;
         status.stopping().await;
         node.stop(drain).await?;

@@ -92,7 +92,8 @@ impl PdArgs {
         translate_schedule(&mut settings);
         reject_unsupported(&mut settings);
 
-        let config = settings.finish()?;
+        let mut config = settings.finish()?;
+        config.writes_join_file = true;
         check_not_upstream_data(&config.server.data_dir, &["member/wal"])?;
         Ok(config)
     }

@@ -190,6 +190,9 @@ pub struct Config {
     /// The keys of a TiKV or PD configuration file that have no equivalent.
     #[serde(skip)]
     pub ignored: Vec<String>,
+    /// Whether PD records its members for tidb-operator's start script. Only `pd-server` does.
+    #[serde(skip)]
+    pub writes_join_file: bool,
 }
 
 /// Every section in the order of the reference page.
@@ -233,7 +236,8 @@ impl Errors {
             Ok(parsed) if !parsed.ip().is_loopback() && !is_safe => self.add(
                 key,
                 format_args!("{addr:?}"),
-                "a loopback address, or TLS in [security]; --allow-insecure permits unencrypted, unauthenticated access",
+                "a loopback address, or TLS in [security]; --allow-insecure or FERRITE_ALLOW_INSECURE=1 permits unencrypted, \
+                 unauthenticated access",
             ),
             Ok(_) => {}
         }

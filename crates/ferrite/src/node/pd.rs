@@ -1,5 +1,6 @@
 //! Runs the PD member of a process: its on-disk state, threads and listeners.
 
+mod join_file;
 mod relocate;
 
 use std::net::SocketAddr;
@@ -129,6 +130,9 @@ impl PdNode {
         } else {
             info!(%address, name = me.name, cluster_id = handle.cluster().0, "placement driver started")
         }
+        if config.writes_join_file {
+            join_file::write(&config.server.data_dir, &handle.status().members).await;
+        }
         register_status(&handle, &address, status);
         status.part_ready(PD);
         tasks.push(tokio::spawn(probes::watch_member(status.readiness.clone(), handle.clone())));
@@ -184,7 +188,7 @@ fn serve(
     handle: &Handle,
     peers: &Peers,
     dashboard: axum::Router,
-    status: &Status,
+    status: &Arc<Status>,
 ) -> anyhow::Result<Listener> {
     let routes = etcd::add(service::services(handle.clone()), handle.clone())
         .add_service(peers.clone().into_server())
@@ -194,6 +198,7 @@ fn serve(
         .into_axum_router()
         .merge(http_api::routes(handle.clone(), crate::COMMIT))
         .merge(dashboard)
+        .merge(status.pd_routes())
         .fallback(listen::unknown_route);
     let routes = service::forward::layer(routes, handle.clone(), security.dialer.clone());
     let served = Served {

@@ -18,6 +18,14 @@ static REGIONS: LazyLock<IntGaugeVec> = LazyLock::new(|| {
 static LEADERS: LazyLock<IntGaugeVec> =
     LazyLock::new(|| gauges("ferrite_raftstore_leaders", "Regions that the store leads.", &["store"]));
 
+static TIKV_REGIONS: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    gauges(
+        "tikv_raftstore_region_count",
+        "The store's regions and leaders, under the name that TiUP and tidb-operator read before they restart it.",
+        &["store", "type"],
+    )
+});
+
 static SAFE_POINT: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     gauges(
         "ferrite_txn_gc_safe_point_timestamp_seconds",
@@ -54,6 +62,9 @@ fn update(raft: &RaftStore, safe_point: &SafePoint) {
     let (regions, leaders) = raft.counts();
     set(&REGIONS, regions as u64);
     set(&LEADERS, leaders as u64);
+    for (kind, count) in [("region", regions), ("leader", leaders)] {
+        TIKV_REGIONS.with_label_values(&[store.as_str(), kind]).set(count as i64);
+    }
     set(&SAFE_POINT, safe_point.lowest().physical_ms() / 1000);
     if let Some(bytes) = raft.engine().compaction_backlog() {
         set(&BACKLOG, bytes);

@@ -131,6 +131,15 @@ impl Status {
         *self.config.lock() = config_json(config);
     }
 
+    /// The routes that TiUP and tidb-operator expect on PD's client port.
+    pub fn pd_routes(self: &Arc<Status>) -> Router {
+        Router::new()
+            .route("/metrics", get(metrics))
+            .route("/pd/ping", get(async || ()))
+            .route("/pd/api/v2/ready", get(ready))
+            .with_state(self.clone())
+    }
+
     /// Registers a callback that adds to every report. It runs for each request, so it must be fast.
     pub fn add_part<F: Future<Output = Report> + Send + 'static>(&self, part: impl Fn(Report) -> F + Send + Sync + 'static) {
         self.parts.lock().push(Arc::new(move |report| part(report).boxed()));

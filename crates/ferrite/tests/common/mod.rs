@@ -496,7 +496,7 @@ fn is_ready(status: SocketAddr, tls: &[String]) -> bool {
 }
 
 /// Fetches a page of the status port. Returns its status code and body, or `None` if the request fails.
-fn get(status: SocketAddr, path: &str, tls: &[String]) -> Option<(String, String)> {
+pub fn get(status: SocketAddr, path: &str, tls: &[String]) -> Option<(String, String)> {
     let ask = || -> std::io::Result<String> {
         let mut socket = TcpStream::connect_timeout(&status, TIMEOUT)?;
         socket.set_read_timeout(Some(TIMEOUT))?;

@@ -1,5 +1,6 @@
 //! A cluster that is started with TiKV's command lines and managed with the requests of `pd-ctl`.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use base::MonoTime;
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, Host, Part, TIMEOUT};
+use crate::common::{Cluster, Host, Node, Part, TIMEOUT};
 
 /// Repeats `attempt` until it returns a value.
 pub fn eventually<T>(cluster: &Cluster, what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
@@ -135,4 +136,28 @@ fn tikv_command_lines_start_a_cluster_that_pd_ctl_requests_manage() {
         (http(cluster, "GET", "members", &Value::Null)?["members"].as_array()?.len() == 2).then_some(())
     });
     assert_eq!(must_ctl(cluster, "get a"), "value\n");
+}
+
+/// tidb-operator replaces `--initial-cluster` with the URLs in the file `join`.
+#[test]
+fn all_members_restart_together_from_their_join_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = &mut start(dir.path());
+    must_ctl(cluster, "put a value");
+    let members = |cluster: &Cluster| http(cluster, "GET", "members", &Value::Null).map(|page| page["members"].clone());
+    let before = eventually(cluster, "members", || members(cluster));
+    let pd_server = dir.path().join("pd-server").display().to_string();
+    for (n, node) in cluster.nodes[..3].iter_mut().enumerate() {
+        node.kill();
+        let file = std::fs::read_to_string(node.data_dir().join("join")).unwrap();
+        let urls: BTreeMap<_, _> = file.split(',').map(|member| member.split_once('=').unwrap()).collect();
+        let (client, peer, status) = (node.pd_addr, urls[&*format!("pd{n}")], node.status);
+        let join = urls.into_values().collect::<Vec<_>>().join(",");
+        let flags = format!("--name=pd{n} --client-urls=http://{client} --peer-urls={peer} --status-addr={status} --join={join}");
+        node.set_command(&pd_server, &flags);
+    }
+    cluster.nodes[..3].iter_mut().for_each(Node::start);
+    cluster.nodes[..3].iter_mut().for_each(Node::must_be_ready);
+    assert_eq!(must_ctl(cluster, "get a"), "value\n");
+    assert_eq!(eventually(cluster, "members", || members(cluster)), before);
 }

@@ -13,6 +13,7 @@ mod running;
 #[path = "../common/small_disk.rs"]
 mod small_disk;
 mod startup_errors;
+mod supervisors;
 mod support_bundle;
 mod tls;
 

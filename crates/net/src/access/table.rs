@@ -95,6 +95,7 @@ const ROUTES: &[(&str, Role)] = &[
     ("/dashboard/api/*", Client),
     ("/dashboard/node/*", Peer),
     ("/dashboard/profile", Admin),
+    ("/pd/ping", Client),
     ("/pd/api/*", Client),
 ];
 

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::response::Response;
-use axum::routing::get;
+use axum::routing::{delete, get};
 use axum::{Json, Router};
 use pd::schedule::hot::Rates;
-use pd::{ClusterRequest, Handle, Lookup, Reply};
+use pd::{ClusterRequest, GcRequest, Handle, Lookup, Reply, Request};
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{Schedule, SchedulingAnswer};
 use serde_json::{Value, json};
 
-use super::{Page, ask, mismatch};
+use super::{Page, ask, done, mismatch, not_found};
 
 /// The most hot regions in a response.
 const HOT_MAX: usize = 1000;
@@ -20,6 +20,7 @@ const HOT_MAX: usize = 1000;
 pub fn routes() -> Router<Handle> {
     Router::new()
         .route("/pd/api/v1/gc/safepoint", get(safe_points))
+        .route("/pd/api/v1/gc/safepoint/{service}", delete(delete_safe_point))
         .route("/pd/api/v1/hotspot/regions/read", get(read_most))
         .route("/pd/api/v1/hotspot/regions/write", get(written_most))
 }
@@ -111,4 +112,21 @@ async fn safe_points(State(handle): State<Handle>) -> Page {
         "min_service_gc_safe_point": lowest.unwrap_or_default(),
         "gc_safe_point": gc_safe_point.0,
     })))
+}
+
+/// Deletes the service safe point from every keyspace, because the list of them does not show the keyspace either.
+async fn delete_safe_point(State(handle): State<Handle>, Path(service): Path<String>) -> Page {
+    let states = crate::service::gc_states(&handle).await.map_err(super::error_response)?;
+    let holders = states
+        .scopes()
+        .filter(|(_, gc)| gc.live_pins(states.now_seconds).any(|pin| pin.name == service));
+    let scopes: Vec<_> = holders.map(|(scope, _)| scope).collect();
+    if scopes.is_empty() {
+        return Err(not_found("no service safe point has this ID"));
+    }
+    for scope in scopes {
+        let name = service.clone();
+        ask(&handle, Request::Gc(GcRequest::DeleteBarrier { scope, name })).await?;
+    }
+    done("The service safe point was deleted.")
 }

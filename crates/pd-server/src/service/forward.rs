@@ -27,7 +27,9 @@ pub const FORWARD_HOST_HEADER: &str = "pd-forwarded-host";
 /// The header that marks a forwarded request.
 const FORWARDED_HEADER: HeaderName = HeaderName::from_static("ferrite-forwarded");
 /// The endpoints that every member serves itself.
-const LOCAL_PATHS: [&str; 6] = [
+const LOCAL_PATHS: [&str; 8] = [
+    "/pd/ping",
+    "/pd/api/v2/ready",
     "/pd/api/v1/leader",
     "/pd/api/v1/ping",
     "/pd/api/v1/version",

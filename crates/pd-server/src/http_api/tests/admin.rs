@@ -192,3 +192,25 @@ async fn operators_and_member_changes_are_validated() {
     assert_eq!(must_get(&routes, "regions/count").await["count"], 3);
     assert_eq!(must_get(&routes, "region/key/68?format=hex").await["id"], 11);
 }
+
+#[tokio::test]
+async fn a_service_safe_point_can_be_deleted() {
+    let (pd, routes) = three_regions().await;
+    let put = pd::GcRequest::PutServiceSafePoint {
+        scope: None,
+        service: "old export".to_owned(),
+        ts: base::Ts(1),
+        ttl_seconds: 3600,
+    };
+    service::ask(pd.pd.handle(), Request::Gc(put)).await.expect("stored");
+    let is_listed = async || must_get(&routes, "gc/safepoint").await.to_string().contains("old export");
+    let delete = async || {
+        answer(&routes, Call::delete("/pd/api/v1/gc/safepoint/old%20export"), "")
+            .await
+            .0
+    };
+    assert!(is_listed().await);
+    assert_eq!(delete().await, 200);
+    assert!(!is_listed().await);
+    assert_eq!(delete().await, 404);
+}
