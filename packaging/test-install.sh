@@ -49,10 +49,19 @@ check_installation() {
   echo "passed: $1"
 }
 
+# Argument: the installation prefix.
+check_files() {
+  local file
+  for file in doc/ferrite/docs/README.md ferrite/{alerts.yml,grafana.json,helm/monitoring/alerts.yml}; do
+    [[ -s $1/share/$file ]]
+  done
+}
+
 test_archives() {
   cargo xtask dist ${dev:+--dev}
   mkdir -p "$work/tar" "$work/deb/var/lib/dpkg"
   tar -xzf "$CARGO_TARGET_DIR"/dist/*.tar.gz --strip-components=1 -C "$work/tar"
+  check_files "$work/tar"
   check_installation tarball "$work/tar/bin" "$work/tar/share/ferrite/config"
 
   # The empty root lacks the package's dependencies, so the host's are used.
@@ -60,6 +69,7 @@ test_archives() {
   ((EUID == 0)) || dpkg=(env PATH="$PATH:/usr/sbin:/sbin" unshare --map-root-user "${dpkg[@]}")
   "${dpkg[@]}" --install "$CARGO_TARGET_DIR"/dist/*.deb
   grep -q '^ferrite:' "$work/deb/etc/passwd"
+  check_files "$work/deb/usr"
   check_installation "Debian package" "$work/deb/usr/bin" "$work/deb/etc/ferrite"
   "${dpkg[@]}" --purge ferrite
 }

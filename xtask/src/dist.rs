@@ -12,8 +12,9 @@ use crate::{needs, system};
 
 /// Build a tarball and a Debian package in target/dist.
 ///
-/// Both contain `ferrite` and the three services, systemd units, shell completions and example
-/// configurations. The package requires dpkg-dev. packaging/test-install.sh tests both.
+/// Both contain `ferrite` and the three services, systemd units, shell completions, example
+/// configurations, the manual, alert rules, a Grafana dashboard and the Helm chart. The package requires
+/// dpkg-dev. packaging/test-install.sh tests both.
 #[derive(clap::Args)]
 pub struct Args {
     /// Package the debug build, to test the packaging quickly.
@@ -28,11 +29,17 @@ const COMPLETIONS: [(&str, &str); 3] = [
     ("zsh", "share/zsh/site-functions/_ferrite"),
 ];
 /// Paths in the checkout, and where they go under the installation prefix.
-const FILES: [(&str, &str); 6] = [
+const FILES: [(&str, &str); 12] = [
     ("packaging/systemd", "lib/systemd/system"),
     ("packaging/sysusers.conf", "lib/sysusers.d/ferrite.conf"),
     ("packaging/config", "share/ferrite/config"),
     ("config.example.toml", "share/ferrite/config.example.toml"),
+    ("packaging/helm/ferrite", "share/ferrite/helm"),
+    ("docs/alerts.yml", "share/ferrite/alerts.yml"),
+    ("docs/grafana.json", "share/ferrite/grafana.json"),
+    ("docs", "share/doc/ferrite/docs"),
+    ("README.md", "share/doc/ferrite/README.md"),
+    ("ARCHITECTURE.md", "share/doc/ferrite/ARCHITECTURE.md"),
     ("CHANGELOG.md", "share/doc/ferrite/CHANGELOG.md"),
     ("LICENSE", "share/doc/ferrite/copyright"),
 ];
@@ -115,10 +122,10 @@ fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("write {}", path.display()))
 }
 
-/// Copies a file or a directory tree.
+/// Copies a file or a directory tree, and follows symbolic links.
 fn copy(from: &Path, to: &Path) -> Result<()> {
     create_parent(to)?;
-    stage::output(Command::new("cp").arg("-RT").arg(from).arg(to)).map(drop)
+    stage::output(Command::new("cp").arg("-RLT").arg(from).arg(to)).map(drop)
 }
 
 fn create_parent(path: &Path) -> Result<()> {
