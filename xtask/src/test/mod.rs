@@ -3,6 +3,7 @@
 mod clients;
 mod dashboard;
 mod docs;
+mod helm;
 pub mod output;
 
 use std::path::PathBuf;
@@ -59,6 +60,9 @@ pub struct Args {
     /// Test the dashboard in headless Chromium.
     #[arg(long, group = "suite")]
     dashboard: bool,
+    /// Install the Helm chart into a local API server, and run its pods as processes.
+    #[arg(long, group = "suite")]
+    helm: bool,
     /// Run real build tools against the build cache.
     #[arg(long, group = "suite")]
     clients: bool,
@@ -88,6 +92,7 @@ pub fn run(args: &Args) -> Result<bool> {
         Args { build: true, .. } => build(&mut report)?,
         Args { docs: Some(pages), .. } => docs::build_and_run(&mut report, pages)?,
         Args { dashboard: true, .. } => dashboard::build_and_run(&mut report)?,
+        Args { helm: true, .. } => helm::build_and_run(&mut report)?,
         Args { clients: true, .. } => clients::build_tools(&mut report)?,
         Args {
             ecosystem: Some(only), ..

@@ -1,0 +1,103 @@
+{{/* The name of the StatefulSet and its Service. Kubernetes appends up to 11 characters, and the chart up to 11 more. */}}
+{{- define "ferrite.name" -}}
+{{- $name := ternary .Release.Name (printf "%s-ferrite" .Release.Name) (contains "ferrite" .Release.Name) -}}
+{{- if gt (len $name) 41 }}{{ fail (printf "the name %s has more than 41 characters; use a shorter release name" $name) }}{{ end -}}
+{{- $name -}}
+{{- end }}
+
+{{/* A pod's host name is POD.DOMAIN. */}}
+{{- define "ferrite.domain" -}}
+{{ include "ferrite.name" . }}.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{- define "ferrite.labels" -}}
+app.kubernetes.io/name: ferrite
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* Selects the database pods, but not the jobs. */}}
+{{- define "ferrite.selector" -}}
+{{ include "ferrite.labels" . }}
+app.kubernetes.io/component: node
+{{- end }}
+
+{{/* The PD members as NAME=HOST:PORT, separated by commas. */}}
+{{- define "ferrite.initialCluster" -}}
+{{- $members := list -}}
+{{- range until (int .Values.pdMembers) -}}
+{{- $pod := printf "%s-%d" (include "ferrite.name" $) . -}}
+{{- $members = append $members (printf "%s=%s.%s:2379" $pod $pod (include "ferrite.domain" $)) -}}
+{{- end -}}
+{{- join "," $members -}}
+{{- end }}
+
+{{- define "ferrite.pdAddresses" -}}
+{{ regexReplaceAll "[^,=]+=" (include "ferrite.initialCluster" .) "" }}
+{{- end }}
+
+{{- define "ferrite.replicasPerRegion" -}}
+{{ dig "pd" "replicas" (min 3 (int .Values.pdMembers)) .Values.config }}
+{{- end }}
+
+{{/* The pod settings that the database and the jobs share. */}}
+{{- define "ferrite.pod" -}}
+serviceAccountName: {{ include "ferrite.name" . }}
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 999
+  runAsGroup: 999
+  fsGroup: 999
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+nodeSelector: {{ toJson .Values.placement.nodeSelector }}
+tolerations: {{ toJson .Values.placement.tolerations }}
+{{- with .Values.placement.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+volumes:
+  - name: config
+    configMap: { name: {{ include "ferrite.name" . }} }
+  - name: tmp
+    emptyDir: {}
+  {{- with .Values.tls.secretName }}
+  - name: tls
+    secret: { secretName: {{ quote . }}, defaultMode: 0440 }
+  {{- end }}
+  {{- range .Values.extraVolumes }}
+  - {{ toJson . }}
+  {{- end }}
+{{- end }}
+
+{{- define "ferrite.container" -}}
+image: {{ printf "%s:%s" .Values.image.repository (toString (default .Chart.AppVersion .Values.image.tag)) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{- define "ferrite.mounts" -}}
+- { name: config, mountPath: /run/ferrite/config }
+- { name: tmp, mountPath: /run/ferrite/tmp }
+{{- if .Values.tls.secretName }}
+- { name: tls, mountPath: /run/ferrite/tls }
+{{- end }}
+{{- range .Values.extraVolumeMounts }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* With these variables, `ferrite ctl` needs no flags. */}}
+{{- define "ferrite.env" -}}
+- { name: TMPDIR, value: /run/ferrite/tmp }
+- { name: FERRITE_PD_ADDR, value: {{ include "ferrite.pdAddresses" . | quote }} }
+{{- if .Values.tls.secretName }}
+- { name: FERRITE_CA_PATH, value: /run/ferrite/tls/ca.crt }
+- { name: FERRITE_CERT_PATH, value: /run/ferrite/tls/tls.crt }
+- { name: FERRITE_KEY_PATH, value: /run/ferrite/tls/tls.key }
+{{- end }}
+{{- end }}

@@ -1,0 +1,92 @@
+# One StatefulSet holds the pods with and without a PD member. Two sets would be updated at the same time, and could stop two
+# replicas of a region.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ include "ferrite.name" . }}
+  labels: {{- include "ferrite.labels" . | nindent 4 }}
+  annotations:
+    ferrite/pd-members: {{ int .Values.pdMembers | quote }}
+spec:
+  serviceName: {{ include "ferrite.name" . }}
+  replicas: {{ int .Values.replicas }}
+  # No pod is ready without a quorum, so they start together. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "ferrite.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "ferrite.selector" . | nindent 8 }}
+      annotations:
+        ferrite/config-checksum: {{ include (print .Template.BasePath "/configmap.yaml") . | sha256sum | quote }}
+        {{- range $key, $value := .Values.podAnnotations }}
+        {{ quote $key }}: {{ quote $value }}
+        {{- end }}
+    spec:
+      {{- include "ferrite.pod" . | nindent 6 }}
+      automountServiceAccountToken: {{ .Values.placement.zones }}
+      # After the hook, the pod transfers its leaderships and waits for `server.drain`, which is at most a minute.
+      terminationGracePeriodSeconds: {{ add .Values.safeToStopSeconds 120 }}
+      {{- if .Values.placement.separateMachines }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- include "ferrite.selector" . | nindent 18 }}
+      {{- end }}
+      {{- if .Values.placement.zones }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: {{- include "ferrite.selector" . | nindent 14 }}
+      {{- end }}
+      containers:
+        - name: ferrite
+          {{- include "ferrite.container" . | nindent 10 }}
+          command: [bash, /run/ferrite/config/start.sh]
+          env:
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: POD_HOST, value: "$(POD_NAME).{{ include "ferrite.domain" . }}" }
+            - { name: PD_MEMBERS, value: {{ int .Values.pdMembers | quote }} }
+            - { name: INITIAL_CLUSTER, value: {{ include "ferrite.initialCluster" . | quote }} }
+            - { name: USE_ZONES, value: {{ quote .Values.placement.zones }} }
+            {{- include "ferrite.env" . | nindent 12 }}
+          ports:
+            - { name: pd, containerPort: 2379 }
+            - { name: store, containerPort: 20160 }
+            - { name: status, containerPort: 20180 }
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/ferrite }
+            {{- include "ferrite.mounts" . | nindent 12 }}
+          readinessProbe:
+            exec: { command: [bash, /run/ferrite/config/probe.sh, /ready] }
+            periodSeconds: 5
+            timeoutSeconds: 5
+          # The status port responds during startup and without a quorum, so only a hung process is restarted.
+          livenessProbe:
+            exec: { command: [bash, /run/ferrite/config/probe.sh, /live] }
+            periodSeconds: 20
+            timeoutSeconds: 10
+            failureThreshold: 6
+          {{- /* With fewer than three members or replicas, stopping is never safe. */}}
+          {{- if ge (min .Values.pdMembers (include "ferrite.replicasPerRegion" .)) 3 }}
+          lifecycle:
+            preStop:
+              exec: { command: [bash, /run/ferrite/config/pre-stop.sh, {{ int .Values.safeToStopSeconds | quote }}] }
+          {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ quote .Values.storage.size }}

@@ -1,0 +1,83 @@
+# docs/how-to/kubernetes.md explains how to install and operate this chart.
+
+# The image that you built from packaging/Containerfile. The tag defaults to the chart's appVersion.
+image:
+  repository: ferrite
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The number of pods. Each runs a store.
+replicas: 3
+# How many of the first pods also run a PD member: 1, 3 or 5. It cannot change after the installation.
+pdMembers: 3
+
+# Ferrite's configuration by section, as in docs/reference/configuration.md. It overrides the chart's settings. For example:
+#   server: { api-version: v2 }
+config: {}
+
+tls:
+  # A Secret with ca.crt, tls.crt and tls.key. All pods share the certificate, which must be valid for *.NAME.NAMESPACE.svc.
+  secretName: ""
+  # The common name of that certificate.
+  nodeName: ferrite-node
+  # The common names that may administer the cluster.
+  adminNames: [admin]
+  # The common names that may only read metrics.
+  metricsNames: [prometheus]
+# Run without TLS. Everything that reaches a pod can then read and delete all data.
+allowInsecure: false
+# Use "[::]" in an IPv6 cluster.
+listenAddress: 0.0.0.0
+
+storage:
+  size: 100Gi
+  # Empty selects the cluster's default class.
+  className: ""
+
+# The block cache gets 40% of the memory limit, unless config.engine.cache-size is set.
+resources:
+  requests:
+    cpu: "1"
+    memory: 4Gi
+  limits:
+    memory: 4Gi
+
+placement:
+  # Keep the pods on different machines. Turn it off only for experiments.
+  separateMachines: true
+  # Spread the pods, and each region's replicas, across zones. The chart then creates a ClusterRole that may get nodes.
+  zones: false
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+
+# How long a pod that must stop waits for the other replicas to catch up.
+safeToStopSeconds: 300
+
+podAnnotations: {}
+# For a cloud identity, for example.
+serviceAccountAnnotations: {}
+# Added to the database pods and the backup jobs, for example for a shared backup directory.
+extraVolumes: []
+extraVolumeMounts: []
+
+monitoring:
+  # Create a PodMonitor and a PrometheusRule. This requires the Prometheus operator.
+  enabled: false
+  # With TLS: a Secret like tls.secretName, whose certificate has one of tls.metricsNames.
+  secretName: ""
+  # The labels by which your Prometheus selects them.
+  labels: {}
+  # Create a ConfigMap for Grafana's dashboard sidecar.
+  grafanaDashboard: false
+
+backup:
+  # A cron schedule for full backups, such as "0 3 * * *". Empty disables them.
+  schedule: ""
+  # Each backup gets a directory below this URL, such as s3://bucket/ferrite. Put no credentials here.
+  url: ""
+  # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
+  secretName: ""
+  # Backups below the URL that are older than this are deleted, such as 14d. Empty keeps all.
+  keep: ""

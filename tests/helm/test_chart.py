@@ -1,0 +1,262 @@
+"""Installs the Helm chart, and takes the cluster through the tasks in docs/how-to/kubernetes.md."""
+
+import contextlib
+import json
+import pathlib
+import shutil
+import sys
+import tempfile
+import threading
+import unittest
+import urllib.error
+
+from control_plane import TIMEOUT, ControlPlane, eventually, run
+from kubelet import Kubelet
+
+HERE = pathlib.Path(__file__).resolve().parent
+CHART = HERE.parents[1] / "packaging/helm/ferrite"
+MONITORING = "/apis/monitoring.coreos.com/v1/namespaces/default"
+LOG_LINES = 15
+
+
+class ChartTest(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.directory = pathlib.Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        cls.api = ControlPlane(cls.directory)
+        cls.addClassCleanup(cls.api.stop)
+        cls.kubelet = Kubelet(cls.api, cls.directory)
+        cls.addClassCleanup(cls.kubelet.stop)
+        # Every pod must meet the strictest Pod Security Standard.
+        run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
+
+    def test_invalid_values_are_rejected(self):
+        for values, message in [
+            ("replicas=3", "set tls.secretName"),
+            ("allowInsecure=true,replicas=2", "at least 3 pods"),
+            ("allowInsecure=true,config.pd.replicas=5", "at least 5 pods"),
+            ("allowInsecure=true,pdMembers=2", "use 1, 3 or 5"),
+            ("allowInsecure=true,resources.limits.memory=4", "use a unit"),
+            ("allowInsecure=true,backup.schedule=@daily", "requires backup.url"),
+            ("tls.secretName=a,monitoring.enabled=true", "requires monitoring.secretName"),
+        ]:
+            with self.subTest(values), self.assertRaisesRegex(AssertionError, message):
+                run("helm", "template", CHART, "--set", values)
+
+    def test_single_node_without_tls(self):
+        with self.step("install"):
+            run("helm", "install", "one", CHART, "--wait", "--set", "allowInsecure=true,replicas=1,pdMembers=1")
+            self.assertEqual(self.kubelet.pods["one-ferrite-0"].exec("ferrite", "ctl", "put", "a", "1").returncode, 0)
+            run("helm", "uninstall", "one", "--wait")
+
+    def test_life_cycle(self):
+        for task in [
+            self.install,
+            self.monitor,
+            self.update_under_load,
+            self.evict,
+            self.lose_all_pods,
+            self.lose_a_volume,
+            self.scale_down,
+            self.back_up,
+        ]:
+            with self.step(task.__name__):
+                task()
+                self.assertEqual(self.ctl("get", "greeting"), "hello\n")
+        run("helm", "uninstall", "ferrite", "--wait")
+
+    def install(self):
+        certificates = self.directory / "certificates"
+        run("ferrite", "ctl", "certificates", "--dir", certificates, "ferrite-node=*.ferrite.default.svc", "prometheus")
+        for secret, name in [("ferrite-tls", "ferrite-node"), ("prometheus-tls", "prometheus")]:
+            files = {"ca.crt": "ca.pem", "tls.crt": f"{name}.pem", "tls.key": f"{name}.key"}
+            run(
+                "kubectl",
+                "create",
+                "secret",
+                "generic",
+                secret,
+                *(f"--from-file={key}={certificates / file}" for key, file in files.items()),
+            )
+        for kind in ["PodMonitor", "PrometheusRule"]:
+            self.define_resource(kind)
+        self.helm()
+        self.ctl("put", "greeting", "hello")
+        self.wait_until_replicated()
+        self.assertEqual(sorted(member["name"] for member in self.rows("member")), ["ferrite-0", "ferrite-1", "ferrite-2"])
+        self.assertEqual(len(self.rows("store")), 4)
+        self.assertRegex(self.ctl("store", self.store_of(1)["id"]), r"zone=zone-1.*host=machine-1")
+        self.assertEqual([self.pod(n).restarts for n in range(4)], [0] * 4)
+        with self.assertRaisesRegex(AssertionError, "installed with 3"):
+            self.helm("pdMembers=1")
+
+    def monitor(self):
+        endpoint = self.api.request("GET", f"{MONITORING}/podmonitors/ferrite")["spec"]["podMetricsEndpoints"][0]
+        ports = {port["name"]: port["containerPort"] for port in self.pod(3).spec["containers"][0]["ports"]}
+        host, files = endpoint["tlsConfig"]["serverName"], self.directory / "certificates"
+        curl = [
+            "curl",
+            "--fail",
+            "--cacert",
+            files / "ca.pem",
+            "--cert",
+            files / "prometheus.pem",
+            "--key",
+            files / "prometheus.key",
+        ]
+        curl += ["--connect-to", f"::{self.pod(3).address}:"]
+        url = f"{endpoint['scheme']}://{host}:{ports[endpoint['port']]}"
+        self.assertIn("ferrite_build_info", run(*curl, f"{url}/metrics"))
+        with self.assertRaisesRegex(AssertionError, "403"):
+            run(*curl, f"{url}/config")
+        groups = self.api.request("GET", f"{MONITORING}/prometheusrules/ferrite")["spec"]["groups"]
+        self.assertTrue(any('job="default/ferrite"' in rule["expr"] for group in groups for rule in group["rules"]))
+        dashboard = self.api.request("GET", "/api/v1/namespaces/default/configmaps/ferrite-grafana")["data"]["ferrite.json"]
+        self.assertTrue(json.loads(dashboard)["panels"])
+
+    def update_under_load(self):
+        old, done, results, fewest_running = [self.pod(n) for n in range(4)], threading.Event(), [], [4]
+        env = {
+            f"FERRITE_{key}_PATH": self.directory / "certificates" / file
+            for key, file in [("CA", "ca.pem"), ("CERT", "ferrite-node.pem"), ("KEY", "ferrite-node.key")]
+        }
+        addresses = ",".join(f"ferrite-{n}.ferrite.default.svc:2379" for n in range(3))
+
+        def write():
+            while not done.wait(0.2):
+                fewest_running[0] = min(fewest_running[0], sum(self.pod(n).is_ready for n in range(4)))
+                try:
+                    results.append(
+                        run(
+                            shutil.which("ferrite"),
+                            "ctl",
+                            "--pd-addr",
+                            addresses,
+                            "--timeout",
+                            "20s",
+                            "put",
+                            "load",
+                            len(results),
+                            env=env,
+                        )
+                    )
+                except AssertionError as error:
+                    results.append(error)
+
+        writer = threading.Thread(target=write)
+        writer.start()
+        try:
+            self.helm("config.log.slow-threshold=2s")
+        finally:
+            done.set()
+            writer.join()
+        self.assertEqual([result for result in results if isinstance(result, AssertionError)], [])
+        self.assertEqual(self.ctl("get", "load"), f"{len(results) - 1}\n")
+        self.assertEqual(fewest_running, [3])
+        for n, pod in enumerate(old):
+            self.assertNotEqual(self.pod(n).address, pod.address)
+            self.assertEqual((pod.hook_status, pod.process.returncode, self.pod(n).restarts), (0, 0, 0))
+
+    def evict(self):
+        def is_evicted(pod):
+            try:
+                return self.api.request(
+                    "POST",
+                    f"{pod.path}/eviction",
+                    {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod.name}},
+                )
+            except urllib.error.HTTPError as error:
+                self.assertEqual(error.code, 429)
+                return False
+
+        first = self.pod(1)
+        eventually("the budget allows an eviction", lambda: is_evicted(first))
+        self.assertFalse(is_evicted(self.pod(2)))
+        self.wait_until_replaced([first])
+
+    def lose_all_pods(self):
+        old = [self.pod(n) for n in range(4)]
+        self.crash(old[:3])
+        eventually("a store without PD is not ready", lambda: not old[3].probe("readinessProbe") or self.pod(0).is_ready)
+        self.assertTrue(old[3].probe("livenessProbe"))
+        self.crash(old[3:])
+        self.wait_until_replaced(old)
+
+    def lose_a_volume(self):
+        old, store = self.pod(2), self.store_of(2)["id"]
+        self.kubelet.claim("default", "data-ferrite-2").rename(self.directory / "lost")
+        self.crash([old])
+        eventually(
+            "the store is removed",
+            lambda: self.pod(0).exec("ferrite", "ctl", "store", "remove", str(store), "--yes").returncode == 0,
+        )
+        self.wait_until_replaced([old])
+        self.assertNotEqual(self.store_of(2)["id"], store)
+        eventually("PD has three members", lambda: len(self.rows("member")) == 3)
+
+    def scale_down(self):
+        kept, store = [self.pod(n) for n in range(3)], self.store_of(3)["id"]
+        self.helm("replicas=3")
+        self.assertEqual(self.rows("store", store)[0]["state"], "removed")
+        self.assertEqual([self.pod(n) for n in range(3)], kept)
+        self.wait_until_replicated()
+
+    def back_up(self):
+        run("kubectl", "create", "job", "now", "--from=cronjob/ferrite-backup")
+        run("kubectl", "wait", "job/now", "--for=condition=complete", f"--timeout={TIMEOUT}s")
+        self.ctl("del", "greeting")
+        self.ctl("restore", "--from", "/run/backups/now", "--yes")
+
+    @contextlib.contextmanager
+    def step(self, name):
+        """Prints the end of each pod's log if the step fails."""
+        print(f"\n  {name}", end="", file=sys.stderr, flush=True)
+        try:
+            yield
+        except BaseException:
+            for pod in self.kubelet.pods.values():
+                lines = pod.log.read_text().splitlines() if pod.log.exists() else []
+                print(f"\n--- {pod.name}", *lines[-LOG_LINES:], sep="\n", file=sys.stderr)
+            raise
+
+    def helm(self, *settings):
+        values = ["--reuse-values", "--set", ",".join(settings)] if settings else ["--install", "--values", HERE / "values.yaml"]
+        run("helm", "upgrade", "ferrite", CHART, "--wait", f"--timeout={TIMEOUT}s", *values)
+
+    def define_resource(self, kind):
+        """Stands in for a resource of the Prometheus operator, without its schema."""
+        group, plural = "monitoring.coreos.com", f"{kind.lower()}s"
+        schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+        spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}}
+        spec["versions"] = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
+        definition = {"metadata": {"name": f"{plural}.{group}"}, "spec": spec}
+        self.api.request("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
+        run("kubectl", "wait", f"crd/{plural}.{group}", "--for=condition=established", f"--timeout={TIMEOUT}s")
+
+    def pod(self, ordinal):
+        return self.kubelet.pods[f"ferrite-{ordinal}"]
+
+    def ctl(self, *args):
+        result = self.pod(0).exec("ferrite", "ctl", "--timeout", "30s", *map(str, args))
+        self.assertEqual(result.returncode, 0, result)
+        return result.stdout
+
+    def rows(self, *args):
+        return [json.loads(line) for line in self.ctl("--json", *args).splitlines()]
+
+    def store_of(self, ordinal):
+        stores = (store for store in self.rows("store") if store["state"] != "removed")
+        return next(store for store in stores if store["address"].startswith(f"ferrite-{ordinal}."))
+
+    def crash(self, pods):
+        for pod in pods:
+            pod.deleted.set()
+            pod.process.kill()
+
+    def wait_until_replaced(self, pods):
+        current = self.kubelet.pods
+        eventually("new pods are ready", lambda: all(current[pod.name] is not pod and current[pod.name].is_ready for pod in pods))
+        self.wait_until_replicated()
+
+    def wait_until_replicated(self):
+        eventually("all replicas are up", lambda: self.pod(0).exec("ferrite", "ctl", "rule", "check", "--strict").returncode == 0)

@@ -1,0 +1,22 @@
+replicas: 4
+tls:
+  secretName: ferrite-tls
+placement:
+  zones: true
+config:
+  server: { disk-reserve: 16MiB, split-qps: 1000000 }
+  # Fewer elections on a busy machine.
+  raft: { election-ticks: 30 }
+  backup: { local-dir: /run/backups }
+extraVolumes:
+  - { name: backups, persistentVolumeClaim: { claimName: backups } }
+extraVolumeMounts:
+  - { name: backups, mountPath: /run/backups }
+monitoring:
+  enabled: true
+  secretName: prometheus-tls
+  grafanaDashboard: true
+backup:
+  schedule: "0 3 * * *"
+  url: /run/backups
+  keep: 14d
