@@ -6,6 +6,7 @@ mod command_line;
 mod common;
 mod corruption;
 mod full_disk;
+mod health;
 mod logs;
 mod reload;
 mod repair;

@@ -84,6 +84,12 @@ async fn two_corrupt_replicas_wait_for_the_good_one_and_are_rebuilt_from_it() {
     must("both scrubs find the corruption", || {
         cluster.nodes[1..3].iter().all(is_found).then_some(())
     });
+    let [first, second] = [1, 2].map(|node| cluster.nodes[node].store_id());
+    must("the comparison reports the corrupt replicas", || {
+        let row = cluster.ctl_json(&["region", "--compare"]).pop()?;
+        let corrupt = row["corrupt"].as_array()?;
+        (corrupt.contains(&first.into()) && corrupt.contains(&second.into())).then_some(())
+    });
     must_report(&cluster, "corrupt_replicas");
     client
         .put("written", "meanwhile")
