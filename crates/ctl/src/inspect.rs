@@ -18,7 +18,7 @@ use super::text::Form;
 
 /// The number of regions per request to PD.
 pub const PAGE: usize = 1000;
-/// For the health summary, which `store` can do without.
+/// For the health summary, which commands can do without.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// List, show or split regions, or compare their replicas.
@@ -220,12 +220,17 @@ pub(super) fn found<T>(answer: Result<T, Error>) -> anyhow::Result<Option<T>> {
     }
 }
 
-/// Returns the PD leader's health summary, if it has one.
-async fn summary(client: &RawClient) -> Option<Summary> {
-    let leader = client.pd().members().await.ok()?.leader?;
-    let address = net::addr::strip_scheme(leader.client_urls.first()?).to_owned();
+/// Returns the health summary, if a PD member has one. The leader is asked first, because it is known to be up.
+pub(super) async fn summary(client: &RawClient) -> Option<Summary> {
+    let group = client.pd().members().await.ok()?;
+    let urls = group
+        .leader
+        .iter()
+        .chain(&group.members)
+        .filter_map(|member| member.client_urls.first());
+    let addresses: Vec<String> = urls.map(|url| net::addr::strip_scheme(url).to_owned()).collect();
     let collectors = dashboard::Client::new(client.pd().dialer().clone());
-    Some(collectors.summary(&[address], SUMMARY_TIMEOUT).await.ok()?.1)
+    Some(collectors.summary(&addresses, SUMMARY_TIMEOUT).await.ok()?.1)
 }
 
 /// JSON keeps the released values: `silent` and `leaving` as states, and TiKV's version as `version`.

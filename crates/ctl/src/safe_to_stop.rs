@@ -13,7 +13,7 @@ use anyhow::Context;
 use base::{MonoTime, Span};
 use bytes::Bytes;
 use client::RawClient;
-use dashboard::Client;
+use dashboard::{Client, Condition, Health};
 use futures::future::join_all;
 use net::addr::strip_scheme;
 use proto::ferrite_pd::CheckRulesRequest;
@@ -103,6 +103,9 @@ async fn check(args: &Args, probes: &Client, name: &str) -> anyhow::Result<Optio
     }));
     let states = states.await;
     nodes.iter_mut().zip(states).for_each(|(node, state)| node.state = state);
+    if let Some(summary) = super::inspect::summary(&client).await {
+        add_crash_loops(&mut nodes, &summary.health);
+    }
     let Some(mut check) = Check::new(&nodes, name) else {
         return Ok(None);
     };
@@ -149,6 +152,17 @@ async fn nodes(client: &RawClient) -> anyhow::Result<Vec<Node>> {
         state: None,
     });
     Ok(stores.chain(members).collect())
+}
+
+/// Only the collectors know the crash loops of release 0.2.0.
+fn add_crash_loops(nodes: &mut [Node], health: &Health) {
+    for reason in health.reasons.iter().filter(|reason| reason.is(Condition::CrashLoop)) {
+        for node in nodes.iter_mut().filter(|node| reason.nodes.contains(&node.address)) {
+            if let Some(state) = &mut node.state {
+                state.is_crash_looping = true;
+            }
+        }
+    }
 }
 
 /// Turns a failed request into a negative result if PD is reachable but has no leader.

@@ -43,8 +43,8 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
         for reason in &health.reasons {
             let since = reason.since_ms.filter(|_| reason.severity != Severity::Notice);
             let since = since.and_then(|ms| jiff::Timestamp::from_second((ms / 1000) as i64).ok());
-            let since = since.map(|time| format!(", since {time}")).unwrap_or_default();
-            let text = format!("{}{since}. {}", reason.message, reason.action).replace(char::is_control, " ");
+            let since = since.map(|time| format!(" Since {time}.")).unwrap_or_default();
+            let text = format!("{}.{since} {}", reason.message, reason.action).replace(char::is_control, " ");
             fields.push((reason.severity.name(), json!(text)));
         }
     }

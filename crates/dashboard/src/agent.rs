@@ -172,13 +172,14 @@ impl Agent {
         totals
     }
 
-    fn state(&self) -> NodeState {
+    fn state(&self, gauges: &Gauges) -> NodeState {
         let crashes_ms = self.crashes_ms.lock().clone();
         NodeState {
             process: self.report.lock().process,
             obstacles: self.readiness.obstacles(),
             has_crashed: !crashes_ms.is_empty(),
             is_crash_looping: is_crash_loop(&crashes_ms, WallTime::now().0),
+            queued_regions: gauges.queued_regions,
         }
     }
 
@@ -234,12 +235,14 @@ fn key_loads(loads: &LoadStats, elapsed: Duration) -> Vec<KeyLoad> {
 
 async fn report(State(agent): State<Arc<Agent>>) -> Json<Report> {
     let mut report = agent.report.lock().clone();
-    report.state = Some(agent.state());
+    report.state = Some(agent.state(&report.gauges));
     Json(report)
 }
 
+/// Reads the metrics again, because a script acts on the result at once.
 async fn state(State(agent): State<Arc<Agent>>) -> Json<NodeState> {
-    Json(agent.state())
+    let (_, gauges) = blocking(|| sampler::read(&base::metrics::gather())).await;
+    Json(agent.state(&gauges))
 }
 
 async fn activity(State(agent): State<Arc<Agent>>) -> Json<Activity> {

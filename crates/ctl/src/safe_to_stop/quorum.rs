@@ -45,6 +45,13 @@ impl Node {
         }
     }
 
+    /// Describes the regions of a store that have not recovered from an earlier restart. Their heartbeats do not show that yet.
+    fn recovery(&self) -> Option<String> {
+        let Part::Store(id) = self.part else { return None };
+        let is_recovering = self.state.as_ref()?.queued_regions > 0;
+        is_recovering.then(|| format!("regions on store {id} are still electing a leader or catching up"))
+    }
+
     /// Returns why a quorum cannot rely on this node.
     fn problem(&self) -> Option<String> {
         let problem = match &self.state {
@@ -62,7 +69,8 @@ impl Node {
 
 /// The check for one node. It takes the regions one at a time, in key order.
 pub struct Check {
-    pd_reasons: Vec<String>,
+    /// Those that do not depend on a region.
+    reasons: Vec<String>,
     stopping_stores: BTreeSet<u64>,
     /// The other stores, and their problems.
     other_stores: BTreeMap<u64, Option<String>>,
@@ -94,8 +102,12 @@ impl Check {
             Part::Store(id) | Part::RemovedStore(id) => Some(id),
             Part::Member { .. } => None,
         };
+        let mut reasons = check_pd(&stopping, &others);
+        if stopping.iter().any(|node| store_id(node).is_some()) {
+            reasons.extend(nodes.iter().filter_map(Node::recovery));
+        }
         Some(Check {
-            pd_reasons: check_pd(&stopping, &others),
+            reasons,
             stopping_stores: stopping.iter().filter_map(|node| store_id(node)).collect(),
             other_stores: others
                 .iter()
@@ -149,7 +161,7 @@ impl Check {
     /// Returns why the node must not stop.
     pub fn reasons(self) -> Vec<String> {
         let has_gap = self.has_gap || self.needs_regions();
-        let mut reasons = self.pd_reasons;
+        let mut reasons = self.reasons;
         if has_gap {
             reasons.push("PD does not know the replicas of some key ranges yet; see `ferrite ctl rule check`".to_owned());
         }
@@ -294,6 +306,13 @@ mod tests {
             check.add_region(&region("1"), !is_reported);
             assert_eq!(check.reasons().is_empty(), is_reported);
         }
+    }
+
+    #[test]
+    fn regions_that_wait_to_recover_must_finish_first() {
+        let mut nodes = cluster();
+        nodes[3].state.as_mut().unwrap().queued_regions = 1;
+        assert!(reasons(&nodes, "1", region("1 2 3")).starts_with("regions on store 4 are still"));
     }
 
     #[test]

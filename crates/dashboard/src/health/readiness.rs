@@ -62,6 +62,8 @@ pub struct NodeState {
     /// The previous run did not shut down gracefully.
     pub has_crashed: bool,
     pub is_crash_looping: bool,
+    /// Idle regions that wait for their turn to elect a leader or to catch up.
+    pub queued_regions: u64,
 }
 
 /// Decides from the ascending times of a node's crashes. The loop has ended once the node has run for as long as its last
