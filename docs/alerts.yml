@@ -51,7 +51,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Every store has corrupt replicas: see `ferrite ctl status`"
+          summary: "Every store that is up has corrupt replicas: see `ferrite ctl status`"
       - alert: FerriteCertificateExpired
         expr: ferrite_health_condition{code="certificate_expired", severity="critical"} == 1
         labels:
@@ -224,7 +224,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has more requests than it admits"
       - alert: FerriteStoreUnreachable
-        expr: rate(ferrite_server_raft_messages_dropped_total{reason="broken"}[5m]) > 1 or ferrite_raftstore_silent_stores > 0
+        expr: rate(ferrite_server_raft_messages_dropped_total{reason="broken"}[5m]) > 1 or ignoring (reason) ferrite_raftstore_silent_stores > 0
         for: 5m
         labels:
           severity: warning

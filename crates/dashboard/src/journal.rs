@@ -162,7 +162,9 @@ impl Journal {
                 Some(_) => "restarted".to_owned(),
             };
             // A crash loop would displace all other events.
-            if !is_known && self.since_ms(Condition::CrashLoop, Some(address)).is_none() {
+            let is_repetition =
+                self.since_ms(Condition::CrashLoop, Some(address)).is_some() && self.version(address) == Some(version.as_str());
+            if !is_known && !is_repetition {
                 let time_ms = cluster.time_ms.saturating_sub(report.uptime_seconds.saturating_mul(1000));
                 self.push(Event::notice(time_ms, "node_started", address, format!("{label} {change}")));
             }

@@ -242,7 +242,7 @@ fn check_capacity(mut views: Vec<StoreView>, rules: &RuleSet) -> (Vec<Store>, Ve
             leaders: view.load.leaders,
             disk_used: view.stats.as_ref().map_or(0, |stats| stats.used_size),
             disk_free: view.stats.as_ref().map_or(0, |stats| stats.available),
-            drain_obstacle: shortfall.map(|shortfall| format!("without it, {shortfall}")),
+            drain_obstacle: shortfall.map(|shortfall| format!("without it {shortfall}")),
         }
     });
     let shortfalls = shortfalls.iter().take(SHORTFALLS_MAX).map(ToString::to_string);

@@ -25,11 +25,8 @@ export const age = optional(seconds => {
   return seconds < 172_800 ? `${Math.floor(seconds / 3600)} h` : `${Math.floor(seconds / 86_400)} d`;
 });
 
-/** Such as "since 12:00:07 (3 min)". @type {(ms: number, nowMs: number) => string} */
-export const since = (ms, nowMs) => {
-  const seconds = Math.max(0, Math.round((nowMs - ms) / 1000));
-  return `since ${(seconds < 12 * 3600 ? clock : dateTime)(ms)} (${age(seconds)})`;
-};
+/** A past time, with its date unless it is recent. @type {(ms: number, nowMs: number) => string} */
+export const moment = (ms, nowMs) => (nowMs - ms < 12 * 3600 * 1000 ? clock(ms) : dateTime(ms));
 
 /** @type {(error: unknown) => string} */
 export const message = error => (error instanceof Error ? error.message : String(error));

@@ -7,8 +7,8 @@ import { el, stats, tabs } from './dom.mjs';
 import { eventList } from './events.mjs';
 import * as format from './format.mjs';
 
-/** A collector of release 0.2.0 passes on only what the process reports. @type {(node: ClusterNode) => string} */
-export const version = node => node.version ?? node.process?.version.split(' ')[0] ?? '–';
+/** Release 0.2.0 calls itself 0.1.0, and its collectors do not correct that. @type {(node: ClusterNode) => string} */
+export const version = node => node.version ?? node.process?.version.split(' ')[0].replace('0.1.0', '0.2.0') ?? '–';
 
 /** @type {(history: History) => HTMLElement[]} */
 const processCharts = history => [
@@ -39,7 +39,7 @@ export const nodePage = params => {
       const node = store ?? member;
       if (!node) throw new Error(`${address} is not a store or PD member of this cluster.`);
       const [history, events] = await Promise.all([get('node-history', { address, seconds }), get('events')]);
-      const downSince = node.down_since_ms ? format.since(node.down_since_ms, time_ms) : '';
+      const downSince = node.down_since_ms ? `since ${format.moment(node.down_since_ms, time_ms)}` : '';
       const timestamps = chart(history, 'Timestamp latency', format.latency, ['tso_p99', 'p99', 'purple']);
       return [
         stats(

@@ -28,7 +28,9 @@ const state = store => {
 
 /** @type {(store: Store) => Node} */
 const disk = ({ disk_used, disk_free, process }) => {
-  const share = process?.is_disk_full ? 1 : disk_used / (disk_used + disk_free || 1);
+  // A new PD leader has no figures until the store's next heartbeat.
+  if (disk_used + disk_free === 0) return muted('–');
+  const share = process?.is_disk_full ? 1 : disk_used / (disk_used + disk_free);
   return row(meter([share > 0.8 ? 'bad' : 'blue', share]), format.bytes(disk_used), muted(`${format.bytes(disk_free)} free`));
 };
 
@@ -41,7 +43,7 @@ const PROCESS_COLUMNS = [
 
 /** @type {(node: ClusterNode, state: Node, nowMs: number) => Node} */
 const withDownSince = ({ down_since_ms }, state, nowMs) =>
-  down_since_ms ? el('span', 'row wrap', state, muted(format.since(down_since_ms, nowMs))) : state;
+  down_since_ms ? el('span', 'row wrap', state, muted(`since ${format.moment(down_since_ms, nowMs)}`)) : state;
 
 /** Charts with a line per store. @type {(stores: Store[]) => Promise<HTMLElement[]>} */
 const comparison = async stores => {

@@ -16,8 +16,8 @@ const HEADLINES = {
 /** @type {(overview: Overview) => HTMLElement} */
 const banner = ({ health: { verdict, reasons }, time_ms }) => {
   const lines = reasons.map(({ severity, message, action, since_ms }) => {
-    const since = since_ms && severity !== 'notice' ? `, ${format.since(since_ms, time_ms)}` : '';
-    return el('p', '', badge(TONES[severity], severity), ' ', ...withCode(`${message}${since}. `), muted(...withCode(action)));
+    const since = since_ms && severity !== 'notice' ? `Since ${format.moment(since_ms, time_ms)}. ` : '';
+    return el('p', '', badge(TONES[severity], severity), ' ', ...withCode(`${message}. `), muted(since, ...withCode(action)));
   });
   if (lines.length === 0) lines.push(el('p', 'muted', 'No problems with nodes, replicas, disks, clocks, GC or certificates.'));
   const symbol = icon(verdict === 'healthy' ? 'M5 13l5 5 9-11' : 'M12 5v9M12 19v.1');
@@ -31,7 +31,8 @@ const banner = ({ health: { verdict, reasons }, time_ms }) => {
 };
 
 /** @type {(overview: Overview) => [note: string, tone?: 'bad' | 'warn']} */
-const replication = ({ regions_down, regions_lacking, stores }) => {
+const replication = ({ regions_down, regions_lacking, stores, members }) => {
+  if (!members.some(member => member.is_leader)) return ['as last reported', 'warn'];
   if (regions_down > 0) return [`${format.integer(regions_down)} unavailable`, 'bad'];
   if (regions_lacking > 0 && stores.length > 1) return [`${format.integer(regions_lacking)} under-replicated`, 'warn'];
   return [`${format.integer(stores.reduce((sum, store) => sum + store.regions, 0))} replicas`];

@@ -57,7 +57,7 @@ fn check_stores(cluster: &Cluster, found: &mut Vec<Finding>) {
     };
     let is_any_up = stores.iter().any(|store| cluster.is_up(store));
     let down = if is_any_up { StoreDown } else { AllStoresDown };
-    let are_all_corrupt = stores.iter().all(is_corrupt);
+    let are_all_corrupt = stores.iter().all(|store| is_corrupt(store) || !cluster.is_up(store));
     let corrupt = if are_all_corrupt { AllStoresCorrupt } else { CorruptReplicas };
     let no_report = Default::default();
     for store in stores {

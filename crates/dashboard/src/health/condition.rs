@@ -61,7 +61,7 @@ conditions! {
     DiskFull: "disk_full", Critical, Node, "Disk full",
         "Free up space, enlarge the disk or add a store.";
     AllStoresCorrupt: "corrupt_replicas", Critical, Cluster, "Corrupt replicas",
-        "Every store has some, so a region may have no good replica. If this persists, restore a backup.";
+        "Every store that is up has some, so reads may fail. Start the others. If this persists, restore a backup.";
     CertificateExpired: "certificate_expired", Critical, Node, "Certificate expired",
         "Replace the files. The process reloads them.";
     CaExpired: "ca_expired", Critical, Node, "CA certificate expired",

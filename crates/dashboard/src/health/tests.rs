@@ -188,6 +188,13 @@ fn one_failed_poll_is_not_a_fault() {
 }
 
 #[test]
+fn corruption_is_critical_if_the_only_good_store_is_down() {
+    let mut cluster = healthy(2);
+    (report(&mut cluster).gauges.corrupt_replicas, node(&mut cluster, 2).failures) = (1, 2);
+    assert!(cluster.health().reasons[0].is(Condition::AllStoresCorrupt));
+}
+
+#[test]
 fn gc_and_drains_are_stalled_only_without_progress() {
     assert_eq!(codes_after(|c| hold_gc(c, 89)), "");
     let advance = |c: &mut Cluster| {

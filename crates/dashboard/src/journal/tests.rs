@@ -55,6 +55,15 @@ fn upgrade_and_removal_are_events_once_per_process() {
 }
 
 #[test]
+fn crash_loop_hides_restarts_but_not_an_upgrade() {
+    let c = &mut started();
+    round(c, |c| state(c).is_crash_looping = true);
+    assert!(round(c, |c| report(c).process = 77).is_empty());
+    let events = round(c, |c| (report(c).process, report(c).version) = (78, "0.4.0".into()));
+    assert_eq!(events[0], "store 1 (db-1) changed from version 0.3.0 to 0.4.0");
+}
+
+#[test]
 fn member_that_restarts_without_a_quorum_resolves_nothing() {
     let c = &mut started();
     round(c, |c| (node(c, 1).failures, c.topology.regions_down) = (2, 1));

@@ -12,7 +12,7 @@ use super::{Rule, RuleSet};
 
 /// A rule for which there are too few stores.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("rule {rule} has stores for only {available} of its {required} replicas")]
+#[error("rule {rule} has {available} of the {required} stores that it needs")]
 pub struct Shortfall {
     pub rule: String,
     pub required: usize,
@@ -116,7 +116,7 @@ mod tests {
             shortfalls.iter().map(Shortfall::to_string).collect()
         };
         assert!(short(&[], "abc").is_empty());
-        assert_eq!(short(&[], "ab"), ["rule pd/default has stores for only 2 of its 3 replicas"]);
+        assert_eq!(short(&[], "ab"), ["rule pd/default has 2 of the 3 stores that it needs"]);
         assert_eq!(short(&[("ab", 3), ("b", 1)], "aab").len(), 1);
         assert!(
             short(&[("ab", 1), ("b", 1)], "ba").is_empty(),

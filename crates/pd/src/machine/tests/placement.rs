@@ -88,7 +88,7 @@ fn a_drain_that_cannot_finish_is_rejected() {
     let (mut bench, _) = four_stores();
     schedule(&mut bench, Kind::DrainStore(1)).expect("store 4 can take the replica");
     let error = schedule(&mut bench, Kind::DrainStore(2)).expect_err("only two stores would remain");
-    assert!(error.to_string().contains("only 2 of its 3 replicas"), "{error}");
+    assert!(error.to_string().contains("2 of the 3 stores"), "{error}");
     schedule(&mut bench, Kind::DrainStore(1)).expect("a drain can be repeated");
     schedule(&mut bench, Kind::KeepStore(1)).expect("a drain can be cancelled");
 
