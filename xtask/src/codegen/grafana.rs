@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use self::Query::{Gauge, P99, Rate};
+use self::Query::{Active, Age, Gauge, HitShare, P99, Rate};
 
 pub const PATH: &str = "docs/grafana.json";
 const PANELS_PER_LINE: usize = 3;
@@ -14,6 +14,12 @@ enum Query {
     Gauge,
     Rate,
     P99,
+    /// The series of a gauge that are not zero on some node.
+    Active,
+    /// The time since a gauge's timestamp.
+    Age,
+    /// The share of a counter's rate that has the outcome `hit`.
+    HitShare,
 }
 
 /// Title, query, metric, the label to group by, and Grafana's unit.
@@ -22,9 +28,20 @@ type Panel = (&'static str, Query, &'static str, &'static str, &'static str);
 #[rustfmt::skip]
 const SECTIONS: &[(&str, &[Panel])] = &[
     ("Health", &[
-        ("Unreachable stores", Gauge, "ferrite_pd_silent_stores", "job", "short"),
+        ("Conditions", Active, "ferrite_health_condition", "code", "short"),
+        ("Ready", Gauge, "ferrite_server_ready", "instance", "short"),
+        ("Nodes by version", Gauge, "ferrite_build_info", "version", "short"),
+        ("Stores down", Gauge, "ferrite_pd_silent_stores", "job", "short"),
         ("Regions without a quorum", Gauge, "ferrite_pd_regions_down", "job", "short"),
         ("Under-replicated regions", Gauge, "ferrite_pd_regions_lacking", "job", "short"),
+    ]),
+    ("Nodes", &[
+        ("CPU cores", Rate, "process_cpu_seconds_total", "instance", "short"),
+        ("Resident memory", Gauge, "process_resident_memory_bytes", "instance", "bytes"),
+        ("Open files", Gauge, "process_open_fds", "instance", "short"),
+        ("Uptime", Age, "process_start_time_seconds", "instance", "s"),
+        ("Regions", Gauge, "ferrite_raftstore_regions", "store", "short"),
+        ("Leaders", Gauge, "ferrite_raftstore_leaders", "store", "short"),
     ]),
     ("Requests", &[
         ("Throughput", Rate, "ferrite_server_request_seconds_count", "rpc", "reqps"),
@@ -38,6 +55,9 @@ const SECTIONS: &[(&str, &[Panel])] = &[
         ("Command latency, p99", P99, "ferrite_txn_command_seconds", "command", "s"),
         ("Lock waiters", Gauge, "ferrite_txn_lock_waiters", "instance", "short"),
         ("Deadlocks", Rate, "ferrite_txn_deadlocks_total", "instance", "ops"),
+        ("Timestamp latency, p99", P99, "ferrite_pd_tso_seconds", "instance", "s"),
+        ("Age of the GC safe point", Age, "ferrite_txn_gc_safe_point_timestamp_seconds", "store", "s"),
+        ("Records deleted by GC", Rate, "ferrite_txn_gc_records_total", "instance", "ops"),
     ]),
     ("Raft and PD", &[
         ("Log write and sync, p99", P99, "ferrite_raftstore_log_write_seconds", "instance", "s"),
@@ -51,6 +71,9 @@ const SECTIONS: &[(&str, &[Panel])] = &[
         ("Free disk space", Gauge, "ferrite_server_disk_free_bytes", "instance", "bytes"),
         ("SST writes", Rate, "ferrite_engine_sst_written_bytes_total", "source", "binBps"),
         ("Time in write stalls", Rate, "ferrite_engine_stall_seconds_sum", "instance", "percentunit"),
+        ("Compaction backlog", Gauge, "ferrite_engine_compaction_backlog_bytes", "store", "bytes"),
+        ("Cache hits", HitShare, "ferrite_engine_cache_lookups_total", "cache", "percentunit"),
+        ("Corrupt replicas", Gauge, "ferrite_raftstore_corrupt_replicas", "instance", "short"),
     ]),
 ];
 
@@ -99,6 +122,12 @@ fn panel(id: usize, left: usize, top: usize, (title, query, metric, label, unit)
         Gauge => format!("sum by ({label}) ({metric}{filter})"),
         Rate => format!("sum by ({label}) (rate({metric}{filter}[$__rate_interval]))"),
         P99 => format!("histogram_quantile(0.99, sum by (le, {label}) (rate({metric}_bucket{filter}[$__rate_interval]))) > 0"),
+        Active => format!("max by ({label}) ({metric}{filter}) > 0"),
+        Age => format!("time() - min by ({label}) ({metric}{filter} > 0)"),
+        HitShare => {
+            let rate = |filter: &str| format!("sum by ({label}) (rate({metric}{filter}[$__rate_interval]))");
+            format!("{} / {}", rate(&filter.replace('}', r#", outcome="hit"}"#)), rate(filter))
+        }
     };
     json!({
         "id": id,
@@ -136,7 +165,7 @@ mod tests {
         ] {
             let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
             let mut names: Vec<_> = words
-                .filter(|word| word.starts_with("ferrite_") && !word.ends_with('_'))
+                .filter(|word| (word.starts_with("ferrite_") || word.starts_with("process_")) && !word.ends_with('_'))
                 .collect();
             assert!(names.len() > 5);
             names.retain(|name| row_of(&reference, name).is_none());
