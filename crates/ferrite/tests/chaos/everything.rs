@@ -134,6 +134,21 @@ impl Run {
         }
     }
 
+    /// Ignores `crash_loop`, which outlasts the kills that have caused it.
+    async fn wait_until_healthy(&self) -> Result<()> {
+        let deadline = MonoTime::now() + RECOVERY_TIMEOUT;
+        loop {
+            let output = self.ctl(&["status"]).await?;
+            let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            let is_harmless = |reason: &serde_json::Value| reason["severity"] == "notice" || reason["code"] == "crash_loop";
+            if status["reasons"].as_array().is_some_and(|all| all.iter().all(is_harmless)) {
+                return Ok(());
+            }
+            ensure!(MonoTime::now() < deadline, "the cluster stays unhealthy: {output:?}");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Adds the flag that selects the workloads' keyspace.
     fn in_keyspace<'a>(&self, args: &[&'a str]) -> Vec<&'a str> {
         match self.api {
@@ -245,7 +260,7 @@ fn start<W: Workload>(tasks: &mut JoinSet<Result<()>>, run: &Arc<Run>, seed: u64
 
 /// Checks that the cluster has repaired everything.
 async fn check_cluster(cluster: &mut Cluster, run: &Run) -> Result<()> {
-    run.ctl_until_success(&["status"]).await?;
+    run.wait_until_healthy().await?;
     run.ctl_until_success(&["region", "--compare"]).await?;
     for store in cluster.stores() {
         cluster.nodes[store].stop();

@@ -83,6 +83,8 @@ async fn rolling_upgrade_fails_no_request() {
     };
     run_load().await;
     for node in 0..3 {
+        let store = cluster.nodes[node].store_id().to_string();
+        ctl(CURRENT, &cluster, &["safe-to-stop", &store, "--wait", "60s"], "");
         cluster.nodes[node].stop();
         run_load().await;
         cluster.nodes[node].set_binary(CURRENT);
