@@ -11,6 +11,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
@@ -98,12 +99,14 @@ impl Journal {
     }
 
     /// Returns the copy to continue with. `leader` is the copy of the PD leader, if that is another member. A member that
-    /// has just started takes the longest copy, so that it misses no event even of a short outage.
+    /// has just started takes the good copy with the newest event, so that even a short outage is not forgotten.
     pub fn best(self, leader: Option<Journal>, others: Vec<Journal>, is_starting: bool) -> Journal {
-        let tolerance = if is_starting { 0 } else { ROUNDS_TOLERANCE };
         let mut copies: Vec<_> = leader.into_iter().chain([self]).chain(others).collect();
         let most = copies.iter().map(|copy| copy.rounds).max().unwrap_or_default();
-        copies.retain(|copy| most - copy.rounds <= tolerance);
+        copies.retain(|copy| most - copy.rounds <= ROUNDS_TOLERANCE);
+        if is_starting {
+            copies.sort_by_key(|copy| Reverse(copy.events.back().map(|event| event.time_ms)));
+        }
         copies.swap_remove(0)
     }
 

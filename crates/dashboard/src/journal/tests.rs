@@ -82,11 +82,20 @@ fn longest_copy_wins_and_the_leader_breaks_ties() {
     };
     let best =
         |own, leader: Option<u64>, other, is_starting| copy(own).best(leader.map(copy), vec![copy(other)], is_starting).rounds;
-    assert_eq!(best(89, None, 90, true), 90, "a member that has restarted");
+    assert_eq!(best(0, None, 90, true), 90, "a new member");
     assert_eq!(best(50, None, 90, false), 90, "a leader that was paused");
     assert_eq!(best(90, Some(50), 0, false), 90, "the last survivor");
     assert_eq!(best(91, Some(90), 0, false), 90, "a member that was cut off");
     assert_eq!(best(90, None, 91, false), 90, "the leader");
+    let survivor = Journal {
+        rounds: 89,
+        ..started().journal
+    };
+    assert_eq!(
+        copy(90).best(None, vec![survivor], true).rounds,
+        89,
+        "a member that has restarted"
+    );
 }
 
 #[test]
