@@ -341,7 +341,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 async fn request_local(pd: &pd::Handle, request: Request) -> Result<Reply, Failure> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    pd.submit(request, Box::new(move |outcome| drop(sender.send(outcome))));
+    let _waiting = pd.submit_cancellable(request, Box::new(move |outcome| drop(sender.send(outcome))));
     receiver
         .await
         .unwrap_or(Err(pd::Error::Stopped))

@@ -13,5 +13,7 @@ base::injected_bugs! {
         IdsNotReserved = "pd-ids-not-reserved",
         /// A member's removal is acknowledged while the remaining members may still need its vote.
         RemovalNotConfirmed = "pd-removal-not-confirmed",
+        /// Each reservation of ids covers only the oldest waiting request.
+        IdsNotBatched = "pd-ids-not-batched",
     }
 }

@@ -518,7 +518,13 @@ impl<T> Machine<T> {
         let needed = self.ids_waiting.front().map_or(ID_LEFT_MIN, |&(_, count)| count);
         if self.ids.end - self.ids.start < needed && !self.ids_in_flight {
             self.ids_in_flight = true;
-            let count = needed.max(ID_RESERVE);
+            // One reservation covers all waiting requests, so none waits for more than two, however many have been abandoned.
+            let waiting = self.ids_waiting.iter().map(|&(_, count)| count).sum();
+            let count = ID_RESERVE.max(if injected_bugs::on(Bug::IdsNotBatched) {
+                needed
+            } else {
+                waiting
+            });
             self.propose(Command::ReserveIds(record::ReserveIds { count }), None, effects);
             if injected_bugs::on(Bug::IdsNotReserved) {
                 self.on_ids(self.state.id_next, count, effects);

@@ -9,14 +9,14 @@
 //!
 //! Requests beyond [`IN_FLIGHT_MAX`] are rejected as busy. Messages from other members beyond [`MESSAGES_MAX`] are dropped, and
 //! Raft retransmits them. The queues between the two threads contain only what those requests and messages produce, so they are
-//! bounded too.
+//! bounded too. A request whose caller has stopped waiting is skipped, so retries do not queue behind their own predecessors.
 
 pub mod events;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -43,8 +43,19 @@ const STALL: Duration = Duration::from_secs(2);
 /// Called exactly once with the outcome, on any thread; must not block.
 pub type Callback = Box<dyn FnOnce(Result<Reply, Error>) + Send>;
 
-/// A request and its callback.
-type Submitted = (Request, Callback);
+/// A request that the machine has not seen yet.
+struct Submitted {
+    request: Request,
+    callback: Callback,
+    /// Refers to the caller's [`Waiting`], if the request can be cancelled.
+    caller: Option<Weak<()>>,
+}
+
+/// Dropping this cancels a request, unless the machine has already received it.
+#[must_use]
+pub struct Waiting {
+    _alive: Arc<()>,
+}
 
 /// Called on any thread, with the machine locked, so it must not block. It returns false to unregister.
 pub type Listener = Box<dyn FnMut() -> bool + Send>;
@@ -117,7 +128,18 @@ impl Handle {
     /// Submits a request without waiting. The callback runs on this thread if the reply is ready immediately, as it usually is
     /// for timestamps.
     pub fn submit(&self, request: impl Into<Request>, callback: Callback) {
-        if let Err((callback, error)) = self.inbox.push(request.into(), callback) {
+        self.submit_for(None, request.into(), callback);
+    }
+
+    /// Like [`Handle::submit`], for a caller that may time out or disconnect. A cancelled request fails with [`Error::Busy`].
+    pub fn submit_cancellable(&self, request: impl Into<Request>, callback: Callback) -> Waiting {
+        let alive = Arc::new(());
+        self.submit_for(Some(Arc::downgrade(&alive)), request.into(), callback);
+        Waiting { _alive: alive }
+    }
+
+    fn submit_for(&self, caller: Option<Weak<()>>, request: Request, callback: Callback) {
+        if let Err((callback, error)) = self.inbox.push(caller, request, callback) {
             callback(Err(error));
         }
     }
@@ -227,7 +249,7 @@ struct Running {
 
 #[derive(Default)]
 struct Queue {
-    requests: Vec<(Request, Callback)>,
+    requests: Vec<Submitted>,
     log: Vec<LogEvent>,
     /// When `pd-raft` started its current write, if the other members could form a quorum without this one.
     writing: Option<MonoTime>,
@@ -253,7 +275,7 @@ impl Queue {
 }
 
 impl Inbox {
-    fn push(&self, request: Request, callback: Callback) -> Result<(), (Callback, Error)> {
+    fn push(&self, caller: Option<Weak<()>>, request: Request, callback: Callback) -> Result<(), (Callback, Error)> {
         if self.in_flight.fetch_add(1, Ordering::Relaxed) >= IN_FLIGHT_MAX {
             self.in_flight.fetch_sub(1, Ordering::Relaxed);
             metrics::BUSY.inc();
@@ -267,7 +289,11 @@ impl Inbox {
         }
         let was_empty = queue.is_empty();
         let is_cheap = matches!(request, Request::Tso { .. });
-        queue.requests.push((request, callback));
+        queue.requests.push(Submitted {
+            request,
+            callback,
+            caller,
+        });
         drop(queue);
         if was_empty {
             match is_cheap.then(|| self.driver.try_lock()).flatten() {
@@ -327,7 +353,7 @@ impl Inbox {
             self.filled.notify_one();
             std::mem::take(&mut queue.requests)
         };
-        for (_, callback) in left {
+        for Submitted { callback, .. } in left {
             callback(Err(Error::Stopped));
         }
     }
@@ -366,13 +392,19 @@ impl Driver {
     /// Steps the machine and executes its effects, except for the replies, which it returns.
     fn step(&mut self, inbox: &Inbox, requests: Vec<Submitted>, log: Vec<LogEvent>) -> Vec<(Callback, Result<Reply, Error>)> {
         metrics::BATCH_REQUESTS.observe(requests.len() as f64);
-        let requests = requests
-            .into_iter()
-            .map(|(request, callback)| Event::Request(callback, request));
+        // The iterator is lazy, so it also notices the callers that leave during a long batch.
+        let mut cancelled = Vec::new();
+        let requests = requests.into_iter().filter_map(|submitted| {
+            if submitted.caller.is_some_and(|caller| caller.strong_count() == 0) {
+                cancelled.push((submitted.callback, Err(Error::Busy)));
+                return None;
+            }
+            Some(Event::Request(submitted.callback, submitted.request))
+        });
         let events = log.into_iter().map(Event::Log).chain(requests);
         let Effects {
             propose,
-            reply,
+            mut reply,
             heartbeat_requests,
             snapshot,
             transfer,
@@ -394,6 +426,7 @@ impl Driver {
         for wanted in heartbeat_requests {
             inbox.report_listeners.lock().retain_mut(|listener| listener(wanted));
         }
+        reply.append(&mut cancelled);
         reply
     }
 

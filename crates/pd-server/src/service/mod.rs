@@ -87,7 +87,7 @@ pub fn services(handle: Handle) -> tonic::service::Routes {
 pub async fn ask(handle: &Handle, request: impl Into<Request>) -> Result<Reply, pd::Error> {
     let (sender, receiver) = oneshot::channel();
     // The caller may have been cancelled before the reply arrives.
-    handle.submit(request, Box::new(move |outcome| drop(sender.send(outcome))));
+    let _waiting = handle.submit_cancellable(request, Box::new(move |outcome| drop(sender.send(outcome))));
     receiver.await.unwrap_or(Err(pd::Error::Stopped))
 }
 

@@ -1,9 +1,7 @@
 //! Split and scatter requests, and the wire form of operator kinds and statuses.
 
-use std::sync::Arc;
-
 use base::RegionId;
-use pd::{ClusterRequest, Lookup, OperatorKind, Progress, RegionInfo, Reply};
+use pd::{ClusterRequest, Lookup, OperatorKind, Progress, Reply};
 use proto::pdpb::OperatorStatus;
 
 use super::{PdService, ask};
@@ -17,22 +15,27 @@ impl PdService {
     /// keys.
     pub(super) async fn split_at(&self, keys: &[bytes::Bytes]) -> Result<Vec<u64>, pd::Error> {
         let mut begins = Vec::new();
-        for _ in 0..SPLIT_POLLS {
+        for poll in 0..SPLIT_POLLS {
             let lookups = keys.iter().cloned().map(Lookup::Key).collect();
             let found = match ask(&self.handle, ClusterRequest::Regions(lookups)).await? {
                 Reply::Regions(found) => found,
                 other => unreachable!("unexpected reply type: {other:?}"),
             };
-            let begins_there = |(info, key): (&Option<Arc<RegionInfo>>, &bytes::Bytes)| {
-                info.as_ref()
-                    .filter(|info| info.region.start_key == *key)
-                    .map(|info| info.region.id)
-            };
-            begins = found.iter().zip(keys).filter_map(begins_there).collect();
-            if begins.len() == keys.len() {
+            let mut missing = Vec::new();
+            begins.clear();
+            for (info, key) in found.iter().zip(keys) {
+                match info.as_ref().filter(|info| info.region.start_key == *key) {
+                    Some(info) => begins.push(info.region.id),
+                    None => missing.push(key.clone()),
+                }
+            }
+            if missing.is_empty() {
                 break;
             }
-            ask(&self.handle, ClusterRequest::SplitAt(keys.to_vec())).await?;
+            // A repeat only replaces a lost operator, and it costs a heartbeat of each region. So the pauses between them double.
+            if (poll + 1).is_power_of_two() {
+                ask(&self.handle, ClusterRequest::SplitAt(missing)).await?;
+            }
             tokio::time::sleep(SPLIT_PAUSE).await;
         }
         Ok(begins)

@@ -35,9 +35,10 @@ impl<T> Machine<T> {
     pub(super) fn on_split_at(&mut self, now: MonoTime, keys: Vec<Bytes>, effects: &mut Effects<T>) -> Result<Reply, Error> {
         self.check_boundaries(&keys)?;
         let holding = keys.iter().filter_map(|key| self.regions.get(&Lookup::Key(key.clone())));
+        let regions: BTreeSet<RegionId> = holding.map(|info| info.id()).collect();
         effects
             .heartbeat_requests
-            .extend(holding.map(|info| HeartbeatRequest::Region(info.id())));
+            .extend(regions.into_iter().map(HeartbeatRequest::Region));
         if self.splits.request(now, keys) {
             Ok(Reply::Done)
         } else {

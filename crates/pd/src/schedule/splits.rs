@@ -24,15 +24,17 @@ pub struct Splits {
 }
 
 impl Splits {
-    /// Requests a split at each of the region keys. Returns false if they exceed the limit.
+    /// Requests a split at each of the region keys. Returns false if some exceed the limit. Earlier keys are kept.
     pub fn request(&mut self, now: MonoTime, keys: impl IntoIterator<Item = Bytes>) -> bool {
         self.pending.retain(|_, until| *until > now);
         let until = now + SPLIT_TIMEOUT;
-        self.pending
-            .extend(keys.into_iter().filter(|key| !key.is_empty()).map(|key| (key, until)));
-        let fits = self.pending.len() <= PENDING_MAX;
-        while self.pending.len() > PENDING_MAX {
-            self.pending.pop_last();
+        let mut fits = true;
+        for key in keys.into_iter().filter(|key| !key.is_empty()) {
+            if self.pending.len() < PENDING_MAX || self.pending.contains_key(&key) {
+                self.pending.insert(key, until);
+            } else {
+                fits = false;
+            }
         }
         fits
     }
@@ -85,5 +87,8 @@ mod tests {
         let keys = (0..PENDING_MAX as u32 + 1).map(|n| Bytes::copy_from_slice(&n.to_be_bytes()));
         assert!(!splits.request(MonoTime(0), keys));
         assert_eq!(splits.pending.len(), PENDING_MAX);
+        let last = splits.pending.keys().next_back().cloned().expect("it is full");
+        assert!(!splits.request(MonoTime(0), [Bytes::from_static(&[0])]));
+        assert!(splits.request(MonoTime(0), [last]), "a repeat needs no space");
     }
 }

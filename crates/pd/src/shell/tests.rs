@@ -222,3 +222,21 @@ fn requests_fail_before_the_start_and_after_the_stop() {
     drop(pd);
     assert_eq!(handle.ask(Request::IsBootstrapped), Err(Error::Stopped));
 }
+
+#[test]
+fn cancelled_requests_are_skipped() {
+    let dir = tempfile::tempdir().unwrap();
+    let pd = must_open(dir.path());
+    let (sender, outcomes) = mpsc::channel();
+    let submit = || {
+        let sender = sender.clone();
+        let callback = Box::new(move |outcome| sender.send(outcome).unwrap());
+        pd.handle().submit_cancellable(Request::IsBootstrapped, callback)
+    };
+    let machine = pd.handle().inbox.driver.lock();
+    drop(submit());
+    let _waiting = submit();
+    drop(machine);
+    let outcomes: Vec<_> = outcomes.iter().take(2).collect();
+    assert_eq!(outcomes, [Ok(Reply::Bootstrapped(false)), Err(Error::Busy)]);
+}
