@@ -29,5 +29,9 @@ base::injected_bugs! {
         IngestOverEpoch = "ingest-over-epoch",
         /// An ingested file is deleted before its pairs and the applied index are durable.
         IngestedFileRemovedBeforeSync = "ingested-file-removed-before-sync",
+        /// All peers wake at once, and a store that is behind still handles every tick.
+        ElectionsNotPaced = "elections-not-paced",
+        /// A region stays awake while one of its stores is unreachable.
+        HibernationNeedsAll = "hibernation-needs-all",
     }
 }

@@ -33,6 +33,7 @@ pub mod merge;
 pub mod message;
 mod metrics;
 pub mod offline;
+pub mod pacer;
 pub mod peer;
 pub mod region;
 pub mod registry;

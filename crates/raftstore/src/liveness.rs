@@ -1,7 +1,7 @@
 //! Store heartbeats: which other stores are reachable, and which are short of disk space.
 //!
 //! A hibernated region sends no messages, so it cannot detect a failed peer. Stores therefore exchange one heartbeat for all
-//! their regions. When a store becomes unreachable, the regions with a peer on it wake up (`peer::hibernate`).
+//! their regions. Each peer is notified when a store becomes unreachable and when it returns (`peer::hibernate`).
 //!
 //! The heartbeats also report a disk that is almost or completely full. A leader withholds entries from such a follower while the
 //! other replicas form a majority. Otherwise it rejects the writes that this disk should not take.
@@ -20,12 +20,17 @@ use crate::space::DiskSpace;
 
 /// The ticks between refreshes of the set of stores.
 const REFRESH_TICKS: u64 = 10;
+/// A leader reports a peer as down after this many election timeouts without a message.
+pub(crate) const DOWN_ELECTIONS: u32 = 20;
 
 /// The work that the shell must do after a tick.
 #[derive(Debug, Default)]
 pub struct TickOutput {
     pub send: Vec<RaftMessage>,
-    /// The stores that became unreachable in this tick.
+    /// The stores that are no longer unreachable. Notify the peers of these first.
+    pub reachable: Vec<StoreId>,
+    /// The stores that became unreachable in this tick. Each is listed once more when its peers count as down, so that hibernated
+    /// leaders report them.
     pub unreachable: Vec<StoreId>,
 }
 
@@ -37,6 +42,10 @@ pub struct StoreLiveness {
     /// The time of the last heartbeat from each store that shares a region with this one. It starts when the store is discovered.
     last_heartbeat: BTreeMap<StoreId, MonoTime>,
     unreachable: BTreeSet<StoreId>,
+    /// The unreachable stores whose peers count as down.
+    down: BTreeSet<StoreId>,
+    /// The stores that have left `unreachable` since the last tick.
+    returned: Vec<StoreId>,
     /// The stores whose disks are almost or completely full, including this one.
     full: BTreeMap<StoreId, DiskSpace>,
 }
@@ -50,6 +59,8 @@ impl StoreLiveness {
             ticks: 0,
             last_heartbeat: BTreeMap::new(),
             unreachable: BTreeSet::new(),
+            down: BTreeSet::new(),
+            returned: Vec::new(),
             full: BTreeMap::new(),
         }
     }
@@ -147,7 +158,7 @@ impl StoreLiveness {
         let store = StoreId(from.store_id);
         if let Some(last_heartbeat) = self.last_heartbeat.get_mut(&store).filter(|_| to.store_id == self.me.0) {
             *last_heartbeat = now;
-            self.unreachable.remove(&store);
+            self.returned.extend(self.unreachable.take(&store));
             let space = match (message.disk_exhausted, message.disk_full) {
                 (true, _) => DiskSpace::Full,
                 (false, true) => DiskSpace::AlmostFull,
@@ -162,13 +173,18 @@ impl StoreLiveness {
         if self.ticks.is_multiple_of(REFRESH_TICKS) {
             let neighbours = neighbours();
             self.last_heartbeat.retain(|store, _| neighbours.contains(store));
-            self.unreachable.retain(|store| neighbours.contains(store));
+            self.returned
+                .extend(self.unreachable.extract_if(.., |store| !neighbours.contains(store)));
             self.full.retain(|store, _| *store == self.me || neighbours.contains(store));
             for store in neighbours.into_iter().filter(|store| *store != self.me) {
                 self.last_heartbeat.entry(store).or_insert(now);
             }
         }
-        let mut beat = TickOutput::default();
+        self.down.retain(|store| self.unreachable.contains(store));
+        let mut beat = TickOutput {
+            reachable: std::mem::take(&mut self.returned),
+            ..TickOutput::default()
+        };
         if self.ticks.is_multiple_of(self.interval_ticks) {
             let space = self.space(self.me);
             beat.send = self.last_heartbeat.keys().map(|&to| message(self.me, to, space)).collect();
@@ -179,6 +195,9 @@ impl StoreLiveness {
                 beat.unreachable.push(store);
                 // An unreachable store accepts no writes, so its disk does not matter.
                 self.full.remove(&store);
+            } else if now.since(last_heartbeat) >= self.timeout * (DOWN_ELECTIONS + 2) && self.down.insert(store) {
+                // The margin covers the delay with which the peers were notified the first time.
+                beat.unreachable.push(store);
             }
         }
         beat
@@ -276,6 +295,22 @@ mod tests {
         assert!(!one.is_unreachable(StoreId(2)) && one.unreachable() == 0);
         let reported: usize = (0..30).map(|_| step(&mut one, None).len()).sum();
         assert_eq!(reported, 1);
+    }
+
+    #[test]
+    fn long_outage_is_reported_again_and_its_end_once() {
+        let config = Config::default();
+        let mut one = StoreLiveness::new(StoreId(1), &config);
+        let at = |tick| START + config.tick.0 * tick;
+        let reported: Vec<_> = (0..500)
+            .filter(|tick| !one.on_tick(at(*tick), two).unreachable.is_empty())
+            .collect();
+        assert_eq!(reported, [10, 220]);
+        for _ in 0..2 {
+            one.on_message(&message(StoreId(2), StoreId(1), DiskSpace::Enough), at(500));
+        }
+        assert_eq!(one.on_tick(at(500), two).reachable, [StoreId(2)]);
+        assert_eq!(one.on_tick(at(501), two).reachable, []);
     }
 
     #[test]

@@ -190,6 +190,14 @@ pub(crate) fn removed_peer_vote_response(request: &wire::RaftMessage, applied: L
     }
 }
 
+/// Returns a response that only wakes a hibernated follower. Raft ignores it, because the follower is not campaigning.
+pub(crate) fn wake_up_response(query: &wire::RaftMessage) -> wire::RaftMessage {
+    wire::RaftMessage {
+        term: query.term,
+        ..removed_peer_vote_response(query, LogPosition::default())
+    }
+}
+
 /// Returns true for a follower's response to an append or a heartbeat.
 pub(crate) fn is_follower_response(message: &wire::RaftMessage) -> bool {
     use eraftpb::MessageType::{MsgAppendResponse, MsgHeartbeatResponse};

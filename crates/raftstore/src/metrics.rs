@@ -25,6 +25,12 @@ pub(crate) static HIBERNATING: LazyLock<IntGauge> = LazyLock::new(|| {
         "Regions that are hibernating because they are idle",
     )
 });
+pub(crate) static QUEUED: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_raftstore_queued_regions",
+        "Idle regions that wait for their turn to elect a leader or to catch up, after a store failed, returned or started",
+    )
+});
 pub(crate) static SILENT: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_raftstore_silent_stores",

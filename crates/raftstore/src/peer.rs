@@ -51,6 +51,7 @@ mod size;
 mod snapshot;
 mod split;
 mod tick;
+mod turn;
 mod unsafe_recovery;
 
 use std::sync::Arc;
@@ -64,6 +65,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::RaftMessage;
 use crate::config::Config;
+use crate::injected_bugs::{self, Bug};
 use crate::lease::Lease;
 use crate::storage::{LogCache, LogPosition};
 
@@ -89,6 +91,8 @@ pub struct Peer {
     config: Arc<Config>,
     rng: SmallRng,
     ticks: u64,
+    /// The last step with a tick had several, so the Raft threads are behind.
+    has_missed_tick: bool,
     lifecycle: Lifecycle,
 
     node: RawNode<LogCache>,
@@ -115,6 +119,7 @@ pub struct Peer {
     compaction: compaction::Compaction,
     merge: merge::Merge,
     hibernation: hibernate::Hibernation,
+    turn: turn::Turn,
     size: size::Size,
     reporting: report::Reporting,
 }
@@ -156,6 +161,7 @@ impl Peer {
             config,
             rng,
             ticks: 0,
+            has_missed_tick: false,
             lifecycle: Lifecycle::Running,
             observed: (node.raft.state, node.raft.term),
             node,
@@ -174,6 +180,7 @@ impl Peer {
             compaction: compaction::Compaction::default(),
             merge: merge::Merge::default(),
             hibernation: hibernate::Hibernation::default(),
+            turn: turn::Turn::default(),
             size: size::Size::default(),
             reporting: report::Reporting::default(),
         }
@@ -183,7 +190,14 @@ impl Peer {
     pub fn step(&mut self, now: MonoTime, events: impl IntoIterator<Item = Event>) -> Effects {
         let before = self.progress();
         let mut fx = Effects::default();
+        let mut has_ticked = false;
         for event in events {
+            // Raft's time slows down with the store. Otherwise each delay would cause more heartbeats and expire more timeouts.
+            let is_tick = matches!(event, Event::Tick | Event::BusyTick);
+            if is_tick && std::mem::replace(&mut has_ticked, true) && !injected_bugs::on(Bug::ElectionsNotPaced) {
+                self.has_missed_tick = true;
+                continue;
+            }
             self.on_event(now, event, &mut fx);
             // Do this after each event, so that later proposals follow the empty entry with which a leader starts its term.
             self.observe_role(now, &mut fx);
@@ -205,7 +219,8 @@ impl Peer {
         }
         self.wake_for(now, &event, fx);
         match event {
-            Event::Tick => self.on_tick(now, fx),
+            Event::Tick => self.on_tick(now, false, fx),
+            Event::BusyTick => self.on_tick(now, true, fx),
             Event::Raft(message) => self.on_message(now, *message, fx),
             Event::Write {
                 ctx,
@@ -233,6 +248,8 @@ impl Peer {
             Event::Report => {}
             Event::HibernatedTick => self.on_hibernated_tick(now, fx),
             Event::StoreUnreachable(store) => self.on_store_unreachable(now, store, fx),
+            Event::StoreReachable(store) => self.on_store_reachable(now, store, fx),
+            Event::Turn => self.on_turn(now, fx),
             Event::Persisted { ready } => self.on_persisted(ready, fx),
             Event::Applied(applied) => self.on_applied(now, applied, fx),
             Event::Fetched { fetch, entries } => self.on_fetched(fetch, entries),
@@ -248,7 +265,7 @@ impl Peer {
             return self.on_merge_message(now, *merge, fx);
         }
         if let Some(hibernate) = message.hibernate {
-            return self.on_hibernate(now, &message, hibernate.agreed, fx);
+            return self.on_hibernate(now, &message, hibernate, fx);
         }
         // The query has woken the leader, whose heartbeats will answer it.
         if message.asks_membership {

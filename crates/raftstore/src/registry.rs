@@ -167,10 +167,10 @@ impl Registry {
     pub fn stores(&self) -> BTreeSet<StoreId> {
         let inner = self.0.lock();
         let regions = inner.held.values().filter_map(|held| held.region.as_ref());
-        regions
-            .flat_map(|region| &region.peers)
-            .map(|peer| StoreId(peer.store_id))
-            .collect()
+        // Collecting would first sort a list with an item for each peer.
+        let mut stores = BTreeSet::new();
+        stores.extend(regions.flat_map(|region| &region.peers).map(|peer| StoreId(peer.store_id)));
+        stores
     }
 
     pub fn ids(&self) -> Vec<RegionId> {

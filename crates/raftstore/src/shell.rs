@@ -20,6 +20,7 @@ mod control;
 mod full_disk;
 mod io;
 pub mod mailbox;
+mod pacing;
 mod poll;
 mod repair;
 mod stall;
@@ -51,6 +52,7 @@ use crate::delegate::Delegate;
 use crate::digest::{self, Digests};
 use crate::liveness::StoreLiveness;
 use crate::log::{self, RaftLog};
+use crate::pacer::{self, Pacer};
 use crate::peer::{AdminReply, Effects, Event, Peer, Report, SplitWanted};
 use crate::registry::{NewSplitPeer, Registry};
 use crate::snapshot::{FileSnapshots, Receiving};
@@ -117,6 +119,8 @@ pub(crate) struct Shared {
     fatal: Box<dyn Fn(&Error) + Send + Sync>,
     store: Mutex<Store>,
     liveness: Mutex<StoreLiveness>,
+    /// Lock it before `peers`.
+    pacer: Mutex<Pacer>,
     /// Whether `liveness` knows of a store that lacks disk space. Every write checks this.
     any_full: AtomicBool,
     registry: Arc<Registry>,
@@ -189,6 +193,7 @@ impl RaftStore {
             registry: store.registry().clone(),
             store: Mutex::new(store),
             liveness: Mutex::new(liveness),
+            pacer: Mutex::new(Pacer::new(pacer::TURNS_MAX)),
             any_full: AtomicBool::new(false),
             peers,
             appliers,
@@ -251,7 +256,12 @@ impl RaftStore {
 
     /// Returns the number of hibernated regions.
     pub fn hibernating(&self) -> usize {
-        self.shared.peers.count_hibernating()
+        self.shared.count_hibernating()
+    }
+
+    /// Returns true if this store's peer hibernates. It has then applied every entry that it has acknowledged.
+    pub fn is_hibernating(&self, region: RegionId) -> bool {
+        self.shared.is_hibernating(region)
     }
 
     /// Sets the state of this store's disk. See [`crate::liveness`] for the effect.
@@ -441,11 +451,12 @@ impl Shared {
     /// Registers a peer and its applier with the thread pools.
     fn install(&self, peer: Peer, applier: Applier) {
         let region = peer.region_id();
-        let alone = peer.region().peers.len() == 1;
+        let members = peer.region().clone();
         self.applied.lock().insert(region, peer.applied().index);
         self.appliers.insert(region, applier);
         let mailbox = self.peers.insert(region, peer);
-        if alone {
+        self.notify_of_unreachable_stores(&members);
+        if members.peers.len() == 1 {
             // A sole peer need not wait for the election timeout.
             let _is_new = mailbox.send(Event::Campaign);
         }
@@ -463,7 +474,7 @@ impl Shared {
         changed
     }
 
-    /// Notifies a region that has just hibernated of the stores that are already unreachable.
+    /// Notifies a new or changed region of the stores that are already unreachable.
     fn notify_of_unreachable_stores(&self, region: &metapb::Region) {
         let liveness = self.liveness.lock();
         let stores = region.peers.iter().map(|peer| StoreId(peer.store_id));

@@ -406,11 +406,15 @@ impl Store {
             // The sender is awake and has no leader. This peer may be the leader, and hibernated.
             Some(_) if question.hibernate.is_none() => return Decision::Deliver,
             Some(_) => None,
-            None => self
+            None => match self
                 .registry
                 .tombstone(id)
                 .filter(|tombstone| tombstone.merged_into.is_some())
-                .map(|tombstone| merged_response(question, &tombstone)),
+            {
+                Some(tombstone) => Some(merged_response(question, &tombstone)),
+                // A hibernated sender takes a peer that has left this store for its leader.
+                None => question.hibernate.map(|_| message::wake_up_response(question)),
+            },
         };
         answer.map_or(Decision::Drop, Decision::Respond)
     }

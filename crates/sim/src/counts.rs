@@ -12,7 +12,11 @@ pub struct Counts(BTreeMap<&'static str, u64>);
 
 /// Returns the number of seeds at which a campaign must reach all of its [`sites`].
 pub fn seeds_for_coverage(workload: Workload) -> u64 {
-    if workload == Workload::Combined { 16 } else { 100 }
+    if matches!(workload, Workload::Combined | Workload::Overload) {
+        16
+    } else {
+        100
+    }
 }
 
 /// Returns a workload's coverage sites: situations in which a bug would show. A campaign proves nothing about a site that it
@@ -23,6 +27,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
     match workload {
         Workload::Members => MEMBERS.to_vec(),
         Workload::Combined => COMBINED.to_vec(),
+        Workload::Overload => OVERLOAD.to_vec(),
         Workload::Elastic => all.chain(&ELASTIC).copied().collect(),
         Workload::Txn => all.chain(&TRANSACTIONS).copied().collect(),
         _ if workload.is_transactional() => all.copied().collect(),
@@ -30,7 +35,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
     }
 }
 
-const FAULTS: [&str; 51] = [
+const FAULTS: [&str; 54] = [
     "crash",
     "crash_of_all",
     "crash_lost_log_writes",
@@ -67,6 +72,9 @@ const FAULTS: [&str; 51] = [
     "leader_elected_while_merging",
     "leader_elected_in_joint_state",
     "hibernates",
+    "hibernates_on_quorum",
+    "leader_queued",
+    "follower_queued",
     "hibernation_ended",
     "store_unreachable_while_hibernating",
     "crash_of_hibernating_leader",
@@ -156,6 +164,17 @@ const COMBINED: &[&str] = &[
     "replica_repaired",
     "write_rejected_on_full_disk",
     "entries_withheld_from_full_store",
+];
+
+/// Sites of the `overload` workload.
+const OVERLOAD: [&str; 7] = [
+    "overload_by_restart",
+    "overload_by_power_cut",
+    "overload_by_transfers",
+    "overload_left_store_down",
+    "hibernates_on_quorum",
+    "leader_queued",
+    "follower_queued",
 ];
 
 /// Sites of the `members` workload.

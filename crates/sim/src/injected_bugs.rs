@@ -52,6 +52,8 @@ impl Bug {
             Bug::Raft(
                 raftstore::injected_bugs::Bug::IngestOverEpoch | raftstore::injected_bugs::Bug::IngestedFileRemovedBeforeSync,
             ) => Workload::Elastic,
+            Bug::Raft(raftstore::injected_bugs::Bug::ElectionsNotPaced | raftstore::injected_bugs::Bug::HibernationNeedsAll)
+            | Bug::Pd(pd::injected_bugs::Bug::IdsNotBatched) => Workload::Overload,
             Bug::Raft(_) => Workload::All,
             Bug::Engine(_) => Workload::Combined,
             Bug::Pd(pd::injected_bugs::Bug::TsoBoundNotPersisted) => Workload::Txn,

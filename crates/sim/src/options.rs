@@ -12,6 +12,7 @@ use base::{ByteSize, codec};
 use bytes::Bytes;
 use clap::ValueEnum;
 use engine::EngineConfig;
+use raftstore::pacer::TURNS_MAX;
 use storage::ApiVersion;
 
 pub use self::combined::TableOptions;
@@ -50,6 +51,8 @@ pub enum Workload {
     Members,
     /// Transactions, GC, ingestion, range deletion, TTL, scans and large values at once, on the real engine with tiny files.
     Combined,
+    /// A bulk split, and then store failures while the CPU is too slow for all regions to be awake. Each overload must clear.
+    Overload,
 }
 
 impl Workload {
@@ -68,6 +71,7 @@ impl Workload {
             Workload::Elastic => "elastic",
             Workload::Members => "members",
             Workload::Combined => "combined",
+            Workload::Overload => "overload",
         }
     }
 
@@ -75,6 +79,7 @@ impl Workload {
     pub fn of_seed(self, seed: u64) -> Workload {
         match self {
             Workload::Elastic => [Workload::Register, Workload::Append, Workload::Bank][(seed % 3) as usize],
+            Workload::Overload => Workload::Register,
             one => one,
         }
     }
@@ -83,7 +88,7 @@ impl Workload {
     pub fn is_transactional(self) -> bool {
         !matches!(
             self,
-            Workload::Register | Workload::Append | Workload::All | Workload::Elastic | Workload::Members
+            Workload::Register | Workload::Append | Workload::All | Workload::Elastic | Workload::Members | Workload::Overload
         )
     }
 }
@@ -247,6 +252,9 @@ pub struct Options {
     pub stalls_merges: bool,
     /// The idle time before a region hibernates. Zero disables hibernation.
     pub hibernate_after: Duration,
+    /// The idle regions that may be awake for an election or to catch up on one store.
+    pub turns_max: usize,
+    pub region_heartbeat: Duration,
     /// Periods in which all clients are idle.
     pub idle_periods: Option<Recurring>,
 
@@ -258,6 +266,8 @@ pub struct Options {
     pub apply_mean: Duration,
     /// Raft events of a store are handled in batches of this many.
     pub batch_max: usize,
+    /// The CPU time that a store needs for one Raft event.
+    pub event_cost: Duration,
     pub txn: TxnOptions,
 
     /// The number of PD members.
@@ -322,12 +332,15 @@ impl Options {
             crash_at_merge: 0.0,
             stalls_merges: false,
             hibernate_after: Duration::ZERO,
+            turns_max: TURNS_MAX,
+            region_heartbeat: Duration::from_secs(1),
             idle_periods: None,
             lease: Duration::from_millis(800),
             log_entries_max: 10_000,
             flush_interval: Duration::from_secs(10),
             apply_mean: Duration::from_micros(100),
             batch_max: 64,
+            event_cost: Duration::ZERO,
             txn: TxnOptions::usual(),
             members: 1,
             member_faults: None,
@@ -353,6 +366,7 @@ impl Options {
         match workload {
             Workload::Elastic => Options::swarm_elastic(seed),
             Workload::Combined => Options::swarm_combined(seed),
+            Workload::Overload => Options::swarm_overload(seed),
             Workload::Rows => Options::swarm_transactional(seed).with_late_prewrites(),
             _ if workload.is_transactional() => Options::swarm_transactional(seed),
             _ if seed % STALLED_MERGE_SEEDS == 4 => Options::swarm(seed).stalling_merges(),
@@ -408,6 +422,21 @@ impl Options {
             merge_after,
             region_split_keys,
             ..usual
+        }
+    }
+
+    /// Returns a cluster without random faults, which [`World::overload`](crate::world::World::overload) overloads.
+    fn swarm_overload(seed: u64) -> Options {
+        let rng = &mut Rng::stream(seed, "options of overload");
+        Options {
+            clients: 2,
+            think: Duration::from_millis(100),
+            hibernate_after: millis(rng, 2_000, 10_000),
+            turns_max: rng.between(6, 12) as usize,
+            region_heartbeat: Duration::from_secs(60),
+            batch_max: usize::MAX,
+            executes_operators: true,
+            ..Options::quiet()
         }
     }
 
@@ -508,6 +537,7 @@ impl Options {
             crash_at_merge: *rng.pick(&[0.0, 0.05, 0.2]),
             stalls_merges: false,
             hibernate_after: Duration::from_millis(*rng.pick(&[0, 200, 500, 1000])),
+            turns_max: *Rng::stream(seed, "options of pacing").pick(&[1, 3, TURNS_MAX]),
             idle_periods: maybe(rng, 0.4, (1_000, 5_000), (1_000, 3_000)),
             members: *rng.pick(&[1, 3]),
             member_faults: maybe(rng, 0.7, (500, 5_000), (1, 2)),
@@ -621,6 +651,7 @@ impl fmt::Display for Options {
             self.crash_at_append, self.crash_at_split, self.crash_at_merge, self.stalls_merges
         )?;
         write!(f, " swizzle={} hibernate_after={:?}", self.swizzle, self.hibernate_after)?;
+        write!(f, " turns_max={}", self.turns_max)?;
         write!(
             f,
             " lease={:?} log_entries_max={} flush={:?}",

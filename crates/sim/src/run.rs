@@ -87,7 +87,12 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
 
 fn run_world(task: Task, options: Options) -> (Report, History) {
     let mut world = World::new(task.seed, options, task.workload.of_seed(task.seed), task.trace);
-    let failure = run_phases(&mut world).err().map(|failure| FailureReport {
+    let outcome = if task.workload == Workload::Overload {
+        world.overload().and_then(|()| finish(&mut world))
+    } else {
+        run_phases(&mut world)
+    };
+    let failure = outcome.err().map(|failure| FailureReport {
         step: world.step_number(),
         what: failure.to_string(),
     });

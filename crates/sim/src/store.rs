@@ -13,6 +13,7 @@ mod host;
 pub mod ingest;
 mod maintenance;
 mod operators;
+mod poll;
 mod requests;
 mod service;
 mod tables;
@@ -29,6 +30,7 @@ use proto::metapb::Region;
 use raftstore::apply::{Applier, ApplyTask, Change, MergeStep, Outcome};
 use raftstore::liveness::StoreLiveness;
 use raftstore::log::RaftLog;
+use raftstore::pacer::Pacer;
 use raftstore::peer::{Effects, Event, Peer, RaftWrite};
 use raftstore::registry::NewSplitPeer;
 use raftstore::size::{self, Limits};
@@ -54,8 +56,6 @@ pub const CLUSTER: ClusterId = ClusterId(7);
 
 /// A Raft snapshot transfer that takes longer than this counts as failed.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(2);
-/// The maximum delay between a message's arrival and the poll of its mailbox.
-const POLL_DELAY_MAX: Duration = Duration::from_micros(50);
 
 /// A store's timer.
 #[derive(Debug)]
@@ -127,6 +127,8 @@ pub struct Out {
 pub struct StoreOptions {
     pub apply_mean: Duration,
     pub batch_max: usize,
+    pub event_cost: Duration,
+    pub turns_max: usize,
     pub flush_interval: Duration,
     /// Whether pessimistic locks stay in the leader's memory.
     pub pessimistic_in_memory: bool,
@@ -143,8 +145,8 @@ struct Cell {
     applier: Applier,
     mailbox: VecDeque<Event>,
     tasks: VecDeque<ApplyTask>,
-    /// Whether the peer is hibernated and needs no regular ticks.
-    hibernates: bool,
+    /// Whether the peer needs regular ticks.
+    is_awake: bool,
     /// The last term in which the peer was seen as the leader.
     led_term: u64,
 }
@@ -156,7 +158,7 @@ impl Cell {
             applier,
             mailbox: VecDeque::new(),
             tasks: VecDeque::new(),
-            hibernates: false,
+            is_awake: true,
             led_term: 0,
         }
     }
@@ -174,6 +176,9 @@ pub struct Store {
     service: Service,
     pending_splits: PendingSplits,
     poll_due: bool,
+    /// The Raft thread works on its last poll until this time.
+    thread_free_at: MonoTime,
+    pacer: Pacer,
     ticks: u64,
     liveness: StoreLiveness,
     integrity: Integrity,
@@ -231,6 +236,8 @@ impl Store {
             config,
             service,
             pending_splits: PendingSplits::default(),
+            pacer: Pacer::new(options.turns_max),
+            thread_free_at: now,
             options,
             rng,
             data,
@@ -288,16 +295,6 @@ impl Store {
             .all(|cell| cell.mailbox.is_empty() && cell.tasks.is_empty())
             && self.writes.is_empty()
             && self.syncing.is_empty()
-    }
-
-    /// Queues an event for a peer. It is dropped if the store has no peer of the region.
-    pub fn post(&mut self, now: MonoTime, region: RegionId, event: Event, out: &mut Out) {
-        let Some(cell) = self.cells.get_mut(&region) else { return };
-        cell.mailbox.push_back(event);
-        if !std::mem::replace(&mut self.poll_due, true) {
-            out.wake
-                .push((now + self.rng.span(Duration::ZERO, POLL_DELAY_MAX), Timer::Poll));
-        }
     }
 
     fn post_to(&mut self, now: MonoTime, region: RegionId, peer: PeerId, event: Event, out: &mut Out) {
@@ -386,7 +383,7 @@ impl Store {
                 return false;
             }
             Decision::Create(made) => {
-                self.install(*made);
+                self.install(now, *made, out);
                 self.counts.add("peer_created");
             }
             Decision::Deliver => {}
@@ -395,10 +392,12 @@ impl Store {
         true
     }
 
-    fn install(&mut self, made: (Peer, Applier)) {
+    fn install(&mut self, now: MonoTime, made: (Peer, Applier), out: &mut Out) {
         let cell = Cell::new(made);
+        let region = cell.peer.region().clone();
         let before = self.cells.insert(cell.peer.region_id(), cell);
         assert!(before.is_none(), "store {}: a region has a peer already", self.id);
+        self.notify_of_unreachable_stores(now, &region, out);
     }
 
     /// Counts messages that were dropped because another region on this store covers their range.
@@ -426,7 +425,7 @@ impl Store {
                 .create_split_peer(&created, now)
                 .unwrap_or_else(|error| self.stop(&error));
             match made {
-                Some(made) => self.install(made),
+                Some(made) => self.install(now, made, out),
                 None => self.post(now, region, Event::Begin(Box::new(created.region)), out),
             }
             for message in self.control.registry().take_early(region) {
@@ -472,34 +471,10 @@ impl Store {
         }
     }
 
-    /// Handles one batch of events from each mailbox.
-    fn poll(&mut self, now: MonoTime, out: &mut Out) {
-        self.poll_due = false;
-        let due: Vec<_> = self
-            .cells
-            .iter()
-            .filter(|(_, cell)| !cell.mailbox.is_empty())
-            .map(|(&region, _)| region)
-            .collect();
-        for region in due {
-            let Some(cell) = self.cells.get_mut(&region) else { continue };
-            let batch = cell.mailbox.len().min(self.options.batch_max);
-            let events: Vec<_> = cell.mailbox.drain(..batch).collect();
-            let fx = cell.peer.step(now, events);
-            if cell.peer.is_leader() && std::mem::replace(&mut cell.led_term, cell.peer.term()) != cell.peer.term() {
-                self.note_leader(region);
-            }
-            self.apply_effects(now, region, fx, out);
-        }
-        let left = self.cells.values().any(|cell| !cell.mailbox.is_empty());
-        if left && !std::mem::replace(&mut self.poll_due, true) {
-            out.wake.push((now + POLL_DELAY_MAX, Timer::Poll));
-        }
-    }
-
     fn apply_effects(&mut self, now: MonoTime, region: RegionId, mut fx: Effects, out: &mut Out) {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         let peer = cell.peer.peer_id();
+        self.record_activity(now, region, &fx, out);
         for task in fx.apply {
             self.queue_task(now, region, task, out);
         }
@@ -548,6 +523,7 @@ impl Store {
         }
         if let Some(changed) = fx.region_changed {
             self.control.on_region_changed(&changed);
+            self.notify_of_unreachable_stores(now, &changed, out);
         }
         for position in fx.snapshots_unwanted {
             if fx.snapshot_rejected {
@@ -567,9 +543,6 @@ impl Store {
         if let Some(question) = fx.membership_query {
             self.counts.add("membership_query_sent");
             out.send.push((Node::Pd, Message::AskMembership(question)));
-        }
-        if let Some(hibernates) = fx.hibernates {
-            self.on_hibernates(now, region, hibernates, out);
         }
         assert_eq!(fx.lost_index, None, "region {region} has lost acknowledged entries");
         if fx.destroy {
@@ -603,6 +576,7 @@ impl Store {
 
     fn end_merged(&mut self, region: RegionId) {
         self.counts.add("merge_applied");
+        self.pacer.forget(region);
         if let Some(mut cell) = self.cells.remove(&region) {
             self.counts
                 .add_many("merge_applied_where_source_led", u64::from(cell.peer.is_leader()));
@@ -625,6 +599,7 @@ impl Store {
 
     fn destroy(&mut self, region: RegionId) {
         let Some(cell) = self.cells.remove(&region) else { return };
+        self.pacer.forget(region);
         self.service.host.publish(region, None);
         // Writing these later would recreate the log.
         self.writes.retain(|write| write.region != region);

@@ -8,6 +8,7 @@ mod disks;
 mod faults;
 mod inspect;
 mod members;
+mod overload;
 mod ranges;
 mod records;
 mod tables;
@@ -222,7 +223,7 @@ impl World {
             lease: Span(options.lease),
             hibernate_after: Span(options.hibernate_after),
             log_entries_max: options.log_entries_max,
-            region_heartbeat: Span(Duration::from_secs(1)),
+            region_heartbeat: Span(options.region_heartbeat),
             flush_interval: Span(options.flush_interval),
             region_split_keys: options.region_split_keys,
             region_max_keys: options.region_split_keys * 3 / 2,
@@ -517,6 +518,8 @@ impl World {
             api: self.options.api,
             apply_mean: self.options.apply_mean,
             batch_max: self.options.batch_max,
+            event_cost: self.options.event_cost,
+            turns_max: self.options.turns_max,
             flush_interval: self.options.flush_interval,
             fail_points: slot.fail_points.clone(),
         };

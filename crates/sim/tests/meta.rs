@@ -20,7 +20,11 @@ fn plan(workload: Workload, seeds: u64) -> Plan {
 }
 
 fn must_be_deterministic(workload: Workload) {
-    let seeds = if workload == Workload::Combined { 4 } else { 20 };
+    let seeds = match workload {
+        Workload::Overload => 1,
+        Workload::Combined => 4,
+        _ => 20,
+    };
     let summary = campaign(
         Plan {
             twice: true,
@@ -56,6 +60,11 @@ fn members_seeds_are_deterministic() {
 #[test]
 fn combined_seeds_are_deterministic() {
     must_be_deterministic(Workload::Combined);
+}
+
+#[test]
+fn overload_seeds_are_deterministic() {
+    must_be_deterministic(Workload::Overload);
 }
 
 /// Checks that a seed fails with the bug, and that the same seed passes without it.
@@ -236,6 +245,21 @@ fn pd_removal_not_confirmed_is_caught() {
 #[test]
 fn pd_ids_not_reserved_is_caught() {
     must_catch("pd-ids-not-reserved");
+}
+
+#[test]
+fn pd_ids_not_batched_is_caught() {
+    must_catch("pd-ids-not-batched");
+}
+
+#[test]
+fn elections_not_paced_is_caught() {
+    must_catch("elections-not-paced");
+}
+
+#[test]
+fn hibernation_needs_all_is_caught() {
+    must_catch("hibernation-needs-all");
 }
 
 #[test]

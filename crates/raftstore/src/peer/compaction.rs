@@ -52,7 +52,7 @@ pub(super) struct Compaction {
 impl Peer {
     pub(super) fn on_durable(&mut self, applied: u64, fx: &mut Effects) {
         self.compaction.durable_index = self.compaction.durable_index.max(applied);
-        if self.is_hibernating() {
+        if self.hibernates_with_all() {
             self.compact_hibernated(fx);
         } else if self.compaction.log_bytes >= TRIM_BYTES {
             self.trim(fx);
@@ -128,10 +128,11 @@ impl Peer {
         self.snapshots.catching_up.iter().any(is_reachable)
     }
 
-    /// Compacts the log of a hibernated peer. Every replica has the whole log, and each remaining entry would use memory for as
-    /// long as the region is idle.
+    /// Compacts the log of a hibernated peer if every replica has all of it. Each remaining entry would use memory for as long as
+    /// the region is idle.
     pub(super) fn compact_hibernated(&mut self, fx: &mut Effects) {
-        if self.log_entries() >= HIBERNATED_ENTRIES_MAX || self.compaction.log_bytes >= TRIM_BYTES {
+        let is_large = self.log_entries() >= HIBERNATED_ENTRIES_MAX || self.compaction.log_bytes >= TRIM_BYTES;
+        if is_large && self.hibernates_with_all() {
             self.compact(self.applied.index, fx);
         }
     }

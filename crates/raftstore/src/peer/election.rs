@@ -7,6 +7,8 @@
 //! have a longer log, or campaign at the same time. Waiting another full timeout would prolong the outage, so the peer retries
 //! after a fraction of it. The delay doubles each time the peer abandons a vote, because votes take longer on slow disks.
 
+use std::time::Duration;
+
 use base::MonoTime;
 use proto::metapb::PeerRole;
 use raft::{INVALID_ID, StateRole};
@@ -62,9 +64,9 @@ impl Election {
         self.leader_contact = Some(tick);
     }
 
-    /// Records that the leader's last message arrived `ticks` before `tick`.
-    pub fn backdate_leader_contact(&mut self, tick: u64, ticks: u64) {
-        self.leader_contact = tick.checked_sub(ticks);
+    /// Returns true if a leader sent a message in the `timeout` ticks before `tick`.
+    pub fn had_recent_leader(&self, tick: u64, timeout: u64) -> bool {
+        self.leader_contact.is_some_and(|contact| tick < contact + timeout)
     }
 }
 
@@ -86,7 +88,7 @@ impl Peer {
         }
         // The leader transfer was aborted.
         if transfers && self.is_leader() && self.node.raft.lead_transferee.is_none() {
-            self.reporting.retry_after = Some(self.config.tick.0);
+            self.retry_operator_soon();
         }
         let campaigns = matches!(self.node.raft.state, StateRole::PreCandidate | StateRole::Candidate);
         if campaigns && was != (self.node.raft.state, self.node.raft.term) {
@@ -94,6 +96,15 @@ impl Peer {
             self.election.wait = self.rng.random_range(timeout..timeout + timeout / 2 + 1);
         }
         self.maybe_campaign_again();
+    }
+
+    /// Sets the election timer to at least `waited`, a time without ticks in which no leader sent a message. Ticks that were
+    /// counted before are not added, because each stretch of ticks can be almost a tick shorter than its count.
+    pub(super) fn count_as_silence(&mut self, waited: Duration) {
+        let ticks = waited.min(self.config.election_timeout()).as_nanos() / self.config.tick.0.as_nanos();
+        let raft = &mut self.node.raft;
+        raft.election_elapsed = raft.election_elapsed.max(ticks as usize);
+        self.ticks += (ticks as u64).saturating_sub(self.election.silence(self.ticks));
     }
 
     /// Repeats `MsgTimeoutNow`, which the target ignores while it has an unapplied membership change, and eventually aborts the
@@ -153,7 +164,7 @@ impl Peer {
     /// knows a leader, and it forgets the leader on a restart or when a response carries a later term.
     pub(super) fn must_withhold_vote(&self, now: MonoTime) -> bool {
         let timeout = u64::from(self.config.election_ticks);
-        let had_recent_leader = self.election.leader_contact.is_some_and(|tick| self.ticks < tick + timeout);
+        let had_recent_leader = self.election.had_recent_leader(self.ticks, timeout);
         self.node.raft.leader_id == INVALID_ID && (had_recent_leader || now < self.election.votes_from)
     }
 }

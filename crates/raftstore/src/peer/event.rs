@@ -14,6 +14,7 @@ use crate::RaftMessage;
 use crate::apply::{Applied, ApplyTask};
 use crate::command::{AdminError, ConfOne};
 use crate::delegate::Delegate;
+use crate::pacer::Activity;
 use crate::size::Measured;
 use crate::snapshot::Generated;
 use crate::split::SplitOne;
@@ -25,8 +26,13 @@ pub type AdminReply = Box<dyn FnOnce(Result<(), AdminError>) + Send>;
 
 /// An input of a peer. A request that carries an epoch is rejected if the region's epoch differs.
 pub enum Event {
-    /// One `raft.tick` has passed. A delayed shell sends only one, so that its own pause does not count against the leader.
+    /// One `raft.tick` has passed. A delayed shell sends only one, and a step handles only one, so that the store's own delays do
+    /// not count against the leader.
     Tick,
+    /// Replaces `Tick` while the store is busy. See [`crate::pacer`].
+    BusyTick,
+    /// A queued peer may wake.
+    Turn,
     Raft(Box<RaftMessage>),
     Write {
         ctx: Context,
@@ -96,10 +102,12 @@ pub enum Event {
     Lead,
     /// Send a region heartbeat to PD.
     Report,
-    /// Replaces ticks for a hibernated peer, once per `raft.region-heartbeat`.
+    /// Replaces ticks for a hibernated or queued peer, once per `raft.region-heartbeat`.
     HibernatedTick,
-    /// Notifies a hibernated peer that a store has been unreachable for an election timeout.
+    /// A store has sent no heartbeat for an election timeout. Every peer gets this, also later if its region gains a peer there.
     StoreUnreachable(StoreId),
+    /// An unreachable store has sent a heartbeat.
+    StoreReachable(StoreId),
     /// The log write with this number and all earlier ones are durable.
     Persisted {
         ready: u64,
@@ -227,8 +235,10 @@ pub struct Effects {
     pub snapshot_rejected: bool,
     /// Received Raft snapshots whose files can be deleted.
     pub snapshots_unwanted: Vec<LogPosition>,
-    /// `Some(true)` stops [`Event::Tick`], and `Some(false)` resumes it.
-    pub hibernates: Option<bool>,
+    /// The peer has stopped or resumed its ticks.
+    pub activity: Option<Activity>,
+    /// The peer's turn is over.
+    pub ends_turn: bool,
     /// No known peer has answered whether this one is still a member; they may all have moved. The shell asks PD for the
     /// region's current stores, and sends them [`crate::store::membership_queries`].
     pub membership_query: Option<Box<RaftMessage>>,

@@ -2,17 +2,29 @@
 //!
 //! # Problem
 //!
-//! A store holds thousands of regions, and most are idle. Their ticks and heartbeats would dominate its CPU and network use.
+//! A store holds thousands of regions, and most are idle. Their ticks and heartbeats would dominate its CPU and network use. That
+//! must not change when a store is down, because the others then have the most to do.
 //!
 //! # Rule
 //!
-//! A leader that has been idle for `raft.hibernate-after`, and whose followers all have its whole log, stops ticking and asks
-//! them to hibernate. A follower that has applied that log hibernates immediately and agrees. The leader hibernates when all have
-//! agreed. Otherwise it resumes after a third of an election timeout.
+//! A follower is *absent* if its store is unreachable ([`crate::liveness`]) and it sends no messages. A leader that is idle, whose
+//! other followers have its whole log, and that forms a quorum with them, stops ticking and asks them to hibernate. A follower
+//! that has applied that log hibernates immediately and agrees. The leader hibernates when all that it asked have agreed.
+//! Otherwise it resumes after a third of an election timeout, and waits twice as long before it asks again.
 //!
-//! A peer wakes on a request, on a Raft message, or when a store with a peer of the region becomes unreachable
-//! ([`crate::liveness`]). A leader that wakes sends heartbeats, which wake the followers. A follower that wakes and finds no
-//! leader campaigns, which wakes the leader. A learner cannot campaign, so it sends a membership query instead.
+//! The idle time is `raft.hibernate-after`. It is a few ticks if the store is busy, or if the peer has had no request since it
+//! woke.
+//!
+//! A request or a Raft message wakes a peer. A leader that wakes sends heartbeats, which wake the followers. A follower that wakes
+//! and finds no leader campaigns, which wakes the leader. A learner cannot campaign, so it sends a membership query instead.
+//!
+//! A change of a store concerns many regions at once, so these peers queue for a turn ([`crate::pacer`]) before they wake:
+//!
+//! | Peer | Change | Purpose |
+//! |---|---|---|
+//! | Follower | The leader's store becomes unreachable | Elect another leader |
+//! | Leader | The reachable stores no longer form a quorum | Step down |
+//! | Leader | A follower's store becomes reachable | Send the follower what it has missed |
 //!
 //! # Why this is safe
 //!
@@ -21,22 +33,37 @@
 //! - The lease expires by the clock, whether or not the leader hibernates.
 //! - A hibernated follower stops its election timer and still knows its leader, so it grants no vote. After waking, it waits a
 //!   full election timeout.
-//! - A follower skips that wait only if it has hibernated for an election timeout and the leader's store is unreachable. Any
-//!   heartbeat or append would have woken it, so every lease that it supported has expired.
+//! - A follower that has reason to think that its leader is gone counts the time since its timer stopped towards that timeout. Any
+//!   heartbeat or append would have woken it, so it has supported no lease in that time.
+//! - An absent follower is an ordinary Raft peer that gets no messages.
+//!
+//! # Why no replica is left behind
+//!
+//! - Every follower of a hibernated leader has agreed or is absent. The leader wakes when an absent follower's store returns.
+//! - A store that does not have the region yet may send no store heartbeats. The leader therefore sends each absent follower a Raft
+//!   heartbeat once per `raft.region-heartbeat`, and wakes if it responds.
+//! - The leader continues to report absent followers to PD as pending or down. PD's operators wake it like any request.
+//! - Hibernation does not compact the log while a follower is absent, so it costs that follower no snapshot.
+//! - Merges and membership changes keep a region awake until they are complete.
+//!
+//! A follower of release 0.2.0 wakes whenever any store of its region is unreachable, and then campaigns. A leader with such a
+//! follower hibernates only while no follower is absent.
 //!
 //! # Example
 //!
 //! Peer 1 leads, and peers 1, 2 and 3 hibernate. Store 1 crashes. One election timeout later, stores 2 and 3 have received no
-//! store heartbeat from it and wake their peers. These count the timeout as elapsed, and campaign within another half timeout.
-
-use std::collections::BTreeSet;
+//! store heartbeat from it, and their peers queue. Peer 2 gets its turn, counts the timeout as elapsed, and is elected. It
+//! hibernates with peer 3. When store 1 returns, peer 2 wakes, sends peer 1 the first entry of its term, and all three hibernate.
 
 use base::{MonoTime, StoreId};
 use proto::ferrite_raft::Hibernate;
 use proto::metapb::{self, PeerRole};
-use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+use raft::{ProgressState, StateRole};
 
 use super::{Effects, Event, Peer};
+use crate::injected_bugs::{self, Bug};
+use crate::pacer::Activity;
 use crate::size::Limits;
 use crate::{RaftMessage, message, region};
 
@@ -44,156 +71,252 @@ use crate::{RaftMessage, message, region};
 enum State {
     #[default]
     Awake,
-    /// The leader has asked its followers to hibernate. `agreed` holds the IDs of those that have responded.
+    /// The leader has asked its followers to hibernate. `awaited` holds the IDs of those that have not agreed yet.
     Requested {
-        agreed: BTreeSet<u64>,
+        awaited: Vec<u64>,
         ticks: u32,
+        terms: Terms,
     },
-    Hibernating,
+    Hibernating(Terms),
+    /// The peer gets no ticks, and waits for its turn to wake.
+    Queued,
+}
+
+/// The conditions under which a region hibernates.
+#[derive(Clone, Copy, Default)]
+struct Terms {
+    /// A follower is absent, and may lack entries.
+    is_partial: bool,
+    /// A follower runs release 0.2.0. Only the leader knows this.
+    needs_all: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Hibernation {
     state: State,
+    /// When the ticks stopped.
+    since: MonoTime,
     /// The number of ticks for which the leader has been idle.
     idle_ticks: u32,
-    /// The time of the last state change.
-    since: MonoTime,
+    /// The peer has woken and has had no request since.
+    is_unused: bool,
+    /// The consecutive requests to hibernate to which a follower did not agree.
+    failures: u32,
 }
 
 impl Peer {
-    /// Returns true if the peer needs no ticks. [`Effects::hibernates`] reports each change.
+    /// Returns true if the peer has applied its whole log and needs no ticks. [`Effects::activity`] reports each change.
     pub fn is_hibernating(&self) -> bool {
-        matches!(self.hibernation.state, State::Hibernating)
+        matches!(self.hibernation.state, State::Hibernating(_))
     }
 
-    fn is_awake(&self) -> bool {
-        matches!(self.hibernation.state, State::Awake)
+    /// Returns true if the peer gets ticks.
+    pub(super) fn is_ticking(&self) -> bool {
+        matches!(self.hibernation.state, State::Awake | State::Requested { .. })
+    }
+
+    /// Returns true if the peer hibernates and every replica has its whole log.
+    pub(super) fn hibernates_with_all(&self) -> bool {
+        matches!(self.hibernation.state, State::Hibernating(terms) if !terms.is_partial)
     }
 
     /// Wakes the peer and resets its idle count if the event requires that.
     pub(super) fn wake_for(&mut self, now: MonoTime, event: &Event, fx: &mut Effects) {
-        if self.should_wake(event) {
-            self.hibernation.idle_ticks = 0;
-            self.wake(now, fx);
+        if !self.should_wake(event) {
+            return;
+        }
+        if let Event::Raft(message) = event
+            && message::asks_for_pre_vote(message.kind)
+        {
+            self.before_pre_vote(message, fx);
+        }
+        self.hibernation.idle_ticks = 0;
+        self.wake(now, fx);
+        if is_request(event) {
+            (self.hibernation.is_unused, self.hibernation.failures) = (false, 0);
+            self.end_turn(fx);
+            self.stay_awake();
         }
     }
 
     fn should_wake(&self, event: &Event) -> bool {
         match event {
-            Event::Tick | Event::HibernatedTick | Event::Report | Event::StoreUnreachable(_) | Event::Durable { .. } => false,
+            Event::Tick | Event::BusyTick | Event::HibernatedTick | Event::Turn | Event::Report | Event::Durable { .. } => false,
+            Event::StoreUnreachable(_) | Event::StoreReachable(_) => false,
+            Event::Measured(measured) => measured.as_ref().is_some_and(|measured| !measured.cuts.is_empty()),
             Event::Raft(message) if message.hibernate.is_some() => false,
             Event::Raft(message) if message.asks_membership => self.is_leader(),
-            Event::Raft(message) => !(self.is_leader() && message::is_follower_response(message)),
+            Event::Raft(message) if self.is_leader() && message::is_follower_response(message) => {
+                !self.is_ticking() && message.from.is_some_and(|from| self.remotes.is_unreachable(&from))
+            }
             Event::Read { at: Some(index), .. } => *index > self.applied.index,
-            Event::Read { ctx, .. } => self.is_leader() || ctx.replica_read,
-            Event::Write { .. }
+            Event::Read { ctx, .. } if ctx.replica_read => true,
+            // A hibernated follower only names its leader. A queued one may have none.
+            Event::Read { .. }
+            | Event::Write { .. }
             | Event::Ingest { .. }
             | Event::ConfChange { .. }
             | Event::Split { .. }
             | Event::Merge { .. }
             | Event::Digest { .. }
-            | Event::TransferLeader { .. } => self.is_leader(),
+            | Event::TransferLeader { .. } => self.is_leader() || !self.is_hibernating(),
             _ => true,
         }
     }
 
-    pub(super) fn wake(&mut self, now: MonoTime, fx: &mut Effects) {
-        if self.is_awake() {
+    fn before_pre_vote(&mut self, request: &RaftMessage, fx: &mut Effects) {
+        self.stay_awake_if_ahead_of(request);
+        let Some(leader) = self.leader().filter(|_| self.is_hibernating() && !self.is_leader()) else {
             return;
-        }
-        if self.is_hibernating() {
-            fx.hibernates = Some(false);
-        }
-        self.hibernation = Hibernation {
-            since: now,
-            ..Hibernation::default()
         };
-        self.node.raft.election_elapsed = 0;
-        if self.is_leader() {
-            // Followers sent nothing during hibernation, so treat them as active now.
-            self.remotes.last_contact.values_mut().for_each(|contact| *contact = now);
-            for (_, progress) in self.node.raft.mut_prs().iter_mut() {
-                progress.recent_active = true;
+        if request.from.is_some_and(|from| from.id == leader.id) {
+            // The leader has restarted or stepped down.
+            self.hibernation.state = State::Queued;
+        } else {
+            // The candidate may not reach the leader, which must wake to keep this follower.
+            fx.send.push(self.membership_query_to(leader));
+        }
+    }
+
+    pub(super) fn wake(&mut self, now: MonoTime, fx: &mut Effects) {
+        let before = std::mem::take(&mut self.hibernation.state);
+        match before {
+            State::Awake => return,
+            State::Requested { .. } => {}
+            State::Hibernating(_) | State::Queued => {
+                fx.activity = Some(Activity::Awake);
+                self.hibernation.is_unused = true;
             }
         }
-    }
-
-    fn change_state(&mut self, now: MonoTime, state: State) {
-        self.hibernation = Hibernation {
-            state,
-            idle_ticks: 0,
-            since: now,
-        };
-    }
-
-    fn hibernate(&mut self, now: MonoTime, fx: &mut Effects) {
-        if !self.is_hibernating() {
-            fx.hibernates = Some(true);
-            self.change_state(now, State::Hibernating);
+        self.hibernation.idle_ticks = 0;
+        if self.is_leader() {
+            self.node.raft.election_elapsed = 0;
+            // Followers sent nothing during hibernation, so treat those on reachable stores as active now.
+            self.remotes.assume_contact(now, &self.region);
+            for peer in self.region.peers.iter().filter(|peer| !self.remotes.is_unreachable(peer)) {
+                if let Some(progress) = self.node.raft.mut_prs().get_mut(peer.id) {
+                    progress.recent_active = true;
+                }
+            }
+        } else if matches!(before, State::Queued) {
+            self.count_as_silence(now.since(self.hibernation.since));
+        } else {
+            self.node.raft.election_elapsed = 0;
         }
-        // Every replica has the whole log, so no cached entry is needed.
+    }
+
+    fn hibernate(&mut self, now: MonoTime, terms: Terms, fx: &mut Effects) {
+        self.stop_ticks(now, State::Hibernating(terms), fx);
+        fx.activity = Some(Activity::Hibernating);
+        self.hibernation.failures = 0;
+        // An absent follower's entries are read from the log when it returns.
         self.node.mut_store().evict(self.applied.index, u64::MAX, 0);
+        self.drop_generated();
         self.compact_hibernated(fx);
+        self.maybe_scan(fx);
+    }
+
+    /// Makes the peer wait for a turn.
+    fn queue(&mut self, now: MonoTime, fx: &mut Effects) {
+        self.stop_ticks(now, State::Queued, fx);
+        fx.activity = Some(Activity::Queued);
+    }
+
+    fn stop_ticks(&mut self, now: MonoTime, state: State, fx: &mut Effects) {
+        if self.is_ticking() {
+            self.hibernation.since = now;
+        }
+        self.hibernation.state = state;
+        self.end_turn(fx);
     }
 
     /// Advances the hibernation state by one tick. Returns true if the rest of the peer should process the tick.
-    pub(super) fn tick_hibernation(&mut self, now: MonoTime, fx: &mut Effects) -> bool {
+    pub(super) fn tick_hibernation(&mut self, now: MonoTime, is_busy: bool, fx: &mut Effects) -> bool {
         match &mut self.hibernation.state {
-            State::Hibernating => return false,
+            State::Hibernating(_) | State::Queued => return false,
             State::Requested { ticks, .. } => {
                 *ticks += 1;
                 // Resume well before the election timeout, or the followers that stayed awake would campaign.
                 if *ticks <= self.config.election_ticks / 3 {
                     return false;
                 }
+                self.hibernation.failures = self.hibernation.failures.saturating_add(1);
                 self.wake(now, fx);
             }
             State::Awake => {}
         }
-        let after = self.hibernates_after();
-        if after == 0 || !self.may_hibernate(now) {
+        if self.config.hibernate_after.0.is_zero() {
+            return true;
+        }
+        if self.tick_turn(is_busy, fx) {
+            self.queue(now, fx);
+            return false;
+        }
+        if !self.may_hibernate(now) {
             self.hibernation.idle_ticks = 0;
             return true;
         }
-        self.hibernation.idle_ticks += 1;
-        if self.hibernation.idle_ticks <= after {
+        self.hibernation.idle_ticks = self.hibernation.idle_ticks.saturating_add(1);
+        if u128::from(self.hibernation.idle_ticks) <= self.idle_ticks_max(is_busy) {
             return true;
         }
         self.ask_to_hibernate(now, fx);
         false
     }
 
-    /// Returns the idle time before hibernation in ticks. Zero disables hibernation.
-    fn hibernates_after(&self) -> u32 {
-        let ticks = self
-            .config
-            .hibernate_after
-            .0
-            .as_nanos()
-            .div_ceil(self.config.tick.0.as_nanos());
-        ticks.try_into().unwrap_or(u32::MAX)
+    /// Returns the idle time before hibernation, in ticks.
+    fn idle_ticks_max(&self, is_busy: bool) -> u128 {
+        let config = &self.config;
+        let configured = config.hibernate_after.0.as_nanos().div_ceil(config.tick.0.as_nanos());
+        // Both include a round of heartbeats, from which a restarted follower learns its leader and the commit index.
+        let shortened = if self.hibernation.is_unused {
+            config.heartbeat_ticks
+        } else if is_busy {
+            config.heartbeat_ticks.max(config.election_ticks / 2)
+        } else {
+            return configured;
+        };
+        configured.min(u128::from(shortened) << self.hibernation.failures.min(u32::BITS))
     }
 
     fn ask_to_hibernate(&mut self, now: MonoTime, fx: &mut Effects) {
-        let followers: Vec<_> = self.followers().copied().collect();
-        if followers.is_empty() {
-            return self.hibernate(now, fx);
-        }
-        let state = State::Requested {
-            agreed: BTreeSet::new(),
-            ticks: 0,
+        let (absent, present): (Vec<metapb::Peer>, _) = self.other_peers().copied().partition(|peer| self.is_absent(now, peer));
+        let terms = Terms {
+            is_partial: !absent.is_empty(),
+            needs_all: false,
         };
-        self.change_state(now, state);
-        fx.send
-            .extend(followers.into_iter().map(|to| self.hibernate_message(to, false)));
+        if present.is_empty() {
+            return self.hibernate(now, terms, fx);
+        }
+        let request = Hibernate {
+            is_partial: terms.is_partial,
+            ..Hibernate::default()
+        };
+        fx.send.extend(present.iter().map(|to| self.hibernate_message(*to, request)));
+        self.hibernation.state = State::Requested {
+            awaited: present.iter().map(|peer| peer.id).collect(),
+            ticks: 0,
+            terms,
+        };
     }
 
-    fn followers(&self) -> impl Iterator<Item = &metapb::Peer> {
+    pub(super) fn other_peers(&self) -> impl Iterator<Item = &metapb::Peer> {
         self.region.peers.iter().filter(|peer| peer.id != self.me.id)
     }
 
-    fn hibernate_message(&self, to: metapb::Peer, agreed: bool) -> RaftMessage {
+    fn is_absent(&self, now: MonoTime, peer: &metapb::Peer) -> bool {
+        self.remotes.is_unreachable(peer)
+            && self.silence(now, peer.id) >= self.config.election_timeout()
+            && !injected_bugs::on(Bug::HibernationNeedsAll)
+    }
+
+    /// Returns true if this peer and the voters that are not absent form a majority. The configuration must not be joint.
+    fn has_present_quorum(&self, now: MonoTime) -> bool {
+        let voters = || self.region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
+        2 * voters().filter(|voter| !self.is_absent(now, voter)).count() > voters().count()
+    }
+
+    fn hibernate_message(&self, to: metapb::Peer, hibernate: Hibernate) -> RaftMessage {
         RaftMessage {
             region_id: self.region.id,
             from: Some(self.me),
@@ -201,19 +324,25 @@ impl Peer {
             epoch: self.region.region_epoch,
             term: self.term(),
             index: self.last_index(),
-            hibernate: Some(Hibernate { agreed }),
+            hibernate: Some(hibernate),
             ..RaftMessage::default()
         }
     }
 
-    /// Returns true if this leader has no work that needs ticks and every follower is up to date.
+    /// Returns true if this leader has no work that needs ticks, and every follower is up to date or absent.
     fn may_hibernate(&self, now: MonoTime) -> bool {
         let last = self.last_index();
         // The crate clears `recent_active` at each quorum check, so use our own contact times.
         let timeout = self.config.election_timeout();
-        let is_caught_up = |peer: &metapb::Peer| {
-            let progress = self.node.raft.prs().get(peer.id);
-            progress.is_some_and(|progress| progress.matched == last) && self.silence(now, peer.id) < timeout
+        let needs_nothing = |peer: &metapb::Peer| {
+            self.node.raft.prs().get(peer.id).is_some_and(|progress| {
+                if self.is_absent(now, peer) {
+                    progress.state != ProgressState::Snapshot
+                } else {
+                    let is_reported = self.reporting.unhealthy.iter().any(|unhealthy| unhealthy.peer == peer.id);
+                    progress.matched == last && self.silence(now, peer.id) < timeout && !is_reported
+                }
+            })
         };
         // A leader that was demoted to learner would not campaign after a restart, so nothing would wake the followers.
         let votes = region::peer_of(&self.region, self.peer_id()).is_some_and(|me| me.role() == PeerRole::Voter);
@@ -225,24 +354,22 @@ impl Peer {
             && !self.snapshots.is_generating
             && self.merge.probe.is_none()
             && self.reporting.retry_after.is_none()
-            && self.reporting.unhealthy.is_empty()
-            && self.unhealthy(now).next().is_none()
-            && self.size.is_settled(&Limits::of(&self.config))
+            && self.has_reported_health(now)
+            && !self.size.may_need_split(&Limits::of(&self.config))
             && !self.needs_compaction()
-            && self
-                .region
-                .peers
-                .iter()
-                .all(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::Learner))
-            && self.followers().all(is_caught_up)
+            && !region::is_joint(&self.region)
+            && self.other_peers().all(needs_nothing)
+            && self.has_present_quorum(now)
     }
 
     /// Returns true if the whole log is durable and applied, and no request is pending.
     pub(super) fn has_settled(&self) -> bool {
         let last = self.last_index();
-        self.applied.index == last
-            && self.committed_index() == last
-            && self.writes.pending.is_empty()
+        self.applied.index == last && self.committed_index() == last && self.has_no_pending_work()
+    }
+
+    pub(super) fn has_no_pending_work(&self) -> bool {
+        self.writes.pending.is_empty()
             && self.proposals.pending.is_empty()
             && self.reads.is_empty()
             && self.merge.prepared.is_none()
@@ -251,57 +378,128 @@ impl Peer {
     }
 
     /// Handles a leader's request to hibernate, or a follower's agreement.
-    pub(super) fn on_hibernate(&mut self, now: MonoTime, message: &RaftMessage, agreed: bool, fx: &mut Effects) {
+    pub(super) fn on_hibernate(&mut self, now: MonoTime, message: &RaftMessage, hibernate: Hibernate, fx: &mut Effects) {
         let Some(from) = message.from else { return };
         if (message.term, message.index) != (self.term(), self.last_index()) {
             return;
         }
-        if !agreed {
-            let follows = self.node.raft.state == StateRole::Follower && self.node.raft.leader_id == from.id;
-            if follows && self.is_initialized() && self.has_settled() {
-                self.hibernate(now, fx);
-                fx.send.push(self.hibernate_message(from, true));
-            }
-            return;
+        if hibernate.agreed {
+            return self.on_agreement(now, from, hibernate.supports_partial, fx);
         }
-        let State::Requested { agreed, .. } = &mut self.hibernation.state else {
+        let follows = self.node.raft.state == StateRole::Follower && self.node.raft.leader_id == from.id;
+        // Without store heartbeats from the leader's store, this peer would not notice its failure.
+        if follows && self.is_initialized() && self.has_settled() && !self.remotes.is_unreachable(&from) {
+            let terms = Terms {
+                is_partial: hibernate.is_partial,
+                needs_all: false,
+            };
+            self.hibernate(now, terms, fx);
+            fx.send.push(self.hibernate_message(from, AGREEMENT));
+        }
+    }
+
+    fn on_agreement(&mut self, now: MonoTime, from: metapb::Peer, supports_partial: bool, fx: &mut Effects) {
+        let State::Requested { awaited, terms, .. } = &mut self.hibernation.state else {
             return;
         };
-        agreed.insert(from.id);
-        let agreed = agreed.clone();
-        if self.followers().all(|peer| agreed.contains(&peer.id)) {
-            self.hibernate(now, fx);
-        }
-    }
-
-    /// Wakes the peer if `store`, which has been unreachable for an election timeout, holds a replica of the region.
-    pub(super) fn on_store_unreachable(&mut self, now: MonoTime, store: StoreId, fx: &mut Effects) {
-        if self.is_awake() || region::peer_on(&self.region, store).is_none() {
+        if terms.is_partial && !supports_partial {
             return;
         }
-        let timeout = self.config.election_ticks;
-        let has_waited = self.is_hibernating() && now.since(self.hibernation.since) >= self.config.election_timeout();
-        let is_leader_store = self.leader().is_some_and(|leader| leader.store_id == store.0);
-        self.wake(now, fx);
-        if has_waited && is_leader_store && !self.is_leader() {
-            // The leader has sent nothing for a whole election timeout, so count that timeout as elapsed.
-            self.node.raft.election_elapsed = timeout as usize;
-            self.election.backdate_leader_contact(self.ticks, u64::from(timeout));
+        terms.needs_all |= !supports_partial;
+        awaited.retain(|id| *id != from.id);
+        if awaited.is_empty() {
+            let terms = *terms;
+            self.hibernate(now, terms, fx);
         }
     }
 
-    /// Does the periodic work of a hibernated peer. A leader reports to PD, and a follower checks that it is still a member.
+    pub(super) fn on_store_unreachable(&mut self, now: MonoTime, store: StoreId, fx: &mut Effects) {
+        let Some(peer) = region::peer_on(&self.region, store).copied() else {
+            return;
+        };
+        // Only an awake leader knows better when the peer was last alive.
+        let is_watching = self.is_leader() && self.is_ticking();
+        let last_alive = MonoTime(now.0.saturating_sub(self.config.election_timeout().as_nanos() as u64));
+        self.remotes.on_unreachable(&peer, last_alive, is_watching);
+        match &self.hibernation.state {
+            State::Awake | State::Queued => {}
+            State::Requested { .. } => self.wake(now, fx),
+            State::Hibernating(terms) if self.is_leader() => {
+                if terms.needs_all || !self.has_present_quorum(now) || injected_bugs::on(Bug::HibernationNeedsAll) {
+                    self.queue(now, fx);
+                } else if !self.has_reported_health(now) {
+                    self.report(now, fx);
+                }
+            }
+            State::Hibernating(_) if self.node.raft.leader_id == peer.id => self.queue(now, fx),
+            State::Hibernating(_) => {}
+        }
+    }
+
+    pub(super) fn on_store_reachable(&mut self, now: MonoTime, store: StoreId, fx: &mut Effects) {
+        if !self.remotes.on_reachable(store) || !self.is_leader() || region::peer_on(&self.region, store).is_none() {
+            return;
+        }
+        match self.hibernation.state {
+            State::Awake | State::Queued => {}
+            State::Requested { .. } => self.wake(now, fx),
+            State::Hibernating(_) => self.queue(now, fx),
+        }
+    }
+
+    /// Does the periodic work of a peer without ticks. A leader reports to PD and probes its absent followers. A follower checks
+    /// that it is still a member.
     pub(super) fn on_hibernated_tick(&mut self, now: MonoTime, fx: &mut Effects) {
-        if !self.is_hibernating() {
+        if self.is_ticking() {
             return;
         }
         if self.is_leader() {
-            return self.report(now, fx);
+            self.report(now, fx);
+            self.maybe_scan(fx);
+            return self.probe_absent_followers(now);
         }
         let question = |leader| RaftMessage {
             asks_membership: true,
-            ..self.hibernate_message(leader, true)
+            ..self.hibernate_message(leader, AGREEMENT)
         };
         fx.send.extend(self.leader().map(question));
     }
+
+    /// Sends a heartbeat to the absent followers only. The crate can only broadcast one, which would wake the others.
+    fn probe_absent_followers(&mut self, now: MonoTime) {
+        let heartbeat = |to: &metapb::Peer| Message {
+            msg_type: MessageType::MsgHeartbeat,
+            from: self.me.id,
+            to: to.id,
+            term: self.term(),
+            commit: self.matched(to.id).min(self.committed_index()),
+            ..Message::default()
+        };
+        let absent = self.other_peers().filter(|peer| self.is_absent(now, peer));
+        let heartbeats: Vec<_> = absent.map(heartbeat).collect();
+        self.node.raft.msgs.extend(heartbeats);
+    }
+}
+
+const AGREEMENT: Hibernate = Hibernate {
+    agreed: true,
+    is_partial: false,
+    supports_partial: true,
+};
+
+/// Returns true if a client or an administrator waits for the region.
+fn is_request(event: &Event) -> bool {
+    matches!(
+        event,
+        Event::Read { .. }
+            | Event::Write { .. }
+            | Event::Ingest { .. }
+            | Event::ConfChange { .. }
+            | Event::Split { .. }
+            | Event::Merge { .. }
+            | Event::Digest { .. }
+            | Event::UnsafeRecovery { .. }
+            | Event::Campaign
+            | Event::Lead
+    )
 }

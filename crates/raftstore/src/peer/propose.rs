@@ -246,7 +246,7 @@ impl Peer {
         match self.propose_conf_change(now, epoch, changes) {
             Ok(()) => self.track_proposal(now, Vec::new(), Some(reply)),
             Err(error) => {
-                self.reporting.retry_after = Some(self.config.tick.0);
+                self.retry_operator_soon();
                 fx.admin_results.push((reply, Err(error)));
             }
         }

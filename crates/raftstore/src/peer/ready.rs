@@ -241,7 +241,8 @@ impl Peer {
             self.lease.begin();
             // Track the empty entry that starts the term. When it commits, the lease counts from now.
             self.track_proposal(now, Vec::new(), None);
-            self.remotes.last_contact = self.node.raft.prs().iter().map(|(&id, _)| (id, now)).collect();
+            self.remotes.assume_contact(now, &self.region);
+            self.reporting.reset_backoff();
             self.report(now, fx);
         } else {
             self.lease.revoke();
@@ -383,6 +384,7 @@ impl Peer {
         self.drop_generated();
         fx.transitions.push(Transition::Membership(self.region.clone()));
         self.remotes.on_membership_changed(&self.region);
+        self.reporting.reset_backoff();
         match region::peer_of(&self.region, self.peer_id()) {
             None => self.destroy(fx),
             Some(me) => {

@@ -259,7 +259,7 @@ impl Peer {
         self.matched(peer) > 0 && self.silence(now, peer) < self.config.election_timeout() / 2
     }
 
-    fn matched(&self, peer: u64) -> u64 {
+    pub(super) fn matched(&self, peer: u64) -> u64 {
         self.node.raft.prs().get(peer).map_or(0, |progress| progress.matched)
     }
 

@@ -1,8 +1,8 @@
 //! What a peer has learned about the region's other peers from their messages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use base::{MonoTime, PeerId};
+use base::{MonoTime, PeerId, StoreId};
 use proto::metapb::{self, Region, RegionEpoch};
 
 use crate::region;
@@ -17,6 +17,8 @@ pub(super) struct Remotes {
     pub leader: (u64, u64),
     /// When each peer last sent a message, by peer ID.
     pub last_contact: BTreeMap<u64, MonoTime>,
+    /// The stores that send no store heartbeats.
+    unreachable: BTreeSet<StoreId>,
 }
 
 impl Remotes {
@@ -27,6 +29,36 @@ impl Remotes {
         }
         if region::peer_of(region, PeerId(from.id)).is_none() {
             self.unlisted.insert(from.id, from);
+        }
+    }
+
+    /// Records that the store of `peer` sent its last heartbeat at about `last_alive`. `is_watched`: the peer would have responded
+    /// to Raft heartbeats for as long as it was alive.
+    pub fn on_unreachable(&mut self, peer: &metapb::Peer, last_alive: MonoTime, is_watched: bool) {
+        let is_new = self.unreachable.insert(StoreId(peer.store_id));
+        let contact = self.last_contact.entry(peer.id).or_insert(last_alive);
+        if is_new && !is_watched {
+            *contact = last_alive.max(*contact);
+        }
+    }
+
+    /// Returns true if the store was unreachable until now.
+    pub fn on_reachable(&mut self, store: StoreId) -> bool {
+        self.unreachable.remove(&store)
+    }
+
+    pub fn is_unreachable(&self, peer: &metapb::Peer) -> bool {
+        self.unreachable.contains(&StoreId(peer.store_id))
+    }
+
+    /// Counts the silence of the peers on reachable stores from now, because they have had no reason to send a message.
+    pub fn assume_contact(&mut self, now: MonoTime, region: &Region) {
+        self.last_contact
+            .retain(|id, _| region::peer_of(region, PeerId(*id)).is_some());
+        for peer in &region.peers {
+            if !self.is_unreachable(peer) {
+                self.last_contact.insert(peer.id, now);
+            }
         }
     }
 

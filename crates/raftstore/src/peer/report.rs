@@ -7,15 +7,13 @@ use proto::metapb;
 use raft::ProgressState;
 
 use super::{Effects, Peer};
+use crate::liveness::DOWN_ELECTIONS;
 use crate::region;
-
-/// A peer is reported as down after this many election timeouts without a message.
-const DOWN_ELECTIONS: u32 = 20;
 
 /// A peer that the leader considers pending or down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct UnhealthyPeer {
-    peer: u64,
+    pub peer: u64,
     /// The peer needs a snapshot or has no entries yet.
     is_pending: bool,
     is_down: bool,
@@ -49,17 +47,36 @@ pub(super) struct Reporting {
     pub unhealthy: Vec<UnhealthyPeer>,
     /// Shortens the interval after a membership change or leader transfer has failed. PD retries only in response to a report.
     pub retry_after: Option<Duration>,
+    /// The last such interval, which doubles with each consecutive failure.
+    backoff: Duration,
+}
+
+impl Reporting {
+    pub fn reset_backoff(&mut self) {
+        self.backoff = Duration::ZERO;
+    }
 }
 
 impl Peer {
     /// Returns the maximum time between reports. It is one tick if the pending or down peers have changed. It is also short after
     /// a failed operator, because PD sends the next step only in response to a report.
     pub(super) fn report_interval(&self, now: MonoTime) -> Duration {
-        if self.unhealthy(now).eq(self.reporting.unhealthy.iter().copied()) {
+        if self.has_reported_health(now) {
             self.reporting.retry_after.unwrap_or(self.config.region_heartbeat.0)
         } else {
             self.config.tick.0
         }
+    }
+
+    /// Schedules a report after an operator has failed, so that PD sends it again.
+    pub(super) fn retry_operator_soon(&mut self) {
+        self.reporting.backoff = (2 * self.reporting.backoff).clamp(self.config.tick.0, self.config.election_timeout());
+        self.reporting.retry_after = Some(self.reporting.backoff);
+    }
+
+    /// Returns true if the last report named exactly the peers that are pending or down now.
+    pub(super) fn has_reported_health(&self, now: MonoTime) -> bool {
+        self.unhealthy(now).eq(self.reporting.unhealthy.iter().copied())
     }
 
     /// Returns the peers that are pending or down.

@@ -31,7 +31,7 @@ pub(super) struct Size {
     flow_bytes: u64,
     flow_keys: u64,
     measuring: bool,
-    /// The earliest tick of the next scan.
+    /// The earliest tick of the next scan, while a requested split has not happened. Otherwise zero.
     next_scan: u64,
 }
 
@@ -52,8 +52,10 @@ impl Size {
         !self.is_known || (grew && limits.exceeds(bytes, keys))
     }
 
-    pub fn is_settled(&self, limits: &Limits) -> bool {
-        !self.measuring && !self.needs_scan(limits)
+    /// Returns true if the region has grown, or a scan has requested a split. An unknown size does not count, because a store may
+    /// take very long to scan all regions that it has begun to lead.
+    pub fn may_need_split(&self, limits: &Limits) -> bool {
+        self.next_scan > 0 || (self.is_known && self.needs_scan(limits))
     }
 
     pub fn on_put(&mut self, bytes: u64, keys: u64) {
@@ -84,14 +86,16 @@ impl Size {
 }
 
 impl Peer {
-    /// Requests a scan if the region may have grown too large.
     pub(super) fn tick_size(&mut self, fx: &mut Effects) {
-        let limits = Limits::of(&self.config);
-        let size = &mut self.size;
-        if !self.is_published || size.measuring || !self.ticks.is_multiple_of(CHECK_TICKS) || self.ticks < size.next_scan {
-            return;
+        if self.ticks.is_multiple_of(CHECK_TICKS) {
+            self.maybe_scan(fx);
         }
-        if size.needs_scan(&limits) {
+    }
+
+    /// Requests a scan if the region may have grown too large.
+    pub(super) fn maybe_scan(&mut self, fx: &mut Effects) {
+        let size = &mut self.size;
+        if self.is_published && !size.measuring && self.ticks >= size.next_scan && size.needs_scan(&Limits::of(&self.config)) {
             size.measuring = true;
             fx.measure = Some(self.region.clone());
         }

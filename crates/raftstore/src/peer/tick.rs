@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{MonoTime, PeerId};
 use engine::kv::Error;
 use proto::metapb;
 
 use super::propose::Proposal;
 use super::{Effects, Peer};
-use crate::RaftMessage;
+use crate::{RaftMessage, region};
 
 /// The ticks between checks of the log's length.
 pub(super) const COMPACT_TICKS: u64 = 10;
@@ -20,8 +20,9 @@ const UNANSWERED_QUERIES_MAX: u64 = 3;
 const OUTCOME_ELECTIONS: u32 = 3;
 
 impl Peer {
-    pub(super) fn on_tick(&mut self, now: MonoTime, fx: &mut Effects) {
-        if !self.tick_hibernation(now, fx) {
+    pub(super) fn on_tick(&mut self, now: MonoTime, is_store_busy: bool, fx: &mut Effects) {
+        let is_busy = std::mem::take(&mut self.has_missed_tick) || is_store_busy;
+        if !self.tick_hibernation(now, is_busy, fx) {
             return;
         }
         self.ticks += 1;
@@ -86,9 +87,11 @@ impl Peer {
         }
     }
 
+    /// Returns the time since a follower was last known to be alive.
     pub(super) fn silence(&self, now: MonoTime, peer: u64) -> Duration {
-        if self.is_hibernating() {
-            return Duration::ZERO; // Every follower agreed to hibernate.
+        let is_unreachable = |peer| self.remotes.is_unreachable(peer);
+        if !self.is_ticking() && !region::peer_of(&self.region, PeerId(peer)).is_some_and(is_unreachable) {
+            return Duration::ZERO; // Its store's heartbeats stand in for its own messages.
         }
         now.since(self.remotes.last_contact.get(&peer).copied().unwrap_or(now))
     }

@@ -92,6 +92,7 @@ fn remove_peer(shared: &Shared, region: RegionId) -> Option<Peer> {
     if let Some((applier, tasks)) = shared.appliers.remove(region) {
         applier.waiting.into_iter().chain(tasks).for_each(fail_task);
     }
+    shared.forget_activity(region);
     shared.delegates.write().remove(&region);
     shared.applied.lock().remove(&region);
     shared.reporter.forget(region);
@@ -117,18 +118,21 @@ const HIBERNATED_PASS_TICKS: u64 = 10;
 impl Shared {
     /// Ticks the peers that are awake, and sends store heartbeats.
     fn tick(&self, number: u64, now: MonoTime) {
-        self.peers.broadcast_awake(|| Event::Tick);
+        self.tick_awake_peers();
         let (beat, unreachable) =
             self.with_liveness(|liveness| (liveness.on_tick(now, || self.registry.stores()), liveness.unreachable()));
         crate::metrics::SILENT.set(unreachable as i64);
         self.stall.on_tick(stall::ELECTIONS_MAX * self.config.election_ticks);
         self.send(beat.send);
+        for store in beat.reachable {
+            self.peers.broadcast(|| Event::StoreReachable(store));
+        }
         for store in beat.unreachable {
             tracing::warn!(store_id = store.0, "a store has sent no message for an election timeout");
-            self.peers.broadcast_hibernating(|_| true, || Event::StoreUnreachable(store));
+            self.peers.broadcast(|| Event::StoreUnreachable(store));
         }
         if number.is_multiple_of(HIBERNATED_PASS_TICKS) {
-            crate::metrics::HIBERNATING.set(self.peers.count_hibernating() as i64);
+            crate::metrics::HIBERNATING.set(self.count_hibernating() as i64);
             self.yield_leaderships_if_full(number / HIBERNATED_PASS_TICKS);
             // Spread the events over time, so that PD does not receive thousands of reports at once.
             let turns = (self.config.hibernated_tick_interval() / HIBERNATED_PASS_TICKS).max(1);

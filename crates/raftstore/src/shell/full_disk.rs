@@ -9,6 +9,7 @@ use proto::metapb::Region;
 
 use super::Shared;
 use crate::RaftMessage;
+use crate::pacer::TURNS_MAX;
 use crate::peer::{AdminReply, Event};
 use crate::space::DiskSpace;
 
@@ -38,7 +39,7 @@ impl Shared {
         self.liveness.lock().rejects_transfer(&region, to)
     }
 
-    /// Transfers leaderships away from a full disk. Each `attempt` tries another successor.
+    /// Transfers a limited number of leaderships away from a full disk. Each pass over them tries another successor.
     pub(super) fn yield_leaderships_if_full(&self, attempt: u64) {
         if self.disk_space() != DiskSpace::Full {
             return;
@@ -49,9 +50,11 @@ impl Shared {
             .values()
             .map(|delegate| delegate.region.clone())
             .collect();
-        for region in led {
-            let successors = self.liveness.lock().successors(&region);
-            if let Some(turn) = attempt.checked_rem(successors.len() as u64) {
+        // Each attempt continues after the regions of the previous one, so that regions that cannot move block no others.
+        let first = (attempt as usize).wrapping_mul(TURNS_MAX) % led.len().max(1);
+        for region in led[first..].iter().chain(&led[..first]).take(TURNS_MAX) {
+            let successors = self.liveness.lock().successors(region);
+            if let Some(turn) = (attempt / led.len().div_ceil(TURNS_MAX) as u64).checked_rem(successors.len() as u64) {
                 let (to, reply): (_, AdminReply) = (successors[turn as usize], Box::new(drop));
                 self.send_request(RegionId(region.id), Event::TransferLeader { to, reply });
             }

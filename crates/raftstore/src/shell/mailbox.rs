@@ -237,6 +237,17 @@ impl<M, E> Router<M, E> {
         self.mailboxes.read().len()
     }
 
+    /// Returns the number of regions that get ticks.
+    pub fn count_awake(&self) -> usize {
+        self.awake.read().len()
+    }
+
+    /// Returns true if the region is on this store and gets no ticks.
+    pub fn is_hibernating(&self, region: RegionId) -> bool {
+        let (all, awake) = (self.mailboxes.read(), self.awake.read());
+        all.contains_key(&region) && !awake.contains_key(&region)
+    }
+
     /// Returns the number of hibernated regions.
     pub fn count_hibernating(&self) -> usize {
         let (all, awake) = (self.mailboxes.read(), self.awake.read());

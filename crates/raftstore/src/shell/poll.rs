@@ -99,6 +99,7 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
     }
     if let Some(changed) = fx.region_changed.take() {
         shared.registry.on_region_changed(&changed);
+        shared.notify_of_unreachable_stores(&changed);
     }
     for position in fx.snapshots_unwanted.drain(..) {
         if fx.snapshot_rejected {
@@ -127,12 +128,7 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
         shared.reporter.ask_membership(*question);
     }
     complete_requests(&mut fx);
-    if let Some(hibernates) = fx.hibernates {
-        shared.peers.set_hibernates(region, hibernates);
-        if hibernates {
-            shared.notify_of_unreachable_stores(peer.region());
-        }
-    }
+    shared.record_activity(region, &fx);
     if fx.destroy {
         // The control thread runs for as long as there are senders.
         let peer = peer.peer_id();

@@ -431,6 +431,13 @@ fn idle_regions_hibernate_and_survive_leader_failure() {
     // There are no requests, so the other stores must detect the failure themselves.
     must("another leader", || cluster.leader_of(RegionId(1)));
     cluster.must_put("a", "2");
+    must("hibernation without that store", || {
+        let mut others = cluster
+            .stores()
+            .into_iter()
+            .filter(|store| store.store_id() != leader.store_id());
+        others.all(|store| store.hibernating() == 2).then_some(())
+    });
     *cluster.net.cut.write() = None;
     must("hibernation after the partition", all_hibernated);
     assert_eq!(cluster.must_get("a"), Some("2".to_owned()));

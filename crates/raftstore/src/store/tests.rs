@@ -293,6 +293,16 @@ fn membership_query_reports_removal_or_merge() {
     let mut tombstone_store = disk().start();
     tombstone_store.registry().restore_tombstone(ID, tombstone(10));
     assert_eq!(answer(&mut tombstone_store, 5), None, "the region may exist on other stores");
+    let of_hibernated = RaftMessage {
+        to: Some(peer(10, 1)),
+        hibernate: Some(proto::ferrite_raft::Hibernate::default()),
+        ..query(5)
+    };
+    let decision = tombstone_store.on_message(&of_hibernated, MonoTime(0));
+    assert!(
+        matches!(decision, Ok(Decision::Respond(wake_up)) if !wake_up.is_tombstone && wake_up.hibernate.is_none()),
+        "the sender's leader has left, so the sender must wake"
+    );
     let merged = Tombstone {
         merged_into: RegionId(9),
         merged_version: 7,

@@ -110,6 +110,11 @@ impl Members {
         out.wake.push((now + Duration::from_secs(2), Timer::Fault(Fault::Reconnect)));
     }
 
+    /// Multiplies the latency of all members' disks, until [`Members::heal`].
+    pub fn slow_down_disks(&mut self, slowness: u32) {
+        self.slots.values_mut().for_each(|slot| slot.disk.slowness = slowness);
+    }
+
     /// Crashes the leader, and restarts it after a delay.
     pub fn crash_leader(&mut self, now: MonoTime, out: &mut Out) {
         let Some(id) = self.leader() else { return };

@@ -1,7 +1,9 @@
-//! Ticks a store's peers, and tracks which of them are hibernated.
+//! Ticks a store's peers, and tracks which of them are hibernated or queued.
 
 use base::{MonoTime, RegionId, StoreId};
-use raftstore::peer::Event;
+use proto::metapb::Region;
+use raftstore::pacer::{self, Activity};
+use raftstore::peer::{Effects, Event};
 
 use super::{Out, Store};
 
@@ -17,43 +19,60 @@ impl Store {
             .into_iter()
             .for_each(|message| self.send_raft(message, out));
         let interval = self.config.hibernated_tick_interval();
-        let regions: Vec<_> = self.cells.iter().map(|(&id, cell)| (id, cell.hibernates)).collect();
-        for (region, hibernates) in regions {
-            if !hibernates {
-                self.post(now, region, Event::Tick, out);
-                continue;
+        let regions: Vec<_> = self.cells.iter().map(|(&id, cell)| (id, cell.is_awake)).collect();
+        let is_busy = self.pacer.is_busy(regions.iter().filter(|(_, is_awake)| *is_awake).count());
+        for (region, is_awake) in regions {
+            if is_awake {
+                self.post(now, region, pacer::tick(is_busy), out);
+            }
+            for &store in &liveness_tick.reachable {
+                self.post(now, region, Event::StoreReachable(store), out);
             }
             for &store in &liveness_tick.unreachable {
-                self.counts.add("store_unreachable_while_hibernating");
+                self.counts
+                    .add_many("store_unreachable_while_hibernating", u64::from(!is_awake));
                 self.post(now, region, Event::StoreUnreachable(store), out);
             }
-            if region.0 % interval == self.ticks % interval {
+            if !is_awake && region.0 % interval == self.ticks % interval {
                 self.post(now, region, Event::HibernatedTick, out);
             }
         }
+        // A destroyed peer may have had a turn.
+        self.give_turns(now, out);
     }
 
-    /// Records that a peer hibernated or woke up.
-    pub(super) fn on_hibernates(&mut self, now: MonoTime, region: RegionId, hibernates: bool, out: &mut Out) {
-        let Some(cell) = self.cells.get_mut(&region) else { return };
-        cell.hibernates = hibernates;
-        let of_leader = cell.peer.is_leader();
-        let name = match (hibernates, of_leader) {
-            (true, true) => "hibernates",
-            (true, false) => "follower_hibernates",
-            (false, true) => "hibernation_ended",
-            (false, false) => "follower_woke",
-        };
-        self.counts.add(name);
-        let stores: Vec<_> = cell.peer.region().peers.iter().map(|peer| StoreId(peer.store_id)).collect();
-        let unreachable = |store: &StoreId| self.liveness.is_unreachable(*store);
-        for store in stores
-            .into_iter()
-            .filter(unreachable)
-            .filter(|_| hibernates)
-            .collect::<Vec<_>>()
-        {
-            self.post(now, region, Event::StoreUnreachable(store), out);
+    /// Starts or stops a peer's ticks, and passes on its turn, as the effects of its step require.
+    pub(super) fn record_activity(&mut self, now: MonoTime, region: RegionId, fx: &Effects, out: &mut Out) {
+        if let Some((activity, cell)) = fx.activity.zip(self.cells.get_mut(&region)) {
+            cell.is_awake = activity == Activity::Awake;
+            let mut stores = cell.peer.region().peers.iter().map(|peer| StoreId(peer.store_id));
+            let is_partial = stores.any(|store| self.liveness.is_unreachable(store));
+            self.counts.add(match (activity, cell.peer.is_leader()) {
+                (Activity::Hibernating, true) if is_partial => "hibernates_on_quorum",
+                (Activity::Hibernating, true) => "hibernates",
+                (Activity::Hibernating, false) => "follower_hibernates",
+                (Activity::Queued, true) => "leader_queued",
+                (Activity::Queued, false) => "follower_queued",
+                (Activity::Awake, true) => "hibernation_ended",
+                (Activity::Awake, false) => "follower_woke",
+            });
+        }
+        self.pacer.on_step(region, fx);
+        self.give_turns(now, out);
+    }
+
+    fn give_turns(&mut self, now: MonoTime, out: &mut Out) {
+        while let Some(region) = self.pacer.next_turn() {
+            self.post(now, region, Event::Turn, out);
+        }
+    }
+
+    /// Notifies a new or changed region of the stores that are already unreachable.
+    pub(super) fn notify_of_unreachable_stores(&mut self, now: MonoTime, region: &Region, out: &mut Out) {
+        for store in region.peers.iter().map(|peer| StoreId(peer.store_id)) {
+            if self.liveness.is_unreachable(store) {
+                self.post(now, RegionId(region.id), Event::StoreUnreachable(store), out);
+            }
         }
     }
 }

@@ -1,6 +1,11 @@
 //! Tests of when a peer hibernates and what wakes it.
 
+mod quorum;
+mod turn;
+
 use super::*;
+use crate::pacer::Activity::{Awake, Hibernating, Queued};
+use proto::ferrite_raft::Hibernate;
 use raft::eraftpb::MessageType::MsgRequestPreVote;
 
 fn tick() -> std::time::Duration {
@@ -28,7 +33,7 @@ fn tick_until_hibernation(peer: &mut Peer, mut now: MonoTime, count: u32) -> (Mo
     for _ in 0..count {
         now = now + tick();
         let fx = tick_once(peer, now);
-        if fx.hibernates.is_some() || fx.send.iter().any(|message| message.hibernate.is_some()) {
+        if fx.activity.is_some() || fx.send.iter().any(|message| message.hibernate.is_some()) {
             return (now, Some(fx));
         }
     }
@@ -50,7 +55,11 @@ fn hibernate_message(peer: &Peer, from: u64, index: u64, agreed: bool) -> Event 
         to: of(1),
         term: peer.term(),
         index,
-        hibernate: Some(proto::ferrite_raft::Hibernate { agreed }),
+        hibernate: Some(Hibernate {
+            agreed,
+            supports_partial: agreed,
+            ..Hibernate::default()
+        }),
         ..RaftMessage::default()
     }))
 }
@@ -62,7 +71,7 @@ fn hibernated_follower() -> Peer {
     let _ = settle(&mut peer, START, fx);
     let ask = hibernate_message(&peer, 2, peer.last_index(), false);
     let fx = peer.step(START, [ask]);
-    assert_eq!(fx.hibernates, Some(true));
+    assert_eq!(fx.activity, Some(Hibernating));
     let [answer] = &fx.send[..] else { panic!("{fx:?}") };
     assert_eq!(answer.hibernate.map(|hibernate| hibernate.agreed), Some(true));
     peer
@@ -72,7 +81,7 @@ fn hibernated_follower() -> Peer {
 fn sole_leader_hibernates_and_wakes_on_write() {
     let mut peer = lead_alone();
     let (now, fx) = tick_until_hibernation(&mut peer, START, LONG);
-    assert_eq!(fx.and_then(|fx| fx.hibernates), Some(true));
+    assert_eq!(fx.and_then(|fx| fx.activity), Some(Hibernating));
     assert!(peer.is_hibernating());
     assert!(now.since(START) >= Config::default().hibernate_after.0);
     let effects = peer.step(now, [Event::HibernatedTick]);
@@ -91,7 +100,7 @@ fn sole_leader_hibernates_and_wakes_on_write() {
         reply,
     };
     let fx = peer.step(now, [write]);
-    assert_eq!(fx.hibernates, Some(false));
+    assert_eq!(fx.activity, Some(Awake));
     for (reply, result) in settle(&mut peer, now, fx).write_results {
         reply(result);
     }
@@ -130,9 +139,12 @@ fn membership_query_from_awake_peer_wakes_leader() {
             ..RaftMessage::default()
         }))
     };
-    let hibernated = Some(proto::ferrite_raft::Hibernate { agreed: true });
-    assert_eq!(peer.step(now, [question(hibernated)]).hibernates, None);
-    assert_eq!(peer.step(now, [question(None)]).hibernates, Some(false));
+    let hibernated = Some(Hibernate {
+        agreed: true,
+        ..Hibernate::default()
+    });
+    assert_eq!(peer.step(now, [question(hibernated)]).activity, None);
+    assert_eq!(peer.step(now, [question(None)]).activity, Some(Awake));
 }
 
 #[test]
@@ -198,9 +210,9 @@ fn leader_resumes_unless_all_followers_agree() {
     assert_eq!(asked.len(), 2, "both followers are asked");
     let agree = hibernate_message(&peer, 2, last, true);
     let fx = peer.step(now, [agree, message(MsgHeartbeatResponse, 6)]);
-    assert_eq!(fx.hibernates, None, "one has not answered yet");
+    assert_eq!(fx.activity, None, "one has not answered yet");
     let other = hibernate_message(&peer, 3, last + 1, true);
-    assert_eq!(peer.step(now, [other]).hibernates, None, "that was about another log");
+    assert_eq!(peer.step(now, [other]).activity, None, "that was about another log");
     let agree = hibernate_message(&peer, 3, last, true);
     let mut waited_ticks = 0;
     while !peer
@@ -212,7 +224,7 @@ fn leader_resumes_unless_all_followers_agree() {
         waited_ticks += 1;
         assert!(waited_ticks < 6, "the leader did not resume its heartbeats");
     }
-    assert_eq!(peer.step(now, [agree]).hibernates, None, "too late: followers were woken");
+    assert_eq!(peer.step(now, [agree]).activity, None, "too late: followers were woken");
 }
 
 #[test]
@@ -224,7 +236,7 @@ fn follower_ignores_mismatched_hibernate_request() {
     for (from, index) in [(2, last + 1), (3, last)] {
         let ask = hibernate_message(&peer, from, index, false);
         let fx = peer.step(START, [ask]);
-        assert!(fx.hibernates.is_none() && fx.send.is_empty(), "asked by {from} at {index}");
+        assert!(fx.activity.is_none() && fx.send.is_empty(), "asked by {from} at {index}");
     }
 }
 
@@ -232,9 +244,10 @@ fn follower_ignores_mismatched_hibernate_request() {
 fn hibernated_follower_grants_no_vote_and_waits_full_timeout() {
     let mut peer = hibernated_follower();
     let later = START + tick() * 1000;
-    let fx = peer.step(later, [message(MsgRequestPreVote, 7)]);
-    assert!(fx.send.is_empty() && fx.writes.is_empty(), "{fx:?}");
-    assert_eq!(fx.hibernates, Some(false));
+    let fx = peer.step(later, [from_peer(3, MsgRequestPreVote, 7, |_| {})]);
+    let [query] = &fx.send[..] else { panic!("{fx:?}") };
+    assert!(query.asks_membership && query.hibernate.is_none(), "it only wakes its leader");
+    assert_eq!(fx.activity, Some(Awake));
     for _ in 0..Config::default().election_ticks - 1 {
         let fx = peer.step(later, [Event::Tick]);
         assert!(fx.send.iter().all(|message| message.asks_membership), "{fx:?}");
@@ -254,30 +267,36 @@ fn unreachable_leader_store_counts_as_election_timeout() {
     let election = Config::default().election_ticks;
     let mut peer = hibernated_follower();
     let later = START + tick() * election;
-    let fx = peer.step(later, [Event::StoreUnreachable(StoreId(9))]);
-    assert!(fx.hibernates.is_none(), "the region has no peer there");
-    assert_eq!(
-        peer.step(later, [Event::StoreUnreachable(StoreId(2))]).hibernates,
-        Some(false)
-    );
+    for store in [9, 3] {
+        let fx = peer.step(later, [Event::StoreUnreachable(StoreId(store))]);
+        assert_eq!(fx.activity, None, "the leader is not on store {store}");
+    }
+    let fx = peer.step(later, [Event::StoreUnreachable(StoreId(2))]);
+    assert_eq!(fx.activity, Some(Queued));
+    assert_eq!(peer.step(later, [Event::Turn]).activity, Some(Awake));
     assert!(ticks_to_campaign(&mut peer, later) <= election / 2 + 1);
 
-    let mut early = hibernated_follower();
-    let now = START + tick();
-    let fx = early.step(now, [Event::StoreUnreachable(StoreId(2))]);
-    assert_eq!(fx.hibernates, Some(false));
-    assert!(
-        ticks_to_campaign(&mut early, now) >= election,
-        "the leader may still hold a lease"
-    );
+    for waited in 0..election {
+        let mut early = hibernated_follower();
+        let now = START + tick() * waited;
+        let _woke = early.step(now, [Event::StoreUnreachable(StoreId(2)), Event::Turn]);
+        assert!(
+            waited + ticks_to_campaign(&mut early, now) >= election,
+            "the leader may still hold a lease"
+        );
+    }
+}
 
-    let mut other = hibernated_follower();
-    let fx = other.step(later, [Event::StoreUnreachable(StoreId(3))]);
-    assert_eq!(fx.hibernates, Some(false));
-    assert!(
-        ticks_to_campaign(&mut other, later) >= election,
-        "the leader's store is reachable"
-    );
+#[test]
+fn hibernated_follower_votes_for_its_restarted_leader_once_the_lease_is_over() {
+    let grants = |waited: u32| {
+        let fx = hibernated_follower().step(START + tick() * waited, [message(MsgRequestPreVote, 7)]);
+        fx.send
+            .iter()
+            .any(|sent| sent.kind == MsgRequestPreVoteResponse as u32 && !sent.reject)
+    };
+    let election = Config::default().election_ticks;
+    assert!(!grants(election - 1) && grants(election));
 }
 
 #[test]

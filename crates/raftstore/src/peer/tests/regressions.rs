@@ -181,10 +181,12 @@ fn snapshot_is_released_when_sent_or_expired() {
     let _ = peer.step(START, [Event::SnapshotSent { to: PeerId(2), ok: true }]);
     assert!(peer.snapshots.generated.is_none());
     generate(&mut peer);
-    let elections = |count: u32| (0..count * Config::default().election_ticks).map(|_| Event::Tick);
-    let _ = peer.step(START, elections(2));
+    let wait_elections = |peer: &mut Peer, count: u32| {
+        (0..count * Config::default().election_ticks).for_each(|_| drop(peer.step(START, [Event::Tick])));
+    };
+    wait_elections(&mut peer, 2);
     assert!(peer.snapshots.generated.is_some());
-    let _ = peer.step(START, elections(1));
+    wait_elections(&mut peer, 1);
     assert!(peer.snapshots.generated.is_none());
     assert_eq!(std::sync::Arc::strong_count(&data), 1);
 }
@@ -561,8 +563,8 @@ fn follower_withholds_vote_during_lease_despite_later_term() {
     let rejection = from_peer(3, MsgRequestPreVoteResponse, 7, |message| message.reject = true);
     let request = || from_peer(3, MsgRequestVote, 8, |_| {});
     assert!(!grants(vec![message(MsgHeartbeat, 6), rejection, request()]));
-    let ticks = (0..Config::default().election_ticks).map(|_| Event::Tick);
-    assert!(grants(ticks.chain([request()]).collect()));
+    assert!((0..Config::default().election_ticks).all(|_| !grants(vec![Event::Tick])));
+    assert!(grants(vec![request()]));
 }
 
 /// Without backoff, each vote would arrive after the next campaign has started.

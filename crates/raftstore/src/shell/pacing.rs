@@ -1,0 +1,55 @@
+//! Connects the [`Pacer`] to the mailboxes. Both change under the pacer's lock, so that they always agree.
+
+use base::RegionId;
+
+use super::Shared;
+use crate::metrics;
+use crate::pacer::{self, Activity, Pacer};
+use crate::peer::{Effects, Event};
+
+impl Shared {
+    /// Starts or stops a peer's ticks, and passes on its turn, as the effects of its step require.
+    pub(super) fn record_activity(&self, region: RegionId, fx: &Effects) {
+        if !Pacer::is_affected_by(fx) {
+            return;
+        }
+        let mut pacer = self.pacer.lock();
+        if let Some(activity) = fx.activity {
+            self.peers.set_hibernates(region, activity != Activity::Awake);
+        }
+        pacer.on_step(region, fx);
+        self.give_turns(&mut pacer);
+    }
+
+    /// Passes on the turn of a peer that was removed.
+    pub(super) fn forget_activity(&self, region: RegionId) {
+        let mut pacer = self.pacer.lock();
+        pacer.forget(region);
+        self.give_turns(&mut pacer);
+    }
+
+    fn give_turns(&self, pacer: &mut Pacer) {
+        while let Some(region) = pacer.next_turn() {
+            // If the peer is being removed, `forget_activity` follows.
+            let _gone = self.peers.send(region, Event::Turn);
+        }
+    }
+
+    pub(super) fn tick_awake_peers(&self) {
+        let pacer = self.pacer.lock();
+        let is_busy = pacer.is_busy(self.peers.count_awake());
+        metrics::QUEUED.set(pacer.queued() as i64);
+        drop(pacer);
+        self.peers.broadcast_awake(|| pacer::tick(is_busy));
+    }
+
+    pub(super) fn count_hibernating(&self) -> usize {
+        let pacer = self.pacer.lock();
+        self.peers.count_hibernating().saturating_sub(pacer.queued())
+    }
+
+    pub(super) fn is_hibernating(&self, region: RegionId) -> bool {
+        let pacer = self.pacer.lock();
+        !pacer.contains(region) && self.peers.is_hibernating(region)
+    }
+}
