@@ -13,6 +13,7 @@ pub mod migrate;
 pub mod operators;
 pub mod pd_client;
 pub mod private_dir;
+mod region_tasks;
 pub mod resolved_ts;
 pub mod service;
 pub mod slow_log;

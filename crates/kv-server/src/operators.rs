@@ -4,20 +4,26 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base::{MonoTime, PeerId, RegionId};
+use net::drain::poll_until;
 use pd::Operator;
 use proto::metapb::{Peer, RegionEpoch};
 use raftstore::command::{AdminError, ConfKind, ConfOne};
 use raftstore::peer::{AdminReply, SplitWanted};
 use raftstore::shell::RaftStore;
 use storage::txn::Txn;
-use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tracing::{debug, info};
 
 use crate::pd_client::{PdEvent, PdEventHandler};
+use crate::region_tasks::RegionTasks;
 use crate::split::Splitter;
 
 /// How long a leader transfer or merge waits for the region's in-memory locks to be persisted.
 const PERSIST_LOCKS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of concurrent leader transfers. The next starts when one has ended, so their rate follows the stores' speed.
+pub(crate) const CONCURRENT_TRANSFERS_MAX: usize = 64;
+/// PD abandons a leader transfer after this time, so one that has been queued for longer is dropped.
+const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Handles to a running store.
 #[derive(Clone)]
@@ -36,11 +42,25 @@ impl RunningStore {
             self.txn.persist_locks(&led, MonoTime::now() + PERSIST_LOCKS_TIMEOUT).await;
         }
     }
+
+    /// Transfers a region's leadership, and returns whether this store has given it up.
+    pub(crate) async fn transfer_leader(&self, region: RegionId, to: PeerId) -> bool {
+        self.persist_locks(region).await;
+        let (sender, receiver) = oneshot::channel();
+        let reply = move |outcome: Result<(), AdminError>| {
+            // The receiver is gone if a drain has timed out.
+            let _late = sender.send(outcome.is_ok());
+            log_failure(region)(outcome);
+        };
+        self.raft.transfer_leader(region, to, Box::new(reply));
+        // The transfer is rejected if the peer is unreachable or lags far behind.
+        receiver.await.unwrap_or(false) && poll_until(|| self.raft.led(region).is_none()).await
+    }
 }
 
 /// Returns the callback that handles PD's notifications. It ignores them until the store has started. Requires a Tokio runtime.
 pub fn on_pd_event(started: RunningStoreCell, splitter: Arc<OnceLock<Splitter>>) -> PdEventHandler {
-    let runtime = Handle::current();
+    let tasks = RegionTasks::new(CONCURRENT_TRANSFERS_MAX);
     Arc::new(move |pd_events| {
         let (Some(running), Some(splitter)) = (started.get(), splitter.get()) else {
             return;
@@ -53,7 +73,7 @@ pub fn on_pd_event(started: RunningStoreCell, splitter: Arc<OnceLock<Splitter>>)
                 epoch,
                 leader: _,
                 operator,
-            } => execute(running, splitter, &runtime, region, epoch, operator),
+            } => execute(running, splitter, &tasks, region, epoch, operator),
         }
     })
 }
@@ -61,7 +81,7 @@ pub fn on_pd_event(started: RunningStoreCell, splitter: Arc<OnceLock<Splitter>>)
 fn execute(
     running: &RunningStore,
     splitter: &Splitter,
-    runtime: &Handle,
+    tasks: &RegionTasks,
     region: RegionId,
     epoch: RegionEpoch,
     operator: Operator,
@@ -94,23 +114,26 @@ fn execute(
             }
         }
         Operator::Merge(target) => {
-            info!(region_id = region.0, target = target.id, "PD requested a merge");
             let running = running.clone();
-            runtime.spawn(async move {
+            tasks.submit(region, async move {
+                info!(region_id = region.0, target = target.id, "PD requested a merge");
                 running.persist_locks(region).await;
                 running.raft.merge(region, epoch, target, log_failure(region));
             });
         }
         Operator::TransferLeader(peer) => {
-            info!(
-                region_id = region.0,
-                store_id = peer.store_id,
-                "PD requested a leader transfer"
-            );
-            let running = running.clone();
-            runtime.spawn(async move {
-                running.persist_locks(region).await;
-                running.raft.transfer_leader(region, PeerId(peer.id), log_failure(region));
+            let (running, expiry) = (running.clone(), MonoTime::now() + TRANSFER_WAIT_MAX);
+            tasks.submit(region, async move {
+                if MonoTime::now() >= expiry {
+                    // PD responds with the operator that it requires now.
+                    return running.raft.report(region);
+                }
+                info!(
+                    region_id = region.0,
+                    store_id = peer.store_id,
+                    "PD requested a leader transfer"
+                );
+                running.transfer_leader(region, PeerId(peer.id)).await;
             });
         }
     }

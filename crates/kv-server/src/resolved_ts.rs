@@ -8,6 +8,8 @@
 //! 3. A region is idle if one replica leads and all have applied the same index. No newer leader can have acknowledged a
 //!    prewrite, because it would have applied more, and later prewrites commit above the timestamp. The local locks therefore
 //!    decide.
+//!    While a store is down, it is enough that one replica leads and a majority of the voters hibernate at that index. No later
+//!    entry can have committed, and a later leader commits above a timestamp that it gets from PD after its first entry.
 //! 4. Any other region is awake anyway, and its leader computes the resolved timestamp as for a stale read.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +27,7 @@ use prost::Message;
 use proto::ferrite_raft::RegionState;
 use proto::ferrite_raft::region_state::State;
 use proto::ferrite_read::{ProgressRequest, ReplicaProgress, SafeTsRequest};
-use proto::metapb::Region;
+use proto::metapb::{PeerRole, Region};
 use raftstore::shell::RaftStore;
 use storage::call::Call;
 use storage::txn::Txn;
@@ -121,6 +123,12 @@ impl StoreResolvedTs {
         let read = move || {
             // Read leadership first, so that the snapshot includes the first entry of the leader's term.
             let led: BTreeSet<u64> = raft.led_regions().iter().map(|region| region.id).collect();
+            // Likewise, the snapshot must include all that a peer had applied while it hibernated.
+            let hibernating: BTreeSet<u64> = regions
+                .iter()
+                .copied()
+                .filter(|id| raft.is_hibernating(RegionId(*id)))
+                .collect();
             let snapshot = raft.engine().snapshot();
             let progress = |id| {
                 let region = Arc::new(Region { id, ..Region::default() });
@@ -128,6 +136,7 @@ impl StoreResolvedTs {
                     region_id: id,
                     applied: RegionView::new(snapshot.clone(), region, 0).applied().ok()?,
                     is_leader: led.contains(&id),
+                    is_hibernating: hibernating.contains(&id),
                 })
             };
             regions.into_iter().filter_map(progress).collect()
@@ -260,8 +269,13 @@ fn activity(region: &Region, applied: u64, reports: &Reports) -> Activity {
             .filter(|report| report.is_leader)
             .map(|report| (report.applied, StoreId(store)))
     };
+    let voters = || region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
+    let hibernates = |store| report(store).is_some_and(|report| report.is_hibernating && report.applied == applied);
+    let has_hibernated_quorum = !raftstore::region::is_joint(region)
+        && 2 * voters().filter(|voter| hibernates(voter.store_id)).count() > voters().count();
     match stores().filter_map(claim).max() {
         None => Activity::NoLeader,
+        Some((index, _)) if index == applied && has_hibernated_quorum => Activity::Idle,
         Some(_) if stores().all(|store| report(store).is_some_and(|report| report.applied == applied)) => Activity::Idle,
         Some((_, leader)) => Activity::Active { leader },
     }
@@ -274,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_region_is_idle_only_if_all_replicas_agree_and_one_leads() {
+    fn a_region_is_idle_only_if_one_replica_leads_and_all_agree_or_a_majority_hibernates() {
         let peers = (1..=3)
             .map(|store_id| Peer {
                 store_id,
@@ -286,7 +300,7 @@ mod tests {
             peers,
             ..Region::default()
         };
-        let of = |replicas: &[(u64, bool)]| {
+        let with_hibernated = |hibernated: u64, replicas: &[(u64, bool)]| {
             let report = |(store, &(applied, is_leader))| {
                 (
                     (9, store),
@@ -294,16 +308,22 @@ mod tests {
                         region_id: 9,
                         applied,
                         is_leader,
+                        is_hibernating: store <= hibernated,
                     },
                 )
             };
             activity(&region, 5, &(1..).zip(replicas).map(report).collect())
         };
+        let of = |replicas: &[(u64, bool)]| with_hibernated(0, replicas);
         let active = Activity::Active { leader: StoreId(2) };
         assert_eq!(of(&[(5, false), (5, true), (5, false)]), Activity::Idle);
         assert_eq!(of(&[(5, false), (5, false), (5, false)]), Activity::NoLeader);
         assert_eq!(of(&[(5, false), (5, true)]), active);
         assert_eq!(of(&[(5, false), (6, true), (5, true)]), active);
         assert_eq!(of(&[(6, false), (6, true), (6, false)]), active);
+        assert_eq!(with_hibernated(2, &[(5, false), (5, true)]), Activity::Idle);
+        assert_eq!(with_hibernated(1, &[(5, false), (5, true)]), active);
+        assert_eq!(with_hibernated(2, &[(6, false), (6, true)]), active);
+        assert_eq!(with_hibernated(2, &[(5, false), (5, false)]), Activity::NoLeader);
     }
 }

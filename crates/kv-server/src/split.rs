@@ -11,21 +11,27 @@ use proto::metapb::Region;
 use raftstore::command::AdminError;
 use raftstore::peer::SplitWanted;
 use raftstore::split;
-use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
 use crate::operators::RunningStoreCell;
 use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
+use crate::region_tasks::RegionTasks;
 use crate::service::Splits;
+
+/// The regions that split at once. Each may create dozens of regions, which all hold an election.
+const CONCURRENT_SPLITS_MAX: usize = 16;
+/// The regions that are scanned for their middle at once.
+const CONCURRENT_SCANS_MAX: usize = 2;
 
 /// Splits regions that a store leads. Cheap to clone.
 #[derive(Clone)]
 pub struct Splitter {
     link: Arc<dyn PdLink>,
     started: RunningStoreCell,
-    runtime: Handle,
+    splits: RegionTasks,
+    scans: RegionTasks,
 }
 
 /// Why a split failed.
@@ -43,16 +49,20 @@ impl Splitter {
         Splitter {
             link,
             started,
-            runtime: Handle::current(),
+            splits: RegionTasks::new(CONCURRENT_SPLITS_MAX),
+            scans: RegionTasks::new(CONCURRENT_SCANS_MAX),
         }
     }
 
-    /// Starts a split in the background. A failure is only logged, because the requester retries.
+    /// Queues a split. A failure is only logged, because the requester retries.
     pub fn begin(&self, wanted: SplitWanted, why: &'static str) {
         let splitter = self.clone();
-        self.runtime.spawn(async move {
-            let SplitWanted { region, keys } = wanted;
-            let id = region.id;
+        let SplitWanted { region, keys } = wanted;
+        let id = region.id;
+        self.splits.submit(RegionId(id), async move {
+            if !splitter.still_leads(&region) {
+                return;
+            }
             match splitter.split(region, keys, deadline()).await {
                 Ok(regions) => info!(region_id = id, parts = regions.len(), why, "region split"),
                 Err(error) => debug!(region_id = id, error = %base::log::chain(&error), why, "failed to split region"),
@@ -63,12 +73,24 @@ impl Splitter {
     /// Finds the middle of a region and splits it there, in the background.
     pub fn begin_halving(&self, engine: Arc<dyn engine::Engine>, region: Region) {
         let splitter = self.clone();
-        self.runtime
-            .spawn_blocking(move || match raftstore::size::middle(&*engine, &region) {
+        self.scans.submit(RegionId(region.id), async move {
+            if !splitter.still_leads(&region) {
+                return;
+            }
+            let halve = move || match raftstore::size::middle(&*engine, &region) {
                 Ok(Some(key)) => splitter.begin(SplitWanted { region, keys: vec![key] }, "placement driver"),
                 Ok(None) => info!(region_id = region.id, "region has too few keys to be split in half"),
                 Err(error) => warn!(region_id = region.id, %error, "failed to find the middle of a region"),
-            });
+            };
+            // This fails only while the runtime shuts down.
+            drop(tokio::task::spawn_blocking(halve).await);
+        });
+    }
+
+    /// Returns false if a split of `region` would be rejected, usually because an earlier request for it has succeeded.
+    fn still_leads(&self, region: &Region) -> bool {
+        let led = self.started.get().and_then(|running| running.raft.led(RegionId(region.id)));
+        led.is_some_and(|led| led.region_epoch == region.region_epoch)
     }
 
     /// Splits a region and returns all resulting regions in key order. Keys that are already boundaries are ignored.

@@ -5,17 +5,20 @@ use std::sync::Arc;
 
 use base::{RegionId, StoreId};
 use raftstore::{RaftMessage, Transport, store};
-use tokio::runtime::Handle;
 use tracing::debug;
 
 use crate::pd_client::deadline;
 use crate::pd_client::{Error, PdLink};
+use crate::region_tasks::RegionTasks;
+
+/// The regions that are looked up in PD at once.
+const CONCURRENT_LOOKUPS_MAX: usize = 16;
 
 /// Sends membership queries for the peers of one store.
 pub struct StalePeers {
     link: Arc<dyn PdLink>,
     transport: Arc<dyn Transport>,
-    runtime: Handle,
+    lookups: RegionTasks,
 }
 
 impl StalePeers {
@@ -24,7 +27,7 @@ impl StalePeers {
         StalePeers {
             link,
             transport,
-            runtime: Handle::current(),
+            lookups: RegionTasks::new(CONCURRENT_LOOKUPS_MAX),
         }
     }
 
@@ -32,7 +35,7 @@ impl StalePeers {
     /// later.
     pub fn ask(&self, query: RaftMessage) {
         let (link, transport) = (self.link.clone(), self.transport.clone());
-        self.runtime.spawn(async move {
+        self.lookups.submit(RegionId(query.region_id), async move {
             match membership_queries(&*link, &query).await {
                 Ok(membership_queries) => transport.send(membership_queries),
                 Err(error) => {

@@ -1,6 +1,7 @@
 //! The gRPC client of PD. It finds the leader, sends requests to it and keeps a region heartbeat stream open.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ pub struct Remote {
     /// The configured URLs. They are never dropped, because they may be DNS names that stay valid when all members are replaced.
     configured: Vec<String>,
     leader: Mutex<Leader>,
+    /// Held during a search for the leader, so that the requests that failed together share one new connection.
+    search: tokio::sync::Mutex<()>,
     heartbeats: Arc<Heartbeats>,
     sender: Mutex<Option<JoinHandle<()>>>,
 }
@@ -56,6 +59,16 @@ struct Leader {
 struct Heartbeats {
     waiting: Mutex<BTreeMap<RegionId, RegionInfo>>,
     filled: Notify,
+}
+
+impl Heartbeats {
+    /// Removes the heartbeat that follows the region `last`, wrapping around. Regions that report often then starve no others.
+    fn pop_after(&self, last: RegionId) -> Option<RegionInfo> {
+        let mut waiting = self.waiting.lock();
+        let next = waiting.range((Bound::Excluded(last), Bound::Unbounded)).next();
+        let id = *next.or_else(|| waiting.first_key_value())?.0;
+        waiting.remove(&id)
+    }
 }
 
 impl Remote {
@@ -83,6 +96,7 @@ impl Remote {
             dialer: dialer.clone(),
             configured: endpoints,
             leader,
+            search: tokio::sync::Mutex::default(),
             heartbeats,
             sender: Mutex::default(),
         });
@@ -137,6 +151,10 @@ impl Remote {
 
     /// Returns the cached client of the leader, or finds the leader.
     async fn client(&self) -> Result<PdClient<Channel>, Failure> {
+        if let Some(client) = self.leader.lock().client.clone() {
+            return Ok(client);
+        }
+        let _searching = self.search.lock().await;
         let mut endpoints = {
             let leader = self.leader.lock();
             match &leader.client {
@@ -466,12 +484,11 @@ async fn run_stream(
     // A new PD leader may know nothing about the regions.
     on_pd_event(PdEvent::ReportAllRegions);
     let send = async {
+        let mut last = RegionId::default();
         loop {
             heartbeats.filled.notified().await;
-            loop {
-                let Some((_, info)) = heartbeats.waiting.lock().pop_first() else {
-                    break;
-                };
+            while let Some(info) = heartbeats.pop_after(last) {
+                last = info.id();
                 let request = RegionHeartbeatRequest {
                     header: Some(header.clone()),
                     ..heartbeat_to_wire(info)
@@ -547,6 +564,24 @@ mod tests {
             status = run_stream(client, RequestHeader::default(), &heartbeats, &on_pd_event) => panic!("{status}"),
             receipt = tokio::time::timeout(Duration::from_secs(20), receipts.recv()) => assert_eq!(receipt, Ok(Some(true))),
         }
+    }
+
+    #[test]
+    fn frequent_heartbeats_do_not_starve_other_regions() {
+        let heartbeats = Heartbeats::default();
+        let report = |id| {
+            let mut info = RegionInfo::default();
+            info.region.id = id;
+            heartbeats.waiting.lock().insert(RegionId(id), info);
+        };
+        (1..=3).for_each(report);
+        let mut last = RegionId::default();
+        let sent = [(); 4].map(|()| {
+            last = heartbeats.pop_after(last).expect("one is waiting").id();
+            report(1);
+            last.0
+        });
+        assert_eq!(sent, [1, 2, 3, 1]);
     }
 
     /// A store must also learn of membership changes that happen without a leader change.

@@ -70,6 +70,14 @@ impl Queue {
     pub fn push(&self, message: RaftMessage) {
         let bytes = bytes_of(&message);
         let mut waiting = self.waiting.lock();
+        // A store heartbeat is never delayed or dropped behind other messages. The receiver would take this store for unreachable,
+        // and add elections to its load.
+        if message.is_beat {
+            if waiting.messages.pop_front_if(|first| first.is_beat).is_none() {
+                metrics::QUEUED.inc();
+            }
+            return waiting.messages.push_front(message);
+        }
         // An empty queue accepts even a message that exceeds the byte limit.
         let full = waiting.messages.len() >= self.messages_max || (waiting.bytes > 0 && waiting.bytes + bytes > QUEUE_BYTES_MAX);
         if full {
@@ -272,5 +280,24 @@ async fn connection(network: &Network, store: StoreId, queue: &Queue) -> Result<
             Some(Ok(text)) => rejected(text),
             _ => Err(error.to_string()),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn latest_store_heartbeat_overtakes_a_full_queue() {
+        let queue = Queue::new(2);
+        for (index, is_beat) in (1..).zip([false, false, false, true, true]) {
+            queue.push(RaftMessage {
+                index,
+                is_beat,
+                ..RaftMessage::default()
+            });
+        }
+        let sent: Vec<u64> = queue.take().iter().map(|message| message.index).collect();
+        assert_eq!(sent, [5, 1, 2]);
     }
 }
