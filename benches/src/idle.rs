@@ -1,4 +1,6 @@
-//! The cost of thousands of idle regions, and the time to serve again after a restart.
+//! The cost of thousands of idle regions, and the time to serve again after a restart. [`cluster`] measures three stores.
+
+mod cluster;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -24,7 +26,13 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Numbers of regions.
+    /// Measure only the single store, or only the cluster of three.
+    #[arg(long, value_enum)]
+    only: Option<Part>,
+    /// Number of regions in the cluster.
+    #[arg(long, default_value_t = 30_000)]
+    cluster_regions: usize,
+    /// Numbers of regions on the single store.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 100, 1_000, 10_000, 30_000])]
     regions: Vec<usize>,
     /// Seconds for which CPU time is measured after all regions have hibernated.
@@ -36,6 +44,12 @@ pub struct Args {
     /// The binary to measure.
     #[arg(long, env = "FERRITE_BIN", default_value = "target/release/ferrite")]
     ferrite: PathBuf,
+}
+
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+enum Part {
+    Single,
+    Cluster,
 }
 
 /// The results for one number of regions.
@@ -52,16 +66,29 @@ struct Cost {
 /// Runs the benchmark, and returns whether every goal was met.
 pub fn run(args: &Args) -> Result<bool> {
     ensure!(
-        !args.regions.is_empty() && args.seconds > 0,
-        "--regions and --seconds must be at least 1"
+        !args.regions.is_empty() && args.cluster_regions > 0 && args.seconds > 0,
+        "--regions, --cluster-regions and --seconds must be at least 1"
     );
     println!("{}", Origin::of(&args.dir).line());
     std::fs::create_dir_all(&args.dir)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let mut goals = Vec::new();
+    if args.only != Some(Part::Cluster) {
+        goals.extend(runtime.block_on(measure_single(args))?);
+    }
+    if args.only != Some(Part::Single) {
+        let dir = tempfile::tempdir_in(&args.dir)?;
+        goals.extend(runtime.block_on(cluster::measure(args, dir.path()))?);
+    }
+    goals.iter().for_each(|goal| println!("{}", goal.line()));
+    Ok(goals.iter().all(Goal::is_met))
+}
+
+async fn measure_single(args: &Args) -> Result<Vec<Goal>> {
     let mut costs: Vec<Cost> = Vec::new();
     for &regions in &args.regions {
         let dir = tempfile::tempdir_in(&args.dir)?;
-        let cost = runtime.block_on(measure(args, dir.path(), regions))?;
+        let cost = measure(args, dir.path(), regions).await?;
         let each = costs.first().map_or(0.0, |base| kib_each(base, &cost));
         println!(
             "{:>6} regions: first response after {:.0} ms, all hibernated {:.0} s later, {:.2}% of a core, {:.1} MiB in memory ({each:.1} KiB per additional region), responds {:.0} ms after a restart",
@@ -76,15 +103,13 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     let Some((base, at_goal_size)) = costs.first().zip(costs.iter().find(|cost| cost.regions == GOAL_REGIONS)) else {
         println!("no goal: --regions does not include {GOAL_REGIONS}");
-        return Ok(true);
+        return Ok(Vec::new());
     };
-    let goals = [
+    Ok(vec![
         Goal::at_most("idle_cpu_percent_10000", at_goal_size.cpu_percent, CPU_MAX),
         Goal::at_most("idle_kib_per_region_10000", kib_each(base, at_goal_size), REGION_KIB_MAX),
         Goal::at_most("restart_ms_10000", at_goal_size.restart_ms, RESTART_MS_MAX),
-    ];
-    goals.iter().for_each(|goal| println!("{}", goal.line()));
-    Ok(goals.iter().all(Goal::is_met))
+    ])
 }
 
 fn kib_each(base: &Cost, cost: &Cost) -> f64 {
@@ -108,8 +133,8 @@ async fn measure(args: &Args, dir: &Path, regions: usize) -> Result<Cost> {
     wait_for("all regions to hibernate", TIMEOUT, async || {
         server.process.check_alive()?;
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let (all, hibernating) = counts(&server.status)?;
-        ensure!(all == regions as u64 && hibernating == all, "{hibernating} of {all} do");
+        let Counts { peers, hibernating, .. } = counts(&server.status)?;
+        ensure!(peers == regions && hibernating == peers, "{hibernating} of {peers} do");
         Ok(())
     })
     .await?;
@@ -182,8 +207,14 @@ async fn wait_until_serving(server: &mut Started, regions: usize, write: bool) -
     .await
 }
 
-/// Returns the number of regions on the store, and of those that hibernate.
-fn counts(status: &str) -> Result<(u64, u64)> {
+/// The regions of one store.
+struct Counts {
+    peers: usize,
+    leaders: usize,
+    hibernating: usize,
+}
+
+fn counts(status: &str) -> Result<Counts> {
     let mut stream = TcpStream::connect(status)?;
     stream.write_all(b"GET /status HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
     let mut answer = String::new();
@@ -191,5 +222,9 @@ fn counts(status: &str) -> Result<(u64, u64)> {
     let (_, body) = answer.split_once("\r\n\r\n").context("an HTTP answer")?;
     let report: serde_json::Value = serde_json::from_str(body)?;
     let count = |name: &str| report["stores"][0][name].as_u64().with_context(|| format!("its {name}"));
-    Ok((count("regions")?, count("hibernating")?))
+    Ok(Counts {
+        peers: count("regions")? as usize,
+        leaders: count("leaders")? as usize,
+        hibernating: count("hibernating")? as usize,
+    })
 }

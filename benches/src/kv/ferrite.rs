@@ -11,7 +11,7 @@ use bytes::Bytes;
 use proto::kvrpcpb::Context;
 use proto::metapb;
 use proto::pdpb::pd_client::PdClient;
-use proto::pdpb::{GetMembersRequest, GetRegionRequest, GetRegionResponse, GetStoreRequest, RequestHeader};
+use proto::pdpb::{GetMembersRequest, GetRegionRequest, GetRegionResponse, GetStoreRequest, RequestHeader, SplitRegionsRequest};
 
 use super::caller::connect;
 use super::process::{Server, free_ports, wait_for};
@@ -21,7 +21,7 @@ pub const STORES: usize = 3;
 pub struct Store {
     pub server: Server,
     pub address: String,
-    status: String,
+    pub status: String,
     name: String,
 }
 
@@ -113,6 +113,19 @@ impl Cluster {
         let (name, status) = (store.name.clone(), store.status.clone());
         let server = self.start_store(&name, address, &status)?;
         self.store_at(address)?.server = server;
+        Ok(())
+    }
+
+    /// Asks PD to split regions at `keys`, and fails unless that is done within its few seconds.
+    pub async fn split_at(&self, keys: &[Bytes]) -> Result<()> {
+        let (mut client, header) = pd(&self.pd_address).await?;
+        let request = SplitRegionsRequest {
+            header: Some(header),
+            split_keys: keys.to_vec(),
+            ..SplitRegionsRequest::default()
+        };
+        let done = client.split_regions(request).await?.into_inner().finished_percentage;
+        ensure!(done == 100, "{done}% of the splits are done");
         Ok(())
     }
 

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use base::MonoTime;
+use rustix::process::{Pid, Signal};
 
 /// A child process with its output in a log file. Killed when dropped.
 pub struct Server {
@@ -56,6 +57,15 @@ impl Server {
         // Fails only if the process is gone already.
         let _ = self.child.kill();
         let _ = self.child.wait();
+    }
+
+    /// Shuts the process down with SIGTERM, and waits for it to exit.
+    pub async fn terminate(&mut self, timeout: Duration) -> Result<()> {
+        rustix::process::kill_process(Pid::from_child(&self.child), Signal::TERM)?;
+        let exit = async || self.child.try_wait()?.context("it is still running");
+        let status = wait_for("a graceful shutdown", timeout, exit).await?;
+        ensure!(status.success(), "{} exited ({status})", self.name);
+        Ok(())
     }
 
     /// Returns the user and system CPU time of all threads.
