@@ -20,7 +20,8 @@ use crate::split::Splitter;
 
 /// How long a leader transfer or merge waits for the region's in-memory locks to be persisted.
 const PERSIST_LOCKS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of concurrent leader transfers. The next starts when one has ended, so their rate follows the stores' speed.
+/// The maximum number of concurrent leader transfers. The next starts when one has ended, so their rate follows the stores'
+/// speed.
 pub(crate) const CONCURRENT_TRANSFERS_MAX: usize = 64;
 /// PD abandons a leader transfer after this time, so one that has been queued for longer is dropped.
 const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(10);

@@ -35,8 +35,8 @@ section! { "raft",
         /// How often a leader reports an unchanged region to PD. Fixed at start.
         pub region_heartbeat: Span = Span::secs(60),
         /// Idle time after which a region hibernates: it stops ticking and sending messages until the next request. It is
-        /// shorter while over a thousand regions are awake. "0ms" disables hibernation, and with it the pacing of elections. Fixed
-        /// at start.
+        /// shorter while over a thousand regions are awake. "0ms" disables hibernation, and with it the pacing of elections.
+        /// Fixed at start.
         pub hibernate_after: Span = Span::secs(10),
         /// Target size of the regions that a split creates, in uncompressed bytes of keys and values. From "64KiB" to "10GiB".
         /// Fixed at start.

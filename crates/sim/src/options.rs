@@ -266,7 +266,7 @@ pub struct Options {
     pub apply_mean: Duration,
     /// Raft events of a store are handled in batches of this many.
     pub batch_max: usize,
-    /// The CPU time that a store needs for one Raft event.
+    /// The CPU time that a store needs for one Raft step, event or message.
     pub event_cost: Duration,
     pub txn: TxnOptions,
 

@@ -70,8 +70,8 @@ impl Queue {
     pub fn push(&self, message: RaftMessage) {
         let bytes = bytes_of(&message);
         let mut waiting = self.waiting.lock();
-        // A store heartbeat is never delayed or dropped behind other messages. The receiver would take this store for unreachable,
-        // and add elections to its load.
+        // A store heartbeat is never delayed or dropped behind other messages. The receiver would take this store for
+        // unreachable, and add elections to its load.
         if message.is_beat {
             if waiting.messages.pop_front_if(|first| first.is_beat).is_none() {
                 metrics::QUEUED.inc();

@@ -7,16 +7,17 @@
 //!
 //! # Rule
 //!
-//! A follower is *absent* if its store is unreachable ([`crate::liveness`]) and it sends no messages. A leader that is idle, whose
-//! other followers have its whole log, and that forms a quorum with them, stops ticking and asks them to hibernate. A follower
-//! that has applied that log hibernates immediately and agrees. The leader hibernates when all that it asked have agreed.
-//! Otherwise it resumes after a third of an election timeout, and waits twice as long before it asks again.
+//! A follower is *absent* if its store is unreachable ([`crate::liveness`]) and it sends no messages. A leader that is idle,
+//! whose other followers have its whole log, and that forms a quorum with them, stops ticking and asks them to hibernate. A
+//! follower that has applied that log hibernates immediately and agrees. The leader hibernates when all that it asked have
+//! agreed. Otherwise it resumes after a third of an election timeout, and waits twice as long before it asks again.
 //!
 //! The idle time is `raft.hibernate-after`. It is a few ticks if the store is busy, or if the peer has had no request since it
 //! woke.
 //!
-//! A request or a Raft message wakes a peer. A leader that wakes sends heartbeats, which wake the followers. A follower that wakes
-//! and finds no leader campaigns, which wakes the leader. A learner cannot campaign, so it sends a membership query instead.
+//! A request or a Raft message wakes a peer. A leader that wakes sends heartbeats, which wake the followers. A follower that
+//! wakes and finds no leader campaigns, which wakes the leader. A learner cannot campaign, so it sends a membership query
+//! instead.
 //!
 //! A change of a store concerns many regions at once, so these peers queue for a turn ([`crate::pacer`]) before they wake:
 //!
@@ -33,15 +34,15 @@
 //! - The lease expires by the clock, whether or not the leader hibernates.
 //! - A hibernated follower stops its election timer and still knows its leader, so it grants no vote. After waking, it waits a
 //!   full election timeout.
-//! - A follower that has reason to think that its leader is gone counts the time since its timer stopped towards that timeout. Any
-//!   heartbeat or append would have woken it, so it has supported no lease in that time.
+//! - A follower that has reason to think that its leader is gone counts the time since its timer stopped towards that timeout.
+//!   Any heartbeat or append would have woken it, so it has supported no lease in that time.
 //! - An absent follower is an ordinary Raft peer that gets no messages.
 //!
 //! # Why no replica is left behind
 //!
 //! - Every follower of a hibernated leader has agreed or is absent. The leader wakes when an absent follower's store returns.
-//! - A store that does not have the region yet may send no store heartbeats. The leader therefore sends each absent follower a Raft
-//!   heartbeat once per `raft.region-heartbeat`, and wakes if it responds.
+//! - A store that does not have the region yet may send no store heartbeats. The leader therefore sends each absent follower a
+//!   Raft heartbeat once per `raft.region-heartbeat`, and wakes if it responds.
 //! - The leader continues to report absent followers to PD as pending or down. PD's operators wake it like any request.
 //! - Hibernation does not compact the log while a follower is absent, so it costs that follower no snapshot.
 //! - Merges and membership changes keep a region awake until they are complete.

@@ -32,8 +32,8 @@ impl Remotes {
         }
     }
 
-    /// Records that the store of `peer` sent its last heartbeat at about `last_alive`. `is_watched`: the peer would have responded
-    /// to Raft heartbeats for as long as it was alive.
+    /// Records that the store of `peer` sent its last heartbeat at about `last_alive`. `is_watched`: the peer would have
+    /// responded to Raft heartbeats for as long as it was alive.
     pub fn on_unreachable(&mut self, peer: &metapb::Peer, last_alive: MonoTime, is_watched: bool) {
         let is_new = self.unreachable.insert(StoreId(peer.store_id));
         let contact = self.last_contact.entry(peer.id).or_insert(last_alive);

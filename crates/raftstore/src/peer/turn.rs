@@ -12,7 +12,8 @@ use raft::{INVALID_ID, StateRole};
 use super::{Effects, Lifecycle, Peer};
 use crate::RaftMessage;
 
-/// The length of a turn in election timeouts. It allows a peer that has just started to campaign, and a leader to check its quorum.
+/// The length of a turn in election timeouts. It allows a peer that has just started to campaign, and a leader to check its
+/// quorum.
 const TURN_ELECTIONS: u32 = 2;
 
 #[derive(Default)]

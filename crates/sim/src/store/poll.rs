@@ -16,37 +16,44 @@ impl Store {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         cell.mailbox.push_back(event);
         if !std::mem::replace(&mut self.poll_due, true) {
-            let delay = self.rng.span(Duration::ZERO, POLL_DELAY_MAX);
-            out.wake.push((now.max(self.thread_free_at) + delay, Timer::Poll));
+            out.wake
+                .push((now + self.rng.span(Duration::ZERO, POLL_DELAY_MAX), Timer::Poll));
         }
     }
 
-    /// Sets the CPU time that the Raft thread needs for one event.
+    /// Sets the CPU time that the Raft thread needs for a step, for an event other than a tick, and for sending a message.
     pub fn set_event_cost(&mut self, cost: Duration) {
         self.options.event_cost = cost;
     }
 
     /// Handles one batch of events from each mailbox.
     pub(super) fn poll(&mut self, now: MonoTime, out: &mut Out) {
+        if now < self.thread_free_at {
+            return out.wake.push((self.thread_free_at, Timer::Poll));
+        }
         self.poll_due = false;
-        let batch_max = self.options.batch_max;
         let waiting = self.cells.iter().filter(|(_, cell)| !cell.mailbox.is_empty());
-        let due: Vec<_> = waiting.map(|(&region, cell)| (region, cell.mailbox.len())).collect();
-        let events: usize = due.iter().map(|(_, events)| batch_max.min(*events)).sum();
-        self.thread_free_at = now + self.options.event_cost * events as u32;
-        for (region, _) in due {
+        let due: Vec<_> = waiting.map(|(&region, _)| region).collect();
+        let mut work = 0;
+        for region in due {
             let Some(cell) = self.cells.get_mut(&region) else { continue };
-            let batch = cell.mailbox.len().min(batch_max);
+            let batch = cell.mailbox.len().min(self.options.batch_max);
             let events: Vec<_> = cell.mailbox.drain(..batch).collect();
+            work += 1 + events
+                .iter()
+                .filter(|event| !matches!(event, Event::Tick | Event::BusyTick))
+                .count();
             let fx = cell.peer.step(now, events);
+            work += fx.send.len();
             if cell.peer.is_leader() && std::mem::replace(&mut cell.led_term, cell.peer.term()) != cell.peer.term() {
                 self.note_leader(region);
             }
             self.apply_effects(now, region, fx, out);
         }
+        self.thread_free_at = now + self.options.event_cost * work as u32;
         let left = self.cells.values().any(|cell| !cell.mailbox.is_empty());
         if left && !std::mem::replace(&mut self.poll_due, true) {
-            out.wake.push((self.thread_free_at + POLL_DELAY_MAX, Timer::Poll));
+            out.wake.push((now + POLL_DELAY_MAX, Timer::Poll));
         }
     }
 }

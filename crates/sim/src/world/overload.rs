@@ -13,8 +13,8 @@ use super::{Failure, World};
 use crate::workload::LETTERS;
 
 const REGIONS: usize = 120;
-/// An awake peer has about 17 events a second.
-const EVENT_COST: Duration = Duration::from_millis(1);
+/// An awake peer costs about 30 times this per second.
+const EVENT_COST: Duration = Duration::from_micros(600);
 /// A sync of PD's log then takes about 50 ms.
 const PD_DISK_SLOWNESS: u32 = 50;
 /// The time limit for a small split after a bulk split.
