@@ -80,8 +80,9 @@ impl Blob {
             file: None,
             table: OnceLock::new(),
         };
-        if let Source::Leased(id) = blob.source {
-            blob.file = Some(File::open(blob.store.file_path(&entry.key, id))?);
+        match &blob.source {
+            Source::Leased(id) => blob.file = Some(File::open(blob.store.file_path(&entry.key, *id))?),
+            Source::Segment(segment, _) => _ = segment.file()?,
         }
         Ok(blob)
     }

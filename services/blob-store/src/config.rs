@@ -25,8 +25,8 @@ pub struct Config {
     pub size_max: u64,
     /// The size above which eviction starts. It should be below `size_max`, or uploads are rejected while eviction catches up.
     pub size_soft: u64,
-    /// The free disk space to maintain. Below it, blobs are evicted, and below half of it, uploads are rejected. `None` means 2%
-    /// of the disk, at most 1 GiB.
+    /// The free disk space to maintain. Below it, blobs are evicted, and uploads wait rather than use more than half of it.
+    /// `None` means 2% of the disk, at most 1 GiB. Zero disables eviction for the sake of the disk.
     pub disk_free_min: Option<u64>,
     /// Blobs that are unused for this long are removed. Zero disables expiry.
     pub age_max: Duration,
@@ -72,9 +72,10 @@ impl Config {
         };
         Err(Error::Config(message))
     }
+}
 
-    /// Returns the segment size: small enough that eviction frees whole segments, and large enough that there are few.
-    pub(crate) fn segment_bytes(&self) -> u64 {
-        (self.size_max / 64).clamp(256 << 10, 64 << 20)
-    }
+/// Returns the segment size for a store that can hold `capacity` bytes: small enough that eviction frees whole segments, and
+/// large enough that there are few.
+pub(crate) fn segment_bytes(capacity: u64) -> u64 {
+    (capacity / 64).clamp(256 << 10, 64 << 20)
 }

@@ -1,5 +1,7 @@
-//! Measures the free disk space, and decides how much to evict to maintain a minimum.
+//! The file system of a store: its free space, how much to evict to maintain a minimum, and creating files.
 
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,6 +11,10 @@ use base::MonoTime;
 const FREED_WITHIN: Duration = Duration::from_secs(60);
 /// How long eviction pauses after it freed no space. It then tries again, because a snapshot may have been deleted.
 const PAUSE: Duration = Duration::from_secs(60 * 60);
+/// The bytes that a trial eviction deletes.
+const TRIAL: u64 = 1 << 20;
+/// The time between the first two trial evictions. It doubles up to [`PAUSE`].
+const TRIAL_BACKOFF_MIN: Duration = Duration::from_millis(100);
 
 /// The size and free space of a file system, in bytes.
 #[derive(Default)]
@@ -16,6 +22,8 @@ pub(crate) struct Disk {
     pub(crate) size: u64,
     /// The space that is available to this process.
     pub(crate) free: u64,
+    /// The number of files that can be created. `None` if the file system has no such limit.
+    pub(crate) inodes_free: Option<u64>,
 }
 
 impl Disk {
@@ -25,6 +33,7 @@ impl Disk {
         Some(Disk {
             size: stat.f_blocks * stat.f_frsize,
             free: stat.f_bavail * stat.f_frsize,
+            inodes_free: (stat.f_files > 0).then_some(stat.f_favail),
         })
     }
 }
@@ -34,9 +43,14 @@ impl Disk {
 /// Deleted bytes can appear as free space late, or never if a snapshot holds them. Evicting until the free space recovers would
 /// then empty the store. Evicted bytes therefore count as free until they appear, and eviction pauses if they do not. If 100
 /// bytes are missing and 100 were evicted, the next round evicts nothing even if the disk still reports the same.
+///
+/// Another program that takes the freed space looks the same as a snapshot. So while uploads are blocked, small trial evictions
+/// with exponential backoff test whether deleting frees space again.
 #[derive(Default)]
 pub(crate) struct Shortage {
     free: u64,
+    /// The sum of the store's own writes when `free` was measured.
+    written: u64,
     /// The bytes evicted since `since`, and the growth of the free space in that time.
     evicted: u64,
     freed: u64,
@@ -45,23 +59,35 @@ pub(crate) struct Shortage {
     since: MonoTime,
     /// Eviction freed no space. It pauses for [`PAUSE`], or until the disk has enough space again.
     is_paused: bool,
+    /// During a trial eviction, the bytes that must still appear for it to succeed.
+    trial_left: Option<u64>,
+    trial_at: MonoTime,
+    trial_backoff: Duration,
 }
 
 impl Shortage {
-    /// Records the current free space.
-    pub(crate) fn observe(&mut self, free: u64) {
-        self.freed += free.saturating_sub(self.free);
-        self.free = free;
+    /// Records the current free space. `written` is the sum of the store's own writes, which hide the space that was freed.
+    pub(crate) fn observe(&mut self, free: u64, written: u64) {
+        let freed = (free + written).saturating_sub(self.free + self.written);
+        self.freed += freed;
+        self.trial_left = self.trial_left.map(|left| left.saturating_sub(freed));
+        (self.free, self.written) = (free, written);
+    }
+
+    fn reset(&mut self, now: MonoTime) {
+        *self = Shortage {
+            free: self.free,
+            written: self.written,
+            since: now,
+            ..Shortage::default()
+        };
     }
 
     /// Returns how many of the `evictable` bytes to evict now, so that `free_min` bytes are free once all evictions appear.
     pub(crate) fn evict(&mut self, now: MonoTime, free_min: u64, evictable: u64) -> u64 {
         let missing = free_min.saturating_sub(self.free);
         if missing == 0 {
-            *self = Shortage {
-                free: self.free,
-                ..Shortage::default()
-            };
+            self.reset(now);
         }
         if missing == 0 || (self.is_paused && now.since(self.since) < PAUSE) {
             return 0;
@@ -79,11 +105,7 @@ impl Shortage {
             return 0;
         }
         if is_over || self.freed >= self.evicted {
-            *self = Shortage {
-                free: self.free,
-                since: now,
-                ..Shortage::default()
-            };
+            self.reset(now);
         }
         let more = missing.saturating_sub(self.evicted - self.freed).min(evictable);
         self.evicted += more;
@@ -93,9 +115,43 @@ impl Shortage {
         more
     }
 
+    /// Returns the bytes to evict in a trial, or zero if none is due. Call it if uploads are blocked and [`Shortage::evict`]
+    /// returned zero.
+    pub(crate) fn begin_trial(&mut self, now: MonoTime, free_min: u64, evictable: u64) -> u64 {
+        if self.free >= free_min || evictable == 0 || now < self.trial_at {
+            return 0;
+        }
+        self.trial_backoff = (self.trial_backoff * 2).clamp(TRIAL_BACKOFF_MIN, PAUSE);
+        self.trial_at = now + self.trial_backoff;
+        let bytes = TRIAL.min(evictable);
+        self.trial_left = Some(bytes.div_ceil(2));
+        bytes
+    }
+
+    /// Ends a trial, if one is running. If its bytes have appeared, earlier evictions are no longer awaited and the pause ends.
+    pub(crate) fn end_trial(&mut self, now: MonoTime) {
+        if self.trial_left.take() == Some(0) {
+            self.reset(now);
+        }
+    }
+
     /// Returns true if evicted bytes have not appeared as free space yet.
     pub(crate) fn is_awaited(&self) -> bool {
-        self.freed < self.evicted
+        self.trial_left.map_or(self.freed < self.evicted, |left| left > 0)
+    }
+}
+
+/// Creates a file for reading and writing. Its directory is created again if it was deleted.
+pub(crate) fn create_new(path: &Path) -> io::Result<File> {
+    let create = || File::options().read(true).write(true).create_new(true).open(path);
+    match create() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            match fs::create_dir(path.parent().expect("every file of a store is in a directory")) {
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+                _ => create(),
+            }
+        }
+        other => other,
     }
 }
 
@@ -107,7 +163,7 @@ mod tests {
 
     /// Returns the bytes to evict in a round at `second` that measures `free` bytes.
     fn round(shortage: &mut Shortage, second: u64, free: u64) -> u64 {
-        shortage.observe(free);
+        shortage.observe(free, 0);
         shortage.evict(MonoTime::default() + Duration::from_secs(100 + second), FREE_MIN, u64::MAX)
     }
 
@@ -157,7 +213,33 @@ mod tests {
         let mut prompt = Shortage::default();
         for second in 0..200 {
             assert_eq!(round(&mut prompt, second, 980), 20, "second {second}");
-            prompt.observe(1000);
+            prompt.observe(1000, 0);
         }
+    }
+
+    #[test]
+    fn own_writes_do_not_hide_freed_space() {
+        let mut busy = Shortage::default();
+        assert_eq!(round(&mut busy, 0, 900), 100);
+        busy.observe(900, 100);
+        assert!(!busy.is_awaited());
+    }
+
+    #[test]
+    fn trials_back_off_and_a_successful_one_ends_the_pause() {
+        let at = |second| MonoTime::default() + Duration::from_secs(100 + second);
+        let mut held = Shortage::default();
+        assert_eq!((round(&mut held, 0, 0), round(&mut held, 60, 0)), (FREE_MIN, 0));
+        let mut trials = 0;
+        for second in 61..1000 {
+            trials += u32::from(held.begin_trial(at(second), FREE_MIN, u64::MAX) > 0);
+            held.end_trial(at(second));
+            assert_eq!(round(&mut held, second, 0), 0);
+        }
+        assert!((10..=14).contains(&trials), "{trials} trials");
+        assert_eq!(held.begin_trial(at(2000), FREE_MIN, 400), 400);
+        held.observe(400, 0);
+        held.end_trial(at(2000));
+        assert_eq!(round(&mut held, 2001, 400), 600);
     }
 }

@@ -9,6 +9,9 @@ pub enum Error {
     /// later.
     #[error("the store is full")]
     Full,
+    /// The store is full, and an upload of unknown length is larger than what is evicted for such an upload.
+    #[error("the store is full, and evicts at most {max} bytes for an upload of unknown length; declare the uncompressed length")]
+    Undeclared { max: u64 },
     /// The content is longer than declared, or exceeds the blob size limit.
     #[error("content is larger than {max} bytes")]
     TooLarge { max: u64 },
@@ -49,9 +52,15 @@ impl Error {
     /// Returns true if the store, the disk or the disk quota is full.
     pub fn is_full(&self) -> bool {
         match self {
-            Error::Full => true,
+            Error::Full | Error::Undeclared { .. } => true,
             Error::Io { source, .. } => matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded),
             _ => false,
         }
     }
+}
+
+/// Ignores a journal write that failed because the disk is full. The records stay queued, and the collector writes them once it
+/// has freed space.
+pub(crate) fn ignore_disk_full(result: Result<(), Error>) -> Result<(), Error> {
+    result.or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
 }

@@ -1,20 +1,22 @@
 //! The garbage collector: one thread that evicts blobs by size and age, compacts segments, and compacts the journal.
 
-use std::collections::BTreeMap;
+mod compaction;
+
 use std::fs;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::MonoTime;
 
+use self::compaction::compact_segment;
+use crate::config::segment_bytes;
 use crate::disk::Disk;
+use crate::error::ignore_disk_full;
+use crate::frames::SMALL;
 use crate::index::{Entry, Place};
-use crate::journal::Record;
 use crate::key::Key;
-use crate::segments::SegmentFile;
+use crate::marker::{self, End};
 use crate::store::{DIRECTORIES, Inner, now};
-use crate::upload::JOURNAL_COST;
 use crate::usage::Reservation;
 use crate::{Error, metrics};
 
@@ -30,6 +32,11 @@ const LIVE_PERCENT_MAX: u64 = 70;
 const LOG_MIN: u64 = 1 << 20;
 /// The size of a blob's journal record.
 const RECORD: u64 = 79;
+/// The free space to restore after a write found the disk full, however low the configured minimum is.
+const FREE_AFTER_FAILURE: u64 = 256 << 10;
+/// An upload needs up to two inodes, for its file and a directory. With fewer, blobs are evicted until `INODES_GOAL` are free.
+const INODES_MIN: u64 = 2;
+const INODES_GOAL: u64 = 6;
 
 /// The main loop of the collector. `sweep` is true after an unclean shutdown, and makes it delete orphaned files, one directory
 /// per round.
@@ -60,75 +67,132 @@ pub(crate) fn run(inner: &Arc<Inner>, sweep: bool) {
 
 /// Runs one round of collection.
 pub(crate) fn collect(inner: &Inner) -> Result<(), Error> {
+    let _collecting = inner.collecting.lock();
+    let has_failed_write = inner.usage.take_failed_write();
+    let result = reclaim(inner, has_failed_write);
+    inner.update_health(has_failed_write);
+    result
+}
+
+fn reclaim(inner: &Inner, has_failed_write: bool) -> Result<(), Error> {
     let start = MonoTime::now();
-    let target = target_usage(inner);
-    let dropped = expire(inner)? + free_space(inner, target)?;
+    let disk = inner.measure_disk();
+    adapt_to_capacity(inner);
+    let deleted = inner.usage.counts().deleted_total;
+    let disk_bytes = disk.as_ref().map_or(0, |disk| disk_shortfall(inner, disk, has_failed_write));
+    let mut dropped = expire(inner)? + free_space(inner, target_usage(inner), deleted + disk_bytes)?;
+    if disk.is_some_and(|disk| lacks_inodes(inner, &disk, INODES_MIN)) {
+        dropped += free_inodes(inner)?;
+    }
     delete_dead(inner);
-    if dropped > 0 {
+    if dropped > 0 || disk_bytes > 0 {
         measure_freed_space(inner);
     }
     // Retry removals that a full disk kept out of the journal. After a kill, those blobs would reappear without their files.
-    ignore_disk_full(inner.flush(inner.journal.last()))?;
+    ignore_disk_full(inner.flush_all())?;
     if dropped > 0 {
         metrics::COLLECT.observe(MonoTime::now().since(start).as_secs_f64());
     }
-    maybe_compact_journal(inner)
+    ignore_disk_full(maybe_compact_journal(inner))
+}
+
+/// Scales the segments and the hot cache's files to what the store can hold, which may be far less than its size limit.
+pub(crate) fn adapt_to_capacity(inner: &Inner) {
+    let capacity = inner.usage.capacity();
+    inner.state.lock().segments.set_size(segment_bytes(capacity));
+    inner.hot.set_disk_capacity(capacity);
+}
+
+/// Returns true if the disk has so little space or so few inodes that uploads are blocked.
+pub(crate) fn is_disk_short(inner: &Inner) -> bool {
+    Disk::of(&inner.config.dir)
+        .is_some_and(|disk| disk.free < inner.disk_free_min(&disk) / 2 || lacks_inodes(inner, &disk, INODES_MIN))
 }
 
 /// Measures the freed space immediately, before other programs use it. XFS reports it a few milliseconds late.
 fn measure_freed_space(inner: &Inner) {
     for _ in 0..5 {
-        let Some(disk) = Disk::of(&inner.config.dir) else { return };
-        let is_awaited = {
-            let mut shortage = inner.shortage.lock();
-            shortage.observe(disk.free);
-            shortage.is_awaited()
-        };
-        if !is_awaited {
-            return;
+        if inner.measure_disk().is_none() || !inner.shortage.lock().is_awaited() {
+            break;
         }
         #[allow(clippy::disallowed_methods)] // the file system sends no notification
         std::thread::sleep(Duration::from_millis(10));
     }
+    inner.shortage.lock().end_trial(MonoTime::now());
 }
 
-/// By default, the disk keeps 1/`DISK_FREE_PART` of its size free, up to `DISK_FREE_MAX`.
-const DISK_FREE_PART: u64 = 50;
-const DISK_FREE_MAX: u64 = 1 << 30;
-
-/// Blocks uploads while the disk is almost full. Returns the state of the disk and the free space to maintain.
-pub(crate) fn check_disk(inner: &Inner) -> Option<(Disk, u64)> {
-    let disk = Disk::of(&inner.config.dir)?;
-    let default = (disk.size / DISK_FREE_PART).min(DISK_FREE_MAX);
-    let free_min = inner.config.disk_free_min.unwrap_or(default);
-    inner.usage.set_tight(disk.free < free_min / 2);
-    Some((disk, free_min))
-}
-
-/// Returns the target for the used bytes: the soft limit, or slightly less once it is exceeded, and lower still if the disk is
-/// short of space.
+/// Returns the target for the used bytes: the soft limit, or slightly less once it is exceeded.
 fn target_usage(inner: &Inner) -> u64 {
-    let config = &inner.config;
-    let used = inner.usage.used();
-    let soft = if used > config.size_soft {
-        config.size_soft - config.size_soft / 100
+    let (soft, counts) = (inner.config.size_soft, inner.usage.counts());
+    if counts.used - counts.provisional > soft {
+        soft - soft / 100
     } else {
-        config.size_soft
-    };
-    let Some((disk, free_min)) = check_disk(inner) else {
-        return soft;
-    };
+        soft
+    }
+}
+
+/// Returns the bytes to delete so that the disk keeps its minimum of free space after the uploads in flight, the largest waiting
+/// upload and a due snapshot are written.
+fn disk_shortfall(inner: &Inner, disk: &Disk, has_failed_write: bool) -> u64 {
+    let free_min = inner.disk_free_min(disk);
+    if free_min == 0 {
+        return 0;
+    }
     let evictable = {
         let state = inner.state.lock();
         state.index.stored() + state.segments.dead()
     };
-    let mut shortage = inner.shortage.lock();
-    shortage.observe(disk.free);
-    match shortage.evict(MonoTime::now(), free_min, evictable) {
-        // The target must not be the current usage, or each new upload would evict an existing blob.
-        0 => soft,
-        bytes => soft.min(used.saturating_sub(bytes)),
+    let counts = inner.usage.counts();
+    // Uploads that cannot fit any more will fail, so nothing is evicted for them.
+    let unwritten = if counts.unwritten > disk.free + evictable {
+        0
+    } else {
+        counts.unwritten
+    };
+    let snapshot = if is_compaction_due(inner) { snapshot_cost(inner) } else { 0 };
+    let waiting = inner.usage.largest_waiting(evictable).max(snapshot);
+    let margin = if has_failed_write { FREE_AFTER_FAILURE } else { 0 };
+    let hard = (free_min / 2).max(margin) + unwritten + waiting;
+    let mut needed = hard.max(free_min.saturating_add(unwritten).saturating_sub(counts.provisional));
+    if disk.free < needed {
+        // Free a little more, so that not every upload starts a round.
+        needed = needed.saturating_add(free_min / 4);
     }
+    let (mut shortage, now) = (inner.shortage.lock(), MonoTime::now());
+    match shortage.evict(now, needed, evictable) {
+        0 => shortage.begin_trial(now, hard, evictable),
+        bytes => bytes,
+    }
+}
+
+/// Returns true if the disk has fewer than `count` free inodes. Some file systems derive that number from the free space, so it
+/// is ignored on a full disk.
+fn lacks_inodes(inner: &Inner, disk: &Disk, count: u64) -> bool {
+    inner.disk_free_min(disk) > 0 && disk.free >= FREE_AFTER_FAILURE && disk.inodes_free.is_some_and(|free| free < count)
+}
+
+/// Evicts blobs until the disk has a few free inodes, or as many files are deleted. Returns the number of evicted blobs.
+fn free_inodes(inner: &Inner) -> Result<usize, Error> {
+    let (mut dropped, mut files) = (0, 0);
+    while files < INODES_GOAL && Disk::of(&inner.config.dir).is_some_and(|disk| lacks_inodes(inner, &disk, INODES_GOAL)) {
+        let has_files = {
+            let state = inner.state.lock();
+            state.index.stored() > state.segments.active_live()
+        };
+        if !has_files || inner.stop.is_stopped() {
+            break;
+        }
+        for entry in evict(inner, SMALL as u64)? {
+            dropped += 1;
+            if let Place::File(id) = entry.place() {
+                files += 1;
+                let path = inner.file_path(&entry.key, id);
+                let _only_if_empty = fs::remove_dir(path.parent().expect("a blob is in a directory"));
+            }
+        }
+        files += delete_dead(inner);
+    }
+    Ok(dropped)
 }
 
 /// Removes the blobs that exceed the age limit. The lists are ordered by last use, except that blobs demoted to probation expire
@@ -150,29 +214,30 @@ fn expire(inner: &Inner) -> Result<usize, Error> {
             return Ok(dropped);
         }
         for (key, place) in due {
-            ignore_disk_full(inner.forget(&key, place, "age"))?;
+            inner.forget(&key, place, "age")?;
             dropped += 1;
         }
     }
 }
 
-/// Evicts blobs and compacts segments until at most `target` bytes are used and the waiting uploads fit, or nothing is left.
-/// Returns the number of evicted blobs.
-fn free_space(inner: &Inner, target: u64) -> Result<usize, Error> {
+/// Evicts blobs and compacts segments until at most `target` bytes are used, the waiting uploads fit and the sum of all
+/// deleted bytes has reached `deleted_goal`, or nothing is left. Returns the number of evicted blobs.
+fn free_space(inner: &Inner, target: u64, deleted_goal: u64) -> Result<usize, Error> {
     let mut dropped = 0;
     while !inner.stop.is_stopped() {
         let (stored, dead, emptiest) = {
             let state = inner.state.lock();
             (state.index.stored(), state.segments.dead(), state.segments.emptiest())
         };
-        let over = inner.usage.over(target, stored + dead);
+        let over_disk = deleted_goal.saturating_sub(inner.usage.counts().deleted_total);
+        let over = inner.usage.over(target, stored + dead).max(over_disk);
         if over == 0 {
             break;
         }
         match emptiest {
             Some((id, percent)) if dead >= over && percent <= LIVE_PERCENT_MAX => compact_segment(inner, id)?,
             _ => {
-                let evicted = evict(inner, over.saturating_sub(dead).max(1))?;
+                let evicted = evict(inner, over.saturating_sub(dead).max(1))?.len();
                 dropped += evicted;
                 if evicted == 0 {
                     inner.state.lock().segments.seal();
@@ -187,8 +252,8 @@ fn free_space(inner: &Inner, target: u64) -> Result<usize, Error> {
     Ok(dropped)
 }
 
-/// Evicts about `bytes` of blobs, at most one batch.
-fn evict(inner: &Inner, bytes: u64) -> Result<usize, Error> {
+/// Evicts about `bytes` of blobs, at most one batch, and returns them.
+fn evict(inner: &Inner, bytes: u64) -> Result<Vec<Entry>, Error> {
     let mut taken: Vec<(Entry, u64)> = Vec::new();
     {
         let mut state = inner.state.lock();
@@ -202,151 +267,46 @@ fn evict(inner: &Inner, bytes: u64) -> Result<usize, Error> {
             taken.push(victim);
         }
     }
-    let flushed = taken.last().map_or(Ok(()), |(_, number)| inner.flush(*number));
-    for (entry, _) in &taken {
-        inner.discard(entry);
-        metrics::EVICTED_BYTES.inc_by(entry.stored);
-    }
-    metrics::DROPPED.with_label_values(&["room"]).inc_by(taken.len() as u64);
-    ignore_disk_full(flushed).map(|()| taken.len())
+    metrics::EVICTED_BYTES.inc_by(taken.iter().map(|(entry, _)| entry.stored).sum());
+    inner.discard_removed(&taken, "room")?;
+    Ok(taken.into_iter().map(|(entry, _)| entry).collect())
 }
 
-/// Ignores a journal write that failed because the disk is full. Only further eviction can free space, and the records are
-/// written later.
-fn ignore_disk_full(result: Result<(), Error>) -> Result<(), Error> {
-    result.or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
-}
-
-fn delete_dead(inner: &Inner) {
+/// Deletes the segments without live blobs, and returns their number.
+pub(crate) fn delete_dead(inner: &Inner) -> u64 {
     let dead = inner.state.lock().segments.take_dead();
     dead.iter().for_each(|segment| segment.delete());
-}
-
-/// A live blob of a segment that is being compacted, and the position of its copy.
-struct Moved {
-    entry: Entry,
-    segment: u32,
-    offset: u32,
-}
-
-/// Compacts a segment by copying its live blobs elsewhere. Evicts them if there is no space for the copies.
-fn compact_segment(inner: &Inner, id: u32) -> Result<(), Error> {
-    let (live, from) = {
-        let state = inner.state.lock();
-        let Some(segment) = state.segments.get(id) else {
-            return Ok(());
-        };
-        let here = |entry: &&Entry| matches!(entry.place(), Place::Segment(at, _) if at == id);
-        // A freed slot keeps its last entry, so check against the index.
-        let is_live = |entry: &&Entry| state.index.get(&entry.key).is_some_and(|live| live.place() == entry.place());
-        let entries = segment.slots.iter().filter_map(|slot| state.index.at(*slot));
-        let mut live: Vec<Entry> = entries.filter(here).filter(is_live).copied().collect();
-        live.sort_by_key(|entry| entry.place().pack());
-        live.dedup_by_key(|entry| entry.place().pack());
-        (live, segment.file.clone())
-    };
-    let mut reservation = Reservation::none(&inner.usage);
-    let bytes: u64 = live.iter().map(|entry| entry.stored + JOURNAL_COST).sum();
-    let mut moved = Vec::new();
-    let copied = reservation
-        .grow(bytes, Duration::ZERO)
-        .and_then(|()| copy(inner, &live, &from, &mut reservation, &mut moved));
-    let Err(error) = copied else {
-        return ignore_disk_full(relocate(inner, &moved));
-    };
-    {
-        let mut state = inner.state.lock();
-        moved.iter().for_each(|copy| state.segments.abandon(copy.segment));
-    }
-    if !error.is_full() {
-        return Err(error);
-    }
-    live.iter()
-        .try_for_each(|entry| ignore_disk_full(inner.forget(&entry.key, entry.place(), "room")))
-}
-
-/// Copies the live blobs of a segment. `moved` lists the completed copies, even after an error.
-fn copy(
-    inner: &Inner,
-    live: &[Entry],
-    from: &SegmentFile,
-    reservation: &mut Reservation,
-    moved: &mut Vec<Moved>,
-) -> Result<(), Error> {
-    let mut files = BTreeMap::new();
-    for entry in live {
-        let Place::Segment(_, offset) = entry.place() else { continue };
-        let mut bytes = vec![0; entry.stored as usize];
-        let read = from.file().and_then(|file| file.read_exact_at(&mut bytes, u64::from(offset)));
-        if read.is_err() {
-            inner.forget(&entry.key, entry.place(), "damage")?;
-            continue;
-        }
-        let allocated = inner.state.lock().segments.allocate(entry.stored);
-        let (segment, offset, file) = allocated.map_err(Error::io("create a segment"))?;
-        reservation.commit(entry.stored);
-        metrics::COPIED_BYTES.inc_by(entry.stored);
-        let written = file.file().and_then(|file| file.write_all_at(&bytes, u64::from(offset)));
-        if let Err(source) = written {
-            inner.state.lock().segments.abandon(segment);
-            let act = "copy a blob";
-            return Err(Error::Io { act, source });
-        }
-        files.insert(segment, file);
-        moved.push(Moved {
-            entry: *entry,
-            segment,
-            offset,
-        });
-    }
-    if inner.is_synced() {
-        files.values().try_for_each(|file| inner.guard(file.sync()))?;
-    }
-    Ok(())
-}
-
-/// Points the index at the copies of the blobs that still exist.
-fn relocate(inner: &Inner, moved: &[Moved]) -> Result<(), Error> {
-    let mut number = 0;
-    for Moved { entry, segment, offset } in moved {
-        let mut state = inner.state.lock();
-        let Place::Segment(old, _) = entry.place() else { continue };
-        let same = state
-            .index
-            .get(&entry.key)
-            .is_some_and(|current| current.place() == entry.place());
-        if !same {
-            state.segments.abandon(*segment);
-            continue;
-        }
-        let slot = state
-            .index
-            .relocate(&entry.key, Place::Segment(*segment, *offset))
-            .expect("it is in the index");
-        state.segments.release(old, entry.stored);
-        state.segments.publish(*segment, slot, entry.stored);
-        let current = *state.index.at(slot).expect("it is in the index");
-        number = inner.journal.queue(&Record::Put(current));
-    }
-    inner.flush(number)
+    dead.len() as u64
 }
 
 fn maybe_compact_journal(inner: &Inner) -> Result<(), Error> {
-    let snapshot = inner.state.lock().index.len() as u64 * RECORD;
-    if inner.journal.len() > LOG_MIN.max(2 * snapshot) {
-        compact_journal(inner)
-    } else {
-        Ok(())
+    if inner.journal.is_unlinked() {
+        tracing::warn!(dir = %inner.config.dir.display(), "the journal was deleted; writing it again");
+        // The marker was probably deleted too, and a missing one means a clean shutdown.
+        marker::write(&inner.config.dir, End::Lost)?;
+    } else if !is_compaction_due(inner) {
+        return Ok(());
     }
+    compact_journal(inner)
 }
 
-/// Writes the index as a snapshot and starts a new log.
-pub(crate) fn compact_journal(inner: &Inner) -> Result<(), Error> {
+fn is_compaction_due(inner: &Inner) -> bool {
+    let snapshot = inner.state.lock().index.len() as u64 * RECORD;
+    inner.journal.len() > LOG_MIN.max(2 * snapshot)
+}
+
+/// Returns the space to reserve for a snapshot. The index may grow while it is written.
+fn snapshot_cost(inner: &Inner) -> u64 {
     let blobs = inner.state.lock().index.len() as u64;
-    let bytes = blobs * RECORD + blobs * RECORD / 8 + (256 << 10);
+    blobs * RECORD + blobs * RECORD / 8 + (256 << 10)
+}
+
+/// Writes the index as a snapshot and starts a new log. The caller holds [`Inner::collecting`].
+pub(crate) fn compact_journal(inner: &Inner) -> Result<(), Error> {
+    let bytes = snapshot_cost(inner);
     let mut reservation = Reservation::none(&inner.usage);
     if reservation.grow(bytes, Duration::ZERO).is_err() {
-        free_space(inner, inner.config.size_soft.saturating_sub(bytes))?;
+        free_space(inner, inner.config.size_soft.saturating_sub(bytes), 0)?;
         reservation.grow(bytes, Duration::ZERO)?;
     }
     let generation = inner.journal.rotate()?;
@@ -428,7 +388,7 @@ mod tests {
         let store = six_blobs(dir.path());
         let full = fs::File::options().write(true).open("/dev/full").expect("opens");
         let log = store.inner().journal.replace_file(full);
-        assert_eq!(free_space(store.inner(), 0).expect("continues"), 6);
+        assert_eq!(free_space(store.inner(), 0, 0).expect("continues"), 6);
         assert_eq!(store.stats().segment_bytes, 0);
         store.inner().journal.replace_file(log);
         store.close().expect("writes the journal");

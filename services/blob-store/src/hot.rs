@@ -321,7 +321,7 @@ impl Hot {
     /// within a share of the hard limit.
     pub(crate) fn new(max: u64, dir: &Path, usage: &Arc<Usage>) -> Hot {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let share = usage.max() / DISK_SHARE;
+        let share = usage.capacity() / DISK_SHARE;
         Hot {
             max,
             allocator: FileAllocator {
@@ -381,6 +381,20 @@ impl Hot {
 
     pub(crate) fn end_upload(&self) {
         self.reserved.fetch_sub(UPLOAD_COST, Ordering::Relaxed);
+    }
+
+    /// Limits the files on disk to their share of `capacity`, and empties the cache if they take more than twice that.
+    pub(crate) fn set_disk_capacity(&self, capacity: u64) {
+        let share = capacity / DISK_SHARE;
+        self.allocator.share.set_disk_limits(share, share);
+        if self.allocator.share.used() > 2 * share {
+            self.clear();
+        }
+    }
+
+    pub(crate) fn clear(&self) {
+        let _dropped_after_unlocking = std::mem::take(&mut *self.inner.lock());
+        metrics::HOT_BYTES.set(0);
     }
 
     pub(crate) fn bytes(&self) -> u64 {

@@ -6,13 +6,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use crate::config::SyncMode;
+use crate::disk::create_new;
 use crate::frames::Form;
 use crate::index::{Entry, Place};
 use crate::key::Key;
@@ -179,13 +180,16 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Replays the journal in `dir` and starts a new log. Calls `apply` for every record, oldest first. The blobs of a snapshot
-    /// are unordered.
+    /// Replays the journal in `dir` and starts a new log, or continues the last one if the disk has no space for a file. Calls
+    /// `apply` for every record, oldest first. The blobs of a snapshot are unordered.
     pub(crate) fn open(dir: &Path, sync: SyncMode, usage: &Arc<Usage>, mut apply: impl FnMut(Record)) -> Result<Journal, Error> {
         fs::create_dir_all(dir).map_err(Error::io("create the journal directory"))?;
         let generations = read_all(dir, &mut apply).map_err(Error::io("read the journal"))?;
-        let generation = generations.last().map_or(0, |last| last + 1);
-        let file = create(&log_path(dir, generation))?;
+        let next = generations.last().map_or(0, |last| last + 1);
+        let (generation, (file, len)) = match create(&log_path(dir, next)) {
+            Err(error) if error.is_full() && next > 0 => (next - 1, reopen(&log_path(dir, next - 1)).map_err(|_| error)?),
+            created => (next, (created?, 0)),
+        };
         let old: u64 = generations
             .iter()
             .map(|generation| size_of_generation(dir, *generation))
@@ -202,7 +206,7 @@ impl Journal {
             log: Mutex::new(Log {
                 file,
                 generation,
-                len: 0,
+                len,
                 written: 0,
                 failed: false,
             }),
@@ -271,6 +275,11 @@ impl Journal {
     /// Returns the size of the current log.
     pub(crate) fn len(&self) -> u64 {
         self.log.lock().len
+    }
+
+    /// Returns true if the current log was deleted by hand.
+    pub(crate) fn is_unlinked(&self) -> bool {
+        self.log.lock().file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
     }
 
     /// Starts a new log for all later changes, and returns its generation.
@@ -403,10 +412,17 @@ fn snap_path(dir: &Path, generation: u64) -> PathBuf {
 }
 
 fn create(path: &Path) -> Result<File, Error> {
-    let file = OpenOptions::new().write(true).create_new(true).open(path);
-    let file = file.map_err(Error::io("create a journal file"))?;
+    let file = create_new(path).map_err(Error::io("create a journal file"))?;
     sync_dir(path.parent().expect("a log is in the journal directory"))?;
     Ok(file)
+}
+
+/// Opens a log for appending and cuts off a torn last record. Returns the file and its length.
+fn reopen(path: &Path) -> io::Result<(File, u64)> {
+    let len = replay(&fs::read(path)?, drop) as u64;
+    let file = OpenOptions::new().write(true).open(path)?;
+    file.set_len(len)?;
+    Ok((file, len))
 }
 
 /// Makes the entries of `dir` durable.

@@ -14,9 +14,11 @@
 //!
 //! Invariants:
 //!
-//! - The bytes on disk, including uploads in flight, never exceed [`Config::size_max`].
+//! - The bytes on disk, including uploads in flight, never exceed [`Config::size_max`]. If the disk holds less, the store
+//!   evicts by its free space instead.
 //! - A blob is served only if its content had the expected digest when it was written. If the machine stopped without
 //!   [`Store::close`], it is verified again first.
+//! - An upload is discarded as a duplicate only if the earlier blob's file still exists.
 //! - A blob stays readable for as long as a reader holds it.
 //! - The journal never refers to bytes that were not written first. It refers to deleted files only if the disk was full.
 
@@ -55,7 +57,7 @@ pub use spaces::{SHARED_SPACE, SpaceId};
 pub use spool::Spool;
 pub use store::{Presence, Stats, Store, Used};
 pub use upload::Upload;
-pub use verify::Report;
+pub use verify::{Report, Verifier};
 
 #[cfg(test)]
 mod tests;

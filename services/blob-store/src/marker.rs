@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use crate::Error;
+use crate::error::ignore_disk_full;
 use crate::journal::sync_dir;
 
 /// How a run ended.
@@ -50,16 +51,42 @@ pub(crate) fn read(dir: &Path) -> io::Result<End> {
 pub(crate) fn write(dir: &Path, end: End) -> Result<(), Error> {
     if end == End::Lost {
         // Write in place and without a sync, which may just have failed. Any partial write also reads as `Lost`.
-        return fs::write(dir.join("marker"), end.word()).map_err(Error::io("write the shutdown marker"));
+        let written = fs::write(dir.join("marker"), end.word()).map_err(Error::io("write the shutdown marker"));
+        return if dir.join("marker").exists() {
+            ignore_disk_full(written)
+        } else {
+            written
+        };
     }
-    let path = dir.join("marker.tmp");
-    let written = File::create(&path).and_then(|mut file| {
-        writeln!(file, "{} {}", end.word(), system_of(dir).unwrap_or_default())?;
-        file.sync_all()?;
-        fs::rename(&path, dir.join("marker"))
-    });
-    written.map_err(Error::io("write the shutdown marker"))?;
+    let text = format!("{} {}\n", end.word(), system_of(dir).unwrap_or_default());
+    match replace(dir, &text).map_err(Error::io("write the shutdown marker")) {
+        Err(error) if error.is_full() => overwrite(dir, &text).map_err(Error::io("write the shutdown marker"))?,
+        other => other?,
+    }
     sync_dir(dir)
+}
+
+/// Replaces the marker atomically.
+fn replace(dir: &Path, text: &str) -> io::Result<()> {
+    let path = dir.join("marker.tmp");
+    let mut file = File::create(&path)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&path, dir.join("marker"))
+}
+
+/// Overwrites the marker in place, which needs no free space on most file systems. If that fails too, the marker is left empty,
+/// which reads as [`End::Lost`].
+fn overwrite(dir: &Path, text: &str) -> io::Result<()> {
+    let _gone = fs::remove_file(dir.join("marker.tmp"));
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(dir.join("marker"))?;
+    let len = file.write_all(text.as_bytes()).map_or(0, |()| text.len());
+    file.set_len(len as u64)?;
+    file.sync_all()
 }
 
 /// Syncs the whole file system of `dir`.

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -13,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use crate::Error;
+use crate::disk::create_new;
 use crate::journal::sync_dir;
 use crate::usage::Usage;
 
@@ -56,6 +58,12 @@ impl SegmentFile {
         let done = self.file().and_then(|file| file.sync_data());
         *synced = done.is_ok().then_some(covered);
         done.map_err(|_| Error::Poisoned)
+    }
+
+    /// Returns true if the file is open but no longer has a name.
+    pub(crate) fn is_unlinked(&self) -> bool {
+        let metadata = self.file.get().and_then(|file| file.metadata().ok());
+        metadata.is_some_and(|metadata| metadata.nlink() == 0)
     }
 
     /// Unlinks the file. Readers that have it open are unaffected.
@@ -172,8 +180,7 @@ impl Segments {
     fn make(&mut self) -> io::Result<u32> {
         let id = self.next;
         let path = self.dir.join(id.to_string());
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-        let file = self.file(id, 0, Some(file));
+        let file = self.file(id, 0, Some(create_new(&path)?));
         self.add(id, file);
         self.active = Some(id);
         Ok(id)
@@ -225,6 +232,16 @@ impl Segments {
         self.all
             .iter()
             .filter(|(id, segment)| Some(**id) != self.active && segment.writers == 0)
+    }
+
+    /// Sets the size at which the next segment is started.
+    pub(crate) fn set_size(&mut self, bytes: u64) {
+        self.bytes = bytes;
+    }
+
+    /// Returns the live bytes of the segment that is being appended to.
+    pub(crate) fn active_live(&self) -> u64 {
+        self.active.map_or(0, |id| self.all[&id].live)
     }
 
     /// Closes the active segment, so that it can be compacted.

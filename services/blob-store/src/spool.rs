@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use crate::Error;
+use crate::disk::create_new;
 use crate::frames::FRAME;
 use crate::store::Inner;
 use crate::usage::{Reservation, file_cost};
@@ -14,6 +15,8 @@ use crate::usage::{Reservation, file_cost};
 pub struct Spool {
     store: Arc<Inner>,
     file: Option<File>,
+    /// The declared length of the content that the bytes decode to.
+    content_len: Option<u64>,
     len: u64,
     /// The bytes that [`Spool::take`] has returned.
     taken: u64,
@@ -22,12 +25,13 @@ pub struct Spool {
 }
 
 impl Spool {
-    pub(crate) fn new(store: Arc<Inner>) -> Spool {
+    pub(crate) fn new(store: Arc<Inner>, content_len: Option<u64>) -> Spool {
         Spool {
             file: None,
+            content_len,
             len: 0,
             taken: 0,
-            reservation: Reservation::none(&store.usage),
+            reservation: content_len.map_or_else(|| Reservation::provisional(&store.usage), |_| Reservation::none(&store.usage)),
             store,
         }
     }
@@ -39,27 +43,29 @@ impl Spool {
     /// Appends `bytes`. Blocks until there is space.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let len = self.len + bytes.len() as u64;
-        // Reserve several frames at a time, to update the shared counter rarely.
-        let cost = file_cost(len.next_multiple_of(8 * FRAME as u64));
-        self.reservation.grow(cost, self.store.config.space_wait)?;
-        let file = match self.file.take() {
+        let timeout = self.store.config.space_wait;
+        if self.content_len.is_some_and(|len| len > self.store.usage.capacity()) {
+            return Err(Error::Full); // spooling it would evict blobs in vain
+        }
+        self.store.reserve(&mut self.reservation, file_cost(len), timeout)?;
+        let create = || self.create().map_err(Error::io("create a temporary upload file"));
+        let file = match &self.file {
             Some(file) => file,
-            None => self.make().map_err(Error::io("create a temporary upload file"))?,
+            None => {
+                let file = self.store.with_space(timeout, create)?;
+                &*self.file.insert(file)
+            }
         };
-        let written = self.file.insert(file).write_all_at(bytes, self.len);
-        written.map_err(Error::io("write an upload"))?;
+        let write = || file.write_all_at(bytes, self.len).map_err(Error::io("write an upload"));
+        self.store.with_space(timeout, write)?;
+        self.reservation.set_written(len);
         self.len = len;
         Ok(())
     }
 
-    fn make(&self) -> io::Result<File> {
-        let path = self
-            .store
-            .config
-            .dir
-            .join("tmp")
-            .join(format!("{:x}", self.store.next_file()));
-        let file = File::options().read(true).write(true).create_new(true).open(&path)?;
+    fn create(&self) -> io::Result<File> {
+        let path = self.store.config.dir.join(format!("tmp/{:x}", self.store.next_file()));
+        let file = create_new(&path)?;
         fs::remove_file(path)?;
         Ok(file)
     }

@@ -1,10 +1,11 @@
 //! The store, which ties together the index, segments, files, journal and garbage collector under one lock.
 //!
-//! This module has the shared state. `lifecycle`, `read`, `write` and `durability` have the operations on it.
+//! This module has the shared state. `lifecycle`, `read`, `write`, `durability` and `space` have the operations on it.
 
 mod durability;
 mod lifecycle;
 mod read;
+mod space;
 mod write;
 
 use std::collections::BTreeMap;
@@ -21,8 +22,10 @@ use parking_lot::Mutex;
 
 pub(crate) use self::lifecycle::index_of;
 pub use self::read::{Presence, Used};
+use self::space::Health;
 use crate::config::Config;
 use crate::disk::{Disk, Shortage};
+use crate::error::ignore_disk_full;
 use crate::frames::Codec;
 use crate::hot::Hot;
 use crate::index::{Entry, Index};
@@ -47,6 +50,8 @@ pub struct Stats {
     /// Bytes that count against the limit, uploads in flight included.
     pub used: u64,
     pub size_max: u64,
+    /// What the store can hold: `size_max`, or less if the disk is too small or other files fill it.
+    pub capacity: u64,
     /// The free disk space, or zero if it is unknown.
     pub disk_free: u64,
     /// The stored size of all blobs.
@@ -86,10 +91,13 @@ pub(crate) struct Inner {
     pub(crate) config: Config,
     pub(crate) usage: Arc<Usage>,
     pub(crate) shortage: Mutex<Shortage>,
+    health: Mutex<Health>,
+    /// Held during a round of collection, and by everything else that compacts the journal. It is taken before all other locks.
+    pub(crate) collecting: Mutex<()>,
     pub(crate) codec: Codec,
     pub(crate) hot: Hot,
     pub(crate) journal: Journal,
-    /// While this is held, the only other locks that are taken are the journal's queue and `leases`.
+    /// While this is held, the only other locks that are taken are the journal's queue, `usage` and `leases`.
     pub(crate) state: Mutex<State>,
     pub(crate) stop: Shutdown,
     /// The readers of each file by id, and the space to release when the last reader of a deleted file is done.
@@ -150,7 +158,8 @@ impl Store {
                 (id, Some(record)) => (id, inner.journal.queue(&record)),
             }
         };
-        inner.flush(number)?;
+        // On a full disk, the record stays queued ahead of the space's first blob.
+        ignore_disk_full(inner.flush(number))?;
         Ok(id)
     }
 
@@ -175,6 +184,7 @@ impl Store {
             blobs: state.index.len() as u64,
             used: inner.usage.used(),
             size_max: inner.config.size_max,
+            capacity: inner.usage.capacity(),
             disk_free: disk.free,
             stored: state.index.stored(),
             segments: segments as u64,

@@ -11,7 +11,9 @@ use rand::{Rng, RngCore, SeedableRng};
 
 use super::*;
 
+mod deleted_files;
 mod eviction;
+mod small_disk;
 
 const SIZES: [usize; 12] = [
     0,
@@ -196,7 +198,8 @@ fn an_invalid_upload_leaves_nothing() {
         assert_eq!(store.peek(&key), Presence::Absent);
     }
     assert_eq!(store.stats().used, empty);
-    assert_eq!(fs::read_dir(dir.path().join("tmp")).expect("lists").count(), 0);
+    // The collector briefly creates a file there to test the disk.
+    wait_until(|| fs::read_dir(dir.path().join("tmp")).expect("lists").count() == 0);
     assert!(store.verify().expect("verifies").is_clean());
 }
 

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::disk::create_new;
 use crate::frames::{FRAME, FRAME_GROWTH, Form, SMALL, Table, is_compressible, stored_max};
 use crate::index::{Entry, Place};
 use crate::journal::sync_dir;
 use crate::key::{Content, Hasher, Key};
+use crate::segments::SegmentFile;
 use crate::spaces::SpaceId;
 use crate::store::{Inner, now};
 use crate::usage::{Reservation, file_cost};
@@ -85,7 +87,7 @@ impl Upload {
             buffer: Vec::new(),
             frame: None,
             file: None,
-            reservation: Reservation::none(&store.usage),
+            reservation: len.map_or_else(|| Reservation::provisional(&store.usage), |_| Reservation::none(&store.usage)),
             timeout: store.config.space_wait,
             expected_check: None,
             keeps_existing: false,
@@ -169,10 +171,10 @@ impl Upload {
         let buffer = std::mem::take(&mut self.buffer);
         // Keeping the frame would defeat the purpose. The content is compressed again later.
         self.frame = None;
-        let parked = spill.file.write_all_at(&buffer, spill.written);
-        parked.map_err(Error::io("write a blob"))?;
+        self.store.with_space(self.timeout, || spill.write(&buffer))?;
         spill.parked = buffer.len();
         spill.high_water = spill.high_water.max(spill.written + buffer.len() as u64);
+        self.reservation.set_written(spill.high_water);
         Ok(())
     }
 
@@ -215,14 +217,18 @@ impl Upload {
     }
 
     fn reserve_space(&mut self) -> Result<(), Error> {
-        // If the length is unknown, reserve several frames at a time, to update the shared counter rarely.
-        let len = self
-            .expected_len
-            .unwrap_or(self.len.next_multiple_of(8 * FRAME as u64).min(self.len_max));
-        let bytes = file_cost(stored_max(len)) + JOURNAL_COST;
-        let bytes = if len < SMALL as u64 { len + JOURNAL_COST } else { bytes };
-        let taken = self.reservation.grow(bytes, self.timeout);
-        if matches!(taken, Err(Error::Full)) {
+        let bytes = match self.expected_len {
+            Some(len) if len >= SMALL as u64 => file_cost(stored_max(len)),
+            Some(len) => len,
+            None if self.len < SMALL as u64 => self.len,
+            // The frames that are already written count with their compressed size.
+            None => {
+                let (frames, written) = self.file.as_ref().map_or((0, 0), |spill| (spill.sizes.len(), spill.written));
+                file_cost(stored_max(self.len) + written - (frames * FRAME) as u64)
+            }
+        };
+        let taken = self.store.reserve(&mut self.reservation, bytes + JOURNAL_COST, self.timeout);
+        if taken.is_err() {
             metrics::REJECTED.inc();
         }
         taken
@@ -235,7 +241,7 @@ impl Upload {
             None => self.store.codec.is_compressible(&self.buffer)?,
         };
         let form = if is_compressible { Form::Zstd } else { Form::Raw };
-        self.file = Some(Spill::create(&self.store, form)?);
+        self.file = Some(self.store.with_space(self.timeout, || Spill::create(&self.store, form))?);
         Ok(())
     }
 
@@ -250,7 +256,9 @@ impl Upload {
             (Form::Zstd, None) => self.store.codec.compress(&buffer)?,
         };
         spill.sizes.push(stored.len() as u32);
-        spill.append(&stored).map_err(Error::io("write a blob"))
+        self.store.with_space(self.timeout, || spill.append(&stored))?;
+        self.reservation.set_written(spill.written);
+        Ok(())
     }
 
     /// Computes the BLAKE3 of all content so far.
@@ -303,9 +311,9 @@ impl Upload {
         if self.expected_check.is_some_and(|expected| expected != self.check.digest()) {
             return Err(Error::Corrupt);
         }
-        if (is_content || self.keeps_existing) && self.exists() {
+        if (is_content || self.keeps_existing) && self.exists()? {
             // The first upload of this content may still be waiting for its sync.
-            self.store.flush_all()?;
+            self.store.with_space(self.timeout, || self.store.flush_all())?;
             return Ok(false);
         }
         let entry = match self.file {
@@ -314,14 +322,15 @@ impl Upload {
         };
         metrics::CONTENT_BYTES.inc_by(entry.len);
         metrics::STORED_BYTES.inc_by(entry.stored);
-        self.store.clone().publish(entry, self.keeps_existing)
+        self.store.publish(entry, self.keeps_existing, self.timeout)
     }
 
-    /// Returns true if another upload has already stored the key, and renews that blob.
-    fn exists(&self) -> bool {
-        let mut state = self.store.state.lock();
-        let exists = state.index.get(&self.key).is_some_and(|entry| !entry.is_suspect());
-        exists && state.touch(&self.key).is_some()
+    /// Returns true if another upload has already stored the key and its file still exists, and renews that blob.
+    fn exists(&self) -> Result<bool, Error> {
+        Ok(self
+            .store
+            .touch_stored(&self.key)?
+            .is_some_and(|(_, entry)| !entry.is_suspect()))
     }
 
     fn entry(&self, place: Place, form: Form, stored: u64) -> Entry {
@@ -345,27 +354,44 @@ impl Upload {
             bytes.push(0);
         }
         let stored = bytes.len() as u64;
-        self.reservation.grow(stored + JOURNAL_COST, self.timeout)?;
-        let allocated = self.store.state.lock().segments.allocate(stored);
-        let (id, offset, segment) = allocated.map_err(Error::io("create a segment"))?;
-        self.reservation.commit(stored);
-        let written = segment
-            .file()
-            .and_then(|file| file.write_all_at(&bytes, u64::from(offset)))
-            .map_err(Error::io("write a blob"))
-            .and_then(|()| {
-                if self.store.is_synced() {
-                    metrics::SYNCS.inc();
-                    self.store.guard(segment.sync())
-                } else {
-                    Ok(())
-                }
-            });
+        let (id, offset, segment) = self.allocate(stored)?;
+        let write = || {
+            let written = segment.file().and_then(|file| file.write_all_at(&bytes, u64::from(offset)));
+            written.map_err(Error::io("write a blob"))
+        };
+        let written = self.store.with_space(self.timeout, write).and_then(|()| {
+            if self.store.is_synced() {
+                metrics::SYNCS.inc();
+                self.store.guard(segment.sync())
+            } else {
+                Ok(())
+            }
+        });
         if let Err(error) = written {
             self.store.state.lock().segments.abandon(id);
             return Err(error);
         }
         Ok(self.entry(Place::Segment(id, offset), form, stored))
+    }
+
+    /// Allocates `stored` bytes in a segment. A segment whose file was deleted by hand is sealed, because its blobs would not
+    /// survive a restart.
+    fn allocate(&mut self, stored: u64) -> Result<(u32, u32, Arc<SegmentFile>), Error> {
+        loop {
+            self.store
+                .reserve(&mut self.reservation, stored + JOURNAL_COST, self.timeout)?;
+            let (id, offset, segment) = self.store.with_space(self.timeout, || {
+                let allocated = self.store.state.lock().segments.allocate(stored);
+                allocated.map_err(Error::io("create a segment"))
+            })?;
+            self.reservation.commit(stored);
+            if !segment.is_unlinked() {
+                return Ok((id, offset, segment));
+            }
+            let mut state = self.store.state.lock();
+            state.segments.abandon(id);
+            state.segments.seal();
+        }
     }
 
     fn finish_in_file(&mut self) -> Result<Entry, Error> {
@@ -376,14 +402,14 @@ impl Upload {
         let mut spill = self.file.take().expect("a larger blob has a file");
         if spill.form == Form::Zstd {
             let table = Table::from_sizes(&spill.sizes).encode(self.len);
-            spill.append(&table).map_err(Error::io("write a blob"))?;
+            self.store.with_space(self.timeout, || spill.append(&table))?;
         }
         // Parked bytes may extend beyond the compressed data that replaced them.
         if spill.high_water > spill.written {
             spill.file.set_len(spill.written).map_err(Error::io("write a blob"))?;
         }
         let path = self.store.file_path(&self.key, spill.id);
-        self.store.guard(spill.publish(&path, self.store.is_synced()))?;
+        self.store.guard(spill.publish(&self.store, &path, self.timeout))?;
         self.reservation.commit(file_cost(spill.written));
         Ok(self.entry(Place::File(spill.id), spill.form, spill.written))
     }
@@ -393,9 +419,7 @@ impl Spill {
     fn create(store: &Inner, form: Form) -> Result<Spill, Error> {
         let id = store.next_file();
         let path = store.config.dir.join("tmp").join(format!("{id:x}"));
-        let mut options = File::options();
-        let file = options.read(true).write(true).create_new(true).open(&path);
-        let file = file.map_err(Error::io("create a temporary upload file"))?;
+        let file = create_new(&path).map_err(Error::io("create a temporary upload file"))?;
         Ok(Spill {
             file,
             path,
@@ -409,25 +433,27 @@ impl Spill {
         })
     }
 
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, self.written)?;
+    /// Writes `bytes` after the `written` bytes.
+    fn write(&self, bytes: &[u8]) -> Result<(), Error> {
+        self.file.write_all_at(bytes, self.written).map_err(Error::io("write a blob"))
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.write(bytes)?;
         self.written += bytes.len() as u64;
         Ok(())
     }
 
-    fn publish(&mut self, path: &Path, sync: bool) -> Result<(), Error> {
+    fn publish(&mut self, store: &Inner, path: &Path, timeout: Duration) -> Result<(), Error> {
+        let sync = store.is_synced();
         if sync {
             metrics::SYNCS.inc();
             self.file.sync_data().map_err(|_| Error::Poisoned)?;
         }
         let folder = path.parent().expect("a blob is in a directory");
-        let renamed = match fs::rename(&self.path, path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                fs::create_dir_all(folder).and_then(|()| fs::rename(&self.path, path))
-            }
-            other => other,
-        };
-        renamed.map_err(Error::io("publish a blob"))?;
+        store.with_space(timeout, || {
+            move_into(&self.path, path, folder).map_err(Error::io("publish a blob"))
+        })?;
         path.clone_into(&mut self.path);
         if sync {
             sync_dir(folder)?;
@@ -436,6 +462,18 @@ impl Spill {
         self.is_published = true;
         Ok(())
     }
+}
+
+/// Renames a file to `to` in `folder`, which is created if necessary.
+fn move_into(from: &Path, to: &Path, folder: &Path) -> io::Result<()> {
+    // The collector deletes empty directories when the disk has no inodes left, possibly the one that was just created.
+    for _ in 0..3 {
+        match fs::rename(from, to) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => fs::create_dir_all(folder)?,
+            other => return other,
+        }
+    }
+    fs::rename(from, to)
 }
 
 #[cfg(test)]

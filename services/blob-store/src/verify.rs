@@ -1,13 +1,15 @@
-//! Verifies all blobs against the index, for operators and for tests that kill processes.
+//! Verifies all stored blobs against the index, for operators and for tests that kill processes, and content in transit.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
 
+use xxhash_rust::xxh3::Xxh3;
+
 use crate::gc::owner;
 use crate::index::{Entry, Place};
-use crate::key::Key;
+use crate::key::{Content, Hasher, Key};
 use crate::{Error, Store};
 
 /// The result of [`Store::verify`].
@@ -27,6 +29,62 @@ impl Report {
     /// Returns true if the index and the disk agree.
     pub fn is_clean(&self) -> bool {
         self.corrupt.is_empty() && self.missing.is_empty() && self.leftover.is_empty()
+    }
+}
+
+/// Verifies content that is passed on without being stored, as an [`Upload`](crate::Upload) would.
+pub struct Verifier {
+    key: Key,
+    expected_len: u64,
+    expected_check: u64,
+    len: u64,
+    /// The digest functions that the key may have been computed with.
+    hashers: Vec<Hasher>,
+    check: Box<Xxh3>,
+}
+
+impl Verifier {
+    /// Expects `len` bytes with the [checksum](crate::Blob::checksum) `check`.
+    pub fn new(key: Key, content: Content, len: u64, check: u64) -> Verifier {
+        let functions: &[Content] = match content {
+            Content::Sha256 => &[Content::Sha256, Content::Blake3],
+            Content::Blake3 => &[Content::Blake3],
+            Content::Named => &[],
+        };
+        Verifier {
+            key,
+            expected_len: len,
+            expected_check: check,
+            len: 0,
+            hashers: functions.iter().copied().map(Hasher::new).collect(),
+            check: Box::default(),
+        }
+    }
+
+    /// Adds content. Fails if it exceeds the expected length.
+    pub fn update(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.len += bytes.len() as u64;
+        if self.len > self.expected_len {
+            return Err(Error::TooLarge { max: self.expected_len });
+        }
+        self.hashers.iter_mut().for_each(|hasher| hasher.update(bytes));
+        self.check.update(bytes);
+        Ok(())
+    }
+
+    /// Fails unless the length, the digest and the checksum match.
+    pub fn finish(self) -> Result<(), Error> {
+        let digests: Vec<Key> = self.hashers.into_iter().filter_map(Hasher::finish).collect();
+        if self.len != self.expected_len {
+            let (expected, got) = (self.expected_len, self.len);
+            Err(Error::Short { expected, got })
+        } else if let Some(&got) = digests.first().filter(|_| !digests.contains(&self.key)) {
+            Err(Error::Mismatch { expected: self.key, got })
+        } else if self.check.digest() != self.expected_check {
+            Err(Error::Corrupt)
+        } else {
+            Ok(())
+        }
     }
 }
 

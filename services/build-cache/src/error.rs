@@ -20,6 +20,9 @@ pub enum Error {
     /// The request may come from a web page of another site.
     #[error(transparent)]
     Guard(#[from] http_guard::Rejection),
+    /// The operation is not available to web pages at all.
+    #[error("a web page may not empty the cache; use `ferrite-build-cache clear`")]
+    Browser,
     /// Credentials are missing or wrong.
     #[error("credentials are missing or invalid")]
     Unauthenticated,
@@ -54,14 +57,14 @@ impl Error {
         match self {
             Error::Malformed(_) | Error::InvalidResult { .. } | Error::Body(_) | Error::Compression => StatusCode::BAD_REQUEST,
             Error::Unauthenticated => StatusCode::UNAUTHORIZED,
-            Error::Forbidden(_) | Error::Guard(_) => StatusCode::FORBIDDEN,
+            Error::Forbidden(_) | Error::Guard(_) | Error::Browser => StatusCode::FORBIDDEN,
             Error::Exists => StatusCode::CONFLICT,
             Error::NotFound => StatusCode::NOT_FOUND,
             Error::OutOfRange(_) => StatusCode::RANGE_NOT_SATISFIABLE,
             Error::Slow => StatusCode::REQUEST_TIMEOUT,
             Error::Busy => StatusCode::SERVICE_UNAVAILABLE,
             Error::Store(store) => match store {
-                Store::Full => StatusCode::INSUFFICIENT_STORAGE,
+                Store::Full | Store::Undeclared { .. } => StatusCode::INSUFFICIENT_STORAGE,
                 Store::Io { .. } if store.is_full() => StatusCode::INSUFFICIENT_STORAGE,
                 Store::Closed => StatusCode::SERVICE_UNAVAILABLE,
                 Store::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
@@ -79,7 +82,7 @@ impl Error {
         match self {
             Error::Malformed(_) | Error::InvalidResult { .. } | Error::Compression => Code::InvalidArgument,
             Error::Unauthenticated => Code::Unauthenticated,
-            Error::Forbidden(_) | Error::Guard(_) => Code::PermissionDenied,
+            Error::Forbidden(_) | Error::Guard(_) | Error::Browser => Code::PermissionDenied,
             Error::Exists => Code::AlreadyExists,
             Error::NotFound => Code::NotFound,
             Error::OutOfRange(_) => Code::OutOfRange,
@@ -87,7 +90,7 @@ impl Error {
             Error::Busy => Code::Unavailable,
             Error::Body(_) => Code::Cancelled,
             Error::Store(store) => match store {
-                Store::Full => Code::ResourceExhausted,
+                Store::Full | Store::Undeclared { .. } => Code::ResourceExhausted,
                 Store::Io { .. } if store.is_full() => Code::ResourceExhausted,
                 Store::Closed => Code::Unavailable,
                 Store::TooLarge { .. } | Store::Mismatch { .. } | Store::Short { .. } | Store::SpaceName => Code::InvalidArgument,
@@ -105,7 +108,7 @@ impl Error {
     /// Returns the message for the client. Internal details appear only in the log.
     pub fn message(&self) -> String {
         match self {
-            Error::Store(store) if store.is_full() => blob_store::Error::Full.to_string(),
+            Error::Store(store @ blob_store::Error::Io { .. }) if store.is_full() => blob_store::Error::Full.to_string(),
             Error::Store(store) if self.status() != StatusCode::INTERNAL_SERVER_ERROR => store.to_string(),
             Error::Store(_) => "storage error; see the server log".to_owned(),
             other => other.to_string(),
@@ -114,7 +117,9 @@ impl Error {
 
     /// Logs the error if it needs an operator's attention.
     pub fn log(&self) {
-        if self.status().is_server_error() && !matches!(self, Error::Busy | Error::Store(blob_store::Error::Full)) {
+        use blob_store::Error as Store;
+        if self.status().is_server_error() && !matches!(self, Error::Busy | Error::Store(Store::Full | Store::Undeclared { .. }))
+        {
             tracing::error!(error = %base::log::chain(self), "request failed");
         }
     }

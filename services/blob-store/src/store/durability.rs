@@ -6,14 +6,16 @@ use std::time::Duration;
 use super::{Inner, Store};
 use crate::Error;
 use crate::config::SyncMode;
+use crate::error::ignore_disk_full;
 use crate::journal::{Record, USED_COST};
 use crate::marker::{self, End};
 use crate::usage::Reservation;
 
 impl Store {
-    /// Returns once all published blobs are durable, if the sync mode requires that.
+    /// Returns once all published blobs are as durable as the sync mode requires.
     pub fn settle(&self) -> Result<(), Error> {
-        self.0.inner.flush_all()
+        let inner = &self.0.inner;
+        inner.with_space(inner.config.space_wait, || inner.flush_all())
     }
 }
 
@@ -44,11 +46,7 @@ impl Inner {
 
     /// Returns once all published blobs are as durable as the sync mode requires.
     pub(crate) fn flush_all(&self) -> Result<(), Error> {
-        if self.is_synced() {
-            self.flush(self.journal.last())
-        } else {
-            Ok(())
-        }
+        self.flush(self.journal.last())
     }
 
     pub(crate) fn is_synced(&self) -> bool {
@@ -72,7 +70,7 @@ impl Inner {
             number
         };
         // The flush counts the written bytes, and the reservation is released afterwards.
-        self.flush(number)
+        ignore_disk_full(self.flush(number))
     }
 
     /// Returns all entries as snapshot records, in chunks. Each chunk is read atomically.

@@ -12,7 +12,8 @@ use base::shutdown::Shutdown;
 use parking_lot::Mutex;
 
 use super::{DIRECTORIES, Handle, Inner, State, Store};
-use crate::config::Config;
+use crate::config::{Config, segment_bytes};
+use crate::error::ignore_disk_full;
 use crate::frames::Codec;
 use crate::hot::Hot;
 use crate::index::{Entry, Index, Place};
@@ -27,7 +28,7 @@ impl Store {
     /// Opens or creates the store in `config.dir`. It is ready immediately, without walking the blob directories.
     ///
     /// After an unclean shutdown, orphaned files are deleted in the background. If the machine also stopped or a sync failed,
-    /// blobs are verified on first use.
+    /// blobs are verified on first use. On a full disk, it evicts blobs before it returns.
     pub fn open(config: Config) -> Result<Store, Error> {
         config.check()?;
         let dir = &config.dir;
@@ -35,6 +36,8 @@ impl Store {
             fs::create_dir_all(dir.join(sub)).map_err(Error::io("create the data directories"))?;
         }
         let lock = lock(dir)?;
+        // This comes first, because it may free the space that the following steps need.
+        clear(&dir.join("tmp")).map_err(Error::io("clear unfinished uploads"))?;
         let last = marker::read(dir).map_err(Error::io("read the shutdown marker"))?;
         let was_clean = last == End::Clean;
         let usage = Usage::new(config.size_max, config.size_soft);
@@ -53,7 +56,6 @@ impl Store {
         let state = loaded
             .into_state(&config, &usage, last == End::Lost)
             .map_err(Error::io("open the segments"))?;
-        clear(&dir.join("tmp")).map_err(Error::io("clear unfinished uploads"))?;
         // The suspect marks reach the disk only in a clean shutdown. Until then, a kill must still count as `Lost`.
         marker::write(dir, if last == End::Lost { last } else { End::Killed })?;
         tracing::info!(dir = %dir.display(), blobs = state.index.len(), used = usage.used(), ?last, "store opened");
@@ -63,6 +65,8 @@ impl Store {
             config,
             usage,
             shortage: Mutex::default(),
+            health: Mutex::default(),
+            collecting: Mutex::default(),
             journal,
             state: Mutex::new(state),
             stop: Shutdown::default(),
@@ -74,7 +78,16 @@ impl Store {
             checks: [const { Mutex::new(()) }; 256],
             _lock: lock,
         });
-        gc::check_disk(&inner);
+        inner.measure_disk();
+        gc::adapt_to_capacity(&inner);
+        if gc::is_disk_short(&inner) {
+            // Free the space now, so that the first uploads and the caller's own files find it.
+            if let Err(error) = gc::collect(&inner) {
+                tracing::error!(error = %base::log::chain(&error), "eviction failed");
+            }
+        } else {
+            inner.update_health(false);
+        }
         let work = inner.clone();
         let collector = base::thread::spawn("blob-gc", move || gc::run(&work, !was_clean));
         Ok(Store(Arc::new(Handle {
@@ -84,7 +97,7 @@ impl Store {
     }
 
     /// Stops the collector, writes the index and syncs everything, so that the next start trusts every blob that is not already
-    /// suspect. Uploads that finish later are rejected. An error leaves the store as a killed process would.
+    /// suspect. Uploads that finish later are rejected. An error or a full disk leaves the store as a killed process would.
     pub fn close(&self) -> Result<(), Error> {
         let inner = &self.0.inner;
         inner.stop.stop();
@@ -98,8 +111,15 @@ impl Store {
             // Nothing is swept after a clean shutdown, so finish now.
             gc::sweep(inner);
         }
-        gc::compact_journal(inner)?;
         let dir = &inner.config.dir;
+        let _collecting = inner.collecting.lock();
+        match gc::compact_journal(inner) {
+            Err(error) if error.is_full() => {
+                tracing::warn!(dir = %dir.display(), "no space for a snapshot of the index; the next start replays the journal");
+                return ignore_disk_full(inner.flush_all());
+            }
+            other => other?,
+        }
         inner.guard(marker::sync_all(dir).map_err(|_| Error::Poisoned))?;
         marker::write(dir, End::Clean)
     }
@@ -149,7 +169,7 @@ impl Loaded {
         let mut live: Vec<u32> = entries.iter().filter_map(segment_of).collect();
         live.sort_unstable();
         live.dedup();
-        let segments = Segments::open(&config.dir.join("segments"), config.segment_bytes(), usage, &live)?;
+        let segments = Segments::open(&config.dir.join("segments"), segment_bytes(config.size_max), usage, &live)?;
         let mut state = State {
             index: Index::default(),
             segments,

@@ -1,12 +1,12 @@
 //! Looks up and opens blobs, verifies suspect ones, and tracks the readers of each file.
 
-use std::io;
 use std::sync::Arc;
+use std::{fs, io};
 
 use super::{Inner, Store};
 use crate::Error;
 use crate::blob::{Blob, Found, Source};
-use crate::index::Place;
+use crate::index::{Entry, Place};
 use crate::key::Key;
 
 /// What the index knows about a key, without disk access.
@@ -38,10 +38,10 @@ impl Store {
         }
     }
 
-    /// Records a use of `key` if it is present. A suspect blob is verified first, which reads the disk.
+    /// Records a use of `key` if it is present. A blob whose file was deleted or truncated is removed and counts as absent. A
+    /// suspect blob is verified first, which reads the disk.
     pub fn renew(&self, key: &Key) -> Result<Option<Used>, Error> {
-        let touched = self.0.inner.state.lock().touch(key);
-        let Some((before, entry)) = touched else {
+        let Some((before, entry)) = self.0.inner.touch_stored(key)? else {
             return Ok(None);
         };
         let len = if entry.is_suspect() {
@@ -108,6 +108,30 @@ impl Store {
 }
 
 impl Inner {
+    /// Like [`State::touch`](super::State::touch), but checks that the blob's file still holds it, and removes it otherwise.
+    pub(crate) fn touch_stored(&self, key: &Key) -> Result<Option<(Entry, Entry)>, Error> {
+        // The blob may be moved or replaced between the lookup and the check.
+        for _ in 0..3 {
+            let Some((before, entry)) = self.state.lock().touch(key) else {
+                break;
+            };
+            let (path, end) = match entry.place() {
+                Place::File(id) => (self.file_path(key, id), entry.stored),
+                Place::Segment(id, offset) => (
+                    self.config.dir.join(format!("segments/{id}")),
+                    u64::from(offset) + entry.stored,
+                ),
+            };
+            match fs::metadata(path) {
+                Ok(metadata) if metadata.len() >= end => return Ok(Some((before, entry))),
+                Ok(_) => self.forget(key, entry.place(), "damage")?,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => self.forget(key, entry.place(), "missing")?,
+                Err(error) => return Err(Error::io("look up a blob's file")(error)),
+            }
+        }
+        Ok(None)
+    }
+
     fn find(self: &Arc<Self>, key: &Key, is_use: bool) -> Option<Found> {
         let mut state = self.state.lock();
         let (before, entry) = if is_use {

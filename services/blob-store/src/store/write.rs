@@ -1,8 +1,10 @@
 //! Adds blobs to the index and removes them, and deletes the files that they leave.
 
+use std::time::Duration;
 use std::{fs, io};
 
 use super::{Inner, State, Store};
+use crate::error::ignore_disk_full;
 use crate::index::{Entry, Place};
 use crate::journal::Record;
 use crate::key::{Content, Key};
@@ -10,18 +12,24 @@ use crate::spaces::SpaceId;
 use crate::spool::Spool;
 use crate::upload::Upload;
 use crate::usage::file_cost;
-use crate::{Error, metrics};
+use crate::{Error, gc, metrics};
 
 impl Store {
     /// Starts an upload for `key`. `len` is the exact length if it is known, and `len_max` is the limit. Nothing is written or
-    /// reserved yet.
+    /// reserved yet. An upload of unknown length may use all free space, but blobs are evicted for it only while it is small.
     pub fn upload(&self, key: Key, content: Content, space: SpaceId, len: Option<u64>, len_max: u64) -> Upload {
         Upload::new(self.0.inner.clone(), key, content, space, len, len_max)
     }
 
-    /// Creates a spool for incoming bytes that cannot be processed yet. Nothing is written or reserved yet.
+    /// Creates a spool for incoming bytes that cannot be processed yet. Nothing is written or reserved yet. Like an upload of
+    /// unknown length, it causes little eviction.
     pub fn spool(&self) -> Spool {
-        Spool::new(self.0.inner.clone())
+        Spool::new(self.0.inner.clone(), None)
+    }
+
+    /// Like [`Store::spool`], for an upload whose content has a declared length of `len`.
+    pub fn spool_for(&self, len: u64) -> Spool {
+        Spool::new(self.0.inner.clone(), Some(len))
     }
 
     /// Stores `bytes` under `key`. Blocks until there is space.
@@ -37,31 +45,71 @@ impl Store {
         let place = self.0.inner.state.lock().index.get(key).map(Entry::place);
         let Some(place) = place else { return Ok(false) };
         self.0.inner.forget(key, place, "asked")?;
+        self.settle()?;
         Ok(true)
     }
 
     /// Removes every blob of a space, and returns their number.
     pub fn remove_space(&self, space: SpaceId) -> Result<u64, Error> {
-        const CHUNK: u32 = 1024;
-        let (mut start, mut dropped) = (0, 0);
-        loop {
-            let (entries, more) = self.0.inner.state.lock().index.chunk(start, CHUNK);
-            for entry in entries.iter().filter(|entry| entry.space == space.0) {
-                self.0.inner.forget(&entry.key, entry.place(), "asked")?;
-                dropped += 1;
-            }
-            if !more {
-                return Ok(dropped);
-            }
-            start += CHUNK;
+        let removed = self.0.inner.remove_matching(|entry| entry.space == space.0)?;
+        self.settle()?;
+        Ok(removed)
+    }
+
+    /// Removes every blob and frees its disk space, and returns their number. Reads and uploads continue, so a blob that is
+    /// published during the call may remain. A kill leaves some of the blobs, all of them intact.
+    pub fn clear(&self) -> Result<u64, Error> {
+        let inner = &self.0.inner;
+        inner.check_poison()?;
+        let removed = inner.remove_matching(|_| true)?;
+        inner.hot.clear();
+        {
+            let _collecting = inner.collecting.lock();
+            inner.state.lock().segments.seal();
+            gc::delete_dead(inner);
+            inner.measure_disk();
+            // The snapshot is synced, so a power failure does not restore the blobs.
+            ignore_disk_full(gc::compact_journal(inner))?;
         }
+        self.settle()?;
+        Ok(removed)
     }
 }
 
 impl Inner {
+    /// Removes the blobs for which `matches` returns true, in batches, and returns their number.
+    fn remove_matching(&self, matches: impl Fn(&Entry) -> bool) -> Result<u64, Error> {
+        const CHUNK: u32 = 1024;
+        let (mut start, mut count) = (0, 0);
+        loop {
+            let mut state = self.state.lock();
+            let (entries, more) = state.index.chunk(start, CHUNK);
+            let matching = entries.iter().filter(|entry| matches(entry));
+            let removed: Vec<_> = matching
+                .filter_map(|entry| self.remove_from_index(&mut state, &entry.key))
+                .collect();
+            drop(state);
+            self.discard_removed(&removed, "asked")?;
+            count += removed.len() as u64;
+            if !more {
+                return Ok(count);
+            }
+            start += CHUNK;
+        }
+    }
+
+    /// Journals removals from [`Inner::remove_from_index`], and then deletes their files. This works on a full disk too.
+    pub(crate) fn discard_removed(&self, removed: &[(Entry, u64)], reason: &'static str) -> Result<(), Error> {
+        let Some((_, last)) = removed.last() else { return Ok(()) };
+        let flushed = self.flush(*last);
+        removed.iter().for_each(|(entry, _)| self.discard(entry));
+        metrics::DROPPED.with_label_values(&[reason]).inc_by(removed.len() as u64);
+        ignore_disk_full(flushed)
+    }
+
     /// Makes a written blob visible, and as durable as the sync mode requires. If `keeps_existing` is set and the key already has
-    /// a blob, it discards the new one and returns false.
-    pub(crate) fn publish(&self, entry: Entry, keeps_existing: bool) -> Result<bool, Error> {
+    /// a blob, it discards the new one and returns false. On a full disk, it waits up to `timeout` for space in the journal.
+    pub(crate) fn publish(&self, entry: Entry, keeps_existing: bool, timeout: Duration) -> Result<bool, Error> {
         let (replaced, number) = {
             let mut state = self.state.lock();
             let existing = state.index.get(&entry.key).filter(|existing| !existing.is_suspect());
@@ -76,7 +124,7 @@ impl Inner {
                 return if is_closed {
                     Err(Error::Closed)
                 } else {
-                    self.flush_all().map(|()| false)
+                    self.with_space(timeout, || self.flush_all()).map(|()| false)
                 };
             }
             let (replaced, slot) = state.index.insert(entry);
@@ -92,7 +140,7 @@ impl Inner {
             state.spaces.count(&entry, 1);
             (replaced, self.journal.queue(&Record::Put(entry)))
         };
-        let flushed = self.flush(number);
+        let flushed = self.with_space(timeout, || self.flush(number));
         // Nothing refers to the old file any more. Only after a failed sync can a restart still find it in the journal.
         if let Some(old) = replaced
             && !matches!(flushed, Err(Error::Poisoned))
@@ -144,12 +192,9 @@ impl Inner {
             }
         };
         let Some((entry, number)) = taken else { return Ok(()) };
-        metrics::DROPPED.with_label_values(&[reason]).inc();
         if reason == "damage" {
             tracing::warn!(key = %entry.key, stored = entry.stored, "removed a corrupt blob");
         }
-        let flushed = self.flush(number);
-        self.discard(&entry);
-        flushed
+        self.discard_removed(&[(entry, number)], reason)
     }
 }

@@ -111,6 +111,24 @@ fn a_full_store_evicts_for_a_large_blob() {
 }
 
 #[test]
+fn an_upload_of_unknown_length_evicts_only_once_it_is_complete() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let store = Store::open(config(dir.path(), 16 << 20)).expect("opens");
+    let piece = content(1, 256 << 10);
+    let put = |name: usize, pieces: usize| {
+        let mut upload = store.upload(Key::named(&[&name.to_string()]), Content::Named, SpaceId(0), None, u64::MAX);
+        (0..pieces).try_for_each(|_| upload.write(&piece))?;
+        upload.commit()
+    };
+    (0..50).for_each(|name| _ = put(name, 2).expect("evicts for a small upload"));
+    store.collect().expect("collects");
+    let blobs = store.stats().blobs;
+    assert!(matches!(put(50, 100), Err(Error::Undeclared { .. })));
+    store.collect().expect("collects");
+    assert_eq!(store.stats().blobs, blobs);
+}
+
+#[test]
 fn an_evicted_blob_stays_readable_while_open() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
