@@ -66,9 +66,10 @@ pub async fn admit(cache: &Cache, scope: Scope<'_>, result: &mut ActionResult) -
     inline::move_to_cas(cache, scope, result).await
 }
 
-/// Returns true if a stored result may be served: it is valid, and all its outputs are on the local disk.
+/// Returns true if a stored result may be served: it is valid, and all its outputs are present.
 ///
 /// Outputs are copied from the tiers now. Bazel may download them much later, and fails the build if a tier is down by then.
+/// Only outputs that the local store cannot take count as present while they are just in a tier.
 pub async fn prepare_hit(cache: &Cache, scope: Scope<'_>, result: &mut ActionResult) -> Result<bool, Error> {
     // Version 0.1.0 stored results unchecked, and so do large or compressed HTTP uploads.
     if let Err(error) = admit(cache, scope, result).await {

@@ -1,4 +1,4 @@
-//! Response bodies: empty, bytes in memory, a streamed blob, or gRPC.
+//! Response bodies: empty, bytes in memory, a streamed or relayed blob, or gRPC.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,6 +8,8 @@ use std::time::Duration;
 use base::MonoTime;
 use blob_store::{Cursor, Step};
 use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt as _, StreamBody};
 use tokio::task::JoinHandle;
@@ -16,6 +18,7 @@ use tonic::Status;
 use crate::cache::Pace;
 use crate::error::Error;
 use crate::metrics::Meter;
+use crate::tier;
 use crate::wire::Loans;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -24,6 +27,8 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub enum Body {
     Full(Option<Bytes>),
     Blob(BlobBody),
+    /// A blob from a tier, and its length.
+    Relayed(BoxStream<'static, Result<Bytes, BoxError>>, u64),
     Grpc(tonic::body::Body),
 }
 
@@ -72,6 +77,7 @@ impl http_body::Body for Body {
         match self.get_mut() {
             Body::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Body::Blob(blob) => blob.poll(cx).map(|step| step.map(|step| step.map(Frame::data))),
+            Body::Relayed(pieces, _) => pieces.poll_next_unpin(cx).map_ok(Frame::data),
             Body::Grpc(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
         }
     }
@@ -80,6 +86,7 @@ impl http_body::Body for Body {
         match self {
             Body::Full(bytes) => bytes.as_ref().is_none_or(Bytes::is_empty),
             Body::Blob(blob) => blob.left == 0,
+            Body::Relayed(_, len) => *len == 0,
             Body::Grpc(body) => body.is_end_stream(),
         }
     }
@@ -88,6 +95,7 @@ impl http_body::Body for Body {
         match self {
             Body::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
             Body::Blob(blob) => SizeHint::with_exact(blob.left),
+            Body::Relayed(_, len) => SizeHint::with_exact(*len),
             Body::Grpc(body) => body.size_hint(),
         }
     }
@@ -198,4 +206,10 @@ pub fn stream(
         loans: None,
     };
     futures::stream::poll_fn(move |cx| Poll::Ready(ready!(body.poll(cx))))
+}
+
+/// Counts the pieces of a relayed blob as they are sent.
+pub fn relayed(pieces: tier::Body, meter: Arc<Meter>) -> BoxStream<'static, Result<Bytes, BoxError>> {
+    let counted = pieces.inspect_ok(move |piece| meter.bytes_out.inc_by(piece.len() as u64));
+    counted.map_err(BoxError::from).boxed()
 }

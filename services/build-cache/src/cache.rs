@@ -1,22 +1,24 @@
 //! The async layer between the protocols and the store. It runs blocking work on the blocking pool and quick work inline, and
 //! looks up local misses in the tiers.
 
-mod decoder;
+pub(crate) mod decoder;
+mod download;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{MonoTime, Span};
-use blob_store::{Blob, FRAME, Key, Presence, SpaceId, Spool, Store, Upload, Used};
+use blob_store::{FRAME, Key, Presence, SpaceId, Spool, Store, Upload, Used};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::decoder::{Zstd, is_zstd};
+pub use self::download::Download;
 use crate::config::Config;
 use crate::error::Error;
 use crate::metrics;
-use crate::tier::{Id, OwnedId, Tiers};
+use crate::tier::{Fetched, Id, OwnedId, Tiers};
 
 /// Bytes buffered before a blocking thread hashes and compresses them. A whole frame keeps thread switches rare.
 const BATCH: usize = FRAME;
@@ -127,19 +129,30 @@ impl Cache {
         self.blob_max
     }
 
-    /// Opens a blob and records the use. On a local miss, fetches it from a tier.
-    pub async fn open(&self, id: Id<'_>) -> Result<Option<Arc<Blob>>, Error> {
-        let found = match self.open_local(&id.key).await? {
-            None if Box::pin(self.tiers.fetch(self, id)).await => self.open_local(&id.key).await?,
-            found => found,
-        };
-        if let Some(blob) = &found {
-            self.tiers.used(id, blob.used_before());
+    /// Opens a blob and records the use. On a local miss, fetches it from a tier, or relays it if it cannot be stored.
+    pub async fn open(&self, id: Id<'_>) -> Result<Option<Download>, Error> {
+        match self.open_local(id).await? {
+            None if !self.tiers.is_empty() => Box::pin(self.open_shared(id)).await,
+            found => Ok(found),
         }
-        Ok(found)
     }
 
-    async fn open_local(&self, key: &Key) -> Result<Option<Arc<Blob>>, Error> {
+    async fn open_shared(&self, id: Id<'_>) -> Result<Option<Download>, Error> {
+        if self.store.check_writable().is_ok() {
+            if self.tiers.fetch(self, id).await == Fetched::Missing {
+                return Ok(None);
+            }
+            // Even a blob that was stored may have been evicted again.
+            if let Some(found) = self.open_local(id).await? {
+                return Ok(Some(found));
+            }
+        }
+        let relay = self.tiers.relay(id, self.blob_max).await;
+        Ok(relay.map(|relay| Download::Relayed(Box::new(relay))))
+    }
+
+    async fn open_local(&self, id: Id<'_>) -> Result<Option<Download>, Error> {
+        let key = &id.key;
         let blob = match self.store.peek(key) {
             Presence::Absent => None,
             Presence::Present(_) => self.store.get(key)?,
@@ -148,7 +161,9 @@ impl Cache {
                 blocking(move || store.get(&key)).await?
             }
         };
-        Ok(blob.map(Arc::new))
+        let Some(blob) = blob else { return Ok(None) };
+        self.tiers.used(id, blob.used_before());
+        Ok(Some(Download::Stored(Arc::new(blob))))
     }
 
     /// Returns the length of each blob, or `None` if neither this server nor a tier has it. Renews the local ones.
@@ -165,20 +180,34 @@ impl Cache {
         Ok(found)
     }
 
-    /// Like [`Cache::renew`], but first copies missing blobs from the tiers, and reports only what is then on the local disk.
-    /// Copying stops at the first miss.
+    /// Like [`Cache::renew`], but first copies missing blobs from the tiers. A blob counts as present if it is then on the local
+    /// disk, or if a tier has it and the store cannot take it. Copying stops at the first miss.
     pub async fn prefetch(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
         let found = self.local_lens(ids).await?;
         let missing: Vec<usize> = (0..ids.len()).filter(|at| found[*at].is_none()).collect();
         if self.tiers.is_empty() || missing.is_empty() {
             return Ok(found);
         }
-        let fetches = futures::stream::iter(missing).map(|at| self.tiers.fetch(self, ids[at]));
-        let all = fetches.buffer_unordered(PREFETCHES).all(std::future::ready);
-        match tokio::time::timeout(PREFETCH_TIMEOUT, all).await {
-            Ok(true) => self.local_lens(ids).await,
-            Ok(false) | Err(_) => Ok(found),
-        }
+        let fetch_all = async {
+            if self.store.check_writable().is_err() {
+                let lens = self.renew(ids).await?.into_iter();
+                return Ok(Some(lens.map(|len| len.filter(|len| *len <= self.blob_max)).collect()));
+            }
+            let mut not_stored = vec![None; ids.len()];
+            let fetches = futures::stream::iter(missing).map(|at| async move { (at, self.tiers.fetch(self, ids[at]).await) });
+            let mut fetches = fetches.buffer_unordered(PREFETCHES);
+            while let Some((at, fetched)) = fetches.next().await {
+                match fetched {
+                    Fetched::Stored => {}
+                    Fetched::NotStored(len) => not_stored[at] = Some(len),
+                    Fetched::Missing => return Ok(None),
+                }
+            }
+            let lens = self.local_lens(ids).await?.into_iter().zip(not_stored);
+            Ok::<_, Error>(Some(lens.map(|(local, shared)| local.or(shared)).collect()))
+        };
+        let fetched = tokio::time::timeout(PREFETCH_TIMEOUT, fetch_all).await;
+        Ok(fetched.unwrap_or(Ok(None))?.unwrap_or(found))
     }
 
     async fn local_lens(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
@@ -217,10 +246,14 @@ impl Cache {
 
     /// Removes a blob locally and from the tiers. Returns true if it was stored locally.
     pub async fn remove(&self, id: Id<'_>) -> Result<bool, Error> {
-        let was_local = self.store.remove(&id.key)?;
+        let remove_local = || {
+            let (store, key) = (self.store.clone(), id.key);
+            blocking(move || store.remove(&key))
+        };
+        let was_local = remove_local().await?;
         self.tiers.remove(id).await;
         // A concurrent read may have fetched it from a tier again.
-        Ok(self.store.remove(&id.key)? || was_local)
+        Ok(remove_local().await? || was_local)
     }
 
     /// Starts an upload, or fails if too many are in flight. `len` is the uncompressed length, if known.
@@ -243,7 +276,8 @@ impl Cache {
             cache: self.clone(),
             params,
             upload: None,
-            compressed: (coding == Coding::Zstd).then(|| Compressed::Spooled(self.store.spool())),
+            compressed: (coding == Coding::Zstd)
+                .then(|| Compressed::Spooled(len.map_or_else(|| self.store.spool(), |len| self.store.spool_for(len)))),
             pending: Vec::new(),
             pending_bytes: 0,
             received: 0,
@@ -283,31 +317,10 @@ impl Cache {
         if is_empty_digest(&id.key) {
             return Ok(Some(Bytes::new()));
         }
-        let Some(blob) = self.open(id).await?.filter(|blob| blob.len() <= max) else {
+        let Some(blob) = self.open(id).await?.filter(|blob| blob.content_len() <= max) else {
             return Ok(None);
         };
-        Ok(Some(read_whole(blob).await?))
-    }
-}
-
-/// Reads a whole blob that is known to be small.
-pub async fn read_whole(blob: Arc<Blob>) -> Result<Bytes, Error> {
-    let mut cursor = blob.range(0, u64::MAX);
-    match cursor.next(false)? {
-        blob_store::Step::Data(piece) if piece.len() as u64 == blob.len() => Ok(piece),
-        blob_store::Step::End => Ok(Bytes::new()),
-        _ => {
-            drop(cursor);
-            let read = move || {
-                let mut cursor = blob.range(0, u64::MAX);
-                let mut all = Vec::with_capacity(blob.len() as usize);
-                while let blob_store::Step::Data(piece) = cursor.next(true)? {
-                    all.extend_from_slice(&piece);
-                }
-                Ok::<_, blob_store::Error>(Bytes::from(all))
-            };
-            blocking(read).await
-        }
+        blob.read_whole().await
     }
 }
 
@@ -488,7 +501,7 @@ impl Incoming {
             self.upload.is_none() && self.compressed.is_none() && self.pending_bytes <= INLINE_BYTES_MAX && !self.cache.is_synced;
         if is_inline {
             match self.publish_inline() {
-                Err(Error::Store(blob_store::Error::Full)) => {} // retry on a blocking thread, which can wait for space
+                Err(Error::Store(error)) if error.is_full() => {} // retry on a blocking thread, which can wait for space
                 other => return other,
             }
         }

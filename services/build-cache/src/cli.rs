@@ -1,6 +1,7 @@
 //! The command line.
 
 mod bazel_remote;
+mod clear;
 
 use std::io::{BufRead as _, Read as _};
 use std::path::PathBuf;
@@ -49,6 +50,9 @@ enum Command {
     Serve(ServeArgs),
     /// Check every blob of a stopped cache, and remove the corrupt ones.
     Verify(ServeArgs),
+    /// Delete everything that a running cache has on its own disk. Shared tiers are not changed.
+    #[command(after_help = clear::HELP)]
+    Clear(clear::ClearArgs),
     /// Read a password from standard input and print its hash, for password-hash or an htpasswd file.
     HashPassword,
 }
@@ -111,6 +115,7 @@ pub fn main() -> ExitCode {
     chassis::cli::main(|cli: Cli| match cli.command.unwrap_or(Command::Serve(cli.serve)) {
         Command::Serve(args) => args.run(serve),
         Command::Verify(args) => args.run(verify),
+        Command::Clear(args) => args.run(),
         Command::HashPassword => hash_password(),
     })
 }

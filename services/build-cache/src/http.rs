@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use ::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use base::MonoTime;
-use blob_store::{Blob, Content, Encoding, Form};
+use blob_store::{Content, Encoding, Form};
 use bytes::Bytes;
 
 pub use self::rejection::reject;
 use self::rejection::reject_for;
 use crate::access::Caller;
 use crate::action;
-use crate::body::{Body, BoxError};
-use crate::cache::{self, Cache};
+use crate::body::{self, Body, BoxError};
+use crate::cache::{self, Cache, Download};
 use crate::error::Error;
 use crate::metrics::{Meter, Meters, Op};
 use crate::name::{self, Protocol, Target, TargetKind};
@@ -148,11 +148,11 @@ impl Service {
             call.meter.misses.inc();
             return Err(Error::NotFound);
         };
-        if blob.len() > action::RESULT_MAX {
+        if blob.content_len() > action::RESULT_MAX {
             call.meter.hits.inc();
             return Ok(send(blob, call));
         }
-        let value = cache::read_whole(blob).await?;
+        let value = blob.read_whole().await?.ok_or(Error::NotFound)?;
         let scope = action::Scope {
             instance: id.instance,
             content: Content::Sha256,
@@ -163,7 +163,7 @@ impl Service {
         }
         call.meter.hits.inc();
         call.meter.bytes_out.inc_by(value.len() as u64);
-        let mut response = Response::new(Body::empty());
+        let mut response = typed(StatusCode::OK, "application/octet-stream", "");
         response.headers_mut().insert(header::CONTENT_LENGTH, value.len().into());
         if call.request.method() == Method::GET {
             *response.body_mut() = Body::text(value);
@@ -183,41 +183,51 @@ impl Service {
 
 /// Responds with the requested range or the whole blob. The whole blob is sent as zstd if it is stored so and the client accepts
 /// it.
-fn send<B>(blob: Arc<Blob>, call: &Call<'_, B>) -> Response<Body> {
+fn send<B>(download: Download, call: &Call<'_, B>) -> Response<Body> {
     let headers = call.request.headers();
+    let whole = download.content_len();
     let range = headers
         .get(header::RANGE)
-        .and_then(|value| headers::range(value.as_bytes(), blob.len()));
+        .and_then(|value| headers::range(value.as_bytes(), whole));
     let wants_zstd = headers.get_all(header::ACCEPT_ENCODING).iter().any(headers::accepts_zstd);
-    let mut response = Response::new(Body::empty());
+    let mut response = status(if range.is_some() {
+        StatusCode::PARTIAL_CONTENT
+    } else {
+        StatusCode::OK
+    });
     let fields = response.headers_mut();
     fields.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     fields.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     fields.insert(header::VARY, HeaderValue::from_static("accept-encoding"));
-    let (cursor, len) = match range {
+    let (start, end) = match range {
         Some(Err(())) => {
-            fields.insert(header::CONTENT_RANGE, text_value(format!("bytes */{}", blob.len())));
+            fields.insert(header::CONTENT_RANGE, text_value(format!("bytes */{whole}")));
             *response.status_mut() = StatusCode::RANGE_NOT_SATISFIABLE;
             return response;
         }
         Some(Ok((start, end))) => {
             fields.insert(
                 header::CONTENT_RANGE,
-                text_value(format!("bytes {start}-{}/{}", end - 1, blob.len())),
+                text_value(format!("bytes {start}-{}/{whole}", end - 1)),
             );
-            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-            (blob.range(start, end), end - start)
+            (start, end)
         }
-        None if wants_zstd && blob.form() == Form::Zstd => {
-            fields.insert(header::CONTENT_ENCODING, HeaderValue::from_static("zstd"));
-            call.meter.bytes_saved.inc_by(blob.len().saturating_sub(blob.zstd_len()));
-            (blob.from(0, Encoding::Zstd), blob.zstd_len())
-        }
-        None => (blob.range(0, u64::MAX), blob.len()),
+        None => (0, whole),
     };
-    response.headers_mut().insert(header::CONTENT_LENGTH, len.into());
+    let (meter, mut len) = (call.meter.clone(), end - start);
+    let body = match download {
+        Download::Stored(blob) if range.is_none() && wants_zstd && blob.form() == Form::Zstd => {
+            fields.insert(header::CONTENT_ENCODING, HeaderValue::from_static("zstd"));
+            len = blob.zstd_len();
+            meter.bytes_saved.inc_by(whole.saturating_sub(len));
+            Body::blob(blob.from(0, Encoding::Zstd), len, meter, call.loans.cloned())
+        }
+        Download::Stored(blob) => Body::blob(blob.range(start, end), len, meter, call.loans.cloned()),
+        Download::Relayed(relay) => Body::Relayed(body::relayed(relay.range(start, end), meter), len),
+    };
+    fields.insert(header::CONTENT_LENGTH, len.into());
     if call.request.method() == Method::GET {
-        *response.body_mut() = Body::blob(cursor, len, call.meter.clone(), call.loans.cloned());
+        *response.body_mut() = body;
     }
     response
 }

@@ -50,7 +50,8 @@ pub static SENDFILE_BYTES: LazyLock<IntCounter> =
 pub static TIER_REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_build_cache_tier_requests_total",
-        "Requests to tiers, by outcome: hit, miss, failed, skipped (backoff or overload), damaged (corrupt), sent, dropped (not sent).",
+        "Requests to tiers, by outcome: hit, relayed (a hit that was not stored), miss, failed, skipped (backoff or overload), \
+         damaged (corrupt), sent, dropped (not sent).",
         &["tier", "outcome"],
     )
 });
@@ -86,6 +87,8 @@ static STORE: LazyLock<Gauges> = LazyLock::new(Gauges::new);
 struct Gauges {
     used: IntGauge,
     max: IntGauge,
+    capacity: IntGauge,
+    writable: IntGauge,
     disk_free: IntGauge,
     blobs: IntGauge,
     stored: IntGauge,
@@ -102,6 +105,11 @@ impl Gauges {
                 "Bytes that count against the limit, uploads in flight included.",
             ),
             max: gauge("max_bytes", "Hard limit on disk usage."),
+            capacity: gauge(
+                "capacity_bytes",
+                "Bytes that the store can hold: the limit, or less on a small or full disk.",
+            ),
+            writable: gauge("writable", "1 if uploads can be stored, 0 while the health checks fail."),
             disk_free: gauge("disk_free_bytes", "Free disk space."),
             blobs: gauge("blobs", "Number of blobs."),
             stored: gauge("blob_bytes", "Bytes of blobs on disk."),
@@ -112,10 +120,13 @@ impl Gauges {
 }
 
 /// Updates the store's gauges.
-pub fn update_store_gauges(stats: &blob_store::Stats) {
+pub fn update_store_gauges(store: &blob_store::Store) {
+    let stats = store.stats();
     let set = |gauge: &IntGauge, value: u64| gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
     set(&STORE.used, stats.used);
     set(&STORE.max, stats.size_max);
+    set(&STORE.capacity, stats.capacity);
+    set(&STORE.writable, u64::from(store.check_writable().is_ok()));
     set(&STORE.disk_free, stats.disk_free);
     set(&STORE.blobs, stats.blobs);
     set(&STORE.stored, stats.stored);

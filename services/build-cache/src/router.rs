@@ -3,10 +3,11 @@
 use std::cell::Cell;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version, header};
 use base::MonoTime;
-use blob_store::Key;
+use blob_store::{Key, Store};
 use http_guard::AllowedHosts;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -29,6 +30,8 @@ use crate::wire::Loans;
 pub(crate) const HEADERS_MAX: usize = 16 << 10;
 /// Size limit of a health check request, which needs no credentials.
 const HEALTH_MESSAGE_MAX: usize = 1 << 10;
+/// How often the gRPC health status is updated.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// The service names that a gRPC health check may ask for. Probes written for bazel-remote use the last one.
 const HEALTH_NAMES: [&str; 6] = [
     "",
@@ -66,10 +69,11 @@ enum Endpoint<'a> {
     Status,
     Metrics,
     Purge(&'a str),
+    Clear { is_from_browser: bool },
 }
 
 impl Router {
-    /// gRPC health checks report `SERVING` until `stop` is cancelled.
+    /// gRPC health checks report `SERVING` while the store accepts uploads, until `stop` is cancelled.
     pub(crate) async fn new(
         config: &Config,
         access: Access,
@@ -79,7 +83,12 @@ impl Router {
     ) -> Router {
         Router {
             access,
-            grpc: with_health(Reapi::routes(cache.clone(), meters.clone()), stop.clone()).await,
+            grpc: with_health(
+                Reapi::routes(cache.clone(), meters.clone()),
+                cache.store.clone(),
+                stop.clone(),
+            )
+            .await,
             pages: Pages::new(cache.clone(), meters.clone()),
             http: Service { cache, meters },
             logs_access: config.log.access,
@@ -160,7 +169,7 @@ impl Router {
     async fn route_http(&self, client: &Client, request: Request) -> (Response<Body>, Option<Caller>) {
         if request.uri().path() == "/health" && matches!(*request.method(), Method::GET | Method::HEAD) {
             let response = match client.hosts.check(guard_headers(&request).host) {
-                Ok(()) => typed(StatusCode::OK, "text/plain", "ok\n"),
+                Ok(()) => self.pages.health(),
                 Err(rejection) => reject(&rejection.into()),
             };
             return (response, None);
@@ -208,6 +217,12 @@ impl Router {
                 caller.check_admin()?;
                 self.pages.purge(what, query).await
             }
+            // No page of this server offers it, so even a same-origin request is rejected.
+            Endpoint::Clear { is_from_browser: true } => Err(Error::Browser),
+            Endpoint::Clear { is_from_browser: false } => {
+                caller.check_admin()?;
+                self.pages.clear(caller).await
+            }
         }
     }
 }
@@ -217,19 +232,37 @@ fn endpoint(request: &Request) -> Option<Endpoint<'_>> {
         (&Method::GET, "/") => Some(Endpoint::Dashboard),
         (&Method::GET, "/status") => Some(Endpoint::Status),
         (&Method::GET, "/metrics") => Some(Endpoint::Metrics),
+        (&Method::DELETE, "/admin/cache") => {
+            let headers = guard_headers(request);
+            let is_from_browser = headers.origin.is_some() || headers.sec_fetch_site.is_some();
+            Some(Endpoint::Clear { is_from_browser })
+        }
         (&Method::DELETE, path) => path.strip_prefix("/admin/").map(Endpoint::Purge),
         _ => None,
     }
 }
 
 /// Adds `grpc.health.v1` to `routes`.
-async fn with_health(routes: Routes, stop: CancellationToken) -> Routes {
+async fn with_health(routes: Routes, store: Store, stop: CancellationToken) -> Routes {
     let (mut reporter, service) = tonic_health::server::health_reporter();
+    let current = move || {
+        store
+            .check_writable()
+            .map_or(ServingStatus::NotServing, |()| ServingStatus::Serving)
+    };
+    let mut reported = current();
     for name in HEALTH_NAMES {
-        reporter.set_service_status(name, ServingStatus::Serving).await;
+        reporter.set_service_status(name, reported).await;
     }
     tokio::spawn(async move {
-        stop.cancelled().await;
+        while tokio::time::timeout(HEALTH_INTERVAL, stop.cancelled()).await.is_err() {
+            let before = std::mem::replace(&mut reported, current());
+            if reported != before {
+                for name in HEALTH_NAMES {
+                    reporter.set_service_status(name, reported).await;
+                }
+            }
+        }
         for name in HEALTH_NAMES {
             reporter.set_service_status(name, ServingStatus::NotServing).await;
             // This ends `Watch` streams, which would delay the shutdown.

@@ -1,4 +1,4 @@
-//! The operator endpoints: `/`, `/status`, `/metrics` and purging.
+//! The operator endpoints: `/`, `/status`, `/metrics`, `/health` and purging.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use base::MonoTime;
 use blob_store::{Content, SHARED_SPACE};
 use serde_json::{Value, json};
 
+use crate::access::Caller;
 use crate::body::Body;
 use crate::cache::{self, Cache};
 use crate::error::Error;
@@ -37,9 +38,20 @@ impl Pages {
         http::typed(StatusCode::OK, "text/html; charset=utf-8", PAGE)
     }
 
+    /// Returns 200 if the cache can store uploads, and otherwise 503 with the cause.
+    pub fn health(&self) -> Response<Body> {
+        match self.cache.store.check_writable() {
+            Ok(()) => http::typed(StatusCode::OK, "text/plain", "ok\n"),
+            Err(error) => {
+                let message = format!("cannot store uploads: {}\n", base::log::chain(&error));
+                http::typed(StatusCode::SERVICE_UNAVAILABLE, "text/plain", message)
+            }
+        }
+    }
+
     /// Returns the Prometheus metrics.
     pub fn metrics(&self) -> Response<Body> {
-        metrics::update_store_gauges(&self.cache.store.stats());
+        metrics::update_store_gauges(&self.cache.store);
         http::typed(StatusCode::OK, "text/plain; version=0.0.4", base::metrics::render())
     }
 
@@ -54,6 +66,7 @@ impl Pages {
                 "uptime_seconds": MonoTime::now().since(self.start).as_secs(),
                 "store": {
                     "used_bytes": stats.used, "max_bytes": stats.size_max, "disk_free_bytes": stats.disk_free,
+                    "capacity_bytes": stats.capacity, "writable": self.cache.store.check_writable().is_ok(),
                     "blobs": stats.blobs, "blob_bytes": stats.stored, "segments": stats.segments,
                     "dead_bytes": stats.dead, "index_bytes": stats.index_memory, "hot_bytes": stats.hot,
                 },
@@ -102,6 +115,23 @@ impl Pages {
         let store = self.cache.store.clone();
         let spaces = [name, SHARED_SPACE].map(|name| store.find_space(name));
         cache::blocking(move || spaces.into_iter().flatten().map(|space| store.remove_space(space)).sum()).await
+    }
+
+    /// Handles `DELETE /admin/cache`, which removes all local blobs. The tiers keep theirs, and never get those that are queued.
+    pub async fn clear(&self, caller: &Caller) -> Result<Response<Body>, Error> {
+        let tiers = self.cache.tiers.stats().into_iter();
+        let tiers: Value = tiers
+            .map(|tier| json!({ "place": tier.place, "unsent": tier.queued }))
+            .collect();
+        let (store, caller) = (self.cache.store.clone(), caller.clone());
+        // Log on the blocking thread, which finishes even if the client disconnects.
+        let clear = move || {
+            store
+                .clear()
+                .inspect(|purged| tracing::info!(caller = caller.name(), purged, "emptied the cache"))
+        };
+        let purged = cache::blocking(clear).await?;
+        Ok(http::json(StatusCode::OK, &json!({ "purged": purged, "tiers": tiers })))
     }
 
     /// Handles `DELETE /admin/key/<path of the blob>` and `DELETE /admin/instance/<name>`, and reports the number of local blobs

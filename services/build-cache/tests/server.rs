@@ -4,6 +4,8 @@
 mod access;
 #[path = "server/bazel_remote.rs"]
 mod bazel_remote;
+#[path = "server/clear.rs"]
+mod clear;
 #[path = "server/cli.rs"]
 mod cli;
 #[path = "server/clients.rs"]
@@ -11,6 +13,8 @@ mod clients;
 mod common;
 #[path = "server/compatibility.rs"]
 mod compatibility;
+#[path = "server/disk_faults.rs"]
+mod disk_faults;
 #[path = "server/http_spec.rs"]
 mod http_spec;
 #[path = "server/reapi_spec.rs"]

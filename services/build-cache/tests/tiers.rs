@@ -254,6 +254,27 @@ fn hanging_tier_opens_the_circuit_breaker() {
     assert_eq!(b.call("GET", "/gradle/0027", &[], b"").2, b"stored");
 }
 
+/// The tier rejects writes while a file is in the place of its directory.
+#[test]
+fn queued_upload_survives_an_outage_and_a_restart() {
+    let site = Site::new(folder("write-back"));
+    let obstacle = site.dir.path().join("tier/shared/named");
+    let shared = site.server("b");
+    let output = shared.store(b"readable");
+    wait_until("it is sent", || tier_stat(&shared, "sent") == 1);
+    std::fs::write(&obstacle, b"").expect("writes");
+    let a = site.server("a");
+    assert_eq!(a.status("PUT", "/gradle/00", b"queued"), 200);
+    wait_until("it has failed five times", || tier_stat(&a, "failed") >= 5);
+    assert_eq!(a.status("GET", &format!("/cas/{}", output.hash), b""), 200, "reads continue");
+    assert_eq!((tier_stat(&a, "queued"), tier_stat(&a, "dropped")), (1, 0));
+    drop(a);
+    let a = site.server("a");
+    std::fs::remove_file(&obstacle).expect("removes");
+    wait_until("it is sent", || tier_stat(&a, "sent") == 1);
+    assert_eq!(shared.call("GET", "/gradle/00", &[], b"").2, b"queued");
+}
+
 #[tokio::test]
 async fn result_is_a_hit_if_a_tier_has_its_outputs() {
     let site = Site::new(folder("write-back"));

@@ -90,3 +90,21 @@ fn client_certificate_identifies_the_user() {
         assert!(!response.starts_with(b"HTTP/1.1 200"));
     }
 }
+
+#[test]
+fn clear_authenticates_with_a_client_certificate() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let authority = Authority::new("cache");
+    let files = Files::new(dir.path(), "server");
+    files.write(&[&authority], &authority.issue("server")).expect("writes");
+    let Files { ca, cert, key } = files;
+    let text = format!("[tls]\ncertificate = {cert:?}\nkey = {key:?}\nclient-ca = {ca:?}\nclient-role = \"admin\"\n");
+    let server = start_with(&dir.path().join("data"), &text);
+    let mut clear = common::binary();
+    clear
+        .args(["clear", "--yes", "--url", &format!("https://{}", server.addr), "--ca"])
+        .arg(ca);
+    assert_eq!(clear.output().expect("runs").status.code(), Some(2), "is anonymous");
+    let output = clear.arg("--cert").arg(cert).arg("--key").arg(key).output().expect("runs");
+    assert!(output.status.success(), "{output:?}");
+}

@@ -16,6 +16,14 @@ pub(super) fn is_zstd(pieces: &[Bytes]) -> bool {
     matches!(magic[..], [0x28, 0xB5, 0x2F, 0xFD] | [0x50..=0x5F, 0x2A, 0x4D, 0x18])
 }
 
+/// Creates a decoder whose memory is limited by [`WINDOW_LOG`].
+pub(crate) fn bounded() -> Result<Decoder<'static>, Error> {
+    let mut decoder = Decoder::new().map_err(|_| Error::Compression)?;
+    let window = DParameter::WindowLogMax(WINDOW_LOG);
+    decoder.set_parameter(window).map_err(|_| Error::Compression)?;
+    Ok(decoder)
+}
+
 /// Decodes a body. The output is checked against the declared length at every step, which stops compression bombs.
 ///
 /// Frames that match the store's framing ([`Upload::write_frame`]) are stored unchanged. Others are recompressed, because range
@@ -36,11 +44,8 @@ pub(super) struct Zstd {
 
 impl Zstd {
     pub(super) fn new(permit: OwnedSemaphorePermit) -> Result<Zstd, Error> {
-        let mut decoder = Decoder::new().map_err(|_| Error::Compression)?;
-        let window = DParameter::WindowLogMax(WINDOW_LOG);
-        decoder.set_parameter(window).map_err(|_| Error::Compression)?;
         Ok(Zstd {
-            decoder,
+            decoder: bounded()?,
             is_at_frame_end: true,
             has_begun: false,
             out: vec![0; 64 << 10],

@@ -3,9 +3,9 @@
 use std::pin::Pin;
 
 use base::MonoTime;
-use blob_store::Encoding;
+use blob_store::{Encoding, wrap_raw};
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::parked::{Name, Running};
@@ -13,7 +13,7 @@ use super::resource::{Resource, parse_read, parse_write};
 use super::{Reapi, caller};
 use crate::access::Caller;
 use crate::body;
-use crate::cache::{self, Coding};
+use crate::cache::{self, Coding, Download};
 use crate::error::Error;
 use crate::metrics::Op;
 use crate::proto::bytestream::byte_stream_server::ByteStream;
@@ -91,30 +91,31 @@ impl Reapi {
             .cache
             .open(resource.id())
             .await?
-            .filter(|blob| blob.len() == resource.len);
+            .filter(|blob| blob.content_len() == resource.len);
         let Some(blob) = found else {
             meter.misses.inc();
             return Err(Error::NotFound.into());
         };
         meter.hits.inc();
-        let is_whole = start == 0;
-        let (cursor, len) = match resource.coding {
-            Coding::Identity => {
-                let end = if limit == 0 {
-                    blob.len()
-                } else {
-                    start.saturating_add(limit).min(blob.len())
-                };
-                (blob.range(start, end), end - start)
-            }
-            Coding::Zstd => (blob.from(start, Encoding::Zstd), blob.zstd_len()),
+        let end = match limit {
+            0 => resource.len,
+            _ => start.saturating_add(limit).min(resource.len),
         };
-        if resource.coding == Coding::Zstd {
-            meter.bytes_saved.inc_by(blob.len().saturating_sub(blob.zstd_len()));
-        }
-        // The length of a compressed read from a nonzero offset is not known in advance.
-        let len = (is_whole || resource.coding == Coding::Identity).then_some(len);
-        let pieces = body::stream(cursor, len, meter);
+        let pieces = match (blob, resource.coding) {
+            (Download::Stored(blob), Coding::Identity) => body::stream(blob.range(start, end), Some(end - start), meter).boxed(),
+            (Download::Stored(blob), Coding::Zstd) => {
+                meter.bytes_saved.inc_by(blob.len().saturating_sub(blob.zstd_len()));
+                // The length of a compressed read from a nonzero offset is not known in advance.
+                let len = (start == 0).then(|| blob.zstd_len());
+                body::stream(blob.from(start, Encoding::Zstd), len, meter).boxed()
+            }
+            (Download::Relayed(relay), Coding::Identity) => body::relayed(relay.range(start, end), meter),
+            (Download::Relayed(relay), Coding::Zstd) => {
+                let frames = relay.range(start, end).map_ok(|piece| Bytes::from(wrap_raw(&piece)));
+                let empty = (start == end).then_some(Ok(Bytes::from_static(EMPTY_FRAME)));
+                body::relayed(frames.chain(futures::stream::iter(empty)).boxed(), meter)
+            }
+        };
         let responses = pieces.map(|piece| match piece {
             Ok(data) => Ok(ReadResponse { data }),
             Err(error) => Err(Status::data_loss(error.to_string())),

@@ -11,7 +11,7 @@ use tonic::{Code, Request, Response, Status};
 use super::{BATCH_BYTES_MAX, RESPONSE_MAX, Reapi, caller};
 use crate::access::Caller;
 use crate::action;
-use crate::cache::{self, Coding};
+use crate::cache::{self, Coding, Download};
 use crate::error::Error;
 use crate::metrics::Op;
 use crate::proto::reapi::content_addressable_storage_server::ContentAddressableStorage;
@@ -184,26 +184,25 @@ impl Reapi {
             return Ok((Bytes::new(), compressor::Value::Identity as i32));
         }
         let id = Id { key, content, instance };
-        let Some(blob) = self.cache.open(id).await?.filter(|blob| blob.len() == len) else {
+        let Some(blob) = self.cache.open(id).await?.filter(|blob| blob.content_len() == len) else {
             meter.misses.inc();
             return Err(Error::NotFound);
         };
         meter.hits.inc();
-        let is_zstd = accepts_zstd && blob.form() == Form::Zstd;
-        let saved = blob.len().saturating_sub(blob.zstd_len());
-        let (data, compressor) = if is_zstd {
-            meter.bytes_saved.inc_by(saved);
-            let mut cursor = blob.from(0, Encoding::Zstd);
-            let read = move || {
-                let mut all = Vec::new();
-                while let Step::Data(piece) = cursor.next(true)? {
-                    all.extend_from_slice(&piece);
-                }
-                Ok(Bytes::from(all))
-            };
-            (cache::blocking::<_, Error>(read).await?, compressor::Value::Zstd)
-        } else {
-            (cache::read_whole(blob).await?, compressor::Value::Identity)
+        let (data, compressor) = match blob {
+            Download::Stored(blob) if accepts_zstd && blob.form() == Form::Zstd => {
+                meter.bytes_saved.inc_by(blob.len().saturating_sub(blob.zstd_len()));
+                let mut cursor = blob.from(0, Encoding::Zstd);
+                let read = move || {
+                    let mut all = Vec::new();
+                    while let Step::Data(piece) = cursor.next(true)? {
+                        all.extend_from_slice(&piece);
+                    }
+                    Ok(Bytes::from(all))
+                };
+                (cache::blocking::<_, Error>(read).await?, compressor::Value::Zstd)
+            }
+            other => (other.read_whole().await?.ok_or(Error::NotFound)?, compressor::Value::Identity),
         };
         meter.bytes_out.inc_by(data.len() as u64);
         Ok((data, compressor as i32))

@@ -1,26 +1,33 @@
 //! Wraps one tier with concurrency limits, timeouts, a send queue and a circuit breaker.
 
+mod relay;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::MonoTime;
-use blob_store::{Blob, Content, Encoding, Form, Key, Step, Store};
-use chassis::breaker::{BACKOFF_MIN, CircuitBreaker};
+use blob_store::{Blob, Content, Encoding, Form, Key, Presence, Step, Store};
+use chassis::breaker::CircuitBreaker;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter, IntGauge};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use super::queue::{Job, Queue};
-use super::{Body, Error, Found, Head, Id, Tier, Ttl};
+pub use self::relay::Relay;
+use super::queue::{Job, Queue, Sent};
+use super::{Body, Error, Fetched, Found, Head, Id, Tier, Ttl};
 use crate::cache::{self, Cache, Coding};
 use crate::config::TierMode;
 use crate::metrics;
 
-/// Attempts to send a blob before it is dropped.
-const ATTEMPTS_MAX: u8 = 5;
+/// How long a sender pauses after a failure, and how often it polls the open breaker.
+const SEND_PAUSE: Duration = Duration::from_millis(250);
+/// How often a failed write of the queue's log is retried.
+const REPAIR_EVERY: Duration = Duration::from_secs(1);
+/// The maximum number of concurrent relays. They have their own limit, because they last as long as their clients take.
+const RELAYS: usize = 64;
 /// A transfer gets one extra timeout for each multiple of this size.
 const BYTES_PER_TIMEOUT: u64 = 8 << 20;
 /// The number of blobs that are looked up within one timeout. A result may reference 10,000.
@@ -49,10 +56,12 @@ pub struct TierStats {
     pub kind: &'static str,
     pub place: String,
     pub mode: TierMode,
-    /// False while the circuit breaker is open.
+    /// False while reads or sends are backing off.
     pub up: bool,
     pub queued: usize,
     pub hits: u64,
+    /// The hits that were passed to a client without being stored.
+    pub relayed: u64,
     pub misses: u64,
     pub failed: u64,
     /// Requests that were skipped because of backoff or overload.
@@ -60,7 +69,7 @@ pub struct TierStats {
     #[serde(rename = "damaged")]
     pub corrupt: u64,
     pub sent: u64,
-    /// Blobs that were not sent because the queue was full or the tier failed too often.
+    /// Blobs that were not sent because the queue was full, they were evicted first, or the tier does not accept them.
     pub dropped: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
@@ -68,6 +77,7 @@ pub struct TierStats {
 
 struct Meter {
     hits: IntCounter,
+    relayed: IntCounter,
     misses: IntCounter,
     failed: IntCounter,
     skipped: IntCounter,
@@ -88,6 +98,7 @@ impl Meter {
         let bytes = |direction| metrics::TIER_BYTES.with_label_values(&[kind, direction]);
         Meter {
             hits: requests("hit"),
+            relayed: requests("relayed"),
             misses: requests("miss"),
             failed: requests("failed"),
             skipped: requests("skipped"),
@@ -109,8 +120,11 @@ pub(super) struct Lane {
     tier: Arc<dyn Tier>,
     limits: Limits,
     store: Store,
-    fetches: Semaphore,
+    fetches: Arc<Semaphore>,
+    relays: Arc<Semaphore>,
     breaker: Mutex<CircuitBreaker>,
+    /// Sends are retried without limit, so they have their own breaker. Otherwise a tier that rejects them could not be read.
+    send_breaker: Mutex<CircuitBreaker>,
     queue: Mutex<Queue>,
     /// Wakes a sender when a job may have become available.
     wake_sender: Notify,
@@ -135,8 +149,10 @@ impl Lane {
             tier,
             limits,
             store,
-            fetches: Semaphore::new(limits.parallel),
+            fetches: Arc::new(Semaphore::new(limits.parallel)),
+            relays: Arc::new(Semaphore::new(RELAYS)),
             breaker: Mutex::default(),
+            send_breaker: Mutex::default(),
             queue: Mutex::new(queue),
             wake_sender: Notify::new(),
             meter,
@@ -147,7 +163,7 @@ impl Lane {
                 spawn_until(stop, async move { lane.send_all().await });
             }
             let lane = lane.clone();
-            spawn_until(stop, async move { lane.sweep_all().await });
+            spawn_until(stop, async move { _ = tokio::join!(lane.sweep_all(), lane.repair_log()) });
         }
         lane
     }
@@ -159,9 +175,10 @@ impl Lane {
             kind: self.tier.kind(),
             place: self.tier.location(),
             mode: self.limits.mode,
-            up: self.breaker.lock().is_up(),
+            up: self.is_up(),
             queued: queue.len(),
             hits: meter.hits.get(),
+            relayed: meter.relayed.get(),
             misses: meter.misses.get(),
             failed: meter.failed.get(),
             skipped: meter.skipped.get(),
@@ -173,10 +190,34 @@ impl Lane {
         }
     }
 
-    /// Copies a blob into the local store. Returns true on success.
-    pub(super) async fn fetch(&self, cache: &Cache, id: Id<'_>) -> bool {
+    /// Copies a blob into the local store.
+    pub(super) async fn fetch(&self, cache: &Cache, id: Id<'_>) -> Fetched {
+        let Some(_permit) = self.admit(id, &self.fetches).await else {
+            return Fetched::Missing;
+        };
+        let begin = MonoTime::now();
+        let mut len = 0;
+        let outcome = match self.with_timeout(0, self.tier.get(id)).await {
+            Ok(Some(found)) => {
+                len = found.head.len;
+                self.receive(cache, id, found).await.map(Some)
+            }
+            Ok(None) => Ok(None),
+            Err(error) => Err(error),
+        };
+        self.meter.get_seconds.observe(MonoTime::now().since(begin).as_secs_f64());
+        let is_local_failure = matches!(outcome, Err(Error::Local(_)));
+        match self.record_read(id, outcome).await {
+            Some(()) => Fetched::Stored,
+            None if is_local_failure => Fetched::NotStored(len),
+            None => Fetched::Missing,
+        }
+    }
+
+    /// Waits for one of `slots` to read a blob. Returns `None` if the tier is backing off or overloaded.
+    async fn admit(&self, id: Id<'_>, slots: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
         if !self.allows_request() {
-            return false;
+            return None;
         }
         let was_up = self.breaker.lock().is_up();
         // A miss on a digest would invalidate the result that references it, so wait longer. For a named entry, a quick miss is
@@ -185,33 +226,34 @@ impl Lane {
             Content::Named => self.limits.timeout,
             Content::Sha256 | Content::Blake3 => self.limits.timeout * WAITS_MAX,
         };
-        let permit = tokio::time::timeout(wait_max, self.fetches.acquire()).await;
-        let Some(_permit) = permit
-            .ok()
-            .and_then(Result::ok)
-            .filter(|_| !was_up || self.breaker.lock().is_up())
-        else {
+        let permit = tokio::time::timeout(wait_max, slots.clone().acquire_owned()).await;
+        let permit = permit.ok().and_then(Result::ok);
+        let permit = permit.filter(|_| !was_up || self.breaker.lock().is_up());
+        if permit.is_none() {
             self.meter.skipped.inc();
-            return false;
-        };
-        let begin = MonoTime::now();
-        let outcome = match self.with_timeout(0, self.tier.get(id)).await {
-            Ok(Some(found)) => self.receive(cache, id, found).await.map(Some),
-            Ok(None) => Ok(None),
-            Err(error) => Err(error),
-        };
-        self.meter.get_seconds.observe(MonoTime::now().since(begin).as_secs_f64());
-        match &outcome {
-            Ok(Some(())) => self.meter.hits.inc(),
-            Ok(None) => self.meter.misses.inc(),
-            Err(Error::Corrupt(what)) => {
-                self.meter.corrupt.inc();
-                tracing::warn!(tier = self.tier.kind(), key = %id.key, what, "corrupt blob in a tier");
-                self.remove(id).await;
-            }
-            Err(_) => {}
         }
-        self.record_outcome("fetch", outcome).is_some_and(|found| found.is_some())
+        permit
+    }
+
+    /// Records the outcome of reading a blob, and removes a corrupt one from the tier. Returns the value of a hit.
+    async fn record_read<T>(&self, id: Id<'_>, outcome: Result<Option<T>, Error>) -> Option<T> {
+        let corruption = match &outcome {
+            Err(Error::Corrupt(what)) => Some(*what),
+            _ => None,
+        };
+        if let Some(what) = corruption {
+            self.meter.corrupt.inc();
+            tracing::warn!(tier = self.tier.kind(), key = %id.key, what, "corrupt blob in a tier");
+            self.remove(id).await;
+        }
+        let found = self.record_outcome(&self.breaker, "fetch", outcome)?;
+        if found.is_some() {
+            &self.meter.hits
+        } else {
+            &self.meter.misses
+        }
+        .inc();
+        found
     }
 
     /// Streams a body into the store, which verifies it.
@@ -249,7 +291,7 @@ impl Lane {
                 break;
             }
             let result = self.with_timeout(0, self.tier.has(part)).await;
-            match self.record_outcome("look up", result) {
+            match self.record_outcome(&self.breaker, "look up", result) {
                 Some(lens) => found.extend(lens),
                 None => break,
             }
@@ -272,16 +314,25 @@ impl Lane {
         }
     }
 
-    /// Sends a blob before its upload is acknowledged. Returns true on success.
+    /// Sends a blob before its upload is acknowledged. Returns false if it should be queued instead.
     async fn send_now(&self, id: Id<'_>) -> bool {
+        if !self.is_up() {
+            self.meter.skipped.inc();
+            return false;
+        }
         // A concurrent send of the same key may carry the old value, so this one must be queued behind it.
-        if !self.allows_request() || !self.queue.lock().hold(id.key) {
+        if !self.queue.lock().hold(id.key) {
             return false;
         }
         let guard = SendGuard { lane: self, key: id.key };
         let sent = self.send(id).await;
         drop(guard);
-        sent.is_some()
+        match sent {
+            Sent::Done => self.queue.lock().count_success(),
+            Sent::Impossible => self.meter.dropped.inc(),
+            Sent::TierFailed | Sent::ReadFailed => return false,
+        }
+        true
     }
 
     /// Resends a local blob if its TTL is due for renewal. `before` is the time of its previous use. Named entries are never
@@ -322,7 +373,7 @@ impl Lane {
         };
         let _in_time = tokio::time::timeout(self.limits.timeout, free).await;
         let removed = self.with_timeout(0, self.tier.remove(id)).await;
-        self.record_outcome("remove", removed);
+        self.record_outcome(&self.breaker, "remove", removed);
     }
 
     pub(super) async fn remove_instance(&self, instance: &str) {
@@ -345,7 +396,7 @@ impl Lane {
         let removed = self
             .with_timeout(u64::from(u32::MAX), self.tier.remove_instance(instance))
             .await;
-        self.record_outcome("remove an instance", removed);
+        self.record_outcome(&self.breaker, "remove an instance", removed);
     }
 
     /// Waits until no blob is queued or being sent.
@@ -361,23 +412,33 @@ impl Lane {
     /// The loop of one sender task.
     async fn send_all(&self) {
         loop {
-            let Some(mut job) = self.next_job() else {
+            let Some(job) = self.next_job() else {
                 self.wake_sender.notified().await;
                 continue;
             };
-            while !self.may_try() {
-                tokio::time::sleep(BACKOFF_MIN / 4).await;
+            // A blob that has been evicted must not use up the breaker's probe.
+            while self.store.peek(&job.id.key) != Presence::Absent && !self.may_send() {
+                tokio::time::sleep(SEND_PAUSE).await;
             }
-            let sent = self.send(job.id.as_id()).await;
-            let mut queue = self.queue.lock();
-            job.attempts += 1;
-            let is_finished = sent.is_some() || job.attempts >= ATTEMPTS_MAX;
-            if is_finished {
-                queue.done(&job);
+            let outcome = self.send(job.id.as_id()).await;
+            {
+                let mut queue = self.queue.lock();
+                if queue.finish(job, outcome) {
+                    self.meter.dropped.inc();
+                }
+                self.meter.queued.set(queue.waiting() as i64);
             }
-            if sent.is_none() && (is_finished || !queue.requeue(job)) {
-                self.meter.dropped.inc();
+            if matches!(outcome, Sent::TierFailed | Sent::ReadFailed) {
+                tokio::time::sleep(SEND_PAUSE).await;
             }
+        }
+    }
+
+    /// Writes the queue's log again after a failure, such as a full disk.
+    async fn repair_log(&self) {
+        loop {
+            tokio::time::sleep(REPAIR_EVERY).await;
+            self.queue.lock().repair_log();
         }
     }
 
@@ -409,29 +470,34 @@ impl Lane {
         }
     }
 
-    /// Sends the local blob with this key. Returns `None` if it should be retried.
-    async fn send(&self, id: Id<'_>) -> Option<()> {
+    /// Sends the local blob with this key.
+    async fn send(&self, id: Id<'_>) -> Sent {
         let (store, key) = (self.store.clone(), id.key);
-        let found = cache::blocking(move || store.look(&key)).await;
-        let Ok(Some(blob)) = found else {
-            return Some(()); // evicted or removed meanwhile: nothing to send
+        let blob = match cache::blocking(move || store.look(&key)).await {
+            Ok(Some(blob)) => blob,
+            Ok(None) => return Sent::Impossible,
+            Err(error) => {
+                error.log();
+                return Sent::ReadFailed;
+            }
         };
         let head = Head::of(&blob);
         let begin = MonoTime::now();
-        let sent = self.with_timeout(head.stored, self.tier.put(id, head, pieces(blob))).await;
+        let result = self.with_timeout(head.stored, self.tier.put(id, head, pieces(blob))).await;
         self.meter.put_seconds.observe(MonoTime::now().since(begin).as_secs_f64());
-        match sent {
+        let outcome = match &result {
             Ok(()) => {
                 self.meter.sent.inc();
                 self.meter.bytes_out.inc_by(head.stored);
-                self.record_outcome("send", Ok(()))
+                self.record_outcome(&self.breaker, "send", Ok(()));
+                Sent::Done
             }
-            Err(Error::TooLarge) => {
-                self.meter.dropped.inc();
-                self.record_outcome("send", Ok(()))
-            }
-            Err(error) => self.record_outcome("send", Err(error)),
-        }
+            Err(Error::TooLarge) => Sent::Impossible,
+            Err(Error::Local(_)) => Sent::ReadFailed,
+            Err(_) => Sent::TierFailed,
+        };
+        self.record_outcome(&self.send_breaker, "send", result);
+        outcome
     }
 
     /// Runs a request with a timeout that grows with `bytes`.
@@ -453,15 +519,30 @@ impl Lane {
         self.breaker.lock().allows_request(MonoTime::now(), self.limits.timeout)
     }
 
-    /// Records the outcome of a request in the breaker, metrics and log. Returns its value on success.
-    fn record_outcome<T>(&self, operation: &'static str, outcome: Result<T, Error>) -> Option<T> {
+    fn may_send(&self) -> bool {
+        self.send_breaker.lock().allows_request(MonoTime::now(), self.limits.timeout)
+    }
+
+    fn is_up(&self) -> bool {
+        [&self.breaker, &self.send_breaker]
+            .iter()
+            .all(|breaker| breaker.lock().is_up())
+    }
+
+    /// Records the outcome of a request in `breaker`, metrics and log. Returns its value on success.
+    fn record_outcome<T>(
+        &self,
+        breaker: &Mutex<CircuitBreaker>,
+        operation: &'static str,
+        outcome: Result<T, Error>,
+    ) -> Option<T> {
         let is_healthy = match &outcome {
-            Ok(_) | Err(Error::TooLarge | Error::Corrupt(_) | Error::Changed | Error::Local(_)) => true,
+            Ok(_) | Err(Error::TooLarge | Error::Corrupt(_) | Error::Changed | Error::Interrupted | Error::Local(_)) => true,
             Err(Error::Slow | Error::Object(_) | Error::Ferrite(_)) => false,
         };
-        let changed = self.breaker.lock().record(is_healthy, MonoTime::now());
+        let changed = breaker.lock().record(is_healthy, MonoTime::now());
         if changed {
-            self.meter.up.set(i64::from(is_healthy));
+            self.meter.up.set(i64::from(self.is_up()));
         }
         match outcome {
             Ok(value) => {

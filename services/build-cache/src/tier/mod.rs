@@ -6,8 +6,9 @@
 //!
 //! Invariants:
 //!
-//! - A fetched blob is served only after it is complete in the local store and matches its digest, or its checksum for a named
-//!   entry.
+//! - No response completes before the blob has matched its digest, or its checksum for a named entry. Normally the blob is stored
+//!   locally first. If that is impossible, it is relayed ([`Tiers::relay`]).
+//! - An outage of a tier drops no queued blob.
 //! - Every queue and every wait is bounded.
 //! - Named entries are separate for each instance.
 
@@ -28,7 +29,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use ferrite::{Ferrite, read_record};
-pub use lane::{Limits, TierStats};
+pub use lane::{Limits, Relay, TierStats};
 pub use object::Objects;
 
 use crate::cache::Cache;
@@ -75,7 +76,7 @@ impl OwnedId {
     }
 }
 
-/// An error of a tier. It never reaches a client.
+/// An error of a tier. A client sees at most [`Error::Interrupted`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("timed out")]
@@ -89,6 +90,9 @@ pub enum Error {
     /// The blob was replaced during the read.
     #[error("the blob was replaced during the read")]
     Changed,
+    /// A relay failed after its response had started. The cause has been recorded.
+    #[error("the transfer from the shared tier failed")]
+    Interrupted,
     /// This server failed to read or store the blob. The tier is not at fault.
     #[error("local store")]
     Local(#[source] crate::error::Error),
@@ -230,7 +234,16 @@ impl Head {
     }
 }
 
-type Flights = BTreeMap<Key, watch::Receiver<Option<bool>>>;
+/// The outcome of copying a blob from the tiers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fetched {
+    Stored,
+    /// A tier has the blob, with this length, but the local store cannot take it.
+    NotStored(u64),
+    Missing,
+}
+
+type Flights = BTreeMap<Key, watch::Receiver<Option<Fetched>>>;
 
 /// The tiers of one server, nearest first.
 #[derive(Default)]
@@ -264,16 +277,16 @@ impl Tiers {
         self.lanes.is_empty()
     }
 
-    /// Copies a blob from the first tier that has it. Returns true on success.
-    pub async fn fetch(self: &Arc<Self>, cache: &Cache, id: Id<'_>) -> bool {
+    /// Copies a blob from the first tier that has it.
+    pub async fn fetch(self: &Arc<Self>, cache: &Cache, id: Id<'_>) -> Fetched {
         if self.lanes.is_empty() {
-            return false;
+            return Fetched::Missing;
         }
         let mut flight = {
             let mut flights = self.flights.lock();
             match flights.get(&id.key) {
                 Some(flight) => flight.clone(),
-                None if flights.len() >= FLIGHTS_MAX => return false,
+                None if flights.len() >= FLIGHTS_MAX => return Fetched::Missing,
                 None => {
                     let (done, flight) = watch::channel(None);
                     flights.insert(id.key, flight.clone());
@@ -289,17 +302,30 @@ impl Tiers {
             }
         };
         let found = flight.wait_for(Option::is_some).await;
-        found.is_ok_and(|found| *found == Some(true))
+        found.ok().and_then(|found| *found).unwrap_or(Fetched::Missing)
     }
 
-    async fn fetch_once(&self, cache: &Cache, id: Id<'_>) -> bool {
+    async fn fetch_once(&self, cache: &Cache, id: Id<'_>) -> Fetched {
         for (at, lane) in self.lanes.iter().enumerate() {
-            if lane.fetch(cache, id).await {
+            let fetched = lane.fetch(cache, id).await;
+            if fetched == Fetched::Stored {
                 self.lanes[..at].iter().for_each(|nearer| nearer.queue(id));
-                return true;
+            }
+            if fetched != Fetched::Missing {
+                return fetched;
             }
         }
-        false
+        Fetched::Missing
+    }
+
+    /// Starts reading a blob of at most `len_max` bytes from the first tier that has it, without storing it.
+    pub async fn relay(&self, id: Id<'_>, len_max: u64) -> Option<Relay> {
+        for lane in &self.lanes {
+            if let Some(relay) = lane.relay(id, len_max).await {
+                return Some(relay);
+            }
+        }
+        None
     }
 
     /// Returns the length of each blob that some tier has.

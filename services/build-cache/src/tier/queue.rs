@@ -19,6 +19,9 @@ const CHECKSUM_LEN: usize = 4;
 /// The length of a record without its instance name: operation, content kind, key, instance length and checksum.
 const FIXED_LEN: usize = 1 + 1 + 32 + 2 + CHECKSUM_LEN;
 
+/// A blob is dropped after this many failures that an outage does not explain.
+const REJECTIONS_MAX: u8 = 8;
+
 const ADDED: u8 = b'+';
 const REMOVED: u8 = b'-';
 const LOCATION: u8 = b'@';
@@ -26,7 +29,30 @@ const LOCATION: u8 = b'@';
 /// A queued blob.
 pub(super) struct Job {
     pub id: OwnedId,
-    pub attempts: u8,
+    rejections: u8,
+    /// [`Queue::successes`] when this blob last failed.
+    successes_at_failure: Option<u64>,
+}
+
+impl Job {
+    fn new(id: OwnedId) -> Job {
+        Job {
+            id,
+            rejections: 0,
+            successes_at_failure: None,
+        }
+    }
+}
+
+/// The outcome of an attempt to send a blob.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Sent {
+    Done,
+    /// The blob is no longer stored locally, or is too large for the tier.
+    Impossible,
+    TierFailed,
+    /// The local blob could not be read.
+    ReadFailed,
 }
 
 /// Blobs to send.
@@ -36,23 +62,37 @@ pub(super) struct Queue {
     queued_keys: BTreeSet<Key>,
     /// Keys that are being sent. Those taken from the queue have their ID.
     busy: BTreeMap<Key, Option<OwnedId>>,
+    /// The number of blobs that the tier has accepted.
+    successes: u64,
     log: Option<Log>,
 }
 
 impl Queue {
     /// Restores at most `max` blobs from the log at `path`, if it belongs to the tier at `location`. Log errors only cause a
-    /// warning, because the queue works without persistence.
+    /// warning, because the queue works without persistence until [`Queue::repair_log`] succeeds.
     pub fn open(path: &Path, location: &str, max: usize) -> Queue {
         let mut queue = Queue::default();
         for id in read(path, location).unwrap_or_default().into_iter().take(max) {
             queue.queued_keys.insert(id.key);
-            queue.waiting.push_back(Job { id, attempts: 0 });
+            queue.waiting.push_back(Job::new(id));
         }
-        let log = Log::create(path, location, queue.waiting.iter().map(|job| job.id.as_id()));
-        queue.log = log
-            .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "failed to persist the write-back queue; a crash would lose it"))
-            .ok();
+        queue.log = Some(Log {
+            file: None,
+            path: path.to_owned(),
+            location: location.to_owned(),
+            records: 0,
+        });
+        if let Err(error) = queue.rewrite_log() {
+            warn_not_persisted(path, &error);
+        }
         queue
+    }
+
+    /// Writes the log again if a write to it has failed.
+    pub fn repair_log(&mut self) {
+        if self.log.as_ref().is_some_and(|log| log.file.is_none()) && self.rewrite_log().is_ok() {
+            tracing::info!("the write-back queue is persisted again");
+        }
     }
 
     /// Returns the number of blobs that are queued or being sent.
@@ -69,10 +109,7 @@ impl Queue {
     pub fn push(&mut self, id: Id<'_>) -> bool {
         let is_new = self.queued_keys.insert(id.key);
         if is_new {
-            self.waiting.push_back(Job {
-                id: id.to_owned(),
-                attempts: 0,
-            });
+            self.waiting.push_back(Job::new(id.to_owned()));
             self.append_log(ADDED, id);
         }
         is_new
@@ -110,14 +147,47 @@ impl Queue {
         self.busy.contains_key(key)
     }
 
+    /// Records that the tier has accepted a blob.
+    pub fn count_success(&mut self) {
+        self.successes += 1;
+    }
+
+    /// Finishes an attempt, and queues a failed job again. Returns true if the blob is dropped without having been sent.
+    ///
+    /// A failure of the tier counts against the blob only if the tier has accepted another blob since this one last failed. An
+    /// outage of any length therefore drops nothing, while a blob that the tier always rejects does not stay forever.
+    pub fn finish(&mut self, mut job: Job, outcome: Sent) -> bool {
+        let is_dropped = match outcome {
+            Sent::Done => {
+                self.count_success();
+                self.done(&job);
+                return false;
+            }
+            Sent::Impossible => true,
+            Sent::TierFailed | Sent::ReadFailed => {
+                let before = job.successes_at_failure.replace(self.successes);
+                let is_blob_at_fault =
+                    matches!(outcome, Sent::ReadFailed) || before.is_some_and(|before| before < self.successes);
+                job.rejections += u8::from(is_blob_at_fault);
+                job.rejections >= REJECTIONS_MAX
+            }
+        };
+        if is_dropped {
+            self.done(&job);
+        } else {
+            self.requeue(job);
+        }
+        is_dropped
+    }
+
     /// Finishes a job that was sent or abandoned.
-    pub fn done(&mut self, job: &Job) {
+    fn done(&mut self, job: &Job) {
         self.release(&job.id.key);
         self.log_removal(job.id.as_id());
     }
 
     /// Queues a failed job again. Returns false if a newer value is already queued.
-    pub fn requeue(&mut self, job: Job) -> bool {
+    fn requeue(&mut self, job: Job) -> bool {
         self.release(&job.id.key);
         let is_new = self.queued_keys.insert(job.id.key);
         if is_new {
@@ -154,24 +224,32 @@ impl Queue {
 
     fn append_log(&mut self, op: u8, id: Id<'_>) {
         let Some(log) = &mut self.log else { return };
-        let result = log.write(op, id).and_then(|()| {
-            if log.records > OBSOLETE_MAX + 2 * (self.waiting.len() + self.busy.len()) {
-                // Keep the sends in flight, which may still fail.
-                let busy = self.busy.values().flatten();
-                let pending = busy.chain(self.waiting.iter().map(|job| &job.id)).map(OwnedId::as_id);
-                *log = Log::create(&log.path, &log.location, pending)?;
-            }
-            Ok(())
-        });
-        if let Err(error) = result {
-            tracing::warn!(path = %log.path.display(), %error, "failed to persist the write-back queue; a crash would lose it");
-            self.log = None;
+        let Some(file) = &mut log.file else { return };
+        log.records += 1;
+        let mut result = file.write_all(&encode(op, id));
+        if result.is_err() || log.records > OBSOLETE_MAX + 2 * (self.waiting.len() + self.busy.len()) {
+            result = self.rewrite_log();
         }
+        if let (Err(error), Some(log)) = (result, &self.log) {
+            warn_not_persisted(&log.path, &error);
+        }
+    }
+
+    fn rewrite_log(&mut self) -> io::Result<()> {
+        let Some(log) = &mut self.log else { return Ok(()) };
+        // Keep the sends in flight, which may still fail.
+        let busy = self.busy.values().flatten();
+        log.rewrite(busy.chain(self.waiting.iter().map(|job| &job.id)).map(OwnedId::as_id))
     }
 }
 
+fn warn_not_persisted(path: &Path, error: &io::Error) {
+    tracing::warn!(path = %path.display(), %error, "failed to persist the write-back queue; retrying in the background");
+}
+
 struct Log {
-    file: File,
+    /// `None` while the file is out of date after a failed write.
+    file: Option<File>,
     path: PathBuf,
     location: String,
     records: usize,
@@ -179,31 +257,23 @@ struct Log {
 
 impl Log {
     /// Replaces the log with one that contains these blobs.
-    fn create<'a>(path: &Path, location: &str, waiting: impl Iterator<Item = Id<'a>>) -> io::Result<Log> {
-        if let Some(folder) = path.parent() {
+    fn rewrite<'a>(&mut self, waiting: impl Iterator<Item = Id<'a>>) -> io::Result<()> {
+        self.file = None;
+        if let Some(folder) = self.path.parent() {
             fs::create_dir_all(folder)?;
         }
-        let mut bytes = encode(LOCATION, location_id(location));
-        let mut records = 1;
+        let new = self.path.with_extension("new");
+        let mut file = File::create(&new)?;
+        let mut bytes = encode(LOCATION, location_id(&self.location));
+        self.records = 1;
         for id in waiting {
             bytes.extend(encode(ADDED, id));
-            records += 1;
+            self.records += 1;
         }
-        let new = path.with_extension("new");
-        let mut file = File::create(&new)?;
-        file.write_all(&bytes)?;
-        fs::rename(&new, path)?;
-        Ok(Log {
-            file,
-            path: path.to_owned(),
-            location: location.to_owned(),
-            records,
-        })
-    }
-
-    fn write(&mut self, op: u8, id: Id<'_>) -> io::Result<()> {
-        self.records += 1;
-        self.file.write_all(&encode(op, id))
+        let written = file.write_all(&bytes).and_then(|()| fs::rename(&new, &self.path));
+        written.inspect_err(|_| _ = fs::remove_file(&new))?;
+        self.file = Some(file);
+        Ok(())
     }
 }
 
@@ -318,6 +388,35 @@ mod tests {
         assert_eq!(keys(&open("here", 100)), [2, 3, 4, 6, 1]);
         assert_eq!(keys(&open("here", 2)), [2, 3]);
         assert!(keys(&open("elsewhere", 100)).is_empty());
+    }
+
+    #[test]
+    fn a_blob_is_dropped_only_if_the_tier_accepts_others() {
+        let mut queue = Queue::default();
+        queue.push(id(1));
+        let fail = |queue: &mut Queue| {
+            let job = queue.take().expect("is still queued");
+            queue.finish(job, Sent::TierFailed)
+        };
+        assert!((0..1000).all(|_| !fail(&mut queue)), "an outage drops nothing");
+        for rejections in 1..=REJECTIONS_MAX {
+            queue.count_success();
+            assert_eq!(fail(&mut queue), rejections == REJECTIONS_MAX);
+        }
+        assert_eq!(queue.len(), 0);
+    }
+
+    #[test]
+    fn the_log_is_written_again_after_a_failure() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("a.queue");
+        fs::create_dir(path.with_extension("new")).expect("is in the way");
+        let mut queue = Queue::open(&path, "here", 100);
+        queue.push(id(1));
+        fs::remove_dir(path.with_extension("new")).expect("removes");
+        queue.repair_log();
+        queue.push(id(2));
+        assert_eq!(keys(&Queue::open(&path, "here", 100)), [1, 2]);
     }
 
     #[test]

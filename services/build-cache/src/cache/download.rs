@@ -1,0 +1,58 @@
+//! A blob that is open for reading, from the local store or directly from a tier.
+
+use std::sync::Arc;
+
+use blob_store::Blob;
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+
+use super::blocking;
+use crate::error::Error;
+use crate::tier::Relay;
+
+/// The source of a blob's content.
+pub enum Download {
+    Stored(Arc<Blob>),
+    /// A tier has the blob, but the local store cannot take it.
+    Relayed(Box<Relay>),
+}
+
+impl Download {
+    pub fn content_len(&self) -> u64 {
+        match self {
+            Download::Stored(blob) => blob.len(),
+            Download::Relayed(relay) => relay.content_len(),
+        }
+    }
+
+    /// Reads the whole content, which must be known to be small. Returns `None` if the tier fails, which is a miss.
+    pub async fn read_whole(self) -> Result<Option<Bytes>, Error> {
+        match self {
+            Download::Stored(blob) => read_stored(blob).await.map(Some),
+            Download::Relayed(relay) => {
+                let pieces = relay.range(0, u64::MAX).try_collect::<Vec<Bytes>>().await;
+                Ok(pieces.ok().map(|pieces| pieces.concat().into()))
+            }
+        }
+    }
+}
+
+async fn read_stored(blob: Arc<Blob>) -> Result<Bytes, Error> {
+    let mut cursor = blob.range(0, u64::MAX);
+    match cursor.next(false)? {
+        blob_store::Step::Data(piece) if piece.len() as u64 == blob.len() => Ok(piece),
+        blob_store::Step::End => Ok(Bytes::new()),
+        _ => {
+            drop(cursor);
+            let read = move || {
+                let mut cursor = blob.range(0, u64::MAX);
+                let mut all = Vec::with_capacity(blob.len() as usize);
+                while let blob_store::Step::Data(piece) = cursor.next(true)? {
+                    all.extend_from_slice(&piece);
+                }
+                Ok::<_, blob_store::Error>(Bytes::from(all))
+            };
+            blocking(read).await
+        }
+    }
+}
