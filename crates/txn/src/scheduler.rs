@@ -19,6 +19,7 @@
 mod flow;
 mod job;
 mod latch;
+mod lock_wait;
 mod map;
 mod memory;
 mod rollbacks;

@@ -368,11 +368,10 @@ impl Scheduler {
             // After a conflict, the client retries with a newer timestamp. It is the oldest waiter, so the next one pauses for
             // it.
             let conflict = matches!(result, Err(Error::WriteConflict { .. }));
-            let turn = task.lock_wait.as_mut().filter(|wait| wait.has_turn);
-            let turn = turn.map(|wait| {
-                wait.has_turn = false;
-                wait.key.clone()
-            });
+            let turn = task
+                .lock_wait
+                .as_mut()
+                .and_then(|wait| wait.end_turn().then(|| wait.key().clone()));
             let times = task.times(now);
             fx.responses.push(Response { reply, result, times });
             self.update_timer(id);
@@ -387,7 +386,7 @@ impl Scheduler {
         self.remove_wait_edges(id, fx);
         let task = self.tasks.remove(&id).expect("the task exists");
         assert!(task.reply.is_none(), "{id:?} ends without a response");
-        assert!(!task.lock_wait.is_some_and(|wait| wait.queued), "{id:?} ends in a queue");
+        assert!(!task.lock_wait.is_some_and(|wait| wait.is_queued()), "{id:?} ends in a queue");
         assert!(task.timer.is_none(), "{id:?} ends with a timer set");
         self.release_resources(now, id, task.admitted.then_some(task.bytes), fx);
     }

@@ -7,6 +7,7 @@ use base::stage::{Stage, StageTimes};
 use base::{MonoTime, Ts};
 use engine::kv::{self, SnapshotRef};
 
+use super::lock_wait::LockWait;
 use super::{MemoryLockSnapshot, Reply, TermAndEpoch};
 use crate::action::Released;
 use crate::command::{Command, Output, Wait};
@@ -48,25 +49,6 @@ pub struct Writing {
     pub next: Option<Command>,
     /// Keeps the in-memory locks visible to readers until snapshots show the write.
     pub guard: Option<Guard>,
-}
-
-/// The wait of a pessimistic lock request. It persists across wake-ups until the request ends.
-pub struct LockWait {
-    /// The key that the request waits for, or last waited for.
-    pub key: Key,
-    pub locked: Box<Locked>,
-    /// When the current holder took the lock, if that happened during the wait.
-    pub acquired_at: Option<MonoTime>,
-    /// When the wait times out.
-    pub until: MonoTime,
-    /// When the lock is checked again.
-    pub recheck_at: MonoTime,
-    /// The edges that were last sent to the deadlock detector.
-    pub reported_edges: Vec<WaitFor>,
-    /// Whether the request is in its key's queue.
-    pub queued: bool,
-    /// The lock is believed to be free, and this request is next. If it does not take the lock, the next waiter must be woken.
-    pub has_turn: bool,
 }
 
 pub struct Task {
@@ -146,10 +128,7 @@ impl Task {
     pub fn due(&self) -> Option<MonoTime> {
         let until = match &self.state {
             State::Queued { until } | State::Paused { until } => *until,
-            State::Waiting => self
-                .lock_wait
-                .as_ref()
-                .map_or(self.deadline, |wait| wait.recheck_at.min(wait.until)),
+            State::Waiting => self.lock_wait.as_ref().map_or(self.deadline, LockWait::due),
             _ => self.deadline,
         };
         // After its response, a task only waits for its outstanding request and needs no timer.
@@ -196,7 +175,7 @@ impl Task {
             return Vec::new();
         };
         // The store encoded the key, so a malformed one cannot have met a lock.
-        let Ok(key) = wait.key.user() else { return Vec::new() };
+        let Ok(key) = wait.key().user() else { return Vec::new() };
         let edge = |holder| WaitFor {
             waiter: lock.start_ts,
             holder,

@@ -15,7 +15,7 @@
 //! - A request for a shared lock always runs again, and all such requests do so once one has the lock.
 //!
 //! A waiter that has the turn but does not take the lock passes the turn on. A request does not wait for an expired lock, because
-//! only its client can resolve that.
+//! only its client can resolve that. [`WaitState`] lists the states of a waiter.
 //!
 //! # Why it is safe
 //!
@@ -36,7 +36,8 @@ use std::collections::BTreeMap;
 
 use base::{MonoTime, Ts};
 
-use super::task::{LockWait, State, Task};
+use super::lock_wait::{LockWait, WaitState};
+use super::task::{State, Task};
 use super::{Deadlock, Detect, Effects, Scheduler, TaskId, WAIT_RECHECK_INTERVAL};
 use crate::command::Command;
 use crate::error::{ConflictReason, Error, WaitFor};
@@ -59,7 +60,7 @@ impl Scheduler {
             None if is_full => None,
             None => task.lock_wait_max(lock_wait_max).map(|max| now + max),
         };
-        let acquired_at = match before.as_ref().filter(|before| before.key == locked.key) {
+        let acquired_at = match before.as_ref().filter(|before| *before.key() == locked.key) {
             Some(before) if before.locked.lock.start_ts == locked.lock.start_ts => before.acquired_at,
             Some(_) => Some(now),
             None => None,
@@ -74,17 +75,18 @@ impl Scheduler {
             metrics::LOCK_WAITS.inc();
         }
         let key = locked.key.clone();
-        let passed = before.as_ref().filter(|before| before.has_turn && before.key != key);
-        let passed = passed.map(|before| before.key.clone());
+        let passed = before
+            .as_ref()
+            .filter(|before| before.state == WaitState::HasTurn && *before.key() != key);
+        let passed = passed.map(|before| before.key().clone());
         task.lock_wait = Some(LockWait {
-            key: key.clone(),
             locked,
             acquired_at,
             until,
-            recheck_at: now + WAIT_RECHECK_INTERVAL,
             reported_edges: before.map(|before| before.reported_edges).unwrap_or_default(),
-            queued: true,
-            has_turn: false,
+            state: WaitState::Queued {
+                recheck_at: now + WAIT_RECHECK_INTERVAL,
+            },
         });
         let start_ts = task.start_ts();
         self.waits.enter(key, start_ts, id);
@@ -139,12 +141,12 @@ impl Scheduler {
         match &*task.command {
             Command::PessimisticLock(request) if !request.allow_conflict && !is_shared => {
                 metrics::LOCK_WAIT.observe(now.since(task.since).as_secs_f64());
-                wait.has_turn = true;
+                wait.take_turn();
                 let conflict = Error::WriteConflict {
                     start_ts: request.start_ts,
                     conflict_start_ts: wait.locked.lock.start_ts,
                     conflict_commit_ts: commit_ts.unwrap_or_default(),
-                    key: wait.key.clone(),
+                    key: wait.key().clone(),
                     primary: request.primary.clone(),
                     reason: ConflictReason::PessimisticRetry,
                 };
@@ -160,17 +162,14 @@ impl Scheduler {
             return self.on_released(now, key, None, fx);
         };
         let pause = self.config.conflict_pause;
-        if let Some(wait) = &mut self.task(next).lock_wait {
-            wait.has_turn = true;
-            wait.recheck_at = wait.recheck_at.min(now + pause);
-        }
+        self.lock_wait(next).delay_turn(now + pause);
         self.update_timer(next);
     }
 
     /// Handles a lock that the task `by` has taken on `key`. The key's waiters now wait for that transaction.
     pub(super) fn on_acquired(&mut self, now: MonoTime, by: TaskId, key: &Key, lock: &Lock, fx: &mut Effects) {
-        if let Some(wait) = self.task(by).lock_wait.as_mut().filter(|wait| wait.key == *key) {
-            wait.has_turn = false;
+        if let Some(wait) = self.task(by).lock_wait.as_mut().filter(|wait| wait.key() == key) {
+            wait.end_turn();
         }
         let waiting: Vec<TaskId> = self.waits.of(key).collect();
         for id in waiting {
@@ -178,22 +177,23 @@ impl Scheduler {
             let task = self.task(id);
             let own = lock.holders().any(|holder| holder == task.start_ts());
             let is_expired = task.is_expired_primary(key, lock);
-            let Some(wait) = &mut task.lock_wait else { continue };
+            let wait = self.lock_wait(id);
             let known = std::mem::replace(&mut wait.locked.lock, lock.clone());
             if known.start_ts != lock.start_ts {
                 wait.acquired_at = Some(now);
             }
             // The holders are unchanged, as after a prewrite by the holder.
-            if !wait.has_turn && !is_expired && known.primary == lock.primary && known.holders().eq(lock.holders()) {
+            let is_unchanged = known.primary == lock.primary && known.holders().eq(lock.holders());
+            if is_unchanged && !is_expired && matches!(wait.state, WaitState::Queued { .. }) {
                 continue;
             }
-            wait.has_turn = false;
             // Recheck immediately if the waiter's own transaction holds the lock, or if the lock can be shared or has expired.
-            wait.recheck_at = if own || can_join || is_expired {
+            let recheck_at = if own || can_join || is_expired {
                 now
             } else {
                 now + WAIT_RECHECK_INTERVAL
             };
+            wait.state = WaitState::Queued { recheck_at };
             self.update_timer(id);
             self.report_wait_edges(id, fx);
         }
@@ -268,7 +268,7 @@ impl Scheduler {
         let task = self.task(id);
         let wait = task.lock_wait.as_ref().expect("the task has a lock wait");
         if now < wait.until.min(task.deadline) {
-            return if wait.has_turn {
+            return if wait.state == WaitState::HasTurn {
                 self.give_turn(now, id, None, fx)
             } else {
                 self.wake(now, id, fx)
@@ -279,12 +279,17 @@ impl Scheduler {
         self.fail(now, id, Error::Locked(locked), fx);
     }
 
+    fn lock_wait(&mut self, id: TaskId) -> &mut LockWait {
+        self.task(id).lock_wait.as_mut().expect("the task has a lock wait")
+    }
+
     fn leave_queue(&mut self, id: TaskId) {
         let task = self.tasks.get_mut(&id).expect("the task exists");
         let start_ts = task.start_ts();
-        if let Some(wait) = task.lock_wait.as_mut().filter(|wait| wait.queued) {
-            wait.queued = false;
-            self.waits.leave(&wait.key, start_ts, id);
+        if let Some(wait) = &mut task.lock_wait
+            && wait.dequeue()
+        {
+            self.waits.leave(wait.key(), start_ts, id);
         }
     }
 
@@ -292,7 +297,7 @@ impl Scheduler {
     fn wake(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         let task = self.task(id);
         metrics::LOCK_WAIT.observe(now.since(task.since).as_secs_f64());
-        task.lock_wait.as_mut().expect("the task has a lock wait").has_turn = true;
+        self.lock_wait(id).take_turn();
         self.acquire_quota(id);
         self.start(now, id, true, fx);
     }
