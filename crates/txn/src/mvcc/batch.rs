@@ -9,9 +9,10 @@ use bytes::Bytes;
 use engine::kv::SnapshotRef;
 use engine::{Cf, Cursor};
 
-use super::reader::{self, Versions};
+use super::reader;
 use super::scan::{EMPTY_KEYS_MAX, SEEK_BOUND, skip_keys_without_put};
 use super::values::LongValues;
+use super::visibility::{Entry, Visibility};
 use super::{ReadOptions, Scan};
 use crate::error::{Error, Result};
 use crate::key::Key;
@@ -65,7 +66,7 @@ struct Resolver {
     empty_keys: usize,
     /// The remaining records of the current key do not matter.
     is_resolved: bool,
-    /// In a reverse scan, the commit timestamp of the newest version so far. Its record is in `candidate_record`.
+    /// In a reverse scan, the commit timestamp of the put that is visible so far. Its record is in `candidate_record`.
     candidate: Option<Ts>,
     candidate_record: Vec<u8>,
     scratch: Vec<u8>,
@@ -203,10 +204,8 @@ impl OpenRange {
         let key = resolver.current_key();
         if !resolver.is_resolved {
             (resolver.is_resolved, resolver.candidate) = (true, None);
-            let mut versions = Versions::open(&*resolver.snapshot, &key, resolver.options.seek_ts())?;
-            if let Some((commit_ts, write)) = versions.version(&key)? {
-                resolver.options.check_version(&key, commit_ts, &write)?;
-                resolver.emit_record(commit_ts, &write.encode(), visit)?;
+            if let Some((commit_ts, write)) = reader::visible_put(&*resolver.snapshot, &key, &resolver.options)? {
+                resolver.emit_put(commit_ts, &write.encode(), visit)?;
             }
         }
         let mut sought = if resolver.scan.reverse {
@@ -227,9 +226,9 @@ impl OpenRange {
         let (key, bytes) = self.lock.as_ref().expect("the caller found a lock");
         let (key, lock) = (Key::from_encoded(key.clone()), Lock::decode(bytes)?);
         resolver.spend(1);
-        match resolver.options.check_lock(&key, &lock) {
-            Ok(()) => {}
-            Err(_) if resolver.options.reads_through(&lock) => {
+        match resolver.options.visibility(Entry::Lock(&key, &lock)) {
+            Ok(Visibility::Hidden) => {}
+            Ok(Visibility::Put | Visibility::Delete) => {
                 resolver.start_key(key.encoded());
                 resolver.is_resolved = true;
                 if let Some(found) = reader::value_of_lock(&*resolver.snapshot, &key, &lock)? {
@@ -267,16 +266,26 @@ impl Resolver {
             self.start_key(key);
         }
         self.key_records += 1;
-        if !self.is_resolved && commit_ts <= self.options.seek_ts() && is_version(record)? {
-            if commit_ts > self.options.ts {
-                self.options.check_version(&self.current_key(), commit_ts, &decode(record)?)?;
-            }
-            if self.scan.reverse {
-                self.candidate = Some(commit_ts);
-                record.clone_into(&mut self.candidate_record);
-            } else {
-                self.is_resolved = true;
-                self.emit_record(commit_ts, record, visit)?;
+        if !self.is_resolved && commit_ts <= self.options.seek_ts() {
+            let (kind, start_ts) = kind_and_start_ts(record)?;
+            let entry = Entry::Record {
+                key,
+                commit_ts,
+                start_ts,
+                kind,
+            };
+            match self.options.visibility(entry)? {
+                Visibility::Hidden => {}
+                Visibility::Put if self.scan.reverse => {
+                    self.candidate = Some(commit_ts);
+                    record.clone_into(&mut self.candidate_record);
+                }
+                Visibility::Delete if self.scan.reverse => self.candidate = None,
+                Visibility::Put => {
+                    self.is_resolved = true;
+                    self.emit_put(commit_ts, record, visit)?;
+                }
+                Visibility::Delete => self.is_resolved = true,
             }
         }
         Ok(self.key_records > SEEK_BOUND || self.empty_keys > EMPTY_KEYS_MAX)
@@ -304,24 +313,23 @@ impl Resolver {
             return Ok(());
         };
         let record = std::mem::take(&mut self.candidate_record);
-        let outcome = self.emit_record(commit_ts, &record, visit);
+        let outcome = self.emit_put(commit_ts, &record, visit);
         self.candidate_record = record;
         outcome
     }
 
-    /// Emits the value of a put, and nothing for a delete.
+    /// Emits the value of a put record.
     #[inline]
-    fn emit_record(&mut self, commit_ts: Ts, record: &[u8], visit: &mut Visit) -> Result<()> {
+    fn emit_put(&mut self, commit_ts: Ts, record: &[u8], visit: &mut Visit) -> Result<()> {
         let decoded;
-        let (kind, start_ts, short_value) = match peek(record) {
-            Some(parts) => parts,
+        let (start_ts, short_value) = match peek(record) {
+            Some((_, start_ts, short_value)) => (start_ts, short_value),
             None => {
                 decoded = decode(record)?;
-                (decoded.kind, decoded.start_ts, decoded.short_value.as_deref())
+                (decoded.start_ts, decoded.short_value.as_deref())
             }
         };
         match short_value {
-            _ if kind != WriteKind::Put => Ok(()),
             Some(value) => self.emit(value, commit_ts, visit),
             None if self.scan.key_only => self.emit(&[], commit_ts, visit),
             None => {
@@ -368,8 +376,11 @@ pub(super) fn peek(record: &[u8]) -> Option<(WriteKind, Ts, Option<&[u8]>)> {
 }
 
 #[inline]
-fn is_version(record: &[u8]) -> Result<bool> {
-    Ok(peek(record).is_some() || decode(record)?.is_version())
+fn kind_and_start_ts(record: &[u8]) -> Result<(WriteKind, Ts)> {
+    match peek(record) {
+        Some((kind, start_ts, _)) => Ok((kind, start_ts)),
+        None => decode(record).map(|write| (write.kind, write.start_ts)),
+    }
 }
 
 fn decode(record: &[u8]) -> Result<Write> {

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use engine::Cf;
 use engine::kv::RegionSnapshot;
 
-use super::reader::{self, Versions};
+use super::reader;
+use super::visibility::{Entry, Visibility};
 use super::{Found, ReadOptions};
 use crate::error::Result;
 use crate::key::Key;
@@ -17,18 +18,15 @@ pub fn get(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> R
         && let Some(bytes) = snapshot.get(Cf::Lock, key.encoded())?
     {
         let lock = Lock::decode(&bytes)?;
-        if let Err(locked) = options.check_lock(key, &lock) {
-            return if options.reads_through(&lock) {
-                reader::value_of_lock(snapshot, key, &lock)
-            } else {
-                Err(locked)
-            };
+        match options.visibility(Entry::Lock(key, &lock))? {
+            Visibility::Hidden => {}
+            Visibility::Put => return reader::value_of_lock(snapshot, key, &lock),
+            Visibility::Delete => return Ok(None),
         }
     }
-    let Some((commit_ts, write)) = Versions::open(snapshot, key, options.seek_ts())?.version(key)? else {
+    let Some((commit_ts, write)) = reader::visible_put(snapshot, key, options)? else {
         return Ok(None);
     };
-    options.check_version(key, commit_ts, &write)?;
     reader::value_of_write(snapshot, key, commit_ts, write)
 }
 

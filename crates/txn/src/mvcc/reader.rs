@@ -7,8 +7,9 @@ use bytes::Bytes;
 use engine::kv::RegionSnapshot;
 use engine::{Cf, Cursor};
 
-use super::Found;
 use super::scan::SEEK_BOUND;
+use super::visibility::{Entry, Visibility};
+use super::{Found, ReadOptions};
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::{Lock, LockKind};
@@ -50,6 +51,15 @@ impl Versions {
 fn decode((versioned, record): (Bytes, Bytes)) -> Result<(Ts, Write)> {
     let (_, ts) = Key::split(&versioned)?;
     Ok((ts, Write::decode(&record)?))
+}
+
+/// Returns the put record of `key` that is visible under `options`, with a cursor of its own. The caller checks the key's lock.
+pub fn visible_put(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> Result<Option<(Ts, Write)>> {
+    let Some((commit_ts, write)) = Versions::open(snapshot, key, options.seek_ts())?.version(key)? else {
+        return Ok(None);
+    };
+    let visibility = options.visibility(Entry::record(key, commit_ts, &write))?;
+    Ok((visibility == Visibility::Put).then_some((commit_ts, write)))
 }
 
 /// Returns the value of a put record, or `None` for any other record.

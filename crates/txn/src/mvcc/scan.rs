@@ -5,13 +5,14 @@ use bytes::Bytes;
 use engine::kv::RegionSnapshot;
 use engine::{Cf, Cursor};
 
-use super::reader::{self, Versions};
+use super::reader;
 use super::values::LongValues;
+use super::visibility::{Entry, Visibility};
 use super::{Found, Isolation, ReadOptions};
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::Lock;
-use crate::write::{Write, WriteKind};
+use crate::write::Write;
 
 /// The options of a scan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -122,23 +123,24 @@ impl<'a> Scanner<'a> {
     fn read(&mut self, key: &Key) -> Result<Option<Found>> {
         if let Some((_, bytes)) = self.lock.as_ref().filter(|(at, _)| at == key) {
             let lock = Lock::decode(bytes)?;
-            if let Err(locked) = self.options.check_lock(key, &lock) {
-                if !self.options.reads_through(&lock) {
-                    return Err(locked);
+            match self.options.visibility(Entry::Lock(key, &lock))? {
+                Visibility::Hidden => {}
+                Visibility::Put => {
+                    let mut found = reader::value_of_lock(self.snapshot, key, &lock)?;
+                    if let Some(found) = found.as_mut().filter(|_| self.scan.key_only) {
+                        found.value = Bytes::new();
+                    }
+                    return Ok(found);
                 }
-                let mut found = reader::value_of_lock(self.snapshot, key, &lock)?;
-                if let Some(found) = found.as_mut().filter(|_| self.scan.key_only) {
-                    found.value = Bytes::new();
-                }
-                return Ok(found);
+                Visibility::Delete => return Ok(None),
             }
         }
-        let version = if self.scan.reverse {
-            self.version_backward(key)?
+        let put = if self.scan.reverse {
+            self.find_put_backward(key)?
         } else {
-            self.version_forward(key)?
+            self.find_put_forward(key)?
         };
-        let Some((commit_ts, write)) = version.filter(|(_, write)| write.kind == WriteKind::Put) else {
+        let Some((commit_ts, write)) = put else {
             return Ok(None);
         };
         let value = match write.short_value {
@@ -149,8 +151,8 @@ impl<'a> Scanner<'a> {
         Ok(Some(Found { value, commit_ts }))
     }
 
-    /// Returns the newest visible version in a forward scan, which meets the newest record first.
-    fn version_forward(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
+    /// Returns the visible put in a forward scan, which meets the newest record first.
+    fn find_put_forward(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
         let newest = self.options.seek_ts();
         let mut skipped = 0;
         while let Some(record) = self.record.as_ref().filter(|record| record.key == *key) {
@@ -165,9 +167,10 @@ impl<'a> Scanner<'a> {
                 continue;
             }
             let (commit_ts, write) = (record.commit_ts, Write::decode(&record.bytes)?);
-            self.options.check_version(key, commit_ts, &write)?;
-            if write.is_version() {
-                return Ok(Some((commit_ts, write)));
+            match self.options.visibility(Entry::record(key, commit_ts, &write))? {
+                Visibility::Hidden => {}
+                Visibility::Put => return Ok(Some((commit_ts, write))),
+                Visibility::Delete => return Ok(None),
             }
             match write.last_version {
                 Some(last) if last < commit_ts => {
@@ -180,27 +183,25 @@ impl<'a> Scanner<'a> {
         Ok(None)
     }
 
-    /// Returns the newest visible version in a reverse scan, which meets the oldest record first.
-    fn version_backward(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
+    /// Returns the visible put in a reverse scan, which meets the oldest record first.
+    fn find_put_backward(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
         let mut newest = None;
         if self.options.isolation != Isolation::ReadCommittedCheckTs {
             for _ in 0..SEEK_BOUND {
-                let ts = self.options.ts;
+                let ts = self.options.seek_ts();
                 let Some(record) = self.record.as_ref().filter(|at| at.key == *key && at.commit_ts <= ts) else {
                     return Ok(newest);
                 };
                 let (commit_ts, write) = (record.commit_ts, Write::decode(&record.bytes)?);
-                if write.is_version() {
-                    newest = Some((commit_ts, write));
+                match self.options.visibility(Entry::record(key, commit_ts, &write))? {
+                    Visibility::Hidden => {}
+                    Visibility::Put => newest = Some((commit_ts, write)),
+                    Visibility::Delete => newest = None,
                 }
                 self.step_record()?;
             }
         }
-        let version = Versions::open(self.snapshot, key, self.options.seek_ts())?.version(key)?;
-        if let Some((commit_ts, write)) = &version {
-            self.options.check_version(key, *commit_ts, write)?;
-        }
-        Ok(version)
+        reader::visible_put(self.snapshot, key, &self.options)
     }
 
     /// Moves both cursors past `key`, which must be the next key.
