@@ -17,6 +17,7 @@
 //! a store that loses and regains leadership cannot overwrite what other leaders wrote in between.
 
 mod flow;
+mod invariants;
 mod job;
 mod latch;
 mod lock_wait;
@@ -268,6 +269,7 @@ impl Scheduler {
             Event::Tick => {}
         }
         self.fire_timers(now, &mut fx);
+        self.check_invariants(now, &fx);
         fx.wake_at = self.timers.first().map(|(at, _)| *at);
         metrics::IN_FLIGHT.set(self.quota.commands as i64);
         metrics::QUEUED.set(self.queue.len() as i64);

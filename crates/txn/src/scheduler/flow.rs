@@ -36,7 +36,7 @@ impl Scheduler {
         }
     }
 
-    fn has_capacity(&self, bytes: u64) -> bool {
+    pub(super) fn has_capacity(&self, bytes: u64) -> bool {
         let fits = self.quota.bytes + bytes <= self.config.bytes_max || self.quota.commands == 0;
         fits && self.quota.commands < self.config.commands_max
     }
@@ -48,6 +48,7 @@ impl Scheduler {
 
     pub(super) fn acquire_quota(&mut self, id: TaskId) {
         let task = self.task(id);
+        assert!(!task.admitted, "{id:?} is admitted twice");
         task.admitted = true;
         let bytes = task.bytes;
         self.quota.commands += 1;

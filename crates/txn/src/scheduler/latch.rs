@@ -18,19 +18,22 @@
 //! Each latch has a FIFO queue, but a command that was woken from a lock wait goes to the front. Otherwise new commands could
 //! take the lock first every time.
 //!
-//! # Why it cannot deadlock
+//! # Why it is safe
 //!
-//! All commands acquire latches in the same order. A command waits only for a latch that comes after all those it holds, so no
-//! cycle can form, whatever the order within a queue.
+//! A command takes its snapshot after the previous holder's write has finished, and no other command can write its keys until its
+//! own write has. So the commands on a key behave as if they ran one at a time.
+//!
+//! Latches cannot deadlock. All commands acquire them in the same order, and a command waits only for a latch that comes after
+//! all those it holds. So no cycle can form, whatever the order within a queue.
 //!
 //! # Example
 //!
 //! ```text
-//! 1 claims b      holds b and runs
-//! 2 claims a, b   holds a, waits for b
-//! 3 claims a      waits for a
-//! 1 releases      2 runs
-//! 2 releases      3 runs
+//! 1 requests b      holds b and runs
+//! 2 requests a, b   holds a, waits for b
+//! 3 requests a      waits for a
+//! 1 releases        2 runs
+//! 2 releases        3 runs
 //! ```
 
 use std::collections::VecDeque;
@@ -107,6 +110,7 @@ impl Latch {
     }
 
     fn take(&mut self, exclusive: bool) {
+        assert!(self.fits(exclusive), "an exclusive latch would have two holders");
         self.holders += 1;
         self.exclusive = exclusive;
     }
@@ -174,6 +178,21 @@ impl Latches {
     pub fn waiting(&self, key: &Key) -> impl Iterator<Item = TaskId> {
         let latch = self.latches.get(&LatchId::Key(key.clone()));
         latch.into_iter().flat_map(|latch| &latch.waiting).map(|(task, _)| *task)
+    }
+
+    /// Returns the number of tasks that hold or wait for latches.
+    pub fn tasks(&self) -> usize {
+        self.requests.len()
+    }
+
+    /// Returns true if `task` has requested latches and holds all of them.
+    pub fn holds_all(&self, task: TaskId) -> bool {
+        self.requests.get(&task).is_some_and(|request| request.next().is_none())
+    }
+
+    /// Returns true if `task` waits for a latch.
+    pub fn is_blocked(&self, task: TaskId) -> bool {
+        self.requests.get(&task).is_some_and(|request| request.next().is_some())
     }
 
     /// Acquires the task's remaining latches until one is taken. Returns true if it holds all of them.

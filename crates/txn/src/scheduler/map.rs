@@ -15,6 +15,10 @@ impl<K, V> Default for FastMap<K, V> {
 }
 
 impl<K: Hash + Eq, V> FastMap<K, V> {
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

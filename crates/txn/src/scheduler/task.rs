@@ -102,6 +102,11 @@ impl Task {
     }
 
     pub fn enter(&mut self, now: MonoTime, state: State) {
+        assert_eq!(
+            matches!(state, State::Waiting),
+            self.lock_wait.as_ref().is_some_and(LockWait::is_queued),
+            "a task must be in a key's queue exactly while it waits for a lock"
+        );
         self.times = self.times(now);
         self.stage = match state {
             State::Queued { .. } | State::Paused { .. } => Some(Stage::Queue),
