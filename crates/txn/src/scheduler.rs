@@ -97,7 +97,7 @@ pub enum Event {
 }
 
 /// The work that the shell must do after a step. Each list is in the order in which its items arose.
-#[must_use] // dropping an effect loses a write or an answer
+#[must_use] // dropping an effect loses a write or a response
 #[derive(Default)]
 pub struct Effects {
     /// Linearizable snapshots to take, now or later. Each must produce exactly one event, even if it fails.

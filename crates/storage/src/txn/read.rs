@@ -317,7 +317,7 @@ fn check_overlaps(snapshot: &dyn RegionSnapshot, lower: &Bytes, upper: &Bytes, r
     check_key(snapshot, lower)
 }
 
-/// Collects the locks that match `is_selected`: at most `limit`, or all if that is zero. Fails if they exceed the quota `quota`.
+/// Collects the locks that match `is_selected`: at most `limit`, or all if that is zero. Fails if they exceed `quota`.
 pub(super) fn collect_locks(
     mut locks: Locks<'_>,
     limit: usize,

@@ -140,7 +140,7 @@ mod tests {
         Ts::compose(NOW_MS + seconds * 1000, 0)
     }
 
-    /// A validator that has sampled a PD whose answer the caller controls.
+    /// A validator that has sampled a PD whose response the caller controls.
     async fn ts_validator() -> (Arc<TsValidator>, Arc<Mutex<Option<Ts>>>) {
         let pd = Arc::new(Mutex::new(Some(seconds_ahead(0))));
         let answer = pd.clone();

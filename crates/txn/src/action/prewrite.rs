@@ -1,7 +1,26 @@
 //! The first phase: locks keys and writes their values (Percolator, section 2.2). With 1PC, it writes commit records instead.
 //!
-//! A prewrite checks all its keys before it locks any, so it locks all of them or none. For async commit and 1PC it also computes
-//! the commit timestamp. The `concurrency` module explains why that is safe.
+//! A prewrite checks all its keys before it locks any, so it locks all of them or none.
+//!
+//! # Async commit
+//!
+//! **Problem.** In 2PC, the client must get a commit timestamp and commit the primary key before it can report success. That
+//! costs a TSO request and a second replicated write.
+//!
+//! **Rule.** An async commit is committed as soon as all its keys are prewritten. Each prewrite stores a `min_commit_ts` in its
+//! locks, and the commit timestamp is the greatest of them. The primary lock lists the secondary keys. A prewrite whose timestamp
+//! would exceed `max_commit_ts`, or that has a shared lock, writes 2PC locks instead, and the client falls back to 2PC.
+//!
+//! **Why it is safe.** The locks alone determine the outcome, so the client and every resolver reach the same one. A resolver
+//! that finds all keys locked computes the same timestamp, because readers and heartbeats never push an async commit's
+//! `min_commit_ts`. If a key has no lock and no commit record, `CheckSecondaryLocks` writes a protected rollback record there, so
+//! a late prewrite fails and the transaction cannot commit. [`crate::concurrency`] explains why no earlier read is invalidated.
+//!
+//! ```text
+//! prewrite a (primary), max_ts 30   min_commit_ts = 31; secondaries = [b]
+//! prewrite b, max_ts 40             min_commit_ts = 41; the transaction is committed at 41
+//! the client crashes                a resolver finds both locks, and commits both keys at 41
+//! ```
 
 use base::Ts;
 

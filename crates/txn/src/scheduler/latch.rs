@@ -56,14 +56,14 @@ pub struct LatchRequest {
     latch_ids: Vec<LatchId>,
     /// Whether the region latch is exclusive.
     exclusive: bool,
-    /// Whether the claim goes to the front of each queue.
+    /// Whether the request goes to the front of each queue.
     urgent: bool,
-    /// The number of `latch_ids` that are held. The claim waits for the next one.
+    /// The number of `latch_ids` that are held. The request waits for the next one.
     held: usize,
 }
 
 impl LatchRequest {
-    /// Creates the claim of a command that reads and writes `keys`, which may be unsorted and contain duplicates.
+    /// Creates the request of a command that reads and writes `keys`, which may be unsorted and contain duplicates.
     pub fn keys(region: RegionId, mut keys: Vec<Key>, urgent: bool) -> LatchRequest {
         keys.sort_unstable();
         keys.dedup();
@@ -76,7 +76,7 @@ impl LatchRequest {
         }
     }
 
-    /// Creates the claim of a command that deletes a range of `region`.
+    /// Creates the request of a command that deletes a range of `region`.
     pub fn range(region: RegionId) -> LatchRequest {
         LatchRequest {
             latch_ids: vec![LatchId::Region(region)],
@@ -95,7 +95,7 @@ impl LatchRequest {
     }
 }
 
-/// The latch of one region or key. It only counts its holders, because their claims record what they hold.
+/// The latch of one region or key. It only counts its holders, because their requests record what they hold.
 #[derive(Debug, Default)]
 struct Latch {
     holders: usize,

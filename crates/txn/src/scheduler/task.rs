@@ -14,7 +14,7 @@ use crate::command::{Command, Output, Wait};
 use crate::concurrency::Guard;
 use crate::error::{Result, WaitFor};
 use crate::key::Key;
-use crate::lock::{Lock, Locked};
+use crate::lock::Lock;
 
 /// The initial backoff after a snapshot or write is rejected as busy. It doubles with each attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
