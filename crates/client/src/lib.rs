@@ -15,6 +15,7 @@
 //! `route` looks up a key's region in `cache`, or asks `pd` on a miss. It sends the request through `store`, alone or in a
 //! `batch`, and retries as `retry` directs. `cache`, `keys` and `retry` perform no I/O.
 
+mod abort;
 mod batch;
 mod cache;
 mod call;
@@ -39,6 +40,7 @@ pub mod routing {
     pub use crate::retry::{Cause, Retry};
 }
 
+pub use abort::AbortKind;
 pub use error::{Error, Hint, PdError, WaitFor};
 pub use keys::KeyRange;
 pub use metrics::{CommandMetrics, Metrics, RequestOutcome};

@@ -351,7 +351,7 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
         (client::Error::Tls { .. } | client::Error::Certificates(_), _) => {
             error.context("check --ca-path, --cert-path and --key-path")
         }
-        (client::Error::Refused { message }, _) if message.contains("holds data of API") => {
+        _ if failed.abort_kind() == Some(client::AbortKind::ApiVersionMismatch) => {
             error.context("API V2 requires a keyspace, such as `--keyspace DEFAULT`, and API V1 has none")
         }
         (_, Hint::Retry) => error.context("the request timed out; check `ferrite ctl store`, or raise --timeout"),

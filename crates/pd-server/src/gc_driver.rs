@@ -6,17 +6,14 @@
 
 use std::time::Duration;
 
-use ::txn::gc::SafePoints;
 use anyhow::{Context, bail};
 use base::{MonoTime, Ts};
-use client::{Api, ClientOptions, GcPolicy, Keyspace, TlsOptions, TxnClient};
+use client::{AbortKind, Api, ClientOptions, GcPolicy, Keyspace, TlsOptions, TxnClient};
 use pd::gc::GcStates;
 use pd::{GcRequest, Handle, Reply, Request};
 use proto::ferrite_raft as wire;
-use storage::ApiVersion;
-use storage::raw::api;
-use storage::txn;
 use tracing::{info, warn};
+use txn::gc::SafePoints;
 
 use crate::service::{ask, gc_states};
 
@@ -144,15 +141,12 @@ impl GcPolicy for Policy {
     /// Skips contradictory locks, which a client can write and which must not stop GC. A store's own failure must stop it.
     fn may_skip(&self, start_ts: Ts, error: &client::Error) -> bool {
         use client::Error::{Aborted, Refused, RolledBack};
-        let text = base::log::chain(error).to_string();
-        let is_store_failure = [::txn::error::ENGINE_FAILED, ::txn::error::CORRUPT]
-            .iter()
-            .any(|words| text.contains(words));
+        let is_store_failure = error.abort_kind() == Some(AbortKind::StoreFailure);
         let is_malformed = matches!(error, Aborted { .. } | Refused { .. } | RolledBack { .. }) && !is_store_failure;
         if is_malformed {
             warn!(
                 start_ts = start_ts.0,
-                error = text,
+                error = %base::log::chain(error),
                 "GC skipped the locks of a malformed transaction; see `ferrite ctl locks`"
             );
         }
@@ -178,12 +172,84 @@ async fn connect(reach: &LocalPdEndpoint) -> Result<Vec<TxnClient>, client::Erro
 
 /// Returns true if the stores rejected the request because they have no keys of the client's API version.
 fn has_no_such_keys(error: &client::Error) -> bool {
-    let other_api = txn::Error::ApiVersion {
-        store: api::name(ApiVersion::V1),
-        request: proto::kvrpcpb::ApiVersion::V2.into(),
-    };
-    let text = base::log::chain(error).to_string();
-    [other_api, txn::Error::NoTransactions]
-        .iter()
-        .any(|rejection| text.contains(&rejection.to_string()))
+    matches!(
+        error.abort_kind(),
+        Some(AbortKind::ApiVersionMismatch | AbortKind::NoTransactions)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::kv;
+    use storage::call::OpKind;
+    use storage::error::{WireError, of_raw, of_region, of_transaction};
+    use storage::{raw, txn as transaction};
+
+    use super::*;
+
+    /// Returns the error that a client reports for a store's response.
+    fn received(error: WireError) -> client::Error {
+        let message = match error {
+            WireError::Text(text) => text,
+            WireError::Key(error) => error.abort,
+            WireError::Region(error) => panic!("expected an error text, got {error:?}"),
+        };
+        client::Error::Refused { message }
+    }
+
+    #[test]
+    fn store_errors_decode_to_their_kinds() {
+        use txn::Error as E;
+        let (start_ts, key) = (Ts(10), || txn::Key::from_user(b"k"));
+        let dir = "data".to_owned();
+        let cases = [
+            (E::PessimisticLockNotFound { start_ts, key: key() }, AbortKind::LockLost),
+            (E::PessimisticLockRolledBack { start_ts, key: key() }, AbortKind::LockLost),
+            (E::LockKindMismatch { start_ts, key: key() }, AbortKind::LockLost),
+            (
+                E::BelowSafePoint {
+                    ts: start_ts,
+                    safe_point: Ts(20),
+                },
+                AbortKind::BelowSafePoint,
+            ),
+            (E::Corrupt { what: "lock" }, AbortKind::StoreFailure),
+            (E::Engine(engine::Error::DiskFull { dir }), AbortKind::StoreFailure),
+            (E::Invalid { reason: "no keys" }, AbortKind::Other),
+            (
+                E::TsTooLarge {
+                    ts: start_ts,
+                    limit: Ts(5),
+                },
+                AbortKind::Other,
+            ),
+        ];
+        for (error, kind) in cases {
+            let error = received(of_transaction(error.into()));
+            assert_eq!(error.abort_kind(), Some(kind), "{error}");
+            assert_eq!(
+                Policy(SafePoints::default()).may_skip(start_ts, &error),
+                kind != AbortKind::StoreFailure,
+                "{error}"
+            );
+        }
+        let (store, request) = ("V1", 2);
+        let cases = [
+            (
+                of_raw(raw::Error::ApiVersion { store, request }),
+                AbortKind::ApiVersionMismatch,
+            ),
+            (
+                of_transaction(transaction::Error::ApiVersion { store, request }),
+                AbortKind::ApiVersionMismatch,
+            ),
+            (of_transaction(transaction::Error::NoTransactions), AbortKind::NoTransactions),
+            (of_region(kv::Error::Deadline, OpKind::Swap), AbortKind::Undetermined),
+        ];
+        for (error, kind) in cases {
+            let error = received(error);
+            assert_eq!(error.abort_kind(), Some(kind), "{error}");
+            assert_eq!(has_no_such_keys(&error), kind != AbortKind::Undetermined, "{error}");
+        }
+    }
 }

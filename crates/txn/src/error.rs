@@ -1,4 +1,6 @@
 //! [`Error`]: why a transactional request failed.
+//!
+//! Clients decode some of these messages with `client::AbortKind`, so their wording is part of the protocol.
 
 use base::Ts;
 use bytes::Bytes;
@@ -9,11 +11,6 @@ use crate::key::Key;
 use crate::lock::Locked;
 
 pub type Result<T> = std::result::Result<T, Error>;
-
-/// Part of the message of [`Error::Engine`]. The wire has no other way to distinguish it from a bad request.
-pub const ENGINE_FAILED: &str = "storage engine failed";
-/// Part of the message of [`Error::Corrupt`], for the same reason.
-pub const CORRUPT: &str = "is damaged";
 
 /// The check that found a write conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,11 +116,11 @@ pub enum Error {
     #[error("bad request: {reason}")]
     Invalid { reason: &'static str },
     /// A stored key, lock or record is corrupt or has an unknown format.
-    #[error("stored {what} {CORRUPT}")]
+    #[error("stored {what} is damaged")]
     Corrupt { what: &'static str },
     /// The region could not serve the request. If `proposed` is true, a write was in flight and its outcome may be unknown.
     #[error("region is unavailable")]
     Region { proposed: bool, source: kv::Error },
-    #[error("{ENGINE_FAILED}")]
+    #[error("storage engine failed")]
     Engine(#[from] engine::Error),
 }

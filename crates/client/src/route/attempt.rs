@@ -15,6 +15,7 @@ use tracing::{Instrument as _, Span};
 
 use super::Router;
 use crate::Error;
+use crate::abort::AbortKind;
 use crate::cache::{Region, Step};
 use crate::call::Call;
 use crate::error::{is_rejection, was_not_sent};
@@ -29,9 +30,6 @@ const LEADER_CHECK_AFTER: Duration = Duration::from_millis(700);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of one check.
 const LEADER_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The prefix of the error for a compare-and-swap with an unknown outcome. A store cannot use a region error for this, because
-/// clients would retry.
-const UNDETERMINED: &str = "result is undetermined";
 
 /// An attempt whose target store has been chosen.
 struct Attempt {
@@ -223,7 +221,7 @@ impl Router {
                     self.on_region_error(call, region, store, effect, &error).await
                 }
                 Failure::Refused(message) => {
-                    if effect == Effect::WriteOnce && message.starts_with(UNDETERMINED) {
+                    if effect == Effect::WriteOnce && AbortKind::decode(&message) == AbortKind::Undetermined {
                         call.on_undetermined();
                     }
                     Err(call.failed(Error::Refused { message }))

@@ -4,6 +4,7 @@ use base::Ts;
 use bytes::Bytes;
 use proto::kvrpcpb;
 
+use crate::abort::AbortKind;
 use crate::keys::KeyForm;
 use crate::{Error, WaitFor};
 
@@ -27,9 +28,6 @@ pub(crate) enum KeyFailure {
     /// The request is invalid for any transaction.
     Refused(String),
 }
-
-/// Stores report many errors only as text. These substrings mean that the transaction lost a lock or is too old.
-const RETRYABLE_ABORTS: [&str; 3] = ["PessimisticLock", "LockTypeNotMatch", "begin anew"];
 
 impl KeyFailure {
     pub fn of(error: kvrpcpb::KeyError) -> KeyFailure {
@@ -63,8 +61,10 @@ impl KeyFailure {
         }
         match error.assertion_failed {
             Some(failed) => KeyFailure::Aborted(format!("an assertion failed: {:?}", failed.assertion())),
-            None if RETRYABLE_ABORTS.iter().any(|words| error.abort.contains(words)) => KeyFailure::Aborted(error.abort),
-            None => KeyFailure::Refused(error.abort),
+            None => match AbortKind::decode(&error.abort) {
+                AbortKind::LockLost | AbortKind::BelowSafePoint => KeyFailure::Aborted(error.abort),
+                _ => KeyFailure::Refused(error.abort),
+            },
         }
     }
 
