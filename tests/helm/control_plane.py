@@ -64,7 +64,7 @@ class ControlPlane:
             "--authorization-mode=RBAC",
             "--service-cluster-ip-range=10.78.0.0/24",
             "--service-account-issuer=https://kubernetes.default.svc",
-            f"--service-account-key-file={key}",
+            f"--service-account-key-file={cert}",
             f"--service-account-signing-key-file={key}",
         )
         eventually("the API server is ready", self._is_ready)
@@ -90,6 +90,8 @@ class ControlPlane:
             process.wait()
 
     def _is_ready(self):
+        for process in self.processes:
+            assert process.poll() is None, (self.directory / f"{process.args[0]}.log").read_text()
         try:
             return self.request("GET", "/apis/rbac.authorization.k8s.io/v1/clusterroles/view")
         except (urllib.error.URLError, TimeoutError):
