@@ -45,7 +45,7 @@ export const nodePage = params => {
         stats(
           store ? ['Store', String(store.id), address] : ['PD member', member?.name ?? '', address],
           node.is_up ? ['State', 'up', `for ${format.age(node.process?.uptime_seconds)}`] : ['State', 'down', downSince, 'bad'],
-          ['Version', version(node), node.process?.version.split(' ')[1] ?? ''],
+          ['Version', version(node), node.process?.version.split(' ')[1] ?? 'last known'],
         ),
         el('div', 'grid three', ...processCharts(history), ...(store ? storeCharts(history) : [timestamps])),
         eventList(events.filter(event => event.node === address)),
