@@ -10,18 +10,21 @@
 //! A member whose process has a store with data joins only that store's cluster, and never forms a group: the new cluster would
 //! reject the store. It reports that cluster in `Hello`, so that the other initial members form none either.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::ClusterId;
 use net::addr::NamedAddr;
 use pd::log::Stored;
 use pd::{Handle, MemberId};
+use proto::ferrite_pd::pd_peers_client::PdPeersClient;
 use proto::ferrite_pd::{EnlistRequest, HelloAnswer, HelloRequest, Member};
 use tls::Dialer;
 use tonic::Code;
+use tonic::transport::Channel;
 use tracing::{info, warn};
 
-use super::transport::connect;
+use super::transport::{connect, endpoint};
 use crate::service::forward::FORWARD_HOST_HEADER;
 
 /// The pause between polling rounds.
@@ -157,6 +160,8 @@ fn decide(
 /// Registers `me` with the leader, retrying until this member's state lists it with its current name and addresses.
 pub async fn register(handle: Handle, group: u64, me: Member, seeds: Vec<String>, dialer: Dialer) {
     let mut last_reason = String::new();
+    // The audit log limits repeats per connection, so retries must not reconnect.
+    let mut clients = BTreeMap::new();
     loop {
         let status = handle.status();
         let known = status.member(MemberId(me.id));
@@ -170,7 +175,10 @@ pub async fn register(handle: Handle, group: u64, me: Member, seeds: Vec<String>
         urls.sort();
         urls.dedup();
         for url in urls {
-            if let Some(reason) = register_at(url, group, &me, &dialer).await
+            let Ok(endpoint) = endpoint(url, &dialer) else { continue };
+            let client = clients.entry(url.clone());
+            let client = client.or_insert_with(|| PdPeersClient::new(dialer.connect_lazy(endpoint)));
+            if let Some(reason) = register_at(client, url, group, &me).await
                 && reason != last_reason
             {
                 warn!(url, reason, "failed to join the PD cluster; retrying");
@@ -183,8 +191,7 @@ pub async fn register(handle: Handle, group: u64, me: Member, seeds: Vec<String>
 
 /// Sends one registration, and returns the reason if the leader rejects it. Any member forwards the request, because a joining
 /// member may know only a follower.
-async fn register_at(url: &str, group: u64, me: &Member, dialer: &Dialer) -> Option<String> {
-    let mut client = connect(url, dialer).await.ok()?;
+async fn register_at(client: &mut PdPeersClient<Channel>, url: &str, group: u64, me: &Member) -> Option<String> {
     let mut request = tonic::Request::new(EnlistRequest {
         group,
         member: Some(me.clone()),
