@@ -121,6 +121,10 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, bundle: &BundleArgs)
     match collector.client.summary(&members, collector.timeout).await {
         Ok((member, summary)) => {
             add(collector.files(&member, "cluster", &CLUSTER_FILES).await)?;
+            if summary.stores.is_empty() {
+                let reason = "PD lists no stores; name them with --node".to_owned();
+                add(vec![("nodes".to_owned(), Err(reason))])?;
+            }
             // A store that has not started since the cluster moved has no address.
             addresses.extend(
                 summary
