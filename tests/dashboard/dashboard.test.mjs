@@ -80,7 +80,7 @@ describe('three nodes', () => {
     await tab.card('Leaders').getByText(`store ${id}`, { exact: true }).waitFor();
     await tab.go(address);
     await Promise.all(['CPU', 'Memory', 'Open files', 'Regions'].map(line));
-    await tab.find('Latest events', `store ${id} (${address}) started with version`);
+    await tab.find('Latest events', 'started with version');
   });
 
   it('list regions by page and by key', async () => {

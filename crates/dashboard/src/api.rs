@@ -108,6 +108,7 @@ fn node(cluster: &Cluster, record: &impl Serialize, address: &str, is_up: bool) 
     node["is_up"] = is_up.into();
     let down_since = |condition| cluster.journal.since_ms(condition, Some(address)).filter(|_| !is_up);
     node["down_since_ms"] = json!(down_since(Condition::StoreDown).or(down_since(Condition::PdMemberDown)));
+    node["process_addresses"] = json!(cluster.journal.process_addresses(address));
     node["version"] = json!(cluster.journal.version(address));
     if let Some(report) = cluster.report(address) {
         node["process"] = json!({

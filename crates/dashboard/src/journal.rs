@@ -120,6 +120,13 @@ impl Journal {
         self.runs.get(address).map(|run| run.version.as_str())
     }
 
+    /// The addresses of the latest known process at `address`: those of its store and of its PD member.
+    pub fn process_addresses(&self, address: &str) -> Vec<&String> {
+        let process = self.runs.get(address).map(|run| run.process);
+        let runs = self.runs.iter().filter(|(_, run)| Some(run.process) == process);
+        runs.map(|(address, _)| address).collect()
+    }
+
     /// Returns how long the value has been the same. Time in which no collector ran does not count.
     pub fn unchanged_for(&self, Progress(name, value): &Progress) -> Duration {
         let known = self.progress.get(name).filter(|(known, _)| known == value);

@@ -9,7 +9,7 @@
  * @typedef {{version: string, uptime_seconds: number, requests: number, log_p99: number | null, is_disk_full: boolean,
  *   cpu?: number | null, memory?: number | null}} Process
  * @typedef {{address: string, is_up: boolean, down_since_ms?: number | null, version?: string | null,
- *   process?: Process}} ClusterNode
+ *   process_addresses?: string[], process?: Process}} ClusterNode
  * @typedef {ClusterNode & {name: string, is_leader: boolean}} Member
  * @typedef {ClusterNode & {id: number, labels: Record<string, string>, is_being_removed: boolean, regions: number,
  *   leaders: number, disk_used: number, disk_free: number}} Store

@@ -48,7 +48,7 @@ export const nodePage = params => {
           ['Version', version(node), node.process?.version.split(' ')[1] ?? 'last known'],
         ),
         el('div', 'grid three', ...processCharts(history), ...(store ? storeCharts(history) : [timestamps])),
-        eventList(events.filter(event => event.node === address)),
+        eventList(events.filter(event => [address, ...(node.process_addresses ?? [])].includes(event.node ?? ''))),
       ];
     },
   };

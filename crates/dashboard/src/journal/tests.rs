@@ -50,6 +50,7 @@ fn upgrade_and_removal_are_events_once_per_process() {
         }
     };
     assert_eq!(round(c, restart), ["store 1 (db-1) changed from version 0.3.0 to 0.4.0"]);
+    assert_eq!(c.journal.process_addresses("db-1").len(), 4);
     let remove = |c: &mut Cluster| drop((c.topology.stores.pop(), c.nodes.remove("db-3")));
     assert_eq!(round(c, remove), ["store 3 (db-3) was removed, or has a new address"]);
 }
