@@ -45,8 +45,8 @@ impl View {
         self.topology.primaries().filter_map(|at| self.nodes.get(usize::from(at)))
     }
 
-    /// Returns the index of the server for `PUBLISH`, or [`NO_NODE`]. Any primary reaches all subscribers. The first one that works
-    /// is chosen, so that messages stay in order.
+    /// Returns the index of the server for `PUBLISH`, or [`NO_NODE`]. Any primary reaches all subscribers. The first one that
+    /// works is chosen, so that messages stay in order.
     pub fn publish_node(&self) -> u16 {
         let servers = self.topology.nodes.iter().zip(&self.nodes).zip(0..);
         let primaries = servers.filter(|((info, _), _)| info.replica_of.is_none());
@@ -282,8 +282,8 @@ impl Pool {
         }
     }
 
-    /// Returns the connection for one request of the client `lane`: its own if it tracks keys, and otherwise a shared one. The error
-    /// is the reply for the client.
+    /// Returns the connection for one request of the client `lane`: its own if it tracks keys, and otherwise a shared one. The
+    /// error is the reply for the client.
     #[inline]
     pub fn conn(self: &Rc<Pool>, node: &Rc<Node>, settings: ConnSettings, lane: u64) -> Result<Rc<Conn>, String> {
         if settings.is_tracked {

@@ -1,8 +1,8 @@
 //! Client-side caching: the server connections of a client that has sent `CLIENT TRACKING ON`.
 //!
-//! A server tracks the keys that a connection has read, and sends the invalidations on that connection. A tracking client therefore
-//! gets its own connection to each primary that it uses, with its own options, and all of its requests go there. The servers do the
-//! bookkeeping, and the proxy stores no keys. Two rules keep the client's cache correct:
+//! A server tracks the keys that a connection has read, and sends the invalidations on that connection. A tracking client
+//! therefore gets its own connection to each primary that it uses, with its own options, and all of its requests go there. The
+//! servers do the bookkeeping, and the proxy stores no keys. Two rules keep the client's cache correct:
 //!
 //! - An invalidation does not overtake an earlier reply that waits in the mailbox ([`Mailbox::invalidate`]). Otherwise the client
 //!   would cache that stale reply, and no further invalidation would come.

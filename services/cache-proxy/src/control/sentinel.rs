@@ -1,8 +1,8 @@
 //! Follows the master that Redis Sentinel manages.
 //!
-//! In a planned failover the old master keeps acknowledging writes, and loses them when it becomes a replica. No request fails, so
-//! only the sentinels can report the change. The proxy subscribes to the events of every sentinel, and queries a sentinel as soon as
-//! it announces a failover. It also polls, in case an event is lost.
+//! In a planned failover the old master keeps acknowledging writes, and loses them when it becomes a replica. No request fails,
+//! so only the sentinels can report the change. The proxy subscribes to the events of every sentinel, and queries a sentinel as
+//! soon as it announces a failover. It also polls, in case an event is lost.
 //!
 //! Sentinels disagree for a few seconds after a failover, and both masters may claim the role. As among the sentinels themselves,
 //! the report with the highest configuration epoch wins. Each sentinel is queried separately, so one that hangs delays no other.

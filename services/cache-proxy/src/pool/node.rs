@@ -153,8 +153,8 @@ impl Node {
         self.open_dedicated(pool, settings, None)
     }
 
-    /// Opens a new dedicated connection, even if the server seems to be down. At `private-max` it closes an idle one, or returns the
-    /// error reply for the client. `replaced` is as in [`Conn::open`].
+    /// Opens a new dedicated connection, even if the server seems to be down. At `private-max` it closes an idle one, or returns
+    /// the error reply for the client. `replaced` is as in [`Conn::open`].
     pub fn open_dedicated(
         self: &Rc<Node>,
         pool: &Rc<Pool>,

@@ -198,9 +198,7 @@ impl Session {
         }
         if version != self.version {
             if self.is_watching() || self.is_subscribed() || self.tracker.is_some() {
-                return self.error(
-                    "ERR HELLO cannot change the protocol while keys are watched or tracked, or channels are subscribed to",
-                );
+                return self.error("ERR HELLO cannot change the protocol during WATCH, CLIENT TRACKING or a subscription");
             }
             if self.mailbox.waiting() > 0 {
                 return Flow::Wait;

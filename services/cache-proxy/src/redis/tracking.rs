@@ -201,7 +201,8 @@ fn parse(request: Request<'_>, current: Option<&Options>) -> Result<Option<Optio
     }
     let switch = |what: &str| {
         format!(
-            "ERR You can't switch {what} before disabling tracking for this client, and then re-enabling it with a different mode."
+            "ERR You can't switch {what} before disabling tracking for this client, and then re-enabling it with a \
+             different mode."
         )
     };
     let old_mode = current.map(|current| current.mode);

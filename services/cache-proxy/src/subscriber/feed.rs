@@ -95,7 +95,8 @@ impl Feed {
         !names.is_empty()
     }
 
-    /// Sends a request that the server confirms once for each argument, or once if it has none. Does nothing without a connection.
+    /// Sends a request that the server confirms once for each argument, or once if it has none. Does nothing without a
+    /// connection.
     pub fn send_request(&mut self, args: &[&[u8]], is_subscribe: bool) {
         let Some(conn) = &self.conn else { return };
         let mut request = Vec::new();

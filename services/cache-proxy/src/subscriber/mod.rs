@@ -1,9 +1,9 @@
 //! The subscriptions of one client, on all servers that can have messages for it.
 //!
-//! A script publishes on the server of its keys, and every server sends the notifications for its own keys. A subscriber therefore
-//! has a connection (a *feed*) to every shard. `PUBLISH` goes to only one shard, so each message arrives once. The nodes of a Redis
-//! Cluster forward messages to each other, so there one node delivers them, and the others deliver only their keyspace
-//! notifications. A sharded channel is on the server of its name.
+//! A script publishes on the server of its keys, and every server sends the notifications for its own keys. A subscriber
+//! therefore has a connection (a *feed*) to every shard. `PUBLISH` goes to only one shard, so each message arrives once. The
+//! nodes of a Redis Cluster forward messages to each other, so there one node delivers them, and the others deliver only their
+//! keyspace notifications. A sharded channel is on the server of its name.
 //!
 //! The proxy confirms a request itself, once all reachable servers have confirmed it. One request is in flight at a time.
 //!

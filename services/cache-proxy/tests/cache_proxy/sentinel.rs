@@ -137,8 +137,8 @@ fn a_planned_failover_is_followed_despite_a_hung_and_a_stale_sentinel() {
     hung.process.signal(rustix::process::Signal::STOP);
     let mut at_leader = Client::connect(&leader.addr);
     assert_eq!(at_leader.ask("AUTH sesame"), "OK");
-    let options = "backend = \"sentinel\"\nsentinel-master = \"main\"\nsentinel-password = \"sesame\"\nrefresh-interval = \"1h\"\n\
-                   timeout-connect = \"1m\"";
+    let options = "backend = \"sentinel\"\nsentinel-master = \"main\"\nsentinel-password = \"sesame\"\n\
+                   refresh-interval = \"1h\"\ntimeout-connect = \"1m\"";
     let proxy = Proxy::start(&pool(&[&hung, &stale, &leader], options));
     let mut client = proxy.client();
     eventually("a master is known", || client.ask("SET a 1") == "OK");
