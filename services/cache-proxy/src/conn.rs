@@ -435,7 +435,8 @@ impl Conn {
         if let Some(subscriber) = self.subscriber.take().as_ref().and_then(Weak::upgrade) {
             subscriber.on_closed(self, error);
         }
-        self.tracker().inspect(|tracker| tracker.on_closed(self, was_established));
+        self.tracker()
+            .inspect(|tracker| tracker.on_closed(self, was_established, error));
         if !matches!(error, ConnError::Dropped) {
             stats.failures.add(1);
             if matches!(error, ConnError::Timeout(_)) {

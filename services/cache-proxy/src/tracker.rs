@@ -13,7 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use crate::conn::{Conn, ConnSettings, Pending};
+use crate::conn::{Conn, ConnError, ConnSettings, Pending};
 use crate::mailbox::Mailbox;
 use crate::pool::{Node, Pool, View};
 use crate::resp::write;
@@ -199,13 +199,20 @@ impl Tracker {
     }
 
     /// Handles the end of a connection. If it was established, the server has forgotten what the client read.
-    pub fn on_closed(&self, conn: &Conn, was_established: bool) {
+    pub fn on_closed(&self, conn: &Conn, was_established: bool, error: &ConnError) {
         self.conns.borrow_mut().retain(|known| !std::ptr::eq(&**known, conn));
         if was_established {
             self.client.invalidate(FLUSH);
         }
-        if self.options.mode == Mode::Broadcast {
-            self.schedule_reconnect();
+        match (self.options.mode, error) {
+            // In the other modes, the error is the reply to a request.
+            (Mode::Broadcast, ConnError::TrackingRejected(_)) => {
+                let (client, server) = (self.client.id, &conn.node.addr);
+                tracing::warn!(client, server, %error, "disconnecting a client that would get no invalidations");
+                self.client.abort();
+            }
+            (Mode::Broadcast, _) => self.schedule_reconnect(),
+            _ => {}
         }
     }
 

@@ -264,6 +264,9 @@ fn tracking_that_cannot_work_gets_an_error() {
         assert!(client.ask("GET app:a").contains("CLIENT TRACKING was rejected: NOPERM"));
         assert_eq!(proxy.client().ask("GET app:a"), "(nil)");
     }
+    let mut listener = tracking(&proxy.addrs[0], "OFF");
+    listener.command("CLIENT TRACKING ON BCAST PREFIX app:");
+    assert!(listener.is_closed());
 }
 
 #[test]
