@@ -26,6 +26,8 @@ const PIPELINE: usize = 16;
 const PAUSE: Duration = Duration::from_millis(1);
 /// Clients choose among this many exchanges, which are encoded before the measurement.
 const EXCHANGES: usize = 4096;
+/// The same for large values, of which each exchange holds a copy.
+const LARGE_EXCHANGES: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
@@ -68,9 +70,8 @@ impl Load {
 pub fn measure(runtime: &Runtime, addr: SocketAddr, cell: Cell, plan: Plan, cpu: impl Fn() -> Duration) -> Result<Sample> {
     let depth = if matches!(cell.load, Load::Pipelined) { PIPELINE } else { 1 };
     let mut rng = SmallRng::seed_from_u64(1);
-    let exchanges: Arc<[Exchange]> = (0..EXCHANGES)
-        .map(|_| Exchange::random(cell.request, depth, &mut rng))
-        .collect();
+    let count = if cell.request.is_large() { LARGE_EXCHANGES } else { EXCHANGES };
+    let exchanges: Arc<[Exchange]> = (0..count).map(|_| Exchange::random(cell.request, depth, &mut rng)).collect();
     let mut sample = match cell.load {
         Load::Single => runtime.block_on(continuous(addr, 1, exchanges, plan, cpu)),
         Load::Saturating | Load::Pipelined => runtime.block_on(continuous(addr, SATURATING_CONNECTIONS, exchanges, plan, cpu)),

@@ -73,6 +73,10 @@ impl Args {
             (Request::Set, Load::Saturating),
             (Request::Set, Load::Pipelined),
             (Request::Mget, Load::Saturating),
+            (Request::GetLarge, Load::Single),
+            (Request::GetLarge, Load::Saturating),
+            (Request::SetLarge, Load::Single),
+            (Request::SetLarge, Load::Saturating),
             (Request::MemcachedGet, Load::Saturating),
             (Request::MemcachedGet, Load::Pipelined),
         ];

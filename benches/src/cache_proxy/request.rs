@@ -10,6 +10,9 @@ pub const VALUE_BYTES: usize = 64;
 const MGET_KEYS: usize = 10;
 /// The value of every key.
 const VALUE: [u8; VALUE_BYTES] = [b'v'; VALUE_BYTES];
+/// The keys with large values, which only the Redis servers have.
+pub const LARGE_KEYS: u32 = 100;
+static LARGE_VALUE: [u8; 100_000] = [b'v'; 100_000];
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Protocol {
@@ -22,6 +25,8 @@ pub enum Request {
     Get,
     Set,
     Mget,
+    GetLarge,
+    SetLarge,
     MemcachedGet,
 }
 
@@ -38,6 +43,8 @@ impl Request {
             Self::Get => "get",
             Self::Set => "set",
             Self::Mget => "mget",
+            Self::GetLarge => "get_100kb",
+            Self::SetLarge => "set_100kb",
             Self::MemcachedGet => "memcached_get",
         }
     }
@@ -47,13 +54,19 @@ impl Request {
             Self::Get => "GET".into(),
             Self::Set => "SET".into(),
             Self::Mget => format!("MGET of {MGET_KEYS} keys"),
+            Self::GetLarge => "GET of 100 kB".into(),
+            Self::SetLarge => "SET of 100 kB".into(),
             Self::MemcachedGet => "memcached get".into(),
         }
     }
 
+    pub fn is_large(self) -> bool {
+        matches!(self, Self::GetLarge | Self::SetLarge)
+    }
+
     pub fn protocol(self) -> Protocol {
         match self {
-            Self::Get | Self::Set | Self::Mget => Protocol::Redis,
+            Self::Get | Self::Set | Self::Mget | Self::GetLarge | Self::SetLarge => Protocol::Redis,
             Self::MemcachedGet => Protocol::Memcached,
         }
     }
@@ -63,7 +76,13 @@ impl Exchange {
     /// Returns `count` requests for random keys.
     pub fn random(request: Request, count: usize, rng: &mut SmallRng) -> Self {
         let mut exchange = Self::default();
-        let mut next_key = || key(rng.random_range(0..KEYS));
+        let mut next_key = || {
+            if request.is_large() {
+                large_key(rng.random_range(0..LARGE_KEYS))
+            } else {
+                key(rng.random_range(0..KEYS))
+            }
+        };
         for _ in 0..count {
             match request {
                 Request::Get => {
@@ -78,6 +97,11 @@ impl Exchange {
                     array(&mut exchange.requests, &words);
                     array(&mut exchange.replies, &[VALUE; MGET_KEYS]);
                 }
+                Request::GetLarge => {
+                    array(&mut exchange.requests, &[b"GET".as_slice(), next_key().as_bytes()]);
+                    bulk(&mut exchange.replies, &LARGE_VALUE);
+                }
+                Request::SetLarge => exchange.set_large(&next_key()),
                 Request::MemcachedGet => {
                     let key = next_key();
                     exchange.requests.extend(format!("get {key}\r\n").bytes());
@@ -94,6 +118,18 @@ impl Exchange {
         let mut exchange = Self::default();
         numbers.for_each(|number| exchange.set(protocol, &key(number)));
         exchange
+    }
+
+    /// Returns the request that writes the large key with this number.
+    pub fn fill_large(number: u32) -> Self {
+        let mut exchange = Self::default();
+        exchange.set_large(&large_key(number));
+        exchange
+    }
+
+    fn set_large(&mut self, key: &str) {
+        array(&mut self.requests, &[b"SET".as_slice(), key.as_bytes(), &LARGE_VALUE]);
+        self.replies.extend(b"+OK\r\n");
     }
 
     fn set(&mut self, protocol: Protocol, key: &str) {
@@ -127,6 +163,11 @@ fn key(number: u32) -> String {
     format!("key:{number:012}")
 }
 
+/// The number comes first, because FNV puts a few keys that differ only at the end on the same server.
+fn large_key(number: u32) -> String {
+    format!("{number:010}:large")
+}
+
 fn array(out: &mut Vec<u8>, items: &[impl AsRef<[u8]>]) {
     write!(out, "*{}\r\n", items.len()).expect("writing to memory");
     items.iter().for_each(|item| bulk(out, item.as_ref()));
@@ -134,5 +175,6 @@ fn array(out: &mut Vec<u8>, items: &[impl AsRef<[u8]>]) {
 
 fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     write!(out, "${}\r\n", bytes.len()).expect("writing to memory");
-    out.extend(bytes.iter().chain(b"\r\n"));
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::load::{call, connect};
-use super::request::{Exchange, KEYS, Protocol};
+use super::request::{Exchange, KEYS, LARGE_KEYS, Protocol};
 use crate::kv::process::{Server, free_ports, wait_for};
 
 /// Servers in each pool.
@@ -122,6 +122,9 @@ async fn start_backend(protocol: Protocol, addr: SocketAddr, dir: &Path) -> Resu
     let stream = connect(addr)?;
     for first in (0..KEYS).step_by(100) {
         call(&stream, &Exchange::fill(protocol, first..KEYS.min(first + 100))).with_context(|| format!("fill {program}"))?;
+    }
+    if protocol == Protocol::Redis {
+        (0..LARGE_KEYS).try_for_each(|number| call(&stream, &Exchange::fill_large(number)))?;
     }
     Ok(server)
 }

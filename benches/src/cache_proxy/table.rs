@@ -33,6 +33,10 @@ impl Row {
     pub fn goals(&self) -> Vec<Goal> {
         let (ours, theirs) = (self.median(Target::Ferrite), self.median(Target::Nutcracker));
         let name = |figure| format!("{figure}_{}_vs_nutcracker", self.cell.name());
+        // The kernel's copying dominates the latency and throughput of large values.
+        if self.cell.request.is_large() {
+            return vec![Goal::at_most(name("cpu"), ours.cpu_us / theirs.cpu_us, 1.0)];
+        }
         let mut goals = vec![
             Goal::at_most(name("p50"), f64::from(ours.p50_us) / f64::from(theirs.p50_us), 1.0),
             Goal::at_most(name("p99"), f64::from(ours.p99_us) / f64::from(theirs.p99_us), 1.0),
