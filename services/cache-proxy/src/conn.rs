@@ -40,6 +40,9 @@ use crate::worker::scratch;
 
 /// The largest capacity that the queue of pending requests keeps while it is empty.
 const PENDING_KEPT: usize = 1024;
+/// The bytes of replies after which a connection lets the sessions write them, while they are still in the CPU's cache. It also
+/// keeps a burst of messages from counting as unread.
+const TURN_BYTES_MAX: usize = 256 * 1024;
 
 /// The state that a request needs its connection to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -593,8 +596,9 @@ fn poll_replies(
     cx: &mut Context<'_>,
 ) -> Poll<ConnError> {
     let reply_max = pool.view().config.reply_max.as_usize();
+    let mut received = 0;
     scratch(|scratch| {
-        loop {
+        while received < TURN_BYTES_MAX {
             let round = inbox.poll_round::<ConnError>(cx, stream, scratch, |bytes| {
                 let mut gets = None;
                 let found = match scanner {
@@ -632,11 +636,14 @@ fn poll_replies(
                 Poll::Ready(Ok((_, bytes))) => {
                     conn.node.stats.bytes_in.add(bytes as u64);
                     conn.node.health.succeeded();
+                    received += bytes;
                 }
                 Poll::Ready(Err(error)) => return Poll::Ready(error),
                 Poll::Pending => return Poll::Pending,
             }
         }
+        cx.waker().wake_by_ref();
+        Poll::Pending
     })
 }
 

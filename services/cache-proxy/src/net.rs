@@ -8,7 +8,7 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::out::OutBuffer;
+use crate::out::{LARGE_FRAME_MIN, OutBuffer};
 
 /// The most slices in one vectored write.
 const SLICES_MAX: usize = 64;
@@ -104,7 +104,9 @@ impl Stream {
 }
 
 /// The size of the read buffer that all connections of a thread share.
-pub const SCRATCH: usize = 64 * 1024;
+pub const SCRATCH: usize = 512 * 1024;
+/// The size of an ordinary read. The rest of the read buffer is for completing a large frame in place.
+const READ_MAX: usize = 128 * 1024;
 
 /// Input that was read but not yet parsed. It is empty between requests, so an idle connection holds no buffer.
 #[derive(Default)]
@@ -137,9 +139,19 @@ pub enum Round {
 
 /// The fewest new bytes that are appended to an incomplete frame, whose length may not be known yet.
 const MORE_MIN: usize = 128;
-/// The most capacity that is reserved ahead for an incomplete frame. A peer cannot make the proxy allocate just by announcing a
-/// large frame.
+/// The capacity that is reserved ahead for an incomplete frame is at most this, or the size of the part that has arrived. A peer
+/// cannot make the proxy allocate just by announcing a large frame.
 const AHEAD_MAX: usize = 16 * 1024;
+
+/// Where parsing stopped.
+enum Parsed {
+    Round(Round),
+    /// The last `len` bytes of the new input start a frame that needs `needed` bytes. They have not been buffered.
+    Partial {
+        len: usize,
+        needed: usize,
+    },
+}
 
 impl InBuffer {
     /// The input that is buffered but not processed yet.
@@ -147,8 +159,10 @@ impl InBuffer {
         &self.buffer
     }
 
-    /// Passes the buffered input to `step`. Unless that pauses, reads once and passes the new input too. Also returns the bytes
-    /// read.
+    /// Passes the buffered input to `step`. Unless that pauses, reads and passes the new input too. Also returns the bytes read.
+    ///
+    /// If the read ends inside a large frame whose rest has already arrived, another read completes the frame in `scratch`. That
+    /// is cheaper than copying it to the buffer.
     pub fn poll_round<E: From<io::Error>>(
         &mut self,
         cx: &mut Context<'_>,
@@ -159,12 +173,35 @@ impl InBuffer {
         if !self.buffer.is_empty() && self.feed(&[], &mut step)? == Round::Paused {
             return Poll::Ready(Ok((Round::Paused, 0)));
         }
-        let mut into = ReadBuf::new(scratch);
-        ready!(stream.poll_read(cx, &mut into))?;
-        Poll::Ready(match into.filled() {
-            [] => Ok((Round::End, 0)),
-            bytes => Ok((self.feed(bytes, &mut step)?, bytes.len())),
-        })
+        let mut read = |into: &mut [u8]| {
+            let mut into = ReadBuf::new(into);
+            stream.poll_read(cx, &mut into).map_ok(|()| into.filled().len())
+        };
+        let (mut start, mut end) = (0, ready!(read(&mut scratch[..READ_MAX]))?);
+        if end == 0 {
+            return Poll::Ready(Ok((Round::End, 0)));
+        }
+        loop {
+            let needed = match self.parse(&scratch[start..end], &mut step)? {
+                Parsed::Round(round) => return Poll::Ready(Ok((round, end))),
+                Parsed::Partial { len, needed } => {
+                    start = end - len;
+                    needed.max(len + 1)
+                }
+            };
+            // The minimum avoids tiny reads for a large frame that consists of small elements.
+            let limit = start.saturating_add(needed).max(end + LARGE_FRAME_MIN);
+            if needed >= LARGE_FRAME_MIN
+                && let Some(rest) = scratch.get_mut(end..limit)
+                && let Poll::Ready(count) = read(rest)?
+            {
+                end += count;
+            }
+            if end - start < needed {
+                self.keep(&scratch[start..end], needed);
+                return Poll::Ready(Ok((Round::Again, end)));
+            }
+        }
     }
 
     /// Buffers up to `bytes_max` bytes without parsing them. Ready when the peer has closed the connection.
@@ -176,7 +213,7 @@ impl InBuffer {
         bytes_max: usize,
     ) -> Poll<io::Result<()>> {
         while self.buffer.len() < bytes_max {
-            let mut into = ReadBuf::new(scratch);
+            let mut into = ReadBuf::new(&mut scratch[..READ_MAX]);
             ready!(stream.poll_read(cx, &mut into))?;
             match into.filled() {
                 [] => return Poll::Ready(Ok(())),
@@ -186,16 +223,27 @@ impl InBuffer {
         Poll::Pending
     }
 
-    /// Passes the buffered input followed by `bytes` to `step`, and buffers the remainder. Only frames that began in an earlier
-    /// read are copied. The others are parsed in place.
+    /// Like [`InBuffer::parse`], and buffers the remainder.
     fn feed<E>(&mut self, bytes: &[u8], step: &mut impl FnMut(&[u8]) -> Result<Step, E>) -> Result<Round, E> {
+        Ok(match self.parse(bytes, step)? {
+            Parsed::Round(round) => round,
+            Parsed::Partial { len, needed } => {
+                self.keep(&bytes[bytes.len() - len..], needed);
+                Round::Again
+            }
+        })
+    }
+
+    /// Passes the buffered input followed by `bytes` to `step`. Only frames that began in an earlier read are copied. The others
+    /// are parsed in place.
+    fn parse<E>(&mut self, bytes: &[u8], step: &mut impl FnMut(&[u8]) -> Result<Step, E>) -> Result<Parsed, E> {
         // How much of `bytes` has been appended to the buffer.
         let mut copied = 0;
         while self.buffer.len() > copied {
             let rest = bytes.get(copied..).unwrap_or_default();
             if self.buffer.len() < self.needed {
                 if rest.is_empty() {
-                    return Ok(Round::Again);
+                    return Ok(Parsed::Round(Round::Again));
                 }
                 let more = (self.needed - self.buffer.len()).max(copied).max(MORE_MIN);
                 let more = rest.get(..more).unwrap_or(rest);
@@ -209,7 +257,7 @@ impl InBuffer {
                 Step::More(needed) => self.needed = needed.max(self.buffer.len() + 1),
                 Step::Pause => {
                     self.buffer.extend_from_slice(rest);
-                    return Ok(Round::Paused);
+                    return Ok(Parsed::Round(Round::Paused));
                 }
             }
         }
@@ -218,23 +266,21 @@ impl InBuffer {
         while !rest.is_empty() {
             match step(rest)? {
                 Step::Consumed(took) => rest = rest.get(took..).unwrap_or_default(),
-                Step::More(needed) => {
-                    self.keep(rest, needed);
-                    break;
-                }
+                Step::More(needed) => return Ok(Parsed::Partial { len: rest.len(), needed }),
                 Step::Pause => {
                     self.keep(rest, 0);
-                    return Ok(Round::Paused);
+                    return Ok(Parsed::Round(Round::Paused));
                 }
             }
         }
-        Ok(Round::Again)
+        Ok(Parsed::Round(Round::Again))
     }
 
     fn keep(&mut self, rest: &[u8], needed: usize) {
         self.needed = needed;
         let missing = needed.saturating_sub(rest.len());
-        self.buffer.reserve(rest.len() + missing.clamp(MORE_MIN, AHEAD_MAX));
+        self.buffer
+            .reserve(rest.len() + missing.clamp(MORE_MIN, AHEAD_MAX.max(rest.len())));
         self.buffer.extend_from_slice(rest);
     }
 }
@@ -244,6 +290,7 @@ mod tests {
     use std::future::poll_fn;
     use std::sync::Arc;
 
+    use tokio::io::AsyncWriteExt as _;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -303,6 +350,35 @@ mod tests {
             drop(server);
         };
         tokio::join!(reading, sending);
+    }
+
+    /// Each frame starts with a four-byte length. A socket pair takes all frames of a case before the first read.
+    #[tokio::test]
+    async fn a_large_frame_that_has_arrived_is_completed_in_place() {
+        let frame = |len: usize| [&(len as u32).to_be_bytes()[..], &vec![len as u8; len - 4]].concat();
+        for (lens, copies_max) in [([100_000, 60_000, 8], 0), ([8, 140_000, 20_000], 0), ([131_000, 100, 8], 1)] {
+            let (mut writer, reader) = UnixStream::pair().expect("connects");
+            let frames = lens.map(frame);
+            writer.write_all(&frames.concat()).await.expect("writes");
+            drop(writer);
+            let (mut stream, mut inbox, mut scratch) = (Stream::Unix(reader), InBuffer::default(), vec![0; SCRATCH]);
+            let (in_place, mut found, mut copies) = (scratch.as_ptr_range(), Vec::new(), 0);
+            let mut step = |bytes: &[u8]| {
+                let len = bytes.first_chunk().map_or(4, |len| u32::from_be_bytes(*len) as usize);
+                let Some(frame) = bytes.get(..len) else {
+                    return Ok::<_, io::Error>(Step::More(len));
+                };
+                copies += usize::from(!in_place.contains(&bytes.as_ptr()));
+                found.push(frame.to_vec());
+                Ok(Step::Consumed(len))
+            };
+            let mut round = Round::Again;
+            while round != Round::End {
+                let polled = poll_fn(|cx| inbox.poll_round(cx, &mut stream, &mut scratch, &mut step));
+                round = polled.await.expect("reads").0;
+            }
+            assert!(found == frames && copies <= copies_max, "{copies} copies of {lens:?}");
+        }
     }
 
     /// Each frame starts with a two-byte length. The test uses every read size, with and without a pause before every third
