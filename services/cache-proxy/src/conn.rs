@@ -284,7 +284,7 @@ impl Conn {
 
     /// Queues a request. It fails immediately if too many are in flight.
     pub fn send(&self, request: &[u8], pending: Pending) {
-        self.send_with(|| pending, |out| out.push(request));
+        self.send_with(|| pending, |out| out.forward(request));
     }
 
     /// Queues the request that `write` produces. `pending` is a closure so that its result is built directly in the queue.
@@ -537,7 +537,9 @@ enum Scanner {
     Memcached(crate::memcached::scan::Scanner),
 }
 
-async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, mut stream: Stream) -> ConnError {
+async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, stream: Stream) -> ConnError {
+    let stream = Rc::new(RefCell::new(stream));
+    conn.inner.borrow_mut().out.attach(&stream);
     let mut inbox = InBuffer::default();
     let mut scanner = if pool.is_memcached() {
         Scanner::Memcached(Default::default())
@@ -548,6 +550,7 @@ async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, mut stream: Stream) -> ConnErro
     poll_fn(|cx| {
         conn.signal.register(cx);
         clock::tick();
+        let mut stream = stream.borrow_mut();
         conn.inner.borrow_mut().end_gets();
         let ended = poll_replies(conn, pool, &mut stream, &mut inbox, &mut scanner, cx);
         // Replies that arrived before the kill have been delivered. An error after it does not count against the server.

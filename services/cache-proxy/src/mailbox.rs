@@ -316,7 +316,7 @@ impl Mailbox {
         match &mut slot.state {
             State::Waiting if at == 0 => {
                 if !slot.record.is_suppressed {
-                    inner.out.push(reply);
+                    inner.out.forward(reply);
                 }
                 slot.record.is_error = is_error(reply);
                 self.meter.done(&slot.record, reply.len());

@@ -46,9 +46,20 @@ impl Stream {
         }
     }
 
-    /// Writes until `out` is empty or the stream is full. Returns the number of bytes written.
+    /// Writes as much as fits now, from any task, and returns that count. It writes nothing to a TLS stream, which would need the
+    /// owner's waker. An error counts as 0 too, and recurs when the owner writes the rest.
+    pub fn try_write(&self, bytes: &[u8]) -> usize {
+        match self {
+            Stream::Tcp(stream) => stream.try_write(bytes).unwrap_or(0),
+            Stream::Unix(stream) => stream.try_write(bytes).unwrap_or(0),
+            Stream::TlsServer(_) | Stream::TlsClient(_) => 0,
+        }
+    }
+
+    /// Writes until `out` is empty or the stream is full. Returns the number of bytes written, including those that `out`
+    /// forwarded.
     pub fn poll_drain(&mut self, cx: &mut Context<'_>, out: &mut OutBuffer) -> Poll<io::Result<usize>> {
-        let mut total = 0;
+        let mut total = out.take_forwarded();
         while !out.is_empty() {
             let written = match out.as_slice() {
                 Some(all) => self.poll_write(cx, &[IoSlice::new(all)]),

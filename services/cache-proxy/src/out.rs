@@ -1,13 +1,18 @@
 //! An output queue: small frames share one buffer, and each large frame has its own.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::rc::{Rc, Weak};
 
 use bytes::{Buf as _, Bytes};
 
 use crate::buffer_pool;
+use crate::net::Stream;
 
 /// Frames of at least this size get their own buffer. In the shared buffer, they would be copied again each time it grows.
 pub const LARGE_FRAME_MIN: usize = 16 * 1024;
+/// From this size, copying a frame costs more than a system call of its own.
+const WRITE_THROUGH_MIN: usize = 64 * 1024;
 
 /// The bytes to write, in order. It holds no memory while it is empty.
 #[derive(Default)]
@@ -20,6 +25,10 @@ pub struct OutBuffer {
     len: usize,
     /// A decaying maximum of the length of `small`, which sizes the next buffer.
     recent_len: usize,
+    /// The destination, for [`OutBuffer::forward`].
+    stream: Weak<RefCell<Stream>>,
+    /// The bytes that `forward` has written and [`OutBuffer::take_forwarded`] has not reported.
+    forwarded: usize,
 }
 
 impl OutBuffer {
@@ -41,6 +50,42 @@ impl OutBuffer {
         } else {
             self.push_owned(Bytes::copy_from_slice(bytes))
         }
+    }
+
+    /// Sets the stream that the queue is written to.
+    pub fn attach(&mut self, stream: &Rc<RefCell<Stream>>) {
+        self.stream = Rc::downgrade(stream);
+    }
+
+    /// Like [`OutBuffer::push`], but if nothing is queued, a very large frame is written to the stream at once, and only the part
+    /// that did not fit is copied. The owner of the stream must still be woken.
+    #[inline(always)]
+    pub fn forward(&mut self, frame: &[u8]) {
+        if frame.len() < LARGE_FRAME_MIN {
+            self.with(|small| small.extend_from_slice(frame))
+        } else {
+            self.forward_large(frame)
+        }
+    }
+
+    #[inline(never)]
+    fn forward_large(&mut self, frame: &[u8]) {
+        let stream = self
+            .stream
+            .upgrade()
+            .filter(|_| self.is_empty() && frame.len() >= WRITE_THROUGH_MIN);
+        // The stream is borrowed if the frame comes from its own task.
+        let written = stream.and_then(|stream| Some(stream.try_borrow().ok()?.try_write(frame)));
+        let written = written.unwrap_or(0);
+        self.forwarded += written;
+        if written < frame.len() {
+            self.push(&frame[written..]);
+        }
+    }
+
+    /// Returns the bytes that [`OutBuffer::forward`] has written since the last call.
+    pub fn take_forwarded(&mut self) -> usize {
+        std::mem::take(&mut self.forwarded)
     }
 
     /// Appends what `write` writes.
@@ -142,8 +187,11 @@ impl OutBuffer {
 
 #[cfg(test)]
 mod tests {
+    use std::future::poll_fn;
+
     use rand::rngs::SmallRng;
     use rand::{Rng as _, SeedableRng as _};
+    use tokio::io::AsyncReadExt as _;
 
     use super::*;
 
@@ -170,6 +218,35 @@ mod tests {
                 assert!(out.len() == model.len() && out.to_vec() == model, "seed {seed}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn forwarded_frames_keep_their_order_when_the_socket_fills() {
+        let (writer, mut reader) = tokio::net::UnixStream::pair().expect("connects");
+        writer.writable().await.expect("is writable");
+        let (stream, mut out) = (Rc::new(RefCell::new(Stream::Unix(writer))), OutBuffer::default());
+        out.attach(&stream);
+        let frames = [WRITE_THROUGH_MIN, 8 << 20, 5, WRITE_THROUGH_MIN + 1].map(|len| vec![(len % 251) as u8; len]);
+        out.forward(&frames[0]);
+        assert!(out.is_empty(), "the first frame is not copied");
+        out.forward(&frames[1]);
+        // The socket has free space again, but later frames must wait for the rest of the second.
+        let mut received = vec![0; frames[0].len()];
+        reader.read_exact(&mut received).await.expect("reads");
+        frames[2..].iter().for_each(|frame| out.forward(frame));
+        let writing = async {
+            let mut total = 0;
+            while !out.is_empty() {
+                total += poll_fn(|cx| stream.borrow_mut().poll_drain(cx, &mut out))
+                    .await
+                    .expect("writes");
+            }
+            drop(stream);
+            total
+        };
+        let (total, read) = tokio::join!(writing, reader.read_to_end(&mut received));
+        read.expect("reads");
+        assert!(received == frames.concat() && total == received.len());
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The task of one client connection. It reads requests, passes them to the protocol's session, and writes replies.
 
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -131,6 +132,8 @@ pub async fn run(stream: Stream, pool: &Rc<Pool>, client_info: &Arc<ClientInfo>,
     } else {
         ProtocolSession::Redis(Box::new(redis::Session::new(pool, client_info, mailbox)))
     };
+    let stream = Rc::new(RefCell::new(stream));
+    mailbox.with_out(|out| out.attach(&stream));
     let mut client = Client {
         stream,
         session,
@@ -163,7 +166,8 @@ enum Reading {
 }
 
 struct Client {
-    stream: Stream,
+    /// Shared with the mailbox, which writes large replies itself.
+    stream: Rc<RefCell<Stream>>,
     session: ProtocolSession,
     inbox: InBuffer,
     /// The last write was postponed by one poll of the event loop.
@@ -265,7 +269,8 @@ impl Client {
         // Keep reading behind a blocking command, to notice if the client disconnects.
         if self.reading == Reading::Blocked
             && self.session.is_blocked()
-            && let Poll::Ready(ended) = scratch(|scratch| self.inbox.poll_end(cx, &mut self.stream, scratch, AHEAD_MAX))
+            && let Poll::Ready(ended) =
+                scratch(|scratch| self.inbox.poll_end(cx, &mut self.stream.borrow_mut(), scratch, AHEAD_MAX))
         {
             return Err(ended.map_or_else(End::Io, |()| End::Disconnected));
         }
@@ -280,7 +285,7 @@ impl Client {
             // The first poll only schedules this task behind the next poll of the sockets.
             let yielded = std::pin::pin!(tokio::task::yield_now()).poll(cx);
             debug_assert!(yielded.is_pending());
-        } else if let Poll::Ready(written) = mailbox.with_out(|out| self.stream.poll_drain(cx, out)) {
+        } else if let Poll::Ready(written) = mailbox.with_out(|out| self.stream.borrow_mut().poll_drain(cx, out)) {
             let written = written?;
             pool.meter.stats.bytes_out.add(written as u64);
             self.is_active |= written > 0;
@@ -298,7 +303,7 @@ impl Client {
         let limit = self.session.buffer_max(pool.view().config.client_buffer_max.as_usize());
         let before = self.inbox.buffered().len();
         // The end of the input is seen again when the buffered requests have been processed.
-        let _ended = scratch(|scratch| self.inbox.poll_end(cx, &mut self.stream, scratch, limit))?;
+        let _ended = scratch(|scratch| self.inbox.poll_end(cx, &mut self.stream.borrow_mut(), scratch, limit))?;
         let buffered = self.inbox.buffered().len();
         pool.meter.stats.bytes_in.add((buffered - before) as u64);
         self.is_active |= buffered > before;
@@ -321,16 +326,16 @@ impl Client {
     /// finished writing.
     fn poll_close(&mut self, mailbox: &Mailbox, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         self.inbox = InBuffer::default();
-        let has_ended = scratch(|scratch| self.stream.poll_discard(cx, scratch)).is_ready();
+        let has_ended = scratch(|scratch| self.stream.borrow_mut().poll_discard(cx, scratch)).is_ready();
         if mailbox.waiting() > 0 || mailbox.backlog() > 0 {
             return Poll::Pending;
         }
-        ready!(self.stream.poll_flush(cx))?;
+        ready!(self.stream.borrow_mut().poll_flush(cx))?;
         if has_ended || self.reading != Reading::Rejected {
             return Poll::Ready(Ok(()));
         }
         if self.deadline.is_none() {
-            ready!(self.stream.poll_shutdown(cx))?;
+            ready!(self.stream.borrow_mut().poll_shutdown(cx))?;
         }
         self.poll_deadline(LINGER, cx).map(Ok)
     }
@@ -344,7 +349,7 @@ impl Client {
     fn read(&mut self, mailbox: &Mailbox, pipeline_max: usize, cx: &mut Context<'_>) -> Poll<Result<(Round, usize), End>> {
         let (session, bytes_in_flight) = (&mut self.session, &mut self.bytes_in_flight);
         scratch(|scratch| {
-            self.inbox.poll_round(cx, &mut self.stream, scratch, |bytes| {
+            self.inbox.poll_round(cx, &mut self.stream.borrow_mut(), scratch, |bytes| {
                 if !may_process(mailbox, pipeline_max, *bytes_in_flight) {
                     return Ok(Step::Pause);
                 }

@@ -153,7 +153,7 @@ impl Session {
                         out.push(&[*magic, non_quiet]);
                         out.push(rest);
                     }
-                    _ => out.push(request),
+                    _ => out.forward(request),
                 },
             ),
             None => pending.fail(&node.unreachable_error()),

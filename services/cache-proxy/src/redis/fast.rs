@@ -55,7 +55,7 @@ impl Session {
             let (settings, lane) = (self.settings(), self.mailbox.id);
             let node = self.view.nodes.get(usize::from(node));
             match node.and_then(|node| node.shared(&self.pool, settings, lane)) {
-                Some(conn) => conn.send_with(pending, |out| out.push(short.bytes)),
+                Some(conn) => conn.send_with(pending, |out| out.forward(short.bytes)),
                 None => self.pool.send(node, settings, lane, short.bytes, pending()),
             }
             at += short.bytes.len();
