@@ -100,11 +100,6 @@ impl Codec {
         }
         Ok((Form::Raw, bytes.to_vec()))
     }
-
-    /// Returns true if content that starts with `head` is worth compressing.
-    pub(crate) fn is_compressible(&self, head: &[u8]) -> Result<bool, Error> {
-        Ok(!is_compressed(head) && is_compressible(head.len(), self.compress(head)?.len()))
-    }
 }
 
 fn return_to_pool<T>(pool: &Mutex<Vec<T>>, context: T) {
@@ -119,7 +114,7 @@ pub(crate) fn is_compressible(original: usize, compressed: usize) -> bool {
 }
 
 /// Returns true if `head` starts with the magic number of a compressed format.
-fn is_compressed(head: &[u8]) -> bool {
+pub(crate) fn is_compressed(head: &[u8]) -> bool {
     const MAGICS: [&[u8]; 7] = [
         &[0x28, 0xB5, 0x2F, 0xFD],       // zstd
         &[0x1F, 0x8B],                   // gzip

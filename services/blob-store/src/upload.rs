@@ -10,7 +10,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::disk::create_new;
-use crate::frames::{FRAME, FRAME_GROWTH, Form, SMALL, Table, is_compressible, stored_max};
+use crate::frames::{FRAME, FRAME_GROWTH, Form, SMALL, Table, is_compressed, is_compressible, stored_max};
 use crate::index::{Entry, Place};
 use crate::journal::sync_dir;
 use crate::key::{Content, Hasher, Key};
@@ -133,9 +133,13 @@ impl Upload {
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         self.take(bytes)?;
         while !bytes.is_empty() {
-            let full = if self.file.is_some() { FRAME } else { SMALL };
-            let (now, later) = bytes.split_at(bytes.len().min(full - self.buffer.len()));
+            let (now, later) = bytes.split_at(bytes.len().min(FRAME - self.buffer.len()));
             self.frame = None;
+            if self.buffer.is_empty() {
+                // Allocate once, instead of growing and copying with each piece.
+                let left = self.expected_len.map_or(0, |expected| expected - self.len) + bytes.len() as u64;
+                self.buffer.reserve_exact(left.min(FRAME as u64) as usize);
+            }
             self.buffer.extend_from_slice(now);
             bytes = later;
             self.spill_full()?;
@@ -164,6 +168,7 @@ impl Upload {
     /// Moves the buffer of a large blob to its file until more content arrives, to free memory while the client pauses. The file
     /// stays within its reservation.
     pub fn park(&mut self) -> Result<(), Error> {
+        self.maybe_begin_file()?;
         let Some(spill) = &mut self.file else { return Ok(()) };
         if self.buffer.is_empty() {
             return Ok(());
@@ -207,10 +212,8 @@ impl Upload {
 
     /// Writes a full buffer immediately, so that an upload whose client pauses holds little memory.
     fn spill_full(&mut self) -> Result<(), Error> {
-        if self.file.is_none() && self.buffer.len() >= SMALL {
-            self.begin_file()?;
-        }
         if self.buffer.len() >= FRAME {
+            self.maybe_begin_file()?;
             self.spill()?;
         }
         Ok(())
@@ -234,13 +237,18 @@ impl Upload {
         taken
     }
 
-    /// Decides from the first bytes whether to compress, and creates the file.
-    fn begin_file(&mut self) -> Result<(), Error> {
-        let is_compressible = match &self.frame {
-            Some(frame) => is_compressible(self.buffer.len(), frame.len()),
-            None => self.store.codec.is_compressible(&self.buffer)?,
+    /// Creates the file of a large blob, and decides from the buffer whether to compress. The frame of that trial is kept.
+    fn maybe_begin_file(&mut self) -> Result<(), Error> {
+        if self.file.is_some() || self.buffer.len() < SMALL {
+            return Ok(());
+        }
+        if self.frame.is_none() && !is_compressed(&self.buffer) {
+            self.frame = Some(self.store.codec.compress(&self.buffer)?);
+        }
+        let form = match &self.frame {
+            Some(frame) if is_compressible(self.buffer.len(), frame.len()) => Form::Zstd,
+            _ => Form::Raw,
         };
-        let form = if is_compressible { Form::Zstd } else { Form::Raw };
         self.file = Some(self.store.with_space(self.timeout, || Spill::create(&self.store, form))?);
         Ok(())
     }
@@ -316,6 +324,7 @@ impl Upload {
             self.store.with_space(self.timeout, || self.store.flush_all())?;
             return Ok(false);
         }
+        self.maybe_begin_file()?;
         let entry = match self.file {
             None => self.finish_in_segment()?,
             Some(_) => self.finish_in_file()?,
