@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Build cache beside nginx WebDAV: CPU per request, requests a second, p99; targets are printed and do not affect the exit code.
 
-Started by `cargo xtask bench build-cache`. Needs nginx with dav-ext, wrk and zstd. CPU is the server's own (user + system, from
-/proc), so that the load generator and others on the machine spoil it less than they spoil rates. Content is of two kinds: `mixed`, half
+Started by `cargo xtask bench build-cache`. Needs nginx with dav-ext, wrk and zstd. CPU is the server's own (user +
+system), so that the load generator and others on the machine spoil it less than they spoil rates. Content is of two kinds: `mixed`, half
 noise, half text, shrinks to about a half, as build outputs do; `packed` is noise, as archives are. Our answers are measured as nginx's
 (`identity`), and for mixed content as clients get them that accept zstd. Over loopback it depends on who is awake whether the sender or
 the receiver does the work of the network between them, so that GETs are told with their client's CPU too. What is asked for the first time is told apart (`first`).
@@ -27,7 +27,7 @@ ARGS = parser.parse_args()
 BINARY = ARGS.binary
 SECONDS = int(os.environ.get("BENCH_SECONDS", "5"))
 ROUNDS = int(os.environ.get("BENCH_ROUNDS", "3"))
-TICK = os.sysconf("SC_CLK_TCK")
+EARLY_READS = ("first", "second", "third")
 SIZES = {"16KiB": (16 << 10, 2000), "1MiB": (1 << 20, 100)}
 OURS, NGINX, NOPUSH = 18980, 18981, 18982
 # What the bench touches before a round of uploads, and before what is read for the first time: its files, and as much again twice.
@@ -56,11 +56,8 @@ def content(n, size, kind="mixed"):
 
 
 def cpu(pids):
-    total = 0
-    for pid in pids:
-        fields = open(f"/proc/{pid}/stat").read().rsplit(")", 1)[1].split()
-        total += int(fields[11]) + int(fields[12])
-    return total / TICK
+    """The processes' CPU clocks, as clock_getcpuclockid(3) numbers them. The ticks in /proc are too coarse for 100 requests."""
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
 def children(pid):
@@ -205,6 +202,8 @@ def puts(place, base, pids, label, kind):
         tell(place, f"PUT {label}", kind, who, row)
     print(f"{place:6} PUT {label} {kind}: sha256 {sha:.1f} us, zstd -1 {zstd:.1f} us of the same bytes")
     goal(f"put_{label}_{kind}_{place}_vs_nginx_sha_zstd", rows["ours"][0] / (rows["nginx"][0] + sha + zstd), 1.3)
+    if label == "1MiB":
+        goal(f"put_{label}_{kind}_{place}_vs_nginx", rows["ours"][0] / rows["nginx"][0], 2.5)
     return names
 
 
@@ -214,12 +213,17 @@ def gets(place, base, pids, label, kind, names):
         asked.append(("nginx nopush", NOPUSH, ""))
     if kind == "mixed":
         asked.append(("ours zstd", OURS, '["accept-encoding"]="zstd"'))
-    unread = [name for round_ in names for name in round_]
-    for who, port, _ in asked[:2]:
-        warm()  # what we keep decompressed lies in pages that are new now, as nginx's were when it was sent them
-        before = cpu(pids[who])
-        fetch_once(port, unread, f"{base}/log")
-        print(f"{place:6} GET {label} {kind}: {who}, the first time: {(cpu(pids[who]) - before) / len(unread) * 1e6:.0f} CPU us/request")
+    early = {(who, nth): [] for who, _, _ in asked[:2] for nth in EARLY_READS}
+    for own_names in names:
+        for who, port, _ in asked[:2]:
+            warm()  # the hot cache takes new pages now, as nginx did during the uploads
+            for nth in EARLY_READS:
+                before = cpu(pids[who])
+                fetch_once(port, own_names, f"{base}/log")
+                early[who, nth].append((cpu(pids[who]) - before) / len(own_names) * 1e6)
+    for (who, nth), costs in early.items():
+        print(f"{place:6} GET {label} {kind}: {who}, the {nth} time: {median(costs):.0f} CPU us/request ({min(costs):.0f} to {max(costs):.0f})")
+    goal(f"get_{label}_{kind}_{place}_second_vs_first", median(early["ours", "second"]) / median(early["ours", "first"]), 1.0)
     rows = {who: [] for who, _, _ in asked}
     # Each round has files of its own: what sending one costs depends on the pages that it got when it was written (a fifth either way).
     for own_names in names:

@@ -235,6 +235,8 @@ impl Blob {
         let content = Bytes::from(self.store.codec.decompress(&frame, frame_len(self.len(), number) as usize)?);
         if self.is_hot() {
             self.store.hot.put(self.hot_frame(number), &content);
+        } else if !self.entry.is_suspect() {
+            self.store.hot.put_if_spare(self.hot_frame(number), &content);
         }
         Ok(Some(content))
     }
@@ -418,7 +420,11 @@ impl Cursor {
     /// Lends as much as one file of the hot cache holds.
     fn lend_cached(&self) -> io::Result<Option<Loan>> {
         let number = self.at / FRAME as u64;
-        let Some(Cached::File(CachedFile { file, at, frames })) = self.blob.cached(number) else {
+        let cached = self
+            .blob
+            .is_hot()
+            .then(|| self.blob.store.hot.file(&self.blob.hot_frame(number)));
+        let Some(CachedFile { file, at, frames }) = cached.flatten() else {
             return Ok(None);
         };
         let first = number * FRAME as u64;

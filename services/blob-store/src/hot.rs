@@ -1,19 +1,20 @@
 //! The hot cache: the decompressed content of popular blobs, which clients without zstd would otherwise have decompressed on
 //! every read. Small blobs are also cached in their stored form.
 //!
-//! Frames are cached in unnamed files, eight frames of a blob per file, so that one `sendfile` call sends all of them. The cache
-//! and the uploads in flight share one memory limit, and uploads take precedence.
+//! A frame is first cached on the heap, which only keeps the buffer that it was decompressed into. The first read of a blob does
+//! that if the cache has spare capacity, and later reads also evict for it. When a chunk of eight frames keeps being requested
+//! for `sendfile`, it moves to an unnamed file, so that one call sends all of it. No read pays for both decompressing and writing
+//! a file. The cache and the uploads in flight share one memory limit, and uploads take precedence.
 //!
 //! The files are in the store's directory and not in a memfd. A disk file system uses larger pages in its cache than a memfd does
 //! (4 KiB, unless configured system-wide), which cuts the cost of sending 1 MiB by a third. The files count against the disk
 //! limit, but use only spare space below the soft limit, so no blob is evicted for them. The kernel writes a file to disk once if
 //! it lives for 30 seconds. Without spare space or `O_TMPFILE` support, the cache uses a memfd.
 
-use std::collections::VecDeque;
-use std::collections::hash_map::{self, HashMap};
+use std::collections::{HashMap, VecDeque};
 use std::fs::File;
 use std::hash::{Hash, Hasher};
-use std::io;
+use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use rustix::fs::{MemfdFlags, Mode, OFlags};
 use rustix::process::{Resource, getrlimit};
 
 use crate::blob::read_nonblocking;
-use crate::frames::FRAME;
+use crate::frames::{FRAME, frames_of};
 use crate::key::Key;
 use crate::loan::{LOAN_MAX, LOAN_MIN};
 use crate::metrics;
@@ -42,9 +43,10 @@ const ENTRY_COST: u64 = 128;
 /// Frame numbers from here on identify small blobs in their stored form, offset by [`Form`](crate::Form). No blob has this many
 /// frames.
 pub(crate) const AS_STORED: u64 = 1 << 40;
+/// A complete chunk moves to a file with this request for a loan. Writing the file costs more than one send from the heap.
+const REQUESTS_FOR_FILE: u8 = 2;
 /// The frames in one chunk, which is the size of one loan.
 const CHUNK_FRAMES: u64 = (LOAN_MAX / FRAME) as u64;
-const _: () = assert!(CHUNK_FRAMES == 8, "a byte has a bit for each frame of a chunk");
 
 /// Identifies one frame of one content. A named blob that is overwritten has a different checksum, so a lookup never finds its
 /// old content.
@@ -107,7 +109,7 @@ pub(crate) struct CachedFile {
     pub(crate) file: Arc<UnnamedFile>,
     /// The offset of the frame.
     pub(crate) at: u64,
-    /// The number of consecutive cached frames, starting with this one.
+    /// The number of frames from this one to the end of the chunk.
     pub(crate) frames: u64,
 }
 
@@ -184,53 +186,45 @@ impl Cached {
 
 /// Where the frames of a chunk are stored.
 enum Storage {
+    /// Some of the frames, each with its index, in order.
     Heap(Vec<(u32, Bytes)>),
-    /// Each frame is written once, by the thread that claimed it first. Pages that a socket has yet to send are never
-    /// overwritten.
-    File {
-        file: Arc<UnnamedFile>,
-        written: u8,
-    },
+    /// All frames. The file is never written again, so pages that a socket has yet to send do not change.
+    File(Arc<UnnamedFile>),
 }
 
 impl Storage {
-    /// Uses `file`, or the heap if there is none.
-    fn new(file: Option<UnnamedFile>) -> Storage {
-        match file {
-            Some(file) => Storage::File {
-                file: Arc::new(file),
-                written: 0,
-            },
-            None => Storage::Heap(Vec::new()),
-        }
-    }
-
     fn files(&self) -> u64 {
-        u64::from(matches!(self, Storage::File { .. }))
+        u64::from(matches!(self, Storage::File(_)))
     }
 
-    fn get(&self, index: u32) -> Option<Cached> {
+    fn get(&self, frame: &Frame) -> Option<Cached> {
         match self {
             Storage::Heap(frames) => {
-                let (_, content) = frames.iter().find(|(at, _)| *at == index)?;
+                let (_, content) = frames.iter().find(|(at, _)| *at == frame.index())?;
                 Some(Cached::Heap(content.clone()))
             }
-            Storage::File { file, written } => {
-                let frames = u64::from((written >> index).trailing_ones());
-                let at = u64::from(index) * FRAME as u64;
-                let file = file.clone();
-                (frames > 0).then_some(Cached::File(CachedFile { file, at, frames }))
-            }
+            Storage::File(file) => Some(Cached::File(CachedFile::new(file, frame))),
+        }
+    }
+}
+
+impl CachedFile {
+    fn new(file: &Arc<UnnamedFile>, frame: &Frame) -> CachedFile {
+        let index = u64::from(frame.index());
+        CachedFile {
+            file: file.clone(),
+            at: index * FRAME as u64,
+            frames: frames_of(frame.chunk().len()) - index,
         }
     }
 }
 
 struct Entry {
     storage: Storage,
-    /// One bit for each frame that is cached or being written.
-    taken: u8,
     bytes: u64,
     was_used: bool,
+    /// The requests for a loan while it was complete and on the heap. It wraps around, so a failed move is retried rarely.
+    requests: u8,
 }
 
 #[derive(Default)]
@@ -258,52 +252,28 @@ impl Inner {
         }
     }
 
-    /// Claims and accounts for a frame. Returns the file to write its content to, or `None` if it was cached on the heap or
-    /// cannot be cached.
-    fn claim(&mut self, frame: &Frame, content: &Bytes, capacity: u64, allocator: &FileAllocator) -> Option<Arc<UnnamedFile>> {
-        let (chunk, index) = (frame.chunk(), frame.index());
-        let entry = match self.entries.entry(chunk) {
-            hash_map::Entry::Occupied(entry) => entry.into_mut(),
-            hash_map::Entry::Vacant(vacant) => {
-                let storage = Storage::new(allocator.file(chunk.len(), self.files));
-                self.files += storage.files();
-                self.bytes += ENTRY_COST;
-                self.order.push_back(chunk);
-                vacant.insert(Entry {
-                    storage,
-                    taken: 0,
-                    bytes: ENTRY_COST,
-                    was_used: false,
-                })
+    /// Adds a frame to the heap, unless it is cached already or its chunk would exceed an eighth of `capacity`.
+    fn insert(&mut self, frame: &Frame, content: &Bytes, capacity: u64) {
+        let entry = self.entries.entry(frame.chunk()).or_insert_with(|| {
+            self.bytes += ENTRY_COST;
+            self.order.push_back(frame.chunk());
+            Entry {
+                storage: Storage::Heap(Vec::new()),
+                bytes: ENTRY_COST,
+                was_used: false,
+                requests: 0,
             }
-        };
+        });
         let len = content.len() as u64;
-        // Another thread may have claimed it first.
-        if entry.taken & 1 << index != 0 || entry.bytes + len > capacity / 8 {
-            return None;
-        }
-        entry.taken |= 1 << index;
-        entry.bytes += len;
-        self.bytes += len;
-        let file = match &mut entry.storage {
-            Storage::Heap(frames) => {
-                frames.push((index, content.clone()));
-                None
-            }
-            Storage::File { file, .. } => Some(file.clone()),
-        };
-        self.shrink(capacity);
-        file
-    }
-
-    /// Makes a frame visible after it has been written to `file`, unless its chunk has been evicted.
-    fn publish(&mut self, frame: &Frame, file: &Arc<UnnamedFile>) {
-        let entry = self.entries.get_mut(&frame.chunk());
-        if let Some(Storage::File { file: same, written }) = entry.map(|entry| &mut entry.storage)
-            && Arc::ptr_eq(file, same)
+        if let Storage::Heap(frames) = &mut entry.storage
+            && let Err(at) = frames.binary_search_by_key(&frame.index(), |(index, _)| *index)
+            && entry.bytes + len <= capacity / 8
         {
-            *written |= 1 << frame.index();
+            frames.insert(at, (frame.index(), content.clone()));
+            entry.bytes += len;
+            self.bytes += len;
         }
+        self.shrink(capacity);
     }
 }
 
@@ -342,30 +312,63 @@ impl Hot {
     pub(crate) fn get(&self, frame: &Frame) -> Option<Cached> {
         let mut inner = self.inner.lock();
         let entry = inner.entries.get_mut(&frame.chunk())?;
+        let cached = entry.storage.get(frame)?;
         entry.was_used = true;
-        entry.storage.get(frame.index())
+        Some(cached)
     }
 
-    /// Caches a frame, unless its chunk would take more than an eighth of the capacity. A failed write is not retried while the
-    /// chunk is cached.
-    pub(crate) fn put(&self, frame: Frame, content: &Bytes) {
-        let capacity = self.capacity();
-        if ENTRY_COST + content.len() as u64 > capacity / 8 {
-            return;
-        }
-        let file = {
-            let mut inner = self.inner.lock();
-            let file = inner.claim(&frame, content, capacity, &self.allocator);
-            metrics::HOT_BYTES.set(inner.bytes as i64);
-            file
+    /// Returns the file that holds a frame, for a loan. Repeated requests move a complete chunk from the heap to a file.
+    pub(crate) fn file(&self, frame: &Frame) -> Option<CachedFile> {
+        let chunk = frame.chunk();
+        let (frames, files) = {
+            let inner = &mut *self.inner.lock();
+            let entry = inner.entries.get_mut(&chunk)?;
+            let frames = match &entry.storage {
+                Storage::File(file) => {
+                    entry.was_used = true;
+                    return Some(CachedFile::new(file, frame));
+                }
+                Storage::Heap(frames) if frame.index() == 0 && frames.len() as u64 == frames_of(chunk.len()) => frames,
+                Storage::Heap(_) => return None,
+            };
+            entry.requests = entry.requests.wrapping_add(1);
+            if entry.requests != REQUESTS_FOR_FILE {
+                return None;
+            }
+            (frames.clone(), inner.files)
         };
-        if let Some(file) = file
-            && file
-                .file
-                .write_all_at(content, u64::from(frame.index()) * FRAME as u64)
-                .is_ok()
+        let file = Arc::new(self.allocator.file(chunk.len(), files)?);
+        let slices: Vec<IoSlice<'_>> = frames.iter().map(|(_, content)| IoSlice::new(content)).collect();
+        if rustix::io::pwritev(&file.file, &slices, 0).ok()? as u64 != chunk.len() {
+            return None;
+        }
+        let inner = &mut *self.inner.lock();
+        // The chunk may have been evicted in the meantime, and then partly cached again.
+        if let Some(entry) = inner.entries.get_mut(&chunk)
+            && matches!(&entry.storage, Storage::Heap(cached) if cached.len() == frames.len())
         {
-            self.inner.lock().publish(&frame, &file);
+            (entry.storage, entry.was_used) = (Storage::File(file.clone()), true);
+            inner.files += 1;
+        }
+        Some(CachedFile::new(&file, frame))
+    }
+
+    /// Caches a frame, unless its chunk would take more than an eighth of the capacity.
+    pub(crate) fn put(&self, frame: Frame, content: &Bytes) {
+        self.insert(frame, content, true);
+    }
+
+    /// Like [`Hot::put`], but evicts nothing. It is meant for content that may never be read again.
+    pub(crate) fn put_if_spare(&self, frame: Frame, content: &Bytes) {
+        self.insert(frame, content, false);
+    }
+
+    fn insert(&self, frame: Frame, content: &Bytes, may_evict: bool) {
+        let (capacity, cost) = (self.capacity(), ENTRY_COST + content.len() as u64);
+        let mut inner = self.inner.lock();
+        if cost <= capacity / 8 && (may_evict || inner.bytes + cost <= capacity) {
+            inner.insert(&frame, content, capacity);
+            metrics::HOT_BYTES.set(inner.bytes as i64);
         }
     }
 
@@ -431,12 +434,14 @@ mod tests {
         vec![frame as u8; FRAME].into()
     }
 
-    fn frames_at(hot: &Hot, number: u64) -> u64 {
-        match hot.get(&frame(number)) {
-            Some(Cached::File(cached)) => cached.frames,
-            Some(Cached::Heap(_)) => 1,
-            None => 0,
-        }
+    fn put_chunk(hot: &Hot, chunk: u64) {
+        (chunk * CHUNK_FRAMES..(chunk + 1) * CHUNK_FRAMES).for_each(|number| hot.put(frame(number), &content(number)));
+    }
+
+    /// Caches a chunk, and requests it until it moves to a file.
+    fn put_in_file(hot: &Hot, chunk: u64) -> Option<CachedFile> {
+        put_chunk(hot, chunk);
+        (0..REQUESTS_FOR_FILE).find_map(|_| hot.file(&frame(chunk * CHUNK_FRAMES)))
     }
 
     #[test]
@@ -453,35 +458,37 @@ mod tests {
         assert!(hot.get(&other).is_none(), "another content under the same name");
         let small = hot_of(4 << 20);
         (0..8).for_each(|number| small.put(frame(number), &content(number)));
-        assert_eq!(frames_at(&small, 0), 3, "a chunk takes at most an eighth");
+        let cached = (0..8).filter(|number| small.get(&frame(*number)).is_some());
+        assert_eq!(cached.count(), 3, "a chunk takes at most an eighth");
     }
 
     #[test]
-    fn frames_that_follow_each_other_are_found_together() {
+    fn a_first_read_uses_only_spare_capacity() {
+        let hot = hot_of(16 << 20);
+        (0..400).for_each(|number| hot.put_if_spare(frame(number), &content(number)));
+        assert!(hot.get(&frame(0)).is_some() && hot.get(&frame(399)).is_none());
+    }
+
+    #[test]
+    fn only_a_complete_chunk_that_is_requested_again_moves_to_a_file() {
         let hot = hot_of(64 << 20);
-        for number in [0, 1, 3, 4, 5, 6, 7, 8] {
+        for number in [7, 0, 1, 3, 4, 5, 6] {
             hot.put(frame(number), &content(number));
         }
-        let found: Vec<u64> = (0..10).map(|number| frames_at(&hot, number)).collect();
-        assert_eq!(found, [2, 1, 0, 5, 4, 3, 2, 1, 1, 0], "up to a gap, or the end of the file");
+        assert!((0..10).all(|_| hot.file(&frame(0)).is_none()));
+        hot.put(frame(2), &content(2));
         let before = hot.bytes();
         hot.put(frame(3), &content(99));
-        assert_eq!(hot.bytes(), before, "written once");
-        for number in [0, 3, 7, 8] {
+        assert!(hot.file(&frame(0)).is_none(), "the first request is served from the heap");
+        assert_eq!(
+            [0, 3].map(|number| hot.file(&frame(number)).expect("has moved").frames),
+            [8, 5]
+        );
+        for number in 0..CHUNK_FRAMES {
             let cached = hot.get(&frame(number)).expect("is kept");
             assert_eq!(cached.read(FRAME, true).expect("reads"), Some(content(number)));
         }
-        assert_eq!(hot.inner.lock().files, 2);
-        // A write to a chunk that was evicted does not become visible.
-        let old = hot
-            .inner
-            .lock()
-            .claim(&frame(16), &content(16), 64 << 20, &hot.allocator)
-            .expect("a file");
-        hot.inner.lock().shrink(0);
-        hot.put(frame(17), &content(17));
-        hot.inner.lock().publish(&frame(16), &old);
-        assert_eq!((frames_at(&hot, 16), frames_at(&hot, 17)), (0, 1));
+        assert_eq!((hot.bytes(), hot.inner.lock().files), (before, 1));
     }
 
     fn is_on_disk(hot: &Hot, number: u64) -> bool {
@@ -492,7 +499,7 @@ mod tests {
     fn disk_files_are_counted_and_use_only_spare_space() {
         let cost = file_cost(LOAN_MAX as u64);
         let (hot, usage) = hot_with(64 << 20, 3 * cost);
-        let put = |chunk: u64| hot.put(frame(chunk * CHUNK_FRAMES), &content(chunk));
+        let put = |chunk: u64| drop(put_in_file(&hot, chunk));
         put(0);
         if !is_on_disk(&hot, 0) {
             return testkit::skip_unsupported("the file system does not support O_TMPFILE");
@@ -515,17 +522,16 @@ mod tests {
         assert_eq!(found, [true, true, true, false], "no more than its share");
         for chunk in 0..4 {
             let cached = hot.get(&frame(chunk * CHUNK_FRAMES)).expect("is kept");
-            assert_eq!(cached.read(FRAME, true).expect("reads"), Some(content(chunk)));
+            assert_eq!(cached.read(FRAME, true).expect("reads"), Some(content(chunk * CHUNK_FRAMES)));
         }
+        hot.set_disk_capacity(cost * DISK_SHARE);
+        assert_eq!(usage.used(), 0, "a shrinking disk gets the space back");
     }
 
     #[test]
     fn a_non_blocking_read_skips_evicted_pages() {
         let hot = hot_of(64 << 20);
-        hot.put(frame(0), &content(0));
-        let Some(Cached::File(cached)) = hot.get(&frame(0)) else {
-            panic!("is kept in a file");
-        };
+        let cached = put_in_file(&hot, 0).expect("moves to a file");
         cached.file.file.sync_all().expect("syncs");
         rustix::fs::fadvise(&cached.file.file, 0, None, rustix::fs::Advice::DontNeed).expect("advises");
         // On an in-memory file system, the pages are still there.
@@ -539,8 +545,8 @@ mod tests {
     fn descriptors_are_left_for_others() {
         let mut hot = hot_of(64 << 20);
         hot.allocator.files_max = 5;
-        for number in (0..40).map(|chunk| chunk * CHUNK_FRAMES) {
-            hot.put(frame(number), &content(number));
+        for number in (0..10).map(|chunk| chunk * CHUNK_FRAMES) {
+            put_in_file(&hot, number / CHUNK_FRAMES);
             let cached = hot.get(&frame(number)).expect("is kept");
             assert_eq!(cached.read(FRAME, true).expect("reads"), Some(content(number)));
             assert_eq!(matches!(cached, Cached::File(_)), number < 5 * CHUNK_FRAMES);

@@ -676,12 +676,11 @@ fn hot_cache_serves_current_content() {
     let bytes = content(2, 700_000);
     let key = must_put(&store, &bytes);
     must_read(&store, &key);
-    assert_eq!(store.stats().hot, 0, "once is not often");
-    must_read(&store, &key);
     assert!(store.stats().hot >= bytes.len() as u64);
     assert!(must_read(&store, &key) == bytes);
     let blob = Arc::new(store.get(&key).expect("reads").expect("is there"));
-    let loan = blob.range(1, u64::MAX).lend().expect("reads").expect("is in memory");
+    let lend = || blob.range(1, u64::MAX).lend().expect("reads");
+    let loan = lend().or_else(lend).expect("has moved to a file");
     assert_eq!(loan.left(), bytes.len() - 1, "all of it lies in one file");
     let name = Key::named(&["name"]);
     for n in 0..5 {

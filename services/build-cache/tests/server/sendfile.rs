@@ -90,8 +90,7 @@ fn one_connection_serves_every_encoding_and_range() {
                 );
             }
         }
-        // `sendfile` covers all raw data. For compressed blobs, it covers zstd responses and content that is cached after the
-        // second read.
+        // `sendfile` covers all raw data. For compressed blobs, it covers zstd responses and content that is read repeatedly.
         if len > 1_000_000 {
             assert!(
                 sendfile_bytes(&server) - before > len as u64,
