@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use sha2::Digest as _;
+use ring::digest::{Context, Digest, SHA256};
 
 /// Separates names from digests, so that no content hashes to the key of a name.
 const NAMED: &str = "ferrite blob-store 2026 key of a name";
@@ -48,7 +48,11 @@ impl Key {
 
     /// Returns the SHA-256 of `bytes`.
     pub fn sha256(bytes: &[u8]) -> Key {
-        Key(sha2::Sha256::digest(bytes).into())
+        Key::from_digest(ring::digest::digest(&SHA256, bytes))
+    }
+
+    fn from_digest(digest: Digest) -> Key {
+        Key(digest.as_ref().try_into().expect("a SHA-256 digest has 32 bytes"))
     }
 
     /// Returns the BLAKE3 of `bytes`.
@@ -88,7 +92,8 @@ impl fmt::Debug for Key {
 
 /// Hashes content incrementally.
 pub(crate) enum Hasher {
-    Sha256(sha2::Sha256),
+    /// `ring` uses AVX on processors without SHA instructions, where the `sha2` crate has only scalar code.
+    Sha256(Box<Context>),
     Blake3(Box<blake3::Hasher>),
     Named,
 }
@@ -96,7 +101,7 @@ pub(crate) enum Hasher {
 impl Hasher {
     pub(crate) fn new(content: Content) -> Hasher {
         match content {
-            Content::Sha256 => Hasher::Sha256(sha2::Sha256::new()),
+            Content::Sha256 => Hasher::Sha256(Box::new(Context::new(&SHA256))),
             Content::Blake3 => Hasher::Blake3(Box::default()),
             Content::Named => Hasher::Named,
         }
@@ -113,7 +118,7 @@ impl Hasher {
     /// Returns the digest of the content, or `None` for a named blob.
     pub(crate) fn finish(self) -> Option<Key> {
         match self {
-            Hasher::Sha256(hasher) => Some(Key(hasher.finalize().into())),
+            Hasher::Sha256(hasher) => Some(Key::from_digest(hasher.finish())),
             Hasher::Blake3(hasher) => Some(Key(*hasher.finalize().as_bytes())),
             Hasher::Named => None,
         }
