@@ -16,7 +16,7 @@ use crate::frames::SMALL;
 use crate::index::{Entry, Place};
 use crate::key::Key;
 use crate::marker::{self, End};
-use crate::store::{DIRECTORIES, Inner, now};
+use crate::store::{DIRECTORIES, Inner, free_target, now};
 use crate::usage::Reservation;
 use crate::{Error, metrics};
 
@@ -153,7 +153,8 @@ fn disk_shortfall(inner: &Inner, disk: &Disk, has_failed_write: bool) -> u64 {
     let waiting = inner.usage.largest_waiting(evictable).max(snapshot);
     let margin = if has_failed_write { FREE_AFTER_FAILURE } else { 0 };
     let hard = (free_min / 2).max(margin) + unwritten + waiting;
-    let mut needed = hard.max(free_min.saturating_add(unwritten).saturating_sub(counts.provisional));
+    let target = free_target(free_min, inner.usage.capacity());
+    let mut needed = hard.max(target.saturating_add(unwritten).saturating_sub(counts.provisional));
     if disk.free < needed {
         // Free a little more, so that not every upload starts a round.
         needed = needed.saturating_add(free_min / 4);

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 pub(crate) use self::lifecycle::index_of;
 pub use self::read::{Presence, Used};
 use self::space::Health;
+pub(crate) use self::space::free_target;
 use crate::config::Config;
 use crate::disk::{Disk, Shortage};
 use crate::error::ignore_disk_full;

@@ -17,8 +17,8 @@ use crate::usage::Reservation;
 /// By default, the disk keeps 1/`DISK_FREE_PART` of its size free, up to `DISK_FREE_MAX`.
 const DISK_FREE_PART: u64 = 50;
 const DISK_FREE_MAX: u64 = 1 << 30;
-/// An upload of unknown length waits for eviction only while it takes at most 1/`PROVISIONAL_PART` of the capacity. That is the
-/// default distance between the soft and the hard limit, so one such upload evicts nothing before it is complete.
+/// An upload of unknown length waits for eviction only while it takes at most 1/`PROVISIONAL_PART` of the capacity. Eviction keeps
+/// that much unused by default, so one such upload evicts nothing before it is complete.
 const PROVISIONAL_PART: u64 = 20;
 const PROVISIONAL_MIN: u64 = 512 << 10;
 /// How often the collector tests that a healthy store can write a file.
@@ -30,6 +30,11 @@ pub(super) struct Health {
     /// Why nothing can be stored.
     fault: Option<io::ErrorKind>,
     probe_at: MonoTime,
+}
+
+/// Returns the free space below which eviction starts: `free_min`, or more if an upload of unknown length would not fit.
+pub(crate) fn free_target(free_min: u64, capacity: u64) -> u64 {
+    free_min.max(free_min / 2 + capacity / PROVISIONAL_PART)
 }
 
 impl Store {
@@ -66,7 +71,8 @@ impl Inner {
         shortage.observe(disk.free, counts.written_total);
         let free_min = self.disk_free_min(&disk);
         let available = (counts.used - counts.unwritten).saturating_add(disk.free);
-        let (hard, soft) = (available.saturating_sub(free_min / 2), available.saturating_sub(free_min));
+        let hard = available.saturating_sub(free_min / 2);
+        let soft = available.saturating_sub(free_target(free_min, hard.min(self.config.size_max)));
         self.usage.set_disk_limits(hard, soft);
         Some(disk)
     }

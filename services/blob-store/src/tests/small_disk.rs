@@ -78,14 +78,16 @@ fn uploads_evict_by_the_free_space() {
 fn an_upload_that_is_larger_than_the_disk_evicts_nothing() {
     let Some(disk) = SmallDisk::mount("size=16m") else { return };
     let store = disk.open();
-    put_named(&store, 0..8, MIB);
+    put_named(&store, 0..100, MIB / 4);
+    store.collect().expect("collects");
+    let blobs = store.stats().blobs;
     for len in [Some(20 * MIB as u64), None] {
         let mut upload = store.upload(Key([1; 32]), Content::Named, SpaceId(0), len, u64::MAX);
-        let piece = content(1, MIB);
-        let error = (0..20).try_for_each(|_| upload.write(&piece)).expect_err("does not fit");
+        let piece = content(1, FRAME);
+        let error = (0..160).try_for_each(|_| upload.write(&piece)).expect_err("does not fit");
         assert!(error.is_full(), "{error:?}");
         store.collect().expect("collects");
-        assert_eq!(store.stats().blobs, 8, "declared length {len:?}");
+        assert_eq!(store.stats().blobs, blobs, "declared length {len:?}");
     }
 }
 
