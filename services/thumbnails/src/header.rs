@@ -375,14 +375,16 @@ pub fn gif_frame_max(info: &Info) -> u64 {
     (u64::from(info.width) * u64::from(info.height)).max(1 << 20)
 }
 
-fn take_palette(reader: &mut Reader<'_>, flags: u8) -> Option<()> {
+/// Skips the GIF colour table that `flags` announces, if any.
+pub fn take_palette(reader: &mut Reader<'_>, flags: u8) -> Option<()> {
     if flags & 0x80 != 0 {
         reader.take(3 << ((flags & 7) + 1))?;
     }
     Some(())
 }
 
-fn skip_blocks(reader: &mut Reader<'_>) -> Option<()> {
+/// Skips GIF data sub-blocks up to and including their terminator.
+pub fn skip_blocks(reader: &mut Reader<'_>) -> Option<()> {
     loop {
         match reader.u8()? {
             0 => return Some(()),

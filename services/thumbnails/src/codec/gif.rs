@@ -3,6 +3,7 @@
 mod encode;
 mod palette;
 
+use std::borrow::Cow;
 use std::io::Cursor;
 use std::num::NonZeroU64;
 
@@ -11,7 +12,8 @@ use gif::{ColorOutput, DecodeOptions, DisposalMethod, MemoryLimit, Repeat};
 pub use self::encode::encode_frames;
 pub use self::palette::COLORS_MAX;
 use super::CodecError;
-use crate::header::{Info, gif_frame_max};
+use crate::bytes::Reader;
+use crate::header::{Info, gif_frame_max, skip_blocks, take_palette};
 use crate::picture::{Frame, Picture};
 
 const NAME: &str = "GIF";
@@ -33,7 +35,8 @@ pub fn decode_frames<E: From<CodecError>>(
     // RGBA pixels plus palette indices of the largest frame.
     let frame_max = NonZeroU64::new(gif_frame_max(info) * 5).expect("is not zero");
     options.set_memory_limit(MemoryLimit::Bytes(frame_max));
-    let mut decoder = options.read_info(Cursor::new(bytes)).map_err(to_error)?;
+    let bytes = with_standard_disposal(bytes);
+    let mut decoder = options.read_info(Cursor::new(&*bytes)).map_err(to_error)?;
     let mut canvas = Picture::filled(info.width, info.height, &[0; 4]);
     let mut saved = None;
     for number in 0..frames_max {
@@ -71,6 +74,36 @@ pub fn decode_frames<E: From<CodecError>>(
         // The file counts repetitions after the first play.
         Repeat::Finite(again) => u32::from(again) + 1,
     })
+}
+
+/// Replaces the disposal method 4, which some encoders write for "restore to previous" and browsers accept, with the standard 3.
+fn with_standard_disposal(bytes: &[u8]) -> Cow<'_, [u8]> {
+    const DISPOSAL_MASK: u8 = 7 << 2;
+    let (mut file, mut reader) = (Cow::Borrowed(bytes), Reader::new(bytes));
+    let mut patch_all = || -> Option<()> {
+        let screen_flags = reader.take(13)?[10];
+        take_palette(&mut reader, screen_flags)?;
+        loop {
+            match reader.u8()? {
+                b'!' => {
+                    // The flags of a graphic control extension follow its label and length.
+                    let (label, flags_at) = (reader.u8()?, reader.at() + 1);
+                    if label == 0xf9 && bytes.get(flags_at)? & DISPOSAL_MASK == 4 << 2 {
+                        file.to_mut()[flags_at] -= 1 << 2;
+                    }
+                }
+                b',' => {
+                    let frame_flags = reader.take(9)?[8];
+                    take_palette(&mut reader, frame_flags)?;
+                    reader.u8()?;
+                }
+                _ => return None,
+            }
+            skip_blocks(&mut reader)?;
+        }
+    };
+    patch_all();
+    file
 }
 
 /// The rectangle of the canvas that a frame covers.
@@ -159,6 +192,17 @@ mod tests {
             assert_eq!(frames[2].picture.pixel(1, 0), [0, 0, 255, 255]);
         }
         assert_eq!(decode(&disposals(DisposalMethod::Keep), 2).0.len(), 2);
+    }
+
+    #[test]
+    fn disposal_method_4_restores_the_previous_frame() {
+        let mut file = disposals(DisposalMethod::Previous);
+        let control = file
+            .windows(4)
+            .position(|bytes| bytes == b"!\xf9\x04\x0c")
+            .expect("has the method");
+        file[control + 3] = 4 << 2;
+        assert_eq!(decode(&file, 10).0[2].picture.pixel(0, 0), [255, 0, 0, 255]);
     }
 
     #[test]
