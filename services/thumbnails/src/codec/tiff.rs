@@ -1,10 +1,11 @@
 //! TIFF and BigTIFF: decodes the first page, one strip or tile at a time.
 //!
-//! The `tiff` crate reads the tags and handles LZW, Deflate and PackBits. It rejects palette and Lab images, so except for
-//! plain RGB it gets a copy of the file that is labelled as greyscale. It returns the raw samples, and this module interprets
-//! them.
+//! The `tiff` crate reads the tags, and decompresses whatever `chunk` has no decoder for. It rejects palette and Lab images, so
+//! except for plain RGB it gets a copy of the file that is labelled as greyscale. It returns the raw samples, and this module
+//! interprets them.
 
 mod chunk;
+mod lzw;
 
 use std::borrow::Cow;
 use std::io::Cursor;
@@ -27,7 +28,13 @@ const NAME: &str = "TIFF";
 const SAMPLES_MAX: u32 = 15;
 /// Identical strips or tiles may share their data, so together they can be this much larger than the file.
 const SHARED_BYTES_MAX: u64 = 16 << 20;
+const COMPRESSION_LZW: u32 = 5;
 const COMPRESSION_JPEG: u32 = 7;
+const COMPRESSION_DEFLATE: u32 = 8;
+const COMPRESSION_OLD_DEFLATE: u32 = 32_946;
+const PREDICTOR_NONE: u32 = 1;
+/// Each sample is stored as the difference from the pixel to its left.
+const PREDICTOR_HORIZONTAL: u32 = 2;
 const PHOTOMETRIC_GREY: u16 = 1;
 const PHOTOMETRIC_RGB: u32 = 2;
 const PHOTOMETRIC_YCBCR: u32 = 6;
@@ -52,6 +59,8 @@ struct Layout {
     /// Each byte starts with its least significant bit.
     is_bit_reversed: bool,
     is_fax_2d: bool,
+    is_big_endian: bool,
+    predictor: u32,
     bits: usize,
     samples: usize,
     sample_format: u32,
@@ -77,6 +86,8 @@ impl Layout {
             is_planar: number(Tag::PlanarConfiguration, 1)? == 2,
             is_bit_reversed: number(Tag::FillOrder, 1)? == 2,
             is_fax_2d: exif::tiff_number(bytes, T4_OPTIONS, 0)? & 1 == 1,
+            is_big_endian: bytes.starts_with(b"MM"),
+            predictor: number(Tag::Predictor, PREDICTOR_NONE)?,
             bits: number(Tag::BitsPerSample, 1).filter(|bits| (1..=64).contains(bits))? as usize,
             samples: number(Tag::SamplesPerPixel, 1).filter(|samples| (1..=SAMPLES_MAX).contains(samples))? as usize,
             sample_format: number(Tag::SampleFormat, 1)?,
@@ -222,6 +233,14 @@ fn read(bytes: &[u8], shrink: u32) -> anyhow::Result<Channels> {
         let chunk = match layout.compression {
             2..=4 => Chunk::fax(data, &layout, size.1)?,
             COMPRESSION_JPEG => Chunk::jpeg(data, tables, &layout, jpeg_shrink)?,
+            COMPRESSION_LZW | COMPRESSION_DEFLATE | COMPRESSION_OLD_DEFLATE
+                if matches!(
+                    (layout.bits, layout.predictor),
+                    (8 | 16, PREDICTOR_NONE | PREDICTOR_HORIZONTAL)
+                ) =>
+            {
+                Chunk::lzw_or_deflate(data, &layout, size.1)?
+            }
             _ => Chunk::generic(&mut decoder, index, &layout)?,
         };
         ensure!(

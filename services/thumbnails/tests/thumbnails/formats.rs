@@ -158,6 +158,12 @@ fn tiff_compressions_and_layouts_match_libvips() {
             "tiffcp -c g3:2d:fill -f lsb2msb -r 50 bits.tif a.tif",
             "tiffcp -c g4 bits.tif a.tif; tiffset -s 262 0 a.tif",
             "tiffcp -c packbits bits.tif a.tif",
+            "tiffcp -c lzw bits.tif a.tif",
+            "tiffcp -c lzw:2 -t -w 48 -l 48 rgb.tif a.tif",
+            "tiffcp -c zip:2 -t -w 48 -l 48 grey.tif a.tif",
+            "vips copy rgba.png a.tif[compression=lzw,predictor=horizontal]",
+            "vips copy greya.v a.tif[compression=deflate,predictor=horizontal]",
+            "vips colourspace rgb.png a.tif[compression=lzw,predictor=horizontal] rgb16",
             "vips colourspace rgb.png b.tif rgb16; tiffcp -B -8 -c zip:2 b.tif a.tif",
             "cp rgb.tif a.tif; tiffset -s 274 6 a.tif",
         ],
@@ -417,6 +423,7 @@ fn corrupt_files_of_every_decoder_do_not_panic() {
     let files = [
         "a.tif[compression=jpeg]",
         "a.tif[compression=lzw,tile,tile-width=16,tile-height=16]",
+        "a.tif[compression=deflate]",
         "a.tif[bigtiff]",
         "a.jxl",
     ]

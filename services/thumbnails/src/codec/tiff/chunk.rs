@@ -3,7 +3,7 @@
 use anyhow::{Context as _, ensure};
 use hayro_ccitt::{DecodeSettings, EncodingMode};
 
-use super::{Decoder, Layout, PHOTOMETRIC_YCBCR};
+use super::{COMPRESSION_LZW, Decoder, Layout, PHOTOMETRIC_YCBCR, PREDICTOR_HORIZONTAL, lzw};
 use crate::codec::jpeg;
 use crate::header;
 use crate::ops::resize::resized;
@@ -43,6 +43,31 @@ impl Chunk {
         let mut chunk = Chunk::zeroed(size, layout);
         decoder.read_chunk_bytes(index, &mut chunk.data)?;
         Ok(chunk)
+    }
+
+    /// LZW or Deflate with 8 or 16 bits per sample, which most large files use. It takes half the time of [`Chunk::generic`].
+    pub fn lzw_or_deflate(data: &[u8], layout: &Layout, rows: u32) -> anyhow::Result<Chunk> {
+        let samples = layout.chunk_samples();
+        let stride = layout.chunk.0 as usize * samples * layout.bits / 8;
+        let decompress = if layout.compression == COMPRESSION_LZW {
+            lzw::decompress
+        } else {
+            inflate
+        };
+        let mut data = decompress(data, stride * rows as usize).context("a strip or tile is corrupt or truncated")?;
+        if layout.bits == 16 && layout.is_big_endian != cfg!(target_endian = "big") {
+            data.as_chunks_mut::<2>().0.iter_mut().for_each(|sample| sample.reverse());
+        }
+        if layout.predictor == PREDICTOR_HORIZONTAL {
+            data.chunks_exact_mut(stride)
+                .for_each(|row| undo_predictor(row, layout.bits, samples));
+        }
+        Ok(Chunk {
+            size: (layout.chunk.0, rows),
+            samples,
+            stride,
+            data,
+        })
     }
 
     /// CCITT modified Huffman, Group 3 or Group 4.
@@ -102,6 +127,39 @@ impl Chunk {
             stride: picture.stride(),
             data: picture.pixels().to_vec(),
         })
+    }
+}
+
+/// Decompresses exactly `len` bytes of a zlib stream.
+fn inflate(data: &[u8], len: usize) -> Option<Vec<u8>> {
+    let mut output = vec![0; len];
+    let (_, written) = fdeflate::Decompressor::new().read(data, &mut output, 0, true).ok()?;
+    (written == len).then_some(output)
+}
+
+/// Adds to each sample of a row the same sample of the pixel to its left.
+fn undo_predictor(row: &mut [u8], bits: usize, samples: usize) {
+    /// A constant pixel size keeps the running sums in registers.
+    fn accumulate<const SAMPLES: usize>(row: &mut [u8]) {
+        let mut sums = [0u8; SAMPLES];
+        for pixel in row.as_chunks_mut::<SAMPLES>().0 {
+            sums = std::array::from_fn(|sample| sums[sample].wrapping_add(pixel[sample]));
+            *pixel = sums;
+        }
+    }
+    match (bits, samples) {
+        (8, 1) => accumulate::<1>(row),
+        (8, 3) => accumulate::<3>(row),
+        (8, 4) => accumulate::<4>(row),
+        (8, _) => (samples..row.len()).for_each(|at| row[at] = row[at].wrapping_add(row[at - samples])),
+        _ => {
+            let row = row.as_chunks_mut::<2>().0;
+            for at in samples..row.len() {
+                row[at] = u16::from_ne_bytes(row[at])
+                    .wrapping_add(u16::from_ne_bytes(row[at - samples]))
+                    .to_ne_bytes();
+            }
+        }
     }
 }
 
