@@ -229,7 +229,8 @@ def gets(place, base, pids, label, kind, names):
     for own_names in names:
         for who, port, header in asked:
             pid = pids[who.split()[0]]
-            fetch_once(port, own_names, f"{base}/log")
+            for _ in EARLY_READS:  # measured above; the other rounds have since evicted these blobs from the hot cache
+                fetch_once(port, own_names, f"{base}/log")
             before = cpu(pid)
             requests, tail, client = get(port, own_names, f"{base}/log", header)
             own = cpu(pid) - before
