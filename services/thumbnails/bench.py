@@ -8,19 +8,19 @@ engine's own process, from /proc, so that load of others spoils it less than tim
 rounds. References are full decodes scaled by Pillow's Lanczos; SSIM is of luma over windows of 8 by 8. Each engine makes its results with one
 thread, 4:2:0 colour and, where it has them, its fast settings (oximg: sRGB, no margin, baseline JPEG).
 
-Arguments are the parts to run: images, load, soak, allocators; none: the first three. The last is a soak of each of two builds, ours and that
+Arguments are the parts to run: images, sources, gifs, load, soak, allocators; none: all but the last. The last is a soak of each of two builds, ours and that
 in MIMALLOC_BIN, which `cargo xtask` makes."""
 import glob, http.client, io, math, os, re, shutil, socket, statistics, subprocess, sys, tempfile, threading, time, urllib.request
 
 import numpy
-from PIL import Image
+from PIL import Image, ImageDraw, ImageSequence
 
 BINARY = sys.argv[1]
 ROUNDS = int(os.environ.get("BENCH_ROUNDS", "5"))
 REPEAT = int(os.environ.get("BENCH_REPEAT", "6"))
 SOAK = int(os.environ.get("BENCH_SOAK", "10000"))
 SECONDS = float(os.environ.get("BENCH_SECONDS", "6"))
-PARTS = sys.argv[2:] or ["images", "load", "soak"]
+PARTS = sys.argv[2:] or ["images", "sources", "gifs", "load", "soak"]
 SHARP_DIR = os.environ.get("SHARP_DIR", os.getcwd())
 OXIMG = shutil.which(os.environ.get("OXIMG", "oximg"))
 # Of ours; that of sharp at 50 is as large.
@@ -84,7 +84,7 @@ class Ours:
         return (cpu(self.process.pid) - before) / REPEAT, body
 
     def path(self, source, kind, width, number):
-        quality = {"jpg": 75, "webp": 75, "avif": AVIF_QUALITY, "png": 75}[kind]
+        quality = {"jpg": 75, "webp": 75, "avif": AVIF_QUALITY, "png": 75, "gif": 75}[kind]
         return f"/_/w:{width}/q:{quality}/cb:{number}/plain/local:///{source}@{kind}"
 
     def peak(self):
@@ -131,9 +131,9 @@ SHARP = """
 const sharp = require('sharp'); sharp.concurrency(1); sharp.cache(false);
 require('readline').createInterface({input: process.stdin}).on('line', async line => {
   const [source, kind, repeat, out] = line.split(' ');
-  const options = {jpg: ['jpeg', {quality: 75}], webp: ['webp', {quality: 75, effort: 4}], avif: ['avif', {quality: 50, effort: 0, chromaSubsampling: '4:2:0'}]}[kind];
+  const options = {jpg: ['jpeg', {quality: 75}], webp: ['webp', {quality: 75, effort: 4}], avif: ['avif', {quality: 50, effort: 0, chromaSubsampling: '4:2:0'}], gif: ['gif', {}]}[kind];
   const before = process.cpuUsage(); let body;
-  for (let n = 0; n < Number(repeat); n++) body = await sharp(source).resize(%d)[options[0]](options[1]).toBuffer();
+  for (let n = 0; n < Number(repeat); n++) body = await sharp(source, {animated: kind == 'gif'}).resize(%d)[options[0]](options[1]).toBuffer();
   const used = process.cpuUsage(before); require('fs').writeFileSync(out, body);
   console.log((used.user + used.system) / 1e6 / repeat);
 });
@@ -293,10 +293,116 @@ def allocators(folder):
             soak(folder, binary, name)
 
 
+def has_sharp() -> bool:
+    return subprocess.run(["node", "-e", "require('sharp')"], cwd=SHARP_DIR, stderr=subprocess.DEVNULL).returncode == 0
+
+
+def sources(folder: str) -> None:
+    """Compares the CPU time for TIFF and AVIF sources with sharp's."""
+    picture = photo(3000, 2250)
+    reference = picture.resize((WIDTH, 300), Image.LANCZOS)
+    horizontal_predictor = {317: 2}
+    files = {
+        "raw.tif": {},
+        "lzw.tif": dict(compression="tiff_lzw", tiffinfo=horizontal_predictor),
+        "deflate.tif": dict(compression="tiff_adobe_deflate", tiffinfo=horizontal_predictor),
+        "jpeg.tif": dict(compression="jpeg", quality=85),
+        "420.avif": dict(quality=60, speed=8, subsampling="4:2:0"),
+        "444.avif": dict(quality=60, speed=8, subsampling="4:4:4"),
+    }
+    for name, options in files.items():
+        picture.save(f"{folder}/{name}", **options)
+    engines = [Ours(folder), Sharp(folder)]
+    times: dict[tuple[str, str], list[float]] = {}
+    bodies = {}
+    try:
+        for _ in range(ROUNDS + 1):
+            for name in files:
+                for engine in engines:
+                    seconds, bodies[engine.name, name] = engine.run(name, "jpg")
+                    times.setdefault((engine.name, name), []).append(seconds * 1e3)
+    finally:
+        for engine in engines:
+            engine.stop()
+    print(f"{'source':>16} {'engine':>6} {'CPU ms':>7} {'spread':>13} {'bytes':>7} {'PSNR':>6} {'SSIM':>7}")
+    for name in files:
+        medians = {}
+        for engine in engines:
+            # The first round warms up.
+            used, body = times[engine.name, name][1:], bodies[engine.name, name]
+            medians[engine.name], spread = statistics.median(used), f"{min(used):.1f}-{max(used):.1f}"
+            psnr, similarity = quality(body, reference)
+            print(f"{name:>16} {engine.name:>6} {medians[engine.name]:7.1f} {spread:>13} {len(body):7} {psnr:6.2f} {similarity:7.4f}")
+        ratio = medians["ours"] / medians["sharp"]
+        goal(f"cpu_vs_sharp_{name.replace('.', '_')}", f"{ratio:.2f}", "<= 0.80", ratio <= 0.8)
+
+
+def gif_sources() -> dict[str, list[Image.Image]]:
+    """Returns the frames of typical GIFs of 800 by 600 pixels, by name."""
+    rng = numpy.random.default_rng(7)
+    page = Image.new("RGB", (800, 1200), "white")
+    for top in range(40, 1200, 20):
+        words = ["".join(map(chr, rng.integers(97, 123, rng.integers(2, 10)))) for _ in range(16)]
+        ImageDraw.Draw(page).text((20, top), " ".join(words), ("black", "navy", "darkred")[top % 3], font_size=14)
+    landscape = photo(1100, 600)
+
+    def typing(step: int) -> Image.Image:
+        frame = page.crop((0, 0, 800, 600))
+        draw = ImageDraw.Draw(frame)
+        draw.rectangle((0, 0, 800, 32), "steelblue")
+        draw.text((20, 8), ("the quick brown fox jumps over the lazy dog " * 2)[:step], "white", font_size=14)
+        x, y = 100 + 10 * step, 500 - 6 * step
+        draw.polygon([(x, y), (x, y + 18), (x + 12, y + 12)], "black", "white")
+        return frame
+
+    def sticker(step: int) -> Image.Image:
+        frame = Image.new("RGBA", (800, 600))
+        ImageDraw.Draw(frame).ellipse((20 * step, 150, 20 * step + 300, 450), "gold", "black", 8)
+        return frame
+
+    return {
+        "typing": [typing(step) for step in range(60)],
+        "scrolling": [page.crop((0, 13 * step, 800, 13 * step + 600)) for step in range(20)],
+        "video": [landscape.crop((15 * step, 0, 15 * step + 800, 600)) for step in range(12)],
+        "sticker": [sticker(step) for step in range(20)],
+        "still": [landscape.crop((0, 0, 800, 600))],
+    }
+
+
+def gif_psnr(result: bytes, source: str) -> float:
+    """Compares the RGB of all frames, over grey, with the source scaled by Pillow."""
+
+    def pixels(frame: Image.Image) -> numpy.ndarray:
+        flattened = Image.alpha_composite(Image.new("RGBA", frame.size, "grey"), frame.convert("RGBA"))
+        return numpy.asarray(flattened.convert("RGB").resize((WIDTH, 300), Image.LANCZOS), dtype=numpy.float64)
+
+    pairs = zip(ImageSequence.Iterator(Image.open(io.BytesIO(result))), ImageSequence.Iterator(Image.open(source)), strict=True)
+    error = statistics.mean(((pixels(one) - pixels(other)) ** 2).mean() for one, other in pairs)
+    return 10 * math.log10(255 * 255 / error)
+
+
+def gifs(folder: str) -> None:
+    """Compares the size of GIF results with that of sharp's at its default settings."""
+    engines = [Ours(folder), Sharp(folder)]
+    print(f"{'source':>16} {'engine':>6} {'CPU ms':>7} {'bytes':>8} {'PSNR':>6}")
+    try:
+        for name, (first, *rest) in gif_sources().items():
+            path, sizes = f"{folder}/{name}.gif", {}
+            first.save(path, save_all=True, append_images=rest, duration=100, loop=0, disposal=2 if first.mode == "RGBA" else 1)
+            for engine in engines:
+                seconds, body = engine.run(f"{name}.gif", "gif")
+                sizes[engine.name] = len(body)
+                print(f"{name:>16} {engine.name:>6} {seconds * 1e3:7.0f} {len(body):8} {gif_psnr(body, path):6.2f}")
+            ratio = sizes["ours"] / sizes["sharp"]
+            goal(f"gif_bytes_vs_sharp_{name}", f"{ratio:.2f}", "<= 1.50", ratio <= 1.5)
+    finally:
+        for engine in engines:
+            engine.stop()
+
+
 def images(folder, references):
     engines = [Ours(folder)]
-    has_sharp = subprocess.run(["node", "-e", "require('sharp')"], cwd=SHARP_DIR, stderr=subprocess.DEVNULL).returncode == 0
-    engines += [Sharp(folder)] if has_sharp else []
+    engines += [Sharp(folder)] if has_sharp() else []
     engines += [Vips(folder)] if shutil.which("vipsthumbnail") else []
     engines += [Oximg(folder)] if OXIMG else []
     cells = [("photo.jpg", "jpg"), ("photo.jpg", "webp"), ("photo.jpg", "avif"), ("progressive.jpg", "jpg"), ("large.png", "jpg"), ("large.png", "webp")]
@@ -351,6 +457,11 @@ def main():
         Image.open(f"{folder}/large.png").resize((600, 450)).save(f"{folder}/small.jpg", quality=85)
         if "images" in PARTS:
             images(folder, references)
+        for part in (sources, gifs):
+            if part.__name__ in PARTS and has_sharp():
+                part(folder)
+            elif part.__name__ in PARTS:
+                goal(f"{part.__name__}_vs_sharp", "no sharp here", "a comparison", False)
         if "load" in PARTS:
             load(folder)
         if "soak" in PARTS:
