@@ -1,8 +1,6 @@
 //! The `ImportSST` service, called as TiDB calls it.
 
-use std::time::Instant;
-
-use base::Ts;
+use base::{MonoTime, Ts};
 use bytes::Bytes;
 use client::{ClientOptions, RawClient, TxnClient, TxnOptions};
 use futures::TryStreamExt;
@@ -279,14 +277,14 @@ async fn ingestions_that_leave_out_different_followers_keep_two_copies() {
     let (client, mut tool) = (setup.own().await, Tool::connect(&setup).await);
     for round in 0..3 {
         let (ts, pairs) = (now(&client).await, [put(format!("a{round}"), "v")]);
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = MonoTime::now() + TIMEOUT;
         loop {
             for store in [0, 1 + round % 2] {
                 assert_eq!(tool.write(store, ts, &pairs).await.error, None);
             }
             match tool.ingest().await {
                 Ok(()) => break,
-                Err(error) => assert!(Instant::now() < deadline, "{error:?}"),
+                Err(error) => assert!(MonoTime::now() < deadline, "{error:?}"),
             }
         }
     }
