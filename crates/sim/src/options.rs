@@ -181,6 +181,8 @@ const GC_SHARE: f64 = 0.15;
 const REAL_ENGINE_SEEDS: u64 = 23;
 /// One in this many seeds of raw operations stalls merges. Random faults rarely make a source give up.
 const STALLED_MERGE_SEEDS: u64 = 10;
+/// One in this many seeds of raw operations splits regions during Raft snapshots, which otherwise end too soon for that.
+const SPLIT_SNAPSHOT_SEEDS: u64 = 10;
 /// The memtable size of the real engine. A run fills a few dozen memtables.
 const MEMTABLE: ByteSize = ByteSize(16 << 10);
 /// A split threshold that no run reaches.
@@ -245,6 +247,8 @@ pub struct Options {
     pub splits: Option<Recurring>,
     /// Share of splits after which the store immediately crashes.
     pub crash_at_split: f64,
+    /// Whether a region splits whenever its leader sends a Raft snapshot, whose receiver then pauses.
+    pub splits_at_snapshots: bool,
     pub merges: Option<Recurring>,
     /// Share of merge steps after which the store immediately crashes.
     pub crash_at_merge: f64,
@@ -328,6 +332,7 @@ impl Options {
             conf_changes: None,
             splits: None,
             crash_at_split: 0.0,
+            splits_at_snapshots: false,
             merges: None,
             crash_at_merge: 0.0,
             stalls_merges: false,
@@ -370,6 +375,7 @@ impl Options {
             Workload::Rows => Options::swarm_transactional(seed).with_late_prewrites(),
             _ if workload.is_transactional() => Options::swarm_transactional(seed),
             _ if seed % STALLED_MERGE_SEEDS == 4 => Options::swarm(seed).stalling_merges(),
+            _ if seed % SPLIT_SNAPSHOT_SEEDS == 7 => Options::swarm(seed).splitting_at_snapshots(),
             _ => Options::swarm(seed),
         }
     }
@@ -391,6 +397,15 @@ impl Options {
             stalls_merges: true,
             merges: Some(every(500)),
             splits: Some(every(2_000)),
+            ..self
+        }
+    }
+
+    /// Compacts logs early, so that lagging peers need Raft snapshots, and splits their regions during the transfer.
+    fn splitting_at_snapshots(self) -> Options {
+        Options {
+            splits_at_snapshots: true,
+            log_entries_max: 8,
             ..self
         }
     }
@@ -651,7 +666,11 @@ impl fmt::Display for Options {
             self.crash_at_append, self.crash_at_split, self.crash_at_merge, self.stalls_merges
         )?;
         write!(f, " swizzle={} hibernate_after={:?}", self.swizzle, self.hibernate_after)?;
-        write!(f, " turns_max={}", self.turns_max)?;
+        write!(
+            f,
+            " turns_max={} splits_at_snapshots={}",
+            self.turns_max, self.splits_at_snapshots
+        )?;
         write!(
             f,
             " lease={:?} log_entries_max={} flush={:?}",

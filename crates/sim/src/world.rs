@@ -475,6 +475,9 @@ impl World {
                     .add_many("transfer_began", u64::from(raft.kind == kind::TIMEOUT_NOW));
                 self.maybe_crash_at(store, raft);
             }
+            if let Message::Snapshot { message: raft, .. } = &message {
+                self.maybe_split_during_snapshot(raft);
+            }
             if let Message::AskIds { .. } = &message {
                 self.maybe_crash_pd_leader();
             }

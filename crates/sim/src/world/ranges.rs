@@ -6,6 +6,7 @@ use base::RegionId;
 use bytes::Bytes;
 use engine::{Cf, keys};
 use proto::metapb::{Region, RegionEpoch};
+use raftstore::RaftMessage;
 use raftstore::command::AdminError;
 use raftstore::peer;
 use raftstore::split;
@@ -15,6 +16,8 @@ use crate::workload::LETTERS;
 
 /// The maximum number of regions, because each one slows down the simulation.
 const REGIONS_MAX: usize = 12;
+/// Long enough for a split, and shorter than an election timeout.
+const SNAPSHOT_PAUSE: Duration = Duration::from_millis(300);
 
 impl World {
     pub(super) fn split_some(&mut self) {
@@ -26,6 +29,16 @@ impl World {
             return self.after(after, Fault::Split(region));
         }
         self.split_region(region);
+    }
+
+    /// May split the region of a Raft snapshot that has just been sent. Its receiver pauses, so that the split is applied first.
+    pub(super) fn maybe_split_during_snapshot(&mut self, snapshot: &RaftMessage) {
+        let Some(to) = snapshot.to.filter(|_| self.chaos && self.options.splits_at_snapshots) else {
+            return;
+        };
+        self.pause(to.store_id);
+        self.after(SNAPSHOT_PAUSE, Fault::Resume(to.store_id));
+        self.after(Duration::ZERO, Fault::Split(RegionId(snapshot.region_id)));
     }
 
     /// Returns the leader's view of a region and its possible split keys, or `None` if the region limit is reached.
