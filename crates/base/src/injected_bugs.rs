@@ -1,6 +1,6 @@
 //! Injected bugs, which are enabled by name to show that the simulator detects them.
 //!
-//! A crate declares its bugs with [`injected_bugs!`](crate::injected_bugs), and calls `on` where each one takes effect. They are
+//! A crate declares its bugs with [`injected_bugs!`](crate::injected_bugs!), and calls `on` where each one takes effect. They are
 //! compiled in only with the crate's `injected-bugs` feature, so the shipped binaries contain none.
 
 use std::cell::Cell;

@@ -1,4 +1,4 @@
-//! Injected bugs ([`base::injected_bugs`]).
+//! Injected bugs ([`mod@base::injected_bugs`]).
 
 base::injected_bugs! {
     /// A bug that the simulator must detect.

@@ -4,7 +4,7 @@
 //! every HTTP request with an unsafe method counts as a change. A line is written when the response has been sent or the caller
 //! has gone. Keys, values and credentials are left out (`audit/redact.rs`).
 //!
-//! A forwarded request is logged by both nodes. The first one names the caller in [`CALLER_HEADER`], and the second logs that as
+//! A forwarded request is logged by both nodes. The first one names the caller in `CALLER_HEADER`, and the second logs that as
 //! `caller` and its own connection as `via`. The header is believed only from a connection with the peer role.
 
 mod redact;

@@ -1,4 +1,4 @@
-//! The bugs that the simulator can inject into PD ([`base::injected_bugs`]).
+//! The bugs that the simulator can inject into PD ([`mod@base::injected_bugs`]).
 
 base::injected_bugs! {
     /// A bug that the simulator must detect.

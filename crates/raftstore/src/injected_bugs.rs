@@ -1,4 +1,4 @@
-//! The bugs that the simulator can inject into replication ([`base::injected_bugs`]).
+//! The bugs that the simulator can inject into replication ([`mod@base::injected_bugs`]).
 
 base::injected_bugs! {
     /// An injectable bug.

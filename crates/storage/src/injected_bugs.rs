@@ -1,4 +1,4 @@
-//! Bugs that can be injected into request handling ([`base::injected_bugs`]).
+//! Bugs that can be injected into request handling ([`mod@base::injected_bugs`]).
 
 base::injected_bugs! {
     /// A bug that request handling could have.

@@ -1,4 +1,4 @@
-//! The bugs that tests can inject into this crate ([`base::injected_bugs`]).
+//! The bugs that tests can inject into this crate ([`mod@base::injected_bugs`]).
 
 base::injected_bugs! {
     /// An injectable bug in the transaction layer.

@@ -112,7 +112,7 @@ pub struct Effects {
     pub timestamps: Vec<TaskId>,
     /// Messages for the deadlock detector. They may be lost.
     pub detect: Vec<Detect>,
-    /// Responses to deliver with [`Response::give`], outside of any lock.
+    /// Responses to deliver with [`Response::send`], outside of any lock.
     pub responses: Vec<Response>,
     /// When the next [`Event::Tick`] is due. It replaces the previous value.
     pub wake_at: Option<MonoTime>,

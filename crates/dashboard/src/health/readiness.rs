@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// This many crashes within [`CRASH_LOOP_WINDOW_MS`] are a crash loop.
+/// This many crashes within `CRASH_LOOP_WINDOW_MS` are a crash loop.
 pub const CRASH_LOOP_CRASHES: usize = 3;
 const CRASH_LOOP_WINDOW_MS: u64 = 10 * 60 * 1000;
 const STABLE_MS_MIN: u64 = 60 * 1000;

@@ -1,6 +1,6 @@
 //! Communication between PD members: the service `ferrite_pd.PdPeers` on the client port, and the connections to other members.
 //!
-//! [`Peers`] is served before its member has entered a group, so that initial members can find each other ([`begin`]).
+//! [`Peers`] is served before its member has entered a group, so that initial members can find each other ([`bootstrap`]).
 
 use std::sync::Arc;
 

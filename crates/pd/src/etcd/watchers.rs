@@ -13,7 +13,7 @@ pub const WATCHERS_MAX: usize = 10_000;
 /// A watched range and its start revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Watch {
-    /// The id for [`EtcdRequest::Flush`](super::Ask::Flush). It must be unique among pending watches.
+    /// The id for [`EtcdRequest::Flush`](super::EtcdRequest::Flush). It must be unique among pending watches.
     pub id: u64,
     pub range: KeyRange,
     /// The first revision to report.
