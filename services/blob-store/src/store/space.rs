@@ -17,8 +17,8 @@ use crate::usage::Reservation;
 /// By default, the disk keeps 1/`DISK_FREE_PART` of its size free, up to `DISK_FREE_MAX`.
 const DISK_FREE_PART: u64 = 50;
 const DISK_FREE_MAX: u64 = 1 << 30;
-/// An upload of unknown length waits for eviction only while it takes at most 1/`PROVISIONAL_PART` of the capacity. Eviction keeps
-/// that much unused by default, so one such upload evicts nothing before it is complete.
+/// An upload of unknown length waits for eviction only while it takes at most 1/`PROVISIONAL_PART` of the capacity. Eviction
+/// keeps that much unused by default, so one such upload evicts nothing before it is complete.
 const PROVISIONAL_PART: u64 = 20;
 const PROVISIONAL_MIN: u64 = 512 << 10;
 /// How often the collector tests that a healthy store can write a file.
