@@ -97,8 +97,8 @@ pub async fn measure(args: &Args, dir: &Path) -> Result<Vec<Goal>> {
 /// Starts the cluster and splits its region, which is much faster than copying each of many regions to two more stores.
 async fn start(args: &Args, dir: &Path) -> Result<Cluster> {
     let config = dir.join("ferrite.toml");
-    // Disable merges, which would combine these empty regions.
-    std::fs::write(&config, "[pd]\nmerge-after = \"0s\"\n")?;
+    // Disable merges, which would combine these empty regions, and GC, whose first round keeps regions awake for minutes.
+    std::fs::write(&config, "[pd]\nmerge-after = \"0s\"\ngc-life-time = \"0s\"\n")?;
     let cluster = Cluster::start_with(&args.ferrite, dir, &[format!("--config={}", config.display())]).await?;
     let keys: Vec<Bytes> = (1..args.cluster_regions).map(|region| key(region).into()).collect();
     for keys in keys.chunks(SPLIT_KEYS_AT_ONCE) {
