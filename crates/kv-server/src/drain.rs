@@ -19,8 +19,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Transfers the leadership of every region that this store leads to another voter.
 pub async fn regions(running: &RunningStore) {
     let (_, regions) = running.raft.counts();
-    // A further pass covers the transfers that timed out, and the regions that have elected this store in the meantime.
-    let passes = async { while transfer_all(running).await {} };
+    // The second pass covers the transfers that timed out, and the regions that have elected this store in the meantime. With
+    // more passes, stores that shut down together would pass leaders back and forth until the timeout.
+    let passes = async { transfer_all(running).await && transfer_all(running).await };
     let _in_time = tokio::time::timeout(DRAIN_TIMEOUT, passes).await;
     let (_, left) = running.raft.counts();
     info!(regions, left, "transferred region leadership");
