@@ -93,6 +93,10 @@ impl Store {
     /// leftover.
     pub fn verify(&self) -> Result<Report, Error> {
         const CHUNK: u32 = 1024;
+        // Orphans from a crash are deleted in the background after startup. Only those that remain afterwards are errors.
+        self.inner().wait_swept();
+        // A blob that is evicted during the check would be reported as missing.
+        let _collecting = self.inner().collecting.lock();
         let mut report = Report::default();
         let mut files = BTreeSet::new();
         let mut start = Some(0);
@@ -106,8 +110,6 @@ impl Store {
             }
             start = more.then_some(from + CHUNK);
         }
-        // Orphans from a crash are deleted in the background after startup. Only those that remain afterwards are errors.
-        self.inner().wait_swept();
         report.leftover = self
             .files()
             .map_err(Error::io("list blobs"))?
