@@ -19,7 +19,7 @@ use super::ask;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Waits until the caller may be told about the store `id`, or about all stores.
+/// Waits until the store `id`, or all stores, can be reported to the caller.
 pub(super) async fn wait_for_addresses(handle: &Handle, header: Option<&RequestHeader>, id: Option<u64>) -> Result<(), Status> {
     if header.is_some_and(|header| header.caller_component == proto::CLIENT_COMPONENT) {
         return Ok(());

@@ -23,7 +23,7 @@ fn an_upload_replaces_a_blob_whose_file_was_deleted() {
     }
 }
 
-/// A client that is told that a blob exists does not upload it.
+/// A client does not upload a blob that is reported as present.
 #[test]
 fn a_deleted_or_truncated_blob_is_not_renewed() {
     let dir = tempfile::tempdir().expect("a directory");
