@@ -24,6 +24,8 @@ mod lsm;
 mod memory;
 mod metrics;
 pub mod nowait;
+mod pressure;
+mod resources;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
 pub mod staging;
@@ -42,6 +44,8 @@ use disk::Disk;
 pub use filter::{Filter, Pass};
 pub use lsm::LsmEngine;
 pub use memory::{Fault, MemEngine};
+pub use pressure::{Backlog, Pressure};
+pub use resources::Resources;
 
 /// Opens the engine that wrote `dir`. For a new directory, creates the kind that `config` names.
 pub fn open(dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
@@ -387,6 +391,15 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     fn compaction_backlog(&self) -> Option<u64> {
         None
     }
+
+    /// Reports how far flushes and compactions are behind the writes. It takes no lock. An engine that cannot tell reports none.
+    fn pressure(&self) -> Pressure {
+        Pressure::default()
+    }
+
+    /// Replaces the keys at which the engine prefers to start a new SST, so that deleting the range between two of them rewrites
+    /// few files. They must ascend. This is only a hint: it may be out of date, and it is not stored.
+    fn set_boundaries(&self, _keys: Vec<Bytes>) {}
 
     /// Returns the name in status reports: `memory`, `rocksdb`, or `fjall` for the `lsm` engine, whose released name that is.
     fn name(&self) -> &'static str;

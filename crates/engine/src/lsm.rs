@@ -36,6 +36,7 @@ mod compaction;
 mod cursor;
 mod dir;
 mod format;
+mod gauges;
 mod inline;
 mod levels;
 mod live_filter;
@@ -68,9 +69,10 @@ use parking_lot::Mutex;
 
 use crate::disk::Disk;
 use crate::filter::Filters;
-use crate::{Batch, Cf, Corruption, Engine, EngineConfig, Error, Filter, Result, Scrubbed, Snapshot, metrics};
+use crate::{Batch, Cf, Corruption, Engine, EngineConfig, Error, Filter, Pressure, Result, Scrubbed, Snapshot, metrics};
 use background::{Background, Ticks};
 use burst::Bursts;
+use gauges::Gauges;
 use levels::Levels;
 use log::{Log, Writer};
 use memtable::Memory;
@@ -111,6 +113,7 @@ struct Core {
     levels: Levels,
     skips: Skips,
     bursts: Bursts,
+    gauges: Gauges,
     readers: Readers,
     rows: Rows,
     filters: Filters,
@@ -190,6 +193,7 @@ impl Core {
             levels: Levels::default(),
             skips: Skips::default(),
             bursts: Bursts::default(),
+            gauges: Gauges::default(),
             readers,
             rows: Rows::new(row_cache_bytes),
             filters: Filters::default(),
@@ -201,6 +205,7 @@ impl Core {
             _lock: lock,
         };
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
+        core.gauges.on_write(bytes);
         core.request_compaction();
         core.remove_replayed_segments(found)?;
         Ok(core)
@@ -255,9 +260,12 @@ impl Core {
         let seqno = front.next_seqno;
         front.next_seqno += 1;
         front.log.append(seqno, batch.ops()).map_err(|e| self.fail(e))?;
-        for cf in Cf::ALL {
-            front.bytes += front.memory.insert(cf, seqno, batch.ops());
-        }
+        let bytes = Cf::ALL
+            .into_iter()
+            .map(|cf| front.memory.insert(cf, seqno, batch.ops()))
+            .sum();
+        front.bytes += bytes;
+        self.gauges.on_write(bytes);
         self.readers.publish_batch(seqno);
         if front.bytes >= self.config.memtable_size.0 {
             self.maybe_seal(&mut front)?;
@@ -354,6 +362,10 @@ impl Engine for LsmEngine {
     fn compaction_backlog(&self) -> Option<u64> {
         let version = self.core.readers.version();
         Some(Cf::ALL.into_iter().map(|cf| self.core.picker.backlog(&version[cf])).sum())
+    }
+
+    fn pressure(&self) -> Pressure {
+        self.core.pressure()
     }
 
     fn name(&self) -> &'static str {

@@ -19,11 +19,11 @@ use super::{Core, Front, ignore_transient, log};
 use crate::{Cf, Error, Result, metrics};
 
 /// Writes stall when the active memtables reach this multiple of their size while the sealed ones are still being flushed.
-const MEMTABLES_MAX: u64 = 3;
+pub const MEMTABLES_MAX: u64 = 3;
 
 /// Writes stall while a column family has this many level 0 runs, because each run slows every read. They do not wait for a
 /// compaction that lacks disk space.
-const RUNS_MAX: usize = 36;
+pub const RUNS_MAX: usize = 36;
 
 /// With this many runs and no space for a compaction, writes fail.
 const RUNS_END: usize = 200;
@@ -250,6 +250,7 @@ impl Core {
         front.memory.sealed = std::mem::take(&mut front.memory.active).map(Some);
         self.readers.publish_memory(front.memory.clone());
         let bytes = std::mem::take(&mut front.bytes);
+        self.gauges.on_seal(bytes);
         Ok(Sealed {
             last: front.log.last(),
             segment,
@@ -400,6 +401,7 @@ impl Core {
     }
 
     fn after_flush(&self, sealed: Sealed) {
+        self.gauges.on_flush(sealed.bytes);
         self.background.update(|state| {
             state.sealed = None;
             state.flushed = sealed.last;

@@ -145,7 +145,10 @@ impl Core {
     /// Wakes the compaction thread after a change that affects the picker. The caller holds `levels`.
     pub(super) fn request_compaction(&self) {
         // Writers must not wait for runs that no compaction can remove.
-        self.background.on_new_version(self.intact_version().0.level0_runs_max());
+        let (version, _) = self.intact_version();
+        self.gauges
+            .on_new_version(self.picker.debt(&version), version.level0_runs_max());
+        self.background.on_new_version(version.level0_runs_max());
     }
 
     pub(super) fn end_job(&self) {
@@ -165,7 +168,8 @@ impl Core {
         let family = &mut version[job.cf];
         for (position, span) in &job.inputs {
             for part in span.intersection(done).without_all(&running.skipped) {
-                family.remove(*position, &part);
+                let removed = family.remove(*position, &part);
+                self.gauges.on_compacted(removed.iter().map(|extent| extent.bytes).sum());
             }
         }
         family.insert(job.target, ssts.iter().cloned().map(Extent::whole));

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 
 use super::span::Span;
 use super::version::{BOTTOM, Extent, Family, Position, Run, Version};
-use crate::Cf;
+use crate::{Backlog, Cf};
 
 /// The number of level 0 runs at which they are compacted.
 const LEVEL0_RUNS: usize = 4;
@@ -22,6 +22,8 @@ const TIER_RUNS: usize = 8;
 const TIER_SPREAD: u64 = 4;
 /// During a write burst level 0 may hold this many memtables, or a third of the deeper levels if that is more.
 const BURST_MEMTABLES: u64 = 64;
+/// The debt is normal up to this many memtables, plus what a write burst may leave.
+const DEBT_MEMTABLES: u64 = 512;
 /// The ratio between the sizes of adjacent levels.
 const LEVEL_RATIO: u64 = 10;
 /// A range is compacted to the bottom when one in this many of its entries is a tombstone, or of its bytes is deleted.
@@ -131,6 +133,30 @@ impl Picker {
         };
         let is_level0_due = self.score(family, 0) >= 1.0;
         (1..BOTTOM).map(excess).sum::<u64>() + if is_level0_due { family.level0_bytes() } else { 0 }
+    }
+
+    /// Estimates the bytes that compactions must read until every level is within its target.
+    pub fn debt(self, version: &Version) -> Backlog {
+        let of_family = |family: &Family| {
+            let is_level0_due = self.score(family, 0) >= 1.0;
+            let (mut incoming, mut debt) = (if is_level0_due { family.level0_bytes() } else { 0 }, 0);
+            // The bytes of the level above, of which `incoming` is a part.
+            let mut above = incoming;
+            for level in self.base_level(family)..=BOTTOM {
+                let bytes = family.run(Position::of_level(level)).map_or(0, |run| run.bytes);
+                debt += incoming + (bytes as f64 * incoming as f64 / above.max(1) as f64) as u64;
+                above = bytes + incoming;
+                incoming = above.saturating_sub(target_bytes(family, level));
+            }
+            debt
+        };
+        let stored: u64 = Cf::ALL.into_iter().map(|cf| version[cf].bytes()).sum();
+        let normal = DEBT_MEMTABLES * self.memtable_bytes + 2 * stored;
+        Backlog {
+            current: Cf::ALL.into_iter().map(|cf| of_family(&version[cf])).sum(),
+            normal,
+            limit: 2 * normal,
+        }
     }
 
     /// Merges recently flushed runs with each other, if there are many. They are newer than all inputs of `suspended`.
