@@ -1,4 +1,4 @@
-//! The stages in which a request waits, for the slow-request log.
+//! The stages in which a request waits, for execution details and the slow-request log.
 
 use std::time::Duration;
 
@@ -42,6 +42,10 @@ impl StageTimes {
     pub fn add(&mut self, stage: Stage, time: Duration) {
         let micros = &mut self.0[stage as usize];
         *micros = micros.saturating_add(u32::try_from(time.as_micros()).unwrap_or(u32::MAX));
+    }
+
+    pub fn get(&self, stage: Stage) -> Duration {
+        Duration::from_micros(self.0[stage as usize].into())
     }
 
     /// Replaces the time in `stage` with a finer breakdown.
