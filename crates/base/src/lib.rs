@@ -13,6 +13,7 @@ pub mod log;
 pub mod log_buffer;
 pub mod metrics;
 pub mod options;
+pub mod priority;
 pub mod shutdown;
 pub mod size;
 pub mod stage;
