@@ -5,13 +5,16 @@
 //! and [`MemKv`] is a synchronous one for tests.
 
 pub mod memory;
+mod times;
 pub mod view;
 
+use base::priority::Priority;
 use base::{ClusterId, MonoTime, PeerId, RegionId, Ts};
 use bytes::Bytes;
 use proto::metapb::{Peer, Region, RegionEpoch};
 
 pub use memory::MemKv;
+pub use times::{WriteStages, WriteTimes};
 pub use view::RegionView;
 
 use crate::{Cf, Cursor, Result as EngineResult};
@@ -31,6 +34,8 @@ pub struct Context {
     pub allow_almost_full: bool,
     /// Zero if unspecified.
     pub cluster: ClusterId,
+    /// Decides the request's share where it has to queue.
+    pub priority: Priority,
 }
 
 /// One change.
@@ -124,6 +129,6 @@ pub trait Kv: Send + Sync + 'static {
     fn snapshot_at(&self, ctx: &Context, index: u64, reply: Reply<SnapshotRef>);
 
     /// Replicates `changes` as one entry, and replies once they are durable on a quorum and applied here. Every key must be in
-    /// the region. Fails if the entry has not been proposed by `deadline`.
+    /// the region. Fails if the entry has not been proposed by `deadline`. `reply` can read [`WriteTimes::current`].
     fn write(&self, ctx: &Context, changes: Vec<Modify>, deadline: MonoTime, reply: Reply<()>);
 }

@@ -1,9 +1,10 @@
 //! [`Envelope`]: the fields of a request's context that a store uses.
 
+use base::priority::Priority;
 use base::{ClusterId, PeerId, RegionId};
 use engine::kv;
 use net::limits;
-use proto::kvrpcpb::{Context, DiskFullOpt};
+use proto::kvrpcpb::{CommandPri, Context, DiskFullOpt};
 use storage::call::Call;
 
 use super::Arrival;
@@ -32,6 +33,7 @@ impl Envelope {
                 replica_read: context.replica_read,
                 allow_almost_full: context.disk_full_opt() != DiskFullOpt::NotAllowedOnFull,
                 cluster: ClusterId(context.cluster_id),
+                priority: priority_of(context),
             },
             store: peer.store_id,
             version: context.api_version,
@@ -50,5 +52,17 @@ impl Envelope {
             wall: arrival.wall,
             deadline: arrival.now + limits::time_allowed(arrival.timeout, self.max_execution_ms),
         }
+    }
+}
+
+/// Returns the priority of the request's resource group, which TiDB sends as 1, 8 or 16. A low statement priority, as background
+/// jobs have, lowers only a medium group. A high one is ignored, because TiDB gives it to every autocommit point read.
+fn priority_of(context: &Context) -> Priority {
+    let group = context.resource_control_context.as_ref();
+    match group.map_or(0, |group| group.override_priority) {
+        1..=5 => Priority::Low,
+        11.. => Priority::High,
+        _ if context.priority() == CommandPri::Low => Priority::Low,
+        _ => Priority::Medium,
     }
 }
