@@ -112,6 +112,7 @@ impl StoreResolvedTs {
             store_id,
             ts,
             regions,
+            ..
         } = request;
         let own = (self.raft.cluster_id().0, self.raft.store_id().0);
         ensure!(
@@ -188,6 +189,7 @@ impl StoreResolvedTs {
                 store_id,
                 ts: now.0,
                 regions,
+                woken_since: None,
             };
             let replicas = if store_id == self.raft.store_id().0 {
                 self.progress(request).await.ok()

@@ -191,7 +191,10 @@ impl ReplicaReads for TikvService {
     async fn progress(&self, request: Request<ProgressRequest>) -> Result<Response<ProgressResponse>, Status> {
         let replicas = self.handlers.resolved_ts()?.progress(request.into_inner()).await;
         let replicas = replicas.map_err(|error| Status::unavailable(format!("{error:#}")))?;
-        Ok(Response::new(ProgressResponse { replicas }))
+        Ok(Response::new(ProgressResponse {
+            replicas,
+            ..ProgressResponse::default()
+        }))
     }
 
     async fn safe_ts(&self, request: Request<SafeTsRequest>) -> Result<Response<SafeTsResponse>, Status> {

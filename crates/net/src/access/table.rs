@@ -25,7 +25,7 @@ const RPCS: &[(&str, Role, &[&str])] = &[
     ("deadlock.Deadlock", Peer, &["Detect"]),
     ("ferrite_raft.Ingestion", Peer, &["Pin"]),
     ("ferrite_raft.StoreTransport", Peer, &["Snapshot", "HeldSnapshot"]),
-    ("ferrite_read.ReplicaReads", Peer, &["SafeTs", "Progress"]),
+    ("ferrite_read.ReplicaReads", Peer, &["SafeTs", "Progress", "LockFreeRanges"]),
     ("ferrite_rescue.Rescue", Admin, &["Report", "GoOn", "Digest"]),
     ("import_sstpb.ImportSST", Admin, &[
         "SwitchMode", "GetMode", "Upload", "Ingest", "Compact", "SetDownloadSpeedLimit", "Write", "RawWrite", "MultiIngest",

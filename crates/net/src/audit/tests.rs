@@ -46,7 +46,7 @@ const EXEMPT: &[(&str, &[&str])] = &[
     ("ferrite_pd.PdPeers", &["Raft"]),
     ("ferrite_raft.Ingestion", &["Pin"]),
     ("ferrite_raft.StoreTransport", &["Snapshot", "HeldSnapshot"]),
-    ("ferrite_read.ReplicaReads", &["SafeTs", "Progress"]),
+    ("ferrite_read.ReplicaReads", &["SafeTs", "Progress", "LockFreeRanges"]),
     ("tikvpb.Tikv", &["CheckLeader"]),
     ("pdpb.PD", &[
         "StoreHeartbeat", "RegionHeartbeat", "AskSplit", "ReportSplit", "AskBatchSplit", "ReportBatchSplit", "ReportBuckets",
