@@ -8,13 +8,22 @@
 //! - Level 0 is release 0.1.0.
 //! - Level 1 adds GC per keyspace, expiring GC takeovers, TSO gaps, rule batches and groups, label rules, settings, store
 //!   patches, and the external timestamp.
+//! - Level 2 adds store weights, leader priorities, and the settings for disk space, pending peers and hot regions.
 
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Schedule;
 use proto::metapb::{Store, StoreLabel};
 
 /// The highest level that this binary supports.
-pub const FEATURE_LEVEL: u32 = 1;
+pub const FEATURE_LEVEL: u32 = 2;
+
+/// The settings that members of level 1 reject.
+const LEVEL_2_SETTINGS: [&str; 4] = [
+    "high-space-ratio",
+    "low-space-ratio",
+    "max-pending-peer-count",
+    "min-hot-byte-rate",
+];
 
 /// Stores have levels of their own, which they register under this label. Releases 0.1.0 and 0.2.0 have level 0.
 const STORE_LEVEL_LABEL: &str = "store-level";
@@ -41,6 +50,9 @@ pub fn store_level(store: &Store) -> u32 {
 
 /// Returns `command` in a form that all members at `level` apply identically, or `None` if there is no such form.
 pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
+    if level < 2 && requires_level_2(&command) {
+        return None;
+    }
     if level >= 1 {
         return Some(command);
     }
@@ -81,4 +93,14 @@ pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
         | Command::RaiseFeatureLevel(_) => {}
     }
     Some(command)
+}
+
+fn requires_level_2(command: &Command) -> bool {
+    let Command::Schedule(change) = command else { return false };
+    match &change.kind {
+        Some(Schedule::LeaderPriority(_)) => true,
+        Some(Schedule::StorePatch(patch)) => patch.shares.is_some(),
+        Some(Schedule::Settings(patch)) => patch.values.iter().any(|value| LEVEL_2_SETTINGS.contains(&&*value.name)),
+        _ => false,
+    }
 }

@@ -8,12 +8,12 @@ use proto::ferrite_pd::Scheduler;
 use proto::ferrite_pd::schedule::Kind;
 use proto::metapb::Store;
 
-use crate::Error;
 use crate::cluster::labels::LabelRules;
 use crate::cluster::regions::invalid_reason;
 use crate::cluster::rules::{RuleSet, StoredRules};
 use crate::schedule::fleet::location_unit;
 use crate::schedule::settings::Overrides;
+use crate::{Error, MemberId};
 
 /// All schedulers.
 pub const SCHEDULERS: [Scheduler; 6] = [
@@ -24,6 +24,9 @@ pub const SCHEDULERS: [Scheduler; 6] = [
     Scheduler::ShuffleLeader,
     Scheduler::ShuffleRegion,
 ];
+
+/// The value of a store weight of 1 in [`record::StoreShares`].
+pub const SHARE_ONE: u32 = 1000;
 
 /// The scheduling configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -42,6 +45,8 @@ pub struct Scheduling {
     settings: Overrides,
     /// Store 0 holds the default rate.
     stores: BTreeMap<StoreId, record::StoreSettings>,
+    /// Only priorities other than zero.
+    leader_priorities: BTreeMap<MemberId, i32>,
 }
 
 /// Returns true if a scheduler is on by default.
@@ -90,6 +95,20 @@ impl Scheduling {
     pub fn add_peer_rate(&self, store: StoreId) -> u32 {
         let rate = |store| Some(self.store(store)?.add_peer_rate).filter(|rate| *rate != 0);
         rate(store).or_else(|| rate(StoreId(0))).unwrap_or(0)
+    }
+
+    /// Returns a store's weights for balancing.
+    pub fn shares(&self, store: StoreId) -> record::StoreShares {
+        let default = record::StoreShares {
+            leaders: SHARE_ONE,
+            regions: SHARE_ONE,
+        };
+        self.store(store).and_then(|store| store.shares).unwrap_or(default)
+    }
+
+    /// Returns the priority with which a PD member should lead.
+    pub fn leader_priority(&self, member: MemberId) -> i32 {
+        self.leader_priorities.get(&member).copied().unwrap_or(0)
     }
 
     pub fn settings(&self) -> &Overrides {
@@ -162,6 +181,10 @@ impl Scheduling {
             Kind::DropRule(name) => self.rules.delete(name)?,
             Kind::RuleBatch(batch) => self.rules.apply(batch)?,
             Kind::LabelPatch(patch) => self.label_rules.apply(patch)?,
+            Kind::LeaderPriority(change) => match change.priority {
+                0 => drop(self.leader_priorities.remove(&MemberId(change.member))),
+                priority => drop(self.leader_priorities.insert(MemberId(change.member), priority)),
+            },
             Kind::DrainStore(_)
             | Kind::KeepStore(_)
             | Kind::RemoveStore(_)
@@ -209,7 +232,12 @@ impl Scheduling {
             store: store.0,
             arriving_max: *max,
         };
+        let priority = |(member, priority): (&MemberId, &i32)| record::LeaderPriority {
+            member: member.0,
+            priority: *priority,
+        };
         record::Scheduling {
+            leader_priorities: self.leader_priorities.iter().map(priority).collect(),
             evict_leaders: self.evict_leaders.iter().map(|store| store.0).collect(),
             is_balance_off: false,
             location_labels: self.location_labels.clone(),
@@ -228,6 +256,11 @@ impl Scheduling {
     pub fn from_record(record: record::Scheduling) -> Scheduling {
         let mut scheduling = Scheduling {
             switched: record.switched().collect(),
+            leader_priorities: record
+                .leader_priorities
+                .iter()
+                .map(|entry| (MemberId(entry.member), entry.priority))
+                .collect(),
             pauses: record
                 .pauses
                 .iter()

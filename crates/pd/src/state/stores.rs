@@ -1,4 +1,4 @@
-//! Applies an administrator's changes to store records: labels, rate limits and the removal of tombstones.
+//! Applies an administrator's changes to store records: labels, weights, rate limits and the removal of tombstones.
 
 use proto::API_LABEL;
 use proto::metapb::StoreLabel;
@@ -31,6 +31,7 @@ impl State {
         let settings = self.scheduling.store_mut(id);
         settings.labels = patched(&settings.labels);
         settings.add_peer_rate = patch.add_peer_rate.unwrap_or(settings.add_peer_rate);
+        settings.shares = patch.shares.or(settings.shares);
         Ok(Reply::Done)
     }
 
