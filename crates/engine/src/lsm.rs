@@ -69,7 +69,9 @@ use parking_lot::Mutex;
 
 use crate::disk::Disk;
 use crate::filter::Filters;
-use crate::{Batch, Cf, Corruption, Engine, EngineConfig, Error, Filter, Pressure, Result, Scrubbed, Snapshot, metrics};
+use crate::{
+    Batch, Cf, Corruption, Engine, EngineConfig, Error, Filter, Pressure, Resources, Result, Scrubbed, Snapshot, metrics,
+};
 use background::{Background, Ticks};
 use burst::Bursts;
 use gauges::Gauges;
@@ -158,6 +160,8 @@ impl LsmEngine {
 
 impl Core {
     fn open(disk: &Disk, dir: &Path, config: &EngineConfig, is_inline: bool) -> Result<Core> {
+        // A simulation must not depend on the machine.
+        let config = &config.sized_for(if is_inline { Resources::SMALL } else { Resources::get() });
         fs::create_dir_all(dir).map_err(|e| Error::from_io("create directory", dir, e))?;
         let lock = format::lock(dir)?;
         let key = format::prepare(disk, dir)?;

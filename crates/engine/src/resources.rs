@@ -16,6 +16,17 @@ pub struct Resources {
 }
 
 impl Resources {
+    /// The largest machine that gets the minimal defaults.
+    pub const SMALL: Resources = Resources {
+        cores: 4,
+        memory_bytes: 8 << 30,
+    };
+
+    /// Returns true unless there are both more cores and more memory than in [`Resources::SMALL`].
+    pub fn is_small(self) -> bool {
+        self.cores <= Resources::SMALL.cores || self.memory_bytes <= Resources::SMALL.memory_bytes
+    }
+
     /// Returns the resources of this process. They are read once.
     pub fn get() -> Resources {
         static RESOURCES: OnceLock<Resources> = OnceLock::new();
@@ -49,9 +60,9 @@ fn limit_files(cgroups: &str, mountinfo: &str) -> Vec<PathBuf> {
             continue;
         };
         let (fields, source): (Vec<_>, Vec<_>) = (fields.split(' ').collect(), source.split(' ').collect());
-        let (controller, names): (_, &[&str]) = match source[..] {
-            ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),
-            ["cgroup", _, options] if has_item(options, "memory") => ("memory", &["memory.limit_in_bytes"]),
+        let (controller, names) = match source[..] {
+            ["cgroup2", ..] => ("", &["memory.max", "memory.high"][..]),
+            ["cgroup", _, options] if has_item(options, "memory") => ("memory", &["memory.limit_in_bytes"][..]),
             _ => continue,
         };
         let (Some([root, mount_point]), Some(group)) = (fields.get(3..5), group_of(cgroups, controller)) else {

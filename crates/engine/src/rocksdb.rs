@@ -93,6 +93,7 @@ fn remove_ingestions(dir: &Path) -> std::io::Result<()> {
 }
 
 fn options(config: &EngineConfig) -> Options {
+    let config = config.sized_for(crate::Resources::get());
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&Cache::new_lru_cache(config.cache_size.as_usize()));
     table.set_bloom_filter(10.0, false);
