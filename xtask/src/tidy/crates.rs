@@ -33,7 +33,9 @@ const EDGES: &[(&str, &str)] = &[
     ("blob-store", "base"),
     ("chassis", "base config-file tls http-guard client"),
     ("build-cache", "base tls http-guard client blob-store chassis"),
-    ("cache-proxy", "base tls http-guard client chassis"),
+    ("netstack", "base"),
+    ("dpdk", "netstack"),
+    ("cache-proxy", "base tls http-guard client chassis netstack dpdk"),
     ("thumbnails", "base tls http-guard client blob-store chassis"),
 ];
 

@@ -1,0 +1,1 @@
+//! A DPDK port as a device of the user-space TCP/IP stack.
