@@ -1,0 +1,5 @@
+//! Redis's data types, transactions and scripts, stored in a Ferrite cluster.
+
+mod reply;
+
+pub use reply::{Protocol, Reply, format_double};
