@@ -180,6 +180,7 @@ impl State {
             Schedule::StoreLimit(limit) if limit.store != 0 => limit.store,
             Schedule::Settings(patch) => return self.patch_settings(patch),
             Schedule::StorePatch(patch) => return self.patch_store(patch),
+            Schedule::LoseUnknownStore(store) => return self.lose_unknown_store(StoreId(*store)),
             Schedule::HideTombstones(_) => return Ok(self.hide_tombstones()),
             _ => return self.scheduling.apply(kind).map(|()| Reply::Done),
         };

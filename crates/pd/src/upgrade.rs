@@ -8,7 +8,8 @@
 //! - Level 0 is release 0.1.0.
 //! - Level 1 adds GC per keyspace, expiring GC takeovers, TSO gaps, rule batches and groups, label rules, settings, store
 //!   patches, and the external timestamp.
-//! - Level 2 adds store weights, leader priorities, and the settings for disk space, pending peers and hot regions.
+//! - Level 2 adds store weights, leader priorities, tombstones for unknown stores, and the settings for disk space, pending peers
+//!   and hot regions.
 
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Schedule;
@@ -98,7 +99,7 @@ pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
 fn requires_level_2(command: &Command) -> bool {
     let Command::Schedule(change) = command else { return false };
     match &change.kind {
-        Some(Schedule::LeaderPriority(_)) => true,
+        Some(Schedule::LeaderPriority(_) | Schedule::LoseUnknownStore(_)) => true,
         Some(Schedule::StorePatch(patch)) => patch.shares.is_some(),
         Some(Schedule::Settings(patch)) => patch.values.iter().any(|value| LEVEL_2_SETTINGS.contains(&&*value.name)),
         _ => false,

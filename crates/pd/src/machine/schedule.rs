@@ -98,6 +98,9 @@ impl<T> Machine<T> {
             Some(Kind::LoseStore(store)) if self.is_up(now, StoreId(*store)) => Err(invalid_reason(format!(
                 "store {store} sent a heartbeat in the last 20 s, so it cannot be removed as lost; use `ferrite ctl store drain`"
             ))),
+            Some(Kind::LoseUnknownStore(store)) if self.is_up(now, StoreId(*store)) => Err(invalid_reason(format!(
+                "store {store} may still register, because this PD member has led for less than 20 s; retry"
+            ))),
             Some(Kind::DrainStore(store)) => self.check_drain(now, StoreId(*store)),
             Some(Kind::PutRule(rule)) => self.check_boundaries([&rule.start_key, &rule.end_key]),
             Some(Kind::RuleBatch(batch)) => batch.changes.iter().try_for_each(|change| match &change.kind {

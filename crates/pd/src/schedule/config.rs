@@ -189,6 +189,7 @@ impl Scheduling {
             | Kind::KeepStore(_)
             | Kind::RemoveStore(_)
             | Kind::LoseStore(_)
+            | Kind::LoseUnknownStore(_)
             | Kind::Settings(_)
             | Kind::StorePatch(_)
             | Kind::HideTombstones(_) => {}

@@ -35,6 +35,21 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Creates the tombstone of a store that has never registered, so that it never can.
+    pub(super) fn lose_unknown_store(&mut self, id: StoreId) -> Result<Reply, Error> {
+        if !id.is_some() || self.stores.get(&id).is_some_and(|store| !is_tombstone(store)) {
+            return Err(invalid_reason(format!("store {id} is not an unknown store")));
+        }
+        self.stores.entry(id).or_insert(Store {
+            id: id.0,
+            state: StoreState::Tombstone as i32,
+            node_state: NodeState::Removed as i32,
+            physically_destroyed: true,
+            ..Store::default()
+        });
+        Ok(Reply::Done)
+    }
+
     /// Hides all tombstones from store lists. Their records stay, so that a removed store can never register again.
     pub(super) fn hide_tombstones(&mut self) -> Reply {
         for (id, _) in self.stores.iter().filter(|(_, store)| is_tombstone(store)) {
