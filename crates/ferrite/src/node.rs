@@ -53,6 +53,7 @@ pub fn run_reloadable(config: &Config, load: LoadConfig) -> anyhow::Result<()> {
 pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     base::log::init(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
     kv_server::slow_log::configure(config.log.slow_threshold.0, config.log.redact_keys);
+    pd_server::tikv_version::configure(&config.server.tikv_version);
     storage::panic::install_hook();
     descriptors::raise_limit(config.server.connections_max);
     if config.server.batch_scheduling {

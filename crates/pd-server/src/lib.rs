@@ -12,3 +12,4 @@ pub mod peers;
 pub mod restore;
 pub mod service;
 pub mod tidb;
+pub mod tikv_version;

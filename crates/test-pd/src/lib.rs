@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use ::pd_server::service::ask as ask_pd;
-use ::pd_server::service::{CLUSTER_VERSION, routes};
+use ::pd_server::service::routes;
 use base::MonoTime;
 use bytes::Bytes;
 use pd::log::Stored;
@@ -121,7 +121,7 @@ pub fn store(id: u64) -> Store {
     Store {
         id,
         address: format!("127.0.0.1:{}", 20160 + id),
-        version: CLUSTER_VERSION.to_owned(),
+        version: ::pd_server::tikv_version::DEFAULT.to_owned(),
         ..Store::default()
     }
 }

@@ -93,6 +93,9 @@ section! { "server",
         /// `v1`, `v1ttl` (raw only, with TTL) or `v2` (keyspaces and TTL). Must be the same on all stores, and cannot change
         /// after the first start.
         pub api_version: ApiVersion = ApiVersion::V1,
+        /// The TiKV and PD version that clients see. It changes no behavior. Use `"7.5.0"` on all nodes for TiDB 7.5, whose
+        /// `BACKUP` and `RESTORE` reject a newer major version.
+        pub tikv_version: String = pd_server::tikv_version::DEFAULT.into(),
         /// Allow listening on non-loopback addresses without TLS.
         pub allow_insecure: bool = false,
         /// Network threads, up to 256. 0 means one per core, between 2 and 8.
@@ -390,6 +393,10 @@ impl Config {
         }
         if server.data_dir.as_os_str().is_empty() {
             errors.add("server.data-dir", "\"\"", "a directory");
+        }
+        if !pd_server::tikv_version::is_valid(&server.tikv_version) {
+            let version = format!("{:?}", server.tikv_version);
+            errors.add("server.tikv-version", version, "a version such as \"7.5.0\"");
         }
         errors.within("server.grpc-threads", server.grpc_threads, 0, 256);
         errors.within("server.connections-max", server.connections_max, 10, 1_000_000);

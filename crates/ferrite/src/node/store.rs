@@ -29,7 +29,6 @@ use kv_server::unsafe_recovery::UnsafeRecoveryService;
 use kv_server::{addresses, disk_space, drain, forward};
 use net::listen::{self, Listener};
 use net::security::Security;
-use pd_server::service::CLUSTER_VERSION;
 use proto::API_LABEL;
 use proto::metapb::{Store, StoreLabel};
 use raftstore::Transport;
@@ -100,7 +99,7 @@ impl StoreNode {
             address: address.clone(),
             peer_address: address.clone(),
             status_address: config.server.advertised_status_addr().to_owned(),
-            version: CLUSTER_VERSION.to_owned(),
+            version: config.server.tikv_version.clone(),
             git_hash: crate::COMMIT.to_owned(),
             start_timestamp: WallTime::now().seconds() as i64,
             labels: labels(config),

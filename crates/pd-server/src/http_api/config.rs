@@ -14,11 +14,10 @@ use serde_json::{Map, Value, json};
 
 use super::scheduling::{change_schedule, scheduling};
 use super::{Page, ask, bad_request, error_response, mismatch, number, parameters, parse_body};
-use crate::service::CLUSTER_VERSION;
+use crate::tikv_version;
 
 /// Settings that have only one supported value.
-const FIXED: [(&str, &str); 4] = [
-    ("cluster-version", CLUSTER_VERSION),
+const FIXED: [(&str, &str); 3] = [
     ("enable-placement-rules", "true"),
     ("isolation-level", ""),
     ("strictly-match-label", "false"),
@@ -29,7 +28,7 @@ pub fn routes() -> Router<Handle> {
         .route("/pd/api/v1/config", get(all).post(update))
         .route(
             "/pd/api/v1/config/cluster-version",
-            get(async || Json(CLUSTER_VERSION)).post(update),
+            get(async || Json(tikv_version::get())).post(update),
         )
         .route("/pd/api/v1/config/replicate", get(replication).post(update))
         .route("/pd/api/v1/config/schedule", get(schedule).post(update))
@@ -38,7 +37,7 @@ pub fn routes() -> Router<Handle> {
 async fn all(state: State<Handle>) -> Page {
     let (Json(replication), Json(schedule)) = (replication(state.clone()).await?, schedule(state).await?);
     Ok(Json(
-        json!({ "cluster-version": CLUSTER_VERSION, "replication": replication, "schedule": schedule }),
+        json!({ "cluster-version": tikv_version::get(), "replication": replication, "schedule": schedule }),
     ))
 }
 
@@ -122,6 +121,8 @@ fn add(patch: &mut SettingsPatch, name: &str, text: &str) -> Result<(), Response
     match (name, FIXED.iter().find(|(fixed, _)| *fixed == name)) {
         (_, Some((_, only))) if text == *only => {}
         (_, Some((_, only))) => return Err(invalid(&format!("only {only:?} is supported"))),
+        ("cluster-version", _) if text == tikv_version::get() => {}
+        ("cluster-version", _) => return Err(invalid("set server.tikv-version on each node, and restart it")),
         ("max-replicas", _) => patch.max_peer_count = Some(text.parse().map_err(|_| invalid("expected a positive integer"))?),
         ("location-labels", _) => {
             let keys = text.split(',').map(str::trim).filter(|key| !key.is_empty());

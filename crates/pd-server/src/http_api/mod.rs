@@ -17,7 +17,7 @@ use percent_encoding::percent_decode_str;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 use serde_json::{Value, json};
 
-use crate::service::{self, CLUSTER_VERSION};
+use crate::{service, tikv_version};
 
 mod config;
 mod keyspaces;
@@ -40,7 +40,7 @@ type Page = Result<Json<Value>, Response>;
 /// Returns the routes for PD's listener.
 pub fn routes(handle: Handle, commit: &'static str) -> Router {
     let started = WallTime::now();
-    let version = || async { Json(json!({ "version": format!("v{CLUSTER_VERSION}") })) };
+    let version = || async { Json(json!({ "version": format!("v{}", tikv_version::get()) })) };
     Router::new()
         .route("/pd/api/v1/cluster", get(cluster))
         .route("/pd/api/v1/cluster/status", get(cluster_status))
@@ -139,7 +139,7 @@ fn of_hex(text: &[u8]) -> Result<Bytes, Response> {
 
 fn status(started: WallTime, commit: &str) -> Value {
     json!({
-        "version": format!("v{CLUSTER_VERSION}"),
+        "version": format!("v{}", tikv_version::get()),
         "git_hash": commit,
         "start_timestamp": started.seconds(),
     })

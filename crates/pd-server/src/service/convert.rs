@@ -5,7 +5,7 @@ use proto::metapb::Region;
 use proto::pdpb::{GetMembersResponse, Member};
 use proto::{ferrite_pd, keyspacepb, pdpb};
 
-use super::{Answer, CLUSTER_VERSION};
+use super::Answer;
 
 /// Converts a region to one of the response types that have these fields. PD does not keep buckets.
 macro_rules! found {
@@ -44,7 +44,7 @@ pub(super) fn members(all: Vec<ferrite_pd::Member>, leader: Option<MemberId>) ->
         member_id: member.id,
         peer_urls: member.peer_urls,
         client_urls: member.client_urls,
-        binary_version: CLUSTER_VERSION.to_owned(),
+        binary_version: crate::tikv_version::get().to_owned(),
         ferrite_tso_frames: true,
         ..Member::default()
     };

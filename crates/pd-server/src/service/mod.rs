@@ -36,8 +36,6 @@ pub(crate) mod tests;
 
 pub use gc::gc_states;
 
-/// The version that the cluster reports. Clients choose their behavior by it.
-pub const CLUSTER_VERSION: &str = "8.5.0";
 /// The largest request. Heartbeats and lookup batches are far smaller.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
 

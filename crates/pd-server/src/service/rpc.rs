@@ -20,7 +20,7 @@ use super::gc::{gc_states, scope_of, scope_of_id};
 use super::operators::{operator_kind, operator_status, percentage};
 use super::tso::{self, timestamp};
 use super::txn_view::Caller;
-use super::{CLUSTER_VERSION, PdService, ask, error, gc, global_config};
+use super::{PdService, ask, error, gc, global_config};
 
 /// The most concurrent requests per stream. Responses keep their order, and further requests wait in the stream's window.
 const STREAM_PIPELINE: usize = 32;
@@ -162,7 +162,7 @@ impl Pd for PdService {
     async fn store_heartbeat(&self, call: Call<StoreHeartbeatRequest>) -> Outcome<StoreHeartbeatResponse> {
         let StoreHeartbeatRequest { header, stats, .. } = call.into_inner();
         let to_response = fill!(Reply::Done => {
-            StoreHeartbeatResponse { cluster_version: CLUSTER_VERSION.to_owned(), ..StoreHeartbeatResponse::default() }
+            StoreHeartbeatResponse { cluster_version: crate::tikv_version::get().to_owned(), ..StoreHeartbeatResponse::default() }
         });
         self.answer(header, ClusterRequest::StoreHeartbeat(stats.unwrap_or_default()), to_response)
             .await

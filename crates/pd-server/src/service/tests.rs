@@ -242,7 +242,7 @@ async fn stores_are_registered_and_listed() {
     };
     let beat = client.store_heartbeat(beat).await.unwrap().into_inner();
     must_be_ok(beat.header);
-    assert_eq!(beat.cluster_version, CLUSTER_VERSION);
+    assert_eq!(beat.cluster_version, crate::tikv_version::DEFAULT);
     let response = client
         .get_store(GetStoreRequest {
             header: header(),
