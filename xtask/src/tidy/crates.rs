@@ -35,7 +35,8 @@ const EDGES: &[(&str, &str)] = &[
     ("build-cache", "base tls http-guard client blob-store chassis"),
     ("netstack", "base"),
     ("dpdk", "netstack"),
-    ("cache-proxy", "base tls http-guard client chassis netstack dpdk"),
+    ("redis-model", "base client"),
+    ("cache-proxy", "base tls http-guard client chassis redis-model netstack dpdk"),
     ("thumbnails", "base tls http-guard client blob-store chassis"),
 ];
 
