@@ -92,6 +92,13 @@ pub fn go() -> Result<PathBuf> {
     Ok("go".into())
 }
 
+/// Returns go-tpc, which loads and runs TPC-C.
+pub fn go_tpc() -> Result<PathBuf> {
+    let module = "github.com/pingcap/go-tpc/cmd/go-tpc@v1.0.7";
+    let install = |dir: &Path| stage::must(Command::new(go()?).args(["install", module]).env("GOBIN", dir));
+    Ok(cached("go-tpc", module, install)?.join("go-tpc"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

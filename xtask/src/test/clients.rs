@@ -72,10 +72,8 @@ pub fn tidb(report: &mut Report, filter: &str, rounds: &Rounds) -> Result<()> {
     let server = std::fs::canonicalize(&path).with_context(|| format!("find TIDB_SERVER at {}", path.display()))?;
     build_server()?;
     system::ensure_with(&[("sysbench", "sysbench"), needs::ROCKSDB])?;
-    let module = "github.com/pingcap/go-tpc/cmd/go-tpc@v1.0.7";
-    let install = |dir: &std::path::Path| stage::must(Command::new(tools::go()?).args(["install", module]).env("GOBIN", dir));
     let mut pytest = python("tidb")?;
-    pytest.env("GO_TPC", tools::cached("go-tpc", module, install)?.join("go-tpc"));
+    pytest.env("GO_TPC", tools::go_tpc()?);
     pytest.args(["-m", "pytest", "-v", "-p", "no:cacheprovider", "-k", filter]);
     // This also prints the output of the tests that passed, such as the seeds that they covered.
     pytest.args(rounds.seconds.map(|_| "-rP")).envs(rounds.variables());
