@@ -5,6 +5,7 @@ mod responses;
 
 use std::time::Duration;
 
+use base::priority::Priority;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::metadata::MetadataMap;
 
@@ -93,9 +94,20 @@ pub fn grpc_timeout(metadata: &MetadataMap) -> Option<Duration> {
 }
 
 /// Limits the requests in flight in the process. Further requests wait briefly, in arrival order.
+///
+/// Low priority may hold a quarter of the permits, so it cannot keep others waiting. High priority has a reserve of another
+/// sixteenth, so it does not queue behind them.
 pub struct Admission {
     permits: Semaphore,
+    low_priority: Semaphore,
+    reserve: Semaphore,
     wait: Duration,
+}
+
+/// The permits of admitted requests.
+pub struct Admitted<'a> {
+    _permits: SemaphorePermit<'a>,
+    _low_priority: Option<SemaphorePermit<'a>>,
 }
 
 impl Default for Admission {
@@ -108,18 +120,39 @@ impl Admission {
     pub fn new(permits: usize, wait: Duration) -> Admission {
         Admission {
             permits: Semaphore::new(permits),
+            low_priority: Semaphore::new(permits.div_ceil(4)),
+            reserve: Semaphore::new(permits / 16),
             wait,
         }
     }
 
     /// Acquires permits for `requests` requests that run together. Returns `None` if the wait times out.
-    pub async fn enter(&self, requests: usize) -> Option<SemaphorePermit<'_>> {
-        let permits = u32::try_from(requests).expect("a stream has a thousand commands at most");
-        if let Ok(held) = self.permits.try_acquire_many(permits) {
+    pub async fn enter(&self, priority: Priority, requests: usize) -> Option<Admitted<'_>> {
+        let count = u32::try_from(requests).expect("a stream has a thousand commands at most");
+        let low_priority = match priority {
+            Priority::Low => Some(self.acquire(&self.low_priority, count).await?),
+            Priority::Medium | Priority::High => None,
+        };
+        let reserved = match priority {
+            Priority::High => self.reserve.try_acquire_many(count).ok(),
+            Priority::Low | Priority::Medium => None,
+        };
+        let permits = match reserved {
+            Some(permits) => permits,
+            None => self.acquire(&self.permits, count).await?,
+        };
+        Some(Admitted {
+            _permits: permits,
+            _low_priority: low_priority,
+        })
+    }
+
+    async fn acquire<'a>(&self, semaphore: &'a Semaphore, count: u32) -> Option<SemaphorePermit<'a>> {
+        if let Ok(held) = semaphore.try_acquire_many(count) {
             return Some(held);
         }
         // Box the rare slow path, so that it does not enlarge every request's future.
-        let held = Box::pin(tokio::time::timeout(self.wait, self.permits.acquire_many(permits)))
+        let held = Box::pin(tokio::time::timeout(self.wait, semaphore.acquire_many(count)))
             .await
             .ok()?;
         Some(held.expect("the semaphore is never closed"))
@@ -205,13 +238,27 @@ mod tests {
     #[tokio::test]
     async fn admission_waits_and_then_rejects() {
         let admission = Admission::new(1, Duration::from_millis(5));
-        let held = admission.enter(1).await.expect("free");
-        assert!(admission.enter(1).await.is_none(), "rejected after the wait");
+        let held = admission.enter(Priority::Medium, 1).await.expect("free");
+        assert!(
+            admission.enter(Priority::Medium, 1).await.is_none(),
+            "rejected after the wait"
+        );
         drop(held);
-        assert!(admission.enter(1).await.is_some(), "free again");
+        assert!(admission.enter(Priority::Medium, 1).await.is_some(), "free again");
         let long_wait = Admission::new(1, Duration::from_secs(60));
-        let held = long_wait.enter(1).await.expect("free");
-        let (permit, ()) = tokio::join!(long_wait.enter(1), async { drop(held) });
+        let held = long_wait.enter(Priority::Medium, 1).await.expect("free");
+        let (permit, ()) = tokio::join!(long_wait.enter(Priority::Medium, 1), async { drop(held) });
         assert!(permit.is_some(), "a permit was released during the wait");
+    }
+
+    #[tokio::test]
+    async fn admission_confines_low_priority_and_has_a_reserve_for_high() {
+        let admission = Admission::new(16, Duration::from_millis(1));
+        let _low = admission.enter(Priority::Low, 4).await.expect("its quarter");
+        assert!(admission.enter(Priority::Low, 1).await.is_none());
+        let _medium = admission.enter(Priority::Medium, 12).await.expect("the rest");
+        assert!(admission.enter(Priority::Medium, 1).await.is_none());
+        let _high = admission.enter(Priority::High, 1).await.expect("the reserve");
+        assert!(admission.enter(Priority::High, 1).await.is_none());
     }
 }

@@ -12,11 +12,13 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use base::MonoTime;
+use base::priority::Priority;
 use engine::{kv, nowait};
 use futures::FutureExt;
 use net::limits::ResponseQuota;
 
 use crate::budget::{self, BudgetError};
+use crate::call::Call;
 use crate::panic::{self, Panicked};
 use crate::read_pool::{ReadPool, Step};
 use crate::runtime;
@@ -75,7 +77,7 @@ impl Scans {
     /// Runs the future of `read`, which may await only [`SliceTimer::row`], under the memory [`budget`] of responses.
     pub(crate) async fn run<T, E, F>(
         &self,
-        deadline: MonoTime,
+        call: &Call,
         read: impl FnOnce(ResponseQuota) -> F + Clone,
         unavailable: fn(kv::Error) -> E,
     ) -> Result<T, E>
@@ -84,15 +86,20 @@ impl Scans {
         E: BudgetError + From<Panicked> + Send + 'static,
         F: Future<Output = Result<T, E>> + Send + 'static,
     {
-        let read = &read;
+        let (read, deadline, priority) = (&read, call.deadline, call.ctx.priority);
         budget::run(deadline, |quota| async move {
-            let outcome = self.run_in_slices(deadline, || read.clone()(quota())).await;
+            let outcome = self.run_in_slices(deadline, priority, || read.clone()(quota())).await;
             outcome.map_err(unavailable)?
         })
         .await
     }
 
-    async fn run_in_slices<T, E, F>(&self, deadline: MonoTime, read: impl Fn() -> F) -> Result<F::Output, kv::Error>
+    async fn run_in_slices<T, E, F>(
+        &self,
+        deadline: MonoTime,
+        priority: Priority,
+        read: impl Fn() -> F,
+    ) -> Result<F::Output, kv::Error>
     where
         T: Send + 'static,
         E: From<Panicked> + Send + 'static,
@@ -111,7 +118,7 @@ impl Scans {
             return Ok(output);
         }
         let pool = self.0.get_or_init(|| Arc::new(ReadPool::new(Default::default())));
-        Ok(pool.run(deadline, move |_| run_slice(&mut scan)).await?.0)
+        Ok(pool.run(deadline, priority, move |_| run_slice(&mut scan)).await?.0)
     }
 }
 
@@ -173,7 +180,7 @@ mod tests {
         let scans = Scans::default();
         let (get, scan, cached) = futures::future::join3(
             point(deadline(), slow.clone()),
-            scans.run_in_slices(deadline(), move || {
+            scans.run_in_slices(deadline(), Priority::Medium, move || {
                 let slow = slow.clone();
                 async move { Ok::<_, Panicked>(slow()) }
             }),
@@ -195,7 +202,11 @@ mod tests {
             }
             Ok::<_, Panicked>((first, thread::current()))
         };
-        let (first, last) = Scans::default().run_in_slices(deadline(), scan).await.unwrap().unwrap();
+        let (first, last) = Scans::default()
+            .run_in_slices(deadline(), Priority::Medium, scan)
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(first, thread::current().id());
         assert!(last.name().unwrap().starts_with("read-"));
     }
@@ -212,7 +223,14 @@ mod tests {
                 assert!(!panics, "a bug in a read");
                 Ok::<_, Panicked>(())
             };
-            assert_eq!(scans.run_in_slices(deadline(), scan).await.unwrap().is_err(), panics);
+            assert_eq!(
+                scans
+                    .run_in_slices(deadline(), Priority::Medium, scan)
+                    .await
+                    .unwrap()
+                    .is_err(),
+                panics
+            );
         }
     }
 }

@@ -3,12 +3,15 @@
 //! A task is a function that does a bounded step of work per call. A thread repeats it for one time slice and then takes another
 //! task. Threads alternate between new tasks and those that have already had a slice, so a short read does not wait behind every
 //! long one. Between steps a task ends if its deadline has passed or its caller has gone.
+//!
+//! Priorities share the threads' time by their weights ([`base::priority`]).
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Once};
 use std::time::Duration;
 
+use base::priority::{PerPriority, Priority, Shares};
 use base::{ByteSize, MonoTime, section};
 use engine::kv;
 use futures::channel::oneshot;
@@ -35,7 +38,8 @@ section! { "read-pool",
     pub struct ReadPoolConfig {
         /// Threads, up to 256. 0 means one per core.
         pub threads: usize = 0,
-        /// Requests that run or wait at once. More are rejected as busy, and clients retry them. At least 1.
+        /// Requests that run or wait at once. More are rejected as busy, and clients retry them. Requests of low priority may
+        /// take half of this. At least 1.
         pub tasks_max: usize = 4_096,
         /// Memory of all requests together. A large request that would exceed it is rejected as busy. At least `request-memory`.
         pub memory: ByteSize = ByteSize::mib(1024),
@@ -107,23 +111,35 @@ struct Shared {
     queues: Mutex<Queues>,
     has_work: Condvar,
     tasks: AtomicUsize,
+    low_priority_tasks: AtomicUsize,
     memory_bytes: AtomicUsize,
 }
 
 /// Runs one slice, and returns true if the task needs another.
 type Task = Box<dyn FnMut() -> bool + Send>;
 
-/// Both queues together are bounded by `tasks_max`.
+/// All queues together are bounded by `tasks_max`.
 #[derive(Default)]
 struct Queues {
+    lanes: PerPriority<Lane>,
+    shares: Shares,
+    is_closed: bool,
+}
+
+/// The waiting tasks of one priority.
+#[derive(Default)]
+struct Lane {
     new: VecDeque<Task>,
     resumed: VecDeque<Task>,
-    is_closed: bool,
+    prefers_new: bool,
+    /// The duration of the last slice. The next one is charged this in advance, because other threads choose while it runs.
+    last_slice: Duration,
 }
 
 /// A task's share of the pool's limits.
 struct Permit {
     shared: Arc<Shared>,
+    priority: Priority,
     memory_bytes: usize,
 }
 
@@ -138,6 +154,7 @@ impl ReadPool {
             queues: Mutex::default(),
             has_work: Condvar::new(),
             tasks: AtomicUsize::new(0),
+            low_priority_tasks: AtomicUsize::new(0),
             memory_bytes: AtomicUsize::new(0),
         });
         ReadPool {
@@ -157,9 +174,10 @@ impl ReadPool {
     pub async fn run<T: Send + 'static>(
         &self,
         deadline: MonoTime,
+        priority: Priority,
         mut step: impl FnMut(&Interrupt) -> Step<T> + Send + 'static,
     ) -> Result<(T, Times), kv::Error> {
-        let mut permit = Permit::acquire(&self.shared)?;
+        let mut permit = Permit::acquire(&self.shared, priority)?;
         let cancel = CancelOnDrop(Arc::default());
         let interrupt = Interrupt {
             deadline,
@@ -167,7 +185,7 @@ impl ReadPool {
         };
         let (sender, receiver) = oneshot::channel();
         let (submitted, mut sender, mut times) = (MonoTime::now(), Some(sender), None);
-        self.submit(Box::new(move || {
+        let task: Task = Box::new(move || {
             let started = MonoTime::now();
             let times = times.get_or_insert(Times {
                 queued: started.since(submitted),
@@ -182,16 +200,17 @@ impl ReadPool {
                 .take()
                 .map(|sender| sender.send(outcome.map(|output| (output, *times))));
             false
-        }));
+        });
+        self.submit(priority, task);
         crate::trace::wait(base::stage::Stage::ReadPool, receiver)
             .await
             .unwrap_or(Err(kv::Error::Shutdown))
     }
 
-    fn submit(&self, task: Task) {
+    fn submit(&self, priority: Priority, task: Task) {
         self.started.call_once(|| {
             let threads = match self.shared.config.threads {
-                0 => std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX),
+                0 => engine::Resources::get().cores.min(THREADS_MAX),
                 threads => threads,
             };
             for number in 0..threads {
@@ -199,7 +218,7 @@ impl ReadPool {
                 base::thread::spawn(&format!("read-{number}"), move || shared.work());
             }
         });
-        self.shared.queues.lock().new.push_back(task);
+        self.shared.queues.lock().lanes[priority].new.push_back(task);
         self.shared.has_work.notify_one();
     }
 }
@@ -214,38 +233,59 @@ impl Drop for ReadPool {
 impl Shared {
     /// Runs tasks until the pool is closed and has none left. Those that are left then are cancelled, and end at once.
     fn work(&self) {
-        let (mut unfinished, mut prefers_new) = (None, false);
+        let mut queues = self.queues.lock();
         loop {
-            prefers_new = !prefers_new;
-            let mut queues = self.queues.lock();
-            queues.resumed.extend(unfinished.take());
-            let mut task = loop {
-                let takes_new = queues.resumed.is_empty() || (prefers_new && !queues.new.is_empty());
-                match if takes_new {
-                    queues.new.pop_front()
-                } else {
-                    queues.resumed.pop_front()
-                } {
-                    Some(task) => break task,
-                    None if queues.is_closed => return,
-                    None => self.has_work.wait(&mut queues),
+            match queues.pop() {
+                Some((priority, mut task)) => {
+                    drop(queues);
+                    let started = MonoTime::now();
+                    let unfinished = task().then_some(task);
+                    let took = MonoTime::now().since(started);
+                    queues = self.queues.lock();
+                    let lane = &mut queues.lanes[priority];
+                    lane.last_slice = took;
+                    lane.resumed.extend(unfinished);
                 }
-            };
-            drop(queues);
-            unfinished = task().then_some(task);
+                None if queues.is_closed => return,
+                None => self.has_work.wait(&mut queues),
+            }
         }
     }
 }
 
+impl Queues {
+    /// Removes the task that gets the next slice.
+    fn pop(&mut self) -> Option<(Priority, Task)> {
+        let priority = self.shares.next(|priority| !self.lanes[priority].is_empty())?;
+        let lane = &mut self.lanes[priority];
+        self.shares.charge(priority, (lane.last_slice.as_micros() as u64).max(1));
+        lane.prefers_new = !lane.prefers_new;
+        let takes_new = lane.resumed.is_empty() || (lane.prefers_new && !lane.new.is_empty());
+        let queue = if takes_new { &mut lane.new } else { &mut lane.resumed };
+        Some((priority, queue.pop_front()?))
+    }
+}
+
+impl Lane {
+    fn is_empty(&self) -> bool {
+        self.new.is_empty() && self.resumed.is_empty()
+    }
+}
+
 impl Permit {
-    fn acquire(shared: &Arc<Shared>) -> Result<Permit, kv::Error> {
+    fn acquire(shared: &Arc<Shared>, priority: Priority) -> Result<Permit, kv::Error> {
         TASKS.inc();
-        let others = shared.tasks.fetch_add(1, Ordering::Relaxed);
+        let tasks_max = shared.config.tasks_max;
+        let mut fits = shared.tasks.fetch_add(1, Ordering::Relaxed) < tasks_max;
+        if priority == Priority::Low {
+            fits &= shared.low_priority_tasks.fetch_add(1, Ordering::Relaxed) < tasks_max.div_ceil(2);
+        }
         let permit = Permit {
             shared: shared.clone(),
+            priority,
             memory_bytes: 0,
         };
-        if others < shared.config.tasks_max {
+        if fits {
             Ok(permit)
         } else {
             Err(kv::Error::Busy {
@@ -272,6 +312,9 @@ impl Drop for Permit {
     fn drop(&mut self) {
         self.resize(0);
         self.shared.tasks.fetch_sub(1, Ordering::Relaxed);
+        if self.priority == Priority::Low {
+            self.shared.low_priority_tasks.fetch_sub(1, Ordering::Relaxed);
+        }
         TASKS.dec();
     }
 }
@@ -310,6 +353,7 @@ fn run_slice<T>(
 mod tests {
     use std::pin::pin;
 
+    use base::priority::Priority::{High, Low, Medium};
     use futures::executor::block_on;
     use futures::{FutureExt, poll};
 
@@ -352,9 +396,9 @@ mod tests {
     fn a_short_task_finishes_while_a_long_one_runs() {
         let pool = pool(8);
         block_on(async {
-            let mut long = pin!(pool.run(NEVER, endless(0).0));
+            let mut long = pin!(pool.run(NEVER, Medium, endless(0).0));
             assert!(poll!(&mut long).is_pending());
-            let (thread, _) = pool.run(NEVER, short(0)).await.expect("it gets a slice");
+            let (thread, _) = pool.run(NEVER, Medium, short(0)).await.expect("it gets a slice");
             assert_eq!(thread, "read-0");
             assert!(poll!(&mut long).is_pending());
         });
@@ -363,7 +407,7 @@ mod tests {
     #[test]
     fn a_task_ends_at_its_deadline() {
         let deadline = MonoTime::now() + Duration::from_millis(20);
-        let outcome = block_on(pool(8).run(deadline, endless(0).0));
+        let outcome = block_on(pool(8).run(deadline, Medium, endless(0).0));
         assert!(matches!(outcome, Err(kv::Error::Deadline)), "{outcome:?}");
         assert!(MonoTime::now() >= deadline);
     }
@@ -372,13 +416,13 @@ mod tests {
     fn a_full_pool_rejects_tasks_until_one_is_cancelled() {
         let pool = pool(1);
         let (step, dropped) = endless(0);
-        let mut long = Box::pin(pool.run(NEVER, step));
+        let mut long = Box::pin(pool.run(NEVER, Medium, step));
         assert!((&mut long).now_or_never().is_none());
-        let rejected = block_on(pool.run(NEVER, short(0)));
+        let rejected = block_on(pool.run(NEVER, Medium, short(0)));
         assert!(matches!(rejected, Err(kv::Error::Busy { .. })), "{rejected:?}");
         drop(long);
         block_on(dropped).expect_err("the task is dropped without finishing");
-        while block_on(pool.run(NEVER, short(0))).is_err() {
+        while block_on(pool.run(NEVER, Medium, short(0))).is_err() {
             std::thread::yield_now();
         }
     }
@@ -386,18 +430,45 @@ mod tests {
     #[test]
     fn memory_of_other_tasks_rejects_only_large_tasks() {
         let pool = pool(8);
-        let mut long = Box::pin(pool.run(NEVER, endless(3 << 20).0));
+        let mut long = Box::pin(pool.run(NEVER, Medium, endless(3 << 20).0));
         assert!((&mut long).now_or_never().is_none());
-        let rejected = block_on(pool.run(NEVER, short(1 << 20)));
+        let rejected = block_on(pool.run(NEVER, Medium, short(1 << 20)));
         assert!(
             matches!(rejected, Err(kv::Error::Busy { reason }) if reason.contains("memory")),
             "{rejected:?}"
         );
-        block_on(pool.run(NEVER, short(SMALL_TASK_BYTES))).expect("it is small");
+        block_on(pool.run(NEVER, Medium, short(SMALL_TASK_BYTES))).expect("it is small");
         drop(long);
-        while block_on(pool.run(NEVER, short(2 << 20))).is_err() {
+        while block_on(pool.run(NEVER, Medium, short(2 << 20))).is_err() {
             std::thread::yield_now();
         }
+    }
+
+    #[test]
+    fn priorities_share_time_by_weight() {
+        let mut queues = Queues::default();
+        for (priority, millis) in [(High, 2), (Medium, 1), (Low, 2)] {
+            let lane = &mut queues.lanes[priority];
+            lane.last_slice = Duration::from_millis(millis);
+            lane.new.push_back(Box::new(|| true));
+        }
+        let mut slices = PerPriority::<u32>::default();
+        for _ in 0..250 {
+            let (priority, task) = queues.pop().expect("no task ends");
+            slices[priority] += 1;
+            queues.lanes[priority].resumed.push_back(task);
+        }
+        assert_eq!([slices[High], slices[Medium], slices[Low]], [160, 80, 10]);
+    }
+
+    #[test]
+    fn low_priority_cannot_fill_the_pool() {
+        let pool = pool(2);
+        let mut long = Box::pin(pool.run(NEVER, Low, endless(0).0));
+        assert!((&mut long).now_or_never().is_none());
+        let rejected = block_on(pool.run(NEVER, Low, short(0)));
+        assert!(matches!(rejected, Err(kv::Error::Busy { .. })), "{rejected:?}");
+        block_on(pool.run(NEVER, Medium, short(0))).expect("half of the pool is left");
     }
 
     #[test]

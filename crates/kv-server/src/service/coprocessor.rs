@@ -108,7 +108,8 @@ impl Handlers {
                     view: Some(self.txn.view_ranges(call, bounds, options.clone()).await?),
                     running: None,
                 };
-                let done = self.read_pool.run(call.deadline, move |interrupt| task.step(interrupt)).await;
+                let step = move |interrupt: &Interrupt| task.step(interrupt);
+                let done = self.read_pool.run(call.deadline, call.ctx.priority, step).await;
                 let done = done.map_err(|source: kv::Error| error::of_region(source, OpKind::Read));
                 let response = done.and_then(|(done, times)| Ok(done?.into_response(ranges, times)));
                 quota().take(response.as_ref().map_or(0, |response| response.data.len()))?;

@@ -421,7 +421,8 @@ impl Handlers {
         if wanted != 0 && wanted != actual {
             return reject(kv::Error::StoreNotMatch { wanted, actual });
         }
-        let Some(_permit) = trace::wait(Stage::Queue, pin!(self.admission.enter(permits))).await else {
+        let priority = envelope.ctx.priority;
+        let Some(_permit) = trace::wait(Stage::Queue, pin!(self.admission.enter(priority, permits))).await else {
             REJECTED.with_label_values(&["queue"]).inc();
             return reject(kv::Error::Busy {
                 reason: "too many requests in flight",

@@ -150,7 +150,7 @@ impl Raw {
             }
             Ok(collector.pairs)
         };
-        self.scans.run(call.deadline, read, read_failed).await
+        self.scans.run(call, read, read_failed).await
     }
 
     /// Returns at most `scan.limit` pairs from the part of the range in the call's region. Clients take fewer pairs to mean that
@@ -207,7 +207,7 @@ impl Raw {
             }
             Ok(collector.pairs)
         };
-        self.scans.run(call.deadline, read, read_failed).await
+        self.scans.run(call, read, read_failed).await
     }
 
     /// Returns the checksum of the parts of `ranges` that are in the call's region.
@@ -245,7 +245,7 @@ impl Raw {
             }
             Ok(sum)
         };
-        self.scans.run(call.deadline, read, read_failed).await
+        self.scans.run(call, read, read_failed).await
     }
 
     /// Checks the API version of a request, and returns its column family.

@@ -101,7 +101,7 @@ impl Txn {
             }
             Ok(collector.pairs)
         };
-        self.scans.run(call.deadline, read, region).await
+        self.scans.run(call, read, region).await
     }
 
     /// Returns the pairs of those `keys` that the pipelined transaction `start_ts` has flushed. A deleted key has an empty value.
@@ -124,7 +124,7 @@ impl Txn {
             }
             Ok(collector.pairs)
         };
-        self.scans.run(call.deadline, read, region).await
+        self.scans.run(call, read, region).await
     }
 
     /// Returns at most `scan.limit` pairs, including locked ones, from the part of the range in the call's region. Fewer pairs
@@ -169,7 +169,7 @@ impl Txn {
             }
             Ok(collector.pairs)
         };
-        self.scans.run(call.deadline, read, region).await
+        self.scans.run(call, read, region).await
     }
 
     /// Returns the locks in `[start, end)` of the call's region whose transactions began at or before `max_ts`. It returns at
