@@ -20,6 +20,7 @@ mod filter;
 pub mod injected_bugs;
 pub mod keys;
 pub mod kv;
+pub mod limiter;
 mod lsm;
 mod memory;
 mod metrics;
