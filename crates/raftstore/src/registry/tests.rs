@@ -1,0 +1,187 @@
+//! Tests of the registry.
+
+use super::*;
+
+const AT: LogPosition = LogPosition { index: 7, term: 5 };
+
+fn range(id: u64, start: &str, end: &str, version: u64) -> Region {
+    Region {
+        id,
+        start_key: start.to_owned().into(),
+        end_key: end.to_owned().into(),
+        region_epoch: Some(RegionEpoch { conf_ver: 1, version }),
+        peers: vec![peer(10 * id)],
+        ..Region::default()
+    }
+}
+
+fn peer(id: u64) -> Peer {
+    Peer {
+        id,
+        store_id: 1,
+        ..Peer::default()
+    }
+}
+
+fn parts() -> Parts {
+    Parts {
+        region: range(1, "m", "", 2),
+        children: vec![range(2, "", "f", 2), range(3, "f", "m", 2)],
+    }
+}
+
+fn whole() -> Registry {
+    let registry = Registry::default();
+    registry.hold(RegionId(1), PeerId(10), Some(range(1, "", "", 1)));
+    registry
+}
+
+#[test]
+fn range_has_one_owner() {
+    let registry = whole();
+    registry.hold(RegionId(2), PeerId(20), None);
+    assert!(
+        !registry.reserve(&range(2, "", "f", 2), AT),
+        "the old region is still whole here"
+    );
+    let (created, ()) = registry.split(&parts(), &peer(10), |_| ());
+    let made: Vec<_> = created.iter().map(|b| (b.region.id, b.me.id, b.was_waiting)).collect();
+    assert_eq!(made, [(2, 20, true), (3, 30, false)]);
+    registry.on_region_changed(&range(1, "", "", 1));
+    assert!(
+        !registry.reserve(&range(2, "", "f", 2), AT),
+        "the peer has not been notified of the split"
+    );
+    registry.on_region_changed(&range(2, "", "f", 2));
+    assert!(
+        registry.reserve(&range(2, "", "f", 2), AT),
+        "a late update with the old range is ignored"
+    );
+    assert!(!registry.is_taken(&range(1, "m", "", 2)));
+    assert!(registry.is_taken(&range(9, "e", "g", 1)));
+}
+
+/// A snapshot can move the target past the merge, and past a later split that separates it from the source's range.
+#[test]
+fn merged_source_stays_while_target_needs_it() {
+    let (source, target) = (RegionId(2), RegionId(1));
+    let registry = Registry::default();
+    registry.hold(source, PeerId(20), Some(range(2, "m", "", 4)));
+    assert!(registry.on_merged_away(source, target, 6), "no peer of the target is here");
+    registry.hold(target, PeerId(10), Some(range(1, "", "m", 5)));
+    assert!(
+        !registry.on_merged_away(source, target, 6),
+        "the target has not applied the merge"
+    );
+    registry.hold(target, PeerId(10), Some(range(1, "", "f", 7)));
+    assert!(
+        !registry.on_merged_away(source, target, 0),
+        "older releases do not report the merged version"
+    );
+    assert!(registry.on_merged_away(source, target, 6), "the target is past the merge");
+}
+
+#[test]
+fn region_created_by_split_is_not_registered_twice() {
+    let registry = whole();
+    let asked = range(2, "", "f", 2);
+    assert!(
+        !registry.try_register(PeerId(20), &asked),
+        "the range still belongs to the parent"
+    );
+    let (created, ()) = registry.split(&parts(), &peer(10), |_| ());
+    assert!(created.iter().all(|created| !created.was_waiting));
+    assert!(!registry.is_taken(&asked), "its range is its own");
+    assert!(!registry.try_register(PeerId(20), &asked));
+    assert_eq!(registry.held(RegionId(2)), Some((PeerId(20), Some(asked))));
+    let registry = Registry::default();
+    assert!(registry.try_register(PeerId(20), &range(2, "", "f", 2)));
+    assert_eq!(registry.held(RegionId(2)), Some((PeerId(20), None)));
+}
+
+#[test]
+fn incoming_snapshot_reserves_its_range() {
+    let registry = Registry::default();
+    registry.hold(RegionId(1), PeerId(10), None);
+    registry.hold(RegionId(2), PeerId(20), None);
+    assert!(registry.reserve(&range(1, "", "", 1), AT));
+    assert!(!registry.reserve(&range(2, "", "f", 2), AT));
+    // The next snapshot arrives while the first is being rejected.
+    let next = LogPosition { index: 9, term: 5 };
+    assert!(registry.reserve(&range(1, "", "", 1), next));
+    registry.release(RegionId(1), AT);
+    assert!(!registry.reserve(&range(2, "", "f", 2), AT));
+    registry.release(RegionId(1), next);
+    assert!(registry.reserve(&range(2, "", "f", 2), AT));
+    registry.on_region_changed(&range(2, "", "f", 2));
+    assert!(!registry.reserve(&range(1, "", "", 1), AT));
+}
+
+#[test]
+fn split_skips_destroyed_and_replaced_peers() {
+    let registry = whole();
+    registry.mark_destroyed(RegionId(2), PeerId(20), LogPosition::default());
+    registry.hold(RegionId(3), PeerId(35), None);
+    let (created, ()) = registry.split(&parts(), &peer(10), |_| ());
+    assert_eq!(created, []);
+    assert_eq!(registry.held(RegionId(3)), Some((PeerId(35), None)));
+}
+
+/// The data is deleted key by key, while messages arrive and other regions change.
+#[test]
+fn destroyed_peers_range_stays_taken_until_freed() {
+    let registry = whole();
+    registry.mark_destroyed(RegionId(1), PeerId(10), LogPosition::default());
+    let other = range(2, "", "f", 1);
+    assert!(registry.is_destroying(RegionId(1)) && !registry.try_register(PeerId(20), &other));
+    assert!(
+        !registry.try_register(PeerId(11), &range(1, "", "", 1)),
+        "nor is there a new peer of its region"
+    );
+    assert_eq!(registry.claim(RegionId(1), LogPosition::default()), Source::Gone);
+    registry.free(RegionId(1));
+    assert!(registry.try_register(PeerId(20), &other));
+}
+
+#[test]
+fn only_unowned_ranges_are_cleared_and_reserved() {
+    let registry = Registry::default();
+    registry.hold(RegionId(1), PeerId(10), Some(range(1, "c", "e", 1)));
+    registry.hold(RegionId(2), PeerId(20), None);
+    assert!(registry.reserve(&range(2, "g", "", 1), AT));
+    let (start, end, mut cleared) = (keys::data_key(b"a"), keys::data_key(b"k"), Vec::new());
+    assert_eq!(registry.overlapping(&start, &end), [RegionId(1)]);
+    let clear = |start: &[u8], end: &[u8]| {
+        assert!(registry.is_taken(&range(3, "e", "f", 1)));
+        cleared.push([start, end].concat());
+        Ok::<(), ()>(())
+    };
+    assert_eq!(registry.with_unowned(&start, &end, clear), Ok(()));
+    assert_eq!(cleared, [b"zazc", b"zezg"]);
+    assert!(!registry.is_taken(&range(3, "e", "f", 1)));
+}
+
+#[test]
+fn a_merge_target_does_not_wait_for_a_paused_source() {
+    let registry = whole();
+    registry.await_source(RegionId(1), RegionId(2));
+    assert_eq!(registry.claim(RegionId(1), AT), Source::Lags);
+    assert_eq!(registry.set_paused(RegionId(1), true), Some(RegionId(2)));
+    assert_eq!(registry.claim(RegionId(1), AT), Source::Gone);
+}
+
+#[test]
+fn early_messages_wait_for_their_peer() {
+    let registry = whole();
+    let message = |region_id, from: u64, term| RaftMessage {
+        region_id,
+        from: Some(peer(from)),
+        term,
+        ..RaftMessage::default()
+    };
+    registry.buffer_early_message(message(2, 21, 6));
+    registry.buffer_early_message(message(2, 21, 7));
+    registry.buffer_early_message(message(3, 31, 6));
+    assert_eq!(registry.take_early(RegionId(2)), [message(2, 21, 7)]);
+    assert_eq!(registry.take_early(RegionId(2)), []);
+}
