@@ -8,9 +8,9 @@ mod merge;
 
 use std::sync::Arc;
 
-use base::{PeerId, RegionId, Ts};
+use base::{MonoTime, PeerId, RegionId, Ts};
 use bytes::Bytes;
-use engine::kv::{Error as KvError, Modify, Reply};
+use engine::kv::{Error as KvError, Modify, Reply, WriteTimes};
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
@@ -41,6 +41,27 @@ pub struct Committed {
     pub changes_conf: bool,
     pub replies: Vec<Reply<()>>,
     pub admin: Option<AdminReply>,
+    /// The times up to the commit, if this peer proposed the entry.
+    pub times: WriteTimes,
+}
+
+/// The result of the writes in one entry.
+pub struct WriteResult {
+    pub replies: Vec<Reply<()>>,
+    pub result: std::result::Result<(), KvError>,
+    pub times: WriteTimes,
+}
+
+impl WriteResult {
+    /// Calls the replies. The arguments are the start and the end of the task that applied the entry.
+    pub fn complete(self, apply_started: MonoTime, applied: MonoTime) {
+        let times = WriteTimes {
+            apply_started,
+            applied,
+            ..self.times
+        };
+        times.scope(|| self.replies.into_iter().for_each(|reply| reply(self.result.clone())));
+    }
 }
 
 /// A task for a region's applier. Tasks run in order.
@@ -144,7 +165,7 @@ pub struct Applied {
 #[derive(Default)]
 pub struct Outcome {
     pub applied: Option<Applied>,
-    pub write_results: Vec<(Reply<()>, std::result::Result<(), KvError>)>,
+    pub write_results: Vec<WriteResult>,
     pub admin_results: Vec<(AdminReply, std::result::Result<(), AdminError>)>,
     /// A Raft snapshot to generate and report to the peer.
     pub generate: Option<Generate>,
@@ -368,9 +389,10 @@ impl Applier {
                 .extend(self.registry.aborted_sources_of(RegionId(self.region.id)));
         }
         self.applied = position;
-        outcome
-            .write_results
-            .extend(entry.replies.into_iter().map(|reply| (reply, result.clone())));
+        if !entry.replies.is_empty() {
+            let (replies, times) = (entry.replies, entry.times);
+            outcome.write_results.push(WriteResult { replies, result, times });
+        }
         outcome.admin_results.extend(entry.admin.map(|reply| (reply, admin_result)));
         if self.batch.bytes() >= BATCH_BYTES {
             self.write_batch()?;

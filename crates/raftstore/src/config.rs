@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use base::{ByteSize, Span, section};
+use engine::Resources;
 
 section! { "raft",
     /// Replication of regions.
@@ -47,16 +48,35 @@ section! { "raft",
         pub region_split_keys: u64 = 960_000,
         /// Number of keys above which a region is split. At least `region-split-keys`. Fixed at start.
         pub region_max_keys: u64 = 1_440_000,
-        /// Number of threads that run Raft. Fixed at start.
-        pub raft_threads: u32 = 1,
-        /// Number of threads that apply committed entries. Fixed at start.
-        pub apply_threads: u32 = 1,
+        /// Slow writes down to the rate that a follower's compactions sustain. If false, such a follower falls behind and may
+        /// need a snapshot. A leader's own store always limits its writes. Fixed at start.
+        pub wait_for_slow_followers: bool = true,
+        /// Number of threads that run Raft, up to 64. 0 means one on a small machine, and otherwise one per 6 cores, from 2 to 12.
+        /// Fixed at start.
+        pub raft_threads: u32 = 0,
+        /// Number of threads that apply committed entries, up to 64. 0 means one on a small machine, and otherwise one per 6
+        /// cores, from 2 to 8. Fixed at start.
+        pub apply_threads: u32 = 0,
         /// Number of requests that a region queues before it rejects new ones. Fixed at start.
         pub mailbox_max: u32 = 4096,
     }
 }
 
 impl Config {
+    /// Returns the configuration with the automatic thread counts resolved.
+    pub fn sized_for(&self, resources: Resources) -> Config {
+        let threads = |set: u32, max: usize| match set {
+            0 if resources.is_small() => 1,
+            0 => (resources.cores / 6).clamp(2, max) as u32,
+            set => set,
+        };
+        Config {
+            raft_threads: threads(self.raft_threads, 12),
+            apply_threads: threads(self.apply_threads, 8),
+            ..self.clone()
+        }
+    }
+
     /// Returns the range of randomized election timeouts, in ticks.
     pub fn election_range(&self) -> std::ops::Range<u32> {
         self.election_ticks..self.election_ticks + self.election_ticks / 2 + 1
@@ -170,10 +190,11 @@ impl Config {
                 self.region_max_keys, self.region_split_keys
             ),
         );
+        for (name, threads) in [("raft-threads", self.raft_threads), ("apply-threads", self.apply_threads)] {
+            check(threads <= 64, format!("raft.{name} = {threads}: expected 0 to 64"));
+        }
         for (name, value, max) in [
             ("inflight-max", u64::from(self.inflight_max), 100_000),
-            ("raft-threads", u64::from(self.raft_threads), 64),
-            ("apply-threads", u64::from(self.apply_threads), 64),
             ("mailbox-max", u64::from(self.mailbox_max), 1_000_000),
             ("log-entries-max", self.log_entries_max, u64::MAX),
         ] {
@@ -199,7 +220,7 @@ mod tests {
     fn validation_reports_all_errors() {
         let config = Config {
             election_ticks: 1,
-            raft_threads: 0,
+            raft_threads: 65,
             ..Config::default()
         };
         let errors = config.validate();
@@ -210,6 +231,6 @@ mod tests {
             "{errors:?}"
         );
         assert!(errors.iter().any(|f| f.starts_with("raft.lease")), "{errors:?}");
-        assert!(errors.iter().any(|f| f.starts_with("raft.raft-threads = 0")), "{errors:?}");
+        assert!(errors.iter().any(|f| f.starts_with("raft.raft-threads = 65")), "{errors:?}");
     }
 }

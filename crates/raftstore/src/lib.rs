@@ -36,6 +36,7 @@ pub mod offline;
 pub mod pacer;
 pub mod peer;
 pub mod region;
+mod region_map;
 pub mod registry;
 pub mod repair;
 pub mod shell;

@@ -5,6 +5,9 @@
 //!
 //! The heartbeats also report a disk that is almost or completely full. A leader withholds entries from such a follower while the
 //! other replicas form a majority. Otherwise it rejects the writes that this disk should not take.
+//!
+//! A store whose engine is behind adds its write limit ([`engine::limiter`]), and the other stores' leaders slow down to it.
+//! Release 0.2.0 neither sends nor obeys one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,6 +15,7 @@ use std::time::Duration;
 use base::{MonoTime, PeerId, StoreId};
 use engine::Cf;
 use engine::kv::{Context, Modify};
+use engine::limiter::Limit;
 use proto::metapb::{Peer, PeerRole, Region};
 
 use crate::RaftMessage;
@@ -48,6 +52,11 @@ pub struct StoreLiveness {
     returned: Vec<StoreId>,
     /// The stores whose disks are almost or completely full, including this one.
     full: BTreeMap<StoreId, DiskSpace>,
+    /// The bytes per second that this store's leaders may write to each store that has a limit, including this one.
+    write_limits: BTreeMap<StoreId, u64>,
+    /// The limit in this store's heartbeats.
+    announced_limit: Option<u64>,
+    waits_for_followers: bool,
 }
 
 impl StoreLiveness {
@@ -62,12 +71,39 @@ impl StoreLiveness {
             down: BTreeSet::new(),
             returned: Vec::new(),
             full: BTreeMap::new(),
+            write_limits: BTreeMap::new(),
+            announced_limit: None,
+            waits_for_followers: config.wait_for_slow_followers,
         }
     }
 
     /// Sets the state of this store's disk.
     pub fn set_space(&mut self, space: DiskSpace) {
         self.note_space(self.me, space);
+    }
+
+    /// Sets the write limit of this store's engine.
+    pub fn set_write_limit(&mut self, limit: Option<Limit>) {
+        self.note_write_limit(self.me, limit.map(|limit| limit.own));
+        self.announced_limit = limit.and_then(|limit| limit.remote);
+    }
+
+    /// Returns the bytes per second that this store's leaders may write to each store that has a limit.
+    pub fn write_limits(&self) -> &BTreeMap<StoreId, u64> {
+        &self.write_limits
+    }
+
+    /// Returns the number of other stores that share a region with this one.
+    pub fn neighbours(&self) -> usize {
+        self.last_heartbeat.len()
+    }
+
+    /// A store that lacks space limits nothing. Writes to it are withheld or rejected, which a delay would only hide.
+    fn note_write_limit(&mut self, store: StoreId, limit: Option<u64>) {
+        match limit.filter(|limit| *limit > 0 && self.space(store) == DiskSpace::Enough) {
+            Some(limit) => self.write_limits.insert(store, limit),
+            None => self.write_limits.remove(&store),
+        };
     }
 
     fn note_space(&mut self, store: StoreId, space: DiskSpace) {
@@ -165,6 +201,7 @@ impl StoreLiveness {
                 (false, false) => DiskSpace::Enough,
             };
             self.note_space(store, space);
+            self.note_write_limit(store, self.waits_for_followers.then_some(message.write_rate_max));
         }
     }
 
@@ -176,6 +213,8 @@ impl StoreLiveness {
             self.returned
                 .extend(self.unreachable.extract_if(.., |store| !neighbours.contains(store)));
             self.full.retain(|store, _| *store == self.me || neighbours.contains(store));
+            self.write_limits
+                .retain(|store, _| *store == self.me || neighbours.contains(store));
             for store in neighbours.into_iter().filter(|store| *store != self.me) {
                 self.last_heartbeat.entry(store).or_insert(now);
             }
@@ -187,14 +226,19 @@ impl StoreLiveness {
         };
         if self.ticks.is_multiple_of(self.interval_ticks) {
             let space = self.space(self.me);
-            beat.send = self.last_heartbeat.keys().map(|&to| message(self.me, to, space)).collect();
+            let heartbeat = |&to| RaftMessage {
+                write_rate_max: self.announced_limit.unwrap_or(0),
+                ..message(self.me, to, space)
+            };
+            beat.send = self.last_heartbeat.keys().map(heartbeat).collect();
         }
         self.ticks += 1;
         for (&store, &last_heartbeat) in &self.last_heartbeat {
             if now.since(last_heartbeat) >= self.timeout && self.unreachable.insert(store) {
                 beat.unreachable.push(store);
-                // An unreachable store accepts no writes, so its disk does not matter.
+                // An unreachable store accepts no writes, so its disk and its engine do not matter.
                 self.full.remove(&store);
+                self.write_limits.remove(&store);
             } else if now.since(last_heartbeat) >= self.timeout * (DOWN_ELECTIONS + 2) && self.down.insert(store) {
                 // The margin covers the delay with which the peers were notified the first time.
                 beat.unreachable.push(store);
@@ -353,5 +397,37 @@ mod tests {
             (0..20).map(|_| step(&mut one, None)).any(|space| space == DiskSpace::Enough),
             "an unreachable store does not count as full"
         );
+    }
+
+    #[test]
+    fn write_limit_applies_until_it_is_lifted_or_its_store_is_full_or_unreachable() {
+        let config = Config {
+            heartbeat_ticks: 1,
+            ..Config::default()
+        };
+        let impatient = Config {
+            wait_for_slow_followers: false,
+            ..config.clone()
+        };
+        let mut slow = StoreLiveness::new(StoreId(2), &config);
+        let mut leaders = [&config, &impatient].map(|config| StoreLiveness::new(StoreId(1), config));
+        let mut limit_after = |limit, space| {
+            slow.set_space(space);
+            slow.set_write_limit(limit);
+            for leader in &mut leaders {
+                leader.on_tick(START, two);
+                tick(&mut slow, leader, START);
+            }
+            assert!(leaders[1].write_limits().is_empty());
+            [&slow, &leaders[0]].map(|store| store.write_limits().get(&StoreId(2)).copied())
+        };
+        let limit = |remote| Some(Limit { own: 5, remote });
+        assert_eq!(limit_after(limit(Some(7)), DiskSpace::Enough), [Some(5), Some(7)]);
+        assert_eq!(limit_after(limit(None), DiskSpace::Enough), [Some(5), None]);
+        assert_eq!(limit_after(limit(Some(7)), DiskSpace::AlmostFull), [None, None]);
+        assert_eq!(limit_after(None, DiskSpace::Enough), [None, None]);
+        limit_after(limit(Some(7)), DiskSpace::Enough);
+        leaders[0].on_tick(START + config.election_timeout(), two);
+        assert!(leaders[0].write_limits().is_empty());
     }
 }

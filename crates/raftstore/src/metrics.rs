@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use prometheus::{Histogram, IntCounterVec, IntGauge};
+use prometheus::{Histogram, HistogramVec, IntCounterVec, IntGauge};
 
 fn sizes(name: &str, help: &str) -> Histogram {
     let buckets = prometheus::exponential_buckets(1.0, 2.0, 12).expect("start, factor and count are positive constants");
@@ -77,3 +77,22 @@ pub(crate) static MERGE: LazyLock<Histogram> = LazyLock::new(|| {
 });
 pub(crate) static APPLY: LazyLock<Histogram> =
     LazyLock::new(|| base::metrics::latency("ferrite_raftstore_apply_seconds", "Time to apply a batch of entries"));
+pub(crate) static WRITE_LIMIT: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_raftstore_write_limit_bytes",
+        "Bytes per second that this store's leaders may write while its flushes or compactions are behind, or 0 without a limit",
+    )
+});
+pub(crate) static LIMITING_STORES: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_raftstore_limiting_stores",
+        "Stores whose flushes or compactions limit the writes of this store's leaders, including itself",
+    )
+});
+pub(crate) static LOCK_HOLD: LazyLock<HistogramVec> = LazyLock::new(|| {
+    base::metrics::latencies(
+        "ferrite_raftstore_lock_hold_seconds",
+        "Time for which a store-wide lock was held",
+        &["lock"],
+    )
+});

@@ -250,7 +250,7 @@ impl Peer {
             Event::StoreUnreachable(store) => self.on_store_unreachable(now, store, fx),
             Event::StoreReachable(store) => self.on_store_reachable(now, store, fx),
             Event::Turn => self.on_turn(now, fx),
-            Event::Persisted { ready } => self.on_persisted(ready, fx),
+            Event::Persisted { ready } => self.on_persisted(now, ready, fx),
             Event::Applied(applied) => self.on_applied(now, applied, fx),
             Event::Fetched { fetch, entries } => self.on_fetched(fetch, entries),
             Event::Generated(generated) => self.on_generated(generated),

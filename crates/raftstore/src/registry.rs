@@ -4,14 +4,16 @@
 //! Invariant: the ranges of different regions never overlap, including ranges that are reserved for incoming snapshots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::{PeerId, RegionId, StoreId};
 use bytes::Bytes;
 use engine::keys;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use proto::metapb::{Peer, Region, RegionEpoch};
 
 use crate::merge::{self, Merging};
+use crate::region_map::RegionMap;
 use crate::split::Parts;
 use crate::storage::LogPosition;
 use crate::{RaftMessage, region};
@@ -113,7 +115,12 @@ struct Inner {
 
 /// Shared by a store and its appliers. Its lock is acquired last and held briefly.
 #[derive(Default)]
-pub struct Registry(Mutex<Inner>);
+pub struct Registry {
+    inner: Mutex<Inner>,
+    /// The peers in `inner.held`, so that incoming messages need not take its lock. It changes only under that lock.
+    peers: RegionMap<PeerId>,
+    version: AtomicU64,
+}
 
 fn reaches(epoch: RegionEpoch, wanted: RegionEpoch) -> bool {
     epoch.version >= wanted.version && epoch.conf_ver >= wanted.conf_ver
@@ -131,12 +138,10 @@ fn overlaps(range: &(Bytes, Bytes), start: &[u8], end: &[u8]) -> bool {
 impl Inner {
     /// Returns true if another region holds or has reserved part of the range.
     fn is_taken(&self, range: &Region) -> bool {
-        let ranges = |held: &RegionEntry| [held.region.clone(), held.incoming.clone()];
         let others = self.held.iter().filter(|(id, _)| id.0 != range.id);
         others
-            .flat_map(|(_, held)| ranges(held))
-            .flatten()
-            .any(|other| region::overlap(&other, range))
+            .flat_map(|(_, held)| held.region.iter().chain(&held.incoming))
+            .any(|other| region::overlap(other, range))
             || self
                 .clearing
                 .iter()
@@ -163,9 +168,36 @@ impl Inner {
 }
 
 impl Registry {
+    /// Returns a number that changes whenever [`Registry::stores`] or [`Registry::boundaries`] may have. Read it before them.
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Takes the lock in order to change a region's range or members.
+    fn change(&self) -> MutexGuard<'_, Inner> {
+        let inner = self.inner.lock();
+        self.version.fetch_add(1, Ordering::Release);
+        inner
+    }
+
+    /// Returns the start and end keys of the regions, as engine keys in ascending order.
+    pub fn boundaries(&self) -> Vec<Bytes> {
+        let inner = self.inner.lock();
+        let regions = inner.held.values().filter_map(|held| held.region.as_ref());
+        let ranges: Vec<_> = regions
+            .map(|region| (region.start_key.clone(), region.end_key.clone()))
+            .collect();
+        drop(inner);
+        let engine_keys = |(start, end): &(Bytes, Bytes)| [keys::data_key(start), keys::data_end_key(end)];
+        let mut boundaries: Vec<Bytes> = ranges.iter().flat_map(engine_keys).collect();
+        boundaries.sort_unstable();
+        boundaries.dedup();
+        boundaries
+    }
+
     /// Returns the stores that share a region with this one, including this one.
     pub fn stores(&self) -> BTreeSet<StoreId> {
-        let inner = self.0.lock();
+        let inner = self.inner.lock();
         let regions = inner.held.values().filter_map(|held| held.region.as_ref());
         // Collecting would first sort a list with an item for each peer.
         let mut stores = BTreeSet::new();
@@ -174,62 +206,64 @@ impl Registry {
     }
 
     pub fn ids(&self) -> Vec<RegionId> {
-        self.0.lock().held.keys().copied().collect()
+        self.inner.lock().held.keys().copied().collect()
     }
 
     /// Returns a region's peer ID, and the region if the peer is initialized.
     pub fn held(&self, id: RegionId) -> Option<(PeerId, Option<Region>)> {
-        let inner = self.0.lock();
+        let inner = self.inner.lock();
         let held = inner.held.get(&id)?;
         Some((held.peer, held.region.clone()))
     }
 
     /// Returns true if this is the store's current peer of the region.
     pub fn holds(&self, id: RegionId, peer: PeerId) -> bool {
-        self.0.lock().held.get(&id).is_some_and(|held| held.peer == peer)
+        self.peers.get(id, |held| *held) == Some(peer)
     }
 
     pub fn hold(&self, id: RegionId, peer: PeerId, region: Option<Region>) {
-        let mut inner = self.0.lock();
+        let mut inner = self.change();
         let mut held = RegionEntry::new(peer, region);
         if let Some(before) = inner.held.remove(&id) {
             (held.incoming, held.incoming_at) = (before.incoming, before.incoming_at);
         }
         inner.held.insert(id, held);
+        self.peers.insert(id, peer);
     }
 
     /// Registers an uninitialized peer. Returns false if the region is already registered, or if part of the range is taken.
     pub fn try_register(&self, peer: PeerId, range: &Region) -> bool {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         let id = RegionId(range.id);
         let is_free = !inner.held.contains_key(&id) && !inner.is_taken(range);
         if is_free {
             inner.held.insert(id, RegionEntry::new(peer, None));
+            self.peers.insert(id, peer);
         }
         is_free
     }
 
     /// Restores the state of a registered region after a restart.
     pub fn restore(&self, id: RegionId, since: RegionEpoch, merging: Option<Merging>) {
-        if let Some(held) = self.0.lock().held.get_mut(&id) {
+        if let Some(held) = self.inner.lock().held.get_mut(&id) {
             (held.since, held.merging) = (since, merging);
         }
     }
 
     /// Returns the tombstone of the region's destroyed peer.
     pub fn tombstone(&self, id: RegionId) -> Option<Tombstone> {
-        self.0.lock().tombstones.get(&id).cloned()
+        self.inner.lock().tombstones.get(&id).cloned()
     }
 
     /// Restores a tombstone after a restart.
     pub fn restore_tombstone(&self, id: RegionId, tombstone: Tombstone) {
-        self.0.lock().tombstones.insert(id, tombstone);
+        self.inner.lock().tombstones.insert(id, tombstone);
     }
 
     /// Marks a peer as destroyed and records its applied position. Returns its tombstone and its last known region, whose range
     /// stays taken until [`free`](Registry::free). Returns `None` if a merge target takes its data.
     pub fn mark_destroyed(&self, id: RegionId, peer: PeerId, applied: LogPosition) -> Option<(Tombstone, Option<Region>)> {
-        let inner = &mut *self.0.lock();
+        let inner = &mut *self.inner.lock();
         let held = inner.held.get_mut(&id);
         if held.as_ref().is_some_and(|held| held.is_claimed) {
             return None;
@@ -252,12 +286,14 @@ impl Registry {
 
     /// Returns true while a destroyed peer's data or log is being deleted. No new peer of the region can be created until then.
     pub fn is_destroying(&self, id: RegionId) -> bool {
-        self.0.lock().held.get(&id).is_some_and(|held| held.is_destroying)
+        self.inner.lock().held.get(&id).is_some_and(|held| held.is_destroying)
     }
 
     /// Releases the range of a [destroyed](Registry::mark_destroyed) peer whose data has been deleted.
     pub fn free(&self, id: RegionId) {
-        self.0.lock().held.remove(&id);
+        let mut inner = self.change();
+        inner.held.remove(&id);
+        self.peers.remove(id);
     }
 
     /// Records another store's report that the region was merged into `merged_into`, which then had `version`.
@@ -266,7 +302,7 @@ impl Registry {
     /// its range. Returns true if it can be destroyed now: it has no data, the target has no peer here, or a snapshot has moved
     /// the target past the merge.
     pub fn on_merged_away(&self, id: RegionId, merged_into: RegionId, version: u64) -> bool {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         let Some(held) = inner.held.get_mut(&id) else { return false };
         held.is_merged_away = true;
         let is_empty = held.region.is_none() && held.incoming.is_none();
@@ -279,7 +315,7 @@ impl Registry {
 
     /// Returns the regions that block a snapshot of this range, provided that all of them have been merged away.
     pub fn merged_away_in(&self, range: &Region) -> Vec<RegionId> {
-        let inner = self.0.lock();
+        let inner = self.inner.lock();
         let others = inner.held.iter().filter(|(id, held)| {
             let overlaps = |other: &Region| region::overlap(other, range);
             id.0 != range.id && (held.region.as_ref().is_some_and(overlaps) || held.incoming.as_ref().is_some_and(overlaps))
@@ -294,7 +330,7 @@ impl Registry {
 
     /// Sets or clears a region's prepared merge. Returns true if the target has already aborted it.
     pub fn set_merging(&self, id: RegionId, merging: Option<Merging>) -> bool {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         let is_merge_aborted_by_target = merging
             .as_ref()
             .is_some_and(|merging| inner.is_merge_aborted_by_target(merging));
@@ -306,7 +342,7 @@ impl Registry {
 
     /// Returns the sources whose prepared merge into `target` can no longer commit.
     pub fn aborted_sources_of(&self, target: RegionId) -> Vec<RegionId> {
-        let inner = self.0.lock();
+        let inner = self.inner.lock();
         let waits = |held: &RegionEntry| {
             held.merging
                 .as_ref()
@@ -317,14 +353,14 @@ impl Registry {
 
     /// Returns true if the region's prepared merge can no longer commit.
     pub fn is_merge_aborted(&self, id: RegionId) -> bool {
-        let inner = self.0.lock();
+        let inner = self.inner.lock();
         let merging = inner.held.get(&id).and_then(|held| held.merging.as_ref());
         merging.is_some_and(|merging| inner.is_merge_aborted_by_target(merging))
     }
 
     /// Returns the state of the source whose prepare entry is at `at`. A ready source stays registered until the merge commits.
     pub fn claim(&self, id: RegionId, at: LogPosition) -> Source {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         match inner.held.get_mut(&id) {
             None => Source::Gone,
             // A source that has been merged elsewhere has no leader that could rebuild it.
@@ -339,14 +375,14 @@ impl Registry {
 
     /// Records that the merge target `target` is about to wait for `source`.
     pub fn await_source(&self, source: RegionId, target: RegionId) {
-        if let Some(held) = self.0.lock().held.get_mut(&source) {
+        if let Some(held) = self.inner.lock().held.get_mut(&source) {
             held.awaited_by = Some(target);
         }
     }
 
     /// Records whether a region's applier waits at an ingest entry. Returns the merge target that may wait for that applier.
     pub fn set_paused(&self, id: RegionId, is_paused: bool) -> Option<RegionId> {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         let held = inner.held.get_mut(&id)?;
         held.is_paused = is_paused;
         held.awaited_by
@@ -354,7 +390,7 @@ impl Registry {
 
     /// The regions that hold any of the engine keys in `[start, end)`.
     pub fn overlapping(&self, start: &[u8], end: &[u8]) -> Vec<RegionId> {
-        let inner = self.0.lock();
+        let inner = self.inner.lock();
         let regions = inner.held.values().filter_map(|held| held.region.as_ref());
         let regions = regions.filter(|region| overlaps(&engine_range(region), start, end));
         regions.map(|region| RegionId(region.id)).collect()
@@ -368,7 +404,7 @@ impl Registry {
         end: &Bytes,
         mut clear: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         let regions = inner.held.values().flat_map(|held| held.region.iter().chain(&held.incoming));
         let mut owned: Vec<_> = regions
             .map(engine_range)
@@ -385,15 +421,16 @@ impl Registry {
         inner.clearing.clone_from(&gaps);
         drop(inner);
         let result = gaps.iter().try_for_each(|(start, end)| clear(start, end));
-        self.0.lock().clearing.clear();
+        self.inner.lock().clearing.clear();
         result
     }
 
     /// Moves the range of a [`Ready`](Source::Ready) source to its target, which becomes `whole`. `write` gets the source's peer
     /// ID and persists the change. No peer is created or destroyed until it returns. Returns `None` if the source is gone.
     pub fn merge<T>(&self, source: RegionId, whole: &Region, write: impl FnOnce(PeerId) -> T) -> Option<T> {
-        let mut inner = self.0.lock();
+        let mut inner = self.change();
         let gone = inner.held.remove(&source)?;
+        self.peers.remove(source);
         let tombstone = Tombstone {
             peer: gone.peer,
             epoch: gone.region.as_ref().map(region::epoch).unwrap_or_default(),
@@ -411,13 +448,13 @@ impl Registry {
 
     /// Returns true if another region holds or has reserved part of the range.
     pub fn is_taken(&self, range: &Region) -> bool {
-        self.0.lock().is_taken(range)
+        self.inner.lock().is_taken(range)
     }
 
     /// Reserves the range for the snapshot at `at`, until it is installed or [released](Registry::release). Returns false if part
     /// of the range is taken.
     pub fn reserve(&self, range: &Region, at: LogPosition) -> bool {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         if inner.is_taken(range) {
             return false;
         }
@@ -441,14 +478,14 @@ impl Registry {
 
     /// Releases the reservation of the rejected snapshot at `at`, unless a later snapshot has replaced it.
     pub fn release(&self, id: RegionId, at: LogPosition) {
-        if let Some(held) = self.0.lock().held.get_mut(&id) {
+        if let Some(held) = self.inner.lock().held.get_mut(&id) {
             held.incoming.take_if(|_| held.incoming_at == at);
         }
     }
 
     /// Records an installed snapshot. This store has not seen the changes that led to it.
     pub fn on_installed(&self, region: &Region) {
-        let mut inner = self.0.lock();
+        let mut inner = self.change();
         if let Some(held) = inner.held.get_mut(&RegionId(region.id)) {
             (held.since, held.merging) = (region::epoch(region), None);
             held.region = Some(region.clone());
@@ -458,7 +495,7 @@ impl Registry {
 
     /// Records a region's new range and membership. A late update with an older epoch is ignored.
     pub fn on_region_changed(&self, region: &Region) {
-        let mut inner = self.0.lock();
+        let mut inner = self.change();
         let Some(held) = inner.held.get_mut(&RegionId(region.id)) else {
             return;
         };
@@ -473,7 +510,7 @@ impl Registry {
     /// Registers a split, and returns the peers to create. It omits those that have already been destroyed or replaced. `write`
     /// persists the change. No peer is created or destroyed until it returns.
     pub fn split<T>(&self, parts: &Parts, me: &Peer, write: impl FnOnce(&[NewSplitPeer]) -> T) -> (Vec<NewSplitPeer>, T) {
-        let mut inner = self.0.lock();
+        let mut inner = self.change();
         if let Some(held) = inner.held.get_mut(&RegionId(parts.region.id)) {
             held.region = Some(parts.region.clone());
         }
@@ -504,12 +541,15 @@ impl Registry {
             });
         }
         let written = write(&created);
+        for child in &created {
+            self.peers.insert(RegionId(child.region.id), PeerId(child.me.id));
+        }
         (created, written)
     }
 
     /// Buffers a message for a peer that a split has not created yet. Only the newest message per sender is kept.
     pub fn buffer_early_message(&self, message: RaftMessage) {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         let key = |message: &RaftMessage| (message.region_id, message.from.map(|from| from.id));
         inner.early.retain(|kept| key(kept) != key(&message));
         inner.early.push_back(message);
@@ -520,7 +560,7 @@ impl Registry {
 
     /// Takes the buffered messages of a region.
     pub fn take_early(&self, id: RegionId) -> Vec<RaftMessage> {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         let (taken, left) = std::mem::take(&mut inner.early)
             .into_iter()
             .partition(|message| message.region_id == id.0);

@@ -24,9 +24,12 @@ mod pacing;
 mod poll;
 mod repair;
 mod stall;
+mod timed;
 mod transitions;
+mod wakes;
+mod write_limit;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::io as std_io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,15 +39,16 @@ use std::time::Duration;
 use base::shutdown::Shutdown;
 use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId};
 use crossbeam_channel::Sender;
-use engine::Engine;
 use engine::kv::{Context, Error as KvError, Kv, Modify, RegionView, Reply, SnapshotRef};
 use engine::staging::Staging;
+use engine::{Engine, Resources};
 use parking_lot::{Mutex, RwLock};
 use proto::ferrite_raft::Ingest;
 use proto::metapb;
 
 pub use self::ballast::Ballast;
 use self::mailbox::{Rejected, Router};
+use self::timed::TimedMutex;
 use crate::apply::{Applier, ApplyTask};
 use crate::command::ConfOne;
 use crate::config::Config;
@@ -54,6 +58,7 @@ use crate::liveness::StoreLiveness;
 use crate::log::{self, RaftLog};
 use crate::pacer::{self, Pacer};
 use crate::peer::{AdminReply, Effects, Event, Peer, Report, SplitWanted};
+use crate::region_map::RegionMap;
 use crate::registry::{NewSplitPeer, Registry};
 use crate::snapshot::{FileSnapshots, Receiving};
 use crate::space::{DiskSpace, Space};
@@ -117,10 +122,12 @@ pub(crate) struct Shared {
     reporter: Arc<dyn Reporter>,
     answer: CompletionRunner,
     fatal: Box<dyn Fn(&Error) + Send + Sync>,
-    store: Mutex<Store>,
-    liveness: Mutex<StoreLiveness>,
-    /// Lock it before `peers`.
-    pacer: Mutex<Pacer>,
+    store: TimedMutex<Store>,
+    liveness: TimedMutex<StoreLiveness>,
+    /// Lock it before `peers` and `wakes`.
+    pacer: TimedMutex<Pacer>,
+    wakes: TimedMutex<wakes::WakeLog>,
+    write_limits: write_limit::WriteLimits,
     /// Whether `liveness` knows of a store that lacks disk space. Every write checks this.
     any_full: AtomicBool,
     registry: Arc<Registry>,
@@ -128,10 +135,12 @@ pub(crate) struct Shared {
     appliers: ApplyRouter,
     pace: io::Pace,
     stall: stall::Stall,
-    delegates: RwLock<HashMap<RegionId, Delegate>>,
+    delegates: RegionMap<Delegate>,
+    /// The terms of the delegates whose regions start at the empty key. There can be two during a split.
+    first_regions: RwLock<BTreeMap<RegionId, u64>>,
     transitions: transitions::TransitionLog,
     /// Applied index of each region, for compaction and reports.
-    applied: Mutex<HashMap<RegionId, u64>>,
+    applied: RegionMap<u64>,
     control: Sender<control::Control>,
     background: Sender<background::Job>,
     digests: Digests,
@@ -162,7 +171,7 @@ pub struct RaftStore {
 impl RaftStore {
     /// Recovers the store's peers and starts its threads.
     pub fn start(parts: Parts) -> Result<RaftStore> {
-        let config = Arc::new(parts.config);
+        let config = Arc::new(parts.config.sized_for(Resources::get()));
         let (peers, ready_peers) = Router::new(config.mailbox_max as usize);
         let (appliers, ready_appliers) = Router::new(usize::MAX);
         let (control, control_inbox) = crossbeam_channel::unbounded(); // Bounded by the peers to destroy.
@@ -191,17 +200,20 @@ impl RaftStore {
             answer: parts.answer,
             fatal: parts.fatal,
             registry: store.registry().clone(),
-            store: Mutex::new(store),
-            liveness: Mutex::new(liveness),
-            pacer: Mutex::new(Pacer::new(pacer::TURNS_MAX)),
+            store: TimedMutex::new("store", store),
+            liveness: TimedMutex::new("liveness", liveness),
+            pacer: TimedMutex::new("pacer", Pacer::new(pacer::TURNS_MAX)),
+            wakes: TimedMutex::new("wakes", wakes::WakeLog::new(parts.seed)),
+            write_limits: write_limit::WriteLimits::default(),
             any_full: AtomicBool::new(false),
             peers,
             appliers,
             pace: io::Pace::default(),
             stall: stall::Stall::default(),
-            delegates: RwLock::default(),
+            delegates: RegionMap::default(),
+            first_regions: RwLock::default(),
             transitions: transitions::TransitionLog::default(),
-            applied: Mutex::default(),
+            applied: RegionMap::default(),
             control,
             background,
             digests: Digests::default(),
@@ -227,8 +239,7 @@ impl RaftStore {
         let (ready_appliers, bulk) = ready_appliers.part(ApplyTask::is_bulk);
         threads.push(poll::start_apply("apply-snapshot", shared.clone(), installing));
         // An ingestion compresses its data, so it can use a whole core.
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        for _ in 0..cores.min(BULK_THREADS_MAX) {
+        for _ in 0..Resources::get().cores.min(BULK_THREADS_MAX) {
             threads.push(poll::start_apply("apply-ranges", shared.clone(), bulk.clone()));
         }
         for n in 0..shared.config.apply_threads {
@@ -251,7 +262,7 @@ impl RaftStore {
 
     /// Returns the number of peers on this store, and the number of leaders that have applied an entry of their term.
     pub fn counts(&self) -> (usize, usize) {
-        (self.shared.peers.count(), self.shared.delegates.read().len())
+        (self.shared.peers.count(), self.shared.delegates.len())
     }
 
     /// Returns the number of hibernated regions.
@@ -264,6 +275,11 @@ impl RaftStore {
         self.shared.is_hibernating(region)
     }
 
+    /// Returns true if the store has sent no heartbeat for an election timeout.
+    pub fn is_unreachable(&self, store: StoreId) -> bool {
+        self.shared.liveness.lock().is_unreachable(store)
+    }
+
     /// Sets the state of this store's disk. See [`crate::liveness`] for the effect.
     pub fn set_disk_space(&self, space: DiskSpace) {
         self.shared.with_liveness(|liveness| liveness.set_space(space));
@@ -271,33 +287,23 @@ impl RaftStore {
 
     /// Returns the regions that this store leads.
     pub fn led_regions(&self) -> Vec<Arc<metapb::Region>> {
-        self.shared
-            .delegates
-            .read()
-            .values()
-            .map(|delegate| delegate.region.clone())
-            .collect()
+        self.shared.led_regions()
     }
 
     /// Returns a recent applied index of the region, without waking it.
     pub fn applied(&self, region: RegionId) -> u64 {
-        self.shared.applied.lock().get(&region).copied().unwrap_or_default()
+        self.shared.applied.get(region, |index| *index).unwrap_or_default()
     }
 
     /// Returns the region if this store leads it.
     pub fn led(&self, region: RegionId) -> Option<Arc<metapb::Region>> {
-        self.shared
-            .delegates
-            .read()
-            .get(&region)
-            .map(|delegate| delegate.region.clone())
+        self.shared.led(region)
     }
 
     /// Returns the first region of the key space and its term, if this store leads it.
     pub fn led_first(&self) -> Option<(RegionId, u64)> {
-        let delegates = self.shared.delegates.read();
-        let first = delegates.iter().find(|(_, delegate)| delegate.region.start_key.is_empty());
-        first.map(|(id, delegate)| (*id, delegate.term))
+        let first_regions = self.shared.first_regions.read();
+        first_regions.last_key_value().map(|(region, term)| (*region, *term))
     }
 
     /// Returns the regions that have a peer on this store.
@@ -407,15 +413,14 @@ impl RaftStore {
 
     /// Reports every region that this store leads to PD.
     pub fn report_all(&self) {
-        let led: Vec<RegionId> = self.shared.delegates.read().keys().copied().collect();
-        for region in led {
+        for region in self.shared.delegates.collect(|region, _| Some(region)) {
             self.shared.send_request(region, Event::Report);
         }
     }
 
     /// Reports a region to PD, if this store leads it.
     pub fn report(&self, region: RegionId) {
-        if self.shared.delegates.read().contains_key(&region) {
+        if self.led(region).is_some() {
             self.shared.send_request(region, Event::Report);
         }
     }
@@ -452,14 +457,35 @@ impl Shared {
     fn install(&self, peer: Peer, applier: Applier) {
         let region = peer.region_id();
         let members = peer.region().clone();
-        self.applied.lock().insert(region, peer.applied().index);
+        self.applied.insert(region, peer.applied().index);
         self.appliers.insert(region, applier);
         let mailbox = self.peers.insert(region, peer);
+        self.wakes.lock().push(region);
         self.notify_of_unreachable_stores(&members);
         if members.peers.len() == 1 {
             // A sole peer need not wait for the election timeout.
             let _is_new = mailbox.send(Event::Campaign);
         }
+    }
+
+    /// Sets or withdraws the delegate with which other threads read a region.
+    fn publish(&self, region: RegionId, delegate: Option<Delegate>) {
+        match delegate.as_ref().filter(|delegate| delegate.region.start_key.is_empty()) {
+            Some(first) => self.first_regions.write().insert(region, first.term),
+            None => self.first_regions.write().remove(&region),
+        };
+        match delegate {
+            Some(delegate) => self.delegates.insert(region, delegate),
+            None => self.delegates.remove(region),
+        }
+    }
+
+    fn led(&self, region: RegionId) -> Option<Arc<metapb::Region>> {
+        self.delegates.get(region, |delegate| delegate.region.clone())
+    }
+
+    fn led_regions(&self) -> Vec<Arc<metapb::Region>> {
+        self.delegates.collect(|_, delegate| Some(delegate.region.clone()))
     }
 
     /// Clones the store for slow work, so that splits and messages for new peers do not wait for the lock.
@@ -471,6 +497,7 @@ impl Shared {
         let mut liveness = self.liveness.lock();
         let changed = change(&mut liveness);
         self.any_full.store(liveness.is_any_full(), Ordering::Release);
+        self.write_limits.publish(&liveness);
         changed
     }
 
@@ -634,14 +661,12 @@ pub(crate) fn complete_requests(fx: &mut Effects) {
 impl Kv for RaftStore {
     fn snapshot(&self, ctx: &Context, now: MonoTime, reply: Reply<SnapshotRef>) {
         let shared = &self.shared;
-        let delegates = shared.delegates.read();
-        let local_read = delegates.get(&ctx.region).and_then(|delegate| {
+        let local_read = shared.delegates.get(ctx.region, |delegate| {
             delegate
                 .try_read(ctx, now)
                 .map(|verdict| verdict.map(|()| (delegate.region.clone(), delegate.term, delegate.lease.clone())))
         });
-        drop(delegates);
-        match local_read {
+        match local_read.flatten() {
             Some(Ok((region, term, lease))) => {
                 let snapshot = shared.engine.snapshot();
                 if lease.is_over() {

@@ -648,7 +648,7 @@ impl Store {
         self.resume_with(region, std::mem::take(&mut outcome.resumed));
         self.begin_task(now, region, out);
         self.propagate_merge(now, region, &outcome, out);
-        outcome.write_results.into_iter().for_each(|(reply, result)| reply(result));
+        outcome.write_results.into_iter().for_each(|result| result.complete(now, now));
         outcome.admin_results.into_iter().for_each(|(reply, result)| reply(result));
         if let Some(job) = outcome.generate {
             let snapshots = self.data.snapshots.clone();

@@ -21,7 +21,7 @@ fn all_invalid_values_are_reported_together() {
     let reported = errors(|c| {
         c.raft.election_ticks = 2;
         c.raft.lease = Span::secs(3);
-        c.raft.raft_threads = 0;
+        c.raft.raft_threads = 65;
         c.pd.replicas = 2;
         c.pd.split_keys = vec!["".into(), "m".into()];
         c.log.level = "inof".into();
@@ -36,7 +36,7 @@ fn all_invalid_values_are_reported_together() {
             "log.level = \"inof\": expected a level such as \"info\", or a filter (`inof` is not a log level)",
             "raft.election-ticks = 2: expected more than raft.heartbeat-ticks (2)",
             "raft.lease = 3s: expected at most (raft.election-ticks - 2) * raft.tick (0ms)",
-            "raft.raft-threads = 0: expected 1 to 64",
+            "raft.raft-threads = 65: expected 0 to 64",
         ]
     );
 }

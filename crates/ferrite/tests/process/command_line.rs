@@ -103,7 +103,7 @@ fn check_config_reports_validity_by_exit_code() {
         let args = [&["server", "--check-config", "--config", path], flags].concat();
         assert_eq!(run(&args).status.code(), Some(code), "{flags:?}");
     }
-    std::fs::write(&file, "[raft]\nelection-ticks = 1\nraft-threads = 0\n").expect("write the file");
+    std::fs::write(&file, "[raft]\nelection-ticks = 1\nraft-threads = 65\n").expect("write the file");
     let output = run(&["server", "--check-config", "--config", path]);
     assert_eq!(output.status.code(), Some(1));
     let reported = stderr(&output);
@@ -112,7 +112,7 @@ fn check_config_reports_validity_by_exit_code() {
         "{reported}"
     );
     assert!(
-        reported.contains("raft.raft-threads = 0: expected 1 to 64\n"),
+        reported.contains("raft.raft-threads = 65: expected 0 to 64\n"),
         "every fault at once: {reported}"
     );
 }

@@ -38,9 +38,13 @@ impl Applier {
             let ApplyTask::Entries(entries) = task else { continue };
             for entry in entries {
                 let unknown = engine::kv::Error::Deadline;
-                outcome
-                    .write_results
-                    .extend(entry.replies.into_iter().map(|reply| (reply, Err(unknown.clone()))));
+                if !entry.replies.is_empty() {
+                    outcome.write_results.push(super::WriteResult {
+                        replies: entry.replies,
+                        result: Err(unknown.clone()),
+                        times: entry.times,
+                    });
+                }
                 outcome
                     .admin_results
                     .extend(entry.admin.map(|reply| (reply, Err(unknown.clone().into()))));

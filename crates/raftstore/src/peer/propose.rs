@@ -27,6 +27,14 @@ impl Proposals {
     pub fn is_empty(&self) -> bool {
         self.batch.is_empty() && self.pending.is_empty()
     }
+
+    /// Records that the log is synced up to `index`.
+    pub fn on_synced(&mut self, now: MonoTime, index: u64) {
+        let unsynced = self.pending.iter_mut().rev().take_while(|proposal| proposal.synced.is_none());
+        for proposal in unsynced.filter(|proposal| proposal.index <= index) {
+            proposal.synced = Some(now);
+        }
+    }
 }
 
 /// A proposed entry and the callers that wait for it.
@@ -35,6 +43,8 @@ pub(super) struct Proposal {
     pub term: u64,
     /// When it was proposed. Its commit extends the lease from this time.
     pub asked: MonoTime,
+    /// When this peer learned that the entry is in its own synced log.
+    pub synced: Option<MonoTime>,
     pub replies: Vec<Reply<()>>,
     pub admin: Option<AdminReply>,
 }
@@ -228,6 +238,7 @@ impl Peer {
             index,
             term: self.term(),
             asked: now,
+            synced: None,
             replies,
             admin,
         });

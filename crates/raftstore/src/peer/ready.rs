@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use base::MonoTime;
-use engine::kv::Error;
+use engine::kv::{Error, WriteTimes};
 use raft::eraftpb::{self, Entry, MessageType};
 use raft::{Ready, StateRole};
 
@@ -163,13 +163,14 @@ impl Peer {
         self.node.on_persist_ready(write.ready - self.writes.base);
     }
 
-    pub(super) fn on_persisted(&mut self, number: u64, fx: &mut Effects) {
+    pub(super) fn on_persisted(&mut self, now: MonoTime, number: u64, fx: &mut Effects) {
         while self.writes.pending.front().is_some_and(|&first| first <= number) {
             self.writes.pending.pop_front();
         }
         if number > self.writes.base {
             self.defer_commit_broadcast(self.last_index());
             self.node.on_persist_ready(number - self.writes.base);
+            self.proposals.on_synced(now, self.node.raft.raft_log.persisted);
         }
         if let Some(incoming) = self
             .snapshots
@@ -206,6 +207,12 @@ impl Peer {
                 if (proposal.index, proposal.term) == (entry.index, entry.term) {
                     applied.replies = proposal.replies;
                     applied.admin = proposal.admin;
+                    applied.times = WriteTimes {
+                        proposed: proposal.asked,
+                        synced: proposal.synced.unwrap_or(now),
+                        committed: now,
+                        ..WriteTimes::default()
+                    };
                     if leads && proposal.term == term {
                         self.lease.renew(proposal.asked);
                         self.proposals.commit_time = now.since(proposal.asked);

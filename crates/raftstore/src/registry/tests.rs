@@ -185,3 +185,25 @@ fn early_messages_wait_for_their_peer() {
     assert_eq!(registry.take_early(RegionId(2)), [message(2, 21, 7)]);
     assert_eq!(registry.take_early(RegionId(2)), []);
 }
+
+#[test]
+fn peers_and_boundaries_follow_splits_merges_and_removals() {
+    let registry = whole();
+    let mut version = registry.version();
+    let mut check = |peers: &[u64], starts: &[&str]| {
+        let held: Vec<u64> = (1..=3).filter(|id| registry.holds(RegionId(*id), PeerId(10 * id))).collect();
+        let starts = starts.iter().map(|key| keys::data_key(key.as_bytes()));
+        assert_eq!(held, peers);
+        assert_eq!(
+            registry.boundaries(),
+            starts.chain([keys::data_end_key(b"")]).collect::<Vec<_>>()
+        );
+        assert_ne!(std::mem::replace(&mut version, registry.version()), registry.version());
+    };
+    registry.split(&parts(), &peer(10), |_| ());
+    check(&[1, 2, 3], &["", "f", "m"]);
+    registry.merge(RegionId(3), &range(1, "f", "", 3), |_| ());
+    check(&[1, 2], &["", "f"]);
+    registry.free(RegionId(2));
+    check(&[1], &["f"]);
+}

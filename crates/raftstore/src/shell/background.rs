@@ -1,4 +1,4 @@
-//! Slow background work: scanning regions, syncing the engine and purging the Raft log.
+//! Slow background work: scanning regions, syncing the engine, passing it the regions' boundaries, and purging the Raft log.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,7 +35,8 @@ pub(super) enum Job {
 
 pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()> {
     base::thread::spawn("raft-back", move || {
-        let mut reported = HashMap::new();
+        let (mut reported, mut boundaries_version) = (HashMap::new(), 0);
+        update_boundaries(&shared, &mut boundaries_version);
         while !shared.shutdown.is_stopped() {
             let outcome = match inbox.recv_timeout(Duration::from_millis(50)) {
                 Ok(Job::Measure(region)) => {
@@ -48,7 +49,10 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
                     }
                     Ok(())
                 }
-                Ok(Job::Flush) => flush(&shared, &mut reported),
+                Ok(Job::Flush) => {
+                    update_boundaries(&shared, &mut boundaries_version);
+                    flush(&shared, &mut reported)
+                }
                 Err(_) => Ok(()),
             };
             if let Err(error) = outcome {
@@ -56,6 +60,14 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
             }
         }
     })
+}
+
+/// Passes the regions' boundaries to the engine, if they may have changed since the registry's `version`.
+fn update_boundaries(shared: &Shared, version: &mut u64) {
+    let current = shared.registry.version();
+    if std::mem::replace(version, current) != current {
+        shared.engine.set_boundaries(shared.registry.boundaries());
+    }
 }
 
 /// Measures a region. A small estimate from the engine is trusted, so that a store with thousands of regions does not scan them
@@ -92,12 +104,7 @@ fn is_surely_small(bytes: u64, limits: &Limits) -> bool {
 /// Syncs the engine and notifies the regions. `reported` holds the last reported indexes, so that unchanged regions are skipped.
 fn flush(shared: &Shared, reported: &mut HashMap<RegionId, u64>) -> Result<()> {
     // Read the indexes before the sync, so that it covers them.
-    let applied: Vec<_> = shared
-        .applied
-        .lock()
-        .iter()
-        .map(|(&region, &index)| (region, index))
-        .collect();
+    let applied = shared.applied.collect(|region, index| Some((region, *index)));
     // Compacting and purging the log write to it first. The next flush makes up for one that is skipped.
     if shared.disk_space() == DiskSpace::Full {
         return Ok(());

@@ -1,10 +1,11 @@
 //! The control thread, which destroys peers, and the tick thread.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use base::{MonoTime, PeerId, RegionId};
+use base::{MonoTime, PeerId, RegionId, StoreId};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use engine::kv::Error as KvError;
 use tracing::info;
@@ -15,6 +16,7 @@ use crate::Result;
 use crate::apply::ApplyTask;
 use crate::metrics;
 use crate::peer::{Effects, Event, Peer};
+use crate::registry::Registry;
 
 pub(super) enum Control {
     /// This peer was removed from the region. The request can repeat, and can arrive after a newer peer has been created.
@@ -93,8 +95,8 @@ fn remove_peer(shared: &Shared, region: RegionId) -> Option<Peer> {
         applier.waiting.into_iter().chain(tasks).for_each(fail_task);
     }
     shared.forget_activity(region);
-    shared.delegates.write().remove(&region);
-    shared.applied.lock().remove(&region);
+    shared.publish(region, None);
+    shared.applied.remove(region);
     shared.reporter.forget(region);
     Some(peer)
 }
@@ -114,13 +116,37 @@ fn fail_task(task: ApplyTask) {
 
 /// The ticks between passes over the hibernated regions. Each pass visits all mailboxes.
 const HIBERNATED_PASS_TICKS: u64 = 10;
+/// The ticks between checks whether a change of the write limits should be logged. A limit can last less than a second.
+const LIMIT_LOG_TICKS: u64 = 100;
+
+/// The stores that share a region with this one, as of a version of the registry. Finding them visits all regions.
+#[derive(Default)]
+struct Neighbours {
+    version: u64,
+    stores: BTreeSet<StoreId>,
+}
+
+impl Neighbours {
+    fn get(&mut self, registry: &Registry) -> BTreeSet<StoreId> {
+        let version = registry.version();
+        if std::mem::replace(&mut self.version, version) != version {
+            self.stores = registry.stores();
+        }
+        self.stores.clone()
+    }
+}
 
 impl Shared {
     /// Ticks the peers that are awake, and sends store heartbeats.
-    fn tick(&self, number: u64, now: MonoTime) {
+    fn tick(&self, number: u64, now: MonoTime, neighbours: &mut Neighbours) {
         self.tick_awake_peers();
-        let (beat, unreachable) =
-            self.with_liveness(|liveness| (liveness.on_tick(now, || self.registry.stores()), liveness.unreachable()));
+        self.maybe_update_write_limit(now);
+        let (beat, unreachable) = self.with_liveness(|liveness| {
+            (
+                liveness.on_tick(now, || neighbours.get(&self.registry)),
+                liveness.unreachable(),
+            )
+        });
         crate::metrics::SILENT.set(unreachable as i64);
         self.stall.on_tick(stall::ELECTIONS_MAX * self.config.election_ticks);
         self.send(beat.send);
@@ -148,14 +174,17 @@ pub(super) fn start_ticks(shared: Arc<Shared>) -> JoinHandle<()> {
     base::thread::spawn("raft-tick", move || {
         let ticks = crossbeam_channel::tick(shared.config.tick.0);
         let mut flushed = MonoTime::now();
-        let mut number = 0;
+        let (mut number, mut neighbours, mut limiting_stores) = (0u64, Neighbours::default(), Vec::new());
         while !shared.shutdown.is_stopped() {
             if ticks.recv_timeout(Duration::from_millis(50)).is_err() {
                 continue;
             }
             let now = MonoTime::now();
             number += 1;
-            shared.tick(number, now);
+            shared.tick(number, now, &mut neighbours);
+            if number.is_multiple_of(LIMIT_LOG_TICKS) {
+                shared.write_limits.log_change(&mut limiting_stores);
+            }
             if now.since(flushed) >= shared.config.flush_interval.0 {
                 flushed = now;
                 // If the queue is full, the next interval retries.

@@ -44,12 +44,7 @@ impl Shared {
         if self.disk_space() != DiskSpace::Full {
             return;
         }
-        let led: Vec<_> = self
-            .delegates
-            .read()
-            .values()
-            .map(|delegate| delegate.region.clone())
-            .collect();
+        let led = self.led_regions();
         // Each attempt continues after the regions of the previous one, so that regions that cannot move block no others.
         let first = (attempt as usize).wrapping_mul(TURNS_MAX) % led.len().max(1);
         for region in led[first..].iter().chain(&led[..first]).take(TURNS_MAX) {
@@ -72,6 +67,6 @@ impl Shared {
         if !self.any_full.load(Ordering::Acquire) {
             return None;
         }
-        self.delegates.read().get(&region).map(|delegate| delegate.region.clone())
+        self.led(region)
     }
 }

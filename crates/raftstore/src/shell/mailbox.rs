@@ -5,13 +5,15 @@
 //! batch is dropped. Until then no other thread polls them, so the batched I/O of a machine is submitted in the order of its
 //! steps.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use base::RegionId;
 use parking_lot::{Condvar, Mutex, RwLock};
+
+use crate::region_map::RegionMap;
 
 const IDLE: u8 = 0;
 const NOTIFIED: u8 = 1;
@@ -103,13 +105,11 @@ impl<M, E> Mailbox<M, E> {
     }
 }
 
-type Mailboxes<M, E> = HashMap<RegionId, Arc<Mailbox<M, E>>>;
-
 /// Finds the mailbox of a region.
 pub struct Router<M, E> {
-    mailboxes: RwLock<Mailboxes<M, E>>,
+    mailboxes: RegionMap<Arc<Mailbox<M, E>>>,
     /// The mailboxes that need ticks, so that a tick does not visit thousands of hibernated regions. Lock it after `mailboxes`.
-    awake: RwLock<Mailboxes<M, E>>,
+    awake: RwLock<BTreeMap<RegionId, Arc<Mailbox<M, E>>>>,
     requests_max: usize,
     ready: Arc<Queue<Arc<Mailbox<M, E>>>>,
 }
@@ -123,7 +123,7 @@ impl<M, E> Router<M, E> {
         let ready = Arc::new(Queue::new());
         (
             Arc::new(Router {
-                mailboxes: RwLock::default(),
+                mailboxes: RegionMap::default(),
                 awake: RwLock::default(),
                 requests_max,
                 ready: ready.clone(),
@@ -137,7 +137,7 @@ impl<M, E> Router<M, E> {
     }
 
     pub fn get(&self, region: RegionId) -> Option<Arc<Mailbox<M, E>>> {
-        self.mailboxes.read().get(&region).cloned()
+        self.mailboxes.get(region, Arc::clone)
     }
 
     /// Adds a machine. Panics if the region already has one.
@@ -153,7 +153,7 @@ impl<M, E> Router<M, E> {
             free: Condvar::new(),
             ready: self.ready.clone(),
         });
-        let mut all = self.mailboxes.write();
+        let mut all = self.mailboxes.shard(region).write();
         let before = all.insert(region, mailbox.clone());
         assert!(before.is_none(), "region {region} has a machine already");
         self.awake.write().insert(region, mailbox.clone());
@@ -163,7 +163,7 @@ impl<M, E> Router<M, E> {
     /// Removes a machine and returns it with its unprocessed events. It waits until the machine's last batch is dropped, so a
     /// polling thread must not call it.
     pub fn remove(&self, region: RegionId) -> Option<(M, VecDeque<E>)> {
-        let mut all = self.mailboxes.write();
+        let mut all = self.mailboxes.shard(region).write();
         let mailbox = all.remove(&region)?;
         self.awake.write().remove(&region);
         drop(all);
@@ -178,7 +178,7 @@ impl<M, E> Router<M, E> {
 
     /// Drops all machines, after their threads have exited.
     pub fn clear(&self) {
-        self.mailboxes.write().clear();
+        self.mailboxes.clear();
         self.awake.write().clear();
         // Break the reference cycle between the queue and its mailboxes.
         self.ready.items.lock().clear();
@@ -200,7 +200,7 @@ impl<M, E> Router<M, E> {
 
     /// Records whether a region is hibernated and so needs no ticks.
     pub fn set_hibernates(&self, region: RegionId, hibernates: bool) {
-        let all = self.mailboxes.read();
+        let all = self.mailboxes.shard(region).read();
         let Some(mailbox) = all.get(&region) else { return };
         let mut awake = self.awake.write();
         if hibernates {
@@ -212,7 +212,7 @@ impl<M, E> Router<M, E> {
 
     /// Sends to every region.
     pub fn broadcast(&self, event: impl Fn() -> E) {
-        let all: Vec<_> = self.mailboxes.read().values().cloned().collect();
+        let all = self.mailboxes.collect(|_, mailbox| Some(mailbox.clone()));
         send_all(&all, event);
     }
 
@@ -224,17 +224,19 @@ impl<M, E> Router<M, E> {
 
     /// Sends to the hibernated regions that match `filter`.
     pub fn broadcast_hibernating(&self, filter: impl Fn(RegionId) -> bool, event: impl Fn() -> E) {
-        let hibernating: Vec<_> = {
-            let (all, awake) = (self.mailboxes.read(), self.awake.read());
-            let others = all.iter().filter(|(id, _)| filter(**id) && !awake.contains_key(id));
-            others.map(|(_, mailbox)| mailbox.clone()).collect()
-        };
+        let matching = self
+            .mailboxes
+            .collect(|id, mailbox| filter(id).then(|| (id, mailbox.clone())));
+        let awake = self.awake.read();
+        let hibernating = matching.into_iter().filter(|(id, _)| !awake.contains_key(id));
+        let hibernating: Vec<_> = hibernating.map(|(_, mailbox)| mailbox).collect();
+        drop(awake);
         send_all(&hibernating, event);
     }
 
     /// Returns the number of regions.
     pub fn count(&self) -> usize {
-        self.mailboxes.read().len()
+        self.mailboxes.len()
     }
 
     /// Returns the number of regions that get ticks.
@@ -244,14 +246,12 @@ impl<M, E> Router<M, E> {
 
     /// Returns true if the region is on this store and gets no ticks.
     pub fn is_hibernating(&self, region: RegionId) -> bool {
-        let (all, awake) = (self.mailboxes.read(), self.awake.read());
-        all.contains_key(&region) && !awake.contains_key(&region)
+        self.mailboxes.get(region, |_| !self.awake.read().contains_key(&region)) == Some(true)
     }
 
     /// Returns the number of hibernated regions.
     pub fn count_hibernating(&self) -> usize {
-        let (all, awake) = (self.mailboxes.read(), self.awake.read());
-        all.len() - awake.len()
+        self.count().saturating_sub(self.count_awake())
     }
 }
 

@@ -18,6 +18,9 @@ impl Shared {
             self.peers.set_hibernates(region, activity != Activity::Awake);
         }
         pacer.on_step(region, fx);
+        if fx.activity.is_some_and(|activity| activity != Activity::Hibernating) {
+            self.wakes.lock().push(region);
+        }
         self.give_turns(&mut pacer);
     }
 
@@ -25,6 +28,7 @@ impl Shared {
     pub(super) fn forget_activity(&self, region: RegionId) {
         let mut pacer = self.pacer.lock();
         pacer.forget(region);
+        self.wakes.lock().push(region);
         self.give_turns(&mut pacer);
     }
 

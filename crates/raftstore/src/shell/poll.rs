@@ -66,11 +66,7 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
         shared.transitions.record(region, transition);
     }
     if let Some(publish) = fx.publish.take() {
-        let mut delegates = shared.delegates.write();
-        match publish {
-            Some(delegate) => drop(delegates.insert(region, delegate)),
-            None => drop(delegates.remove(&region)),
-        }
+        shared.publish(region, publish);
     }
     batch.messages.append(&mut fx.send);
     for message in fx.send_merge.drain(..) {
@@ -99,6 +95,7 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
     }
     if let Some(changed) = fx.region_changed.take() {
         shared.registry.on_region_changed(&changed);
+        shared.wakes.lock().push(region);
         shared.notify_of_unreachable_stores(&changed);
     }
     for position in fx.snapshots_unwanted.drain(..) {
@@ -155,19 +152,18 @@ pub(super) fn start_apply(name: &str, shared: Arc<Shared>, ready: Ready<Applier,
             let polled = ready.poll(WAIT, &mut |applier, tasks| {
                 let mut tasks = VecDeque::from(merge(tasks));
                 while let Some(task) = tasks.pop_front() {
-                    let timer = metrics::APPLY.start_timer();
+                    let started = MonoTime::now();
                     match applier.run(task) {
                         Ok(mut outcome) => {
                             for resumed in std::mem::take(&mut outcome.resumed).into_iter().rev() {
                                 tasks.push_front(resumed);
                             }
-                            if let Err(error) = finish(&shared, applier.region_id(), outcome) {
+                            if let Err(error) = finish(&shared, applier.region_id(), outcome, started) {
                                 return shared.die(&error);
                             }
                         }
                         Err(error) => return shared.die(&error),
                     }
-                    timer.observe_duration();
                 }
             });
             drop(polled);
@@ -187,7 +183,8 @@ fn merge(tasks: impl IntoIterator<Item = ApplyTask>) -> Vec<ApplyTask> {
     merged
 }
 
-fn finish(shared: &Shared, region: RegionId, outcome: Outcome) -> crate::Result<()> {
+fn finish(shared: &Shared, region: RegionId, outcome: Outcome, started: MonoTime) -> crate::Result<()> {
+    let applied_at = MonoTime::now();
     // Create the new peers before the parent learns of the split and asks them to campaign.
     shared.create_split_peer(outcome.created)?;
     if let Some(merged) = outcome.merged {
@@ -208,18 +205,19 @@ fn finish(shared: &Shared, region: RegionId, outcome: Outcome) -> crate::Result<
     for left in outcome.leaves {
         let _gone = shared.peers.send(left, Event::MergeAborted);
     }
-    let mut answers = outcome.write_results;
-    if answers.len() == 1 {
-        answers.drain(..).for_each(|(reply, result)| reply(result));
-    } else if !answers.is_empty() {
-        let answer = move || answers.into_iter().for_each(|(reply, result)| reply(result));
-        (shared.answer)(Box::new(answer));
+    let replies: usize = outcome.write_results.iter().map(|result| result.replies.len()).sum();
+    let results = outcome.write_results;
+    let complete = move || results.into_iter().for_each(|result| result.complete(started, applied_at));
+    if replies > 1 {
+        (shared.answer)(Box::new(complete));
+    } else {
+        complete();
     }
     for (reply, result) in outcome.admin_results {
         reply(result);
     }
     if let Some(applied) = outcome.applied {
-        shared.applied.lock().insert(region, applied.position.index);
+        shared.applied.insert(region, applied.position.index);
         // The peer may have been destroyed.
         let _gone = shared.peers.send(region, Event::Applied(applied));
     }
@@ -232,5 +230,8 @@ fn finish(shared: &Shared, region: RegionId, outcome: Outcome) -> crate::Result<
         let generated = shared.snapshots.generate(&job)?;
         let _gone = shared.peers.send(region, Event::Generated(Some(generated)));
     }
+    let now = MonoTime::now();
+    metrics::APPLY.observe(now.since(started).as_secs_f64());
+    shared.maybe_update_write_limit(now);
     Ok(())
 }

@@ -13,6 +13,7 @@ use engine::{Cf, MemEngine};
 use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
 mod full_disk;
+mod observers;
 mod slow;
 mod split_peers;
 
@@ -110,6 +111,9 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
         log_entries_max: 50,
         flush_interval: base::Span::millis(100),
         hibernate_after: base::Span::millis(200),
+        // The first store has the threads of a small machine, and the others more.
+        raft_threads: 3 * id as u32 - 2,
+        apply_threads: 3 * id as u32 - 2,
         ..Config::default()
     };
     let started = RaftStore::start(Parts {

@@ -153,7 +153,7 @@ fn commit(at: LogPosition) -> Vec<u8> {
 }
 
 fn written(outcome: &Outcome) -> std::result::Result<(), KvError> {
-    outcome.write_results[0].1.clone()
+    outcome.write_results[0].result.clone()
 }
 
 fn done(outcome: &Outcome) -> std::result::Result<(), AdminError> {

@@ -1,0 +1,102 @@
+//! Runs the engine's [`Limiter`], and publishes the limits of this store and its neighbours to the request threads.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use base::{MonoTime, RegionId, StoreId};
+use engine::limiter::Limiter;
+use parking_lot::{Mutex, RwLock};
+use proto::metapb::PeerRole;
+use tracing::info;
+
+use super::{RaftStore, Shared};
+use crate::liveness::StoreLiveness;
+use crate::metrics;
+
+/// The interval between samples while entries are applied. A memtable can fill in a few times this.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct WriteLimits {
+    /// Lock it before the liveness.
+    limiter: Mutex<Limiter>,
+    next_sample: AtomicU64,
+    /// The number of stores that share a region with this one.
+    neighbours: AtomicUsize,
+    /// A copy of [`StoreLiveness::write_limits`]. Every write checks `is_any`.
+    by_store: RwLock<BTreeMap<StoreId, u64>>,
+    is_any: AtomicBool,
+}
+
+impl WriteLimits {
+    /// Call this under the lock of `liveness`, after each change.
+    pub fn publish(&self, liveness: &StoreLiveness) {
+        self.neighbours.store(liveness.neighbours(), Ordering::Relaxed);
+        let limits = liveness.write_limits();
+        if *limits != *self.by_store.read() {
+            self.by_store.write().clone_from(limits);
+            self.is_any.store(!limits.is_empty(), Ordering::Relaxed);
+            metrics::LIMITING_STORES.set(limits.len() as i64);
+        }
+    }
+
+    /// Logs the stores that limit writes, if they differ from `logged`.
+    pub fn log_change(&self, logged: &mut Vec<u64>) {
+        let stores: Vec<u64> = self.by_store.read().keys().map(|store| store.0).collect();
+        if stores == *logged {
+            return;
+        }
+        if stores.is_empty() {
+            info!("writes are no longer limited");
+        } else {
+            info!(
+                ?stores,
+                "limiting writes, because the flushes or compactions of these stores are behind"
+            );
+        }
+        *logged = stores;
+    }
+}
+
+impl Shared {
+    /// Samples the engine's pressure if that is due. The apply threads and the tick thread call this.
+    pub(super) fn maybe_update_write_limit(&self, now: MonoTime) {
+        let limits = &self.write_limits;
+        if now.0 < limits.next_sample.load(Ordering::Relaxed) {
+            return;
+        }
+        let Some(mut limiter) = limits.limiter.try_lock() else {
+            return;
+        };
+        limits.next_sample.store((now + SAMPLE_INTERVAL).0, Ordering::Relaxed);
+        let stores = 1 + limits.neighbours.load(Ordering::Relaxed);
+        let limit = limiter.update(now, &self.engine.pressure(), stores);
+        metrics::WRITE_LIMIT.set(limit.map_or(0, |limit| limit.own as i64));
+        if limit.is_some() || limits.is_any.load(Ordering::Relaxed) {
+            self.with_liveness(|liveness| liveness.set_write_limit(limit));
+        }
+    }
+}
+
+impl RaftStore {
+    /// Returns the stores that limit the writes to a region that this store leads, the slowest first. Learners do not count.
+    pub fn limiting_stores(&self, region: RegionId) -> Vec<StoreId> {
+        let limits = &self.shared.write_limits;
+        if !limits.is_any.load(Ordering::Relaxed) {
+            return Vec::new();
+        }
+        let Some(region) = self.led(region) else { return Vec::new() };
+        let by_store = limits.by_store.read();
+        let voters = region.peers.iter().filter(|peer| peer.role() != PeerRole::Learner);
+        let stores = voters.map(|voter| StoreId(voter.store_id));
+        let mut stores: Vec<StoreId> = stores.filter(|store| by_store.contains_key(store)).collect();
+        stores.sort_by_key(|store| by_store[store]);
+        stores
+    }
+
+    /// Returns the bytes per second that this store's leaders together may write to `store`, if it has set a limit.
+    pub fn write_limit(&self, store: StoreId) -> Option<u64> {
+        self.shared.write_limits.by_store.read().get(&store).copied()
+    }
+}
