@@ -6,6 +6,7 @@ use std::time::Duration;
 use base::{MonoTime, PeerId, RegionId};
 use net::drain::poll_until;
 use pd::Operator;
+use proto::eraftpb::ConfChangeType;
 use proto::metapb::{Peer, RegionEpoch};
 use raftstore::command::{AdminError, ConfKind, ConfOne};
 use raftstore::peer::{AdminReply, SplitWanted};
@@ -102,6 +103,16 @@ fn execute(
             change([conf_change(ConfKind::AddVoter, peer)].into_iter().chain(demoted).collect());
         }
         Operator::Remove(peer) => change(vec![conf_change(ConfKind::Remove, peer)]),
+        // This asks the region to leave its joint configuration, which it does by itself.
+        Operator::ChangePeers(changes) if changes.is_empty() => {}
+        Operator::ChangePeers(changes) => {
+            let kind = |kind| match kind {
+                ConfChangeType::AddNode => ConfKind::AddVoter,
+                ConfChangeType::AddLearnerNode => ConfKind::AddLearner,
+                ConfChangeType::RemoveNode => ConfKind::Remove,
+            };
+            change(changes.into_iter().map(|(of, peer)| conf_change(kind(of), peer)).collect());
+        }
         Operator::Split(keys) => {
             // Ignore an operator for another epoch. PD sends it again in response to the next heartbeat.
             let led = running.raft.led(region).filter(|led| led.region_epoch == Some(epoch));

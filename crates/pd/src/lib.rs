@@ -81,6 +81,7 @@ pub use self::machine::{Effects, Event, HeartbeatRequest, Machine, Options, Stat
 pub use self::raft::recovery;
 pub use self::raft::{group, log};
 pub use self::request::{ClusterRequest, Fault, ManualRequest, Reply, Request};
+pub use self::schedule::manual::Scattered;
 pub use self::schedule::operator::{Operator, OperatorKind, Progress};
 pub use self::schedule::{merges, settings};
 pub use self::shell::{Handle, Pd, Transport};

@@ -378,6 +378,7 @@ impl<T> Machine<T> {
             Request::AllocIds { count } => return self.on_alloc_ids(token, count, effects),
             Request::Etcd(ask) => return self.on_etcd(now, token, ask, effects),
             Request::Members => Ok(Step::Reply(self.members())),
+            Request::LeaderPriorities => Ok(Step::Reply(self.leader_priorities())),
             Request::RegisterMember(member) => self.plan_registration(member),
             Request::RemoveMember(id) => Ok(members::plan_removal(id)),
             Request::TransferLeader(to) => self.on_transfer_leader(to, effects).map(Step::Reply),
@@ -409,7 +410,7 @@ impl<T> Machine<T> {
     /// Returns true if `request` requires neither leadership nor the lease.
     fn any_member_serves(&self, request: &Request) -> bool {
         match request {
-            Request::Members => self.state.cluster.is_some(),
+            Request::Members | Request::LeaderPriorities => self.state.cluster.is_some(),
             Request::Etcd(ask) => ask.any_member_serves(),
             _ => false,
         }

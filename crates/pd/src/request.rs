@@ -1,6 +1,6 @@
 //! The requests that PD serves, and their replies.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use crate::cluster::stores::StoreView;
 use crate::etcd;
 use crate::gc::{Advanced, GcRequest, GcStates, ServiceSafePoint};
 use crate::schedule::hot::{Rates, StoreHeat};
+use crate::schedule::manual::Scattered;
 use crate::schedule::operator::{Operator, OperatorKind, Progress};
 
 /// A request to PD. Only the leader serves it, unless its variant says otherwise.
@@ -36,6 +37,8 @@ pub enum Request {
     },
     /// Lists the members and the leader. Followers serve it too.
     Members,
+    /// Lists the members' leader priorities. Followers serve it too.
+    LeaderPriorities,
     /// Adds a member, or updates its name and addresses.
     RegisterMember(record::Member),
     /// Removes a member, if it is one. The reply comes when the other members no longer need it.
@@ -94,6 +97,8 @@ pub enum ClusterRequest {
     CancelOperator(RegionId),
     /// Lists the running operators.
     Operators,
+    /// Lists the latest operators that have ended under this leader.
+    OperatorHistory,
     /// Returns a region's running operator, or the result of its last one.
     OperatorOf(RegionId),
     /// Returns the scheduling configuration.
@@ -132,6 +137,10 @@ pub enum ManualRequest {
     Move(StoreId, StoreId),
     /// Moves the peer on this store to the best other store.
     Evict(StoreId),
+    /// Adds a voter or a learner on a store, in place of the worst one unless a rule lacks it.
+    Add { to: StoreId, votes: bool },
+    /// Moves part of the region to the stores that hold the fewest regions of a group.
+    Scatter(String, Scattered),
     /// Moves the peers to exactly these stores.
     Stores(BTreeSet<StoreId>),
     /// Moves the peers to the stores of this adjacent region, and merges into it.
@@ -210,10 +219,12 @@ pub enum Reply {
         /// The leader as the responding member knows it.
         leader: Option<MemberId>,
     },
+    LeaderPriorities(BTreeMap<MemberId, i32>),
     Bootstrapped(bool),
     Store(Box<StoreView>),
     Stores(Vec<StoreView>),
     Operators(Vec<RunningOperator>),
+    OperatorHistory(Vec<(RunningOperator, Progress)>),
     OperatorOf(Option<(OperatorKind, Progress)>),
     /// `failed` lists the regions that cannot be scattered.
     Scattered {

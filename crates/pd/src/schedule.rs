@@ -18,6 +18,7 @@ pub mod merges;
 pub mod operator;
 pub mod pacing;
 pub mod settings;
+pub mod share;
 pub mod splits;
 #[cfg(test)]
-mod testkit;
+pub(crate) mod testkit;

@@ -27,7 +27,7 @@ const LEVEL_2_SETTINGS: [&str; 4] = [
 ];
 
 /// Stores have levels of their own, which they register under this label. Releases 0.1.0 and 0.2.0 have level 0.
-const STORE_LEVEL_LABEL: &str = "store-level";
+pub(crate) const STORE_LEVEL_LABEL: &str = "store-level";
 /// From this level on, a store that lacks the files of an ingestion catches up by Raft snapshot.
 pub const STORE_LEVEL_REBUILD: u32 = 1;
 
@@ -96,12 +96,17 @@ pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
     Some(command)
 }
 
+/// Returns true if a setting can be changed at `level`, provided that any can.
+pub(crate) fn has_setting(name: &str, level: u32) -> bool {
+    level >= 2 || !LEVEL_2_SETTINGS.contains(&name)
+}
+
 fn requires_level_2(command: &Command) -> bool {
     let Command::Schedule(change) = command else { return false };
     match &change.kind {
         Some(Schedule::LeaderPriority(_) | Schedule::LoseUnknownStore(_)) => true,
         Some(Schedule::StorePatch(patch)) => patch.shares.is_some(),
-        Some(Schedule::Settings(patch)) => patch.values.iter().any(|value| LEVEL_2_SETTINGS.contains(&&*value.name)),
+        Some(Schedule::Settings(patch)) => patch.values.iter().any(|value| !has_setting(&value.name, 1)),
         _ => false,
     }
 }

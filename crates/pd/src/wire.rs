@@ -83,10 +83,11 @@ pub fn operator_to_wire(info: &RegionInfo, operator: Operator) -> RegionHeartbea
             peer,
             instead_of: Some(old),
         } => {
-            let changes = vec![
-                change(ConfChangeType::AddNode, peer),
-                change(ConfChangeType::AddLearnerNode, old),
-            ];
+            let changes = vec![(ConfChangeType::AddNode, peer), (ConfChangeType::AddLearnerNode, old)];
+            return operator_to_wire(info, Operator::ChangePeers(changes));
+        }
+        Operator::ChangePeers(changes) => {
+            let changes = changes.into_iter().map(|(kind, peer)| change(kind, peer)).collect();
             return RegionHeartbeatResponse {
                 change_peer_v2: Some(pdpb::ChangePeerV2 { changes }),
                 ..base_response
@@ -135,23 +136,27 @@ pub fn operator_of_wire(response: &RegionHeartbeatResponse) -> Option<Operator> 
     if let Some(target) = response.merge.as_ref().and_then(|merge| merge.target.clone()) {
         return Some(Operator::Merge(target));
     }
-    if let Some(peer) = response.transfer_leader.as_ref().and_then(|transfer| transfer.peer) {
-        return Some(Operator::TransferLeader(peer));
+    if let Some(transfer) = &response.transfer_leader {
+        return transfer
+            .peer
+            .or(transfer.peers.first().copied())
+            .map(Operator::TransferLeader);
     }
-    if let Some(joint) = &response.change_peer_v2 {
-        let [new, old] = &joint.changes[..] else { return None };
-        let kinds = (new.change_type(), old.change_type());
-        return (kinds == (ConfChangeType::AddNode, ConfChangeType::AddLearnerNode)).then_some(Operator::Promote {
-            peer: new.peer?,
-            instead_of: Some(old.peer?),
-        });
-    }
-    let change = response.change_peer.as_ref()?;
-    let peer = change.peer?;
-    Some(match change.change_type() {
-        ConfChangeType::AddLearnerNode => Operator::AddLearner(peer),
-        ConfChangeType::AddNode => Operator::Promote { peer, instead_of: None },
-        ConfChangeType::RemoveNode => Operator::Remove(peer),
+    let changes = match &response.change_peer_v2 {
+        Some(several) => &several.changes[..],
+        None => std::slice::from_ref(response.change_peer.as_ref()?),
+    };
+    let read = |change: &pdpb::ChangePeer| Some((ConfChangeType::try_from(change.change_type).ok()?, change.peer?));
+    let changes: Vec<_> = changes.iter().map(read).collect::<Option<_>>()?;
+    Some(match changes[..] {
+        [(ConfChangeType::AddLearnerNode, peer)] => Operator::AddLearner(peer),
+        [(ConfChangeType::AddNode, peer)] => Operator::Promote { peer, instead_of: None },
+        [(ConfChangeType::RemoveNode, peer)] => Operator::Remove(peer),
+        [(ConfChangeType::AddNode, peer), (ConfChangeType::AddLearnerNode, old)] => Operator::Promote {
+            peer,
+            instead_of: Some(old),
+        },
+        _ => Operator::ChangePeers(changes),
     })
 }
 
@@ -162,4 +167,28 @@ pub fn down_peers(info: &RegionInfo) -> Vec<PeerStats> {
         down_seconds: down.down_seconds,
     };
     info.down_peers.iter().map(stats).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
+    use proto::metapb::PeerRole;
+
+    use super::*;
+    use crate::schedule::testkit::{peer, region};
+
+    /// TiKV's PD sends every membership change as a `ChangePeerV2`.
+    #[test]
+    fn change_peer_v2_may_have_any_number_of_changes() {
+        let [a, b, c] = [4, 5, 6].map(|store| peer(store, PeerRole::Learner));
+        let read = |changes| operator_of_wire(&operator_to_wire(&region("1 2 3"), Operator::ChangePeers(changes)));
+        assert_eq!(read(vec![(AddLearnerNode, a)]), Some(Operator::AddLearner(a)));
+        assert_eq!(read(vec![(RemoveNode, a)]), Some(Operator::Remove(a)));
+        let promote = |instead_of| Some(Operator::Promote { peer: a, instead_of });
+        assert_eq!(read(vec![(AddNode, a)]), promote(None));
+        assert_eq!(read(vec![(AddNode, a), (AddLearnerNode, b)]), promote(Some(b)));
+        for changes in [vec![], vec![(AddNode, a), (AddNode, b), (AddLearnerNode, c)]] {
+            assert_eq!(read(changes.clone()), Some(Operator::ChangePeers(changes)));
+        }
+    }
 }

@@ -78,15 +78,18 @@ fn tikv_settings_are_applied_or_listed_in_one_warning() {
 fn pd_settings_are_applied() {
     let text = r#"
         initial-cluster = "a=http://a:2380, b=http://b:2380"
-        schedule = { max-store-down-time = "10m0s", leader-schedule-limit = 8, low-space-ratio = 0.9 }
+        schedule = { max-store-down-time = "10m0s", leader-schedule-limit = 8, low-space-ratio = 0.9, tolerant-size-ratio = 5 }
         replication = { max-replicas = 5, location-labels = ["zone"], isolation-level = "" }
     "#;
     let line = "pd --name a --peer-urls http://0.0.0.0:2380 --advertise-peer-urls http://a:2380 --allow-insecure";
     let config = translate(line, text).unwrap();
     assert_eq!(config.server.data_dir, Path::new("default.a"));
     assert_eq!((config.pd.replicas, config.pd.founders().len()), (5, 2));
-    assert_eq!(config.pd.schedule, ["leader-schedule-limit=8", "max-store-down-time=10m0s"]);
-    assert_eq!(config.ignored, ["schedule.low-space-ratio"]);
+    assert_eq!(
+        config.pd.schedule,
+        ["leader-schedule-limit=8", "max-store-down-time=10m0s", "low-space-ratio=0.9"]
+    );
+    assert_eq!(config.ignored, ["schedule.tolerant-size-ratio"]);
     let joining = translate(line, &format!("{text}initial-cluster-state = 'existing'")).unwrap();
     assert_eq!(joining.pd.join, ["a:2380", "b:2380"]);
 }

@@ -29,6 +29,7 @@ fn operator(running: RunningOperator) -> StandingOperator {
         Operator::TransferLeader(peer) => ("transfer-leader", Some(peer)),
         Operator::Split(_) => ("split", None),
         Operator::Merge(_) => ("merge", None),
+        Operator::ChangePeers(_) => ("change-peers", None),
     };
     StandingOperator {
         region_id: running.region.0,

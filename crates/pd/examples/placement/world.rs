@@ -220,7 +220,7 @@ impl World {
             Operator::Promote { peer, instead_of } => Change::Promote(peer, instead_of),
             Operator::Remove(peer) => Change::Remove(peer.id),
             Operator::TransferLeader(peer) => Change::Lead(peer.id),
-            Operator::Split(_) | Operator::Merge(_) => return,
+            Operator::Split(_) | Operator::Merge(_) | Operator::ChangePeers(_) => return,
         };
         region.is_busy = true;
         self.due.entry(self.round + 1).or_default().push((at, change));

@@ -59,6 +59,10 @@ pub struct StoreLoad {
     pub regions: u64,
     pub leaders: u64,
     pub bytes: u64,
+    /// The bytes of the regions that it leads.
+    pub leader_bytes: u64,
+    /// Its peers that lag behind their leaders.
+    pub pending: u64,
 }
 
 /// Selects a region.
@@ -229,6 +233,7 @@ impl Directory {
         let known = self.by_id.get_mut(&info.id()).expect("the entry was just found");
         let is_same = known.leader.id == info.leader.id
             && known.approximate_bytes == info.approximate_bytes
+            && known.pending_peers == info.pending_peers
             && known.region.peers == info.region.peers;
         // Reuse the stored keys, so that the heartbeat's message buffer can be freed.
         info.region.start_key = known.region.start_key.clone();
@@ -293,7 +298,12 @@ impl Directory {
             let store = StoreId(peer.store_id);
             let load = self.loads.entry(store).or_default();
             change(&mut load.regions, 1);
-            change(&mut load.leaders, u64::from(peer.id == info.leader.id));
+            if peer.id == info.leader.id {
+                change(&mut load.leaders, 1);
+                change(&mut load.leader_bytes, info.approximate_bytes);
+            }
+            let is_pending = info.pending_peers.iter().any(|pending| pending.id == peer.id);
+            change(&mut load.pending, u64::from(is_pending));
             change(&mut load.bytes, info.approximate_bytes);
             if load.regions == 0 {
                 self.loads.remove(&store);
@@ -357,6 +367,7 @@ mod tests {
             ..Region::default()
         };
         RegionInfo {
+            pending_peers: region.peers.iter().skip(1 + bytes as usize % 3).copied().collect(),
             region,
             leader,
             approximate_bytes: bytes,
@@ -396,6 +407,8 @@ mod tests {
                         regions: held.len() as u64,
                         leaders: held.iter().filter(|info| info.leader.store_id == store).count() as u64,
                         bytes: held.iter().map(|info| info.approximate_bytes).sum(),
+                        leader_bytes: held.iter().filter(|info| info.leader.store_id == store).map(|info| info.approximate_bytes).sum(),
+                        pending: held.iter().flat_map(|info| &info.pending_peers).filter(|peer| peer.store_id == store).count() as u64,
                     };
                     prop_assert_eq!(directory.load(StoreId(store)), load);
                 }

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::{MonoTime, StoreId, WallTime};
+use proto::API_LABEL;
 use proto::metapb::Store;
 use proto::pdpb::StoreStats;
 
-use crate::Error;
+use crate::cluster::leases;
 use crate::cluster::regions::{StoreLoad, invalid_reason};
+use crate::{Error, upgrade};
 
 /// Two missed heartbeats, which are sent every ten seconds.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(20);
@@ -22,6 +24,11 @@ pub const UNKNOWN_ADDRESS: &str = "0.0.0.0:0";
 /// Returns false for an unconfirmed store, whether it comes from a [`StoreView`] or from the wire.
 pub fn has_address(store: &Store) -> bool {
     !store.address.is_empty() && store.address != UNKNOWN_ADDRESS
+}
+
+/// Returns true for the labels through which stores inform PD of their version and settings. They do not describe a location.
+pub fn is_internal_label(key: &str) -> bool {
+    [API_LABEL, leases::LABEL, upgrade::STORE_LEVEL_LABEL, upgrade::VERSION_LABEL].contains(&key)
 }
 
 const LABELS_MAX: usize = 64;

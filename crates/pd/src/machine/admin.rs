@@ -8,8 +8,8 @@ use crate::cluster::stores::Liveness;
 use crate::request::{Fault, HotReport, ManualRequest, RuleReport, RunningOperator};
 use crate::schedule::config::SCHEDULERS;
 use crate::schedule::fit::Fit;
-use crate::schedule::manual::LastStep;
-use crate::schedule::operator::{OperatorKind, Progress};
+use crate::schedule::manual::{LastStep, Scattered};
+use crate::schedule::operator::{Issued, OperatorKind, Progress};
 use crate::schedule::settings::{SETTINGS, Setting};
 
 /// The most regions in one rule check, which blocks all other requests.
@@ -17,13 +17,17 @@ const CHECK_MAX: usize = 10_000;
 
 impl<T> Machine<T> {
     pub(super) fn running_operators(&self, now: MonoTime) -> Reply {
-        let running = |(region, issued): (RegionId, &crate::schedule::operator::Issued)| RunningOperator {
-            region,
-            operator: issued.operator.clone(),
-            kind: issued.kind,
-            age: issued.age(now),
-        };
-        Reply::Operators(self.operators.all().map(running).collect())
+        Reply::Operators(
+            self.operators
+                .all()
+                .map(|(region, issued)| describe(now, region, issued))
+                .collect(),
+        )
+    }
+
+    pub(super) fn operator_history(&self, now: MonoTime) -> Reply {
+        let ended = |(region, issued, end): &(RegionId, Issued, Progress)| (describe(now, *region, issued), *end);
+        Reply::OperatorHistory(self.operators.history().map(ended).collect())
     }
 
     /// Returns the region's running operator, or the result of its last one.
@@ -86,6 +90,10 @@ impl<T> Machine<T> {
             ManualRequest::Leader(to) => self.with_fit(now, region, |manual, fit| manual.lead(now, fit, *to)),
             ManualRequest::Move(from, to) => self.with_fit(now, region, |manual, fit| manual.transfer(now, fit, *from, *to)),
             ManualRequest::Evict(from) => self.with_fit(now, region, |manual, fit| manual.evict(now, fit, *from)),
+            ManualRequest::Add { to, votes } => self.with_fit(now, region, |manual, fit| manual.add(now, fit, *to, *votes)),
+            ManualRequest::Scatter(group, what) => {
+                self.with_fit(now, region, |manual, fit| manual.scatter(now, fit, group, *what))
+            }
             ManualRequest::Stores(stores) => self.with_fit(now, region, |manual, fit| manual.place(now, fit, stores)),
             ManualRequest::Halve => self.with_fit(now, region, |manual, fit| {
                 manual.reshape(now, fit, &fit.info.region, LastStep::Halve)
@@ -125,7 +133,7 @@ impl<T> Machine<T> {
     pub(super) fn on_scatter(&mut self, now: MonoTime, regions: &[RegionId], group: &str) -> Reply {
         let mut failed = Vec::new();
         for region in regions {
-            let scattered = self.with_fit(now, *region, |manual, fit| manual.scatter(now, fit, group));
+            let scattered = self.with_fit(now, *region, |manual, fit| manual.scatter(now, fit, group, Scattered::All));
             if !matches!(scattered, Ok(Ok(()))) {
                 failed.push(*region);
             }
@@ -147,11 +155,12 @@ impl<T> Machine<T> {
             value: setting.get(permanent),
             until_seconds: 0,
         };
+        let is_available = |setting: &&Setting| upgrade::has_setting(setting.name, self.state.feature_level);
         Reply::Scheduling(Box::new(record::SchedulingAnswer {
             scheduling: Some(scheduling.to_record()),
             schedulers: SCHEDULERS.map(state).into(),
             rules: scheduling.rule_records(self.state.max_peer_count),
-            settings: SETTINGS.iter().map(value).collect(),
+            settings: SETTINGS.iter().filter(is_available).map(value).collect(),
         }))
     }
 
@@ -208,6 +217,15 @@ impl<T> Machine<T> {
             stores: self.hot.stores().collect(),
             regions: self.hot.hottest(limit),
         })
+    }
+}
+
+fn describe(now: MonoTime, region: RegionId, issued: &Issued) -> RunningOperator {
+    RunningOperator {
+        region,
+        operator: issued.operator.clone(),
+        kind: issued.kind,
+        age: issued.age(now),
     }
 }
 

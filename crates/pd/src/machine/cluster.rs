@@ -46,6 +46,7 @@ impl<T> Machine<T> {
             }
             ClusterRequest::CancelOperator(region) => self.on_cancel_operator(region)?,
             ClusterRequest::Operators => self.running_operators(now),
+            ClusterRequest::OperatorHistory => self.operator_history(now),
             ClusterRequest::OperatorOf(region) => Reply::OperatorOf(self.operator_of(region)),
             ClusterRequest::Scheduling => self.scheduling(wall),
             ClusterRequest::Schedule(change) => {

@@ -46,6 +46,11 @@ impl<T> Machine<T> {
         effects.reply.extend(asked.map(|token| (token, Ok(Reply::Done))));
     }
 
+    pub(super) fn leader_priorities(&self) -> Reply {
+        let priority = |id: &MemberId| (*id, self.state.scheduling.leader_priority(*id));
+        Reply::LeaderPriorities(self.state.members.keys().map(priority).collect())
+    }
+
     pub(super) fn on_transfer_leader(&mut self, to: MemberId, effects: &mut Effects<T>) -> Result<Reply, Error> {
         let member = self.state.members.get(&to).ok_or(Error::MemberNotFound { member: to })?;
         if member.is_learner {

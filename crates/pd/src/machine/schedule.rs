@@ -160,7 +160,7 @@ impl<T> Machine<T> {
     /// Returns the next operator for the region. An operator is repeated until it is done.
     fn operator(&mut self, now: MonoTime, wall: WallTime, id: RegionId) -> Option<Operator> {
         let info = self.regions.get(&Lookup::Id(id))?.clone();
-        self.hot.on_heartbeat(now, &info);
+        self.hot.on_heartbeat(now, &info, self.settings.hot_load_min);
         // Other regions may have waited for this operator to finish.
         self.reports_due |= self.operators.review(now, &info);
         self.renew_fleet(now);
@@ -193,10 +193,15 @@ impl<T> Machine<T> {
         }
     }
 
-    /// The last step of a manual split or merge.
-    fn finish_manual(&mut self, id: RegionId, step: LastStep) -> Due {
-        let LastStep::MergeInto(target) = step else {
-            return Due::Operator(Operator::Split(Vec::new()));
+    /// The last step of a manual request.
+    fn finish_manual(&mut self, info: &RegionInfo, step: LastStep) -> Due {
+        let id = info.id();
+        let target = match step {
+            LastStep::Halve => return Due::Operator(Operator::Split(Vec::new())),
+            // The rule checker may have chosen the same store.
+            LastStep::AddPeer(to) if info.region.peers.iter().any(|peer| peer.store_id == to.0) => return Due::Nothing,
+            LastStep::AddPeer(to) => return Due::Plan(Plan::AddLearner { to, instead_of: None }, OperatorKind::Manual),
+            LastStep::MergeInto(target) => target,
         };
         let Ok(target) = self.merge_target(id, target) else {
             self.manual.cancel(id);
@@ -244,7 +249,7 @@ impl<T> Machine<T> {
         }
         match self.manual.next(now, &fit) {
             Some(Next::Do(plan, kind)) => return Due::Plan(plan, kind),
-            Some(Next::Finish(step)) => return self.finish_manual(id, step),
+            Some(Next::Finish(step)) => return self.finish_manual(info, step),
             Some(Next::Wait) => return Due::Nothing,
             Some(Next::End(kind, end)) => self.operators.remember(id, kind, end),
             None => {}

@@ -1,7 +1,7 @@
 //! Balances healthy stores: leaders by count, and peers by weight or by free space. Also has the shuffle schedulers, for tests.
 //!
-//! A move by count or weight requires that the two stores differ by more than 5%, and that they will differ by less afterwards.
-//! Each such move lowers the sum of squares, so balancing terminates and nearly equal stores do not swap regions.
+//! A move by count or weight requires that the two stores differ by more than 5%, relative to their
+//! [shares](crate::schedule::share). Nearly equal stores therefore do not swap regions.
 //!
 //! A move for free space may make the weights less even. These moves stop when the store is no longer low on space, and balancing
 //! by weight moves nothing back until the store has ample space.
@@ -12,46 +12,43 @@ use proto::metapb::Peer;
 use crate::cluster::rules::Rule;
 use crate::schedule::checker::next_leader;
 use crate::schedule::fit::Fit;
-use crate::schedule::fleet::{AMPLE_FROM, Candidate, REGION_WEIGHT, has_clearly_more};
+use crate::schedule::fleet::{Candidate, REGION_WEIGHT, has_clearly_more};
 use crate::schedule::operator::{OperatorKind, Plan};
-
-/// Returns true if moving `size` from a store with the score `from` to one with the score `to` improves the balance.
-fn is_worth_moving(from: u64, to: u64, size: u64) -> bool {
-    from >= to.saturating_add(2 * size).saturating_add(to.div_ceil(20))
-}
 
 /// Returns true if a peer of `size` should move from `from` to `to`. Either `from` is heavier, or it is low on space and `to` has
 /// 5% more of its disk free.
 fn is_better_on(to: &Candidate, from: &Candidate, size: u64) -> bool {
-    let (is_lighter, is_low_on_space) = (is_worth_moving(from.weight, to.weight, size), from.is_low_on_space());
+    let (is_lighter, is_low_on_space) = (from.region_load().should_give(size, to.region_load()), from.is_low_on_space());
     if !is_lighter && !is_low_on_space {
         return false;
     }
     let (here, there) = (from.left_with(-(size as f64)), to.left_with(size as f64));
-    (is_lighter && there >= here.min(AMPLE_FROM)) || (is_low_on_space && has_clearly_more(there, here))
+    (is_lighter && there >= here.min(to.marks.ample)) || (is_low_on_space && has_clearly_more(there, here))
 }
 
 /// Transfers leadership to a store that has fewer leaders.
 pub fn balance_leader(fit: &Fit<'_>) -> Option<Plan> {
     let from = fit.store_of(&fit.info.leader)?;
-    if !is_worth_moving(from.leaders, fit.fleet.least_leaders(), 1) {
+    if !from.leader_load().should_give(1, fit.fleet.least_leaders()) {
         return None;
     }
     let (peer, to) = next_leader(fit)?;
-    (is_worth_moving(from.leaders, to.leaders, 1) && to.grants == from.grants).then_some(Plan::TransferLeader(*peer))
+    (from.leader_load().should_give(1, to.leader_load()) && to.grants == from.grants).then_some(Plan::TransferLeader(*peer))
 }
 
 /// Adds a peer on a store that is lighter or has more free space. The old peer is removed once the new one has caught up.
 pub fn balance_region(fit: &Fit<'_>) -> Option<Plan> {
     let size = weight(fit);
     let may_be_source =
-        |store: &Candidate| store.is_low_on_space() || is_worth_moving(store.weight, fit.fleet.least_weight(), size);
+        |store: &Candidate| store.is_low_on_space() || store.region_load().should_give(size, fit.fleet.least_regions());
     let held = fit
         .assigned()
         .filter_map(|(at, peer, rule)| Some((at, fit.store_of(peer)?, rule)));
     // For most regions, no store passes this filter.
     let mut sources: Vec<(usize, &Candidate, &Rule)> = held.filter(|(_, store, _)| may_be_source(store)).collect();
-    sources.sort_by_key(|(at, store, _)| std::cmp::Reverse((store.is_low_on_space(), store.weight, fit.peers()[*at].id)));
+    sources.sort_by_key(|(at, store, _)| {
+        std::cmp::Reverse((store.is_low_on_space(), store.region_load().score(), fit.peers()[*at].id))
+    });
     sources.into_iter().find_map(|(at, from, rule)| {
         let others = fit.others_of(rule, Some(at));
         let here = fit.isolation(from, others, rule);

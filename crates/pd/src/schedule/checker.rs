@@ -176,7 +176,7 @@ pub fn next_leader<'a>(fit: &Fit<'a>) -> Option<(&'a Peer, &'a Candidate)> {
     let others = others.filter(|(at, peer)| !fit.is_leader(peer) && peer.role() == PeerRole::Voter && fit.may_lead(*at));
     let able = others.filter_map(|(_, peer)| Some((peer, fit.store_of(peer)?)));
     let able = able.filter(|(peer, store)| store.may_lead() && fit.has_caught_up(peer));
-    able.min_by_key(|(peer, store)| (!store.grants, store.leaders, peer.id))
+    able.min_by_key(|(peer, store)| (!store.grants, store.leader_load().score(), peer.id))
 }
 
 /// Transfers leadership if the rules, `evict-leader`, a drain or `grant-leader` require it.

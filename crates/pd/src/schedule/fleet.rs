@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{MonoTime, StoreId};
+use proto::ferrite_pd::StoreShares;
 use proto::metapb::{Store, StoreLabel, StoreState};
 
 use crate::cluster::regions::Directory;
@@ -15,23 +16,38 @@ use crate::schedule::config::Scheduling;
 use crate::schedule::operator::Operators;
 use crate::schedule::pacing::Pacing;
 use crate::schedule::settings::Settings;
+use crate::schedule::share::Load;
 
 /// The default limit on peers that move to one store concurrently. Each needs a Raft snapshot.
 pub const ARRIVING_MAX: u64 = 4;
 /// The weight of a region in addition to its size, so that stores with equal bytes are balanced by count.
 pub const REGION_WEIGHT: u64 = 8 << 20;
-/// A store gets no new peers when less than this fraction of its disk is free.
-const FULL_BELOW: f64 = 0.1;
-/// Below this fraction, a store moves peers to stores with more free space, so that it does not become full.
-const LOW_SPACE_BELOW: f64 = 0.15;
-/// From this fraction on, stores are compared only by weight. The wide margin keeps regions from returning after each compaction.
-pub const AMPLE_FROM: f64 = 0.25;
 /// The interval between rebuilds of the table.
 const RENEW: Duration = Duration::from_secs(1);
 
 /// Returns true if a store with the free fraction `left` may relieve one with `of_short`. The margin prevents endless swapping.
 pub fn has_clearly_more(left: f64, of_short: f64) -> bool {
     left >= of_short + 0.05
+}
+
+/// The free fractions of a disk at which scheduling changes.
+#[derive(Clone, Copy, Debug)]
+pub struct SpaceMarks {
+    /// Below this, a store gets no new peers.
+    full: f64,
+    /// Below this, a store moves peers to stores with more free space, so that it does not become full.
+    low: f64,
+    /// From this on, stores are compared only by weight.
+    pub ample: f64,
+}
+
+impl SpaceMarks {
+    /// The margin between the marks keeps regions from returning after each compaction, so it has a minimum.
+    pub fn new(full: f64, ample: f64) -> SpaceMarks {
+        let ample = ample.max(full + 0.03);
+        let low = full + (ample - full) / 3.0;
+        SpaceMarks { full, low, ample }
+    }
 }
 
 /// A store's disk space, as of its last heartbeat.
@@ -76,6 +92,10 @@ pub struct Candidate {
     /// The number of incoming peers, and its limit.
     pub arriving: u64,
     pub arriving_max: u64,
+    /// It has more lagging peers than `max-pending-peer-count`.
+    pub is_behind: bool,
+    pub shares: StoreShares,
+    pub marks: SpaceMarks,
     /// `None` until the store has sent a heartbeat to this PD leader.
     pub space: Option<DiskSpace>,
     /// The directory knew the store's regions at its last heartbeat.
@@ -104,18 +124,18 @@ impl Candidate {
 
     /// Returns true if the store reported so little free space that it may reject Raft snapshots.
     pub fn is_full(&self) -> bool {
-        self.space.is_some_and(|space| space.left_with(0.0) < FULL_BELOW)
+        self.space.is_some_and(|space| space.left_with(0.0) < self.marks.full)
     }
 
     /// Returns true if the store is low on space and should give up peers.
     pub fn is_low_on_space(&self) -> bool {
-        self.left_with(0.0) < LOW_SPACE_BELOW
+        self.left_with(0.0) < self.marks.low
     }
 
     /// Returns true if a peer of `size` that moves here from `from` would not move away again for lack of space.
     pub fn keeps(&self, size: u64, from: &Candidate) -> bool {
         let left = self.left_with(size as f64);
-        left >= LOW_SPACE_BELOW || !has_clearly_more(from.left_with(-(size as f64)), left)
+        left >= self.marks.low || !has_clearly_more(from.left_with(-(size as f64)), left)
     }
 
     /// Returns the free fraction of the disk after adding `more` bytes, once removed regions have been reclaimed. Moves in flight
@@ -126,14 +146,22 @@ impl Candidate {
             .map_or(1.0, |space| space.left_with(held - space.held as f64 + more))
     }
 
-    /// Returns the store's score. The lowest is the best target for a peer: first by ample free space, then by weight.
-    pub fn region_score(&self) -> (bool, u64) {
-        (self.left_with(0.0) < AMPLE_FROM, self.weight)
+    pub fn region_load(&self) -> Load {
+        Load::new(self.weight, self.shares.regions)
+    }
+
+    pub fn leader_load(&self) -> Load {
+        Load::new(self.leaders, self.shares.leaders)
+    }
+
+    /// Returns the store's score. The lowest is the best target for a peer: first by ample free space, then by load.
+    pub fn region_score(&self) -> (bool, u128) {
+        (self.left_with(0.0) < self.marks.ample, self.region_load().score())
     }
 
     /// Returns true if the store can take another peer now.
     pub fn takes_peers(&self) -> bool {
-        self.is_open() && self.arriving < self.arriving_max
+        self.is_open() && self.arriving < self.arriving_max && !self.is_behind
     }
 
     pub fn may_lead(&self) -> bool {
@@ -165,8 +193,8 @@ pub struct Fleet {
     /// In ascending order of their ids.
     stores: Vec<Candidate>,
     knows_regions: bool,
-    least_weight: u64,
-    least_leaders: u64,
+    least_regions: Load,
+    least_leaders: Load,
     renewed: Option<MonoTime>,
 }
 
@@ -235,13 +263,13 @@ impl Fleet {
         self.knows_regions
     }
 
-    /// Returns the lowest weight among the stores that can take a peer.
-    pub fn least_weight(&self) -> u64 {
-        self.least_weight
+    /// Returns a load that is as good a target as any store that can take a peer.
+    pub fn least_regions(&self) -> Load {
+        self.least_regions
     }
 
-    /// Returns the lowest leader count among the stores that may lead.
-    pub fn least_leaders(&self) -> u64 {
+    /// Returns a load that is as good a target as any store that may lead.
+    pub fn least_leaders(&self) -> Load {
         self.least_leaders
     }
 
@@ -257,6 +285,7 @@ impl Fleet {
         store.weight = (weight + moving.arriving_weight).saturating_sub(moving.departing_weight);
         store.leaders = load.leaders.saturating_add_signed(moving.leading);
         store.arriving = moving.arriving + moving.catching_up;
+        store.is_behind = (1..load.pending).contains(&sources.settings.pending_max);
     }
 
     /// Recomputes the values that summarize all stores.
@@ -264,16 +293,10 @@ impl Fleet {
         // A disconnected store cannot update its last report, so it does not count.
         let mut connected = self.stores.iter().filter(|store| store.liveness == Liveness::Up);
         self.knows_regions = connected.all(|store| store.is_known);
-        let (mut weight, mut leaders) = (u64::MAX, u64::MAX);
-        for store in &self.stores {
-            if store.takes_peers() {
-                weight = weight.min(store.weight);
-            }
-            if store.may_lead() {
-                leaders = leaders.min(store.leaders);
-            }
-        }
-        (self.least_weight, self.least_leaders) = (weight, leaders);
+        let takers = self.stores.iter().filter(|store| store.takes_peers());
+        self.least_regions = Load::lower_bound(takers.map(Candidate::region_load));
+        let leaders = self.stores.iter().filter(|store| store.may_lead());
+        self.least_leaders = Load::lower_bound(leaders.map(Candidate::leader_load));
     }
 }
 
@@ -293,6 +316,9 @@ fn candidate(now: MonoTime, store: &Store, sources: Sources<'_>) -> Candidate {
         } else {
             sources.scheduling.arriving_max(id).unwrap_or(sources.settings.arriving_max)
         },
+        is_behind: false,
+        shares: sources.scheduling.shares(id),
+        marks: sources.settings.space_marks(),
         space: beat.map(DiskSpace::of),
         is_known: beat.is_some_and(StoreHeartbeat::is_known),
         is_draining: store.state() == StoreState::Offline,

@@ -22,8 +22,8 @@ use crate::schedule::operator::{MOVE_TIMEOUT, OperatorKind, Plan};
 const SMOOTHING_WINDOW: Duration = Duration::from_secs(180);
 /// Reading or writing a key costs about as much as this many bytes.
 const KEY_LOAD: u64 = 256;
-/// Regions with a lower load per second are not tracked.
-const FLOOR: u64 = 64 << 10;
+/// By default, regions with a lower load per second are not tracked.
+pub const LOAD_MIN: u64 = 64 << 10;
 /// A region's first report is taken without smoothing if it covers at least this time.
 const FIRST_MILLIS: u32 = 30_000;
 /// Reports in a row before a region counts as hot.
@@ -45,7 +45,8 @@ pub struct Rates {
 }
 
 impl Rates {
-    fn of(flow: &Flow) -> Rates {
+    /// The rates in the interval of one heartbeat.
+    pub fn of(flow: &Flow) -> Rates {
         let millis = u64::from(flow.millis).max(1);
         let rate = |sum: u64| sum.saturating_mul(1000) / millis;
         Rates {
@@ -69,6 +70,11 @@ impl Rates {
             read_bytes: mix(self.read_bytes, new.read_bytes),
             read_keys: mix(self.read_keys, new.read_keys),
         }
+    }
+
+    /// The cost of the traffic, in bytes per second.
+    pub fn load(&self) -> u64 {
+        self.write_load().saturating_add(self.read_load())
     }
 
     fn write_load(&self) -> u64 {
@@ -131,8 +137,8 @@ pub struct Hot {
 }
 
 impl Hot {
-    /// Updates the rates from a region heartbeat.
-    pub fn on_heartbeat(&mut self, now: MonoTime, info: &RegionInfo) {
+    /// Updates the rates from a region heartbeat. The region is forgotten if its load is below `load_min`.
+    pub fn on_heartbeat(&mut self, now: MonoTime, info: &RegionInfo, load_min: u64) {
         if info.flow.millis == 0 {
             return;
         }
@@ -154,7 +160,7 @@ impl Hot {
                 old.smoothed(new, u64::from(info.flow.millis))
             }
         };
-        if rates.write_load() + rates.read_load() < FLOOR {
+        if rates.load() < load_min {
             return;
         }
         let heat = HotRegion {
@@ -217,7 +223,7 @@ impl Hot {
     /// Returns the `limit` hottest regions, with their leaders' stores.
     pub fn hottest(&self, limit: usize) -> Vec<(RegionId, StoreId, Rates)> {
         let mut all: Vec<_> = self.regions.iter().map(|(id, heat)| (*id, heat.leader, heat.rates)).collect();
-        all.sort_by_key(|(id, _, rates)| (std::cmp::Reverse(rates.read_load() + rates.write_load()), *id));
+        all.sort_by_key(|(id, _, rates)| (std::cmp::Reverse(rates.load()), *id));
         all.truncate(limit);
         all
     }
@@ -271,7 +277,7 @@ impl Hot {
     }
 
     fn move_leader(&self, now: MonoTime, fit: &Fit<'_>, rates: Rates) -> Option<(Plan, PendingMove)> {
-        let (from, load) = (StoreId(fit.info.leader.store_id), rates.read_load() + rates.write_load());
+        let (from, load) = (StoreId(fit.info.leader.store_id), rates.load());
         let busy = self.load(from, true);
         let (peer, to) = next_leader(fit)?;
         if fit.store_of(&fit.info.leader).is_some_and(|store| store.grants && !to.grants) {

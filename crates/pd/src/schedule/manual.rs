@@ -3,6 +3,7 @@
 //! A request lasts until the region is in place, the request becomes impossible, or it times out. Until then, only the rule
 //! checker may also move the region. Requests and scatter groups are not replicated. The caller can poll the result and retry.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -43,6 +44,17 @@ struct ManualOperator {
 pub enum LastStep {
     Halve,
     MergeInto(RegionId),
+    /// Adds a peer that a rule lacks.
+    AddPeer(StoreId),
+}
+
+/// What a scatter request moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scattered {
+    All,
+    Leaders,
+    Peers,
+    Learners,
 }
 
 /// The regions that were scattered under one group name.
@@ -84,14 +96,14 @@ impl ManualOperators {
         self.requests.remove(&region).map(|request| request.kind)
     }
 
-    /// Returns true if the region's request moves no peer, and all its peers are healthy voters. Such a request must not wait for
-    /// missing replicas, because a cluster with too few stores never gets them.
+    /// Returns true if the region's request adds a missing peer, or if it moves no peer and all peers are healthy voters. Such a
+    /// request must not wait for missing replicas, because a cluster with too few stores never gets them.
     pub fn can_precede_repair(&self, fit: &Fit<'_>) -> bool {
-        self.requests
-            .get(&fit.info.id())
-            .is_some_and(|request| request.moves.is_empty())
-            && fit.all_caught_up()
-            && fit.peers().iter().all(|peer| peer.role() == PeerRole::Voter)
+        let Some(request) = self.requests.get(&fit.info.id()) else {
+            return false;
+        };
+        let is_healthy = fit.all_caught_up() && fit.peers().iter().all(|peer| peer.role() == PeerRole::Voter);
+        matches!(request.last_step, Some(LastStep::AddPeer(_))) || (request.moves.is_empty() && is_healthy)
     }
 
     /// Returns true if `plan` would undo a completed part of the region's request.
@@ -145,6 +157,35 @@ impl ManualOperators {
         self.transfer(now, fit, from, to.store)
     }
 
+    /// Gives the region a peer on `to`. The rules set the number of peers, so unless one is missing, the worst one is replaced.
+    pub fn add(&mut self, now: MonoTime, fit: &Fit<'_>, to: StoreId, votes: bool) -> Result<(), Error> {
+        if let Some(rule) = fit.unsatisfied_rule().filter(|rule| rule.votes() == votes) {
+            check_target(fit, Some(rule), to)?;
+            return self.reshape(now, fit, &fit.info.region, LastStep::AddPeer(to));
+        }
+        let worth = |(at, peer, rule): &(usize, &Peer, &Rule)| {
+            let others = fit.others_of(rule, Some(*at));
+            let isolation = fit.fleet.get(to).map(|store| fit.isolation(store, others, rule));
+            let score = fit.store_of(peer).map(Candidate::region_score);
+            let is_eligible = check_target(fit, Some(rule), to).is_ok();
+            (
+                !is_eligible,
+                fit.has_caught_up(peer),
+                Reverse(isolation),
+                fit.is_leader(peer),
+                Reverse(score),
+            )
+        };
+        let replaced = fit.assigned().filter(|(.., rule)| rule.votes() == votes).min_by_key(worth);
+        let (_, peer, _) = replaced.ok_or_else(|| {
+            let id = fit.info.id();
+            invalid_reason(format!(
+                "no placement rule gives region {id} a learner, so PD would remove it; add a rule first"
+            ))
+        })?;
+        self.transfer(now, fit, StoreId(peer.store_id), to)
+    }
+
     /// Moves the peers to exactly these stores.
     pub fn place(&mut self, now: MonoTime, fit: &Fit<'_>, stores: &BTreeSet<StoreId>) -> Result<(), Error> {
         self.put(now, fit, OperatorKind::Manual, moves_to(fit, stores)?, None)
@@ -159,8 +200,8 @@ impl ManualOperators {
         Ok(())
     }
 
-    /// Moves the peers and the leader to the stores that have the fewest regions of the group `name`.
-    pub fn scatter(&mut self, now: MonoTime, fit: &Fit<'_>, name: &str) -> Result<(), Error> {
+    /// Moves `what` to the stores that have the fewest regions of the group `name`.
+    pub fn scatter(&mut self, now: MonoTime, fit: &Fit<'_>, name: &str, what: Scattered) -> Result<(), Error> {
         if self.groups.len() >= GROUPS_MAX && !self.groups.contains_key(name) {
             let oldest = self
                 .groups
@@ -179,10 +220,11 @@ impl ManualOperators {
                 ..ScatterGroup::default()
             };
         }
-        let (stores, moves) = group.choose_stores(fit);
+        let (stores, moves) = group.choose_stores(fit, what);
         let leader = group.choose_leader(fit, &stores);
         group.remember(id, stores.iter().map(|(_, store)| *store).collect(), leader);
-        self.put(now, fit, OperatorKind::Scatter, moves, Some(leader))
+        let leader = matches!(what, Scattered::All | Scattered::Leaders).then_some(leader);
+        self.put(now, fit, OperatorKind::Scatter, moves, leader)
     }
 
     fn put(
@@ -212,8 +254,8 @@ impl ManualOperators {
     pub fn next(&mut self, now: MonoTime, fit: &Fit<'_>) -> Option<Next> {
         let request = self.requests.get(&fit.info.id())?;
         let next = request.next(now, fit);
-        // A merge is repeated until the region is gone. A repeated split would split again.
-        if let Next::End(..) | Next::Finish(LastStep::Halve) = next {
+        // A merge is repeated until the region is gone. A repeated split would split again, and the rule checker takes over a new peer.
+        if let Next::End(..) | Next::Finish(LastStep::Halve | LastStep::AddPeer(_)) = next {
             self.requests.remove(&fit.info.id());
         }
         Some(next)
@@ -254,11 +296,15 @@ impl ManualOperator {
 
 impl ScatterGroup {
     /// Returns the target store of each peer that has a rule, and the moves that are needed.
-    fn choose_stores(&self, fit: &Fit<'_>) -> (Places, Moves) {
+    fn choose_stores(&self, fit: &Fit<'_>, what: Scattered) -> (Places, Moves) {
         let held = |store: StoreId| self.peers.get(&store).copied().unwrap_or_default();
         let (mut stores, mut moves) = (Vec::new(), Vec::new());
         for (at, peer, rule) in fit.assigned() {
             let here = StoreId(peer.store_id);
+            if what == Scattered::Leaders || (what == Scattered::Learners && rule.votes()) {
+                stores.push((at, here));
+                continue;
+            }
             let others = fit.others_of(rule, Some(at));
             let isolation = |store: &Candidate| fit.isolation(store, others, rule);
             let kept = fit.fleet.get(here).map_or(0, isolation);
@@ -354,15 +400,22 @@ fn moves_to(fit: &Fit<'_>, stores: &BTreeSet<StoreId>) -> Result<Moves, Error> {
 }
 
 fn check_move(fit: &Fit<'_>, from: StoreId, to: StoreId) -> Result<(), Error> {
-    let holds = |store: StoreId| fit.peers().iter().position(|peer| peer.store_id == store.0);
-    let id = fit.info.id();
-    let at = holds(from).ok_or_else(|| invalid_reason(format!("region {id} has no peer on store {from}")))?;
-    if holds(to).is_some() {
-        return Err(invalid_reason(format!("region {id} already has a peer on store {to}")));
+    let (id, at) = (fit.info.id(), fit.peers().iter().position(|peer| peer.store_id == from.0));
+    let at = at.ok_or_else(|| invalid_reason(format!("region {id} has no peer on store {from}")))?;
+    check_target(fit, fit.rule_at(at), to)
+}
+
+/// Checks that a new peer of `rule` can go to `to`.
+fn check_target(fit: &Fit<'_>, rule: Option<&Rule>, to: StoreId) -> Result<(), Error> {
+    if fit.peers().iter().any(|peer| peer.store_id == to.0) {
+        return Err(invalid_reason(format!(
+            "region {} already has a peer on store {to}",
+            fit.info.id()
+        )));
     }
     let target = fit.fleet.get(to).ok_or(Error::StoreNotFound { store: to })?;
     let allows = |rule: &Rule| rule.allows(&target.labels) && serves(target, rule);
-    if !target.is_open() || !fit.rule_at(at).is_some_and(allows) {
+    if !target.is_open() || !rule.is_some_and(allows) {
         return Err(invalid_reason(format!("store {to} is not eligible for that peer")));
     }
     Ok(())

@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use base::{MonoTime, PeerId, RegionId, StoreId};
 use bytes::Bytes;
+use proto::eraftpb::ConfChangeType;
 use proto::metapb::{Peer, PeerRole};
 
 use crate::cluster::regions::RegionInfo;
@@ -48,6 +49,7 @@ pub const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of operator results that are kept.
 const ENDED_MAX: usize = 4096;
+const HISTORY_MAX: usize = 1000;
 
 /// One change of a region, for its leader to execute.
 #[derive(Clone, Debug, PartialEq)]
@@ -65,6 +67,8 @@ pub enum Operator {
     Merge(proto::metapb::Region),
     /// Transfers leadership to this peer.
     TransferLeader(Peer),
+    /// Any other membership change. Only TiKV's PD sends it.
+    ChangePeers(Vec<(ConfChangeType, Peer)>),
 }
 
 /// An [`Operator`] whose new peer has no id yet.
@@ -169,6 +173,8 @@ pub struct Operators {
     /// The result of each region's last operator, and the order in which the results were added.
     ended: BTreeMap<RegionId, (OperatorKind, Progress)>,
     ends: VecDeque<RegionId>,
+    /// The latest operators that have ended, oldest first.
+    history: VecDeque<(RegionId, Issued, Progress)>,
     /// Stores whose counts have changed.
     touched: Vec<StoreId>,
 }
@@ -220,6 +226,11 @@ impl Operators {
     /// Returns all running operators.
     pub fn all(&self) -> impl Iterator<Item = (RegionId, &Issued)> {
         self.issued.iter().map(|(region, issued)| (*region, issued))
+    }
+
+    /// Returns the latest operators that have ended, oldest first.
+    pub fn history(&self) -> impl Iterator<Item = &(RegionId, Issued, Progress)> {
+        self.history.iter()
     }
 
     /// Returns the moves in flight to and from a store.
@@ -405,6 +416,10 @@ impl Operators {
         if let Some(issued) = self.issued.remove(&region) {
             self.count(&issued, -1);
             self.remember(region, issued.kind, end);
+            if self.history.len() == HISTORY_MAX {
+                self.history.pop_front();
+            }
+            self.history.push_back((region, issued, end));
         }
     }
 

@@ -12,10 +12,12 @@ use proto::ferrite_pd::{SettingValue, SettingsPatch};
 use crate::Error;
 use crate::cluster::regions::invalid_reason;
 use crate::cluster::stores;
-use crate::schedule::{fleet, merges};
+use crate::schedule::{fleet, hot, merges};
 
 /// The default limit on the concurrent operators of one scheduler. The per-store limits normally apply first.
 const OPERATORS_MAX: u64 = 2048;
+/// The stored value of a ratio of 1.
+pub const RATIO_ONE: u64 = 1000;
 const COUNT: Unit = Unit::Count(0, u32::MAX as u64);
 
 /// The type of a setting. All values are stored as integers.
@@ -27,6 +29,8 @@ pub enum Unit {
     Millis(Duration),
     /// 0 or 1.
     Flag,
+    /// A fraction between 0 and 1, in units of 1/[`RATIO_ONE`].
+    Ratio,
 }
 
 /// The definition of one setting.
@@ -38,7 +42,7 @@ pub struct Setting {
 
 /// All settings.
 #[rustfmt::skip]
-pub static SETTINGS: [Setting; 11] = [
+pub static SETTINGS: [Setting; 15] = [
     Setting { name: "leader-schedule-limit", unit: COUNT, field: |all| &mut all.leader_limit },
     Setting { name: "region-schedule-limit", unit: COUNT, field: |all| &mut all.region_limit },
     Setting { name: "replica-schedule-limit", unit: COUNT, field: |all| &mut all.replica_limit },
@@ -50,6 +54,27 @@ pub static SETTINGS: [Setting; 11] = [
     Setting { name: "max-store-down-time", unit: Unit::Millis(stores::DISCONNECTED_AFTER), field: |all| &mut all.down_after_ms },
     Setting { name: "max-snapshot-count", unit: Unit::Count(1, u32::MAX as u64), field: |all| &mut all.arriving_max },
     Setting { name: "enable-location-replacement", unit: Unit::Flag, field: |all| &mut all.location_replacement },
+    Setting { name: "max-pending-peer-count", unit: COUNT, field: |all| &mut all.pending_max },
+    Setting { name: "low-space-ratio", unit: Unit::Ratio, field: |all| &mut all.full_above },
+    Setting { name: "high-space-ratio", unit: Unit::Ratio, field: |all| &mut all.ample_up_to },
+    Setting { name: "min-hot-byte-rate", unit: Unit::Count(1, u32::MAX as u64), field: |all| &mut all.hot_load_min },
+];
+
+/// Settings of TiKV's PD that Ferrite has no use for, and why.
+#[rustfmt::skip]
+const WITHOUT_MEANING: [(&[&str], &str); 7] = [
+    (&["tolerant-size-ratio", "region-score-formula-version"],
+        "a replica moves when two stores differ by 5% plus twice its size; use `store weight` to change a store's share"),
+    (&["patrol-region-interval", "patrol-region-worker-count", "scheduler-max-waiting-operator"],
+        "PD checks each region when its heartbeat arrives, so there is no patrol and no operator queue"),
+    (&["enable-joint-consensus", "enable-make-up-replica", "enable-remove-down-replica", "enable-remove-extra-replica",
+        "enable-replace-offline-replica"],
+        "this is always on; set replica-schedule-limit to 0 to stop repairs"),
+    (&["hot-region-cache-hits-threshold", "hot-regions-reserved-days", "hot-regions-write-interval"],
+        "only min-hot-byte-rate and hot-region-schedule-limit tune the hot region scheduler"),
+    (&["enable-witness", "witness-schedule-limit", "switch-witness-interval"], "there are no witness replicas"),
+    (&["store-limit-version", "store-limit-mode"], "use `store limit` and max-snapshot-count to pace moves"),
+    (&["enable-one-way-merge"], "a small region merges into either neighbour"),
 ];
 
 /// The value of every setting. A limit counts concurrent operators, and 0 disables its scheduler.
@@ -67,6 +92,13 @@ pub struct Settings {
     /// Concurrent snapshots to a store that has no store limit.
     pub arriving_max: u64,
     pub location_replacement: u64,
+    /// A store with more lagging peers gets no new ones. Zero is unlimited.
+    pub pending_max: u64,
+    /// The used fractions of a disk that set [`fleet::SpaceMarks`].
+    pub full_above: u64,
+    pub ample_up_to: u64,
+    /// The load per second from which a region is hot.
+    pub hot_load_min: u64,
 }
 
 /// The changed settings in the replicated state, by name and by whether they are temporary. Permanent values sort first.
@@ -92,6 +124,7 @@ impl Setting {
                 format!("a duration of at least {}", Span(min)),
             ),
             Unit::Flag => (0, 1, "true or false".to_owned()),
+            Unit::Ratio => (1, RATIO_ONE - 1, "a number from 0.001 to 0.999".to_owned()),
         };
         value.filter(|value| (min..=max).contains(value)).ok_or(expected)
     }
@@ -104,6 +137,7 @@ pub fn parse(name: &str, text: &str) -> Result<SettingValue, Error> {
         Unit::Count(..) => text.parse().ok(),
         Unit::Millis(_) => text.parse().ok().map(|span: Span| span.0.as_millis() as u64),
         Unit::Flag => text.parse::<bool>().ok().map(u64::from),
+        Unit::Ratio => text.parse().ok().map(|ratio: f64| (ratio * RATIO_ONE as f64).round() as u64),
     };
     let invalid = |expected| invalid_reason(format!("{name} = {text:?}: expected {expected}"));
     Ok(SettingValue {
@@ -128,7 +162,16 @@ impl Settings {
             down_after_ms: stores::DOWN_AFTER.as_millis() as u64,
             arriving_max: fleet::ARRIVING_MAX,
             location_replacement: 1,
+            pending_max: 64,
+            full_above: 900,
+            ample_up_to: 750,
+            hot_load_min: hot::LOAD_MIN,
         }
+    }
+
+    pub fn space_marks(&self) -> fleet::SpaceMarks {
+        let free = |used: u64| RATIO_ONE.saturating_sub(used) as f64 / RATIO_ONE as f64;
+        fleet::SpaceMarks::new(free(self.full_above), free(self.ample_up_to))
     }
 
     /// How long a store must be unreachable before its replicas are replaced.
@@ -187,6 +230,9 @@ impl Overrides {
 
 fn known(name: &str) -> Result<&'static Setting, Error> {
     Setting::find(name).ok_or_else(|| {
+        if let Some((_, reason)) = WITHOUT_MEANING.iter().find(|(names, _)| names.contains(&name)) {
+            return invalid_reason(format!("setting {name:?} has no meaning in Ferrite: {reason}"));
+        }
         let names = SETTINGS.each_ref().map(|setting| setting.name).join(", ");
         invalid_reason(format!(
             "setting {name:?} is not supported; the scheduling settings are {names}"

@@ -1,5 +1,7 @@
 //! Regions and stores in short notation, for the tests of checkers and schedulers.
 
+use std::time::Duration;
+
 use base::StoreId;
 use proto::ferrite_pd::PlacementRule;
 use proto::ferrite_pd::label_constraint::Op;
@@ -9,8 +11,10 @@ use proto::metapb::{Peer, PeerRole, Region, RegionEpoch, StoreLabel};
 use crate::cluster::regions::{DownPeer, RegionInfo};
 use crate::cluster::rules::RuleSet;
 use crate::cluster::stores::Liveness;
+use crate::schedule::config::Scheduling;
 use crate::schedule::fleet::{ARRIVING_MAX, Candidate, DiskSpace, Fleet, REGION_WEIGHT, location_unit};
 use crate::schedule::operator::{MOVE_TIMEOUT, Plan};
+use crate::schedule::settings::Settings;
 
 pub fn peer(store: u64, role: PeerRole) -> Peer {
     Peer {
@@ -97,6 +101,9 @@ fn store(text: &str) -> Candidate {
         leaders: leaders.parse().expect("a number"),
         arriving: if flags == "a" { ARRIVING_MAX } else { 0 },
         arriving_max: ARRIVING_MAX,
+        is_behind: false,
+        shares: Scheduling::default().shares(StoreId(0)),
+        marks: Settings::defaults(Duration::ZERO).space_marks(),
         space: Some(DiskSpace {
             capacity: if flags == "f" || flags == "r" { 1 << 30 } else { 0 },
             available: if flags == "r" { 1 << 27 } else { 0 },

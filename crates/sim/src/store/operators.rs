@@ -83,6 +83,7 @@ impl Store {
                 let to = PeerId(peer.id);
                 ("operator_transfer", Event::TransferLeader { to, reply })
             }
+            Operator::ChangePeers(_) => unreachable!("only TiKV's PD sends this operator"),
             Operator::Merge(target) => {
                 let target = Box::new(target);
                 ("operator_merge", Event::Merge { epoch, target, reply })

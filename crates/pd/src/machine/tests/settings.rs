@@ -172,3 +172,67 @@ fn a_scatter_finishes_with_fewer_stores_than_replicas() {
         Reply::OperatorOf(Some((OperatorKind::Scatter, Progress::Done)))
     );
 }
+
+#[test]
+fn a_store_that_is_too_full_or_too_far_behind_gets_no_peer() {
+    let (mut bench, [first, mut second]) = small_regions(3);
+    bench.must_ask(Request::PutStore(store(2)));
+    bench.must_ask(ClusterRequest::StoreHeartbeat(StoreStats {
+        store_id: 2,
+        capacity: 100 << 30,
+        available: 7 << 30,
+        ..StoreStats::default()
+    }));
+    assert_eq!(new_peer_store(&mut bench, &first), None);
+    set(&mut bench, "low-space-ratio", "0.95", None);
+    set(&mut bench, "max-pending-peer-count", "1", None);
+    second.region.end_key = "t".into();
+    let third = heartbeat(region(12, b"t", b"", 1, &[peer(112, 1)]), 6);
+    for mut lagging in [second, third] {
+        lagging.pending_peers = vec![peer(200 + lagging.region.id, 2)];
+        lagging.region.peers.push(lagging.pending_peers[0]);
+        assert_eq!(bench.beat(lagging), Ok(None));
+    }
+    assert_eq!(new_peer_store(&mut bench, &first), None);
+    set(&mut bench, "max-pending-peer-count", "2", None);
+    assert_eq!(new_peer_store(&mut bench, &first), Some(2));
+}
+
+#[test]
+fn a_missing_peer_can_be_added_while_repairs_are_off() {
+    let (mut bench, [first, _]) = small_regions(3);
+    set(&mut bench, "replica-schedule-limit", "0", None);
+    for id in [2, 3] {
+        bench.must_ask(Request::PutStore(store(id)));
+        beat_of_store(&mut bench, id, 0);
+    }
+    assert_eq!(new_peer_store(&mut bench, &first), None);
+    let (to, votes) = (StoreId(3), true);
+    bench.must_ask(ClusterRequest::ManualRequest(RegionId(10), ManualRequest::Add { to, votes }));
+    assert_eq!(new_peer_store(&mut bench, &first), Some(3));
+}
+
+#[test]
+fn changes_of_level_2_wait_for_the_upgrade() {
+    let (mut bench, _) = small_regions(1);
+    let changes = [
+        Kind::LeaderPriority(proto::ferrite_pd::LeaderPriority { member: 1, priority: 5 }),
+        Kind::StorePatch(StorePatch {
+            store: 1,
+            shares: Some(proto::ferrite_pd::StoreShares::default()),
+            ..StorePatch::default()
+        }),
+        Kind::Settings(SettingsPatch {
+            values: vec![crate::schedule::settings::parse("low-space-ratio", "0.8").unwrap()],
+            ..SettingsPatch::default()
+        }),
+    ];
+    for level in [1, 2] {
+        bench.machine.state.feature_level = level;
+        for change in &changes {
+            assert_eq!(schedule(&mut bench, change.clone()).is_ok(), level == 2, "{change:?}");
+        }
+    }
+    let state = &bench.machine.state;
+    assert_eq!(State::from_record(state.to_record()), *state);
+}

@@ -95,7 +95,7 @@ impl World {
                 Operator::TransferLeader(to) => {
                     info.leader = to;
                 }
-                Operator::Split(_) | Operator::Merge(_) => unreachable!("no plan splits or merges a region"),
+                other => unreachable!("no plan becomes {other:?}"),
             }
             // The leader reports the result.
             let info = &self.regions[at];
@@ -127,6 +127,26 @@ fn balancing_converges() {
         let due = held[3..].iter().sum::<u64>() as usize;
         assert!(world.moves <= due + due / 10, "{} moves where {due} were due", world.moves);
         assert!(rounds <= 15, "{count} regions, {added} stores added: {rounds} rounds");
+    }
+}
+
+#[test]
+fn stores_hold_leaders_and_regions_in_proportion_to_their_shares() {
+    let mut world = World::new(200, "", "1:0/0 2:0/0 3:0/0 4:0/0 5:0/0 6:0/0");
+    let shares = [(0, 1000), (1000, 0), (1000, 1000), (1000, 1000), (1000, 1000), (2000, 2000)];
+    for (store, (leaders, regions)) in world.stores.iter_mut().zip(shares) {
+        store.shares = proto::ferrite_pd::StoreShares { leaders, regions };
+    }
+    assert!((1..100).any(|_| world.round() == 0), "{} moves and no end", world.moves);
+    let held: Vec<_> = world.stores.iter().map(|store| (store.leaders, store.regions)).collect();
+    for (found, due) in held
+        .iter()
+        .zip([(0, 100), (0, 0), (40, 100), (40, 100), (40, 100), (80, 200)])
+    {
+        assert!(
+            found.0.abs_diff(due.0) <= due.0 / 5 && found.1.abs_diff(due.1) <= due.1 / 10,
+            "{held:?}"
+        );
     }
 }
 

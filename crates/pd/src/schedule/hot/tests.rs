@@ -46,7 +46,7 @@ impl World {
                 millis: 60_000,
                 ..Flow::default()
             };
-            self.hot.on_heartbeat(self.now, info);
+            self.hot.on_heartbeat(self.now, info, LOAD_MIN);
             let fit = Fit::new(info, &self.fleet, rules.at(b""), None);
             let Some((plan, _)) = self.hot.plan(self.now, &fit) else {
                 continue;

@@ -48,7 +48,7 @@ fn scattered_peers_stay_apart_from_each_other() {
     for id in 1..=8 {
         let mut info = region("1 2 3");
         info.region.id = id;
-        with_fit(&info, &fleet, |fit| manual.scatter(NOW, fit, "table")).expect("the request is accepted");
+        with_fit(&info, &fleet, |fit| manual.scatter(NOW, fit, "table", Scattered::All)).expect("the request is accepted");
         execute(&mut manual, &mut info, &fleet);
         let zones: BTreeSet<u64> = info.region.peers.iter().map(|peer| peer.store_id.min(4)).collect();
         assert_eq!(zones.len(), 3, "{:?}", info.region.peers);
@@ -64,7 +64,7 @@ fn scattering_avoids_stores_that_are_low_on_space() {
     for id in 1..=8 {
         let mut info = region("1 2 3");
         info.region.id = id;
-        with_fit(&info, &fleet, |fit| manual.scatter(NOW, fit, "table")).expect("the request is accepted");
+        with_fit(&info, &fleet, |fit| manual.scatter(NOW, fit, "table", Scattered::All)).expect("the request is accepted");
         execute(&mut manual, &mut info, &fleet);
         let on = |store| info.region.peers.iter().filter(|peer| peer.store_id == store).count();
         went = [went[0] + on(4), went[1] + on(5)];
@@ -84,7 +84,7 @@ fn regions_of_a_group_are_spread_evenly() {
         })
         .collect();
     for info in &mut regions {
-        with_fit(info, &fleet, |fit| manual.scatter(NOW, fit, "table")).expect("the request is accepted");
+        with_fit(info, &fleet, |fit| manual.scatter(NOW, fit, "table", Scattered::All)).expect("the request is accepted");
         assert_eq!(manual.kind(info.id()), Some(OperatorKind::Scatter));
         assert_eq!(execute(&mut manual, info, &fleet), Some(Progress::Done));
         assert_eq!(manual.kind(info.id()), None);
@@ -105,7 +105,7 @@ fn regions_of_a_group_are_spread_evenly() {
     // A second scatter finds the regions already well placed.
     let before = regions.clone();
     for info in &mut regions {
-        with_fit(info, &fleet, |fit| manual.scatter(NOW, fit, "table")).expect("the request is accepted");
+        with_fit(info, &fleet, |fit| manual.scatter(NOW, fit, "table", Scattered::All)).expect("the request is accepted");
         execute(&mut manual, info, &fleet);
     }
     let moved = regions
@@ -169,4 +169,46 @@ fn a_manual_operator_ends_when_it_cannot_proceed() {
     ask(&mut manual).expect("it may");
     manual.prune(NOW, |_| false);
     assert_eq!(manual.kind(info.id()), None);
+}
+
+fn stores_with_peers(info: &RegionInfo) -> Vec<u64> {
+    stores_of(&info.region).into_iter().map(|store| store.0).collect()
+}
+
+#[test]
+fn an_added_peer_replaces_the_worst_one() {
+    for (peers, on, expected) in [
+        ("1 2 3", "1:9/0 2:8/0 3:7/0 4:0/0", [1, 3, 4]),
+        ("1 2 !3", "1:9/0 2:8/0 3:7/0s 4:0/0", [1, 2, 4]),
+        ("1 2 3", "1:0/0@z1 2:9/0@z2 3:0/0@z3 4:0/0@z3", [1, 2, 4]),
+    ] {
+        let (fleet, mut info, mut manual) = (fleet(on), region(peers), ManualOperators::default());
+        with_fit(&info, &fleet, |fit| manual.add(NOW, fit, StoreId(4), true)).expect("the request is accepted");
+        assert_eq!(execute(&mut manual, &mut info, &fleet), Some(Progress::Done));
+        assert_eq!(stores_with_peers(&info), expected, "{peers} on {on}");
+        assert!(with_fit(&info, &fleet, |fit| manual.add(NOW, fit, StoreId(4), true)).is_err());
+        assert!(with_fit(&info, &fleet, |fit| manual.add(NOW, fit, StoreId(2), false)).is_err());
+    }
+}
+
+#[test]
+fn leaders_and_peers_can_be_scattered_separately() {
+    let fleet = fleet("1:9/9 2:9/0 3:9/0 4:0/0");
+    let scatter = |what| {
+        let (mut manual, mut leaders, mut peers) = (ManualOperators::default(), [0; 4], [0; 4]);
+        for id in 1..=12 {
+            let mut info = region("1 2 3");
+            info.region.id = id;
+            with_fit(&info, &fleet, |fit| manual.scatter(NOW, fit, "table", what)).expect("the request is accepted");
+            assert_eq!(execute(&mut manual, &mut info, &fleet), Some(Progress::Done));
+            leaders[info.leader.store_id as usize - 1] += 1;
+            stores_with_peers(&info)
+                .iter()
+                .for_each(|store| peers[*store as usize - 1] += 1);
+        }
+        (leaders, peers)
+    };
+    assert_eq!(scatter(Scattered::Leaders), ([4, 4, 4, 0], [12, 12, 12, 0]));
+    assert_eq!(scatter(Scattered::Peers).1, [9; 4]);
+    assert_eq!(scatter(Scattered::Learners), ([12, 0, 0, 0], [12, 12, 12, 0]));
 }
