@@ -30,6 +30,7 @@ use remote::Remote;
 mod remote;
 #[cfg(test)]
 mod tests;
+mod unsupported;
 
 /// Why a PD request failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]

@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{BACKOFF_MAX, BACKOFF_MIN, Error, Failure, PdEvent, PdEventHandler, retry};
+use super::{BACKOFF_MAX, BACKOFF_MIN, Error, Failure, PdEvent, PdEventHandler, retry, unsupported};
 
 /// The timeout of one attempt. The caller's deadline limits all attempts together.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -263,7 +263,9 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
                 stats: Some(stats),
                 ..StoreHeartbeatRequest::default()
             };
-            check(client.store_heartbeat(request).await?.into_inner().header).map(|()| Reply::Done)
+            let response = client.store_heartbeat(request).await?.into_inner();
+            unsupported::log_for_store(&response);
+            check(response.header).map(|()| Reply::Done)
         }
         Request::Cluster(ClusterRequest::Store(id)) => {
             let response = client
@@ -536,8 +538,8 @@ fn on_heartbeat_response(response: RegionHeartbeatResponse, on_pd_event: &PdEven
             operator,
         }),
         (None, None) => on_pd_event(PdEvent::ReportRegion(region)),
-        // An unknown operator from a newer PD. Another heartbeat would only return it again.
-        (None, Some(_)) => {}
+        // Another heartbeat would only return the same operator again.
+        (None, Some(_)) => unsupported::log_for_region(&response),
     }
 }
 
