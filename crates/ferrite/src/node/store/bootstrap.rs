@@ -3,8 +3,10 @@
 //! They are written before PD learns of them. A marker file exists until PD has accepted or rejected them, so that the next
 //! start can finish an interrupted bootstrap.
 
+use std::time::Duration;
+
 use anyhow::Context;
-use base::{RegionId, StoreId, codec};
+use base::{MonoTime, RegionId, StoreId, codec};
 use bytes::Bytes;
 use engine::{Batch, Cf, Engine, keys};
 use kv_server::pd_client::{self, PdLink, deadline};
@@ -21,6 +23,9 @@ use crate::node::blocking;
 
 /// The marker file, which exists while it is unknown whether PD accepted this store's first regions.
 const BOOTSTRAPPING: &str = "bootstrapping";
+/// How long a store whose bootstrap was rejected waits for that of another store, and how often it asks.
+const RACE_TIMEOUT: Duration = Duration::from_secs(5);
+const RACE_PAUSE: Duration = Duration::from_millis(100);
 
 impl Disk {
     /// Creates the first regions of the cluster if it is not bootstrapped yet.
@@ -47,6 +52,10 @@ impl Disk {
             Ok(()) => self.finish_bootstrap()?,
             // Another store bootstrapped first, or the response to an earlier attempt was lost.
             Err(pd_client::Error::AlreadyBootstrapped) => self.reconcile_with_pd(link, id).await?,
+            // TiKV's PD has no error type for a bootstrap that it has lost to a concurrent one.
+            Err(pd_client::Error::Rejected { .. }) if becomes_bootstrapped(link).await => {
+                self.reconcile_with_pd(link, id).await?
+            }
             Err(error) => {
                 if matches!(error, pd_client::Error::Rejected { .. }) {
                     // Erase the regions, because PD would reject them again.
@@ -112,6 +121,18 @@ impl Disk {
             .and_then(|()| sync_dir(&self.dir))
             .context("remove the bootstrap marker")
     }
+}
+
+/// Returns true if another store's bootstrap completes soon.
+async fn becomes_bootstrapped(link: &dyn PdLink) -> bool {
+    let until = MonoTime::now() + RACE_TIMEOUT;
+    while MonoTime::now() < until {
+        if link.is_bootstrapped(until).await.is_ok_and(|is_done| is_done) {
+            return true;
+        }
+        tokio::time::sleep(RACE_PAUSE).await;
+    }
+    false
 }
 
 /// Erases a region that only this store knows. The state is deleted first, so that no state is left without its log.

@@ -40,3 +40,27 @@ async fn interrupted_bootstrap_reuses_its_regions() {
     assert_eq!(written[0].len(), 2);
     assert_eq!(written[0], written[1]);
 }
+
+/// TiKV's PD rejects the loser of a race with a general error, before it reports the cluster as bootstrapped.
+#[tokio::test]
+async fn a_rejected_store_joins_the_cluster_that_another_bootstraps() {
+    let (dir, config, pd) = (tempfile::tempdir().unwrap(), Config::default(), TestPd::start().await);
+    let disk = Disk::open(&config, dir.path()).await.expect("open");
+    let link = StorePd::local(pd.pd.handle().clone(), Arc::new(|_| {}));
+    // Our PD rejects a store without an address in the same way.
+    let rejected = Store {
+        id: 7,
+        ..Store::default()
+    };
+    let winner = async {
+        while disk.log.regions().is_empty() {
+            tokio::time::sleep(RACE_PAUSE).await;
+        }
+        tokio::time::sleep(RACE_PAUSE).await;
+        test_pd::must_bootstrap(&mut pd.client().await).await;
+    };
+    let (outcome, _) = tokio::join!(disk.maybe_bootstrap(&config, &link, &rejected), winner);
+    outcome.expect("the store continues");
+    assert_eq!(disk.log.regions(), []);
+    assert!(!dir.path().join(BOOTSTRAPPING).exists());
+}
