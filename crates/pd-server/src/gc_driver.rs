@@ -30,6 +30,7 @@ const AGING_MAX: Duration = Duration::from_secs(3600);
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// How to connect to the local PD member as a client.
+#[derive(Clone)]
 pub struct LocalPdEndpoint {
     pub address: String,
     pub tls: Option<TlsOptions>,

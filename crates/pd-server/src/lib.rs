@@ -2,14 +2,17 @@
 //! tasks.
 
 pub mod clock;
+pub mod distribute;
 pub mod drain;
 pub mod etcd;
 pub mod gc_driver;
 pub mod health;
 pub mod http_api;
 pub mod jobs;
+pub mod leader_priority;
 pub mod peers;
 pub mod restore;
 pub mod service;
 pub mod tidb;
 pub mod tikv_version;
+mod walk;

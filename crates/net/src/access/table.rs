@@ -97,6 +97,7 @@ const ROUTES: &[(&str, Role)] = &[
     ("/dashboard/profile", Admin),
     ("/pd/ping", Client),
     ("/pd/api/*", Client),
+    ("/resource-manager/api/*", Client),
 ];
 
 /// The role of the RPC at `/package.Service/Method`.

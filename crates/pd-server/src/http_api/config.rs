@@ -1,10 +1,10 @@
 //! Endpoints for the replication and scheduling settings ([`pd::settings`]). A write changes all its settings or none.
 
+use axum::Router;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 use axum::routing::get;
-use axum::{Json, Router};
 use bytes::Bytes;
 use pd::settings::{self, Setting, Unit};
 use pd::{ClusterRequest, Handle, Reply};
@@ -13,13 +13,16 @@ use proto::ferrite_pd::{LocationLabels, SettingValue, SettingsPatch};
 use serde_json::{Map, Value, json};
 
 use super::scheduling::{change_schedule, scheduling};
-use super::{Page, ask, bad_request, error_response, mismatch, number, parameters, parse_body};
+use super::{Json, Page, ask, bad_request, error_response, mismatch, number, parameters, parse_body};
 use crate::tikv_version;
 
 /// Settings that have only one supported value.
-const FIXED: [(&str, &str); 3] = [
+const FIXED: [(&str, &str); 6] = [
     ("enable-placement-rules", "true"),
+    ("enable-cross-table-merge", "true"),
     ("isolation-level", ""),
+    ("leader-schedule-policy", "count"),
+    ("replication-mode", "majority"),
     ("strictly-match-label", "false"),
 ];
 
@@ -30,6 +33,11 @@ pub fn routes() -> Router<Handle> {
             "/pd/api/v1/config/cluster-version",
             get(async || Json(tikv_version::get())).post(update),
         )
+        .route("/pd/api/v1/config/pd-server", get(async || Json(server())))
+        .route(
+            "/pd/api/v1/config/replication-mode",
+            get(async || Json(replication_mode())).post(update),
+        )
         .route("/pd/api/v1/config/replicate", get(replication).post(update))
         .route("/pd/api/v1/config/schedule", get(schedule).post(update))
 }
@@ -39,6 +47,15 @@ async fn all(state: State<Handle>) -> Page {
     Ok(Json(
         json!({ "cluster-version": tikv_version::get(), "replication": replication, "schedule": schedule }),
     ))
+}
+
+/// The server settings of TiKV's PD that describe a fixed behavior of ours.
+fn server() -> Value {
+    json!({ "dashboard-address": "none", "key-type": "raw", "use-region-storage": "false" })
+}
+
+fn replication_mode() -> Value {
+    json!({ "replication-mode": "majority" })
 }
 
 async fn replication(State(handle): State<Handle>) -> Page {
@@ -63,6 +80,7 @@ async fn schedule(State(handle): State<Handle>) -> Page {
             Unit::Count(..) => value.into(),
             Unit::Millis(_) => go_duration(value).into(),
             Unit::Flag => (value != 0).to_string().into(),
+            Unit::Ratio => (value as f64 / settings::RATIO_ONE as f64).into(),
         };
         Some((name, value))
     };

@@ -2,24 +2,32 @@
 
 use std::collections::BTreeMap;
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::IntoResponse;
-use axum::routing::get;
-use axum::{Json, Router};
+use axum::routing::{get, patch, put};
 use bytes::Bytes;
 use pd::{Handle, Request};
 use proto::ferrite_pd::CreateKeyspace;
 use proto::keyspacepb::KeyspaceMeta;
 use serde_json::{Value, json};
 
-use super::{Page, ask, bad_request, number, parameters, parse_body};
+use super::{Json, Page, ask, bad_request, number, parameters, parse_body};
 use crate::service::keyspace::keyspaces;
+
+const CONFIG_IS_FIXED: &str = "a keyspace's configuration is set when it is created, because its GC mode depends on it";
+const STATE_IS_FIXED: &str = "a keyspace cannot be disabled, because stores do not enforce its state";
 
 pub fn routes() -> Router<Handle> {
     Router::new()
         .route("/pd/api/v2/keyspaces", get(all).post(create))
         .route("/pd/api/v2/keyspaces/{name}", get(by_name))
+        .route(
+            "/pd/api/v2/keyspaces/{name}/config",
+            patch(async || bad_request(CONFIG_IS_FIXED)),
+        )
+        .route("/pd/api/v2/keyspaces/{name}/state", put(async || bad_request(STATE_IS_FIXED)))
         .route("/pd/api/v2/keyspaces/id/{id}", get(by_id))
 }
 

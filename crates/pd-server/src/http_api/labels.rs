@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
 use base::{Span, WallTime};
 use bytes::Bytes;
 use pd::Handle;
@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::scheduling::{change_schedule, scheduling};
-use super::{Page, bad_request, lower_hex, null_as_default, of_hex, parse_body};
+use super::{Json, Page, bad_request, lower_hex, null_as_default, of_hex, parse_body};
 
 const RULE_TYPE: &str = "key-range";
 

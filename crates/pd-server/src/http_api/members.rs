@@ -2,72 +2,100 @@
 
 use std::time::Duration;
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post};
-use axum::{Json, Router};
+use bytes::Bytes;
 use futures::future::join_all;
 use net::addr::strip_scheme;
 use pd::{Handle, MemberId, Reply, Request};
-use proto::ferrite_pd::Member;
+use proto::ferrite_pd::schedule::Kind;
+use proto::ferrite_pd::{LeaderPriority, Member};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use super::{Page, ask, bad_request, done, error_response, mismatch, not_found};
+use super::scheduling::change_schedule;
+use super::{Json, Page, ask, bad_request, done, error_response, mismatch, not_found, parse_body};
+use crate::{leader_priority, tikv_version};
 
 /// A member that accepts no connection within this time is unhealthy.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSFER_POLL: Duration = Duration::from_millis(10);
 
-pub fn routes() -> Router<Handle> {
-    Router::new()
-        .route("/pd/api/v1/health", get(health))
-        .route("/pd/api/v1/leader", get(leader))
-        .route("/pd/api/v1/leader/resign", post(resign))
-        .route("/pd/api/v1/leader/transfer/{name}", post(transfer))
-        .route("/pd/api/v1/members", get(members))
-        .route("/pd/api/v1/members/id/{id}", delete(remove_by_id))
-        .route(
-            "/pd/api/v1/members/name/{name}",
-            delete(remove_by_name).post(async || bad_request("leader priorities are not supported")),
-        )
+#[derive(Deserialize)]
+struct PriorityBody {
+    /// `pd-ctl` sends it as a float.
+    #[serde(rename = "leader-priority")]
+    priority: f64,
 }
 
-async fn all_members(handle: &Handle) -> Result<(Vec<Member>, Option<Value>), Response> {
+pub fn routes(commit: &'static str) -> Router<Handle> {
+    Router::new()
+        .route("/pd/api/v1/health", get(health))
+        .route("/pd/api/v1/leader", get(move |state| leader(state, commit)))
+        .route("/pd/api/v1/leader/resign", post(resign))
+        .route("/pd/api/v1/leader/transfer/{name}", post(transfer))
+        .route("/pd/api/v1/members", get(move |state| members(state, commit)))
+        .route("/pd/api/v1/members/id/{id}", delete(remove_by_id))
+        .route("/pd/api/v1/members/name/{name}", delete(remove_by_name).post(set_priority))
+}
+
+async fn all_members(handle: &Handle) -> Result<Vec<Member>, Response> {
     match ask(handle, Request::Members).await? {
-        Reply::Members { all, leader } => {
-            let leads = leader
-                .and_then(|leader| all.iter().find(|one| one.id == leader.0))
-                .map(member);
-            Ok((all, leads))
-        }
+        Reply::Members { all, .. } => Ok(all),
         other => mismatch(other),
     }
 }
 
-async fn members(State(handle): State<Handle>) -> Page {
-    let (all, leader) = all_members(&handle).await?;
+/// Returns all members, and the leader. A member knows only its own `commit`.
+async fn describe(handle: &Handle, commit: &str) -> Result<(Vec<Value>, Option<Value>), Response> {
+    let priorities = leader_priority::all(handle).await.map_err(error_response)?;
+    let status = handle.status();
+    let describe = |member: &Member| {
+        json!({
+            "name": member.name,
+            "member_id": member.id,
+            "peer_urls": member.peer_urls,
+            "client_urls": member.client_urls,
+            "leader_priority": priorities.get(&MemberId(member.id)).unwrap_or(&0),
+            "binary_version": format!("v{}", tikv_version::get()),
+            "git_hash": if member.id == status.me.0 { commit } else { "" },
+        })
+    };
+    let leader = status.leader.and_then(|leader| status.member(leader));
+    Ok((status.members.iter().map(describe).collect(), leader.map(describe)))
+}
+
+async fn members(State(handle): State<Handle>, commit: &str) -> Page {
+    let (all, leader) = describe(&handle, commit).await?;
     Ok(Json(json!({
         "header": { "cluster_id": handle.cluster().0 },
-        "members": all.iter().map(member).collect::<Vec<_>>(),
+        "members": all,
         "leader": leader,
         "etcd_leader": leader,
     })))
 }
 
-async fn leader(State(handle): State<Handle>) -> Page {
-    let (_, leader) = all_members(&handle).await?;
+async fn leader(State(handle): State<Handle>, commit: &str) -> Page {
+    let (_, leader) = describe(&handle, commit).await?;
     leader.map(Json).ok_or_else(|| error_response(pd::Error::NotLeader))
 }
 
-fn member(member: &Member) -> Value {
-    json!({ "name": member.name, "member_id": member.id, "peer_urls": member.peer_urls, "client_urls": member.client_urls })
+async fn set_priority(State(handle): State<Handle>, Path(name): Path<String>, body: Bytes) -> Page {
+    let PriorityBody { priority: given } = parse_body(&body)?;
+    let (member, priority) = (by_name(&handle, &name).await?.id, given as i32);
+    if f64::from(priority) != given {
+        return Err(bad_request(&format!("leader-priority = {given}: expected a 32-bit integer")));
+    }
+    change_schedule(&handle, Kind::LeaderPriority(LeaderPriority { member, priority })).await
 }
 
 async fn health(State(handle): State<Handle>) -> Page {
-    let (all, _) = all_members(&handle).await?;
+    let all = all_members(&handle).await?;
     let checks = all.iter().map(async |one| {
         let is_healthy = is_reachable(one).await;
         json!({ "name": one.name, "member_id": one.id, "client_urls": one.client_urls, "health": is_healthy })
@@ -83,7 +111,7 @@ async fn is_reachable(member: &Member) -> bool {
 }
 
 async fn by_name(handle: &Handle, name: &str) -> Result<Member, Response> {
-    let found = all_members(handle).await?.0.into_iter().find(|member| member.name == name);
+    let found = all_members(handle).await?.into_iter().find(|member| member.name == name);
     found.ok_or_else(|| not_found(&format!("PD member {name:?} does not exist")))
 }
 

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Json, Router};
+use axum::routing::{get, post};
 use base::WallTime;
 use bytes::Bytes;
 use pd::{ClusterRequest, Handle, Reply, Request};
@@ -20,20 +20,26 @@ use serde_json::{Value, json};
 use crate::{service, tikv_version};
 
 mod config;
+mod distribute;
+mod json;
 mod keyspaces;
 mod labels;
 mod members;
 mod operators;
 mod placement;
+mod region_reports;
 mod regions;
 mod reset_ts;
 mod resolved_ts;
+mod resource_control;
 mod schedulers;
 mod scheduling;
 mod store_admin;
 mod stores;
 #[cfg(test)]
 mod tests;
+
+pub use self::json::Json;
 
 type Page = Result<Json<Value>, Response>;
 
@@ -48,13 +54,17 @@ pub fn routes(handle: Handle, commit: &'static str) -> Router {
         .route("/pd/api/v1/ping", get(|| async {}))
         .route("/pd/api/v1/status", get(move || async move { Json(status(started, commit)) }))
         .route("/pd/api/v1/version", get(version))
+        .route("/pd/api/v1/admin/log", post(set_log_level))
+        .merge(distribute::routes())
         .merge(keyspaces::routes())
         .merge(labels::routes())
         .merge(config::routes())
-        .merge(members::routes())
+        .merge(members::routes(commit))
         .merge(operators::routes())
         .merge(placement::routes())
+        .merge(region_reports::routes())
         .merge(regions::routes())
+        .merge(resource_control::routes())
         .merge(schedulers::routes())
         .merge(reset_ts::routes())
         .merge(scheduling::routes())
@@ -143,6 +153,19 @@ fn status(started: WallTime, commit: &str) -> Value {
         "git_hash": commit,
         "start_timestamp": started.seconds(),
     })
+}
+
+/// The level applies to the whole process, until it restarts or reloads its configuration.
+async fn set_log_level(body: Bytes) -> Page {
+    let level: String = parse_body(&body)?;
+    let level = if level == "fatal" { "error" } else { &level };
+    if !["debug", "info", "warn", "error"].contains(&level) {
+        return Err(bad_request(&format!(
+            "log level {level:?}: expected debug, info, warn, error or fatal"
+        )));
+    }
+    base::log::set_filter(level).map_err(|reason| bad_request(&reason))?;
+    done("The log level was changed.")
 }
 
 async fn cluster(State(handle): State<Handle>) -> Page {

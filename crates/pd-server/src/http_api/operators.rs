@@ -1,18 +1,19 @@
-//! Endpoints that list, add and cancel operators.
+//! Endpoints that list, add and cancel operators, and show their history.
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::response::Response;
 use axum::routing::get;
-use axum::{Json, Router};
-use base::{RegionId, StoreId};
+use base::{RegionId, StoreId, WallTime};
 use bytes::Bytes;
 use pd::request::RunningOperator;
-use pd::{ClusterRequest, Handle, Lookup, ManualRequest, Reply};
+use pd::{ClusterRequest, Handle, Lookup, ManualRequest, Progress, Reply};
 use serde::Deserialize;
 
 use super::regions::look_up;
-use super::{Page, ask, bad_request, done, mismatch, not_found, of_hex, parameters, parse_body};
+use super::stores::date;
+use super::{Json, Page, ask, bad_request, done, mismatch, not_found, number, of_hex, parameters, parse_body};
 use crate::service::operators::{operator_kind, operator_status};
 
 #[derive(Deserialize)]
@@ -49,8 +50,14 @@ enum OperatorBody {
         region_id: u64,
         group: Option<String>,
     },
-    #[serde(alias = "add-learner")]
-    AddPeer,
+    AddPeer {
+        region_id: u64,
+        store_id: u64,
+    },
+    AddLearner {
+        region_id: u64,
+        store_id: u64,
+    },
 }
 
 #[derive(Deserialize)]
@@ -64,6 +71,7 @@ enum SplitPolicy {
 pub fn routes() -> Router<Handle> {
     Router::new()
         .route("/pd/api/v1/operators", get(list).post(add))
+        .route("/pd/api/v1/operators/records", get(history))
         .route("/pd/api/v1/operators/{region}", get(status).delete(cancel))
 }
 
@@ -79,6 +87,24 @@ async fn list(State(handle): State<Handle>, uri: Uri) -> Page {
     };
     match ask(&handle, ClusterRequest::Operators).await? {
         Reply::Operators(all) => Ok(Json(all.iter().filter(is_of_kind).map(text).collect())),
+        other => mismatch(other),
+    }
+}
+
+/// Lists the operators that have ended and were created at or after `from`, in Unix seconds.
+async fn history(State(handle): State<Handle>, uri: Uri) -> Page {
+    let (from, now) = (number(&parameters(&uri), "from")?.unwrap_or(0), WallTime::now().seconds());
+    let text = |(ended, progress): &(RunningOperator, Progress)| {
+        let (name, region, status) = (ended.kind.name(), ended.region, operator_status(*progress).as_str_name());
+        let created = Some(now.saturating_sub(ended.age.as_secs())).filter(|created| *created as i64 >= from)?;
+        Some(format!(
+            "{name} (region:{region}, createAt:{}, status:{status}): {:?}",
+            date(created),
+            ended.operator
+        ))
+    };
+    match ask(&handle, ClusterRequest::OperatorHistory).await? {
+        Reply::OperatorHistory(all) => Ok(Json(all.iter().filter_map(text).collect())),
         other => mismatch(other),
     }
 }
@@ -101,6 +127,7 @@ async fn cancel(State(handle): State<Handle>, Path(region): Path<u64>) -> Page {
 
 async fn add(State(handle): State<Handle>, body: Bytes) -> Page {
     let want = |region, want| ClusterRequest::ManualRequest(RegionId(region), want);
+    let add_peer = |to, votes| ManualRequest::Add { to: StoreId(to), votes };
     let request = match parse_body(&body)? {
         OperatorBody::TransferLeader { region_id, to_store_id } => want(region_id, ManualRequest::Leader(StoreId(to_store_id))),
         OperatorBody::TransferPeer {
@@ -136,11 +163,8 @@ async fn add(State(handle): State<Handle>, body: Bytes) -> Page {
             regions: vec![RegionId(region_id)],
             group: group.unwrap_or_default(),
         },
-        OperatorBody::AddPeer => {
-            return Err(bad_request(
-                "PD removes peers that no placement rule requires; use transfer-peer, or add a rule",
-            ));
-        }
+        OperatorBody::AddPeer { region_id, store_id } => want(region_id, add_peer(store_id, true)),
+        OperatorBody::AddLearner { region_id, store_id } => want(region_id, add_peer(store_id, false)),
     };
     match ask(&handle, request).await? {
         Reply::Scattered { failed } if !failed.is_empty() => Err(bad_request(&format!(

@@ -4,13 +4,16 @@
 
 use std::collections::BTreeSet;
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use base::RegionId;
 use bytes::Bytes;
-use pd::Handle;
+use pd::rules::Rule;
+use pd::schedule::config::Scheduling;
+use pd::{Handle, Lookup};
 use proto::ferrite_pd::label_constraint::Op;
 use proto::ferrite_pd::placement_rule::Role;
 use proto::ferrite_pd::rule_change::Kind as Change;
@@ -19,8 +22,9 @@ use proto::ferrite_pd::{LabelConstraint, PlacementRule, RuleBatch, RuleChange, R
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::regions::look_up;
 use super::scheduling::{change_schedule, scheduling};
-use super::{Page, bad_request, lower_hex, null_as_default, of_hex, parameters, parse_body};
+use super::{Json, Page, bad_request, lower_hex, not_found, null_as_default, of_hex, parameters, parse_body};
 
 const ROLES: [(Role, &str); 4] = [
     (Role::Voter, "voter"),
@@ -99,6 +103,8 @@ pub fn routes() -> Router<Handle> {
         .route("/pd/api/v1/config/rules", get(rules).post(set_rules))
         .route("/pd/api/v1/config/rules/batch", post(batch))
         .route("/pd/api/v1/config/rules/group/{group}", get(rules_of_group))
+        .route("/pd/api/v1/config/rules/key/{key}", get(rules_of_key))
+        .route("/pd/api/v1/config/rules/region/{id}", get(rules_of_region))
 }
 
 async fn rules(State(handle): State<Handle>) -> Page {
@@ -107,6 +113,32 @@ async fn rules(State(handle): State<Handle>) -> Page {
 
 async fn rules_of_group(State(handle): State<Handle>, Path(group): Path<String>) -> Page {
     Ok(Json(rules_json(&scheduling(&handle).await?, &group)))
+}
+
+async fn rules_of_region(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
+    let found = look_up(&handle, vec![Lookup::Id(RegionId(id))]).await?;
+    let info = found
+        .first()
+        .ok_or_else(|| not_found(&format!("region {id} does not exist")))?;
+    rules_at(&handle, &info.region.start_key).await
+}
+
+async fn rules_of_key(State(handle): State<Handle>, Path(key): Path<String>) -> Page {
+    rules_at(&handle, &of_hex(key.as_bytes())?).await
+}
+
+/// Lists the rules that are in effect at a region key.
+async fn rules_at(handle: &Handle, key: &[u8]) -> Page {
+    let answer = scheduling(handle).await?;
+    // Only the names are used, so the default rule's count does not matter.
+    let compiled = Scheduling::from_record(answer.scheduling.unwrap_or_default()).rules(1);
+    let record = |rule: &Rule| {
+        answer
+            .rules
+            .iter()
+            .find(|record| record.group == rule.group && record.id == rule.id)
+    };
+    Ok(Json(compiled.at(key).iter().filter_map(record).map(rule_json).collect()))
 }
 
 async fn rule(State(handle): State<Handle>, Path((group, id)): Path<(String, String)>) -> Page {

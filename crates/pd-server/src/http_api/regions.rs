@@ -1,32 +1,34 @@
-//! Endpoints that look up, list, check, rank and summarize regions.
+//! Endpoints that look up, list, check and rank regions.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use base::RegionId;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use pd::{ClusterRequest, Fault, Handle, KeyRange, Lookup, RegionInfo, Reply};
+use pd::schedule::hot::Rates;
+use pd::{ClusterRequest, Fault, Handle, Lookup, RegionInfo, Reply};
 use proto::metapb::{Peer, PeerRole, StoreState};
 use serde_json::{Value, json};
 
-use super::{Page, ask, bad_request, error_response, mismatch, number, of_hex, parameters, unescape};
-use crate::service;
+use super::json::{CONTENT_TYPE, indented};
+use super::scheduling::setting;
+use super::{Json, Page, ask, bad_request, error_response, mismatch, number, of_hex, parameters, unescape};
+use crate::walk::Walk;
 
-/// The number of regions per request to PD.
-const PAGE: usize = 1000;
 /// The default and the maximum number of regions in a response, as in TiKV's PD.
 const LIMIT: usize = 16;
 const LIMIT_MAX: usize = 10_240;
 /// A region up to this size counts as empty.
-const EMPTY_BYTES: u64 = 1 << 20;
+pub(super) const EMPTY_BYTES: u64 = 1 << 20;
+/// The sizes at which stores split a region by default. PD does not know their configuration.
+const OVERSIZED_BYTES: u64 = 144 << 20;
+const OVERSIZED_KEYS: u64 = 1_440_000;
 
 pub fn routes() -> Router<Handle> {
     Router::new()
@@ -40,7 +42,6 @@ pub fn routes() -> Router<Handle> {
         .route("/pd/api/v1/regions/replicated", get(replicated))
         .route("/pd/api/v1/regions/sibling/{id}", get(siblings))
         .route("/pd/api/v1/regions/store/{id}", get(of_store))
-        .route("/pd/api/v1/stats/region", get(stats))
 }
 
 pub(super) fn region(info: &RegionInfo) -> Value {
@@ -75,44 +76,8 @@ fn peer(peer: &Peer) -> Value {
 }
 
 /// Formats a key as TiKV's PD does: in upper-case hexadecimal, without a prefix.
-fn hex(key: &[u8]) -> String {
+pub(super) fn hex(key: &[u8]) -> String {
     key.iter().map(|byte| format!("{byte:02X}")).collect()
-}
-
-/// Iterates over the regions of a range, one page at a time.
-struct Walk {
-    handle: Handle,
-    left: Option<KeyRange>,
-}
-
-impl Walk {
-    /// An empty `end` is unbounded.
-    fn new(handle: Handle, start: Bytes, end: Bytes) -> Walk {
-        let left = Some(KeyRange { start, end });
-        Walk { handle, left }
-    }
-
-    /// Returns the next page, which is empty after the last one.
-    async fn next(&mut self) -> Result<Vec<Arc<RegionInfo>>, pd::Error> {
-        let Some(range) = self.left.take() else {
-            return Ok(Vec::new());
-        };
-        let end = range.end.clone();
-        let request = ClusterRequest::Scan {
-            ranges: vec![range],
-            limit: Some(PAGE),
-            no_gaps: false,
-        };
-        let found = match service::ask(&self.handle, request).await? {
-            Reply::Scanned(found) => found,
-            other => mismatch(other),
-        };
-        let last = found.last().filter(|_| found.len() == PAGE);
-        let start = last.map(|info| info.region.end_key.clone());
-        let start = start.filter(|start| !start.is_empty() && (end.is_empty() || *start < end));
-        self.left = start.map(|start| KeyRange { start, end });
-        Ok(found)
-    }
 }
 
 /// Streams up to `limit` regions for which `keep` returns true.
@@ -124,7 +89,7 @@ async fn list(mut walk: Walk, limit: usize, keep: impl Fn(&RegionInfo) -> bool +
             let mut text = String::new();
             for info in page.iter().filter(|info| keep(info)).take(limit - sent) {
                 let comma = if sent == 0 { "" } else { "," };
-                text += &format!("{comma}{}", region(info));
+                text += &format!("{comma}\n    {}", indented(&region(info), 2));
                 sent += 1;
             }
             (walk, text, sent)
@@ -135,15 +100,14 @@ async fn list(mut walk: Walk, limit: usize, keep: impl Fn(&RegionInfo) -> bool +
             };
             let page = if sent < limit { walk.next().await? } else { Vec::new() };
             Ok::<_, pd::Error>(Some(if page.is_empty() {
-                (format!("{text}],\"count\":{sent}}}\n"), None)
+                (format!("{text}\n  ],\n  \"count\": {sent}\n}}\n"), None)
             } else {
                 (text, Some((walk, page, sent)))
             }))
         }
     });
-    let head = stream::once(async { Ok("{\"regions\":[".to_owned()) });
-    let kind = [(header::CONTENT_TYPE, "application/json")];
-    Ok((kind, Body::from_stream(head.chain(parts))).into_response())
+    let head = stream::once(async { Ok("{\n  \"regions\": [".to_owned()) });
+    Ok((CONTENT_TYPE, Body::from_stream(head.chain(parts))).into_response())
 }
 
 /// Formats a short list of regions.
@@ -250,6 +214,17 @@ async fn check(State(handle): State<Handle>, Path(what): Path<String>) -> Result
             })
             .await
         }
+        "oversized-region" => {
+            let is_large =
+                |info: &RegionInfo| info.approximate_bytes >= OVERSIZED_BYTES || info.approximate_keys >= OVERSIZED_KEYS;
+            list(walk, usize::MAX, is_large).await
+        }
+        "undersized-region" => {
+            let mib = setting(&handle, "max-merge-region-size").await?;
+            let keys = setting(&handle, "max-merge-region-keys").await?;
+            let is_small = move |info: &RegionInfo| info.approximate_bytes >> 20 <= mib && info.approximate_keys <= keys;
+            list(walk, usize::MAX, is_small).await
+        }
         "offline-peer" => {
             let Reply::Stores(stores) = ask(&handle, ClusterRequest::AllStores).await? else {
                 unreachable!("unexpected reply type")
@@ -262,7 +237,8 @@ async fn check(State(handle): State<Handle>, Path(what): Path<String>) -> Result
         "miss-peer" => with_fault(walk, |fault| matches!(fault, Fault::MissingPeer { .. })).await,
         "extra-peer" => with_fault(walk, |fault| matches!(fault, Fault::SurplusPeer { .. })).await,
         _ => Err(bad_request(
-            "expected miss-peer, extra-peer, down-peer, pending-peer, learner-peer, offline-peer or empty-region",
+            "expected miss-peer, extra-peer, down-peer, pending-peer, learner-peer, offline-peer, empty-region, \
+             oversized-region, undersized-region, hist-size or hist-keys",
         )),
     }
 }
@@ -314,6 +290,10 @@ async fn first_by(State(handle): State<Handle>, Path(order): Path<String>, uri: 
         "keys" => |info| info.approximate_keys,
         "writeflow" => |info| info.flow.written_bytes,
         "readflow" => |info| info.flow.read_bytes,
+        // Stores report neither requests nor CPU time per region, so these rank by the closest figures.
+        "writequery" => |info| info.flow.written_keys,
+        "readquery" => |info| info.flow.read_keys,
+        "cpu" => |info| Rates::of(&info.flow).load(),
         "confver" => |info| info.region.region_epoch.unwrap_or_default().conf_ver,
         "version" => |info| info.region.region_epoch.unwrap_or_default().version,
         _ => return Err((StatusCode::NOT_FOUND, "no such endpoint\n").into_response()),
@@ -330,57 +310,4 @@ async fn first_by(State(handle): State<Handle>, Path(order): Path<String>, uri: 
         first.sort_by_key(|info| std::cmp::Reverse(size(info)));
         first.truncate(limit);
     }
-}
-
-/// Sums up the regions of a range, in total and per store.
-async fn stats(State(handle): State<Handle>, uri: Uri) -> Page {
-    #[derive(Default)]
-    struct Sum {
-        count: u64,
-        mib: u64,
-        keys: u64,
-    }
-    impl Sum {
-        fn add(&mut self, info: &RegionInfo) {
-            self.count += 1;
-            self.mib += info.approximate_bytes >> 20;
-            self.keys += info.approximate_keys;
-        }
-    }
-    let mut parameters = parameters(&uri);
-    let mut key = |name: &str| parameters.remove(name).unwrap_or_default();
-    let mut walk = Walk::new(handle, key("start_key"), key("end_key"));
-    let (mut all, mut empty) = (Sum::default(), 0);
-    let (mut peers, mut leaders): (BTreeMap<u64, Sum>, BTreeMap<u64, Sum>) = Default::default();
-    loop {
-        let page = walk.next().await.map_err(error_response)?;
-        if page.is_empty() {
-            break;
-        }
-        for info in &page {
-            all.add(info);
-            empty += u64::from(info.approximate_bytes <= EMPTY_BYTES);
-            leaders.entry(info.leader.store_id).or_default().add(info);
-            for peer in &info.region.peers {
-                peers.entry(peer.store_id).or_default().add(info);
-            }
-        }
-    }
-    let by_store = |sums: &BTreeMap<u64, Sum>, of: fn(&Sum) -> u64| -> Value {
-        sums.iter()
-            .map(|(store, sum)| (store.to_string(), Value::from(of(sum))))
-            .collect()
-    };
-    Ok(Json(json!({
-        "count": all.count,
-        "empty_count": empty,
-        "storage_size": all.mib,
-        "storage_keys": all.keys,
-        "store_leader_count": by_store(&leaders, |sum| sum.count),
-        "store_leader_size": by_store(&leaders, |sum| sum.mib),
-        "store_leader_keys": by_store(&leaders, |sum| sum.keys),
-        "store_peer_count": by_store(&peers, |sum| sum.count),
-        "store_peer_size": by_store(&peers, |sum| sum.mib),
-        "store_peer_keys": by_store(&peers, |sum| sum.keys),
-    })))
 }

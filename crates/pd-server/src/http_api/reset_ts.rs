@@ -1,15 +1,15 @@
 //! `admin/reset-ts`: raises the TSO, which restore tools do before they ingest timestamps of another cluster.
 
+use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use axum::routing::post;
-use axum::{Json, Router};
 use base::Ts;
 use bytes::Bytes;
 use pd::{Handle, Reply, Request};
 
-use super::{Page, ask, bad_request, mismatch, parse_body};
+use super::{Json, Page, ask, bad_request, mismatch, parse_body};
 
 /// The TSO never moves back, so a longer step must be forced.
 const STEP_MAX_MS: u64 = 24 * 60 * 60 * 1000;

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::{Extension, Json};
 use pd::{ClusterRequest, Handle, Liveness, Reply};
 use serde_json::json;
 
-use super::{Page, ask, bad_request, error_response, mismatch, parameters};
+use super::{Json, Page, ask, bad_request, error_response, mismatch, parameters};
 use crate::service::gc_states;
 use crate::tidb::StorePoller;
 

@@ -1,19 +1,20 @@
-//! Endpoints that list, add, remove and pause schedulers, under the names of TiKV's PD.
+//! Endpoints that list, add, configure, pause and remove schedulers, under the names of TiKV's PD.
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::response::Response;
 use axum::routing::{delete, get, post};
-use axum::{Json, Router};
+use base::WallTime;
 use bytes::Bytes;
-use pd::Handle;
+use pd::{ClusterRequest, Handle, OperatorKind, Reply, settings};
 use proto::ferrite_pd::schedule::Kind;
-use proto::ferrite_pd::{Scheduler, SchedulerPause, SchedulerState, SchedulerSwitch, Scheduling};
+use proto::ferrite_pd::{Scheduler, SchedulerPause, SchedulerState, SchedulerSwitch, Scheduling, SettingsPatch};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::scheduling::{change_schedule, scheduling};
-use super::{Page, bad_request, done, not_found, parameters, parse_body};
+use super::{Json, Page, ask, bad_request, distribute, done, error_response, mismatch, not_found, parameters, parse_body};
 
 /// Merging is not among them, because TiKV's PD calls it a checker.
 const CLUSTER_SCHEDULERS: [(&str, Scheduler); 5] = [
@@ -23,6 +24,9 @@ const CLUSTER_SCHEDULERS: [(&str, Scheduler); 5] = [
     ("shuffle-leader-scheduler", Scheduler::ShuffleLeader),
     ("shuffle-region-scheduler", Scheduler::ShuffleRegion),
 ];
+
+/// The one setting of the hot region scheduler.
+const HOT_RATE: &str = "min-hot-byte-rate";
 
 /// A scheduler that exists while its list of stores is not empty.
 struct StoreScheduler {
@@ -64,10 +68,11 @@ struct PauseBody {
 pub fn routes() -> Router<Handle> {
     Router::new()
         .route("/pd/api/v1/checker/merge", get(merge_status).post(pause_merges))
-        .route("/pd/api/v1/scheduler-config/{name}/config", post(add_store))
+        .route("/pd/api/v1/scheduler-config/{name}/config", post(configure))
         .route("/pd/api/v1/scheduler-config/{name}/delete/{store}", delete(remove_store))
         .route("/pd/api/v1/scheduler-config/{name}/list", get(config))
         .route("/pd/api/v1/schedulers", get(list).post(add))
+        .route("/pd/api/v1/schedulers/diagnostic/{name}", get(describe))
         .route("/pd/api/v1/schedulers/{name}", post(pause).delete(remove))
 }
 
@@ -100,14 +105,73 @@ async fn list(State(handle): State<Handle>, uri: Uri) -> Page {
 
 async fn add(State(handle): State<Handle>, body: Bytes) -> Page {
     let AddBody { name, .. } = parse_body(&body)?;
-    match store_scheduler(&name) {
-        Some(_) => add_store(State(handle), Path(name), body).await,
-        None => switch(&handle, &name, true).await,
+    match name.as_str() {
+        distribute::SCHEDULER => distribute::add(&handle, &body).await,
+        _ if store_scheduler(&name).is_some() => configure(State(handle), Path(name), body).await,
+        _ if cluster_scheduler(&name).is_ok() => switch(&handle, &name, true).await,
+        // TiDB takes the status 404 for success.
+        "scatter-range-scheduler" => Err(bad_request(&format!(
+            "{name} is not supported; use {}",
+            distribute::SCHEDULER
+        ))),
+        "evict-slow-store-scheduler" | "evict-slow-trend-scheduler" => Err(bad_request(&format!(
+            "{name} is not supported, because stores report no slow score; use evict-leader-scheduler"
+        ))),
+        _ => Err(bad_request(&format!("scheduler {name:?} is not supported"))),
     }
 }
 
-async fn add_store(State(handle): State<Handle>, Path(name): Path<String>, body: Bytes) -> Page {
-    let scheduler = store_scheduler(&name).ok_or_else(|| bad_request(&format!("{name:?} has no settings")))?;
+/// Reports whether a scheduler runs, and how many operators it has.
+async fn describe(State(handle): State<Handle>, Path(name): Path<String>) -> Page {
+    let (scheduler, states) = (cluster_scheduler(&name)?, scheduling(&handle).await?.schedulers);
+    let state = states
+        .iter()
+        .find(|state| state.scheduler() == scheduler)
+        .filter(|state| state.on);
+    let kinds: &[OperatorKind] = match scheduler {
+        Scheduler::BalanceLeader => &[OperatorKind::BalanceLeader],
+        Scheduler::BalanceRegion => &[OperatorKind::BalanceRegion],
+        Scheduler::HotRegion => &[OperatorKind::HotLeader, OperatorKind::HotPeer],
+        Scheduler::ShuffleLeader => &[OperatorKind::ShuffleLeader],
+        Scheduler::ShuffleRegion => &[OperatorKind::ShuffleRegion],
+        Scheduler::MergeRegion | Scheduler::NoScheduler => &[],
+    };
+    let running = match ask(&handle, ClusterRequest::Operators).await? {
+        Reply::Operators(all) => all.iter().filter(|running| kinds.contains(&running.kind)).count(),
+        other => mismatch(other),
+    };
+    let (status, summary) = match state.map(|state| state.paused_seconds) {
+        None => ("disabled", String::new()),
+        Some(0) if running == 0 => ("normal", "no operator is running".to_owned()),
+        Some(0) => ("scheduling", format!("running operators: {running}")),
+        Some(seconds) => ("paused", format!("resumes in {seconds} s")),
+    };
+    let timestamp = WallTime::now().seconds();
+    Ok(Json(
+        json!({ "name": name, "status": status, "summary": summary, "timestamp": timestamp }),
+    ))
+}
+
+async fn configure_cluster_scheduler(handle: &Handle, name: &str, body: &[u8]) -> Page {
+    let values: Map<String, Value> = parse_body(body)?;
+    let (scheduler, mut patch) = (cluster_scheduler(name)?, SettingsPatch::default());
+    for (key, value) in values {
+        if scheduler != Scheduler::HotRegion || key != HOT_RATE {
+            return Err(bad_request(&format!(
+                "{name} has no setting {key:?}: it considers each region at its heartbeat, within the limits of `config show`"
+            )));
+        }
+        // `pd-ctl` sends 1 as `true`.
+        let text = if value == true { "1".to_owned() } else { value.to_string() };
+        patch.values.push(settings::parse(HOT_RATE, &text).map_err(error_response)?);
+    }
+    change_schedule(handle, Kind::Settings(patch)).await
+}
+
+async fn configure(State(handle): State<Handle>, Path(name): Path<String>, body: Bytes) -> Page {
+    let Some(scheduler) = store_scheduler(&name) else {
+        return configure_cluster_scheduler(&handle, &name, &body).await;
+    };
     let body: AddBody = parse_body(&body)?;
     if body.ranges.iter().flatten().any(|key| !key.is_empty()) {
         return Err(bad_request(&format!(
@@ -147,7 +211,15 @@ async fn remove_store(State(handle): State<Handle>, Path((name, store)): Path<(S
 async fn config(State(handle): State<Handle>, Path(name): Path<String>) -> Page {
     let all_keys = json!([{ "start-key": "", "end-key": "" }]);
     let Some(scheduler) = store_scheduler(&name) else {
-        return cluster_scheduler(&name).map(|_| Json(json!({ "ranges": all_keys })));
+        let mut page = json!({ "ranges": all_keys });
+        if cluster_scheduler(&name)? == Scheduler::HotRegion {
+            let mut settings = scheduling(&handle).await?.settings.into_iter();
+            page[HOT_RATE] = settings
+                .find(|setting| setting.name == HOT_RATE)
+                .map(|setting| setting.value)
+                .into();
+        }
+        return Ok(Json(page));
     };
     let ranges: Value = stores_of(&handle, scheduler)
         .await?

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::{delete, get};
-use axum::{Json, Router};
+use pd::schedule::config::Scheduling;
 use pd::schedule::hot::Rates;
 use pd::{ClusterRequest, GcRequest, Handle, Lookup, Reply, Request};
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{Schedule, SchedulingAnswer};
 use serde_json::{Value, json};
 
-use super::{Page, ask, done, mismatch, not_found};
+use super::{Json, Page, ask, done, mismatch, not_found};
 
 /// The most hot regions in a response.
 const HOT_MAX: usize = 1000;
@@ -35,6 +36,22 @@ pub(super) async fn scheduling(handle: &Handle) -> Result<SchedulingAnswer, Resp
         Reply::Scheduling(answer) => Ok(*answer),
         other => mismatch(other),
     }
+}
+
+pub(super) async fn config(handle: &Handle) -> Result<Scheduling, Response> {
+    Ok(Scheduling::from_record(
+        scheduling(handle).await?.scheduling.unwrap_or_default(),
+    ))
+}
+
+/// Returns the permanent value of a setting that every feature level has.
+pub(super) async fn setting(handle: &Handle, name: &str) -> Result<u64, Response> {
+    let found = scheduling(handle)
+        .await?
+        .settings
+        .into_iter()
+        .find(|setting| setting.name == name);
+    Ok(found.expect("the caller names a known setting").value)
 }
 
 async fn read_most(State(handle): State<Handle>) -> Page {

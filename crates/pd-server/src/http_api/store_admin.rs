@@ -1,28 +1,29 @@
-//! Endpoints that remove stores and change their labels and rate limits.
+//! Endpoints that remove stores and change their labels, weights and rate limits.
 
 use std::collections::BTreeMap;
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::response::Response;
 use axum::routing::{delete, get, post};
-use axum::{Json, Router};
 use base::StoreId;
 use bytes::Bytes;
 use pd::Handle;
-use pd::schedule::config::Scheduling;
+use pd::schedule::config::SHARE_ONE;
 use proto::ferrite_pd::schedule::Kind;
-use proto::ferrite_pd::{SettingsPatch, StorePatch};
+use proto::ferrite_pd::{SettingsPatch, StorePatch, StoreShares};
 use proto::metapb::{Store, StoreLabel, StoreState};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::scheduling::{change_schedule, scheduling};
+use super::scheduling::{change_schedule, config};
 use super::stores::all_stores;
-use super::{Page, bad_request, done, parameters, parse_body};
+use super::{Json, Page, bad_request, done, parameters, parse_body};
 
 /// The rate with which TiKV's PD represents "unlimited".
 const UNLIMITED: u32 = 100_000_000;
+const WEIGHT_MAX: f64 = 1_000_000.0;
 
 #[derive(Deserialize)]
 struct LimitBody {
@@ -32,16 +33,19 @@ struct LimitBody {
     labels: Option<BTreeMap<String, String>>,
 }
 
+#[derive(Deserialize)]
+struct WeightsBody {
+    leader: f64,
+    region: f64,
+}
+
 pub fn routes() -> Router<Handle> {
     Router::new()
         .route("/pd/api/v1/store/{id}", delete(remove))
         .route("/pd/api/v1/store/{id}/label", post(set_labels).delete(delete_label))
         .route("/pd/api/v1/store/{id}/limit", post(set_limit))
         .route("/pd/api/v1/store/{id}/state", post(set_state))
-        .route(
-            "/pd/api/v1/store/{id}/weight",
-            post(async || bad_request("store weights are not supported")),
-        )
+        .route("/pd/api/v1/store/{id}/weight", post(set_weights))
         .route("/pd/api/v1/stores/limit", get(limits).post(set_limits))
         .route("/pd/api/v1/stores/remove-tombstone", delete(remove_tombstones))
 }
@@ -93,8 +97,25 @@ async fn delete_label(State(handle): State<Handle>, Path(store): Path<u64>, body
     change_schedule(&handle, Kind::StorePatch(patch)).await
 }
 
+async fn set_weights(State(handle): State<Handle>, Path(store): Path<u64>, body: Bytes) -> Page {
+    let WeightsBody { leader, region } = parse_body(&body)?;
+    let share = |weight: f64| {
+        if weight != 0.0 && !(0.001..=WEIGHT_MAX).contains(&weight) {
+            return Err(bad_request(&format!("weight {weight}: expected 0, or 0.001 to {WEIGHT_MAX}")));
+        }
+        Ok((weight * f64::from(SHARE_ONE)).round() as u32)
+    };
+    let (leaders, regions) = (share(leader)?, share(region)?);
+    let patch = StorePatch {
+        store,
+        shares: Some(StoreShares { leaders, regions }),
+        ..StorePatch::default()
+    };
+    change_schedule(&handle, Kind::StorePatch(patch)).await
+}
+
 async fn limits(State(handle): State<Handle>) -> Page {
-    let config = Scheduling::from_record(scheduling(&handle).await?.scheduling.unwrap_or_default());
+    let config = config(&handle).await?;
     let entry = |store: &Store| {
         let rate = Some(config.add_peer_rate(StoreId(store.id)))
             .filter(|rate| *rate != 0)
@@ -136,8 +157,13 @@ async fn limit_store(handle: &Handle, store: u64, rate: u32) -> Page {
 }
 
 fn rate(uri: &Uri, body: &LimitBody) -> Result<u32, Response> {
-    if body.r#type.as_ref().is_some_and(|kind| kind != "add-peer") || parameters(uri).contains_key("ttlSecond") {
-        return Err(bad_request("only permanent limits of the type add-peer are supported"));
+    if body.r#type.as_ref().is_some_and(|kind| kind != "add-peer") {
+        return Err(bad_request(
+            "only add-peer has a limit: a peer is removed after its replacement was added",
+        ));
+    }
+    if parameters(uri).contains_key("ttlSecond") {
+        return Err(bad_request("store limits do not support ttlSecond"));
     }
     if body.rate < 1.0 {
         return Err(bad_request(&format!(

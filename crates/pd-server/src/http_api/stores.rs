@@ -2,17 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::response::Response;
 use axum::routing::get;
-use axum::{Json, Router};
 use base::{ByteSize, StoreId, WallTime};
+use pd::schedule::config::{SHARE_ONE, Scheduling};
+use pd::schedule::fleet::REGION_WEIGHT;
+use pd::stores::is_internal_label;
 use pd::{ClusterRequest, Handle, Liveness, Reply, StoreView};
-use proto::metapb::StoreState;
+use proto::metapb::{StoreLabel, StoreState};
 use serde_json::{Value, json};
 
-use super::{Page, ask, mismatch, parameters};
+use super::scheduling::config;
+use super::{Json, Page, ask, mismatch, parameters};
 
 pub fn routes() -> Router<Handle> {
     Router::new()
@@ -25,7 +29,7 @@ pub fn routes() -> Router<Handle> {
 
 async fn one(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
     match ask(&handle, ClusterRequest::Store(StoreId(id))).await? {
-        Reply::Store(view) => Ok(Json(store(&view))),
+        Reply::Store(view) => Ok(Json(store(&view, &config(&handle).await?))),
         other => mismatch(other),
     }
 }
@@ -38,11 +42,11 @@ pub(super) async fn all_stores(handle: &Handle) -> Result<Vec<StoreView>, Respon
 }
 
 async fn list(handle: &Handle, keep: impl Fn(&StoreView) -> bool) -> Page {
-    let stores: Vec<Value> = all_stores(handle)
-        .await?
+    let (views, config) = (all_stores(handle).await?, config(handle).await?);
+    let stores: Vec<Value> = views
         .iter()
         .filter(|view| keep(view))
-        .map(store)
+        .map(|view| store(view, &config))
         .collect();
     Ok(Json(json!({ "count": stores.len(), "stores": stores })))
 }
@@ -68,8 +72,12 @@ async fn all(State(handle): State<Handle>, uri: Uri) -> Page {
 }
 
 async fn labels(State(handle): State<Handle>) -> Page {
-    let labels = all_stores(&handle).await?.into_iter().flat_map(|view| view.store.labels);
-    let labels: BTreeSet<_> = labels.map(|label| (label.key, label.value)).collect();
+    let views = all_stores(&handle).await?;
+    let labels: BTreeSet<_> = views
+        .iter()
+        .flat_map(visible_labels)
+        .map(|label| (&label.key, &label.value))
+        .collect();
     Ok(Json(
         labels
             .iter()
@@ -85,12 +93,8 @@ async fn with_label(State(handle): State<Handle>, uri: Uri) -> Page {
             .get(name)
             .is_none_or(|given| given.is_empty() || given.eq_ignore_ascii_case(text.as_bytes()))
     };
-    let has_label = |view: &StoreView| {
-        view.store
-            .labels
-            .iter()
-            .any(|label| matches("name", &label.key) && matches("value", &label.value))
-    };
+    let has_label =
+        |view: &StoreView| visible_labels(view).any(|label| matches("name", &label.key) && matches("value", &label.value));
     list(&handle, has_label).await
 }
 
@@ -104,12 +108,21 @@ fn state_name(view: &StoreView) -> &'static str {
     }
 }
 
-fn store(view: &StoreView) -> Value {
-    let labels = view
-        .store
-        .labels
-        .iter()
-        .map(|label| json!({ "key": label.key, "value": label.value }));
+fn visible_labels(view: &StoreView) -> impl Iterator<Item = &StoreLabel> {
+    view.store.labels.iter().filter(|label| !is_internal_label(&label.key))
+}
+
+/// Returns a weight as users write it, and the score that balancing evens out. A weight of zero counts as a very small one.
+fn weight_and_score(share: u32, amount: u64) -> (f64, f64) {
+    let weight = f64::from(share) / f64::from(SHARE_ONE);
+    (weight, amount as f64 / weight.max(1e-6))
+}
+
+fn store(view: &StoreView, config: &Scheduling) -> Value {
+    let labels = visible_labels(view).map(|label| json!({ "key": label.key, "value": label.value }));
+    let (load, shares) = (view.load, config.shares(StoreId(view.store.id)));
+    let (leader_weight, leader_score) = weight_and_score(shares.leaders, load.leaders);
+    let (region_weight, region_score) = weight_and_score(shares.regions, (load.bytes + load.regions * REGION_WEIGHT) >> 20);
     let stats = view.stats.clone().unwrap_or_default();
     let started = u64::from(stats.start_time);
     let last_seen = view.store.last_heartbeat.max(0) as u64 / 1_000_000_000;
@@ -131,16 +144,30 @@ fn store(view: &StoreView) -> Value {
             "capacity": ByteSize(stats.capacity).to_string(),
             "available": ByteSize(stats.available).to_string(),
             "used_size": ByteSize(stats.used_size).to_string(),
-            "leader_count": view.load.leaders,
-            "leader_weight": 1,
-            "region_count": view.load.regions,
-            "region_weight": 1,
-            "region_size": view.load.bytes >> 20,
+            "leader_count": load.leaders,
+            "leader_weight": whole_if_possible(leader_weight),
+            "leader_score": whole_if_possible(leader_score),
+            "leader_size": load.leader_bytes >> 20,
+            "region_count": load.regions,
+            "region_weight": whole_if_possible(region_weight),
+            "region_score": whole_if_possible(region_score),
+            "region_size": load.bytes >> 20,
+            "pending_peer_count": load.pending,
+            "is_busy": stats.is_busy,
             "start_ts": date(started),
             "last_heartbeat_ts": date(last_seen),
             "uptime": format!("{}s", WallTime::now().seconds().saturating_sub(started)),
         },
     })
+}
+
+/// Go prints a whole number without a fraction, and scripts may compare the text.
+fn whole_if_possible(number: f64) -> Value {
+    if number.fract() == 0.0 {
+        (number as u64).into()
+    } else {
+        number.into()
+    }
 }
 
 /// Formats Unix seconds as an RFC 3339 date.

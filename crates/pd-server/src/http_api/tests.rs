@@ -11,6 +11,7 @@ use tower::ServiceExt;
 use super::*;
 
 mod admin;
+mod pd_ctl;
 mod rules;
 
 async fn get(routes: &Router, path: &str) -> (u16, Value) {

@@ -63,7 +63,9 @@ pub fn layer(routes: Router, handle: Handle, dialer: Dialer) -> Router {
 
 async fn maybe_forward(State(forwarder): State<Forwarder>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
-    let is_page = path.starts_with("/pd/") && !LOCAL_PATHS.contains(&path);
+    // `pd-ctl log LEVEL ADDRESS` addresses one member.
+    let is_for_member = path == "/pd/api/v1/admin/log" && request.headers().contains_key("pd-allow-follower-handle");
+    let is_page = path.starts_with("/pd/") && !LOCAL_PATHS.contains(&path) && !is_for_member;
     let is_etcd = ETCD.iter().any(|service| path.starts_with(service));
     let should_forward = is_etcd || is_page || request.headers().contains_key(FORWARD_HOST_HEADER);
     if !should_forward || request.headers().contains_key(&FORWARDED_HEADER) {

@@ -6,7 +6,7 @@ use super::rules::upgraded;
 use super::*;
 
 /// Sends `request`, which is a method, a path and an optional body, and asserts the status code.
-async fn expect(routes: &Router, code: u16, request: &str) {
+pub(super) async fn expect(routes: &Router, code: u16, request: &str) {
     let mut words = request.splitn(3, ' ');
     let call = Call::builder()
         .method(words.next().unwrap())

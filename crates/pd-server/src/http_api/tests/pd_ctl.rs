@@ -1,0 +1,217 @@
+//! Weights, priorities, reports and distribution jobs, as `pd-ctl` and TiDB request them.
+
+use std::time::Duration;
+
+use base::MonoTime;
+use proto::metapb::StoreLabel;
+use proto::pdpb::StoreStats;
+
+use super::admin::expect;
+use super::rules::upgraded;
+use super::*;
+
+const JOBS: &str = "scheduler-config/balance-range-scheduler/list";
+
+async fn store_heartbeat(handle: &Handle, store_id: u64) {
+    let stats = StoreStats {
+        store_id,
+        ..StoreStats::default()
+    };
+    ask(handle, ClusterRequest::StoreHeartbeat(stats)).await.unwrap();
+}
+
+#[tokio::test]
+async fn responses_are_indented() {
+    let (_pd, routes) = three_regions().await;
+    for (path, start) in [
+        ("regions", "{\n  \"regions\": [\n    {\n      \"approximate_keys\": 1000,\n"),
+        ("regions/count", "{\n  \"count\": 3,\n"),
+    ] {
+        let call = Call::get(format!("/pd/api/v1/{path}")).body(Body::empty()).unwrap();
+        let body = routes.clone().oneshot(call).await.unwrap().into_body();
+        let text = String::from_utf8(to_bytes(body, usize::MAX).await.unwrap().into()).unwrap();
+        assert!(text.starts_with(start) && text.ends_with("\n}\n"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn stores_show_weights_and_scores_but_no_internal_labels() {
+    let (pd, routes) = upgraded().await;
+    let mut labelled = store(1);
+    labelled.labels.push(pd::upgrade::store_level_label());
+    labelled.labels.push(StoreLabel {
+        key: "zone".into(),
+        value: "z1".into(),
+    });
+    ask(pd.pd.handle(), Request::PutStore(labelled)).await.unwrap();
+    expect(&routes, 200, r#"POST store/1/weight {"leader":2,"region":0.5}"#).await;
+    expect(&routes, 400, r#"POST store/1/weight {"leader":-1,"region":1}"#).await;
+    expect(&routes, 404, r#"POST store/9/weight {"leader":1,"region":1}"#).await;
+
+    let page = must_get(&routes, "store/1").await;
+    let fields = [
+        "leader_weight",
+        "leader_score",
+        "leader_size",
+        "region_weight",
+        "region_score",
+    ];
+    assert_eq!(
+        json!(fields.map(|field| &page["status"][field])),
+        json!([2, 1.5, 12, 0.5, 72])
+    );
+    assert_eq!(must_get(&routes, "store/2").await["status"]["pending_peer_count"], 1);
+    let labels = json!([{ "key": "zone", "value": "z1" }]);
+    assert_eq!(page["store"]["labels"], labels);
+    assert_eq!(must_get(&routes, "labels").await, labels);
+}
+
+#[tokio::test]
+async fn settings_are_applied_or_rejected_with_the_reason() {
+    let (_pd, routes) = upgraded().await;
+    for request in [
+        r#"POST config {"low-space-ratio":0.95,"high-space-ratio":0.9,"max-pending-peer-count":32}"#,
+        r#"POST config {"leader-schedule-policy":"count","enable-cross-table-merge":"true"}"#,
+        r#"POST scheduler-config/balance-hot-region-scheduler/config {"min-hot-byte-rate":200}"#,
+        r#"POST members/name/pd-1 {"leader-priority":5}"#,
+    ] {
+        expect(&routes, 200, request).await;
+    }
+    let schedule = must_get(&routes, "config/schedule").await;
+    let names = ["low-space-ratio", "high-space-ratio", "max-pending-peer-count"];
+    assert_eq!(json!(names.map(|name| &schedule[name])), json!([0.95, 0.9, 32]));
+    let hot = must_get(&routes, "scheduler-config/balance-hot-region-scheduler/list").await;
+    assert_eq!(hot["min-hot-byte-rate"], 200);
+    assert_eq!(must_get(&routes, "members").await["members"][0]["leader_priority"], 5);
+
+    for (path, body, reason) in [
+        ("config", json!({ "low-space-ratio": 1 }), "0.001 to 0.999"),
+        ("config", json!({ "patrol-region-interval": "50ms" }), "there is no patrol"),
+        ("members/name/pd-1", json!({ "leader-priority": 0.5 }), "integer"),
+        (
+            "scheduler-config/balance-leader-scheduler/config",
+            json!({ "batch": 5 }),
+            "has no setting",
+        ),
+        ("schedulers", json!({ "name": "evict-slow-store-scheduler" }), "slow score"),
+        ("schedulers", json!({ "name": "unknown" }), "not supported"),
+        (
+            "operators",
+            json!({ "name": "add-learner", "region_id": 11, "store_id": 2 }),
+            "add a rule",
+        ),
+        ("admin/log", json!("loud"), "expected debug"),
+    ] {
+        let (code, page) = answer(&routes, Call::post(format!("/pd/api/v1/{path}")), body.to_string()).await;
+        assert!(
+            code == 400 && page.to_string().contains(reason),
+            "{path} {body}: {code} {page}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn reports_describe_the_regions() {
+    let (pd, routes) = upgraded().await;
+    let traffic = must_get(&routes, "hotspot/stores").await;
+    assert_eq!(traffic["bytes-write-rate"], json!({ "1": 18_u64 << 30, "2": 9_u64 << 30 }));
+    assert_eq!(
+        must_get(&routes, "regions/check/hist-size?bound=5").await,
+        json!([{ "start": 0, "end": 4, "count": 2 }, { "start": 5, "end": 9, "count": 1 }])
+    );
+    expect(&routes, 200, r#"POST config {"max-merge-region-size":4}"#).await;
+    assert_eq!(ids(&routes, "regions/check/undersized-region").await, [10, 11]);
+    assert_eq!(ids(&routes, "regions/check/oversized-region").await, [0; 0]);
+    assert_eq!(ids(&routes, "regions/cpu?limit=2").await, [10, 11]);
+    assert_eq!(must_get(&routes, "config/rules/region/11").await[0]["id"], "default");
+    assert_eq!(
+        must_get(&routes, "config/replication-mode").await["replication-mode"],
+        "majority"
+    );
+    let (_, costs) = answer(&routes, Call::get("/resource-manager/api/v1/config/controller"), "").await;
+    assert_eq!(costs["request-unit"]["read-base-cost"], 0.125);
+
+    assert_eq!(must_get(&routes, "regions/range-holes").await, json!([]));
+    let shrunk = heartbeat(region(11, b"g", b"m", 2), 1, false);
+    ask(pd.pd.handle(), ClusterRequest::RegionHeartbeat(shrunk)).await.unwrap();
+    assert_eq!(must_get(&routes, "regions/range-holes").await, json!([["6D", "FF"]]));
+
+    let describe = async || must_get(&routes, "schedulers/diagnostic/balance-region-scheduler").await["status"].clone();
+    assert_eq!(describe().await, "normal");
+    expect(&routes, 200, r#"POST schedulers/balance-region-scheduler {"delay":300}"#).await;
+    assert_eq!(describe().await, "paused");
+}
+
+#[tokio::test]
+async fn an_added_peer_appears_in_the_history() {
+    let (pd, routes) = upgraded().await;
+    let handle = pd.pd.handle();
+    expect(&routes, 200, r#"POST config {"replica-schedule-limit":0}"#).await;
+    store_heartbeat(handle, 2).await;
+    expect(
+        &routes,
+        200,
+        r#"POST operators {"name":"add-peer","region_id":11,"store_id":2}"#,
+    )
+    .await;
+    let mut info = heartbeat(region(11, b"g", b"\xff", 1), 4, false);
+    let Reply::Operator(Some(pd::Operator::AddLearner(peer))) =
+        ask(handle, ClusterRequest::RegionHeartbeat(info.clone())).await.unwrap()
+    else {
+        panic!("no peer was added")
+    };
+    info.region.peers.push(peer);
+    info.region.region_epoch.as_mut().unwrap().conf_ver += 1;
+    ask(handle, ClusterRequest::RegionHeartbeat(info)).await.unwrap();
+    let history = must_get(&routes, "operators/records").await.to_string();
+    assert!(
+        history.contains("admin (region:11") && history.contains("SUCCESS"),
+        "{history}"
+    );
+    assert_eq!(must_get(&routes, "operators/records?from=99999999999").await, json!([]));
+}
+
+#[tokio::test]
+async fn distribution_jobs_are_validated_run_and_cancelled() {
+    let (pd, routes) = upgraded().await;
+    let job = |alias: &str, engine: &str, starts: &str, ends: &str| {
+        let body = json!({
+            "name": "balance-range-scheduler", "alias": alias, "engine": engine, "rule": "leader-scatter",
+            "start-key": starts, "end-key": ends,
+        });
+        format!("POST schedulers {body}")
+    };
+    for (code, request) in [
+        (400, job("a", "tiflash", "h", "i")),
+        (400, job("a", "tikv", "i", "h")),
+        (400, job("a", "tikv", "h,i", "i")),
+        (200, job("a", "tikv", "i,h", "%7A,i")),
+        (400, job("a", "tikv", "h", "i")),
+        (200, job("b", "tikv", "", "")),
+    ] {
+        expect(&routes, code, &request).await;
+    }
+    let jobs = must_get(&routes, JOBS).await;
+    assert_eq!(jobs[0]["ranges"], json!([{ "start-key": "68", "end-key": "7A" }]));
+    assert_eq!(jobs[0]["timeout"], 1_800_000_000_000_u64);
+    let cancel = format!(
+        "DELETE scheduler-config/balance-range-scheduler/job?job-id={}",
+        jobs[1]["job-id"]
+    );
+    expect(&routes, 200, &cancel).await;
+    expect(&routes, 400, &cancel).await;
+
+    let handle = pd.pd.handle();
+    let task = tokio::spawn(crate::distribute::run(handle.clone()));
+    let deadline = MonoTime::now() + Duration::from_secs(60);
+    while must_get(&routes, JOBS).await[0]["status"] != "finished" {
+        assert!(MonoTime::now() < deadline, "{}", must_get(&routes, JOBS).await);
+        let info = heartbeat(region(11, b"g", b"\xff", 1), 4, false);
+        ask(handle, ClusterRequest::RegionHeartbeat(info)).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    task.abort();
+    let operator = must_get(&routes, "operators/11").await;
+    assert_eq!(operator, "status: SUCCESS, operator: scatter-region (region:11)");
+    assert_eq!(must_get(&routes, JOBS).await[1]["status"], "cancelled");
+}
