@@ -42,6 +42,12 @@ pub struct BackupArgs {
     action: Action,
 }
 
+impl BackupArgs {
+    pub fn uses_cluster(&self) -> bool {
+        matches!(self.action, Action::Create(_))
+    }
+}
+
 #[derive(Debug, clap::Subcommand)]
 enum Action {
     Create(CreateArgs),

@@ -39,7 +39,7 @@ pub struct RegionArgs {
     pub txn: bool,
     /// Compare replicas online; exit code 1 if any differs, is corrupt or does not respond.
     #[arg(long, conflicts_with = "split_at")]
-    compare: bool,
+    pub compare: bool,
     /// Maximum number of regions [default: 1000 to list, all to compare]
     #[arg(long)]
     limit: Option<usize>,

@@ -22,6 +22,7 @@ mod schedule;
 mod status;
 mod support;
 mod text;
+mod tikv;
 mod transfer;
 mod txn;
 mod unsafe_recovery;
@@ -42,6 +43,7 @@ use text::Form;
 
 pub use backup::redact_urls;
 pub use offline::{LoadSettings, Settings};
+pub use unsafe_recovery::remove_failed_stores;
 
 const EXAMPLES: &str = r#"Examples:
   ferrite ctl put greeting 'hello\nworld'    escapes \n \r \t \\ \xNN work in input and output
@@ -189,6 +191,14 @@ impl Command {
 
 /// Runs one command. The exit code is 0 for success and 1 for a negative result. The caller turns an error into 2.
 pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
+    let requirement = tikv::FerriteRequirement::of(&args);
+    match (execute(args, load).await, requirement) {
+        (Err(error), Some(requirement)) => Err(requirement.explain(error).await),
+        (outcome, _) => outcome,
+    }
+}
+
+async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
     let mut out = Output::new(io::BufWriter::new(io::stdout()), args.json, Form::new(args.hex));
     if args.plain_json {
         out.use_plain_json();

@@ -3,11 +3,11 @@
 //! The command queries every surviving store, makes a plan, and sends it to the stores. It keeps no state, so it can be
 //! interrupted and repeated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use base::{MonoTime, RegionId, StoreId};
 use client::RawClient;
 use kv_server::unsafe_recovery::from_wire;
@@ -27,6 +27,8 @@ use super::schedule;
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long the command retries without progress. A region may first have to notice that its leader is gone.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of one request when the recovery runs inside PD.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Recover regions that have permanently lost a majority of their replicas, while the other stores run.
 ///
@@ -45,7 +47,12 @@ pub async fn run(
     args: &UnsafeRecoverArgs,
     time: Duration,
 ) -> anyhow::Result<bool> {
-    let work = Work { client, args, time };
+    let work = Work {
+        client,
+        loss: &args.loss,
+        time,
+        progress: &|line| eprintln!("{line}"),
+    };
     let first = work.plan().await?;
     out.table(first.steps.iter().map(|step| row(step, out.form)).collect())?;
     print_notes(&first, out.form);
@@ -54,28 +61,63 @@ pub async fn run(
         return Ok(true);
     }
     work.remove_lost().await?;
-    let (mut news, mut rejections) = (MonoTime::now(), BTreeMap::new());
-    loop {
-        let plan = work.plan().await?;
-        if plan.steps.is_empty() {
-            print_notes(&plan, out.form);
-            eprintln!("done: PD restores the number of replicas once there are enough stores");
-            return Ok(plan.holes.is_empty());
-        }
-        if work.execute(&plan, &mut rejections).await? {
-            news = MonoTime::now();
-        }
-        let is_hopeless = plan.steps.iter().all(|step| matches!(step.choice, Choice::Rejected(_)));
-        let patience = if is_hopeless { RETRY_TIMEOUT / 12 } else { RETRY_TIMEOUT };
-        if MonoTime::now().since(news) >= patience {
-            rejections
-                .iter()
-                .for_each(|(region, reason)| eprintln!("region {region}: {reason}"));
-            eprintln!("{} regions are left unchanged", plan.steps.len());
-            return Ok(false);
-        }
-        tokio::time::sleep(PAUSE).await;
+    let left = work.recover().await?;
+    if left.steps.is_empty() {
+        print_notes(&left, out.form);
+        eprintln!("done: PD restores the number of replicas once there are enough stores");
     }
+    Ok(left.steps.is_empty() && left.holes.is_empty())
+}
+
+/// Does what `unsafe-recover --yes` does, for `pd-ctl unsafe remove-failed-stores`. If `lost` is empty, the lost stores are those
+/// that have replicas, but that PD does not know or has removed.
+pub async fn remove_failed_stores(
+    client: &RawClient,
+    mut lost: Vec<u64>,
+    progress: &(dyn Fn(String) + Sync),
+) -> anyhow::Result<()> {
+    let time = REQUEST_TIMEOUT;
+    let are_detected = lost.is_empty();
+    if are_detected {
+        lost = unlisted_stores(client, time).await?;
+    }
+    progress(format!("the failed stores are {lost:?}"));
+    if lost.is_empty() {
+        return Ok(());
+    }
+    let work = Work {
+        client,
+        loss: &Loss::confirmed(lost),
+        time,
+        progress,
+    };
+    progress(format!("{} regions have lost their majority", work.plan().await?.steps.len()));
+    if are_detected {
+        for store in work.loss.stores() {
+            schedule::change(client, Kind::LoseUnknownStore(store.0), time).await?;
+        }
+    } else {
+        work.remove_lost().await?;
+    }
+    let left = work.recover().await?;
+    ensure!(left.steps.is_empty(), "{} regions were not recovered", left.steps.len());
+    ensure!(
+        left.holes.is_empty(),
+        "{} key ranges have no replica left; `ferrite ctl offline create-region` replaces them with empty regions",
+        left.holes.len()
+    );
+    Ok(())
+}
+
+async fn unlisted_stores(client: &RawClient, time: Duration) -> anyhow::Result<Vec<u64>> {
+    let (listed, mut named) = (client.pd().stores(true).await?, BTreeSet::new());
+    for store in &listed {
+        let facts = report(client, store, time).await;
+        let facts = facts.with_context(|| format!("store {} does not respond: start it, or name it as failed", store.id))?;
+        named.extend(facts.iter().flat_map(|facts| &facts.known.peers).map(|peer| peer.store_id));
+    }
+    named.retain(|id| listed.iter().all(|store| store.id != *id));
+    Ok(named.into_iter().collect())
 }
 
 /// Connects to a store's recovery service.
@@ -85,23 +127,46 @@ pub async fn dial(client: &RawClient, store: &Store) -> anyhow::Result<RescueCli
     Ok(RescueClient::new(dialer.connect(endpoint).await?))
 }
 
+/// Returns the state of all replicas on a store.
+async fn report(client: &RawClient, store: &Store, time: Duration) -> anyhow::Result<Vec<Facts>> {
+    let mut link = dial(client, store).await?;
+    let (cluster_id, mut facts, mut after_region) = (client.pd().cluster_id(), Vec::<Facts>::new(), 0);
+    loop {
+        let request = ReportRequest {
+            cluster_id,
+            after_region,
+        };
+        let answer = tokio::time::timeout(time, link.report(request)).await??.into_inner();
+        if answer.store_id != store.id {
+            bail!("store {} responded at its address", answer.store_id);
+        }
+        facts.extend(answer.regions.into_iter().map(|one| from_wire(StoreId(store.id), one)));
+        match facts.last().map(|last| last.region.id).filter(|&last| last > after_region) {
+            Some(last) => after_region = last,
+            None => return Ok(facts),
+        }
+    }
+}
+
 struct Work<'a> {
     client: &'a RawClient,
-    args: &'a UnsafeRecoverArgs,
+    loss: &'a Loss,
     time: Duration,
+    /// Receives a line for each change.
+    progress: &'a (dyn Fn(String) + Sync),
 }
 
 impl Work<'_> {
     /// Removes the lost stores permanently. A store that is already removed is not an error.
     async fn remove_lost(&self) -> anyhow::Result<()> {
         let known = self.client.pd().stores(false).await?;
-        for store in self.args.loss.stores() {
+        for store in self.loss.stores() {
             let known = known.iter().find(|one| one.id == store.0);
             let known = known.with_context(|| format!("store {store} does not exist"))?;
             if known.state() != StoreState::Tombstone {
                 let removed = schedule::change(self.client, Kind::LoseStore(store.0), self.time).await;
                 removed.with_context(|| format!("remove store {store}"))?;
-                eprintln!("store {store} is removed");
+                (self.progress)(format!("store {store} is removed"));
             }
         }
         Ok(())
@@ -109,40 +174,39 @@ impl Work<'_> {
 
     /// Makes a plan from the reports of all surviving stores.
     async fn plan(&self) -> anyhow::Result<Plan> {
-        let lost = self.args.loss.stores();
+        let lost = self.loss.stores();
         let all = self.client.pd().stores(true).await?;
         let mut stores = Vec::new();
         for store in all.iter().filter(|store| !lost.contains(&StoreId(store.id))) {
             let id = store.id;
-            let facts = self.report(store).await;
+            let facts = report(self.client, store, self.time).await;
             let facts = facts.with_context(|| format!("store {id} does not respond: start it, or add it to --lost-stores"))?;
             stores.push((StoreId(id), facts));
         }
-        self.args.loss.plan(&stores)
+        self.loss.plan(&stores)
     }
 
-    async fn report(&self, store: &Store) -> anyhow::Result<Vec<Facts>> {
-        let mut link = dial(self.client, store).await?;
-        let (cluster_id, mut facts, mut after_region) = (self.client.pd().cluster_id(), Vec::new(), 0);
+    /// Plans and executes steps until none is left or none makes progress. Returns the last plan.
+    async fn recover(&self) -> anyhow::Result<Plan> {
+        let (mut last_progress, mut rejections) = (MonoTime::now(), BTreeMap::new());
         loop {
-            let request = ReportRequest {
-                cluster_id,
-                after_region,
-            };
-            let answer = tokio::time::timeout(self.time, link.report(request)).await??.into_inner();
-            if answer.store_id != store.id {
-                bail!("store {} responded at its address", answer.store_id);
+            let plan = self.plan().await?;
+            if plan.steps.is_empty() {
+                return Ok(plan);
             }
-            let page = answer.regions.into_iter().map(|one| from_wire(StoreId(store.id), one));
-            facts.extend(page);
-            match facts
-                .last()
-                .map(|last: &Facts| last.region.id)
-                .filter(|&last| last > after_region)
-            {
-                Some(last) => after_region = last,
-                None => return Ok(facts),
+            if self.execute(&plan, &mut rejections).await? {
+                last_progress = MonoTime::now();
             }
+            let is_hopeless = plan.steps.iter().all(|step| matches!(step.choice, Choice::Rejected(_)));
+            let timeout = if is_hopeless { RETRY_TIMEOUT / 12 } else { RETRY_TIMEOUT };
+            if MonoTime::now().since(last_progress) >= timeout {
+                for (region, reason) in &rejections {
+                    (self.progress)(format!("region {region}: {reason}"));
+                }
+                (self.progress)(format!("{} regions are left unchanged", plan.steps.len()));
+                return Ok(plan);
+            }
+            tokio::time::sleep(PAUSE).await;
         }
     }
 
@@ -168,7 +232,7 @@ impl Work<'_> {
             };
             match outcome {
                 Ok(done) => {
-                    eprintln!("region {id} on store {}: {done}", step.best.store);
+                    (self.progress)(format!("region {id} on store {}: {done}", step.best.store));
                     rejections.remove(&id);
                     is_new = true;
                 }
@@ -186,7 +250,7 @@ impl Work<'_> {
         let request = GoOnRequest {
             cluster_id: self.client.pd().cluster_id(),
             region_id: step.best.region.id,
-            lost_stores: self.args.loss.lost_stores.clone(),
+            lost_stores: self.loss.lost_stores.clone(),
             above,
             rolls_back,
         };

@@ -57,6 +57,16 @@ pub struct Loss {
 }
 
 impl Loss {
+    /// The confirmed loss of these stores, with the default options.
+    pub fn confirmed(lost_stores: Vec<u64>) -> Loss {
+        Loss {
+            lost_stores,
+            give_up_merges: false,
+            leave_out: Vec::new(),
+            yes: true,
+        }
+    }
+
     /// The stores that are lost.
     pub fn stores(&self) -> BTreeSet<StoreId> {
         self.lost_stores.iter().copied().map(StoreId).collect()

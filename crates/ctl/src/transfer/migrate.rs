@@ -25,7 +25,7 @@ const SAFE_POINT_TTL: Duration = Duration::from_secs(6 * 3600);
 const EXAMPLES: &str = "\
 Examples:
   ferrite ctl migrate --from old-pd:2379 --txn
-  ferrite ctl migrate --from old-pd:2379 --ttl drop --prefix user:
+  ferrite ctl migrate --from old-pd:2379 --prefix user:
   ferrite ctl migrate --from old-pd:2379 --from-keyspace shop --keyspace shop";
 
 /// Copy data from a TiKV or Ferrite cluster into this one, then compare them; exit code 1 if they differ.

@@ -98,8 +98,8 @@ struct Selection {
     prefix: Option<String>,
     /// Whether to read the TTL of each raw key [default: keep, if the cluster supports TTLs].
     ///
-    /// Required for TiKV on API V1. Use `keep` only if its `storage.enable-ttl` is true, because a TTL request can crash a
-    /// TiKV store without that setting.
+    /// Required only if TiKV's status ports are unreachable. Then use `keep` only if its `storage.enable-ttl` is true, because a
+    /// TTL request can crash a TiKV store without that setting.
     #[arg(long, conflicts_with = "txn")]
     ttl: Option<TtlPolicy>,
 }
@@ -182,12 +182,15 @@ impl Cluster {
         }
     }
 
-    /// Returns whether keys can have a TTL, or `None` for TiKV on API V1, which does not publish that.
+    /// Returns whether keys can have a TTL, or `None` if that is unknown.
     async fn supports_ttl(&self) -> anyhow::Result<Option<bool>> {
         Ok(match (&self.client, self.keyspace_id) {
             (Client::Txn(_), _) => Some(false),
             (Client::Raw(_), Some(_)) => Some(true),
-            (Client::Raw(_), None) => crate::inspect::api_version(self.pd()).await?.map(|api| api != "v1"),
+            (Client::Raw(_), None) => match crate::inspect::api_version(self.pd()).await? {
+                Some(api) => Some(api != "v1"),
+                None => crate::tikv::has_ttl(self.pd()).await?,
+            },
         })
     }
 }

@@ -114,7 +114,7 @@ fn reads_ttl(is_supported: Option<bool>, policy: Option<TtlPolicy>) -> anyhow::R
         (Some(false), _) | (_, Some(TtlPolicy::Drop)) => Ok(false),
         (Some(true), _) | (_, Some(TtlPolicy::Keep)) => Ok(true),
         (None, None) => bail!(
-            "the cluster does not report whether it supports TTLs: pass `--ttl keep` only if its `storage.enable-ttl` is true, \
+            "not every store reports `storage.enable-ttl` at /config on its status port: pass `--ttl keep` only if it is true, \
              and `--ttl drop` otherwise"
         ),
     }

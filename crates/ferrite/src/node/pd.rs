@@ -1,5 +1,6 @@
 //! Runs the PD member of a process: its on-disk state, threads and listeners.
 
+mod failed_stores;
 mod join_file;
 mod relocate;
 
@@ -94,8 +95,15 @@ impl PdNode {
         let peers = Peers::new(handle.clone(), me.clone(), identity).with_store_cluster(cluster);
         let survey = health::LatestSurvey::default();
         let collector = dashboard::Collector::new(handle.clone(), dialer.clone(), survey.clone(), config.pd.gc_life_time.0, dir);
-        let dashboard = collector.routes().merge(status.node_routes());
-        let listener = serve(config, security, port, &handle, &peers, dashboard, status)?;
+        let endpoint = gc_driver::LocalPdEndpoint {
+            address: address.clone(),
+            tls: security.client.clone(),
+        };
+        let pages = collector
+            .routes()
+            .merge(status.node_routes())
+            .merge(failed_stores::routes(endpoint.clone()));
+        let listener = serve(config, security, port, &handle, &peers, pages, status)?;
         status.gateway.add_pd(&address);
         status.gateway.add_local(&address);
         let peer_listener = peer_port
@@ -136,10 +144,8 @@ impl PdNode {
         register_status(&handle, &address, status);
         status.part_ready(PD);
         tasks.push(tokio::spawn(probes::watch_member(status.readiness.clone(), handle.clone())));
-        let endpoint = gc_driver::LocalPdEndpoint {
-            address: address.clone(),
-            tls: security.client.clone(),
-        };
+        tasks.push(tokio::spawn(pd_server::distribute::run(handle.clone())));
+        tasks.push(tokio::spawn(pd_server::leader_priority::run(handle.clone(), dialer.clone())));
         tasks.push(tokio::spawn(clock::watch(handle.clone(), started)));
         tasks.push(tokio::spawn(gc_driver::run(handle, endpoint, config.pd.gc_life_time.0)));
         Ok(PdNode {
@@ -187,7 +193,7 @@ fn serve(
     port: std::net::TcpListener,
     handle: &Handle,
     peers: &Peers,
-    dashboard: axum::Router,
+    pages: axum::Router,
     status: &Arc<Status>,
 ) -> anyhow::Result<Listener> {
     let routes = etcd::add(service::services(handle.clone()), handle.clone())
@@ -197,7 +203,7 @@ fn serve(
         .add_service(pd_server::restore::server(handle.clone()))
         .into_axum_router()
         .merge(http_api::routes(handle.clone(), crate::COMMIT))
-        .merge(dashboard)
+        .merge(pages)
         .merge(status.pd_routes())
         .fallback(listen::unknown_route);
     let routes = service::forward::layer(routes, handle.clone(), security.dialer.clone());

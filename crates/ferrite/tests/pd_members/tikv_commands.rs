@@ -32,7 +32,7 @@ pub fn must_ctl(cluster: &Cluster, line: &str) -> String {
 }
 
 /// Sends a request to the first PD member, and returns the body of a successful response.
-fn http(cluster: &Cluster, method: &str, path: &str, body: &Value) -> Option<Value> {
+pub fn http(cluster: &Cluster, method: &str, path: &str, body: &Value) -> Option<Value> {
     let (mut socket, body) = (TcpStream::connect(cluster.nodes[0].pd_addr).ok()?, body.to_string());
     socket.set_read_timeout(Some(TIMEOUT)).ok()?;
     let request = format!(
@@ -130,6 +130,17 @@ fn tikv_command_lines_start_a_cluster_that_pd_ctl_requests_manage() {
         );
         (region("a")? == region("d")?).then_some(())
     });
+    let leader = eventually(cluster, "a member leads", || http(cluster, "GET", "leader", &Value::Null));
+    let preferred = if leader["name"] == "pd0" { "pd1" } else { "pd0" };
+    eventually(cluster, "a priority is set", || {
+        http(
+            cluster,
+            "POST",
+            &format!("members/name/{preferred}"),
+            &json!({ "leader-priority": 5 }),
+        )
+    });
+    wait_for(cluster, "leader", "/name", json!(preferred));
     eventually(cluster, "a member is removed through a follower", || {
         http(cluster, "POST", "leader/transfer/pd1", &Value::Null)?;
         http(cluster, "DELETE", "members/name/pd2", &Value::Null);

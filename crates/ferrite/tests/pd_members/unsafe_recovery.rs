@@ -8,10 +8,11 @@ use std::process::Output;
 use base::MonoTime;
 use client::RawClient;
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, keys};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::common::{Cluster, Part, TIMEOUT, rows};
 use crate::connect;
+use crate::tikv_commands::{eventually, http};
 
 /// The key prefixes of the initial regions. The tests write to all of them.
 const REGIONS: [&str; 5] = ["a", "b", "c", "d", "e"];
@@ -544,4 +545,52 @@ async fn compare_reports_diverged_and_unreachable_replicas() {
         let is_odd = if equal.len() == 1 { *equal == [odd] } else { *differ == [odd] };
         assert!(silent.is_empty() && is_odd == (*region == "c"), "{region}: {all:?}");
     }
+}
+
+/// Starts `pd-ctl unsafe remove-failed-stores`, and returns its last message.
+fn remove_failed_stores(cluster: &Cluster, body: &Value) -> String {
+    const PATH: &str = "admin/unsafe/remove-failed-stores";
+    eventually(cluster, "the recovery starts", || http(cluster, "POST", PATH, body));
+    eventually(cluster, "the recovery ends", || {
+        let stages = http(cluster, "GET", &format!("{PATH}/show"), &Value::Null)?;
+        Some(stages[1]["info"].as_str()?.to_owned())
+    })
+}
+
+/// PD and two of three stores are lost, so the rebuilt PD has never seen the failed stores.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pd_ctl_detects_and_removes_failed_stores() {
+    let (mut cluster, _config) = start(3);
+    let ids: Vec<u64> = (1..=3).map(|node| cluster.nodes[node].store_id()).collect();
+    must_be_placed_on(&cluster, &ids);
+    let mut written = Written::new();
+    write(&connect(&cluster).await, &mut written, "early", 20).await;
+    must_in_time(&cluster, &["region", "--compare"]);
+    let running = remove_failed_stores(&cluster, &json!({ "stores": ids[1..] }));
+    assert!(
+        running.contains("failed") && running.contains("sent a heartbeat"),
+        "{running}"
+    );
+
+    (0..=3).for_each(|node| cluster.nodes[node].kill());
+    cluster.nodes[0].wipe();
+    let (store, pd) = (dir(&cluster, 1), dir(&cluster, 0));
+    must(&cluster, &["offline", "found-pd", &store, "--yes"]);
+    std::fs::create_dir(&pd).expect("create PD's directory");
+    std::fs::rename(format!("{store}/pd"), format!("{pd}/pd")).expect("move the new PD");
+    (0..=1).for_each(|node| cluster.nodes[node].start());
+    (0..=1).for_each(|node| cluster.nodes[node].must_be_ready());
+
+    // Stores have 20 s to register with the new PD.
+    let deadline = MonoTime::now() + 2 * TIMEOUT;
+    loop {
+        match remove_failed_stores(&cluster, &json!({ "auto-detect": true })) {
+            result if result == "Unsafe recovery Finished" => break,
+            result => assert!(result.contains("retry") && MonoTime::now() < deadline, "{result}"),
+        }
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    }
+    let client = connect(&cluster).await;
+    must_read_all(&client, &written).await;
+    write(&client, &mut written, "after", 5).await;
 }
