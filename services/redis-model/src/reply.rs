@@ -51,6 +51,34 @@ impl Reply {
         Reply::Bulk(data.into())
     }
 
+    /// Returns an integer reply for a length or a count.
+    pub(crate) fn count(count: impl TryInto<i64>) -> Reply {
+        Reply::Integer(count.try_into().unwrap_or(i64::MAX))
+    }
+
+    /// Returns an array of strings.
+    pub(crate) fn bulks(items: impl IntoIterator<Item = Bytes>) -> Reply {
+        Reply::Array(items.into_iter().map(Reply::Bulk).collect())
+    }
+
+    /// Returns pairs as one flat array in RESP2, and as an array of arrays in RESP3.
+    pub(crate) fn pairs(protocol: Protocol, pairs: impl Iterator<Item = [Reply; 2]>) -> Reply {
+        Reply::Array(match protocol {
+            Protocol::Resp2 => pairs.flatten().collect(),
+            Protocol::Resp3 => pairs.map(|pair| Reply::Array(pair.into())).collect(),
+        })
+    }
+
+    /// Returns the total length of the strings in the reply.
+    pub(crate) fn data_len(&self) -> usize {
+        match self {
+            Reply::Bulk(data) | Reply::BigNumber(data) | Reply::Verbatim { text: data, .. } => data.len(),
+            Reply::Array(items) | Reply::Set(items) => items.iter().map(Reply::data_len).sum(),
+            Reply::Map(pairs) => pairs.iter().map(|(key, value)| key.data_len() + value.data_len()).sum(),
+            _ => 0,
+        }
+    }
+
     /// Appends the wire form to `out`.
     pub fn encode(&self, protocol: Protocol, out: &mut Vec<u8>) {
         let is_resp3 = protocol == Protocol::Resp3;

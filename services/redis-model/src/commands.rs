@@ -1,0 +1,96 @@
+//! The commands, as functions from a [`Context`] and the arguments to a reply. `table` lists them.
+//!
+//! `args[0]` is the command's name, and the arity is already checked. Each function validates its arguments in the same order as
+//! Redis 7.0, so that a command with several faults gets the same error. It writes nothing before that.
+
+mod args;
+mod bitfield;
+mod bits;
+mod hash;
+mod keys;
+mod lcs;
+mod list;
+mod long_double;
+mod members;
+mod misc;
+mod scan;
+mod set;
+mod sort;
+mod stream;
+mod string;
+pub(crate) mod table;
+mod zset;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+pub(crate) use self::args::is;
+pub use self::args::parse_integer;
+pub(crate) use self::keys::flushed_databases;
+pub(crate) use self::stream::{block_option, stream_options};
+use crate::command::{Command, Keys};
+use crate::context::Context;
+use crate::layout::{Direction, Stamp};
+use crate::value::Kind;
+
+/// The element records that the jobs of a batch are likely to read. They are read in one round trip before the jobs run.
+#[derive(Default)]
+pub(crate) struct Prefetch {
+    pub records: Vec<Bytes>,
+    /// The number of pops so far from the left (true) or right of each list.
+    pops: BTreeMap<(Stamp, bool), u64>,
+}
+
+impl Prefetch {
+    /// Adds the records of a common command whose key is a large collection.
+    pub fn add(&mut self, cx: &Context<'_>, command: &Command) {
+        let (name, args) = (command.spec().name, command.args());
+        // The type, and the position and spacing of the members among the arguments.
+        let (kind, start, step) = match name {
+            "hset" | "hmset" | "hsetnx" | "hincrby" | "hincrbyfloat" => (Kind::Hash, 2, 2),
+            "hget" | "hmget" | "hdel" | "hexists" => (Kind::Hash, 2, 1),
+            "sadd" | "srem" | "sismember" | "smismember" => (Kind::Set, 2, 1),
+            "zadd" | "zincrby" => (Kind::SortedSet, 3 + args.len() % 2, 2),
+            "zrem" | "zscore" | "zmscore" => (Kind::SortedSet, 2, 1),
+            "lpop" | "rpop" | "blpop" | "brpop" | "rpoplpush" | "brpoplpush" | "lmove" | "blmove" => (Kind::List, 0, 0),
+            _ => return,
+        };
+        let Some(value) = cx.cached(&cx.layout().head(command.db, &args[1])) else {
+            return;
+        };
+        let Some(id) = value.external_id().filter(|_| value.kind == kind) else {
+            return;
+        };
+        if kind != Kind::List {
+            let members = args.iter().skip(start).step_by(step);
+            return self
+                .records
+                .extend(value.record_keys(cx, members.map(|member| members::subkey(member))));
+        }
+        let is_left = if name.ends_with("move") {
+            is(&args[3], "left")
+        } else {
+            name.ends_with("lpop")
+        };
+        let pops = self.pops.entry((id, is_left)).or_default();
+        if *pops < value.len {
+            let direction = if is_left { Direction::Forward } else { Direction::Backward };
+            self.records
+                .extend(value.record_keys(cx, [list::subkey_from(value, direction, *pops)]));
+            *pops += 1;
+        }
+    }
+}
+
+/// Returns how long a blocking command waits, or `None` if it has no limit. An invalid timeout fails when the command runs.
+pub(crate) fn blocking_timeout(command: &Command) -> Option<Duration> {
+    let args = command.args();
+    let millis = match command.spec().keys {
+        Keys::Streams => parse_integer(block_option(args)?)?,
+        Keys::Counted(_) => args::timeout_ms(&args[1]).ok()?,
+        _ => args::timeout_ms(args.last()?).ok()?,
+    };
+    (millis > 0).then(|| Duration::from_millis(millis as u64))
+}

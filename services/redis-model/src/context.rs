@@ -1,0 +1,440 @@
+//! What a command runs against: the keys of one attempt of one transaction.
+//!
+//! Every write to a key rewrites its head, even if it changes only an element. Heads are therefore the only records on which
+//! transactions must conflict. A commit checks that no head which a writing job has read was changed in the meantime, including
+//! the heads of missing keys. That makes transactions serializable, where the cluster alone gives snapshot isolation.
+
+mod commit;
+mod listing;
+mod raw;
+mod watch;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use base::WallTime;
+use bytes::Bytes;
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
+
+pub(crate) use self::raw::RawRecords;
+pub use self::watch::Watch;
+use crate::command::Command;
+use crate::database::Shared;
+pub(crate) use crate::error::{Abort, Failure, Outcome};
+use crate::layout::{Layout, Stamp};
+use crate::records::Records;
+use crate::storage::Transaction;
+use crate::value::{Head, Kind, Value};
+use crate::{Error, Protocol, Reply};
+
+pub(crate) const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
+/// The hidden database that maps the SHA-1 of each script to its source.
+pub(crate) const SCRIPT_DB: u8 = 254;
+/// The hidden database that maps each cursor of a scan to its position.
+pub(crate) const CURSOR_DB: u8 = 253;
+/// What one job may write: a command, a pipeline, a script or an `EXEC`.
+const WRITE_BYTES_MAX: usize = 256 << 20;
+const WRITE_RECORDS_MAX: usize = 1 << 20;
+
+/// One Redis key in a transaction.
+struct Slot {
+    name: Bytes,
+    /// The head record in the snapshot.
+    stored: Option<Bytes>,
+    /// The time of the stored entry in the expiry index, or 0.
+    indexed: u64,
+    /// The collection that the stored head refers to.
+    stored_id: Option<Stamp>,
+    /// The current value. It can be expired.
+    value: Option<Value>,
+    /// The raw record that `value` came from.
+    raw: Option<Bytes>,
+    is_dirty: bool,
+    /// True if the commit must check that the head has not changed.
+    is_checked: bool,
+}
+
+/// What the running job has done so far.
+#[derive(Default)]
+struct JobState {
+    /// The slots that it has read, by index. They can repeat.
+    reads: Vec<usize>,
+    /// The databases whose keys it has listed.
+    listed: Vec<u8>,
+    /// True if it has written, or has read what an earlier job of the transaction wrote.
+    depends_on_commit: bool,
+    /// True if it has written for bookkeeping, which does not depend on what it has read.
+    wrote_aside: bool,
+    written_bytes: usize,
+    written_records: usize,
+}
+
+pub(crate) struct Context<'a> {
+    /// The selected database.
+    pub db: u8,
+    pub protocol: Protocol,
+    pub records: Records,
+    /// Set by a blocking command that found nothing: the arguments with which to try again.
+    pub blocked: Option<Vec<Bytes>>,
+    shared: &'a Shared,
+    now_ms: u64,
+    slots: Vec<Slot>,
+    /// The index in `slots` of each head.
+    heads: BTreeMap<Bytes, usize>,
+    job: JobState,
+    /// The databases whose listing guards the commit must write.
+    guards: BTreeSet<u8>,
+    /// The collections that this transaction created.
+    created: BTreeSet<Stamp>,
+    /// The collections whose elements were all removed one by one.
+    drained: BTreeSet<Stamp>,
+    /// The collections that are due for [`Value::avoid_tombstones`], each with a removed subkey.
+    removals: BTreeMap<Stamp, Bytes>,
+    stamps: u32,
+    is_peeking: bool,
+    has_written: bool,
+    /// The size of the replies of the current step so far.
+    reply_bytes: usize,
+    /// A failure of a nested call that a script must not be able to ignore.
+    fatal: Option<Failure>,
+}
+
+impl<'a> Context<'a> {
+    pub fn new(shared: &'a Shared, transaction: Option<Box<dyn Transaction>>) -> Context<'a> {
+        Context {
+            db: 0,
+            protocol: Protocol::Resp2,
+            records: Records::new(transaction),
+            blocked: None,
+            shared,
+            now_ms: WallTime::now().0,
+            slots: Vec::new(),
+            heads: BTreeMap::new(),
+            job: JobState::default(),
+            guards: BTreeSet::new(),
+            created: BTreeSet::new(),
+            drained: BTreeSet::new(),
+            removals: BTreeMap::new(),
+            stamps: 0,
+            is_peeking: false,
+            has_written: false,
+            reply_bytes: 0,
+            fatal: None,
+        }
+    }
+
+    pub fn layout(&self) -> &'a Layout {
+        &self.shared.layout
+    }
+
+    /// Returns Unix milliseconds. Time stands still during a step.
+    pub fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    pub fn random(&self) -> SmallRng {
+        SmallRng::from_os_rng()
+    }
+
+    /// Returns true if the current step has written.
+    pub fn has_written(&self) -> bool {
+        self.has_written
+    }
+
+    /// Starts a command, a script or an `EXEC`.
+    pub fn begin_step(&mut self) {
+        self.now_ms = self.now_ms.max(WallTime::now().0);
+        (self.has_written, self.reply_bytes, self.blocked) = (false, 0, None);
+    }
+
+    /// Ends a job, and returns true if its result holds only if the transaction commits. A job that depends only on the snapshot
+    /// is serialized before the others, and needs no check.
+    pub fn end_job(&mut self) -> bool {
+        let job = std::mem::take(&mut self.job);
+        if job.depends_on_commit {
+            job.reads.into_iter().for_each(|slot| self.slots[slot].is_checked = true);
+            self.guards.extend(job.listed);
+        }
+        job.depends_on_commit || job.wrote_aside
+    }
+
+    /// Runs a command, which never blocks. Its error reply is returned as `Ok`.
+    pub fn call(&mut self, command: &Command) -> Outcome {
+        let protocol = std::mem::replace(&mut self.protocol, command.protocol);
+        self.db = command.db;
+        let outcome = match &self.fatal {
+            None => (command.spec().run)(self, command.args()),
+            Some(fatal) => Err(fatal.clone()),
+        };
+        self.protocol = protocol;
+        match self.fatal.clone().map_or(outcome, Err) {
+            Ok(reply) => Ok(reply),
+            Err(Failure::Reply(text)) => Ok(Reply::Error(text)),
+            Err(fatal) => Err(self.fatal.insert(fatal).clone()),
+        }
+    }
+
+    /// Like [`Context::call`] for a command that only reads. The commit does not check that what it read is still current.
+    pub fn peek(&mut self, command: &Command) -> Outcome {
+        self.unchecked(command.db, |cx| cx.call(command))
+    }
+
+    /// Runs `work` in the database `db`, and exempts its reads from the commit's check.
+    pub fn unchecked<T>(&mut self, db: u8, work: impl FnOnce(&mut Self) -> T) -> T {
+        let was_peeking = std::mem::replace(&mut self.is_peeking, true);
+        let result = self.in_db(db, work);
+        self.is_peeking = was_peeking;
+        result
+    }
+
+    pub fn in_db<T>(&mut self, db: u8, work: impl FnOnce(&mut Self) -> T) -> T {
+        let selected = std::mem::replace(&mut self.db, db);
+        let result = work(self);
+        self.db = selected;
+        result
+    }
+
+    /// Notes that a blocking command found nothing. Returns `reply`, which a script or an `EXEC` gets instead of waiting.
+    pub fn block(&mut self, retry_args: &[Bytes], reply: Reply) -> Reply {
+        self.blocked = Some(retry_args.to_vec());
+        reply
+    }
+
+    /// Returns the value of a key of any type.
+    pub fn get(&mut self, name: &Bytes) -> Outcome<Option<Value>> {
+        let slot = self.slot(name)?;
+        Ok(self.slots[slot]
+            .value
+            .as_ref()
+            .filter(|value| value.is_visible(self.now_ms))
+            .cloned())
+    }
+
+    /// Returns the value of a key, which must have the type `kind`.
+    pub fn open(&mut self, name: &Bytes, kind: Kind) -> Outcome<Option<Value>> {
+        match self.get(name)? {
+            Some(value) if value.kind != kind => Err(WRONG_TYPE.into()),
+            value => Ok(value),
+        }
+    }
+
+    pub fn open_or_new(&mut self, name: &Bytes, kind: Kind) -> Outcome<Value> {
+        Ok(self.open(name, kind)?.unwrap_or_else(|| Value::new(kind)))
+    }
+
+    /// Stores the value of a key. A value that has expired deletes the key, and so does an empty collection other than a stream.
+    pub fn save(&mut self, name: &Bytes, mut value: Value) -> Outcome<()> {
+        let is_drained = value.len == 0 && matches!(value.kind, Kind::Hash | Kind::Set | Kind::List | Kind::SortedSet);
+        if is_drained {
+            self.drained.extend(value.external_id());
+        }
+        if is_drained || value.is_expired(self.now_ms) {
+            return self.delete(name).map(drop);
+        }
+        value.split_if_long(self)?;
+        value.stamp = self.new_stamp()?;
+        let slot = self.slot(name)?;
+        self.replace(slot, Some(value))
+    }
+
+    /// Deletes a key in constant time, and returns true if it existed.
+    pub fn delete(&mut self, name: &Bytes) -> Outcome<bool> {
+        let slot = self.slot(name)?;
+        let exists = self.slots[slot]
+            .value
+            .as_ref()
+            .is_some_and(|value| value.is_visible(self.now_ms));
+        if exists {
+            self.replace(slot, None)?;
+        }
+        Ok(exists)
+    }
+
+    /// Reads the heads of several keys of the selected database in one round trip.
+    pub fn prefetch(&mut self, names: &[Bytes]) -> Outcome<()> {
+        let keys = names.iter().map(|name| (self.layout().head(self.db, name), name.clone()));
+        Ok(self.load(keys.collect())?)
+    }
+
+    /// Reads the heads that are not cached yet, each given with its name.
+    pub fn load(&mut self, mut keys: BTreeMap<Bytes, Bytes>) -> Result<(), Abort> {
+        keys.retain(|head, _| !self.heads.contains_key(head));
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let heads = keys.keys().cloned().collect();
+        let mut stored: BTreeMap<Bytes, Bytes> = self.records.transaction()?.get(heads)?.into_iter().collect();
+        let mut raw = self.read_raw(&keys, &stored)?;
+        for (head, name) in keys {
+            let (stored, raw) = (stored.remove(&head), raw.remove(&head));
+            self.insert_slot(head, name, stored, raw);
+        }
+        Ok(())
+    }
+
+    /// Adds a key with its head record and its raw record, which takes precedence.
+    pub fn insert_slot(&mut self, head: Bytes, name: Bytes, stored: Option<Bytes>, raw: Option<Bytes>) {
+        let decoded = stored.clone().and_then(Head::decode);
+        let item = raw.as_ref().and_then(crate::Item::decode);
+        let long_name = decoded.as_ref().map(|head| &head.long_name).filter(|name| !name.is_empty());
+        self.heads.insert(head, self.slots.len());
+        self.slots.push(Slot {
+            name: long_name.cloned().unwrap_or(name),
+            stored,
+            indexed: decoded.as_ref().map_or(0, |head| head.indexed),
+            stored_id: decoded.as_ref().and_then(|head| head.value.external_id()),
+            raw: raw.filter(|_| item.is_some()),
+            value: item.map(crate::Item::into_value).or(decoded.map(|head| head.value)),
+            is_dirty: false,
+            is_checked: false,
+        });
+    }
+
+    /// Returns the cached value of a head, without counting that as a read.
+    pub fn cached(&self, head: &Bytes) -> Option<&Value> {
+        self.slots[*self.heads.get(head)?].value.as_ref()
+    }
+
+    /// Fails if a reply with `bytes` of data would be too large. That undoes the step's writes, so a popped item is not lost.
+    pub fn check_reply_size(&self, bytes: usize) -> Outcome<()> {
+        let limit = self.shared.reply_bytes_max;
+        if self.reply_bytes.saturating_add(bytes) <= limit {
+            return Ok(());
+        }
+        let text = Error::ReplyTooLarge(limit).to_string().into();
+        Err(if self.has_written {
+            Failure::Discard(text)
+        } else {
+            Failure::Reply(text)
+        })
+    }
+
+    /// Runs a command of a client, and counts its reply towards the step's limit.
+    pub fn call_for_client(&mut self, command: &Command) -> Outcome {
+        let reply = self.call(command)?;
+        let bytes = reply.data_len();
+        match self.check_reply_size(bytes) {
+            Ok(()) => self.reply_bytes += bytes,
+            Err(Failure::Reply(text)) => return Ok(Reply::Error(text)),
+            Err(failure) => return Err(failure),
+        }
+        Ok(reply)
+    }
+
+    /// Writes or deletes a record other than a head.
+    pub fn write_record(&mut self, key: Bytes, value: Option<Bytes>) -> Outcome<()> {
+        self.count_write(key.len() + value.as_ref().map_or(0, Bytes::len), 1)?;
+        self.records.set(key, value);
+        Ok(())
+    }
+
+    /// Returns the ID of a new collection without elements.
+    pub fn create_collection(&mut self) -> Outcome<Stamp> {
+        let id = self.new_stamp()?;
+        self.created.insert(id);
+        self.records.create(self.layout().elements(id));
+        Ok(id)
+    }
+
+    /// Schedules [`Value::avoid_tombstones`] for the commit.
+    pub fn note_removal(&mut self, id: Stamp, subkey: Bytes) {
+        self.removals.insert(id, subkey);
+    }
+
+    /// Deletes the key with this head if it has expired, and otherwise moves its entry in the expiry index to its expiry.
+    /// Returns true if it was deleted.
+    pub fn reclaim(&mut self, head: &Bytes, indexed: u64) -> Outcome<bool> {
+        self.write_record(self.layout().expiry(indexed, head), None)?;
+        let index = self.heads[head];
+        self.job.reads.push(index);
+        let slot = &mut self.slots[index];
+        if slot.indexed != indexed || slot.value.is_none() {
+            return Ok(false);
+        }
+        (slot.indexed, slot.is_dirty) = (0, true);
+        Ok(slot.value.take_if(|value| value.is_expired(self.now_ms)).is_some())
+    }
+
+    pub fn scripts(&self) -> Arc<crate::script::Scripts> {
+        Arc::clone(&self.shared.scripts)
+    }
+
+    /// Returns the source of a script that any proxy has stored.
+    pub fn script_get(&mut self, sha: &[u8]) -> Outcome<Option<Bytes>> {
+        let name = Bytes::copy_from_slice(sha);
+        Ok(self.unchecked(SCRIPT_DB, |cx| cx.item(&name))?.map(|item| item.data))
+    }
+
+    pub fn script_put(&mut self, sha: &[u8], source: Bytes) -> Outcome<()> {
+        if self.script_get(sha)?.is_some() {
+            return Ok(());
+        }
+        // Storing a script is not a write of that script.
+        let has_written = self.has_written;
+        self.in_db(SCRIPT_DB, |cx| {
+            cx.save(&Bytes::copy_from_slice(sha), Value::from_string(source))
+        })?;
+        self.has_written = has_written;
+        Ok(())
+    }
+
+    pub fn script_flush(&mut self) -> Outcome<()> {
+        self.in_db(SCRIPT_DB, Context::flush)
+    }
+
+    /// Returns the index of a key's slot, and records the read.
+    fn slot(&mut self, name: &Bytes) -> Outcome<usize> {
+        let head = self.layout().head(self.db, name);
+        let index = match self.heads.get(&head) {
+            Some(index) => *index,
+            None => {
+                self.load([(head.clone(), name.clone())].into())?;
+                self.heads[&head]
+            }
+        };
+        let slot = &mut self.slots[index];
+        if slot.stored.is_some() && slot.value.is_none() && !slot.is_dirty {
+            return Err(Failure::corrupt("key"));
+        }
+        if slot.name != name {
+            slot.name = name.clone();
+        }
+        self.job.depends_on_commit |= slot.is_dirty;
+        if !self.is_peeking && self.job.reads.last() != Some(&index) {
+            self.job.reads.push(index);
+        }
+        Ok(index)
+    }
+
+    fn replace(&mut self, index: usize, value: Option<Value>) -> Outcome<()> {
+        let head_bytes = |value: &Option<Value>| value.as_ref().map_or(0, Value::inline_len);
+        let slot = &mut self.slots[index];
+        let (bytes, records) = match (slot.is_dirty, head_bytes(&value)) {
+            (true, bytes) => (bytes.saturating_sub(head_bytes(&slot.value)), 0),
+            (false, bytes) => (bytes + slot.name.len(), 1),
+        };
+        (slot.value, slot.is_dirty, slot.is_checked) = (value, true, true);
+        self.count_write(bytes, records)
+    }
+
+    fn count_write(&mut self, bytes: usize, records: usize) -> Outcome<()> {
+        (self.has_written, self.job.depends_on_commit) = (true, true);
+        self.job.written_bytes += bytes;
+        self.job.written_records += records;
+        if self.job.written_bytes > WRITE_BYTES_MAX || self.job.written_records > WRITE_RECORDS_MAX {
+            let text = format!(
+                "ERR the transaction would write more than {} MiB or {WRITE_RECORDS_MAX} records: nothing was written, so \
+                 divide the work into smaller commands",
+                WRITE_BYTES_MAX >> 20
+            );
+            return Err(Failure::Discard(text.into()));
+        }
+        Ok(())
+    }
+
+    fn new_stamp(&mut self) -> Result<Stamp, Abort> {
+        self.stamps += 1;
+        Ok(Stamp::new(self.records.transaction()?.id(), self.stamps))
+    }
+}

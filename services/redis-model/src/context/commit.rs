@@ -1,0 +1,92 @@
+//! Turns the changed keys of a transaction into writes: their heads, the expiry index and the list of garbage.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::{Abort, Context, Failure, JobState};
+use crate::layout::Stamp;
+use crate::storage::RecordMap;
+use crate::value::Value;
+
+impl Context<'_> {
+    /// Returns the heads that the commit checks. An attempt after a conflict locks them first.
+    pub fn checked_heads(&self) -> impl Iterator<Item = &Bytes> {
+        let checked = self.heads.iter().filter(|(_, index)| self.slots[**index].is_checked);
+        checked.map(|(head, _)| head)
+    }
+
+    /// Commits, and returns the new stamp of each head that was written, or `None` if the key was deleted.
+    pub fn commit(mut self) -> Result<BTreeMap<Bytes, Option<Stamp>>, Abort> {
+        let raw = self.slots.iter().filter(|slot| slot.is_checked && slot.raw.is_some());
+        let raw: Vec<Bytes> = raw.map(|slot| slot.name.clone()).collect();
+        if !raw.is_empty() {
+            return Err(Abort::Adopt(raw));
+        }
+        self.tidy_collections().map_err(Failure::into_abort)?;
+        let (layout, mut stamps) = (self.layout(), BTreeMap::new());
+        let (mut reads, mut writes) = (RecordMap::new(), RecordMap::new());
+        for id in self.dropped_collections() {
+            self.records.discard(layout.elements(id));
+            if !self.created.contains(&id) {
+                writes.insert(layout.garbage(id), Some(Bytes::new()));
+            }
+        }
+        for (head, index) in self.heads {
+            let slot = &self.slots[index];
+            if slot.is_checked {
+                reads.insert(head.clone(), slot.stored.clone());
+            }
+            if !slot.is_dirty {
+                continue;
+            }
+            // An entry that is too early stays, so extending an expiry costs no write. The sweeper moves it when it is due.
+            let expires = slot.value.as_ref().map_or(0, |value| value.expires);
+            let indexed = if slot.indexed == 0 {
+                expires
+            } else {
+                slot.indexed.min(expires)
+            };
+            if indexed != slot.indexed {
+                writes.extend((slot.indexed != 0).then(|| (layout.expiry(slot.indexed, &head), None)));
+                writes.extend((indexed != 0).then(|| (layout.expiry(indexed, &head), Some(Bytes::new()))));
+            }
+            stamps.insert(head.clone(), slot.value.as_ref().map(|value| value.stamp));
+            writes.insert(head, slot.value.as_ref().map(|value| value.encode(&slot.name, indexed)));
+        }
+        for db in self.guards {
+            // The value differs each time, so that a pessimistic transaction also notices another writer.
+            let guard = layout.listing_guard(db);
+            let transaction = self.records.transaction()?;
+            let stored = transaction.get(vec![guard.clone()])?.pop().map(|(_, value)| value);
+            reads.insert(guard.clone(), stored);
+            writes.insert(guard, Some(transaction.id().to_be_bytes().to_vec().into()));
+        }
+        self.records.commit(reads, writes).map(|()| stamps)
+    }
+
+    fn tidy_collections(&mut self) -> Result<(), Failure> {
+        for index in 0..if self.removals.is_empty() { 0 } else { self.slots.len() } {
+            if let Some(mut value) = self.slots[index].value.clone()
+                && let Some(removed) = value.external_id().and_then(|id| self.removals.remove(&id))
+            {
+                self.job = JobState::default();
+                value.avoid_tombstones(self, removed)?;
+                self.slots[index].value = Some(value);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the collections that have elements, but to which no head refers any more.
+    fn dropped_collections(&self) -> BTreeSet<Stamp> {
+        let dirty = || self.slots.iter().filter(|slot| slot.is_dirty);
+        let mut dropped: BTreeSet<Stamp> = dirty().filter_map(|slot| slot.stored_id).collect();
+        dropped.extend(&self.created);
+        let kept = dirty().filter_map(|slot| slot.value.as_ref().and_then(Value::external_id));
+        for id in kept.chain(self.drained.iter().copied()) {
+            dropped.remove(&id);
+        }
+        dropped
+    }
+}

@@ -1,0 +1,219 @@
+//! The keys of a pool's records. `docs/reference/formats.md` specifies them.
+//!
+//! Every key starts with the pool's prefix, a zero byte and a tag:
+//!
+//! | Tag | Rest of the key | Value |
+//! |---|---|---|
+//! | `k` | database, name | A [`Value`](crate::value::Value): the *head* of a Redis key |
+//! | `e` | collection ID, subkey | An element of a large collection |
+//! | `t` | time, database, name | Nothing: the expiry index |
+//! | `g` | collection ID | Where the deletion of a dropped collection's elements continues |
+//! | `s` | database | Nothing: locked by transactions that list keys and then write |
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
+
+/// Longer names and subkeys are folded, because the cluster limits a key to 8 KiB.
+pub(crate) const FOLD_BYTES: usize = 4096;
+
+/// A value that never repeats: a transaction's start timestamp and a counter. It identifies a collection, or one state of a key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Stamp(pub [u8; 12]);
+
+impl Stamp {
+    pub fn new(start_ts: u64, counter: u32) -> Stamp {
+        let mut bytes = [0; 12];
+        bytes[..8].copy_from_slice(&start_ts.to_be_bytes());
+        bytes[8..].copy_from_slice(&counter.to_be_bytes());
+        Stamp(bytes)
+    }
+}
+
+/// A half-open range of keys or subkeys. Both ends are bounded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Span {
+    pub start: Bytes,
+    pub end: Bytes,
+}
+
+impl Span {
+    pub fn new(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Span {
+        Span {
+            start: start.into(),
+            end: end.into(),
+        }
+    }
+
+    /// Returns the keys that start with `prefix`, which must contain a byte below 255.
+    pub fn prefix(prefix: impl Into<Bytes>) -> Span {
+        let start = prefix.into();
+        let end = base::codec::prefix_end(&start).expect("the prefix contains a tag");
+        Span::new(start, end)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.start >= self.end
+    }
+
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.start[..] <= *key && *key < self.end[..]
+    }
+
+    pub fn intersect(&self, other: &Span) -> Span {
+        Span::new((&self.start).max(&other.start).clone(), (&self.end).min(&other.end).clone())
+    }
+
+    /// Removes `key` and everything that a scan visits before it.
+    pub fn advance(&mut self, key: &Bytes, direction: Direction) {
+        match direction {
+            Direction::Forward => self.start = successor(key),
+            Direction::Backward => self.end = key.clone(),
+        }
+    }
+}
+
+/// The order of a scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Direction {
+    Forward,
+    Backward,
+}
+
+impl Direction {
+    pub fn reversed(self) -> Direction {
+        match self {
+            Direction::Forward => Direction::Backward,
+            Direction::Backward => Direction::Forward,
+        }
+    }
+}
+
+/// Returns the smallest key after `key`.
+pub(crate) fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+/// Shortens a long name to its first [`FOLD_BYTES`] and its SHA-256. Folding keeps the order of names that differ before the cut.
+pub(crate) fn fold(name: &[u8]) -> Cow<'_, [u8]> {
+    if name.len() > FOLD_BYTES {
+        [&name[..FOLD_BYTES], &Sha256::digest(name)[..]].concat().into()
+    } else {
+        name.into()
+    }
+}
+
+/// Builds the record keys of one pool.
+#[derive(Clone, Debug)]
+pub(crate) struct Layout {
+    prefix: Bytes,
+}
+
+impl Layout {
+    pub fn new(prefix: Bytes) -> Layout {
+        Layout { prefix }
+    }
+
+    pub fn prefix(&self) -> &Bytes {
+        &self.prefix
+    }
+
+    pub fn head(&self, db: u8, name: &[u8]) -> Bytes {
+        self.key(b'k', &[db], &fold(name))
+    }
+
+    /// Returns the heads whose names start with `prefix`, and possibly more if `prefix` is long.
+    pub fn heads(&self, db: u8, prefix: &[u8]) -> Span {
+        Span::prefix(self.key(b'k', &[db], &prefix[..prefix.len().min(FOLD_BYTES)]))
+    }
+
+    /// Returns the database and the folded name of a head.
+    pub fn parse_head(&self, head: &Bytes) -> (u8, Bytes) {
+        (head[self.root_len()], head.slice(self.root_len() + 1..))
+    }
+
+    /// Returns the key of an element. `subkey` must be folded.
+    pub fn element(&self, id: Stamp, subkey: &[u8]) -> Bytes {
+        self.key(b'e', &id.0, subkey)
+    }
+
+    pub fn elements(&self, id: Stamp) -> Span {
+        Span::prefix(self.element(id, &[]))
+    }
+
+    /// Returns the folded subkey of an element.
+    pub fn parse_element(&self, key: &Bytes) -> Bytes {
+        key.slice(self.root_len() + size_of::<Stamp>()..)
+    }
+
+    pub fn expiry(&self, time_ms: u64, head: &[u8]) -> Bytes {
+        self.key(b't', &time_ms.to_be_bytes(), &head[self.root_len()..])
+    }
+
+    /// Returns the index entries with times in `from_ms..to_ms`.
+    pub fn expiries(&self, from_ms: u64, to_ms: u64) -> Span {
+        let bound = |time_ms: u64| self.key(b't', &time_ms.to_be_bytes(), &[]);
+        Span::new(bound(from_ms), bound(to_ms))
+    }
+
+    /// Returns the time and the head of an index entry.
+    pub fn parse_expiry(&self, key: &[u8]) -> Option<(u64, Bytes)> {
+        let (time, rest) = key.get(self.root_len()..)?.split_first_chunk()?;
+        (!rest.is_empty()).then(|| (u64::from_be_bytes(*time), self.key(b'k', rest, &[])))
+    }
+
+    pub fn garbage(&self, id: Stamp) -> Bytes {
+        self.key(b'g', &id.0, &[])
+    }
+
+    pub fn all_garbage(&self) -> Span {
+        Span::prefix(self.key(b'g', &[], &[]))
+    }
+
+    pub fn parse_garbage(&self, key: &[u8]) -> Option<Stamp> {
+        key.get(self.root_len()..)?.try_into().ok().map(Stamp)
+    }
+
+    pub fn listing_guard(&self, db: u8) -> Bytes {
+        self.key(b's', &[db], &[])
+    }
+
+    /// Returns the key of the raw record in which release 0.2.0 stored `name`.
+    pub fn raw(&self, name: &[u8]) -> Bytes {
+        [&self.prefix, name].concat().into()
+    }
+
+    fn root_len(&self) -> usize {
+        self.prefix.len() + 2
+    }
+
+    fn key(&self, tag: u8, first: &[u8], second: &[u8]) -> Bytes {
+        [&self.prefix[..], &[0, tag], first, second].concat().into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_have_the_documented_form() {
+        let layout = Layout::new("p:".into());
+        let (head, id) = (layout.head(3, b"key"), Stamp::new(0x0102, 7));
+        assert_eq!(head, &b"p:\0k\x03key"[..]);
+        assert_eq!(layout.element(id, b"sub"), &b"p:\0e\0\0\0\0\0\0\x01\x02\0\0\0\x07sub"[..]);
+        assert_eq!(layout.expiry(0x0405, &head), &b"p:\0t\0\0\0\0\0\0\x04\x05\x03key"[..]);
+        assert_eq!(layout.garbage(id), &b"p:\0g\0\0\0\0\0\0\x01\x02\0\0\0\x07"[..]);
+        assert_eq!(layout.parse_expiry(&layout.expiry(9, &head)), Some((9, head)));
+        assert_eq!(layout.parse_garbage(&layout.garbage(id)), Some(id));
+    }
+
+    #[test]
+    fn long_names_stay_distinct() {
+        let name = |last| [&[b'x'; 9000][..], &[last]].concat();
+        assert_ne!(fold(&name(1)), fold(&name(2)));
+        assert_eq!(fold(&name(1)).len(), FOLD_BYTES + 32);
+        assert_eq!(fold(&[b'x'; FOLD_BYTES]).len(), FOLD_BYTES);
+    }
+}

@@ -1,0 +1,52 @@
+//! What the data model requires of a cluster. All calls block, so only the executor's threads make them.
+
+pub(crate) mod cluster;
+pub(crate) mod memory;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use crate::error::Abort;
+use crate::layout::{Direction, Span};
+
+/// A key and its value.
+pub(crate) type Pair = (Bytes, Bytes);
+
+/// Records by key. `None` is a record that does not exist, or is to be deleted.
+pub(crate) type RecordMap = BTreeMap<Bytes, Option<Bytes>>;
+
+/// Transactional records, and the raw records of release 0.2.0.
+pub(crate) trait Storage: Send + Sync {
+    /// Begins a transaction. It is optimistic if `locks` is empty. Otherwise it waits for those keys and locks them.
+    fn begin(&self, locks: &BTreeSet<Bytes>) -> Result<Box<dyn Transaction>, Abort>;
+
+    /// Reads the latest version of each record that exists. The records need not be consistent with each other.
+    fn latest(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort>;
+
+    fn raw_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort>;
+
+    /// Returns the first raw records from `start` on whose keys start with `prefix`.
+    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<Vec<Pair>, Abort>;
+
+    /// Deletes each raw record that still has the given value.
+    fn raw_remove(&self, records: Vec<Pair>) -> Result<(), Abort>;
+
+    /// Deletes every raw record whose key starts with `prefix`.
+    fn raw_clear(&self, prefix: &Bytes) -> Result<(), Abort>;
+}
+
+/// A snapshot that can commit writes. Dropping it rolls it back.
+pub(crate) trait Transaction {
+    /// Returns a number that no other transaction has.
+    fn id(&self) -> u64;
+
+    /// Returns the records that exist, in any order.
+    fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort>;
+
+    /// Returns the first `limit` records of `span`, or fewer if they are large. The flag is true if no more follow.
+    fn scan(&mut self, span: &Span, direction: Direction, limit: usize) -> Result<(Vec<Pair>, bool), Abort>;
+
+    /// Applies `writes` atomically, provided that the records in `reads` still have the values that this transaction read.
+    fn commit(self: Box<Self>, reads: RecordMap, writes: RecordMap) -> Result<(), Abort>;
+}

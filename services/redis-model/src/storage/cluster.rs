@@ -1,0 +1,334 @@
+//! Storage in a Ferrite or TiKV cluster, through `client`.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use base::Ts;
+use bytes::Bytes;
+use client::{AbortKind, ClientOptions, Hint, KeyRange, RawClient, ScanOptions, Snapshot, TxnClient, TxnOptions};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::OnceCell;
+
+use super::{Pair, RecordMap, Storage, Transaction};
+use crate::error::{Abort, Error};
+use crate::layout::{Direction, Span};
+
+/// A scan returns early when it has read this much.
+const SCAN_BYTES_MAX: usize = 4 << 20;
+/// Concurrent requests that delete raw records.
+const RAW_REMOVALS_MAX: usize = 64;
+
+/// Clients that connect on first use, on the runtime of the first caller.
+pub(crate) struct Clients {
+    endpoints: Vec<String>,
+    options: ClientOptions,
+    txn: OnceCell<TxnClient>,
+    raw: OnceCell<RawClient>,
+}
+
+/// Clients with a runtime of their own, so that threads can block on them.
+pub(crate) struct Cluster {
+    clients: Clients,
+    handle: Handle,
+    /// `None` only while the cluster is dropped.
+    runtime: Option<Runtime>,
+}
+
+struct ClusterTransaction {
+    handle: Handle,
+    client: TxnClient,
+    /// `None` after the commit.
+    inner: Option<client::Transaction>,
+    id: u64,
+    /// The records that a pessimistic transaction locked at its start.
+    locked: RecordMap,
+    /// A pessimistic transaction takes its snapshot after its locks, so that elements match the heads that it has locked.
+    snapshot: Option<Snapshot>,
+}
+
+impl Clients {
+    pub fn new(endpoints: Vec<String>, options: ClientOptions) -> Clients {
+        Clients {
+            endpoints,
+            // A repeated write could overwrite a later one.
+            options: ClientOptions {
+                retry_undetermined: false,
+                ..options
+            },
+            txn: OnceCell::new(),
+            raw: OnceCell::new(),
+        }
+    }
+
+    /// Reads the latest version of one record, without a timestamp from PD.
+    pub async fn latest(&self, key: Bytes) -> Result<Option<Bytes>, Abort> {
+        Ok(self.txn().await?.snapshot(Ts::MAX).get(key).await?)
+    }
+
+    pub async fn raw_get(&self, key: Bytes) -> Result<Option<Bytes>, Abort> {
+        Ok(self.raw().await?.get(key).await?)
+    }
+
+    async fn txn(&self) -> Result<&TxnClient, client::Error> {
+        let connect = || Box::pin(TxnClient::connect(&self.endpoints, self.options.clone()));
+        self.txn.get_or_try_init(connect).await
+    }
+
+    async fn raw(&self) -> Result<&RawClient, client::Error> {
+        let connect = || Box::pin(RawClient::connect(&self.endpoints, self.options.clone()));
+        self.raw.get_or_try_init(connect).await
+    }
+}
+
+impl Cluster {
+    pub fn new(clients: Clients) -> io::Result<Cluster> {
+        let mut builder = Builder::new_multi_thread();
+        let runtime = builder.worker_threads(1).thread_name("redis-io").enable_all().build()?;
+        Ok(Cluster {
+            clients,
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+        })
+    }
+
+    fn run<T>(&self, work: impl Future<Output = Result<T, client::Error>>) -> Result<T, Abort> {
+        Ok(self.handle.block_on(work)?)
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        // The last owner can be a task, which must not wait for a runtime.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Storage for Cluster {
+    fn begin(&self, locks: &BTreeSet<Bytes>) -> Result<Box<dyn Transaction>, Abort> {
+        self.run(async {
+            let client = self.clients.txn().await?.clone();
+            let mut inner = client.begin(TxnOptions {
+                pessimistic: !locks.is_empty(),
+                // Every command of a transaction arrived before its start timestamp was taken. Any commit timestamp above
+                // that therefore respects real time, and a second one from PD is unnecessary.
+                causal: true,
+                ..TxnOptions::default()
+            });
+            let mut locked: RecordMap = locks.iter().map(|key| (key.clone(), None)).collect();
+            if !locks.is_empty() {
+                let found = inner.batch_get_for_update(locks.iter().cloned()).await?;
+                locked.extend(found.into_iter().map(|(key, value)| (key, Some(value))));
+            }
+            let start_ts = inner.start_ts().await?;
+            Ok(Box::new(ClusterTransaction {
+                handle: self.handle.clone(),
+                snapshot: locks.is_empty().then(|| client.snapshot(start_ts)),
+                client,
+                inner: Some(inner),
+                id: start_ts.0,
+                locked,
+            }) as Box<dyn Transaction>)
+        })
+    }
+
+    fn latest(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
+        self.run(async {
+            let snapshot = self.clients.txn().await?.snapshot(Ts::MAX);
+            get_in_parts(&keys, async |keys| snapshot.batch_get(keys).await).await
+        })
+    }
+
+    fn raw_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
+        self.run(async {
+            let client = self.clients.raw().await?;
+            get_in_parts(&keys, async |keys| client.batch_get(keys).await).await
+        })
+    }
+
+    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<Vec<Pair>, Abort> {
+        let range = KeyRange {
+            start,
+            ..KeyRange::prefix(prefix.clone())
+        };
+        let options = ScanOptions {
+            limit,
+            ..ScanOptions::default()
+        };
+        self.run(async { self.clients.raw().await?.scan(range, options).try_collect().await })
+    }
+
+    fn raw_remove(&self, records: Vec<Pair>) -> Result<(), Abort> {
+        self.run(async {
+            let client = self.clients.raw().await?;
+            let remove = |(key, value): Pair| async move {
+                match client.compare_and_swap(key.clone(), Some(value.clone()), None).await {
+                    // TiKV cannot delete conditionally. An empty value is not an item, and so counts as missing.
+                    Err(client::Error::Refused { .. }) => client.compare_and_swap(key, Some(value), Some(Bytes::new())).await,
+                    swap => swap,
+                }
+                .map(drop)
+            };
+            stream::iter(records)
+                .map(Ok)
+                .try_for_each_concurrent(RAW_REMOVALS_MAX, remove)
+                .await
+        })
+    }
+
+    fn raw_clear(&self, prefix: &Bytes) -> Result<(), Abort> {
+        self.run(async { self.clients.raw().await?.delete_range(KeyRange::prefix(prefix.clone())).await })
+    }
+}
+
+impl ClusterTransaction {
+    fn snapshot(&mut self) -> Result<Snapshot, client::Error> {
+        if let Some(snapshot) = &self.snapshot {
+            return Ok(snapshot.clone());
+        }
+        let ts = self.handle.block_on(self.client.timestamp())?;
+        Ok(self.snapshot.insert(self.client.snapshot(ts)).clone())
+    }
+
+    /// Locks what a pessimistic transaction has not locked yet, and checks that what it read there is still current.
+    async fn lock_rest(&self, inner: &mut client::Transaction, reads: &RecordMap, writes: &RecordMap) -> Result<(), Abort> {
+        let rest = reads
+            .keys()
+            .chain(writes.keys())
+            .filter(|key| !self.locked.contains_key(*key));
+        let rest: BTreeSet<Bytes> = rest.cloned().collect();
+        if !rest.iter().any(|key| reads.contains_key(key)) {
+            return Ok(inner.lock_keys(rest).await?);
+        }
+        let found = inner.batch_get_for_update(rest.iter().cloned()).await?;
+        let found: std::collections::BTreeMap<Bytes, Bytes> = found.into_iter().collect();
+        let has_changed = |key: &Bytes| reads.get(key).is_some_and(|read| read.as_ref() != found.get(key));
+        rest.into_iter()
+            .find(has_changed)
+            .map_or(Ok(()), |key| Err(Abort::Conflict(Some(key))))
+    }
+}
+
+impl Transaction for ClusterTransaction {
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn get(&mut self, mut keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
+        let mut pairs = Vec::new();
+        keys.retain(|key| {
+            let Some(locked) = self.locked.get(key) else { return true };
+            pairs.extend(locked.clone().map(|value| (key.clone(), value)));
+            false
+        });
+        if !keys.is_empty() {
+            let snapshot = self.snapshot()?;
+            let read = get_in_parts(&keys, async |keys| snapshot.batch_get(keys).await);
+            pairs.extend(self.handle.block_on(read)?);
+        }
+        Ok(pairs)
+    }
+
+    fn scan(&mut self, span: &Span, direction: Direction, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
+        let options = ScanOptions {
+            limit,
+            reverse: direction == Direction::Backward,
+            keys_only: false,
+        };
+        let pairs = self.snapshot()?.scan(span.start.clone()..span.end.clone(), options);
+        Ok(self.handle.block_on(read_page(pairs, limit))?)
+    }
+
+    fn commit(mut self: Box<Self>, reads: RecordMap, writes: RecordMap) -> Result<(), Abort> {
+        let (is_pessimistic, is_read_only) = (!self.locked.is_empty(), writes.is_empty());
+        // A pessimistic transaction commits even without writes, because only that proves that it kept its locks.
+        if is_read_only && !is_pessimistic {
+            return Ok(());
+        }
+        let mut inner = self.inner.take().expect("a transaction commits once");
+        let outcome = self.handle.block_on(async {
+            if is_pessimistic {
+                self.lock_rest(&mut inner, &reads, &writes).await?;
+            } else {
+                inner
+                    .lock_keys(reads.into_keys().filter(|key| !writes.contains_key(key)))
+                    .await?;
+            }
+            for (key, value) in writes {
+                match value {
+                    Some(value) => inner.put(key, value).await?,
+                    None => inner.delete(key).await?,
+                }
+            }
+            inner.commit().await?;
+            Ok(())
+        });
+        match outcome {
+            Err(Abort::Failed(Error::Undetermined)) if is_read_only => Err(Abort::Conflict(None)),
+            outcome => outcome,
+        }
+    }
+}
+
+impl Drop for ClusterTransaction {
+    fn drop(&mut self) {
+        // The client releases locks in a task.
+        let _runtime = self.handle.enter();
+        self.inner = None;
+    }
+}
+
+/// Reads `keys` with `get`, in smaller parts if their values exceed the size limit of one response.
+async fn get_in_parts(
+    keys: &[Bytes],
+    get: impl AsyncFn(Vec<Bytes>) -> Result<Vec<Pair>, client::Error>,
+) -> Result<Vec<Pair>, client::Error> {
+    let (mut parts, mut pairs) = (vec![keys], Vec::new());
+    while let Some(part) = parts.pop() {
+        match get(part.to_vec()).await {
+            Ok(found) => pairs.extend(found),
+            Err(error) if part.len() > 1 && matches!(error.hint(), Hint::Refused | Hint::RetryTransaction) => {
+                parts.extend(part.chunks(part.len().div_ceil(2)));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(pairs)
+}
+
+async fn read_page(
+    mut stream: BoxStream<'static, Result<Pair, client::Error>>,
+    limit: usize,
+) -> Result<(Vec<Pair>, bool), client::Error> {
+    let (mut pairs, mut bytes) = (Vec::new(), 0);
+    while pairs.len() < limit && bytes < SCAN_BYTES_MAX {
+        let Some((key, value)) = stream.try_next().await? else {
+            return Ok((pairs, true));
+        };
+        bytes += key.len() + value.len();
+        pairs.push((key, value));
+    }
+    Ok((pairs, false))
+}
+
+impl From<client::Error> for Abort {
+    fn from(error: client::Error) -> Abort {
+        match (&error, error.hint()) {
+            (_, Hint::Undetermined) => Error::Undetermined.into(),
+            _ if error.abort_kind() == Some(AbortKind::NoTransactions) => Error::NoTransactions.into(),
+            (client::Error::WriteConflict { key, .. } | client::Error::Deadlock { key, .. }, _) => {
+                Abort::Conflict(Some(key.clone()))
+            }
+            // The lock of a proxy that crashed can outlast the deadline of one call.
+            (client::Error::DeadlineExceeded { last: Some(last), .. }, _) if matches!(**last, client::Error::Locked { .. }) => {
+                Abort::Conflict(None)
+            }
+            (_, Hint::RetryTransaction) => Abort::Conflict(None),
+            (_, Hint::Refused) => Error::Rejected(error.to_string()).into(),
+            (_, Hint::Retry | Hint::Configuration) => Error::Unavailable(error.to_string()).into(),
+        }
+    }
+}

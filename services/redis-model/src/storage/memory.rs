@@ -1,0 +1,156 @@
+//! Storage in memory, for tests. It keeps every version, and counts what scans pass as a cluster would.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use super::{Pair, RecordMap, Storage, Transaction};
+use crate::error::{Abort, Error};
+use crate::layout::{Direction, Span};
+
+/// A cluster in memory. Clones share the data.
+#[derive(Clone, Default)]
+pub(crate) struct Memory(Arc<(Mutex<State>, Condvar)>);
+
+#[derive(Default)]
+pub(crate) struct State {
+    clock: u64,
+    /// The versions of each record with their commit timestamps, oldest first.
+    pub records: BTreeMap<Bytes, Vec<(u64, Option<Bytes>)>>,
+    pub raw: BTreeMap<Bytes, Bytes>,
+    locked: BTreeSet<Bytes>,
+    /// The number of records and tombstones that reads have passed.
+    pub records_visited: u64,
+    pub records_written: u64,
+    /// The next commit with writes returns this error. It is applied first if the error is [`Error::Undetermined`].
+    pub commit_error: Option<Error>,
+}
+
+struct MemoryTransaction {
+    memory: Memory,
+    start_ts: u64,
+    locks: BTreeSet<Bytes>,
+}
+
+impl Memory {
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.0.0.lock()
+    }
+}
+
+impl State {
+    fn get(&mut self, keys: Vec<Bytes>, ts: u64) -> Vec<Pair> {
+        self.records_visited += keys.len() as u64;
+        let found = |key: Bytes| visible(self.records.get(&key)?, ts).map(|value| (key, value));
+        keys.into_iter().filter_map(found).collect()
+    }
+}
+
+fn visible(versions: &[(u64, Option<Bytes>)], ts: u64) -> Option<Bytes> {
+    versions.iter().rfind(|(commit_ts, _)| *commit_ts <= ts)?.1.clone()
+}
+
+impl Storage for Memory {
+    fn begin(&self, locks: &BTreeSet<Bytes>) -> Result<Box<dyn Transaction>, Abort> {
+        let mut state = self.state();
+        self.0.1.wait_while(&mut state, |state| !state.locked.is_disjoint(locks));
+        state.locked.extend(locks.iter().cloned());
+        state.clock += 1;
+        Ok(Box::new(MemoryTransaction {
+            memory: self.clone(),
+            start_ts: state.clock,
+            locks: locks.clone(),
+        }))
+    }
+
+    fn latest(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
+        Ok(self.state().get(keys, u64::MAX))
+    }
+
+    fn raw_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
+        let state = self.state();
+        let found = |key: Bytes| state.raw.get(&key).map(|value| (key, value.clone()));
+        Ok(keys.into_iter().filter_map(found).collect())
+    }
+
+    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<Vec<Pair>, Abort> {
+        let state = self.state();
+        let records = state.raw.range(start..).take_while(|(key, _)| key.starts_with(prefix));
+        Ok(records.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect())
+    }
+
+    fn raw_remove(&self, records: Vec<Pair>) -> Result<(), Abort> {
+        let mut state = self.state();
+        for (key, value) in records {
+            if state.raw.get(&key) == Some(&value) {
+                state.raw.remove(&key);
+            }
+        }
+        Ok(())
+    }
+
+    fn raw_clear(&self, prefix: &Bytes) -> Result<(), Abort> {
+        self.state().raw.retain(|key, _| !key.starts_with(prefix));
+        Ok(())
+    }
+}
+
+impl Transaction for MemoryTransaction {
+    fn id(&self) -> u64 {
+        self.start_ts
+    }
+
+    fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
+        Ok(self.memory.state().get(keys, self.start_ts))
+    }
+
+    fn scan(&mut self, span: &Span, direction: Direction, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
+        let mut state = self.memory.state();
+        let mut records = state.records.range(span.start.clone()..span.end.clone());
+        let (mut pairs, mut visited) = (Vec::new(), 0);
+        while pairs.len() < limit
+            && let Some((key, versions)) = match direction {
+                Direction::Forward => records.next(),
+                Direction::Backward => records.next_back(),
+            }
+        {
+            visited += 1;
+            pairs.extend(visible(versions, self.start_ts).map(|value| (key.clone(), value)));
+        }
+        state.records_visited += visited;
+        let is_complete = pairs.len() < limit;
+        Ok((pairs, is_complete))
+    }
+
+    fn commit(self: Box<Self>, reads: RecordMap, writes: RecordMap) -> Result<(), Abort> {
+        if writes.is_empty() {
+            return Ok(());
+        }
+        let mut state = self.memory.state();
+        for key in reads.keys().chain(writes.keys()).filter(|key| !self.locks.contains(*key)) {
+            let last = state.records.get(key).and_then(|versions| versions.last());
+            if state.locked.contains(key) || last.is_some_and(|(commit_ts, _)| *commit_ts > self.start_ts) {
+                return Err(Abort::Conflict(Some(key.clone())));
+            }
+        }
+        let error = state.commit_error.take();
+        if matches!(error, None | Some(Error::Undetermined)) {
+            state.clock += 1;
+            state.records_written += writes.len() as u64;
+            let commit_ts = state.clock;
+            for (key, value) in writes {
+                state.records.entry(key).or_default().push((commit_ts, value));
+            }
+        }
+        error.map_or(Ok(()), |error| Err(error.into()))
+    }
+}
+
+impl Drop for MemoryTransaction {
+    fn drop(&mut self) {
+        self.memory.state().locked.retain(|key| !self.locks.contains(key));
+        self.memory.0.1.notify_all();
+    }
+}
