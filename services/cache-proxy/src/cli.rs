@@ -113,7 +113,10 @@ fn hash_password() -> anyhow::Result<ExitCode> {
 
 /// Runs the control plane on this thread and an event loop on each of the others, until asked to stop.
 fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
+    #[cfg(feature = "dpdk")]
+    crate::bypass::start(&config.dpdk)?;
     let threads = match config.server.threads {
+        0 if config.dpdk.is_enabled() => 1,
         0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
         threads => threads,
     };

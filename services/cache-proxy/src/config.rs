@@ -2,6 +2,7 @@
 //! test fails if it is stale.
 
 mod check;
+mod dpdk;
 
 use std::path::PathBuf;
 
@@ -9,6 +10,7 @@ use base::log::LogFormat;
 use base::{ByteSize, Span, section};
 use serde::{Deserialize, Serialize};
 
+pub use self::dpdk::{DpdkConfig, Subnet};
 use crate::hash::Hash;
 use crate::listener::PATH_MAX;
 use crate::ring::Distribution;
@@ -233,6 +235,7 @@ pub struct UserConfig {
 pub struct Config {
     pub server: ServerConfig,
     pub log: LogConfig,
+    pub dpdk: DpdkConfig,
     pub pools: Vec<PoolConfig>,
 }
 

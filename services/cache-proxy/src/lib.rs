@@ -19,6 +19,8 @@
 
 pub mod backend_info;
 pub mod buffer_pool;
+#[cfg(feature = "dpdk")]
+pub mod bypass;
 pub mod cli;
 pub mod clock;
 pub mod command;

@@ -40,23 +40,41 @@ pub struct Listen {
 /// A listening socket. Dropping it removes the file of a Unix socket.
 #[derive(Debug)]
 pub struct Listener {
-    fd: OwnedFd,
+    socket: Socket,
     /// The bound address, with the real port if port 0 was requested.
     pub address: Address,
     /// Device and inode of the socket file.
     file: Option<(u64, u64)>,
 }
 
+#[derive(Debug)]
+enum Socket {
+    Kernel(OwnedFd),
+    #[cfg(feature = "dpdk")]
+    Bypass(std::sync::Arc<netstack::TcpListener>),
+}
+
 /// A listener that is registered with the current event loop.
-pub struct Acceptor {
-    fd: AsyncFd<OwnedFd>,
-    address: Address,
+pub enum Acceptor {
+    Kernel {
+        fd: AsyncFd<OwnedFd>,
+        address: Address,
+    },
+    #[cfg(feature = "dpdk")]
+    Bypass(std::sync::Arc<netstack::TcpListener>),
 }
 
 /// An accepted connection that is not registered with an event loop yet, so any thread can take it.
-pub struct Accepted {
-    fd: OwnedFd,
-    listener: Address,
+pub enum Accepted {
+    Kernel {
+        fd: OwnedFd,
+        listener: Address,
+    },
+    #[cfg(feature = "dpdk")]
+    Bypass {
+        stream: netstack::TcpStream,
+        local: std::net::SocketAddrV4,
+    },
 }
 
 impl fmt::Display for Address {
@@ -139,17 +157,31 @@ impl Listener {
     /// Registers the listener with the current event loop.
     #[allow(unsafe_code)] // tokio has no safe way to register a descriptor
     pub fn acceptor(&self) -> io::Result<Acceptor> {
-        let fd = self.fd.try_clone()?;
+        let fd = match &self.socket {
+            Socket::Kernel(fd) => fd.try_clone(),
+            #[cfg(feature = "dpdk")]
+            Socket::Bypass(listener) => return Ok(Acceptor::Bypass(listener.clone())),
+        }?;
         // SAFETY: the `AsyncFd` owns the `OwnedFd` and never replaces it, so the descriptor stays open and the same until both
         // are dropped.
         let fd = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
-        Ok(Acceptor {
+        Ok(Acceptor::Kernel {
             fd,
             address: self.address.clone(),
         })
     }
 
     fn bind_tcp(addr: SocketAddr, replaced: &[&Listener]) -> io::Result<Listener> {
+        #[cfg(feature = "dpdk")]
+        if let Some(stack) = crate::bypass::stack() {
+            // The configuration allows only the stack's own address.
+            let listener = stack.listen(addr.port())?;
+            return Ok(Listener {
+                address: Address::Tcp(listener.local_addr().into()),
+                socket: Socket::Bypass(listener.into()),
+                file: None,
+            });
+        }
         let family = if addr.is_ipv4() {
             AddressFamily::INET
         } else {
@@ -162,9 +194,13 @@ impl Listener {
             .filter(|old| old.address.port() == Some(addr.port()))
             .collect();
         let share_port = |is_shared| {
-            overlapping.iter().try_for_each(|old| {
-                sockopt::set_socket_reuseport(&old.fd, is_shared)?;
-                sockopt::set_socket_reuseport(&fd, is_shared)
+            overlapping.iter().try_for_each(|old| match &old.socket {
+                Socket::Kernel(old) => {
+                    sockopt::set_socket_reuseport(old, is_shared)?;
+                    sockopt::set_socket_reuseport(&fd, is_shared)
+                }
+                #[cfg(feature = "dpdk")]
+                Socket::Bypass(_) => Ok(()),
             })
         };
         share_port(true)?;
@@ -174,7 +210,7 @@ impl Listener {
         let socket = std::net::TcpListener::from(fd);
         Ok(Listener {
             address: Address::Tcp(socket.local_addr()?),
-            fd: socket.into(),
+            socket: Socket::Kernel(socket.into()),
             file: None,
         })
     }
@@ -191,12 +227,12 @@ impl Listener {
         let fd = socket()?;
         net::bind(&fd, &addr)?;
         let listener = Listener {
-            fd,
+            socket: Socket::Kernel(fd.try_clone()?),
             address: Address::Unix(path.into()),
             file: file_id(path),
         };
         listener.set_mode(mode)?;
-        net::listen(&listener.fd, BACKLOG)?;
+        net::listen(&fd, BACKLOG)?;
         Ok(listener)
     }
 }
@@ -216,9 +252,16 @@ impl Acceptor {
     /// Waits for the next connection.
     pub async fn accept(&self) -> io::Result<Accepted> {
         let accept = |fd: &OwnedFd| Ok(net::accept_with(fd, FLAGS)?);
-        Ok(Accepted {
-            fd: self.fd.async_io(Interest::READABLE, accept).await?,
-            listener: self.address.clone(),
+        Ok(match self {
+            Acceptor::Kernel { fd, address } => Accepted::Kernel {
+                fd: fd.async_io(Interest::READABLE, accept).await?,
+                listener: address.clone(),
+            },
+            #[cfg(feature = "dpdk")]
+            Acceptor::Bypass(listener) => Accepted::Bypass {
+                stream: listener.accept().await,
+                local: listener.local_addr(),
+            },
         })
     }
 }
@@ -227,24 +270,37 @@ impl Accepted {
     /// Registers the connection with the current event loop. Also returns its remote and local address, as `CLIENT LIST` shows
     /// them.
     pub fn register(self) -> io::Result<(Stream, String, String)> {
-        if let Address::Unix(path) = &self.listener {
-            let name = format!("{}:0", path.display());
-            return Ok((
-                Stream::Unix(tokio::net::UnixStream::from_std(self.fd.into())?),
-                name.clone(),
-                name,
-            ));
+        match self {
+            Accepted::Kernel {
+                fd,
+                listener: Address::Unix(path),
+            } => {
+                let name = format!("{}:0", path.display());
+                Ok((Stream::Unix(tokio::net::UnixStream::from_std(fd.into())?), name.clone(), name))
+            }
+            Accepted::Kernel { fd, .. } => {
+                let tcp = tokio::net::TcpStream::from_std(fd.into())?;
+                let _best_effort = chassis::server::configure_socket(&tcp);
+                // A client that has already reset its connection has no address, but its requests can still be read.
+                let [peer, local] =
+                    [tcp.peer_addr(), tcp.local_addr()].map(|addr| addr.map(|addr| addr.to_string()).unwrap_or_default());
+                Ok((Stream::Tcp(tcp), peer, local))
+            }
+            #[cfg(feature = "dpdk")]
+            Accepted::Bypass { stream, local } => {
+                let peer = stream.peer_addr().to_string();
+                Ok((Stream::Bypass(stream), peer, local.to_string()))
+            }
         }
-        let tcp = tokio::net::TcpStream::from_std(self.fd.into())?;
-        let _best_effort = chassis::server::configure_socket(&tcp);
-        // A client that has already reset its connection has no address, but its requests can still be read.
-        let [peer, local] = [tcp.peer_addr(), tcp.local_addr()].map(|addr| addr.map(|addr| addr.to_string()).unwrap_or_default());
-        Ok((Stream::Tcp(tcp), peer, local))
     }
 
     /// Sends a short message, if the socket takes it at once, and closes the connection.
     pub fn reject(self, message: &[u8]) {
-        let _sent = net::send(&self.fd, message, net::SendFlags::NOSIGNAL);
+        match self {
+            Accepted::Kernel { fd, .. } => _ = net::send(&fd, message, net::SendFlags::NOSIGNAL),
+            #[cfg(feature = "dpdk")]
+            Accepted::Bypass { stream, .. } => _ = stream.try_write(message),
+        }
     }
 }
 

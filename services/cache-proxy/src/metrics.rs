@@ -56,10 +56,13 @@ pub fn render(registry: &Registry, plans: &[Arc<PoolPlan>]) -> String {
     pools(&mut page, registry);
     nodes(&mut page, registry, plans);
     commands(&mut page, registry, plans);
+    #[cfg(feature = "dpdk")]
+    crate::bypass::write_metrics(&mut page);
     page
 }
 
-fn head(page: &mut String, name: &str, kind: &str, help: &str) {
+/// Writes the description of a metric.
+pub(crate) fn head(page: &mut String, name: &str, kind: &str, help: &str) {
     let _ = writeln!(
         page,
         "# HELP ferrite_cache_proxy_{name} {help}\n# TYPE ferrite_cache_proxy_{name} {kind}"

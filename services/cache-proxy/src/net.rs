@@ -19,6 +19,9 @@ pub enum Stream {
     Unix(UnixStream),
     TlsServer(Box<tokio_rustls::server::TlsStream<TcpStream>>),
     TlsClient(Box<tokio_rustls::client::TlsStream<TcpStream>>),
+    /// TCP in user space.
+    #[cfg(feature = "dpdk")]
+    Bypass(netstack::TcpStream),
 }
 
 impl Stream {
@@ -29,6 +32,8 @@ impl Stream {
             Stream::Unix(stream) => Pin::new(stream).poll_read(cx, into),
             Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_read(cx, into),
             Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_read(cx, into),
+            #[cfg(feature = "dpdk")]
+            Stream::Bypass(stream) => stream.poll_read(cx, into),
         }
     }
 
@@ -43,6 +48,8 @@ impl Stream {
             Stream::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, parts),
             Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_write_vectored(cx, parts),
             Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_write_vectored(cx, parts),
+            #[cfg(feature = "dpdk")]
+            Stream::Bypass(stream) => stream.poll_write(cx, parts),
         }
     }
 
@@ -53,6 +60,8 @@ impl Stream {
             Stream::Tcp(stream) => stream.try_write(bytes).unwrap_or(0),
             Stream::Unix(stream) => stream.try_write(bytes).unwrap_or(0),
             Stream::TlsServer(_) | Stream::TlsClient(_) => 0,
+            #[cfg(feature = "dpdk")]
+            Stream::Bypass(stream) => stream.try_write(bytes).unwrap_or(0),
         }
     }
 
@@ -90,6 +99,11 @@ impl Stream {
             Stream::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
             Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_shutdown(cx),
             Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_shutdown(cx),
+            #[cfg(feature = "dpdk")]
+            Stream::Bypass(stream) => {
+                stream.shutdown();
+                Poll::Ready(Ok(()))
+            }
         }
     }
 
@@ -110,6 +124,8 @@ impl Stream {
             Stream::Tcp(_) | Stream::Unix(_) => Poll::Ready(Ok(())),
             Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_flush(cx),
             Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_flush(cx),
+            #[cfg(feature = "dpdk")]
+            Stream::Bypass(_) => Poll::Ready(Ok(())),
         }
     }
 }

@@ -67,7 +67,10 @@ pub fn run(
     channels: Channels,
     started: std::sync::mpsc::SyncSender<()>,
 ) {
-    let built = tokio::runtime::Builder::new_current_thread()
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    #[cfg(feature = "dpdk")]
+    crate::bypass::configure(&mut builder);
+    let built = builder
         .on_thread_unpark(|| {
             clock::refresh();
         })
@@ -87,7 +90,10 @@ pub fn run(
         pools: RefCell::default(),
         sessions: RefCell::default(),
     });
-    runtime.block_on(worker.main(plans, channels.inbox, started));
+    let main = worker.main(plans, channels.inbox, started);
+    #[cfg(feature = "dpdk")]
+    let main = crate::bypass::drive(main);
+    runtime.block_on(main);
     // Ferrite clients may still have tasks running. They end with the process.
     runtime.shutdown_timeout(Duration::from_millis(100));
 }

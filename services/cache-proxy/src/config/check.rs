@@ -8,13 +8,13 @@ use base::options::SectionDoc;
 use base::{ByteSize, Span};
 use chassis::{ConfigErrors, Configuration};
 
-use super::{Backend, Config, LogConfig, PoolConfig, Protocol, ReadPolicy, ServerConfig, ServerName, UserConfig};
+use super::{Backend, Config, DpdkConfig, LogConfig, PoolConfig, Protocol, ReadPolicy, ServerConfig, ServerName, UserConfig};
 use crate::command::Table;
 use crate::listener::{Address, Listen};
 use crate::users;
 
 impl Configuration for Config {
-    const SECTIONS: &'static [SectionDoc] = &[ServerConfig::DOC, LogConfig::DOC, PoolConfig::DOC];
+    const SECTIONS: &'static [SectionDoc] = &[ServerConfig::DOC, LogConfig::DOC, DpdkConfig::DOC, PoolConfig::DOC];
     const SECRETS: &'static [&'static str] = &["pools.server-password", "pools.sentinel-password", "pools.users.password"];
 
     fn log(&self) -> (&str, LogFormat) {
@@ -30,6 +30,7 @@ impl Configuration for Config {
 
     fn check(&self, errors: &mut ConfigErrors) {
         self.server.validate(errors);
+        self.validate_dpdk(errors);
         errors.require(!self.pools.is_empty(), || "pools: expected at least one [[pools]]".into());
         let mut names = BTreeSet::new();
         let mut listeners = BTreeSet::new();

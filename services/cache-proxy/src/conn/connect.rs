@@ -78,6 +78,10 @@ async fn call(link: &mut Link, request: &[u8]) -> Result<Result<(), String>, Con
 
 /// Connects to `addr`, which is `HOST:PORT` or the path of a Unix socket, with TLS if the pool requires it.
 pub async fn dial(addr: &str, plan: &PoolPlan) -> Result<Stream, ConnError> {
+    #[cfg(feature = "dpdk")]
+    if let Some(stack) = crate::bypass::stack() {
+        return Ok(Stream::Bypass(crate::bypass::connect(stack, addr).await?));
+    }
     if addr.starts_with('/') {
         return Ok(Stream::Unix(UnixStream::connect(addr).await?));
     }

@@ -82,6 +82,7 @@ impl Control {
         require_same("server.admin-open", old.server.admin_open == new.server.admin_open);
         require_same("server.drain", old.server.drain == new.server.drain);
         require_same("log", old.log == new.log);
+        require_same("dpdk", old.dpdk == new.dpdk);
         for pool in &new.pools {
             let known = old.pools.iter().find(|known| known.name == pool.name);
             require_same(
