@@ -9,8 +9,10 @@ mod paths;
 mod restore;
 mod service;
 mod source;
+mod speed_limit;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::{ByteSize, ClusterId, MonoTime, RegionId, WallTime};
@@ -59,6 +61,9 @@ pub struct BackupService {
     requests: Arc<Semaphore>,
     threads: Arc<Semaphore>,
     pacer: Arc<pace::Pacer>,
+    /// The current value of `backup.rate-limit`.
+    default_rate: Arc<AtomicU64>,
+    speed_limit: Arc<speed_limit::SpeedLimit>,
     downloads: Arc<downloads::Downloads>,
     clients: Arc<Clients>,
 }
@@ -75,10 +80,21 @@ impl BackupService {
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             threads: Arc::new(Semaphore::new(parts.config.threads)),
             pacer: Arc::default(),
+            default_rate: Arc::new(parts.config.rate_limit.0.into()),
+            speed_limit: Arc::default(),
             downloads: Arc::default(),
             clients: Arc::default(),
             parts: Arc::new(parts),
         }
+    }
+
+    /// Changes `backup.rate-limit`. It applies from the next file on.
+    pub fn set_rate_limit(&self, rate: ByteSize) {
+        self.default_rate.store(rate.0, Ordering::Relaxed);
+    }
+
+    fn rate_limit(&self) -> u64 {
+        self.default_rate.load(Ordering::Relaxed)
     }
 
     async fn slot(&self) -> Served<Slot> {

@@ -4,14 +4,16 @@
 //! that they report, and repeats whatever no store has covered. To restore, it has every replica stage each `write` and
 //! `default` table separately, and then ingests them together.
 
-use base::{Ts, codec};
+use base::{MonoTime, Ts, codec};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use proto::backup::backup_server::{Backup, BackupServer};
 use proto::backup::error::Detail;
 use proto::backup::{self as brpb, BackupRequest, BackupResponse, CipherInfo, ClusterIdError, File};
 use proto::ferrite_backup::{ExportRequest, Family, Format, RegionSpan, Span};
-use proto::import_sstpb::{DownloadRequest, DownloadRequestType, DownloadResponse, Range, RewriteRule, SstMeta};
+use proto::import_sstpb::{
+    DownloadRequest, DownloadRequestType, DownloadResponse, Range, RewriteRule, SetDownloadSpeedLimitRequest, SstMeta,
+};
 use proto::kvrpcpb::KeyError;
 use storage::error::WireError;
 use storage::import::Writer;
@@ -71,6 +73,11 @@ impl BackupService {
     pub async fn download(&self, mut request: DownloadRequest) -> Result<Response<DownloadResponse>, Status> {
         Location::adapt_from_br(&mut request.storage_backend);
         reply(self.stage_rewritten(request).await)
+    }
+
+    /// Serves `ImportSST.SetDownloadSpeedLimit`.
+    pub fn set_download_speed_limit(&self, request: SetDownloadSpeedLimitRequest) -> Result<(), Status> {
+        self.speed_limit.set(MonoTime::now(), request)
     }
 
     async fn back_up_ranges(&self, request: &BackupRequest, sender: &mpsc::Sender<BackupResponse>) {
@@ -219,15 +226,23 @@ impl BackupService {
         if rule.ignore_after_timestamp != 0 || rule.ignore_before_timestamp != 0 {
             return Err(Error::Unsupported("restoring a log backup").into());
         }
+        // The waits hold no slot, so that a slow restore does not stall backups.
+        let declared_bytes = meta.length;
+        self.speed_limit.wait(declared_bytes).await;
         let (slot, importer) = (self.slot().await?, self.parts.importer.clone());
         let directory = self.open(&slot, request.storage_backend, &request.name).await?;
         let content = self.downloads.get(&directory, &request.name, true).await?;
         let path = directory.show(&request.name);
-        slot.run(move || {
+        // Old backups do not record the sizes of their files.
+        let undeclared_bytes = (content.len() as u64).saturating_sub(declared_bytes);
+        let stage = move || {
             let table = Table::new(path, content, key.as_ref(), &meta.cipher_iv)?;
             stage_table(&table, &meta, &rule, importer.writer(&meta).map_err(import_error)?)
-        })
-        .await
+        };
+        let response = slot.run(stage).await;
+        drop(slot);
+        self.speed_limit.wait(undeclared_bytes).await;
+        response
     }
 }
 

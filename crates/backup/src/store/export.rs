@@ -84,7 +84,7 @@ impl BackupService {
                 ..Piece::default()
             },
             pacer: self.pacer.clone(),
-            rate: request.rate_limit.unwrap_or(self.parts.config.rate_limit.0),
+            rate: request.rate_limit.unwrap_or(self.rate_limit()),
             scanned_bytes: 0,
             paid_bytes: 0,
             deadline: MonoTime::now() + FILE_TIME,

@@ -130,6 +130,14 @@ impl ImportSst for ImportService {
         self.backups.download(request.into_inner()).await
     }
 
+    async fn set_download_speed_limit(
+        &self,
+        request: Request<SetDownloadSpeedLimitRequest>,
+    ) -> Result<Response<SetDownloadSpeedLimitResponse>, Status> {
+        self.backups.set_download_speed_limit(request.into_inner())?;
+        Ok(Response::new(SetDownloadSpeedLimitResponse {}))
+    }
+
     async fn ingest(&self, request: Request<IngestRequest>) -> Result<Response<IngestResponse>, Status> {
         let request = request.map(|request| MultiIngestRequest {
             context: request.context,
