@@ -27,7 +27,7 @@ pub fn page() -> Result<String> {
 /// Returns a table row, by metric name, for each call of the form `function("ferrite_name", "help", ...)`.
 fn registered(source: &str) -> Result<BTreeMap<String, String>> {
     let mut rows = BTreeMap::new();
-    let prefixes = ["\"ferrite_", "\"process_", "\"tikv_"];
+    let prefixes = ["\"ferrite_", "\"process_", "\"resource_manager_", "\"tikv_"];
     for (at, _) in prefixes.iter().flat_map(|prefix| source.match_indices(prefix)) {
         let Some(call) = source[..at].trim_end().strip_suffix('(') else {
             continue;

@@ -37,6 +37,8 @@ const LOCAL_PATHS: [&str; 8] = [
     "/pd/api/v1/members",
     "/pd/api/v1/health",
 ];
+/// Each member profiles its own process.
+const PROFILES: &str = "/pd/api/v1/debug/pprof/";
 /// The etcd services that only the leader serves.
 const ETCD: [&str; 2] = ["/etcdserverpb.KV/", "/etcdserverpb.Lease/"];
 /// How long an etcd request waits for a leader. etcd clients do not retry writes, and an election takes one to two seconds.
@@ -65,10 +67,10 @@ async fn maybe_forward(State(forwarder): State<Forwarder>, request: Request, nex
     let path = request.uri().path();
     // `pd-ctl log LEVEL ADDRESS` addresses one member.
     let is_for_member = path == "/pd/api/v1/admin/log" && request.headers().contains_key("pd-allow-follower-handle");
-    let is_page = path.starts_with("/pd/") && !LOCAL_PATHS.contains(&path) && !is_for_member;
+    let is_page = path.starts_with("/pd/") && !LOCAL_PATHS.contains(&path) && !is_for_member && !path.starts_with(PROFILES);
     let is_etcd = ETCD.iter().any(|service| path.starts_with(service));
     let should_forward = is_etcd || is_page || request.headers().contains_key(FORWARD_HOST_HEADER);
-    if !should_forward || request.headers().contains_key(&FORWARDED_HEADER) {
+    if !should_forward || is_forwarded(request.headers()) {
         return next.run(request).await;
     }
     if is_etcd {
@@ -131,6 +133,11 @@ async fn forward(mut channel: Channel, request: Request) -> Response {
             }
         }
     }
+}
+
+/// Returns true if another member has forwarded the request.
+pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
+    headers.contains_key(&FORWARDED_HEADER)
 }
 
 fn is_grpc(headers: &HeaderMap) -> bool {

@@ -5,14 +5,16 @@
 //! memory.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base::MonoTime;
+use base::metrics::float_counter;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use pd::Handle;
 use pd::tokens::{TokenBucket as Bucket, effective_limit};
+use prometheus::Counter;
 use prost::Message;
 use proto::NULL_KEYSPACE;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -40,6 +42,20 @@ const GROUPS_MAX: usize = 16_384;
 const PERIOD_MS_MIN: u64 = 1_000;
 const PERIOD_MS_MAX: u64 = 60_000;
 const SUCCESS: &str = "Success!";
+
+static READ_UNITS: LazyLock<Counter> = LazyLock::new(|| {
+    float_counter(
+        "resource_manager_resource_unit_read_request_unit_sum",
+        "Request units that all resource groups used for reads, under the name that TiDB's CALIBRATE RESOURCE queries.",
+    )
+});
+
+static WRITE_UNITS: LazyLock<Counter> = LazyLock::new(|| {
+    float_counter(
+        "resource_manager_resource_unit_write_request_unit_sum",
+        "Request units that all resource groups used for writes, under the name that TiDB's CALIBRATE RESOURCE queries.",
+    )
+});
 
 #[derive(Clone)]
 pub(super) struct ResourceGroups {
@@ -147,6 +163,10 @@ impl ResourceGroups {
         };
         group.ru_stats = None;
         if let Err(message) = check(&group) {
+            return response(Some(Error { message }));
+        }
+        if (group.background_settings.as_ref()).is_some_and(|background| *background != BackgroundSettings::default()) {
+            let message = "Ferrite does not throttle background tasks: set BACKGROUND = NULL".to_owned();
             return response(Some(Error { message }));
         }
         let put = PutRequest {
@@ -301,6 +321,11 @@ fn not_found(name: &str) -> Error {
 
 /// Adds the request units in `report`, which is untrusted, to `total`.
 fn accumulate(total: &mut Consumption, report: &Consumption) {
+    for (counter, units) in [(&*READ_UNITS, report.r_r_u), (&*WRITE_UNITS, report.w_r_u)] {
+        if units > 0.0 && (counter.get() + units).is_finite() {
+            counter.inc_by(units);
+        }
+    }
     for (sum, units) in [
         (&mut total.r_r_u, report.r_r_u),
         (&mut total.w_r_u, report.w_r_u),

@@ -181,3 +181,19 @@ async fn token_requests_are_limited_and_counted() {
     let stats = get(&mut client, "batch", true).await.group.unwrap().ru_stats.unwrap();
     assert_eq!((stats.r_r_u, stats.w_r_u), (7.0, 0.0));
 }
+
+#[tokio::test]
+async fn background_settings_are_rejected() {
+    let pd = TestPd::start().await;
+    let mut client = connect(&pd).await;
+    let with_background = |job_types: &[&str]| ResourceGroup {
+        background_settings: Some(BackgroundSettings {
+            job_types: job_types.iter().map(ToString::to_string).collect(),
+            utilization_limit: 0,
+        }),
+        ..group("default", 100, 100)
+    };
+    let error = modify(&mut client, with_background(&["ddl"])).await.unwrap();
+    assert!(error.message.contains("BACKGROUND = NULL"), "{error:?}");
+    assert_eq!(modify(&mut client, with_background(&[])).await, None);
+}
