@@ -14,8 +14,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 // SAFETY: jemalloc reads this symbol, a thin pointer, as `const char *`; the bytes are static and end with NUL.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "_rjem_malloc_conf")]
-pub static MALLOC_CONF: &[u8; 98] =
-    b"prof:true,prof_active:false,lg_prof_sample:19,background_thread:true,tcache_gc_incr_bytes:4194304\0";
+pub static MALLOC_CONF: &[u8; 114] =
+    b"prof:true,prof_active:false,prof_accum:true,lg_prof_sample:19,background_thread:true,tcache_gc_incr_bytes:4194304\0";
 
 fn main() -> ExitCode {
     server::cli::main()

@@ -91,7 +91,7 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
         security: security.clone(),
         status: status.clone(),
     };
-    tokio::spawn(reloader.run(hangup, config.clone()));
+    tokio::spawn(reloader.run(hangup));
     let status_port = ports
         .status
         .map(|port| serve_status(port, config, &status, &security))

@@ -199,7 +199,7 @@ impl LoadStats {
 }
 
 /// Checks the load until aborted, and calls `split` with each region to split and its split key.
-pub async fn split_hot_regions(loads: Arc<LoadStats>, thresholds: SplitThresholds, split: impl Fn(RegionId, Bytes)) {
+pub async fn split_hot_regions(loads: Arc<LoadStats>, thresholds: impl Fn() -> SplitThresholds, split: impl Fn(RegionId, Bytes)) {
     let mut checks = tokio::time::interval(CHECK_INTERVAL);
     checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     checks.tick().await;
@@ -207,7 +207,7 @@ pub async fn split_hot_regions(loads: Arc<LoadStats>, thresholds: SplitThreshold
     loop {
         checks.tick().await;
         let now = MonoTime::now();
-        for (region, key) in loads.check(now.since(last), &thresholds) {
+        for (region, key) in loads.check(now.since(last), &thresholds()) {
             split(region, key);
         }
         last = now;

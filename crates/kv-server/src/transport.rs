@@ -92,6 +92,11 @@ impl Network {
         }))
     }
 
+    /// Changes `transport.snapshot-rate` for outgoing Raft snapshots.
+    pub fn set_snapshot_rate(&self, rate: base::ByteSize) {
+        self.0.outgoing.limiter.set_max(rate);
+    }
+
     /// Closes all connections. Later messages are dropped.
     pub fn stop(&self) {
         self.0.stop.cancel();

@@ -3,6 +3,7 @@
 //! Flags become settings under their upstream names, and override the file. Each setting is then applied, rejected because
 //! ignoring it would be unsafe, or listed in one warning. The result is an ordinary [`Config`](crate::config::Config).
 
+mod names;
 mod pd;
 #[cfg(test)]
 mod tests;
@@ -14,6 +15,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use clap::builder::BoolishValueParser;
 
+pub(crate) use self::names::{log_level, option_of, to_tikv_names};
 pub use self::pd::PdArgs;
 pub use self::tikv::TikvArgs;
 use self::translation::Translation;
@@ -67,11 +69,7 @@ impl CommonArgs {
         settings.flag("ferrite.server.allow-insecure", self.allow_insecure.then_some(true));
         settings.rename(RENAMED);
         for key in ["log-level", "log.level"] {
-            settings.convert(key, "log.level", |level: String| match &*level.to_lowercase() {
-                "fatal" | "critical" => "error".to_owned(),
-                "warning" => "warn".to_owned(),
-                other => other.to_owned(),
-            });
+            settings.convert(key, "log.level", |level: String| log_level(&level));
         }
         for key in ["log-format", "log.format"] {
             settings.convert(key, "log.format", |format: String| format.replace("console", "text"));

@@ -8,6 +8,7 @@ mod certificate;
 #[cfg(test)]
 mod docs;
 mod load;
+mod online;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 
 pub use load::LoadError;
 pub(crate) use load::load_table;
+pub(crate) use online::pointer;
 
 pub use kv_server::transport::TransportConfig;
 pub use net::addr::{NamedAddr, listen_addr, strip_scheme};

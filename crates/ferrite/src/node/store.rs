@@ -232,6 +232,16 @@ impl StoreNode {
             .merge(status.node_routes())
             .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
             .fallback(listen::unknown_route);
+        let (outgoing, incoming, mut changes) = (network.clone(), receiver.clone(), status.config());
+        let rate_updater = tokio::spawn(async move {
+            changes.mark_changed();
+            while changes.changed().await.is_ok() {
+                let config = changes.borrow_and_update();
+                outgoing.set_snapshot_rate(config.transport.snapshot_rate);
+                incoming.set_snapshot_rate(config.transport.snapshot_rate);
+                backups.set_rate_limit(config.backup.rate_limit);
+            }
+        });
         let served = listen::Served {
             routes,
             tikv: Some(tikv.into_server()),
@@ -251,9 +261,10 @@ impl StoreNode {
         let led = move || source.regions().into_iter().map(|led| led.ctx).collect();
         let collector = tokio::spawn(txn::gc::run(txn, cluster_view));
         let sweeper = tokio::spawn(expiry::run(raw, led, config.server.expired_sweep.0));
+        let current = status.config();
         let load_splitter = tokio::spawn(load::split_hot_regions(
             loads,
-            hot_region_limits(config),
+            move || hot_region_limits(&current.borrow()),
             split_hot_region(raft.clone(), splits),
         ));
         let heartbeat = StoreHeartbeat {
@@ -287,6 +298,7 @@ impl StoreNode {
                 collector,
                 sweeper,
                 load_splitter,
+                rate_updater,
                 probe,
                 tokio::spawn(imports.sweep()),
             ],

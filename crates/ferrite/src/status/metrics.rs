@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, LazyLock};
 
-use base::metrics::{gauges, on_gather};
-use prometheus::IntGaugeVec;
+use base::metrics::{gauge, gauges, on_gather};
+use prometheus::{IntGauge, IntGaugeVec};
 use raftstore::shell::RaftStore;
 use txn::gc::SafePoint;
 
@@ -23,6 +23,13 @@ static TIKV_REGIONS: LazyLock<IntGaugeVec> = LazyLock::new(|| {
         "tikv_raftstore_region_count",
         "The store's regions and leaders, under the name that TiUP and tidb-operator read before they restart it.",
         &["store", "type"],
+    )
+});
+
+static CORES: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge(
+        "tikv_server_cpu_cores_quota",
+        "The cores that the process may use, under the name that TiDB's CALIBRATE RESOURCE reads.",
     )
 });
 
@@ -49,6 +56,7 @@ pub struct StoreMetrics {
 
 impl StoreMetrics {
     pub fn export(raft: RaftStore, safe_point: SafePoint) -> StoreMetrics {
+        CORES.set(std::thread::available_parallelism().map_or(1, |cores| cores.get() as i64));
         let source = Arc::new((raft, safe_point));
         let weak = Arc::downgrade(&source);
         on_gather(move || weak.upgrade().inspect(|source| update(&source.0, &source.1)).is_some());

@@ -1,19 +1,21 @@
 //! The status port, which serves metrics, health, configuration, profiles and a dashboard over HTTP. It uses TLS if `[security]`
 //! is set.
 //!
-//! The log level is the only thing that it can change. It listens on loopback by default.
+//! It can change only the options of `config::online`. It listens on loopback by default.
 
 pub mod crashes;
-mod folded;
 pub mod metrics;
+mod pprof_format;
 pub mod probes;
 mod profile;
+mod settings;
+mod stacks;
 mod support;
 
 use std::future::Future;
 use std::sync::Arc;
 
-use axum::extract::{DefaultBodyLimit, State};
+use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -25,15 +27,16 @@ use futures::future::BoxFuture;
 use net::security::Security;
 use parking_lot::Mutex;
 use serde::Serialize;
+use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::config::{ApiVersion, Config, listen_addr};
+use crate::failure::Failure;
 
 /// The limit on concurrent connections, which is enough for a few operators and metric scrapers.
 pub const CONNECTIONS_MAX: usize = 64;
-const LOG_FILTER_BYTES_MAX: usize = 4096;
 
 /// The response of `/status`.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -94,7 +97,9 @@ pub struct Status {
     grpc_health: HealthReporter,
     audience: Audience,
     started: MonoTime,
-    config: Mutex<serde_json::Value>,
+    config: watch::Sender<Config>,
+    /// Serializes changes to `config`, without blocking its readers.
+    updating: Mutex<()>,
     parts: Mutex<Vec<Part>>,
 }
 
@@ -116,7 +121,8 @@ impl Status {
             grpc_health: HealthReporter::new(),
             audience,
             started: MonoTime::now(),
-            config: Mutex::new(config_json(config)),
+            config: watch::Sender::new(config.clone()),
+            updating: Mutex::default(),
             parts: Mutex::default(),
         })
     }
@@ -126,18 +132,31 @@ impl Status {
         self.agent.routes().merge(profile::routes()).merge(support::routes(self))
     }
 
-    /// Replaces the reported configuration after a reload.
-    pub fn set_config(&self, config: &Config) {
-        *self.config.lock() = config_json(config);
+    /// The configuration in effect, and its later changes.
+    pub fn config(&self) -> watch::Receiver<Config> {
+        self.config.subscribe()
     }
 
-    /// The routes that TiUP and tidb-operator expect on PD's client port.
+    /// Applies the configuration that `change` derives from the current one. Returns the options that changed.
+    pub fn update_config(&self, change: impl FnOnce(&Config) -> anyhow::Result<Config>) -> anyhow::Result<Vec<String>> {
+        let _updating = self.updating.lock();
+        let old = self.config.borrow().clone();
+        let new = change(&old)?;
+        base::log::set_filter(&new.log.level).map_err(Failure::LogLevel)?;
+        kv_server::slow_log::configure(new.log.slow_threshold.0, new.log.redact_keys);
+        let changed = old.changed_options(&new);
+        self.config.send_replace(new);
+        Ok(changed)
+    }
+
+    /// The routes that TiUP, tidb-operator and TiDB expect on PD's client port.
     pub fn pd_routes(self: &Arc<Status>) -> Router {
         Router::new()
             .route("/metrics", get(metrics))
             .route("/pd/ping", get(async || ()))
             .route("/pd/api/v2/ready", get(ready))
             .with_state(self.clone())
+            .merge(profile::pd_routes())
     }
 
     /// Registers a callback that adds to every report. It runs for each request, so it must be fast.
@@ -198,24 +217,6 @@ fn audience(config: &Config) -> Audience {
     }
 }
 
-/// The configuration, with the settings that TiKV's clients and tools read under TiKV's names.
-fn config_json(config: &Config) -> serde_json::Value {
-    let mut json = serde_json::to_value(config).expect("every option has a JSON form");
-    let api = config.server.api_version;
-    json["storage"] = serde_json::json!({
-        "api-version": if api == ApiVersion::V2 { 2 } else { 1 },
-        "enable-ttl": api != ApiVersion::V1,
-    });
-    json["log-backup"] = serde_json::json!({ "enable": false, "max-flush-interval": "3m" });
-    // BR derives its concurrency from this, and fails without it.
-    json["import"] = serde_json::json!({ "num-threads": config.backup.threads });
-    json["coprocessor"] = serde_json::json!({
-        "region-split-size": config.raft.region_split_size,
-        "region-split-keys": config.raft.region_split_keys,
-    });
-    json
-}
-
 /// Returns the routes of the status port.
 pub fn router(status: Arc<Status>) -> Router {
     Router::new()
@@ -225,46 +226,12 @@ pub fn router(status: Arc<Status>) -> Router {
         )
         .route("/ready", get(ready))
         .route("/live", get(async || "live\n"))
-        .route("/config", get(effective_config))
         .route("/metrics", get(metrics))
-        .route(
-            "/log-level",
-            get(log_level)
-                .put(set_log_level)
-                .layer(DefaultBodyLimit::max(LOG_FILTER_BYTES_MAX)),
-        )
+        .merge(settings::routes())
         .with_state(status.clone())
         .merge(profile::routes())
         .merge(status.gateway.routes())
         .merge(support::status_port_routes(&status))
-}
-
-async fn log_level() -> String {
-    base::log::filter() + "\n"
-}
-
-/// The change lasts until the process restarts or reloads its configuration.
-async fn set_log_level(State(status): State<Arc<Status>>, body: String) -> Result<String, (StatusCode, String)> {
-    if status.audience == Audience::Anonymous {
-        let reason = "changing the log level requires a client certificate; see security.status-client-cert\n";
-        return Err((StatusCode::FORBIDDEN, reason.to_owned()));
-    }
-    let (old, new) = (base::log::filter(), body.trim());
-    let outcome = if new.is_empty() {
-        Err("the body is empty".to_owned())
-    } else {
-        base::log::set_filter(new)
-    };
-    let expected = "expected a level such as debug, or a filter such as info,raftstore=debug";
-    outcome.map_err(|error| (StatusCode::BAD_REQUEST, format!("{error}: {expected}\n")))?;
-    tracing::warn!(old, new, "changed the log level");
-    Ok(log_level().await)
-}
-
-async fn effective_config(State(status): State<Arc<Status>>) -> Json<serde_json::Value> {
-    let mut config = status.config.lock().clone();
-    config["log"]["level"] = base::log::filter().into();
-    Json(config)
 }
 
 async fn ready(State(status): State<Arc<Status>>) -> Response {

@@ -6,14 +6,15 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::Query;
-use axum::http::{StatusCode, header};
+use axum::extract::{Path, Query};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde::Deserialize;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::folded;
+use super::pprof_format::{self, Measure};
+use super::stacks::{self, Allocations, Stack};
 
 /// The limit on duration, so that a forgotten profile does not slow the process for long.
 const SECONDS_MAX: u64 = 60;
@@ -22,6 +23,13 @@ const SAMPLE_HZ: i32 = 99;
 
 /// Samples in these libraries are dropped: unwinding from a signal handler could deadlock or crash there.
 const NOT_UNWOUND: [&str; 4] = ["libc.so", "libgcc", "pthread", "vdso"];
+
+const CPU_TIME: Measure = Measure {
+    name: "cpu",
+    unit: "nanoseconds",
+    scale: 1e9 / SAMPLE_HZ as f64,
+};
+const PROTOBUF: &str = "application/protobuf";
 
 /// The image that is returned if the process used no CPU time.
 const IDLE_SVG: &[u8] = br#"<svg xmlns="http://www.w3.org/2000/svg" width="480" height="60"><text x="20" y="35">no CPU time was used while sampling</text></svg>"#;
@@ -33,7 +41,7 @@ static RUNNING: Semaphore = Semaphore::const_new(1);
 struct Options {
     #[serde(default = "Options::default_seconds")]
     seconds: u64,
-    /// `folded` selects folded stacks.
+    /// `folded` selects folded stacks, and `pprof` the format of `go tool pprof`.
     #[serde(default)]
     format: String,
 }
@@ -54,16 +62,55 @@ impl Options {
             .map_err(|_| (StatusCode::TOO_MANY_REQUESTS, "another profile is running\n").into_response())?;
         Ok((Duration::from_secs(self.seconds), permit))
     }
+
+    fn with_pprof_default(mut self) -> Options {
+        if self.format.is_empty() {
+            "pprof".clone_into(&mut self.format);
+        }
+        self
+    }
+
+    /// Returns `None` if the request is for the profiler's own format.
+    fn encode(&self, measure: &Measure, stacks: impl FnOnce() -> Vec<Stack>) -> Option<Response> {
+        match self.format.as_str() {
+            "folded" => Some(stacks::folded(&stacks()).into_response()),
+            "pprof" => {
+                let profile = pprof_format::encode(&stacks(), measure, Duration::from_secs(self.seconds));
+                Some(([(header::CONTENT_TYPE, PROTOBUF)], profile).into_response())
+            }
+            _ => None,
+        }
+    }
 }
 
 pub fn routes() -> Router {
+    // As in TiKV, the content type of the request selects the format.
+    let cpu = async |headers: HeaderMap, Query(options): Query<Options>| {
+        let is_protobuf = headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == PROTOBUF);
+        cpu(if is_protobuf { options.with_pprof_default() } else { options }).await
+    };
+    let heap = async |Query(options): Query<Options>| heap(options, Allocations::Live).await;
     Router::new()
         .route("/debug/pprof/profile", get(cpu))
         .route("/debug/pprof/heap", get(heap))
 }
 
-/// Serves `/debug/pprof/profile?seconds=N`, a CPU profile as an SVG flame graph.
-async fn cpu(Query(options): Query<Options>) -> Response {
+/// The profiles of Go's runtime that TiDB reads from PD, as far as this process has an equivalent.
+pub fn pd_routes() -> Router {
+    let profile = async |Path(name): Path<String>, Query(options): Query<Options>| match name.as_str() {
+        "profile" => cpu(options.with_pprof_default()).await,
+        "heap" => heap(options.with_pprof_default(), Allocations::Live).await,
+        "allocs" => heap(options.with_pprof_default(), Allocations::All).await,
+        _ => {
+            let reason = "Ferrite has no Go runtime; its profiles are profile, heap and allocs\n";
+            (StatusCode::NOT_IMPLEMENTED, reason).into_response()
+        }
+    };
+    Router::new().route("/pd/api/v1/debug/pprof/{name}", get(profile))
+}
+
+/// Profiles the CPU. The default format is an SVG flame graph.
+async fn cpu(options: Options) -> Response {
     let (span, _running) = match options.admit() {
         Ok(admitted) => admitted,
         Err(rejection) => return rejection,
@@ -81,8 +128,8 @@ async fn cpu(Query(options): Query<Options>) -> Response {
     let drawn = tokio::task::spawn_blocking(move || {
         let mut svg = Vec::new();
         let report = profiler.report().build()?;
-        if options.format == "folded" {
-            return Ok(folded::cpu(&report).into_response());
+        if let Some(response) = options.encode(&CPU_TIME, || stacks::cpu(&report)) {
+            return Ok(response);
         }
         if report.data.is_empty() {
             svg.extend_from_slice(IDLE_SVG)
@@ -98,9 +145,8 @@ async fn cpu(Query(options): Query<Options>) -> Response {
     }
 }
 
-/// Serves `/debug/pprof/heap?seconds=N`: the memory that was allocated during that time and is still live, in jemalloc's format
-/// for `jeprof`.
-async fn heap(Query(options): Query<Options>) -> Response {
+/// Profiles the memory that is allocated during the requested time. The default format is jemalloc's, for `jeprof`.
+async fn heap(options: Options, allocations: Allocations) -> Response {
     let (span, _running) = match options.admit() {
         Ok(admitted) => admitted,
         Err(rejection) => return rejection,
@@ -110,9 +156,17 @@ async fn heap(Query(options): Query<Options>) -> Response {
         Err(error) => return failed("start heap sampling", error),
     };
     tokio::time::sleep(span).await;
-    let respond = move |dump: Vec<u8>| match options.format.as_str() {
-        "folded" => folded::heap(&String::from_utf8_lossy(&dump)).into_response(),
-        _ => dump.into_response(),
+    let measure = Measure {
+        name: match allocations {
+            Allocations::Live => "inuse_space",
+            Allocations::All => "alloc_space",
+        },
+        unit: "bytes",
+        scale: 1.0,
+    };
+    let respond = move |dump: Vec<u8>| {
+        let encoded = options.encode(&measure, || stacks::heap(&dump, allocations));
+        encoded.unwrap_or_else(|| dump.into_response())
     };
     match tokio::task::spawn_blocking(move || sampling.dump().map(respond)).await {
         Ok(Ok(response)) => response,

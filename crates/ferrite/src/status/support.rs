@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -29,7 +29,7 @@ pub(super) fn routes(status: &Arc<Status>) -> Router {
             "/debug/support/status",
             get(|State(status): State<Arc<Status>>| async move { Json(status.report().await) }),
         )
-        .route("/debug/support/config", get(super::effective_config))
+        .route("/debug/support/config", get(super::settings::show))
         .route("/debug/support/metrics", get(super::metrics))
         .route("/debug/support/log", get(recent_log))
         .route("/debug/support/log-file", get(log_file))
@@ -55,7 +55,7 @@ async fn recent_log() -> String {
 
 /// Serves the end of `log.file`, which also covers earlier runs. The body is empty if there is no file.
 async fn log_file(State(status): State<Arc<Status>>) -> Result<Vec<u8>, (StatusCode, String)> {
-    let path = PathBuf::from(status.config.lock()["log"]["file"].as_str().unwrap_or_default());
+    let path = status.config.borrow().log.file.clone();
     if path.as_os_str().is_empty() {
         return Ok(Vec::new());
     }

@@ -30,6 +30,13 @@ impl RateLimiter {
         }))
     }
 
+    /// Changes the maximum rate, also for the transfers in progress.
+    pub fn set_max(&self, rate_max: ByteSize) {
+        assert!(rate_max.0 > 0, "the snapshot rate must be positive");
+        let rate = &mut self.0.lock().rate;
+        (rate.max, rate.bytes_per_second) = (rate_max.0, rate.bytes_per_second.min(rate_max.0));
+    }
+
     /// Waits until `bytes` more may be transferred.
     pub async fn acquire(&self, bytes: u64) {
         let wait = self.wait(MonoTime::now(), raftstore::log_writes(), bytes);
@@ -121,6 +128,10 @@ mod tests {
         let later = start + Duration::from_secs(60);
         assert_eq!(wait(later, 1 << 20), Duration::ZERO);
         assert_eq!(wait(later, 1), Duration::from_secs(1));
+        limiter.set_max(ByteSize::mib(2));
+        let later = later + Duration::from_secs(60);
+        assert_eq!(wait(later, 1 << 20), Duration::ZERO);
+        assert_eq!(wait(later, 1), Duration::from_millis(500));
     }
 
     /// A model disk on which a write takes `alone`, or longer if the snapshot rate exceeds the disk's capacity.

@@ -68,6 +68,11 @@ impl Receiver {
         }
     }
 
+    /// Changes `transport.snapshot-rate` for incoming Raft snapshots.
+    pub fn set_snapshot_rate(&self, rate: base::ByteSize) {
+        self.limiter.set_max(rate);
+    }
+
     pub fn into_service(self) -> StoreTransportServer {
         StoreTransportServer::new(self).max_decoding_message_size(MESSAGE_MAX)
     }

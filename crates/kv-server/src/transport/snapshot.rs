@@ -38,7 +38,7 @@ const RETRY_BACKOFFS: [Duration; 4] = [
 pub struct Outgoing {
     waiting: Arc<Semaphore>,
     sending: Arc<Semaphore>,
-    limiter: Arc<RateLimiter>,
+    pub limiter: Arc<RateLimiter>,
 }
 
 /// Reports the result exactly once, as `false` if it is dropped first. Raft pauses replication to the peer until it has the

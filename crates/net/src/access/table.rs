@@ -96,6 +96,7 @@ const ROUTES: &[(&str, Role)] = &[
     ("/dashboard/node/*", Peer),
     ("/dashboard/profile", Admin),
     ("/pd/ping", Client),
+    ("/pd/api/v1/debug/*", Admin),
     ("/pd/api/*", Client),
     ("/resource-manager/api/*", Client),
 ];
