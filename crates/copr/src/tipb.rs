@@ -27,7 +27,10 @@ pub enum EncodeType {
 #[repr(i32)]
 pub enum AnalyzeType {
     Index = 0,
+    Column = 1,
     CommonHandle = 2,
+    /// `Column` and `CommonHandle` in one scan.
+    Mixed = 4,
     FullSampling = 5,
 }
 
@@ -272,6 +275,9 @@ pub struct AnalyzeIndexRequest {
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AnalyzeColumnsRequest {
+    /// For the histogram of an integer primary key in version 1.
+    #[prost(int64, tag = "1")]
+    pub bucket_size: i64,
     /// If zero, `sample_rate` applies.
     #[prost(int64, tag = "2")]
     pub sample_size: i64,
@@ -279,6 +285,10 @@ pub struct AnalyzeColumnsRequest {
     pub sketch_size: i64,
     #[prost(message, repeated, tag = "4")]
     pub columns_info: Vec<ColumnInfo>,
+    #[prost(int32, tag = "5")]
+    pub cmsketch_depth: i32,
+    #[prost(int32, tag = "6")]
+    pub cmsketch_width: i32,
     #[prost(int64, repeated, tag = "7")]
     pub primary_column_ids: Vec<i64>,
     #[prost(message, repeated, tag = "10")]
@@ -294,7 +304,20 @@ pub struct AnalyzeColumnGroup {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
+pub struct AnalyzeMixedResponse {
+    #[prost(message, optional, tag = "1")]
+    pub columns_resp: Option<AnalyzeColumnsResponse>,
+    #[prost(message, optional, tag = "2")]
+    pub index_resp: Option<AnalyzeIndexResponse>,
+}
+
+/// Version 1 uses the first two fields, and version 2 the last.
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct AnalyzeColumnsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub collectors: Vec<SampleCollector>,
+    #[prost(message, optional, tag = "2")]
+    pub pk_hist: Option<Histogram>,
     #[prost(message, optional, tag = "3")]
     pub row_collector: Option<RowSampleCollector>,
 }
@@ -334,8 +357,19 @@ pub struct AnalyzeIndexResponse {
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SampleCollector {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub samples: Vec<Vec<u8>>,
+    #[prost(int64, tag = "2")]
+    pub null_count: i64,
+    /// Values other than NULL.
+    #[prost(int64, tag = "3")]
+    pub count: i64,
     #[prost(message, optional, tag = "4")]
     pub fm_sketch: Option<FmSketch>,
+    #[prost(message, optional, tag = "5")]
+    pub cm_sketch: Option<CmSketch>,
+    #[prost(int64, tag = "6")]
+    pub total_size: i64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

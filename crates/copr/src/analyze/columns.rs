@@ -1,190 +1,168 @@
-//! Samples the rows of a table, and counts the NULLs, bytes and distinct values of each column and column group.
+//! Version 1: samples each column of a table separately, and counts its values in sketches. The primary key gets a histogram.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use copr_expr::{TimeZone, ValueRef};
+use copr_expr::{Column, FieldType, TimeZone};
 use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::sketch::DistinctSketch;
+use super::histogram::Histogram;
+use super::index::IndexStatistics;
+use super::sketch::{DistinctSketch, FrequencySketch};
 use crate::codec::{Decoder, datum};
 use crate::job::{Consumer, check_memory};
 use crate::scan::Pairs;
-use crate::{Error, Options, Result, tipb};
+use crate::{Options, Result, tipb};
 
-/// Columns in all groups together. TiDB allows 512 indexes of 16 columns.
-const GROUPED_COLUMNS_MAX: usize = 16_384;
-
-#[derive(Clone)]
-struct Statistics {
-    nulls: i64,
-    bytes: i64,
-    distinct: DistinctSketch,
-}
-
-/// A weight and the datums of a row.
-type Sample = (i64, Vec<Vec<u8>>);
+/// TiDB discards longer samples.
+const SAMPLE_BYTES_MAX: usize = 32_767;
 
 pub struct Sampler {
     decoder: Decoder,
-    rows: i64,
-    columns: Vec<Statistics>,
-    groups: Vec<(Vec<usize>, Statistics)>,
-    /// If positive, this many rows with the greatest random weights are kept. Otherwise each is kept with probability `rate`.
-    size: usize,
-    rate: f64,
+    /// Set if the first column is an integer primary key. That column has no collector.
+    int_key: Option<Histogram>,
+    /// Set if the request also analyzes a clustered primary key of another type.
+    clustered_key: Option<IndexStatistics>,
+    collectors: Vec<Collector>,
     rng: SmallRng,
-    samples: BinaryHeap<Reverse<Sample>>,
+}
+
+/// The statistics of one column.
+#[derive(Clone)]
+struct Collector {
+    nulls: i64,
+    values: i64,
+    bytes: i64,
+    distinct: DistinctSketch,
+    frequencies: FrequencySketch,
+    /// A uniform sample of at most `sample_size` datums, each with its position among the values.
+    samples: Vec<(i64, Vec<u8>)>,
+    sample_size: usize,
     sample_bytes: usize,
-    memory_max: usize,
 }
 
 impl Sampler {
-    pub fn new(request: &tipb::AnalyzeColumnsRequest, options: &Options) -> Result<Sampler> {
-        // Samples hold timestamps in UTC, as rows do.
-        let decoder = Decoder::table(
-            &request.columns_info,
-            &request.primary_column_ids,
-            TimeZone::utc(),
-            options.memory_max,
-        )?;
-        let count = decoder.schema().len();
-        let empty = Statistics {
+    pub fn new(
+        request: &tipb::AnalyzeColumnsRequest,
+        clustered_key: Option<&tipb::AnalyzeIndexRequest>,
+        options: &Options,
+    ) -> Result<Sampler> {
+        let columns = &request.columns_info;
+        let decoder = Decoder::table(columns, &request.primary_column_ids, TimeZone::utc(), options.memory_max)?;
+        let has_int_key = columns.first().is_some_and(|column| column.pk_handle);
+        let empty = Collector {
             nulls: 0,
+            values: 0,
             bytes: 0,
             distinct: DistinctSketch::new(request.sketch_size),
+            frequencies: FrequencySketch::new(request.cmsketch_depth, request.cmsketch_width)?,
+            samples: Vec::new(),
+            sample_size: request.sample_size.max(0) as usize,
+            sample_bytes: 0,
         };
-        let grouped: usize = request
-            .column_groups
-            .iter()
-            .map(|group| group.column_offsets.len().max(1))
-            .sum();
-        if grouped > GROUPED_COLUMNS_MAX {
-            return Err(Error::limit("the column groups", GROUPED_COLUMNS_MAX, "columns"));
-        }
-        let mut groups = Vec::new();
-        for group in &request.column_groups {
-            let offsets: Vec<usize> = group.column_offsets.iter().map(|&offset| offset as usize).collect();
-            if offsets.iter().any(|&offset| offset >= count) {
-                return Err(Error::malformed(format_args!(
-                    "column group: the request has only {count} columns"
-                )));
-            }
-            groups.push((offsets, empty.clone()));
-        }
+        let count = columns.len() - usize::from(has_int_key);
+        check_memory(count * empty.memory_bytes(), options.memory_max)?;
         Ok(Sampler {
             decoder,
-            rows: 0,
-            columns: vec![empty; count],
-            groups,
-            size: request.sample_size.max(0) as usize,
-            rate: request.sample_rate,
+            int_key: has_int_key.then(|| Histogram::new(request.bucket_size, false)),
+            clustered_key: clustered_key.map(|key| IndexStatistics::new(key, true)).transpose()?,
+            collectors: vec![empty; count],
             rng: SmallRng::seed_from_u64(options.seed),
-            samples: BinaryHeap::new(),
-            sample_bytes: 0,
-            memory_max: options.memory_max,
         })
-    }
-
-    fn maybe_sample(&mut self, datums: &[Vec<u8>]) -> Result<()> {
-        let size_of_row =
-            |datums: &[Vec<u8>]| size_of::<Sample>() + size_of_val(datums) + datums.iter().map(Vec::len).sum::<usize>();
-        let weight = if self.size > 0 {
-            self.rng.random_range(0..i64::MAX)
-        } else {
-            0
-        };
-        let is_kept = match self.samples.peek() {
-            _ if self.size == 0 => self.rng.random::<f64>() < self.rate,
-            Some(Reverse((lightest, _))) if self.samples.len() == self.size => weight > *lightest,
-            _ => true,
-        };
-        if is_kept {
-            self.sample_bytes += size_of_row(datums);
-            self.samples.push(Reverse((weight, datums.to_vec())));
-        }
-        if self.size > 0
-            && self.samples.len() > self.size
-            && let Some(Reverse((_, dropped))) = self.samples.pop()
-        {
-            self.sample_bytes -= size_of_row(&dropped);
-        }
-        check_memory(self.sample_bytes, self.memory_max)
     }
 }
 
 impl Consumer for Sampler {
-    fn consume(&mut self, pairs: &Pairs, _: Duration) -> Result<()> {
-        let count = self.columns.len();
-        let (rows, all): (Vec<u32>, Vec<usize>) = ((0..pairs.len() as u32).collect(), (0..count).collect());
-        let mut columns = self.decoder.empty_columns();
-        self.decoder.decode(pairs, &rows, &all, &mut columns)?;
-        let (mut datums, mut keys, mut group_key) = (vec![Vec::new(); count], vec![Vec::new(); count], Vec::new());
-        let utc = TimeZone::utc();
-        for row in 0..pairs.len() {
-            for (index, field) in self.decoder.schema().iter().enumerate() {
-                let (value, statistics) = (columns[index].get(row), &mut self.columns[index]);
-                datums[index].clear();
-                datum::encode(value, field, &utc, &mut datums[index])?;
-                keys[index].clear();
-                value.write_group_key(field, &mut keys[index]);
-                if let ValueRef::Null = value {
-                    statistics.nulls += 1;
-                } else {
-                    // The flag byte does not count.
-                    statistics.bytes += datums[index].len() as i64 - 1;
-                    statistics.distinct.insert(&keys[index]);
-                }
-            }
-            for (offsets, statistics) in self.groups.iter_mut().filter(|(offsets, _)| offsets.len() != 1) {
-                group_key.clear();
-                for &offset in &*offsets {
-                    group_key.extend_from_slice(&keys[offset]);
-                    check_memory(group_key.len(), self.memory_max)?;
-                    statistics.bytes += datums[offset].len() as i64 - 1;
-                }
-                statistics.distinct.insert(&group_key);
-            }
-            self.maybe_sample(&datums)?;
+    fn consume(&mut self, pairs: &Pairs, read_time: Duration) -> Result<()> {
+        if let Some(key) = &mut self.clustered_key {
+            key.consume(pairs, read_time)?;
         }
-        self.rows += pairs.len() as i64;
+        let mut columns = self.decoder.empty_columns();
+        let (rows, all): (Vec<u32>, Vec<usize>) = ((0..pairs.len() as u32).collect(), (0..columns.len()).collect());
+        self.decoder.decode(pairs, &rows, &all, &mut columns)?;
+        let mut columns = columns.iter().zip(self.decoder.schema());
+        if let Some(histogram) = &mut self.int_key
+            && let Some((column, field)) = columns.next()
+        {
+            for_each_datum(column, field, |datum| histogram.append(datum, 1))?;
+        }
+        for (collector, (column, field)) in self.collectors.iter_mut().zip(columns) {
+            collector.nulls += column.nulls().iter().filter(|is_null| **is_null).count() as i64;
+            for_each_datum(column, field, |datum| collector.add(datum, &mut self.rng))?;
+        }
         Ok(())
     }
 
     fn memory_bytes(&self) -> usize {
-        self.sample_bytes
-            + self
-                .statistics()
-                .map(|statistics| statistics.distinct.memory_bytes())
-                .sum::<usize>()
+        self.int_key.as_ref().map_or(0, Histogram::memory_bytes)
+            + self.clustered_key.as_ref().map_or(0, IndexStatistics::memory_bytes)
+            + self.collectors.iter().map(Collector::memory_bytes).sum::<usize>()
     }
 
     fn finish(&mut self) -> Result<Vec<u8>> {
-        let samples = self
-            .samples
-            .drain()
-            .map(|Reverse((weight, row))| tipb::RowSample { row, weight });
-        let row_collector = Some(tipb::RowSampleCollector {
-            samples: samples.collect(),
-            null_counts: self.statistics().map(|statistics| statistics.nulls).collect(),
-            count: self.rows,
-            fm_sketch: self.statistics().map(|statistics| statistics.distinct.to_pb()).collect(),
-            total_size: self.statistics().map(|statistics| statistics.bytes).collect(),
-        });
-        Ok(tipb::AnalyzeColumnsResponse { row_collector }.encode_to_vec())
+        let columns = tipb::AnalyzeColumnsResponse {
+            collectors: self.collectors.drain(..).map(Collector::into_pb).collect(),
+            pk_hist: self.int_key.as_mut().map(Histogram::take),
+            row_collector: None,
+        };
+        let Some(key) = &mut self.clustered_key else {
+            return Ok(columns.encode_to_vec());
+        };
+        let response = tipb::AnalyzeMixedResponse {
+            columns_resp: Some(columns),
+            index_resp: Some(key.response()),
+        };
+        Ok(response.encode_to_vec())
     }
 }
 
-impl Sampler {
-    /// Yields the statistics of the columns and then of the groups. A group of one column has those of that column.
-    fn statistics(&self) -> impl Iterator<Item = &Statistics> {
-        let groups = self.groups.iter().map(|(offsets, own)| match offsets[..] {
-            [column] => &self.columns[column],
-            _ => own,
-        });
-        self.columns.iter().chain(groups)
+impl Collector {
+    fn add(&mut self, datum: &[u8], rng: &mut SmallRng) {
+        self.values += 1;
+        // The flag byte does not count.
+        self.bytes += datum.len() as i64 - 1;
+        self.distinct.insert(datum);
+        self.frequencies.add(datum, 1);
+        if datum.len() > SAMPLE_BYTES_MAX {
+            return;
+        }
+        let size = |datum: &[u8]| size_of::<(i64, Vec<u8>)>() + datum.len();
+        if self.samples.len() < self.sample_size {
+            self.sample_bytes += size(datum);
+            self.samples.push((self.values, datum.to_vec()));
+        } else if let Some(replaced) = self.samples.get_mut(rng.random_range(0..self.values) as usize) {
+            self.sample_bytes = self.sample_bytes + size(datum) - size(&replaced.1);
+            *replaced = (self.values, datum.to_vec());
+        }
     }
+
+    fn memory_bytes(&self) -> usize {
+        self.sample_bytes + self.distinct.memory_bytes() + self.frequencies.memory_bytes()
+    }
+
+    fn into_pb(mut self) -> tipb::SampleCollector {
+        // TiDB derives a column's correlation with the primary key from the order of its samples.
+        self.samples.sort_unstable_by_key(|(position, _)| *position);
+        let rows = self.frequencies.rows;
+        tipb::SampleCollector {
+            samples: self.samples.into_iter().map(|(_, datum)| datum).collect(),
+            null_count: self.nulls,
+            count: self.values,
+            fm_sketch: Some(self.distinct.to_pb()),
+            cm_sketch: Some(tipb::CmSketch { rows, top_n: Vec::new() }),
+            total_size: self.bytes,
+        }
+    }
+}
+
+/// Encodes the values other than NULL.
+fn for_each_datum(column: &Column, field: &FieldType, mut visit: impl FnMut(&[u8])) -> Result<()> {
+    let mut encoded = Vec::new();
+    for row in (0..column.len()).filter(|&row| !column.is_null(row)) {
+        encoded.clear();
+        datum::encode_for_sketch(column.get(row), field, &mut encoded)?;
+        visit(&encoded);
+    }
+    Ok(())
 }

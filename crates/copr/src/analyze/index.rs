@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use prost::Message;
 
+use super::histogram::Histogram;
 use super::sketch::{DistinctSketch, FrequencySketch};
 use crate::codec::{TableKey, datum};
 use crate::job::Consumer;
@@ -33,11 +34,7 @@ impl IndexStatistics {
         Ok(IndexStatistics {
             is_primary,
             column_count: request.num_columns.max(0) as usize,
-            histogram: Histogram {
-                pb: tipb::Histogram::default(),
-                buckets_max: request.bucket_size.max(1) as usize,
-                bucket_rows: 1,
-            },
+            histogram: Histogram::new(request.bucket_size, request.version >= 2),
             distinct: DistinctSketch::new(request.sketch_size),
             frequencies: FrequencySketch::new(request.cmsketch_depth, request.cmsketch_width)?,
             top_size: if request.version >= 2 {
@@ -50,6 +47,24 @@ impl IndexStatistics {
             repeats: 0,
             longest_value: 0,
         })
+    }
+
+    pub fn response(&mut self) -> tipb::AnalyzeIndexResponse {
+        self.end_run();
+        let mut top_n = Vec::new();
+        for Reverse((count, data)) in std::mem::take(&mut self.top).into_sorted_vec() {
+            self.frequencies.add(&data, -(count as i64));
+            top_n.push(tipb::CmSketchTopN { data, count });
+        }
+        let rows = std::mem::take(&mut self.frequencies.rows);
+        tipb::AnalyzeIndexResponse {
+            hist: Some(self.histogram.take()),
+            cms: Some(tipb::CmSketch { rows, top_n }),
+            collector: Some(tipb::SampleCollector {
+                fm_sketch: Some(self.distinct.to_pb()),
+                ..Default::default()
+            }),
+        }
     }
 
     /// Records the latest value once all its entries were seen.
@@ -102,79 +117,11 @@ impl Consumer for IndexStatistics {
     }
 
     fn memory_bytes(&self) -> usize {
-        let values = 2 * self.histogram.pb.buckets.len() + self.top.len();
-        values * (self.longest_value + size_of::<tipb::Bucket>()) + self.distinct.memory_bytes() + self.frequencies.memory_bytes()
+        let top = self.top.len() * (self.longest_value + size_of::<tipb::CmSketchTopN>());
+        top + self.histogram.memory_bytes() + self.distinct.memory_bytes() + self.frequencies.memory_bytes()
     }
 
     fn finish(&mut self) -> Result<Vec<u8>> {
-        self.end_run();
-        let mut top_n = Vec::new();
-        for Reverse((count, data)) in std::mem::take(&mut self.top).into_sorted_vec() {
-            self.frequencies.add(&data, -(count as i64));
-            top_n.push(tipb::CmSketchTopN { data, count });
-        }
-        let rows = std::mem::take(&mut self.frequencies.rows);
-        let response = tipb::AnalyzeIndexResponse {
-            hist: Some(std::mem::take(&mut self.histogram.pb)),
-            cms: Some(tipb::CmSketch { rows, top_n }),
-            collector: Some(tipb::SampleCollector {
-                fm_sketch: Some(self.distinct.to_pb()),
-            }),
-        };
-        Ok(response.encode_to_vec())
+        Ok(self.response().encode_to_vec())
     }
-}
-
-/// An equi-depth histogram. When all buckets are full, neighbors are merged and the depth doubles.
-struct Histogram {
-    pb: tipb::Histogram,
-    buckets_max: usize,
-    /// A bucket with this many rows takes no further values.
-    bucket_rows: i64,
-}
-
-impl Histogram {
-    /// Adds a value that is greater than all before it.
-    fn append(&mut self, value: &[u8], repeats: i64) {
-        self.pb.ndv += 1;
-        while self.is_last_full() && self.pb.buckets.len() == self.buckets_max {
-            self.merge_neighbors();
-        }
-        let bucket = tipb::Bucket {
-            count: self.pb.buckets.last().map_or(0, |last| last.count) + repeats,
-            lower_bound: value.to_vec(),
-            upper_bound: value.to_vec(),
-            repeats,
-            ndv: Some(1),
-        };
-        let is_last_full = self.is_last_full();
-        match self.pb.buckets.last_mut() {
-            Some(last) if !is_last_full => extend(last, bucket),
-            _ => self.pb.buckets.push(bucket),
-        }
-    }
-
-    fn is_last_full(&self) -> bool {
-        let mut counts = self.pb.buckets.iter().rev().map(|bucket| bucket.count);
-        counts.next().unwrap_or(0) - counts.next().unwrap_or(0) >= self.bucket_rows
-    }
-
-    fn merge_neighbors(&mut self) {
-        let mut buckets = std::mem::take(&mut self.pb.buckets).into_iter();
-        while let Some(mut left) = buckets.next() {
-            if let Some(right) = buckets.next() {
-                extend(&mut left, right);
-            }
-            self.pb.buckets.push(left);
-        }
-        self.bucket_rows = self.bucket_rows.saturating_mul(2);
-    }
-}
-
-fn extend(left: &mut tipb::Bucket, right: tipb::Bucket) {
-    *left = tipb::Bucket {
-        lower_bound: std::mem::take(&mut left.lower_bound),
-        ndv: left.ndv.zip(right.ndv).map(|(a, b)| a + b),
-        ..right
-    };
 }

@@ -45,6 +45,7 @@ impl DistinctSketch {
 }
 
 /// A count-min sketch, which estimates how often a value occurs.
+#[derive(Clone)]
 pub struct FrequencySketch {
     pub rows: Vec<tipb::CmSketchRow>,
 }

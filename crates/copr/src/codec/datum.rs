@@ -114,10 +114,7 @@ pub fn encode(value: ValueRef, field: &FieldType, zone: &TimeZone, out: &mut Vec
             put(ORDERED_UINT, &time.to_packed().to_be_bytes());
         }
         // TiDB flags YEAR as unsigned, but stores it as signed.
-        ValueRef::Int(value) if field.is_unsigned() && field.tp != SqlType::Year => {
-            out.push(UINT);
-            encode_varint(value as u64, out);
-        }
+        ValueRef::Int(value) if field.is_unsigned() && field.tp != SqlType::Year => put_unsigned(value as u64, out),
         ValueRef::Int(value) => put_signed(INT, value, out),
         ValueRef::Bytes(value) => {
             put_signed(BYTES, value.len() as i64, out);
@@ -136,6 +133,23 @@ pub fn encode(value: ValueRef, field: &FieldType, zone: &TimeZone, out: &mut Vec
     Ok(())
 }
 
+/// Appends a value as TiDB encodes it to look it up in a sketch: all integers are varints, and a string is its sort key.
+/// Timestamps must be in UTC.
+pub fn encode_for_sketch(value: ValueRef, field: &FieldType, out: &mut Vec<u8>) -> Result<()> {
+    match value {
+        ValueRef::Time(time) => put_unsigned(time.to_packed(), out),
+        ValueRef::Duration(duration) => put_signed(INT, duration.nanos(), out),
+        ValueRef::Int(bits) if matches!(field.tp, SqlType::Enum | SqlType::Set | SqlType::Bit) => put_unsigned(bits as u64, out),
+        ValueRef::Bytes(text) => {
+            let mut key = Vec::with_capacity(text.len());
+            field.collation.write_sort_key(text, &mut key);
+            return encode(ValueRef::Bytes(&key), field, &TimeZone::utc(), out);
+        }
+        _ => return encode(value, field, &TimeZone::utc(), out),
+    }
+    Ok(())
+}
+
 fn padding(group: &[u8; GROUP_BYTES + 1]) -> usize {
     usize::from(u8::MAX - group[GROUP_BYTES])
 }
@@ -149,6 +163,11 @@ fn split_signed(input: &mut &[u8]) -> Result<i64> {
 fn put_signed(flag: u8, value: i64, out: &mut Vec<u8>) {
     out.push(flag);
     encode_varint(((value << 1) ^ (value >> 63)) as u64, out);
+}
+
+fn put_unsigned(value: u64, out: &mut Vec<u8>) {
+    out.push(UINT);
+    encode_varint(value, out);
 }
 
 #[cold]

@@ -2,6 +2,7 @@
 
 use copr::tipb::{self, AnalyzeRequest, AnalyzeType};
 use copr::{Kind, Paging};
+use copr_expr::SqlType;
 use prost::Message;
 
 use crate::fixture::*;
@@ -26,12 +27,29 @@ pub fn sampling(sample_size: i64, sample_rate: f64) -> AnalyzeRequest {
         column_groups: [vec![1], vec![1, 2]]
             .map(|column_offsets| tipb::AnalyzeColumnGroup { column_offsets })
             .into(),
-        primary_column_ids: Vec::new(),
+        ..Default::default()
     };
     AnalyzeRequest {
         tp: AnalyzeType::FullSampling as i32,
         col_req: Some(columns),
         idx_req: None,
+    }
+}
+
+/// A request of version 1.
+pub fn column_request(tp: AnalyzeType, columns_info: Vec<tipb::ColumnInfo>) -> AnalyzeRequest {
+    let columns = tipb::AnalyzeColumnsRequest {
+        bucket_size: 8,
+        sample_size: 100,
+        sketch_size: 1000,
+        cmsketch_depth: 3,
+        cmsketch_width: 64,
+        columns_info,
+        ..Default::default()
+    };
+    AnalyzeRequest {
+        col_req: Some(columns),
+        ..index_request(tp, 0)
     }
 }
 
@@ -168,4 +186,80 @@ fn checksum_is_the_xor_of_crc64_after_rewriting_prefixes() {
     assert_eq!(sum("", "", &[("1234", "56789")]), (check, 1, 9));
     assert_eq!(sum("12", "new", &[("new34", "56789")]), (check, 1, 9));
     assert_eq!(sum("", "", &[("1", "23456789"), ("12", "3456789")]), (0, 2, 18));
+}
+
+#[test]
+fn version_1_samples_each_column_in_key_order() {
+    let request = column_request(AnalyzeType::Column, order_columns());
+    let response: tipb::AnalyzeColumnsResponse = run(Kind::Analyze, request, &orders(3000));
+    let key = response.pk_hist.expect("a histogram of the primary key");
+    let (first, last) = (&key.buckets[0], key.buckets.last().expect("a bucket"));
+    assert_eq!((key.ndv, last.count), (3000, 3000));
+    assert_eq!([&first.lower_bound, &last.upper_bound], [&compact_int(0), &compact_int(2999)]);
+
+    let [quantities, cities, prices] = &response.collectors[..] else {
+        panic!("the primary key has no collector")
+    };
+    assert_eq!((quantities.count, quantities.null_count), (2400, 600));
+    assert_eq!(
+        [quantities, cities].map(|column| column.fm_sketch.as_ref().map(distinct)),
+        [Some(101), Some(3)]
+    );
+    let rows = &cities.cm_sketch.as_ref().expect("a sketch").rows;
+    assert_eq!(rows[0].counters.iter().sum::<u32>(), 3000);
+    assert!(rows[0].counters.iter().any(|count| *count >= 1500), "Oslo and OSLO are equal");
+    assert_eq!(prices.samples.len(), 100);
+    assert!(prices.samples.is_sorted() && prices.samples[99][1..] > decimal(2500, 10, 2)[..]);
+}
+
+#[test]
+fn version_1_encodes_values_as_tidb_looks_them_up() {
+    let choice = tipb::ColumnInfo {
+        elems: vec!["a".into(), "b".into()],
+        ..column(3, SqlType::Enum)
+    };
+    let columns = vec![
+        column(1, SqlType::DateTime),
+        column(2, SqlType::Duration),
+        choice,
+        text(4, 45),
+        text(5, 46),
+    ];
+    let long = [b'x'; 40_000];
+    let cells: [(u32, Option<&[u8]>); 5] = [
+        (1, Some(&[0])),
+        (2, Some(&[0])),
+        (3, Some(&[2])),
+        (4, Some(b"a ")),
+        (5, Some(&long)),
+    ];
+    let pairs = vec![(row_key(&ordered(1)), row(&cells))];
+    let response: tipb::AnalyzeColumnsResponse = run(Kind::Analyze, column_request(AnalyzeType::Column, columns), &pairs);
+    let samples: Vec<_> = response
+        .collectors
+        .iter()
+        .flat_map(|column| datums(&column.samples.concat()))
+        .collect();
+    assert_eq!(samples, ["0u", "0", "2u", r"'\x00A'"]);
+    assert_eq!((response.pk_hist, response.collectors[4].total_size), (None, 40_003));
+}
+
+#[test]
+fn version_1_analyzes_a_clustered_key_in_the_same_scan() {
+    let mut request = column_request(AnalyzeType::Mixed, vec![text(1, 46)]);
+    request.col_req.as_mut().expect("columns").primary_column_ids = vec![1];
+    let pairs = ["a", "b"].map(|key| (row_key(&key_text(key)), row(&[]))).to_vec();
+    let response: tipb::AnalyzeMixedResponse = run(Kind::Analyze, request, &pairs);
+    let histogram = response.index_resp.and_then(|index| index.hist).expect("a histogram");
+    assert_eq!((histogram.ndv, &histogram.buckets[1].upper_bound), (2, &key_text("b")));
+    let column = &response.columns_resp.expect("columns").collectors[0];
+    assert_eq!(datums(&column.samples.concat()), ["'a'", "'b'"]);
+}
+
+#[test]
+fn version_1_counts_its_sketches_before_it_allocates_them() {
+    let mut request = column_request(AnalyzeType::Column, vec![column(1, SqlType::Long); 8000]);
+    request.col_req.as_mut().expect("columns").cmsketch_width = 500_000;
+    let error = job(Kind::Analyze, &request.encode_to_vec(), Paging::default()).err();
+    assert!(error.is_some_and(|error| error.message().contains("memory")));
 }

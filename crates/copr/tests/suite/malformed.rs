@@ -8,7 +8,7 @@ use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::analyze::{index_request, sampling};
+use crate::analyze::{column_request, index_request, sampling};
 use crate::fixture::*;
 
 const ROUNDS: usize = 20_000;
@@ -264,6 +264,11 @@ fn corrupt_requests_do_not_panic() {
             &typed,
         ),
         (Kind::Analyze, sampling(2, 0.5).encode_to_vec(), &orders(4)),
+        (
+            Kind::Analyze,
+            column_request(AnalyzeType::Column, order_columns()).encode_to_vec(),
+            &orders(4),
+        ),
         (
             Kind::Analyze,
             index_request(AnalyzeType::CommonHandle, 1).encode_to_vec(),
