@@ -132,7 +132,14 @@ impl Status {
         self.agent.routes().merge(profile::routes()).merge(support::routes(self))
     }
 
-    /// The configuration in effect, and its later changes.
+    /// The configuration in effect. Its log level is the process's, which `pd-ctl log` also changes.
+    fn effective_config(&self) -> Config {
+        let mut config = self.config.borrow().clone();
+        config.log.level = base::log::filter();
+        config
+    }
+
+    /// Follows the changes of the configuration.
     pub fn config(&self) -> watch::Receiver<Config> {
         self.config.subscribe()
     }
@@ -140,7 +147,7 @@ impl Status {
     /// Applies the configuration that `change` derives from the current one. Returns the options that changed.
     pub fn update_config(&self, change: impl FnOnce(&Config) -> anyhow::Result<Config>) -> anyhow::Result<Vec<String>> {
         let _updating = self.updating.lock();
-        let old = self.config.borrow().clone();
+        let old = self.effective_config();
         let new = change(&old)?;
         base::log::set_filter(&new.log.level).map_err(Failure::LogLevel)?;
         kv_server::slow_log::configure(new.log.slow_threshold.0, new.log.redact_keys);

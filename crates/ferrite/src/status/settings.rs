@@ -29,7 +29,7 @@ pub(super) fn routes() -> Router<Arc<Status>> {
 }
 
 pub(super) async fn show(State(status): State<Arc<Status>>, headers: HeaderMap) -> Json<Value> {
-    let mut json = with_client_settings(&status.config().borrow());
+    let mut json = with_client_settings(&status.effective_config());
     if headers.contains_key(TIDB_HEADER) {
         compat::to_tikv_names(&mut json);
     }
@@ -62,8 +62,8 @@ async fn change(State(status): State<Arc<Status>>, body: Bytes) -> Result<(), Re
     apply(status, changes).await
 }
 
-async fn log_level(State(status): State<Arc<Status>>) -> String {
-    format!("{}\n", status.config().borrow().log.level)
+async fn log_level() -> String {
+    base::log::filter() + "\n"
 }
 
 async fn set_log_level(State(status): State<Arc<Status>>, body: String) -> Result<String, Rejection> {
@@ -76,9 +76,9 @@ async fn set_log_level(State(status): State<Arc<Status>>, body: String) -> Resul
     };
     let expected = "expected a level such as debug, or a filter such as info,raftstore=debug";
     outcome.map_err(|error| bad_request(&format!("{error}: {expected}")))?;
-    apply(status.clone(), Map::from_iter([("log.level".to_owned(), new.into())])).await?;
+    apply(status, Map::from_iter([("log.level".to_owned(), new.into())])).await?;
     warn!(old, new, "changed the log level");
-    Ok(log_level(State(status)).await)
+    Ok(log_level().await)
 }
 
 async fn apply(status: Arc<Status>, changes: Map<String, Value>) -> Result<(), Rejection> {
