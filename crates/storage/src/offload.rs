@@ -20,7 +20,7 @@ use net::limits::ResponseQuota;
 use crate::budget::{self, BudgetError};
 use crate::call::Call;
 use crate::panic::{self, Panicked};
-use crate::read_pool::{ReadPool, Step};
+use crate::read_pool::{ReadPool, Step, Times};
 use crate::runtime;
 use crate::trace::{self, Stage};
 
@@ -50,10 +50,18 @@ pub(crate) async fn blocking<T: Send + 'static>(
     deadline: MonoTime,
     read: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, kv::Error> {
-    let read = move || (runtime::now() < deadline).then(read).ok_or(kv::Error::Deadline);
-    trace::wait(Stage::ReadPool, pin!(runtime::unblock(read)))
-        .await
-        .unwrap_or(Err(kv::Error::Shutdown))
+    let read = move || {
+        let started = runtime::now();
+        let output = (started < deadline).then(read).ok_or(kv::Error::Deadline);
+        (output, runtime::now().since(started))
+    };
+    let done = trace::wait(Stage::ReadPool, pin!(runtime::unblock(read))).await;
+    let (output, running) = done.ok_or(kv::Error::Shutdown)?;
+    trace::record_pool(Times {
+        running,
+        ..Times::default()
+    });
+    output
 }
 
 /// Runs a read of a few keys.
@@ -118,7 +126,9 @@ impl Scans {
             return Ok(output);
         }
         let pool = self.0.get_or_init(|| Arc::new(ReadPool::new(Default::default())));
-        Ok(pool.run(deadline, priority, move |_| run_slice(&mut scan)).await?.0)
+        let (output, times) = pool.run(deadline, priority, move |_| run_slice(&mut scan)).await?;
+        trace::record_pool(times);
+        Ok(output)
     }
 }
 

@@ -1,16 +1,24 @@
-//! Records where a request spends its time, for the slow-request log.
+//! Records where a request spends its time and what it reads, for execution details and the slow-request log.
 //!
 //! Request code wraps its waits in [`wait`], which leaves the stage in a thread-local whenever the request suspends. The service
 //! polls the request through [`Trace::follow`], which charges the time until the next poll to that stage. A request that never
 //! suspends reads no clock, and one that is cancelled still shows what it was waiting for.
+//!
+//! The `record_` functions pass the rest, the request's [`Work`], through a thread-local too.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use base::MonoTime;
 pub use base::stage::{Stage, StageTimes};
+use engine::kv::WriteStages;
+use txn::mvcc::ReadStats;
+use txn::scheduler::CommandDetails;
+
+use crate::read_pool;
 
 /// Longer keys are truncated.
 const KEY_BYTES_MAX: usize = 128;
@@ -20,7 +28,32 @@ static RECORDS_KEYS: AtomicBool = AtomicBool::new(false);
 thread_local! {
     static WAITING: Cell<Option<Stage>> = const { Cell::new(None) };
     static SCHEDULER_TIMES: Cell<Option<StageTimes>> = const { Cell::new(None) };
+    static WORK: RefCell<Option<Work>> = const { RefCell::new(None) };
     static KEY: Cell<Option<Box<[u8]>>> = const { Cell::new(None) };
+}
+
+/// What was done for a request, apart from waiting.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Work {
+    pub read: ReadStats,
+    /// The parts of [`Stage::Replicate`].
+    pub write: WriteStages,
+    /// The time of its commands' jobs, if it ran a command.
+    pub jobs: Option<Duration>,
+    /// The part of [`Stage::ReadPool`] in which the request ran.
+    pub pool_running: Duration,
+    /// The part of [`Stage::ReadPool`] between its time slices.
+    pub pool_suspended: Duration,
+}
+
+impl Work {
+    fn add(&mut self, other: &Work) {
+        self.read += other.read;
+        self.write += other.write;
+        self.jobs = other.jobs.map(|jobs| jobs + self.jobs.unwrap_or_default()).or(self.jobs);
+        self.pool_running += other.pool_running;
+        self.pool_suspended += other.pool_suspended;
+    }
 }
 
 /// What is known about one request.
@@ -28,6 +61,7 @@ thread_local! {
 pub struct Trace {
     times: StageTimes,
     waiting: Option<(Stage, MonoTime)>,
+    pub work: Work,
     /// The request's first key, if [`record_keys`] is on.
     pub key: Option<Box<[u8]>>,
 }
@@ -60,6 +94,7 @@ impl Trace {
         // Background tasks run the same code without a trace.
         WAITING.set(None);
         SCHEDULER_TIMES.set(None);
+        WORK.with_borrow_mut(|work| *work = None);
         if RECORDS_KEYS.load(Ordering::Relaxed) {
             KEY.set(self.key.take());
         }
@@ -73,6 +108,7 @@ impl Trace {
         if let Some(parts) = SCHEDULER_TIMES.get() {
             self.times.refine(Stage::Scheduler, parts);
         }
+        WORK.with_borrow(|work| work.iter().for_each(|work| self.work.add(work)));
         if RECORDS_KEYS.load(Ordering::Relaxed) {
             self.key = KEY.take();
         }
@@ -103,16 +139,44 @@ pub(crate) fn record_key(key: &[u8]) {
     }
 }
 
-/// Notes how the current request's command spent its time in the transaction scheduler.
-pub(crate) fn record_scheduler_times(times: StageTimes) {
+/// Notes what a command of the current request did in the transaction scheduler.
+pub(crate) fn record_command(details: CommandDetails) {
+    let mut times = SCHEDULER_TIMES.get().unwrap_or_default();
+    times.refine(Stage::Scheduler, details.waits);
     SCHEDULER_TIMES.set(Some(times));
+    record(|work| {
+        work.read += details.read;
+        work.write += details.write;
+        *work.jobs.get_or_insert_default() += details.process;
+    });
+}
+
+/// Notes what the current request has read.
+pub fn record_read(read: ReadStats) {
+    record(|work| work.read += read);
+}
+
+/// Notes the stages of a write of the current request.
+pub(crate) fn record_write(write: WriteStages) {
+    record(|work| work.write += write);
+}
+
+/// Notes the time that the current request spent on another thread.
+pub fn record_pool(times: read_pool::Times) {
+    record(|work| {
+        work.pool_running += times.running;
+        work.pool_suspended += times.suspended;
+    });
+}
+
+fn record(change: impl FnOnce(&mut Work)) {
+    WORK.with_borrow_mut(|work| change(work.get_or_insert_default()));
 }
 
 #[cfg(test)]
 mod tests {
     use std::future::{pending, ready};
     use std::pin::pin;
-    use std::time::Duration;
 
     use futures::FutureExt;
 

@@ -15,6 +15,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use base::Ts;
@@ -28,7 +29,7 @@ use crate::concurrency::{ConcurrencyManager, Guard};
 use crate::error::Result;
 use crate::key::Key;
 use crate::lock::{Lock, Locked};
-use crate::mvcc::Reader;
+use crate::mvcc::{ReadStats, Reader};
 use crate::write::{Write, WriteKind};
 
 /// The state that an action can read.
@@ -41,6 +42,10 @@ pub struct Input<'a> {
     pub memory: &'a BTreeMap<Key, Lock>,
     /// Whether to keep new pessimistic locks in memory.
     pub in_memory_pessimistic: bool,
+    /// For a rollback or status check: the store has seen a prewrite of the transaction that any newer record rejects.
+    pub is_known_optimistic: bool,
+    /// Counts what the action reads, even if it fails.
+    pub stats: &'a Cell<ReadStats>,
 }
 
 /// A lock that the changes release. Its waiters can wake once the changes are applied.
@@ -114,6 +119,7 @@ impl<'a> Action<'a> {
         let reader = Reader {
             snapshot: input.snapshot,
             memory: input.memory,
+            stats: input.stats,
         };
         Action {
             input,
@@ -292,7 +298,7 @@ impl<'a> Action<'a> {
 /// Returns true if a record without data should point to the previous version. One record in sixteen does. That is often enough
 /// for a row that is locked repeatedly, and cheap for other rows. In tests, every record does.
 fn records_last_version(key: &Key, commit_ts: Ts) -> bool {
-    let hash = farmhash::fingerprint64(key.encoded()) ^ commit_ts.0;
+    let hash = key.fingerprint() ^ commit_ts.0;
     cfg!(test) || hash.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60 == 0
 }
 

@@ -76,23 +76,29 @@ pub enum Command {
 
 impl Command {
     /// Returns the keys that the command reads and writes. A range delete and the scan step of a sweep have none.
-    pub fn keys(&self) -> Box<dyn Iterator<Item = &Key> + '_> {
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        let (mut mutations, mut locks, mut found, mut keys): (&[Mutation], &[LockKey], &[(Key, Ts)], &[Key]) =
+            (&[], &[], &[], &[]);
         match self {
-            Command::Prewrite(prewrite) => Box::new(prewrite.mutations.iter().map(|mutation| &mutation.key)),
-            Command::PessimisticLock(lock) => Box::new(lock.keys.iter().map(|key| &key.key)),
-            Command::Commit(Commit { keys, .. })
-            | Command::Rollback { keys, .. }
-            | Command::PessimisticRollback { keys, .. }
-            | Command::CheckSecondaryLocks { keys, .. }
-            | Command::Gc { keys, .. }
-            | Command::PersistLocks { keys }
-            | Command::ResolveLock(ResolveLock::Lite { keys, .. }) => Box::new(keys.iter()),
-            Command::ResolveLock(ResolveLock::Region { found, .. }) => Box::new(found.iter().map(|(key, _)| key)),
+            Command::Prewrite(prewrite) => mutations = &prewrite.mutations,
+            Command::PessimisticLock(lock) => locks = &lock.keys,
+            Command::Commit(Commit { keys: all, .. })
+            | Command::Rollback { keys: all, .. }
+            | Command::PessimisticRollback { keys: all, .. }
+            | Command::CheckSecondaryLocks { keys: all, .. }
+            | Command::Gc { keys: all, .. }
+            | Command::PersistLocks { keys: all }
+            | Command::ResolveLock(ResolveLock::Lite { keys: all, .. }) => keys = all,
+            Command::ResolveLock(ResolveLock::Region { found: all, .. }) => found = all,
             Command::Cleanup { key, .. }
             | Command::HeartBeat { primary: key, .. }
-            | Command::CheckTxnStatus(CheckTxnStatus { primary: key, .. }) => Box::new(std::iter::once(key)),
-            Command::DeleteRange { .. } => Box::new(std::iter::empty()),
+            | Command::CheckTxnStatus(CheckTxnStatus { primary: key, .. }) => keys = std::slice::from_ref(key),
+            Command::DeleteRange { .. } => {}
         }
+        // At most one of the lists has keys. Chaining them gives one iterator type without an allocation.
+        let mutations = mutations.iter().map(|mutation| &mutation.key);
+        let (locks, found) = (locks.iter().map(|lock| &lock.key), found.iter().map(|(key, _)| key));
+        mutations.chain(locks).chain(found).chain(keys)
     }
 
     /// Whether the command can store new values or take locks for them. Only such commands are rejected on an almost full disk:

@@ -20,6 +20,11 @@
 //! above it, or the reader sees the lock. If the lock has already left the table, the reader's snapshot contains it. The argument
 //! needs one total order of the accesses to `max_ts` and `count`, so they are sequentially consistent.
 //!
+//! The table is sharded by the hash of the key, and the argument holds for each key alone. A prewrite reads `max_ts` again for
+//! each lock, while it holds that lock's shard, and commits above the greatest value. An earlier lock may thus show a lower
+//! `min_commit_ts` than the final one, which only blocks more readers. A reader of a range visits the shards one by one. A lock
+//! that enters a shard after the visit sees the reader's timestamp.
+//!
 //! Earlier leaders served reads that this store never saw. So the scheduler raises `max_ts` to a fresh TSO timestamp before the
 //! first async commit or 1PC in each term and range version of a region.
 //!
@@ -32,12 +37,13 @@
 //! read k at 40       blocked by the lock
 //! ```
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
 use base::Ts;
+use bytes::Bytes;
 use parking_lot::RwLock;
 use proto::kvrpcpb::KeyRange;
 
@@ -47,16 +53,46 @@ use crate::key::Key;
 use crate::lock::Lock;
 use crate::mvcc::ReadOptions;
 
+/// A read of a range visits every shard, so more of them would cost scans more than they save.
+const SHARDS: usize = 32;
+
+/// The in-memory locks of some keys. The alignment keeps shards from sharing a cache line.
+#[derive(Default)]
+#[repr(align(128))]
+struct Shard {
+    /// An upper bound on the number of locks: raised before they are added, lowered after they are removed. While it is zero,
+    /// readers skip the lock below.
+    count: AtomicUsize,
+    locks: RwLock<Locks>,
+}
+
+#[derive(Default)]
+struct Locks {
+    /// By key and by an id under which its guard removes it. A key has several locks only if a request names it twice, or if a
+    /// split or merge has moved it to another scheduler shard while a prewrite is in flight.
+    by_key: BTreeMap<(Key, u64), Lock>,
+    next_id: u64,
+}
+
+impl Shard {
+    fn is_empty(&self) -> bool {
+        self.count.load(SeqCst) == 0
+    }
+}
+
 #[derive(Default)]
 struct Table {
     max_ts: AtomicU64,
     /// Reads raise `max_ts` no further than this. Zero: no cap.
     max_ts_limit: AtomicU64,
     safe_point: SafePoint,
-    /// An upper bound on the number of locks: raised before they are added, lowered after they are removed. While it is zero,
-    /// readers skip the lock below.
-    count: AtomicUsize,
-    locks: RwLock<BTreeMap<Key, Lock>>,
+    shards: [Shard; SHARDS],
+}
+
+impl Table {
+    fn shard(&self, key: &Key) -> &Shard {
+        &self.shards[key.fingerprint() as usize % SHARDS]
+    }
 }
 
 /// The `max_ts`, in-memory locks and GC safe points of a store. All its readers and commands share one instance.
@@ -94,7 +130,10 @@ impl ConcurrencyManager {
 
     /// Raises `max_ts` to a timestamp that the TSO has issued.
     pub fn raise_max_ts_by_tso(&self, ts: Ts) {
-        self.table.max_ts.fetch_max(ts.0, SeqCst);
+        // A load leaves the cache line shared among cores.
+        if self.max_ts() < ts {
+            self.table.max_ts.fetch_max(ts.0, SeqCst);
+        }
     }
 
     /// The greatest timestamp that counts as issued by the TSO. Zero until it is first raised, and all timestamps count then.
@@ -139,58 +178,50 @@ impl ConcurrencyManager {
     /// Fails with `Error::Locked` if an in-memory lock on `key` blocks the read. The caller must first pass the read's timestamp
     /// to [`raise_max_ts`](ConcurrencyManager::raise_max_ts), and take its snapshot after this check.
     pub fn check_key(&self, key: &Key, options: &ReadOptions) -> Result<()> {
-        if self.is_empty() {
+        let shard = self.table.shard(key);
+        if shard.is_empty() {
             return Ok(());
         }
-        match self.table.locks.read().get(key) {
-            Some(lock) => options.check_lock(key, lock),
-            None => Ok(()),
-        }
+        let locks = shard.locks.read();
+        let from_key = locks.by_key.range((key.clone(), 0)..);
+        let mut on_key = from_key.take_while(|((locked, _), _)| locked == key);
+        on_key.try_for_each(|(_, lock)| options.check_lock(key, lock))
     }
 
-    /// Like [`check_key`](ConcurrencyManager::check_key), for the encoded range `[start, end)`. An empty end is unbounded.
+    /// Like [`check_key`](ConcurrencyManager::check_key), for the encoded range `[start, end)`. An empty end is unbounded. If
+    /// several locks block the read, it reports any of them.
     pub fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<()> {
-        if self.is_empty() {
-            return Ok(());
+        let first = LazyCell::new(|| (Key::from_encoded(Bytes::copy_from_slice(start)), 0));
+        for shard in self.table.shards.iter().filter(|shard| !shard.is_empty()) {
+            let locks = shard.locks.read();
+            let from_start = locks.by_key.range(&*first..);
+            for ((key, _), lock) in from_start.take_while(|((key, _), _)| end.is_empty() || key.encoded()[..] < *end) {
+                options.check_lock(key, lock)?;
+            }
         }
-        let locks = self.table.locks.read();
-        let from = (Bound::Included(Key::from_encoded(start.to_vec().into())), Bound::Unbounded);
-        locks
-            .range(from)
-            .take_while(|(key, _)| end.is_empty() || key.encoded()[..] < *end)
-            .try_for_each(|(key, lock)| options.check_lock(key, lock))
+        Ok(())
     }
 
-    /// Adds the in-memory locks of an async commit or 1PC, and returns their common `min_commit_ts`. It is at least
-    /// `lower_bound`, and above `max_ts` and each lock's `start_ts` and `for_update_ts`. Dropping the guard removes the locks.
-    ///
-    /// The caller must hold the latches of the keys, so that no other command locks them concurrently.
+    /// Adds the in-memory locks of an async commit or 1PC, and returns its `min_commit_ts`. That is at least `lower_bound`, and
+    /// above `max_ts` and each lock's `start_ts` and `for_update_ts`. Dropping the guard removes the locks.
     pub fn lock_keys(&self, locks: Vec<(Key, Lock)>, lower_bound: Ts) -> (Ts, Guard) {
+        let above = |ts: Ts| Ts(ts.0.saturating_add(1));
         let own = locks.iter().map(|(_, lock)| lock.start_ts.max(lock.for_update_ts)).max();
-        let mut table = self.table.locks.write();
-        self.table.count.fetch_add(locks.len(), SeqCst);
-        let read = self.max_ts().max(own.unwrap_or_default());
-        let min_commit_ts = Ts(read.0.saturating_add(1)).max(lower_bound);
+        let mut min_commit_ts = above(self.max_ts().max(own.unwrap_or_default())).max(lower_bound);
         let mut keys = Vec::with_capacity(locks.len());
         for (key, mut lock) in locks {
+            let shard = self.table.shard(&key);
+            let mut locks = shard.locks.write();
+            shard.count.fetch_add(1, SeqCst);
+            min_commit_ts = min_commit_ts.max(above(self.max_ts()));
             lock.min_commit_ts = min_commit_ts;
-            let start_ts = lock.start_ts;
-            let before = table.insert(key.clone(), lock);
-            // The same transaction's lock is already there if a request names a key twice.
-            let own = before.as_ref().is_none_or(|before| before.start_ts == start_ts);
-            assert!(
-                own,
-                "prewrites of {start_ts} and another transaction are in flight on one key: {before:?}"
-            );
-            keys.push(key);
+            let id = locks.next_id;
+            locks.next_id += 1;
+            locks.by_key.insert((key.clone(), id), lock);
+            keys.push((key, id));
         }
-        drop(table);
         let table = self.table.clone();
         (min_commit_ts, Guard { table, keys })
-    }
-
-    fn is_empty(&self) -> bool {
-        self.table.count.load(SeqCst) == 0
     }
 }
 
@@ -198,17 +229,16 @@ impl ConcurrencyManager {
 #[must_use]
 pub struct Guard {
     table: Arc<Table>,
-    keys: Vec<Key>,
+    keys: Vec<(Key, u64)>,
 }
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        let mut locks = self.table.locks.write();
-        for key in &self.keys {
-            locks.remove(key);
+        for entry in &self.keys {
+            let shard = self.table.shard(&entry.0);
+            let _freed_after_unlock = shard.locks.write().by_key.remove(entry);
+            shard.count.fetch_sub(1, SeqCst);
         }
-        drop(locks);
-        self.table.count.fetch_sub(self.keys.len(), SeqCst);
     }
 }
 
@@ -220,8 +250,6 @@ impl std::fmt::Debug for Guard {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
     use crate::lock::LockKind;
 
@@ -262,7 +290,21 @@ mod tests {
             !is_locked(concurrency.check_key(&key("a"), &at(31))),
             "its snapshot will show it"
         );
-        assert!(concurrency.is_empty());
+        assert!(concurrency.table.shards.iter().all(Shard::is_empty));
+    }
+
+    /// A prewrite under the old region is still in flight when one under the new region locks the key.
+    #[test]
+    fn a_guard_removes_only_its_own_lock() {
+        for second_start_ts in [25, 26] {
+            let concurrency = ConcurrencyManager::new(Ts(1), Default::default());
+            let (_, first) = concurrency.lock_keys(vec![lock("a", 25), lock("a", 25)], Ts(0));
+            let (_, second) = concurrency.lock_keys(vec![lock("a", second_start_ts)], Ts(0));
+            drop(first);
+            assert!(is_locked(concurrency.check_key(&key("a"), &at(40))));
+            drop(second);
+            assert!(!is_locked(concurrency.check_range(b"", b"", &at(40))));
+        }
     }
 
     #[test]
@@ -311,26 +353,40 @@ mod tests {
         }
     }
 
+    /// Each prewrite has keys in several shards, and races with readers of each key and of the whole range.
     #[test]
     fn readers_and_prewrites_on_threads_never_miss_each_other() {
-        let concurrency = Arc::new(ConcurrencyManager::new(Ts(1), Default::default()));
-        let rounds = 2000;
-        for round in 1..=rounds {
-            let ts = Ts(round * 10);
-            let reader = {
-                let concurrency = concurrency.clone();
-                base::thread::spawn("reader", move || {
-                    concurrency.raise_max_ts(ts);
-                    is_locked(concurrency.check_key(&key("a"), &at(ts.0)))
-                })
-            };
-            let (min_commit_ts, guard) = concurrency.lock_keys(vec![lock("a", ts.0 - 5)], Ts(0));
-            let locked = reader.join().expect("reads");
-            assert!(
-                locked || min_commit_ts > ts,
-                "a read at {ts} missed a commit at {min_commit_ts}"
-            );
-            drop(guard);
-        }
+        const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+        const READERS: u64 = 8;
+        let concurrency = ConcurrencyManager::new(Ts(1), Default::default());
+        let (barrier, missed_up_to) = (std::sync::Barrier::new(READERS as usize + 1), AtomicU64::new(0));
+        let rounds = (1..=1000).map(|round| round * 100);
+        let read = |reader: u64| {
+            for ts in rounds.clone().map(|start_ts| start_ts + 1 + reader) {
+                barrier.wait();
+                concurrency.raise_max_ts(Ts(ts));
+                let result = match NAMES.get(reader as usize) {
+                    Some(name) => concurrency.check_key(&key(name), &at(ts)),
+                    None => concurrency.check_range(b"", b"", &at(ts)),
+                };
+                if !is_locked(result) {
+                    missed_up_to.fetch_max(ts, SeqCst);
+                }
+                barrier.wait();
+            }
+        };
+        let mut violations = Vec::new();
+        std::thread::scope(|scope| {
+            for reader in 0..READERS {
+                scope.spawn(move || read(reader));
+            }
+            for start_ts in rounds.clone() {
+                barrier.wait();
+                let (min_commit_ts, _guard) = concurrency.lock_keys(NAMES.map(|name| lock(name, start_ts)).into(), Ts(0));
+                barrier.wait();
+                violations.extend((min_commit_ts.0 <= missed_up_to.load(SeqCst)).then_some(min_commit_ts));
+            }
+        });
+        assert_eq!(violations, [], "reads missed these commits");
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::priority::Priority;
 use base::{MonoTime, Ts};
 use bytes::Bytes;
 use engine::kv::{self, Kv, MemKv, Modify, RegionSnapshot, SnapshotRef, memory};
@@ -41,6 +42,10 @@ pub struct Driver {
     pub held: VecDeque<WriteTask>,
     pub detector: Detector,
     pub detector_messages: Vec<Detect>,
+    /// The priority of new commands.
+    pub priority: Priority,
+    /// The events for other shards.
+    pub messages: Vec<(usize, Event)>,
     responses: Arc<Mutex<BTreeMap<u64, Result<Output>>>>,
     calls: u64,
     wake_at: Option<MonoTime>,
@@ -50,7 +55,7 @@ impl Driver {
     pub fn new(config: Config) -> Driver {
         let concurrency = Arc::new(ConcurrencyManager::new(Ts(1), Default::default()));
         Driver {
-            scheduler: Scheduler::new(config, concurrency.clone()),
+            scheduler: Scheduler::shards(&Config { shards: 1, ..config }, &concurrency).remove(0),
             concurrency,
             kv: Arc::new(MemKv::whole()),
             now: MonoTime(1_000_000_000),
@@ -61,6 +66,8 @@ impl Driver {
             held: VecDeque::new(),
             detector: Detector::default(),
             detector_messages: Vec::new(),
+            priority: Priority::default(),
+            messages: Vec::new(),
             responses: Arc::default(),
             calls: 0,
             wake_at: None,
@@ -75,13 +82,16 @@ impl Driver {
         let call = Call(self.calls);
         self.calls += 1;
         let responses = self.responses.clone();
-        let reply = move |result, _times| {
+        let reply = move |result, _details| {
             let before = responses.lock().insert(call.0, result);
             assert!(before.is_none(), "{call:?} got two responses");
         };
         self.step(Event::Submit {
-            ctx: Driver::ctx(),
-            command,
+            ctx: kv::Context {
+                priority: self.priority,
+                ..Driver::ctx()
+            },
+            command: Arc::new(command),
             deadline: self.now + DEADLINE,
             reply: Box::new(reply),
         });
@@ -125,6 +135,7 @@ impl Driver {
 
     fn apply_effects(&mut self, effects: Effects, events: &mut VecDeque<Event>) {
         self.wake_at = effects.wake_at;
+        self.messages.extend(effects.messages);
         effects.responses.into_iter().for_each(|response| response.send());
         for (task, ctx) in effects.snapshots {
             let result = self.snapshot(&ctx);
@@ -176,6 +187,7 @@ impl Driver {
         Event::Written {
             task: write.task,
             result,
+            stages: Default::default(),
         }
     }
 
@@ -196,6 +208,7 @@ impl Driver {
         self.step(Event::Written {
             task,
             result: Err(error),
+            stages: Default::default(),
         });
     }
 

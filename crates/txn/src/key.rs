@@ -35,6 +35,11 @@ impl Key {
         &self.0
     }
 
+    /// Returns a hash that is the same in every process.
+    pub fn fingerprint(&self) -> u64 {
+        farmhash::fingerprint64(&self.0)
+    }
+
     /// Returns the key of the version at `ts`.
     pub fn at(&self, ts: Ts) -> Bytes {
         let mut versioned = Vec::with_capacity(self.0.len() + 8);
@@ -54,7 +59,9 @@ impl Key {
 
     /// Returns true if this is the encoding of `user`.
     pub fn is_of(&self, user: &[u8]) -> bool {
-        self.0.len() == codec::encoded_len(user.len()) && *self.0 == *codec::encode_bytes(user)
+        // Each group of eight bytes is followed by a marker. Most keys differ in a group, which saves encoding them.
+        let mut groups = self.0.chunks(9).zip(user.chunks(8));
+        groups.all(|(encoded, group)| encoded.starts_with(group)) && *self.0 == *codec::encode_bytes(user)
     }
 
     /// Splits a versioned key into key and timestamp, without copying.

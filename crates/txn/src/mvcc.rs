@@ -12,6 +12,7 @@ mod get;
 mod inspect;
 mod reader;
 mod scan;
+mod stats;
 mod values;
 mod visibility;
 
@@ -22,10 +23,11 @@ use bytes::Bytes;
 
 pub use batch::{BatchScanner, Visit};
 pub use changes::{ChangeSink, Version, scan_changes};
-pub use get::{get, get_flushed};
+pub use get::{get, get_counted, get_flushed};
 pub use inspect::{History, Locks, find_transaction, history};
 pub(crate) use reader::{Reader, TxnCommitRecord, Versions};
 pub use scan::{Scan, Scanner};
+pub use stats::ReadStats;
 
 use crate::injected_bugs;
 

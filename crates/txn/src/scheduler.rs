@@ -7,6 +7,8 @@
 //! admission -> latches -> snapshot -> job -> write -> response -> release of the latches
 //! ```
 //!
+//! A store has several schedulers, each for some of its regions (`shard`).
+//!
 //! The job runs the command's action outside of the scheduler's lock. A pessimistic lock request that meets another transaction's
 //! lock gives up its latches and its admission quota, waits in the key's queue, and starts again when the lock is released. A
 //! command that sweeps a region repeats the stages for each batch of keys.
@@ -16,6 +18,7 @@
 //! the next leader reads only after all earlier entries are applied or discarded. Each write carries the term of its snapshot, so
 //! a store that loses and regains leadership cannot overwrite what other leaders wrote in between.
 
+mod admission;
 mod flow;
 mod invariants;
 mod job;
@@ -24,6 +27,7 @@ mod lock_wait;
 mod map;
 mod memory;
 mod rollbacks;
+mod shard;
 mod task;
 mod wait_queue;
 mod waiting;
@@ -38,12 +42,14 @@ use std::time::Duration;
 use base::stage::StageTimes;
 use base::{MonoTime, RegionId, Ts};
 use bytes::Bytes;
-use engine::kv::{self, Modify, SnapshotRef};
+use engine::kv::{self, Modify, SnapshotRef, WriteStages};
+use proto::metapb::Region;
 
 use crate::command::{Command, Output};
 use crate::concurrency::ConcurrencyManager;
 use crate::error::{Result, WaitFor};
 use crate::metrics;
+use crate::mvcc::ReadStats;
 use crate::recent::Recent;
 
 pub use job::{Job, JobResult};
@@ -52,26 +58,41 @@ use map::FastMap;
 pub use memory::MemoryLockSnapshot;
 use memory::MemoryLocks;
 pub(crate) use memory::TermAndEpoch;
-use rollbacks::Rollbacks;
+use shard::Shared;
+pub use shard::shard_of;
 use task::Task;
 use wait_queue::WaitQueues;
 
 /// The interval at which a waiting request checks the lock again and resends its wait to the deadlock detector.
 pub const WAIT_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Identifies a command in flight.
+/// The number of hints of each kind that a shard remembers.
+const HINTS_MAX: usize = 2048;
+
+/// Identifies a command in flight within its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskId(pub u64);
 
-/// Called exactly once with the outcome and the time spent waiting, on any thread; must not block.
-pub type Reply = Box<dyn FnOnce(Result<Output>, StageTimes) + Send>;
+/// Called exactly once with the outcome, on any thread; must not block.
+pub type Reply = Box<dyn FnOnce(Result<Output>, CommandDetails) + Send>;
+
+/// Where a command spent its time, and what it read.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CommandDetails {
+    pub waits: StageTimes,
+    /// The time of its jobs.
+    pub process: Duration,
+    /// The parts of the time in which its writes were replicated.
+    pub write: WriteStages,
+    pub read: ReadStats,
+}
 
 /// An input to the scheduler.
 pub enum Event {
     /// A client's command. It gets exactly one response in [`Effects::responses`], at the latest shortly after `deadline`.
     Submit {
         ctx: kv::Context,
-        command: Command,
+        command: Arc<Command>,
         deadline: MonoTime,
         reply: Reply,
     },
@@ -86,12 +107,17 @@ pub enum Event {
     Written {
         task: TaskId,
         result: std::result::Result<(), kv::Error>,
+        stages: WriteStages,
     },
     /// The response to [`Effects::timestamps`]: a timestamp that the TSO issued after the request, or `None` if it did not
     /// respond.
     Timestamp { task: TaskId, ts: Option<Ts> },
-    /// The response to [`Effects::detect`] if the wait would close a cycle.
+    /// The response to [`Effects::detect`] if the wait would close a cycle. It names no region, so every shard gets it.
     Deadlock(Deadlock),
+    /// From [`Effects::messages`]: a queued command was given its quota.
+    Admitted { task: TaskId, bytes: u64 },
+    /// From [`Effects::messages`]: a region of another shard has this range, which may be new.
+    RangeChanged(Arc<Region>),
     /// The timer event, due no later than [`Effects::wake_at`].
     Tick,
 }
@@ -114,6 +140,12 @@ pub struct Effects {
     pub detect: Vec<Detect>,
     /// Responses to deliver with [`Response::send`], outside of any lock.
     pub responses: Vec<Response>,
+    /// Events for other shards, by index. They must not be lost.
+    pub messages: Vec<(usize, Event)>,
+    /// The command whose write in `writes` commits a transaction.
+    pub committing: Option<Arc<Command>>,
+    /// A command whose write has just removed locks, stored or in memory. Requests that met them can try again.
+    pub unlocked: Option<Arc<Command>>,
     /// When the next [`Event::Tick`] is due. It replaces the previous value.
     pub wake_at: Option<MonoTime>,
 }
@@ -130,12 +162,12 @@ pub struct WriteTask {
 pub struct Response {
     reply: Reply,
     result: Result<Output>,
-    times: StageTimes,
+    details: CommandDetails,
 }
 
 impl Response {
     pub fn send(self) {
-        (self.reply)(self.result, self.times);
+        (self.reply)(self.result, self.details);
     }
 }
 
@@ -160,9 +192,11 @@ pub struct Deadlock {
     pub chain: Vec<WaitFor>,
 }
 
-/// The scheduler's limits and timeouts.
+/// The limits and timeouts of a store's commands. The limits apply to all shards together.
 #[derive(Clone, Debug)]
 pub struct Config {
+    /// The number of schedulers. An idle one costs about a kilobyte.
+    pub shards: usize,
     /// The maximum number of commands in flight, not counting those that wait for a lock. Further commands are queued.
     pub commands_max: usize,
     /// The maximum size of their keys and values. A larger command is still admitted, but runs alone.
@@ -176,9 +210,12 @@ pub struct Config {
     pub lock_wait_max: Duration,
     /// The maximum number of waiting lock requests. Further requests fail immediately with the lock that they met.
     pub lock_waiters_max: usize,
-    /// The delay before the next waiter is woken after a waiter gets a conflict. It lets that client retry with a newer
-    /// timestamp.
+    /// How long a client that gets a conflict has to retry with a newer timestamp, before the next one on the key gets its turn.
     pub conflict_pause: Duration,
+    /// How long a point read or an optimistic prewrite waits for a transaction to finish its commit, before it reports the lock.
+    pub commit_wait_max: Duration,
+    /// How long the response to an optimistic prewrite that lost a conflict waits for earlier losers on the key to retry.
+    pub conflict_delay_max: Duration,
     /// Whether to keep pessimistic locks in memory while there is capacity.
     pub in_memory_pessimistic: bool,
 }
@@ -186,6 +223,7 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Config {
         Config {
+            shards: 64,
             commands_max: 8192,
             bytes_max: 128 << 20,
             queue_max: 16384,
@@ -193,14 +231,19 @@ impl Default for Config {
             lock_wait_max: Duration::from_secs(1),
             lock_waiters_max: 10_000,
             conflict_pause: Duration::from_millis(10),
+            commit_wait_max: Duration::from_millis(25),
+            conflict_delay_max: Duration::from_millis(100),
             in_memory_pessimistic: true,
         }
     }
 }
 
-/// The state machine that runs all transactional commands of a store.
+/// The state machine that runs the transactional commands of one shard.
 pub struct Scheduler {
+    /// The index of its shard.
+    index: usize,
     config: Config,
+    shared: Arc<Shared>,
     concurrency: Arc<ConcurrencyManager>,
     next_task: u64,
     tasks: FastMap<TaskId, Box<Task>>,
@@ -208,14 +251,17 @@ pub struct Scheduler {
     memory: MemoryLocks,
     /// For each region, the latest leader term and epoch in which `max_ts` was raised to a fresh timestamp.
     synced: BTreeMap<RegionId, TermAndEpoch>,
+    /// The latest range version of each region.
+    versions: FastMap<RegionId, u64>,
     /// The requests that wait for other transactions' locks.
     waits: WaitQueues,
-    rollbacks: Rollbacks,
+    /// The optimistic transactions whose prewrite met a lock or a conflict.
+    contended: Recent<Ts, ()>,
     /// The expired locks that were reported without a wait, by the `start_ts` of waiter and holder and the hash of the key.
     reported_expired: Recent<(Ts, Ts, u64), ()>,
-    /// The commands that wait for admission, in order of arrival.
-    queue: BTreeSet<TaskId>,
-    /// The number and size of the admitted commands.
+    /// The number of commands that wait for admission.
+    queued: usize,
+    /// This shard's part of the admitted commands.
     quota: Quota,
     /// The tasks that wait for a TSO timestamp. The first task in each list sent the request.
     syncing: BTreeMap<TermAndEpoch, Vec<TaskId>>,
@@ -231,23 +277,26 @@ struct Quota {
 }
 
 impl Scheduler {
-    pub fn new(config: Config, concurrency: Arc<ConcurrencyManager>) -> Scheduler {
+    fn new(index: usize, config: Config, concurrency: Arc<ConcurrencyManager>, shared: Arc<Shared>) -> Scheduler {
         Scheduler {
+            index,
             concurrency,
             next_task: 0,
             tasks: FastMap::default(),
             latches: Latches::default(),
-            memory: MemoryLocks::default(),
+            memory: MemoryLocks::new(shared.memory_bytes.clone()),
             synced: BTreeMap::new(),
-            waits: WaitQueues::default(),
-            rollbacks: Rollbacks::default(),
-            reported_expired: Recent::new(config.lock_waiters_max.max(1)),
-            queue: BTreeSet::new(),
+            versions: FastMap::default(),
+            waits: WaitQueues::new(shared.lock_waiters.clone()),
+            contended: Recent::new(HINTS_MAX),
+            reported_expired: Recent::new(HINTS_MAX),
+            queued: 0,
             quota: Quota::default(),
             syncing: BTreeMap::new(),
             timers: BTreeSet::new(),
             metrics: metrics::CommandMetrics::default(),
             config,
+            shared,
         }
     }
 
@@ -263,17 +312,17 @@ impl Scheduler {
             } => self.on_submit(now, Task::new(now, ctx, command, deadline, reply).into(), &mut fx),
             Event::Snapshot { task, result } => self.on_snapshot(now, task, result, &mut fx),
             Event::JobDone(job_result) => self.on_job_done(now, job_result, &mut fx),
-            Event::Written { task, result } => self.on_written(now, task, result, &mut fx),
+            Event::Written { task, result, stages } => self.on_written(now, task, result, stages, &mut fx),
             Event::Timestamp { task, ts } => self.on_timestamp(now, task, ts, &mut fx),
             Event::Deadlock(deadlock) => self.on_deadlock(now, deadlock, &mut fx),
+            Event::Admitted { task, bytes } => self.on_admitted(now, task, bytes, &mut fx),
+            Event::RangeChanged(region) => self.on_range_changed(now, &region, &mut fx),
             Event::Tick => {}
         }
         self.fire_timers(now, &mut fx);
+        self.admit_queued(now, &mut fx);
         self.check_invariants(now, &fx);
         fx.wake_at = self.timers.first().map(|(at, _)| *at);
-        metrics::IN_FLIGHT.set(self.quota.commands as i64);
-        metrics::QUEUED.set(self.queue.len() as i64);
-        metrics::LOCK_WAITERS.set(self.waits.len() as i64);
         fx
     }
 
@@ -290,7 +339,7 @@ impl Scheduler {
         self.memory.in_range(region, start, end)
     }
 
-    /// Returns the lock waits on this store, in key order.
+    /// Returns the lock waits in this shard, in key order.
     pub fn waits(&self) -> Vec<WaitFor> {
         self.waits.all().flat_map(|task| self.tasks[&task].wait_edges()).collect()
     }

@@ -4,6 +4,7 @@
 //! nothing. The writes of one Raft entry share them.
 
 use std::cell::Cell;
+use std::ops::AddAssign;
 use std::time::Duration;
 
 use base::MonoTime;
@@ -31,6 +32,16 @@ pub struct WriteStages {
     pub commit: Duration,
     pub apply_wait: Duration,
     pub apply: Duration,
+}
+
+impl AddAssign for WriteStages {
+    fn add_assign(&mut self, other: WriteStages) {
+        self.propose_wait += other.propose_wait;
+        self.sync += other.sync;
+        self.commit += other.commit;
+        self.apply_wait += other.apply_wait;
+        self.apply += other.apply;
+    }
 }
 
 impl WriteTimes {

@@ -3,7 +3,7 @@
 use std::pin::pin;
 
 use bytes::Bytes;
-use engine::kv::{self, Modify, RegionSnapshot};
+use engine::kv::{self, Modify, RegionSnapshot, WriteTimes};
 use proto::kvrpcpb::KvPair;
 use tokio::sync::oneshot;
 
@@ -180,14 +180,16 @@ impl Raw {
         let mut held = Some(held);
         loop {
             let (sender, receiver) = oneshot::channel();
-            let mut latches = held.take();
-            let reply = move |outcome| {
+            let (mut latches, submitted) = (held.take(), runtime::now());
+            let reply = move |outcome: std::result::Result<(), kv::Error>| {
                 latches = latches.filter(|_| matches!(outcome, Err(kv::Error::Busy { .. })));
-                drop(sender.send((outcome, latches)));
+                let written = outcome.map(|()| WriteTimes::current().stages(submitted));
+                drop(sender.send((written, latches)));
             };
             self.kv.write(&call.ctx, changes.clone(), call.deadline, Box::new(reply));
             let source = match trace::wait(Stage::Replicate, pin!(await_reply(call, receiver))).await {
-                Ok((Ok(()), _)) => {
+                Ok((Ok(stages), _)) => {
+                    trace::record_write(stages);
                     self.forecast_expiry(call, &changes);
                     return Ok(());
                 }

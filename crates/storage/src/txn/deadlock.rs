@@ -77,7 +77,7 @@ pub struct Reporter(pub(super) Weak<Shell>);
 impl Reporter {
     pub fn report(&self, deadlock: Deadlock) {
         if let Some(shell) = self.0.upgrade() {
-            shell.on(Event::Deadlock(deadlock));
+            shell.broadcast(|| Event::Deadlock(deadlock.clone()));
         }
     }
 }

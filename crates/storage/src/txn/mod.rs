@@ -1,17 +1,21 @@
 //! Serves the transactional requests of one store. It connects the service to the [`txn`] crate.
 //!
 //! Requests arrive from `tikv_service` with the client's keys, which [`keys`] checks and encodes. Commands go through the
-//! [`Scheduler`](txn::scheduler::Scheduler), which `shell` drives. Reads bypass it ([`read`]), and [`ConcurrencyManager`] keeps
-//! the two consistent. Lock waits are sent to the deadlock detector, which may be on another store ([`deadlock`]). [`gc`]
+//! [`Scheduler`] of their region, which `shell` drives. Reads bypass it ([`read`]), and [`ConcurrencyManager`] keeps
+//! the two consistent. `contention` lets requests for a hot key wait briefly instead of failing. Lock waits are sent to the deadlock detector, which may be on another store ([`deadlock`]). [`gc`]
 //! collects old versions.
 //!
 //! The logic of the commands is in `txn`, and the conversion to wire errors is in [`crate::error`].
 
 mod admin;
 mod backup;
+mod contention;
 pub mod deadlock;
+#[cfg(test)]
+mod fixture;
 pub mod gc;
 pub mod keys;
+mod pairs;
 pub mod ranges;
 pub mod read;
 pub mod replica;
@@ -30,9 +34,10 @@ use proto::deadlock::WaitForEntry;
 use proto::metapb::Region;
 use tokio::sync::oneshot;
 use tracing::debug;
+use txn::command::Prewrite;
 use txn::concurrency::ConcurrencyManager;
 use txn::resolved_ts::MinCommitTsCache;
-use txn::scheduler::{Config, Event, MemoryLockSnapshot};
+use txn::scheduler::{Config, Event, MemoryLockSnapshot, Scheduler};
 use txn::{Command, Error as TxnError, Output};
 
 use crate::ApiVersion;
@@ -154,24 +159,61 @@ impl Txn {
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
     pub async fn run(&self, call: &Call, command: Command) -> Result<Output> {
         self.ts_validator.validate(command.max_ts()).await?;
-        Ok(self.submit(call.ctx.clone(), command, call.deadline).await?)
+        let command = Arc::new(command);
+        Ok(match &*command {
+            Command::Prewrite(prewrite) if prewrite.rejects_newer_records() && !prewrite.mutations.is_empty() => {
+                self.prewrite_optimistic(call, &command, prewrite).await?
+            }
+            _ => self.submit(call.ctx.clone(), command.clone(), call.deadline).await?,
+        })
+    }
+
+    /// Runs `command`, which is `prewrite`, with the waits of [`contention`].
+    async fn prewrite_optimistic(&self, call: &Call, command: &Arc<Command>, prewrite: &Prewrite) -> txn::Result<Output> {
+        let contention = &self.shell.contention;
+        let mut watch = contention.watch(call, &prewrite.mutations[0].key);
+        loop {
+            let outcome = self.submit(call.ctx.clone(), command.clone(), call.deadline).await;
+            let locks = match &outcome {
+                Ok(Output::Prewritten(done)) => &done.locked[..],
+                _ => &[],
+            };
+            // Clients treat the lock of a newer transaction as a conflict.
+            let newer_lock = locks.iter().find(|locked| locked.lock.start_ts > prewrite.start_ts);
+            let lost_key = match &outcome {
+                Err(TxnError::WriteConflict { key, .. }) => Some(key),
+                _ => newer_lock.map(|locked| &locked.key),
+            };
+            // Boxed, so that these rare paths do not enlarge every request.
+            if let Some(key) = lost_key {
+                Box::pin(contention.wait_for_turn(call, key)).await;
+            } else if let Some(locked) = locks.first()
+                && let Some(next) = Box::pin(watch.wait(locked)).await
+            {
+                watch = next;
+                continue;
+            }
+            return outcome;
+        }
     }
 
     /// Submits a client's command or an internal one to the scheduler, and waits for its result.
-    async fn submit(&self, ctx: kv::Context, command: Command, deadline: MonoTime) -> txn::Result<Output> {
+    async fn submit(&self, ctx: kv::Context, command: impl Into<Arc<Command>>, deadline: MonoTime) -> txn::Result<Output> {
         let (sender, receiver) = oneshot::channel();
-        self.shell.on(Event::Submit {
+        let region = ctx.region;
+        let event = Event::Submit {
             ctx,
-            command,
+            command: command.into(),
             deadline,
-            reply: Box::new(move |outcome, times| drop(sender.send((outcome, times)))),
-        });
+            reply: Box::new(move |outcome, details| drop(sender.send((outcome, details)))),
+        };
+        self.shell.send(region, event);
         let stopped = TxnError::Region {
             proposed: true,
             source: kv::Error::Shutdown,
         };
-        let (outcome, times) = trace::wait(Stage::Scheduler, receiver).await.or(Err(stopped))?;
-        trace::record_scheduler_times(times);
+        let (outcome, details) = trace::wait(Stage::Scheduler, receiver).await.or(Err(stopped))?;
+        trace::record_command(details);
         outcome
     }
 
@@ -191,13 +233,15 @@ impl Txn {
 
     /// Returns the in-memory pessimistic locks in a range of the call's region.
     fn memory_locks(&self, call: &Call, start: &[u8], end: &[u8]) -> MemoryLockSnapshot {
+        let region = call.ctx.region;
         self.shell
-            .with_scheduler(|scheduler| scheduler.memory_locks(call.ctx.region, start, end))
+            .inspect(region, |scheduler| scheduler.memory_locks(region, start, end))
     }
 
-    /// Returns the lock waits on this store.
+    /// Returns the lock waits on this store, in key order.
     pub fn waits(&self) -> Vec<WaitForEntry> {
-        let waits = self.shell.with_scheduler(|scheduler| scheduler.waits());
+        let mut waits: Vec<_> = self.shell.inspect_all(Scheduler::waits).flatten().collect();
+        waits.sort_by(|left, right| left.key.cmp(&right.key));
         waits.into_iter().map(wire::wait_entry).collect()
     }
 
@@ -245,19 +289,23 @@ mod tests {
     }
 
     fn timed(kv: Arc<MemKv>, timestamps: Timestamps) -> Txn {
+        configured(kv.engine().clone(), kv, timestamps, Config::default())
+    }
+
+    pub fn configured(engine: Arc<dyn Engine>, kv: Arc<dyn Kv>, timestamps: Timestamps, scheduler: Config) -> Txn {
         Txn::new(Parts {
             safe_point: Default::default(),
-            engine: kv.engine().clone(),
+            engine,
             kv,
             api: ApiVersion::V1,
             timestamps,
             detectors: Arc::new(NoDetector),
             leaders: Arc::new(replica::NoLeaders),
-            scheduler: Config::default(),
+            scheduler,
         })
     }
 
-    fn call(time: Duration) -> Call {
+    pub fn call(time: Duration) -> Call {
         let now = MonoTime::now();
         Call {
             ctx: memory::context(1),

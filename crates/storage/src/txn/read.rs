@@ -6,6 +6,7 @@
 //! 2. Check the in-memory locks, which no snapshot shows yet.
 //! 3. Take the snapshot.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base::{Ts, codec};
@@ -14,18 +15,21 @@ use engine::kv::{self, RegionSnapshot, SnapshotRef, view};
 use net::limits::{LimitExceeded, RESPONSE_BYTES_MAX, ResponseQuota};
 use proto::kvrpcpb::{KeyRange, KvPair, LockInfo, MvccInfo};
 use txn::lock::Locked;
-use txn::mvcc::{self, Found, Locks, ReadOptions, Scanner};
+use txn::mvcc::{self, Found, Locks, ReadOptions, ReadStats, Scanner};
 use txn::{Error as TxnError, Key, Lock};
 
 use super::keys::encode_boundary;
-use super::wire::key_error;
+use super::pairs::{Blocker, Collected, PairCollector};
 use super::{Error, Result, Txn, wire};
 use crate::call::{self, Backoff, Call};
 use crate::offload::{self, SliceTimer};
-use crate::{budget, runtime};
+use crate::{budget, runtime, trace};
 
 /// The size of a history is known only at its end, so a larger one than this always waits for its turn.
 const SMALL_HISTORY_BYTES: usize = 1 << 20;
+
+/// A batch get of more keys does not wait for locks, because it would have to read all of them again.
+const WAITING_KEYS_MAX: usize = 32;
 
 /// The parameters of a scan. A reverse scan starts at its exclusive upper bound and ends at its inclusive lower bound. An empty
 /// end is unbounded.
@@ -52,15 +56,34 @@ impl Txn {
     pub async fn get(&self, call: &Call, key: Bytes, mut options: ReadOptions) -> Result<Option<Found>> {
         let key = self.keys(call)?.key(&key)?;
         self.record_read(options.ts).await?;
-        self.concurrency.check_key(&key, &options)?;
-        let snapshot = self.read_view(call, &mut options, || vec![range_of(&key)]).await?;
+        let mut watch = self.shell.contention.watch(call, &key);
+        loop {
+            let outcome = self.try_get(call, &key, &mut options).await;
+            // Boxed, so that this rare path does not enlarge every request.
+            if let Err(Error::Txn(TxnError::Locked(locked))) = &outcome
+                && let Some(next) = Box::pin(watch.wait(locked)).await
+            {
+                watch = next;
+            } else {
+                return outcome;
+            }
+        }
+    }
+
+    async fn try_get(&self, call: &Call, key: &Key, options: &mut ReadOptions) -> Result<Option<Found>> {
+        self.concurrency.check_key(key, options)?;
+        let snapshot = self.read_view(call, options, || vec![range_of(key)]).await?;
         check_key(&*snapshot, key.encoded())?;
         let get = |quota: fn() -> ResponseQuota| {
             let (snapshot, key, options) = (snapshot.clone(), key.clone(), options.clone());
-            let read = move || offload::contained::<_, Error>(|| Ok(mvcc::get(&*snapshot, &key, &options)?));
+            let read = move || {
+                let mut stats = ReadStats::default();
+                offload::contained::<_, Error>(|| Ok((mvcc::get_counted(&*snapshot, &key, &options, &mut stats)?, stats)))
+            };
             async move {
-                let found = offload::point(call.deadline, read).await.map_err(region)??;
+                let (found, stats) = offload::point(call.deadline, read).await.map_err(region)??;
                 quota().take(found.as_ref().map_or(0, |found| found.value.len()))?;
+                trace::record_read(stats);
                 Ok(found)
             }
         };
@@ -70,36 +93,52 @@ impl Txn {
     /// Returns the pairs of those `keys` that have a value or are locked, in request order.
     pub async fn batch_get(&self, call: &Call, keys: Vec<Bytes>, mut options: ReadOptions, with_ts: bool) -> Result<Vec<KvPair>> {
         let region_keys = self.keys(call)?.keys(&keys)?;
+        let keys: Arc<[(Bytes, Key)]> = keys.into_iter().zip(region_keys).collect();
         self.record_read(options.ts).await?;
-        let check = |key| {
-            self.concurrency
-                .check_key(key, &options)
-                .map_err(|error| Box::new(key_error(error)))
-        };
-        let in_memory: Vec<_> = region_keys.iter().map(check).collect();
-        let ranges = || region_keys.iter().map(range_of).collect();
-        let snapshot = self.read_view(call, &mut options, ranges).await?;
+        let watched = keys.first().filter(|_| keys.len() <= WAITING_KEYS_MAX);
+        let mut watch = watched.map(|(_, key)| self.shell.contention.watch(call, key));
+        loop {
+            let collected = self.try_batch_get(call, keys.clone(), &mut options, with_ts).await?;
+            if let (Some(locked), Some(current)) = (&collected.first_lock, watch.take()) {
+                watch = Box::pin(current.wait(locked)).await;
+            }
+            if watch.is_none() {
+                return Ok(collected.finish());
+            }
+        }
+    }
+
+    /// Reads `keys`, each given as the client sent it and encoded.
+    async fn try_batch_get(
+        &self,
+        call: &Call,
+        keys: Arc<[(Bytes, Key)]>,
+        options: &mut ReadOptions,
+        with_ts: bool,
+    ) -> Result<Collected> {
+        let check =
+            |(at, (_, key)): (usize, &(Bytes, Key))| Some((at, Blocker::of(self.concurrency.check_key(key, options).err()?)));
+        let mut in_memory: BTreeMap<usize, Blocker> = keys.iter().enumerate().filter_map(check).collect();
+        let ranges = || keys.iter().map(|(_, key)| range_of(key)).collect();
+        let snapshot = self.read_view(call, options, ranges).await?;
+        let options = options.clone();
         let read = move |quota| async move {
             let mut slice_timer = SliceTimer::default();
             let mut collector = PairCollector::new(with_ts, quota);
-            for ((key, region_key), in_memory) in keys.into_iter().zip(region_keys).zip(in_memory) {
+            for (at, (key, region_key)) in keys.iter().enumerate() {
                 slice_timer.row().await;
                 check_key(&*snapshot, region_key.encoded())?;
-                if in_memory.is_err() {
-                    collector.add(KvPair {
-                        key,
-                        error: in_memory.err(),
-                        ..KvPair::default()
-                    })?;
+                if let Some(blocker) = in_memory.remove(&at) {
+                    collector.block(key.clone(), blocker)?;
                     continue;
                 }
-                match mvcc::get(&*snapshot, &region_key, &options) {
+                match mvcc::get_counted(&*snapshot, region_key, &options, &mut collector.collected.stats) {
                     Ok(None) => {}
-                    Ok(Some(found)) => collector.push(key, found)?,
-                    Err(error) => collector.fail(key, error)?,
+                    Ok(Some(found)) => collector.push(key.clone(), found)?,
+                    Err(error) => collector.fail(key.clone(), error)?,
                 }
             }
-            Ok(collector.pairs)
+            Ok(collector.collected)
         };
         self.scans.run(call, read, region).await
     }
@@ -115,6 +154,7 @@ impl Txn {
                 slice_timer.row().await;
                 check_key(&*snapshot, region_key.encoded())?;
                 if let Some(value) = mvcc::get_flushed(&*snapshot, &region_key, start_ts)? {
+                    collector.collected.stats += ReadStats::of_value(&region_key, &value);
                     collector.add(KvPair {
                         key,
                         value,
@@ -122,9 +162,9 @@ impl Txn {
                     })?;
                 }
             }
-            Ok(collector.pairs)
+            Ok(collector.collected)
         };
-        self.scans.run(call, read, region).await
+        self.scans.run(call, read, region).await.map(Collected::finish)
     }
 
     /// Returns at most `scan.limit` pairs, including locked ones, from the part of the range in the call's region. Fewer pairs
@@ -155,21 +195,24 @@ impl Txn {
             };
             let mut scanner = Scanner::new(&*snapshot, &lower, &upper, mode, options)?;
             let mut rows = 0;
-            while collector.pairs.len() < scan.limit {
+            while collector.collected.pairs.len() < scan.limit {
                 let Some((key, found)) = scanner.next()? else { break };
                 slice_timer.row().await;
                 let Some(found) = found.transpose() else { continue };
                 let is_sample = rows % scan.sample_step.max(1) == 0;
                 rows += 1;
                 match found {
-                    Ok(found) if is_sample => collector.push(key.user()?, found)?,
+                    Ok(found) if is_sample => {
+                        collector.collected.stats += ReadStats::of_value(&key, &found.value);
+                        collector.push(key.user()?, found)?;
+                    }
                     Ok(_) => {}
                     Err(error) => collector.fail(key.user()?, error)?,
                 }
             }
-            Ok(collector.pairs)
+            Ok(collector.collected)
         };
-        self.scans.run(call, read, region).await
+        self.scans.run(call, read, region).await.map(Collected::finish)
     }
 
     /// Returns the locks in `[start, end)` of the call's region whose transactions began at or before `max_ts`. It returns at
@@ -338,54 +381,9 @@ pub(super) fn collect_locks(
     Ok(found)
 }
 
-/// The pairs of a response, with a limit on their size.
-struct PairCollector {
-    pairs: Vec<KvPair>,
-    with_ts: bool,
-    quota: ResponseQuota,
-}
-
-impl PairCollector {
-    fn new(with_ts: bool, quota: ResponseQuota) -> PairCollector {
-        PairCollector {
-            pairs: Vec::new(),
-            with_ts,
-            quota,
-        }
-    }
-
-    fn push(&mut self, key: Bytes, found: Found) -> Result<()> {
-        self.add(KvPair {
-            key,
-            value: found.value,
-            commit_ts: if self.with_ts { found.commit_ts.0 } else { 0 },
-            error: None,
-        })
-    }
-
-    /// Reports a lock or a conflict as the error of one key. Any other error fails the whole request.
-    fn fail(&mut self, key: Bytes, error: TxnError) -> Result<()> {
-        match error {
-            TxnError::Locked(_) | TxnError::WriteConflict { .. } => self.add(KvPair {
-                key,
-                error: Some(Box::new(key_error(error))),
-                ..KvPair::default()
-            }),
-            fatal => Err(fatal.into()),
-        }
-    }
-
-    fn add(&mut self, pair: KvPair) -> Result<()> {
-        self.quota.take(pair.key.len() + pair.value.len())?;
-        self.pairs.push(pair);
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
-    use std::collections::BTreeMap;
 
     use engine::kv::RegionView;
     use engine::{Engine, MemEngine};

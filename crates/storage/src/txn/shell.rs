@@ -1,6 +1,8 @@
-//! [`Shell`]: executes the scheduler's effects on [`Kv`], the TSO and the deadlock detector, and runs its timer.
+//! [`Shell`]: executes the schedulers' effects on [`Kv`], the TSO and the deadlock detector, and runs their timer.
 //!
-//! The thread that delivers an event steps the scheduler under a mutex, and executes the effects after it has released the mutex.
+//! Each scheduler shard has a mutex. The thread that delivers an event steps one shard under its mutex, and executes the effects
+//! after it has released it. So no thread holds two shards.
+//!
 //! A leader returns a snapshot immediately, so a command runs on one thread from its arrival to its proposal. Short jobs run on
 //! the network threads. Long jobs and those that need the disk run on threads that may block.
 
@@ -10,14 +12,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::MonoTime;
-use engine::kv::Kv;
+use base::{MonoTime, RegionId};
+use engine::kv::{Kv, WriteTimes};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use txn::concurrency::ConcurrencyManager;
-use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask};
+use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask, shard_of};
 
 use super::Timestamps;
+use super::contention::Contention;
 use super::deadlock::DetectSender;
 use crate::offload;
 use crate::runtime::{self, Spawner};
@@ -26,7 +29,8 @@ use crate::runtime::{self, Spawner};
 const TIMESTAMP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Shell {
-    scheduler: Mutex<Scheduler>,
+    pub contention: Contention,
+    shards: Vec<Shard>,
     kv: Arc<dyn Kv>,
     timestamps: Timestamps,
     waits: DetectSender,
@@ -34,8 +38,16 @@ pub struct Shell {
     spawner: Spawner,
 }
 
-/// The events that arose on a thread while it was processing another event.
-type Waiting = VecDeque<(Arc<Shell>, Event)>;
+/// The alignment keeps shards from sharing a cache line.
+#[repr(align(128))]
+struct Shard {
+    scheduler: Mutex<Scheduler>,
+    /// When its next tick is due. Written under the mutex.
+    wake_at: AtomicU64,
+}
+
+/// The events that arose on a thread while it was processing another event, each with its shard.
+type Waiting = VecDeque<(Arc<Shell>, usize, Event)>;
 
 thread_local! {
     static IS_BUSY: Cell<bool> = const { Cell::new(false) };
@@ -63,8 +75,13 @@ impl Shell {
         config: Config,
     ) -> Arc<Shell> {
         let timer = Arc::<Timer>::default();
+        let shard = |scheduler| Shard {
+            scheduler: Mutex::new(scheduler),
+            wake_at: AtomicU64::new(u64::MAX),
+        };
         let shell = Arc::new(Shell {
-            scheduler: Mutex::new(Scheduler::new(config, concurrency)),
+            shards: Scheduler::shards(&config, &concurrency).into_iter().map(shard).collect(),
+            contention: Contention::new(config, concurrency),
             kv,
             timestamps,
             waits,
@@ -75,30 +92,63 @@ impl Shell {
         shell
     }
 
+    /// Delivers an event to the shard of `region`.
+    pub fn send(self: &Arc<Self>, region: RegionId, event: Event) {
+        self.on(shard_of(region, self.shards.len()), event);
+    }
+
+    /// Delivers an event to every shard.
+    pub fn broadcast(self: &Arc<Self>, event: impl Fn() -> Event) {
+        (0..self.shards.len()).for_each(|shard| self.on(shard, event()));
+    }
+
+    /// Calls `inspect` with the scheduler of `region` locked.
+    pub fn inspect<T>(&self, region: RegionId, inspect: impl FnOnce(&Scheduler) -> T) -> T {
+        inspect(&self.shards[shard_of(region, self.shards.len())].scheduler.lock())
+    }
+
+    /// Calls `inspect` with each scheduler locked in turn.
+    pub fn inspect_all<T>(&self, inspect: impl Fn(&Scheduler) -> T) -> impl Iterator<Item = T> {
+        self.shards.iter().map(move |shard| inspect(&shard.scheduler.lock()))
+    }
+
     /// Processes an event, on any thread. A reentrant call queues its event for later. Otherwise synchronous replies would
     /// recurse as deeply as commands wait for each other.
-    pub fn on(self: &Arc<Self>, event: Event) {
+    fn on(self: &Arc<Self>, shard: usize, event: Event) {
         if IS_BUSY.replace(true) {
-            return WAITING.with_borrow_mut(|waiting| waiting.push_back((self.clone(), event)));
+            return WAITING.with_borrow_mut(|waiting| waiting.push_back((self.clone(), shard, event)));
         }
         let _busy = Busy;
-        self.step(event);
-        while let Some((shell, event)) = WAITING.with_borrow_mut(VecDeque::pop_front) {
-            shell.step(event);
+        self.step(shard, event);
+        while let Some((shell, shard, event)) = WAITING.with_borrow_mut(VecDeque::pop_front) {
+            shell.step(shard, event);
         }
     }
 
-    fn step(self: &Arc<Self>, event: Event) {
-        let effects = self.scheduler.lock().step(runtime::now(), event);
-        self.apply_effects(effects);
+    fn step(self: &Arc<Self>, shard: usize, event: Event) {
+        let Shard { scheduler, wake_at } = &self.shards[shard];
+        let mut scheduler = scheduler.lock();
+        let effects = scheduler.step(runtime::now(), event);
+        let due = effects.wake_at.map_or(u64::MAX, |at| at.0);
+        if wake_at.load(Ordering::Relaxed) != due {
+            wake_at.store(due, Ordering::SeqCst);
+        }
+        drop(scheduler);
+        self.apply_effects(shard, effects);
     }
 
-    /// Calls `with_scheduler` with the scheduler locked.
-    pub fn with_scheduler<T>(&self, with_scheduler: impl FnOnce(&Scheduler) -> T) -> T {
-        with_scheduler(&self.scheduler.lock())
+    /// Ticks the shards that are due, and sets the timer for the others.
+    fn tick_due_shards(self: &Arc<Self>) {
+        let now = runtime::now();
+        for (index, shard) in self.shards.iter().enumerate() {
+            match MonoTime(shard.wake_at.load(Ordering::SeqCst)) {
+                at if at <= now => self.on(index, Event::Tick),
+                at => self.timer.set(at),
+            }
+        }
     }
 
-    fn apply_effects(self: &Arc<Self>, effects: Effects) {
+    fn apply_effects(self: &Arc<Self>, shard: usize, effects: Effects) {
         let Effects {
             snapshots,
             jobs,
@@ -106,6 +156,9 @@ impl Shell {
             timestamps,
             detect,
             responses,
+            messages,
+            committing,
+            unlocked,
             wake_at,
         } = effects;
         for response in responses {
@@ -113,14 +166,20 @@ impl Shell {
         }
         for (task, ctx) in snapshots {
             let shell = self.clone();
-            let reply = move |result| shell.on(Event::Snapshot { task, result });
+            let reply = move |result| shell.on(shard, Event::Snapshot { task, result });
             self.kv.snapshot(&ctx, runtime::now(), Box::new(reply));
         }
         for job in jobs {
-            self.run(job);
+            self.run(shard, job);
         }
         for write in writes {
-            self.write(write);
+            self.write(shard, write);
+        }
+        if let Some(command) = committing {
+            self.contention.on_committing(&command);
+        }
+        if let Some(command) = unlocked {
+            self.contention.on_unlocked(&command);
         }
         for task in timestamps {
             let shell = self.clone();
@@ -130,50 +189,57 @@ impl Shell {
                 if ts.is_some() {
                     runtime::reach("max_ts_synchronised");
                 }
-                shell.on(Event::Timestamp { task, ts });
+                shell.on(shard, Event::Timestamp { task, ts });
             });
         }
         for detect in detect {
             self.waits.send(detect);
+        }
+        for (other, event) in messages {
+            self.on(other, event);
         }
         if let Some(at) = wake_at {
             self.timer.set(at);
         }
     }
 
-    fn write(self: &Arc<Self>, write: WriteTask) {
-        let (shell, task) = (self.clone(), write.task);
-        let reply = move |result| shell.on(Event::Written { task, result });
+    fn write(self: &Arc<Self>, shard: usize, write: WriteTask) {
+        let (shell, task, submitted) = (self.clone(), write.task, runtime::now());
+        let reply = move |result| {
+            let stages = WriteTimes::current().stages(submitted);
+            shell.on(shard, Event::Written { task, result, stages });
+        };
         self.kv.write(&write.ctx, write.changes, write.deadline, Box::new(reply));
     }
 
     /// Runs a short job inline if this is a network thread. A store thread has other regions to serve, so it spawns the job.
-    fn run(self: &Arc<Self>, job: Job) {
+    fn run(self: &Arc<Self>, shard: usize, job: Job) {
         if job.is_long() {
-            self.run_blocking(job);
+            self.run_blocking(shard, job);
         } else if self.spawner.may_run_inline() {
-            self.run_short(job);
+            self.run_short(shard, job);
         } else {
             let shell = self.clone();
-            self.spawner.spawn(async move { shell.run_short(job) });
+            self.spawner.spawn(async move { shell.run_short(shard, job) });
         }
     }
 
-    fn run_short(self: &Arc<Self>, job: Job) {
+    fn run_short(self: &Arc<Self>, shard: usize, job: Job) {
         match offload::attempt(|| job.run()) {
-            Some(job_result) => self.on(Event::JobDone(job_result)),
-            None => self.run_blocking(job),
+            Some(job_result) => self.on(shard, Event::JobDone(job_result)),
+            None => self.run_blocking(shard, job),
         }
     }
 
     /// The scheduler's limit on running commands bounds these jobs.
-    fn run_blocking(self: &Arc<Self>, job: Job) {
+    fn run_blocking(self: &Arc<Self>, shard: usize, job: Job) {
         let shell = self.clone();
-        self.spawner.spawn_blocking(move || shell.on(Event::JobDone(job.run())));
+        self.spawner
+            .spawn_blocking(move || shell.on(shard, Event::JobDone(job.run())));
     }
 }
 
-/// The time of the scheduler's next tick. An early tick is harmless.
+/// The time of the next tick of any shard. An early tick is harmless.
 struct Timer {
     at: AtomicU64,
     moved: Notify,
@@ -190,7 +256,8 @@ impl Default for Timer {
 
 impl Timer {
     fn set(&self, at: MonoTime) {
-        if at.0 < self.at.fetch_min(at.0, Ordering::SeqCst) {
+        // A load leaves the cache line shared among cores.
+        if at.0 < self.at.load(Ordering::SeqCst) && at.0 < self.at.fetch_min(at.0, Ordering::SeqCst) {
             self.moved.notify_one();
         }
     }
@@ -212,9 +279,12 @@ async fn tick(shell: Weak<Shell>, timer: Arc<Timer>) {
         } else if wait.is_zero() {
             timer.at.store(u64::MAX, Ordering::SeqCst);
             let Some(shell) = shell.upgrade() else { return };
-            shell.on(Event::Tick);
+            shell.tick_due_shards();
         } else {
             runtime::timeout_at(MonoTime(at), timer.moved.notified()).await;
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -63,9 +63,9 @@ fn check_not_max(timestamps: &[u64]) -> Result<()> {
 pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> Result<Prewrite> {
     check_not_max(&[request.start_version, request.for_update_ts, request.min_commit_ts])?;
     // A lock that names an invalid key could never be resolved.
-    keys.key(&request.primary_lock)?;
+    keys.check(&request.primary_lock)?;
     if request.use_async_commit {
-        keys.keys(&request.secondaries)?;
+        request.secondaries.iter().try_for_each(|key| keys.check(key))?;
     }
     if !request.txn_file_chunks.is_empty() {
         return Err(invalid("file-based transactions are not supported"));
@@ -173,7 +173,7 @@ pub fn commit(request: &wire::CommitRequest, keys: Keys) -> Result<Command> {
 
 pub fn pessimistic_lock(request: wire::PessimisticLockRequest, keys: Keys, resource_group_tag: Bytes) -> Result<Command> {
     check_not_max(&[request.start_version, request.for_update_ts])?;
-    keys.key(&request.primary_lock)?;
+    keys.check(&request.primary_lock)?;
     let lock_key = |mutation: &wire::Mutation| match wire::Op::try_from(mutation.op) {
         Ok(op @ (wire::Op::PessimisticLock | wire::Op::SharedPessimisticLock)) => Ok(LockKey {
             key: keys.key(&mutation.key)?,

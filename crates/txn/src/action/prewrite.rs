@@ -34,7 +34,7 @@ use crate::error::{ConflictReason, Error, Result};
 use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
 use crate::lock::{Lock, LockKind, Locked};
-use crate::mvcc::{TxnCommitRecord, Versions};
+use crate::mvcc::TxnCommitRecord;
 use crate::write::Write;
 
 /// What a prewrite does with a key that has passed its checks.
@@ -99,6 +99,11 @@ impl Prewrite {
     /// newest record, so async commit and 1PC always check.
     fn skips_constraints(&self) -> bool {
         self.skip_constraint_check && !self.is_pessimistic() && !self.may_commit()
+    }
+
+    /// Returns true if every record above `start_ts` is a conflict.
+    pub fn rejects_newer_records(&self) -> bool {
+        !self.is_pessimistic() && !self.skips_constraints()
     }
 
     /// Returns true if a pessimistic transaction protects the key by another lock, as TiDB does for the index entries of a row.
@@ -308,6 +313,13 @@ impl Action<'_> {
         if injected_bugs::on(Bug::NoLockCheck) {
             return Ok(());
         }
+        // The prewrite fails whatever becomes of the lock, so its client need not resolve it or wait for it.
+        if prewrite.rejects_newer_records()
+            && let Some((ts, write)) = self.reader.record(key, Ts::MAX)?
+            && ts > prewrite.start_ts
+        {
+            return Err(prewrite.write_conflict(key, ts, &write, ConflictReason::Optimistic));
+        }
         let key = key.clone();
         if must_be_held {
             let start_ts = prewrite.start_ts;
@@ -338,7 +350,7 @@ impl Action<'_> {
     /// record that does not conflict.
     fn check_conflict(&mut self, prewrite: &Prewrite, mutation: &Mutation) -> Result<Option<(Ts, Write)>> {
         let (key, start_ts) = (&mutation.key, prewrite.start_ts);
-        let mut versions = Versions::open(self.input.snapshot, key, Ts::MAX)?;
+        let mut versions = self.reader.versions(key, Ts::MAX)?;
         let conflict = |ts: Ts, write: &Write, reason| Err(prewrite.write_conflict(key, ts, write, reason));
         let (mut newest, mut newest_record_ts) = (None, None);
         while let Some((ts, write)) = versions.next()? {

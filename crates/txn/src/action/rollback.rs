@@ -59,6 +59,9 @@ impl Action<'_> {
             // GC may have removed the outcome. Transactions below the safe point have ended and can write nothing more.
             TxnCommitRecord::NotFound { .. }
                 if lock.is_none() && self.input.concurrency.check_safe_point(key, start_ts).is_err() => {}
+            // Clients roll back after every conflict. A record would cost a replicated write under the latch of a contended key.
+            TxnCommitRecord::NotFound { .. }
+                if protect == Protect::ByLock && lock.is_none() && self.is_fenced(key, start_ts)? => {}
             TxnCommitRecord::NotFound { overlapped, older } => {
                 let is_primary =
                     |lock: &Lock| key.is_of(&lock.primary) && !injected_bugs::on(injected_bugs::Bug::PrimaryRollbackErased);
@@ -71,6 +74,21 @@ impl Action<'_> {
             self.drop_lock(key, &lock);
         }
         Ok(())
+    }
+
+    /// Returns true if no leader can ever prewrite `key` for the transaction, which has no lock or record there.
+    ///
+    /// Any newer record rejects an optimistic prewrite, and only a still newer one replaces it before GC. A newer transaction's
+    /// prewritten lock rejects it too, and ends as such a record.
+    pub(super) fn is_fenced(&self, key: &Key, start_ts: Ts) -> Result<bool> {
+        if !self.input.is_known_optimistic {
+            return Ok(false);
+        }
+        let is_newer = |lock: Lock| lock.start_ts > start_ts && !lock.is_pessimistic() && !lock.is_shared;
+        Ok(
+            self.reader.record(key, Ts::MAX)?.is_some_and(|(ts, _)| ts > start_ts)
+                || self.reader.lock(key)?.is_some_and(is_newer),
+        )
     }
 
     /// Writes the rollback record of a transaction that has no record on `key`. The last two arguments come from

@@ -95,7 +95,8 @@ impl Action<'_> {
         match self.reader.txn_commit_record(key, start_ts)? {
             TxnCommitRecord::Committed { commit_ts } => Ok(TxnStatus::Committed { commit_ts }),
             TxnCommitRecord::RolledBack => Ok(TxnStatus::RolledBack),
-            TxnCommitRecord::NotFound { .. } if !check.rollback_if_not_exist => {
+            // A fenced primary gets no rollback record from its client, so the caller would wait for the whole TTL.
+            TxnCommitRecord::NotFound { .. } if !check.rollback_if_not_exist && !self.is_fenced(key, start_ts)? => {
                 let key = key.clone();
                 Err(Error::TxnNotFound { start_ts, key })
             }

@@ -194,6 +194,8 @@ impl Store {
                     concurrency: &self.concurrency,
                     memory: &self.memory,
                     in_memory_pessimistic: self.in_memory_pessimistic,
+                    is_known_optimistic: false,
+                    stats: &Default::default(),
                 },
             )?;
             self.kv.write(

@@ -1,19 +1,36 @@
 //! [`get`]: reads one key at one timestamp.
 
+use std::cell::Cell;
+
 use base::Ts;
 use bytes::Bytes;
 use engine::Cf;
 use engine::kv::RegionSnapshot;
 
-use super::reader;
+use super::reader::{self, Versions};
 use super::visibility::{Entry, Visibility};
-use super::{Found, ReadOptions};
+use super::{Found, ReadOptions, ReadStats};
 use crate::error::Result;
 use crate::key::Key;
 use crate::lock::{Lock, LockKind};
 
 /// Returns the value of `key` that is visible under `options`.
 pub fn get(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> Result<Option<Found>> {
+    find(snapshot, key, options, &Cell::default())
+}
+
+/// Like [`get`], and adds the read to `stats`.
+pub fn get_counted(
+    snapshot: &dyn RegionSnapshot,
+    key: &Key,
+    options: &ReadOptions,
+    stats: &mut ReadStats,
+) -> Result<Option<Found>> {
+    let found = find(snapshot, key, options, Cell::from_mut(stats))?;
+    Ok(found.inspect(|found| *stats += ReadStats::of_value(key, &found.value)))
+}
+
+fn find(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions, stats: &Cell<ReadStats>) -> Result<Option<Found>> {
     if options.checks_locks()
         && let Some(bytes) = snapshot.get(Cf::Lock, key.encoded())?
     {
@@ -24,7 +41,8 @@ pub fn get(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> R
             Visibility::Delete => return Ok(None),
         }
     }
-    let Some((commit_ts, write)) = reader::visible_put(snapshot, key, options)? else {
+    let mut versions = Versions::open(snapshot, key, options.seek_ts())?.counted(stats);
+    let Some((commit_ts, write)) = versions.visible_put(key, options)? else {
         return Ok(None);
     };
     reader::value_of_write(snapshot, key, commit_ts, write)

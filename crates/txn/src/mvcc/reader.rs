@@ -1,5 +1,6 @@
 //! [`Reader`]: the lookups that actions make for a key: its lock, its records, and the outcome of a transaction.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use base::Ts;
@@ -9,27 +10,35 @@ use engine::{Cf, Cursor};
 
 use super::scan::SEEK_BOUND;
 use super::visibility::{Entry, Visibility};
-use super::{Found, ReadOptions};
+use super::{Found, ReadOptions, ReadStats};
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::{Lock, LockKind};
 use crate::write::{Write, WriteKind};
 
 /// The records of one key, newest first.
-pub struct Versions {
+pub struct Versions<'a> {
     cursor: Box<dyn Cursor>,
+    stats: Option<&'a Cell<ReadStats>>,
 }
 
-impl Versions {
+impl<'a> Versions<'a> {
     /// Starts at the newest record at or before `ts`.
-    pub fn open(snapshot: &dyn RegionSnapshot, key: &Key, ts: Ts) -> Result<Versions> {
+    pub fn open(snapshot: &dyn RegionSnapshot, key: &Key, ts: Ts) -> Result<Versions<'a>> {
         let cursor = snapshot.cursor(Cf::Write, &key.at(ts), &key.versions_end())?;
-        Ok(Versions { cursor })
+        Ok(Versions { cursor, stats: None })
+    }
+
+    /// Counts the records in `stats` as they are read.
+    pub(super) fn counted(mut self, stats: &'a Cell<ReadStats>) -> Versions<'a> {
+        self.stats = Some(stats);
+        self
     }
 
     /// Returns the next older record and its timestamp: `commit_ts` for a commit, and `start_ts` for a rollback.
     pub fn next(&mut self) -> Result<Option<(Ts, Write)>> {
-        self.cursor.next()?.map(decode).transpose()
+        let pair = self.cursor.next()?;
+        self.decode(pair)
     }
 
     /// Returns the newest put or delete among the remaining records of `key`.
@@ -40,26 +49,44 @@ impl Versions {
                 return Ok(Some((ts, write)));
             }
             next = match write.last_version {
-                Some(last) if last < ts => self.cursor.seek(&key.at(last))?.map(decode).transpose()?,
+                Some(last) if last < ts => {
+                    let pair = self.cursor.seek(&key.at(last))?;
+                    self.decode(pair)?
+                }
                 _ => self.next()?,
             };
         }
         Ok(None)
     }
+
+    /// Returns the put among the remaining records of `key` that is visible under `options`.
+    pub(super) fn visible_put(&mut self, key: &Key, options: &ReadOptions) -> Result<Option<(Ts, Write)>> {
+        let Some((commit_ts, write)) = self.version(key)? else {
+            return Ok(None);
+        };
+        let visibility = options.visibility(Entry::record(key, commit_ts, &write))?;
+        Ok((visibility == Visibility::Put).then_some((commit_ts, write)))
+    }
+
+    fn decode(&self, pair: Option<(Bytes, Bytes)>) -> Result<Option<(Ts, Write)>> {
+        let Some((versioned, record)) = pair else { return Ok(None) };
+        if let Some(stats) = self.stats {
+            count(stats, ReadStats::RECORD);
+        }
+        let (_, ts) = Key::split(&versioned)?;
+        Ok(Some((ts, Write::decode(&record)?)))
+    }
 }
 
-fn decode((versioned, record): (Bytes, Bytes)) -> Result<(Ts, Write)> {
-    let (_, ts) = Key::split(&versioned)?;
-    Ok((ts, Write::decode(&record)?))
+fn count(stats: &Cell<ReadStats>, read: ReadStats) {
+    let mut total = stats.get();
+    total += read;
+    stats.set(total);
 }
 
 /// Returns the put record of `key` that is visible under `options`, with a cursor of its own. The caller checks the key's lock.
 pub fn visible_put(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> Result<Option<(Ts, Write)>> {
-    let Some((commit_ts, write)) = Versions::open(snapshot, key, options.seek_ts())?.version(key)? else {
-        return Ok(None);
-    };
-    let visibility = options.visibility(Entry::record(key, commit_ts, &write))?;
-    Ok((visibility == Visibility::Put).then_some((commit_ts, write)))
+    Versions::open(snapshot, key, options.seek_ts())?.visible_put(key, options)
 }
 
 /// Returns the value of a put record, or `None` for any other record.
@@ -113,9 +140,15 @@ pub enum TxnCommitRecord {
 pub struct Reader<'a> {
     pub snapshot: &'a dyn RegionSnapshot,
     pub memory: &'a BTreeMap<Key, Lock>,
+    pub stats: &'a Cell<ReadStats>,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    /// Returns the records of `key` at or before `ts`.
+    pub fn versions(&self, key: &Key, ts: Ts) -> Result<Versions<'a>> {
+        Ok(Versions::open(self.snapshot, key, ts)?.counted(self.stats))
+    }
+
     /// Returns the lock on `key`. A lock is either in memory or in the lock column family, never in both.
     pub fn lock(&self, key: &Key) -> Result<Option<Lock>> {
         if let Some(lock) = self.memory.get(key) {
@@ -127,18 +160,18 @@ impl Reader<'_> {
 
     /// Returns the newest record of any kind at or before `ts`.
     pub fn record(&self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
-        Versions::open(self.snapshot, key, ts)?.next()
+        self.versions(key, ts)?.next()
     }
 
     /// Returns the newest put or delete at or before `ts`.
     pub fn version(&self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
-        Versions::open(self.snapshot, key, ts)?.version(key)
+        self.versions(key, ts)?.version(key)
     }
 
     /// Returns the `last_version` for a new record without data at `ts`. It is set only if many such records precede it, so that
     /// readers can skip them with one seek.
     pub fn last_version(&self, key: &Key, ts: Ts) -> Result<Option<Ts>> {
-        let mut versions = Versions::open(self.snapshot, key, ts)?;
+        let mut versions = self.versions(key, ts)?;
         for _ in 0..SEEK_BOUND {
             match versions.next()? {
                 Some((_, write)) if !write.is_version() && write.last_version.is_none() => {}
@@ -150,7 +183,8 @@ impl Reader<'_> {
 
     /// Returns the value of a record from this snapshot.
     pub fn value(&self, key: &Key, commit_ts: Ts, write: Write) -> Result<Option<Bytes>> {
-        Ok(value_of_write(self.snapshot, key, commit_ts, write)?.map(|found| found.value))
+        let value = value_of_write(self.snapshot, key, commit_ts, write)?.map(|found| found.value);
+        Ok(value.inspect(|value| count(self.stats, ReadStats::of_value(key, value))))
     }
 
     /// Returns true if the transaction was rolled back on `key`.
@@ -164,7 +198,7 @@ impl Reader<'_> {
 
     /// Returns the transaction's commit timestamp on `key`, if it is above `ts`.
     pub fn commit_after(&self, key: &Key, start_ts: Ts, ts: Ts) -> Result<Option<Ts>> {
-        let mut versions = Versions::open(self.snapshot, key, Ts::MAX)?;
+        let mut versions = self.versions(key, Ts::MAX)?;
         while let Some((commit_ts, write)) = versions.next()?
             && commit_ts > ts
         {
@@ -176,7 +210,7 @@ impl Reader<'_> {
     }
 
     pub fn txn_commit_record(&self, key: &Key, start_ts: Ts) -> Result<TxnCommitRecord> {
-        let mut versions = Versions::open(self.snapshot, key, Ts::MAX)?;
+        let mut versions = self.versions(key, Ts::MAX)?;
         let mut overlapped = None;
         while let Some((ts, write)) = versions.next()? {
             if ts < start_ts {

@@ -2,13 +2,14 @@
 
 use base::{MonoTime, Ts};
 use engine::Cf;
-use engine::kv::{self, Modify, SnapshotRef};
+use engine::kv::{self, Modify, SnapshotRef, WriteStages};
 
+use super::admission::Applicant;
 use super::latch::LatchRequest;
 use super::task::{State, Task, Writing};
-use super::{Effects, Job, JobResult, Response, Scheduler, TaskId, TermAndEpoch, WriteTask};
+use super::{Effects, Event, Job, JobResult, Response, Scheduler, TaskId, TermAndEpoch, WriteTask};
 use crate::action::Outcome;
-use crate::command::{Command, Output};
+use crate::command::{CheckTxnStatus, Command, Output};
 use crate::error::{Error, Result};
 use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
@@ -21,32 +22,44 @@ impl Scheduler {
     pub(super) fn on_submit(&mut self, now: MonoTime, task: Box<Task>, fx: &mut Effects) {
         let id = TaskId(self.next_task);
         self.next_task += 1;
-        self.rollbacks.record(task.ctx.region, &task.command);
-        let fits = self.queue.is_empty() && self.has_capacity(task.bytes);
-        let may_queue = self.queue.len() < self.config.queue_max;
+        self.shared.rollbacks.record(task.ctx.region, &task.command);
+        let (bytes, priority) = (task.bytes, task.ctx.priority);
         self.tasks.insert(id, task);
-        if fits {
-            self.admit(now, id, fx);
-        } else if may_queue {
-            self.queue.insert(id);
-            let until = now + self.config.busy_wait;
-            self.set_state(now, id, State::Queued { until });
-        } else {
-            self.fail(now, id, busy("too many commands are queued"), fx);
+        if self.shared.admission.try_admit(bytes) {
+            self.hold_quota(id);
+            return self.start(now, id, false, fx);
+        }
+        let (shard, until) = (self.index, now + self.config.busy_wait);
+        let Some(ticket) = self.shared.admission.enqueue(priority, Applicant { shard, task: id, bytes }) else {
+            return self.fail(now, id, busy("too many commands are queued"), fx);
+        };
+        self.queued += 1;
+        self.set_state(now, id, State::Queued { until, ticket });
+    }
+
+    /// Starts the queued commands of all shards that the budget allows.
+    pub(super) fn admit_queued(&mut self, now: MonoTime, fx: &mut Effects) {
+        for Applicant { shard, task, bytes } in self.shared.admission.admit_queued() {
+            if shard == self.index {
+                self.on_admitted(now, task, bytes, fx);
+            } else {
+                fx.messages.push((shard, Event::Admitted { task, bytes }));
+            }
         }
     }
 
-    pub(super) fn has_capacity(&self, bytes: u64) -> bool {
-        let fits = self.quota.bytes + bytes <= self.config.bytes_max || self.quota.commands == 0;
-        fits && self.quota.commands < self.config.commands_max
-    }
-
-    fn admit(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
-        self.acquire_quota(id);
+    pub(super) fn on_admitted(&mut self, now: MonoTime, id: TaskId, bytes: u64, fx: &mut Effects) {
+        // The command has timed out since another shard admitted it.
+        if self.tasks.get(&id).is_none() {
+            return self.shared.admission.release(bytes);
+        }
+        self.queued -= 1;
+        self.hold_quota(id);
         self.start(now, id, false, fx);
     }
 
-    pub(super) fn acquire_quota(&mut self, id: TaskId) {
+    /// Records that quota was taken for the task.
+    pub(super) fn hold_quota(&mut self, id: TaskId) {
         let task = self.task(id);
         assert!(!task.admitted, "{id:?} is admitted twice");
         task.admitted = true;
@@ -55,8 +68,8 @@ impl Scheduler {
         self.quota.bytes += bytes;
     }
 
-    /// Releases the task's latches and, if `quota` is set, its quota. Starts the tasks that waited for them. The task itself may
-    /// already have been removed from `tasks`.
+    /// Releases the task's latches and, if `quota` is set, its quota. Starts the tasks that waited for the latches. The task
+    /// itself may already have been removed from `tasks`.
     pub(super) fn release_resources(&mut self, now: MonoTime, id: TaskId, quota: Option<u64>, fx: &mut Effects) {
         for next in self.latches.release(id) {
             metrics::LATCH_WAIT.observe(now.since(self.task(next).since).as_secs_f64());
@@ -65,12 +78,7 @@ impl Scheduler {
         let Some(bytes) = quota else { return };
         self.quota.commands -= 1;
         self.quota.bytes -= bytes;
-        while let Some(&next) = self.queue.first()
-            && self.has_capacity(self.tasks[&next].bytes)
-        {
-            self.queue.remove(&next);
-            self.admit(now, next, fx);
-        }
+        self.shared.admission.release(bytes);
     }
 
     /// Starts the command or its next batch. `urgent` is set for a task that was woken from a lock wait.
@@ -106,6 +114,7 @@ impl Scheduler {
             Err(error) => return self.pause_or_fail(now, id, false, error, fx),
         };
         let term_epoch = TermAndEpoch::of(&*snapshot);
+        self.observe_range(term_epoch, snapshot.region(), fx);
         let task = self.task(id);
         task.term_epoch = term_epoch;
         if !task.needs_max_ts() || self.is_synced(term_epoch) {
@@ -149,7 +158,7 @@ impl Scheduler {
 
     fn run(&mut self, now: MonoTime, id: TaskId, snapshot: SnapshotRef, fx: &mut Effects) {
         let task = &self.tasks[&id];
-        if let Err(error) = self.rollbacks.check(task.ctx.region, &task.command) {
+        if let Err(error) = self.shared.rollbacks.check(task.ctx.region, &task.command) {
             return self.fail(now, id, error, fx);
         }
         self.set_state(now, id, State::Running);
@@ -164,7 +173,14 @@ impl Scheduler {
             Command::PersistLocks { .. } | Command::DeleteRange { .. } => self.memory.all(task.term_epoch),
             _ => std::mem::take(&mut task.memory).valid_for(&*snapshot),
         };
+        let is_known_optimistic = match &*task.command {
+            Command::Rollback { start_ts, .. } | Command::CheckTxnStatus(CheckTxnStatus { start_ts, .. }) => {
+                self.contended.get(start_ts).is_some()
+            }
+            _ => false,
+        };
         fx.jobs.push(Job {
+            is_known_optimistic,
             task: id,
             command: task.command.clone(),
             snapshot,
@@ -175,7 +191,8 @@ impl Scheduler {
     }
 
     pub(super) fn on_job_done(&mut self, now: MonoTime, job_result: JobResult, fx: &mut Effects) {
-        let JobResult { task: id, result } = job_result;
+        let JobResult { task: id, result, read } = job_result;
+        self.task(id).details.read += read;
         // The command has timed out, and has written nothing yet.
         if self.has_responded(id) {
             drop(result);
@@ -201,8 +218,12 @@ impl Scheduler {
         if let Some(locked) = joined.into_iter().find(|locked| self.has_older_writer(id, &locked.key)) {
             return self.on_locked(now, id, Box::new(locked), fx);
         }
+        if let Some(locked) = self.reserved_lock(id, &changes, &memory) {
+            return self.on_locked(now, id, locked, fx);
+        }
         let term_epoch = self.task(id).term_epoch;
         let writing = Box::new(Writing {
+            notified: self.notify_of_commits(now, &released, fx),
             output,
             acquired: self.acquired(&changes, &memory),
             memory,
@@ -213,8 +234,10 @@ impl Scheduler {
         if changes.is_empty() {
             return self.on_done(now, id, writing, fx);
         }
+        let is_commit = writing.is_commit();
         self.set_state(now, id, State::Writing(writing));
         let task = self.task(id);
+        fx.committing = is_commit.then(|| task.command.clone());
         fx.writes.push(WriteTask {
             task: id,
             ctx: kv::Context {
@@ -249,12 +272,16 @@ impl Scheduler {
         written.chain(kept).collect()
     }
 
-    pub(super) fn on_written(&mut self, now: MonoTime, id: TaskId, result: KvResult<()>, fx: &mut Effects) {
-        let since = self.task(id).since;
-        let State::Writing(writing) = std::mem::replace(&mut self.task(id).state, State::Snapshot) else {
+    pub(super) fn on_written(&mut self, now: MonoTime, id: TaskId, result: KvResult<()>, stages: WriteStages, fx: &mut Effects) {
+        let task = self.task(id);
+        task.details.write += stages;
+        let State::Writing(writing) = std::mem::replace(&mut task.state, State::Snapshot) else {
             panic!("{id:?} is not writing");
         };
-        metrics::WRITE.observe(now.since(since).as_secs_f64());
+        if writing.guard.is_some() || !writing.released.is_empty() {
+            fx.unlocked = Some(task.command.clone());
+        }
+        metrics::WRITE.observe(now.since(task.since).as_secs_f64());
         match result {
             Ok(()) => self.on_done(now, id, writing, fx),
             Err(error) => {
@@ -278,6 +305,7 @@ impl Scheduler {
             output,
             memory,
             released,
+            notified,
             acquired,
             next,
             guard,
@@ -291,7 +319,11 @@ impl Scheduler {
         }
         self.cancel_rolled_back_waiters(now, id, fx);
         for released in released {
-            self.on_released(now, &released.key, released.commit_ts, fx);
+            if notified.contains(&released.key) {
+                self.pass_turn(now, &released.key, true, fx);
+            } else {
+                self.on_released(now, &released.key, released.commit_ts, fx);
+            }
         }
         match next {
             Some(command) if !self.has_responded(id) => self.run_next(now, id, command, fx),
@@ -343,8 +375,9 @@ impl Scheduler {
         let is_late = now >= task.deadline;
         match &task.state {
             State::Waiting => self.on_wait_timer(now, id, fx),
-            State::Queued { .. } => {
-                self.queue.remove(&id);
+            &State::Queued { ticket, .. } => {
+                self.shared.admission.cancel(ticket);
+                self.queued -= 1;
                 self.fail(now, id, busy("too many commands are in flight"), fx);
             }
             State::Paused { .. } if !is_late => self.take_snapshot(now, id, fx),
@@ -366,6 +399,12 @@ impl Scheduler {
         if let Some(reply) = task.reply.take() {
             self.metrics
                 .count(task.command.name(), now.since(task.submitted).as_secs_f64(), &result);
+            if let Command::Prewrite(prewrite) = &*task.command
+                && prewrite.rejects_newer_records()
+                && is_contended(&result)
+            {
+                self.contended.raise(prewrite.start_ts, ());
+            }
             // After a conflict, the client retries with a newer timestamp. It is the oldest waiter, so the next one pauses for
             // it.
             let conflict = matches!(result, Err(Error::WriteConflict { .. }));
@@ -373,8 +412,9 @@ impl Scheduler {
                 .lock_wait
                 .as_mut()
                 .and_then(|wait| wait.end_turn().then(|| wait.key().clone()));
-            let times = task.times(now);
-            fx.responses.push(Response { reply, result, times });
+            task.charge(now);
+            let details = task.details;
+            fx.responses.push(Response { reply, result, details });
             self.update_timer(id);
             if let Some(key) = turn {
                 self.pass_turn(now, &key, conflict, fx);
@@ -420,6 +460,14 @@ impl Scheduler {
         if let Some(at) = due {
             self.timers.insert((at, id));
         }
+    }
+}
+
+/// Returns true if a prewrite met another transaction's lock or record.
+fn is_contended(result: &Result<Output>) -> bool {
+    match result {
+        Ok(Output::Prewritten(prewritten)) => !prewritten.locked.is_empty(),
+        other => matches!(other, Err(Error::WriteConflict { .. })),
     }
 }
 

@@ -16,7 +16,7 @@ impl Scheduler {
 
     /// No task, quota or latch is leaked.
     fn check_accounting(&self) {
-        let (tasks, admitted, queued, waiting) = (self.tasks.len(), self.quota.commands, self.queue.len(), self.waits.len());
+        let (tasks, admitted, queued, waiting) = (self.tasks.len(), self.quota.commands, self.queued, self.waits.len());
         assert!(
             tasks == admitted + queued + waiting,
             "{tasks} tasks, but {admitted} are admitted, {queued} queued and {waiting} in a lock wait"
@@ -29,16 +29,12 @@ impl Scheduler {
         if admitted == 0 {
             assert_eq!(self.quota.bytes, 0, "quota is in use, but no task is admitted");
             assert!(self.syncing.is_empty(), "a timestamp is awaited, but no task is admitted");
-            assert!(
-                queued == 0 || !self.has_capacity(0),
-                "{queued} tasks are queued, but no task is admitted that could start them"
-            );
         }
     }
 
     /// Every wait ends: queued tasks and lock waiters have a timer, and no timer is overdue.
     fn check_timers(&self, now: MonoTime) {
-        let (timers, expected) = (self.timers.len(), self.queue.len() + self.waits.len()..=self.tasks.len());
+        let (timers, expected) = (self.timers.len(), self.queued + self.waits.len()..=self.tasks.len());
         assert!(expected.contains(&timers), "{timers} timers, expected {expected:?}");
         let first = self.timers.first();
         assert!(first.is_none_or(|(at, _)| *at > now), "timer {first:?} is overdue at {now:?}");

@@ -1,5 +1,6 @@
 //! [`Job`]: the part of a command that reads the snapshot and computes the changes. It runs outside of the scheduler.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,6 +13,7 @@ use crate::concurrency::ConcurrencyManager;
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::Lock;
+use crate::mvcc::ReadStats;
 
 /// A command with all the inputs of its action.
 pub struct Job {
@@ -21,6 +23,7 @@ pub struct Job {
     pub(super) concurrency: Arc<ConcurrencyManager>,
     pub(super) memory: BTreeMap<Key, Lock>,
     pub(super) in_memory_pessimistic: bool,
+    pub(super) is_known_optimistic: bool,
 }
 
 /// A job counts as long if it has more keys, or more bytes of keys and values, than these limits.
@@ -37,13 +40,15 @@ impl Job {
     /// Runs the action. The only side effect is that an async commit or 1PC adds in-memory locks. Dropping the result removes
     /// them, and the job can then run again.
     pub fn run(&self) -> JobResult {
+        let stats = Cell::default();
         JobResult {
             task: self.task,
-            result: Box::new(self.run_action()),
+            result: Box::new(self.run_action(&stats)),
+            read: stats.get(),
         }
     }
 
-    fn run_action(&self) -> Result<Outcome> {
+    fn run_action(&self, stats: &Cell<ReadStats>) -> Result<Outcome> {
         let region = self.snapshot.region();
         // A key that the snapshot does not cover would read as absent.
         for key in self.command.keys() {
@@ -54,6 +59,8 @@ impl Job {
             concurrency: &self.concurrency,
             memory: &self.memory,
             in_memory_pessimistic: self.in_memory_pessimistic,
+            is_known_optimistic: self.is_known_optimistic,
+            stats,
         };
         action::run(&self.command, &input)
     }
@@ -64,4 +71,5 @@ pub struct JobResult {
     pub task: TaskId,
     /// Boxed to keep events small, because they are moved more often than this field is read.
     pub(super) result: Box<Result<Outcome>>,
+    pub(super) read: ReadStats,
 }

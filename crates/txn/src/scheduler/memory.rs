@@ -10,6 +10,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use base::{MonoTime, RegionId};
@@ -21,7 +23,7 @@ use crate::lock::Lock;
 
 /// The maximum size of one region's locks.
 const REGION_BYTES_MAX: usize = 512 << 10;
-/// The maximum size of all locks.
+/// The maximum size of all locks on a store.
 const BYTES_MAX: usize = 64 << 20;
 /// How long in-memory locks stay disabled in a region whose leader or range is about to change.
 const CLOSE_DURATION: Duration = Duration::from_secs(5);
@@ -79,18 +81,26 @@ impl MemoryLockSnapshot {
     }
 }
 
-/// The in-memory pessimistic locks of all regions on a store.
+/// The in-memory pessimistic locks of the regions in one shard.
 #[derive(Debug, Default)]
 pub struct MemoryLocks {
     regions: BTreeMap<RegionId, Region>,
     /// The regions that accept no in-memory locks in the given term and version, until the given time.
     closed: BTreeMap<RegionId, (TermAndEpoch, MonoTime)>,
-    bytes: usize,
+    /// The size of the locks in all shards.
+    store_bytes: Arc<AtomicUsize>,
     /// The time of the last search for idle regions.
     last_sweep: MonoTime,
 }
 
 impl MemoryLocks {
+    pub fn new(store_bytes: Arc<AtomicUsize>) -> MemoryLocks {
+        MemoryLocks {
+            store_bytes,
+            ..MemoryLocks::default()
+        }
+    }
+
     /// Disables new in-memory locks in the region for a while.
     pub fn close(&mut self, now: MonoTime, term_epoch: TermAndEpoch) {
         self.closed.retain(|_, (_, until)| *until > now);
@@ -102,19 +112,27 @@ impl MemoryLocks {
         if let Some(region) = self.regions.get_mut(&term_epoch.region) {
             region.last_used = Some(now);
         }
-        if self.bytes >= BYTES_MAX && now >= self.last_sweep + SWEEP_INTERVAL {
+        if self.store_bytes() >= BYTES_MAX && now >= self.last_sweep + SWEEP_INTERVAL {
             self.last_sweep = now;
             // This store no longer leads most of the idle regions.
-            self.regions
-                .retain(|_, region| now.since(*region.last_used.get_or_insert(now)) < IDLE_TIMEOUT);
-            self.bytes = self.regions.values().map(|region| region.bytes).sum();
+            self.regions.retain(|_, region| {
+                let is_idle = now.since(*region.last_used.get_or_insert(now)) >= IDLE_TIMEOUT;
+                if is_idle {
+                    self.store_bytes.fetch_sub(region.bytes, Relaxed);
+                }
+                !is_idle
+            });
         }
         let closed = self.closed.get(&term_epoch.region);
         if closed.is_some_and(|(of, until)| *of == term_epoch && *until > now) {
             return false;
         }
         let of_region = self.regions.get(&term_epoch.region).map_or(0, |region| region.bytes);
-        of_region < REGION_BYTES_MAX && self.bytes < BYTES_MAX
+        of_region < REGION_BYTES_MAX && self.store_bytes() < BYTES_MAX
+    }
+
+    fn store_bytes(&self) -> usize {
+        self.store_bytes.load(Relaxed)
     }
 
     /// Returns the locks on `keys`.
@@ -189,7 +207,7 @@ impl MemoryLocks {
             .expect("the region was found or inserted above");
         let bytes = entry_bytes(&key, &lock);
         region.bytes += bytes;
-        self.bytes += bytes;
+        self.store_bytes.fetch_add(bytes, Relaxed);
         region.locks.insert(key, lock);
     }
 
@@ -198,7 +216,7 @@ impl MemoryLocks {
         if let Some(lock) = region.locks.remove(key) {
             let bytes = entry_bytes(key, &lock);
             region.bytes -= bytes;
-            self.bytes -= bytes;
+            self.store_bytes.fetch_sub(bytes, Relaxed);
         }
     }
 
@@ -207,7 +225,7 @@ impl MemoryLocks {
         let at = (term_epoch.term, term_epoch.version);
         let found = self.regions.get(&term_epoch.region)?;
         if (found.term, found.version) < at {
-            self.bytes -= found.bytes;
+            self.store_bytes.fetch_sub(found.bytes, Relaxed);
             self.regions.remove(&term_epoch.region);
             return None;
         }
@@ -264,7 +282,7 @@ mod tests {
         );
         assert!(memory.on_keys(term_epoch(6), all.iter()).is_empty());
         assert!(memory.on_keys(term_epoch(5), all.iter()).is_empty(), "a newer term was seen");
-        assert_eq!((memory.bytes, memory.regions.len()), (0, 0));
+        assert_eq!((memory.store_bytes(), memory.regions.len()), (0, 0));
     }
 
     #[test]
@@ -272,10 +290,10 @@ mod tests {
         let mut memory = MemoryLocks::default();
         for _ in 0..2 {
             memory.apply(term_epoch(5), [(key("a"), Some(lock(1)))]);
-            assert_eq!(memory.bytes, entry_bytes(&key("a"), &lock(1)));
+            assert_eq!(memory.store_bytes(), entry_bytes(&key("a"), &lock(1)));
         }
         memory.apply(term_epoch(5), [(key("a"), None), (key("b"), None)]);
-        assert_eq!((memory.bytes, memory.regions.len()), (0, 0));
+        assert_eq!((memory.store_bytes(), memory.regions.len()), (0, 0));
         let many = (0..3000).map(|at| (key(&format!("{at}")), Some(lock(1))));
         memory.apply(term_epoch(5), many);
         let now = MonoTime(0);

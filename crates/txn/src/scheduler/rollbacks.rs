@@ -6,6 +6,7 @@
 //! is resolved.
 
 use base::{RegionId, Ts};
+use parking_lot::Mutex;
 
 use crate::command::Command;
 use crate::error::{ConflictReason, Error, Result};
@@ -15,6 +16,7 @@ use crate::recent::Recent;
 
 /// About 6 MiB when full.
 const ROLLBACKS_MAX: usize = 65_536;
+const STRIPES: usize = 32;
 
 /// What a rollback covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,22 +28,26 @@ enum Scope {
 
 impl Scope {
     fn of(key: &Key) -> Scope {
-        Scope::KeyHash(farmhash::fingerprint64(key.encoded()))
+        Scope::KeyHash(key.fingerprint())
     }
 }
 
 /// The greatest `for_update_ts` that was rolled back, by `start_ts` and scope. [`Ts::MAX`] means that the transaction has ended.
-pub struct Rollbacks(Recent<(Ts, Scope), Ts>);
+type Stripe = Mutex<Recent<(Ts, Scope), Ts>>;
+
+/// The recent rollbacks of a store. All shards share them, because a key can move to another shard. A stripe is locked after a
+/// shard.
+pub struct Rollbacks([Stripe; STRIPES]);
 
 impl Default for Rollbacks {
     fn default() -> Rollbacks {
-        Rollbacks(Recent::new(ROLLBACKS_MAX))
+        Rollbacks(std::array::from_fn(|_| Mutex::new(Recent::new(ROLLBACKS_MAX / STRIPES))))
     }
 }
 
 impl Rollbacks {
     /// Remembers `command` if it is a rollback. Its outcome does not matter: the client has abandoned these locks in any case.
-    pub fn record(&mut self, region: RegionId, command: &Command) {
+    pub fn record(&self, region: RegionId, command: &Command) {
         let (keys, start_ts, for_update_ts) = match command {
             Command::PessimisticRollback {
                 keys,
@@ -55,7 +61,7 @@ impl Rollbacks {
         };
         let whole_region = keys.is_empty().then_some(Scope::Region(region));
         for scope in keys.iter().map(Scope::of).chain(whole_region) {
-            self.0.raise((start_ts, scope), for_update_ts);
+            self.stripe(start_ts, scope).lock().raise((start_ts, scope), for_update_ts);
         }
     }
 
@@ -66,9 +72,9 @@ impl Rollbacks {
             _ => return Ok(()),
         };
         let start_ts = request.start_ts;
-        let in_region = self.0.get(&(start_ts, Scope::Region(region)));
+        let in_region = self.get(start_ts, Scope::Region(region));
         for key in command.keys() {
-            match self.0.get(&(start_ts, Scope::of(key))).max(in_region) {
+            match self.get(start_ts, Scope::of(key)).max(in_region) {
                 Some(Ts::MAX) => {
                     let key = key.clone();
                     return Err(Error::PessimisticLockRolledBack { start_ts, key });
@@ -88,5 +94,15 @@ impl Rollbacks {
             }
         }
         Ok(())
+    }
+
+    fn get(&self, start_ts: Ts, scope: Scope) -> Option<Ts> {
+        self.stripe(start_ts, scope).lock().get(&(start_ts, scope))
+    }
+
+    fn stripe(&self, start_ts: Ts, scope: Scope) -> &Stripe {
+        let (Scope::KeyHash(bits) | Scope::Region(RegionId(bits))) = scope;
+        let hash = (bits ^ start_ts.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        &self.0[hash as usize % STRIPES]
     }
 }

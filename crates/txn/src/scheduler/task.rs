@@ -1,18 +1,20 @@
 //! [`Task`]: the state of one command in flight.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::stage::{Stage, StageTimes};
+use base::stage::Stage;
 use base::{MonoTime, Ts};
 use engine::kv::{self, SnapshotRef};
 
+use super::admission::Ticket;
 use super::lock_wait::LockWait;
-use super::{MemoryLockSnapshot, Reply, TermAndEpoch};
+use super::{CommandDetails, MemoryLockSnapshot, Reply, TermAndEpoch};
 use crate::action::Released;
 use crate::command::{Command, Output, Wait};
 use crate::concurrency::Guard;
-use crate::error::{Result, WaitFor};
+use crate::error::{ConflictReason, Error, Result, WaitFor};
 use crate::key::Key;
 use crate::lock::Lock;
 
@@ -22,7 +24,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(2);
 /// The stage that a command is in.
 pub enum State {
     /// Waits for admission, at most until the given time.
-    Queued { until: MonoTime },
+    Queued { until: MonoTime, ticket: Ticket },
     /// Waits for latches.
     Latching,
     /// Waits for a snapshot.
@@ -44,11 +46,21 @@ pub struct Writing {
     pub output: Result<Output>,
     pub memory: Vec<(Key, Option<Lock>)>,
     pub released: Vec<Released>,
+    /// The released keys whose first waiter was notified when the write began.
+    pub notified: BTreeSet<Key>,
     /// The new locks on keys that have waiters.
     pub acquired: Vec<(Key, Lock)>,
     pub next: Option<Command>,
     /// Keeps the in-memory locks visible to readers until snapshots show the write.
     pub guard: Option<Guard>,
+}
+
+impl Writing {
+    /// Returns true if the write has commit records.
+    pub fn is_commit(&self) -> bool {
+        matches!(&self.output, Ok(Output::Prewritten(done)) if done.one_phase_commit_ts.is_some())
+            || self.released.iter().any(|released| released.commit_ts.is_some())
+    }
 }
 
 pub struct Task {
@@ -74,17 +86,17 @@ pub struct Task {
     pub submitted: MonoTime,
     /// When `state` began.
     pub since: MonoTime,
-    /// The stage that `state` counts as, and the time spent in earlier ones.
-    stage: Option<Stage>,
-    times: StageTimes,
+    /// The stage that `state` counts as, or `None` while the job runs, and the time up to which `details` includes it.
+    stage: (Option<Stage>, MonoTime),
+    pub details: CommandDetails,
 }
 
 impl Task {
-    pub fn new(now: MonoTime, ctx: kv::Context, command: Command, deadline: MonoTime, reply: Reply) -> Task {
+    pub fn new(now: MonoTime, ctx: kv::Context, command: Arc<Command>, deadline: MonoTime, reply: Reply) -> Task {
         Task {
             ctx,
             bytes: command.bytes(),
-            command: Arc::new(command),
+            command,
             deadline,
             reply: Some(reply),
             admitted: false,
@@ -94,8 +106,8 @@ impl Task {
             backoff: None,
             lock_wait: None,
             timer: None,
-            stage: Some(Stage::Latch),
-            times: StageTimes::default(),
+            stage: (Some(Stage::Latch), now),
+            details: CommandDetails::default(),
             submitted: now,
             since: now,
         }
@@ -107,8 +119,8 @@ impl Task {
             self.lock_wait.as_ref().is_some_and(LockWait::is_queued),
             "a task must be in a key's queue exactly while it waits for a lock"
         );
-        self.times = self.times(now);
-        self.stage = match state {
+        self.charge(now);
+        self.stage.0 = match state {
             State::Queued { .. } | State::Paused { .. } => Some(Stage::Queue),
             State::Latching => Some(Stage::Latch),
             State::Snapshot => Some(Stage::Snapshot),
@@ -120,19 +132,19 @@ impl Task {
         (self.state, self.since) = (state, now);
     }
 
-    /// The time that the command has waited so far.
-    pub fn times(&self, now: MonoTime) -> StageTimes {
-        let mut times = self.times;
-        if let Some(stage) = self.stage {
-            times.add(stage, now.since(self.since));
+    /// Adds the time up to `now` to the current stage.
+    pub fn charge(&mut self, now: MonoTime) {
+        let time = now.since(std::mem::replace(&mut self.stage.1, now));
+        match self.stage.0 {
+            Some(stage) => self.details.waits.add(stage, time),
+            None => self.details.process += time,
         }
-        times
     }
 
     /// Returns when the task's timer should fire.
     pub fn due(&self) -> Option<MonoTime> {
         let until = match &self.state {
-            State::Queued { until } | State::Paused { until } => *until,
+            State::Queued { until, .. } | State::Paused { until } => *until,
             State::Waiting => self.lock_wait.as_ref().map_or(self.deadline, LockWait::due),
             _ => self.deadline,
         };
@@ -195,6 +207,21 @@ impl Task {
     /// Returns true if it requests only shared locks.
     pub fn is_shared_lock(&self) -> bool {
         matches!(&*self.command, Command::PessimisticLock(lock) if lock.keys.iter().all(|key| key.is_shared))
+    }
+
+    /// Returns the error that ends the wait once the lock is released, or `None` if the request runs again instead.
+    pub fn retry_error(&self, commit_ts: Option<Ts>) -> Option<Error> {
+        let (Command::PessimisticLock(request), Some(wait)) = (&*self.command, &self.lock_wait) else {
+            return None;
+        };
+        (!request.allow_conflict && !self.is_shared_lock()).then(|| Error::WriteConflict {
+            start_ts: request.start_ts,
+            conflict_start_ts: wait.locked.lock.start_ts,
+            conflict_commit_ts: commit_ts.unwrap_or_default(),
+            key: wait.key().clone(),
+            primary: request.primary.clone(),
+            reason: ConflictReason::PessimisticRetry,
+        })
     }
 
     /// Returns true if its wait could close a cycle.

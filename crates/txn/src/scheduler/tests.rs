@@ -2,6 +2,7 @@
 
 mod flow;
 mod late;
+mod shards;
 mod shared;
 mod waiting;
 

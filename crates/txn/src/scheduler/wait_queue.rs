@@ -5,25 +5,41 @@
 //! because a leader change drops in-memory locks without a release.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use base::Ts;
+use bytes::Bytes;
 
 use super::TaskId;
 use crate::key::Key;
+use crate::metrics;
 
 /// The waiting tasks by key. A task waits for at most one key.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct WaitQueues {
     queues: BTreeMap<Key, BTreeSet<(Ts, TaskId)>>,
     len: usize,
+    /// The sum of `len` over all shards.
+    store_len: Arc<AtomicUsize>,
 }
 
 impl WaitQueues {
+    pub fn new(store_len: Arc<AtomicUsize>) -> WaitQueues {
+        WaitQueues {
+            queues: BTreeMap::new(),
+            len: 0,
+            store_len,
+        }
+    }
+
     /// Adds a task of the transaction `start_ts` to the queue of `key`.
     pub fn enter(&mut self, key: Key, start_ts: Ts, task: TaskId) {
         let new = self.queues.entry(key).or_default().insert((start_ts, task));
         assert!(new, "{task:?} waits twice");
         self.len += 1;
+        self.store_len.fetch_add(1, Ordering::Relaxed);
+        metrics::LOCK_WAITERS.inc();
     }
 
     pub fn leave(&mut self, key: &Key, start_ts: Ts, task: TaskId) {
@@ -33,6 +49,8 @@ impl WaitQueues {
             self.queues.remove(key);
         }
         self.len -= 1;
+        self.store_len.fetch_sub(1, Ordering::Relaxed);
+        metrics::LOCK_WAITERS.dec();
     }
 
     /// Returns the next waiter for `key`.
@@ -57,6 +75,18 @@ impl WaitQueues {
         self.queues.values().flatten().map(|(_, task)| *task)
     }
 
+    /// Returns the waiters for keys in the encoded range `[start, end)`. An empty end is unbounded.
+    pub fn in_range(&self, start: &Bytes, end: &Bytes) -> impl Iterator<Item = TaskId> {
+        let queues = self.queues.range(Key::from_encoded(start.clone())..);
+        let queues = queues.take_while(move |(key, _)| end.is_empty() || key.encoded() < end);
+        queues.flat_map(|(_, queue)| queue).map(|(_, task)| *task)
+    }
+
+    /// Returns the number of waiters in all shards.
+    pub fn store_len(&self) -> usize {
+        self.store_len.load(Ordering::Relaxed)
+    }
+
     pub fn len(&self) -> usize {
         self.len
     }
@@ -73,7 +103,7 @@ mod tests {
     #[test]
     fn waiters_are_ordered_by_start_ts_and_then_by_arrival() {
         let (a, b) = (Key::from_user(b"a"), Key::from_user(b"b"));
-        let mut queues = WaitQueues::default();
+        let mut queues = WaitQueues::new(Arc::default());
         queues.enter(a.clone(), Ts(30), TaskId(1));
         queues.enter(a.clone(), Ts(10), TaskId(3));
         queues.enter(a.clone(), Ts(10), TaskId(2));

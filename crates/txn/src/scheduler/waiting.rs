@@ -11,7 +11,8 @@
 //!
 //! - A waiter with fair locking (`allow_conflict`) runs again, ahead of new commands at the latch.
 //! - Any other waiter gets `WriteConflict`, as in TiKV. Its client must retry with a new `for_update_ts`, and the next waiter
-//!   pauses briefly to let it.
+//!   pauses briefly to let it. So do new requests, which would otherwise take a hot key again and again while old ones starve.
+//!   After a commit, the conflict is sent as soon as the write begins, so that the key is not idle during the client's retry.
 //! - A request for a shared lock always runs again, and all such requests do so once one has the lock.
 //!
 //! A waiter that has the turn but does not take the lock passes the turn on. A request does not wait for an expired lock, because
@@ -32,15 +33,17 @@
 //! 20 releases k            30 runs again and takes k
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::{MonoTime, Ts};
+use engine::kv::Modify;
 
 use super::lock_wait::{LockWait, WaitState};
 use super::task::{State, Task};
 use super::{Deadlock, Detect, Effects, Scheduler, TaskId, WAIT_RECHECK_INTERVAL};
+use crate::action::Released;
 use crate::command::Command;
-use crate::error::{ConflictReason, Error, WaitFor};
+use crate::error::{Error, WaitFor};
 use crate::injected_bugs::{self, Bug};
 use crate::key::Key;
 use crate::lock::{Lock, Locked};
@@ -49,7 +52,7 @@ use crate::metrics;
 impl Scheduler {
     /// Handles a command that met another transaction's lock. The command either waits or fails with that lock.
     pub(super) fn on_locked(&mut self, now: MonoTime, id: TaskId, mut locked: Box<Locked>, fx: &mut Effects) {
-        let is_full = self.waits.len() >= self.config.lock_waiters_max;
+        let is_full = self.waits.store_len() >= self.config.lock_waiters_max;
         let lock_wait_max = self.config.lock_wait_max;
         let is_expired = self.should_report_expired(id, &locked);
         let task = self.task(id);
@@ -110,7 +113,7 @@ impl Scheduler {
             return false;
         }
         let (key, lock) = (&locked.key, &locked.lock);
-        let first_report = (task.start_ts(), lock.start_ts, farmhash::fingerprint64(key.encoded()));
+        let first_report = (task.start_ts(), lock.start_ts, key.fingerprint());
         let now = self.concurrency.max_ts().max(self.concurrency.max_ts_limit());
         task.is_expired_primary(key, lock) || (lock.is_expired(now) && self.reported_expired.raise(first_report, ()))
     }
@@ -136,24 +139,51 @@ impl Scheduler {
     /// Gives the turn to a waiter whose key is free. The waiter must have left its queue.
     fn give_turn(&mut self, now: MonoTime, id: TaskId, commit_ts: Option<Ts>, fx: &mut Effects) {
         let task = self.task(id);
-        let is_shared = task.is_shared_lock();
-        let wait = task.lock_wait.as_mut().expect("the task has a lock wait");
-        match &*task.command {
-            Command::PessimisticLock(request) if !request.allow_conflict && !is_shared => {
-                metrics::LOCK_WAIT.observe(now.since(task.since).as_secs_f64());
-                wait.take_turn();
-                let conflict = Error::WriteConflict {
-                    start_ts: request.start_ts,
-                    conflict_start_ts: wait.locked.lock.start_ts,
-                    conflict_commit_ts: commit_ts.unwrap_or_default(),
-                    key: wait.key().clone(),
-                    primary: request.primary.clone(),
-                    reason: ConflictReason::PessimisticRetry,
-                };
-                self.fail(now, id, conflict, fx);
+        let Some(conflict) = task.retry_error(commit_ts) else {
+            return self.wake(now, id, fx);
+        };
+        metrics::LOCK_WAIT.observe(now.since(task.since).as_secs_f64());
+        self.lock_wait(id).take_turn();
+        self.fail(now, id, conflict, fx);
+    }
+
+    /// Sends `WriteConflict` to the first waiters of keys whose commit is about to be written, and returns those keys. A client
+    /// then gets its new timestamp while the write is replicated, and its retry waits at the latch.
+    pub(super) fn notify_of_commits(&mut self, now: MonoTime, released: &[Released], fx: &mut Effects) -> BTreeSet<Key> {
+        let mut notified = BTreeSet::new();
+        for Released { key, commit_ts, .. } in released {
+            if commit_ts.is_some()
+                && let Some(first) = self.waits.first(key)
+                && let Some(conflict) = self.tasks[&first].retry_error(*commit_ts)
+            {
+                metrics::LOCK_WAIT.observe(now.since(self.task(first).since).as_secs_f64());
+                self.leave_queue(first);
+                self.fail(now, first, conflict, fx);
+                notified.insert(key.clone());
             }
-            _ => self.wake(now, id, fx),
         }
+        notified
+    }
+
+    /// If the task is a new lock request that would overtake older waiters during their pause, returns the lock that they waited
+    /// for. The request then joins their queue.
+    pub(super) fn reserved_lock(&self, id: TaskId, changes: &[Modify], memory: &[(Key, Option<Lock>)]) -> Option<Box<Locked>> {
+        if self.waits.is_empty() || (changes.is_empty() && memory.is_empty()) {
+            return None;
+        }
+        let task = &self.tasks[&id];
+        let may_wait = task.lock_wait_max(self.config.lock_wait_max)? > self.config.conflict_pause;
+        if !may_wait || task.lock_wait.is_some() || self.waits.store_len() >= self.config.lock_waiters_max {
+            return None;
+        }
+        task.command.keys().find_map(|key| {
+            let first = &self.tasks[&self.waits.first(key)?];
+            let wait = first.lock_wait.as_ref()?;
+            let is_reserved = matches!(wait.state, WaitState::Delayed { .. }) && first.start_ts() < task.start_ts();
+            // A transaction must never be told to resolve its own lock.
+            let is_own = wait.locked.lock.holders().any(|holder| holder == task.start_ts());
+            (is_reserved && !is_own).then(|| wait.locked.clone())
+        })
     }
 
     /// Passes the turn to the next waiter, because the previous one did not take the lock.
@@ -283,7 +313,7 @@ impl Scheduler {
         self.task(id).lock_wait.as_mut().expect("the task has a lock wait")
     }
 
-    fn leave_queue(&mut self, id: TaskId) {
+    pub(super) fn leave_queue(&mut self, id: TaskId) {
         let task = self.tasks.get_mut(&id).expect("the task exists");
         let start_ts = task.start_ts();
         if let Some(wait) = &mut task.lock_wait
@@ -294,11 +324,13 @@ impl Scheduler {
     }
 
     /// Runs a waiter's command again. The waiter must have left its queue.
-    fn wake(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
+    pub(super) fn wake(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         let task = self.task(id);
         metrics::LOCK_WAIT.observe(now.since(task.since).as_secs_f64());
+        let bytes = task.bytes;
         self.lock_wait(id).take_turn();
-        self.acquire_quota(id);
+        self.shared.admission.acquire(bytes);
+        self.hold_quota(id);
         self.start(now, id, true, fx);
     }
 

@@ -145,7 +145,7 @@ impl Model {
             let state = &self.keys[*key];
             match &state.lock {
                 Some(lock) if lock.start_ts != *start_ts => {
-                    if request.for_update_ts > 0 || state.committed_by(*start_ts).is_some() {
+                    if request.for_update_ts > 0 || state.newest() > *start_ts || state.committed_by(*start_ts).is_some() {
                         return self.rejected(request, *key);
                     }
                     other_locks = true;

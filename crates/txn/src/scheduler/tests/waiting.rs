@@ -177,6 +177,80 @@ fn a_waiter_that_retries_after_a_conflict_is_not_overtaken() {
 }
 
 #[test]
+fn the_first_waiter_retries_while_the_commit_is_replicated() {
+    let mut driver = driver();
+    driver.must(Command::Prewrite(prewrite(10, &["a"])));
+    let [old, young] = [20, 30].map(|start_ts| driver.submit(pessimistic(lock(start_ts, &["a"]))));
+    driver.hold_writes = true;
+    driver.submit(commit(10, 100, &["a"]));
+    assert!(matches!(driver.response(old), Some(Err(Error::WriteConflict { .. }))));
+    let after_commit = |start_ts| {
+        pessimistic(PessimisticLock {
+            for_update_ts: Ts(110),
+            ..lock(start_ts, &["a"])
+        })
+    };
+    let [newcomer, retry] = [105, 20].map(|start_ts| driver.submit(after_commit(start_ts)));
+    driver.advance(50);
+    assert!(
+        driver.is_pending(retry) && driver.is_pending(young),
+        "the key is still locked"
+    );
+    driver.release_write();
+    granted(driver.response(retry));
+    assert!(driver.is_pending(young) && driver.is_pending(newcomer));
+    let waits: Vec<_> = driver
+        .scheduler
+        .waits()
+        .iter()
+        .map(|wait| (wait.waiter.0, wait.holder.0))
+        .collect();
+    assert_eq!(waits, [(30, 20), (105, 20)]);
+}
+
+#[test]
+fn a_new_request_gets_its_turn_if_the_older_waiters_never_retry() {
+    let mut driver = driver();
+    driver.must(pessimistic(lock(10, &["a"])));
+    for start_ts in [20, 30] {
+        driver.submit(pessimistic(lock(start_ts, &["a"])));
+    }
+    driver.must(unlock(10, &["a"]));
+    let newcomer = driver.submit(pessimistic(fair(40, &["a"])));
+    assert!(driver.is_pending(newcomer));
+    driver.advance(20);
+    granted(driver.response(newcomer));
+}
+
+#[test]
+fn a_transaction_does_not_queue_behind_the_lock_that_it_has_released() {
+    let mut driver = driver();
+    driver.must(pessimistic(lock(40, &["a"])));
+    for start_ts in [20, 30] {
+        driver.submit(pessimistic(lock(start_ts, &["a"])));
+    }
+    driver.must(unlock(40, &["a"]));
+    driver.must(pessimistic(PessimisticLock {
+        for_update_ts: Ts(50),
+        ..lock(40, &["a"])
+    }));
+}
+
+#[test]
+fn a_request_that_cannot_wait_takes_a_free_key() {
+    let mut driver = driver();
+    driver.must(pessimistic(lock(10, &["a"])));
+    for start_ts in [20, 30] {
+        driver.submit(pessimistic(lock(start_ts, &["a"])));
+    }
+    driver.must(unlock(10, &["a"]));
+    driver.must(pessimistic(PessimisticLock {
+        wait: Wait::No,
+        ..lock(40, &["a"])
+    }));
+}
+
+#[test]
 fn all_waiters_get_the_lock_oldest_first() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
@@ -328,7 +402,8 @@ fn a_sweep_finds_a_lock_that_is_persisted_concurrently() {
             txns: vec![(Ts(10), Ts(0))],
             found: Vec::new(),
             scan: None,
-        }),
+        })
+        .into(),
         deadline: driver.now + DEADLINE,
         reply: Box::new(|result, _| assert_eq!(result.expect("sweeps"), Output::Done)),
     };
@@ -463,7 +538,8 @@ fn every_command_gets_a_response_and_leaks_no_state() {
         assert_eq!(open, 0, "seed {seed}");
         let scheduler = &driver.scheduler;
         assert_eq!((scheduler.quota.commands, scheduler.quota.bytes), (0, 0), "seed {seed}");
-        let left = (scheduler.timers.len(), scheduler.queue.len(), scheduler.waits.len());
+        assert!(scheduler.shared.admission.is_idle(), "seed {seed}");
+        let left = (scheduler.timers.len(), scheduler.queued, scheduler.waits.len());
         assert_eq!(left, (0, 0, 0), "seed {seed}");
         assert_eq!(driver.detector.waits().count(), 0, "seed {seed}");
     }
