@@ -14,7 +14,7 @@ const BURST: usize = 64;
 /// Enough packet buffers to fill the receive and send rings, with a reserve. A pool of 2^n - 1 wastes no memory.
 const BUFFERS: u32 = 8191;
 /// Memory for a virtual device, in MiB. Without huge pages each buffer takes a page of 4 KiB.
-const VIRTUAL_MEMORY_MIB: &str = "96";
+const VIRTUAL_MEMORY_MIB: &str = "64";
 
 /// How DPDK finds the device.
 #[derive(Clone, Copy, Debug)]

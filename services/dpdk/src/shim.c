@@ -12,10 +12,12 @@
 #include <rte_errno.h>
 #include <rte_ethdev.h>
 #include <rte_mbuf.h>
+#include <rte_mbuf_pool_ops.h>
 
 /* Must equal BURST in port.rs. */
 #define BURST 64
 #define DESCRIPTORS 2048
+#define PAGE 4096
 
 struct frame {
     const uint8_t *data;
@@ -57,14 +59,34 @@ uint16_t ferrite_dpdk_port_count(void) {
     return rte_eth_dev_count_avail();
 }
 
+/* Creates a pool in which each buffer fills exactly one page. In ordinary memory, DPDK's default layout leaves a gap at the end of
+ * each page. The AF_XDP driver assumes that there are none, and would register only part of the pool with the kernel. */
+static struct rte_mempool *create_paged_pool(uint32_t buffers) {
+    size_t len = (size_t)buffers * PAGE;
+    uint32_t element = PAGE - rte_mempool_calc_obj_size(0, RTE_MEMPOOL_F_NO_SPREAD, NULL);
+    const struct rte_memzone *zone = rte_memzone_reserve_aligned("packets", len, SOCKET_ID_ANY, 0, PAGE);
+    struct rte_mempool *pool = rte_mempool_create_empty("packets", buffers, element, 0, sizeof(struct rte_pktmbuf_pool_private),
+                                                        SOCKET_ID_ANY, RTE_MEMPOOL_F_NO_SPREAD);
+    if (zone != NULL && pool != NULL && rte_mempool_set_ops_byname(pool, rte_mbuf_best_mempool_ops(), NULL) == 0) {
+        rte_pktmbuf_pool_init(pool, NULL);
+        if (rte_mempool_populate_virt(pool, zone->addr, len, PAGE, NULL, NULL) == (int)buffers) {
+            rte_mempool_obj_iter(pool, rte_pktmbuf_init, NULL);
+            return pool;
+        }
+    }
+    rte_mempool_free(pool);
+    return NULL;
+}
+
 static int start(struct port *port, uint32_t buffers, uint8_t mac[6]) {
     struct rte_eth_conf conf = {0};
     struct rte_ether_addr address;
     uint16_t rx = DESCRIPTORS, tx = DESCRIPTORS;
     int socket = rte_eth_dev_socket_id(port->id), error;
 
-    /* No cache: caches belong to DPDK's own threads. */
-    port->pool = rte_pktmbuf_pool_create("packets", buffers, 0, 0, RTE_MBUF_DEFAULT_BUF_SIZE, socket);
+    /* The pools have no cache, because caches belong to DPDK's own threads. */
+    port->pool = rte_eal_has_hugepages() ? rte_pktmbuf_pool_create("packets", buffers, 0, 0, RTE_MBUF_DEFAULT_BUF_SIZE, socket)
+                                         : create_paged_pool(buffers);
     if (port->pool == NULL) {
         return rte_errno > 0 ? -rte_errno : -ENOMEM;
     }
@@ -141,8 +163,10 @@ size_t ferrite_dpdk_send(struct port *port, const struct frame *frames, size_t c
 void ferrite_dpdk_counters(struct port *port, struct counters *counters) {
     struct rte_eth_stats stats = {0};
     free_received(port);
-    /* A driver frees sent buffers lazily. Not all drivers support this request. */
-    rte_eth_tx_done_cleanup(port->id, 0, 0);
+    /* Drivers free sent buffers lazily. Those that cannot be asked to do so usually do it with the next burst. */
+    if (rte_eth_tx_done_cleanup(port->id, 0, 0) == -ENOTSUP) {
+        rte_eth_tx_burst(port->id, 0, port->received, 0);
+    }
     rte_eth_stats_get(port->id, &stats);
     counters->buffers = port->pool->size;
     counters->buffers_free = rte_mempool_avail_count(port->pool);
