@@ -6,21 +6,18 @@ either result passes. The test replaces the database `differential`.
 """
 
 import argparse
-import math
 import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from differential_cases import TIDB_BUGS, Case, all_cases
+from differential_cases import Case, all_cases
 from differential_record import record
 from differential_session import Outcome, Session
 
 CRATE = Path(__file__).resolve().parents[2] / "crates/copr-expr"
 # The store returns a limited number of warnings for one request.
 ROWS_PER_QUERY = 24
-# Go and the C library can round the last digits differently.
-APPROXIMATE = re.compile(r"(LN|LOG\d*|EXP|POW|A?SIN|A?COS|COT|ATAN2?)\(")
 # These functions only occur inside others.
 INNER_FUNCTIONS = ["to_binary", "from_binary", "uuid", "sysdate"]
 # These are on TiDB's push-down list, but its planner folds PI() and never assigns the others.
@@ -36,13 +33,8 @@ def codes(outcome: Outcome) -> list[int]:
     return [error, *sorted(warnings)]
 
 
-def agree(case: Case, expected: Outcome, actual: Outcome) -> bool:
-    if codes(expected) != codes(actual) or expected.values.keys() != actual.values.keys():
-        return False
-    pairs = ((value, actual.values[n]) for n, value in expected.values.items())
-    return all(
-        a == b or (APPROXIMATE.match(case.sql) and a and b and math.isclose(float(a), float(b), rel_tol=1e-13)) for a, b in pairs
-    )
+def agree(expected: Outcome, actual: Outcome) -> bool:
+    return codes(expected) == codes(actual) and expected.values == actual.values
 
 
 def split(queries: list[Query], size: int) -> list[Query]:
@@ -60,7 +52,7 @@ def differences(session: Session, cases: list[Case], functions: set[str]) -> Ite
         for (case, rows), expected in references.items():
             if expected.error and size > 1:
                 queries.append((case, rows))
-            elif not agree(case, expected, actual := session.run(case, rows)):
+            elif not agree(expected, actual := session.run(case, rows)):
                 queries.append((case, rows))
                 # A difference in a batch is reported only if no part of the batch shows one.
                 others = {batch: pair for batch, pair in differing.get(case, {}).items() if rows.start not in batch}
@@ -70,8 +62,7 @@ def differences(session: Session, cases: list[Case], functions: set[str]) -> Ite
             lines = [
                 f"  {[session.operands[n] for n in rows]}: TiDB {expected}, store {actual}"
                 for rows, (expected, actual) in batches.items()
-                if (case.sql, session.operands[rows.start]) not in TIDB_BUGS
-                and not agree(case, session.run_unvectorized(case, rows), actual)
+                if not agree(session.run_unvectorized(case, rows), actual)
             ]
             if lines:
                 yield "\n".join([f"{case.sql} ({case.mode.name}, {case.zone}) differs in {len(lines)} queries:", *lines[:3]])

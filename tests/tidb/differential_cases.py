@@ -11,8 +11,6 @@ from enum import Enum
 
 OPERAND = re.compile(r"\{([a-z|]+)\}")
 ZONE = "America/New_York"
-# TiDB wraps around here, and the store reports the overflow.
-TIDB_BUGS = {("int_0 - int_1", ("0", str(-(2**63))))}
 
 NUMBER = "{int|uint|real|dec|wide}"
 DATE = "{date|time|stamp}"
@@ -82,8 +80,7 @@ def comparisons() -> Iterator[str]:
 def numbers() -> Iterator[str]:
     for operator in ["+", "-", "*", "/", "DIV", "%"]:
         yield from [f"{{int|uint}} {operator} {{int|uint}}", f"{{real}} {operator} {{real}}"]
-        # TiDB truncates the factors of a product that could exceed 81 digits.
-        large = "long" if operator in "*/" else "wide"
+        large = {"*": "long|wide", "/": "long"}.get(operator, "wide")
         yield from [f"{{dec|{large}}} {operator} {{dec|{large}|udec}}", f"{{huge}} {operator} {{udec}}"]
         yield f"CONCAT({{dec}} / 7 {operator} {{dec}})"
     yield from (f"{{int}} {operator} {{int|real}}" for operator in ["AND", "OR", "XOR", "&", "|", "^", "<<", ">>"])

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from differential_cases import TIDB_BUGS, ZONE, Case, Mode
+from differential_cases import ZONE, Case, Mode
 from differential_session import Outcome, Session, kind_of
 from pymysql.constants import FLAG
 
@@ -49,8 +49,6 @@ def sample(session: Session, case: Case, args: list[str], count: int) -> list[li
     classes: dict[object, list[tuple[int, Outcome, list[object]]]] = {}
     for n in random.Random(case.sql).sample(rows, min(len(rows), 4 * count)):
         outcome = session.run(case, range(n, n + 1))
-        if (case.sql, session.operands[n]) in TIDB_BUGS:
-            continue
         value = outcome.values.get(n)
         operands = dict(zip(case.columns, session.operands[n], strict=True))
         inputs = [cell(x) if isinstance(x := operands.get(arg, arg), bytes) else x for arg in args]

@@ -8,7 +8,6 @@ A round fills the table and runs its queries, and depends only on its seed. The 
 """
 
 import argparse
-import math
 import random
 import re
 import sys
@@ -19,7 +18,6 @@ from dataclasses import dataclass, replace
 import generated_queries as queries
 import pymysql
 from differential_session import Session
-from generated_exclusions import exclusion
 from generated_queries import Expression
 
 ROUNDS_MIN = 4
@@ -68,12 +66,6 @@ class Query:
     def for_each_row(self) -> list["Query"]:
         return [replace(self, rows=range(n, n + 1)) for n in self.rows]
 
-    def agrees(self, expected: Result, actual: Result) -> bool:
-        if isinstance(expected, Failure) or isinstance(actual, Failure) or not queries.APPROXIMATE.match(str(self.expression)):
-            return expected == actual
-        pairs = ((a[-1], b[-1]) for a, b in zip(expected, actual, strict=True))
-        return all(a == b or (a and b and math.isclose(float(a), float(b), rel_tol=1e-13)) for a, b in pairs)
-
 
 class Checker:
     def __init__(self, port: int) -> None:
@@ -93,7 +85,7 @@ class Checker:
         for _ in range(QUERIES_PER_ROUND):
             shape = VALUE if rng.random() < 0.5 else rng.choice(rng.choice(SHAPES))
             depth = rng.randint(1 if shape == VALUE else 0, 3)
-            query = Query(shape, queries.expression(rng, depth, is_exact=shape != VALUE))
+            query = Query(shape, queries.expression(rng, depth))
             if difference := self.check(query, rng.sample(query.for_each_row(), SINGLE_ROWS)):
                 differences.append(f"seed {seed}: {difference}")
                 print(differences[-1], flush=True)
@@ -112,7 +104,7 @@ class Checker:
         assert not self.is_pushed(query.statement(is_pushed=False)), f"the reference of {query} was pushed down"
         self.counts["compared"] += 1
         expected, actual = self.run(query, is_pushed=False), self.run(query, is_pushed=True)
-        if not query.agrees(expected, actual):
+        if expected != actual:
             return self.narrow(query)
         if isinstance(expected, Failure):
             return next((self.narrow(single) for single in single_rows if self.differs(single)), None)
@@ -128,20 +120,18 @@ class Checker:
 
     def describe(self, query: Query) -> str | None:
         expected, actual = self.run(query, is_pushed=False), self.run(query, is_pushed=True)
-        operands = [self.values(operand, query.rows) for operand in query.expression.operands or [query.expression]]
-        if query.agrees(expected, actual):
+        if expected == actual:
             reason = "the date changed between the two runs"
         elif self.run_unvectorized(query) != expected:
             reason = "TiDB's vectorized and row evaluators disagree"
         else:
-            reason = exclusion(query.expression.template, operands, str(expected), str(actual))
-        if reason:
-            self.counts[f"excluded: {reason}"] += 1
-            return None
-        return f"{query.statement(is_pushed=True)}\n  operands {operands}\n  TiDB  {expected}\n  store {actual}"
+            operands = [self.values(operand, query.rows) for operand in query.expression.operands or [query.expression]]
+            return f"{query.statement(is_pushed=True)}\n  operands {operands}\n  TiDB  {expected}\n  store {actual}"
+        self.counts[f"excluded: {reason}"] += 1
+        return None
 
     def differs(self, query: Query) -> bool:
-        return not query.agrees(self.run(query, is_pushed=False), self.run(query, is_pushed=True))
+        return self.run(query, is_pushed=False) != self.run(query, is_pushed=True)
 
     def values(self, expression: Expression, rows: range) -> list[bytes | None]:
         result = self.run(Query("SELECT {sql} FROM {source}", expression, rows), is_pushed=False)

@@ -13,10 +13,13 @@ from differential_values import Kind, kind
 # More edge values for the kinds of the differential test.
 EXTREMES = {
     "int": f"{2**31};{2**53 + 1};1234567890123456789;{1 - 2**63}",
-    "real": "5e-324;1.7976931348623157e308;1234567890123456789;1.000000001",
+    "real": "5e-324;1.7976931348623157e308;1234567890123456789;1.000000001;1000;1e22",
     "time": "0001-01-01;9999-12-31 23:59:59.999999;2038-01-19 03:14:07.999999",
     "seconds": "9999-12-31 23:59:59",
     "timetext": "9999-12-31 23:59:59.9999999;-838:59:59",
+    "jsontext": r'"\ud800";{"\udc00\ud83d": "\\ud800\ud83d\ude00"}',
+    "interval": f"{2**63 - 1}:0;{2**61} 0:0;1.{2**64 // 1000 + 7};{2**64 // 7 + 1};{2**64 // 3 + 1}",
+    "wide": f"1.{'123' * 10};-{'7' * 19}.{'987' * 10}",
     "timeint": "99991231;99991231235959",
     "json": f'1234567890123456789;{-(2**63)};1e308;1.000000001;"9999-12-31 23:59:59.999999"',
 }
@@ -39,8 +42,6 @@ SYNTAX_KINDS = {"path", "wildpath", "regexp", "flags", "layout", "base", "hashbi
 FAMILIES = [cases.casts, cases.comparisons, cases.numbers, cases.strings, cases.json, cases.dates, cases.constants]
 TEMPLATES = [[template for template in family() if not re.search(r"SYSDATE|UUID\(\)", template)] for family in FAMILIES]
 TEMPLATES.append(["UNIX_TIMESTAMP({time|seconds|stamp})", "FROM_UNIXTIME({unix|int})", "CAST({time|stamp} AS DATETIME)"])
-# Go and the C library can round the last digits differently, and an enclosing function would amplify that.
-APPROXIMATE = re.compile(r"(LN|LOG\d*|EXP|POW|A?SIN|A?COS|COT|ATAN2?)\(")
 
 
 @dataclass(frozen=True)
@@ -70,13 +71,11 @@ def row(rng: random.Random) -> list[str]:
     return [literal(rng.choice([*KINDS[column.split("_")[0]].values, None])) for column in COLUMNS]
 
 
-def expression(rng: random.Random, depth: int, is_exact: bool) -> Expression:
-    """Returns a column if `depth` is 0. With `is_exact`, the outermost function is not approximate either."""
+def expression(rng: random.Random, depth: int) -> Expression:
+    """Returns a column if `depth` is 0."""
     if depth == 0:
         return Expression(rng.choice(COLUMNS))
     template = rng.choice(rng.choice(TEMPLATES))
-    if is_exact and APPROXIMATE.match(template):
-        return expression(rng, depth, is_exact)
     slots = cases.OPERAND.findall(template)
     # TiDB folds a call without a column, so one operand is never a constant.
     variable = rng.randrange(len(slots))
@@ -87,7 +86,7 @@ def operand(rng: random.Random, slot: str, depth: int, may_be_constant: bool) ->
     name = rng.choice(slot.split("|"))
     if name not in SYNTAX_KINDS or rng.random() < 0.2:
         if depth > 0 and rng.random() < 0.5:
-            return expression(rng, depth, is_exact=True)
+            return expression(rng, depth)
         if rng.random() < 0.3:
             name = rng.choice(list(KINDS))
     if may_be_constant and rng.random() < 0.25:

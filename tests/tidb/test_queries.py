@@ -4,6 +4,7 @@ import os
 import random
 import subprocess
 import sys
+import zlib
 from collections import Counter
 from collections.abc import Iterator
 from datetime import date, timedelta
@@ -110,6 +111,40 @@ def test_push_down_does_not_change_results(shop: Sql, query: str, operator: str)
         reference = Counter(shop(query))
     assert pushed == reference
     assert reference
+
+
+@pytest.mark.parametrize(
+    ("query", "operator"),
+    [
+        ("SELECT id FROM {} WHERE doc = estimate", "Selection"),
+        ("SELECT id FROM {} ORDER BY doc, id LIMIT 3", "TopN"),
+        ("SELECT id FROM {} ORDER BY doc DESC, id LIMIT 3", "TopN"),
+        ("SELECT /*+ STREAM_AGG() AGG_TO_COP() */ MIN(doc), MAX(doc) FROM {}", "StreamAgg"),
+        ("SELECT /*+ HASH_AGG() AGG_TO_COP() */ MIN(id), COUNT(*) FROM {} GROUP BY doc", "HashAgg"),
+    ],
+)
+def test_json_numbers_do_not_depend_on_the_plan(cluster: Cluster, query: str, operator: str) -> None:
+    large = 1234567890123456789
+    numbers = ["0.0", "-0.0", "0", str(large), f"{large}.0", str(large)]
+    with cluster.database(f"json_{zlib.crc32(query.encode())}") as sql:
+        sql("CREATE TABLE t (id INT PRIMARY KEY, doc JSON, estimate DOUBLE)")
+        sql.insert("t", [(n, number, float(number)) for n, number in enumerate(numbers)])
+        assert operator in sql.pushed_down(query.format("t"))
+        assert Counter(sql(query.format("t"))) == Counter(sql(query.format("(SELECT * FROM t LIMIT 99) AS kept")))
+
+
+def test_elementary_functions_round_as_in_tidb(sql: Sql) -> None:
+    rng = random.Random(2)
+    sql("CREATE TABLE t (id INT PRIMARY KEY, x DOUBLE, y DOUBLE, result DOUBLE)")
+    numbers = [rng.uniform(-1, 1) * 10 ** rng.choice([0, 0, 1, 2, 9, 12, rng.randint(-320, 308)]) for _ in range(4000)]
+    numbers += [10.0**power for power in range(-20, 23)]
+    sql.insert("t", [(n, x, rng.choice([rng.uniform(-9, 9), rng.randint(-9, 9)]), None) for n, x in enumerate(numbers)])
+    calls = [f"{name}(x)" for name in ["LN", "LOG2", "LOG10", "SIN", "COS", "COT", "ASIN", "ACOS", "ATAN", "RADIANS"]]
+    for call in [*calls, "EXP(x % 700)", "POW(ABS(x % 1000) + 0.01, y)", "POW(x % 1000 - 1000, ROUND(y))", "ATAN2(x, y)", "LOG(y + 11, x)"]:
+        sql(f"UPDATE IGNORE t SET result = {call}")
+        query = f"SELECT x, y FROM t WHERE NOT result <=> {call}"
+        assert "Selection" in sql.pushed_down(query)
+        assert sql(query) == [], call
 
 
 def test_every_scalar_function(cluster: Cluster) -> None:

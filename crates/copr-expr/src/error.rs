@@ -37,12 +37,23 @@ pub(crate) mod code {
 
 /// An error or a warning. It is boxed to keep the results of per-row functions small.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Error(Box<(i32, String)>);
+pub struct Error(Box<Details>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Details {
+    code: i32,
+    message: String,
+    is_limit: bool,
+}
 
 impl Error {
     #[cold]
     pub fn new(code: i32, message: impl Into<String>) -> Error {
-        Error(Box::new((code, message.into())))
+        Error(Box::new(Details {
+            code,
+            message: message.into(),
+            is_limit: false,
+        }))
     }
 
     /// A request or a stored value that cannot be decoded.
@@ -76,18 +87,24 @@ impl Error {
 
     /// An input or a result that exceeds a documented limit.
     pub fn limit(what: &str, limit: usize, unit: &str) -> Error {
-        Error::new(
-            code::UNKNOWN,
-            format!("{what} exceeds the coprocessor's limit of {limit} {unit}"),
-        )
+        Error(Box::new(Details {
+            code: code::UNKNOWN,
+            message: format!("{what} exceeds the coprocessor's limit of {limit} {unit}"),
+            is_limit: true,
+        }))
+    }
+
+    /// Returns true if the store gave up, so that TiDB could have computed a result.
+    pub(crate) fn is_abort(&self) -> bool {
+        self.0.is_limit || self.code() == code::INTERRUPTED
     }
 
     pub fn code(&self) -> i32 {
-        self.0.0
+        self.0.code
     }
 
     pub fn message(&self) -> &str {
-        &self.0.1
+        &self.0.message
     }
 }
 

@@ -111,7 +111,7 @@ impl ValueRef<'_> {
         }
     }
 
-    /// Compares two values of `field_type` as `ORDER BY` does. The order is total, and NULL is first.
+    /// Compares two values of `field_type` as `ORDER BY` does. NULL is first. The order is total, except for JSON.
     #[inline(always)]
     pub fn compare(self, other: ValueRef, field_type: &FieldType) -> Ordering {
         match (self, other) {
@@ -127,7 +127,7 @@ impl ValueRef<'_> {
         }
     }
 
-    /// Appends a self-delimiting key. Two values have the same key exactly if they compare equal.
+    /// Appends a self-delimiting key. Two values have the same key exactly if they compare equal, except that JSON documents must be identical. TiDB merges the groups of equal documents by its own rules.
     #[inline]
     pub fn write_group_key(self, field_type: &FieldType, out: &mut Vec<u8>) {
         out.push(self.is_null().into());
@@ -139,7 +139,7 @@ impl ValueRef<'_> {
             ValueRef::Decimal(value) => value.write_group_key(out),
             ValueRef::Time(value) => out.extend_from_slice(&value.field_bits().to_le_bytes()),
             ValueRef::Duration(value) => out.extend_from_slice(&value.nanos().to_le_bytes()),
-            ValueRef::Json(value) => Json::new(value).write_group_key(out),
+            ValueRef::Json(document) => out.extend_from_slice(document),
             ValueRef::Vector(value) => vector::write_group_key(value, out),
             ValueRef::Bytes(value) => {
                 out.extend_from_slice(&[0; 4]);

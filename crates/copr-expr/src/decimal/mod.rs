@@ -41,6 +41,7 @@ pub struct Decimal {
 }
 
 impl Decimal {
+    pub(crate) const WORD_DIGITS: usize = WORD_DIGITS;
     pub const ZERO: Decimal = Decimal::from_scaled(0, 0);
 
     /// Returns `coefficient / 10^scale`. Panics if the scale exceeds 81.
@@ -196,6 +197,36 @@ impl Decimal {
             Some(product) if scale <= MAX_SCALE => Some(Decimal::from_scaled(product, scale).displayed_at(display_scale)),
             _ => Some(self.multiply_wide(other)?.displayed_at(display_scale)),
         }
+    }
+
+    /// Returns true if the number has at most 19 digits, 9 of them fractional. A product of two such numbers always fits.
+    #[inline]
+    pub(crate) fn is_short(&self) -> bool {
+        usize::from(self.scale) <= WORD_DIGITS && self.coefficient().is_some_and(|narrow| i64::try_from(narrow).is_ok())
+    }
+
+    /// Multiplies as MySQL does, which reserves `integer_digits` for the product. If the fractions of both factors do not fit in
+    /// the other words, it drops words from the factors, half from each.
+    pub(crate) fn checked_mul_in_words(&self, other: &Decimal, integer_digits: usize) -> Option<Decimal> {
+        let words = |digits: usize| digits.div_ceil(WORD_DIGITS);
+        let available = words(MAX_DIGITS).checked_sub(words(integer_digits))?;
+        let (left, right) = (words(self.scale.into()), words(other.scale.into()));
+        let excess = (left + right).saturating_sub(available);
+        if excess == 0 {
+            return self.checked_mul(other);
+        }
+        let left_dropped = if left <= right { excess / 2 } else { excess.div_ceil(2) };
+        let kept = |factor: &Decimal, words: usize, dropped: usize| {
+            factor.big_at(words * WORD_DIGITS) / big_power(dropped * WORD_DIGITS)
+        };
+        let coefficient = kept(self, left, left_dropped) * kept(other, right, excess - left_dropped);
+        let product = Decimal::from_big(coefficient, available * WORD_DIGITS)?;
+        let display_scale = (self.display_scale + other.display_scale).min(MAX_SCALE);
+        if product.is_zero() && self.is_negative() != other.is_negative() {
+            return Some(Decimal::from_scaled(0, display_scale));
+        }
+        let scale = product.scale.min(self.scale + other.scale).min(MAX_SCALE + 1);
+        Some(product.truncate(scale.into()).displayed_at(display_scale))
     }
 
     #[cold]

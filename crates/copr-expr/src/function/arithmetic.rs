@@ -4,30 +4,75 @@ use std::fmt::Display;
 
 use crate::error::code;
 use crate::expression::{Call, Element, Operand, Row, zip};
-use crate::{Column, Context, Decimal, Error, EvalType, FieldType, Result, Value, ValueRef};
+use crate::{Column, Context, Decimal, Error, EvalType, Expression, FieldType, Result, Value, ValueRef};
 
 macro_rules! operator {
-    ($name:ident, $checked:ident, $symbol:tt, $keeps_scale:literal) => {
+    ($name:ident, $symbol:tt, $checked:ident, $signed:path, $decimal:path) => {
         pub fn $name(call: Call, args: &[Operand], len: usize) -> Result<Column> {
             let (left, right, result, symbol) = (call.arg_type(0), call.arg_type(1), call.result, stringify!($symbol));
             match result.eval_type() {
                 EvalType::Real => checked(args, len, "DOUBLE", symbol, |a: &f64, b| Some(a $symbol b).filter(|x| x.is_finite())),
-                EvalType::Decimal => zip(args, len, |a: &Decimal, b| match a.$checked(b) {
-                    Some(x) if $keeps_scale && x.scale() < a.scale().max(b.scale()) => Err(lost_digits(a, symbol, b)),
-                    x => x.ok_or_else(|| overflow("DECIMAL", a, symbol, b)),
-                }),
+                EvalType::Decimal => zip(args, len, |a, b| $decimal(call, a, b)),
                 _ if [left, right, result].into_iter().any(FieldType::is_unsigned) => zip(args, len, |&a, &b| {
                     let (a, b) = (left.widen(a), right.widen(b));
                     a.$checked(b).and_then(|x| result.narrow(x)).ok_or_else(|| overflow(result.integer_name(), &a, symbol, &b))
                 }),
-                _ => checked(args, len, "BIGINT", symbol, |a: &i64, &b| a.$checked(b)),
+                _ => checked(args, len, "BIGINT", symbol, |&a, &b| $signed(a, b)),
             }
         }
     };
 }
-operator!(add, checked_add, +, true);
-operator!(subtract, checked_sub, -, true);
-operator!(multiply, checked_mul, *, false);
+operator!(add, +, checked_add, i64::checked_add, decimal_sum);
+operator!(subtract, -, checked_sub, signed_difference, decimal_difference);
+operator!(multiply, *, checked_mul, i64::checked_mul, decimal_product);
+
+/// TiDB misses the overflow of 0 minus the smallest integer.
+#[inline]
+fn signed_difference(a: i64, b: i64) -> Option<i64> {
+    a.checked_sub(b).or((a == 0).then_some(b))
+}
+
+#[inline]
+fn decimal_sum(_: Call, a: &Decimal, b: &Decimal) -> Result<Decimal> {
+    with_all_digits(a.checked_add(b), a, "+", b)
+}
+
+#[inline]
+fn decimal_difference(_: Call, a: &Decimal, b: &Decimal) -> Result<Decimal> {
+    with_all_digits(a.checked_sub(b), a, "-", b)
+}
+
+#[inline]
+fn with_all_digits(result: Option<Decimal>, a: &Decimal, symbol: &str, b: &Decimal) -> Result<Decimal> {
+    match result {
+        Some(result) if result.scale() < a.scale().max(b.scale()) => Err(lost_digits(a, symbol, b)),
+        result => result.ok_or_else(|| overflow("DECIMAL", a, symbol, b)),
+    }
+}
+
+#[inline]
+fn decimal_product(call: Call, a: &Decimal, b: &Decimal) -> Result<Decimal> {
+    let product = if a.is_short() && b.is_short() {
+        a.checked_mul(b)
+    } else {
+        a.checked_mul_in_words(b, reserved_digits(&call.args[0], a) + reserved_digits(&call.args[1], b))
+    };
+    product.ok_or_else(|| overflow("DECIMAL", a, "*", b))
+}
+
+/// The integer digits that TiDB holds for a value, including leading zeros. It decodes and computes in whole words.
+fn reserved_digits(source: &Expression, value: &Decimal) -> usize {
+    let (digits, field_type) = (value.integer_digits(), source.field_type());
+    let padded = digits.next_multiple_of(Decimal::WORD_DIGITS);
+    if source.as_constant().is_some() {
+        digits.max(1)
+    } else if source.as_column().is_some() {
+        let declared = usize::try_from(field_type.flen.saturating_sub(field_type.decimal));
+        declared.map_or(padded, |declared| declared.clamp(digits, padded))
+    } else {
+        padded
+    }
+}
 
 fn checked<T: Element + Display>(
     args: &[Operand],

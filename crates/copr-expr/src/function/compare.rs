@@ -3,7 +3,6 @@
 use std::cmp::Ordering;
 
 use crate::expression::{Call, Operand, Row, zip};
-use crate::json::Json;
 use crate::value::compare_reals;
 use crate::{Column, Context, Decimal, EvalType, Result, Time, Value, ValueRef};
 
@@ -53,7 +52,6 @@ fn compare(call: Call, args: &[Operand], len: usize, outcomes: [i64; 3]) -> Resu
 fn order(call: Call, (i, a): (usize, ValueRef), (j, b): (usize, ValueRef)) -> Ordering {
     match (a, b) {
         (ValueRef::Int(a), ValueRef::Int(b)) => call.arg_type(i).widen(a).cmp(&call.arg_type(j).widen(b)),
-        (ValueRef::Json(a), ValueRef::Json(b)) => Json::new(a).compare_loosely(Json::new(b)),
         _ => a.compare(b, call.result),
     }
 }

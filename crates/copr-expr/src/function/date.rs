@@ -4,9 +4,9 @@
 
 use super::interval::Unit;
 use crate::error::code;
-use crate::expression::Row;
+use crate::expression::{Call, Row};
 use crate::time::{DAY, Fields, HOUR, MINUTE, MONTH_NAMES, SECOND, full_year, round_micros};
-use crate::{Context, Decimal, Duration, Error, EvalType, Result, Time, TimeKind, Value, limits};
+use crate::{Column, Context, Decimal, Duration, Error, EvalType, FieldType, Result, Time, TimeKind, Value, ValueRef, limits};
 
 /// 3001-01-19, the end of MySQL's Unix timestamps, in microseconds.
 const UNIX_END: i64 = 32_536_771_200 * SECOND;
@@ -179,25 +179,40 @@ pub fn from_unixtime(ctx: &mut Context, row: &Row) -> Result<Value> {
     }
 }
 
+/// As in TiDB, an error in the argument gives NULL, or 0 if the integer form gets an invalid time.
+pub fn unix_timestamp(ctx: &mut Context, call: Call, columns: &[Column], rows: &[u32]) -> Result<Column> {
+    let (held_bytes, eval_type) = (ctx.held_bytes, call.result.eval_type());
+    let mut results = Column::with_capacity(eval_type, rows.len());
+    match call.args[0].operand(ctx, columns, rows) {
+        Ok(times) => (0..rows.len()).for_each(|position| match times.get(position) {
+            ValueRef::Time(time) => results.push(to_unix(ctx, time, call.result).as_ref()),
+            _ => results.push_null(),
+        }),
+        Err(error) if error.is_abort() => return Err(error),
+        Err(_) if rows.len() > 1 => {
+            for &row in rows {
+                ctx.held_bytes = held_bytes;
+                results.push(unix_timestamp(ctx, call, columns, &[row])?.get(0));
+            }
+        }
+        Err(error) if error.code() == code::WRONG_VALUE && eval_type == EvalType::Int => results.push_int(0),
+        Err(_) => results.push_null(),
+    }
+    Ok(results)
+}
+
 /// Returns 0 for a time without a timestamp. Only the integer form maps a skipped time to the end of its gap.
-pub fn unix_timestamp(ctx: &mut Context, row: &Row) -> Result<Value> {
-    let is_integer = row.call.result.eval_type() == EvalType::Int;
+fn to_unix(ctx: &Context, time: Time, result: &FieldType) -> Value {
+    let is_integer = result.eval_type() == EvalType::Int;
     let to_utc = |local| {
         ctx.zone
             .to_utc(local)
             .or_else(|| ctx.zone.end_of_gap(local).filter(|_| is_integer))
     };
-    let micros = row
-        .time(0)
-        .micros()
-        .ok()
-        .and_then(to_utc)
-        .filter(|micros| (SECOND..UNIX_END).contains(micros));
-    Ok(match micros {
-        _ if is_integer => Value::Int(micros.unwrap_or(0) / SECOND),
-        Some(micros) => Decimal::from_scaled(micros.into(), 6)
-            .truncate(row.call.result.decimal)
-            .into(),
+    let micros = time.micros().ok().and_then(to_utc);
+    match micros.filter(|micros| (SECOND..UNIX_END).contains(micros)) {
+        micros if is_integer => Value::Int(micros.unwrap_or(0) / SECOND),
+        Some(micros) => Decimal::from_scaled(micros.into(), 6).truncate(result.decimal).into(),
         None => Decimal::ZERO.into(),
-    })
+    }
 }

@@ -5,6 +5,10 @@ use crate::expression::{Prepared, Row};
 use crate::time::{DAY, Fields, HOUR, MINUTE, SECOND, days_in_month, is_date_only};
 use crate::{Context, Decimal, Duration, Error, EvalType, Result, Time, TimeKind, Value, ValueRef, text};
 
+const WEEK: i64 = 7 * DAY;
+/// In months.
+const QUARTER: i64 = 3;
+
 /// The unit of an interval.
 #[derive(Clone, Copy)]
 pub struct Unit {
@@ -30,9 +34,9 @@ impl Unit {
         let (sizes, counts_months): (&[i64], _) = match (name, field(first), field(last)) {
             ("YEAR", ..) => (&[12], true),
             ("YEAR_MONTH", ..) => (&[12, 1], true),
-            ("QUARTER", ..) => (&[3], true),
+            ("QUARTER", ..) => (&[QUARTER], true),
             ("MONTH", ..) => (&[1], true),
-            ("WEEK", ..) => (&[7 * DAY], false),
+            ("WEEK", ..) => (&[WEEK], false),
             (_, Some(first), Some(last)) if first <= last => (&CLOCK_SIZES[first..=last], false),
             _ => return Err(Error::unsupported(format!("interval unit '{}'", excerpt(&name)))),
         };
@@ -53,6 +57,8 @@ impl Prepared for Unit {
 /// A number of months or of microseconds.
 struct Interval {
     amount: i128,
+    /// What remains of a fraction that has wrapped around.
+    nanos: i64,
     /// The argument was invalid, and `amount` is the closest value.
     is_inexact: bool,
 }
@@ -60,8 +66,15 @@ struct Interval {
 impl Interval {
     fn new(count: i128, size: i64) -> Interval {
         let clamped = count.clamp(i64::MIN.into(), i64::MAX.into());
+        // TiDB converts weeks to days and quarters to months in 64 bits, and ignores an overflow.
+        let amount = match size {
+            WEEK => i128::from((clamped as i64).wrapping_mul(7)) * i128::from(DAY),
+            QUARTER => (clamped as i64).wrapping_mul(QUARTER).into(),
+            _ => clamped * i128::from(size),
+        };
         Interval {
-            amount: clamped * i128::from(size),
+            amount,
+            nanos: 0,
             is_inexact: clamped != count,
         }
     }
@@ -123,25 +136,28 @@ impl Interval {
         let sign = if text.trim_start().starts_with('-') { -1 } else { 1 };
         let mut fields = text.rsplit(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
         let mut total = Interval::new(0, 1);
+        // TiDB sums the clock fields as seconds and then as nanoseconds, both in 64 bits, and ignores an overflow.
+        let (mut seconds, mut micros) = (0i64, 0i64);
         for (&size, digits) in unit.sizes.iter().rev().zip(&mut fields) {
-            let is_fraction = size == 1 && !unit.counts_months;
-            let size = if is_fraction {
-                10i64.pow(6 - digits.len().min(6) as u32)
-            } else {
-                size
-            };
-            let field = Interval::new(sign * digits.parse().unwrap_or(i128::MAX), size);
-            total.amount += field.amount;
+            let field = Interval::new(sign * digits.parse().unwrap_or(i128::MAX), 1);
             total.is_inexact |= field.is_inexact;
+            match size {
+                _ if unit.counts_months || size == DAY => total.amount += field.amount * i128::from(size),
+                1 => micros = field.amount as i64 * 10i64.pow(6 - digits.len().min(6) as u32),
+                _ => seconds = seconds.wrapping_add((field.amount as i64).wrapping_mul(size / SECOND)),
+            }
         }
         if fields.next().is_some() {
-            Interval {
-                amount: 0,
+            return Interval {
                 is_inexact: true,
-            }
-        } else {
-            total
+                ..Interval::new(0, 1)
+            };
         }
+        let (days, seconds) = (seconds / (DAY / SECOND), seconds % (DAY / SECOND));
+        let nanos = (seconds * SECOND).wrapping_add(micros).wrapping_mul(1000);
+        total.amount += i128::from(days) * i128::from(DAY) + i128::from(nanos / 1000);
+        total.nanos = nanos % 1000;
+        total
     }
 }
 
@@ -178,7 +194,8 @@ fn apply(ctx: &mut Context, row: &Row, sign: i128) -> Result<Value> {
     } else {
         TimeKind::DateTime
     };
-    match shift(start, sign * Interval::read(ctx, row, unit)?.amount, unit) {
+    let Interval { amount, nanos, .. } = Interval::read(ctx, row, unit)?;
+    match shift(start, sign * amount + (sign * i128::from(nanos)).div_euclid(1000), unit) {
         Ok(fields) if eval_type == EvalType::Time => Ok(Time::new(fields, kind, row.call.result.fsp()).into()),
         Ok(fields) => Ok(Time::new(fields, kind, if fields.micro == 0 { 0 } else { 6 })
             .to_string()
@@ -194,6 +211,7 @@ fn shift_duration(ctx: &mut Context, row: &Row, sign: i128, unit: Unit) -> Resul
     let Interval {
         amount,
         is_inexact: false,
+        ..
     } = Interval::read(ctx, row, unit)?
     else {
         return Ok(Value::Null);

@@ -71,11 +71,7 @@ pub fn contains(ctx: &mut Context, row: &Row) -> Result<Value> {
 
 pub fn member_of(_: &mut Context, row: &Row) -> Result<Value> {
     let needle = row.json(0);
-    Ok(row
-        .json(1)
-        .elements()
-        .any(|element| element.compare_loosely(needle).is_eq())
-        .into())
+    Ok(row.json(1).elements().any(|element| element.compare(needle).is_eq()).into())
 }
 
 pub fn array(_: &mut Context, row: &Row) -> Result<Value> {

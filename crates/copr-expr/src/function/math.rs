@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 
 use num_bigint::BigInt;
 
+use super::elementary;
 use crate::error::code;
 use crate::expression::Row;
 use crate::{Context, Decimal, Error, EvalType, Result, Value, ValueRef, text};
@@ -29,6 +30,10 @@ pub fn logarithm(ctx: &mut Context, row: &Row, result: f64) -> Result<Value> {
     }
     ctx.warn(Error::new(code::INVALID_LOGARITHM, "Invalid argument for logarithm"));
     Ok(Value::Null)
+}
+
+pub fn log_with_base(ctx: &mut Context, row: &Row) -> Result<Value> {
+    logarithm(ctx, row, elementary::ln(row.real(1)) / elementary::ln(row.real(0)))
 }
 
 pub fn abs(_: &mut Context, row: &Row) -> Result<Value> {

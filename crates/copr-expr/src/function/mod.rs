@@ -7,6 +7,7 @@ mod compare;
 mod control;
 mod date;
 mod digest;
+mod elementary;
 mod interval;
 mod json;
 mod like;

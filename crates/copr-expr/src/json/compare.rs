@@ -8,31 +8,22 @@ use crate::{Context, Result};
 
 /// The cost of visiting a value, relative to comparing a byte.
 pub(super) const VISIT_STEPS: usize = 8;
-/// In TiDB's predicates, an integer equals a double that differs from it by less than this.
+/// In TiDB, an integer equals a double that differs from it by less than this.
 const TOLERANCE: f64 = 1e-8;
 
 impl Json<'_> {
-    /// Represents any number so that pairs compare exactly: the nearest double, then the integer part.
+    /// Represents any number so that integers compare exactly: the nearest double, then the integer.
     fn number(self) -> Option<(f64, i128)> {
         match self {
             Json::Int(value) => Some((value as f64, value.into())),
             Json::Uint(value) => Some((value as f64, value.into())),
-            Json::Double(value) => Some((value + 0.0, value as i128)),
+            Json::Double(value) => Some((value, value as i128)),
             _ => None,
         }
     }
 
-    /// Compares numbers exactly. This order is total, as sorting and grouping require.
+    /// Compares as TiDB does, which converts an integer to meet a double. Equality is therefore not transitive.
     pub fn compare(self, other: Json) -> Ordering {
-        self.compare_with(other, false)
-    }
-
-    /// Compares as TiDB's predicates do, which convert an integer to meet a double. This equality is not transitive.
-    pub fn compare_loosely(self, other: Json) -> Ordering {
-        self.compare_with(other, true)
-    }
-
-    fn compare_with(self, other: Json, is_loose: bool) -> Ordering {
         self.rank_and_name()
             .0
             .cmp(&other.rank_and_name().0)
@@ -42,43 +33,23 @@ impl Json<'_> {
                 (Json::Time(a), Json::Time(b)) => a.cmp(&b),
                 (Json::Duration(a), Json::Duration(b)) => a.cmp(&b),
                 (Json::Array(a), Json::Array(b)) => {
-                    first_difference(a.values().zip(b.values()).map(|(a, b)| a.compare_with(b, is_loose)))
-                        .then(a.len().cmp(&b.len()))
+                    first_difference(a.values().zip(b.values()).map(|(a, b)| a.compare(b))).then(a.len().cmp(&b.len()))
                 }
                 (Json::Object(a), Json::Object(b)) => a.len().cmp(&b.len()).then_with(|| {
                     first_difference(
                         a.members()
                             .zip(b.members())
-                            .map(|(a, b)| a.0.cmp(b.0).then_with(|| a.1.compare_with(b.1, is_loose))),
+                            .map(|(a, b)| a.0.cmp(b.0).then_with(|| a.1.compare(b.1))),
                     )
                 }),
                 _ => self.number().zip(other.number()).map_or(Ordering::Equal, |(a, b)| {
                     let is_mixed = matches!(self, Json::Double(_)) != matches!(other, Json::Double(_));
-                    if is_loose && is_mixed && (a.0 - b.0).abs() < TOLERANCE {
+                    if is_mixed && (a.0 - b.0).abs() < TOLERANCE {
                         return Ordering::Equal;
                     }
                     compare_reals(a.0, b.0).then(a.1.cmp(&b.1))
                 }),
             })
-    }
-
-    pub fn write_group_key(self, out: &mut Vec<u8>) {
-        out.push(self.rank_and_name().0);
-        if let Some((real, integer)) = self.number() {
-            out.extend_from_slice(&real.to_le_bytes());
-            out.extend_from_slice(&integer.to_le_bytes());
-        } else if let Json::Array(container) | Json::Object(container) = self {
-            out.extend_from_slice(&container.len().to_le_bytes());
-            container
-                .keys()
-                .map(Json::String)
-                .chain(container.values())
-                .for_each(|part| part.write_group_key(out));
-        } else if let Json::Opaque(_, bytes) = self {
-            Json::String(bytes).write_body(out);
-        } else {
-            self.write_body(out);
-        }
     }
 
     /// Implements `JSON_CONTAINS`.
@@ -97,7 +68,7 @@ impl Json<'_> {
                 .map(|(key, value)| object.get(key).map_or(Ok(false), |own| own.contains(ctx, value)))),
             (Json::Array(_), Json::Array(required)) => all(required.values().map(|value| self.contains(ctx, value))),
             (Json::Array(array), _) => Ok(!all(array.values().map(|own| Ok(!own.contains(ctx, candidate)?)))?),
-            _ => Ok(self.compare_loosely(candidate).is_eq()),
+            _ => Ok(self.compare(candidate).is_eq()),
         }
     }
 }

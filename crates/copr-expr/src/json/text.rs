@@ -1,5 +1,6 @@
 //! Conversions between binary JSON and JSON text.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 
@@ -16,8 +17,8 @@ pub fn parse(ctx: &mut Context, text: &str) -> Result<Vec<u8>> {
     if text.len() > limits::JSON_TEXT_BYTES {
         return Err(Error::limit("a JSON text", limits::JSON_TEXT_BYTES, "bytes"));
     }
-    let mut out = vec![0];
-    out[0] = convert(ctx, serde_json::from_str(text).map_err(invalid)?, 0, &mut out)?;
+    let (text, mut out) = (replace_lone_surrogates(text), vec![0]);
+    out[0] = convert(ctx, serde_json::from_str(&text).map_err(invalid)?, 0, &mut out)?;
     Ok(out)
 }
 
@@ -33,6 +34,27 @@ pub fn is_valid(text: &str) -> bool {
 /// Decodes a string literal with its quotes.
 pub fn unquote(literal: &str) -> Result<String> {
     serde_json::from_str(literal).map_err(invalid)
+}
+
+/// Replaces the escape of each unpaired surrogate with that of U+FFFD, as TiDB does.
+fn replace_lone_surrogates(text: &str) -> Cow<'_, str> {
+    let code_unit = |at: usize| {
+        let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;
+        u16::from_str_radix(digits, 16).ok()
+    };
+    let (mut replaced, mut next) = (Cow::Borrowed(text), 0);
+    for (at, _) in text.match_indices('\\') {
+        if at < next {
+            continue;
+        }
+        next = at + 2;
+        match code_unit(at) {
+            Some(0xD800..0xDC00) if matches!(code_unit(at + 6), Some(0xDC00..0xE000)) => next = at + 12,
+            Some(0xD800..0xE000) => replaced.to_mut().replace_range(at..at + 6, "\\ufffd"),
+            _ => {}
+        }
+    }
+    replaced
 }
 
 fn invalid(reason: impl fmt::Display) -> Error {

@@ -79,6 +79,13 @@ impl Fields {
         date && self.hour < 24 && self.minute < 60 && self.second < 60 && self.micro < SECOND
     }
 
+    /// Like [`Fields::is_in_range`], but also accepts the year 10000, into which TiDB rounds the last second of 9999.
+    #[inline]
+    pub fn is_representable(&self) -> bool {
+        let year = if self.year == 10_000 { 9999 } else { self.year };
+        Fields { year, ..*self }.is_in_range()
+    }
+
     pub fn has_zero_part(&self) -> bool {
         self.month == 0 || self.day == 0
     }

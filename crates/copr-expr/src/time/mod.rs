@@ -44,7 +44,7 @@ impl Time {
     /// The fields must be in range, or other functions could not read the value back.
     #[inline]
     pub(crate) fn new(f: Fields, kind: TimeKind, fsp: u8) -> Time {
-        assert!(f.is_in_range(), "the fields of a time are out of range");
+        assert!(f.is_representable(), "the fields of a time are out of range");
         let bits = f.year << 50 | f.month << 46 | f.day << 41 | f.hour << 36 | f.minute << 30 | f.second << 24 | f.micro << 4;
         Time(bits as u64).with_type(kind, fsp)
     }
@@ -64,7 +64,7 @@ impl Time {
         let (months, micro) = (packed >> 46, packed & 0xFF_FFFF);
         let day_to_second = packed & (0x3F_FFFF << 24);
         let time = Time((months / 13) << 50 | (months % 13) << 46 | day_to_second | micro << 4);
-        if months >= 13 * 10000 || micro >= SECOND as u64 || !time.fields().is_in_range() {
+        if months >= 13 * 10_001 || micro >= SECOND as u64 || !time.fields().is_representable() {
             return Err(Error::malformed(format_args!("packed time {packed:#x}")));
         }
         Ok(time.with_type(kind, fsp))
@@ -76,7 +76,7 @@ impl Time {
     }
 
     pub(crate) fn from_chunk(bits: u64) -> Option<Time> {
-        Time(bits).fields().is_in_range().then_some(Time(bits))
+        Time(bits).fields().is_representable().then_some(Time(bits))
     }
 
     #[inline]
@@ -184,15 +184,15 @@ impl Time {
         }
     }
 
-    /// Rounds to `fsp` fractional digits. Fails if that passes the end of the year 9999.
+    /// Rounds to `fsp` fractional digits. As in TiDB, that can reach the year 10000.
     ///
-    /// As in TiDB, a time that already has this precision keeps any hidden digits beyond it.
+    /// A time that already has this precision keeps any hidden digits beyond it.
     pub(crate) fn round(self, zone: &TimeZone, fsp: u8) -> Result<Time> {
         if self.is_zero() || fsp == self.fsp() {
             return Ok(self);
         }
         match self.rounded_fields(zone, fsp)? {
-            fields if fields.is_in_range() => Ok(Time::new(fields, self.kind(), fsp)),
+            fields if fields.is_representable() => Ok(Time::new(fields, self.kind(), fsp)),
             fields => Err(Error::wrong_datetime(&fields)),
         }
     }

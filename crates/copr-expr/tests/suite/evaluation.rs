@@ -180,7 +180,7 @@ fn short_decimals_round_trip_in_every_layout() {
 }
 
 #[test]
-fn rounding_beyond_the_year_9999_gives_null_and_a_warning() {
+fn rounding_reaches_the_year_10000() {
     let mut ctx = select_context("UTC");
     let precise = FieldType {
         decimal: 6,
@@ -188,9 +188,8 @@ fn rounding_beyond_the_year_9999_gives_null_and_a_warning() {
     };
     let last = || Expr::call("CastStringAsTime", vec![string("9999-12-31 23:59:59.999999")], &precise).unwrap();
     let document = call("CastTimeAsJson", [call("CastTimeAsTime", [last()])]);
-    assert_eq!(eval(&mut ctx, &call("JsonLengthSig", [document])), Ok(Value::Null));
-    assert_eq!(ctx.take_warnings().iter().map(Error::code).collect::<Vec<_>>(), [1292]);
-    // A number has no such limit.
+    let text = eval(&mut ctx, &call("CastJsonAsString", [document]));
+    assert_eq!(text, Ok(r#""10000-01-01 00:00:00.000000""#.into()));
     let number = eval(&mut ctx, &call("CastTimeAsInt", [last()]));
     assert_eq!(number, Ok(Value::Int(100_000_101_000_000)));
 }
@@ -259,4 +258,29 @@ fn a_cast_to_the_same_precision_does_not_round_hidden_digits() {
         eval(&mut ctx, &call("CastTimeAsString", [time])),
         Ok("1970-01-01 23:59:59".into())
     );
+}
+
+#[test]
+fn edge_cases_follow_tidb_and_not_mysql() {
+    let decimal = |text: &str| Expr::constant(ValueRef::Decimal(&text.parse().unwrap()), &field_type(EvalType::Decimal));
+    let long = format!("{}.{}", "9".repeat(18), "9".repeat(30));
+    let date_sum = |amount: &str, unit: &str| call("AddDateStringString", [string("2024-01-01"), string(amount), string(unit)]);
+    let failing_time = call("CastIntAsTime", [call("PlusInt", [int(i64::MAX), int(1)])]);
+    for (pb, expected) in [
+        (call("MinusInt", [int(0), int(i64::MIN)]), "-9223372036854775808"),
+        (call("Log10", [string("1e15")]), "14.999999999999998"),
+        (
+            call("CastStringAsJson", [string(r#"{"\udc00": "\\ud800\ud83d\ude00\ud83d"}"#)]),
+            r#"{"�": "\\ud800😀�"}"#,
+        ),
+        (call("IntIsNull", [call("UnixTimestampInt", [failing_time])]), "1"),
+        (date_sum("2635249153387078803", "WEEK"), "2024-01-06"),
+        (date_sum("9223372036854775807:0", "HOUR_MINUTE"), "2023-12-31 23:00:00"),
+        (
+            call("MultiplyDecimal", [decimal(&long), decimal(&long)]),
+            "999999999999999999999999999999999998.9999999990000000000000000000000",
+        ),
+    ] {
+        assert_eq!(eval(&mut select_context("UTC"), &call("Concat", [pb])), Ok(expected.into()));
+    }
 }

@@ -21,8 +21,6 @@ const NOT_RECORDED: [&str; 10] = [
     "ToBinary",
     "FromBinary",
 ];
-/// Go and the C library can round the last digits differently.
-const APPROXIMATE: [&str; 9] = ["Log", "Exp", "Pow", "Sin", "Cos", "Cot", "Asin", "Acos", "Atan"];
 
 #[test]
 fn results_match_tidb() {
@@ -47,7 +45,7 @@ fn results_match_tidb() {
             let mut warnings: Vec<_> = ctx.take_warnings().iter().map(Error::code).collect();
             warnings.sort();
             let agrees = match &actual {
-                Ok(value) => !row[1].is_number() && is_equal(name, value, &row[1], &result_type) && row[2..] == warnings,
+                Ok(value) => !row[1].is_number() && is_equal(value, &row[1], &result_type) && row[2..] == warnings,
                 Err(error) => row[1] == error.code(),
             };
             if !agrees {
@@ -83,24 +81,14 @@ fn replay(ctx: &mut Context, header: &Json, cells: &Json, as_constants: bool) ->
         .to_value())
 }
 
-fn is_equal(signature: &str, actual: &Value, expected: &Json, tp: &FieldType) -> bool {
+fn is_equal(actual: &Value, expected: &Json, tp: &FieldType) -> bool {
     match actual {
         Value::Null => expected.is_null(),
         Value::Decimal(value) => *expected == value.round(tp.decimal).to_string(),
         Value::Time(value) => *expected == value.to_string(),
         Value::Duration(value) => *expected == value.to_text(tp.fsp()),
         Value::Json(value) => *expected == json::to_text(value),
-        Value::Real(value) => expected
-            .as_str()
-            .map(|text| text.parse::<f64>().unwrap())
-            .is_some_and(|expected| {
-                let tolerance = if APPROXIMATE.iter().any(|name| signature.starts_with(name)) {
-                    1e-13
-                } else {
-                    0.0
-                };
-                (value - expected).abs() <= tolerance * expected.abs()
-            }),
+        Value::Real(value) => expected.as_str().is_some_and(|text| text.parse() == Ok(*value)),
         _ => *actual == parse_value(expected, tp),
     }
 }

@@ -162,7 +162,7 @@ proptest! {
             };
             for (a, b) in rows.iter().flat_map(|a| rows.iter().map(|b| (a[index].as_ref(), b[index].as_ref()))) {
                 prop_assert_eq!(a.compare(b, tp), b.compare(a, tp).reverse());
-                prop_assert_eq!(a.compare(b, tp).is_eq(), key(a) == key(b));
+                prop_assert_eq!(if tp.eval_type() == EvalType::Json { a == b } else { a.compare(b, tp).is_eq() }, key(a) == key(b));
                 if let ValueRef::Decimal(value) = a {
                     prop_assert_eq!(key(a), key(ValueRef::Decimal(&value.round(81))));
                 }

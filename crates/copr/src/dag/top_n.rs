@@ -6,7 +6,7 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 
-use copr_expr::{Column, Context, Expression};
+use copr_expr::{Column, Context, EvalType, Expression};
 
 use super::build::Input;
 use super::keys::{Runs, evaluate, with_columns_of};
@@ -75,7 +75,12 @@ impl TopN {
         let mut rows: Vec<u32> = (0..self.partitions.len() as u32).collect();
         let mut kept = Vec::new();
         for partition in rows.chunk_by_mut(|&a, &b| self.partitions[a as usize] == self.partitions[b as usize]) {
-            partition.sort_by(|&a, &b| self.compare(&self.keys, a as usize, b as usize));
+            let compare = |a: &u32, b: &u32| self.compare(&self.keys, *a as usize, *b as usize);
+            if self.keys.iter().any(|key| key.eval_type() == EvalType::Json) {
+                merge_sort(partition, &compare);
+            } else {
+                partition.sort_by(compare);
+            }
             kept.extend_from_slice(&partition[..partition.len().min(self.limit)]);
             self.threshold = kept.len().checked_sub(1).filter(|_| partition.len() >= self.limit);
         }
@@ -132,5 +137,21 @@ impl Operator for TopN {
     fn memory_bytes(&self) -> usize {
         let columns = self.columns.iter().chain(&self.keys).map(Column::memory_bytes);
         columns.sum::<usize>() + size_of_val(self.partitions.as_slice())
+    }
+}
+
+/// A stable sort that accepts the order of JSON numbers, which is not total. The standard library's sorts may panic on that.
+fn merge_sort(rows: &mut [u32], compare: &impl Fn(&u32, &u32) -> Ordering) {
+    if rows.len() < 2 {
+        return;
+    }
+    let mut halves = rows.to_vec();
+    let (left, right) = halves.split_at_mut(rows.len() / 2);
+    merge_sort(left, compare);
+    merge_sort(right, compare);
+    let (mut left, mut right) = (left.iter().peekable(), right.iter().peekable());
+    for row in rows {
+        let earlier = right.next_if(|b| left.peek().is_none_or(|a| compare(b, a).is_lt()));
+        *row = *earlier.or_else(|| left.next()).expect("the halves have all rows");
     }
 }
