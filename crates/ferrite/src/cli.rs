@@ -54,7 +54,7 @@ Examples:
       Validate a configuration. Exit code 1 if it has errors.
 
 Flags override the --config file, which overrides the defaults. --print-config shows the result.
-SIGHUP reloads certificates, allowed names and the log level.";
+SIGHUP reloads certificates, allowed names, log settings, split thresholds and rate limits.";
 
 /// A replicated, transactional key-value database that TiKV's clients use unmodified.
 #[derive(Debug, Parser)]

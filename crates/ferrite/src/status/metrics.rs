@@ -56,7 +56,7 @@ pub struct StoreMetrics {
 
 impl StoreMetrics {
     pub fn export(raft: RaftStore, safe_point: SafePoint) -> StoreMetrics {
-        CORES.set(std::thread::available_parallelism().map_or(1, |cores| cores.get() as i64));
+        CORES.set(engine::Resources::get().cores as i64);
         let source = Arc::new((raft, safe_point));
         let weak = Arc::downgrade(&source);
         on_gather(move || weak.upgrade().inspect(|source| update(&source.0, &source.1)).is_some());
