@@ -36,6 +36,8 @@ pub(crate) const CURSOR_DB: u8 = 253;
 /// What one job may write: a command, a pipeline, a script or an `EXEC`.
 const WRITE_BYTES_MAX: usize = 256 << 20;
 const WRITE_RECORDS_MAX: usize = 1 << 20;
+/// The replies of a pipeline may have twice the size of one reply, or this much.
+const JOB_REPLY_BYTES_MIN: usize = 256 << 20;
 
 /// One Redis key in a transaction.
 struct Slot {
@@ -68,6 +70,7 @@ struct JobState {
     wrote_aside: bool,
     written_bytes: usize,
     written_records: usize,
+    reply_bytes: usize,
 }
 
 pub(crate) struct Context<'a> {
@@ -299,7 +302,8 @@ impl<'a> Context<'a> {
     /// Fails if a reply with `bytes` of data would be too large. That undoes the step's writes, so a popped item is not lost.
     pub fn check_reply_size(&self, bytes: usize) -> Outcome<()> {
         let limit = self.shared.reply_bytes_max;
-        if self.reply_bytes.saturating_add(bytes) <= limit {
+        let job_limit = limit.saturating_mul(2).max(JOB_REPLY_BYTES_MIN);
+        if self.reply_bytes.saturating_add(bytes) <= limit && self.job.reply_bytes.saturating_add(bytes) <= job_limit {
             return Ok(());
         }
         let text = Error::ReplyTooLarge(limit).to_string().into();
@@ -315,7 +319,7 @@ impl<'a> Context<'a> {
         let reply = self.call(command)?;
         let bytes = reply.data_len();
         match self.check_reply_size(bytes) {
-            Ok(()) => self.reply_bytes += bytes,
+            Ok(()) => (self.reply_bytes, self.job.reply_bytes) = (self.reply_bytes + bytes, self.job.reply_bytes + bytes),
             Err(Failure::Reply(text)) => return Ok(Reply::Error(text)),
             Err(failure) => return Err(failure),
         }

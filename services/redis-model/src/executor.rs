@@ -80,6 +80,8 @@ pub(crate) struct Job {
     pub keys: Vec<JobKey>,
     /// The size of the arguments, which limits a batch.
     pub bytes: usize,
+    /// True if the job can take long, and therefore gets a batch of its own.
+    pub is_solitary: bool,
     /// Set when a blocking command must stop waiting.
     pub is_withdrawn: Option<Arc<AtomicBool>>,
     /// The order of arrival.
@@ -159,6 +161,7 @@ impl Executor {
 
     pub fn job(&self, work: Box<dyn Work>, keys: Vec<JobKey>, bytes: usize) -> Job {
         Job {
+            is_solitary: keys.len() >= queue::BATCH_KEYS_MAX || bytes >= queue::BATCH_BYTES_MAX,
             work,
             keys,
             bytes,
@@ -176,7 +179,7 @@ impl Executor {
         }
     }
 
-    /// Queues a function, which starts in database 0. Any failure of it fails the job.
+    /// Queues a function, which starts in database 0. Any failure of it fails the job. One that declares no key is solitary.
     pub fn call<T: Send + 'static>(
         &self,
         keys: Vec<JobKey>,
@@ -188,7 +191,9 @@ impl Executor {
             result: None,
             sender,
         };
-        self.submit(self.job(Box::new(call), keys, 0));
+        let mut job = self.job(Box::new(call), keys, 0);
+        job.is_solitary |= job.keys.is_empty();
+        self.submit(job);
         async { receiver.await.unwrap_or(Err(Error::Undetermined)) }
     }
 

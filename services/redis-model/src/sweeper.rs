@@ -25,7 +25,7 @@ const PAUSE_MS: std::ops::Range<u64> = 1000..3000;
 /// The pause between passes while there is a backlog.
 const BUSY_PAUSE: Duration = Duration::from_millis(1);
 /// The keys or records that one transaction deletes.
-const PAGE_RECORDS: usize = 256;
+const PAGE_RECORDS: usize = 1024;
 /// The dropped collections that one pass works on.
 const COLLECTIONS_MAX: usize = 16;
 /// A pass continues in the expiry index where the last one ended, so that it does not pass the same tombstones again. An entry can
@@ -132,7 +132,7 @@ impl Position {
         for (key, from) in collections {
             let Some(id) = layout.parse_garbage(&key) else { continue };
             let rest = Span::new(layout.element(id, &from), layout.elements(id).end);
-            let (elements, is_done) = transaction.scan(&rest, Direction::Forward, 4 * PAGE_RECORDS - deleted)?;
+            let (elements, is_done) = transaction.scan(&rest, Direction::Forward, PAGE_RECORDS - deleted)?;
             let resume = elements
                 .last()
                 .filter(|_| !is_done)

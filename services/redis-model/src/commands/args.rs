@@ -20,7 +20,7 @@ pub fn is(arg: &[u8], word: &str) -> bool {
 
 /// Returns `arg` for an error text.
 pub fn text(arg: &[u8]) -> std::borrow::Cow<'_, str> {
-    String::from_utf8_lossy(&arg[..arg.len().min(1024)])
+    String::from_utf8_lossy(arg)
 }
 
 /// Parses an integer in its shortest form: without a plus sign, spaces or leading zeros.
@@ -60,8 +60,9 @@ pub fn within(arg: &[u8], range: RangeInclusive<i64>) -> Outcome<i64> {
     Ok(number)
 }
 
-/// Parses a number like C's `strtod`, which saturates. Returns `None` for NaN.
+/// Parses a number like C's `strtod`, which saturates and stops at a zero byte. Returns `None` for NaN.
 pub fn parse_lenient_float(arg: &[u8]) -> Option<f64> {
+    let arg = arg.split(|byte| *byte == 0).next().unwrap_or_default();
     if arg.is_empty() {
         return Some(0.0);
     }

@@ -49,6 +49,7 @@ pub(super) async fn submit(shared: &Shared, steps: Vec<Step>) -> Result<Vec<Repl
         .counters
         .commands
         .fetch_add(commands().count() as u64, Ordering::Relaxed);
+    let lists_keys = commands().any(|command| matches!(command.spec().name, "keys" | "dbsize" | "flushdb" | "flushall"));
     let (sender, receiver) = oneshot::channel();
     let pipeline = Pipeline {
         replies: Vec::with_capacity(steps.len()),
@@ -56,7 +57,9 @@ pub(super) async fn submit(shared: &Shared, steps: Vec<Step>) -> Result<Vec<Repl
         discarded: BTreeMap::new(),
         sender,
     };
-    shared.executor.submit(shared.executor.job(Box::new(pipeline), keys, bytes));
+    let mut job = shared.executor.job(Box::new(pipeline), keys, bytes);
+    job.is_solitary |= lists_keys;
+    shared.executor.submit(job);
     receiver.await.unwrap_or(Err(Error::Undetermined))
 }
 

@@ -15,8 +15,8 @@ use crate::layout::Stamp;
 
 /// A batch takes no further job when it has this many keys or bytes. The client sends as much in one request, and a transaction
 /// in one request can commit in one phase.
-const BATCH_KEYS_MAX: usize = 512;
-const BATCH_BYTES_MAX: usize = 512 << 10;
+pub(super) const BATCH_KEYS_MAX: usize = 512;
+pub(super) const BATCH_BYTES_MAX: usize = 512 << 10;
 /// Few large batches cost less than many small ones, so only this many run at once. A batch stops counting when it is slow, so
 /// that a long script or an unavailable region does not hold up other keys.
 const RUNNING_MAX: usize = 2;
@@ -100,6 +100,13 @@ impl Queue {
             {
                 reserved.extend(job.exclusive_heads().filter(|head| !self.busy.contains(*head)).cloned());
                 left.push_back(job);
+            } else if job.is_solitary {
+                if jobs.is_empty() {
+                    jobs.push(job);
+                } else {
+                    self.pending.push_front(job);
+                }
+                break;
             } else {
                 (keys, bytes) = (keys + job.keys.len().max(1), bytes + job.bytes);
                 jobs.push(job);

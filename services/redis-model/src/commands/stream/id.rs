@@ -9,7 +9,7 @@ use crate::layout::{Span, successor};
 const INVALID: &str = "ERR Invalid stream ID specified as stream command argument";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct StreamId {
+pub(crate) struct StreamId {
     pub ms: u64,
     pub seq: u64,
 }

@@ -11,6 +11,8 @@ const TYPES: [&str; 6] = ["string", "hash", "set", "list", "zset", "stream"];
 /// What replaces an argument, or is added, to break a request.
 const JUNK: &str = "|x|0|1|-1|2|1.5|007|+1| 1|1 |nan|inf|(|[|-|+|$|9223372036854775807|9223372036854775808|-9223372036854775807|\
                     4294967296|1e400|nx|count|limit|withscores|0-0|1-|k:missing";
+/// Redis does not count these commands as a change of a watched stream, but a Ferrite pool does.
+const UNWATCHED: [&str; 6] = ["xack", "xautoclaim", "xclaim", "xgroup", "xreadgroup", "xsetid"];
 
 pub struct Generator {
     random: SmallRng,
@@ -50,6 +52,7 @@ impl Generator {
             let mut queued = requests.split_off(start);
             queued.retain(|args| args[0] != b"select");
             if self.random.random_bool(0.6) {
+                requests.retain(|args| !UNWATCHED.iter().any(|name| args[0] == name.as_bytes()));
                 let used: Args = requests
                     .iter()
                     .flatten()
@@ -167,7 +170,7 @@ impl Generator {
             "CONSUMER" => self.pick("alice|bob|carol"),
             "NEW" => {
                 self.clock += self.random.random_range(0..2);
-                format!("{}{}", self.clock, self.pick("-*|-*|-1|"))
+                self.clock.to_string() + &self.pick("-*|-*|-1|")
             }
             "ID" => format!(
                 "{}{}",

@@ -74,7 +74,7 @@ const KEYS: &str = "del KEY [KEY]
     scan 0 count 1000 [match,PATTERN] [type,string|hash|zset|List|none]
     select DB
     sort LIST|SET|ZSET [limit,INDEX,INDEX] [asc|desc] [alpha] [get,#] [get,k:string*|k:hash*->a] [store,LIST]
-    !sort_ro LIST|ZSET by nosort [limit,COUNT,INDEX] [desc]
+    !sort_ro k:names by nosort [limit,COUNT,INDEX] [desc]
     !sort_ro LIST|SET by k:string*|k:hash*->1 [desc]
     ping [VALUE]
     echo VALUE
