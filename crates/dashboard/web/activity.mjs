@@ -18,12 +18,14 @@ const STAGE_COLORS = {
 };
 
 /** Omits the stages below one percent. @type {(request: SlowRequest) => Node} */
-const breakdown = ({ stages, seconds }) => {
+const breakdown = ({ stages, write_stages, seconds }) => {
   const parts = stages
     .filter(([, time]) => time >= seconds / 100)
     .map(([name, time]) => ({ name, time, color: STAGE_COLORS[name] ?? 'muted' }));
   const bar = meter(...parts.map(({ color, time }) => /** @type {[string, number]} */ ([color, time / seconds])));
-  return el('span', 'row legend', bar, ...parts.map(({ name, time, color }) => swatch(color, `${name} ${format.latency(time)}`)));
+  const legend = parts.map(({ name, time, color }) => swatch(color, `${name} ${format.latency(time)}`));
+  const write = write_stages.map(([name, time]) => el('span', 'muted', `${name} ${format.latency(time)}`));
+  return el('span', 'row legend', bar, ...legend, ...write);
 };
 
 /** @type {(errors: string[]) => Node[]} */

@@ -32,7 +32,8 @@
  *   key_count: number, replicas: Replica[]}} Region
  * @typedef {{regions: Region[], next: number | null}} RegionPage
  *
- * @typedef {{time_ms: number, rpc: string, region: number, seconds: number, stages: [string, number][], key: string | null}} SlowRequest
+ * @typedef {{time_ms: number, rpc: string, region: number, seconds: number, stages: [string, number][],
+ *   write_stages: [string, number][], key: string | null}} SlowRequest
  * @typedef {{waiter: string, holder: string, key: string}} LockWait
  * @typedef {{slow_requests: [node: string, SlowRequest][], lock_waits: [node: string, LockWait][],
  *   deadlocks: {time_ms: number, cycle: LockWait[]}[], errors: string[]}} Activity

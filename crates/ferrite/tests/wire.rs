@@ -360,7 +360,8 @@ async fn a_stream_of_batches() {
 async fn a_transaction() {
     let mut client = TikvClient::new(connect(serve()).await);
     let prewritten = client.kv_prewrite(prewrite("k", "v", 10)).await.expect("served").into_inner();
-    assert_eq!(prewritten, Default::default());
+    assert_eq!((prewritten.region_error, prewritten.errors), (None, vec![]));
+    assert!(prewritten.exec_details_v2.expect("details").write_detail.is_some());
     let read = |version| GetRequest {
         context: context(),
         key: "k".into(),
@@ -373,15 +374,17 @@ async fn a_transaction() {
     let second = tokio_stream::once(message([(8, Cmd::Commit(commit("k", 10, 20)))]));
     let mut answers = client.batch_commands(second).await.expect("the stream begins").into_inner();
     let answer = answers.message().await.expect("ends well").expect("an answer");
-    let done = CommitResponse {
-        commit_version: 20,
-        ..Default::default()
-    };
-    assert_eq!(
-        (answer.request_ids, answer.responses[0].cmd.clone()),
-        (vec![8], Some(Answer::Commit(done)))
+    assert_eq!(answer.request_ids, [8]);
+    assert!(
+        matches!(&answer.responses[0].cmd, Some(Answer::Commit(done)) if done.commit_version == 20),
+        "{answer:?}"
     );
-    assert_eq!(client.kv_get(read(20)).await.expect("served").into_inner().value, "v");
+    let found = client.kv_get(read(20)).await.expect("served").into_inner();
+    let scanned = found.exec_details_v2.and_then(|details| details.scan_detail_v2);
+    assert_eq!(
+        (&found.value[..], scanned.expect("details").processed_versions),
+        (&b"v"[..], 1)
+    );
     let reads = message([(1, Cmd::Get(read(19))), (2, Cmd::Get(read(u64::MAX)))]);
     let mut answers = client
         .batch_commands(tokio_stream::once(reads))

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use base::log::Throttle;
 use base::{MonoTime, RegionId, WallTime};
+use engine::kv::WriteStages;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,14 @@ pub struct SlowRequest {
     pub seconds: f64,
     /// Seconds per stage. `execute` is the remainder.
     pub stages: Vec<(String, f64)>,
+    /// Seconds per part of the stage `replicate`. `sync` overlaps `commit`.
+    #[serde(default)]
+    pub write_stages: Vec<(String, f64)>,
+    /// The number and size of the values that a transactional request has read.
+    #[serde(default)]
+    pub read_keys: u64,
+    #[serde(default)]
+    pub read_bytes: u64,
     /// The first key, escaped. `None` if keys are redacted or the request names none.
     pub key: Option<String>,
 }
@@ -62,19 +71,30 @@ pub(crate) fn record(rpc: &'static str, region: RegionId, requests: usize, took:
     }
     let mut stages: Vec<_> = trace.times(MonoTime::now()).named().collect();
     stages.push(("execute", took.saturating_sub(stages.iter().map(|(_, time)| *time).sum())));
-    let summary: Vec<_> = stages.iter().map(|(name, time)| format!("{name}={time:.1?}")).collect();
+    let write_stages = named(trace.work.write);
+    let (read_keys, read_bytes) = (trace.work.read.keys, trace.work.read.bytes);
     let key = trace.key.as_ref().map(|key| key.escape_ascii().to_string());
     let (region_id, took_ms) = (region.0, took.as_millis() as u64);
-    tracing::warn!(rpc, region_id, took_ms, stages = summary.join(" "), key, "slow request");
+    tracing::warn!(
+        rpc,
+        region_id,
+        took_ms,
+        stages = summary(&stages),
+        write_stages = summary(&write_stages),
+        read_keys,
+        read_bytes,
+        key,
+        "slow request"
+    );
     let entry = SlowRequest {
         time_ms: WallTime::now().0,
         rpc: rpc.to_owned(),
         region: region_id,
         seconds: took.as_secs_f64(),
-        stages: stages
-            .into_iter()
-            .map(|(name, time)| (name.to_owned(), time.as_secs_f64()))
-            .collect(),
+        stages: in_seconds(&stages),
+        write_stages: in_seconds(&write_stages),
+        read_keys,
+        read_bytes,
         key,
     };
     let mut recent = RECENT.lock();
@@ -82,4 +102,26 @@ pub(crate) fn record(rpc: &'static str, region: RegionId, requests: usize, took:
         recent.pop_front();
     }
     recent.push_back(entry);
+}
+
+/// Returns the stages that took any time.
+fn named(write: WriteStages) -> Vec<(&'static str, Duration)> {
+    let all = [
+        ("propose_wait", write.propose_wait),
+        ("sync", write.sync),
+        ("commit", write.commit),
+        ("apply_wait", write.apply_wait),
+        ("apply", write.apply),
+    ];
+    all.into_iter().filter(|(_, time)| !time.is_zero()).collect()
+}
+
+fn summary(stages: &[(&str, Duration)]) -> Option<String> {
+    let parts: Vec<_> = stages.iter().map(|(name, time)| format!("{name}={time:.1?}")).collect();
+    (!parts.is_empty()).then(|| parts.join(" "))
+}
+
+fn in_seconds(stages: &[(&str, Duration)]) -> Vec<(String, f64)> {
+    let seconds = |(name, time): &(&str, Duration)| ((*name).to_owned(), time.as_secs_f64());
+    stages.iter().map(seconds).collect()
 }

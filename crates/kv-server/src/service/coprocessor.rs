@@ -1,21 +1,20 @@
 //! The `Coprocessor` RPC: takes a snapshot as `KvScan` does, and runs a [`copr::Job`] over it on the read pool.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use copr::{Failure, Job, Kind, Paging};
 use engine::kv;
 use futures::future::{join, join_all};
 use net::limits::ResponseQuota;
 use proto::coprocessor::{KeyRange, Request, Response, StoreBatchTask, StoreBatchTaskResponse};
-use proto::kvrpcpb::{Context, ExecDetailsV2, ScanDetailV2, TimeDetail, TimeDetailV2};
+use proto::kvrpcpb::Context;
 use storage::call::{Call, OpKind};
 use storage::error::{self, WireError};
 use storage::read_pool::{Interrupt, Step, Times};
+use storage::trace;
 use storage::txn::ranges::RangeView;
 use storage::txn::{self as transaction, wire};
 use tonic::Status;
-use txn::mvcc::{self, BatchScanner};
+use txn::mvcc::{self, BatchScanner, ReadStats};
 
 use super::error_response::ErrorResponse;
 use super::handlers::Handlers;
@@ -117,8 +116,7 @@ impl Handlers {
             };
             storage::budget::run(call.deadline, respond).await?
         };
-        self.run(Rpc::Coprocessor, context, arrival, work, |response, built| *response = built)
-            .await
+        self.run_txn(Rpc::Coprocessor, context, arrival, work).await
     }
 }
 
@@ -208,35 +206,15 @@ impl Done {
             };
             Some(KeyRange { start, end })
         };
-        let (nanos, millis) = (
-            |resolved: Duration| resolved.as_nanos() as u64,
-            |resolved: Duration| resolved.as_millis() as u64,
-        );
-        let details = ExecDetailsV2 {
-            time_detail: Some(TimeDetail {
-                wait_wall_time_ms: millis(times.queued),
-                process_wall_time_ms: millis(times.running),
-                ..Default::default()
-            }),
-            time_detail_v2: Some(TimeDetailV2 {
-                wait_wall_time_ns: nanos(times.queued),
-                process_wall_time_ns: nanos(times.running),
-                process_suspend_wall_time_ns: nanos(times.suspended),
-                ..Default::default()
-            }),
-            scan_detail_v2: Some(ScanDetailV2 {
-                processed_versions: self.output.read_pairs,
-                processed_versions_size: self.output.read_bytes,
-                total_versions: self.versions,
-                read_pool_schedule_wait_nanos: nanos(times.queued),
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
+        trace::record_pool(times);
+        trace::record_read(ReadStats {
+            keys: self.output.read_pairs,
+            bytes: self.output.read_bytes,
+            records: self.versions,
+        });
         Response {
             range: self.output.last_key.and_then(covered),
             data: self.output.data.into(),
-            exec_details_v2: Some(details.into()),
             ..Default::default()
         }
     }

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use base::MonoTime;
 use bytes::Bytes;
 use engine::kv::{self, Kv};
 use net::limits::{self, Admission};
@@ -13,12 +14,13 @@ use storage::call::{Call, OpKind};
 use storage::error::{self, WireError};
 use storage::raw::{self, Fetch, Get, Raw, Scan, Swap};
 use storage::read_pool::ReadPool;
-use storage::trace::{self, Stage};
+use storage::trace::{self, Stage, Trace};
 use storage::txn::Txn;
 use tonic::Status;
 
 use super::envelope::Envelope;
 use super::error_response::ErrorResponse;
+use super::exec_details::{self, Timeline, TxnResponse};
 use super::metrics::{REJECTED, Timed, count_error};
 use super::{Arrival, Identity, Rpc, Splits};
 
@@ -363,14 +365,46 @@ impl Handlers {
         })
     }
 
-    /// Checks that a request is addressed to this store, waits for admission, runs `work` and records the latency.
-    pub(super) async fn run<A: ErrorResponse, T, E: Into<WireError>>(
+    /// Runs a request whose response `fill` builds from the result of `work`.
+    fn run<A: ErrorResponse, T, E: Into<WireError>>(
         &self,
         rpc: Rpc,
         context: Option<Box<Context>>,
         arrival: Arrival,
         work: impl AsyncFnOnce(Call) -> Result<T, E>,
         fill: impl FnOnce(&mut A, T),
+    ) -> impl Future<Output = Result<A, Status>> {
+        self.run_traced(rpc, context, arrival, work, fill, |_, _| {})
+    }
+
+    /// Runs a transactional request whose response `work` builds, and adds its execution details.
+    pub(super) fn run_txn<A: TxnResponse, E: Into<WireError>>(
+        &self,
+        rpc: Rpc,
+        context: Option<Box<Context>>,
+        arrival: Arrival,
+        work: impl AsyncFnOnce(Call) -> Result<A, E>,
+    ) -> impl Future<Output = Result<A, Status>> {
+        let (arrived, started) = (arrival.now, MonoTime::now());
+        let add_details = move |response: &mut A, trace: &Trace| {
+            if let Some(details) = response.details() {
+                let ended = MonoTime::now();
+                *details = Some(exec_details::of(rpc, Timeline { arrived, started, ended }, trace));
+            }
+        };
+        self.run_traced(rpc, context, arrival, work, |response, built| *response = built, add_details)
+    }
+
+    /// Checks that a request is addressed to this store, waits for admission, runs `work` and records the latency. `finish` gets
+    /// the response, whether or not it reports an error.
+    async fn run_traced<A: ErrorResponse, T, E: Into<WireError>>(
+        &self,
+        rpc: Rpc,
+        context: Option<Box<Context>>,
+        arrival: Arrival,
+        work: impl AsyncFnOnce(Call) -> Result<T, E>,
+        fill: impl FnOnce(&mut A, T),
+        finish: impl FnOnce(&mut A, &Trace),
     ) -> Result<A, Status> {
         let mut timed = Timed::new(rpc, arrival.now);
         let envelope = Envelope::of(context.as_deref());
@@ -385,6 +419,7 @@ impl Handlers {
             Err(failure) if arrival.batched => response.set_error(failure),
             Err(failure) => response.set_error(failure.for_unary()),
         }
+        finish(&mut response, timed.trace());
         Ok(response)
     }
 

@@ -100,6 +100,10 @@ impl Timed {
         self.region = region;
         self.trace.follow(work)
     }
+
+    pub fn trace(&self) -> &Trace {
+        &self.trace
+    }
 }
 
 impl Drop for Timed {

@@ -12,6 +12,7 @@ mod batch_commands;
 mod coprocessor;
 mod envelope;
 mod error_response;
+mod exec_details;
 mod handlers;
 mod import;
 mod metrics;

@@ -1,6 +1,7 @@
 //! Tests of the service on in-memory regions, for every RPC and API version, both unary and batched.
 
 mod batch;
+mod details;
 mod errors;
 mod model;
 mod ops;
@@ -231,7 +232,12 @@ fn text(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
+/// Sends a unary call, and returns the response without its execution details.
 async fn unary(service: &TikvService, request: Request) -> Result<Answer, Status> {
+    unary_with_details(service, request).await.map(details::without)
+}
+
+async fn unary_with_details(service: &TikvService, request: Request) -> Result<Answer, Status> {
     macro_rules! call {
         ($($kind:ident $rpc:ident),*) => {
             match request {
@@ -282,7 +288,7 @@ fn message(commands: Vec<(u64, Request)>) -> BatchCommandsRequest {
     BatchCommandsRequest { requests, request_ids }
 }
 
-/// Sends `messages` on one stream, and returns the responses in arrival order.
+/// Sends `messages` on one stream, and returns the responses in arrival order, without their execution details.
 async fn batched(service: &TikvService, messages: Messages) -> Vec<(u64, Option<Answer>)> {
     let stream = futures::stream::iter(messages.into_iter().map(|commands| Ok(message(commands))));
     let answers = BatchCommands::new(service.handlers.clone(), stream);
@@ -293,7 +299,7 @@ async fn batched(service: &TikvService, messages: Messages) -> Vec<(u64, Option<
             message
                 .request_ids
                 .into_iter()
-                .zip(message.responses.into_iter().map(|r| r.cmd))
+                .zip(message.responses.into_iter().map(|r| r.cmd.map(details::without)))
         })
         .collect()
 }

@@ -12,7 +12,7 @@ use storage::txn::{Error, Result as TxnResult};
 use tonic::Status;
 use txn::{Command, Error as TxnError, Output};
 
-use super::error_response::ErrorResponse;
+use super::exec_details::TxnResponse;
 use super::handlers::Handlers;
 use super::metrics::Timed;
 use super::{Arrival, Rpc};
@@ -38,9 +38,9 @@ impl Handlers {
                 }
                 None => response.not_found = true,
             }
-            Ok(response)
+            Ok::<_, Error>(response)
         };
-        self.read(Rpc::KvGet, context, arrival, work).await
+        self.run_txn(Rpc::KvGet, context, arrival, work).await
     }
 
     pub async fn kv_batch_get(&self, request: BatchGetRequest, arrival: Arrival) -> Result<BatchGetResponse, Status> {
@@ -56,12 +56,12 @@ impl Handlers {
         }
         let work = |call| async move {
             let pairs = self.txn.batch_get(&call, keys, options, need_commit_ts).await?;
-            Ok(BatchGetResponse {
+            Ok::<_, Error>(BatchGetResponse {
                 pairs,
                 ..Default::default()
             })
         };
-        self.read(Rpc::KvBatchGet, context, arrival, work).await
+        self.run_txn(Rpc::KvBatchGet, context, arrival, work).await
     }
 
     pub async fn kv_scan(&self, request: ScanRequest, arrival: Arrival) -> Result<ScanResponse, Status> {
@@ -86,12 +86,12 @@ impl Handlers {
         };
         let work = |call| async move {
             let pairs = self.txn.scan(&call, scan, options).await?;
-            Ok(ScanResponse {
+            Ok::<_, Error>(ScanResponse {
                 pairs,
                 ..Default::default()
             })
         };
-        self.read(Rpc::KvScan, context, arrival, work).await
+        self.run_txn(Rpc::KvScan, context, arrival, work).await
     }
 
     pub async fn kv_prewrite(&self, mut request: PrewriteRequest, arrival: Arrival) -> Result<PrewriteResponse, Status> {
@@ -455,7 +455,7 @@ impl Handlers {
     }
 
     /// Runs one command of a transaction.
-    async fn command<A: ErrorResponse>(
+    async fn command<A: TxnResponse>(
         &self,
         rpc: Rpc,
         context: Option<Box<Context>>,
@@ -470,35 +470,22 @@ impl Handlers {
         self.run_on_leader(rpc, context, arrival, work).await
     }
 
-    /// Runs a read of a transaction, which any replica may serve.
-    async fn read<A: ErrorResponse>(
-        &self,
-        rpc: Rpc,
-        context: Option<Box<Context>>,
-        arrival: Arrival,
-        work: impl AsyncFnOnce(Call) -> TxnResult<A>,
-    ) -> Result<A, Status> {
-        self.run(rpc, context, arrival, work, |response, built| *response = built)
-            .await
-    }
-
     /// Runs `work`, which builds the response, and requires this store to be the region's leader.
-    async fn run_on_leader<A: ErrorResponse>(
+    fn run_on_leader<A: TxnResponse>(
         &self,
         rpc: Rpc,
         mut context: Option<Box<Context>>,
         arrival: Arrival,
         work: impl AsyncFnOnce(Call) -> TxnResult<A>,
-    ) -> Result<A, Status> {
+    ) -> impl Future<Output = Result<A, Status>> {
         if let Some(context) = &mut context {
             (context.replica_read, context.stale_read) = (false, false);
         }
-        self.run(rpc, context, arrival, work, |response, built| *response = built)
-            .await
+        self.run_txn(rpc, context, arrival, work)
     }
 }
 
 /// Builds a response without a payload.
-fn done<A: ErrorResponse>(_: Output) -> TxnResult<A> {
+fn done<A: TxnResponse>(_: Output) -> TxnResult<A> {
     Ok(A::default())
 }
