@@ -8,7 +8,7 @@ import (
 // YCSB's skew.
 const theta = 0.99
 
-// A dataSet has the same keys as in ../src/ycsb/keys.rs.
+// A dataSet describes the records. A key is the prefix and 16 hexadecimal digits.
 type dataSet struct {
 	prefix         string
 	records, batch int64
@@ -19,6 +19,7 @@ type dataSet struct {
 // key scatters the record numbers over the key space, so that neither loads nor popular records are sequential.
 func (d *dataSet) key(record int64) []byte {
 	bits := uint64(record) + 1
+	// Each step is invertible, so different records have different keys.
 	for range 3 {
 		bits = (bits ^ bits>>31) * 0x9e3779b97f4a7c15
 	}

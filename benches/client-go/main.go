@@ -1,4 +1,4 @@
-// Command client-go generates the load of `cargo xtask bench ycsb` and `cargo xtask bench cost` with TiKV's client for Go.
+// Command client-go generates the load of the benchmarks ycsb, sustained and cost with TiKV's client for Go.
 //
 // The flags describe one data set. The program prints `{}` when it is connected. It then runs one request per line of its
 // input, and prints one result per line, both in JSON:
@@ -27,6 +27,8 @@ type request struct {
 	Clients    int     `json:"clients"`
 	Seconds    float64 `json:"seconds"`
 	Operations int64   `json:"operations"`
+	// Rate limits the operations per second of all clients, if it is not zero. Latencies exclude the wait.
+	Rate float64 `json:"rate"`
 	// Locking is optimistic, pessimistic or fair. Fair locking is the kind of pessimistic locking that TiDB uses.
 	Locking string `json:"locking"`
 	// Commit is the fastest protocol that a transaction may use: 1pc, async or 2pc.
@@ -41,6 +43,9 @@ type result struct {
 	P50       uint32  `json:"p50_us"`
 	P99       uint32  `json:"p99_us"`
 	Retries   int64   `json:"retries"`
+	// Records and Written count the records that exist, and those that this process has written in all runs.
+	Records int64 `json:"records"`
+	Written int64 `json:"written"`
 	// Timeline has the operations of each whole second.
 	Timeline []int64 `json:"timeline"`
 }
@@ -59,7 +64,7 @@ func serve() error {
 	flag.StringVar(&data.prefix, "prefix", "ycsb/", "prefix of all keys")
 	flag.Int64Var(&data.records, "records", 100_000, "number of records")
 	flag.IntVar(&data.valueBytes, "value", 1024, "bytes per value")
-	flag.Int64Var(&data.batch, "batch", 64, "records per request or transaction of the load")
+	flag.Int64Var(&data.batch, "batch", 64, "records per request or transaction of the workloads load and batch")
 	flag.BoolVar(&data.isUniform, "uniform", false, "choose records uniformly instead of by a Zipfian distribution")
 	flag.Parse()
 	if data.records < 100 || data.batch < 1 || data.valueBytes < 1 || data.valueBytes >= noiseBytes {

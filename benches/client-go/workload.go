@@ -22,7 +22,7 @@ const (
 // An operation returns how much it counts, which is zero at the end of a load.
 type operation func(*worker) (int64, error)
 
-// The workloads are those of ../src/ycsb/workload.rs.
+// The workloads a to f are YCSB's core workloads.
 var workloads = map[string]operation{
 	"load":      (*worker).load,
 	"a":         mix(50, (*worker).update, (*worker).read),
@@ -32,6 +32,7 @@ var workloads = map[string]operation{
 	"e":         mix(5, (*worker).insert, (*worker).scan),
 	"f":         mix(50, (*worker).modify, (*worker).read),
 	"put":       (*worker).insert,
+	"batch":     (*worker).insertBatch,
 	"scan":      (*worker).scan,
 	"modify":    (*worker).modify,
 	"hot":       (*worker).modifyHot,
@@ -54,6 +55,7 @@ type generator struct {
 	zipfian                  zipfian
 	noise                    []byte
 	nextLoaded, nextInserted atomic.Int64
+	written                  atomic.Int64
 	nextSeed                 uint64
 	isSplit                  bool
 }
@@ -107,7 +109,9 @@ func (g *generator) run(r request) (result, error) {
 	if r.Seconds > 0 {
 		seconds = min(seconds, r.Seconds)
 	}
-	return summarize(workers, seconds)
+	total, err := summarize(workers, seconds)
+	total.Records, total.Written = g.nextInserted.Load(), g.written.Load()
+	return total, err
 }
 
 func summarize(workers []*worker, seconds float64) (result, error) {
@@ -136,7 +140,12 @@ func summarize(workers []*worker, seconds float64) (result, error) {
 
 func (w *worker) run(start time.Time, mayStart func() bool) error {
 	operate := workloads[w.request.Workload]
-	for sent := time.Since(start); mayStart(); {
+	for mayStart() {
+		if w.request.Rate > 0 {
+			due := float64(len(w.latencies)*w.request.Clients) / w.request.Rate
+			time.Sleep(time.Duration(due*float64(time.Second)) - time.Since(start))
+		}
+		sent := time.Since(start)
 		count, err := operate(w)
 		if count == 0 || err != nil {
 			return err
@@ -151,7 +160,6 @@ func (w *worker) run(start time.Time, mayStart func() bool) error {
 			break
 		}
 		w.onTime += count
-		sent = now
 	}
 	return nil
 }
@@ -201,6 +209,15 @@ func (w *worker) insert() (int64, error) {
 	return w.put(record)
 }
 
+func (w *worker) insertBatch() (int64, error) {
+	keys, first := make([][]byte, w.batch), w.nextInserted.Add(w.batch)-w.batch
+	for i := range keys {
+		keys[i] = w.key(first + int64(i))
+	}
+	_, err := w.write(write{keys: keys})
+	return 1, err
+}
+
 func (w *worker) modify() (int64, error) {
 	return 1, w.check(w.write(write{keys: [][]byte{w.key(w.choose())}, readsFirst: true}))
 }
@@ -234,6 +251,7 @@ func (w *worker) write(change write) (previous []byte, err error) {
 	change.locking, change.commit = cmp.Or(change.locking, w.request.Locking), w.request.Commit
 	done, err := w.client.write(change)
 	w.retries += done.retries
+	w.written.Add(int64(len(change.keys)))
 	return done.previous, err
 }
 
