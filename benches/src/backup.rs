@@ -1,4 +1,7 @@
 //! `backup`: the CPU time, speed and memory of a backup and a restore on one node, and a backup's effect on client latency.
+//!
+//! Eight clients load 1,000-byte raw pairs in batches of 1 MB. The node is backed up to a local directory without a rate limit,
+//! and restored into a new node. Four paced clients measure the p99, without and with a backup at the default rate limit.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -18,6 +21,7 @@ use tokio::process::{Child, Command};
 use crate::kv::ferrite::start_single;
 use crate::kv::process::{Server, disk_bytes, wait_for};
 use crate::report::{Goal, Origin, Table};
+use crate::spread::{self, Spread};
 
 /// A batch is one megabyte.
 const PAIRS_PER_BATCH: u64 = 1000;
@@ -34,6 +38,9 @@ pub struct Args {
     /// Size of the keys and values. A tenth of it is measured too, to compare memory.
     #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u64).range(10..))]
     megabytes: u64,
+    /// Number of times that each size is measured. The sizes take turns.
+    #[arg(long, default_value_t = spread::ROUNDS, value_parser = spread::rounds_parser())]
+    rounds: usize,
     /// Directory for temporary data, with free space of three times the size.
     #[arg(long, default_value = "target")]
     dir: PathBuf,
@@ -76,42 +83,41 @@ struct Results {
 pub fn run(args: &Args) -> Result<()> {
     std::fs::create_dir_all(&args.dir)?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let small = runtime.block_on(measure(args, args.megabytes / 10))?;
-    let large = runtime.block_on(measure(args, args.megabytes))?;
+    let mut rounds = Vec::new();
+    for _ in 0..args.rounds {
+        let small = runtime.block_on(measure(args, args.megabytes / 10))?;
+        rounds.push([small, runtime.block_on(measure(args, args.megabytes))?]);
+    }
     let mut table = Table::new(&["", "small", "large"]);
-    let mut row = |name: &str, digits: usize, figure: fn(&Results) -> f64| {
-        table.row(vec![
-            name.to_owned(),
-            format!("{:.digits$}", figure(&small)),
-            format!("{:.digits$}", figure(&large)),
-        ]);
+    let mut row = |name: &str, figure: fn(&Results) -> f64| {
+        let [small, large] = [0, 1].map(|size| spread::cell(rounds.iter().map(|round| figure(&round[size]))));
+        table.row(vec![name.to_owned(), small, large]);
     };
-    row("Data, MB", 0, |run| run.megabytes as f64);
-    row("Backup size, MB", 0, |run| run.stored_bytes as f64 / 1e6);
-    row("Backup, s", 1, |run| run.backup.seconds);
-    row("Backup CPU, s", 1, |run| run.backup.cpu_seconds);
-    row("`zstd -1` CPU, s", 1, |run| run.zstd_cpu_seconds);
-    row("Restore, s", 1, |run| run.restore.seconds);
-    row("Batch puts, s", 1, |run| run.load_seconds);
-    row("Memory added by backup, MiB", 0, |run| run.backup.added_mib);
-    row("Memory added by restore, MiB", 0, |run| run.restore.added_mib);
-    row("Client p99, ms", 2, |run| run.p99_ms[0]);
-    row("Client p99 during backup, ms", 2, |run| run.p99_ms[1]);
+    row("Data, MB", |run| run.megabytes as f64);
+    row("Backup size, MB", |run| run.stored_bytes as f64 / 1e6);
+    row("Backup, s", |run| run.backup.seconds);
+    row("Backup CPU, s", |run| run.backup.cpu_seconds);
+    row("`zstd -1` CPU, s", |run| run.zstd_cpu_seconds);
+    row("Restore, s", |run| run.restore.seconds);
+    row("Batch puts, s", |run| run.load_seconds);
+    row("Memory added by backup, MiB", |run| run.backup.added_mib);
+    row("Memory added by restore, MiB", |run| run.restore.added_mib);
+    row("Client p99, ms", |run| run.p99_ms[0]);
+    row("Client p99 during backup, ms", |run| run.p99_ms[1]);
+    let median = |figure: fn(&Results, &Results) -> f64| {
+        Spread::of(rounds.iter().map(|[small, large]| figure(small, large))).map_or(f64::NAN, |spread| spread.median)
+    };
+    let backup_cpu = median(|_, large| large.backup.cpu_seconds / large.zstd_cpu_seconds);
+    let restore_speed = median(|_, large| large.load_seconds / large.restore.seconds);
+    let backup_growth = median(|small, large| large.backup.added_mib - small.backup.added_mib);
+    let restore_growth = median(|small, large| large.restore.added_mib - small.restore.added_mib);
     let goals = [
-        Goal::at_most("backup_cpu_vs_zstd", large.backup.cpu_seconds / large.zstd_cpu_seconds, 2.0),
-        Goal::at_least("restore_vs_batch_put", large.load_seconds / large.restore.seconds, 3.0),
+        Goal::at_most("backup_cpu_vs_zstd", backup_cpu, 2.0),
+        Goal::at_least("restore_vs_batch_put", restore_speed, 3.0),
         // The tolerance is the size of the two files that can be in flight.
-        Goal::at_most(
-            "backup_memory_growth_mib",
-            large.backup.added_mib - small.backup.added_mib,
-            64.0,
-        ),
-        Goal::at_most(
-            "restore_memory_growth_mib",
-            large.restore.added_mib - small.restore.added_mib,
-            64.0,
-        ),
-        Goal::at_most("p99_during_backup", large.p99_ms[1] / large.p99_ms[0], 2.0),
+        Goal::at_most("backup_memory_growth_mib", backup_growth, 64.0),
+        Goal::at_most("restore_memory_growth_mib", restore_growth, 64.0),
+        Goal::at_most("p99_during_backup", median(|_, large| large.p99_ms[1] / large.p99_ms[0]), 2.0),
     ];
     let (origin, goals) = (Origin::of(&args.dir).line(), goals.map(|goal| goal.line()).join("\n"));
     let text = format!("{origin}\n\n{}\n\n```\n{goals}\n```\n", table.markdown().trim_end());

@@ -17,6 +17,7 @@ use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use serde_json::{Map, Value};
 
 use crate::report::{Origin, Table};
+use crate::spread;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Kind {
@@ -36,6 +37,9 @@ pub struct Args {
     /// Number of key-value pairs to load.
     #[arg(long, default_value_t = 1_000_000)]
     count: u64,
+    /// Number of times that each engine is measured. The engines take turns.
+    #[arg(long, default_value_t = spread::ROUNDS, value_parser = spread::rounds_parser())]
+    rounds: usize,
     /// Directory for the data [default: a temporary one].
     #[arg(long)]
     dir: Option<std::path::PathBuf>,
@@ -76,32 +80,26 @@ pub fn run(args: &Args) -> Result<bool> {
     } else {
         args.only.clone()
     };
+    std::fs::create_dir_all(dir).context("create --dir")?;
     let origin = Origin::of(dir);
     println!("{}; {} pairs of 16 + 128 bytes", origin.line(), args.count);
-    let mut columns = vec![""];
-    let mut results = Vec::new();
-    for kind in kinds {
-        let name = kind.to_possible_value().expect("no value is skipped").get_name().to_owned();
-        eprintln!("measuring {name}");
-        results.push(measure_in_subprocess(&name, dir, args.count)?);
-        columns.push(name.leak()); // a handful of names, once
+    let values: Vec<_> = kinds.iter().filter_map(Kind::to_possible_value).collect();
+    let names: Vec<&str> = values.iter().map(|value| value.get_name()).collect();
+    let mut results = vec![Vec::new(); names.len()];
+    for round in 0..args.rounds {
+        for index in spread::order(round, names.len()) {
+            eprintln!("round {}: {}", round + 1, names[index]);
+            let data = tempfile::tempdir_in(dir)?;
+            results[index].push(measure_in_subprocess(names[index], data.path(), args.count)?);
+        }
     }
-    let mut table = Table::new(&columns);
+    let mut table = Table::new(&[&[""], &names[..]].concat());
     for (key, label) in FIGURES {
-        let cells = results.iter().map(|result| figure(result[key].as_f64()));
-        table.row(std::iter::once(label.to_owned()).chain(cells).collect());
+        let cell = |rounds: &Vec<Value>| spread::cell(rounds.iter().filter_map(|figures| figures[key].as_f64()));
+        table.row(std::iter::once(label.to_owned()).chain(results.iter().map(cell)).collect());
     }
     print!("{}", table.markdown());
     Ok(true)
-}
-
-fn figure(value: Option<f64>) -> String {
-    match value {
-        None => "–".to_owned(),
-        Some(value) if value >= 10_000.0 => format!("{:.0} k", value / 1000.0),
-        Some(value) if value >= 100.0 => format!("{value:.0}"),
-        Some(value) => format!("{value:.1}"),
-    }
 }
 
 /// Runs this program again for one engine.

@@ -63,7 +63,7 @@ pub struct Args {
     #[arg(long, value_enum, value_delimiter = ',', default_value = "unary,batch")]
     forms: Vec<Form>,
     /// Number of times that each cell is measured. Results are medians.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = crate::spread::ROUNDS)]
     rounds: usize,
     /// Duration of each measurement in seconds, after its warm-up.
     #[arg(long, default_value_t = 2.0)]

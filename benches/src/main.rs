@@ -5,12 +5,18 @@
 mod backup;
 mod cache_proxy;
 mod clients;
+mod compare;
 mod copr;
+mod cost;
 mod demo;
 mod engine;
 mod idle;
 mod kv;
+mod record;
 mod report;
+mod spread;
+mod sql;
+mod sustained;
 mod tso;
 mod txn;
 mod ycsb;
@@ -24,6 +30,14 @@ use clap::Parser;
 enum Bench {
     /// Measure the YCSB workloads and the cost of stored data, compared with an older build, RocksDB or another cluster.
     Ycsb(ycsb::Args),
+    /// Measure sysbench, TPC-C and analytic scans through TiDB, compared with an older build or another cluster.
+    Sql(sql::Args),
+    /// Count the instructions, allocations, system calls and syncs of fixed operations, compared with an older build.
+    Cost(cost::Args),
+    /// Measure each second of minutes of writes, with the causes of slow seconds, compared with an older build and RocksDB.
+    Sustained(sustained::Args),
+    /// Write the results of earlier runs into the benchmark page, and draw its chart.
+    Record(record::Args),
     /// Measure the storage engines: loads, synced batches, gets, seeks, scans, memory and disk use.
     Engine(engine::Args),
     /// Measure puts, gets, startup and failover, compared with etcd, a gRPC echo server and the disk's fsync rate.
@@ -53,7 +67,11 @@ enum Bench {
 
 fn main() -> ExitCode {
     let done = match Bench::parse() {
-        Bench::Ycsb(args) => ycsb::run(&args).map(|()| true),
+        Bench::Ycsb(args) => compare::run(ycsb::run(&args)).map(|()| true),
+        Bench::Sql(args) => compare::run(sql::run(&args)).map(|()| true),
+        Bench::Cost(args) => compare::run(cost::run(&args)).map(|()| true),
+        Bench::Sustained(args) => compare::run(sustained::run(&args)).map(|()| true),
+        Bench::Record(args) => record::run(&args).map(|()| true),
         Bench::Engine(args) => engine::run(&args),
         Bench::Kv(args) => kv::run(&args),
         Bench::Txn(args) => txn::run(&args),
@@ -74,5 +92,15 @@ fn main() -> ExitCode {
             eprintln!("ferrite-bench: {error:#}");
             ExitCode::from(2)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    #[test]
+    fn options_do_not_conflict() {
+        super::Bench::command().debug_assert();
     }
 }

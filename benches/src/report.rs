@@ -13,7 +13,8 @@ pub struct Goal {
     pub target: Target,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Target {
     AtLeast(f64),
     AtMost(f64),
@@ -114,9 +115,13 @@ impl Origin {
     }
 
     pub fn line(&self) -> String {
+        format!("commit {}, {} build; {}", self.commit, self.build, self.machine())
+    }
+
+    pub fn machine(&self) -> String {
         format!(
-            "commit {}, {} build; {} × {}, {:.0} GiB; Linux {}, {}",
-            self.commit, self.build, self.cores, self.cpu, self.memory_gib, self.kernel, self.file_system
+            "{} × {}, {:.0} GiB; Linux {}, {}",
+            self.cores, self.cpu, self.memory_gib, self.kernel, self.file_system
         )
     }
 
@@ -156,14 +161,14 @@ fn file_system(path: &Path) -> Option<String> {
 
 /// A Markdown table. Columns after the first are right-aligned.
 pub struct Table {
-    columns: Vec<&'static str>,
+    columns: Vec<String>,
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    pub fn new(columns: &[&'static str]) -> Self {
+    pub fn new(columns: &[&str]) -> Self {
         Self {
-            columns: columns.to_vec(),
+            columns: columns.iter().copied().map(str::to_owned).collect(),
             rows: Vec::new(),
         }
     }

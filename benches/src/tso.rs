@@ -13,15 +13,20 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::report::{Goal, Origin};
+use crate::spread::{self, Spread};
 
+const MEMBERS: [usize; 2] = [1, 3];
 /// The goal for both cluster sizes.
 const PER_SECOND_MIN: f64 = 500_000.0;
 
 #[derive(clap::Args)]
 pub struct Args {
     /// Duration of each measurement in seconds, after one second of warm-up.
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 3)]
     seconds: u64,
+    /// Number of times that each cluster size is measured. The sizes take turns.
+    #[arg(long, default_value_t = spread::ROUNDS, value_parser = spread::rounds_parser())]
+    rounds: usize,
     /// Concurrent streams, each with one request in flight.
     #[arg(long, default_value_t = 8)]
     streams: usize,
@@ -41,18 +46,23 @@ pub fn run(args: &Args) -> Result<bool> {
     );
     println!("{}", Origin::of(&std::env::temp_dir()).line());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let mut rates = MEMBERS.map(|_| (Vec::new(), Vec::new()));
+    for index in (0..args.rounds).flat_map(|round| spread::order(round, MEMBERS.len())) {
+        let cluster = Playground::start(&args.ferrite, &["--pds", &MEMBERS[index].to_string()])?;
+        let (streams, callers) = &mut rates[index];
+        streams.push(runtime.block_on(over_streams(args, &cluster.pds))?);
+        callers.push(runtime.block_on(over_client(args, &cluster.pds))?);
+    }
     let mut goals = Vec::new();
-    for members in [1, 3] {
-        let cluster = Playground::start(&args.ferrite, &["--pds", &members.to_string()])?;
-        let streams = runtime.block_on(over_streams(args, &cluster.pds))?;
-        let callers = runtime.block_on(over_client(args, &cluster.pds))?;
+    for (members, (streams, callers)) in MEMBERS.into_iter().zip(rates) {
+        let [streams, callers] = [streams, callers].map(|rates| Spread::of(rates).expect("there is a round"));
         println!(
-            "{members} members: {streams:.0} timestamps/s on {} streams of {}; {callers:.0} timestamps/s one by one from 256 callers of the client",
+            "{members} members: {streams} timestamps/s on {} streams of {}; {callers} timestamps/s one by one from 256 callers of the client",
             args.streams, args.batch
         );
         goals.push(Goal::at_least(
             format!("tso_batched_{members}_members"),
-            streams,
+            streams.median,
             PER_SECOND_MIN,
         ));
     }

@@ -38,7 +38,7 @@ pub struct Args {
     #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
     clients: Vec<usize>,
     /// Number of times that each cell is measured. Results are medians.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = crate::spread::ROUNDS)]
     rounds: usize,
     /// Duration of each measurement in seconds, after its warm-up.
     #[arg(long, default_value_t = 2.0)]

@@ -26,7 +26,7 @@ parser.add_argument("--network", choices=("own", "host"), default="own", help="a
 ARGS = parser.parse_args()
 BINARY = ARGS.binary
 SECONDS = int(os.environ.get("BENCH_SECONDS", "5"))
-ROUNDS = int(os.environ.get("BENCH_ROUNDS", "3"))
+ROUNDS = int(os.environ.get("BENCH_ROUNDS", "5"))
 EARLY_READS = ("first", "second", "third")
 SIZES = {"16KiB": (16 << 10, 2000), "1MiB": (1 << 20, 100)}
 OURS, NGINX, NOPUSH = 18980, 18981, 18982

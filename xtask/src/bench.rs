@@ -3,16 +3,19 @@
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use crate::bindings::{self, Language};
 use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
-use crate::{needs, system};
+use crate::{needs, system, tools};
 
 /// Build in release mode and run a benchmark.
 ///
-///   ycsb         YCSB at several data sizes, compared with an older build, RocksDB or another cluster
+///   ycsb         YCSB on client-go, compared with an older build (--baseline) or another cluster (--pd)
+///   sql          sysbench, TPC-C and scans through the TiDB that TIDB_SERVER names, compared likewise
+///   cost         instructions, allocations, system calls and syncs per operation, compared with an older build
+///   sustained    each second of ten minutes of writes; --db-bench includes RocksDB
 ///   kv           puts, gets, startup and failover, compared with etcd and a gRPC echo server
 ///   txn          1PC, async commit and 2PC, compared with etcd
 ///   engine       the storage engines; --rocksdb includes RocksDB
@@ -25,6 +28,7 @@ use crate::{needs, system};
 ///   build-cache  compared with nginx
 ///   cache-proxy  latency and throughput, compared with nutcracker
 ///   thumbnails   compared with sharp, vipsthumbnail and oximg
+///   record       writes the results in target/bench to docs/reference/benchmarks.md
 ///
 /// Further arguments go to the benchmark: try `cargo xtask bench kv --help`. Use an idle machine.
 /// A benchmark prints one `goal` line per threshold. Missing an absolute limit, such as failover
@@ -32,9 +36,6 @@ use crate::{needs, system};
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
-    /// Write the results of `ycsb`, `copr`, `backup` or `cache-proxy` to docs/reference/benchmarks.md.
-    #[arg(long)]
-    record: bool,
     /// Name of the benchmark and its arguments.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     bench: Vec<String>,
@@ -45,10 +46,6 @@ const PACKAGES: &[&str] = &["ferrite-server", "ferrite-cache-proxy", "ferrite-be
 
 pub fn run(args: &Args) -> Result<bool> {
     let mut report = Report::new("bench");
-    ensure!(
-        !args.record || ["ycsb", "copr", "backup", "cache-proxy"].contains(&args.bench[0].as_str()),
-        "--record supports only ycsb, copr, backup and cache-proxy"
-    );
     if let Some(service) = SERVICES.iter().find(|service| **service == args.bench[0]) {
         system::ensure_with(&needs::of_bench(service))?;
         report.stage("bench", || script(service, &args.bench[1..]));
@@ -68,35 +65,9 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     report.stage("bench", || {
         stage::must(&mut workspace::build(Profile::Release, PACKAGES))?;
-        if args.record {
-            record(&args.bench)
-        } else {
-            bench(&args.bench)
-        }
+        bench(&args.bench)
     });
     Ok(report.finish())
-}
-
-/// Runs a benchmark and replaces its section of the benchmark page, even if it misses a goal.
-fn record(arguments: &[String]) -> Result<Outcome> {
-    let name = &arguments[0];
-    let out = workspace::empty_dir(workspace::target().join("bench/record"))?;
-    let outcome = bench(&[arguments, &[format!("--out={}", out.display())]].concat())?;
-    let results = std::fs::read_to_string(out.join(name).with_extension("md")).context("the benchmark wrote no results")?;
-    let section = format!("`cargo xtask bench {}`: {}", arguments.join(" "), results.trim());
-    let path = workspace::root().join("docs/reference/benchmarks.md");
-    let page = replace_section(&std::fs::read_to_string(&path)?, name, &section);
-    std::fs::write(
-        path,
-        page.with_context(|| format!("the benchmark page has no markers for {name}"))?,
-    )?;
-    Ok(outcome)
-}
-
-fn replace_section(page: &str, name: &str, section: &str) -> Option<String> {
-    let (begin, end) = (format!("<!-- begin {name} -->"), format!("<!-- end {name} -->"));
-    let (before, rest) = page.split_once(&begin)?;
-    Some(format!("{before}{begin}\n{section}\n{end}{}", rest.split_once(&end)?.1))
 }
 
 /// Builds RocksDB only on request, because it is slow to compile (docs/design/engine.md).
@@ -150,16 +121,30 @@ fn placement(arguments: &[String]) -> Result<Outcome> {
 fn bench(arguments: &[String]) -> Result<Outcome> {
     let mut command = Command::new(workspace::binary(Profile::Release, "ferrite-bench"));
     command.args(arguments).current_dir(workspace::root());
-    if arguments[0] == "copr" {
-        let bin = crate::tools::python("bench-copr", "duckdb==2.0.1\nPyMySQL==1.2.4")?;
-        command.arg("--python").arg(bin.join("python"));
-    }
+    match arguments[0].as_str() {
+        "ycsb" | "cost" | "sustained" => command.env("CLIENT_GO", client_go()?),
+        "sql" => command.env("GO_TPC", tools::go_tpc()?),
+        "copr" => {
+            let bin = tools::python("bench-copr", "duckdb==2.0.1\nPyMySQL==1.2.4")?;
+            command.arg("--python").arg(bin.join("python"))
+        }
+        _ => &mut command,
+    };
     command.env("FERRITE_BIN", workspace::binary(Profile::Release, "ferrite"));
     // A running cluster cannot be reached from another network namespace.
     if arguments.iter().any(|word| word == "--pd" || word.starts_with("--pd=")) {
         return stage::run(&mut command);
     }
     stage::run(&mut without_pacing(command)?)
+}
+
+/// Builds the load generator on TiKV's client for Go.
+fn client_go() -> Result<PathBuf> {
+    let binary = workspace::binary(Profile::Release, "client-go");
+    let mut build = Command::new(tools::go()?);
+    build.args(["build", "-buildvcs=false", "-o"]).arg(&binary);
+    stage::must(build.current_dir(workspace::root().join("benches/client-go")))?;
+    Ok(binary)
 }
 
 /// The kernel's default congestion control.
@@ -229,16 +214,4 @@ fn thumbnail_peers() -> Result<Vec<(String, String)>> {
     let variables = String::from_utf8(got.stdout)?;
     let pairs = variables.lines().filter_map(|line| line.split_once('='));
     Ok(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn recording_replaces_only_its_own_section() {
-        let page = "a\n<!-- begin kv -->\nold\n<!-- end kv -->\nb\n";
-        assert_eq!(replace_section(page, "kv", "new"), Some(page.replace("old", "new")));
-        assert_eq!(replace_section(page, "txn", "new"), None);
-    }
 }

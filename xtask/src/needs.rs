@@ -87,6 +87,9 @@ pub fn of_bench(name: &str) -> Vec<Need> {
             CURL,
             PYTHON,
         ],
+        "sql" => vec![("sysbench", "sysbench"), ("mariadb", "mariadb-client-core")],
+        "cost" => vec![("valgrind", "valgrind"), ("strace", "strace")],
+        "sustained" => vec![("db_bench", "rocksdb-tools")],
         "backup" => vec![("zstd", "zstd")],
         "cache-proxy" => CACHE_SERVERS.to_vec(),
         "thumbnails" => [

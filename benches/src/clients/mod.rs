@@ -20,6 +20,7 @@ pub use self::peer::load as tikv_client_load;
 use crate::kv::ferrite::Cluster;
 use crate::kv::sub_dir;
 use crate::report::{Goal, Origin, Table};
+use crate::spread;
 
 const MODES: [&str; 3] = ["get", "put", "txn"];
 /// The Rust client, and the crate that it is compared with.
@@ -40,7 +41,7 @@ pub struct Args {
     #[arg(long, value_delimiter = ',', default_value = "1,64")]
     in_flight: Vec<usize>,
     /// Number of times that each cell is measured. Results are medians.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = crate::spread::ROUNDS)]
     rounds: usize,
     /// Duration of each measurement in milliseconds, after a warm-up of half that time.
     #[arg(long, default_value_t = 1000)]
@@ -251,8 +252,8 @@ fn markdown(cells: &Cells) -> String {
             (*mode).to_owned(),
             in_flight.to_string(),
             client.clone(),
-            format!("{:.0}", median(pairs, |pair| pair.own.per_second)),
-            format!("{:.1}", median(pairs, |pair| pair.own.cpu_us)),
+            spread::cell(pairs.iter().map(|pair| pair.own.per_second)),
+            spread::cell(pairs.iter().map(|pair| pair.own.cpu_us)),
             format!("{:+.1}", added_us(pairs)),
             format!("{:.0}", median(pairs, |pair| pair.own.p50_us)),
             format!("{:.0}", median(pairs, |pair| pair.own.p99_us)),

@@ -1,4 +1,7 @@
 //! `copr`: the CPU time per row of pushed-down queries, compared with a bare MVCC scan, TiDB's embedded unistore and DuckDB.
+//!
+//! One server holds compacted rows of seven columns. The bare scan reads the same files without decoding rows. unistore's figure
+//! includes TiDB's SQL layer. DuckDB reads columns from memory on one thread.
 
 mod orders;
 mod store;
@@ -16,10 +19,9 @@ use engine::kv::SnapshotRef;
 use txn::mvcc::{BatchScanner, ReadOptions, Scan};
 
 use crate::report::{Goal, Origin, Table};
+use crate::spread::{self, ROUNDS, Spread};
 use store::Store;
 
-/// Each figure is the median of this many runs.
-const RUNS: usize = 5;
 const POINT_READ_TIME: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
@@ -67,14 +69,18 @@ pub fn run(args: &Args) -> Result<()> {
 
     let mut table = Table::new(&["CPU ns per row", "Ferrite", "Bare MVCC scan", "unistore", "DuckDB"]);
     let mut goals = Vec::new();
-    for (name, &cost) in &ferrite {
+    for (name, cost) in ferrite {
         let unistore = unistore.as_ref().map(|costs| costs[name]);
-        let cells = [Some(cost), Some(bare), unistore, Some(duckdb[name])];
-        let cells = cells.map(|cost| cost.map_or("not measured".to_owned(), |cost| format!("{cost:.1}")));
-        table.row([name.clone()].into_iter().chain(cells).collect());
+        let peers = [unistore, Some(duckdb[name])].map(|cost| cost.map_or("not measured".to_owned(), spread::number));
+        table.row(
+            [name.to_owned(), cost.to_string(), bare.to_string()]
+                .into_iter()
+                .chain(peers)
+                .collect(),
+        );
         let name = name.replace('-', "_");
-        goals.push(Goal::at_most(format!("{name}_vs_scan"), cost / bare, 2.0));
-        goals.extend(unistore.map(|other| Goal::at_least(format!("{name}_speedup_vs_unistore"), other / cost, 8.0)));
+        goals.push(Goal::at_most(format!("{name}_vs_scan"), cost.median / bare.median, 2.0));
+        goals.extend(unistore.map(|other| Goal::at_least(format!("{name}_speedup_vs_unistore"), other / cost.median, 8.0)));
     }
     goals.push(Goal::at_most("point_read_p99_with_scan", with_scan / alone, 2.0));
     let results = format!(
@@ -91,18 +97,16 @@ pub fn run(args: &Args) -> Result<()> {
 }
 
 /// Counts the CPU time of the whole server process.
-async fn query_costs(store: &Store, rows: u64) -> Result<Costs> {
-    let mut costs = Costs::new();
-    for (name, plan) in orders::queries() {
-        let mut times = Vec::new();
-        for _ in 0..RUNS {
+async fn query_costs(store: &Store, rows: u64) -> Result<BTreeMap<&'static str, Spread>> {
+    let mut times = BTreeMap::<_, Vec<_>>::new();
+    for _ in 0..ROUNDS {
+        for (name, plan) in orders::queries() {
             let before = store.server.cpu();
             store.query(&plan, rows).await?;
-            times.push(store.server.cpu() - before);
+            times.entry(name).or_default().push(store.server.cpu() - before);
         }
-        costs.insert(name.to_owned(), median_per_row(times, rows));
     }
-    Ok(costs)
+    Ok(times.into_iter().map(|(name, times)| (name, per_row(&times, rows))).collect())
 }
 
 async fn memory_growth_mib(store: &Store, plan: &DagRequest, rows: u64) -> Result<f64> {
@@ -129,10 +133,10 @@ async fn point_read_micros(store: &Store, plan: &DagRequest, rows: u64) -> Resul
 }
 
 /// Visits each visible pair without decoding it.
-fn bare_scan_cost(snapshot: &SnapshotRef, rows: u64) -> Result<f64> {
+fn bare_scan_cost(snapshot: &SnapshotRef, rows: u64) -> Result<Spread> {
     let own_cpu = || crate::kv::process::cpu(std::process::id()).context("read this process's CPU time");
     let mut times = Vec::new();
-    for _ in 0..RUNS {
+    for _ in 0..ROUNDS {
         let (before, mut read) = (own_cpu()?, 0);
         let scan = Scan {
             reverse: false,
@@ -153,7 +157,7 @@ fn bare_scan_cost(snapshot: &SnapshotRef, rows: u64) -> Result<f64> {
         ensure!(read == rows, "the bare scan read {read} of {rows} rows");
         times.push(own_cpu()? - before);
     }
-    Ok(median_per_row(times, rows))
+    Ok(per_row(&times, rows))
 }
 
 /// Measures unistore if `tidb` is given, and otherwise DuckDB.
@@ -167,7 +171,6 @@ fn peer_costs(args: &Args, rows: u64, tidb: Option<&Path>) -> Result<Costs> {
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
-fn median_per_row(mut times: Vec<Duration>, rows: u64) -> f64 {
-    times.sort();
-    times[times.len() / 2].as_nanos() as f64 / rows as f64
+fn per_row(times: &[Duration], rows: u64) -> Spread {
+    Spread::of(times.iter().map(|time| time.as_nanos() as f64 / rows as f64)).expect("there is a round")
 }

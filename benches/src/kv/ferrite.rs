@@ -156,7 +156,8 @@ pub struct Served {
     pub seconds: f64,
 }
 
-fn metrics(status: &str) -> Result<String> {
+/// Returns the HTTP response of a status port to `GET /metrics`.
+pub fn metrics(status: &str) -> Result<String> {
     let mut socket = TcpStream::connect(status)?;
     socket.set_read_timeout(Some(Duration::from_secs(10)))?;
     write!(socket, "GET /metrics HTTP/1.1\r\nHost: {status}\r\nConnection: close\r\n\r\n")?;

@@ -1,145 +1,149 @@
-//! The syntax of `--case`.
+//! The syntax of `--case`, the default cases, and their targets.
 
 use std::fmt;
 use std::str::FromStr;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use base::ByteSize;
-use clap::ValueEnum;
 
-use super::keys::KEY_BYTES;
+use crate::compare::generator::{DataSet, Request};
+use crate::compare::results::{Figure, NO_SLOWER, Targets};
+use crate::report::Target;
 
-const CORE_STEPS: &str = "c+b+a+f+d+e+put";
+/// The workloads of the comparison with TiKV, and pessimistic transactions. The bulk load has ten times the block cache.
+pub const DEFAULTS: [&str; 4] = [
+    "api=txn,stores=3,run=f+a+f/fair+a/fair+f/pessimistic+a/pessimistic",
+    "api=txn,stores=3,value=100B,size=50MiB,run=",
+    "stores=3,run=put+a+b+c+e",
+    "size=2560MiB,keys=uniform,run=c+a",
+];
+
+const WORKLOADS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "put", "hot"];
 
 #[derive(Clone, Debug)]
 pub struct Case {
-    pub is_txn: bool,
-    pub value: ByteSize,
-    pub size: ByteSize,
+    pub data: DataSet,
     pub stores: u64,
-    pub compare: bool,
-    pub rounds: usize,
     pub steps: Vec<Step>,
+    size: ByteSize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Step {
-    Run(Workload),
+    Run(Request),
     Uncached,
-    Cost,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, ValueEnum, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Workload {
-    #[value(skip)]
-    Load,
-    A,
-    B,
-    C,
-    D,
-    E,
-    F,
-    Put,
-    Hot,
-    Sustained,
-}
-
-impl Workload {
-    pub fn name(self) -> String {
-        format!("{self:?}")
-    }
+    Footprint,
 }
 
 impl Case {
-    pub fn record_bytes(&self) -> u64 {
-        KEY_BYTES + self.value.0
+    pub fn load_targets(&self) -> Targets {
+        match (self.data.is_txn, self.data.value_bytes) {
+            (true, 100) => &[(Figure::Cpu, Target::AtMost(0.65))],
+            (false, _) if self.size >= ByteSize::gib(2) => &[(Figure::Throughput, Target::AtLeast(1.5))],
+            _ => NO_SLOWER,
+        }
     }
 
-    pub fn records(&self) -> u64 {
-        self.size.0 / self.record_bytes()
+    pub fn targets(&self, request: &Request) -> Targets {
+        match (self.data.is_txn, request.workload, request.locking) {
+            _ if self.data.is_uniform => NO_SLOWER,
+            (true, "f", "optimistic") => &[(Figure::Cpu, Target::AtMost(0.5))],
+            (true, "a", "optimistic") => &[(Figure::Cpu, Target::AtMost(0.65))],
+            (true, "a" | "f", _) => &[(Figure::P99, Target::AtMost(0.5))],
+            (false, "put", _) => &[(Figure::P99, Target::AtMost(0.333))],
+            _ => NO_SLOWER,
+        }
     }
 }
 
-/// The sizes are relative to the default block cache: within it, and ten times as large, with and without the page cache.
-pub fn defaults() -> Vec<Case> {
-    let mut cases = Vec::new();
-    for data in [
-        "api=raw,value=1KiB",
-        "api=raw,value=100B",
-        "api=txn,value=1KiB",
-        "api=txn,value=100B",
-    ] {
-        cases.push(format!("{data},stores=3,rounds=3"));
-        cases.push(format!("{data},size=2560MiB,run={CORE_STEPS}+cost+uncached+{CORE_STEPS}"));
+/// Returns a name such as `F, fair locking`.
+pub fn name(request: &Request) -> String {
+    let (first, rest) = request.workload.split_at(1);
+    let mut name = first.to_uppercase() + rest;
+    if request.locking != "optimistic" {
+        name += &format!(", {} locking", request.locking);
     }
-    let others = [
-        "api=txn,value=100B,size=1MiB,stores=3,run=hot",
-        "size=1GiB,run=a+cost+sustained",
-        "size=10GiB,run=a+cost",
-    ];
-    let all = cases.iter().map(String::as_str).chain(others);
-    all.map(|case| case.parse().expect("the defaults are valid")).collect()
+    match request.commit {
+        "async" => name + ", async commit",
+        "2pc" => name + ", 2PC",
+        _ => name,
+    }
 }
 
 impl FromStr for Case {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Case> {
-        let mut case = Case {
-            is_txn: false,
-            value: ByteSize::kib(1),
-            size: ByteSize::mib(100),
-            stores: 1,
-            compare: true,
-            rounds: 1,
-            steps: steps(CORE_STEPS)?,
-        };
+        let (mut is_txn, mut is_uniform, mut stores) = (false, false, 1);
+        let (mut value, mut size, mut run) = (ByteSize::kib(1), ByteSize::mib(100), "c+b+a+f+d+e+put");
         for setting in text.split(',') {
-            let size = |text: &str| text.parse::<ByteSize>().map_err(|error| anyhow!("{setting}: {error}"));
+            let bytes = |text: &str| text.parse::<ByteSize>().map_err(|error| anyhow!("{setting}: {error}"));
             match setting.split_once('=') {
-                Some(("api", api @ ("raw" | "txn"))) => case.is_txn = api == "txn",
-                Some(("value", value)) => case.value = size(value)?,
-                Some(("size", value)) => case.size = size(value)?,
-                Some(("stores", stores @ ("1" | "3"))) => case.stores = stores.parse()?,
-                Some(("compare", compare)) => case.compare = compare.parse()?,
-                Some(("rounds", rounds)) => case.rounds = rounds.parse()?,
-                Some(("run", list)) => case.steps = steps(list)?,
+                Some(("api", api @ ("raw" | "txn"))) => is_txn = api == "txn",
+                Some(("keys", keys @ ("zipfian" | "uniform"))) => is_uniform = keys == "uniform",
+                Some(("value", text)) => value = bytes(text)?,
+                Some(("size", text)) => size = bytes(text)?,
+                Some(("stores", count @ ("1" | "3"))) => stores = count.parse()?,
+                Some(("run", list)) => run = list,
                 _ => bail!("invalid setting {setting:?}"),
             }
         }
-        ensure!(
-            (1..=64 << 10).contains(&case.value.0),
-            "value={}: expected 1B to 64KiB",
-            case.value
-        );
-        ensure!(case.rounds % 2 == 1, "rounds={}: expected an odd number", case.rounds);
-        ensure!(case.records() >= 100, "size={}: expected at least 100 records", case.size);
-        ensure!(
-            case.is_txn || !case.steps.contains(&Step::Run(Workload::Hot)),
-            "the step hot requires api=txn"
-        );
-        Ok(case)
+        ensure!((1..=64 << 10).contains(&value.0), "value={value}: expected 1B to 64KiB");
+        let data = DataSet {
+            is_txn,
+            is_uniform,
+            ..DataSet::of_size(size.0, value.0)
+        };
+        ensure!(data.records >= 100, "size={size}: expected at least 100 records");
+        let steps: Vec<_> = run
+            .split_terminator('+')
+            .map(|text| step(text, is_txn))
+            .collect::<Result<_>>()?;
+        for part in steps.split(|step| *step == Step::Uncached) {
+            let is_repeated = (1..part.len()).any(|index| part[..index].contains(&part[index]));
+            ensure!(!is_repeated, "run={run}: a step is repeated; use --rounds instead");
+        }
+        Ok(Case {
+            data,
+            stores,
+            steps,
+            size,
+        })
     }
 }
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let api = if self.is_txn { "txn" } else { "raw" };
+        let api = if self.data.is_txn { "Transactions" } else { "Raw" };
+        let keys = if self.data.is_uniform { "uniform" } else { "Zipfian" };
         let stores = if self.stores == 1 { "store" } else { "stores" };
-        write!(f, "{api}, {} of {} values, {} {stores}", self.size, self.value, self.stores)
+        let (size, value) = (self.size, ByteSize(self.data.value_bytes));
+        write!(f, "{api}, {size} of {value} values, {keys}, {} {stores}", self.stores)
     }
 }
 
-fn steps(list: &str) -> Result<Vec<Step>> {
-    let step = |name| match name {
-        "uncached" => Ok(Step::Uncached),
-        "cost" => Ok(Step::Cost),
-        _ => Workload::from_str(name, true)
-            .map(Step::Run)
-            .map_err(|_| anyhow!("unknown step {name:?}")),
+fn step(text: &str, is_txn: bool) -> Result<Step> {
+    let mut parts = text.split('/');
+    let workload = match parts.next() {
+        _ if text == "uncached" => return Ok(Step::Uncached),
+        _ if text == "footprint" => return Ok(Step::Footprint),
+        name => WORKLOADS.into_iter().find(|known| name == Some(known)),
     };
-    list.split_terminator('+').map(step).collect()
+    let mut request = Request::new(workload.with_context(|| format!("unknown step {text:?}"))?);
+    for option in parts {
+        request = match option {
+            "pessimistic" => request.with_locking("pessimistic"),
+            "fair" => request.with_locking("fair"),
+            "async" => request.with_commit("async"),
+            "2pc" => request.with_commit("2pc"),
+            _ => bail!("unknown option {option:?} in the step {text:?}"),
+        };
+    }
+    ensure!(
+        is_txn || !(text == "hot" || text.contains('/')),
+        "the step {text} requires api=txn"
+    );
+    Ok(Step::Run(request))
 }
 
 #[cfg(test)]
@@ -148,20 +152,15 @@ mod tests {
 
     #[test]
     fn cases_are_parsed_and_validated() {
-        let case: Case = "api=txn,value=100B,size=1GiB,run=e+cost".parse().unwrap();
-        assert_eq!(case.to_string(), "txn, 1GiB of 100B values, 1 store");
-        assert_eq!(case.steps, [Step::Run(Workload::E), Step::Cost]);
-        assert_eq!(defaults().len(), 11);
-        for invalid in [
-            "api=sql",
-            "size=1KiB",
-            "value=0B",
-            "run=g",
-            "run=hot",
-            "stores=2",
-            "rounds=0",
-            "size",
-        ] {
+        let case: Case = "api=txn,value=100B,size=1GiB,run=f/fair/2pc+footprint".parse().unwrap();
+        assert_eq!(case.to_string(), "Transactions, 1GiB of 100B values, Zipfian, 1 store");
+        let request = Request::new("f").with_locking("fair").with_commit("2pc");
+        assert_eq!(case.steps, [Step::Run(request), Step::Footprint]);
+        assert_eq!(name(&request), "F, fair locking, 2PC");
+        for valid in DEFAULTS.into_iter().chain(["run=c+uncached+c"]) {
+            assert!(valid.parse::<Case>().is_ok(), "{valid}");
+        }
+        for invalid in "api=sql size=1KiB value=0B run=g run=hot run=a/fair run=a+a api=txn,run=a/b stores=2 size".split(' ') {
             assert!(invalid.parse::<Case>().is_err(), "{invalid}");
         }
     }

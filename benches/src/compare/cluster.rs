@@ -1,5 +1,6 @@
 //! The servers under test, and the resources that they use.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -8,22 +9,36 @@ use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use base::MonoTime;
+use base::{ByteSize, MonoTime};
 use bytes::Bytes;
 use proto::metapb::PeerRole;
 use rustix::fs::{Advice, fadvise};
 use tempfile::TempDir;
 
-use crate::kv::process::{Server, free_ports, wait_for};
+use crate::kv::process::{self, Server, free_ports, wait_for};
 
 pub const ENGINE_DIR: &str = "store/engine";
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+/// Every system gets the same block cache, whatever it would choose for this machine.
+pub const CACHE_BYTES: u64 = 256 << 20;
 const POLL: Duration = Duration::from_millis(250);
 
-/// The first server is also PD. An external cluster has only an address.
+/// How to start a cluster.
+pub struct Setup {
+    pub stores: u64,
+    /// The status port serves metrics, and samples the process for the dashboard.
+    pub has_status_port: bool,
+    /// A program and its arguments, which replaces itself with each server.
+    pub wrapper: Vec<String>,
+}
+
+/// The first server is also PD. An external cluster has only an address and, optionally, process IDs.
 #[derive(Default)]
 pub struct Cluster {
     pub pd: String,
+    /// The status address of the first server, or an empty string.
+    pub status: String,
+    external_pids: Vec<u32>,
     /// Dropping it ends the eviction thread.
     eviction: Option<SyncSender<()>>,
     /// Dropped before their directories.
@@ -38,30 +53,54 @@ struct Node {
     dir: TempDir,
 }
 
-impl Cluster {
-    pub fn external(pd: &str) -> Cluster {
-        Cluster {
-            pd: pd.to_owned(),
-            ..Cluster::default()
+impl Setup {
+    pub fn stores(stores: u64) -> Setup {
+        Setup {
+            stores,
+            has_status_port: true,
+            wrapper: Vec::new(),
         }
     }
+}
 
-    /// Starts servers with default settings, and waits until each has a replica.
-    pub async fn start(binary: &Path, engine: &str, stores: u64, parent: &Path) -> Result<Cluster> {
-        let ports = free_ports(1 + stores as usize)?;
-        let mut cluster = Cluster::external(&format!("127.0.0.1:{}", ports[0]));
-        for port in &ports[1..] {
-            let (dir, address) = (tempfile::tempdir_in(parent)?, format!("127.0.0.1:{port}"));
+impl Cluster {
+    /// Checks that a running cluster responds and that its processes exist.
+    pub async fn connect(pd: &str, pids: &[u32]) -> Result<Cluster> {
+        for pid in pids {
+            process::cpu(*pid).with_context(|| format!("--pids: there is no process {pid}"))?;
+        }
+        let connected = client::Pd::connect(&[pd], Duration::from_secs(10)).await;
+        connected.with_context(|| format!("connect to PD at {pd}"))?;
+        Ok(Cluster {
+            pd: pd.to_owned(),
+            external_pids: pids.to_vec(),
+            ..Cluster::default()
+        })
+    }
+
+    /// Starts servers with default settings except for the cache, and waits until each has a replica.
+    pub async fn start(binary: &Path, engine: &str, setup: &Setup, parent: &Path) -> Result<Cluster> {
+        let stores = setup.stores;
+        let ports = free_ports(1 + 2 * stores as usize)?;
+        let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let mut cluster = Cluster {
+            pd: addresses[0].clone(),
+            ..Cluster::default()
+        };
+        for pair in addresses[1..].chunks(2) {
+            let (dir, address) = (tempfile::tempdir_in(parent)?, pair[0].clone());
+            let status = if setup.has_status_port { pair[1].as_str() } else { "" };
             let config = dir.path().join("config.toml");
-            fs::write(&config, format!("[engine]\nkind = \"{engine}\"\n"))?;
-            let mut command = Command::new(binary);
-            command.args(["server", "--log-level", "warn", "--status-addr", "", "--addr", &address]);
-            command
-                .arg("--config")
-                .arg(config)
-                .arg("--data-dir")
-                .arg(dir.path().join("data"));
+            let cache = ByteSize(CACHE_BYTES);
+            fs::write(&config, format!("[engine]\nkind = \"{engine}\"\ncache-size = \"{cache}\"\n"))?;
+            let mut words = setup.wrapper.iter().map(OsStr::new).chain([binary.as_os_str()]);
+            let mut command = Command::new(words.next().expect("the binary is a word"));
+            command.args(words);
+            command.args(["server", "--log-level", "warn", "--status-addr", status, "--addr", &address]);
+            command.arg("--config").arg(config);
+            command.arg("--data-dir").arg(dir.path().join("data"));
             if cluster.nodes.is_empty() {
+                cluster.status = status.to_owned();
                 command.args(["--pd-addr", &cluster.pd])
             } else {
                 command.args(["--role", "store", "--join", &cluster.pd])
@@ -103,6 +142,15 @@ impl Cluster {
         Ok(())
     }
 
+    /// Fails with the end of the log of a server that has exited.
+    pub fn check_alive(&mut self) -> Result<()> {
+        self.servers.iter_mut().try_for_each(Server::check_alive)
+    }
+
+    pub fn pids(&self) -> impl Iterator<Item = u32> {
+        self.servers.iter().map(Server::pid).chain(self.external_pids.iter().copied())
+    }
+
     pub fn is_local(&self) -> bool {
         !self.nodes.is_empty()
     }
@@ -133,27 +181,34 @@ impl Cluster {
         });
     }
 
-    /// Waits until the servers have used under a sixth of a core for `idle` in total. Returns how long they were busier than
-    /// that.
-    pub async fn wait_until_idle(&self, idle: Duration, timeout: Duration) -> Duration {
+    /// Waits until the servers have used under a sixth of a core for `idle` in total.
+    pub async fn wait_until_idle(&self, idle: Duration, timeout: Duration) {
         let start = MonoTime::now();
         let mut busy = Duration::ZERO;
-        while self.is_local() && MonoTime::now() < start + (busy + idle).min(timeout) {
+        while MonoTime::now() < start + (busy + idle).min(timeout) {
             let before = self.cpu();
             tokio::time::sleep(POLL).await;
             if self.cpu().saturating_sub(before) > POLL / 6 {
                 busy += POLL;
             }
         }
-        busy
     }
 
     pub fn cpu(&self) -> Duration {
-        self.servers.iter().map(Server::cpu).sum()
+        self.pids().filter_map(process::cpu).sum()
     }
 
-    pub fn memory_bytes(&self) -> Result<u64> {
-        self.servers.iter().map(Server::rss_bytes).sum()
+    /// Returns the CPU time since an earlier result of [`Cluster::cpu`], or NaN if the processes are unknown.
+    pub fn cpu_us_since(&self, before: Duration) -> f64 {
+        match self.pids().next() {
+            Some(_) => self.cpu().saturating_sub(before).as_secs_f64() * 1e6,
+            None => f64::NAN,
+        }
+    }
+
+    pub fn memory_mib(&self) -> Result<f64> {
+        let bytes: u64 = self.servers.iter().map(Server::rss_bytes).sum::<Result<_>>()?;
+        Ok(bytes as f64 / f64::from(1 << 20))
     }
 
     /// The allocated size of a part of all data directories.

@@ -1,0 +1,150 @@
+//! What the benchmarks that compare systems share: their options, clusters, load generator and results.
+
+pub mod cluster;
+pub mod generator;
+pub mod results;
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use tokio::process::Command;
+
+use self::cluster::{Cluster, Setup};
+use crate::report::Origin;
+
+/// The name of the system that goals refer to.
+pub const BASELINE: &str = "baseline";
+
+#[derive(clap::Args)]
+#[group(id = "systems")]
+pub struct Args {
+    /// The `ferrite` binary to measure.
+    #[arg(long, env = "FERRITE_BIN", default_value = "target/release/ferrite")]
+    ferrite: PathBuf,
+    /// Also measure this older `ferrite` binary. The goals assume release 0.2.0.
+    #[arg(long)]
+    baseline: Option<PathBuf>,
+    /// Also measure the RocksDB engine, with this `ferrite` binary built with `--features rocksdb`.
+    #[arg(long)]
+    rocksdb: Option<PathBuf>,
+    /// Directory for all data, on a real disk. The data is removed afterwards.
+    #[arg(long, default_value = "target")]
+    pub dir: PathBuf,
+    /// Directory for the result files.
+    #[arg(long, default_value = "target/bench")]
+    pub out: PathBuf,
+}
+
+/// A cluster that the benchmark does not start.
+#[derive(clap::Args)]
+pub struct External {
+    /// Also measure the running cluster with this PD address. The benchmark writes to it, so it must hold no other data.
+    #[arg(long)]
+    pd: Option<String>,
+    /// The IDs of that cluster's processes on this machine, separated by commas. Its CPU time is measured only if they are given.
+    #[arg(long, requires = "pd", value_delimiter = ',')]
+    pids: Vec<u32>,
+    /// Measure only that cluster.
+    #[arg(long, requires = "pd", conflicts_with_all = ["baseline", "rocksdb"])]
+    only_pd: bool,
+}
+
+pub struct System {
+    pub name: &'static str,
+    pub version: String,
+    source: Source,
+}
+
+enum Source {
+    Binary { path: PathBuf, engine: &'static str },
+    Running { pd: String, pids: Vec<u32> },
+}
+
+impl Args {
+    /// Creates the directories, and describes the machine.
+    pub fn prepare(&self) -> Result<String> {
+        for dir in [&self.dir, &self.out] {
+            std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+        }
+        let origin = Origin::of(&self.dir);
+        ensure!(
+            origin.file_system != "tmpfs",
+            "{} is in memory: pass a directory on a disk to --dir",
+            self.dir.display()
+        );
+        Ok(origin.machine())
+    }
+
+    /// Returns the systems to measure. Ratios divide the first by each of the others.
+    pub async fn systems(&self, external: Option<&External>) -> Result<Vec<System>> {
+        let is_only_external = external.is_some_and(|external| external.only_pd);
+        let mut systems = Vec::new();
+        for (name, path, engine) in [
+            ("this build", Some(&self.ferrite).filter(|_| !is_only_external), "fjall"),
+            (BASELINE, self.baseline.as_ref(), "fjall"),
+            ("RocksDB engine", self.rocksdb.as_ref(), "rocksdb"),
+        ] {
+            let Some(path) = path.cloned() else { continue };
+            let version = version(&path).await?;
+            let source = Source::Binary { path, engine };
+            systems.push(System { name, version, source });
+        }
+        if let Some(External { pd: Some(pd), pids, .. }) = external {
+            systems.push(System {
+                name: "external",
+                version: "a running cluster".to_owned(),
+                source: Source::Running {
+                    pd: pd.clone(),
+                    pids: pids.clone(),
+                },
+            });
+        }
+        Ok(systems)
+    }
+}
+
+impl System {
+    /// Starts an empty cluster with its data under `parent`, or connects to the running one.
+    pub async fn start(&self, setup: &Setup, parent: &Path) -> Result<Cluster> {
+        let cluster = match &self.source {
+            Source::Binary { path, engine } => Cluster::start(path, engine, setup, parent).await,
+            Source::Running { pd, pids } => Cluster::connect(pd, pids).await,
+        };
+        cluster.with_context(|| format!("start {}", self.name))
+    }
+}
+
+/// Names a build by its commit, which `--version` prints in parentheses. Builds between releases share a version number.
+async fn version(binary: &Path) -> Result<String> {
+    let line = output(Command::new(binary).arg("--version")).await?;
+    let commit = line.split(['(', ')']).nth(1).unwrap_or(line.trim());
+    Ok(format!("Ferrite {commit}"))
+}
+
+/// Runs a program, and returns its standard output. If it fails, the error has the end of what it printed.
+pub async fn output(command: &mut Command) -> Result<String> {
+    let program = Path::new(command.as_std().get_program()).display().to_string();
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let output = output.with_context(|| format!("run {program}"))?;
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+    let lines: Vec<_> = stdout.lines().chain(stderr.lines()).collect();
+    let end = lines[lines.len().saturating_sub(20)..].join("\n");
+    ensure!(output.status.success(), "{program} failed ({}):\n{end}", output.status);
+    Ok(stdout)
+}
+
+/// Runs a benchmark until it ends or is interrupted. Dropping it stops its processes and removes their data.
+pub fn run(benchmark: impl Future<Output = Result<()>>) -> Result<()> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => anyhow::bail!("interrupted"),
+            _ = terminate.recv() => anyhow::bail!("terminated"),
+            done = benchmark => done,
+        }
+    })
+}

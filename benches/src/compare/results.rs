@@ -1,0 +1,269 @@
+//! The figures of each workload, system and round, and the ratios and goals that follow from them.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+
+use super::{BASELINE, System};
+use crate::report::{Goal, Table, Target};
+use crate::spread::{self, Spread};
+
+/// The targets of a workload that has no others.
+pub const NO_SLOWER: Targets = &[(Figure::Throughput, Target::AtLeast(1.0)), (Figure::Cpu, Target::AtMost(1.0))];
+
+/// Bounds for this build's figures divided by the baseline's.
+pub type Targets = &'static [(Figure, Target)];
+
+/// The figures of one workload, system and round.
+pub type Sample = BTreeMap<Figure, f64>;
+
+/// Resources are totals of all servers. CPU time, retries and counts are per operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Figure {
+    Throughput,
+    P50,
+    P99,
+    Cpu,
+    Retries,
+    Memory,
+    DiskPerLiveByte,
+    EnginePerLiveByte,
+    WriteAmplification,
+    Start,
+    Instructions,
+    Allocations,
+    SystemCalls,
+    Syncs,
+}
+
+/// How a comparison is measured.
+#[derive(clap::Args)]
+pub struct Method {
+    /// Number of times that each system is measured. The systems take turns.
+    #[arg(long, default_value_t = spread::ROUNDS, value_parser = spread::rounds_parser())]
+    pub rounds: usize,
+    /// The machine has other work: report only CPU time and counts, and no throughput or latency.
+    #[arg(long)]
+    busy: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Results {
+    pub machine: String,
+    /// Names and versions. Ratios divide the first system by each of the others.
+    pub systems: Vec<(String, String)>,
+    pub is_busy: bool,
+    pub rows: Vec<Row>,
+}
+
+/// One workload.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Row {
+    /// The data set.
+    pub group: String,
+    pub name: String,
+    pub targets: Vec<(Figure, Target)>,
+    /// Indexed by system, and then by round.
+    samples: Vec<Vec<Sample>>,
+}
+
+impl Figure {
+    pub fn name(self) -> &'static str {
+        match self {
+            Figure::Throughput => "per second",
+            Figure::P50 => "p50 µs",
+            Figure::P99 => "p99 µs",
+            Figure::Cpu => "CPU µs",
+            Figure::Retries => "retries",
+            Figure::Memory => "memory MiB",
+            Figure::DiskPerLiveByte => "disk per live byte",
+            Figure::EnginePerLiveByte => "engine only",
+            Figure::WriteAmplification => "write amplification",
+            Figure::Start => "start ms",
+            Figure::Instructions => "instructions",
+            Figure::Allocations => "allocations",
+            Figure::SystemCalls => "system calls",
+            Figure::Syncs => "syncs",
+        }
+    }
+
+    fn needs_idle_machine(self) -> bool {
+        matches!(self, Figure::Throughput | Figure::P50 | Figure::P99 | Figure::Start)
+    }
+}
+
+impl Row {
+    pub fn new(group: &str, name: &str, targets: Targets) -> Row {
+        Row {
+            group: group.to_owned(),
+            name: name.to_owned(),
+            targets: targets.to_vec(),
+            samples: Vec::new(),
+        }
+    }
+
+    pub fn spread(&self, system: usize, figure: Figure) -> Option<Spread> {
+        Spread::of(self.figures(system, figure))
+    }
+
+    /// Divides the first system's figure by that of `other` in each round, which cancels slow periods of the machine.
+    pub fn ratio(&self, other: usize, figure: Figure) -> Option<Spread> {
+        let rounds = self.figures(0, figure).zip(self.figures(other, figure));
+        Spread::of(rounds.map(|(ours, theirs)| ours / theirs))
+    }
+
+    /// Returns the number of rounds that every system has finished.
+    pub fn rounds(&self) -> usize {
+        self.samples.iter().map(Vec::len).min().unwrap_or(0)
+    }
+
+    pub fn is_same_workload(&self, other: &Row) -> bool {
+        self.group == other.group && self.name == other.name
+    }
+
+    /// Yields NaN for a round that lacks the figure.
+    fn figures(&self, system: usize, figure: Figure) -> impl Iterator<Item = f64> {
+        let rounds = self.samples.get(system).into_iter().flatten();
+        rounds.map(move |sample| sample.get(&figure).copied().unwrap_or(f64::NAN))
+    }
+}
+
+impl Results {
+    pub fn new(machine: String, systems: &[System], method: &Method) -> Results {
+        let names = systems.iter().map(|system| (system.name.to_owned(), system.version.clone()));
+        Results {
+            machine,
+            systems: names.collect(),
+            is_busy: method.busy,
+            rows: Vec::new(),
+        }
+    }
+
+    /// Prints a sample, and adds it to what the round already has.
+    pub fn add(&mut self, row: Row, system: usize, round: usize, mut sample: Sample) {
+        sample.retain(|figure, value| value.is_finite() && !(self.is_busy && figure.needs_idle_machine()));
+        let describe = |(figure, value): (&Figure, &f64)| format!("{} {}", spread::number(*value), figure.name());
+        let figures = sample.iter().map(describe).collect::<Vec<_>>().join(", ");
+        eprintln!("round {}, {}, {}: {figures}", round + 1, self.systems[system].0, row.name);
+        let index = self.rows.iter().position(|known| known.is_same_workload(&row));
+        let index = index.unwrap_or_else(|| {
+            self.rows.push(row);
+            self.rows.len() - 1
+        });
+        let samples = &mut self.rows[index].samples;
+        samples.resize(self.systems.len(), Vec::new());
+        let rounds = &mut samples[system];
+        rounds.resize(rounds.len().max(round + 1), Sample::new());
+        rounds[round].extend(sample);
+    }
+
+    /// Writes `NAME.json` and `NAME.md`, and returns the latter. Call it after each round, so that a failure loses no earlier one.
+    pub fn save(&self, out: &Path, name: &str) -> Result<String> {
+        let goals: Vec<_> = self.goals().iter().map(Goal::line).collect();
+        let text = format!("{}\n\n{}{}\n", self.origin(), self.tables(), goals.join("\n"));
+        for (extension, contents) in [("json", &serde_json::to_string(self)?), ("md", &text)] {
+            let path = out.join(name).with_extension(extension);
+            std::fs::write(&path, contents).with_context(|| format!("write {}", path.display()))?;
+        }
+        Ok(text)
+    }
+
+    pub fn baseline(&self) -> Option<usize> {
+        self.systems.iter().position(|(name, _)| name == BASELINE)
+    }
+
+    fn origin(&self) -> String {
+        let systems = self.systems.iter().map(|(name, version)| format!("{name}: {version}"));
+        let systems = systems.collect::<Vec<_>>().join("; ");
+        format!(
+            "{systems}; {}.\nCells show the median and the range of the rounds.",
+            self.machine
+        )
+    }
+
+    fn tables(&self) -> String {
+        let mut text = String::new();
+        for rows in self.rows.chunk_by(|a, b| a.group == b.group) {
+            let samples = rows.iter().flat_map(|row| row.samples.iter().flatten());
+            let figures: std::collections::BTreeSet<Figure> = samples.flat_map(Sample::keys).copied().collect();
+            let names = figures.iter().map(|figure| figure.name());
+            let mut table = Table::new(&["workload", "system"].into_iter().chain(names).collect::<Vec<_>>());
+            for row in rows {
+                let mut name = row.name.clone();
+                let mut line = |label: String, spread: &dyn Fn(Figure) -> Option<Spread>| {
+                    let cells = figures.iter().map(|figure| spread(*figure).map(|spread| spread.to_string()));
+                    let labels = [std::mem::take(&mut name), label];
+                    table.row(labels.into_iter().chain(cells.map(Option::unwrap_or_default)).collect());
+                };
+                for (index, (system, _)) in self.systems.iter().enumerate() {
+                    line(system.clone(), &|figure| row.spread(index, figure));
+                    if index > 0 {
+                        line(format!("**ratio to {system}**"), &|figure| row.ratio(index, figure));
+                    }
+                }
+            }
+            let (group, rounds) = (&rows[0].group, rows[0].rounds());
+            writeln!(text, "**{group}** (rounds: {rounds})\n\n{}", table.markdown()).expect("writing to memory");
+        }
+        text
+    }
+
+    fn goals(&self) -> Vec<Goal> {
+        let goals = self.rows.iter().flat_map(|row| {
+            row.targets.iter().filter_map(move |&(figure, target)| {
+                Some(Goal {
+                    name: format!("{}, {}, {} vs {BASELINE}", row.group, row.name, figure.name()),
+                    value: row.ratio(self.baseline()?, figure)?.median,
+                    target,
+                })
+            })
+        });
+        goals.collect()
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+
+    /// Returns results of one workload, with the throughput and CPU time of this build and of the baseline in each round.
+    pub fn results(is_busy: bool, rounds: &[[f64; 2]]) -> Results {
+        let mut results = Results {
+            machine: "a machine".to_owned(),
+            systems: vec![("this build".into(), "new".into()), (BASELINE.into(), "old".into())],
+            is_busy,
+            rows: Vec::new(),
+        };
+        for (round, figures) in rounds.iter().enumerate() {
+            for (system, &figure) in figures.iter().enumerate() {
+                let sample = Sample::from([(Figure::Throughput, figure), (Figure::Cpu, figure)]);
+                results.add(Row::new("raw", "A", NO_SLOWER), system, round, sample);
+            }
+        }
+        results
+    }
+
+    #[test]
+    fn ratios_pair_the_systems_of_each_round() {
+        // The ratio of the medians would be 1.
+        let results = results(false, &[[20.0, 10.0], [10.0, 20.0], [60.0, 30.0]]);
+        let lines: Vec<_> = results.goals().iter().map(Goal::line).collect();
+        let expected = [
+            "goal raw, A, per second vs baseline: 2.00 (wanted >= 1): met",
+            "goal raw, A, CPU µs vs baseline: 2.00 (wanted <= 1): missed",
+        ];
+        assert_eq!(lines, expected);
+        assert!(results.tables().contains("| **ratio to baseline** | 2.00 (0.50–2.00) |"));
+    }
+
+    #[test]
+    fn a_busy_machine_reports_no_throughput() {
+        let row = &results(true, &[[1.0, 2.0]]).rows[0];
+        assert_eq!(row.ratio(1, Figure::Throughput), None);
+        assert_eq!(row.ratio(1, Figure::Cpu), Spread::of([0.5]));
+    }
+}
