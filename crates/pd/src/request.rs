@@ -8,11 +8,12 @@ use base::{RegionId, StoreId, Ts};
 use bytes::Bytes;
 use proto::ferrite_pd as record;
 use proto::keyspacepb::KeyspaceMeta;
-use proto::metapb::{Region, Store};
+use proto::metapb::{Peer, Region, Store};
 use proto::pdpb::StoreStats;
 
 use crate::MemberId;
 use crate::cluster::regions::{KeyRange, Lookup, RegionInfo};
+use crate::cluster::rules::Rule;
 use crate::cluster::stores::StoreView;
 use crate::etcd;
 use crate::gc::{Advanced, GcRequest, GcStates, ServiceSafePoint};
@@ -110,6 +111,8 @@ pub enum ClusterRequest {
         start: Bytes,
         limit: usize,
     },
+    /// Returns the peers of a region, grouped by the rules that they satisfy.
+    PeersByRule(RegionId),
     /// Returns the load of all stores and of the `limit` hottest regions.
     Hot {
         limit: usize,
@@ -232,6 +235,10 @@ pub enum Reply {
     },
     Scheduling(Box<record::SchedulingAnswer>),
     RulesChecked(RuleReport),
+    PeersByRule {
+        assigned: Vec<(Rule, Vec<Peer>)>,
+        surplus: Vec<Peer>,
+    },
     Hot(HotReport),
     /// The next operator for the region's leader.
     Operator(Option<Operator>),

@@ -33,6 +33,8 @@ pub fn routes() -> Router<Handle> {
             "/pd/api/v1/config/cluster-version",
             get(async || Json(tikv_version::get())).post(update),
         )
+        .route("/pd/api/v1/config/label-property", get(async || Json(json!({}))))
+        .route("/pd/api/v1/service-middleware/config", get(async || Json(middleware())))
         .route("/pd/api/v1/config/pd-server", get(async || Json(server())))
         .route(
             "/pd/api/v1/config/replication-mode",
@@ -52,6 +54,15 @@ async fn all(state: State<Handle>) -> Page {
 /// The server settings of TiKV's PD that describe a fixed behavior of ours.
 fn server() -> Value {
     json!({ "dashboard-address": "none", "key-type": "raw", "use-region-storage": "false" })
+}
+
+/// Administrative changes are always logged, and requests have no rate limit.
+fn middleware() -> Value {
+    json!({
+        "audit": { "enable-audit": "true" },
+        "grpc-rate-limit": { "enable-grpc-rate-limit": "false" },
+        "rate-limit": { "enable-rate-limit": "false" },
+    })
 }
 
 fn replication_mode() -> Value {

@@ -13,18 +13,19 @@ use base::RegionId;
 use bytes::Bytes;
 use pd::rules::Rule;
 use pd::schedule::config::Scheduling;
-use pd::{Handle, Lookup};
+use pd::{ClusterRequest, Handle, Lookup, Reply};
 use proto::ferrite_pd::label_constraint::Op;
 use proto::ferrite_pd::placement_rule::Role;
 use proto::ferrite_pd::rule_change::Kind as Change;
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{LabelConstraint, PlacementRule, RuleBatch, RuleChange, RuleGroup, RuleName, SchedulingAnswer};
+use proto::metapb::Peer;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::regions::look_up;
+use super::regions::{look_up, peer};
 use super::scheduling::{change_schedule, scheduling};
-use super::{Json, Page, bad_request, lower_hex, not_found, null_as_default, of_hex, parameters, parse_body};
+use super::{Json, Page, ask, bad_request, lower_hex, mismatch, not_found, null_as_default, of_hex, parameters, parse_body};
 
 const ROLES: [(Role, &str); 4] = [
     (Role::Voter, "voter"),
@@ -105,6 +106,7 @@ pub fn routes() -> Router<Handle> {
         .route("/pd/api/v1/config/rules/group/{group}", get(rules_of_group))
         .route("/pd/api/v1/config/rules/key/{key}", get(rules_of_key))
         .route("/pd/api/v1/config/rules/region/{id}", get(rules_of_region))
+        .route("/pd/api/v1/config/rules/region/{id}/detail", get(peers_by_rule))
 }
 
 async fn rules(State(handle): State<Handle>) -> Page {
@@ -123,6 +125,19 @@ async fn rules_of_region(State(handle): State<Handle>, Path(id): Path<u64>) -> P
     rules_at(&handle, &info.region.start_key).await
 }
 
+/// Shows which peers of a region belong to which rule.
+async fn peers_by_rule(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
+    let (assigned, surplus) = match ask(&handle, ClusterRequest::PeersByRule(RegionId(id))).await? {
+        Reply::PeersByRule { assigned, surplus } => (assigned, surplus),
+        other => mismatch(other),
+    };
+    let records = scheduling(&handle).await?.rules;
+    let peers = |peers: &[Peer]| -> Value { peers.iter().map(peer).collect() };
+    let fit = |(rule, held): &(Rule, Vec<Peer>)| json!({ "rule": record_json(&records, rule), "peers": peers(held) });
+    let fits: Value = assigned.iter().map(fit).collect();
+    Ok(Json(json!({ "rule-fits": fits, "orphan-peers": peers(&surplus) })))
+}
+
 async fn rules_of_key(State(handle): State<Handle>, Path(key): Path<String>) -> Page {
     rules_at(&handle, &of_hex(key.as_bytes())?).await
 }
@@ -132,13 +147,21 @@ async fn rules_at(handle: &Handle, key: &[u8]) -> Page {
     let answer = scheduling(handle).await?;
     // Only the names are used, so the default rule's count does not matter.
     let compiled = Scheduling::from_record(answer.scheduling.unwrap_or_default()).rules(1);
-    let record = |rule: &Rule| {
-        answer
-            .rules
+    Ok(Json(
+        compiled
+            .at(key)
             .iter()
-            .find(|record| record.group == rule.group && record.id == rule.id)
-    };
-    Ok(Json(compiled.at(key).iter().filter_map(record).map(rule_json).collect()))
+            .filter_map(|rule| record_json(&answer.rules, rule))
+            .collect(),
+    ))
+}
+
+/// Formats the record from which `rule` was compiled.
+fn record_json(records: &[PlacementRule], rule: &Rule) -> Option<Value> {
+    let found = records
+        .iter()
+        .find(|record| record.group == rule.group && record.id == rule.id);
+    found.map(rule_json)
 }
 
 async fn rule(State(handle): State<Handle>, Path((group, id)): Path<(String, String)>) -> Page {

@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use base::RegionId;
+use base::{RegionId, codec};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use pd::schedule::hot::Rates;
@@ -39,6 +39,7 @@ pub fn routes() -> Router<Handle> {
         .route("/pd/api/v1/regions/check/{what}", get(check))
         .route("/pd/api/v1/regions/count", get(count))
         .route("/pd/api/v1/regions/key", get(of_range))
+        .route("/pd/api/v1/regions/keyspace/id/{id}", get(of_keyspace))
         .route("/pd/api/v1/regions/replicated", get(replicated))
         .route("/pd/api/v1/regions/sibling/{id}", get(siblings))
         .route("/pd/api/v1/regions/store/{id}", get(of_store))
@@ -65,7 +66,7 @@ pub(super) fn region(info: &RegionInfo) -> Value {
     })
 }
 
-fn peer(peer: &Peer) -> Value {
+pub(super) fn peer(peer: &Peer) -> Value {
     let role = match peer.role() {
         PeerRole::Voter => "Voter",
         PeerRole::Learner => "Learner",
@@ -172,12 +173,31 @@ async fn all(State(handle): State<Handle>) -> Result<Response, Response> {
     list(Walk::new(handle, Bytes::new(), Bytes::new()), usize::MAX, |_| true).await
 }
 
+/// A negative limit is unlimited.
+fn limit(uri: &Uri) -> Result<usize, Response> {
+    let bounded = |limit| usize::try_from(limit).map_or(usize::MAX, |limit| limit.min(LIMIT_MAX));
+    Ok(number(&parameters(uri), "limit")?.map_or(LIMIT, bounded))
+}
+
+/// Lists the regions that can hold raw or transactional keys of a keyspace.
+async fn of_keyspace(State(handle): State<Handle>, Path(id): Path<u32>, uri: Uri) -> Result<Response, Response> {
+    if id >= 1 << 24 {
+        return Err(bad_request(&format!("keyspace {id}: expected a 24-bit ID")));
+    }
+    let boundary = |prefix: u32| Bytes::from(codec::encode_bytes(&prefix.to_be_bytes()));
+    let prefixes = [b'r', b'x'].map(|mode| u32::from(mode) << 24 | id);
+    let [raw, txn] = prefixes.map(|prefix| (boundary(prefix), boundary(prefix + 1)));
+    let walk = Walk::new(handle, raw.0, txn.1);
+    let overlaps = move |info: &RegionInfo| {
+        let (start, end) = (&info.region.start_key, &info.region.end_key);
+        *start < raw.1 || end.is_empty() || *end > txn.0
+    };
+    list(walk, limit(&uri)?, overlaps).await
+}
+
 async fn of_range(State(handle): State<Handle>, uri: Uri) -> Result<Response, Response> {
     let mut parameters = parameters(&uri);
-    let limit = match number(&parameters, "limit")? {
-        None => LIMIT,
-        Some(limit) => usize::try_from(limit).map_or(usize::MAX, |limit| limit.min(LIMIT_MAX)),
-    };
+    let limit = limit(&uri)?;
     let mut key = |name: &str| parameters.remove(name).unwrap_or_default();
     let walk = Walk::new(handle, in_format(&uri, key("key"))?, in_format(&uri, key("end_key"))?);
     list(walk, limit, |_| true).await

@@ -13,7 +13,7 @@ use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{Schedule, SchedulingAnswer};
 use serde_json::{Value, json};
 
-use super::{Json, Page, ask, done, mismatch, not_found};
+use super::{Json, Page, ask, done, mismatch};
 
 /// The most hot regions in a response.
 const HOT_MAX: usize = 1000;
@@ -22,6 +22,8 @@ pub fn routes() -> Router<Handle> {
     Router::new()
         .route("/pd/api/v1/gc/safepoint", get(safe_points))
         .route("/pd/api/v1/gc/safepoint/{service}", delete(delete_safe_point))
+        // Stores do not divide regions into buckets.
+        .route("/pd/api/v1/hotspot/buckets", get(async || Json(json!({}))))
         .route("/pd/api/v1/hotspot/regions/read", get(read_most))
         .route("/pd/api/v1/hotspot/regions/write", get(written_most))
 }
@@ -139,7 +141,8 @@ async fn delete_safe_point(State(handle): State<Handle>, Path(service): Path<Str
         .filter(|(_, gc)| gc.live_pins(states.now_seconds).any(|pin| pin.name == service));
     let scopes: Vec<_> = holders.map(|(scope, _)| scope).collect();
     if scopes.is_empty() {
-        return Err(not_found("no service safe point has this ID"));
+        // Deleting is idempotent in TiKV's PD, and cleanup scripts rely on that.
+        return done("No service safe point has this ID.");
     }
     for scope in scopes {
         let name = service.clone();

@@ -195,6 +195,20 @@ impl<T> Machine<T> {
         Reply::RulesChecked(report)
     }
 
+    pub(super) fn peers_by_rule(&mut self, now: MonoTime, region: RegionId) -> Result<Reply, Error> {
+        self.with_fit(now, region, |_, fit| {
+            let held = |rule| {
+                fit.assigned()
+                    .filter(move |(.., of)| std::ptr::eq(*of, rule))
+                    .map(|(_, peer, _)| *peer)
+            };
+            Reply::PeersByRule {
+                assigned: fit.rules.iter().map(|rule| (rule.clone(), held(rule).collect())).collect(),
+                surplus: fit.surplus().map(|(_, peer)| *peer).collect(),
+            }
+        })
+    }
+
     /// Rejects a drain if the other stores that are up could not take the store's replicas.
     pub(super) fn check_drain(&self, now: MonoTime, id: StoreId) -> Result<(), Error> {
         let store = self.live_store(id)?;

@@ -54,6 +54,7 @@ impl<T> Machine<T> {
                 return Ok(Step::Propose(Command::Schedule(schedule::at(change, wall.seconds()))));
             }
             ClusterRequest::CheckRules { start, limit } => self.check_rules(now, &start, limit),
+            ClusterRequest::PeersByRule(region) => self.peers_by_rule(now, region)?,
             ClusterRequest::Hot { limit } => self.hot_report(limit),
             ClusterRequest::MaxPeerCount => Reply::MaxPeerCount(self.state.max_peer_count),
             ClusterRequest::PutMaxPeerCount(0) => return Err(invalid_reason("the replica count must be at least 1".to_owned())),

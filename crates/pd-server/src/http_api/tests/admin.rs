@@ -212,5 +212,5 @@ async fn a_service_safe_point_can_be_deleted() {
     assert!(is_listed().await);
     assert_eq!(delete().await, 200);
     assert!(!is_listed().await);
-    assert_eq!(delete().await, 404);
+    assert_eq!(delete().await, 200);
 }

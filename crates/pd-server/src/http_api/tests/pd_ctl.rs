@@ -122,6 +122,9 @@ async fn reports_describe_the_regions() {
     expect(&routes, 200, r#"POST config {"max-merge-region-size":4}"#).await;
     assert_eq!(ids(&routes, "regions/check/undersized-region").await, [10, 11]);
     assert_eq!(ids(&routes, "regions/check/oversized-region").await, [0; 0]);
+    assert_eq!(ids(&routes, "regions/keyspace/id/7").await, [11]);
+    let fit = &must_get(&routes, "config/rules/region/10/detail").await["rule-fits"][0];
+    assert_eq!((&fit["rule"]["id"], &fit["peers"][1]["id"]), (&json!("default"), &json!(210)));
     assert_eq!(ids(&routes, "regions/cpu?limit=2").await, [10, 11]);
     assert_eq!(must_get(&routes, "config/rules/region/11").await[0]["id"], "default");
     assert_eq!(
