@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
 use client::{Pd, TlsOptions};
 use futures::future::join_all;
 use proto::ferrite_pd::HelloRequest;
@@ -32,6 +31,7 @@ impl FerriteRequirement {
             Command::Backup(backup) if backup.uses_cluster() => "BR",
             Command::Restore(_) => "BR",
             Command::Region(region) if region.compare => "tikv-ctl",
+            Command::Compact(_) => "tikv-ctl",
             Command::Store(store) if store.action.is_some() => "pd-ctl",
             Command::Status
             | Command::SafeToStop(_)
@@ -52,7 +52,7 @@ impl FerriteRequirement {
         })
     }
 
-    /// Replaces the command's error if the cluster turns out to be TiKV.
+    /// Explains the command's error if the cluster turns out to be TiKV.
     pub async fn explain(self, error: anyhow::Error) -> anyhow::Error {
         let Ok(dialer) = Dialer::new(self.tls.as_ref()) else {
             return error;
@@ -60,10 +60,10 @@ impl FerriteRequirement {
         let probe = async |endpoint: &String| tokio::time::timeout(TIMEOUT, is_tikv(endpoint, &dialer)).await == Ok(true);
         let found = join_all(self.endpoints.iter().map(probe)).await;
         match found.iter().zip(&self.endpoints).find(|(is_tikv, _)| **is_tikv) {
-            Some((_, endpoint)) => anyhow!(
+            Some((_, endpoint)) => error.context(format!(
                 "this command requires a Ferrite cluster, but the PD at {endpoint} is TiKV's; use {}",
                 self.tool
-            ),
+            )),
             None => error,
         }
     }
@@ -103,6 +103,7 @@ fn ttl_setting(config: &[u8]) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
+    use anyhow::anyhow;
     use clap::Parser;
     use client::{ClientOptions, RawClient};
     use test_pd::TestPd;
