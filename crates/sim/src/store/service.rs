@@ -3,7 +3,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, Ts};
+use base::{MonoTime, RegionId, StoreId, Ts};
 use engine::Cf;
 use engine::kv::{self, Context};
 use futures::FutureExt;
@@ -65,7 +65,7 @@ impl Service {
             leaders: shared.clone(),
             scheduler: scheduler::Config {
                 in_memory_pessimistic: options.pessimistic_in_memory,
-                ..scheduler::Config::default()
+                ..scheduler_config(host.id())
             },
             safe_point: Default::default(),
         }));
@@ -289,5 +289,20 @@ fn call(api: ApiVersion, now: MonoTime, ctx: Context) -> Call {
         now,
         wall: true_wall(now),
         deadline: now + REQUEST_TIMEOUT,
+    }
+}
+
+/// Every other store has one shard, and reports locks and conflicts immediately, so that clients still resolve live transactions
+/// often.
+fn scheduler_config(store: StoreId) -> scheduler::Config {
+    let default = scheduler::Config::default();
+    if !store.0.is_multiple_of(2) {
+        return default;
+    }
+    scheduler::Config {
+        shards: 1,
+        commit_wait_max: Duration::ZERO,
+        conflict_delay_max: Duration::ZERO,
+        ..default
     }
 }
