@@ -1,15 +1,16 @@
 //! The command line.
 
 use std::io::Read as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use chassis::Configuration as _;
 use chassis::cli::{ConfigFlags, print, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 
-use crate::config::Config;
+use crate::config::{Backend, Config};
 use crate::control::Control;
 use crate::registry::Registry;
 use crate::users::Secret;
@@ -29,18 +30,21 @@ Examples:
   ferrite-cache-proxy convert nutcracker.yml > proxy.toml
       Convert a twemproxy configuration.
 
-Exit codes: 0 for success, 1 if --check-config finds errors, 2 for any other error.
+  ferrite-cache-proxy import --from redis://10.0.0.1:6379 --to redis://127.0.0.1:6380
+      Copy a Redis server into a Ferrite pool, and verify the copy.
+
+Exit codes: 0 for success, 1 if --check-config finds errors or an import is not verified, 2 for any other error.
 Documentation: docs/services/cache-proxy.md";
 
 /// A sharding proxy for Redis and memcached.
-#[derive(Debug, Parser)]
+#[derive(Parser)]
 #[command(name = "ferrite-cache-proxy", version, after_help = EXAMPLES, arg_required_else_help = true, max_term_width = 110)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
 }
 
-#[derive(Debug, Subcommand)]
+#[derive(Subcommand)]
 enum Command {
     /// Run the proxy.
     Serve(ServeArgs),
@@ -48,6 +52,19 @@ enum Command {
     Convert {
         /// The twemproxy configuration file, usually nutcracker.yml.
         file: PathBuf,
+    },
+    /// Copy all keys of a running Redis server into a Ferrite pool, and verify the copy.
+    Import(crate::import::Args),
+    /// Convert the strings that release 0.1 or 0.2 stored in a Ferrite pool. This is optional, and makes reads faster.
+    ///
+    /// Proxies can keep serving the pool, unless they are of those releases or have ferrite-layout = "raw".
+    Migrate {
+        /// Configuration file (TOML).
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+        /// The name of the pool.
+        #[arg(long, value_name = "NAME")]
+        pool: String,
     },
     /// Read a password from standard input and print its hash, for `password` in the configuration.
     HashPassword,
@@ -96,8 +113,22 @@ pub fn main() -> ExitCode {
             notes.for_each(|note| eprintln!("note: {note}"));
             print(&converted)
         }
+        Command::Import(args) => crate::import::run(args),
+        Command::Migrate { config, pool } => migrate(config, pool),
         Command::HashPassword => hash_password(),
     })
+}
+
+fn migrate(path: &Path, name: &str) -> anyhow::Result<ExitCode> {
+    let config = Config::load(path).map_err(anyhow::Error::msg)?;
+    let errors = config.validate();
+    anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
+    let pool = config.pools.iter().find(|pool| pool.name == name && pool.backend == Backend::Ferrite);
+    let pool = pool.with_context(|| format!("{} has no Ferrite pool named {name:?}", path.display()))?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let backend = crate::ferrite::Backend::of(pool, None);
+    let moved = runtime.block_on(async { anyhow::Ok(backend.database().await?.migrate().await?) })?;
+    print(&format!("converted {moved} keys\n"))
 }
 
 fn hash_password() -> anyhow::Result<ExitCode> {

@@ -41,6 +41,17 @@ pub enum Backend {
     Ferrite,
 }
 
+/// How a Ferrite pool stores its data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Layout {
+    /// In transactions if the cluster has them, and otherwise as raw records.
+    #[default]
+    Auto,
+    /// As raw records, which hold only strings.
+    Raw,
+}
+
 /// Which servers serve reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -118,7 +129,8 @@ section! { "pools",
         /// Two characters, such as `{}`. Only the part of a key between them is hashed. Empty hashes the whole key. Changes on
         /// reload.
         pub hash_tag: String = String::new(),
-        /// The number of databases that `SELECT` accepts, 1 to 1024. A Redis Cluster or Ferrite pool has one. Changes on reload.
+        /// The number of databases that `SELECT` accepts, 1 to 1024. A Redis Cluster has one, and a Ferrite pool at most 16.
+        /// Changes on reload.
         pub databases: u32 = 16,
         /// The database that a client uses until it sends `SELECT`, like twemproxy's `redis_db`. Changes on reload, for new
         /// client connections.
@@ -202,13 +214,25 @@ section! { "pools",
         /// Reads a server's `COMMAND` table, so that the commands of modules are supported. Changes on reload.
         pub learn_commands: bool = false,
         /// Allows commands that run on all servers: `FLUSHALL`, `KEYS`, `SCAN`, `DBSIZE`, `CONFIG`, `SCRIPT` and `flush_all`.
-        /// Changes on reload.
+        /// A Ferrite pool requires it only for the flushes. Changes on reload.
         pub admin: bool = false,
         /// The name of a pool that gets a copy of each request, except blocking and `admin` commands. Its replies are discarded.
         /// Empty disables mirroring. Changes on reload.
         pub mirror: String = String::new(),
         /// The prefix of all keys that a Ferrite pool stores. Changes on reload.
         pub ferrite_prefix: String = String::new(),
+        /// The keyspace of a Ferrite pool on a cluster with API V2. Empty means the default keyspace. The proxy detects the API
+        /// version. Changes on reload.
+        pub ferrite_keyspace: String = String::new(),
+        /// How a Ferrite pool stores its data. `auto` uses transactions, unless the cluster has API V1TTL. `raw` stores only
+        /// strings, in the format that proxies of releases 0.1 and 0.2 can read. Changes on reload.
+        pub ferrite_layout: Layout = Layout::Auto,
+        /// How long a Lua script on a Ferrite pool may run, including its commands, 1ms to 1m. A script that runs longer is
+        /// stopped, and none of its writes are applied. Changes on reload.
+        pub script_time_max: Span = Span::secs(5),
+        /// The memory that a Lua script on a Ferrite pool may use, 1MiB to 4GiB. A script that needs more is stopped, and none of
+        /// its writes are applied. Changes on reload.
+        pub script_memory_max: ByteSize = ByteSize::mib(64),
     }
 }
 

@@ -34,6 +34,7 @@ pub mod fuzz;
 pub mod hash;
 pub mod health;
 pub mod hot;
+pub mod import;
 pub mod join;
 pub mod link;
 pub mod listener;

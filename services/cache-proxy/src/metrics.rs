@@ -58,6 +58,7 @@ pub fn render(registry: &Registry, plans: &[Arc<PoolPlan>]) -> String {
     commands(&mut page, registry, plans);
     #[cfg(feature = "dpdk")]
     crate::bypass::write_metrics(&mut page);
+    databases(&mut page, plans);
     page
 }
 
@@ -140,6 +141,29 @@ fn pools(page: &mut String, registry: &Registry) {
         head(page, name, kind, help);
         for (pool, sum) in sums {
             let _ = writeln!(page, "ferrite_cache_proxy_{name}{{pool=\"{}\"}} {sum}", escaped(pool));
+        }
+    }
+}
+
+type DatabaseMetric = (&'static str, &'static str, &'static str, fn(&redis_model::Stats) -> u64);
+
+/// The metrics of Ferrite pools.
+const DATABASE_METRICS: &[DatabaseMetric] = &[
+    ("transaction_commands_total", "counter", "Commands that ran in transactions.", |stats| stats.commands),
+    ("commits_total", "counter", "Committed transactions; each can hold the commands of many clients.", |stats| stats.commits),
+    ("conflicts_total", "counter", "Transactions that ran again after a conflict.", |stats| stats.conflicts),
+    ("expired_keys_total", "counter", "Keys that were deleted after their expiry.", |stats| stats.expired_keys),
+    ("reclaimed_records_total", "counter", "Elements of deleted collections that were removed.", |stats| stats.reclaimed_records),
+    ("blocked_commands", "gauge", "Blocking commands that are waiting.", |stats| stats.blocked),
+];
+
+fn databases(page: &mut String, plans: &[Arc<PoolPlan>]) {
+    let stats_of = |plan: &Arc<PoolPlan>| Some((escaped(&plan.config.name), plan.ferrite.as_ref()?.stats()?));
+    let rows: Vec<_> = plans.iter().filter_map(stats_of).collect();
+    for (name, kind, help, of) in DATABASE_METRICS {
+        head(page, name, kind, help);
+        for (pool, stats) in &rows {
+            let _ = writeln!(page, "ferrite_cache_proxy_{name}{{pool=\"{pool}\"}} {}", of(stats));
         }
     }
 }

@@ -165,11 +165,10 @@ impl Pool {
         if !plan.topology.is_cluster() && routes(&old.config, &old.topology) != routes(&plan.config, &plan.topology) {
             nodes.iter().for_each(|node| node.abort_for_moved_keys());
         }
-        let store = match plan.config.backend {
-            crate::config::Backend::Ferrite if keeps && old.store.is_some() => old.store.clone(),
-            crate::config::Backend::Ferrite => Some(Rc::new(Store::new(&plan.config, Arc::clone(&plan.ferrite)))),
-            _ => None,
-        };
+        let store = plan.ferrite.as_ref().map(|backend| match &old.store {
+            Some(store) if Arc::ptr_eq(&store.backend, backend) => Rc::clone(store),
+            _ => Rc::new(Store::new(Arc::clone(backend))),
+        });
         *self.view.borrow_mut() = Rc::new(View {
             config: Arc::clone(&plan.config),
             topology: Arc::clone(&plan.topology),
@@ -447,9 +446,7 @@ fn can_reuse_connections(old: &PoolConfig, new: &PoolConfig) -> bool {
                 config.server_tls_name.clone(),
             ),
             (config.server_tls_certificate.clone(), config.server_tls_key.clone()),
-            (config.backend, config.ferrite_prefix.clone()),
-            (config.backend == crate::config::Backend::Ferrite)
-                .then(|| (config.servers.clone(), config.timeout_request, config.reply_max)),
+            config.backend,
         )
     };
     of(old) == of(new)
@@ -513,7 +510,7 @@ mod tests {
                 backend_info: Arc::default(),
                 stale: Arc::default(),
                 health: Arc::default(),
-                ferrite: Arc::default(),
+                ferrite: None,
             })
         };
         let pool = Pool::new(plan(&topology), Rc::default());

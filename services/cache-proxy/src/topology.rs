@@ -185,8 +185,8 @@ pub struct PoolPlan {
     pub stale: Arc<tokio::sync::Notify>,
     /// Consecutive failures by server, written by the worker threads and read by the control plane.
     pub health: Arc<crate::health::HealthTable>,
-    /// Scan cursors and key locks of a Ferrite pool.
-    pub ferrite: Arc<crate::ferrite::Shared>,
+    /// The cluster of a Ferrite pool.
+    pub ferrite: Option<Arc<crate::ferrite::Backend>>,
     /// What the servers report about themselves, for `INFO` and `HELLO`.
     pub backend_info: Arc<crate::backend_info::BackendInfo>,
 }

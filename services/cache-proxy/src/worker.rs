@@ -169,6 +169,7 @@ impl Worker {
         while !self.sessions.borrow().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+        crate::ferrite::drained().await;
     }
 
     fn apply(self: &Rc<Worker>, plan: &Plan) {

@@ -544,8 +544,8 @@ pub fn page() -> String {
         "# Cache proxy: commands\n\n<!-- Generated from services/cache-proxy/commands/redis.tsv. Do not edit. -->\n\n\
          The proxy returns an error for a command that is not in this table, unless `learn-commands` finds it on a server.\n\
          The connection stays open. Arity includes the command name, and a negative arity is a minimum.\n\n\
-         A Ferrite pool supports the commands marked *Ferrite* and those that the proxy answers itself. It has no other data\n\
-         types, transactions, pub/sub or Lua. It rejects each command after `MULTI`, so `EXEC` aborts and changes nothing.\n\n\
+         This page is about pools of Redis servers. Ferrite pools have [their own table](redis-commands.md). One that stores raw\n\
+         records supports only the commands marked *raw*, and those that the proxy answers itself.\n\n\
          | Command | Arity | Flags | Group | Handling |\n|---|---|---|---|---|\n",
     );
     for command in Table::redis().commands() {
@@ -555,8 +555,8 @@ pub fn page() -> String {
             (_, true) => "read",
             _ => "",
         };
-        let ferrite = if crate::ferrite::serves(&command.name) {
-            "; *Ferrite*"
+        let ferrite = if crate::ferrite::serves_raw(&command.name) {
+            "; *raw*"
         } else {
             ""
         };

@@ -8,7 +8,7 @@ use base::options::SectionDoc;
 use base::{ByteSize, Span};
 use chassis::{ConfigErrors, Configuration};
 
-use super::{Backend, Config, DpdkConfig, LogConfig, PoolConfig, Protocol, ReadPolicy, ServerConfig, ServerName, UserConfig};
+use super::{Backend, Config, DpdkConfig, Layout, LogConfig, PoolConfig, Protocol, ReadPolicy, ServerConfig, ServerName, UserConfig};
 use crate::command::Table;
 use crate::listener::{Address, Listen};
 use crate::users;
@@ -122,10 +122,10 @@ impl PoolConfig {
                 self.databases
             )
         });
-        let has_databases = self.protocol == Protocol::Redis && matches!(self.backend, Backend::Servers | Backend::Sentinel);
+        let has_databases = self.protocol == Protocol::Redis && self.backend != Backend::Cluster;
         errors.require(self.database == 0 || has_databases, || {
             format!(
-                "{} requires protocol = \"redis\" and backend = \"servers\" or \"sentinel\"",
+                "{} requires protocol = \"redis\" and a backend other than \"cluster\"",
                 name("database")
             )
         });
@@ -152,6 +152,7 @@ impl PoolConfig {
         errors.within(&name("probe-interval"), self.probe_interval, ms(10), minutes(10));
         errors.within(&name("refresh-interval"), self.refresh_interval, ms(100), minutes(60));
         self.validate_tls(errors);
+        self.validate_ferrite(errors);
         errors.require(self.users.is_empty() || self.protocol == Protocol::Redis, || {
             format!(
                 "{} requires protocol = \"redis\": memcached clients cannot authenticate",
@@ -233,9 +234,29 @@ impl PoolConfig {
         errors.require(!self.eject || self.backend == Backend::Servers, || {
             format!("pool {name:?}: eject requires backend = \"servers\"")
         });
-        errors.require(self.ferrite_prefix.is_empty() || self.backend == Backend::Ferrite, || {
-            format!("pool {name:?}: ferrite-prefix requires backend = \"ferrite\"")
+    }
+
+    fn validate_ferrite(&self, errors: &mut ConfigErrors) {
+        let name = |option: &str| format!("pool {:?}: {option}", self.name);
+        let is_raw = self.ferrite_layout == Layout::Raw;
+        for (option, is_set) in [
+            ("ferrite-prefix", !self.ferrite_prefix.is_empty()),
+            ("ferrite-keyspace", !self.ferrite_keyspace.is_empty()),
+            ("ferrite-layout", is_raw),
+        ] {
+            errors.require(!is_set || self.backend == Backend::Ferrite, || {
+                format!("{} requires backend = \"ferrite\"", name(option))
+            });
+        }
+        errors.require(!is_raw || self.ferrite_keyspace.is_empty(), || {
+            format!("{} requires ferrite-layout = \"auto\"", name("ferrite-keyspace"))
         });
+        if self.backend == Backend::Ferrite {
+            let last = if is_raw { 0 } else { redis_model::DATABASES - 1 };
+            errors.within(&name("database"), self.database as usize, 0, last.into());
+        }
+        errors.within(&name("script-time-max"), self.script_time_max, Span::millis(1), Span::secs(60));
+        errors.within(&name("script-memory-max"), self.script_memory_max, ByteSize::mib(1), ByteSize::gib(4));
     }
 
     fn validate_tls(&self, errors: &mut ConfigErrors) {

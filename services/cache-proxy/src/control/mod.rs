@@ -106,7 +106,10 @@ impl Control {
             Backend::Servers => tasks.push(tokio::spawn(probe::watch_ring(control, Arc::clone(plan)))),
             Backend::Cluster => tasks.push(tokio::spawn(follow::cluster(control, Arc::clone(plan)))),
             Backend::Sentinel => tasks.push(tokio::spawn(sentinel::follow(control, Arc::clone(plan)))),
-            Backend::Ferrite => {}
+            Backend::Ferrite => {
+                let backend = plan.ferrite.clone().expect("a Ferrite pool has a backend");
+                tasks.push(tokio::spawn(backend.connect_eventually(config.name.clone())));
+            }
         }
         if matches!(config.backend, Backend::Cluster | Backend::Sentinel) {
             tasks.push(tokio::spawn(probe::watch_failing(Arc::clone(self), Arc::clone(plan))));
@@ -197,7 +200,7 @@ fn replace_parts(plan: &PoolPlan, topology: Option<Topology>, table: Option<Arc<
         backend_info: Arc::clone(&plan.backend_info),
         stale: Arc::clone(&plan.stale),
         health: Arc::clone(&plan.health),
-        ferrite: Arc::clone(&plan.ferrite),
+        ferrite: plan.ferrite.clone(),
     }
 }
 
@@ -264,7 +267,8 @@ fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<Arc<P
             .map_or_else(Arc::default, |old| Arc::clone(&old.plan.backend_info)),
         stale: Arc::new(Notify::new()),
         health: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.health)),
-        ferrite: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.ferrite)),
+        ferrite: (pool.backend == Backend::Ferrite)
+.then(|| crate::ferrite::Backend::of(pool, old.and_then(|old| old.plan.ferrite.as_ref()))),
     };
     Ok(Arc::new(plan))
 }

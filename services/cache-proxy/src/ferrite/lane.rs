@@ -1,165 +1,344 @@
-//! Runs the commands of one connection in order.
+//! Runs the requests of one connection in order.
 //!
-//! A write starts after all earlier commands have finished, and finishes before any later one starts. Writes to different keys
-//! cannot share a batch, because the cluster commits each region's part of a batch independently.
+//! Everything that a client has pipelined goes to the database in one call, and commits in one transaction. A request that waits
+//! for something else, such as a blocking command or `WATCH`, ends such a batch and runs alone.
 //!
-//! Consecutive reads do share a batch. A batch reads its regions in no particular order, so `GET ready; GET data` could see a
-//! new `ready` and an old `data`. The lane therefore reads the batch twice. Equal values are taken as the state between the two
-//! reads. From the first command whose values differ, commands run one at a time. This misses only a key that changes and
-//! changes back between the two reads.
+//! memcached requests, and Redis commands on raw records, run one at a time, except that consecutive reads share a batch.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
-use base::{ByteSize, WallTime};
+use base::WallTime;
 use bytes::Bytes;
+use redis_model::{Command, Handle, Protocol, Reply, Step};
+use tokio::sync::Notify;
 
-use super::{Error, Item, Store, memcached, redis};
+use super::store::Layout;
+use super::{Error, Item, Store, SubscriptionRequest, Subscriptions, Watches, blocking, memcached, raw};
 use crate::mailbox::Mailbox;
 use crate::memcached::scan::Expected;
 
+/// The requests in one transaction, and the bytes of their arguments. A larger request runs alone.
+const BATCH_STEPS_MAX: usize = 1024;
+const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Keys in a batch of reads.
 const BATCH_KEYS_MAX: usize = 256;
-/// Data in a batch of reads. The commands of a larger batch run one at a time.
-const BATCH_BYTES_MAX: ByteSize = ByteSize(16 << 20);
 
-/// A parsed command.
-pub(super) enum Work {
-    Redis(Arc<redis::Call>),
+thread_local! {
+    static BUSY_TASKS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// A parsed request.
+pub(crate) enum Work {
+    Command(Command),
+    Exec {
+        commands: Vec<Command>,
+        watches: Option<Rc<Watches>>,
+        protocol: Protocol,
+    },
+    Watch {
+        db: u8,
+        keys: Vec<Bytes>,
+        into: Rc<Watches>,
+    },
+    /// A command that waits until it finds something or `cancel` is notified.
+    Block {
+        command: Command,
+        cancel: Rc<Notify>,
+    },
+    Subscribe(Rc<Subscriptions>, SubscriptionRequest),
+    /// What a [`Work::Command`] becomes if the pool stores raw records.
+    Raw(Arc<raw::Call>),
     Memcached(Arc<memcached::Call>),
 }
 
-/// A queued command.
-pub(super) struct Job {
+/// A queued request.
+pub(crate) struct Job {
     /// The store at the time of the request. A reload can replace it for later requests.
     pub store: Rc<Store>,
     pub work: Work,
+    pub slot: Slot,
+}
+
+/// Where a reply goes.
+#[derive(Clone, Copy)]
+pub(crate) struct Slot {
     /// The reply's place in the mailbox.
     pub number: u64,
     pub expected: Expected,
 }
 
-/// The command queue of one connection. The pool's `pipeline-max` limits its length.
+/// The request queue of one connection. The pool's `pipeline-max` limits its length.
 #[derive(Clone, Default)]
-pub struct Lane {
-    jobs: Rc<RefCell<VecDeque<Job>>>,
-    is_running: Rc<Cell<bool>>,
+pub struct Lane(Rc<Queue>);
+
+#[derive(Default)]
+struct Queue {
+    jobs: RefCell<VecDeque<Job>>,
+    is_running: Cell<bool>,
+}
+
+/// Counts a task that must finish before its thread stops, even if its client is gone.
+pub(super) struct Busy(());
+
+impl Busy {
+    pub fn new() -> Busy {
+        BUSY_TASKS.set(BUSY_TASKS.get() + 1);
+        Busy(())
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        BUSY_TASKS.set(BUSY_TASKS.get() - 1);
+    }
+}
+
+/// Waits until this thread has no unfinished work for Ferrite pools.
+pub async fn drained() {
+    while BUSY_TASKS.get() > 0 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 impl Work {
-    /// Returns the keys if the command only reads them, and `None` for writes and scans.
+    /// Returns the commands of a request that can share a transaction with others.
+    fn batchable(&self) -> Option<&[Command]> {
+        match self {
+            Work::Command(command) if !command.runs_alone() => Some(std::slice::from_ref(command)),
+            Work::Exec { commands, .. } => Some(commands),
+            _ => None,
+        }
+    }
+
+    /// Returns the keys of a request that only reads items.
     fn read_keys(&self) -> Option<&[Bytes]> {
         match self {
-            Work::Redis(call) => call.read_keys(),
+            Work::Raw(call) => call.read_keys(),
             Work::Memcached(call) => call.read_keys(),
+            _ => None,
         }
     }
 
     /// Computes the reply of a read from the items of its [`Work::read_keys`].
     fn read_reply(&self, items: &[Option<Item>], now: u64) -> Result<Vec<u8>, Error> {
         match self {
-            Work::Redis(call) => call.read_reply(items, now),
+            Work::Raw(call) => call.read_reply(items, now),
             Work::Memcached(call) => Ok(call.read_reply(items, now)),
-        }
-    }
-
-    async fn run(&self, store: &Store) -> Result<Vec<u8>, Error> {
-        match self {
-            Work::Redis(call) => redis::run(store, call).await,
-            Work::Memcached(call) => memcached::run(store, call).await,
+            _ => unreachable!("other requests have no read keys"),
         }
     }
 }
 
-impl Job {
-    fn finish(self, mailbox: &Mailbox, result: Result<Vec<u8>, Error>) {
-        crate::clock::refresh();
+impl Slot {
+    fn deliver(self, mailbox: &Mailbox, result: Result<&[u8], &Error>) {
         match result {
-            Ok(reply) => self.expected.deliver(mailbox, self.number, 0, &reply),
-            Err(error) => mailbox.deliver(self.number, 0, &self.expected.error(&error.to_string())),
+            Ok(reply) => self.expected.deliver(mailbox, self.number, 0, reply),
+            Err(error) => {
+                mailbox.has_committed.set(false);
+                mailbox.deliver(self.number, 0, &self.expected.error(&error.to_string()));
+            }
         }
     }
 }
 
 impl Lane {
-    pub(super) fn push(&self, mailbox: &Rc<Mailbox>, job: Job) {
-        self.jobs.borrow_mut().push_back(job);
-        if !self.is_running.replace(true) {
-            tokio::task::spawn_local(self.clone().run(Rc::clone(mailbox)));
+    pub(crate) fn push(&self, mailbox: &Rc<Mailbox>, job: Job) {
+        self.0.jobs.borrow_mut().push_back(job);
+        if !self.0.is_running.replace(true) {
+            tokio::task::spawn_local(self.clone().run(Rc::clone(mailbox), Busy::new()));
         }
     }
 
-    async fn run(self, mailbox: Rc<Mailbox>) {
-        while let Some((store, mut batch)) = self.take_batch() {
-            let Err(error) = run_batch(&store, &mut batch, &mailbox).await else {
-                continue;
-            };
-            // A queued write must not take effect without the failed one before it. Each queued command would also wait for
-            // its own timeout in turn.
-            let mut queued = self.jobs.borrow_mut();
-            let count = queued.iter().take_while(|job| Rc::ptr_eq(&job.store, &store)).count();
-            let mut error = Some(error);
-            for job in batch.into_iter().chain(queued.drain(..count)) {
-                job.finish(&mailbox, Err(error.take().unwrap_or(Error::Skipped)));
+    async fn run(self, mailbox: Rc<Mailbox>, _busy: Busy) {
+        while let Some(store) = self.next_store() {
+            if self.run_next(&store, &mailbox).await.is_err_and(|error| error.is_transient()) {
+                // A queued write must not take effect without the failed one before it. Each queued request would also wait for
+                // its own timeout in turn.
+                for job in self.take_while(&store, |_| true) {
+                    job.slot.deliver(&mailbox, Err(&Error::Skipped));
+                }
             }
         }
-        self.is_running.set(false);
+        self.0.is_running.set(false);
     }
 
-    /// Takes the next command and, if it is a read, the reads that follow it.
-    fn take_batch(&self) -> Option<(Rc<Store>, VecDeque<Job>)> {
-        let mut jobs = self.jobs.borrow_mut();
-        let store = Rc::clone(&jobs.front()?.store);
-        let mut keys = 0;
-        let reads = jobs.iter().map_while(|job| {
-            keys += job.work.read_keys()?.len();
-            (keys <= BATCH_KEYS_MAX && Rc::ptr_eq(&job.store, &store)).then_some(())
+    fn next_store(&self) -> Option<Rc<Store>> {
+        self.0.jobs.borrow().front().map(|job| Rc::clone(&job.store))
+    }
+
+    fn pop(&self) -> Job {
+        self.0.jobs.borrow_mut().pop_front().expect("only the lane's task removes jobs")
+    }
+
+    /// Counts the leading jobs for `store` that `accepts`.
+    fn count_while(&self, store: &Rc<Store>, mut accepts: impl FnMut(&Work) -> bool) -> usize {
+        let jobs = self.0.jobs.borrow();
+        jobs.iter().take_while(|job| Rc::ptr_eq(&job.store, store) && accepts(&job.work)).count()
+    }
+
+    fn take_while(&self, store: &Rc<Store>, accepts: impl FnMut(&Work) -> bool) -> Vec<Job> {
+        let count = self.count_while(store, accepts);
+        self.0.jobs.borrow_mut().drain(..count).collect()
+    }
+
+    /// Runs and answers the next job, or several. The error has been delivered.
+    async fn run_next(&self, store: &Rc<Store>, mailbox: &Rc<Mailbox>) -> Result<(), Error> {
+        let layout = store.layout().await;
+        let layout = layout.inspect_err(|error| self.pop().slot.deliver(mailbox, Err(error)))?;
+        match layout {
+            Layout::Database(handle, _) => {
+                let (mut steps, mut bytes) = (0, 0);
+                let batch = self.take_while(store, |work| {
+                    let Some(commands) = work.batchable() else { return false };
+                    steps += commands.len();
+                    bytes += commands.iter().flat_map(Command::args).map(Bytes::len).sum::<usize>();
+                    steps == commands.len() || (steps <= BATCH_STEPS_MAX && bytes <= BATCH_BYTES_MAX)
+                });
+                if !batch.is_empty() {
+                    return run_batch(handle, batch, mailbox).await;
+                }
+            }
+            Layout::Raw(_) => self.convert_to_raw(store),
+        }
+        // The future is boxed, because its size would otherwise add to the cost of every request.
+        Box::pin(self.run_unbatched(store, layout, mailbox)).await
+    }
+
+    fn convert_to_raw(&self, store: &Rc<Store>) {
+        let mut jobs = self.0.jobs.borrow_mut();
+        for job in jobs.iter_mut().take(BATCH_KEYS_MAX).take_while(|job| Rc::ptr_eq(&job.store, store)) {
+            if let Work::Command(command) = &job.work
+                && let Some(call) = raw::Call::of(command)
+            {
+                job.work = Work::Raw(Arc::new(call));
+            }
+        }
+    }
+
+    async fn run_unbatched(&self, store: &Rc<Store>, layout: &Layout, mailbox: &Rc<Mailbox>) -> Result<(), Error> {
+        let mut keys = Vec::new();
+        let reads = self.count_while(store, |work| {
+            let fitting = work.read_keys().filter(|more| keys.len() + more.len() <= BATCH_KEYS_MAX);
+            fitting.inspect(|more| keys.extend_from_slice(more)).is_some()
         });
-        let count = reads.count().max(1);
-        Some((store, jobs.drain(..count).collect()))
-    }
-}
-
-/// Runs the jobs of `batch` and removes them. Stops at a transient error, which belongs to the first remaining job.
-async fn run_batch(store: &Store, batch: &mut VecDeque<Job>, mailbox: &Mailbox) -> Result<(), Error> {
-    if batch.len() > 1
-        && let Err(error) = read_together(store, batch, mailbox).await
-        && error.is_transient()
-    {
-        return Err(error);
-    }
-    while let Some(job) = batch.pop_front() {
-        match job.work.run(store).await {
-            Err(error) if error.is_transient() => {
-                batch.push_front(job);
-                return Err(error);
+        let mut left = reads.max(1);
+        if reads > 1 {
+            let items = match layout {
+                Layout::Database(..) => store.read(&keys).await,
+                Layout::Raw(raw) => raw.read_in_order(&keys).await,
+            };
+            match items {
+                Ok(items) => left -= self.answer_reads(&items, reads, mailbox),
+                Err(error) if error.is_transient() => {
+                    self.pop().slot.deliver(mailbox, Err(&error));
+                    return Err(error);
+                }
+                // The reads are too large for one batch.
+                Err(_) => {}
             }
-            result => job.finish(mailbox, result),
         }
+        for _ in 0..left {
+            let job = self.pop();
+            let result = run_alone(&job, layout, mailbox).await;
+            crate::clock::refresh();
+            if let Some(result) = result.as_ref().map(Option::as_deref).transpose() {
+                job.slot.deliver(mailbox, result);
+            }
+            result?;
+        }
+        Ok(())
+    }
+
+    /// Answers those of the next `reads` jobs whose items are in `items`, and returns their number.
+    fn answer_reads(&self, mut items: &[Option<Item>], reads: usize, mailbox: &Mailbox) -> usize {
+        crate::clock::refresh();
+        let (now, mut answered) = (WallTime::now().0, 0);
+        let mut jobs = self.0.jobs.borrow_mut();
+        while answered < reads
+            && let Some(keys) = jobs.front().and_then(|job| job.work.read_keys())
+            && let Some(items) = items.split_off(..keys.len())
+            && let Some(job) = jobs.pop_front()
+        {
+            job.slot.deliver(mailbox, job.work.read_reply(items, now).as_deref());
+            answered += 1;
+        }
+        answered
+    }
+}
+
+/// Runs commands and transactions in one call, and answers them.
+async fn run_batch(handle: &Handle, batch: Vec<Job>, mailbox: &Mailbox) -> Result<(), Error> {
+    let mut steps = Vec::with_capacity(batch.len());
+    // Where each reply goes, its protocol, and whether the job has a step.
+    let mut slots = Vec::with_capacity(batch.len());
+    for Job { store, work, slot } in batch {
+        let (protocol, step) = match work {
+            Work::Command(command) => (command.protocol, Some(Step::Command(command))),
+            Work::Exec {
+                commands,
+                watches,
+                protocol,
+            } => {
+                let watches = watches.map_or(Some(Vec::new()), |watches| watches.take(&store));
+                (protocol, watches.map(|watches| Step::Exec { commands, watches }))
+            }
+            _ => unreachable!("other requests are not batchable"),
+        };
+        slots.push((slot, protocol, step.is_some()));
+        steps.extend(step);
+    }
+    let result = handle.execute(steps).await.map_err(Error::from);
+    crate::clock::refresh();
+    let mut replies = result.inspect_err(|error| fail_batch(slots.iter().map(|(slot, ..)| *slot), error, mailbox))?.into_iter();
+    let mut out = Vec::new();
+    for (slot, protocol, has_step) in slots {
+        let reply = has_step.then(|| replies.next()).flatten().unwrap_or(Reply::NullArray);
+        out.clear();
+        reply.encode(protocol, &mut out);
+        slot.deliver(mailbox, Ok(&out));
     }
     Ok(())
 }
 
-/// Answers and removes the leading jobs of `reads` whose items are the same in two batch reads.
-async fn read_together(store: &Store, reads: &mut VecDeque<Job>, mailbox: &Mailbox) -> Result<(), Error> {
-    let keys = reads.iter().filter_map(|job| job.work.read_keys()).flatten();
-    let keys: Vec<Bytes> = keys.cloned().collect();
-    let bytes_max = store.reply_max.min(BATCH_BYTES_MAX);
-    let items = store.read(&keys, bytes_max).await?;
-    let mut stable = &items[..];
-    if keys.iter().any(|key| Some(key) != keys.first()) {
-        let again = store.read(&keys, bytes_max).await?;
-        stable = &items[..items.iter().zip(&again).take_while(|(first, second)| first == second).count()];
+/// Answers all requests of a transaction that failed.
+fn fail_batch(slots: impl Iterator<Item = Slot>, error: &Error, mailbox: &Mailbox) {
+    let was_not_run = error.is_transient() && *error != Error::Cluster(redis_model::Error::Undetermined);
+    for (index, slot) in slots.enumerate() {
+        slot.deliver(mailbox, Err(if index > 0 && was_not_run { &Error::Skipped } else { error }));
     }
-    let now = WallTime::now().0;
-    while let Some(keys) = reads.front().and_then(|job| job.work.read_keys())
-        && let Some(items) = stable.split_off(..keys.len())
-        && let Some(job) = reads.pop_front()
-    {
-        let reply = job.work.read_reply(items, now);
-        job.finish(mailbox, reply);
-    }
-    Ok(())
+}
+
+/// Returns the reply, or `None` if it will be delivered later.
+async fn run_alone(job: &Job, layout: &Layout, mailbox: &Rc<Mailbox>) -> Result<Option<Vec<u8>>, Error> {
+    let (reply, protocol) = match (&job.work, layout) {
+        (Work::Memcached(call), _) => return memcached::run(&job.store, call).await.map(Some),
+        (Work::Raw(call), Layout::Raw(store)) => return raw::run(store, call).await.map(Some),
+        (Work::Command(command) | Work::Block { command, .. }, Layout::Raw(_)) => {
+            return Err(raw::unsupported(&format!("command '{}'", command.spec().name)));
+        }
+        (Work::Exec { .. } | Work::Watch { .. }, Layout::Raw(_)) => return Err(raw::unsupported("a transaction")),
+        (Work::Subscribe(..), Layout::Raw(_)) => return Err(raw::unsupported("pub/sub")),
+        (Work::Subscribe(subscriptions, request), Layout::Database(_, hub)) => {
+            return subscriptions.change(hub, request, mailbox, job.slot.number).map(|()| None);
+        }
+        (Work::Command(command), Layout::Database(handle, _)) => {
+            let reply = handle.execute(vec![Step::Command(command.clone())]).await?.remove(0);
+            (reply, command.protocol)
+        }
+        (Work::Block { command, cancel }, Layout::Database(handle, _)) => {
+            (blocking::run(handle, command, cancel, mailbox).await?, command.protocol)
+        }
+        (Work::Watch { db, keys, into }, Layout::Database(handle, _)) => {
+            into.confirm(&job.store, handle.watch(*db, keys.clone()).await?);
+            (Reply::OK, Protocol::Resp2)
+        }
+        (Work::Exec { .. } | Work::Raw(_), Layout::Database(..)) => unreachable!("one is batched, and the other needs raw records"),
+    };
+    let mut out = Vec::new();
+    reply.encode(protocol, &mut out);
+    Ok(Some(out))
 }

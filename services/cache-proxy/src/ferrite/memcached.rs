@@ -13,8 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-use super::lane::{Job, Work};
-use super::{Change, Error, Item, Outcome, Store};
+use super::{Change, Error, Item, Job, Outcome, Slot, Store, Work};
 use crate::memcached::Session;
 use crate::memcached::frame::Packet;
 use crate::memcached::scan::{Expected, Form as ReplyForm, Quiet};
@@ -310,8 +309,10 @@ impl Session {
         let job = Job {
             store: Rc::clone(store),
             work: Work::Memcached(Arc::new(call)),
-            number: self.mailbox.expect(record),
-            expected,
+            slot: Slot {
+                number: self.mailbox.expect(record),
+                expected,
+            },
         };
         self.ferrite.push(&self.mailbox, job);
     }
@@ -321,13 +322,13 @@ pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Erro
     let mut out = Vec::new();
     let now = base::WallTime::now().0;
     match (&call.operation, call.keys.as_slice()) {
-        (Operation::Get, keys) => return Ok(call.read_reply(&store.read(keys, store.reply_max).await?, now)),
+        (Operation::Get, keys) => return Ok(call.read_reply(&store.read(keys).await?, now)),
         (Operation::Clear, _) => {
             store.clear().await?;
             call.write(&mut out, b"", &Response::without_item(Status::Done).0, now);
         }
         (_, [key]) if let Some(item) = call.blind_write(now) => {
-            store.put([(key, item.clone())]).await?;
+            store.put(key, item.clone()).await?;
             call.write(&mut out, key, &Response::found(&item), now);
         }
         (_, [key]) => out = update(store, call, key).await?,
@@ -337,8 +338,8 @@ pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Erro
                 for part in futures::future::join_all(keys.iter().map(|key| update(store, call, key))).await {
                     out.extend(part?);
                 }
-                if out.len() > store.reply_max.as_usize() {
-                    return Err(Error::ReplyTooLarge(store.reply_max));
+                if out.len() > store.reply_max().as_usize() {
+                    return Err(redis_model::Error::ReplyTooLarge(store.reply_max().as_usize()).into());
                 }
             }
         }
@@ -349,7 +350,7 @@ pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Erro
 async fn update(store: &Store, call: &Arc<Call>, key: &Bytes) -> Result<Vec<u8>, Error> {
     let (call, name) = (Arc::clone(call), key.clone());
     store
-        .update(key, Box::new(move |old, now| Ok(change(&call, &name, old, now))))
+        .update(key, move |old, now| change(&call, &name, old, now))
         .await
 }
 

@@ -1,66 +1,50 @@
-//! Ferrite pools: Redis strings and memcached items, stored durably in a Ferrite cluster through its raw API.
+//! Ferrite pools: Redis data and memcached items, stored durably in a Ferrite cluster.
 //!
-//! A command passes through three layers:
+//! The crate `redis_model` implements the commands. This module connects clients to it:
 //!
-//! - `redis` and `memcached` parse it and compute its reply and its [`Change`] from the current [`Item`].
-//! - [`Lane`] runs the commands of one connection in order.
-//! - [`Store`] reads and writes the cluster. A read-modify-write is a compare-and-swap. Concurrent updates of one key within
-//!   this process share one compare-and-swap (`keys`), so only separate proxies can conflict and retry.
+//! - A [`Backend`] is a pool's connection to its cluster. All threads share it, and each reaches it through a [`Store`].
+//! - A [`Lane`] runs the requests of one client in order, and passes a pipeline on as one transaction.
+//! - `blocking` and `subscriptions` hold what a client waits for, and `memcached` implements that protocol's commands.
+//!
+//! A pool that cannot use transactions stores only strings, as raw records (`raw`).
 //!
 //! A write with an unknown outcome is reported as an error and is never retried.
 
-mod item;
-mod keys;
+mod backend;
+mod blocking;
 mod lane;
 mod memcached;
-mod redis;
-mod scan;
+mod raw;
 mod store;
-mod string;
+mod subscriptions;
+mod watches;
 
-pub use item::Item;
-pub use lane::Lane;
-pub use redis::serves;
-pub use store::Store;
+use redis_model::{Change, Item};
 
-/// The state of a pool that all threads share. It survives reloads.
-#[derive(Default)]
-pub struct Shared {
-    cursors: scan::Cursors,
-    keys: keys::KeyTable,
-}
-
-/// The effect of a command on one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
-    None,
-    Put(Item),
-    Delete,
-}
+pub use self::backend::Backend;
+pub(crate) use self::blocking::Cancel;
+pub(crate) use self::lane::{Job, Slot, Work};
+pub use self::lane::{Lane, drained};
+pub use self::raw::serves as serves_raw;
+pub use self::store::Store;
+pub(crate) use self::subscriptions::{Request as SubscriptionRequest, Subscriptions};
+pub(crate) use self::watches::Watches;
 
 /// The reply and the effect of a command on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    pub reply: Vec<u8>,
-    pub change: Change,
+    reply: Vec<u8>,
+    change: Change,
 }
 
 /// Why a command failed. The text is the client's error reply and starts with a Redis error code.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum Error {
+pub enum Error {
     /// The arguments are invalid, or do not apply to the current value.
     #[error("{0}")]
     Command(String),
-    #[error("ERR the reply would be larger than reply-max = {0}")]
-    ReplyTooLarge(base::ByteSize),
-    #[error("ERR the Ferrite cluster rejected the request: {0}")]
-    Rejected(String),
-    #[error("ERR the Ferrite cluster is unavailable: {0}")]
-    Unavailable(String),
-    #[error("ERR it is unknown whether the write was applied: read the key before writing it again")]
-    Undetermined,
-    #[error("TRYAGAIN timed out behind other writes to the key: the command was not applied")]
-    Contended,
+    #[error(transparent)]
+    Cluster(#[from] redis_model::Error),
     #[error("ERR the command was not run because an earlier command on this connection timed out or lost the Ferrite cluster")]
     Skipped,
 }
@@ -69,8 +53,9 @@ impl Error {
     /// Returns true if the failure is due to the state of the cluster and not to the command.
     fn is_transient(&self) -> bool {
         match self {
-            Error::Command(_) | Error::ReplyTooLarge(_) | Error::Rejected(_) => false,
-            Error::Unavailable(_) | Error::Undetermined | Error::Contended | Error::Skipped => true,
+            Error::Command(_) => false,
+            Error::Cluster(error) => error.is_transient(),
+            Error::Skipped => true,
         }
     }
 }
@@ -78,11 +63,11 @@ impl Error {
 impl From<client::Error> for Error {
     fn from(error: client::Error) -> Error {
         use client::Hint;
-        match error.hint() {
-            Hint::Undetermined => Error::Undetermined,
-            Hint::Refused => Error::Rejected(error.to_string()),
-            Hint::Retry | Hint::RetryTransaction | Hint::Configuration => Error::Unavailable(error.to_string()),
-        }
+        Error::Cluster(match error.hint() {
+            Hint::Undetermined => redis_model::Error::Undetermined,
+            Hint::Refused => redis_model::Error::Rejected(error.to_string()),
+            Hint::Retry | Hint::RetryTransaction | Hint::Configuration => redis_model::Error::Unavailable(error.to_string()),
+        })
     }
 }
 

@@ -29,7 +29,7 @@ impl Session {
         }
     }
 
-    pub(crate) fn reject_without_admin(&self, command: &Command) -> Flow {
+    pub(super) fn reject_without_admin(&self, command: &Command) -> Flow {
         let name = &command.name;
         self.error(&format!(
             "ERR command '{name}' runs on all servers: set admin = true in the pool's configuration"

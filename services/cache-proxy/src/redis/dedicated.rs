@@ -80,7 +80,7 @@ impl Session {
     /// Returns true if transactions need not wait for other requests, because the client has one connection to each server. In a
     /// cluster a redirected request could land inside a transaction, and a mirror needs the outcome of each.
     fn can_pipeline_txns(&self, view: &View) -> bool {
-        self.active_tracker().is_some() && !view.topology.is_cluster() && view.store.is_none() && self.pool.mirror().is_none()
+        self.active_tracker().is_some() && !view.topology.is_cluster() && self.pool.mirror().is_none()
     }
 
     fn multi(&mut self, record: RequestRecord) -> Flow {
@@ -364,6 +364,12 @@ impl Session {
         if let Txn::Open(open) = &mut self.txn {
             open.has_failed = true;
         }
+        self.ferrite.fail_multi();
+    }
+
+    /// Returns true between `MULTI` and `EXEC`, in any kind of pool.
+    pub(super) fn is_in_txn(&self) -> bool {
+        self.txn.is_open() || self.ferrite.is_in_multi()
     }
 
     /// Sends a blocking command on a dedicated connection.
@@ -390,14 +396,14 @@ impl Session {
         Flow::Done
     }
 
-    /// Returns true if requests must wait for the reply to one on a dedicated connection.
+    /// Returns true if requests must wait for the reply to an earlier one.
     pub(crate) fn is_blocked(&self) -> bool {
-        self.blocking.is_some() && self.mailbox.waiting() > 0
+        (self.blocking.is_some() || self.ferrite.has_barrier()) && self.mailbox.waiting() > 0
     }
 
     /// Returns true if the client waits for a blocking command, which may never return.
     pub(crate) fn is_in_blocking_command(&self) -> bool {
-        self.is_blocked() && self.blocking.as_ref().is_some_and(|conn| conn.is_blocking())
+        self.is_blocked() && (self.ferrite.is_blocking() || self.blocking.as_ref().is_some_and(|conn| conn.is_blocking()))
     }
 
     /// Releases the dedicated connection after its reply has arrived, and mirrors a committed transaction.
@@ -427,5 +433,6 @@ impl Session {
         let conns = [txn.conn().cloned(), self.blocking.take()];
         conns.iter().flatten().for_each(|conn| conn.abandon());
         (self.subscriber, self.tracker) = (None, None);
+        self.ferrite.reset();
     }
 }

@@ -51,7 +51,7 @@ impl Session {
         let uptime = crate::clock::now().since(process.started).as_secs();
         let mode = if view.topology.is_cluster() { "cluster" } else { "standalone" };
         let port = self.client_info.local.rsplit_once(':').map_or("0", |(_host, port)| port);
-        let fields: [(&str, &dyn std::fmt::Display); 12] = [
+        let fields: [(&str, &dyn std::fmt::Display); 13] = [
             ("redis_version", &backend.version()),
             ("redis_mode", &mode),
             ("os", &format!("Linux {}", std::env::consts::ARCH)),
@@ -64,6 +64,7 @@ impl Session {
             ("proxy", &"ferrite-cache-proxy"),
             ("proxy_version", &env!("CARGO_PKG_VERSION")),
             ("pool", &view.config.name),
+            ("backend", &format!("{:?}", view.config.backend).to_lowercase()),
         ];
         let lines: String = fields.iter().map(|(name, value)| format!("{name}:{value}\r\n")).collect();
         format!("# Server\r\n{lines}\r\n")

@@ -30,7 +30,7 @@ impl Session {
         if self.txn.is_open() && matches!(name, "ping" | "echo" | "time") {
             return self.queue_anywhere(view, request, record);
         }
-        if self.txn.is_open() && !matches!(name, "quit" | "reset") {
+        if self.is_in_txn() && !matches!(name, "quit" | "reset") {
             self.fail_txn();
             return self.error(&format!(
                 "ERR command '{name}' is not allowed in a transaction through the proxy"
@@ -100,14 +100,12 @@ impl Session {
         let Some(db) = number(request.arg(1)) else {
             return self.error("ERR value is not an integer or out of range");
         };
-        let is_one = view.topology.is_cluster() || view.store.is_some();
-        let count = if is_one { 1 } else { view.config.databases };
         match u32::try_from(db) {
-            Ok(db) if db < count => {
+            Ok(db) if db < self.databases() => {
                 if self.is_watching() {
                     return self.error("ERR SELECT is not supported while keys are watched");
                 }
-                if db != self.db && self.mailbox.waiting() > 0 {
+                if db != self.db && self.mailbox.waiting() > 0 && view.store.is_none() {
                     // The other database uses another connection, so wait for the outstanding replies first.
                     return Flow::Wait;
                 }
@@ -119,6 +117,17 @@ impl Session {
                 self.reply_now(record, |out| write::simple(out, "OK"))
             }
             _ => self.error("ERR DB index is out of range"),
+        }
+    }
+
+    /// Returns the number of databases that `SELECT` accepts.
+    pub(super) fn databases(&self) -> u32 {
+        let configured = self.view.config.databases;
+        match &self.view.store {
+            Some(store) if store.backend.is_raw() => 1,
+            Some(_) => configured.min(redis_model::DATABASES.into()),
+            None if self.view.topology.is_cluster() => 1,
+            None => configured,
         }
     }
 

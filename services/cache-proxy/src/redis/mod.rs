@@ -3,6 +3,7 @@
 mod admin;
 mod dedicated;
 pub(crate) mod fast;
+mod ferrite;
 mod info;
 mod local;
 mod pubsub;
@@ -90,8 +91,7 @@ pub struct Session {
     subscriber: Option<Rc<Subscriber>>,
     /// Set while the client has `CLIENT TRACKING` on.
     tracker: Option<Rc<Tracker>>,
-    /// The ordered queue of commands for a Ferrite cluster.
-    pub(crate) ferrite: crate::ferrite::Lane,
+    ferrite: ferrite::State,
 }
 
 /// A request with its arguments.
@@ -137,7 +137,7 @@ impl Session {
             committing: Vec::new(),
             subscriber: None,
             tracker: None,
-            ferrite: crate::ferrite::Lane::default(),
+            ferrite: ferrite::State::default(),
         };
         session.user = session.default_user();
         session.update_client_info();
@@ -179,11 +179,16 @@ impl Session {
             if let Some(tracker) = &self.tracker {
                 tracker.on_new_view(&self.view, &view);
             }
+            self.on_new_store(&view);
             self.view = view;
             self.find_user();
         }
         if self.blocking.is_some() && self.mailbox.waiting() == 0 {
             self.end_blocking();
+        }
+        if self.mailbox.is_finishing() {
+            // The command may be committing a pop, so the client must still get its reply.
+            self.ferrite.cancel_blocking();
         }
         self.is_fast = self.has_fast_path();
     }
@@ -294,6 +299,7 @@ impl Session {
     fn request(&mut self, request: Request<'_>) -> Flow {
         self.is_settling |= self.mailbox.order.borrow_mut().take_retried();
         self.is_settling = self.is_settling && self.mailbox.waiting() > 0;
+        self.lift_barrier();
         if self.is_settling || self.is_blocked() || self.is_unconfirmed() {
             return Flow::Wait;
         }
@@ -313,7 +319,11 @@ impl Session {
         if self.needs_auth() && !matches!(command.name.as_str(), "auth" | "hello" | "quit" | "reset") {
             return self.error("NOAUTH Authentication required.");
         }
-        if let Err(text) = self.find_keys(request, command) {
+        // A Ferrite pool reports invalid arguments itself, in the words of Redis. It needs the keys only for permissions.
+        let needs_keys = view.store.is_none() || self.user.as_ref().is_some_and(|user| user.has_prefixes());
+        if let Err(text) = self.find_keys(request, command)
+            && needs_keys
+        {
             self.fail_txn();
             return self.error(&format!("ERR {text}"));
         }
@@ -345,18 +355,8 @@ impl Session {
     }
 
     fn dispatch(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
-        if view.store.is_some() {
-            // A Ferrite pool has no transactions. It accepts `MULTI` and rejects what follows, so that `EXEC` aborts.
-            let is_txn_control = matches!(command.name.as_str(), "multi" | "exec" | "discard");
-            if self.txn.is_open() && !is_txn_control && !matches!(command.name.as_str(), "quit" | "reset") {
-                self.fail_txn();
-                return self.error("ERR transactions are not supported on a Ferrite pool: send the command without MULTI");
-            }
-            if command.handling != Handling::Local && !is_txn_control && command.name != "unwatch" {
-                let flow = self.send_to_store(view, request, command, record);
-                self.invalidate_read(request, command);
-                return flow;
-            }
+        if let Some(store) = &view.store {
+            return self.dispatch_ferrite(view, store, request, command, record);
         }
         if self.txn.is_open() && !matches!(command.handling, Handling::Txn | Handling::Local) {
             return self.in_txn(view, request, command, record);
@@ -607,18 +607,9 @@ fn cross_server_error(view: &View, keys: &str) -> String {
 /// Returns the error for an unknown command, in the wording of Redis.
 fn unknown(request: Request<'_>) -> String {
     let truncated = |bytes: &[u8]| String::from_utf8_lossy(bytes.get(..bytes.len().min(64)).unwrap_or_default()).into_owned();
-    let args: Vec<_> = request
-        .args
-        .iter()
-        .skip(1)
-        .take(4)
-        .map(|arg| format!("'{}'", truncated(arg.of(request.bytes))))
-        .collect();
-    format!(
-        "ERR unknown command '{}', with args beginning with: {}",
-        truncated(request.arg(0)),
-        args.join(" ")
-    )
+    let args = request.args.iter().skip(1).take(4);
+    let args: String = args.map(|arg| format!("'{}' ", truncated(arg.of(request.bytes)))).collect();
+    format!("ERR unknown command '{}', with args beginning with: {args}", truncated(request.arg(0)))
 }
 
 /// A token bucket that holds up to one second of requests.

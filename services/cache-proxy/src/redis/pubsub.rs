@@ -77,6 +77,6 @@ impl Session {
 
     /// Returns true if the client is subscribed or has sent `MONITOR`.
     pub(crate) fn is_subscribed(&self) -> bool {
-        self.subscriber.as_ref().is_some_and(|subscriber| subscriber.is_active())
+        self.ferrite.is_subscribed() || self.subscriber.as_ref().is_some_and(|subscriber| subscriber.is_active())
     }
 }

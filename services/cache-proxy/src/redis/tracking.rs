@@ -150,7 +150,7 @@ impl Session {
     /// Ends the effect of `CLIENT CACHING` after a command. As in Redis, it lasts through `CLIENT` commands and a transaction.
     pub(super) fn end_caching(&self, request: Request<'_>) {
         if let Some(tracker) = &self.tracker
-            && !self.txn.is_open()
+            && !self.is_in_txn()
             && !request.is(0, "client")
         {
             tracker.set_caching(false);

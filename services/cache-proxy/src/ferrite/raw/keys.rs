@@ -14,7 +14,7 @@ use tokio::sync::{RwLock, oneshot};
 use super::{Error, Item, Outcome};
 
 /// Computes a command's outcome from the live item and the time in Unix milliseconds. It runs again after a conflict.
-pub(super) type Plan = Box<dyn Fn(Option<&Item>, u64) -> Result<Outcome, String> + Send + Sync>;
+pub type Plan = Box<dyn Fn(Option<&Item>, u64) -> Result<Outcome, String> + Send + Sync>;
 
 /// A queued read-modify-write.
 pub(super) struct Update {

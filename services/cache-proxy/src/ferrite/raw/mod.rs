@@ -1,4 +1,13 @@
-//! Reads and writes items in the cluster.
+//! Strings as raw records, one for each key. This is the layout of releases 0.1 and 0.2. A pool uses it on a cluster without
+//! transactions, and with `ferrite-layout = "raw"` while proxies of those releases share its data.
+//!
+//! A read-modify-write is a compare-and-swap. Concurrent updates of one key within this process share one compare-and-swap
+//! (`keys`), so only separate proxies can conflict and retry.
+
+mod keys;
+mod redis;
+mod scan;
+mod string;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,17 +16,36 @@ use std::time::Duration;
 use base::{ByteSize, MonoTime, WallTime};
 use bytes::Bytes;
 use chassis::cluster::Cluster;
-use client::{ClientOptions, RawClient};
+use client::{Api, RawClient};
+use redis_model::Error::{Contended, Rejected, ReplyTooLarge, Undetermined};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use super::keys::{KeyRef, Plan, Update};
-use super::{Change, Error, Item, Shared};
-use crate::config::PoolConfig;
+use self::keys::{KeyRef, Plan, Update};
+pub use self::redis::serves;
+pub(super) use self::redis::{Call, run};
+use super::{Backend, Change, Error, Item, Outcome};
 
 /// An update that conflicts with other proxies fails only after this many attempts, and only after `timeout-request`.
 const ATTEMPTS_MIN: usize = 100;
 /// Keys in one batch read. This is also the most that the client sends in one request.
 const READ_KEYS_MAX: usize = 1024;
+/// Data in a batch of pipelined reads. The commands of a larger batch run one at a time.
+const BATCH_BYTES_MAX: ByteSize = ByteSize(16 << 20);
+
+/// The state of a pool that all threads share.
+#[derive(Default)]
+pub struct Shared {
+    cursors: scan::Cursors,
+    keys: keys::KeyTable,
+}
+
+/// Returns the error for something that needs transactions.
+pub fn unsupported(what: &str) -> Error {
+    Error::Command(format!(
+        "ERR {what} is not supported on a Ferrite pool that stores raw records: it requires ferrite-layout = \"auto\" and a \
+         cluster with api-version v1 or v2"
+    ))
+}
 
 /// One thread's connection to the cluster.
 pub struct Store {
@@ -25,33 +53,26 @@ pub struct Store {
     /// The PD addresses, which identify the cluster in the key table.
     cluster_name: Arc<str>,
     timeout: Duration,
-    pub(super) prefix: Vec<u8>,
-    pub(super) reply_max: ByteSize,
-    pub(super) shared: Arc<Shared>,
+    prefix: Vec<u8>,
+    reply_max: ByteSize,
+    shared: Arc<Shared>,
 }
 
 impl Store {
     /// Creates a store that connects on first use.
-    pub fn new(config: &PoolConfig, shared: Arc<Shared>) -> Store {
-        let options = ClientOptions {
-            deadline: config.timeout_request.0,
-            tls: crate::tls::client_options(config),
-            // A repeated write could overwrite a later one.
-            retry_undetermined: false,
-            ..ClientOptions::default()
-        };
-        let endpoints: Vec<String> = config.server_names().into_iter().map(|name| name.addr).collect();
+    pub fn new(backend: &Backend) -> Store {
+        let settings = &backend.settings;
         Store {
-            cluster_name: endpoints.join(",").into(),
-            cluster: Cluster::new(endpoints, options),
-            timeout: config.timeout_request.0,
-            prefix: config.ferrite_prefix.clone().into_bytes(),
-            reply_max: config.reply_max,
-            shared,
+            cluster_name: settings.endpoints.join(",").into(),
+            cluster: Cluster::new(settings.endpoints.clone(), settings.client_options(Api::V1)),
+            timeout: settings.timeout,
+            prefix: settings.prefix.to_vec(),
+            reply_max: settings.reply_max,
+            shared: Arc::clone(&backend.raw),
         }
     }
 
-    pub(super) async fn client(&self) -> Result<&RawClient, Error> {
+    async fn client(&self) -> Result<&RawClient, Error> {
         Ok(self.cluster.client().await?)
     }
 
@@ -66,7 +87,7 @@ impl Store {
                 live.insert(key, item);
             }
             if bytes > bytes_max.as_usize() {
-                Err(Error::ReplyTooLarge(bytes_max))
+                Err(ReplyTooLarge(bytes_max.as_usize()).into())
             } else {
                 Ok(())
             }
@@ -75,8 +96,23 @@ impl Store {
         Ok(keys.iter().map(|key| live.get(key).cloned()).collect())
     }
 
+    /// Reads the keys of pipelined commands, and returns the items of a prefix of them.
+    ///
+    /// A batch reads its regions in no particular order, so `GET ready; GET data` could see a new `ready` and an old `data`. The
+    /// batch is therefore read twice. Equal values are taken as the state between the two reads, and the result ends before the
+    /// first difference. This misses only a key that changes and changes back in between.
+    pub(super) async fn read_in_order(&self, keys: &[Bytes]) -> Result<Vec<Option<Item>>, Error> {
+        let bytes_max = self.reply_max.min(BATCH_BYTES_MAX);
+        let mut items = self.read(keys, bytes_max).await?;
+        if keys.iter().any(|key| Some(key) != keys.first()) {
+            let again = self.read(keys, bytes_max).await?;
+            items.truncate(items.iter().zip(&again).take_while(|(first, second)| first == second).count());
+        }
+        Ok(items)
+    }
+
     /// Counts the keys that have a live item. A repeated key counts each time.
-    pub(super) async fn count(&self, keys: &[Bytes]) -> Result<usize, Error> {
+    async fn count(&self, keys: &[Bytes]) -> Result<usize, Error> {
         let repeats = repeats(keys.iter().map(|key| self.stored_key(key)));
         let mut count = 0;
         self.visit(repeats.keys(), |key, item, now| {
@@ -109,7 +145,7 @@ impl Store {
     /// Deletes keys with a batch read and a batch delete, and returns how many were live.
     ///
     /// The locks make the count exact within this process. Two proxies that delete the same key at once can both count it.
-    pub(super) async fn delete(&self, keys: &[Bytes]) -> Result<usize, Error> {
+    async fn delete(&self, keys: &[Bytes]) -> Result<usize, Error> {
         let client = self.client().await?;
         let keys: BTreeSet<Bytes> = keys.iter().map(|key| self.stored_key(key)).collect();
         let refs: Vec<_> = keys.iter().map(|key| self.key_ref(key)).collect();
@@ -149,18 +185,18 @@ impl Store {
         key_ref.state.updates.lock().push(Update { plan, reply: sender });
         let _guard = tokio::select! {
             biased;
-            result = &mut reply => return result.unwrap_or(Err(Error::Undetermined)),
+            result = &mut reply => return result.unwrap_or(Err(Undetermined.into())),
             guard = key_ref.state.lock.write() => guard,
         };
         // The previous holder may have replied between the two polls above.
         match reply.try_recv() {
             Ok(result) => return result,
-            Err(TryRecvError::Closed) => return Err(Error::Undetermined),
+            Err(TryRecvError::Closed) => return Err(Undetermined.into()),
             Err(TryRecvError::Empty) => {}
         }
         let updates = std::mem::take(&mut *key_ref.state.updates.lock());
         self.apply(&key, updates).await;
-        reply.await.unwrap_or(Err(Error::Undetermined))
+        reply.await.unwrap_or(Err(Undetermined.into()))
     }
 
     /// Applies queued updates in order and sends their replies.
@@ -170,7 +206,7 @@ impl Store {
             let results = match self.swap(key, &group).await {
                 Ok(results) => results,
                 // One update that makes the value too large must not fail the others.
-                Err(Error::Rejected(_)) if group.len() > 1 => {
+                Err(Error::Cluster(Rejected(_))) if group.len() > 1 => {
                     let later = group.split_off(group.len() / 2);
                     groups.extend([later, group]);
                     continue;
@@ -206,7 +242,7 @@ impl Store {
             stored = swap.previous;
             attempts += 1;
         }
-        Err(Error::Contended)
+        Err(Contended.into())
     }
 
     /// Calls `found` with the key, the item and the time for each stored item, including expired ones.
@@ -224,7 +260,7 @@ impl Store {
                 _ => match client.batch_get(batch.iter().cloned()).await.map_err(Error::from) {
                     Ok(pairs) => pairs,
                     // The values may exceed the size limit of one response.
-                    Err(Error::Rejected(_)) => {
+                    Err(Error::Cluster(Rejected(_))) => {
                         batches.extend(batch.chunks(batch.len().div_ceil(2)));
                         continue;
                     }
@@ -248,7 +284,7 @@ impl Store {
         for lock in locks {
             // Without `unconstrained`, a free lock could yield to the scheduler and then miss the deadline.
             let guard = tokio::time::timeout_at(deadline, tokio::task::unconstrained(lock)).await;
-            guards.push(guard.map_err(|_elapsed| Error::Contended)?);
+            guards.push(guard.map_err(|_elapsed| Contended)?);
         }
         Ok(guards)
     }

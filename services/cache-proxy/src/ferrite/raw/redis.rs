@@ -1,19 +1,13 @@
-//! Redis commands on a Ferrite pool.
+//! Redis commands on raw records.
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use base::{ByteSize, WallTime};
 use bytes::Bytes;
+use redis_model::{Command, Protocol};
 
-use super::lane::{Job, Work};
 use super::string::{self, SYNTAX, Set};
 use super::{Error, Item, Store};
-use crate::command::{Command, Handling};
-use crate::memcached::scan::Expected;
-use crate::meter::RequestRecord;
-use crate::pool::View;
-use crate::redis::{Flow, Request, Session};
 use crate::resp::write::{self, Version};
 
 /// How a command uses the store.
@@ -79,7 +73,7 @@ const COMMANDS: &[(&str, Access)] = &[
 ];
 
 /// A supported command with a valid number of arguments.
-pub(super) struct Call {
+pub struct Call {
     name: &'static str,
     access: Access,
     version: Version,
@@ -87,7 +81,7 @@ pub(super) struct Call {
     args: Vec<Bytes>,
 }
 
-/// Returns true if a Ferrite pool runs the command against the cluster.
+/// Returns true if a pool that stores raw records supports the command.
 pub fn serves(name: &str) -> bool {
     find(name).is_some()
 }
@@ -97,40 +91,21 @@ fn find(name: &str) -> Option<(&'static str, Access)> {
     Some(COMMANDS[at])
 }
 
-impl Session {
-    /// Queues a command for the cluster.
-    pub(crate) fn send_to_store(
-        &mut self,
-        view: &Rc<View>,
-        request: Request<'_>,
-        command: &Command,
-        record: RequestRecord,
-    ) -> Flow {
-        let (Some(store), Some((name, access))) = (&view.store, find(&command.name)) else {
-            return self.error(&format!("ERR command '{}' is not supported on a Ferrite pool", command.name));
-        };
-        if command.handling == Handling::FanOk && !view.config.admin {
-            return self.reject_without_admin(command);
-        }
-        let args = request.args.iter().map(|arg| Bytes::copy_from_slice(arg.of(request.bytes)));
-        let call = Call {
+impl Call {
+    /// Returns `None` for a command that raw records do not support.
+    pub fn of(command: &Command) -> Option<Call> {
+        let (name, access) = find(command.spec().name).filter(|_| command.db == 0)?;
+        Some(Call {
             name,
             access,
-            version: self.version,
-            args: args.collect(),
-        };
-        let job = Job {
-            store: Rc::clone(store),
-            work: Work::Redis(Arc::new(call)),
-            number: self.mailbox.expect(record),
-            expected: Expected::default(),
-        };
-        self.ferrite.push(&self.mailbox, job);
-        Flow::Done
+            version: match command.protocol {
+                Protocol::Resp2 => Version::Resp2,
+                Protocol::Resp3 => Version::Resp3,
+            },
+            args: command.args().to_vec(),
+        })
     }
-}
 
-impl Call {
     /// Returns the keys if the command only reads them.
     pub fn read_keys(&self) -> Option<&[Bytes]> {
         match self.access {
@@ -159,7 +134,7 @@ impl Call {
     }
 }
 
-pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Error> {
+pub async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Error> {
     let rest = call.args.get(1..).unwrap_or_default();
     match call.access {
         Access::Get | Access::GetMany => call.read_reply(&store.read(rest, store.reply_max).await?, WallTime::now().0),

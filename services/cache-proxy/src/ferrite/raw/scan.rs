@@ -1,4 +1,4 @@
-//! `SCAN` on a Ferrite pool, which returns keys in sorted order.
+//! `SCAN` on raw records, which returns keys in sorted order.
 
 use std::collections::VecDeque;
 
