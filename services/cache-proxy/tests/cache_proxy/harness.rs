@@ -210,7 +210,10 @@ pub struct Client {
 
 impl Client {
     pub fn connect(addr: &str) -> Client {
-        let io = TcpStream::connect(addr).expect("connects");
+        Client::over(TcpStream::connect(addr).expect("connects"))
+    }
+
+    pub fn over(io: TcpStream) -> Client {
         io.set_read_timeout(Some(Duration::from_secs(20))).expect("takes a timeout");
         io.set_nodelay(true).expect("takes an option");
         Client { io, read: Vec::new() }

@@ -6,8 +6,6 @@ use super::rig::{self, PREFIX, Rig, concurrently, pipeline};
 use crate::harness::*;
 use crate::items::text;
 
-const ABORTED: &str = "!EXECABORT Transaction discarded because of previous errors.";
-
 /// Calls `check` repeatedly, and at least once, while `write` runs on another thread.
 fn while_writing(write: impl FnOnce() + Send, mut check: impl FnMut()) {
     std::thread::scope(|scope| {
@@ -25,43 +23,15 @@ fn number(reply: &str) -> u64 {
     reply.parse().unwrap_or_else(|_error| panic!("not a number: {reply}"))
 }
 
-#[test]
-fn transactions_change_nothing() {
-    let rig = Rig::start();
-    let proxy = rig.proxy();
-    let mut client = proxy.client();
-    assert_eq!(client.ask("MSET balance 100 kept yes"), "OK");
-    for (end, expected) in [("EXEC", ABORTED), ("DISCARD", "OK"), ("RESET", "RESET")] {
-        let commands = [
-            "MULTI",
-            "DECRBY balance 30",
-            "MULTI",
-            "DEL kept",
-            "FLUSHALL",
-            end,
-            "MGET balance kept",
-        ];
-        let replies = pipeline(&mut client, &commands);
-        assert_eq!(replies[6], "[100 yes]", "{replies:?}");
-        assert_eq!([&replies[0], &replies[5]], ["OK", expected]);
-        assert!(replies[1].starts_with("!ERR transactions are not supported"), "{replies:?}");
-    }
-    let replies = pipeline(
-        &mut client,
-        &["WATCH kept", "MULTI", "DEL kept", "EXEC", "UNWATCH", "EXEC", "GET kept"],
-    );
-    assert_eq!(replies[0], "!ERR command 'watch' is not supported on a Ferrite pool");
-    assert_eq!(replies[3..], [ABORTED, "OK", "!ERR EXEC without MULTI", "yes"]);
-    // Writes on either side of a transaction are applied.
-    let replies = pipeline(&mut client, &["INCR balance", "MULTI", "EXEC", "INCR balance"]);
-    assert_eq!(replies, ["101", "OK", "[]", "102"]);
-}
-
 /// `data` and `ready` are in different regions, and the reader uses a different proxy.
 #[test]
 fn pipelined_commands_take_effect_in_order() {
+    rig::LAYOUTS.into_iter().for_each(check_pipeline_order);
+}
+
+fn check_pipeline_order(layout: &str) {
     let rig = Rig::start();
-    let proxies = [rig.proxy(), rig.proxy()];
+    let proxies = [rig.proxy_with(layout), rig.proxy_with(layout)];
     let (mut writer, mut reader) = (proxies[0].client(), proxies[1].client());
     assert_eq!(writer.ask("MSET data 0 ready 0"), "OK");
     let write = || {
@@ -95,8 +65,12 @@ fn pipelined_commands_take_effect_in_order() {
 /// The clients use two proxies and both protocols.
 #[test]
 fn fifty_clients_share_one_counter() {
+    rig::LAYOUTS.into_iter().for_each(check_shared_counter);
+}
+
+fn check_shared_counter(layout: &str) {
     let rig = Rig::start();
-    let proxies = [rig.proxy(), rig.proxy()];
+    let proxies = [rig.proxy_with(layout), rig.proxy_with(layout)];
     assert_eq!(proxies[0].client().ask("SET hits 0"), "OK");
     let mut counts = concurrently(50, |index| {
         let is_memcached = index >= 40;
@@ -116,9 +90,9 @@ fn fifty_clients_share_one_counter() {
 }
 
 #[test]
-fn an_oversized_update_does_not_fail_concurrent_updates() {
+fn an_oversized_raw_update_does_not_fail_concurrent_updates() {
     let rig = Rig::start();
-    let proxy = rig.proxy();
+    let proxy = rig.proxy_with(rig::RAW);
     concurrently(8, |index| {
         let mut client = proxy.client();
         for _ in 0..if index == 0 { 3 } else { 30 } {
@@ -181,7 +155,7 @@ fn batches_may_exceed_the_response_limit_of_the_cluster() {
 
 #[test]
 fn an_outage_fails_the_rest_of_the_pipeline_at_once() {
-    let proxy = rig::proxy(&format!("127.0.0.1:{}", free_port()), "1s");
+    let proxy = rig::proxy(&format!("127.0.0.1:{}", free_port()), "timeout-request = \"1s\"");
     for command in ["SET k v", "GET k"] {
         let replies = pipeline(&mut proxy.client(), &[command; 50]);
         assert!(
@@ -195,9 +169,9 @@ fn an_outage_fails_the_rest_of_the_pipeline_at_once() {
 
 /// The byte strings are what the first release stores.
 #[test]
-fn the_stored_format_is_unchanged() {
+fn the_format_of_raw_records_is_unchanged() {
     let rig = Rig::start();
-    let proxy = rig.proxy();
+    let proxy = rig.proxy_with(rig::RAW);
     let put = |key: &str, value: &'static [u8]| rig.runtime.block_on(rig.raw.put(format!("{PREFIX}{key}"), value));
     let get = |key: &str| rig.runtime.block_on(rig.raw.get(format!("{PREFIX}{key}"))).expect("reads");
     put("item", b"\x01\0\0\0\x07\0\0\x04\0\0\0\0\x0041").expect("writes");

@@ -119,9 +119,9 @@ fn is_same_expiry(command: &str, ours: &[u8], theirs: &[u8], start: u64) -> bool
 }
 
 #[test]
-fn every_command_matches_redis() {
+fn every_command_on_raw_records_matches_redis() {
     let (rig, server) = (Rig::start(), redis());
-    let proxy = rig.proxy();
+    let proxy = rig.proxy_with(super::rig::RAW);
     let cases = redis_cases();
     let mismatches = concurrently(CONNECTIONS, |first| {
         let mut pair = [proxy.client(), Client::connect(&server.addr)];
@@ -145,7 +145,7 @@ fn every_command_matches_redis() {
         let name = command.name.to_uppercase();
         assert_eq!(
             compared.contains(name.as_str()),
-            cache_proxy::ferrite::serves(&command.name),
+            cache_proxy::ferrite::serves_raw(&command.name),
             "{name}"
         );
     }

@@ -2,7 +2,11 @@
 
 mod consistency;
 mod differential;
+mod histories;
+mod import;
+mod layouts;
 mod rig;
+mod sessions;
 
 use std::time::Duration;
 
@@ -120,7 +124,7 @@ fn strings(proxy: &Proxy) {
             ("TYPE s", "string"),
             ("DEL a b none", "2"),
             ("UNLINK c", "1"),
-            ("LPUSH l x", "!ERR command 'lpush' is not supported on a Ferrite pool"),
+            ("LPUSH s x", "!WRONGTYPE Operation against a key holding the wrong kind of value"),
             ("PING", "PONG"),
         ],
     );

@@ -8,6 +8,11 @@ use crate::harness::*;
 /// The key prefix of both pools, so that they see the same items.
 pub const PREFIX: &str = "p:";
 
+/// The option for raw records.
+pub const RAW: &str = "ferrite-layout = \"raw\"";
+/// The options for each way of storing data.
+pub const LAYOUTS: [&str; 2] = ["", RAW];
+
 pub struct Rig {
     pub raw: RawClient,
     pub runtime: tokio::runtime::Runtime,
@@ -37,19 +42,39 @@ impl Rig {
 
     /// Starts a proxy with two threads. Its first pool is for Redis and its second for memcached.
     pub fn proxy(&self) -> Proxy {
-        proxy(self.cluster.pd(), "15s")
+        self.proxy_with("")
+    }
+
+    /// Like [`Rig::proxy`], with more options for both pools.
+    pub fn proxy_with(&self, options: &str) -> Proxy {
+        proxy(self.cluster.pd(), &format!("timeout-request = \"15s\"\n{options}"))
+    }
+
+    /// Returns the configuration of [`pool`] for this cluster.
+    pub fn pool(&self, options: &str) -> String {
+        pool(self.cluster.pd(), options)
     }
 }
 
-/// Starts the same proxy for any PD address and request timeout.
-pub fn proxy(pd: &str, timeout: &str) -> Proxy {
-    let pool = |protocol: &str| {
-        format!(
-            "[[pools]]\nname = \"{protocol}\"\nprotocol = \"{protocol}\"\nlisten = \"127.0.0.1:0\"\nbackend = \"ferrite\"\n\
-             servers = [\"{pd}\"]\nferrite-prefix = \"{PREFIX}\"\ntimeout-request = \"{timeout}\"\nadmin = true\n"
-        )
-    };
-    Proxy::start(&format!("[server]\nthreads = 2\n{}{}", pool("redis"), pool("memcached")))
+/// The settings of the process. The last address of the proxy is that of its metrics.
+const SERVER: &str = "[server]\nthreads = 2\nadmin-addr = \"127.0.0.1:0\"\n";
+
+fn pool_table(protocol: &str, pd: &str, options: &str) -> String {
+    format!(
+        "[[pools]]\nname = \"{protocol}\"\nprotocol = \"{protocol}\"\nlisten = \"127.0.0.1:0\"\nbackend = \"ferrite\"\n\
+         servers = [\"{pd}\"]\nferrite-prefix = \"{PREFIX}\"\n{options}\n"
+    )
+}
+
+/// Returns the configuration of a proxy with one Redis pool, without `admin`.
+pub fn pool(pd: &str, options: &str) -> String {
+    format!("{SERVER}{}timeout-request = \"15s\"\n", pool_table("redis", pd, options))
+}
+
+/// Starts the proxy of [`Rig::proxy`] for any PD address.
+pub fn proxy(pd: &str, options: &str) -> Proxy {
+    let pools = ["redis", "memcached"].map(|protocol| pool_table(protocol, pd, &format!("admin = true\n{options}")));
+    Proxy::start(&format!("{SERVER}{}", pools.concat()))
 }
 
 /// Sends Redis commands in one write and returns their raw replies. Arguments are separated by spaces.

@@ -1,0 +1,81 @@
+//! Clusters of each API version, and pools that store raw records.
+
+use std::process::Command;
+
+use super::rig::{self, Rig, pipeline};
+use crate::harness::*;
+
+const UNSUPPORTED: &str = "is not supported on a Ferrite pool that stores raw records";
+
+/// Starts a cluster of one process with an API version. Its address is that of PD.
+fn cluster(api: &str) -> Server {
+    let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+    let mut command = Command::new(conformance::playground::ferrite().expect("is built"));
+    command.args(["server", "--api-version", api, "--status-addr", "", "--data-dir"]);
+    command.arg(dir.path().join("data")).env_remove("FERRITE_CONFIG");
+    command.args(["--pd-addr", &format!("127.0.0.1:{port}"), "--addr", &format!("127.0.0.1:{}", free_port())]);
+    serve(&mut command, port, dir)
+}
+
+fn ready_client(proxy: &Proxy) -> Client {
+    let mut client = proxy.client();
+    eventually("the cluster serves", || client.ask("EXISTS none") == "0");
+    client
+}
+
+#[test]
+fn keyspaces_of_api_v2_are_separate() {
+    let cluster = cluster("v2");
+    let default = Proxy::start(&rig::pool(&cluster.addr, ""));
+    let mut client = ready_client(&default);
+    assert_eq!(pipeline(&mut client, &["SET k default", "RPUSH l a"]), ["OK", "1"]);
+
+    let named = Proxy::start(&rig::pool(&cluster.addr, "ferrite-keyspace = \"queues\""));
+    let missing = named.client().ask("GET k");
+    assert!(missing.starts_with("!ERR") && missing.contains("queues"), "{missing}");
+    let mut ctl = Command::new(conformance::playground::ferrite().expect("is built"));
+    let created = ctl.args(["ctl", "--pd-addr", &cluster.addr, "--timeout", "30s", "keyspace", "create", "queues"]).output();
+    assert!(created.as_ref().expect("runs").status.success(), "{created:?}");
+    assert_eq!(pipeline(&mut ready_client(&named), &["GET k", "RPUSH l b"]), ["(nil)", "1"]);
+    assert_eq!(client.ask("LRANGE l 0 -1"), "[a]");
+}
+
+#[test]
+fn a_cluster_without_transactions_serves_strings() {
+    let cluster = cluster("v1ttl");
+    let proxy = Proxy::start(&rig::pool(&cluster.addr, ""));
+    let mut client = ready_client(&proxy);
+    assert_eq!(pipeline(&mut client, &["SET a 1", "INCR a", "GET a", "MGET a b"]), ["OK", "2", "2", "[2 (nil)]"]);
+    for command in ["LPUSH l x", "BLPOP l 0", "SUBSCRIBE news", "WATCH a", "EVAL return 0"] {
+        assert!(client.ask(command).contains(UNSUPPORTED), "{command}");
+    }
+    let replies = pipeline(&mut client, &["MULTI", "INCR a", "EXEC", "GET a", "SELECT 1"]);
+    assert!(replies[2].contains(UNSUPPORTED), "{replies:?}");
+    assert_eq!(replies[3..], ["2", "!ERR DB index is out of range"]);
+
+    let keyspace = Proxy::start(&rig::pool(&cluster.addr, "ferrite-keyspace = \"queues\""));
+    assert!(keyspace.client().ask("GET a").ends_with("requires a cluster with api-version v2"));
+}
+
+#[test]
+fn raw_records_stay_readable_after_a_switch_of_the_layout() {
+    let rig = Rig::start();
+    let proxy = Proxy::start(&rig.pool(rig::RAW));
+    let mut client = proxy.client();
+    let replies = pipeline(&mut client, &["SET a 1 PXAT 4000000000000", "MSET b 2 z 3"]);
+    assert_eq!(replies, ["OK", "OK"]);
+    let raw_record = |key: &str| rig.runtime.block_on(rig.raw.get(format!("{}{key}", rig::PREFIX))).expect("reads");
+    assert_eq!(raw_record("b").as_deref(), Some(&b"\x01\0\0\0\0\0\0\0\0\0\0\0\x002"[..]));
+
+    proxy.reload(&rig.pool(""));
+    eventually("the pool has lists", || client.ask("LLEN l") == "0");
+    let reads = ["MGET a b z", "PEXPIRETIME a"];
+    assert_eq!(client.ask("INCR b"), "3");
+    assert_eq!(pipeline(&mut client, &reads), ["[1 3 3]", "4000000000000"]);
+
+    let mut migrate = Command::new(env!("CARGO_BIN_EXE_ferrite-cache-proxy"));
+    let output = migrate.args(["migrate", "--pool", "redis", "--config"]).arg(&proxy.file).output();
+    assert_eq!(String::from_utf8_lossy(&output.expect("runs").stdout), "converted 2 keys\n");
+    assert_eq!(["a", "b", "z"].map(raw_record), [None, None, None]);
+    assert_eq!(pipeline(&mut client, &reads), ["[1 3 3]", "4000000000000"]);
+}
