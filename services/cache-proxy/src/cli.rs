@@ -123,7 +123,10 @@ fn migrate(path: &Path, name: &str) -> anyhow::Result<ExitCode> {
     let config = Config::load(path).map_err(anyhow::Error::msg)?;
     let errors = config.validate();
     anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
-    let pool = config.pools.iter().find(|pool| pool.name == name && pool.backend == Backend::Ferrite);
+    let pool = config
+        .pools
+        .iter()
+        .find(|pool| pool.name == name && pool.backend == Backend::Ferrite);
     let pool = pool.with_context(|| format!("{} has no Ferrite pool named {name:?}", path.display()))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let backend = crate::ferrite::Backend::of(pool, None);

@@ -149,12 +149,39 @@ type DatabaseMetric = (&'static str, &'static str, &'static str, fn(&redis_model
 
 /// The metrics of Ferrite pools.
 const DATABASE_METRICS: &[DatabaseMetric] = &[
-    ("transaction_commands_total", "counter", "Commands that ran in transactions.", |stats| stats.commands),
-    ("commits_total", "counter", "Committed transactions; each can hold the commands of many clients.", |stats| stats.commits),
-    ("conflicts_total", "counter", "Transactions that ran again after a conflict.", |stats| stats.conflicts),
-    ("expired_keys_total", "counter", "Keys that were deleted after their expiry.", |stats| stats.expired_keys),
-    ("reclaimed_records_total", "counter", "Elements of deleted collections that were removed.", |stats| stats.reclaimed_records),
-    ("blocked_commands", "gauge", "Blocking commands that are waiting.", |stats| stats.blocked),
+    (
+        "transaction_commands_total",
+        "counter",
+        "Commands that ran in transactions.",
+        |stats| stats.commands,
+    ),
+    (
+        "commits_total",
+        "counter",
+        "Committed transactions; each can hold the commands of many clients.",
+        |stats| stats.commits,
+    ),
+    (
+        "conflicts_total",
+        "counter",
+        "Transactions that ran again after a conflict.",
+        |stats| stats.conflicts,
+    ),
+    (
+        "expired_keys_total",
+        "counter",
+        "Keys that were deleted after their expiry.",
+        |stats| stats.expired_keys,
+    ),
+    (
+        "reclaimed_records_total",
+        "counter",
+        "Elements of deleted collections that were removed.",
+        |stats| stats.reclaimed_records,
+    ),
+    ("blocked_commands", "gauge", "Blocking commands that are waiting.", |stats| {
+        stats.blocked
+    }),
 ];
 
 fn databases(page: &mut String, plans: &[Arc<PoolPlan>]) {

@@ -255,8 +255,18 @@ impl PoolConfig {
             let last = if is_raw { 0 } else { redis_model::DATABASES - 1 };
             errors.within(&name("database"), self.database as usize, 0, last.into());
         }
-        errors.within(&name("script-time-max"), self.script_time_max, Span::millis(1), Span::secs(60));
-        errors.within(&name("script-memory-max"), self.script_memory_max, ByteSize::mib(1), ByteSize::gib(4));
+        errors.within(
+            &name("script-time-max"),
+            self.script_time_max,
+            Span::millis(1),
+            Span::secs(60),
+        );
+        errors.within(
+            &name("script-memory-max"),
+            self.script_memory_max,
+            ByteSize::mib(1),
+            ByteSize::gib(4),
+        );
     }
 
     fn validate_tls(&self, errors: &mut ConfigErrors) {

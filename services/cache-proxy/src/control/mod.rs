@@ -268,7 +268,7 @@ fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<Arc<P
         stale: Arc::new(Notify::new()),
         health: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.health)),
         ferrite: (pool.backend == Backend::Ferrite)
-.then(|| crate::ferrite::Backend::of(pool, old.and_then(|old| old.plan.ferrite.as_ref()))),
+            .then(|| crate::ferrite::Backend::of(pool, old.and_then(|old| old.plan.ferrite.as_ref()))),
     };
     Ok(Arc::new(plan))
 }

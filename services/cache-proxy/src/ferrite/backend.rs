@@ -160,12 +160,18 @@ impl Backend {
         let raw = RawClient::connect(&settings.endpoints, options.clone()).await?;
         match (raw.get(key.clone()).await, settings.keyspace.as_str()) {
             (Err(error), name) if error.abort_kind() == Some(AbortKind::ApiVersionMismatch) => {
-                let keyspace = if name.is_empty() { Keyspace::Id(0) } else { Keyspace::Name(name.into()) };
+                let keyspace = if name.is_empty() {
+                    Keyspace::Id(0)
+                } else {
+                    Keyspace::Name(name.into())
+                };
                 return Ok(Some(Api::V2(keyspace)));
             }
             (Err(error), _) => return Err(error.into()),
             (Ok(_), "") => {}
-            (Ok(_), name) => return Err(format!("ERR ferrite-keyspace = {name:?} requires a cluster with api-version v2").into()),
+            (Ok(_), name) => {
+                return Err(format!("ERR ferrite-keyspace = {name:?} requires a cluster with api-version v2").into());
+            }
         }
         let transactions = client::TxnClient::connect(&settings.endpoints, options).await?;
         match transactions.snapshot(transactions.timestamp().await?).get(key).await {

@@ -29,7 +29,12 @@ impl Drop for Cancel {
     }
 }
 
-pub(super) async fn run(handle: &Handle, command: &Command, cancel: &Notify, mailbox: &Mailbox) -> Result<Reply, redis_model::Error> {
+pub(super) async fn run(
+    handle: &Handle,
+    command: &Command,
+    cancel: &Notify,
+    mailbox: &Mailbox,
+) -> Result<Reply, redis_model::Error> {
     if mailbox.is_closed() {
         return Ok(Reply::NullArray);
     }
@@ -49,7 +54,9 @@ async fn restore(handle: &Handle, push: Command) {
             Err(error) if error.is_transient() && error != redis_model::Error::Undetermined && attempt < RESTORE_ATTEMPTS => {
                 tokio::time::sleep(RESTORE_PAUSE).await;
             }
-            Err(error) => return tracing::error!(%error, "failed to put back an element that was popped for a disconnected client"),
+            Err(error) => {
+                return tracing::error!(%error, "failed to put back an element that was popped for a disconnected client");
+            }
         }
     }
 }

@@ -171,13 +171,19 @@ impl Lane {
     }
 
     fn pop(&self) -> Job {
-        self.0.jobs.borrow_mut().pop_front().expect("only the lane's task removes jobs")
+        self.0
+            .jobs
+            .borrow_mut()
+            .pop_front()
+            .expect("only the lane's task removes jobs")
     }
 
     /// Counts the leading jobs for `store` that `accepts`.
     fn count_while(&self, store: &Rc<Store>, mut accepts: impl FnMut(&Work) -> bool) -> usize {
         let jobs = self.0.jobs.borrow();
-        jobs.iter().take_while(|job| Rc::ptr_eq(&job.store, store) && accepts(&job.work)).count()
+        jobs.iter()
+            .take_while(|job| Rc::ptr_eq(&job.store, store) && accepts(&job.work))
+            .count()
     }
 
     fn take_while(&self, store: &Rc<Store>, accepts: impl FnMut(&Work) -> bool) -> Vec<Job> {
@@ -210,7 +216,11 @@ impl Lane {
 
     fn convert_to_raw(&self, store: &Rc<Store>) {
         let mut jobs = self.0.jobs.borrow_mut();
-        for job in jobs.iter_mut().take(BATCH_KEYS_MAX).take_while(|job| Rc::ptr_eq(&job.store, store)) {
+        for job in jobs
+            .iter_mut()
+            .take(BATCH_KEYS_MAX)
+            .take_while(|job| Rc::ptr_eq(&job.store, store))
+        {
             if let Work::Command(command) = &job.work
                 && let Some(call) = raw::Call::of(command)
             {
@@ -293,7 +303,9 @@ async fn run_batch(handle: &Handle, batch: Vec<Job>, mailbox: &Mailbox) -> Resul
     }
     let result = handle.execute(steps).await.map_err(Error::from);
     crate::clock::refresh();
-    let mut replies = result.inspect_err(|error| fail_batch(slots.iter().map(|(slot, ..)| *slot), error, mailbox))?.into_iter();
+    let mut replies = result
+        .inspect_err(|error| fail_batch(slots.iter().map(|(slot, ..)| *slot), error, mailbox))?
+        .into_iter();
     let mut out = Vec::new();
     for (slot, protocol, has_step) in slots {
         let reply = has_step.then(|| replies.next()).flatten().unwrap_or(Reply::NullArray);
@@ -336,7 +348,9 @@ async fn run_alone(job: &Job, layout: &Layout, mailbox: &Rc<Mailbox>) -> Result<
             into.confirm(&job.store, handle.watch(*db, keys.clone()).await?);
             (Reply::OK, Protocol::Resp2)
         }
-        (Work::Exec { .. } | Work::Raw(_), Layout::Database(..)) => unreachable!("one is batched, and the other needs raw records"),
+        (Work::Exec { .. } | Work::Raw(_), Layout::Database(..)) => {
+            unreachable!("one is batched, and the other needs raw records")
+        }
     };
     let mut out = Vec::new();
     reply.encode(protocol, &mut out);

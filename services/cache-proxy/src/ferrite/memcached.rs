@@ -349,9 +349,7 @@ pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Erro
 
 async fn update(store: &Store, call: &Arc<Call>, key: &Bytes) -> Result<Vec<u8>, Error> {
     let (call, name) = (Arc::clone(call), key.clone());
-    store
-        .update(key, move |old, now| change(&call, &name, old, now))
-        .await
+    store.update(key, move |old, now| change(&call, &name, old, now)).await
 }
 
 fn change(call: &Call, key: &[u8], old: Option<&Item>, now: u64) -> Outcome {

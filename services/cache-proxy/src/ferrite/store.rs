@@ -54,7 +54,9 @@ impl Store {
     /// Writes an item, whatever the key held before.
     pub(super) async fn put(&self, key: &Bytes, item: Item) -> Result<(), Error> {
         match self.layout().await? {
-            Layout::Database(handle, _) => Ok(handle.update_item(key.clone(), move |_, _| ((), Change::Put(item.clone()))).await?),
+            Layout::Database(handle, _) => Ok(handle
+                .update_item(key.clone(), move |_, _| ((), Change::Put(item.clone())))
+                .await?),
             Layout::Raw(raw) => raw.put([(key, item)]).await,
         }
     }

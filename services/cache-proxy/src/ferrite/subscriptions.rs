@@ -117,7 +117,13 @@ impl Subscriptions {
         let mut subscriber = self.subscriber.borrow_mut();
         let subscriber = subscriber.get_or_insert_with(|| {
             let (subscriber, events) = hub.subscriber();
-            tokio::task::spawn_local(forward(events, Rc::downgrade(self), Rc::clone(mailbox), hub.clone(), Busy::new()));
+            tokio::task::spawn_local(forward(
+                events,
+                Rc::downgrade(self),
+                Rc::clone(mailbox),
+                hub.clone(),
+                Busy::new(),
+            ));
             subscriber
         });
         let (kind, current) = (request.kind, subscriber.topics());

@@ -77,7 +77,9 @@ pub fn encode(args: &[&[u8]]) -> Request {
 
 /// Returns the strings of an array.
 pub fn texts(reply: Value) -> Result<Vec<Vec<u8>>> {
-    let Value::List(items) = reply else { bail!("expected an array in a reply") };
+    let Value::List(items) = reply else {
+        bail!("expected an array in a reply")
+    };
     let text = |item| match item {
         Value::Text(text) => Ok(text),
         _ => bail!("expected strings in a reply"),
@@ -170,7 +172,10 @@ impl Link {
         tokio::time::timeout(TIMEOUT, self.stream.flush()).await??;
         let (mut replies, mut scanner, mut start) = (Vec::with_capacity(count), ReplyScanner::default(), 0);
         while replies.len() < count {
-            if let Found::Reply(len) = scanner.scan(&self.input[start..], REPLY_BYTES_MAX).context("the server does not speak RESP")? {
+            if let Found::Reply(len) = scanner
+                .scan(&self.input[start..], REPLY_BYTES_MAX)
+                .context("the server does not speak RESP")?
+            {
                 replies.push(Value::read(&self.input[start..start + len]).context("unexpected reply")?);
                 start += len;
                 continue;
@@ -228,7 +233,11 @@ impl Connection {
             None => tokio::time::timeout(CONNECT_TIMEOUT, self.address.connect()).await??,
         };
         if link.db != self.db {
-            check(&link.exchange(&request([b"SELECT", self.db.to_string().as_bytes()]), 1).await?)?;
+            check(
+                &link
+                    .exchange(&request([b"SELECT", self.db.to_string().as_bytes()]), 1)
+                    .await?,
+            )?;
             link.db = self.db;
         }
         let (mut replies, mut batch, mut count) = (Vec::new(), Vec::new(), 0);
@@ -247,9 +256,15 @@ impl Connection {
     /// Returns the fields of `INFO`.
     pub async fn info(&mut self) -> Result<BTreeMap<String, String>> {
         let reply = self.call(request([b"INFO"])).await?;
-        let fields = reply.text().unwrap_or_default().lines().filter_map(|line| line.split_once(':'));
+        let fields = reply
+            .text()
+            .unwrap_or_default()
+            .lines()
+            .filter_map(|line| line.split_once(':'));
         let fields: BTreeMap<_, _> = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let major = fields.get("redis_version").and_then(|version| version.split('.').next()?.parse::<u32>().ok());
+        let major = fields
+            .get("redis_version")
+            .and_then(|version| version.split('.').next()?.parse::<u32>().ok());
         self.has_expire_time = major.is_some_and(|major| major >= 7);
         Ok(fields)
     }

@@ -36,7 +36,13 @@ pub struct Args {
     #[arg(long, value_name = "URL", env = "FERRITE_IMPORT_FROM", hide_env_values = true)]
     from: String,
     /// The Ferrite pool of a running proxy, in the same form. Its DB receives the one DB of --from.
-    #[arg(long, value_name = "URL", env = "FERRITE_IMPORT_TO", hide_env_values = true, default_value = "redis://127.0.0.1:6380")]
+    #[arg(
+        long,
+        value_name = "URL",
+        env = "FERRITE_IMPORT_TO",
+        hide_env_values = true,
+        default_value = "redis://127.0.0.1:6380"
+    )]
     to: String,
     /// PEM file with the CA certificates for rediss:// URLs.
     #[arg(long, value_name = "FILE", default_value = "/etc/ssl/certs/ca-certificates.crt")]
@@ -70,7 +76,10 @@ struct Import {
 pub fn run(args: &Args) -> Result<ExitCode> {
     let from = Address::parse(&args.from, &args.tls_ca).context("--from")?;
     let to = Address::parse(&args.to, &args.tls_ca).context("--to")?;
-    ensure!(to.db.is_none() || from.db.is_some(), "--to names a database, so --from must name one too");
+    ensure!(
+        to.db.is_none() || from.db.is_some(),
+        "--to names a database, so --from must name one too"
+    );
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut import = Import {
         source: Connection::new(from),
@@ -98,8 +107,12 @@ impl Import {
                 self.walk(Side::Source, &mut tally).await?;
                 self.walk(Side::Target, &mut tally).await?;
             }
-            let Tally { keys, written, deleted, .. } = tally;
-            chassis::cli::print(&format!("pass {pass}: compared {keys} keys, wrote {written}, deleted {deleted}\n"))?;
+            let Tally {
+                keys, written, deleted, ..
+            } = tally;
+            chassis::cli::print(&format!(
+                "pass {pass}: compared {keys} keys, wrote {written}, deleted {deleted}\n"
+            ))?;
             if written + deleted == 0 {
                 return self.report(&tally);
             }
@@ -110,10 +123,15 @@ impl Import {
 
     fn report(&self, tally: &Tally) -> Result<ExitCode> {
         if tally.unsupported == 0 {
-            return chassis::cli::print(&format!("verified: {} has the {} keys of {}\n", self.target, tally.keys, self.source));
+            return chassis::cli::print(&format!(
+                "verified: {} has the {} keys of {}\n",
+                self.target, tally.keys, self.source
+            ));
         }
         let (count, names) = (tally.unsupported, tally.unsupported_names.join(", "));
-        eprintln!("incomplete: {count} keys have types that a Ferrite pool does not support, such as {names}. All others are verified");
+        eprintln!(
+            "incomplete: {count} keys have types that a Ferrite pool does not support, such as {names}. All others are verified"
+        );
         Ok(ExitCode::from(1))
     }
 
@@ -131,16 +149,24 @@ impl Import {
             self.source
         );
         ensure!(
-            source.get("loading").is_none_or(|loading| loading == "0") && source.get("master_link_status").is_none_or(|link| link == "up"),
+            source.get("loading").is_none_or(|loading| loading == "0")
+                && source.get("master_link_status").is_none_or(|link| link == "up"),
             "{} is loading its data, or has lost its primary: retry when it is up to date",
             self.source
         );
         let selected = self.source.address.db;
-        let listed = source.iter().filter_map(|(name, counts)| Some((name.strip_prefix("db")?.parse::<u32>().ok()?, counts)));
+        let listed = source
+            .iter()
+            .filter_map(|(name, counts)| Some((name.strip_prefix("db")?.parse::<u32>().ok()?, counts)));
         let mut databases = BTreeSet::new();
         for (db, counts) in listed.filter(|(db, _)| selected.is_none_or(|selected| selected == *db)) {
-            let has_field_expiry = counts.split(',').any(|count| count.starts_with("subexpiry=") && count != "subexpiry=0");
-            ensure!(!has_field_expiry, "database {db} has hash fields with an expiry, which a Ferrite pool does not support");
+            let has_field_expiry = counts
+                .split(',')
+                .any(|count| count.starts_with("subexpiry=") && count != "subexpiry=0");
+            ensure!(
+                !has_field_expiry,
+                "database {db} has hash fields with an expiry, which a Ferrite pool does not support"
+            );
             databases.insert(db);
         }
         if let Some(db) = selected {
@@ -148,9 +174,13 @@ impl Import {
         }
         let available = self.target.databases().await?;
         if let Some(db) = databases.last().filter(|db| **db >= available) {
-            bail!("the source uses database {db}, but the pool has only {available}: copy each database with --from URL/DB --to URL/DB");
+            bail!(
+                "the source uses database {db}, but the pool has only {available}: copy each database with --from URL/DB --to URL/DB"
+            );
         }
-        Ok((0..self.source.databases().await?.min(available)).map(|db| (db, db)).collect())
+        Ok((0..self.source.databases().await?.min(available))
+            .map(|db| (db, db))
+            .collect())
     }
 
     /// Visits all keys of one side in the selected database.
@@ -177,7 +207,11 @@ impl Import {
     /// Handles one page of keys, and returns the next cursor.
     async fn page(&mut self, side: Side, cursor: &[u8], tally: &mut Tally) -> Result<Vec<u8>> {
         let scan = request([b"SCAN", cursor, b"COUNT", PAGE_KEYS.as_bytes()]);
-        let scanned = if side == Side::Source { &mut self.source } else { &mut self.target };
+        let scanned = if side == Side::Source {
+            &mut self.source
+        } else {
+            &mut self.target
+        };
         let (next, keys) = connection::scan_page(scanned.call(scan).await?)?;
         match side {
             Side::Source => {
@@ -237,9 +271,15 @@ impl Import {
 
     /// Deletes those of the target's `keys` that the source does not have.
     async fn delete_extra(&mut self, keys: &[Vec<u8>], tally: &mut Tally) -> Result<()> {
-        let exist = self.source.pipeline(keys.iter().map(|key| request([b"EXISTS", key])).collect()).await?;
+        let exist = self
+            .source
+            .pipeline(keys.iter().map(|key| request([b"EXISTS", key])).collect())
+            .await?;
         let extra = keys.iter().zip(exist).filter(|(_, exists)| *exists == Value::Integer(0));
-        let deleted = self.target.pipeline(extra.map(|(key, _)| request([b"DEL", key])).collect()).await?;
+        let deleted = self
+            .target
+            .pipeline(extra.map(|(key, _)| request([b"DEL", key])).collect())
+            .await?;
         tally.deleted += deleted.iter().filter(|count| **count == Value::Integer(1)).count() as u64;
         Ok(())
     }

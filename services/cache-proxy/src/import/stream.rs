@@ -64,7 +64,9 @@ impl Id {
 /// Returns a field of a reply that alternates between names and values, or null.
 fn field<'a>(reply: &'a Reply, name: &str) -> &'a Reply {
     let mut pairs = reply.list().as_chunks().0.iter();
-    pairs.find_map(|[key, value]| (key.text() == Some(name)).then_some(value)).unwrap_or(&Reply::Null)
+    pairs
+        .find_map(|[key, value]| (key.text() == Some(name)).then_some(value))
+        .unwrap_or(&Reply::Null)
 }
 
 fn bytes(reply: &Reply) -> Result<Vec<u8>> {
@@ -79,7 +81,9 @@ fn bytes(reply: &Reply) -> Result<Vec<u8>> {
 async fn read_rows(connection: &mut Connection, range: impl Fn(&[u8], &[u8]) -> Request) -> Result<Vec<(Id, Vec<Reply>)>> {
     let (mut rows, mut start) = (Vec::new(), Some(Id(0, 0)));
     while let Some(first) = start.take() {
-        let page = connection.call(range(&first.text(), CHUNK_ELEMENTS.to_string().as_bytes())).await?;
+        let page = connection
+            .call(range(&first.text(), CHUNK_ELEMENTS.to_string().as_bytes()))
+            .await?;
         for row in page.list() {
             let (id, rest) = row.list().split_first().context("expected a stream entry")?;
             let id = Id::parse(id)?;
@@ -100,7 +104,11 @@ impl Stream {
             groups.insert(name, group);
         }
         let mut entries = BTreeMap::new();
-        for (id, mut rest) in read_rows(connection, |first, count| request([b"XRANGE", key, first, b"+", b"COUNT", count])).await? {
+        for (id, mut rest) in read_rows(connection, |first, count| {
+            request([b"XRANGE", key, first, b"+", b"COUNT", count])
+        })
+        .await?
+        {
             entries.insert(id, texts(rest.pop().context("expected the fields of an entry")?)?);
         }
         let info = connection.call(request([b"XINFO", b"STREAM", key])).await?;
@@ -116,7 +124,8 @@ impl Stream {
     /// What the source does not report is not compared.
     pub fn is_copied_by(&self, copy: &Stream) -> bool {
         let is_same_group = |((name, own), (other_name, other)): ((_, &Group), (_, &Group))| {
-            (name, own.last_delivered, &own.consumers, &own.pending) == (other_name, other.last_delivered, &other.consumers, &other.pending)
+            (name, own.last_delivered, &own.consumers, &own.pending)
+                == (other_name, other.last_delivered, &other.consumers, &other.pending)
                 && own.entries_read.is_none_or(|read| other.entries_read == Some(read))
         };
         (self.last, &self.entries, self.groups.len()) == (copy.last, &copy.entries, copy.groups.len())
@@ -150,7 +159,15 @@ impl Stream {
         out.push(match self.counters {
             Some((added, deleted)) => {
                 let added = added.to_string();
-                request([b"XSETID", key, &last, b"ENTRIESADDED", added.as_bytes(), b"MAXDELETEDID", &deleted.text()])
+                request([
+                    b"XSETID",
+                    key,
+                    &last,
+                    b"ENTRIESADDED",
+                    added.as_bytes(),
+                    b"MAXDELETEDID",
+                    &deleted.text(),
+                ])
             }
             None => request([b"XSETID", key, &last]),
         });
@@ -160,7 +177,11 @@ impl Stream {
 impl Group {
     async fn read(connection: &mut Connection, key: &[u8], name: &[u8], info: &Reply) -> Result<Group> {
         let mut pending = BTreeMap::new();
-        for (id, rest) in read_rows(connection, |first, count| request([b"XPENDING", key, name, first, b"+", count])).await? {
+        for (id, rest) in read_rows(connection, |first, count| {
+            request([b"XPENDING", key, name, first, b"+", count])
+        })
+        .await?
+        {
             let [consumer, Reply::Integer(idle_ms), Reply::Integer(deliveries)] = &rest[..] else {
                 anyhow::bail!("expected a pending entry");
             };
@@ -175,20 +196,43 @@ impl Group {
         Ok(Group {
             last_delivered: Id::parse(field(info, "last-delivered-id"))?,
             entries_read: field(info, "entries-read").integer(),
-            consumers: consumers.list().iter().map(|info| bytes(field(info, "name"))).collect::<Result<_>>()?,
+            consumers: consumers
+                .list()
+                .iter()
+                .map(|info| bytes(field(info, "name")))
+                .collect::<Result<_>>()?,
             pending,
         })
     }
 
     fn write(&self, key: &[u8], name: &[u8], out: &mut Vec<Request>) {
         let (last, read) = (self.last_delivered.text(), self.entries_read.unwrap_or(-1).to_string());
-        out.push(request([b"XGROUP", b"CREATE", key, name, &last, b"ENTRIESREAD", read.as_bytes()]));
-        out.extend(self.consumers.iter().map(|consumer| request([b"XGROUP", b"CREATECONSUMER", key, name, consumer])));
+        out.push(request([
+            b"XGROUP",
+            b"CREATE",
+            key,
+            name,
+            &last,
+            b"ENTRIESREAD",
+            read.as_bytes(),
+        ]));
+        out.extend(
+            self.consumers
+                .iter()
+                .map(|consumer| request([b"XGROUP", b"CREATECONSUMER", key, name, consumer])),
+        );
         for (id, entry) in &self.pending {
             let [idle, deliveries] = [entry.idle_ms, entry.deliveries].map(|number| number.to_string());
             let (id, consumer) = (id.text(), &entry.consumer);
             let claim: [&[u8]; 6] = [b"XCLAIM", key, name, consumer, b"0", &id];
-            let options: [&[u8]; 6] = [b"IDLE", idle.as_bytes(), b"RETRYCOUNT", deliveries.as_bytes(), b"FORCE", b"JUSTID"];
+            let options: [&[u8]; 6] = [
+                b"IDLE",
+                idle.as_bytes(),
+                b"RETRYCOUNT",
+                deliveries.as_bytes(),
+                b"FORCE",
+                b"JUSTID",
+            ];
             out.push(encode(&[claim, options].concat()));
         }
     }

@@ -160,12 +160,20 @@ impl Value {
             Data::Stream(stream) => stream.write(key, out),
             Data::Unsupported(_) => {}
         }
-        out.extend(self.expires.map(|expires| request([b"PEXPIREAT", key, expires.to_string().as_bytes()])));
+        out.extend(
+            self.expires
+                .map(|expires| request([b"PEXPIREAT", key, expires.to_string().as_bytes()])),
+        );
     }
 }
 
 /// Appends as many requests as are needed to add all elements.
-fn add_all<'a, const N: usize>(name: &'a [u8], key: &'a [u8], elements: impl Iterator<Item = [&'a [u8]; N]>, out: &mut Vec<Request>) {
+fn add_all<'a, const N: usize>(
+    name: &'a [u8],
+    key: &'a [u8],
+    elements: impl Iterator<Item = [&'a [u8]; N]>,
+    out: &mut Vec<Request>,
+) {
     let mut elements = elements.peekable();
     while elements.peek().is_some() {
         let (mut args, mut bytes) = (vec![name, key], 0);

@@ -51,7 +51,9 @@ struct Multi {
 }
 
 enum Barrier {
-    Blocking { _cancel: Cancel },
+    Blocking {
+        _cancel: Cancel,
+    },
     /// The reply changes which commands are allowed.
     Subscription,
     /// An `EXEC` that selects this database if it commits.
@@ -64,7 +66,9 @@ impl State {
     }
 
     pub fn is_subscribed(&self) -> bool {
-        self.subscriptions.as_ref().is_some_and(|subscriptions| subscriptions.is_active())
+        self.subscriptions
+            .as_ref()
+            .is_some_and(|subscriptions| subscriptions.is_active())
     }
 
     pub fn has_barrier(&self) -> bool {
@@ -245,12 +249,19 @@ impl Session {
         };
         self.enqueue(store, work, record);
         // The transaction may have read keys that the client now caches.
-        self.tracker.iter().filter(|tracker| tracker.is_read_cached()).for_each(|tracker| tracker.flush());
+        self.tracker
+            .iter()
+            .filter(|tracker| tracker.is_read_cached())
+            .for_each(|tracker| tracker.flush());
         Flow::Done
     }
 
     fn enqueue(&self, store: &Rc<Store>, work: Work, record: RequestRecord) -> Flow {
-        let form = if matches!(work, Work::Exec { .. }) { Form::Exec } else { Form::Resp };
+        let form = if matches!(work, Work::Exec { .. }) {
+            Form::Exec
+        } else {
+            Form::Resp
+        };
         let slot = Slot {
             number: self.mailbox.expect(record),
             expected: Expected {
@@ -305,8 +316,14 @@ impl Session {
                     ("timeout", view.config.timeout_client.0.as_secs().to_string()),
                 ];
                 let settings = CONFIG.map(|(name, value)| (name, value.to_owned())).into_iter().chain(own);
-                let patterns: Vec<_> = (2..request.args.len()).map(|at| request.arg(at).to_ascii_lowercase()).collect();
-                let is_asked = |name: &str| patterns.iter().any(|pattern| redis_model::glob_matches(pattern, name.as_bytes()));
+                let patterns: Vec<_> = (2..request.args.len())
+                    .map(|at| request.arg(at).to_ascii_lowercase())
+                    .collect();
+                let is_asked = |name: &str| {
+                    patterns
+                        .iter()
+                        .any(|pattern| redis_model::glob_matches(pattern, name.as_bytes()))
+                };
                 let asked = settings.filter(|(name, _)| is_asked(name));
                 Reply::Map(asked.map(|(name, value)| (Reply::bulk(name), Reply::bulk(value))).collect())
             }
@@ -324,7 +341,9 @@ impl Session {
 
 /// Copies the arguments after the name separately, because they are kept for long.
 fn copy_each(request: Request<'_>) -> Vec<Bytes> {
-    (1..request.args.len()).map(|at| Bytes::copy_from_slice(request.arg(at))).collect()
+    (1..request.args.len())
+        .map(|at| Bytes::copy_from_slice(request.arg(at)))
+        .collect()
 }
 
 fn size_of_request(request: Request<'_>) -> usize {

@@ -609,7 +609,10 @@ fn unknown(request: Request<'_>) -> String {
     let truncated = |bytes: &[u8]| String::from_utf8_lossy(bytes.get(..bytes.len().min(64)).unwrap_or_default()).into_owned();
     let args = request.args.iter().skip(1).take(4);
     let args: String = args.map(|arg| format!("'{}' ", truncated(arg.of(request.bytes)))).collect();
-    format!("ERR unknown command '{}', with args beginning with: {args}", truncated(request.arg(0)))
+    format!(
+        "ERR unknown command '{}', with args beginning with: {args}",
+        truncated(request.arg(0))
+    )
 }
 
 /// A token bucket that holds up to one second of requests.

@@ -102,7 +102,10 @@ impl Worker {
             let read: Vec<_> = read.list().iter().map(text).collect();
             let written = decide(&read);
             let sets: Vec<[&str; 3]> = keys.iter().zip(&written).map(|(key, value)| ["SET", key, value]).collect();
-            let commands = [&["MULTI"][..]].into_iter().chain(sets.iter().map(|set| &set[..])).chain([&["EXEC"][..]]);
+            let commands = [&["MULTI"][..]]
+                .into_iter()
+                .chain(sets.iter().map(|set| &set[..]))
+                .chain([&["EXEC"][..]]);
             let is_applied = worker.call(&Vec::from_iter(commands)) != Value::Null;
             (is_applied, txn(&keys, read, written.into_iter().map(Some).collect()))
         });
@@ -117,15 +120,27 @@ impl Worker {
         let (unique, uses_script) = (format!("{}.{round}", self.process), self.rng.random::<bool>());
         let (accounts, amount) = (self.pick(ACCOUNTS), self.rng.random_range(1..6i64));
         let [first, last] = ["a", "z"].map(|letter| format!("{letter}x{round}"));
-        let slots = if self.process.is_multiple_of(2) { [&first[..], &last] } else { [&last[..], &first] };
+        let slots = if self.process.is_multiple_of(2) {
+            [&first[..], &last]
+        } else {
+            [&last[..], &first]
+        };
         if uses_script {
             self.script(&slots, &["EVAL", TAKE, "2", slots[0], slots[1], &unique]);
-            self.script(&accounts, &["EVAL", TRANSFER, "0", accounts[0], accounts[1], &amount.to_string(), &unique]);
+            self.script(
+                &accounts,
+                &["EVAL", TRANSFER, "0", accounts[0], accounts[1], &amount.to_string(), &unique],
+            );
         } else {
-            self.watched(slots, |old| Vec::from_iter(old.iter().all(Option::is_none).then(|| unique.clone())));
+            self.watched(slots, |old| {
+                Vec::from_iter(old.iter().all(Option::is_none).then(|| unique.clone()))
+            });
             self.watched(accounts, |old| {
                 let [from, to] = [0, 1].map(|at| bank::balance(old[at].as_deref()).expect("is a balance"));
-                let new = [format!("{} from{unique}", from - amount), format!("{} to{unique}", to + amount)];
+                let new = [
+                    format!("{} from{unique}", from - amount),
+                    format!("{} to{unique}", to + amount),
+                ];
                 if from >= amount { new.into() } else { Vec::new() }
             });
         }

@@ -11,7 +11,13 @@ const PASSWORD: &str = "s3cr@t";
 /// Returns the exit code and everything that the import printed.
 fn import(from: &str, to: &str, flags: &[&str]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite-cache-proxy"));
-    command.args(["import", "--from", &format!("redis://{from}"), "--to", &format!("redis://{to}")]);
+    command.args([
+        "import",
+        "--from",
+        &format!("redis://{from}"),
+        "--to",
+        &format!("redis://{to}"),
+    ]);
     let output = command.args(flags).output().expect("runs");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(!text.contains("s3cr"), "{text}");
@@ -49,8 +55,14 @@ fn every_type_is_copied_and_verified() {
     let (code, output) = import(&from, to, &[]);
     assert!(code == 2 && output.contains("pass --yes"), "{output}");
     let (code, output) = import(&from, to, &["--yes"]);
-    assert!(code == 0 && output.starts_with("pass 1: compared 1108 keys, wrote 2, deleted 1\n"), "{output}");
-    assert_eq!(pipeline(&mut target, &["GET k1", "TTL session", "HGET hash 1"]), ["(nil)", "-1", "changed"]);
+    assert!(
+        code == 0 && output.starts_with("pass 1: compared 1108 keys, wrote 2, deleted 1\n"),
+        "{output}"
+    );
+    assert_eq!(
+        pipeline(&mut target, &["GET k1", "TTL session", "HGET hash 1"]),
+        ["(nil)", "-1", "changed"]
+    );
 
     let (code, output) = import(&format!("{from}/5"), &format!("{to}/6"), &[]);
     assert_eq!(code, 0, "{output}");
@@ -90,6 +102,9 @@ fn a_source_that_keeps_changing_is_not_verified() {
         let (code, output) = import(&format!("{from}/0"), &proxy.addrs[0], &[]);
         is_done.store(true, Ordering::SeqCst);
         drop(Client::connect(&from));
-        assert!(code == 1 && output.contains("pass 3:") && output.contains("not verified"), "{output}");
+        assert!(
+            code == 1 && output.contains("pass 3:") && output.contains("not verified"),
+            "{output}"
+        );
     });
 }

@@ -13,7 +13,12 @@ fn cluster(api: &str) -> Server {
     let mut command = Command::new(conformance::playground::ferrite().expect("is built"));
     command.args(["server", "--api-version", api, "--status-addr", "", "--data-dir"]);
     command.arg(dir.path().join("data")).env_remove("FERRITE_CONFIG");
-    command.args(["--pd-addr", &format!("127.0.0.1:{port}"), "--addr", &format!("127.0.0.1:{}", free_port())]);
+    command.args([
+        "--pd-addr",
+        &format!("127.0.0.1:{port}"),
+        "--addr",
+        &format!("127.0.0.1:{}", free_port()),
+    ]);
     serve(&mut command, port, dir)
 }
 
@@ -34,7 +39,18 @@ fn keyspaces_of_api_v2_are_separate() {
     let missing = named.client().ask("GET k");
     assert!(missing.starts_with("!ERR") && missing.contains("queues"), "{missing}");
     let mut ctl = Command::new(conformance::playground::ferrite().expect("is built"));
-    let created = ctl.args(["ctl", "--pd-addr", &cluster.addr, "--timeout", "30s", "keyspace", "create", "queues"]).output();
+    let created = ctl
+        .args([
+            "ctl",
+            "--pd-addr",
+            &cluster.addr,
+            "--timeout",
+            "30s",
+            "keyspace",
+            "create",
+            "queues",
+        ])
+        .output();
     assert!(created.as_ref().expect("runs").status.success(), "{created:?}");
     assert_eq!(pipeline(&mut ready_client(&named), &["GET k", "RPUSH l b"]), ["(nil)", "1"]);
     assert_eq!(client.ask("LRANGE l 0 -1"), "[a]");
@@ -45,7 +61,10 @@ fn a_cluster_without_transactions_serves_strings() {
     let cluster = cluster("v1ttl");
     let proxy = Proxy::start(&rig::pool(&cluster.addr, ""));
     let mut client = ready_client(&proxy);
-    assert_eq!(pipeline(&mut client, &["SET a 1", "INCR a", "GET a", "MGET a b"]), ["OK", "2", "2", "[2 (nil)]"]);
+    assert_eq!(
+        pipeline(&mut client, &["SET a 1", "INCR a", "GET a", "MGET a b"]),
+        ["OK", "2", "2", "[2 (nil)]"]
+    );
     for command in ["LPUSH l x", "BLPOP l 0", "SUBSCRIBE news", "WATCH a", "EVAL return 0"] {
         assert!(client.ask(command).contains(UNSUPPORTED), "{command}");
     }
@@ -54,7 +73,12 @@ fn a_cluster_without_transactions_serves_strings() {
     assert_eq!(replies[3..], ["2", "!ERR DB index is out of range"]);
 
     let keyspace = Proxy::start(&rig::pool(&cluster.addr, "ferrite-keyspace = \"queues\""));
-    assert!(keyspace.client().ask("GET a").ends_with("requires a cluster with api-version v2"));
+    assert!(
+        keyspace
+            .client()
+            .ask("GET a")
+            .ends_with("requires a cluster with api-version v2")
+    );
 }
 
 #[test]
@@ -64,7 +88,11 @@ fn raw_records_stay_readable_after_a_switch_of_the_layout() {
     let mut client = proxy.client();
     let replies = pipeline(&mut client, &["SET a 1 PXAT 4000000000000", "MSET b 2 z 3"]);
     assert_eq!(replies, ["OK", "OK"]);
-    let raw_record = |key: &str| rig.runtime.block_on(rig.raw.get(format!("{}{key}", rig::PREFIX))).expect("reads");
+    let raw_record = |key: &str| {
+        rig.runtime
+            .block_on(rig.raw.get(format!("{}{key}", rig::PREFIX)))
+            .expect("reads")
+    };
     assert_eq!(raw_record("b").as_deref(), Some(&b"\x01\0\0\0\0\0\0\0\0\0\0\0\x002"[..]));
 
     proxy.reload(&rig.pool(""));
@@ -74,7 +102,10 @@ fn raw_records_stay_readable_after_a_switch_of_the_layout() {
     assert_eq!(pipeline(&mut client, &reads), ["[1 3 3]", "4000000000000"]);
 
     let mut migrate = Command::new(env!("CARGO_BIN_EXE_ferrite-cache-proxy"));
-    let output = migrate.args(["migrate", "--pool", "redis", "--config"]).arg(&proxy.file).output();
+    let output = migrate
+        .args(["migrate", "--pool", "redis", "--config"])
+        .arg(&proxy.file)
+        .output();
     assert_eq!(String::from_utf8_lossy(&output.expect("runs").stdout), "converted 2 keys\n");
     assert_eq!(["a", "b", "z"].map(raw_record), [None, None, None]);
     assert_eq!(pipeline(&mut client, &reads), ["[1 3 3]", "4000000000000"]);

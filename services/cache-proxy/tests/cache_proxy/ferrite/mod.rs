@@ -124,7 +124,10 @@ fn strings(proxy: &Proxy) {
             ("TYPE s", "string"),
             ("DEL a b none", "2"),
             ("UNLINK c", "1"),
-            ("LPUSH s x", "!WRONGTYPE Operation against a key holding the wrong kind of value"),
+            (
+                "LPUSH s x",
+                "!WRONGTYPE Operation against a key holding the wrong kind of value",
+            ),
             ("PING", "PONG"),
         ],
     );

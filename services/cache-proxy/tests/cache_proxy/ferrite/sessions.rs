@@ -40,7 +40,9 @@ fn scripts_match_redis() {
     let scripts: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     for version in ["2", "3"] {
         compare(&["HELLO", version]);
-        scripts.iter().for_each(|script| compare(&["EVAL", script, "2", "s", "h", "1", "two"]));
+        scripts
+            .iter()
+            .for_each(|script| compare(&["EVAL", script, "2", "s", "h", "1", "two"]));
     }
     let sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
     let commands: &[&[&str]] = &[
@@ -126,15 +128,24 @@ fn limits_and_permissions_fail_a_transaction() {
         ("SUBSCRIBE news", "not allowed"),
     ] {
         let replies = pipeline(&mut client, &["MULTI", &large, rejected, "EXEC", "EXISTS large"]);
-        assert!(replies[2].contains(error) && replies[3].starts_with("!EXECABORT"), "{replies:?}");
+        assert!(
+            replies[2].contains(error) && replies[3].starts_with("!EXECABORT"),
+            "{replies:?}"
+        );
         assert_eq!(replies[4], "0");
     }
     let watch = format!("WATCH {}", "k".repeat(3000));
     let replies = pipeline(&mut client, &[&watch, &watch, "MULTI", "SET a 1", "EXEC"]);
-    assert!(replies[1].contains("larger than request-max") && replies[4] == "(nil)", "{replies:?}");
+    assert!(
+        replies[1].contains("larger than request-max") && replies[4] == "(nil)",
+        "{replies:?}"
+    );
     let endless = "EVAL redis.call('incr','a')repeat\tuntil\tfalse 0";
     let replies = pipeline(&mut client, &["INCR a", endless, "INCR a"]);
-    assert!(replies[1].starts_with("!ERR the script ran for more than 50ms"), "{replies:?}");
+    assert!(
+        replies[1].starts_with("!ERR the script ran for more than 50ms"),
+        "{replies:?}"
+    );
     assert_eq!([&replies[0], &replies[2]], ["1", "2"]);
 }
 
@@ -153,7 +164,10 @@ fn blocked_clients_are_served_across_proxies_and_lose_nothing() {
     wait_until_blocked(&proxies[0], 1);
     drop(consumer);
     wait_until_blocked(&proxies[0], 0);
-    assert_eq!(pipeline(&mut proxies[0].client(), &["RPUSH empty a", "LLEN empty"]), ["1", "1"]);
+    assert_eq!(
+        pipeline(&mut proxies[0].client(), &["RPUSH empty a", "LLEN empty"]),
+        ["1", "1"]
+    );
 
     // During a shutdown, each element either reaches a client or stays in the list.
     let mut consumers: Vec<Client> = (0..8).map(|_| proxies[0].client()).collect();
@@ -161,7 +175,11 @@ fn blocked_clients_are_served_across_proxies_and_lose_nothing() {
     wait_until_blocked(&proxies[0], 8);
     assert_eq!(producer.ask("RPUSH last 1 2 3 4"), "4");
     proxies[0].process.signal(Signal::TERM);
-    let served = consumers.iter_mut().map(Client::answer).filter(|reply| reply != "(nil)").count();
+    let served = consumers
+        .iter_mut()
+        .map(Client::answer)
+        .filter(|reply| reply != "(nil)")
+        .count();
     assert!(proxies[0].process.0.wait().expect("ends").success());
     assert_eq!(producer.ask("LLEN last"), (4 - served).to_string());
 }
@@ -192,7 +210,13 @@ fn messages_reach_the_subscribers_of_every_proxy_in_order() {
     assert_eq!(near.ask("SUBSCRIBE news"), "[subscribe news 1]");
     assert_eq!(far.ask("PSUBSCRIBE n[aeiou]*"), "[psubscribe n[aeiou]* 1]");
     assert_eq!(far.ask("SSUBSCRIBE news"), "[ssubscribe news 1]");
-    let queries = ["PUBSUB NUMSUB news", "PUBSUB CHANNELS", "PUBSUB NUMPAT", "PUBSUB SHARDCHANNELS n*", "PUBLISH other x"];
+    let queries = [
+        "PUBSUB NUMSUB news",
+        "PUBSUB CHANNELS",
+        "PUBSUB NUMPAT",
+        "PUBSUB SHARDCHANNELS n*",
+        "PUBLISH other x",
+    ];
     assert_eq!(pipeline(&mut publisher, &queries), ["[news 1]", "[news]", "1", "[news]", "0"]);
     let publishes = Vec::from_iter((0..600).map(|number| format!("PUBLISH news {number}")));
     assert_eq!(pipeline(&mut publisher, &publishes), ["2"; 600]);
@@ -201,10 +225,23 @@ fn messages_reach_the_subscribers_of_every_proxy_in_order() {
         assert_eq!(far.answer(), format!("[pmessage n[aeiou]* news {number}]"));
     }
     // A transaction that fails publishes nothing.
-    let replies = pipeline(&mut publisher, &["WATCH k", "SET k 1", "MULTI", "SPUBLISH news lost", "EXEC", "SPUBLISH news sent"]);
+    let replies = pipeline(
+        &mut publisher,
+        &[
+            "WATCH k",
+            "SET k 1",
+            "MULTI",
+            "SPUBLISH news lost",
+            "EXEC",
+            "SPUBLISH news sent",
+        ],
+    );
     assert_eq!(replies[4..], ["(nil)", "1"]);
     assert_eq!(far.answer(), "[smessage news sent]");
-    assert!(far.ask(&format!("PSUBSCRIBE {}", "*".repeat(1025))).starts_with("!ERR a client can have at most"));
+    assert!(
+        far.ask(&format!("PSUBSCRIBE {}", "*".repeat(1025)))
+            .starts_with("!ERR a client can have at most")
+    );
 
     // A proxy that shuts down takes its subscribers with it.
     proxies[1].process.signal(Signal::TERM);
