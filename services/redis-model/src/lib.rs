@@ -29,6 +29,7 @@ mod gaps;
 mod glob;
 mod item;
 mod layout;
+pub mod pubsub;
 mod records;
 mod reply;
 pub mod script;

@@ -27,8 +27,8 @@ pub use self::hub::{Event, Events, Hub, Subscriber};
 use crate::context::{Context, Failure, Outcome};
 use crate::{Command, Protocol, Reply, SYSTEM_DB, glob_matches, parse_integer};
 
-/// The largest message, with its channel.
-const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// The largest message, with its channel. It must fit in an entry of a stream.
+const MESSAGE_BYTES_MAX: usize = 6 << 20;
 const ID_BYTES: usize = 16;
 const PATTERNS_KEY: &[u8] = b"p";
 const MEMBERS_KEY: &[u8] = b"m";
@@ -161,7 +161,13 @@ pub(crate) fn publish(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     }
     let mut receivers = 0;
     for (member, subscribers) in members {
-        let args = [inbox_key(&member), "NOMKSTREAM".into(), "*".into(), topic.encode(), message.clone()];
+        let args = [
+            inbox_key(&member),
+            "NOMKSTREAM".into(),
+            "*".into(),
+            topic.encode(),
+            message.clone(),
+        ];
         match cx.in_db(SYSTEM_DB, |cx| cx.call(&command("xadd", args)))? {
             Reply::Bulk(_) => receivers += subscribers,
             Reply::Error(text) => return Err(Failure::Reply(text)),

@@ -9,12 +9,12 @@ use super::string::TimeUnit::{Millis, Seconds, UnixMillis, UnixSeconds};
 use super::zset::combine::{Output, combine};
 use super::zset::range::{self, By};
 use super::{bitfield, bits, hash, keys, lcs, list, members, misc, scan, set, sort, stream, string, zset};
-use crate::Reply;
-use crate::command::Keys::{self, At, BeforeTimeout, Counted, From, Pairs, StoreCounted, Streams, Two};
+use crate::command::Keys::{self, At, BeforeTimeout, Channel, Counted, From, Pairs, Script, StoreCounted, Streams, Two};
 use crate::command::{Spec, accepts, wrong_arity};
 use crate::context::{Context, Outcome};
 use crate::layout::Direction::{Backward, Forward};
 use crate::value::Kind;
+use crate::{Reply, pubsub, script};
 
 const READ: u8 = Spec::READ;
 const WRITE: u8 = Spec::WRITE;
@@ -212,6 +212,18 @@ pub static GROUPS: &[(&str, &[Spec])] = &[
         spec("xrevrange", -4, READ, At(1), |cx, args| stream::xrange(cx, args, Backward)),
         spec("xsetid", -3, WRITE, At(1), stream::xsetid),
         spec("xtrim", -4, WRITE, At(1), stream::xtrim),
+    ]),
+    ("Scripts", &[
+        spec("eval", -3, WRITE | NO_SCRIPT, Script, script::eval),
+        spec("eval_ro", -3, NO_SCRIPT, Script, script::eval),
+        spec("evalsha", -3, WRITE | NO_SCRIPT, Script, script::eval),
+        spec("evalsha_ro", -3, NO_SCRIPT, Script, script::eval),
+        spec("script", -2, WRITE | NO_SCRIPT, Keys::None, script::script),
+    ]),
+    ("Pub/sub", &[
+        spec("publish", 3, WRITE, Channel, pubsub::publish),
+        spec("pubsub", -2, READ, Keys::None, pubsub::pubsub),
+        spec("spublish", 3, WRITE, Channel, pubsub::publish),
     ]),
     ("Other", &[
         spec("echo", 2, READ, Keys::None, |_, args| Ok(Reply::Bulk(args[1].clone()))),

@@ -278,7 +278,8 @@ impl Membership<'_> {
     fn take_batch(&mut self) {
         let mut changes = self.shared.changes.lock();
         // A lost subscriber belongs to an earlier membership, or is waiting to be removed from this one.
-        changes.retain(|change| !change.outlet.is_lost.load(Ordering::Relaxed) || (!change.is_subscribe && self.member.has_joined));
+        changes
+            .retain(|change| !change.outlet.is_lost.load(Ordering::Relaxed) || (!change.is_subscribe && self.member.has_joined));
         let (mut count, mut topics) = (0, 0);
         while let Some(change) = changes.get(count).filter(|_| topics < BATCH_TOPICS_MAX) {
             (count, topics) = (count + 1, topics + change.topics.len());
@@ -300,7 +301,10 @@ impl Membership<'_> {
                 }
             }
         }
-        let counts: Vec<_> = changed.iter().map(|(topic, outlets)| (topic.clone(), outlets.len())).collect();
+        let counts: Vec<_> = changed
+            .iter()
+            .map(|(topic, outlets)| (topic.clone(), outlets.len()))
+            .collect();
         let marker = self.store(&counts).await?;
         self.deliver_until(&marker).await?;
         for (topic, outlets) in changed {
@@ -366,7 +370,8 @@ impl Membership<'_> {
         };
         for (channel, payload) in entries.into_iter().filter_map(|entry| entry.message) {
             let patterns = self.routes.range(first(Kind::Pattern)..first(Kind::Sharded));
-            let patterns = patterns.filter(|(pattern, _)| channel.kind == Kind::Channel && glob_matches(&pattern.name, &channel.name));
+            let patterns =
+                patterns.filter(|(pattern, _)| channel.kind == Kind::Channel && glob_matches(&pattern.name, &channel.name));
             for (topic, outlets) in self.routes.get_key_value(&channel).into_iter().chain(patterns) {
                 for outlet in outlets.values() {
                     outlet.send(Event::Message {

@@ -110,7 +110,9 @@ impl<'a> Member<'a> {
 
     /// Picks a random member, and removes some of its topics if its inbox is gone.
     pub async fn reap(&self) -> Result<(), Error> {
-        let picked = self.run(vec![command("srandmember", [MEMBERS_KEY.into(), "1".into()])]).await?;
+        let picked = self
+            .run(vec![command("srandmember", [MEMBERS_KEY.into(), "1".into()])])
+            .await?;
         let mut picked = picked.into_iter().flat_map(strings);
         let Some(other) = picked.find_map(|id| Id::try_from(&id[..]).ok().filter(|id| *id != self.id)) else {
             return Ok(());

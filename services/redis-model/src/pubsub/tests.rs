@@ -73,7 +73,10 @@ async fn a_stopped_script_publishes_nothing() {
     let (_subscriber, mut events) = subscribe(&hub, topic(Kind::Pattern, "n*")).await;
     let stopped = call(&handle, "EVAL redis.call('publish','news','lost');('x'):rep(2^30) 0").await;
     assert!(matches!(stopped, Reply::Error(_)), "{stopped:?}");
-    assert_eq!(call(&handle, "EVAL return(redis.call('publish','news','sent')) 0").await, Reply::Integer(1));
+    assert_eq!(
+        call(&handle, "EVAL return(redis.call('publish','news','sent')) 0").await,
+        Reply::Integer(1)
+    );
     assert_eq!(next_payload(&mut events).await, "sent");
 }
 
@@ -84,11 +87,11 @@ async fn a_subscriber_that_does_not_read_is_lost_and_others_go_on() {
     let (_slow, mut unread) = subscribe(&hub, topic(Kind::Channel, "news")).await;
     let (_fast, mut events) = subscribe(&hub, topic(Kind::Channel, "news")).await;
     let publish = |bytes| command("publish", ["news".into(), vec![b'x'; bytes].into()]);
-    for _ in 0..4 {
-        handle.execute(vec![Step::Command(publish(12 << 20))]).await.unwrap();
-        assert_eq!(next_payload(&mut events).await.len(), 12 << 20);
+    for _ in 0..8 {
+        handle.execute(vec![Step::Command(publish(5 << 20))]).await.unwrap();
+        assert_eq!(next_payload(&mut events).await.len(), 5 << 20);
     }
-    for _ in 0..3 {
+    for _ in 0..7 {
         next_payload(&mut unread).await;
     }
     assert!(matches!(next(&mut unread).await, Event::Lost(_)));
@@ -119,7 +122,11 @@ async fn subscribers_are_lost_with_their_lease() {
 async fn members_leave_no_keys_behind() {
     let database = Database::in_memory(Options::default()).unwrap();
     let (handle, hub) = (database.handle(), Hub::new(&database));
-    let topics = [topic(Kind::Channel, "a"), topic(Kind::Pattern, "b*"), topic(Kind::Sharded, "c")];
+    let topics = [
+        topic(Kind::Channel, "a"),
+        topic(Kind::Pattern, "b*"),
+        topic(Kind::Sharded, "c"),
+    ];
     for topic in &topics {
         drop(subscribe(&hub, topic.clone()).await);
     }

@@ -54,15 +54,15 @@ impl Host<'_, '_> {
 
     fn parse(&self, words: Vec<Bytes>, protocol: Protocol) -> std::result::Result<Command, Reply> {
         let Some(name) = words.first() else {
-            return Err(Reply::error("ERR Please specify at least one argument for this redis lib call"));
+            return Err(Reply::error(
+                "ERR Please specify at least one argument for this redis lib call",
+            ));
         };
         let problem = match lookup(name) {
             None => "ERR Unknown Redis command called from script",
             Some(spec) if !spec.accepts(words.len()) => "ERR Wrong number of args calling Redis command from script",
             Some(spec) if !spec.is_allowed_in_scripts() => "ERR This Redis command is not allowed from script",
-            Some(spec) if self.is_read_only && (spec.is_write() || spec.name.ends_with("publish")) => {
-                "ERR Write commands are not allowed from read-only scripts."
-            }
+            Some(spec) if self.is_read_only && spec.is_write() => "ERR Write commands are not allowed from read-only scripts.",
             Some(spec) if !self.may_flush && matches!(spec.name, "flushdb" | "flushall") => {
                 "ERR scripts may not flush: set admin = true in the pool's configuration"
             }

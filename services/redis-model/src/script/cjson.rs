@@ -124,7 +124,10 @@ impl Encoder<'_> {
 
     fn string(&mut self, mut rest: &[u8]) -> Result<()> {
         self.out.push("\"")?;
-        while let Some(at) = rest.iter().position(|byte| matches!(byte, ..0x20 | b'"' | b'\\' | b'/' | 0x7f)) {
+        while let Some(at) = rest
+            .iter()
+            .position(|byte| matches!(byte, ..0x20 | b'"' | b'\\' | b'/' | 0x7f))
+        {
             self.out.push(&rest[..at])?;
             match ESCAPES.iter().find(|(_, byte)| *byte == rest[at]) {
                 Some((letter, _)) => self.out.push([b'\\', *letter])?,
@@ -172,7 +175,9 @@ impl Encoder<'_> {
             return Ok(None);
         };
         let Settings {
-            sparse_ratio, sparse_safe, ..
+            sparse_ratio,
+            sparse_safe,
+            ..
         } = self.settings;
         if sparse_ratio == 0 || len <= count.saturating_mul(sparse_ratio).max(sparse_safe) {
             Ok(Some(len))
@@ -386,11 +391,16 @@ fn parse_number(text: &[u8]) -> Option<(usize, f64)> {
     let skip = |at: usize, is_part: fn(&u8) -> bool| at + text.iter().skip(at).take_while(|byte| is_part(byte)).count();
     let after_sign = |at: usize| at + usize::from(matches!(text.get(at), Some(b'+' | b'-')));
     let start = after_sign(0);
-    let has_word = |word: &&str| text.get(start..start + word.len()).is_some_and(|found| found.eq_ignore_ascii_case(word.as_bytes()));
+    let has_word = |word: &&str| {
+        text.get(start..start + word.len())
+            .is_some_and(|found| found.eq_ignore_ascii_case(word.as_bytes()))
+    };
     let mut end = skip(start, u8::is_ascii_digit);
     if has_word(&"0x") && text.get(start + 2).is_some_and(u8::is_ascii_hexdigit) {
         end = skip(start + 2, u8::is_ascii_hexdigit);
-        let digits = text[start + 2..end].iter().filter_map(|digit| char::from(*digit).to_digit(16));
+        let digits = text[start + 2..end]
+            .iter()
+            .filter_map(|digit| char::from(*digit).to_digit(16));
         let magnitude = digits.fold(0.0, |number, digit| number * 16.0 + f64::from(digit));
         return Some((end, if text[0] == b'-' { -magnitude } else { magnitude }));
     } else if let Some(word) = ["infinity", "inf", "nan"].into_iter().find(has_word) {

@@ -206,7 +206,11 @@ impl<'a> Unpacker<'a> {
         }
         let table = self.call.lua.create_table()?;
         for index in 1..=len as i64 {
-            let key = if is_map { self.value(depth + 1)? } else { Value::Integer(index) };
+            let key = if is_map {
+                self.value(depth + 1)?
+            } else {
+                Value::Integer(index)
+            };
             table.raw_set(key, self.value(depth + 1)?)?;
         }
         Ok(Value::Table(table))

@@ -103,7 +103,10 @@ fn find(call: &Call<'_>, with_position: bool) -> Result<MultiValue> {
     let (found, mut results) = if with_position && is_plain() {
         call.state.guard.spend(subject.len() + pattern.len())?;
         let offset = memchr::memmem::find(&subject[start..], &pattern);
-        (offset.map(|offset| start + offset..start + offset + pattern.len()), MultiValue::new())
+        (
+            offset.map(|offset| start + offset..start + offset + pattern.len()),
+            MultiValue::new(),
+        )
     } else {
         let (is_anchored, pattern) = split_anchor(&pattern);
         let mut search = Search::new(call.lua, &call.state.guard, &subject, pattern);
@@ -186,5 +189,9 @@ fn replace(call: &Call<'_>, search: &Search<'_>, found: &Range<usize>, replaceme
             return out.push(rest);
         }
     };
-    if is_true(&value) { push_value(out, value) } else { out.push(whole) }
+    if is_true(&value) {
+        push_value(out, value)
+    } else {
+        out.push(whole)
+    }
 }

@@ -52,7 +52,11 @@ impl<'a> Format<'a> {
     fn field(&mut self, offset: usize) -> Result<Option<(Kind, usize, usize)>> {
         while let Some(&option) = self.rest.split_off_first() {
             self.call.state.guard.spend(16)?;
-            let integer = if option.is_ascii_lowercase() { Kind::Signed } else { Kind::Unsigned };
+            let integer = if option.is_ascii_lowercase() {
+                Kind::Signed
+            } else {
+                Kind::Unsigned
+            };
             let (kind, size) = match option {
                 b'b' | b'B' => (integer, 1),
                 b'h' | b'H' => (integer, 2),
@@ -74,7 +78,11 @@ impl<'a> Format<'a> {
                     continue;
                 }
             };
-            let alignment = if kind == Kind::Chars { 1 } else { size.clamp(1, self.alignment) };
+            let alignment = if kind == Kind::Chars {
+                1
+            } else {
+                size.clamp(1, self.alignment)
+            };
             let mask = alignment - 1;
             return Ok(Some((kind, size, (alignment - (offset & mask)) & mask)));
         }
@@ -98,13 +106,17 @@ impl<'a> Format<'a> {
     }
 
     fn number(&mut self, default: usize) -> Result<usize> {
-        let (digits, rest) = self.rest.split_at(self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count());
+        let (digits, rest) = self
+            .rest
+            .split_at(self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count());
         self.rest = rest;
         if digits.is_empty() {
             return Ok(default);
         }
         let number = String::from_utf8_lossy(digits).parse::<i32>();
-        number.map(|number| number as usize).map_err(|_overflow| self.call.error("integral size overflow"))
+        number
+            .map(|number| number as usize)
+            .map_err(|_overflow| self.call.error("integral size overflow"))
     }
 
     /// Converts between little-endian bytes and the current byte order.

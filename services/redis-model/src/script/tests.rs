@@ -51,7 +51,9 @@ impl Client {
                 "pcall(coroutine.wrap(f))",
                 "pcall(string.gsub, 'a', 'a', f)",
             ] {
-                let reply = self.eval(&format!("redis.call('set', 'k', 1) local function f() {script} end {catcher} return 1"));
+                let reply = self.eval(&format!(
+                    "redis.call('set', 'k', 1) local function f() {script} end {catcher} return 1"
+                ));
                 assert!(reply.starts_with(reason), "{script} in {catcher}: {reply}");
                 assert_eq!(self.call(&["EXISTS", "k"]), ":0", "{script} in {catcher}");
             }
@@ -110,7 +112,10 @@ fn the_memory_limit_cannot_be_caught_or_evaded() {
     client.assert_stopped(&greedy, "-ERR the script needs more than 1MiB of memory");
     let expanding = client.eval("local t = {} for i = 1, 60 do t = {t, t} end return t");
     assert!(expanding.starts_with("-ERR the script needs more than"), "{expanding}");
-    assert_eq!(client.eval("for i = 1, 1e4 do local s = ('x'):rep(1e3) .. i end return 1"), ":1");
+    assert_eq!(
+        client.eval("for i = 1, 1e4 do local s = ('x'):rep(1e3) .. i end return 1"),
+        ":1"
+    );
 }
 
 #[test]
@@ -125,7 +130,10 @@ fn extreme_arguments_are_errors() {
         ("local function f() ('a'):gsub('a', f) end f()", "stack overflow"),
         ("return ('a'):rep(1e5):find(('a?'):rep(1e5))", "pattern too complex"),
         ("local t = {} t[1] = t return cjson.encode(t)", "excessive nesting (1001)"),
-        ("return cjson.decode(('['):rep(1e5))", "too many nested data structures (1001)"),
+        (
+            "return cjson.decode(('['):rep(1e5))",
+            "too many nested data structures (1001)",
+        ),
         ("return cmsgpack.unpack(('\\145'):rep(1e5))", "Too many nested tables"),
         ("return cmsgpack.unpack('\\221\\255\\255\\255\\255')", "Missing bytes"),
         ("return struct.unpack('bc0', '\\255')", "data string too short"),
@@ -196,7 +204,11 @@ fn scripts_leave_no_state_behind() {
 #[test]
 fn an_error_keeps_the_earlier_writes() {
     let client = Client::new(memory_limits(64 << 20));
-    assert!(client.eval("redis.call('set', 'k', 'x') redis.call('incr', 'k')").starts_with("-ERR value is not"));
+    assert!(
+        client
+            .eval("redis.call('set', 'k', 'x') redis.call('incr', 'k')")
+            .starts_with("-ERR value is not")
+    );
     assert_eq!(client.call(&["GET", "k"]), "$1 x");
 }
 

@@ -7,6 +7,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
+use super::generated;
 use super::rig::{Rig, combinations, concurrently, pipeline_raw};
 use crate::harness::*;
 use crate::items::text;
@@ -151,8 +152,20 @@ fn every_command_on_raw_records_matches_redis() {
     }
 }
 
+/// `SEEDS=FIRST..END` runs other seeds, or more of them.
 #[test]
-fn random_pipelines_match_redis() {
+fn random_commands_of_all_types_match_redis() {
+    let (rig, server) = (Rig::start(), redis());
+    let proxy = rig.proxy();
+    let (_host, port) = proxy.addrs[0].rsplit_once(':').expect("has a port");
+    for seed in generated::seeds(0..4) {
+        let [mut theirs, mut ours] = [server.port, port.parse().expect("is a number")].map(generated::Connection::open);
+        generated::run(seed, 1500, &mut theirs, &mut ours);
+    }
+}
+
+#[test]
+fn random_pipelines_on_raw_records_match_redis() {
     // Each `@` becomes a random key. All times are absolute, so the replies do not depend on the clock.
     const READS: &[&str] = &[
         "GET @",
@@ -179,7 +192,7 @@ fn random_pipelines_match_redis() {
         "FLUSHDB",
     ];
     let (rig, server) = (Rig::start(), redis());
-    let proxy = rig.proxy();
+    let proxy = rig.proxy_with(super::rig::RAW);
     let mut rng = SmallRng::seed_from_u64(1);
     for version in [2, 3] {
         let mut pair = [proxy.client(), Client::connect(&server.addr)];

@@ -2,6 +2,9 @@
 
 mod consistency;
 mod differential;
+#[allow(dead_code, unused_imports)] // The data model's own tests use the rest.
+#[path = "../../../../redis-model/tests/model/differential/mod.rs"]
+mod generated;
 mod histories;
 mod import;
 mod layouts;
