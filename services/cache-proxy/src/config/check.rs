@@ -8,7 +8,9 @@ use base::options::SectionDoc;
 use base::{ByteSize, Span};
 use chassis::{ConfigErrors, Configuration};
 
-use super::{Backend, Config, DpdkConfig, Layout, LogConfig, PoolConfig, Protocol, ReadPolicy, ServerConfig, ServerName, UserConfig};
+use super::{
+    Backend, Config, DpdkConfig, Layout, LogConfig, PoolConfig, Protocol, ReadPolicy, ServerConfig, ServerName, UserConfig,
+};
 use crate::command::Table;
 use crate::listener::{Address, Listen};
 use crate::users;

@@ -152,7 +152,8 @@ impl Encoder<'_> {
         }
         self.out.push("{")?;
         let mut separator = "";
-        table.for_each(|key: Value, value: Value| {
+        for pair in table.pairs::<Value, Value>() {
+            let (key, value) = pair?;
             self.out.push(std::mem::replace(&mut separator, ","))?;
             match (&key, as_number(&key)) {
                 (Value::String(key), _) => self.string(&key.as_bytes())?,
@@ -164,8 +165,8 @@ impl Encoder<'_> {
                 _ => return Err(self.unsupported(type_name(&key), "table key must be a number or string")),
             }
             self.out.push(":")?;
-            self.value(&value, depth + 1)
-        })?;
+            self.value(&value, depth + 1)?;
+        }
         self.out.push("}")
     }
 

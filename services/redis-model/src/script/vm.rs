@@ -69,7 +69,9 @@ fn with_vm<T>(limits: &Limits, work: impl FnOnce(&Vm) -> Result<Outcome<T>>) -> 
         (None, Ok(outcome)) => outcome,
         (None, Err(error)) => Err(discard(message(&error))),
     };
-    if !matches!(outcome, Err(Failure::Discard(_))) && vm.lua.used_memory() <= IDLE_BYTES_MAX {
+    // The collector waits until the heap has doubled, so a large idle heap would let garbage alone reach the limit.
+    let is_small = vm.lua.used_memory() <= IDLE_BYTES_MAX.min(limits.memory_max / 4);
+    if is_small && !matches!(outcome, Err(Failure::Discard(_))) {
         VM.set(Some(vm));
     }
     outcome

@@ -119,6 +119,7 @@ impl Worker {
     fn round(&mut self, round: usize) {
         let (unique, uses_script) = (format!("{}.{round}", self.process), self.rng.random::<bool>());
         let (accounts, amount) = (self.pick(ACCOUNTS), self.rng.random_range(1..6i64));
+        let mark = format!("taken{unique}");
         let [first, last] = ["a", "z"].map(|letter| format!("{letter}x{round}"));
         let slots = if self.process.is_multiple_of(2) {
             [&first[..], &last]
@@ -126,15 +127,13 @@ impl Worker {
             [&last[..], &first]
         };
         if uses_script {
-            self.script(&slots, &["EVAL", TAKE, "2", slots[0], slots[1], &unique]);
+            self.script(&slots, &["EVAL", TAKE, "2", slots[0], slots[1], &mark]);
             self.script(
                 &accounts,
                 &["EVAL", TRANSFER, "0", accounts[0], accounts[1], &amount.to_string(), &unique],
             );
         } else {
-            self.watched(slots, |old| {
-                Vec::from_iter(old.iter().all(Option::is_none).then(|| unique.clone()))
-            });
+            self.watched(slots, |old| Vec::from_iter(old.iter().all(Option::is_none).then_some(mark)));
             self.watched(accounts, |old| {
                 let [from, to] = [0, 1].map(|at| bank::balance(old[at].as_deref()).expect("is a balance"));
                 let new = [
