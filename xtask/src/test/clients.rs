@@ -31,7 +31,7 @@ impl Rounds {
     }
 }
 
-/// Runs TiKV's clients for `languages`, or for all languages if it is empty.
+/// Runs TiKV's clients for `languages`, and the Redis libraries if it has `redis`. If it is empty, everything runs.
 pub fn ecosystem(report: &mut Report, languages: &[String]) -> Result<()> {
     build_server()?;
     let is_selected = |name: &str| languages.is_empty() || languages.iter().any(|language| language == name);
@@ -50,7 +50,21 @@ pub fn ecosystem(report: &mut Report, languages: &[String]) -> Result<()> {
             stage::run(python("ecosystem/python")?.args(["-m", "unittest", "-v"]))
         });
     }
+    if is_selected("redis") {
+        report.stage("Redis libraries", redis_libraries);
+    }
     Ok(())
+}
+
+/// Runs job queues and locks through two cache proxies, while proxies and a store are killed.
+fn redis_libraries() -> Result<Outcome> {
+    stage::must(&mut workspace::build(Profile::Dev, &["ferrite-cache-proxy"]))?;
+    let modules = tools::npm("bullmq", &["bullmq@6.9.0", "ioredis@6.2.0"])?.join("node_modules");
+    let mut pytest = python("ecosystem/redis")?;
+    pytest
+        .args(["-m", "pytest", "-v", "-p", "no:cacheprovider"])
+        .env("NODE_PATH", modules);
+    stage::run(pytest.env("CACHE_PROXY", workspace::binary(Profile::Dev, "ferrite-cache-proxy")))
 }
 
 /// Runs TiKV's Go client against the server that was built last.

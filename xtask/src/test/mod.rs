@@ -67,8 +67,8 @@ pub struct Args {
     /// Run real build tools against the build cache.
     #[arg(long, group = "suite")]
     clients: bool,
-    /// Run TiKV's published clients against Ferrite [default: all languages].
-    #[arg(long, group = "suite", num_args = 0.., value_name = "LANGUAGE", value_parser = ["go", "java", "python"])]
+    /// Run TiKV's published clients against Ferrite, and Redis libraries against its cache proxy [default: all].
+    #[arg(long, group = "suite", num_args = 0.., value_name = "SUITE", value_parser = ["go", "java", "python", "redis"])]
     ecosystem: Option<Vec<String>>,
     /// Run SQL tests with TiDB on Ferrite. TIDB_SERVER must be the path of a tidb-server binary.
     #[arg(long, groups = ["suite", "generated"], num_args = 0..=1, value_name = "FILTER", default_missing_value = "")]
