@@ -36,9 +36,11 @@
 //!
 //! The worker submits [`Command::Gc`] to the scheduler like a client, one slice at a time, and pauses after each. A slice is
 //! bounded in keys, records and bytes. A region that moves or splits during a round is left to its leader's next round.
+//! The slices of a hibernated region are first tried with [`skip_clean_slice`], so that only garbage wakes it.
 
 mod filter;
 mod safe_point;
+mod scan;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -50,6 +52,8 @@ use engine::kv;
 pub(crate) use self::filter::{Decision, GcFilter};
 pub use self::filter::{garbage_filter, install_compaction_filter};
 pub use self::safe_point::{SafePoint, SafePoints};
+pub(crate) use self::scan::GarbageScan;
+pub use self::scan::skip_clean_slice;
 use crate::command::{Command, Output};
 use crate::error::{Error, Result};
 use crate::metrics;

@@ -4,10 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine::kv::{self, SnapshotRef};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tracing::info;
 use txn::gc::{Effects, Event, LeaderRegion, SafePoints, Worker};
+use txn::{Command, Output};
 
 use super::Txn;
 use crate::runtime;
@@ -23,6 +25,10 @@ pub trait Source: Send + Sync + 'static {
     fn safe_point(&self) -> BoxFuture<'_, SafePoints>;
     /// Returns the regions that this store leads.
     fn regions(&self) -> Vec<LeaderRegion>;
+    /// Returns the local data of a region if it hibernates and still has the context's epoch. This does not wake it.
+    fn hibernated_view(&self, _ctx: &kv::Context) -> Option<SnapshotRef> {
+        None
+    }
     /// Returns the minimum interval between two calls of [`Source::safe_point`].
     fn poll_interval(&self) -> Duration {
         POLL_INTERVAL
@@ -40,7 +46,7 @@ pub async fn run(txn: Arc<Txn>, source: Arc<dyn Source>) {
             .await
             .map(|known| known.clone())
         {
-            round(&txn, &mut worker, safe_point, source.regions()).await;
+            round(&txn, &*source, &mut worker, safe_point).await;
         }
     };
     tokio::join!(poll_safe_point, collect);
@@ -60,14 +66,18 @@ async fn poll_safe_point(txn: &Txn, source: &dyn Source, sender: watch::Sender<S
     }
 }
 
-/// Runs one round over `regions`.
-async fn round(txn: &Txn, worker: &mut Worker, safe_point: SafePoints, regions: Vec<LeaderRegion>) {
+/// Runs one round over the regions that this store leads.
+async fn round(txn: &Txn, source: &dyn Source, worker: &mut Worker, safe_point: SafePoints) {
+    let regions = source.regions();
     let (before, lowest) = (worker.counts(), safe_point.lowest());
     let mut event = Event::SafePoint { safe_point, regions };
     loop {
         let Effects { submit, wake_at } = worker.step(runtime::now(), event);
         event = if let Some((ctx, command)) = submit {
-            Event::Finished(txn.submit(ctx, command, runtime::now() + SLICE_TIMEOUT).await)
+            Event::Finished(match skip_clean_slice(source, &ctx, &command).await {
+                Some(output) => Ok(output),
+                None => txn.submit(ctx, command, runtime::now() + SLICE_TIMEOUT).await,
+            })
         } else if let Some(at) = wake_at {
             runtime::sleep(at.since(runtime::now())).await;
             Event::Tick
@@ -82,20 +92,51 @@ async fn round(txn: &Txn, worker: &mut Worker, safe_point: SafePoints, regions: 
     }
 }
 
+/// Returns the result of a slice without submitting it, if its region hibernates and it has no garbage.
+async fn skip_clean_slice(source: &dyn Source, ctx: &kv::Context, command: &Command) -> Option<Output> {
+    let Command::Gc { safe_point, scan, .. } = command else {
+        return None;
+    };
+    let (view, safe_point, from) = (source.hibernated_view(ctx)?, safe_point.clone(), scan.clone());
+    // After an error the command runs, and reports it.
+    runtime::unblock(move || txn::gc::skip_clean_slice(&*view, &safe_point, from.as_ref()).ok()?).await?
+}
+
 #[cfg(test)]
 mod tests {
     use base::{MonoTime, Ts};
     use bytes::Bytes;
-    use engine::kv::{self, Kv, MemKv, Modify, memory};
+    use engine::kv::{Kv, MemKv, Modify, RegionView, memory};
     use engine::{Cf, keys};
     use txn::{Key, Write, WriteKind};
 
     use super::*;
     use crate::txn::tests::over;
 
-    /// The versions span several slices, and the store is busy at first.
-    #[tokio::test]
-    async fn a_round_keeps_the_versions_visible_at_the_safe_point() {
+    /// One region, which may count as hibernated.
+    struct Whole {
+        memory: Arc<MemKv>,
+        is_hibernated: bool,
+    }
+
+    impl Source for Whole {
+        fn safe_point(&self) -> BoxFuture<'_, SafePoints> {
+            unreachable!("the tests start the rounds")
+        }
+
+        fn regions(&self) -> Vec<LeaderRegion> {
+            let ctx = memory::context(1);
+            vec![LeaderRegion { ctx, applied: 0 }]
+        }
+
+        fn hibernated_view(&self, _: &kv::Context) -> Option<SnapshotRef> {
+            let view = RegionView::new(self.memory.engine().snapshot(), Arc::new(memory::region(1, b"", b"")), 0);
+            self.is_hibernated.then(|| Arc::new(view) as SnapshotRef)
+        }
+    }
+
+    /// Returns a region whose keys have versions at 20, 40 and 60, and span several slices.
+    fn with_versions() -> Arc<MemKv> {
         let memory = Arc::new(MemKv::whole());
         let put = |ts: u64| Write::new(WriteKind::Put, Ts(ts), Some(Bytes::from_static(b"v"))).encode();
         for name in 0..3000u32 {
@@ -113,15 +154,37 @@ mod tests {
                 reply,
             );
         }
+        memory
+    }
+
+    #[tokio::test]
+    async fn only_garbage_wakes_a_hibernated_region() {
+        let memory = with_versions();
+        let (txn, mut worker, is_hibernated) = (over(memory.clone()), Worker::default(), true);
+        // The first access to the region fails, which ends its round.
+        memory.fail_next([kv::Error::Shutdown]);
+        let source = Whole { memory, is_hibernated };
+        let mut counts = Vec::new();
+        for safe_point in [30, 50, 51] {
+            round(&txn, &source, &mut worker, Ts(safe_point).into()).await;
+            counts.push((worker.counts().regions_skipped, worker.counts().deleted));
+        }
+        assert_eq!(counts, [(0, 0), (1, 0), (1, 3000)]);
+    }
+
+    /// The store is busy at first.
+    #[tokio::test]
+    async fn a_round_keeps_the_versions_visible_at_the_safe_point() {
+        let memory = with_versions();
         let busy = || kv::Error::Busy { reason: "test" };
         memory.fail_next([busy(), busy()]);
         let txn = over(memory.clone());
         let mut worker = Worker::default();
-        let leader_region = LeaderRegion {
-            ctx: memory::context(1),
-            applied: 0,
+        let source = Whole {
+            memory: memory.clone(),
+            is_hibernated: false,
         };
-        round(&txn, &mut worker, Ts(50).into(), vec![leader_region]).await;
+        round(&txn, &source, &mut worker, Ts(50).into()).await;
         let mut cursor = memory.engine().snapshot().cursor(Cf::Write, b"", b"").expect("memory");
         let mut left = Vec::new();
         while let Some((key, _)) = cursor.next().expect("memory") {

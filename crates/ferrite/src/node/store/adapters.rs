@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ::txn::gc::{LeaderRegion, SafePoints};
 use base::RegionId;
 use bytes::Bytes;
-use engine::kv;
+use engine::kv::{self, RegionView, SnapshotRef};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use kv_server::load::{self, LoadStats};
@@ -83,6 +83,15 @@ impl txn::gc::Source for Cluster {
             },
         };
         self.raft.led_regions().into_iter().map(led).collect()
+    }
+
+    fn hibernated_view(&self, ctx: &kv::Context) -> Option<SnapshotRef> {
+        let region = self
+            .raft
+            .led(ctx.region)
+            .filter(|region| region.region_epoch == Some(ctx.epoch))?;
+        let view = || Arc::new(RegionView::new(self.raft.engine().snapshot(), region, 0)) as SnapshotRef;
+        self.raft.is_hibernating(ctx.region).then(view)
     }
 }
 
