@@ -1,4 +1,5 @@
-//! Three stores with thousands of idle regions: a crash, the cost while one store is down, and a rolling restart.
+//! Three stores with thousands of idle regions: the lag of the resolved timestamp, a crash, the cost while one store is down,
+//! and a rolling restart.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,10 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use base::MonoTime;
+use base::{MonoTime, Ts, WallTime};
 use bytes::Bytes;
 use client::{ClientOptions, RawClient};
 use futures::{StreamExt, TryStreamExt, stream};
+use proto::kvrpcpb::StoreSafeTsRequest;
+use proto::tikvpb::tikv_client::TikvClient;
 
 use super::{Args, Counts, counts, key, millis_since};
 use crate::kv::ferrite::{Cluster, STORES};
@@ -19,6 +22,9 @@ use crate::report::Goal;
 /// In percent of one core, for each remaining store.
 const STORE_DOWN_CPU_MAX: f64 = 3.0;
 const FAILOVER_SECONDS_MAX: f64 = 10.0;
+const RESOLVED_LAG_SECONDS_MAX: f64 = 2.0;
+/// The time for which the resolved timestamp is polled.
+const RESOLVED_WINDOW: Duration = Duration::from_secs(10);
 /// The time limit of each phase. PD balances the leaders of a large cluster over several region heartbeats.
 const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_PAUSE: Duration = Duration::from_millis(100);
@@ -46,6 +52,7 @@ pub async fn measure(args: &Args, dir: &Path) -> Result<Vec<Goal>> {
     let created_s = millis_since(begin) / 1e3;
     let cpu = busiest_cpu_percent(&cluster, &up, args.seconds).await;
     println!("{regions} regions on {STORES} stores: created and hibernated in {created_s:.0} s, {cpu:.2}% of a core per store");
+    let mut lag_s = resolved_lag_seconds(&cluster, &up).await?;
 
     let leaders: Vec<usize> = counts_of(&mut cluster, &up)?.iter().map(|counts| counts.leaders).collect();
     let victim = (0..STORES).max_by_key(|store| leaders[*store]).context("no store")?;
@@ -66,6 +73,7 @@ pub async fn measure(args: &Args, dir: &Path) -> Result<Vec<Goal>> {
     wait_until_hibernated(&mut cluster, &up, regions).await?;
     let down_cpu = busiest_cpu_percent(&cluster, &up, args.seconds).await;
     println!("one store down: {down_cpu:.2}% of a core per store");
+    lag_s = lag_s.max(resolved_lag_seconds(&cluster, &up).await?);
 
     let begin = MonoTime::now();
     let address = cluster.stores[victim].address.clone();
@@ -91,14 +99,15 @@ pub async fn measure(args: &Args, dir: &Path) -> Result<Vec<Goal>> {
         Goal::at_most(format!("store_down_cpu_percent_{regions}"), down_cpu, STORE_DOWN_CPU_MAX),
         Goal::at_most(format!("rolling_restart_failed_requests_{regions}"), failed as f64, 0.0),
         Goal::at_most(format!("writable_after_kill_s_{regions}"), failover_s, FAILOVER_SECONDS_MAX),
+        Goal::at_most(format!("resolved_ts_lag_s_{regions}"), lag_s, RESOLVED_LAG_SECONDS_MAX),
     ])
 }
 
 /// Starts the cluster and splits its region, which is much faster than copying each of many regions to two more stores.
 async fn start(args: &Args, dir: &Path) -> Result<Cluster> {
     let config = dir.join("ferrite.toml");
-    // Disable merges, which would combine these empty regions, and GC, whose first round keeps regions awake for minutes.
-    std::fs::write(&config, "[pd]\nmerge-after = \"0s\"\ngc-life-time = \"0s\"\n")?;
+    // Disable merges, which would combine these empty regions.
+    std::fs::write(&config, "[pd]\nmerge-after = \"0s\"\n")?;
     let cluster = Cluster::start_with(&args.ferrite, dir, &[format!("--config={}", config.display())]).await?;
     let keys: Vec<Bytes> = (1..args.cluster_regions).map(|region| key(region).into()).collect();
     for keys in keys.chunks(SPLIT_KEYS_AT_ONCE) {
@@ -145,6 +154,37 @@ async fn busiest_cpu_percent(cluster: &Cluster, stores: &[usize], seconds: u64) 
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let most = used().zip(before).map(|(after, before)| after.saturating_sub(before)).max();
     100.0 * most.unwrap_or_default().as_secs_f64() / seconds as f64
+}
+
+/// Polls the resolved timestamps of `stores`, and prints and returns their largest lag after the first result.
+async fn resolved_lag_seconds(cluster: &Cluster, stores: &[usize]) -> Result<f64> {
+    let poll = async |store: &usize| {
+        let mut client = TikvClient::connect(format!("http://{}", cluster.stores[*store].address)).await?;
+        let mut lag_ms = async || {
+            tokio::time::sleep(POLL_PAUSE).await;
+            let resolved = Ts(client
+                .get_store_safe_ts(StoreSafeTsRequest::default())
+                .await?
+                .into_inner()
+                .safe_ts);
+            anyhow::Ok(WallTime::now().0.saturating_sub(resolved.physical_ms()))
+        };
+        // The timestamp advances only on demand, so the first responses are from before this call.
+        let begin = MonoTime::now();
+        while lag_ms().await? as f64 > millis_since(begin) {
+            ensure!(MonoTime::now() < begin + TIMEOUT, "the resolved timestamp does not advance");
+        }
+        let (end, mut largest_ms) = (MonoTime::now() + RESOLVED_WINDOW, 0);
+        while MonoTime::now() < end {
+            largest_ms = largest_ms.max(lag_ms().await?);
+        }
+        Ok(largest_ms)
+    };
+    let lags = futures::future::try_join_all(stores.iter().map(poll));
+    let (lags, cpu) = tokio::join!(lags, busiest_cpu_percent(cluster, stores, RESOLVED_WINDOW.as_secs()));
+    let lag_s = lags?.into_iter().max().unwrap_or_default() as f64 / 1e3;
+    println!("resolved timestamp: at most {lag_s:.2} s behind, at {cpu:.2}% of a core per store");
+    Ok(lag_s)
 }
 
 async fn write_every_region(client: &RawClient, regions: usize) -> Result<()> {

@@ -13,7 +13,7 @@ use proto::errorpb;
 use proto::ferrite_raft::ingestion_client::IngestionClient;
 use proto::ferrite_raft::{Ingest, PinRequest};
 use proto::ferrite_read::replica_reads_client::ReplicaReadsClient;
-use proto::ferrite_read::{ProgressRequest, ReplicaProgress, SafeTsRequest, SafeTsResponse};
+use proto::ferrite_read::{ProgressRequest, ProgressResponse, SafeTsRequest, SafeTsResponse};
 use proto::kvrpcpb::{ReadIndexRequest, ReadIndexResponse};
 use proto::tikvpb::tikv_client::TikvClient;
 use raftstore::shell::RaftStore;
@@ -46,11 +46,11 @@ impl LeaderStores {
     }
 
     /// Requests the progress of a store's replicas, for [`crate::resolved_ts`].
-    pub async fn progress(&self, request: ProgressRequest, deadline: MonoTime) -> Result<Vec<ReplicaProgress>, Status> {
+    pub async fn progress(&self, request: ProgressRequest, deadline: MonoTime) -> Result<ProgressResponse, Status> {
         let store = StoreId(request.store_id);
         let request = with_timeout(request, deadline);
         let call = async |channel| ReplicaReadsClient::new(channel).progress(request).await;
-        Ok(self.call(store, deadline, call, |_| None).await?.replicas)
+        self.call(store, deadline, call, |_| None).await
     }
 
     async fn channel(&self, store: StoreId, deadline: MonoTime) -> Result<Channel, Status> {

@@ -1,6 +1,6 @@
 //! The store's resolved timestamp: no transaction can still commit at or below it in any region that has a replica here.
 //!
-//! It is computed only while a client asks for it, in rounds that leave hibernated regions alone:
+//! It is computed only while a client asks for it, in passes that wake no hibernated region:
 //!
 //! 1. The store gets a timestamp from PD and sends it to every store with which it shares a region.
 //! 2. Each store records it as a read, waits for the async commits in flight below it, and then reports which of these regions it
@@ -11,14 +11,20 @@
 //!    While a store is down, it is enough that one replica leads and a majority of the voters hibernate at that index. No later
 //!    entry can have committed, and a later leader commits above a timestamp that it gets from PD after its first entry.
 //! 4. Any other region is awake anyway, and its leader computes the resolved timestamp as for a stale read.
+//!
+//! The stores also report which regions have woken, so that later passes can skip the others ([`tracker`]). GC uses the same
+//! knowledge to skip their lock scans.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod tracker;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::ensure;
 use base::{MonoTime, RegionId, StoreId, Ts, WallTime};
+use bytes::Bytes;
 use engine::kv::{self, RegionSnapshot, RegionView};
 use engine::{Cf, Snapshot, keys};
 use futures::future::join_all;
@@ -26,8 +32,11 @@ use futures::{StreamExt, stream};
 use prost::Message;
 use proto::ferrite_raft::RegionState;
 use proto::ferrite_raft::region_state::State;
-use proto::ferrite_read::{ProgressRequest, ReplicaProgress, SafeTsRequest};
-use proto::metapb::{PeerRole, Region};
+use proto::ferrite_read::{
+    LockFreeRangesRequest, LockFreeRangesResponse, ProgressRequest, ProgressResponse, ReplicaProgress, SafeTsRequest,
+    WokenRegions,
+};
+use proto::metapb::Region;
 use raftstore::shell::RaftStore;
 use storage::call::Call;
 use storage::txn::Txn;
@@ -37,19 +46,18 @@ use tokio::task::spawn_blocking;
 use tracing::debug;
 use txn::resolved_ts::{MinCommitTsCache, ResolvedTs};
 
+use self::tracker::{Local, Pass, Tracker};
 use crate::leaders::LeaderStores;
 use crate::pd_client::PdLink;
 
-/// The pause after a round. It grows with the number of regions, which limits the share of CPU time.
-const PAUSE: Duration = Duration::from_millis(500);
-const PAUSE_PER_REGION: Duration = Duration::from_micros(500);
+/// The pause after a round is a multiple of its duration, which limits its share of CPU time.
+const PAUSE_FACTOR: u32 = 3;
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_millis(600);
 /// How long a client waits for a round before it gets the previous result.
 const CLIENT_WAIT: Duration = Duration::from_millis(500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
-const LEADER_REQUESTS_MAX: usize = 16;
-
-/// What the stores reported, by region id and store id.
-type Reports = BTreeMap<(u64, u64), ReplicaProgress>;
+const LEADER_REQUESTS_MAX: usize = 64;
 
 /// Computes a store's resolved timestamp.
 pub struct StoreResolvedTs {
@@ -65,15 +73,7 @@ pub struct StoreResolvedTs {
 #[derive(Default)]
 struct Rounds {
     next: MonoTime,
-    /// By region id and version. A region that fails in one round keeps its result from the previous one.
-    regions: BTreeMap<(u64, u64), Ts>,
-}
-
-#[derive(Debug, PartialEq)]
-enum Activity {
-    Idle,
-    Active { leader: StoreId },
-    NoLeader,
+    tracker: Tracker,
 }
 
 impl StoreResolvedTs {
@@ -95,10 +95,12 @@ impl StoreResolvedTs {
         {
             let this = self.clone();
             let round = tokio::spawn(async move {
-                if let Err(error) = this.run_round(&mut rounds).await {
+                let started = MonoTime::now();
+                if let Err(error) = this.run_round(&mut rounds.tracker).await {
                     debug!(error = format!("{error:#}"), "failed to advance the resolved timestamp");
                 }
-                rounds.next = MonoTime::now() + PAUSE + PAUSE_PER_REGION * rounds.regions.len() as u32;
+                let now = MonoTime::now();
+                rounds.next = now + (now.since(started) * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
             });
             let _still_running = tokio::time::timeout(CLIENT_WAIT, round).await;
         }
@@ -106,24 +108,26 @@ impl StoreResolvedTs {
     }
 
     /// Serves step 2.
-    pub async fn progress(&self, request: ProgressRequest) -> anyhow::Result<Vec<ReplicaProgress>> {
+    pub async fn progress(&self, request: ProgressRequest) -> anyhow::Result<ProgressResponse> {
         let ProgressRequest {
             cluster_id,
             store_id,
             ts,
             regions,
-            ..
+            woken_since,
         } = request;
-        let own = (self.raft.cluster_id().0, self.raft.store_id().0);
-        ensure!(
-            (cluster_id, store_id) == own,
-            "this is not store {store_id} of cluster {cluster_id}"
-        );
+        self.check_identity(cluster_id, store_id)?;
         self.txn.fence_async_commits(&call(kv::Context::default()), Ts(ts)).await?;
         let raft = self.raft.clone();
         let read = move || {
-            // Read leadership first, so that the snapshot includes the first entry of the leader's term.
-            let led: BTreeSet<u64> = raft.led_regions().iter().map(|region| region.id).collect();
+            // Read the wake log first, so that the next response lists any peer that wakes after it is reported as hibernating.
+            let (cursor, woken) = raft.woken_since(woken_since);
+            // Read leadership before the snapshot, which then includes the first entry of the leader's term.
+            let led: BTreeSet<u64> = regions
+                .iter()
+                .copied()
+                .filter(|id| raft.led(RegionId(*id)).is_some())
+                .collect();
             // Likewise, the snapshot must include all that a peer had applied while it hibernated.
             let hibernating: BTreeSet<u64> = regions
                 .iter()
@@ -140,70 +144,104 @@ impl StoreResolvedTs {
                     is_hibernating: hibernating.contains(&id),
                 })
             };
-            regions.into_iter().filter_map(progress).collect()
+            ProgressResponse {
+                replicas: regions.into_iter().filter_map(progress).collect(),
+                cursor: Some(cursor),
+                woken: woken.map(|regions| WokenRegions { regions }),
+            }
         };
         Ok(spawn_blocking(read).await?)
     }
 
-    async fn run_round(&self, rounds: &mut Rounds) -> anyhow::Result<()> {
-        let now = self.link.timestamp(MonoTime::now() + STEP_TIMEOUT).await?;
-        let snapshot = self.raft.engine().snapshot();
-        let cache = self.txn.min_commit_ts_cache().clone();
-        let replicas = spawn_blocking(move || local_replicas(&snapshot, now, &cache)).await??;
-        let reports = &self.collect_reports(&replicas, now).await;
-        let resolve = |(region, local): (Arc<Region>, ResolvedTs)| async move {
-            let resolved = match activity(&region, local.index, reports) {
-                Activity::Idle => Some(local.safe_ts),
-                Activity::Active { leader } => self.resolve_on_leader(&region, leader).await,
-                Activity::NoLeader => None,
-            };
-            ((region.id, local.version), resolved)
-        };
-        let results: Vec<_> = stream::iter(replicas)
-            .map(resolve)
-            .buffer_unordered(LEADER_REQUESTS_MAX)
-            .collect()
-            .await;
-        let previous = std::mem::take(&mut rounds.regions);
-        for (region, resolved) in results {
-            rounds
-                .regions
-                .insert(region, resolved.max(previous.get(&region).copied()).unwrap_or_default());
-        }
-        self.resolved
-            .fetch_max(rounds.regions.values().min().unwrap_or(&now).0, Relaxed);
+    /// Returns the ranges of the hibernated regions that have no locks.
+    pub async fn lock_free_ranges(&self, request: LockFreeRangesRequest) -> anyhow::Result<LockFreeRangesResponse> {
+        self.check_identity(request.cluster_id, request.store_id)?;
+        let tracker = &mut self.rounds.lock().await.tracker;
+        let pass = self.check_regions(tracker).await?;
+        ensure!(
+            request.max_ts <= pass.now.0,
+            "timestamp {} is ahead of the placement driver",
+            request.max_ts
+        );
+        Ok(LockFreeRangesResponse {
+            ranges: tracker.asleep_ranges(),
+        })
+    }
+
+    fn check_identity(&self, cluster_id: u64, store_id: u64) -> anyhow::Result<()> {
+        ensure!(
+            (cluster_id, store_id) == (self.raft.cluster_id().0, self.raft.store_id().0),
+            "this is not store {store_id} of cluster {cluster_id}"
+        );
         Ok(())
     }
 
-    /// Collects the progress of all replicas, omitting the stores that do not respond.
-    async fn collect_reports(&self, replicas: &[(Arc<Region>, ResolvedTs)], now: Ts) -> Reports {
-        let mut by_store: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for (region, _) in replicas {
-            for peer in &region.peers {
-                by_store.entry(peer.store_id).or_default().push(region.id);
-            }
+    async fn run_round(&self, tracker: &mut Tracker) -> anyhow::Result<()> {
+        let Pass { active, .. } = self.check_regions(tracker).await?;
+        let resolve =
+            |(region, leader): (Arc<Region>, StoreId)| async move { (region.id, self.resolve_on_leader(&region, leader).await) };
+        let mut results = stream::iter(active).map(resolve).buffer_unordered(LEADER_REQUESTS_MAX);
+        while let Some((region, resolved)) = results.next().await {
+            tracker.on_resolved(region, resolved.unwrap_or_default());
         }
-        let query_store = |(store_id, regions): (u64, Vec<u64>)| async move {
-            let request = ProgressRequest {
-                cluster_id: self.raft.cluster_id().0,
-                store_id,
-                ts: now.0,
-                regions,
-                woken_since: None,
-            };
-            let replicas = if store_id == self.raft.store_id().0 {
-                self.progress(request).await.ok()
-            } else {
-                self.stores.progress(request, MonoTime::now() + STEP_TIMEOUT).await.ok()
-            };
-            let entry = move |replica: ReplicaProgress| ((replica.region_id, store_id), replica);
-            replicas.unwrap_or_default().into_iter().map(entry)
+        self.resolved.fetch_max(tracker.resolved().0, Relaxed);
+        Ok(())
+    }
+
+    /// Runs a pass, and another for the regions that it has missed. Any that the second misses are resolved up to the first.
+    async fn check_regions(&self, tracker: &mut Tracker) -> anyhow::Result<Pass> {
+        let first = self.run_pass(tracker).await?;
+        if first.has_missed_regions {
+            self.run_pass(tracker).await
+        } else {
+            Ok(first)
+        }
+    }
+
+    /// Runs steps 1 to 3. If it fails or is cancelled, the tracker is still valid, but may have to start over.
+    async fn run_pass(&self, tracker: &mut Tracker) -> anyhow::Result<Pass> {
+        let (own, now) = (
+            self.raft.store_id().0,
+            self.link.timestamp(MonoTime::now() + STEP_TIMEOUT).await?,
+        );
+        let (raft, cache, mut moved) = (
+            self.raft.clone(),
+            self.txn.min_commit_ts_cache().clone(),
+            std::mem::take(tracker),
+        );
+        let read = move || {
+            let (cursor, woken) = raft.woken_since(moved.cursor(own));
+            moved.on_local_wakes(own, cursor, woken.as_deref());
+            let snapshot = raft.engine().snapshot();
+            let regions = moved.regions_to_check(|id| local_region(&*snapshot, id), || local_regions(&*snapshot))?;
+            let locals = regions.into_iter().map(|region| read_local(&snapshot, region, now, &cache));
+            anyhow::Ok((locals.collect::<anyhow::Result<Vec<_>>>()?, moved))
         };
-        join_all(by_store.into_iter().map(query_store))
-            .await
-            .into_iter()
-            .flatten()
-            .collect()
+        let locals;
+        (locals, *tracker) = spawn_blocking(read).await??;
+        let request = |(store_id, regions)| ProgressRequest {
+            cluster_id: self.raft.cluster_id().0,
+            store_id,
+            ts: now.0,
+            regions,
+            woken_since: tracker.cursor(store_id),
+        };
+        let requests: Vec<_> = tracker.requests(&locals).into_iter().map(request).collect();
+        let responses = join_all(requests.into_iter().map(|request| self.ask(request))).await;
+        Ok(tracker.on_responses(own, now, locals, responses))
+    }
+
+    /// Returns a store's ID and its response, which is empty if the store fails.
+    async fn ask(&self, request: ProgressRequest) -> (u64, ProgressResponse) {
+        let store = StoreId(request.store_id);
+        let response = if store == self.raft.store_id() {
+            self.progress(request).await.ok()
+        } else if self.raft.is_unreachable(store) {
+            None
+        } else {
+            self.stores.progress(request, MonoTime::now() + STEP_TIMEOUT).await.ok()
+        };
+        (store.0, response.unwrap_or_default())
     }
 
     async fn resolve_on_leader(&self, region: &Region, leader: StoreId) -> Option<Ts> {
@@ -237,95 +275,37 @@ fn call(ctx: kv::Context) -> Call {
     }
 }
 
-/// Returns each region with the resolved timestamp that applies if it is idle. Using one snapshot ensures that no part of a split
-/// is missed.
-fn local_replicas(
-    snapshot: &Arc<dyn Snapshot>,
-    now: Ts,
-    cache: &MinCommitTsCache,
-) -> anyhow::Result<Vec<(Arc<Region>, ResolvedTs)>> {
+/// Returns the region in a stored state, unless its replica has no data.
+fn decode_region(state: Bytes) -> anyhow::Result<Option<Region>> {
+    // Decoding from a slice copies the keys. The tracker keeps them, and they must not pin a block of the engine.
+    let state = RegionState::decode(&state[..])?;
+    let is_live = state.state() != State::Tombstone;
+    Ok(state.region.filter(|region| is_live && !region.peers.is_empty()))
+}
+
+fn local_region(snapshot: &dyn Snapshot, id: u64) -> anyhow::Result<Option<Region>> {
+    let state = snapshot.get(Cf::Local, &keys::region_state(RegionId(id)))?;
+    state.map_or(Ok(None), decode_region)
+}
+
+fn local_regions(snapshot: &dyn Snapshot) -> anyhow::Result<Vec<Region>> {
     let (start, end) = keys::REGION_LOCAL;
     let mut cursor = snapshot.cursor(Cf::Local, start, end)?;
-    let mut replicas = Vec::new();
-    while let Some((key, value)) = cursor.next()? {
-        if keys::parse_region_local(&key).is_none_or(|(region, _)| key != keys::region_state(region)) {
-            continue;
-        }
-        let state = RegionState::decode(value)?;
-        if state.state() != State::Tombstone
-            && let Some(region) = state.region.filter(|region| !region.peers.is_empty()).map(Arc::new)
-        {
-            let view = RegionView::new(snapshot.clone(), region.clone(), 0);
-            replicas.push((region, ResolvedTs::of(&view, now, cache)?));
+    let mut regions = Vec::new();
+    while let Some((key, state)) = cursor.next()? {
+        if keys::parse_region_local(&key).is_some_and(|(region, _)| key == keys::region_state(region)) {
+            regions.extend(decode_region(state)?);
         }
     }
-    Ok(replicas)
+    Ok(regions)
 }
 
-fn activity(region: &Region, applied: u64, reports: &Reports) -> Activity {
-    let stores = || region.peers.iter().map(|peer| peer.store_id);
-    let report = |store| reports.get(&(region.id, store));
-    // A deposed leader has applied less than its successor.
-    let claim = |store| {
-        report(store)
-            .filter(|report| report.is_leader)
-            .map(|report| (report.applied, StoreId(store)))
-    };
-    let voters = || region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
-    let hibernates = |store| report(store).is_some_and(|report| report.is_hibernating && report.applied == applied);
-    let has_hibernated_quorum = !raftstore::region::is_joint(region)
-        && 2 * voters().filter(|voter| hibernates(voter.store_id)).count() > voters().count();
-    match stores().filter_map(claim).max() {
-        None => Activity::NoLeader,
-        Some((index, _)) if index == applied && has_hibernated_quorum => Activity::Idle,
-        Some(_) if stores().all(|store| report(store).is_some_and(|report| report.applied == applied)) => Activity::Idle,
-        Some((_, leader)) => Activity::Active { leader },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proto::metapb::Peer;
-
-    use super::*;
-
-    #[test]
-    fn a_region_is_idle_only_if_one_replica_leads_and_all_agree_or_a_majority_hibernates() {
-        let peers = (1..=3)
-            .map(|store_id| Peer {
-                store_id,
-                ..Peer::default()
-            })
-            .collect();
-        let region = Region {
-            id: 9,
-            peers,
-            ..Region::default()
-        };
-        let with_hibernated = |hibernated: u64, replicas: &[(u64, bool)]| {
-            let report = |(store, &(applied, is_leader))| {
-                (
-                    (9, store),
-                    ReplicaProgress {
-                        region_id: 9,
-                        applied,
-                        is_leader,
-                        is_hibernating: store <= hibernated,
-                    },
-                )
-            };
-            activity(&region, 5, &(1..).zip(replicas).map(report).collect())
-        };
-        let of = |replicas: &[(u64, bool)]| with_hibernated(0, replicas);
-        let active = Activity::Active { leader: StoreId(2) };
-        assert_eq!(of(&[(5, false), (5, true), (5, false)]), Activity::Idle);
-        assert_eq!(of(&[(5, false), (5, false), (5, false)]), Activity::NoLeader);
-        assert_eq!(of(&[(5, false), (5, true)]), active);
-        assert_eq!(of(&[(5, false), (6, true), (5, true)]), active);
-        assert_eq!(of(&[(6, false), (6, true), (6, false)]), active);
-        assert_eq!(with_hibernated(2, &[(5, false), (5, true)]), Activity::Idle);
-        assert_eq!(with_hibernated(1, &[(5, false), (5, true)]), active);
-        assert_eq!(with_hibernated(2, &[(6, false), (6, true)]), active);
-        assert_eq!(with_hibernated(2, &[(5, false), (5, false)]), Activity::NoLeader);
-    }
+fn read_local(snapshot: &Arc<dyn Snapshot>, region: Region, now: Ts, cache: &MinCommitTsCache) -> anyhow::Result<Local> {
+    let region = Arc::new(region);
+    let view = RegionView::new(snapshot.clone(), region.clone(), 0);
+    Ok(Local {
+        resolved: ResolvedTs::of(&view, now, cache)?,
+        has_locks: view.cursor(Cf::Lock, b"", b"")?.next()?.is_some(),
+        region,
+    })
 }

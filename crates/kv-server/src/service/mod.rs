@@ -30,7 +30,9 @@ use futures::future::BoxFuture;
 use net::limits::{self, Admission};
 use net::listen;
 use proto::ferrite_read::replica_reads_server::{ReplicaReads, ReplicaReadsServer};
-use proto::ferrite_read::{ProgressRequest, ProgressResponse, SafeTsRequest, SafeTsResponse};
+use proto::ferrite_read::{
+    LockFreeRangesRequest, LockFreeRangesResponse, ProgressRequest, ProgressResponse, SafeTsRequest, SafeTsResponse,
+};
 use proto::kvrpcpb::*;
 use proto::metapb::Region;
 use proto::tikvpb::tikv_server::{Tikv, TikvServer};
@@ -186,22 +188,30 @@ macro_rules! serve {
 /// The maximum size of an uncompressed `BatchCommands` message.
 const JOINED_MAX: usize = 32 * listen::MESSAGE_MAX;
 
-/// The RPCs between stores that support follower reads and stale reads.
+/// The RPCs between stores that support follower reads, stale reads and GC.
 #[async_trait]
 impl ReplicaReads for TikvService {
     async fn progress(&self, request: Request<ProgressRequest>) -> Result<Response<ProgressResponse>, Status> {
-        let replicas = self.handlers.resolved_ts()?.progress(request.into_inner()).await;
-        let replicas = replicas.map_err(|error| Status::unavailable(format!("{error:#}")))?;
-        Ok(Response::new(ProgressResponse {
-            replicas,
-            ..ProgressResponse::default()
-        }))
+        let response = self.handlers.resolved_ts()?.progress(request.into_inner()).await;
+        response.map(Response::new).map_err(unavailable)
+    }
+
+    async fn lock_free_ranges(
+        &self,
+        request: Request<LockFreeRangesRequest>,
+    ) -> Result<Response<LockFreeRangesResponse>, Status> {
+        let response = self.handlers.resolved_ts()?.lock_free_ranges(request.into_inner()).await;
+        response.map(Response::new).map_err(unavailable)
     }
 
     async fn safe_ts(&self, request: Request<SafeTsRequest>) -> Result<Response<SafeTsResponse>, Status> {
         let arrival = Arrival::read(limits::grpc_timeout(request.metadata()));
         self.handlers.safe_ts(request.into_inner(), arrival).await.map(Response::new)
     }
+}
+
+fn unavailable(error: anyhow::Error) -> Status {
+    Status::unavailable(format!("{error:#}"))
 }
 
 serve! {
