@@ -4,14 +4,17 @@
 //! of that scope, as a client would. It then advances the GC safe point, below which stores remove versions. It does not rely on
 //! clients for this: an unresolved lock would be rolled back once the commit record of its primary key is gone.
 
+mod ranges;
+
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use base::{MonoTime, Ts};
-use client::{AbortKind, Api, ClientOptions, GcPolicy, Keyspace, TlsOptions, TxnClient};
+use client::{AbortKind, Api, ClientOptions, GcPolicy, KeyRange, Keyspace, TlsOptions, TxnClient};
 use pd::gc::GcStates;
-use pd::{GcRequest, Handle, Reply, Request};
+use pd::{ClusterRequest, GcRequest, Handle, Liveness, Reply, Request};
 use proto::ferrite_raft as wire;
+use tls::Dialer;
 use tracing::{info, warn};
 use txn::gc::SafePoints;
 
@@ -19,8 +22,7 @@ use crate::service::{ask, gc_states};
 
 /// The interval between checks for an advanced txn safe point.
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// The initial backoff after a failure, which then doubles. One unavailable region fails every lock scan, and each scan wakes all
-/// other regions.
+/// The initial backoff after a failure, which then doubles. One unavailable region fails every lock scan.
 const PAUSE: Duration = Duration::from_secs(10);
 /// The bounds on the interval between advances by age. Versions should not live much longer than required, but lock scans and GC
 /// should not be a noticeable load.
@@ -116,10 +118,12 @@ impl Collector {
         if self.clients.is_empty() {
             self.clients = connect(&self.reach).await.context("connect to the local PD member")?;
         }
-        let policy = Policy(SafePoints::from(wire::SafePoints {
+        let safe_points = SafePoints::from(wire::SafePoints {
             shared: states.shared.txn_safe_point.0,
             keyspaces: states.keyspaces.iter().map(|(id, gc)| (*id, gc.txn_safe_point.0)).collect(),
-        }));
+        });
+        let ranges = self.ranges_to_scan(up_to).await?;
+        let policy = Policy { safe_points, ranges };
         let mut locks = 0;
         for client in &self.clients {
             locks += match client.resolve_locks_for_gc(up_to, &policy).await {
@@ -129,14 +133,32 @@ impl Collector {
         }
         Ok(locks)
     }
+
+    async fn ranges_to_scan(&self, up_to: Ts) -> anyhow::Result<Vec<KeyRange>> {
+        let Reply::Stores(views) = ask(&self.handle, ClusterRequest::AllStores).await? else {
+            bail!("unexpected reply type");
+        };
+        let up = views.into_iter().filter(|view| view.liveness == Liveness::Up);
+        let stores: Vec<_> = up.map(|view| view.store).collect();
+        let dialer = Dialer::new(self.reach.tls.as_ref())?.for_peer();
+        Ok(ranges::to_scan(&dialer, self.handle.cluster().0, &stores, up_to).await)
+    }
 }
 
-/// Holds the txn safe points.
-struct Policy(SafePoints);
+#[derive(Default)]
+struct Policy {
+    /// The txn safe points.
+    safe_points: SafePoints,
+    ranges: Vec<KeyRange>,
+}
 
 impl GcPolicy for Policy {
     fn safe_point(&self, key: &[u8]) -> Ts {
-        self.0.of(&base::codec::encode_bytes(key))
+        self.safe_points.of(&base::codec::encode_bytes(key))
+    }
+
+    fn ranges(&self) -> Vec<KeyRange> {
+        self.ranges.clone()
     }
 
     /// Skips contradictory locks, which a client can write and which must not stop GC. A store's own failure must stop it.
@@ -229,7 +251,7 @@ mod tests {
             let error = received(of_transaction(error.into()));
             assert_eq!(error.abort_kind(), Some(kind), "{error}");
             assert_eq!(
-                Policy(SafePoints::default()).may_skip(start_ts, &error),
+                Policy::default().may_skip(start_ts, &error),
                 kind != AbortKind::StoreFailure,
                 "{error}"
             );

@@ -2,6 +2,8 @@
 
 use base::Ts;
 use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 use proto::kvrpcpb::{self, LockInfo};
 
 use super::key_error::{KeyFailure, check};
@@ -14,6 +16,8 @@ use crate::scan::{after, is_empty};
 
 /// The number of locks in one scan request.
 const LOCKS_MAX: u32 = 1024;
+/// The number of regions whose locks GC resolves at once.
+const REGIONS_MAX: usize = 16;
 
 /// Controls [`TxnClient::resolve_locks_for_gc`].
 pub trait GcPolicy: Sync {
@@ -22,6 +26,11 @@ pub trait GcPolicy: Sync {
 
     /// Returns true to go on although the locks of the transaction `start_ts` could not be resolved.
     fn may_skip(&self, start_ts: Ts, error: &Error) -> bool;
+
+    /// The ranges that may have locks, as region boundaries. Only the regions that overlap them are scanned.
+    fn ranges(&self) -> Vec<KeyRange> {
+        vec![KeyRange::default()]
+    }
 }
 
 /// Resolves every lock and fails on the first error.
@@ -68,8 +77,34 @@ impl TxnClient {
 
     /// As [`TxnClient::resolve_locks_everywhere`], but only for the transactions that `policy` selects.
     pub async fn resolve_locks_for_gc(&self, up_to: Ts, policy: &impl GcPolicy) -> Result<usize, Error> {
+        let counts: Vec<usize> = self.resolve_in_parallel(up_to, policy).try_collect().await?;
+        Ok(counts.into_iter().sum())
+    }
+
+    /// Yields the number of resolved locks for each region. The stream is boxed, or the compiler cannot prove that it is `Send`.
+    fn resolve_in_parallel<'a>(&'a self, up_to: Ts, policy: &'a impl GcPolicy) -> BoxStream<'a, Result<usize, Error>> {
+        let by_region = move |range| stream::try_unfold(Some(range), move |rest| self.split_off_region(rest));
+        let parts = stream::iter(policy.ranges()).flat_map(by_region);
+        let counts = parts.map_ok(move |part| self.resolve_regions(part, up_to, policy));
+        counts.try_buffer_unordered(REGIONS_MAX).boxed()
+    }
+
+    /// Returns the part of a range of boundaries that is in its first region, and the rest.
+    async fn split_off_region(&self, range: Option<KeyRange>) -> Result<Option<(KeyRange, Option<KeyRange>)>, Error> {
+        let Some(range) = range else { return Ok(None) };
+        let region = self.core.router.region(&mut self.call(), &range.start).await?;
+        let end = min_end(&range.end, region.end());
+        let rest = (end != range.end).then(|| KeyRange {
+            start: end.clone(),
+            end: range.end,
+        });
+        Ok(Some((KeyRange { start: range.start, end }, rest)))
+    }
+
+    /// Resolves the locks of the regions that overlap a range of boundaries, one region after the other.
+    async fn resolve_regions(&self, range: KeyRange, up_to: Ts, policy: &impl GcPolicy) -> Result<usize, Error> {
         let router = &self.core.router;
-        let (mut boundary, mut start_key, mut resolved) = (Bytes::new(), Bytes::new(), 0);
+        let (mut boundary, mut start_key, mut resolved) = (range.start, Bytes::new(), 0);
         let mut limit = LOCKS_MAX;
         loop {
             let mut call = self.call();
@@ -103,7 +138,7 @@ impl TxnClient {
             self.resolve_or_skip(&mut call, locks, policy).await?;
             match next {
                 Some(next) => start_key = next,
-                None if region.end().is_empty() => return Ok(resolved),
+                None if min_end(&range.end, region.end()) == range.end => return Ok(resolved),
                 None => (boundary, start_key, limit) = (region.end().clone(), Bytes::new(), LOCKS_MAX),
             }
         }

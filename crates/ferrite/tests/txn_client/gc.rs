@@ -1,5 +1,6 @@
 //! Automatic GC removes old versions and resolves the locks that block it, unless a client manages the safe point itself.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::Duration;
 
@@ -233,4 +234,60 @@ async fn compactions_drop_old_versions_and_replicas_stay_equal() {
     setup.must_lead(setup.cluster.nodes[other].store_id(), 0).await;
     let found = client.snapshot(Ts::MAX).batch_get(overwritten()).await.expect("get");
     assert!(found.is_empty(), "{} deleted keys came back", found.len());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gc_scans_a_hibernated_region_only_if_it_has_locks() {
+    let setup = Setup::start_with_raft(Api::V1, "hibernate-after = \"300ms\"", "gc-life-time = \"4s\"");
+    let client = setup.own().await;
+    let scans = || -> f64 {
+        let of = |node: usize| setup.cluster.nodes[node].metric("ferrite_server_request_seconds_count{rpc=\"kv_scan_lock\"}");
+        setup.cluster.stores().into_iter().map(of).sum()
+    };
+    let mut replicas = Replicas::of(&setup, "h").await;
+    let prewrite = kvrpcpb::PrewriteRequest {
+        context: replicas.context(0, ReadMode::Leader),
+        mutations: vec![kvrpcpb::Mutation {
+            key: "h".into(),
+            ..Default::default()
+        }],
+        primary_lock: "h".into(),
+        start_version: client.timestamp().await.expect("timestamp").0,
+        lock_ttl: 3_600_000,
+        ..Default::default()
+    };
+    let response = replicas.peers[0]
+        .1
+        .kv_prewrite(prewrite)
+        .await
+        .expect("a response")
+        .into_inner();
+    assert!(response.region_error.is_none() && response.errors.is_empty(), "{response:?}");
+
+    let locked_at = client.timestamp().await.expect("timestamp");
+    let endpoint = format!("http://{}", setup.cluster.endpoints()[0]);
+    let mut pd = PdClient::connect(endpoint).await.expect("connect");
+    // Three safe points enclose a whole round.
+    let (mut last_scans, mut safe_points) = (0.0, BTreeSet::new());
+    wait_until("a round of GC after the lock scans no region", async || {
+        let request = pdpb::GetGcSafePointRequest { header: header(&client) };
+        let safe_point = pd
+            .get_gc_safe_point(request)
+            .await
+            .expect("a response")
+            .into_inner()
+            .safe_point;
+        safe_points.extend((safe_point > locked_at.0).then_some(safe_point));
+        if std::mem::replace(&mut last_scans, scans()) != last_scans {
+            safe_points.clear();
+        }
+        safe_points.len() == 3
+    })
+    .await;
+    assert!(last_scans > 0.0);
+    assert_eq!(
+        client.resolve_locks(.., Ts::MAX).await.expect("look for locks"),
+        0,
+        "GC missed the lock"
+    );
 }
