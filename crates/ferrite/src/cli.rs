@@ -320,7 +320,7 @@ fn server(check: bool, print_config: bool, load: LoadConfig) -> anyhow::Result<E
     if !errors.is_empty() {
         return Err(Failure::Config { errors }.into());
     }
-    node::run_reloadable(&config, load)?;
+    node::run_reloadable(&config.sized(), Arc::new(move || Ok(load()?.sized())))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -150,7 +150,7 @@ impl Playground {
             .or_else(|| args.data_dir.clone())
             .expect("the directory is temporary or configured");
         let data = DataDir::open(&dir, ByteSize(0))?;
-        let mut config = config.clone();
+        let mut config = config.shared_by(args.stores, &dir);
         let made = args.tls.then(|| make_certificates(&dir.join("tls"))).transpose()?;
         let tls = made.map(|(security, files)| {
             config.security = security;

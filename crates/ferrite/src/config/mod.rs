@@ -9,6 +9,7 @@ mod certificate;
 mod docs;
 mod load;
 mod online;
+mod sizing;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -80,7 +81,8 @@ section! { "server",
         pub capacity: ByteSize = ByteSize(0),
         /// Free space below which a store is almost full. A region rejects new data with `DiskFull` while its leader is almost
         /// full, or no healthy majority has space. Deletes, commits and lock resolution continue. A process does not start with
-        /// less than a quarter of this. 0 disables the check.
+        /// less than a quarter of this. 0 disables the check. On a large machine the default grows with an
+        /// automatic `engine.memtable-size`, up to 1% of the disk.
         pub disk_reserve: ByteSize = ByteSize::mib(256),
         /// The longest time between two sweeps of a region for expired raw values. A region is also swept once a quarter of it
         /// has expired. At least 1s, or 0 for never.
@@ -100,7 +102,7 @@ section! { "server",
         pub tikv_version: String = pd_server::tikv_version::DEFAULT.into(),
         /// Allow listening on non-loopback addresses without TLS.
         pub allow_insecure: bool = false,
-        /// Network threads, up to 256. 0 means one per core, between 2 and 8.
+        /// Network threads, up to 256. 0 means one per core from 2 to 8, and three per 4 cores on larger machines.
         pub grpc_threads: usize = 0,
         /// Run threads under Linux's `SCHED_BATCH` policy. This raises throughput on a dedicated machine, and latency when other
         /// programs keep the cores busy. A policy that the process was started with is kept.
@@ -559,16 +561,6 @@ impl Config {
     /// Serializes the configuration as TOML.
     pub fn to_toml(&self) -> String {
         toml::to_string(self).expect("every option has a TOML form")
-    }
-
-    /// Returns the number of network threads. A setting of 0 is derived from the number of cores.
-    pub fn grpc_threads(&self) -> usize {
-        match self.server.grpc_threads {
-            0 => std::thread::available_parallelism()
-                .map_or(2, |cores| cores.get())
-                .clamp(2, 8),
-            threads => threads,
-        }
     }
 }
 

@@ -34,7 +34,7 @@ use workloads::{Expiry, Imports, Maintenance, Restores, Writes};
 
 /// Four stores, so that a replica has somewhere to move.
 const PARTS: [Part; 5] = [Part::Pd, Part::Store, Part::Store, Part::Store, Part::Store];
-/// Makes flushes, GC, merges and Raft snapshots happen within seconds.
+/// Makes flushes, GC, merges and Raft snapshots happen within seconds, on the threads of a large machine.
 const CONFIG: &str = r#"
 [server]
 disk-reserve = "64MiB"
@@ -49,6 +49,8 @@ cache-size = "1MiB"
 log-entries-max = 200
 flush-interval = "1s"
 hibernate-after = "4s"
+raft-threads = 4
+apply-threads = 4
 "#;
 /// The limit for anything that must succeed eventually.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
