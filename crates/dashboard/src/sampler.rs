@@ -131,6 +131,7 @@ pub fn read(families: &[MetricFamily]) -> (Counters, Gauges) {
                 "ferrite_server_request_errors_total" if label == "key" => counters.key_errors += count,
                 "ferrite_server_request_errors_total" => counters.other_errors += count,
                 "ferrite_engine_stall_seconds" => counters.stall_seconds += metric.get_histogram().get_sample_sum(),
+                "ferrite_raftstore_write_backlog_seconds_total" => counters.stall_seconds += count,
                 "ferrite_server_disk_full" => gauges.is_disk_full = level > 0.0,
                 "ferrite_raftstore_corrupt_replicas" => gauges.corrupt_replicas = level as u64,
                 "ferrite_raftstore_corrupt_metadata" => gauges.has_corrupt_metadata = level > 0.0,

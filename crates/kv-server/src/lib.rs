@@ -21,3 +21,4 @@ pub mod split;
 pub mod stale_peers;
 pub mod transport;
 pub mod unsafe_recovery;
+pub mod write_limits;

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use prometheus::{Histogram, HistogramVec, IntCounterVec, IntGauge};
+use prometheus::{Counter, Histogram, HistogramVec, IntCounterVec, IntGauge};
 
 fn sizes(name: &str, help: &str) -> Histogram {
     let buckets = prometheus::exponential_buckets(1.0, 2.0, 12).expect("start, factor and count are positive constants");
@@ -81,6 +81,12 @@ pub(crate) static WRITE_LIMIT: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_raftstore_write_limit_bytes",
         "Bytes per second that this store's leaders may write while its flushes or compactions are behind, or 0 without a limit",
+    )
+});
+pub(crate) static WRITE_BACKLOG: LazyLock<Counter> = LazyLock::new(|| {
+    base::metrics::float_counter(
+        "ferrite_raftstore_write_backlog_seconds_total",
+        "Time for which this store's flushes or compactions were far enough behind to slow a steady load down",
     )
 });
 pub(crate) static LIMITING_STORES: LazyLock<IntGauge> = LazyLock::new(|| {

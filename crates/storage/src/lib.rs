@@ -11,6 +11,7 @@ pub mod panic;
 pub mod raw;
 pub mod read_pool;
 pub mod runtime;
+pub mod throttle;
 pub mod trace;
 pub mod txn;
 

@@ -12,7 +12,7 @@ use ::txn::gc::SafePoint;
 use anyhow::Context;
 use base::{StoreId, WallTime};
 use bytes::Bytes;
-use engine::kv;
+use engine::{Resources, kv};
 use kv_server::data_dir::free_bytes;
 use kv_server::debug::DebugService;
 use kv_server::heartbeat::StoreHeartbeat;
@@ -26,6 +26,7 @@ use kv_server::split::Splitter;
 use kv_server::stale_peers::StalePeers;
 use kv_server::transport::{Network, service};
 use kv_server::unsafe_recovery::UnsafeRecoveryService;
+use kv_server::write_limits::RaftWriteLimits;
 use kv_server::{addresses, disk_space, drain, forward};
 use net::listen::{self, Listener};
 use net::security::Security;
@@ -35,6 +36,7 @@ use raftstore::Transport;
 use raftstore::shell::{Parts, RaftStore};
 use storage::import::{self, Importer};
 use storage::raw::expiry;
+use storage::throttle::Throttle;
 use storage::txn::deadlock::DeadlockService;
 use storage::txn::gc::Source as _;
 use storage::txn::{self, Txn};
@@ -87,6 +89,7 @@ impl StoreNode {
     ) -> anyhow::Result<StoreNode> {
         let address = advertised_address(&config.server.advertise_addr, port.local_addr()?);
         kv_server::private_dir::enforce(dir);
+        log_sizes(config);
         let disk = Disk::open(config, dir).await?;
         let started = RunningStoreCell::default();
         let splitter: Arc<OnceLock<Splitter>> = Arc::default();
@@ -189,6 +192,7 @@ impl StoreNode {
         let tikv = tikv.with_read_pool(config.read_pool.clone());
         let tikv = tikv.with_resolved_ts(StoreResolvedTs::new(raft.clone(), txn.clone(), link.clone(), stores.clone()));
         let raw = tikv.raw();
+        Throttle::connect(&[&raw.throttle, &txn.throttle], RaftWriteLimits(raft.clone()));
         let importer = Arc::new(Importer::new(import::Parts {
             store: id,
             api,
@@ -338,6 +342,20 @@ impl StoreNode {
         self.space.close();
         blocking(move || Ok(raft.stop()?)).await.context("stop the store")
     }
+}
+
+fn log_sizes(config: &Config) {
+    let Resources { cores, memory_bytes } = Resources::get();
+    info!(
+        cores,
+        memory_mib = memory_bytes >> 20,
+        cache_size = %config.engine.cache_size,
+        memtable_size = %config.engine.memtable_size,
+        disk_reserve = %config.server.disk_reserve,
+        raft_threads = config.raft.raft_threads,
+        apply_threads = config.raft.apply_threads,
+        "sized the store"
+    );
 }
 
 /// Returns the configured `key=value` labels, plus Ferrite's internal labels.

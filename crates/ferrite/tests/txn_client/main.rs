@@ -11,6 +11,7 @@ mod killed_clients;
 mod large;
 mod replica;
 mod secure;
+mod throttle;
 mod tidb;
 mod tikv_crate;
 
@@ -51,14 +52,16 @@ impl Setup {
 
     /// `raft` holds additional options for the `[raft]` section.
     fn start_with_raft(api: Api, raft: &str, more: &str) -> Setup {
-        let (version, prefix) = match api {
-            Api::V1 => ("v1", ""),
-            Api::V2(_) => ("v2", r"x\u0000\u0000\u0000"),
+        // Half of the clusters have the Raft and apply threads of a small machine, and half those of a large one.
+        let (version, prefix, threads) = match api {
+            Api::V1 => ("v1", "", 1),
+            Api::V2(_) => ("v2", r"x\u0000\u0000\u0000", 6),
         };
         let mut config = tempfile::NamedTempFile::new().expect("a temporary file");
         let split_keys = SPLIT_KEYS.map(|key| format!("\"{prefix}{key}\"")).join(", ");
         // Many tests send requests to a leader without retries, so a one-second stall must not cause an election.
         writeln!(config, "[raft]\nelection-ticks = 40\n{raft}").expect("write");
+        writeln!(config, "raft-threads = {threads}\napply-threads = {threads}").expect("write");
         writeln!(config, "[pd]\nsplit-txn-keys = [{split_keys}]\n{more}").expect("write");
         let path = config.path().display().to_string();
         let cluster = Cluster::three(&["--api-version", version, "--config", &path]);

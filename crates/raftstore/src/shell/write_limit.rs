@@ -16,6 +16,8 @@ use crate::metrics;
 
 /// The interval between samples while entries are applied. A memtable can fill in a few times this.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+/// From this severity on, the limit is less than twice the sustainable rate, and the time counts towards the `write_stall` alert.
+const SEVERITY_REPORTED: f64 = 0.25;
 
 #[derive(Default)]
 pub(super) struct WriteLimits {
@@ -69,9 +71,13 @@ impl Shared {
         let Some(mut limiter) = limits.limiter.try_lock() else {
             return;
         };
-        limits.next_sample.store((now + SAMPLE_INTERVAL).0, Ordering::Relaxed);
+        let was_due = MonoTime(limits.next_sample.swap((now + SAMPLE_INTERVAL).0, Ordering::Relaxed));
+        let pressure = self.engine.pressure();
+        let is_behind = pressure.severity() >= SEVERITY_REPORTED && was_due.0 > 0;
+        let elapsed = now.since(was_due - SAMPLE_INTERVAL);
+        metrics::WRITE_BACKLOG.inc_by(if is_behind { elapsed.as_secs_f64() } else { 0.0 });
         let stores = 1 + limits.neighbours.load(Ordering::Relaxed);
-        let limit = limiter.update(now, &self.engine.pressure(), stores);
+        let limit = limiter.update(now, &pressure, stores);
         metrics::WRITE_LIMIT.set(limit.map_or(0, |limit| limit.own as i64));
         if limit.is_some() || limits.is_any.load(Ordering::Relaxed) {
             self.with_liveness(|liveness| liveness.set_write_limit(limit));

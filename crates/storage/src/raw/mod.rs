@@ -22,6 +22,7 @@ use net::limits::LimitExceeded;
 use crate::ApiVersion;
 use crate::call::{self, Call, OpKind};
 use crate::offload::Scans;
+use crate::throttle::Throttle;
 use latch::Latches;
 
 pub use read::{Checksum, Fetch, Get, Scan};
@@ -68,6 +69,7 @@ pub struct Raw {
     latches: Latches,
     sweeps: expiry::Schedule,
     pub scans: Scans,
+    pub throttle: Throttle,
 }
 
 impl Raw {
@@ -79,6 +81,7 @@ impl Raw {
             latches: Latches::default(),
             sweeps: expiry::Schedule::default(),
             scans: Scans::default(),
+            throttle: Throttle::default(),
         }
     }
 

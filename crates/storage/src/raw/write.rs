@@ -13,6 +13,7 @@ use super::{Error, Raw, Result};
 use crate::call::{Backoff, Call, OpKind, await_reply, with_deadline};
 use crate::injected_bugs::{self, Bug};
 use crate::runtime;
+use crate::throttle;
 use crate::trace::{self, Stage};
 
 /// The parameters of a compare-and-swap.
@@ -110,6 +111,7 @@ impl Raw {
             },
             None => Modify::Delete { cf, key: key.clone() },
         };
+        self.wait_for_throttle(call, std::slice::from_ref(&change)).await?;
         // Take the snapshot after the latch, or a write that finishes in between would be missed. Nothing is proposed yet, so
         // errors are reported as for a read.
         let keys = (!injected_bugs::on(Bug::SwapWithoutLatch)).then_some(&key[..]).into_iter();
@@ -135,6 +137,7 @@ impl Raw {
         if changes.is_empty() {
             return Ok(());
         }
+        self.wait_for_throttle(call, &changes).await?;
         let keys = changes.iter().map(|change| match change {
             Modify::Put { key, .. } | Modify::Delete { key, .. } => &key[..],
             Modify::DeleteRange { .. } => unreachable!("a range delete is not a point write"),
@@ -145,6 +148,16 @@ impl Raw {
             None => Box::pin(self.latched(call, OpKind::Write, self.latches.share(keys))).await?,
         };
         self.write(call, OpKind::Write, changes, held).await
+    }
+
+    /// Delays puts while an engine is behind. Nothing has been proposed, so errors are reported as for a read.
+    async fn wait_for_throttle(&self, call: &Call, changes: &[Modify]) -> Result<()> {
+        let cost = |change: &Modify| match change {
+            Modify::Put { key, value, .. } => throttle::put_cost(key, value),
+            Modify::Delete { .. } | Modify::DeleteRange { .. } => 0,
+        };
+        let admitted = self.throttle.admit(call, || changes.iter().map(cost).sum()).await;
+        admitted.map_err(super::read::read_failed)
     }
 
     /// Waits for latches until the call's deadline.

@@ -45,6 +45,7 @@ use crate::call::Call;
 use crate::injected_bugs::{self, Bug};
 use crate::offload::Scans;
 use crate::runtime;
+use crate::throttle::{self, Throttle};
 use crate::trace::{self, Stage};
 use keys::Keys;
 use shell::Shell;
@@ -91,6 +92,7 @@ pub struct Parts {
 /// Transactions of one store.
 pub struct Txn {
     pub scans: Scans,
+    pub throttle: Throttle,
     kv: Arc<dyn Kv>,
     engine: Arc<dyn Engine>,
     api: ApiVersion,
@@ -123,6 +125,7 @@ impl Txn {
         runtime::spawn(deadlock::run(deadlocks.clone(), inbox, reporter));
         Txn {
             scans: Scans::default(),
+            throttle: Throttle::default(),
             kv: parts.kv,
             engine: parts.engine,
             api: parts.api,
@@ -159,6 +162,10 @@ impl Txn {
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
     pub async fn run(&self, call: &Call, command: Command) -> Result<Output> {
         self.ts_validator.validate(command.max_ts()).await?;
+        self.throttle
+            .admit(call, || throttle::command_cost(&command))
+            .await
+            .map_err(read::region)?;
         let command = Arc::new(command);
         Ok(match &*command {
             Command::Prewrite(prewrite) if prewrite.rejects_newer_records() && !prewrite.mutations.is_empty() => {
@@ -257,7 +264,7 @@ impl Txn {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::future::ready;
     use std::time::Duration;
 
