@@ -65,9 +65,11 @@ class Sql:
         self.connection.close()
 
 
+WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
 def http_get(address: str, path: str) -> Any:
-    without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with without_proxy.open(f"http://{address}/{path}", timeout=60) as response:
+    with WITHOUT_PROXY.open(f"http://{address}/{path}", timeout=60) as response:
         return json.load(response)
 
 
@@ -111,6 +113,9 @@ class Cluster:
 
     def pd_get(self, path: str) -> Any:
         return http_get(self.nodes[0].pd, f"pd/api/v1/{path}")
+
+    def pd_post(self, path: str, body: dict[str, Any]) -> None:
+        WITHOUT_PROXY.open(f"http://{self.nodes[0].pd}/pd/api/v1/{path}", json.dumps(body).encode(), timeout=60).close()
 
     def is_replicated(self) -> bool:
         checks = ["miss-peer", "pending-peer", "down-peer", "learner-peer"]

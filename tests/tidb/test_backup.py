@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import time
 from pathlib import Path
 
 import pymysql
@@ -69,6 +70,18 @@ def test_an_encrypted_backup_is_restored(sql: Sql, tmp_path: Path) -> None:
     assert ctl_backup("verify", backup, "--encryption-key-file", key)["pairs"] == 1200
     sql("DROP TABLE t")
     sql(f"RESTORE DATABASE {sql.database} FROM 'local://{backup}' {options}")
+    assert sql(ROWS) == expected
+
+
+def test_a_restore_keeps_its_rate_limit(sql: Sql, tmp_path: Path) -> None:
+    sql("CREATE TABLE t (id INT PRIMARY KEY, body MEDIUMBLOB)")
+    sql.insert("t", [(n, os.urandom(2**18)) for n in range(32)])
+    expected = sql(ROWS)
+    sql(f"BACKUP DATABASE {sql.database} TO 'local://{tmp_path}'")
+    sql("DROP TABLE t")
+    start = time.monotonic()
+    sql(f"RESTORE DATABASE {sql.database} FROM 'local://{tmp_path}' RATE_LIMIT = 1 MB/SECOND")
+    assert time.monotonic() - start > 8
     assert sql(ROWS) == expected
 
 

@@ -177,11 +177,20 @@ fn must<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
 
 /// Sends `GET url`, and returns the status code and body.
 fn get(url: &str) -> (u16, String) {
+    http("GET", url, "", "")
+}
+
+/// Each of `headers` ends with a line break.
+fn http(method: &str, url: &str, headers: &str, body: &str) -> (u16, String) {
     let rest = url.strip_prefix("http://").expect("an http URL");
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let mut socket = TcpStream::connect(host).expect("the port answers");
     socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout can be set");
-    write!(socket, "GET /{path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").expect("the request is sent");
+    let headers = format!(
+        "{headers}Host: {host}\r\nConnection: close\r\nContent-Length: {}\r\n",
+        body.len()
+    );
+    write!(socket, "{method} /{path} HTTP/1.1\r\n{headers}\r\n{body}").expect("the request is sent");
     let mut answer = Vec::new();
     socket.read_to_end(&mut answer).expect("the answer ends");
     let answer = String::from_utf8_lossy(&answer).into_owned();

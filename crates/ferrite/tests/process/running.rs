@@ -8,7 +8,7 @@ use std::process::Stdio;
 
 use rustix::process::Signal;
 
-use crate::{Server, ferrite, get, must, run, stderr};
+use crate::{Server, ferrite, get, http, must, run, stderr};
 
 #[test]
 fn status_port_answers() {
@@ -37,6 +37,37 @@ fn status_port_answers() {
     assert!(code == 200 && body.contains("<title>Ferrite</title>"), "{code} {body}");
     assert_eq!(page("metrics").0, 200);
     assert_eq!(page("no/such/page").0, 404);
+}
+
+#[test]
+fn tidb_reads_and_changes_settings() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let config = dir.path().join("ferrite.toml");
+    std::fs::write(&config, "server.tikv-version = '7.5.6'").expect("the file is written");
+    let mut server = Server::start(&dir.path().join("data"), &["--config", config.to_str().expect("UTF-8")]);
+    let (url, pd) = (server.status_url(), server.logged("placement driver started", "address"));
+    must("the store is ready", || (get(&format!("{url}ready")).0 == 200).then_some(()));
+    for path in ["version", "config/cluster-version", "stores"] {
+        assert!(get(&format!("http://{pd}/pd/api/v1/{path}")).1.contains("7.5.6"), "{path}");
+    }
+    assert!(get(&format!("{url}metrics")).1.contains("\ntikv_server_cpu_cores_quota "));
+
+    let url = format!("{url}config");
+    let shown = |headers| serde_json::from_str::<serde_json::Value>(&http("GET", &url, headers, "").1).expect("JSON");
+    assert_eq!(http("POST", &url, "", r#"{"split.qps-threshold": 7}"#).0, 200);
+    let (code, reason) = http("POST", &url, "", r#"{"server.split-qps": 8, "raft.tick": "1s"}"#);
+    assert!(
+        code == 400 && reason.contains("raft.tick is read only at startup"),
+        "{reason}"
+    );
+    assert_eq!(http("POST", &url, "", "[]").0, 400);
+    assert_eq!(shown("")["server"]["split-qps"], 7);
+    assert_eq!(shown("PD-Allow-follower-handle: true\r\n")["split"]["qps-threshold"], 7);
+    server.signal(Signal::HUP);
+    assert_eq!(server.logged("reloaded the configuration", "changed"), "server.split-qps");
+
+    let (code, profile) = get(&format!("http://{pd}/pd/api/v1/debug/pprof/allocs?seconds=1"));
+    assert!(code == 200 && profile.contains("alloc_space"), "{code} {profile}");
 }
 
 #[test]
