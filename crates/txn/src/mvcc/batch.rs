@@ -4,7 +4,7 @@
 //! many versions, or to return. A forward scan meets the newest version of a key first and emits it at once. A reverse scan
 //! meets it last, so it keeps a candidate until the key changes.
 
-use base::{Ts, codec};
+use base::Ts;
 use bytes::Bytes;
 use engine::kv::SnapshotRef;
 use engine::{Cf, Cursor};
@@ -254,14 +254,16 @@ impl OpenRange {
 
 impl Resolver {
     /// Processes the next record, and emits at most one pair. Returns true if seeking past the key is cheaper than walking on.
-    #[inline]
+    #[inline(always)]
     fn on_record(&mut self, versioned: &[u8], record: &[u8], visit: &mut Visit) -> Result<bool> {
-        let (key, commit_ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Corrupt {
-            what: "version of a key",
-        })?;
+        let Some((key, commit_ts)) = split_ts(versioned) else {
+            return Err(Error::Corrupt {
+                what: "version of a key",
+            });
+        };
         self.spend(1);
         self.records += 1;
-        if key != self.key {
+        if !is_same_key(key, &self.key) {
             self.emit_candidate(visit)?;
             self.start_key(key);
         }
@@ -307,11 +309,16 @@ impl Resolver {
         self.steps_left = self.steps_left.saturating_sub(steps);
     }
 
-    #[inline]
+    #[inline(always)]
     fn emit_candidate(&mut self, visit: &mut Visit) -> Result<()> {
-        let Some(commit_ts) = self.candidate.take() else {
-            return Ok(());
-        };
+        match self.candidate.take() {
+            Some(commit_ts) => self.emit_candidate_at(commit_ts, visit),
+            None => Ok(()),
+        }
+    }
+
+    #[inline(never)]
+    fn emit_candidate_at(&mut self, commit_ts: Ts, visit: &mut Visit) -> Result<()> {
         let record = std::mem::take(&mut self.candidate_record);
         let outcome = self.emit_put(commit_ts, &record, visit);
         self.candidate_record = record;
@@ -319,7 +326,7 @@ impl Resolver {
     }
 
     /// Emits the value of a put record.
-    #[inline]
+    #[inline(always)]
     fn emit_put(&mut self, commit_ts: Ts, record: &[u8], visit: &mut Visit) -> Result<()> {
         let decoded;
         let (start_ts, short_value) = match peek(record) {
@@ -339,11 +346,13 @@ impl Resolver {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn emit(&mut self, value: &[u8], commit_ts: Ts, visit: &mut Visit) -> Result<()> {
-        decode_key(&self.key, &mut self.scratch).ok_or(Error::Corrupt { what: "key" })?;
+        let Some(key) = decode_key(&self.key, &mut self.scratch) else {
+            return Err(Error::Corrupt { what: "key" });
+        };
         (self.has_emitted, self.empty_keys) = (true, 0);
-        if !visit(&self.scratch, if self.scan.key_only { &[] } else { value }, commit_ts) {
+        if !visit(key, if self.scan.key_only { &[] } else { value }, commit_ts) {
             self.steps_left = 0;
         }
         Ok(())
@@ -387,18 +396,33 @@ fn decode(record: &[u8]) -> Result<Write> {
     Write::decode(&Bytes::copy_from_slice(record))
 }
 
-/// Does what [`Key::user`] does, into a reused buffer.
+/// Does what [`base::codec::decode_ts_desc`] does, without a call.
 #[inline]
-fn decode_key(encoded: &[u8], user: &mut Vec<u8>) -> Option<()> {
-    let ([full @ .., [last @ .., marker]], []) = encoded.as_chunks::<9>() else {
+fn split_ts(versioned: &[u8]) -> Option<(&[u8], Ts)> {
+    let (key, ts) = versioned.split_last_chunk()?;
+    Some((key, Ts(!u64::from_be_bytes(*ts))))
+}
+
+/// Neighboring keys mostly differ in their last two groups, which are compared without a call.
+#[inline]
+fn is_same_key(a: &[u8], b: &[u8]) -> bool {
+    a.last_chunk::<18>() == b.last_chunk::<18>() && a == b
+}
+
+/// Does what [`Key::user`] does, in a reused buffer.
+#[inline]
+fn decode_key<'a>(encoded: &[u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+    let (groups @ [.., [.., last_marker]], []) = encoded.as_chunks::<9>() else {
         return None;
     };
-    user.clear();
-    for [data @ .., marker] in full {
-        user.extend_from_slice(Some(data).filter(|_| *marker == u8::MAX)?);
+    buffer.resize(8 * groups.len(), 0);
+    let mut full_groups = 0;
+    for (out, [data @ .., marker]) in buffer.as_chunks_mut::<8>().0.iter_mut().zip(groups) {
+        *out = *data;
+        full_groups += usize::from(*marker == u8::MAX);
     }
-    user.extend_from_slice(&last[..7usize.checked_sub(usize::from(0xFEu8.checked_sub(*marker)?))?]);
-    Some(())
+    let padding = usize::from(u8::MAX - last_marker);
+    ((1..=8).contains(&padding) && full_groups == groups.len() - 1).then(|| &buffer[..buffer.len() - padding])
 }
 
 #[cfg(test)]
