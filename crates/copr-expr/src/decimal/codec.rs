@@ -12,6 +12,16 @@ use crate::{Error, Result};
 /// The size of a group with the given number of digits.
 const GROUP_BYTES: [usize; 10] = [0, 1, 1, 2, 2, 3, 3, 4, 4, 4];
 
+/// The size of all groups on one side of the point, by their number of digits.
+static DIGITS_BYTES: [u8; MAX_DIGITS + 1] = {
+    let (mut sizes, mut digits) = ([0; MAX_DIGITS + 1], 0);
+    while digits <= MAX_DIGITS {
+        sizes[digits] = (digits / WORD_DIGITS * 4 + GROUP_BYTES[digits % WORD_DIGITS]) as u8;
+        digits += 1;
+    }
+    sizes
+};
+
 /// The number of digits before and after the point.
 #[derive(Clone, Copy)]
 struct Layout {
@@ -39,7 +49,7 @@ impl Layout {
         let truncated = || Error::malformed("decimal: the value is truncated");
         let (&[precision, scale], rest) = input.split_first_chunk().ok_or_else(truncated)?;
         let layout = Layout::new(precision, scale)?;
-        let size = |digits: usize| digits / WORD_DIGITS * 4 + GROUP_BYTES[digits % WORD_DIGITS];
+        let size = |digits: usize| usize::from(DIGITS_BYTES[digits]);
         Ok((
             layout,
             rest.get(..size(layout.integer) + size(layout.fraction))
@@ -57,29 +67,6 @@ impl Layout {
             remaining -= digits;
             (digits > 0).then_some(digits)
         })
-    }
-
-    /// Reads the coefficient from a single word, which suffices for most columns. Returns `None` if it is too long or malformed.
-    #[inline(always)]
-    fn read_short(self, bytes: &[u8]) -> Option<i64> {
-        if bytes.len() > 8 || self.fraction > WORD_DIGITS {
-            return None;
-        }
-        let invert = if bytes[0] < 0x80 { 0xFF } else { 0 };
-        let first = u64::from(bytes[0] ^ invert ^ 0x80);
-        let word = bytes[1..]
-            .iter()
-            .fold(first, |word, byte| word << 8 | u64::from(byte ^ invert));
-        let split = |word: u64, bits: usize| (word >> bits, word & ((1 << bits) - 1));
-        let power = |digits: usize| POWERS_OF_TEN[digits] as u64;
-        let (groups, fraction) = split(word, 8 * GROUP_BYTES[self.fraction]);
-        let (high, low) = split(groups, 32);
-        let integer = high * power(WORD_DIGITS) + low;
-        if low >= power(WORD_DIGITS) || integer >= power(self.integer) || fraction >= power(self.fraction) {
-            return None;
-        }
-        let magnitude = (integer * power(self.fraction) + fraction) as i64;
-        Some(if invert == 0 { magnitude } else { -magnitude })
     }
 
     /// Calls `append(base, value)` for each group of the magnitude.
@@ -111,14 +98,43 @@ impl Decimal {
     }
 
     /// Takes an encoded decimal off the start of `input`.
-    #[inline(always)]
     pub fn decode(input: &mut &[u8]) -> Result<Decimal> {
         let (layout, bytes) = Layout::read(input)?;
         *input = &input[2 + bytes.len()..];
-        match layout.read_short(bytes) {
-            Some(coefficient) => Ok(Decimal::from_scaled(coefficient.into(), layout.fraction as u8)),
-            None => Decimal::decode_groups(layout, bytes),
+        Decimal::decode_groups(layout, bytes)
+    }
+
+    /// Decodes all of `encoded` if its digits fit one word, as those of most columns do. Otherwise use [`Decimal::decode`].
+    #[inline(always)]
+    pub fn decode_short(encoded: &[u8]) -> Option<Decimal> {
+        let &[precision, scale, first, ..] = encoded else {
+            return None;
+        };
+        let (integer, fraction) = (usize::from(precision.checked_sub(scale)?), usize::from(scale));
+        let fraction_bits = 8 * GROUP_BYTES.get(fraction)?;
+        let bits = 8 * usize::from(*DIGITS_BYTES.get(integer)?) + fraction_bits;
+        if bits > 64 || bits != 8 * (encoded.len() - 2) {
+            return None;
         }
+        let word = match encoded.last_chunk() {
+            Some(last) => u64::from_be_bytes(*last),
+            None => encoded.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)),
+        };
+        let is_negative = first < 0x80;
+        let word = (if is_negative { !word } else { word } ^ 1 << (bits - 1)) & u64::MAX >> (64 - bits);
+        let split = |word: u64, bits: usize| (word >> bits, word & ((1 << bits) - 1));
+        let power = |digits: usize| POWERS_OF_TEN[digits] as u64;
+        let (groups, fractional) = split(word, fraction_bits);
+        let (high, low) = split(groups, 32);
+        let whole = high * power(WORD_DIGITS) + low;
+        if low >= power(WORD_DIGITS) || whole >= power(integer) || fractional >= power(fraction) {
+            return None;
+        }
+        let magnitude = (whole * power(fraction) + fractional) as i64;
+        Some(Decimal::from_scaled(
+            (if is_negative { -magnitude } else { magnitude }).into(),
+            scale,
+        ))
     }
 
     fn decode_groups(layout: Layout, bytes: &[u8]) -> Result<Decimal> {

@@ -140,7 +140,14 @@ impl Decimal {
         digits.saturating_sub(self.scale.into())
     }
 
-    /// Applies an operation to both coefficients at their common scale.
+    /// Applies an operation to both coefficients at their common scale. Returns `None` if anything exceeds an `i128`.
+    #[inline(always)]
+    pub(crate) fn combine_narrow(&self, other: &Decimal, operation: impl Fn(i128, i128) -> Option<i128>) -> Option<Decimal> {
+        let scale = self.scale.max(other.scale);
+        let result = operation(self.narrow_at(scale.into())?, other.narrow_at(scale.into())?)?;
+        Some(Decimal::from_scaled(result, scale).displayed_at(self.display_scale.max(other.display_scale)))
+    }
+
     #[inline]
     fn combine(
         &self,
@@ -148,16 +155,9 @@ impl Decimal {
         narrow: impl Fn(i128, i128) -> Option<i128>,
         wide: fn(BigInt, BigInt) -> BigInt,
     ) -> Option<Decimal> {
-        let scale = self.scale.max(other.scale);
         let display_scale = self.display_scale.max(other.display_scale);
-        match self
-            .narrow_at(scale.into())
-            .zip(other.narrow_at(scale.into()))
-            .and_then(|(a, b)| narrow(a, b))
-        {
-            Some(result) => Some(Decimal::from_scaled(result, scale).displayed_at(display_scale)),
-            None => Some(self.combine_wide(other, wide)?.displayed_at(display_scale)),
-        }
+        self.combine_narrow(other, narrow)
+            .or_else(|| Some(self.combine_wide(other, wide)?.displayed_at(display_scale)))
     }
 
     #[cold]
@@ -169,6 +169,26 @@ impl Decimal {
     #[inline]
     pub fn checked_add(&self, other: &Decimal) -> Option<Decimal> {
         self.combine(other, i128::checked_add, |a, b| a + b)
+    }
+
+    /// Adds in place, which avoids copying the number. Returns `None` on overflow.
+    #[inline(always)]
+    pub fn checked_add_assign(&mut self, other: &Decimal) -> Option<()> {
+        if (self.scale, self.display_scale) == (other.scale, other.display_scale)
+            && let Some(sum) = self
+                .coefficient()
+                .zip(other.coefficient())
+                .and_then(|(a, b)| a.checked_add(b))
+        {
+            self.low = sum.to_le_bytes();
+            return Some(());
+        }
+        self.add_rescaled(other)
+    }
+
+    #[inline(never)]
+    fn add_rescaled(&mut self, other: &Decimal) -> Option<()> {
+        self.checked_add(other).map(|sum| *self = sum)
     }
 
     #[inline]
@@ -199,10 +219,18 @@ impl Decimal {
         }
     }
 
-    /// Returns true if the number has at most 19 digits, 9 of them fractional. A product of two such numbers always fits.
-    #[inline]
-    pub(crate) fn is_short(&self) -> bool {
-        usize::from(self.scale) <= WORD_DIGITS && self.coefficient().is_some_and(|narrow| i64::try_from(narrow).is_ok())
+    /// Multiplies numbers of at most 19 digits, 9 of them fractional. Returns `None` for others, and for a negative zero.
+    #[inline(always)]
+    pub(crate) fn multiply_short(&self, other: &Decimal) -> Option<Decimal> {
+        let short = |factor: &Decimal| {
+            i64::try_from(factor.coefficient()?)
+                .ok()
+                .filter(|_| usize::from(factor.scale) <= WORD_DIGITS)
+        };
+        let (a, b) = (short(self)?, short(other)?);
+        let product = i128::from(a) * i128::from(b);
+        let display_scale = (self.display_scale + other.display_scale).min(MAX_SCALE);
+        (product != 0 || a | b >= 0).then(|| Decimal::from_scaled(product, self.scale + other.scale).displayed_at(display_scale))
     }
 
     /// Multiplies as MySQL does, which reserves `integer_digits` for the product. If the fractions of both factors do not fit in

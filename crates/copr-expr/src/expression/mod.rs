@@ -13,7 +13,7 @@ use crate::function::{Kernel, logic};
 use crate::{Column, Context, Data, FieldType, Result, ValueRef};
 pub(crate) use build::too_deep;
 use operand::Index;
-pub(crate) use operand::{Element, Operand, zip};
+pub(crate) use operand::{Element, Operand, zip, zip_into};
 pub(crate) use row::{Prepared, Row};
 
 /// A type-checked expression.

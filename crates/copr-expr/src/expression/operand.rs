@@ -74,6 +74,15 @@ element!(i64 => Int, f64 => Real, Decimal => Decimal, Time => Time);
 
 /// Applies `function` to two operands wherever neither is NULL.
 pub fn zip<A: Element, R: Element>(args: &[Operand], len: usize, function: impl Fn(&A, &A) -> Result<R>) -> Result<Column> {
+    zip_into(args, len, |a, b, result| function(a, b).map(|value| *result = value))
+}
+
+/// Like [`zip`], but `function` writes each result in its place. Copying a large result that was just written stalls the CPU.
+pub fn zip_into<A: Element, R: Element>(
+    args: &[Operand],
+    len: usize,
+    function: impl Fn(&A, &A, &mut R) -> Result<()>,
+) -> Result<Column> {
     let mut nulls = vec![false; len];
     args.iter().for_each(|arg| arg.mark_nulls(&mut nulls));
     let (left, right) = (A::slice(args[0].column.data()), A::slice(args[1].column.data()));
@@ -81,7 +90,7 @@ pub fn zip<A: Element, R: Element>(args: &[Operand], len: usize, function: impl 
     let mut results = vec![R::default(); len];
     for (position, (result, &is_null)) in results.iter_mut().zip(&nulls).enumerate() {
         if !is_null {
-            *result = function(&left[left_index.row(position)], &right[right_index.row(position)])?;
+            function(&left[left_index.row(position)], &right[right_index.row(position)], result)?;
         }
     }
     Ok(Column::from_parts(R::wrap(results), nulls))

@@ -3,16 +3,16 @@
 use std::fmt::Display;
 
 use crate::error::code;
-use crate::expression::{Call, Element, Operand, Row, zip};
+use crate::expression::{Call, Element, Operand, Row, zip, zip_into};
 use crate::{Column, Context, Decimal, Error, EvalType, Expression, FieldType, Result, Value, ValueRef};
 
 macro_rules! operator {
-    ($name:ident, $symbol:tt, $checked:ident, $signed:path, $decimal:path) => {
+    ($name:ident, $symbol:tt, $checked:ident, $signed:path, $short:expr, $decimal:path) => {
         pub fn $name(call: Call, args: &[Operand], len: usize) -> Result<Column> {
             let (left, right, result, symbol) = (call.arg_type(0), call.arg_type(1), call.result, stringify!($symbol));
             match result.eval_type() {
                 EvalType::Real => checked(args, len, "DOUBLE", symbol, |a: &f64, b| Some(a $symbol b).filter(|x| x.is_finite())),
-                EvalType::Decimal => zip(args, len, |a, b| $decimal(call, a, b)),
+                EvalType::Decimal => decimals(call, args, len, $short, $decimal),
                 _ if [left, right, result].into_iter().any(FieldType::is_unsigned) => zip(args, len, |&a, &b| {
                     let (a, b) = (left.widen(a), right.widen(b));
                     a.$checked(b).and_then(|x| result.narrow(x)).ok_or_else(|| overflow(result.integer_name(), &a, symbol, &b))
@@ -22,9 +22,9 @@ macro_rules! operator {
         }
     };
 }
-operator!(add, +, checked_add, i64::checked_add, decimal_sum);
-operator!(subtract, -, checked_sub, signed_difference, decimal_difference);
-operator!(multiply, *, checked_mul, i64::checked_mul, decimal_product);
+operator!(add, +, checked_add, i64::checked_add, |a, b| a.combine_narrow(b, i128::checked_add), decimal_sum);
+operator!(subtract, -, checked_sub, signed_difference, |a, b| a.combine_narrow(b, i128::checked_sub), decimal_difference);
+operator!(multiply, *, checked_mul, i64::checked_mul, Decimal::multiply_short, decimal_product);
 
 /// TiDB misses the overflow of 0 minus the smallest integer.
 #[inline]
@@ -32,17 +32,33 @@ fn signed_difference(a: i64, b: i64) -> Option<i64> {
     a.checked_sub(b).or((a == 0).then_some(b))
 }
 
-#[inline]
+/// `short` handles the common operands, and `general` those for which it returns `None`.
+fn decimals(
+    call: Call,
+    args: &[Operand],
+    len: usize,
+    short: impl Fn(&Decimal, &Decimal) -> Option<Decimal>,
+    general: fn(Call, &Decimal, &Decimal) -> Result<Decimal>,
+) -> Result<Column> {
+    zip_into(args, len, |a, b, result: &mut Decimal| {
+        match short(a, b) {
+            Some(value) => *result = value,
+            None => *result = general(call, a, b)?,
+        }
+        Ok(())
+    })
+}
+
+#[inline(never)]
 fn decimal_sum(_: Call, a: &Decimal, b: &Decimal) -> Result<Decimal> {
     with_all_digits(a.checked_add(b), a, "+", b)
 }
 
-#[inline]
+#[inline(never)]
 fn decimal_difference(_: Call, a: &Decimal, b: &Decimal) -> Result<Decimal> {
     with_all_digits(a.checked_sub(b), a, "-", b)
 }
 
-#[inline]
 fn with_all_digits(result: Option<Decimal>, a: &Decimal, symbol: &str, b: &Decimal) -> Result<Decimal> {
     match result {
         Some(result) if result.scale() < a.scale().max(b.scale()) => Err(lost_digits(a, symbol, b)),
@@ -50,13 +66,9 @@ fn with_all_digits(result: Option<Decimal>, a: &Decimal, symbol: &str, b: &Decim
     }
 }
 
-#[inline]
+#[inline(never)]
 fn decimal_product(call: Call, a: &Decimal, b: &Decimal) -> Result<Decimal> {
-    let product = if a.is_short() && b.is_short() {
-        a.checked_mul(b)
-    } else {
-        a.checked_mul_in_words(b, reserved_digits(&call.args[0], a) + reserved_digits(&call.args[1], b))
-    };
+    let product = a.checked_mul_in_words(b, reserved_digits(&call.args[0], a) + reserved_digits(&call.args[1], b));
     product.ok_or_else(|| overflow("DECIMAL", a, "*", b))
 }
 

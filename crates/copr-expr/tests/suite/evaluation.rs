@@ -173,8 +173,13 @@ fn short_decimals_round_trip_in_every_layout() {
             let (value, mut bytes) = (Decimal::from_scaled(coefficient, scale), Vec::new());
             value.encode_as(precision, scale, &mut bytes).unwrap();
             assert_eq!(Decimal::decode(&mut bytes.as_slice()), Ok(value));
+            assert_eq!(
+                Decimal::decode_short(&bytes),
+                (bytes.len() <= 10 && scale <= 9).then_some(value)
+            );
             bytes[2] = 0xFF;
             assert!(Decimal::decode(&mut bytes.as_slice()).is_err(), "{bytes:?}");
+            assert_eq!(Decimal::decode_short(&bytes), None);
         }
     }
 }

@@ -177,7 +177,7 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
-    // Inlined together with `Row::get`, the datum stays in registers and its type is matched only once.
+    // Inlined together with `Row::datum`, the datum stays in registers and its type is matched only once.
     #[inline(always)]
     fn push(&mut self, index: usize, datum: Datum) -> Result<()> {
         let (field, column) = (&self.schema[index], &mut self.columns[index]);
@@ -194,15 +194,10 @@ impl Target<'_> {
             }
             (Datum::Real(value), EvalType::Real) if field.tp == SqlType::Float => column.push_real((value as f32).into()),
             (Datum::Real(value), EvalType::Real) => column.push_real(value),
-            (Datum::Decimal(mut bytes), EvalType::Decimal) => {
-                let value = Decimal::decode(&mut bytes)?;
-                let has_excess_digits = (0..i32::from(value.scale())).contains(&field.decimal);
-                column.push_decimal(if has_excess_digits {
-                    value.round(field.decimal)
-                } else {
-                    value
-                });
-            }
+            (Datum::Decimal(bytes), EvalType::Decimal) => match Decimal::decode_short(bytes) {
+                Some(value) if !has_excess_digits(&value, field) => column.push_decimal(value),
+                _ => push_long_decimal(bytes, field, column)?,
+            },
             (Datum::Bytes(bytes), EvalType::Bytes)
             | (Datum::Json(bytes), EvalType::Json)
             | (Datum::Vector(bytes), EvalType::Vector) => {
@@ -236,6 +231,22 @@ impl Converter {
         self.bytes = self.bytes.saturating_add(bytes);
         check_memory(self.bytes, self.memory_max)
     }
+}
+
+#[inline(always)]
+fn has_excess_digits(value: &Decimal, field: &FieldType) -> bool {
+    (0..i32::from(value.scale())).contains(&field.decimal)
+}
+
+#[inline(never)]
+fn push_long_decimal(mut bytes: &[u8], field: &FieldType, column: &mut Column) -> Result<()> {
+    let value = Decimal::decode(&mut bytes)?;
+    column.push_decimal(if has_excess_digits(&value, field) {
+        value.round(field.decimal)
+    } else {
+        value
+    });
+    Ok(())
 }
 
 #[cold]

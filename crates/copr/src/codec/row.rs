@@ -55,14 +55,39 @@ impl<'a> Row<'a> {
     }
 
     /// Returns the value of a column, or `None` if the row does not mention the column.
-    #[inline(always)]
     pub fn get(&self, id: i64, field: &FieldType) -> Result<Option<Datum<'a>>> {
-        let Some(index) = self.find(self.ids, id) else {
-            return Ok(self.find(self.null_ids, id).map(|_| Datum::Null));
+        match self.find(self.ids, id) {
+            Some(index) => self.datum(index, field).map(Some),
+            None => Ok(self.is_null(id).then_some(Datum::Null)),
+        }
+    }
+
+    #[inline]
+    pub fn is_null(&self, id: i64) -> bool {
+        self.find(self.null_ids, id).is_some()
+    }
+
+    /// Returns the index of a column among the non-NULL values. It mostly equals `hint`, the index in the previous row.
+    #[inline(always)]
+    pub fn index_of(&self, id: i64, hint: usize) -> Option<usize> {
+        let at_hint = if self.is_large {
+            self.ids.as_chunks().0.get(hint).map(|bytes| u32::from_le_bytes(*bytes))
+        } else {
+            self.ids.get(hint).map(|id| u32::from(*id))
         };
+        if at_hint.map(i64::from) == Some(id) {
+            Some(hint)
+        } else {
+            self.find(self.ids, id)
+        }
+    }
+
+    /// Returns the value at an index from [`Row::index_of`].
+    #[inline(always)]
+    pub fn datum(&self, index: usize, field: &FieldType) -> Result<Datum<'a>> {
         let start = if index == 0 { 0 } else { self.end(index - 1) };
         let mut bytes = self.data.get(start..self.end(index)).ok_or_else(malformed)?;
-        Ok(Some(match field.eval_type() {
+        Ok(match field.eval_type() {
             EvalType::Int => integer(bytes, field.is_unsigned())?,
             EvalType::Time => integer(bytes, true)?,
             EvalType::Duration => integer(bytes, false)?,
@@ -71,23 +96,16 @@ impl<'a> Row<'a> {
             EvalType::Bytes => Datum::Bytes(bytes),
             EvalType::Json => Datum::Json(json::split(&mut bytes)?),
             EvalType::Vector => Datum::Vector(vector::split(&mut bytes)?),
-        }))
+        })
     }
 
-    #[inline(always)]
+    #[inline]
     fn find(&self, ids: &[u8], id: i64) -> Option<usize> {
         if self.is_large {
             let ids = ids.as_chunks().0;
             ids.binary_search_by_key(&id, |bytes| u32::from_le_bytes(*bytes).into()).ok()
         } else {
-            // IDs are consecutive unless a column is NULL or was dropped.
-            let id = u8::try_from(id).ok()?;
-            let guess = usize::from(id.wrapping_sub(*ids.first()?));
-            if ids.get(guess) == Some(&id) {
-                Some(guess)
-            } else {
-                ids.binary_search(&id).ok()
-            }
+            ids.binary_search(&u8::try_from(id).ok()?).ok()
         }
     }
 

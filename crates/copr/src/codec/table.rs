@@ -64,40 +64,57 @@ impl Table {
         target: &mut Target,
     ) -> Result<()> {
         let mut format_1 = Vec::new();
+        // Each column with its ID if it is stored in the value, and its index in the previous row.
+        let id_of = |column: usize| match self.origins[column] {
+            Origin::Value { id, .. } => Some(id),
+            _ => None,
+        };
+        let mut wanted: Vec<_> = selected.iter().map(|&column| (column, id_of(column), 0)).collect();
         for pair in pairs {
-            let format_2 = match pair.value.first() {
-                Some(&row::FORMAT_2) => Some(Row::parse(pair.value)?),
-                _ => row::parse_format_1(pair.value, &mut format_1).map(|()| None)?,
-            };
-            for &column in selected {
-                let datum = match &self.origins[column] {
-                    Origin::IntHandle => {
-                        let handle = TableKey::of_row(pair.key)?.rest.try_into();
-                        Datum::Int(datum::ordered_int(handle.map_err(|_| Error::malformed("integer handle"))?))
-                    }
-                    Origin::TableId => Datum::Int(TableKey::of_row(pair.key)?.table_id),
-                    Origin::CommitTs => Datum::Int(pair.commit_ts as i64),
-                    Origin::Value { id, fallback } => {
-                        let field = &target.schema[column];
-                        let stored = match &format_2 {
-                            Some(row) => row.get(*id, field)?,
-                            None => format_1.iter().find(|(stored, _)| stored == id).map(|(_, datum)| *datum),
-                        };
-                        match (stored, fallback) {
-                            (Some(datum), _) => datum,
-                            (None, Fallback::Handle(position)) => handle_column(pair.key, *position)?,
-                            (None, Fallback::Default(bytes)) => datum::split(&mut bytes.as_slice())?,
-                            (None, Fallback::None) if field.is_not_null() && *id >= 0 => {
-                                return Err(Error::malformed(format_args!("row: NOT NULL column {id} is missing")));
-                            }
-                            (None, Fallback::None) => Datum::Null,
-                        }
-                    }
-                };
-                target.push(column, datum)?;
+            if pair.value.first() != Some(&row::FORMAT_2) {
+                row::parse_format_1(pair.value, &mut format_1)?;
+                for &(column, id, _) in &wanted {
+                    let stored = format_1.iter().find(|(stored, _)| Some(*stored) == id);
+                    self.push(column, stored.map(|(_, datum)| *datum), pair, target)?;
+                }
+                continue;
+            }
+            let row = Row::parse(pair.value)?;
+            for (column, id, hint) in &mut wanted {
+                let field = &target.schema[*column];
+                if let Some(index) = id.and_then(|id| row.index_of(id, *hint)) {
+                    *hint = index;
+                    target.push(*column, row.datum(index, field)?)?;
+                } else {
+                    let null = id.filter(|id| row.is_null(*id)).map(|_| Datum::Null);
+                    self.push(*column, null, pair, target)?;
+                }
             }
         }
         Ok(())
+    }
+
+    /// Appends the `stored` value of a column, or else finds it outside the row's value.
+    #[inline(never)]
+    fn push(&self, column: usize, stored: Option<Datum>, pair: Pair, target: &mut Target) -> Result<()> {
+        let datum = match &self.origins[column] {
+            Origin::IntHandle => {
+                let handle = TableKey::of_row(pair.key)?.rest.try_into();
+                Datum::Int(datum::ordered_int(handle.map_err(|_| Error::malformed("integer handle"))?))
+            }
+            Origin::TableId => Datum::Int(TableKey::of_row(pair.key)?.table_id),
+            Origin::CommitTs => Datum::Int(pair.commit_ts as i64),
+            Origin::Value { id, fallback } => match (stored, fallback) {
+                (Some(datum), _) => datum,
+                (None, Fallback::Handle(position)) => handle_column(pair.key, *position)?,
+                (None, Fallback::Default(bytes)) => datum::split(&mut bytes.as_slice())?,
+                (None, Fallback::None) if target.schema[column].is_not_null() && *id >= 0 => {
+                    return Err(Error::malformed(format_args!("row: NOT NULL column {id} is missing")));
+                }
+                (None, Fallback::None) => Datum::Null,
+            },
+        };
+        target.push(column, datum)
     }
 }
 

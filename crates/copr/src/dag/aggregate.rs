@@ -146,6 +146,10 @@ impl Accumulator {
             .filter(|(_, (_, is_null))| !**is_null);
         let present = present.map(|(position, (&group, _))| (position, group as usize));
         match (&mut self.states, values.data()) {
+            (States::Count(counts), _) if group_count == 1 => {
+                counts.resize(1, 0);
+                counts[0] += values.nulls().iter().filter(|is_null| !**is_null).count() as i64;
+            }
             (States::Count(counts), _) => {
                 counts.resize(group_count, 0);
                 present.for_each(|(_, group)| counts[group] += 1);
@@ -169,8 +173,7 @@ impl Accumulator {
                 sums.resize(group_count, None);
                 for (position, group) in present {
                     let sum = sums[group].get_or_insert(Decimal::ZERO);
-                    *sum = sum
-                        .checked_add(&values[position])
+                    sum.checked_add_assign(&values[position])
                         .ok_or_else(|| Error::overflow("DECIMAL", "sum"))?;
                 }
             }
