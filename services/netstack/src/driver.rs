@@ -17,6 +17,16 @@ use crate::stats::DropReason;
 
 /// A turn receives no further bursts after this many frames.
 const RECEIVE_FRAMES_MAX: usize = 256;
+/// Under load, a turn waits for further frames until it has this many, none has arrived for [`BATCH_GAP`], or [`BATCH_DELAY_MAX`]
+/// has passed. Like a network card's interrupt moderation, this spreads the cost of a burst, and of the peers' reads, over more
+/// requests.
+const BATCH_FRAMES: usize = 64;
+const BATCH_GAP: Duration = Duration::from_micros(30);
+const BATCH_DELAY_MAX: Duration = Duration::from_micros(200);
+/// Turns wait only if recent ones received this many frames on average, so a lone request is never delayed.
+const BATCH_LOAD_MIN: f32 = 2.0;
+/// After this long without traffic, a polling driver offers its core to other threads, which may be the peers that it waits for.
+const YIELD_INTERVAL: Duration = Duration::from_micros(100);
 /// How often a busy driver lets tokio run its timers and poll kernel sockets, which costs a system call.
 const REACTOR_INTERVAL: Duration = Duration::from_millis(1);
 /// The sleep of an idle driver. tokio rounds it up to its next tick, which is at most a millisecond away.
@@ -38,6 +48,9 @@ pub struct Driver<D> {
     progress_at: MonoTime,
     /// When a connection last received a segment, or the stack last sent a frame.
     active_at: MonoTime,
+    /// A moving average of the frames per turn, over the turns that received any.
+    load: f32,
+    yielded_at: MonoTime,
     reactor_at: MonoTime,
     device_stats_at: MonoTime,
 }
@@ -57,6 +70,8 @@ impl<D: Device> Driver<D> {
             unsent: Frames::default(),
             progress_at: MonoTime(0),
             active_at: MonoTime(0),
+            load: 0.0,
+            yielded_at: MonoTime(0),
             reactor_at: MonoTime(0),
             device_stats_at: MonoTime(0),
         }
@@ -74,21 +89,40 @@ impl<D: Device> Driver<D> {
         self.drain(&clock).await;
     }
 
-    /// Passes received frames to the stack. Returns true if any belonged to a connection.
-    pub(crate) fn receive(&mut self, now: MonoTime) -> bool {
-        let (mut total, mut is_active) = (0, false);
+    /// Passes received frames to the stack. Returns how many belonged to a connection.
+    pub(crate) fn receive(&mut self, now: MonoTime) -> usize {
+        let (mut total, mut segments) = (0, 0);
         while total < RECEIVE_FRAMES_MAX {
             // The lock is taken only if there are frames, so that an idle loop does not keep other threads out.
             let mut table = None;
             let count = self.device.receive(|frame| {
-                is_active |= table.get_or_insert_with(|| self.stack.table.lock()).on_frame(now, frame);
+                segments += usize::from(table.get_or_insert_with(|| self.stack.table.lock()).on_frame(now, frame));
             });
             if count == 0 {
                 break;
             }
             total += count;
         }
-        is_active
+        segments
+    }
+
+    /// Like [`Driver::receive`], but under load it waits briefly for further frames.
+    pub(crate) fn receive_batch(&mut self, start: MonoTime, clock: &impl Fn() -> MonoTime) -> usize {
+        let mut total = self.receive(start);
+        if total == 0 {
+            return 0;
+        }
+        let (mut now, mut deadline) = (start, start + BATCH_GAP);
+        while self.load >= BATCH_LOAD_MIN && total < BATCH_FRAMES && now < deadline {
+            now = clock();
+            let count = self.receive(now);
+            if count > 0 {
+                total += count;
+                deadline = (now + BATCH_GAP).min(start + BATCH_DELAY_MAX);
+            }
+        }
+        self.load += (total as f32 - self.load) / 8.0;
+        total
     }
 
     /// Runs the stack's timers, and passes its output to the device. Returns true if there was any.
@@ -121,7 +155,7 @@ impl<D: Device> Driver<D> {
 
     async fn turn(&mut self, clock: &impl Fn() -> MonoTime) {
         let mut now = clock();
-        let has_received = self.receive(now);
+        let has_received = self.receive_batch(now, clock) > 0;
         if has_received {
             // First the readers run, and then the writers that they wake.
             requeue().await;
@@ -137,8 +171,14 @@ impl<D: Device> Driver<D> {
             self.stack.table.lock().ip.link.stats.device = stats;
         }
         if now.since(self.active_at) > self.busy_poll {
-            self.sleep().await;
-        } else if now >= self.reactor_at {
+            self.load = 0.0;
+            return self.sleep().await;
+        }
+        if now >= self.active_at.max(self.yielded_at) + YIELD_INTERVAL {
+            std::thread::yield_now();
+            self.yielded_at = clock();
+        }
+        if now >= self.reactor_at {
             self.reactor_at = now + REACTOR_INTERVAL;
             tokio::task::yield_now().await;
         } else {

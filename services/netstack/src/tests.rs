@@ -481,6 +481,29 @@ fn a_stalled_device_drops_frames_and_tcp_recovers() {
     assert!(network.run(read(&server, 50_000)).unwrap() == pattern(50_000));
 }
 
+#[test]
+fn only_a_loaded_driver_waits_for_a_batch() {
+    let (mut network, listener) = Network::pair();
+    let streams: Vec<_> = (0..8).map(|_| network.open(&listener)).collect();
+    network.pass(Duration::from_millis(50));
+    // Sends a byte on some connections, and returns how many microseconds the server waits for more.
+    let mut wait = |connections: usize| {
+        for (client, _) in &streams[..connections] {
+            client.try_write(b"x").unwrap();
+        }
+        let (start, micros) = (network.now, Cell::new(0));
+        network.drivers[CLIENT].transmit(start);
+        let clock = || start + Duration::from_micros(micros.replace(micros.get() + 1));
+        assert_eq!(network.drivers[SERVER].receive_batch(start, &clock), connections);
+        micros.get()
+    };
+    assert!((0..20).all(|_| wait(1) == 0));
+    let [.., loaded] = [8; 20].map(&mut wait);
+    assert!((1..50).contains(&loaded), "{loaded}");
+    let [.., recovered] = [1; 30].map(&mut wait);
+    assert_eq!(recovered, 0);
+}
+
 /// The checksums are repaired, so that the invalid headers reach TCP.
 #[test]
 fn invalid_headers_cause_no_panic_and_no_leak() {
