@@ -26,7 +26,7 @@ use crate::{needs, system, tools};
 ///   placement    PD scheduling for 100 simulated stores and 1,000,000 regions
 ///   clients      each binding's overhead, and the Rust client compared with tikv-client
 ///   build-cache  compared with nginx
-///   cache-proxy  latency and throughput, compared with nutcracker
+///   cache-proxy  compared with nutcracker; a Ferrite pool (--only durable) compared with Redis and Kvrocks
 ///   thumbnails   compared with sharp, vipsthumbnail and oximg
 ///   record       writes the results in target/bench to docs/reference/benchmarks.md
 ///
@@ -128,6 +128,13 @@ fn bench(arguments: &[String]) -> Result<Outcome> {
             let bin = tools::python("bench-copr", "duckdb==2.0.1\nPyMySQL==1.2.4")?;
             command.arg("--python").arg(bin.join("python"))
         }
+        "cache-proxy" => match tools::conda("kvrocks", "kvrocks=2.14") {
+            Ok(kvrocks) => command.env("KVROCKS_BIN", kvrocks),
+            Err(error) => {
+                eprintln!("measuring without Kvrocks: {error:#}");
+                &mut command
+            }
+        },
         _ => &mut command,
     };
     command.env("FERRITE_BIN", workspace::binary(Profile::Release, "ferrite"));

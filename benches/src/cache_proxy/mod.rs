@@ -1,14 +1,15 @@
 //! `ferrite-bench cache-proxy`: latency and throughput of the cache proxy, compared with nutcracker and with no proxy.
 //!
 //! All targets use the same servers. They alternate within each round, so a slow period of the machine affects them alike, and
-//! each figure is the median of the rounds.
+//! each figure is the median of the rounds. The cells of `durable` then compare a Ferrite pool with Redis and Kvrocks.
 
+mod durable;
 mod load;
 mod request;
 mod servers;
 mod table;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -22,7 +23,7 @@ use crate::report::Origin;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Measure only the cells whose name contains one of these comma-separated strings, such as get_pausing or memcached.
+    /// Measure only the cells whose name contains one of these comma-separated strings, such as get_pausing or durable.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Number of times that each cell is measured. Results are medians.
@@ -46,6 +47,8 @@ pub struct Args {
     /// The `ferrite-cache-proxy` binary [default: in this program's directory].
     #[arg(long)]
     proxy: Option<PathBuf>,
+    #[command(flatten)]
+    durable: durable::Args,
 }
 
 /// One kind of request under one load.
@@ -80,9 +83,12 @@ impl Args {
             (Request::MemcachedGet, Load::Saturating),
             (Request::MemcachedGet, Load::Pipelined),
         ];
-        let is_selected = |cell: &Cell| self.only.is_empty() || self.only.iter().any(|part| cell.name().contains(part));
         let cells = all.into_iter().map(|(request, load)| Cell { request, load });
-        cells.filter(is_selected).collect()
+        cells.filter(|cell| self.is_selected(&cell.name())).collect()
+    }
+
+    fn is_selected(&self, cell: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|part| cell.contains(part))
     }
 
     fn plan(&self) -> Result<Plan> {
@@ -106,18 +112,51 @@ impl Args {
 /// Runs the benchmark. Its goals are comparisons with another system, so a missed goal is not an error.
 pub fn run(args: &Args) -> Result<()> {
     let (plan, cells) = (args.plan()?, args.cells());
-    ensure!(!cells.is_empty(), "--only {} matches no cell", args.only.join(","));
+    let durable_cells = durable::cells(|name| args.is_selected(name));
+    ensure!(
+        cells.len() + durable_cells.len() > 0,
+        "--only {} matches no cell",
+        args.only.join(",")
+    );
     std::fs::create_dir_all(&args.out).context("create --out")?;
     let proxy = match &args.proxy {
         Some(proxy) => proxy.clone(),
         None => std::env::current_exe()?.with_file_name("ferrite-cache-proxy"),
     };
-    let dir = tempfile::tempdir()?;
+    // The system's temporary directory can be in memory, where a sync costs nothing.
+    let dir = tempfile::tempdir_in(args.out.canonicalize()?)?;
     let origin = Origin::of(dir.path());
     eprintln!("{}", origin.line());
 
+    let mut markdown = format!(
+        "{}\n\nProxy threads: {}; medians of {} rounds of {} s.\n",
+        origin.line(),
+        args.threads,
+        args.rounds,
+        args.seconds
+    );
+    let mut goals = Vec::new();
+    if !cells.is_empty() {
+        let rows = measure(args, &proxy, cells, plan, dir.path())?;
+        let table = table::markdown(&rows);
+        markdown += &format!("\n{SERVERS} servers per protocol; {KEYS} keys with {VALUE_BYTES}-byte values.\n\n{table}");
+        goals.extend(rows.iter().flat_map(Row::goals));
+    }
+    if !durable_cells.is_empty() {
+        let results = durable::measure(args, &proxy, &durable_cells, plan, dir.path())?;
+        markdown += &format!("\n{}", results.markdown());
+        goals.extend(results.goals());
+    }
+    println!("{markdown}");
+    std::fs::write(args.out.join("cache-proxy.md"), &markdown)?;
+    goals.iter().for_each(|goal| println!("{}", goal.line()));
+    Ok(())
+}
+
+/// Measures the cells that run on Redis and memcached servers.
+fn measure(args: &Args, proxy: &Path, cells: Vec<Cell>, plan: Plan, dir: &Path) -> Result<Vec<Row>> {
     let runtime = crate::kv::load::runtime()?;
-    let servers = runtime.block_on(Servers::start(&proxy, args.threads, dir.path()))?;
+    let servers = runtime.block_on(Servers::start(proxy, args.threads, dir))?;
     let mut rows: Vec<_> = cells.into_iter().map(Row::new).collect();
     for round in 1..=args.rounds {
         let mut targets = Target::ALL;
@@ -135,17 +174,5 @@ pub fn run(args: &Args) -> Result<()> {
             }
         }
     }
-
-    let markdown = format!(
-        "{}\n\n{SERVERS} servers per protocol; {KEYS} keys with {VALUE_BYTES}-byte values; proxy threads: {}; medians of {} rounds of {} s.\n\n{}",
-        origin.line(),
-        args.threads,
-        args.rounds,
-        args.seconds,
-        table::markdown(&rows)
-    );
-    println!("{markdown}");
-    std::fs::write(args.out.join("cache-proxy.md"), &markdown)?;
-    rows.iter().flat_map(Row::goals).for_each(|goal| println!("{}", goal.line()));
-    Ok(())
+    Ok(rows)
 }

@@ -168,7 +168,7 @@ fn large_key(number: u32) -> String {
     format!("{number:010}:large")
 }
 
-fn array(out: &mut Vec<u8>, items: &[impl AsRef<[u8]>]) {
+pub fn array(out: &mut Vec<u8>, items: &[impl AsRef<[u8]>]) {
     write!(out, "*{}\r\n", items.len()).expect("writing to memory");
     items.iter().for_each(|item| bulk(out, item.as_ref()));
 }
