@@ -21,6 +21,8 @@ from cluster import TIMEOUT, Cluster, Process, wait_until
 HERE = Path(__file__).parent
 # The jobs that must finish between two faults.
 PROGRESS = 20
+# Producers pause while this many jobs are unfinished, so that slow workers do not prolong the test.
+BACKLOG_MAX = 60
 
 
 class JobQueue:
@@ -55,6 +57,9 @@ class JobQueue:
         # Like a process supervisor, this restarts the workers that have exited after an error.
         for worker in self.workers:
             worker.restart_if_ended()
+        return self.finished()
+
+    def finished(self) -> set[int]:
         return {int(line) for line in self.file.read_text().split()}
 
 
@@ -187,6 +192,8 @@ def test_no_acknowledged_job_is_lost(cluster: Cluster, library: type[JobQueue]) 
 
     def produce(proxy: int) -> None:
         while not stopped.wait(0.1):
+            if len(queue.acknowledged - queue.finished()) >= BACKLOG_MAX:
+                continue
             with queue.gates[proxy]:
                 number = next(numbers)
                 if queue.enqueue(proxy, number):

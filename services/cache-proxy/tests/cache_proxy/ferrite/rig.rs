@@ -47,7 +47,10 @@ impl Rig {
 
     /// Like [`Rig::proxy`], with more options for both pools.
     pub fn proxy_with(&self, options: &str) -> Proxy {
-        proxy(self.cluster.pd(), &format!("timeout-request = \"15s\"\n{options}"))
+        proxy(
+            self.cluster.pd(),
+            &format!("timeout-request = \"15s\"\nscript-time-max = \"1m\"\n{options}"),
+        )
     }
 
     /// Returns the configuration of [`pool`] for this cluster.
@@ -57,7 +60,7 @@ impl Rig {
 }
 
 /// The settings of the process. The last address of the proxy is that of its metrics.
-const SERVER: &str = "[server]\nthreads = 2\nadmin-addr = \"127.0.0.1:0\"\n";
+const SERVER: &str = "[server]\nthreads = 2\ndrain = \"1m\"\nadmin-addr = \"127.0.0.1:0\"\n";
 
 fn pool_table(protocol: &str, pd: &str, options: &str) -> String {
     format!(
