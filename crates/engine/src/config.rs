@@ -25,6 +25,9 @@ section! { "engine",
         pub compaction_threads: usize = 0,
         /// Compression of new SSTs: `lz4`, or `none` for data that is already compressed.
         pub compression: Compression = Compression::Lz4,
+        /// Compression of the SSTs that compactions write to the bottom level, which holds most of the data. `inherit` follows
+        /// `compression`. `zstd` takes less space and more CPU, and release 0.2.0 cannot open its files. RocksDB ignores this.
+        pub bottom_compression: BottomCompression = BottomCompression::Inherit,
         /// Bytes of SSTs per second that are read in the background to detect corruption. `0` disables the scrub. At most 1GiB.
         pub scrub_rate: ByteSize = ByteSize::mib(4),
     }
@@ -55,6 +58,13 @@ pub enum Compression {
     None,
     #[default]
     Lz4,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BottomCompression {
+    Inherit,
+    Zstd,
 }
 
 impl EngineConfig {

@@ -173,11 +173,16 @@ impl Disk {
 
     /// Hands a file that is open for reading to the cache.
     pub(crate) fn cache(&self, file: File) -> CachedFile {
-        let number = self.0.next_file_number.fetch_add(1, Relaxed);
-        self.0.cached_files.insert(number, Arc::new(file));
+        let cached = self.uncached();
+        self.0.cached_files.insert(cached.number, Arc::new(file));
+        cached
+    }
+
+    /// Returns the handle for a file that is not open.
+    pub(crate) fn uncached(&self) -> CachedFile {
         CachedFile {
             disk: self.clone(),
-            number,
+            number: self.0.next_file_number.fetch_add(1, Relaxed),
         }
     }
 

@@ -30,6 +30,7 @@ mod resources;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
 pub mod staging;
+mod stripe;
 mod writeback;
 
 use std::path::{Path, PathBuf};
@@ -40,7 +41,7 @@ use bytes::Bytes;
 
 #[cfg(feature = "rocksdb")]
 pub use self::rocksdb::RocksEngine;
-pub use config::{Compression, EngineConfig, Kind};
+pub use config::{BottomCompression, Compression, EngineConfig, Kind};
 use disk::Disk;
 pub use filter::{Filter, Pass};
 pub use lsm::LsmEngine;
@@ -263,6 +264,19 @@ impl Op {
         match self {
             Op::Put { key, .. } | Op::Delete { key, .. } => key,
         }
+    }
+
+    /// `None` for a delete.
+    pub(crate) fn value(&self) -> Option<&Bytes> {
+        match self {
+            Op::Put { value, .. } => Some(value),
+            Op::Delete { .. } => None,
+        }
+    }
+
+    /// The size of the key and the value.
+    pub(crate) fn bytes(&self) -> usize {
+        self.key().len() + self.value().map_or(0, Bytes::len)
     }
 }
 

@@ -5,10 +5,11 @@
 //!
 //! # The path of a batch
 //!
-//! Under the writer lock a batch gets the next sequence number, is appended to the WAL's buffer, is inserted into the
-//! memtables, and becomes visible. When the memtables together are full, they are sealed and the WAL starts a new segment.
-//! The flush thread writes them to SSTs, commits a new manifest and deletes the old segments. The compaction thread merges
-//! SSTs into deeper levels.
+//! A writer encodes its batch. Under the writer lock, it takes the next sequence number and the active memtables, and appends
+//! the batch to the WAL. It then inserts the batch into those memtables, concurrently with other writers, and makes it visible
+//! once all earlier batches are. When the memtables together are full, they are sealed and the WAL starts a new segment.
+//! The flush thread waits until their last batch is visible, writes them to SSTs, commits a new manifest and deletes the old
+//! segments. The compaction threads merge SSTs into deeper levels.
 //!
 //! # Why a crash leaves a prefix of the batches
 //!
@@ -31,41 +32,52 @@
 //! withdrawn only after its SSTs are published.
 
 mod background;
+mod boundaries;
 mod burst;
 mod compaction;
 mod cursor;
 mod dir;
+mod flush;
 mod format;
 mod gauges;
 mod inline;
+mod job;
 mod levels;
 mod live_filter;
 mod log;
+#[cfg(test)]
+mod made_up;
 mod manifest;
 mod memtable;
 mod merge;
+mod parallel;
 mod picker;
 mod prefix;
 mod puts;
 mod ranges;
+mod readers;
 mod reclaim;
 mod record;
 mod rows;
+mod run;
+mod schedule;
 mod scrub;
 mod snapshot;
 mod span;
 mod sst;
 mod upgrade;
 mod version;
+mod workers;
+mod write;
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
 use crate::disk::Disk;
 use crate::filter::Filters;
@@ -73,16 +85,21 @@ use crate::{
     Batch, Cf, Corruption, Engine, EngineConfig, Error, Filter, Pressure, Resources, Result, Scrubbed, Snapshot, metrics,
 };
 use background::{Background, Ticks};
+use boundaries::Boundaries;
 use burst::Bursts;
 use gauges::Gauges;
 use levels::Levels;
 use log::{Log, Writer};
+use manifest::ManifestWriter;
 use memtable::Memory;
 use picker::Picker;
+use readers::{Current, Readers, Shared};
 use reclaim::Skips;
+use record::Body;
 use rows::Rows;
+use schedule::Schedule;
 use scrub::Scrub;
-use snapshot::{ReadState, Readers, View};
+use snapshot::{ReadState, View};
 use span::Span;
 use sst::Files;
 
@@ -90,6 +107,9 @@ pub(crate) use format::FORMAT_FILE;
 
 /// The row cache gets one in this many bytes of the cache. The block cache gets the rest.
 const ROWS_PART: u64 = 8;
+
+/// A large machine has about one memtable shard and one copy of the readers' state for each core, up to this many.
+const SHARDS_MAX: usize = 32;
 
 /// Readers get copies of shorter keys and values. Longer ones share their buffer.
 const SHARE_FROM: usize = 1024;
@@ -100,7 +120,7 @@ pub struct LsmEngine {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// The state shared by background threads, snapshots and callers.
+/// The state shared by background threads and callers.
 struct Core {
     dir: PathBuf,
     config: EngineConfig,
@@ -109,15 +129,14 @@ struct Core {
     /// The writer lock. Taken before the locks of `log` and `background`.
     front: Mutex<Front>,
     log: Log,
-    /// Held for the duration of a compaction job. Taken before `levels`.
-    compacting: Mutex<()>,
     /// Taken before the locks of `readers` and `background`, and never together with `front`.
-    levels: Levels,
-    skips: Skips,
-    bursts: Bursts,
+    levels: Mutex<Levels>,
+    /// Wakes manual compactions that wait under `levels`.
+    piece_ended: Condvar,
+    boundaries: Boundaries,
     gauges: Gauges,
     readers: Readers,
-    rows: Rows,
+    reads: Arc<Shared>,
     filters: Filters,
     background: Background,
     /// Taken before all other locks.
@@ -126,14 +145,13 @@ struct Core {
     /// True if there are no background threads, and writers do their work (see `inline`).
     is_inline: bool,
     poisoned: AtomicBool,
-    _lock: File,
 }
 
 /// The state under the writer lock.
 struct Front {
     log: Writer,
     next_seqno: u64,
-    memory: Memory,
+    memory: Arc<Memory>,
     /// Bytes in the active memtables.
     bytes: u64,
 }
@@ -152,34 +170,56 @@ impl LsmEngine {
 
     /// As [`LsmEngine::open`], on a disk that is shared with other writers.
     pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<LsmEngine> {
-        let core = Arc::new(Core::open(disk, dir, config, false)?);
+        LsmEngine::open_sized(disk, dir, config, Resources::get())
+    }
+
+    /// As [`LsmEngine::open_on`], with the threads, shards and default sizes for a machine with `resources`.
+    pub fn open_sized(disk: &Disk, dir: &Path, config: &EngineConfig, resources: Resources) -> Result<LsmEngine> {
+        let core = Arc::new(Core::open(disk, dir, config, resources, false)?);
         let threads = background::start(&core);
         Ok(LsmEngine { core, threads })
     }
 }
 
 impl Core {
-    fn open(disk: &Disk, dir: &Path, config: &EngineConfig, is_inline: bool) -> Result<Core> {
-        // A simulation must not depend on the machine.
-        let config = &config.sized_for(if is_inline { Resources::SMALL } else { Resources::get() });
+    fn open(disk: &Disk, dir: &Path, config: &EngineConfig, resources: Resources, is_inline: bool) -> Result<Core> {
+        let config = &config.sized_for(resources);
+        let shards = if resources.cores > Resources::SMALL.cores {
+            SHARDS_MAX.min(resources.cores.next_power_of_two())
+        } else {
+            1
+        };
         fs::create_dir_all(dir).map_err(|e| Error::from_io("create directory", dir, e))?;
         let lock = format::lock(dir)?;
-        let key = format::prepare(disk, dir)?;
+        let format = format::prepare(disk, dir)?;
         metrics::export_lookups();
         let row_cache_bytes = config.cache_size.0 / ROWS_PART;
-        let files = Files::new(disk, dir, config.compression, config.cache_size.0 - row_cache_bytes);
-        let version = manifest::load(dir, &files, levels::PINNED_CACHES * config.cache_size.0)?;
-        let memory = Memory::default();
+        let files = Files::new(disk, dir, config.cache_size.0 - row_cache_bytes);
+        let (version, base) = manifest::load(dir, &files, levels::PINNED_CACHES * config.cache_size.0)?;
+        let memory = Arc::new(Memory::new(shards));
         let mut bytes = 0;
-        let found = log::replay(&dir.join("log"), key, |seqno, ops| {
-            for cf in Cf::ALL.into_iter().filter(|cf| seqno > version[*cf].flushed) {
-                bytes += memory.insert(cf, seqno, &ops);
-            }
+        let found = log::replay(&dir.join("log"), format.key, |seqno, mut ops| {
+            ops.retain(|op| seqno > version[op.cf()].flushed);
+            bytes += memtable::accounted_bytes(&ops);
+            memory.insert(seqno, &ops, &Body::encode(&ops));
         })?;
         let next_seqno = Cf::ALL.into_iter().map(|cf| version[cf].flushed).fold(found.last, u64::max) + 1;
-        let readers = Readers::new(next_seqno, memory.clone(), version);
+        let reads = Arc::new(Shared {
+            rows: Rows::new(row_cache_bytes),
+            bursts: Bursts::default(),
+            skips: Skips::default(),
+            _directory_lock: lock,
+        });
+        let current = Current {
+            memory: memory.clone(),
+            version: Arc::new(version),
+            shared: reads.clone(),
+        };
+        let picker = Picker {
+            memtable_bytes: config.memtable_size.0,
+        };
         let front = Front {
-            log: Writer::create(disk, &dir.join("log"), key, &found)?,
+            log: Writer::create(disk, &dir.join("log"), format.key, &found)?,
             next_seqno,
             memory,
             bytes,
@@ -187,30 +227,29 @@ impl Core {
         let core = Core {
             dir: dir.to_owned(),
             config: config.clone(),
-            picker: Picker {
-                memtable_bytes: config.memtable_size.0,
-            },
+            picker,
             files,
             front: Mutex::new(front),
             log: Log::new(found.last),
-            compacting: Mutex::default(),
-            levels: Levels::default(),
-            skips: Skips::default(),
-            bursts: Bursts::default(),
+            levels: Mutex::new(Levels {
+                schedule: Schedule::new(picker, config.compaction_threads),
+                manifest: ManifestWriter::new(disk, dir, format, base, config.memtable_size.0),
+            }),
+            piece_ended: Condvar::new(),
+            boundaries: Boundaries::default(),
             gauges: Gauges::default(),
-            readers,
-            rows: Rows::new(row_cache_bytes),
+            readers: Readers::new(next_seqno, current, shards),
+            reads,
             filters: Filters::default(),
             background: Background::default(),
             ticks: Mutex::default(),
             scrub: Mutex::default(),
             is_inline,
             poisoned: AtomicBool::new(false),
-            _lock: lock,
         };
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
         core.gauges.on_write(bytes);
-        core.request_compaction();
+        core.request_compaction(&mut core.levels.lock());
         core.remove_replayed_segments(found)?;
         Ok(core)
     }
@@ -222,10 +261,14 @@ impl Drop for LsmEngine {
         for thread in self.threads.drain(..) {
             let _ = thread.join(); // a panic was already logged
         }
-        if !self.core.poisoned.load(Ordering::Acquire)
-            && let Err(error) = self.core.front.lock().log.close()
-        {
+        if self.core.alive().is_err() {
+            return;
+        }
+        if let Err(error) = self.core.front.lock().log.close() {
             tracing::warn!(%error, "close WAL");
+        }
+        if let Err(error) = self.core.levels.lock().manifest.close(&self.core.readers.version()) {
+            tracing::warn!(%error, "rewrite the manifest in format 2");
         }
     }
 }
@@ -256,38 +299,6 @@ impl Core {
         }
         error
     }
-
-    fn write(&self, batch: &Batch) -> Result<()> {
-        self.background.wait_while_stalled(self)?;
-        let mut front = self.front.lock();
-        self.alive()?;
-        let seqno = front.next_seqno;
-        front.next_seqno += 1;
-        front.log.append(seqno, batch.ops()).map_err(|e| self.fail(e))?;
-        let bytes = Cf::ALL
-            .into_iter()
-            .map(|cf| front.memory.insert(cf, seqno, batch.ops()))
-            .sum();
-        front.bytes += bytes;
-        self.gauges.on_write(bytes);
-        self.readers.publish_batch(seqno);
-        if front.bytes >= self.config.memtable_size.0 {
-            self.maybe_seal(&mut front)?;
-        }
-        drop(front);
-        metrics::WRITE_BATCHES.inc();
-        metrics::WRITE_BYTES.inc_by(batch.bytes() as u64);
-        if self.is_inline {
-            self.catch_up()?;
-        }
-        Ok(())
-    }
-
-    fn sync(&self) -> Result<()> {
-        self.alive()?;
-        let target = self.front.lock().log.last();
-        self.log.sync(target, &self.front).map_err(|e| self.fail(e))
-    }
 }
 
 /// Ignores a transient error, for a step that is retried later.
@@ -315,11 +326,11 @@ impl Engine for LsmEngine {
     }
 
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>> {
-        ReadState::new(&self.core).get(cf, key)
+        ReadState::new(&self.core.readers).get(cf, key)
     }
 
     fn snapshot(&self) -> Arc<dyn Snapshot> {
-        Arc::new(View::new(&self.core))
+        Arc::new(View::new(&self.core.readers))
     }
 
     fn delete_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {
@@ -370,6 +381,10 @@ impl Engine for LsmEngine {
 
     fn pressure(&self) -> Pressure {
         self.core.pressure()
+    }
+
+    fn set_boundaries(&self, keys: Vec<Bytes>) {
+        self.core.boundaries.set(keys);
     }
 
     fn name(&self) -> &'static str {

@@ -1,8 +1,8 @@
 //! Metrics of the engines.
 
 use std::sync::LazyLock;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use base::metrics::{counter, counters, gauge, latency, on_gather};
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
@@ -46,6 +46,37 @@ pub static FLUSH_SECONDS: LazyLock<Histogram> =
 
 pub static COMPACTIONS: LazyLock<IntCounterVec> =
     LazyLock::new(|| counters("ferrite_engine_compactions_total", "Compactions that changed SSTs", &["cf"]));
+
+pub static RUNNING_COMPACTIONS: LazyLock<IntGauge> =
+    LazyLock::new(|| gauge("ferrite_engine_running_compactions", "Compactions that are running"));
+
+pub static LEVEL0_RUNS: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge(
+        "ferrite_engine_level0_runs",
+        "Sorted runs in level 0 of the column family that has the most",
+    )
+});
+
+pub static COMPACTION_DEBT_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge(
+        "ferrite_engine_compaction_debt_bytes",
+        "Bytes that compactions must read until every level is within its target",
+    )
+});
+
+pub static MANIFEST_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
+    latency(
+        "ferrite_engine_manifest_seconds",
+        "Duration of manifest changes, which exclude each other",
+    )
+});
+
+pub static WRITER_LOCK_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
+    latency(
+        "ferrite_engine_writer_lock_seconds",
+        "Time for which a batch holds the writer lock",
+    )
+});
 
 pub static SST_WRITTEN_BYTES: LazyLock<IntCounterVec> = LazyLock::new(|| {
     counters(
@@ -95,11 +126,7 @@ static LOOKUP_STRIPES: LazyLock<[LookupStripe; 32]> = LazyLock::new(Default::def
 
 impl Lookup {
     pub(crate) fn count(self) {
-        static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local! {
-            static STRIPE: &'static LookupStripe = &LOOKUP_STRIPES[THREADS.fetch_add(1, Relaxed) % LOOKUP_STRIPES.len()];
-        }
-        STRIPE.with(|stripe| stripe.0[self as usize].fetch_add(1, Relaxed));
+        LOOKUP_STRIPES[crate::stripe::of_thread(LOOKUP_STRIPES.len())].0[self as usize].fetch_add(1, Relaxed);
     }
 }
 

@@ -7,6 +7,10 @@ use std::ops::Range;
 
 const STEP_BYTES: u64 = 1 << 20;
 
+pub fn completes_step(appended: &Range<u64>) -> bool {
+    appended.start / STEP_BYTES < appended.end / STEP_BYTES
+}
+
 /// Starts writing to the disk if the `appended` range completes a step. This does not wait, and makes nothing durable.
 pub fn after_append(file: &File, appended: Range<u64>) {
     let [first, end] = [appended.start, appended.end].map(|offset| offset - offset % STEP_BYTES);

@@ -1,6 +1,6 @@
-//! The flush thread and the compaction thread, and the backpressure on writers when they fall behind.
+//! The flush thread and the compaction threads, and the backpressure on writers when they fall behind.
 //!
-//! Both pause when they lack disk space or file descriptors, and retry until they succeed. Writers that would have to wait
+//! They pause when they lack disk space or file descriptors, and retry until they succeed. Writers that would have to wait
 //! for a paused thread get a transient error instead.
 
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use std::time::Duration;
 use base::MonoTime;
 use parking_lot::{Condvar, Mutex};
 
-use super::memtable::Memtable;
 use super::reclaim::{self, Reclaimer};
+use super::schedule::Pick;
 use super::span::Span;
-use super::sst::Sst;
+use super::workers::Progress;
 use super::{Core, Front, ignore_transient, log};
 use crate::{Cf, Error, Result, metrics};
 
@@ -26,12 +26,12 @@ pub const MEMTABLES_MAX: u64 = 3;
 pub const RUNS_MAX: usize = 36;
 
 /// With this many runs and no space for a compaction, writes fail.
-const RUNS_END: usize = 200;
+pub const RUNS_END: usize = 200;
 
 /// The free space that new SSTs leave for the logs and other writers.
 const SPARE_BYTES: u64 = 4 << 20;
 
-/// The interval at which the compaction thread looks for deleted data.
+/// The interval at which the first compaction thread looks for deleted data.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Pause before a flush or compaction is tried again on a full disk.
@@ -40,8 +40,8 @@ const RETRY: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub struct Background {
     state: Mutex<State>,
-    /// Wakes the threads.
-    work: Condvar,
+    flush_needed: Condvar,
+    compaction_needed: Condvar,
     /// Wakes stalled writers.
     unstalled: Condvar,
     stopped: Condvar,
@@ -55,7 +55,7 @@ struct State {
     sealed: Option<Sealed>,
     /// The last batch of the last completed flush.
     flushed: u64,
-    /// True if the version has changed since the compaction thread last checked.
+    /// True if a compaction may have become possible since a thread last checked.
     uncompacted: bool,
     /// True if the memtables exceed their limit.
     memtables_full: bool,
@@ -113,7 +113,7 @@ impl Shortage {
     }
 }
 
-/// What the compaction thread keeps from one tick to the next.
+/// What the first compaction thread keeps from one tick to the next.
 #[derive(Default)]
 pub struct Ticks {
     reclaimer: Reclaimer,
@@ -122,19 +122,20 @@ pub struct Ticks {
 
 /// A set of sealed memtables.
 #[derive(Clone, Copy)]
-struct Sealed {
+pub struct Sealed {
     /// The sequence number of their last batch.
-    last: u64,
+    pub last: u64,
     /// The last WAL segment that contains their batches.
-    segment: u64,
+    pub segment: u64,
     /// Their size, which is an approximate upper bound for that of their SSTs.
-    bytes: u64,
+    pub bytes: u64,
 }
 
 impl Background {
     pub fn stop(&self) {
         self.state.lock().stop = true;
-        self.work.notify_all();
+        self.flush_needed.notify_all();
+        self.compaction_needed.notify_all();
         self.unstalled.notify_all();
         self.stopped.notify_all();
     }
@@ -143,9 +144,23 @@ impl Background {
         self.state.lock().stop
     }
 
-    /// Wakes the compaction thread. `runs` is the largest number of level 0 runs.
+    /// Wakes a compaction thread. `runs` is the largest number of level 0 runs.
     pub fn on_new_version(&self, runs: usize) {
-        self.update(|state| (state.uncompacted, state.runs) = (true, runs));
+        self.update(|state| state.runs = runs);
+        self.wake_compaction();
+    }
+
+    fn wake_compaction(&self) {
+        self.state.lock().uncompacted = true;
+        self.compaction_needed.notify_one();
+    }
+
+    /// Lets another thread look for a piece. During a shortage, the threads would wake each other for attempts that fail.
+    pub fn offer_compaction(&self) {
+        let mut state = self.state.lock();
+        if state.compaction_shortage.is_none() && self.compaction_needed.notify_one() {
+            state.uncompacted = true;
+        }
     }
 
     pub fn wake_writers(&self) {
@@ -177,22 +192,28 @@ impl Background {
         let mut state = self.state.lock();
         change(&mut state);
         self.stalled.store(state.is_stalled(), Ordering::Relaxed);
-        self.work.notify_all();
+        if state.needs_flush() {
+            self.flush_needed.notify_one();
+        }
         self.unstalled.notify_all();
     }
 
     /// Waits until a flush is needed. Returns false to stop.
     fn wait_for_flush(&self) -> bool {
         let mut state = self.state.lock();
-        self.work.wait_while(&mut state, |state| !state.stop && !state.needs_flush());
+        self.flush_needed
+            .wait_while(&mut state, |state| !state.stop && !state.needs_flush());
         !state.stop
     }
 
-    /// Waits at most a tick for a new version. Returns whether there is one, or `None` to stop.
-    fn next_version(&self) -> Option<bool> {
+    /// Waits until a compaction may be possible, or for `timeout`. Returns whether one may be, or `None` to stop.
+    fn wait_for_compaction(&self, timeout: Option<Duration>) -> Option<bool> {
         let mut state = self.state.lock();
         if !state.stop && !state.uncompacted {
-            self.work.wait_for(&mut state, TICK);
+            match timeout {
+                Some(timeout) => drop(self.compaction_needed.wait_for(&mut state, timeout)),
+                None => self.compaction_needed.wait(&mut state),
+            }
         }
         (!state.stop).then(|| std::mem::take(&mut state.uncompacted))
     }
@@ -207,11 +228,14 @@ impl Background {
 
 /// Starts the threads. They hold the core, so the engine stops them when it is dropped.
 pub fn start(core: &Arc<Core>) -> Vec<JoinHandle<()>> {
-    let (flush, compact, scrub) = (core.clone(), core.clone(), core.clone());
-    let mut threads = vec![
-        base::thread::spawn("engine-flush", move || flush.run_flushes()),
-        base::thread::spawn("engine-compact", move || compact.run_compactions()),
-    ];
+    let (flush, scrub) = (core.clone(), core.clone());
+    let mut threads = vec![base::thread::spawn("engine-flush", move || flush.run_flushes())];
+    for number in 0..core.config.compaction_threads {
+        let core = core.clone();
+        threads.push(base::thread::spawn("engine-compact", move || {
+            core.run_compactions(number == 0)
+        }));
+    }
     if core.config.scrub_rate.0 > 0 {
         threads.push(base::thread::spawn("engine-scrub", move || scrub.run_scrub()));
     }
@@ -247,7 +271,7 @@ impl Core {
 
     fn seal(&self, front: &mut Front) -> Result<Sealed> {
         let segment = front.log.seal()?;
-        front.memory.sealed = std::mem::take(&mut front.memory.active).map(Some);
+        front.memory = Arc::new(front.memory.seal());
         self.readers.publish_memory(front.memory.clone());
         let bytes = std::mem::take(&mut front.bytes);
         self.gauges.on_seal(bytes);
@@ -292,7 +316,7 @@ impl Core {
         if overlaps { self.flush_now() } else { Ok(()) }
     }
 
-    /// Does the work of both threads on the calling one, as far as space and descriptors allow.
+    /// Does the work of all threads on the calling one, as far as space and descriptors allow.
     pub(super) fn catch_up(&self) -> Result<()> {
         while self.background.state.lock().needs_flush() && self.try_flush()? {}
         let mut is_retry = self.background.state.lock().compaction_shortage.is_some();
@@ -304,7 +328,7 @@ impl Core {
 
     fn run_flushes(&self) {
         while self.background.wait_for_flush() {
-            self.bursts.on_flush();
+            self.reads.bursts.on_flush();
             match self.try_flush() {
                 Ok(true) => {}
                 Ok(false) if self.background.sleep(RETRY) => {}
@@ -331,12 +355,17 @@ impl Core {
         Ok(shortage.is_none())
     }
 
-    /// Runs the most urgent compaction. After a transient error, the next tick tries again.
+    /// Runs a piece of the most urgent compaction. After a transient error, the next tick tries again.
     fn try_compact(&self) -> Result<()> {
-        let shortage = Shortage::of(self.compact_once()).map_err(|e| self.fail(e))?;
-        if self.background.state.lock().compaction_shortage != shortage {
-            (self.background).update(|state| Shortage::set(&mut state.compaction_shortage, shortage, "compaction"));
+        let outcome = self.compact_once(&Pick::ALL);
+        if matches!(outcome, Ok(Progress::Busy)) {
+            return Ok(());
         }
+        let shortage = Shortage::of(outcome.map(drop)).map_err(|e| self.fail(e))?;
+        self.background.update(|state| {
+            Shortage::set(&mut state.compaction_shortage, shortage, "compaction");
+            self.gauges.set_compaction_paused(shortage.is_some());
+        });
         Ok(())
     }
 
@@ -365,41 +394,6 @@ impl Core {
         }
     }
 
-    /// Writes the sealed memtables to SSTs. The crash-safety argument in the parent module depends on the order of the steps.
-    fn flush(&self, sealed: Sealed) -> Result<()> {
-        let _timer = metrics::FLUSH_SECONDS.start_timer();
-        // A flush may use reserved space, because the ingestion that holds the reservation may be waiting for it.
-        self.check_space(self.free_bytes()?, sealed.bytes)?;
-        self.log.sync(sealed.last, &self.front)?;
-        let (memory, mut ssts) = (self.readers.memory(), Vec::new());
-        for cf in Cf::ALL {
-            if let Some(memtable) = &memory.sealed[cf as usize] {
-                ssts.push((cf, self.write_ssts(cf, memtable)?));
-            }
-        }
-        self.add_ssts(&ssts, Some(sealed.last))?;
-        let mut front = self.front.lock();
-        front.log.set_flushed(sealed.last);
-        front.memory.sealed = Default::default();
-        self.readers.publish_memory(front.memory.clone());
-        drop(front);
-        self.log.sync_marks(&self.front)?;
-        log::remove_until(&self.dir.join("log"), sealed.segment)
-    }
-
-    /// Writes the last state of each key. Readers that need an earlier one still hold the memtable.
-    fn write_ssts(&self, cf: Cf, memtable: &Memtable) -> Result<Vec<Arc<Sst>>> {
-        let (version, mut output) = (self.readers.version(), self.output(cf));
-        memtable.for_each_newest(|entry| {
-            // A key that was put and deleted again, as locks are, needs a tombstone only if an SST has an older value.
-            if entry.value.is_none() && entry.began_by_put && matches!(version[cf].get(entry.key), Ok(None)) {
-                return Ok(());
-            }
-            output.add(entry.key, entry.value)
-        })?;
-        output.take()
-    }
-
     fn after_flush(&self, sealed: Sealed) {
         self.gauges.on_flush(sealed.bytes);
         self.background.update(|state| {
@@ -414,17 +408,17 @@ impl Core {
         }
     }
 
-    fn run_compactions(&self) {
+    fn run_compactions(&self, has_ticks: bool) {
         let mut last_tick = MonoTime::now();
-        while let Some(has_new_version) = self.background.next_version() {
-            if MonoTime::now().since(last_tick) >= TICK {
+        while let Some(has_work) = self.background.wait_for_compaction(has_ticks.then_some(TICK)) {
+            if has_ticks && MonoTime::now().since(last_tick) >= TICK {
                 last_tick = MonoTime::now();
-                if self.tick(!has_new_version).is_err() {
+                if self.tick(!has_work && self.gauges.running() == 0).is_err() {
                     return;
                 }
             }
-            // A compaction that changes the version wakes this thread again.
-            if has_new_version && self.try_compact().is_err() {
+            // A piece that finishes wakes a thread again.
+            if has_work && self.try_compact().is_err() {
                 return;
             }
         }
@@ -433,14 +427,17 @@ impl Core {
     /// Looks for work that no new version announces. `is_idle` permits a search that only frees space.
     pub(super) fn tick(&self, is_idle: bool) -> Result<()> {
         let (ticks, finds) = (&mut *self.ticks.lock(), self.files.corruption.finds());
-        let mut has_work = self.bursts.on_tick();
+        let mut has_work = self.reads.bursts.on_tick();
         has_work |= std::mem::replace(&mut ticks.corruption_finds, finds) != finds;
         has_work |= self.background.state.lock().compaction_shortage.is_some();
+        has_work |= self.background.stalled.load(Ordering::Relaxed);
         ignore_transient(ticks.reclaimer.tick(self)).map_err(|e| self.fail(e))?;
         has_work |= is_idle && reclaim::count_deleted_bytes(self);
+        let levels = &mut *self.levels.lock();
         if has_work {
-            let _levels = self.levels.lock();
-            self.request_compaction();
+            self.request_compaction(levels);
+        } else if levels.schedule.is_searching(&self.intact_version().version) {
+            self.background.wake_compaction();
         }
         Ok(())
     }

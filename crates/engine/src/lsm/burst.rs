@@ -1,7 +1,7 @@
 //! Detects write bursts, during which the picker trades more level 0 runs for fewer rewrites.
 //!
-//! Bloom filters keep additional runs cheap for point lookups, but a cursor must search every run. A column family is
-//! therefore in a burst only while flushes keep coming and few cursors read it.
+//! Bloom filters keep additional runs cheap for point lookups and for the versions of one key, but a scan must search every
+//! run. A column family is therefore in a burst only while flushes keep coming and few scans read it.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};

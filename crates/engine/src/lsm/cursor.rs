@@ -194,7 +194,7 @@ fn skip_tombstones(merge: &mut Merge, state: &ReadState, cf: Cf) -> Result<bool>
     }
     if count >= SKIPS_REPORTED {
         let span = Span::inclusive((&first).min(&last), (&first).max(&last));
-        state.core.skips.record(cf, Skipped { span, count });
+        state.shared().skips.record(cf, Skipped { span, count });
     }
     Ok(merge.key().is_some())
 }

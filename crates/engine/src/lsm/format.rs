@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
 
-use super::dir::sync_dir;
+use super::dir::{fatal, sync_dir};
 use super::log::{self, Writer};
 use super::manifest::Manifest;
 use super::sst::tables_dir;
@@ -16,8 +16,17 @@ use crate::{Cf, Error, Result};
 
 /// Contains the format, the directory's random key and a checksum. It is written last when a directory is created.
 pub const FORMAT_FILE: &str = "FORMAT";
-const FORMAT: &str = "ferrite engine 2";
 pub(super) const FORMAT_1: &str = "ferrite engine 1";
+pub(super) const FORMAT_2: &str = "ferrite engine 2";
+/// Adds SSTs with zstd, and manifests with a base. A directory has this format only while it may contain either.
+pub(super) const FORMAT_3: &str = "ferrite engine 3";
+
+/// The contents of [`FORMAT_FILE`].
+#[derive(Clone, Copy)]
+pub struct Format {
+    pub name: &'static str,
+    pub key: u32,
+}
 
 /// Locks the directory for this process.
 pub fn lock(dir: &Path) -> Result<File> {
@@ -36,19 +45,23 @@ pub fn lock(dir: &Path) -> Result<File> {
     }
 }
 
-/// Creates or upgrades the directory if necessary, and returns its key.
-pub fn prepare(disk: &Disk, dir: &Path) -> Result<u32> {
-    let (manifest, key) = match read_format(dir)? {
-        Some((FORMAT_1, key)) => (Some(upgrade::convert(disk, dir)?), key),
-        Some((_, key)) => (None, key),
-        None => (Some(Manifest::of(&Version::default())), create_wal(disk, dir)?),
+/// Creates the directory or upgrades it from format 1, if necessary.
+pub fn prepare(disk: &Disk, dir: &Path) -> Result<Format> {
+    let (manifest, name, key) = match read_format(dir)? {
+        Some((FORMAT_1, key)) => (Some(upgrade::convert(disk, dir)?), FORMAT_2, key),
+        Some((name, key)) => (None, name, key),
+        None => (
+            Some(Manifest::of(&Version::default(), None)),
+            FORMAT_2,
+            create_wal(disk, dir)?,
+        ),
     };
     if let Some(manifest) = manifest {
         Manifest::install(&manifest.prepare(disk, dir)?)?;
-        write_format(dir, FORMAT, key)?;
+        write_format(dir, name, key)?;
     }
     upgrade::remove_old_lists(dir)?;
-    Ok(key)
+    Ok(Format { name, key })
 }
 
 /// Returns the directory's format and key, or `None` if its creation has not completed.
@@ -67,9 +80,13 @@ fn read_format(dir: &Path) -> Result<Option<(&'static str, u32)>> {
     let format = || Error::Format {
         dir: dir.display().to_string(),
         found: format!("{:?}", found.trim_end()),
-        wanted: FORMAT.to_owned(),
+        wanted: format!("{FORMAT_3} and earlier"),
     };
-    parse(FORMAT).or_else(|| parse(FORMAT_1)).map(Some).ok_or_else(format)
+    [FORMAT_1, FORMAT_2, FORMAT_3]
+        .into_iter()
+        .find_map(parse)
+        .map(Some)
+        .ok_or_else(format)
 }
 
 /// Returns true if anything was ever written. A missing `FORMAT` file is then corruption.
@@ -103,10 +120,12 @@ pub(super) fn create_wal(disk: &Disk, dir: &Path) -> Result<u32> {
 /// Records the format atomically. The directory's other entries must be durable.
 pub(super) fn write_format(dir: &Path, format: &str, key: u32) -> Result<()> {
     let io = |e| Error::from_io("write format", dir, e);
+    // Only an error before the rename may be transient.
+    let opened = File::open(dir).map_err(io)?;
     let mut file = File::create(dir.join("FORMAT.new")).map_err(io)?;
     file.write_all(format_line(format, key).as_bytes())
         .and_then(|()| file.sync_all())
         .map_err(io)?;
     fs::rename(dir.join("FORMAT.new"), dir.join(FORMAT_FILE)).map_err(io)?;
-    sync_dir(dir)
+    opened.sync_all().map_err(|e| fatal("sync directory", dir, e))
 }

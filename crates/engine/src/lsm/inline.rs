@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::version::BOTTOM;
 use super::{Core, LsmEngine};
 use crate::disk::Disk;
-use crate::{Cf, EngineConfig, Error, Result};
+use crate::{Cf, EngineConfig, Error, Resources, Result};
 
 impl LsmEngine {
     /// As [`LsmEngine::open`], but the write that fills the memtables flushes and compacts them itself.
@@ -20,7 +20,8 @@ impl LsmEngine {
 
     /// As [`LsmEngine::open_inline`], on a disk into which the caller can inject faults.
     pub fn open_inline_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<LsmEngine> {
-        let core = Arc::new(Core::open(disk, dir, config, true)?);
+        // A simulation must not depend on the machine.
+        let core = Arc::new(Core::open(disk, dir, config, Resources::SMALL, true)?);
         core.catch_up()?;
         let threads = Vec::new();
         Ok(LsmEngine { core, threads })
@@ -43,6 +44,11 @@ impl LsmEngine {
         bytes
     }
 
+    /// The number of compactions that are running.
+    pub fn running_compactions(&self) -> u64 {
+        self.core.gauges.running()
+    }
+
     /// The SSTs that are in use, in a deterministic order.
     pub fn sst_paths(&self, cf: Cf) -> Vec<PathBuf> {
         let version = self.core.readers.version();
@@ -63,7 +69,7 @@ impl LsmEngine {
         let path = &paths[number as usize];
         flip_bit(path, choice / paths.len() as u64).map_err(|e| Error::from_io("flip a bit", path, e))?;
         self.core.files.clear_block_cache();
-        self.core.rows.clear();
+        self.core.reads.rows.clear();
         Ok(true)
     }
 

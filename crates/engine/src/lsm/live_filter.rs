@@ -10,9 +10,9 @@
 
 use std::sync::Arc;
 
+use super::job::Job;
 use super::memtable::{Memory, Memtable};
 use super::merge::Merge;
-use super::picker::Job;
 use super::sst::Access;
 use super::version::Family;
 use crate::injected_bugs::{self, Bug};

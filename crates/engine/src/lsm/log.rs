@@ -15,9 +15,9 @@ use parking_lot::{Condvar, Mutex};
 
 use super::dir::{Dir, fatal};
 use super::ignore_transient;
-use super::record::{self, Header};
+use super::record::{self, Body, Header};
 use crate::disk::{self, Disk};
-use crate::{Error, Op, Result, metrics};
+use crate::{Error, Op, Result, metrics, writeback};
 
 /// The buffer is written to the file at this size. Nothing is durable before a sync in any case.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -48,6 +48,7 @@ struct Segment {
     len: u64,
     /// The durable part of `len`.
     synced_len: u64,
+    written_back_len: u64,
 }
 
 impl Segment {
@@ -57,6 +58,7 @@ impl Segment {
             file: None,
             len: 0,
             synced_len: 0,
+            written_back_len: 0,
         }
     }
 
@@ -103,20 +105,41 @@ impl Writer {
     }
 
     /// Appends a batch. An error is never transient.
-    pub fn append(&mut self, seqno: u64, ops: &[Op]) -> Result<()> {
+    pub fn append(&mut self, seqno: u64, body: &Body) -> Result<()> {
         let header = Header::new(seqno, self.last, self.synced, self.flushed);
-        record::encode(self.key, header, ops, &mut self.buffer);
+        self.buffer.extend(record::encode_header(self.key, header, body));
         self.last = seqno;
-        if self.buffer.len() >= BUFFER_BYTES {
-            ignore_transient(self.write_out().map(drop))?;
+        let (mut rest, mut outcome) = (&body.bytes[..], Ok(()));
+        if rest.len() >= BUFFER_BYTES {
+            // A large body is not copied, except for a part that does not fit on the disk.
+            outcome = self.write_out().and_then(|file| {
+                let (written, outcome) = self.disk.write_counted(&file, rest);
+                self.segment.len += written as u64;
+                rest = &rest[written..];
+                outcome.map_err(|e| Error::from_io("write WAL", &self.dir.path, e))
+            });
         }
-        Ok(())
+        self.buffer.extend_from_slice(rest);
+        if outcome.is_ok() && self.buffer.len() >= BUFFER_BYTES {
+            outcome = self.write_out().map(drop);
+        }
+        ignore_transient(outcome)
+    }
+
+    /// Returns a part of the current segment that the caller should [write back](writeback) after releasing the writer lock.
+    /// Otherwise the sync before a flush would write the whole segment at once, and delay the syncs of the Raft log.
+    pub fn take_writeback(&mut self) -> Option<(Arc<File>, Range<u64>)> {
+        let segment = &mut self.segment;
+        let range = segment.written_back_len.max(segment.synced_len)..segment.len;
+        let file = segment.file.as_ref().filter(|_| writeback::completes_step(&range))?.clone();
+        segment.written_back_len = segment.len;
+        Some((file, range))
     }
 
     /// Appends a mark, which is a record with the current `synced` and `flushed` and no batch.
     fn mark(&mut self) {
         let header = Header::new(self.last, self.last, self.synced, self.flushed);
-        record::encode(self.key, header, &[], &mut self.buffer);
+        self.buffer.extend(record::encode_header(self.key, header, &Body::default()));
     }
 
     /// Writes the buffer to the current segment, and returns its file. After a partial write, the next call continues the
@@ -443,9 +466,9 @@ mod tests {
     fn a_segment_that_is_sealed_during_a_sync_is_synced_again() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut writer = Writer::create(&Disk::new(dir.path()), dir.path(), 7, &Found::default()).expect("creates");
-        writer.append(1, &[]).expect("appends");
+        writer.append(1, &Body::default()).expect("appends");
         let first = writer.unsynced().expect("writes");
-        writer.append(2, &[]).expect("appends");
+        writer.append(2, &Body::default()).expect("appends");
         writer.seal().expect("seals");
         first.sync().expect("syncs");
         writer.set_synced(&first);
@@ -464,7 +487,7 @@ mod tests {
     fn the_last_mark_of_a_flushed_segment_is_synced_before_later_ones_count() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut writer = Writer::create(&Disk::new(dir.path()), dir.path(), 7, &Found::default()).expect("creates");
-        writer.append(1, &[]).expect("appends");
+        writer.append(1, &Body::default()).expect("appends");
         writer.sync_locked().expect("syncs, and leaves a mark");
         writer.seal().expect("seals");
         writer.set_flushed(1);
@@ -481,7 +504,7 @@ mod tests {
             cf: crate::Cf::Default,
             key: "k".into(),
         };
-        writer.append(1, &[delete]).expect("appends");
+        writer.append(1, &Body::encode(&[delete])).expect("appends");
         writer.close().expect("writes");
         let inode = || fs::metadata(&segments(dir.path()).expect("lists")[0].1).expect("there").ino();
         let before = inode();

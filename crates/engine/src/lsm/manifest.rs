@@ -1,6 +1,12 @@
 //! The manifest: a [`Version`] on disk.
 //!
-//! The file is a protobuf message followed by its CRC-32. Each change replaces the whole file by an atomic rename.
+//! The file is a protobuf message followed by its CRC-32. Each change replaces the whole file by an atomic rename. A large
+//! manifest refers to a `base` for most of its extents.
+
+mod base;
+#[cfg(test)]
+mod tests;
+mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -10,23 +16,33 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
+use self::base::Base;
 use super::dir::{Dir, sync_dir};
+use super::parallel;
+use super::run::{Extent, Run};
 use super::span::Span;
 use super::sst::{Files, Sst, corrupt, read_error};
-use super::version::{BOTTOM, Extent, Position, Version};
+use super::version::{BOTTOM, Position, Version};
 use crate::disk::Disk;
 use crate::{Cf, Error, Result};
+pub use writer::ManifestWriter;
 
 const FILE: &str = "MANIFEST";
 const NEW_FILE: &str = "MANIFEST.new";
 /// The bounds of a whole SST are recorded only up to this length, which keeps the manifest small.
 const OPTIONAL_BOUNDS_BYTES_MAX: usize = 512;
+/// A start uses a thread for each of this many SSTs, up to a limit. The threads mostly wait for the disk.
+const SSTS_PER_THREAD: usize = 256;
+const OPEN_THREADS_MAX: usize = 16;
 
 #[derive(Message)]
 pub struct Manifest {
     /// In the order of [`Cf::ALL`].
     #[prost(message, repeated, tag = "1")]
     pub families: Vec<FamilyRecord>,
+    /// The number of the base, or 0 without one.
+    #[prost(uint64, tag = "2")]
+    pub base: u64,
 }
 
 #[derive(Message)]
@@ -47,7 +63,7 @@ pub struct RunRecord {
 }
 
 /// The bounds may be empty if the extent is the whole SST. With them, an SST whose metadata is corrupt has a known range.
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub struct ExtentRecord {
     #[prost(uint64, tag = "1")]
     pub sst: u64,
@@ -55,44 +71,50 @@ pub struct ExtentRecord {
     pub start: Bytes,
     #[prost(bytes = "bytes", tag = "3")]
     pub end: Bytes,
+    /// If the count is not 0, the record stands for that many extents of the base, and has no other fields.
+    #[prost(uint64, tag = "4")]
+    pub base_first: u64,
+    #[prost(uint64, tag = "5")]
+    pub base_count: u64,
+}
+
+impl ExtentRecord {
+    fn of(extent: &Extent) -> ExtentRecord {
+        let is_omitted = extent.span.start.len() + extent.span.end.len() > OPTIONAL_BOUNDS_BYTES_MAX
+            && extent.is_whole()
+            && extent.sst.is_readable;
+        let bound = |key: &Bytes| if is_omitted { Bytes::new() } else { key.clone() };
+        ExtentRecord {
+            sst: extent.sst.id,
+            start: bound(&extent.span.start),
+            end: bound(&extent.span.end),
+            ..ExtentRecord::default()
+        }
+    }
 }
 
 impl Manifest {
-    pub fn of(version: &Version) -> Manifest {
-        let extent = |extent: &Extent| {
-            let is_omitted = extent.is_whole()
-                && extent.span.start.len() + extent.span.end.len() > OPTIONAL_BOUNDS_BYTES_MAX
-                && extent.sst.is_readable();
-            let bound = |key: &Bytes| if is_omitted { Bytes::new() } else { key.clone() };
-            ExtentRecord {
-                sst: extent.sst.id,
-                start: bound(&extent.span.start),
-                end: bound(&extent.span.end),
-            }
+    pub fn of(version: &Version, base: Option<&Base>) -> Manifest {
+        let run = |(position, run): (Position, &Run)| RunRecord {
+            level: position.level.into(),
+            extents: match base {
+                Some(base) => base.abbreviate(run),
+                None => run.extents().map(ExtentRecord::of).collect(),
+            },
         };
         let family = |cf| FamilyRecord {
             flushed: version[cf].flushed,
-            runs: (version[cf].runs())
-                .map(|(position, run)| RunRecord {
-                    level: position.level.into(),
-                    extents: run.extents.iter().map(extent).collect(),
-                })
-                .collect(),
+            runs: version[cf].runs().map(run).collect(),
         };
         Manifest {
             families: Cf::ALL.into_iter().map(family).collect(),
+            base: base.map_or(0, |base| base.number),
         }
     }
 
     /// Writes and syncs the new manifest under a temporary name, and returns its directory. A failure changes nothing.
     pub fn prepare(&self, disk: &Disk, dir: &Path) -> Result<Dir> {
-        let mut bytes = self.encode_to_vec();
-        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        let written = disk.retry_open(|| File::create(dir.join(NEW_FILE))).and_then(|file| {
-            disk.write_all(&file, &bytes)?;
-            file.sync_all()
-        });
-        written.map_err(|e| Error::from_io("write the manifest", dir, e))?;
+        self.write(disk, &dir.join(NEW_FILE))?;
         Dir::open(disk, dir)
     }
 
@@ -104,36 +126,62 @@ impl Manifest {
         dir.sync()
     }
 
-    fn read(dir: &Path) -> Result<Manifest> {
-        let path = dir.join(FILE);
-        let bytes = fs::read(&path).map_err(|e| read_error(&path, e))?;
+    fn write(&self, disk: &Disk, path: &Path) -> Result<()> {
+        let mut bytes = self.encode_to_vec();
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        let written = disk.retry_open(|| File::create(path)).and_then(|file| {
+            disk.write_all(&file, &bytes)?;
+            file.sync_all()
+        });
+        written.map_err(|e| Error::from_io("write the manifest", path, e))
+    }
+
+    /// Returns the current manifest with all its extents, and its base.
+    fn read(dir: &Path) -> Result<(Manifest, Option<Base>)> {
+        let mut manifest = Manifest::read_file(&dir.join(FILE))?;
+        if manifest.base == 0 {
+            return Ok((manifest, None));
+        }
+        let path = Base::path(dir, manifest.base);
+        let base = Base::new(manifest.base, Manifest::read_file(&path)?);
+        for run in manifest.families.iter_mut().flat_map(|family| &mut family.runs) {
+            run.extents = (base.expand(&run.extents)).ok_or_else(|| corrupt(&path, "belongs to another manifest"))?;
+        }
+        Ok((manifest, Some(base)))
+    }
+
+    fn read_file(path: &Path) -> Result<Manifest> {
+        let bytes = fs::read(path).map_err(|e| read_error(path, e))?;
         let (message, _) = bytes
             .split_last_chunk()
             .filter(|(message, checksum)| crc32fast::hash(message) == u32::from_le_bytes(**checksum))
-            .ok_or_else(|| corrupt(&path, "checksum mismatch"))?;
+            .ok_or_else(|| corrupt(path, "checksum mismatch"))?;
         let is_valid = |manifest: &Manifest| {
             let mut runs = manifest.families.iter().flat_map(|family| &family.runs);
             manifest.families.len() == Cf::ALL.len() && runs.all(|run| run.level <= BOTTOM.into())
         };
         let manifest = Manifest::decode(message).ok().filter(is_valid);
-        manifest.ok_or_else(|| corrupt(&path, "has an unknown format"))
+        manifest.ok_or_else(|| corrupt(path, "has an unknown format"))
     }
 }
 
 /// Opens the SSTs that the manifest lists, and deletes all others. Indexes and Bloom filters stay in memory for the newest
 /// `pinned_bytes` of each column family.
-pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<Version> {
-    let manifest = Manifest::read(dir)?;
+pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<(Version, Option<Base>)> {
+    let (manifest, base) = Manifest::read(dir)?;
     let mut version = Version::default();
     let mut listed: [BTreeSet<u64>; Cf::ALL.len()] = Default::default();
     for (cf, record) in Cf::ALL.into_iter().zip(manifest.families) {
+        let ids = record.runs.iter().flat_map(|run| &run.extents).map(|extent| extent.sst);
+        let ids: Vec<_> = ids.filter(|id| listed[cf as usize].insert(*id)).collect();
+        let threads = ids.len().div_ceil(SSTS_PER_THREAD).min(OPEN_THREADS_MAX);
         let (mut ssts, mut bytes) = (BTreeMap::new(), 0);
-        for extent in record.runs.iter().flat_map(|run| &run.extents) {
-            if listed[cf as usize].insert(extent.sst) {
-                let sst = open_sst(files, cf, &record, extent.sst, bytes < pinned_bytes)?;
-                bytes += sst.bytes;
-                ssts.insert(extent.sst, Extent::whole(sst));
+        for mut sst in parallel::map("engine-open", threads, &ids, |id| open_sst(files, cf, &record, *id))? {
+            if bytes < pinned_bytes {
+                sst.pin();
             }
+            bytes += sst.bytes;
+            ssts.insert(sst.id, Extent::whole(Arc::new(sst)));
         }
         let family = &mut version[cf];
         family.flushed = record.flushed;
@@ -148,6 +196,7 @@ pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<Version> {
     }
     // After a crash the manifest's rename may be only in the page cache, and the previous manifest needs other files.
     sync_dir(dir)?;
+    Base::remove_others(dir, base.as_ref());
     let creates_directories = Cf::ALL.iter().any(|cf| !dir.join(cf.name()).exists());
     for cf in Cf::ALL {
         files.delete_unlisted(cf, &listed[cf as usize])?;
@@ -155,12 +204,12 @@ pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<Version> {
     if creates_directories {
         sync_dir(dir)?;
     }
-    Ok(version)
+    Ok((version, base))
 }
 
 /// An SST with corrupt metadata does not fail the start if the manifest has its bounds. Its whole range is then corrupt.
-fn open_sst(files: &Files, cf: Cf, family: &FamilyRecord, id: u64, pin: bool) -> Result<Arc<Sst>> {
-    files.open(cf, id, pin).or_else(|error| {
+fn open_sst(files: &Files, cf: Cf, family: &FamilyRecord, id: u64) -> Result<Sst> {
+    files.open(cf, id).or_else(|error| {
         let extents = family
             .runs
             .iter()

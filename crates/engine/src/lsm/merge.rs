@@ -1,14 +1,14 @@
 //! Merges memtables and runs into one sorted sequence. Entries are lent where they are stored, and never copied.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::memtable::{Entry, Walk};
+use super::prefix;
+use super::run::{Extent, Run};
 use super::span::Span;
-use super::sst::{Access, SstCursor};
-use super::version::{Extent, Run};
+use super::sst::{Access, SstCursor, key_hash};
 use crate::Result;
 
 /// A cursor over the newest entry of each key, including tombstones. It must not be used after an error.
@@ -20,6 +20,19 @@ pub struct Merge {
     /// Indexes into `sources`, with the current entry last. There are few sources, and mostly the same one stays last, so
     /// this beats a heap.
     order: Vec<usize>,
+    /// The length and the hash of the [prefix](prefix) that all keys of the span have.
+    prefix: Option<(usize, u64)>,
+    /// From the newest to the oldest.
+    deferred: Vec<Deferred>,
+}
+
+/// A run that stays closed while all its keys are after the current one.
+struct Deferred {
+    /// Its place in `sources`.
+    source: usize,
+    run: Run,
+    extent: usize,
+    suffix_min: u64,
 }
 
 /// The current entry of a source, and what follows it.
@@ -30,7 +43,7 @@ enum Source {
 
 /// The extents of a run that were not opened yet.
 enum Extents {
-    Shared(Arc<[Extent]>, Range<usize>),
+    Shared(Run, Range<usize>),
     /// A compaction releases each SST that it has passed, so that the file can be deleted.
     Owned(std::vec::IntoIter<Extent>),
 }
@@ -43,7 +56,14 @@ impl Merge {
             span,
             sources: Vec::new(),
             order: Vec::new(),
+            prefix: None,
+            deferred: Vec::new(),
         }
+    }
+
+    /// Lets the merge skip the runs that lack `prefix`, which all keys of its span must have.
+    pub fn set_prefix(&mut self, prefix: &[u8]) {
+        self.prefix = Some((prefix.len(), key_hash(prefix)));
     }
 
     /// `walk` must have the merge's range and direction.
@@ -54,12 +74,34 @@ impl Merge {
     }
 
     pub fn add_run(&mut self, run: &Run) -> Result<()> {
-        self.add_extents(Extents::Shared(run.extents.clone(), run.locate(&self.span)))
+        let indexes = run.locate(&self.span);
+        let extent = match (self.prefix, indexes.len()) {
+            (_, 0) => return Ok(()),
+            (Some(_), 1) => indexes.start,
+            _ => return self.add_extents(Extents::Shared(run.clone(), indexes)),
+        };
+        let suffix_min = run.get(extent).expect("the extent was located").sst.suffix_min;
+        if self.is_before_suffix(&self.span.end, suffix_min) {
+            return Ok(());
+        }
+        let source = self.sources.len();
+        if self.is_forward() && self.key().is_some_and(|key| self.is_before_suffix(key, suffix_min)) {
+            self.sources.push(None);
+            self.deferred.push(Deferred {
+                source,
+                run: run.clone(),
+                extent,
+                suffix_min,
+            });
+        } else if let Some(opened) = self.open_for_prefix(run, extent)? {
+            self.add(opened);
+        }
+        Ok(())
     }
 
     /// Adds `span` of a run as the input of a compaction.
     pub fn add_input(&mut self, run: &Run, span: &Span) -> Result<()> {
-        let extents: Vec<_> = run.overlapping(span).iter().map(|extent| extent.narrow(span)).collect();
+        let extents: Vec<_> = run.overlapping(span).map(|extent| extent.narrow(span)).collect();
         self.add_extents(Extents::Owned(extents.into_iter()))
     }
 
@@ -90,10 +132,45 @@ impl Merge {
         {
             self.advance_source(self.order.len() - 2)?;
         }
-        self.order
-            .len()
-            .checked_sub(1)
-            .map_or(Ok(()), |last| self.advance_source(last))
+        if let Some(last) = self.order.len().checked_sub(1) {
+            self.advance_source(last)?;
+        }
+        if self.deferred.is_empty() {
+            Ok(())
+        } else {
+            self.open_deferred()
+        }
+    }
+
+    /// Opens the deferred runs that may have the current key or an earlier one.
+    fn open_deferred(&mut self) -> Result<()> {
+        while let Some(index) = (self.deferred.iter())
+            .position(|deferred| !self.key().is_some_and(|key| self.is_before_suffix(key, deferred.suffix_min)))
+        {
+            let Deferred { source, run, extent, .. } = self.deferred.remove(index);
+            if let Some(opened) = self.open_for_prefix(&run, extent)? {
+                self.sources[source] = Some(opened);
+                self.order.push(source);
+                self.reorder(self.order.len() - 1);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_before_suffix(&self, key: &[u8], suffix: u64) -> bool {
+        self.prefix.is_some_and(|(len, _)| prefix::suffix(key, len) < suffix)
+    }
+
+    /// Opens the only extent of `run` that overlaps the span, unless its Bloom filter lacks the prefix.
+    fn open_for_prefix(&self, run: &Run, extent: usize) -> Result<Option<Source>> {
+        let ((_, hash), found) = self.prefix.zip(run.get(extent)).expect("the extent was located for a prefix");
+        if !found.sst.may_have_prefix(&self.span.start, hash)? {
+            return Ok(None);
+        }
+        let mut extents = Extents::Shared(run.clone(), extent..extent + 1);
+        Ok(extents
+            .open_next(&self.span, self.access)?
+            .map(|cursor| Source::Run(cursor, extents)))
     }
 
     fn add_extents(&mut self, mut extents: Extents) -> Result<()> {
@@ -168,8 +245,8 @@ impl Extents {
             SstCursor::open(extent.sst.clone(), start, end, access).transpose()
         };
         let opened = match self {
-            Extents::Shared(all, indexes) if access == Access::Reverse => indexes.rev().find_map(|index| open(&all[index])),
-            Extents::Shared(all, indexes) => indexes.find_map(|index| open(&all[index])),
+            Extents::Shared(run, indexes) if access == Access::Reverse => indexes.rev().find_map(|index| open(run.get(index)?)),
+            Extents::Shared(run, indexes) => indexes.find_map(|index| open(run.get(index)?)),
             Extents::Owned(extents) => extents.find_map(|extent| open(&extent)),
         };
         opened.transpose()

@@ -7,10 +7,14 @@
 //! That shape rewrites each byte about ten times. During a write burst, level 0 therefore grows instead: its runs are merged
 //! with others of their size (tiering), and go to a deep level in one pass when they are large or the burst ends.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::job::{Job, Kind};
+use super::run::{Extent, Run};
 use super::span::Span;
-use super::version::{BOTTOM, Extent, Family, Position, Run, Version};
+use super::sst::Sst;
+use super::version::{BOTTOM, Family, Position, Version};
 use crate::{Backlog, Cf};
 
 /// The number of level 0 runs at which they are compacted.
@@ -22,8 +26,15 @@ const TIER_RUNS: usize = 8;
 const TIER_SPREAD: u64 = 4;
 /// During a write burst level 0 may hold this many memtables, or a third of the deeper levels if that is more.
 const BURST_MEMTABLES: u64 = 64;
+/// See [`Picker::level0_bytes_max`].
+const LEVEL0_MEMTABLES_MAX: u64 = 256;
+const LEVEL0_BYTES_MAX: u64 = 8 << 30;
 /// The debt is normal up to this many memtables, plus what a write burst may leave.
 const DEBT_MEMTABLES: u64 = 512;
+/// A piece of a job reads about this many SSTs.
+const PIECE_TABLES: u64 = 8;
+/// A job for a deeper level is chosen among this many of its extents.
+const CANDIDATES: usize = 64;
 /// The ratio between the sizes of adjacent levels.
 const LEVEL_RATIO: u64 = 10;
 /// A range is compacted to the bottom when one in this many of its entries is a tombstone, or of its bytes is deleted.
@@ -34,48 +45,8 @@ const TABLE_BYTES_MAX: u64 = 64 << 20;
 /// Beyond this many SSTs in a column family, new ones get larger. That keeps the manifest small.
 const TABLES_PER_FAMILY: u64 = 1024;
 
-/// A compaction: it merges the given span of each input run into the target run.
-#[derive(Debug)]
-pub struct Job {
-    pub cf: Cf,
-    pub kind: Kind,
-    /// Newest first. Includes the target, if that overlaps the other inputs.
-    pub inputs: Vec<(Position, Span)>,
-    pub target: Position,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// A level is too large.
-    Merge,
-    /// A level is too large, and the input overlaps nothing in the next one. Only the manifest changes.
-    Move,
-    /// Merges new level 0 runs between two steps of another job.
-    Interim,
-    /// Frees the space of deleted data. It yields when level 0 needs a compaction.
-    Reclaim,
-}
-
-impl Job {
-    /// Panics unless the job keeps the order of writes: the merge prefers earlier inputs, and data only moves to older runs.
-    pub fn assert_invariants(&self) {
-        let positions = || self.inputs.iter().map(|(position, _)| *position);
-        assert!(
-            positions().is_sorted_by(|a, b| a < b),
-            "the inputs must be distinct runs, newest first"
-        );
-        assert!(
-            positions().all(|position| position <= self.target),
-            "the target must not be newer than an input"
-        );
-    }
-
-    /// The range in which the job reads and writes.
-    pub fn span(&self) -> Span {
-        let spans = self.inputs.iter().map(|(_, span)| span.clone());
-        spans.reduce(|a, b| a.hull(&b)).expect("a job has inputs")
-    }
-}
+/// An extent with its column family and its run.
+pub type Located<'a> = (Cf, Position, &'a Extent);
 
 /// All sizes derive from that of the memtables.
 #[derive(Clone, Copy)]
@@ -90,37 +61,41 @@ impl Picker {
         TABLE_BYTES_SMALL.min(self.memtable_bytes / 2).max(scaled)
     }
 
+    /// A burst ends at this size of level 0 in a store of any size, and no job takes more from there.
+    pub fn level0_bytes_max(self) -> u64 {
+        LEVEL0_BYTES_MAX.min(LEVEL0_MEMTABLES_MAX * self.memtable_bytes)
+    }
+
+    pub fn piece_bytes(self, family: &Family) -> u64 {
+        PIECE_TABLES * self.table_bytes(family)
+    }
+
+    /// Adds SSTs that are newer than all existing ones. `is_reserved` tells where the output of a compaction could overlap them.
+    pub fn place(self, family: &mut Family, ssts: &[Arc<Sst>], is_reserved: impl Fn(&Span) -> bool) {
+        let level0 = family.new_level0_position();
+        let run_bytes = ssts.iter().map(|sst| sst.bytes).sum();
+        for sst in ssts {
+            let extent = Extent::whole(sst.clone());
+            let level = self
+                .direct_level(family, &extent, run_bytes)
+                .filter(|_| !is_reserved(&extent.span));
+            family.insert(level.map_or(level0, Position::of_level), [extent]);
+            family.generation += 1;
+        }
+    }
+
     /// Returns the deepest level below level 0 that can take a new SST without a merge. Sequential loads and Raft
     /// snapshots are therefore written only once.
     ///
     /// `run_bytes` includes the SSTs that were written with it. In level 0, the short last files of several runs would cause a
     /// merge of everything between them.
-    pub fn direct_level(self, family: &Family, extent: &Extent, run_bytes: u64) -> Option<u8> {
+    fn direct_level(self, family: &Family, extent: &Extent, run_bytes: u64) -> Option<u8> {
         if self.is_small(family, run_bytes) {
             return None;
         }
-        match family.runs().find(|(_, run)| !run.overlapping(&extent.span).is_empty()) {
+        match family.runs().find(|(_, run)| run.overlaps(&extent.span)) {
             None => Some(BOTTOM),
             Some((position, _)) => (position.level > self.base_level(family)).then(|| position.level - 1),
-        }
-    }
-
-    /// Compacts the level that exceeds its target most, in any column family. `free_bytes` is the free disk space.
-    /// `bursts` marks the column families that are in a write burst.
-    pub fn oversized_level(self, version: &Version, free_bytes: u64, bursts: [bool; Cf::ALL.len()]) -> Option<Job> {
-        let is_tiered = |cf: &Cf| bursts[*cf as usize] && self.may_grow_level0(&version[*cf], free_bytes);
-        if let Some(job) = Cf::ALL.into_iter().filter(is_tiered).find_map(|cf| tier(cf, &version[cf])) {
-            return Some(job);
-        }
-        let scores = Cf::ALL
-            .into_iter()
-            .flat_map(|cf| (u8::from(is_tiered(&cf))..BOTTOM).map(move |level| (self.score(&version[cf], level), cf, level)));
-        let (_, cf, level) = scores
-            .filter(|(score, ..)| *score >= 1.0)
-            .max_by(|a, b| a.0.total_cmp(&b.0))?;
-        match level {
-            0 => self.level0(cf, &version[cf], free_bytes),
-            _ => self.next_level(cf, &version[cf], level),
         }
     }
 
@@ -131,15 +106,13 @@ impl Picker {
             Some(run) => run.bytes,
             None => 0,
         };
-        let is_level0_due = self.score(family, 0) >= 1.0;
-        (1..BOTTOM).map(excess).sum::<u64>() + if is_level0_due { family.level0_bytes() } else { 0 }
+        (1..BOTTOM).map(excess).sum::<u64>() + self.due_level0_bytes(family)
     }
 
     /// Estimates the bytes that compactions must read until every level is within its target.
     pub fn debt(self, version: &Version) -> Backlog {
         let of_family = |family: &Family| {
-            let is_level0_due = self.score(family, 0) >= 1.0;
-            let (mut incoming, mut debt) = (if is_level0_due { family.level0_bytes() } else { 0 }, 0);
+            let (mut incoming, mut debt) = (self.due_level0_bytes(family), 0);
             // The bytes of the level above, of which `incoming` is a part.
             let mut above = incoming;
             for level in self.base_level(family)..=BOTTOM {
@@ -151,7 +124,9 @@ impl Picker {
             debt
         };
         let stored: u64 = Cf::ALL.into_iter().map(|cf| version[cf].bytes()).sum();
-        let normal = DEBT_MEMTABLES * self.memtable_bytes + 2 * stored;
+        // The data of a burst passes through up to four levels, and meets ten times as much in each.
+        let burst_debt = self.level0_bytes_max() * 4 * (LEVEL_RATIO + 1);
+        let normal = DEBT_MEMTABLES * self.memtable_bytes + burst_debt.min(2 * stored);
         Backlog {
             current: Cf::ALL.into_iter().map(|cf| of_family(&version[cf])).sum(),
             normal,
@@ -159,26 +134,40 @@ impl Picker {
         }
     }
 
-    /// Merges recently flushed runs with each other, if there are many. They are newer than all inputs of `suspended`.
-    pub fn interim(self, cf: Cf, family: &Family, suspended: &Job, free_bytes: u64) -> Option<Job> {
-        let is_new = |(position, run): &(Position, &Run)| {
-            (cf != suspended.cf || *position < suspended.inputs[0].0) && run.bytes <= TIER_SPREAD * self.memtable_bytes
+    /// Merges the newest of the adjacent level 0 `runs` that have a similar size, if there are enough.
+    pub fn tier(self, cf: Cf, family: &Family, runs: &[(Position, &Run)], free_bytes: u64) -> Option<Job> {
+        // Writes are slowed down while level 0 has too many runs, which costs more than smaller merges do.
+        let runs_min = if family.level0().count() < LEVEL0_RUNS_MAX {
+            TIER_RUNS
+        } else {
+            LEVEL0_RUNS
         };
-        let runs: Vec<_> = family.level0().take_while(is_new).collect();
-        let bytes: u64 = runs.iter().map(|(_, run)| run.bytes).sum();
-        (runs.len() >= TIER_RUNS && bytes <= free_bytes / 4).then(|| within_level0(cf, Kind::Interim, &runs))
+        let mut tiers = (0..runs.len()).map(|first| {
+            let is_similar = |(_, run): &&(Position, &Run)| run.bytes <= TIER_SPREAD * runs[first].1.bytes;
+            &runs[first..][..runs[first..].iter().take_while(is_similar).count()]
+        });
+        let bytes_max = self.level0_bytes_max().min(free_bytes / 4);
+        let tier = tiers.find(|tier| tier.len() >= runs_min && bytes_of(tier) <= bytes_max)?;
+        Some(Job {
+            cf,
+            kind: Kind::Merge,
+            inputs: tier.iter().map(|(position, run)| (*position, run.span())).collect(),
+            target: tier.last()?.0,
+        })
     }
 
-    fn may_grow_level0(self, family: &Family, free_bytes: u64) -> bool {
+    /// Returns true if a write burst may add more runs to level 0 before it is compacted.
+    pub fn may_grow_level0(self, family: &Family, free_bytes: u64) -> bool {
         let (bytes, deeper) = (family.level0_bytes(), family.bytes() - family.level0_bytes());
         let bytes_max = (BURST_MEMTABLES * self.memtable_bytes).clamp(deeper / 3, 4 * deeper);
+        let bytes_max = bytes_max.min(self.level0_bytes_max());
         family.level0().count() < LEVEL0_RUNS_MAX && bytes < bytes_max.min(free_bytes / 8)
     }
 
     /// Compacts the range of an SST whose tombstones delete a large share of the data under it.
-    pub fn dense_tombstones(self, version: &Version) -> Option<Job> {
+    pub fn dense_tombstones(self, version: &Version, extents: &[Located<'_>]) -> Option<Job> {
         // Deeper tombstones first: removing them shrinks the data that the upper ones are compared with.
-        let (cf, position, extent) = extents(version).find(|(cf, position, extent)| {
+        let (cf, position, extent) = extents.iter().copied().find(|(cf, position, extent)| {
             let tombstones = extent.scale(extent.sst.tombstones);
             let affected = version[*cf]
                 .runs_from(*position)
@@ -190,8 +179,8 @@ impl Picker {
     }
 
     /// Compacts the range of an SST in which a few tombstones have deleted many bytes.
-    pub fn deleted_bytes(self, version: &Version) -> Option<Job> {
-        let (cf, _, extent) = extents(version).find(|(cf, _, extent)| {
+    pub fn deleted_bytes(self, version: &Version, extents: &[Located<'_>]) -> Option<Job> {
+        let (cf, _, extent) = extents.iter().copied().find(|(cf, _, extent)| {
             let deleted = extent.scale(extent.sst.deleted_bytes.load(Ordering::Relaxed));
             let affected = version[*cf]
                 .overlapping(&extent.span)
@@ -202,8 +191,11 @@ impl Picker {
     }
 
     /// Rewrites an SST of which only a part is in use, or whose metadata is corrupt.
-    pub fn narrowed_extent(self, version: &Version) -> Option<Job> {
-        let (cf, target, extent) = extents(version).find(|(.., extent)| !extent.is_whole() || extent.sst.needs_rewrite())?;
+    pub fn narrowed_extent(self, version: &Version, extents: &[Located<'_>]) -> Option<Job> {
+        let (cf, target, extent) = extents
+            .iter()
+            .copied()
+            .find(|(.., extent)| !extent.is_whole() || extent.sst.needs_rewrite())?;
         let span = self.target_input(&version[cf], target, &extent.span)?;
         Some(Job {
             cf,
@@ -215,14 +207,14 @@ impl Picker {
 
     /// Compacts `span` of all runs into the bottom level.
     pub fn range(self, version: &Version, cf: Cf, span: &Span) -> Option<Job> {
-        let (newest, _) = version[cf].runs().find(|(_, run)| !run.overlapping(span).is_empty())?;
+        let (newest, _) = version[cf].runs().find(|(_, run)| run.overlaps(span))?;
         self.to_bottom(cf, &version[cf], newest, span)
     }
 
     fn to_bottom(self, cf: Cf, family: &Family, newest: Position, span: &Span) -> Option<Job> {
         let target = Position::of_level(BOTTOM);
         let upper = family.runs_from(newest).filter(|(position, _)| *position != target);
-        let inputs = upper.filter_map(|(position, run)| Some((position, run.span_of(run.locate(span))?.intersection(span))));
+        let inputs = upper.filter_map(|(position, run)| Some((position, run.trim(span)?)));
         let mut inputs: Vec<_> = inputs.collect();
         inputs.extend(self.target_input(family, target, span).map(|span| (target, span)));
         (!inputs.is_empty()).then_some(Job {
@@ -233,12 +225,13 @@ impl Picker {
         })
     }
 
-    fn level0(self, cf: Cf, family: &Family, free_bytes: u64) -> Option<Job> {
+    /// Compacts `runs`, which are the oldest of level 0.
+    pub fn level0(self, cf: Cf, family: &Family, runs: &[(Position, &Run)], free_bytes: u64) -> Option<Job> {
         // An input file is deleted only when the job has passed it, so each run needs free space. Take the oldest that fit.
         let (mut inputs, mut bytes, mut required_bytes) = (Vec::new(), 0, 0);
-        for (position, run) in family.level0().rev() {
+        for (position, run) in runs.iter().copied().rev() {
             required_bytes += run.bytes.min(2 * self.table_bytes(family));
-            if !inputs.is_empty() && required_bytes > free_bytes / 8 {
+            if !inputs.is_empty() && (required_bytes > free_bytes / 8 || bytes >= self.level0_bytes_max()) {
                 break;
             }
             bytes += run.bytes;
@@ -269,31 +262,34 @@ impl Picker {
         Some(job)
     }
 
-    /// Takes the extent that overlaps the least data of the next level, relative to its own size.
-    fn next_level(self, cf: Cf, family: &Family, level: u8) -> Option<Job> {
+    /// Returns jobs that each merge one extent into the next level. Those that overlap the least data there, relative to their
+    /// own size, come first. `turn` selects the part of a large level that is considered.
+    pub fn next_level(self, cf: Cf, family: &Family, level: u8, turn: u64) -> Vec<Job> {
         let (source, target) = (Position::of_level(level), Position::of_level(level + 1));
-        let cost = |extent: &&Extent| overlap_bytes(family.run(target), &extent.span) * 1024 / extent.bytes.max(1);
-        let extent = family.run(source)?.extents.iter().min_by_key(cost)?;
-        let mut inputs = vec![(source, extent.span.clone())];
-        inputs.extend(self.target_input(family, target, &extent.span).map(|span| (target, span)));
-        let kind = if inputs.len() == 1 { Kind::Move } else { Kind::Merge };
-        Some(Job {
-            cf,
-            kind,
-            inputs,
-            target,
-        })
+        let Some(run) = family.run(source) else { return Vec::new() };
+        let first = (turn % run.count().div_ceil(CANDIDATES) as u64) as usize * CANDIDATES;
+        let end = run.count().min(first + CANDIDATES);
+        let mut extents: Vec<_> = run.slice(end.saturating_sub(CANDIDATES)..end).collect();
+        extents.sort_by_cached_key(|extent| overlap_bytes(family.run(target), &extent.span) * 1024 / extent.bytes.max(1));
+        let job = |extent: &Extent| {
+            let mut inputs = vec![(source, extent.span.clone())];
+            inputs.extend(self.target_input(family, target, &extent.span).map(|span| (target, span)));
+            let kind = if inputs.len() == 1 { Kind::Move } else { Kind::Merge };
+            Job {
+                cf,
+                kind,
+                inputs,
+                target,
+            }
+        };
+        extents.into_iter().map(job).collect()
     }
 
     /// The part of the target run that a job over `span` rewrites. It includes small neighbors, so that they do not pile up.
     fn target_input(self, family: &Family, target: Position, span: &Span) -> Option<Span> {
         let run = family.run(target)?;
         let mut indexes = run.locate(span);
-        let is_small = |index: usize| {
-            run.extents
-                .get(index)
-                .is_some_and(|extent| self.is_small(family, extent.bytes))
-        };
+        let is_small = |index: usize| run.get(index).is_some_and(|extent| self.is_small(family, extent.bytes));
         if indexes.start > 0 && is_small(indexes.start - 1) {
             indexes.start -= 1;
         }
@@ -307,19 +303,28 @@ impl Picker {
         bytes < self.table_bytes(family).min(self.memtable_bytes) / 4
     }
 
-    /// A level needs a compaction if its score is at least 1.
-    fn score(self, family: &Family, level: u8) -> f64 {
-        if level == 0 {
-            // A burst can leave a few large runs. A single flush holds at most three memtables.
-            let by_size = (family.level0_bytes() / self.memtable_bytes) as usize;
-            return family.level0().count().max(by_size.min(LEVEL0_RUNS)) as f64 / LEVEL0_RUNS as f64;
-        }
-        match family.run(Position::of_level(level)) {
-            None => 0.0,
+    /// The level 0 `runs` need a compaction if their score is at least 1.
+    pub fn level0_score(self, runs: &[(Position, &Run)]) -> f64 {
+        // A burst can leave a few large runs. A single flush holds at most three memtables.
+        let memtables = bytes_of(runs) / self.memtable_bytes;
+        let by_count = runs.len().max(LEVEL0_RUNS.min(memtables as usize)) as f64 / LEVEL0_RUNS as f64;
+        // Level 0 must not starve while merges within it keep the count low.
+        by_count.max(2.0 * bytes_of(runs) as f64 / self.level0_bytes_max() as f64)
+    }
+
+    /// The same for a deeper level that holds `bytes`.
+    pub fn level_score(self, family: &Family, level: u8, bytes: u64) -> f64 {
+        if level < self.base_level(family) {
             // The column family has shrunk, and no longer needs this level.
-            Some(run) if level < self.base_level(family) => (run.bytes as f64 / self.base_bytes_min() as f64).max(1.0),
-            Some(run) => run.bytes as f64 / target_bytes(family, level) as f64,
+            (bytes as f64 / self.base_bytes_min() as f64).max(1.0)
+        } else {
+            bytes as f64 / target_bytes(family, level) as f64
         }
+    }
+
+    fn due_level0_bytes(self, family: &Family) -> u64 {
+        let runs: Vec<_> = family.level0().collect();
+        if self.level0_score(&runs) >= 1.0 { bytes_of(&runs) } else { 0 }
     }
 
     fn base_level(self, family: &Family) -> u8 {
@@ -336,19 +341,19 @@ impl Picker {
 ///
 /// All other jobs skip such a range, because moving data past the corrupt SST would reorder writes. Without this job, each
 /// flush would leave a remainder there that keeps its whole file on disk.
-pub fn above_corruption(version: &Version) -> Option<Job> {
-    let mut spans = Cf::ALL
+pub fn above_corruption(version: &Version) -> impl Iterator<Item = Job> {
+    let spans = Cf::ALL
         .into_iter()
         .flat_map(|cf| version[cf].corrupt_spans().into_iter().map(move |span| (cf, span)));
-    spans.find_map(|(cf, span)| {
+    spans.filter_map(|(cf, span)| {
         let is_intact = |extent: &Extent| extent.corrupt_spans().all(|corrupt| !corrupt.overlaps(&span));
-        let runs = version[cf].level0().map(|(position, run)| (position, run.overlapping(&span)));
-        let mut runs: Vec<_> = runs
-            .filter(|(_, extents)| !extents.is_empty())
-            .take_while(|(_, extents)| extents.iter().all(is_intact))
-            .collect();
+        let runs = version[cf].level0().filter(|(_, run)| run.overlaps(&span));
+        let mut runs: Vec<_> = runs.take_while(|(_, run)| run.overlapping(&span).all(is_intact)).collect();
         if runs.len() < LEVEL0_RUNS {
-            runs = vec![runs.into_iter().find(|(_, extents)| !extents.iter().all(Extent::is_whole))?];
+            runs = vec![
+                runs.into_iter()
+                    .find(|(_, run)| !run.overlapping(&span).all(Extent::is_whole))?,
+            ];
         }
         Some(Job {
             cf,
@@ -359,24 +364,8 @@ pub fn above_corruption(version: &Version) -> Option<Job> {
     })
 }
 
-/// Merges the newest level 0 runs of similar size.
-fn tier(cf: Cf, family: &Family) -> Option<Job> {
-    let runs: Vec<_> = family.level0().collect();
-    let mut tiers = (0..runs.len()).map(|first| {
-        let is_similar = |(_, run): &&(Position, &Run)| run.bytes <= TIER_SPREAD * runs[first].1.bytes;
-        &runs[first..][..runs[first..].iter().take_while(is_similar).count()]
-    });
-    Some(within_level0(cf, Kind::Merge, tiers.find(|tier| tier.len() >= TIER_RUNS)?))
-}
-
-/// Merges adjacent runs into the oldest of them.
-fn within_level0(cf: Cf, kind: Kind, runs: &[(Position, &Run)]) -> Job {
-    Job {
-        cf,
-        kind,
-        inputs: runs.iter().map(|(position, run)| (*position, run.span())).collect(),
-        target: runs[runs.len() - 1].0,
-    }
+fn bytes_of(runs: &[(Position, &Run)]) -> u64 {
+    runs.iter().map(|(_, run)| run.bytes).sum()
 }
 
 fn target_bytes(family: &Family, level: u8) -> u64 {
@@ -385,13 +374,5 @@ fn target_bytes(family: &Family, level: u8) -> u64 {
 }
 
 fn overlap_bytes(run: Option<&Run>, span: &Span) -> u64 {
-    run.map_or(0, |run| run.overlapping(span).iter().map(|extent| extent.bytes).sum())
-}
-
-/// All extents, from the oldest run of each column family to the newest.
-fn extents(version: &Version) -> impl Iterator<Item = (Cf, Position, &Extent)> {
-    Cf::ALL.into_iter().flat_map(move |cf| {
-        let runs = version[cf].runs().rev();
-        runs.flat_map(move |(position, run)| run.extents.iter().map(move |extent| (cf, position, extent)))
-    })
+    run.map_or(0, |run| run.overlapping(span).map(|extent| extent.bytes).sum())
 }

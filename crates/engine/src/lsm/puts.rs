@@ -10,9 +10,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::memtable::Memory;
+use super::run::Run;
 use super::span::{Span, coalesce, successor};
 use super::sst::{Access, Sst, SstCursor};
-use super::version::{Family, Run};
+use super::version::Family;
 use crate::{Cf, Result};
 
 /// One search reads at most this many entries of each run. The next one continues where it has ended.
@@ -75,7 +76,7 @@ pub fn find(memory: &Memory, family: &Family, mut span: Span, forward: bool) -> 
 }
 
 fn find_in_run(run: &Run, span: &Span, forward: bool) -> Result<Option<Bytes>> {
-    let (mut extents, mut entries_left) = (run.overlapping(span).iter(), SEARCH_ENTRIES_MAX);
+    let (mut extents, mut entries_left) = (run.overlapping(span), SEARCH_ENTRIES_MAX);
     while let Some(extent) = if forward { extents.next() } else { extents.next_back() } {
         let found = find_in_sst(&extent.sst, extent.span.intersection(span), forward, &mut entries_left)?;
         if found.is_some() {

@@ -1,7 +1,5 @@
 //! Operations on key ranges: deletion, ingestion and size estimates.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 use super::Core;
@@ -18,7 +16,7 @@ fn batch_bytes_max(core: &Core) -> u64 {
 }
 
 /// Deletes a small range with tombstones. A large one is removed from the manifest, which takes time per file.
-pub fn delete(core: &Arc<Core>, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {
+pub fn delete(core: &Core, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {
     core.alive()?;
     let span = Span::new(start, end);
     let covered_bytes: u64 = {
@@ -44,14 +42,16 @@ pub fn delete(core: &Arc<Core>, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> 
 }
 
 /// Writes a tombstone for each key of the range and returns true, unless the range is too large for one batch, or corrupt.
-fn delete_if_small(core: &Arc<Core>, cf: Cf, start: &[u8], end: &[u8]) -> Result<bool> {
+fn delete_if_small(core: &Core, cf: Cf, start: &[u8], end: &[u8]) -> Result<bool> {
     let (mut batch, mut bytes, mut is_small) = (Batch::new(), 0, true);
-    let walked = View::new(core).cursor(cf, start, end)?.walk(true, &mut |key, value| {
-        batch.delete(cf, Bytes::copy_from_slice(key));
-        bytes += (key.len() + value.len()) as u64;
-        is_small = batch.len() <= BATCH_KEYS_MAX && bytes < batch_bytes_max(core);
-        is_small
-    });
+    let walked = View::new(&core.readers)
+        .cursor(cf, start, end)?
+        .walk(true, &mut |key, value| {
+            batch.delete(cf, Bytes::copy_from_slice(key));
+            bytes += (key.len() + value.len()) as u64;
+            is_small = batch.len() <= BATCH_KEYS_MAX && bytes < batch_bytes_max(core);
+            is_small
+        });
     match walked {
         Err(Error::Corrupt { .. }) => return Ok(false),
         other => other?,
@@ -63,7 +63,7 @@ fn delete_if_small(core: &Arc<Core>, cf: Cf, start: &[u8], end: &[u8]) -> Result
 }
 
 /// Loads sorted pairs: a few as a batch, and many directly into SSTs.
-pub fn ingest(core: &Arc<Core>, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> Result<()> {
+pub fn ingest(core: &Core, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> Result<()> {
     core.alive()?;
     let (mut pairs, mut first) = (Ascending::new(pairs), Batch::new());
     while (first.bytes() as u64) < batch_bytes_max(core) {
@@ -80,7 +80,7 @@ pub fn ingest(core: &Arc<Core>, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, 
         Op::Put { key, value, .. } => Some((key, value)),
         Op::Delete { .. } => None,
     });
-    let (mut output, table_bytes) = (core.output(cf), core.picker.table_bytes(&core.readers.version()[cf]));
+    let (mut output, table_bytes) = (core.output(cf, None), core.picker.table_bytes(&core.readers.version()[cf]));
     for (key, value) in first.chain(pairs) {
         crate::check_key(&key)?;
         if output.is_between_files() {

@@ -10,9 +10,10 @@ use parking_lot::Mutex;
 
 use super::Core;
 use super::memtable::DELETES_LISTED;
+use super::run::Extent;
 use super::span::Span;
 use super::sst::{Access, SstCursor};
-use super::version::{Extent, Family, Position};
+use super::version::{Family, Position};
 use crate::{Cf, Result};
 
 /// Deletes are worth a flush if there are this many, or if they cover an estimated sixteenth of the memtable size.
@@ -72,7 +73,7 @@ impl Reclaimer {
             *self = Reclaimer::default();
             core.flush_now()?;
         }
-        match core.skips.take_due() {
+        match core.reads.skips.take_due() {
             Some((cf, span)) => core.compact_span(cf, span),
             None => Ok(()),
         }
@@ -108,7 +109,7 @@ pub(super) fn count_deleted_bytes(core: &Core) -> bool {
     let (version, mut entries) = (core.readers.version(), 0);
     for cf in Cf::ALL {
         for (position, run) in version[cf].runs() {
-            for extent in run.extents.iter().filter(|extent| extent.sst.tombstones > 0) {
+            for extent in run.extents().filter(|extent| extent.sst.tombstones > 0) {
                 if entries < COUNTED_ENTRIES_PER_TICK && !extent.sst.has_counted_deletes.swap(true, Relaxed) {
                     entries += extent.sst.entries;
                     if count_extent(&version[cf], position, extent).is_err_and(|error| error.is_transient()) {

@@ -4,6 +4,8 @@
 //! which `prev` names the previous batch. Only an unbroken chain is applied. Header checksums are seeded with the directory's
 //! random key, so a user's value cannot be mistaken for a header.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::{Cf, Op};
@@ -48,16 +50,51 @@ fn header_crc(key: u32, header: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Appends a record to `out`.
-pub fn encode(key: u32, header: Header, ops: &[Op], out: &mut Vec<u8>) {
-    let at = out.len();
-    out.resize(at + RECORD_HEADER_BYTES, 0);
-    for op in ops {
-        encode_op(op, out);
+/// An encoded batch. It does not depend on the sequence number, so a writer prepares it before it takes the writer lock.
+#[derive(Default)]
+pub struct Body {
+    pub bytes: Bytes,
+    crc: u32,
+}
+
+impl Body {
+    pub fn encode(ops: &[Op]) -> Body {
+        let mut bytes = Vec::with_capacity(ops.iter().map(encoded_len).sum());
+        ops.iter().for_each(|op| encode_op(op, &mut bytes));
+        Body {
+            crc: crc32fast::hash(&bytes),
+            bytes: bytes.into(),
+        }
     }
-    let body = &out[at + RECORD_HEADER_BYTES..];
-    let (body_len, body_crc) = (body.len() as u32, crc32fast::hash(body));
-    let bytes = &mut out[at..at + RECORD_HEADER_BYTES];
+
+    /// Returns where the key and the value of each of the encoded `ops` are. The memtables keep the body instead of copies. They
+    /// cannot keep the originals, which are often slices of much larger messages.
+    pub fn changes(ops: &[Op]) -> impl Iterator<Item = Change> {
+        let mut end = 0;
+        ops.iter().map(move |op| {
+            end += encoded_len(op);
+            let value_at = end - op.value().map_or(0, Bytes::len);
+            Change {
+                cf: op.cf(),
+                key: value_at - op.key().len()..value_at,
+                value: op.value().map(|_| value_at..end),
+            }
+        })
+    }
+}
+
+/// The place of one change in a [`Body`].
+pub struct Change {
+    pub cf: Cf,
+    pub key: Range<usize>,
+    /// `None` for a delete.
+    pub value: Option<Range<usize>>,
+}
+
+/// Returns the bytes that precede `body` in its record.
+pub fn encode_header(key: u32, header: Header, body: &Body) -> [u8; RECORD_HEADER_BYTES] {
+    let (body_len, body_crc) = (body.bytes.len() as u32, body.crc);
+    let mut bytes = [0; RECORD_HEADER_BYTES];
     bytes[..4].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&body_len.to_le_bytes());
     bytes[12..16].copy_from_slice(&body_crc.to_le_bytes());
@@ -67,8 +104,14 @@ pub fn encode(key: u32, header: Header, ops: &[Op], out: &mut Vec<u8>) {
     {
         bytes[16 + field * 8..24 + field * 8].copy_from_slice(&number.to_le_bytes());
     }
-    let crc = header_crc(key, bytes);
+    let crc = header_crc(key, &bytes);
     bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+    bytes
+}
+
+fn encoded_len(op: &Op) -> usize {
+    let field = |bytes: &Bytes| prost::encoding::encoded_len_varint(bytes.len() as u64) + bytes.len();
+    1 + field(op.key()) + op.value().map_or(0, field)
 }
 
 fn encode_op(op: &Op, out: &mut Vec<u8>) {
@@ -214,6 +257,16 @@ mod tests {
                 value: "".into(),
             },
         ]
+    }
+
+    fn encode(key: u32, header: Header, ops: &[Op], out: &mut Vec<u8>) {
+        let body = Body::encode(ops);
+        for (op, Change { key, value, .. }) in ops.iter().zip(Body::changes(ops)) {
+            assert_eq!(body.bytes[key], *op.key());
+            assert_eq!(value.map(|value| body.bytes.slice(value)).as_ref(), op.value());
+        }
+        out.extend(encode_header(key, header, &body));
+        out.extend(body.bytes);
     }
 
     const KEY: u32 = 0xfeed;

@@ -1,97 +1,41 @@
-//! Snapshots, and the state that readers start from.
+//! Snapshots, and their point lookups and merges.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use super::cursor::TreeCursor;
-use super::memtable::{Memory, hand_out};
+use super::memtable::hand_out;
 use super::merge::Merge;
+use super::readers::{Current, Readers, Shared};
 use super::span::Span;
-use super::sst::{Access, key_hash};
-use super::version::Version;
-use super::{Core, prefix, puts};
+use super::sst::Access;
+use super::{prefix, puts};
 use crate::metrics::Lookup;
 use crate::{Cf, Cursor, Result, Snapshot};
 
-/// What a new reader gets. The lock is never held during I/O.
-pub struct Readers {
-    /// Readers see the batches below this sequence number.
-    visible: AtomicU64,
-    current: Mutex<Arc<Current>>,
-}
-
-#[derive(Clone)]
-struct Current {
-    memory: Arc<Memory>,
-    version: Arc<Version>,
-}
-
-impl Readers {
-    pub fn new(visible: u64, memory: Memory, version: Version) -> Readers {
-        let (memory, version) = (Arc::new(memory), Arc::new(version));
-        Readers {
-            visible: AtomicU64::new(visible),
-            current: Mutex::new(Arc::new(Current { memory, version })),
-        }
-    }
-
-    /// Call this once the whole batch is in the published memtables.
-    pub fn publish_batch(&self, seqno: u64) {
-        self.visible.store(seqno + 1, Ordering::Release);
-    }
-
-    pub fn publish_memory(&self, memory: Memory) {
-        self.publish(|current| current.memory = Arc::new(memory));
-    }
-
-    pub fn publish_version(&self, version: Version) {
-        self.publish(|current| current.version = Arc::new(version));
-    }
-
-    fn publish(&self, change: impl FnOnce(&mut Current)) {
-        let mut current = self.current.lock();
-        let mut next = Current::clone(&current);
-        change(&mut next);
-        let previous = std::mem::replace(&mut *current, Arc::new(next));
-        // Freeing memtables is slow, so release the lock first.
-        drop((current, previous));
-    }
-
-    pub fn memory(&self) -> Arc<Memory> {
-        self.current.lock().memory.clone()
-    }
-
-    pub fn version(&self) -> Arc<Version> {
-        self.current.lock().version.clone()
-    }
-}
-
 /// The data that was visible at one moment. It keeps its memtables and SSTs alive.
 pub struct ReadState {
-    pub(super) core: Arc<Core>,
     /// It sees the batches of the memtables below this sequence number.
     seqno: u64,
     data: Arc<Current>,
 }
 
 impl ReadState {
-    pub fn new(core: &Arc<Core>) -> ReadState {
-        let current = core.readers.current.lock();
-        ReadState {
-            core: core.clone(),
-            seqno: core.readers.visible.load(Ordering::Acquire),
-            data: current.clone(),
-        }
+    pub fn new(readers: &Readers) -> ReadState {
+        let (seqno, data) = readers.snapshot();
+        ReadState { seqno, data }
+    }
+
+    pub fn shared(&self) -> &Shared {
+        &self.data.shared
     }
 
     pub fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>> {
         if let Some(value) = self.data.memory.of(cf).find_map(|memtable| memtable.get(key, self.seqno)) {
             return Ok(value);
         }
-        let (rows, family) = (&self.core.rows, &self.data.version[cf]);
+        let (rows, family) = (&self.shared().rows, &self.data.version[cf]);
         if let Some(value) = rows.get(family.generation, cf, key) {
             Lookup::RowHit.count();
             return Ok(Some(value));
@@ -111,19 +55,24 @@ impl ReadState {
 
     /// Starts reading `span`, which must not be empty.
     pub fn merge(&self, cf: Cf, span: &Span, access: Access) -> Result<Merge> {
-        self.core.bursts.on_seek(cf);
         let prefix = (cf == prefix::CF).then(|| prefix::of_span(span)).flatten();
         let mut merge = Merge::new(span.clone(), access);
         for memtable in self.data.memory.of(cf) {
-            if prefix.is_none_or(|prefix| memtable.may_have_prefix(prefix)) {
-                merge.add_memtable(memtable.walk(span.bounds(), self.seqno, merge.is_forward()));
+            let walk = match prefix {
+                Some(prefix) => memtable.walk_prefix(prefix, span.bounds(), self.seqno, merge.is_forward()),
+                None => Some(memtable.walk(span.bounds(), self.seqno, merge.is_forward())),
+            };
+            if let Some(walk) = walk {
+                merge.add_memtable(walk);
             }
         }
-        let hash = prefix.map(key_hash);
+        match prefix {
+            // A conflict check costs as little as a point lookup, however many runs there are.
+            Some(prefix) => merge.set_prefix(prefix),
+            None => self.shared().bursts.on_seek(cf),
+        }
         for (_, run) in self.data.version[cf].runs() {
-            if hash.map_or(Ok(true), |hash| run.may_have_prefix(span, hash))? {
-                merge.add_run(run)?;
-            }
+            merge.add_run(run)?;
         }
         Ok(merge)
     }
@@ -133,8 +82,8 @@ impl ReadState {
 pub struct View(Arc<ReadState>);
 
 impl View {
-    pub fn new(core: &Arc<Core>) -> View {
-        View(Arc::new(ReadState::new(core)))
+    pub fn new(readers: &Readers) -> View {
+        View(Arc::new(ReadState::new(readers)))
     }
 }
 

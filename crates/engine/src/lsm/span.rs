@@ -36,12 +36,14 @@ pub fn coalesce(spans: &mut Vec<Span>) {
 impl Span {
     /// Converts a range of the [`Engine`](crate::Engine) trait, in which an empty `end` means no upper bound.
     pub fn new(start: &[u8], end: &[u8]) -> Span {
-        let end = if end.is_empty() {
+        // One buffer for both saves allocations, and every cursor needs a span.
+        let mut rest = Bytes::from([start, end].concat());
+        let start = rest.split_to(start.len());
+        let end = if rest.is_empty() {
             Bytes::from_static(&AFTER_ALL_KEYS)
         } else {
-            Bytes::copy_from_slice(end)
+            rest
         };
-        let start = Bytes::copy_from_slice(start);
         Span { start, end }
     }
 

@@ -10,9 +10,9 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::dir::sync_dir;
 use super::manifest::{ExtentRecord, FamilyRecord, Manifest, RunRecord};
-use super::sst::{Files, corrupt, read_error};
+use super::sst::{Files, corrupt, read_error, take};
 use crate::disk::Disk;
-use crate::{Cf, Compression, Error, Result};
+use crate::{Cf, Error, Result};
 
 /// Names the current list (`v<number>`) and holds its checksum.
 const CURRENT: &str = "current";
@@ -26,7 +26,7 @@ struct Listed {
 
 /// Returns the manifest that is equivalent to the directory's lists. Changes nothing.
 pub fn convert(disk: &Disk, dir: &Path) -> Result<Manifest> {
-    let files = Files::new(disk, dir, Compression::None, 0);
+    let files = Files::new(disk, dir, 0);
     let family = |cf: Cf| {
         if cf.is_raw() {
             Ok(FamilyRecord::default())
@@ -36,6 +36,7 @@ pub fn convert(disk: &Disk, dir: &Path) -> Result<Manifest> {
     };
     Ok(Manifest {
         families: Cf::ALL.into_iter().map(family).collect::<Result<_>>()?,
+        base: 0,
     })
 }
 
@@ -48,7 +49,7 @@ fn convert_family(dir: &Path, cf: Cf, files: &Files) -> Result<FamilyRecord> {
     for (level, runs) in levels.into_iter().enumerate() {
         for run in runs {
             for listed in &run {
-                let seqno = files.open(cf, listed.id, false)?.highest_seqno + listed.seqno_offset;
+                let seqno = files.open(cf, listed.id)?.highest_seqno + listed.seqno_offset;
                 family.flushed = family.flushed.max(seqno);
             }
             let extent = |listed: &Listed| ExtentRecord {
@@ -103,10 +104,6 @@ fn parse_list(list: &[u8]) -> Option<Vec<Vec<Vec<Listed>>>> {
     Some(levels)
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    rest.split_off(..N)?.try_into().ok()
-}
-
 /// Deletes the lists of format 1 from a directory that has the current format.
 pub fn remove_old_lists(dir: &Path) -> Result<()> {
     for cf in Cf::ALL {
@@ -139,6 +136,7 @@ mod tests {
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
 
+    use super::super::record::Body;
     use super::super::{format, log};
     use super::*;
     use crate::{Batch, Engine, EngineConfig, LsmEngine};
@@ -180,7 +178,7 @@ mod tests {
         let mut append = |number: u32, value: &'static str| {
             let mut batch = Batch::new();
             batch.put(Cf::Default, key(number), value);
-            wal.append(seqno.next(), batch.ops()).unwrap();
+            wal.append(seqno.next(), &Body::encode(batch.ops())).unwrap();
         };
         append(1, "replaced by the ingestion, and must not be replayed");
         let mut ingestion = tree.ingestion().unwrap();

@@ -1,16 +1,14 @@
 //! A [`Version`] lists the SSTs that hold the engine's data at one moment.
 //!
 //! Each column family is a stack of sorted runs, newest first: any number in level 0, and at most one in each deeper level.
-//! A run consists of [`Extent`]s, each of which is a key range of one SST. Narrowing an extent deletes keys without
-//! rewriting the file. Range deletions and the steps of a compaction both rely on that.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::ops::{Index, IndexMut, Range};
-use std::sync::Arc;
+use std::ops::{Index, IndexMut};
 
 use bytes::Bytes;
 
+use super::run::{Extent, Run};
 use super::span::{Span, coalesce};
 use super::sst::{self, Sst};
 use crate::{Cf, Result};
@@ -51,6 +49,20 @@ impl Version {
         self.0.iter().map(|family| family.level0().count()).max().unwrap_or(0)
     }
 
+    pub fn extent_count(&self) -> usize {
+        self.0.iter().flat_map(Family::runs).map(|(_, run)| run.count()).sum()
+    }
+
+    /// All extents but the first `skipped`, from the oldest run of each column family to the newest.
+    pub fn extents_from(&self, mut skipped: usize) -> impl Iterator<Item = (Cf, Position, &Extent)> {
+        let runs = (Cf::ALL.into_iter()).flat_map(|cf| self[cf].runs().rev().map(move |(position, run)| (cf, position, run)));
+        runs.flat_map(move |(cf, position, run)| {
+            let first = skipped.min(run.count());
+            skipped -= first;
+            run.slice(first..run.count()).map(move |extent| (cf, position, extent))
+        })
+    }
+
     /// Removes the [corrupt spans](Family::corrupt_spans) from all runs, and returns them for each column family.
     pub fn remove_corrupt_spans(&mut self) -> [Vec<Span>; Cf::ALL.len()] {
         self.0.each_mut().map(|family| {
@@ -76,93 +88,6 @@ impl Position {
             level,
             number: Reverse(0),
         }
-    }
-}
-
-/// The part of an SST that is still in use.
-#[derive(Clone)]
-pub struct Extent {
-    pub sst: Arc<Sst>,
-    pub span: Span,
-    /// Estimated if the extent is narrower than the file.
-    pub bytes: u64,
-}
-
-impl Extent {
-    pub fn whole(sst: Arc<Sst>) -> Extent {
-        Extent {
-            span: sst.span.clone(),
-            bytes: sst.bytes,
-            sst,
-        }
-    }
-
-    pub fn narrow(&self, span: &Span) -> Extent {
-        let span = self.span.intersection(span);
-        Extent {
-            sst: self.sst.clone(),
-            bytes: (self.sst.bytes as f64 * self.sst.span.share_of(&span)) as u64,
-            span,
-        }
-    }
-
-    pub fn is_whole(&self) -> bool {
-        self.span == self.sst.span
-    }
-
-    /// The parts of the extent in which corruption was found.
-    pub fn corrupt_spans(&self) -> impl Iterator<Item = Span> {
-        let spans = self.sst.corrupt_spans().into_iter().map(|span| span.intersection(&self.span));
-        spans.filter(|span| !span.is_empty())
-    }
-
-    /// Scales a count over the whole file to this extent.
-    pub fn scale(&self, count: u64) -> u64 {
-        (u128::from(count) * u128::from(self.bytes) / u128::from(self.sst.bytes)) as u64
-    }
-}
-
-/// Disjoint extents in key order. Never empty.
-#[derive(Clone)]
-pub struct Run {
-    pub extents: Arc<[Extent]>,
-    pub bytes: u64,
-}
-
-impl Run {
-    pub fn span(&self) -> Span {
-        self.span_of(0..self.extents.len()).expect("a run is never empty")
-    }
-
-    /// From the start of the first of these extents to the end of the last.
-    pub fn span_of(&self, indexes: Range<usize>) -> Option<Span> {
-        let extents = &self.extents[indexes];
-        Some(extents.first()?.span.hull(&extents.last()?.span))
-    }
-
-    /// The indexes of the extents that overlap `span`. If there are none, the empty range is where `span` would be inserted.
-    pub fn locate(&self, span: &Span) -> Range<usize> {
-        let first = self.extents.partition_point(|extent| extent.span.end <= span.start);
-        let count = self.extents[first..].partition_point(|extent| extent.span.overlaps(span));
-        first..first + count
-    }
-
-    pub fn overlapping(&self, span: &Span) -> &[Extent] {
-        &self.extents[self.locate(span)]
-    }
-
-    /// Returns false only if the run has no key in `span`, all of whose keys have a prefix with this hash.
-    pub fn may_have_prefix(&self, span: &Span, hash: u64) -> Result<bool> {
-        match self.overlapping(span) {
-            [] => Ok(false),
-            [extent] => extent.sst.may_have_prefix(&span.start, hash),
-            _ => Ok(true),
-        }
-    }
-
-    fn find(&self, key: &[u8]) -> Option<&Extent> {
-        let index = self.extents.partition_point(|extent| *extent.span.end <= *key);
-        self.extents.get(index).filter(|extent| *extent.span.start <= *key)
     }
 }
 
@@ -202,7 +127,7 @@ impl Family {
 
     /// From the newest run to the oldest.
     pub fn extents(&self) -> impl Iterator<Item = &Extent> {
-        self.runs.values().flat_map(|run| run.extents.iter())
+        self.runs.values().flat_map(Run::extents)
     }
 
     /// The key ranges in which any run has known corruption. Sorted and disjoint.
@@ -249,14 +174,18 @@ impl Family {
 
     /// Adds extents to a run, which is created if necessary. Panics if any extents of the run would overlap.
     pub fn insert(&mut self, position: Position, extents: impl IntoIterator<Item = Extent>) {
-        let mut all = self.runs.get(&position).map_or_else(Vec::new, |run| run.extents.to_vec());
-        all.extend(extents);
-        all.sort_by(|a, b| a.span.start.cmp(&b.span.start));
-        assert!(
-            all.windows(2).all(|pair| pair[0].span.end <= pair[1].span.start),
-            "the extents of run {position:?} overlap"
-        );
-        self.replace(position, all);
+        let mut extents: Vec<_> = extents.into_iter().collect();
+        let Some(span) = extents.iter().map(|extent| extent.span.clone()).reduce(|a, b| a.hull(&b)) else {
+            return;
+        };
+        let run = self.runs.get(&position);
+        extents.extend(run.into_iter().flat_map(|run| run.overlapping(&span)).cloned());
+        extents.sort_by(|a, b| a.span.start.cmp(&b.span.start));
+        let run = match run {
+            Some(run) => run.splice(run.locate(&span), extents),
+            None => Run::new(extents),
+        };
+        self.replace(position, run);
     }
 
     /// Removes `span` from one run, and returns the removed parts.
@@ -265,15 +194,12 @@ impl Family {
             return Vec::new();
         };
         let indexes = run.locate(span);
-        let overlapping = &run.extents[indexes.clone()];
-        let removed: Vec<_> = overlapping.iter().map(|extent| extent.narrow(span)).collect();
+        let removed: Vec<_> = run.slice(indexes.clone()).map(|extent| extent.narrow(span)).collect();
         if !removed.is_empty() {
-            let rest = overlapping
-                .iter()
-                .flat_map(|extent| extent.span.without(span).map(|part| extent.narrow(&part)));
-            let mut all = run.extents.to_vec();
-            all.splice(indexes, rest);
-            self.replace(position, all);
+            let overlapping = run.slice(indexes.clone());
+            let rest = overlapping.flat_map(|extent| extent.span.without(span).map(|part| extent.narrow(&part)));
+            let run = run.splice(indexes, rest);
+            self.replace(position, run);
         }
         removed
     }
@@ -285,13 +211,10 @@ impl Family {
         }
     }
 
-    fn replace(&mut self, position: Position, extents: Vec<Extent>) {
-        if extents.is_empty() {
-            self.runs.remove(&position);
-        } else {
-            let bytes = extents.iter().map(|extent| extent.bytes).sum();
-            let extents = extents.into();
-            self.runs.insert(position, Run { extents, bytes });
-        }
+    fn replace(&mut self, position: Position, run: Option<Run>) {
+        match run {
+            Some(run) => self.runs.insert(position, run),
+            None => self.runs.remove(&position),
+        };
     }
 }

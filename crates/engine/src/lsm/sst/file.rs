@@ -2,17 +2,18 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use lsm_tree::CompressionType;
+use parking_lot::Mutex;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::block::{Handle, u32_at};
+use super::codec::Codec;
 use super::corruption::{CorruptionCounts, FileCorruption};
 use super::{corrupt, read_error};
 use crate::disk::CachedFile;
@@ -25,9 +26,11 @@ pub const HEADER_BYTES: usize = 33;
 const CACHE_ENTRY_BYTES: u64 = 128;
 
 /// What the SSTs of an engine share.
-pub struct Caches {
+pub struct Shared {
     /// By file number and offset.
     blocks: Cache<(u64, u64), Bytes, ByBytes, foldhash::fast::RandomState>,
+    /// The listed files that were dropped, and their sizes.
+    unused: Mutex<Vec<(PathBuf, u64)>>,
 }
 
 #[derive(Clone)]
@@ -39,21 +42,32 @@ impl Weighter<(u64, u64), Bytes> for ByBytes {
     }
 }
 
-impl Caches {
-    pub fn new(block_bytes: u64) -> Caches {
+impl Shared {
+    pub fn new(block_bytes: u64) -> Shared {
         let options = OptionsBuilder::new()
             .weight_capacity(block_bytes)
             .hot_allocation(0.8)
             .estimated_items_capacity((block_bytes >> 13) as usize)
             .build()
             .expect("all options are set");
-        Caches {
+        Shared {
             blocks: Cache::with_options(options, ByBytes, Default::default(), DefaultLifecycle::default()),
+            unused: Mutex::default(),
         }
     }
 
-    pub fn clear(&self) {
+    pub fn clear_cache(&self) {
         self.blocks.clear();
+    }
+
+    /// Returns the size of the deleted files.
+    ///
+    /// The current version holds all files of the durable manifest, so the dropped ones are obsolete. That no longer holds once
+    /// the engine is closed or has failed to open, but then nothing calls this.
+    pub fn delete_unused(&self) -> u64 {
+        let unused = std::mem::take(&mut *self.unused.lock());
+        unused.iter().for_each(|(path, _)| delete(path));
+        unused.iter().map(|(_, bytes)| bytes).sum()
     }
 }
 
@@ -86,8 +100,11 @@ pub struct BlockFile {
     pub corruption: FileCorruption,
     /// Its number identifies the file in the block cache. The IDs of format 1 are unique only within a column family.
     descriptor: CachedFile,
-    caches: Arc<Caches>,
-    deletes_on_drop: AtomicBool,
+    shared: Arc<Shared>,
+    /// True for a file that this process has written. It is deleted when dropped, unless it `is_listed`.
+    pub is_new: bool,
+    /// True if a manifest may list the file.
+    is_listed: AtomicBool,
 }
 
 impl BlockFile {
@@ -95,7 +112,7 @@ impl BlockFile {
         path: PathBuf,
         descriptor: CachedFile,
         bytes: u64,
-        caches: Arc<Caches>,
+        shared: Arc<Shared>,
         corruption: Arc<CorruptionCounts>,
     ) -> BlockFile {
         BlockFile {
@@ -103,37 +120,38 @@ impl BlockFile {
             bytes,
             corruption: FileCorruption::new(corruption),
             descriptor,
-            caches,
-            deletes_on_drop: AtomicBool::new(false),
+            shared,
+            is_new: false,
+            is_listed: AtomicBool::new(false),
         }
     }
 
-    pub fn set_delete_on_drop(&self, delete: bool) {
-        self.deletes_on_drop.store(delete, Ordering::Release);
+    pub fn mark_listed(&self) {
+        self.is_listed.store(true, Ordering::Release);
     }
 
     /// Returns a block from the cache, or reads and caches it.
-    pub fn load(&self, handle: Handle, compression: CompressionType, window: &mut Window) -> Result<Bytes> {
+    pub fn load(&self, handle: Handle, codec: Codec, window: &mut Window) -> Result<Bytes> {
         let key = (self.descriptor.number, handle.offset);
-        if let Some(block) = self.caches.blocks.get(&key) {
+        if let Some(block) = self.shared.blocks.get(&key) {
             Lookup::BlockHit.count();
             return Ok(block);
         }
-        let block = self.read(handle, compression, window)?;
+        let block = self.read(handle, codec, window)?;
         Lookup::BlockMiss.count();
-        self.caches.blocks.insert(key, block.clone());
+        self.shared.blocks.insert(key, block.clone());
         Ok(block)
     }
 
     /// Reads a block and bypasses the cache. `window` must not be used again after an error.
-    pub fn read(&self, handle: Handle, compression: CompressionType, window: &mut Window) -> Result<Bytes> {
+    pub fn read(&self, handle: Handle, codec: Codec, window: &mut Window) -> Result<Bytes> {
         if window.get(handle).is_none() {
             let ahead = window.read_ahead.min(self.bytes.saturating_sub(handle.offset) as usize);
             window.offset = handle.offset;
             window.bytes.resize(handle.bytes.max(ahead), 0);
             self.read_at(&mut window.bytes, handle.offset)?;
         }
-        let block = window.get(handle).and_then(|stored| unpack(stored, compression));
+        let block = window.get(handle).and_then(|stored| unpack(stored, codec));
         block.ok_or_else(|| {
             corrupt(
                 &self.path,
@@ -164,11 +182,17 @@ impl BlockFile {
 impl Drop for BlockFile {
     fn drop(&mut self) {
         self.descriptor.close();
-        if *self.deletes_on_drop.get_mut()
-            && let Err(error) = fs::remove_file(&self.path)
-        {
-            tracing::warn!(path = %self.path.display(), %error, "cannot delete an obsolete SST before the next start");
+        if *self.is_listed.get_mut() {
+            self.shared.unused.lock().push((std::mem::take(&mut self.path), self.bytes));
+        } else if self.is_new {
+            delete(&self.path);
         }
+    }
+}
+
+fn delete(path: &Path) {
+    if let Err(error) = fs::remove_file(path) {
+        tracing::warn!(path = %path.display(), %error, "cannot delete an obsolete SST before the next start");
     }
 }
 
@@ -185,13 +209,10 @@ fn read_from_page_cache(_: &File, _: &mut [u8], _: u64) -> bool {
 }
 
 /// Verifies and decompresses a block.
-fn unpack(stored: &[u8], compression: CompressionType) -> Option<Bytes> {
+pub fn unpack(stored: &[u8], codec: Codec) -> Option<Bytes> {
     let (header, body) = stored.split_first_chunk::<HEADER_BYTES>()?;
     if xxh3_128(&header[..29]).to_le_bytes()[..4] != header[29..] || xxh3_128(body).to_le_bytes() != header[5..21] {
         return None;
     }
-    match compression {
-        CompressionType::None => Some(Bytes::copy_from_slice(body)),
-        CompressionType::Lz4 => lz4_flex::decompress(body, u32_at(header, 25)).ok().map(Bytes::from),
-    }
+    codec.decompress(body, u32_at(header, 25))
 }

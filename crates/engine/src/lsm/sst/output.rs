@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::writer::Writer;
-use super::{Files, Sst, tables_dir};
+use super::{Codec, Files, Sst, tables_dir};
 use crate::lsm::dir::Dir;
 use crate::lsm::prefix;
 use crate::{Cf, Error, Result};
@@ -22,6 +22,7 @@ pub struct Layout {
     pub table_bytes: u64,
     /// Split the index and the Bloom filter into blocks that the cache loads on demand.
     pub partitioned: bool,
+    pub codec: Codec,
 }
 
 /// Writes ascending entries to new SSTs. The files are deleted when dropped, unless they are passed to [`Files::keep`].
@@ -94,6 +95,11 @@ impl<'a> Output<'a> {
         Ok(std::mem::take(&mut self.finished))
     }
 
+    /// Returns true unless the open file has a quarter of its target size.
+    pub fn is_file_small(&self) -> bool {
+        self.open.as_ref().map_or(0, |open| open.writer.bytes()) < self.layout.table_bytes / 4
+    }
+
     /// Makes the next entry start a new file.
     pub fn finish_file(&mut self) -> Result<()> {
         let Some(OpenFile {
@@ -103,10 +109,11 @@ impl<'a> Output<'a> {
             return Ok(());
         };
         writer.finish().map_err(|e| Error::from_io("write SST", &path.0, e))?;
-        let sst = self.files.load(self.cf, id, true)?;
-        sst.file.set_delete_on_drop(true);
+        let mut sst = self.files.load(self.cf, id)?;
+        sst.pin();
+        sst.file.is_new = true;
         path.0.clear();
-        self.finished.push(sst);
+        self.finished.push(Arc::new(sst));
         Ok(())
     }
 }
@@ -120,7 +127,7 @@ impl OpenFile {
             .create_new(&path)
             .map_err(|e| Error::from_io("create SST", &path, e))?;
         let path = DeleteOnDrop(path);
-        let writer = Writer::new(&files.disk, file, id, files.compression, layout.partitioned, cf == prefix::CF)
+        let writer = Writer::new(&files.disk, file, id, layout.codec, layout.partitioned, cf == prefix::CF)
             .map_err(|e| Error::from_io("create SST", &path.0, e))?;
         Ok(OpenFile {
             writer,

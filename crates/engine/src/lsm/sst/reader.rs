@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use lsm_tree::table::BlockHandle;
 use lsm_tree::table::filter::standard_bloom::StandardBloomFilterReader;
-use lsm_tree::{CompressionType, Table};
 
 use super::block::{BlockCursor, Handle, Index};
+use super::codec::Codec;
+use super::corrupt;
 use super::file::{BlockFile, Window};
-use super::{PREFIX_PROPERTY, sst_error};
+use super::footer::Footer;
 use crate::lsm::puts::PutFreeRanges;
 use crate::lsm::span::Span;
 use crate::{Error, Result};
@@ -36,24 +36,27 @@ pub struct Sst {
     pub tombstones: u64,
     /// Zero, except in files from format 1. Those can have several entries for a key, newest first.
     pub highest_seqno: u64,
+    /// No key with a prefix has a lower [suffix](crate::lsm::prefix::suffix).
+    pub suffix_min: u64,
     /// An estimate of the stored bytes that tombstones in newer SSTs have deleted.
     pub deleted_bytes: AtomicU64,
     /// This file's tombstones were added to the `deleted_bytes` of older files.
     pub has_counted_deletes: AtomicBool,
     pub put_free: PutFreeRanges,
+    /// False if the metadata was corrupt when the file was opened.
+    pub is_readable: bool,
     pub(super) file: BlockFile,
-    pub(super) metadata: Handle,
     pub(super) index: Root,
     pub(super) filter: Option<Root>,
     has_prefixes: bool,
-    data_compression: CompressionType,
-    pub(super) index_compression: CompressionType,
+    data_codec: Codec,
+    pub(super) index_codec: Codec,
 }
 
 /// The only block of an index or a filter, or its top-level index.
 pub(super) struct Root {
     pub handle: Handle,
-    pub compression: CompressionType,
+    pub codec: Codec,
     pub is_partitioned: bool,
     /// Keeps the block from its first use. Without it, the block competes for the cache.
     pinned: Option<OnceLock<Bytes>>,
@@ -63,54 +66,47 @@ impl Root {
     fn load(&self, file: &BlockFile) -> Result<Cow<'_, Bytes>> {
         let window = &mut Window::default();
         let Some(pinned) = &self.pinned else {
-            return file.load(self.handle, self.compression, window).map(Cow::Owned);
+            return file.load(self.handle, self.codec, window).map(Cow::Owned);
         };
         if let Some(block) = pinned.get() {
             return Ok(Cow::Borrowed(block));
         }
-        let block = file.read(self.handle, self.compression, window)?;
+        let block = file.read(self.handle, self.codec, window)?;
         Ok(Cow::Borrowed(pinned.get_or_init(|| block)))
     }
 }
 
 impl Sst {
-    pub(super) fn new(table: &Table, file: BlockFile, pin: bool) -> Result<Sst> {
-        let (metadata, sections) = (&table.metadata, &table.regions);
-        let handle = |section: BlockHandle| Handle {
-            offset: *section.offset(),
-            bytes: section.size() as usize,
-        };
-        let mut properties = BlockCursor::default();
-        properties.open(file.read(handle(sections.metadata), CompressionType::None, &mut Window::default())?);
-        let has_prefixes = properties.find(PREFIX_PROPERTY.as_bytes()) && matches!(properties.value(), Some(([1], _)));
-        let root = |section, compression, is_partitioned| Root {
-            handle: handle(section),
-            compression,
+    pub(super) fn new(footer: Footer, file: BlockFile) -> Sst {
+        let root = |handle, codec, is_partitioned: bool| Root {
+            handle,
+            codec,
             is_partitioned,
-            pinned: (pin || is_partitioned).then(OnceLock::new),
+            pinned: is_partitioned.then(OnceLock::new),
         };
-        let index_compression = metadata.index_block_compression;
-        Ok(Sst {
-            id: table.id(),
+        let (sections, index_codec) = (footer.sections, footer.index_codec);
+        Sst {
+            id: footer.id,
             bytes: file.bytes,
-            span: Span::inclusive(metadata.key_range.min(), metadata.key_range.max()),
-            entries: metadata.item_count,
-            tombstones: metadata.tombstone_count,
-            highest_seqno: table.get_highest_seqno(),
+            span: footer.span,
+            entries: footer.entries,
+            tombstones: footer.tombstones,
+            highest_seqno: footer.highest_seqno,
+            suffix_min: footer.suffix_min.filter(|_| footer.has_prefixes).unwrap_or(0),
             deleted_bytes: AtomicU64::new(0),
             has_counted_deletes: AtomicBool::new(false),
             put_free: PutFreeRanges::default(),
+            is_readable: true,
             file,
-            metadata: handle(sections.metadata),
-            index: root(sections.tli, index_compression, sections.index.is_some()),
-            filter: match sections.filter_tli {
-                Some(top) => Some(root(top, index_compression, true)),
-                None => sections.filter.map(|filter| root(filter, CompressionType::None, false)),
+            index: root(sections.index, index_codec, sections.is_index_partitioned),
+            filter: match sections.filter_index {
+                Some(top) => Some(root(top, index_codec, true)),
+                None => sections.filter.map(|filter| root(filter, Codec::None, false)),
             },
-            has_prefixes,
-            data_compression: metadata.data_block_compression,
-            index_compression,
-        })
+            has_prefixes: footer.has_prefixes,
+            data_codec: footer.data_codec,
+            index_codec,
+        }
     }
 
     /// Creates a placeholder for a file whose metadata is corrupt. Its index is an empty block, so every read fails.
@@ -122,27 +118,34 @@ impl Sst {
             entries: 0,
             tombstones: 0,
             highest_seqno: 0,
+            suffix_min: 0,
             deleted_bytes: AtomicU64::new(0),
             has_counted_deletes: AtomicBool::new(false),
             put_free: PutFreeRanges::default(),
+            is_readable: false,
             file,
-            metadata: Handle::default(),
             index: Root {
                 handle: Handle::default(),
-                compression: CompressionType::None,
+                codec: Codec::None,
                 is_partitioned: false,
                 pinned: None,
             },
             filter: None,
             has_prefixes: false,
-            data_compression: CompressionType::None,
-            index_compression: CompressionType::None,
+            data_codec: Codec::None,
+            index_codec: Codec::None,
         }
     }
 
-    /// Returns false if the metadata was corrupt when the file was opened.
-    pub fn is_readable(&self) -> bool {
-        self.metadata.bytes > 0
+    /// Keeps the index and the Bloom filter in memory from their first use, unless they are partitioned.
+    pub fn pin(&mut self) {
+        for root in std::iter::once(&mut self.index).chain(&mut self.filter) {
+            root.pinned.get_or_insert_default();
+        }
+    }
+
+    pub fn is_zstd(&self) -> bool {
+        self.data_codec == Codec::Zstd
     }
 
     pub fn path(&self) -> &Path {
@@ -165,7 +168,7 @@ impl Sst {
             return Ok(None);
         }
         let mut cursor = BlockCursor::default();
-        cursor.open(self.child(&self.index_for(key)?, key, self.data_compression)?);
+        cursor.open(self.child(&self.index_for(key)?, key, self.data_codec)?);
         let is_found = cursor.find(key);
         Ok(is_found.then(|| cursor.value().map(|(value, block)| block.slice_ref(value))))
     }
@@ -210,10 +213,11 @@ impl Sst {
             let top = Index::new(&block);
             block = Cow::Owned(
                 self.file
-                    .load(top.handle(top.find(key)), CompressionType::None, &mut Window::default())?,
+                    .load(top.handle(top.find(key)), Codec::None, &mut Window::default())?,
             );
         }
-        let filter = StandardBloomFilterReader::new(&block).map_err(|e| sst_error("read", &self.file.path, e))?;
+        let filter =
+            StandardBloomFilterReader::new(&block).map_err(|_| corrupt(&self.file.path, "has an invalid Bloom filter"))?;
         Ok(filter.contains_hash(hash))
     }
 
@@ -227,16 +231,16 @@ impl Sst {
     fn index_for(&self, key: &[u8]) -> Result<Cow<'_, Bytes>> {
         let root = self.root_index()?;
         if self.index.is_partitioned {
-            self.child(&root, key, self.index_compression).map(Cow::Owned)
+            self.child(&root, key, self.index_codec).map(Cow::Owned)
         } else {
             Ok(root)
         }
     }
 
-    fn child(&self, index: &[u8], key: &[u8], compression: CompressionType) -> Result<Bytes> {
+    fn child(&self, index: &[u8], key: &[u8], codec: Codec) -> Result<Bytes> {
         let index = Index::new(index);
         let number = index.find(key);
-        let block = self.file.load(index.handle(number), compression, &mut Window::default());
+        let block = self.file.load(index.handle(number), codec, &mut Window::default());
         block.map_err(|e| self.on_child_error(e, &index, number))
     }
 
@@ -417,7 +421,7 @@ impl SstCursor {
         let top = sst.root_index()?;
         let top = Index::new(&top);
         let Some(number) = choose(&top) else { return Ok(false) };
-        let index = self.fetch()(&sst.file, top.handle(number), sst.index_compression, &mut Window::default());
+        let index = self.fetch()(&sst.file, top.handle(number), sst.index_codec, &mut Window::default());
         self.index = index.map_err(|e| sst.on_child_error(e, &top, number))?;
         self.index_number = number;
         Ok(true)
@@ -425,19 +429,14 @@ impl SstCursor {
 
     fn open_block(&mut self, number: usize) -> Result<()> {
         let index = Index::new(&self.index);
-        let block = self.fetch()(
-            &self.sst.file,
-            index.handle(number),
-            self.sst.data_compression,
-            &mut self.window,
-        );
+        let block = self.fetch()(&self.sst.file, index.handle(number), self.sst.data_codec, &mut self.window);
         self.entry
             .open(block.map_err(|e| self.sst.on_child_error(e, &index, number))?);
         self.block_number = number;
         Ok(())
     }
 
-    fn fetch(&self) -> fn(&BlockFile, Handle, CompressionType, &mut Window) -> Result<Bytes> {
+    fn fetch(&self) -> fn(&BlockFile, Handle, Codec, &mut Window) -> Result<Bytes> {
         match self.access {
             Access::Uncached => BlockFile::read,
             Access::Forward | Access::Reverse => BlockFile::load,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use lsm_tree::table::Writer;
-use lsm_tree::{InternalValue, ValueType};
+use lsm_tree::{Cache, Checksum, CompressionType, InternalValue, Table, ValueType};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -26,9 +26,9 @@ fn model() -> Model {
     (1..KEYS).step_by(2).map(entry).collect()
 }
 
-fn files(dir: &Path, compression: Compression) -> Files {
+fn files(dir: &Path) -> Files {
     fs::create_dir_all(tables_dir(dir, CF)).unwrap();
-    Files::new(&Disk::new(dir), dir, compression, 1 << 20)
+    Files::new(&Disk::new(dir), dir, 1 << 20)
 }
 
 fn check_reads(sst: &Arc<Sst>, model: &Model) {
@@ -61,7 +61,7 @@ fn check_reads(sst: &Arc<Sst>, model: &Model) {
 fn reads_the_newest_entries_of_every_layout() {
     for (versions, partitioned, pin) in [(1, false, true), (1, true, false), (4, false, false), (4, true, true)] {
         let (dir, model) = (tempfile::tempdir().unwrap(), model());
-        let files = files(dir.path(), Compression::Lz4);
+        let files = files(dir.path());
         let mut writer = Writer::new(files.path(CF, 7), 7, 0).unwrap();
         if partitioned {
             writer = (writer.use_partitioned_index().use_partitioned_filter())
@@ -80,7 +80,11 @@ fn reads_the_newest_entries_of_every_layout() {
             }
         }
         writer.finish().unwrap();
-        check_reads(&files.open(CF, 7, pin).unwrap(), &model);
+        let mut sst = files.open(CF, 7).unwrap();
+        if pin {
+            sst.pin();
+        }
+        check_reads(&Arc::new(sst), &model);
     }
 }
 
@@ -92,15 +96,16 @@ fn both_readers_accept_written_files() {
         let value: Vec<u8> = (0..number % 300).map(|_| rng.random()).collect();
         model.insert(format!("later-{number}").into(), Some(value.into()));
     }
-    for (compression, partitioned) in [(Compression::Lz4, true), (Compression::None, false)] {
+    for (codec, partitioned) in [(Codec::Lz4, true), (Codec::None, false), (Codec::Zstd, true)] {
         let dir = tempfile::tempdir().unwrap();
-        let files = files(dir.path(), compression);
+        let files = files(dir.path());
         let mut output = Output::new(
             &files,
             CF,
             Layout {
                 table_bytes: 1 << 30,
                 partitioned,
+                codec,
             },
         );
         for (key, value) in &model {
@@ -109,7 +114,10 @@ fn both_readers_accept_written_files() {
         let sst = output.take().unwrap().remove(0);
         check_reads(&sst, &model);
         let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
-        let table = Table::recover(sst.file.path.clone(), Checksum::from_raw(0), 0, 0, cache, None, true, true).unwrap();
+        let table = Table::recover(sst.file.path.clone(), Checksum::from_raw(0), 0, 0, cache, None, true, true);
+        // A reader without zstd must reject the file, and not misread it.
+        assert_eq!(table.is_err(), codec == Codec::Zstd);
+        let Ok(table) = table else { continue };
         assert_eq!(table.iter().flatten().count(), model.len());
         for (key, value) in &model {
             let entry = table.get(key, u64::MAX, key_hash(key)).unwrap().unwrap();

@@ -1,11 +1,11 @@
 //! Verifies the checksums of an SST in steps, without the block cache.
 
 use bytes::Bytes;
-use lsm_tree::CompressionType;
 
 use super::block::{Handle, Index};
 use super::file::Window;
-use super::{Sst, verify_section_directory};
+use super::footer::Footer;
+use super::{Codec, Sst};
 use crate::{Error, Result};
 
 const READ_AHEAD_BYTES: usize = 256 << 10;
@@ -22,7 +22,7 @@ impl Sst {
     /// the next position unless the file has ended.
     pub fn verify(&self, from: BlockPosition, bytes_max: u64) -> Result<(u64, Option<BlockPosition>)> {
         let mut bytes = 0;
-        if from == BlockPosition::default() && self.is_readable() {
+        if from == BlockPosition::default() && self.is_readable {
             match self.verify_metadata(&mut bytes) {
                 Err(error @ Error::Corrupt { .. }) => self.file.corruption.record_recoverable(&error),
                 outcome => outcome?,
@@ -48,11 +48,11 @@ impl Sst {
                     return Ok((bytes, Some(position)));
                 }
                 // The checksum covers the compressed bytes.
-                let mut read = self.file.read(index.handle(block), CompressionType::None, &mut window);
+                let mut read = self.file.read(index.handle(block), Codec::None, &mut window);
                 if read.is_err() {
                     // A bad sector in a later block can fail a read ahead.
                     window = Window::default();
-                    read = self.file.read(index.handle(block), CompressionType::None, &mut window);
+                    read = self.file.read(index.handle(block), Codec::None, &mut window);
                 }
                 unless_corrupt(read.map_err(|e| self.on_child_error(e, &index, block)))?;
                 bytes += index.handle(block).bytes as u64;
@@ -66,27 +66,24 @@ impl Sst {
             return Ok(root.clone());
         }
         let top = Index::new(root);
-        let read = self
-            .file
-            .read(top.handle(number), self.index_compression, &mut Window::default());
+        let read = self.file.read(top.handle(number), self.index_codec, &mut Window::default());
         read.map_err(|e| self.on_child_error(e, &top, number))
     }
 
     /// Verifies everything but the data blocks and the partitions of the index.
     fn verify_metadata(&self, bytes: &mut u64) -> Result<()> {
-        verify_section_directory(&*self.file.open()?, &self.file.path)?;
-        let mut read = |handle: Handle, compression| {
+        Footer::read(&*self.file.open()?, self.file.bytes, &self.file.path)?;
+        let mut read = |handle: Handle, codec| {
             *bytes += handle.bytes as u64;
-            self.file.read(handle, compression, &mut Window::default())
+            self.file.read(handle, codec, &mut Window::default())
         };
-        read(self.metadata, CompressionType::None)?;
-        read(self.index.handle, self.index.compression)?;
+        read(self.index.handle, self.index.codec)?;
         let Some(filter) = &self.filter else { return Ok(()) };
-        let root = read(filter.handle, filter.compression)?;
+        let root = read(filter.handle, filter.codec)?;
         if filter.is_partitioned {
             let top = Index::new(&root);
             for number in 0..=top.last() {
-                read(top.handle(number), CompressionType::None)?;
+                read(top.handle(number), Codec::None)?;
             }
         }
         Ok(())

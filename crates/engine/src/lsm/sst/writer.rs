@@ -3,16 +3,15 @@
 use std::fs::File;
 use std::io::{self, Write};
 
-use lsm_tree::CompressionType;
-use lsm_tree::coding::Encode;
 use lsm_tree::file::MAGIC_BYTES;
 use lsm_tree::table::block::BlockType;
 use lsm_tree::table::filter::standard_bloom;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::block::{BlockBuilder, Handle};
+use super::codec::{Codec, Compressor};
 use super::file::HEADER_BYTES;
-use super::{PREFIX_PROPERTY, key_hash};
+use super::{PREFIX_PROPERTY, SUFFIX_PROPERTY, key_hash};
 use crate::disk::Disk;
 use crate::lsm::prefix;
 use crate::writeback;
@@ -24,11 +23,11 @@ const BLOCK_BYTES: usize = 3840;
 /// A block with few entries continues to this size, because scans pay for each block.
 const LARGE_BLOCK_BYTES: usize = 7 << 10;
 const BLOCK_ENTRIES_MIN: usize = 8;
+/// zstd finds too few repetitions in smaller blocks.
+const ZSTD_BLOCK_BYTES: usize = 15 << 10;
 const FILTER_BITS_PER_KEY: f32 = 10.0;
 /// The keys in one partition of a Bloom filter.
 const FILTER_KEYS: usize = 3000;
-/// After a block that does not compress, up to this many are stored without an attempt.
-const UNCOMPRESSED_BLOCKS_MAX: u32 = 16;
 const BUFFER_BYTES: usize = 256 << 10;
 
 pub struct Writer {
@@ -38,7 +37,7 @@ pub struct Writer {
     buffer: Vec<u8>,
     written: u64,
     id: u64,
-    compression: CompressionType,
+    codec: Codec,
     compressor: Compressor,
     is_partitioned: bool,
     has_prefixes: bool,
@@ -52,6 +51,7 @@ pub struct Writer {
     blocks: u64,
     entries: u64,
     tombstones: u64,
+    suffix_min: u64,
 }
 
 /// A finished block of the index or the filter.
@@ -60,22 +60,8 @@ struct Partition {
     block: Vec<u8>,
 }
 
-/// Writes LZ4 blocks, and backs off while the data does not compress.
-#[derive(Default)]
-struct Compressor {
-    backoff: u32,
-    skips_left: u32,
-}
-
 impl Writer {
-    pub fn new(
-        disk: &Disk,
-        file: File,
-        id: u64,
-        compression: CompressionType,
-        is_partitioned: bool,
-        has_prefixes: bool,
-    ) -> io::Result<Writer> {
+    pub fn new(disk: &Disk, file: File, id: u64, codec: Codec, is_partitioned: bool, has_prefixes: bool) -> io::Result<Writer> {
         let mut file = sfa::Writer::from_writer(file);
         file.start("data")?;
         Ok(Writer {
@@ -84,8 +70,8 @@ impl Writer {
             buffer: Vec::new(),
             written: 0,
             id,
-            compression,
-            compressor: Compressor::default(),
+            codec,
+            compressor: Compressor::new(codec)?,
             is_partitioned,
             has_prefixes,
             data: BlockBuilder::new(RESTART_INTERVAL),
@@ -98,6 +84,7 @@ impl Writer {
             blocks: 0,
             entries: 0,
             tombstones: 0,
+            suffix_min: u64::MAX,
         })
     }
 
@@ -108,13 +95,12 @@ impl Writer {
 
     /// Keys must ascend strictly. `None` is a tombstone.
     pub fn add(&mut self, key: &[u8], value: Option<&[u8]>) -> io::Result<()> {
-        if self.data.bytes()
-            >= if self.data.entries() < BLOCK_ENTRIES_MIN {
-                LARGE_BLOCK_BYTES
-            } else {
-                BLOCK_BYTES
-            }
-        {
+        let block_bytes = match self.codec {
+            Codec::Zstd => ZSTD_BLOCK_BYTES,
+            _ if self.data.entries() < BLOCK_ENTRIES_MIN => LARGE_BLOCK_BYTES,
+            _ => BLOCK_BYTES,
+        };
+        if self.data.bytes() >= block_bytes {
             self.finish_block(false)?;
         }
         if self.entries == 0 {
@@ -126,6 +112,8 @@ impl Writer {
             && (self.hashes.is_empty() || !self.last_key.starts_with(prefix))
         {
             self.hashes.push(key_hash(prefix));
+            // The following keys with this prefix have higher suffixes.
+            self.suffix_min = self.suffix_min.min(prefix::suffix(key, prefix.len()));
         }
         key.clone_into(&mut self.last_key);
         self.entries += 1;
@@ -157,7 +145,7 @@ impl Writer {
 
     fn finish_block(&mut self, is_last: bool) -> io::Result<()> {
         let block = self.data.finish();
-        let handle = self.append(BlockType::Data, &block);
+        let handle = self.append(BlockType::Data, &block)?;
         self.index.add_handle(&self.last_key, handle);
         self.blocks += 1;
         let partition = |block| Partition {
@@ -177,11 +165,11 @@ impl Writer {
     }
 
     /// Adds a block with its header to the buffer.
-    fn append(&mut self, kind: BlockType, block: &[u8]) -> Handle {
+    fn append(&mut self, kind: BlockType, block: &[u8]) -> io::Result<Handle> {
         let (offset, start) = (self.bytes(), self.buffer.len());
         self.buffer.extend([0; HEADER_BYTES]);
-        match (kind, self.compression) {
-            (BlockType::Data, CompressionType::Lz4) => self.compressor.append(block, &mut self.buffer),
+        match kind {
+            BlockType::Data => self.compressor.append(block, &mut self.buffer)?,
             _ => self.buffer.extend_from_slice(block),
         }
         let (header, body) = self.buffer[start..].split_at_mut(HEADER_BYTES);
@@ -192,10 +180,10 @@ impl Writer {
         header[25..29].copy_from_slice(&(block.len() as u32).to_le_bytes());
         let checksum = xxh3_128(&header[..29]) as u32;
         header[29..].copy_from_slice(&checksum.to_le_bytes());
-        Handle {
+        Ok(Handle {
             offset,
             bytes: HEADER_BYTES + body.len(),
-        }
+        })
     }
 
     /// Writes the largest part of the buffer that is a multiple of `unit`.
@@ -211,7 +199,7 @@ impl Writer {
 
     fn section(&mut self, name: &str, kind: BlockType, block: &[u8]) -> io::Result<()> {
         self.file.start(name)?;
-        self.append(kind, block);
+        self.append(kind, block)?;
         self.write_out(1)
     }
 
@@ -219,7 +207,7 @@ impl Writer {
         self.file.start(name)?;
         let mut top = BlockBuilder::new(1);
         for partition in partitions {
-            top.add_handle(&partition.last_key, self.append(kind, &partition.block));
+            top.add_handle(&partition.last_key, self.append(kind, &partition.block)?);
         }
         self.write_out(1)?;
         self.section(top_name, BlockType::Index, &top.finish())
@@ -232,8 +220,8 @@ impl Writer {
             ("block_count#filter", &(self.filters.len() as u64).to_le_bytes()),
             ("block_count#index", &(self.indexes.len() as u64).to_le_bytes()),
             ("checksum_type", &[0]),
-            ("compression#data", &self.compression.encode_into_vec()),
-            ("compression#index", &CompressionType::None.encode_into_vec()),
+            ("compression#data", &[self.codec as u8]),
+            ("compression#index", &[Codec::None as u8]),
             ("created_at", &[0; 16]),
             ("file_size", &self.bytes().to_le_bytes()),
             ("filter_hash_type", &[0]),
@@ -244,6 +232,7 @@ impl Writer {
             ("restart_interval#index", &[1]),
             ("seqno#max", &[0; 8]),
             ("seqno#min", &[0; 8]),
+            (SUFFIX_PROPERTY, &self.suffix_min.to_le_bytes()),
             ("table_id", &self.id.to_le_bytes()),
             ("table_version", &[3]),
             ("tombstone_count", &self.tombstones.to_le_bytes()),
@@ -255,26 +244,5 @@ impl Writer {
             block.add(name.as_bytes(), Some(value));
         }
         block.finish()
-    }
-}
-
-impl Compressor {
-    fn append(&mut self, block: &[u8], out: &mut Vec<u8>) {
-        if self.skips_left > 0 {
-            self.skips_left -= 1;
-        } else {
-            let compressed = lz4_flex::compress(block);
-            if compressed.len() < block.len() - block.len() / 16 {
-                self.backoff = 0;
-                return out.extend_from_slice(&compressed);
-            }
-            self.skips_left = self.backoff;
-            self.backoff = UNCOMPRESSED_BLOCKS_MAX.min(self.backoff + 1);
-        }
-        // One LZ4 sequence of literals. Its length is 15 in the token plus the following bytes; a block's trailer is longer.
-        let extra = block.len() - 15;
-        out.push(0xf0);
-        out.extend(std::iter::repeat_n(255, extra / 255).chain([(extra % 255) as u8]));
-        out.extend_from_slice(block);
     }
 }

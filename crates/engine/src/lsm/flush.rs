@@ -1,0 +1,76 @@
+//! Writes the sealed memtables to SSTs.
+//!
+//! On a large machine, temporary threads share the work: first by column family, and then by key range.
+
+use std::sync::Arc;
+
+use super::background::Sealed;
+use super::memtable::{Memtable, Newest};
+use super::sst::Sst;
+use super::{Core, log, parallel};
+use crate::{Cf, Result, metrics};
+
+const THREAD_NAME: &str = "engine-flush";
+
+impl Core {
+    /// The crash-safety argument in the parent module depends on the order of the steps.
+    pub(super) fn flush(&self, sealed: Sealed) -> Result<()> {
+        let _timer = metrics::FLUSH_SECONDS.start_timer();
+        // A flush may use reserved space, because the ingestion that holds the reservation may be waiting for it.
+        self.check_space(self.free_bytes()?, sealed.bytes)?;
+        self.log.sync(sealed.last, &self.front)?;
+        // The last writers may still be inserting their batches.
+        self.readers.wait_until_visible(sealed.last);
+        let memory = self.readers.memory();
+        let memtables = Cf::ALL.map(|cf| Some((cf, memory.sealed[cf as usize].as_ref()?)));
+        let memtables: Vec<_> = memtables
+            .into_iter()
+            .flatten()
+            .filter(|(_, memtable)| !memtable.is_empty())
+            .collect();
+        let ssts = parallel::map(THREAD_NAME, self.flush_threads(), &memtables, |(cf, memtable)| {
+            Ok((*cf, self.flush_memtable(*cf, memtable)?))
+        })?;
+        self.add_ssts(&ssts, Some(sealed.last))?;
+        let mut front = self.front.lock();
+        front.log.set_flushed(sealed.last);
+        front.memory = Arc::new(front.memory.without_sealed());
+        self.readers.publish_memory(front.memory.clone());
+        drop(front);
+        self.log.sync_marks(&self.front)?;
+        log::remove_until(&self.dir.join("log"), sealed.segment)
+    }
+
+    fn flush_threads(&self) -> usize {
+        if self.is_inline {
+            1
+        } else {
+            self.config.compaction_threads.div_ceil(2)
+        }
+    }
+
+    /// Writes the last state of each key. Readers that need an earlier one still hold the memtable.
+    fn flush_memtable(&self, cf: Cf, memtable: &Memtable) -> Result<Vec<Arc<Sst>>> {
+        let table_bytes = self.picker.table_bytes(&self.readers.version()[cf]);
+        memtable.with_newest(|entries| {
+            let bytes: usize = entries
+                .iter()
+                .map(|entry| entry.key.len() + entry.value.map_or(0, <[u8]>::len))
+                .sum();
+            let threads = self.flush_threads().min(bytes.div_ceil(table_bytes as usize));
+            let parts: Vec<_> = entries.chunks(entries.len().div_ceil(threads)).collect();
+            Ok(parallel::map(THREAD_NAME, threads, &parts, |part| self.write_ssts(cf, part))?.concat())
+        })
+    }
+
+    fn write_ssts(&self, cf: Cf, entries: &[Newest<'_>]) -> Result<Vec<Arc<Sst>>> {
+        let (version, mut output) = (self.readers.version(), self.output(cf, None));
+        for entry in entries {
+            // A key that was put and deleted again, as locks are, needs a tombstone only if an SST has an older value.
+            if entry.value.is_some() || !entry.began_by_put || !matches!(version[cf].get(entry.key), Ok(None)) {
+                output.add(entry.key, entry.value)?;
+            }
+        }
+        output.take()
+    }
+}

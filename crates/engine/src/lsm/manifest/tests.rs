@@ -1,0 +1,79 @@
+//! Manifests of a store with 16,000 SSTs.
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::lsm::format::{self, FORMAT_FILE};
+use crate::lsm::made_up::{MadeUp, span};
+
+const SSTS: u64 = 16_000;
+const CF: Cf = Cf::Write;
+
+fn format_of(dir: &Path) -> String {
+    fs::read_to_string(dir.join(FORMAT_FILE)).unwrap()[..16].to_owned()
+}
+
+fn bases(dir: &Path) -> usize {
+    let names = fs::read_dir(dir).unwrap().map(|file| file.unwrap().file_name());
+    names.filter(|name| name.to_string_lossy().contains("base")).count()
+}
+
+fn assert_stored(dir: &Path, version: &Version) {
+    let (mut stored, _) = Manifest::read(dir).unwrap();
+    stored.base = 0;
+    assert!(stored.encode_to_vec() == Manifest::of(version, None).encode_to_vec());
+}
+
+#[test]
+fn a_change_writes_a_small_part_of_a_large_manifest() {
+    let (dir, ssts, rng) = (tempfile::tempdir().unwrap(), MadeUp::new(), &mut SmallRng::seed_from_u64(1));
+    let (dir, bottom) = (dir.path(), Position::of_level(BOTTOM));
+    let disk = Disk::new(dir);
+    let mut writer = ManifestWriter::new(&disk, dir, format::prepare(&disk, dir).unwrap(), None, 1 << 20);
+    let mut commit = |version: &Version| {
+        let prepared = writer.prepare(version, &[])?;
+        writer.install(prepared)
+    };
+    let mut version = Version::default();
+    version[CF].insert(bottom, ssts.extents(0..100 * SSTS, 100 * SSTS, 100));
+    let whole_bytes = Manifest::of(&version, None).encoded_len() as u64;
+
+    disk.inject_free_bytes(Some(whole_bytes + 10));
+    assert!(commit(&version).unwrap_err().is_transient());
+    assert_eq!(bases(dir), 0);
+    assert_stored(dir, &Version::default());
+
+    disk.inject_free_bytes(Some(u64::MAX / 2));
+    for change in 1..=60 {
+        let start = rng.random_range(0..100 * SSTS);
+        version[CF].remove(bottom, &span(start..start + 800));
+        version[CF].insert(bottom, ssts.extents(start..start + 800, 800, 100));
+        commit(&version).unwrap();
+        if change % 20 == 0 {
+            assert_stored(dir, &version);
+        }
+    }
+    let written = u64::MAX / 2 - disk.free_bytes().unwrap();
+    assert!(
+        (2 * whole_bytes..4 * whole_bytes).contains(&written),
+        "{written} of {whole_bytes}"
+    );
+    assert_eq!((format_of(dir), bases(dir)), (format::FORMAT_3.to_owned(), 1));
+
+    writer.close(&version).unwrap();
+    assert_eq!((format_of(dir), bases(dir)), (format::FORMAT_2.to_owned(), 0));
+    assert_stored(dir, &version);
+}
+
+/// `docs/reference/formats.md` describes these fields.
+#[test]
+fn golden() {
+    let (ssts, bottom, mut version) = (MadeUp::new(), Position::of_level(BOTTOM), Version::default());
+    version[Cf::Default].insert(bottom, ssts.extents(0..3, 3, 1));
+    let base = Base::new(7, Manifest::of(&version, None));
+    version[Cf::Default].remove(bottom, &span(0..1));
+    let bytes = Manifest::of(&version, Some(&base)).encode_to_vec();
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(hex, format!("0a0a12080806120420012802{}1007", "0a00".repeat(6)));
+}

@@ -1,0 +1,109 @@
+//! Replaces the manifest, and keeps the directory's format as old as its contents allow.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::Manifest;
+use super::base::Base;
+use crate::Result;
+use crate::disk::Disk;
+use crate::lsm::dir::Dir;
+use crate::lsm::format::{self, FORMAT_2, FORMAT_3, Format};
+use crate::lsm::sst::Sst;
+use crate::lsm::version::Version;
+
+/// A manifest gets a new base beyond this share of the memtable size, within the following limits. That keeps it a small part
+/// of what a flush writes.
+const MEMTABLE_PART: u64 = 128;
+const BYTES_MIN: u64 = 2 << 10;
+const BYTES_MAX: u64 = 128 << 10;
+
+pub struct ManifestWriter {
+    disk: Disk,
+    dir: PathBuf,
+    format: Format,
+    bytes_max: usize,
+    /// The base of the durable manifest.
+    base: Option<Base>,
+}
+
+/// A manifest that is durable under a temporary name.
+pub struct Prepared {
+    dir: Dir,
+    /// Its base or lack of one, if that differs from the current manifest's.
+    new_base: Option<Option<Base>>,
+}
+
+impl ManifestWriter {
+    pub fn new(disk: &Disk, dir: &Path, format: Format, base: Option<Base>, memtable_bytes: u64) -> ManifestWriter {
+        ManifestWriter {
+            disk: disk.clone(),
+            dir: dir.to_owned(),
+            format,
+            bytes_max: (memtable_bytes / MEMTABLE_PART).clamp(BYTES_MIN, BYTES_MAX) as usize,
+            base,
+        }
+    }
+
+    /// Writes the manifest of `version`, in which the SSTs `new` appear for the first time. A failure changes no data.
+    pub fn prepare(&mut self, version: &Version, new: &[Arc<Sst>]) -> Result<Prepared> {
+        if new.iter().any(|sst| sst.is_zstd()) {
+            self.set_format(FORMAT_3)?;
+        }
+        let manifest = Manifest::of(version, self.base.as_ref());
+        if manifest.encoded_len() <= self.bytes_max {
+            return self.stage(&manifest, None);
+        }
+        let whole = Manifest::of(version, None);
+        if whole.encoded_len() <= self.bytes_max {
+            return self.stage(&whole, Some(None));
+        }
+        self.set_format(FORMAT_3)?;
+        let number = self.base.as_ref().map_or(0, |base| base.number) + 1;
+        let path = Base::path(&self.dir, number);
+        let written = whole
+            .write(&self.disk, &path)
+            .and_then(|()| Dir::open(&self.disk, &self.dir)?.sync());
+        let base = Base::new(number, whole);
+        let prepared = written.and_then(|()| self.stage(&Manifest::of(version, Some(&base)), Some(Some(base))));
+        prepared.inspect_err(|_| drop(fs::remove_file(&path)))
+    }
+
+    /// See [`Manifest::install`].
+    pub fn install(&mut self, prepared: Prepared) -> Result<()> {
+        Manifest::install(&prepared.dir)?;
+        if let Some(base) = prepared.new_base {
+            self.base = base;
+            Base::remove_others(&self.dir, self.base.as_ref());
+        }
+        Ok(())
+    }
+
+    /// Returns the directory to format 2 unless an SST uses zstd, so that release 0.2.0 can open it again.
+    pub fn close(&mut self, version: &Version) -> Result<()> {
+        if self.base.is_some() {
+            let prepared = self.stage(&Manifest::of(version, None), Some(None))?;
+            self.install(prepared)?;
+        }
+        if self.format.name == FORMAT_3 && !version.extents_from(0).any(|(.., extent)| extent.sst.is_zstd()) {
+            self.set_format(FORMAT_2)?;
+        }
+        Ok(())
+    }
+
+    fn stage(&self, manifest: &Manifest, new_base: Option<Option<Base>>) -> Result<Prepared> {
+        let dir = manifest.prepare(&self.disk, &self.dir)?;
+        Ok(Prepared { dir, new_base })
+    }
+
+    fn set_format(&mut self, name: &'static str) -> Result<()> {
+        if self.format.name != name {
+            format::write_format(&self.dir, name, self.format.key)?;
+            self.format.name = name;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! Iterates over a key range of a memtable.
+
+use std::collections::VecDeque;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::shard::Shard;
+use super::{Group, Memtable, Place};
+
+/// The number of keys that a walk fetches at once. It starts small, because most scans are short.
+const STEP_MIN: usize = 2;
+const STEP_MAX: usize = 64;
+
+/// The state of a key as a reader sees it.
+pub struct Entry {
+    pub key: Bytes,
+    /// `None` if it is deleted.
+    pub value: Option<Bytes>,
+}
+
+/// An iterator over a range in one direction. It holds no lock between steps.
+pub struct Walk {
+    memtable: Arc<Memtable>,
+    /// The group that has all keys of the range. Without one, the walk uses the sorted index.
+    group: Option<Group>,
+    seqno: u64,
+    forward: bool,
+    /// The bounds of the range that has not been fetched, if any remains.
+    rest: Option<[Bound<Bytes>; 2]>,
+    taken: VecDeque<Entry>,
+    step: usize,
+}
+
+impl Walk {
+    pub(super) fn new(
+        memtable: Arc<Memtable>,
+        group: Option<Group>,
+        bounds: [Bound<&[u8]>; 2],
+        seqno: u64,
+        forward: bool,
+    ) -> Walk {
+        let mut walk = Walk {
+            memtable,
+            group,
+            seqno,
+            forward,
+            rest: None,
+            taken: VecDeque::new(),
+            step: STEP_MIN,
+        };
+        walk.take_from(bounds);
+        walk
+    }
+
+    fn take_from(&mut self, bounds @ [low, high]: [Bound<&[u8]>; 2]) {
+        match self.group {
+            Some(group) => self.take_from_group(group, bounds),
+            None => self.take_from_order(bounds),
+        }
+        if let Some(last) = self.taken.get(self.step - 1) {
+            let passed = Bound::Excluded(last.key.clone());
+            self.rest = Some(if self.forward {
+                [passed, high.map(Bytes::copy_from_slice)]
+            } else {
+                [low.map(Bytes::copy_from_slice), passed]
+            });
+        }
+        self.step = (self.step * 4).min(STEP_MAX);
+    }
+
+    fn take_from_order(&mut self, [low, high]: [Bound<&[u8]>; 2]) {
+        let order = self.memtable.order.read();
+        let (mut places, mut locked) = (order.range::<[u8], _>((low, high)), None);
+        while self.taken.len() < self.step
+            && let Some((_, &Place { shard, slot })) = if self.forward { places.next() } else { places.next_back() }
+        {
+            // Holding two shards could deadlock with another walk, once writers wait for both.
+            locked = locked.filter(|(number, _)| *number == shard);
+            let (_, shard) = locked.get_or_insert_with(|| (shard, self.memtable.shards[shard as usize].0.read()));
+            self.taken.extend(entry(shard, slot, self.seqno));
+        }
+    }
+
+    fn take_from_group(&mut self, group: Group, [low, high]: [Bound<&[u8]>; 2]) {
+        let shard = self.memtable.shards[group.shard].0.read();
+        let slots = shard.group(group.hash);
+        let count_above = |key: &[u8]| slots.partition_point(|slot| *shard.key(*slot) > *key);
+        let count_from = |key: &[u8]| slots.partition_point(|slot| *shard.key(*slot) >= *key);
+        let first = match high {
+            Bound::Included(key) => count_above(key),
+            Bound::Excluded(key) => count_from(key),
+            Bound::Unbounded => 0,
+        };
+        let end = match low {
+            Bound::Included(key) => count_from(key),
+            Bound::Excluded(key) => count_above(key),
+            Bound::Unbounded => slots.len(),
+        };
+        let descending = slots[first..end.max(first)]
+            .iter()
+            .filter_map(|slot| entry(&shard, *slot, self.seqno));
+        if self.forward {
+            self.taken.extend(descending.rev().take(self.step));
+        } else {
+            self.taken.extend(descending.take(self.step));
+        }
+    }
+}
+
+impl Iterator for Walk {
+    type Item = Entry;
+
+    fn next(&mut self) -> Option<Entry> {
+        if self.taken.is_empty()
+            && let Some(rest) = self.rest.take()
+        {
+            self.take_from(rest.each_ref().map(|bound| bound.as_ref().map(|key| &**key)));
+        }
+        self.taken.pop_front()
+    }
+}
+
+fn entry(shard: &Shard, slot: u32, seqno: u64) -> Option<Entry> {
+    Some(Entry {
+        value: shard.value(slot, seqno)?.map(|value| shard.share(value)),
+        key: shard.share_key(slot),
+    })
+}

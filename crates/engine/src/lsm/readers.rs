@@ -1,0 +1,124 @@
+//! What a new reader gets: the visible sequence number, the memtables and the version.
+//!
+//! Every request takes a snapshot, so one lock and one reference count would be contended. Each *stripe* therefore has its own
+//! copy of the current state, and a thread always uses the same stripe. A change, which is rare, replaces all copies at once.
+
+use std::fs::File;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+use parking_lot::{Condvar, Mutex};
+
+use super::burst::Bursts;
+use super::memtable::Memory;
+use super::reclaim::Skips;
+use super::rows::Rows;
+use super::version::Version;
+use crate::stripe;
+
+/// A writer checks this often whether the previous batch is visible before it sleeps.
+const SPINS: u32 = 200;
+
+/// What readers share with the engine. It outlives the engine while a snapshot exists.
+pub struct Shared {
+    pub rows: Rows,
+    pub bursts: Bursts,
+    pub skips: Skips,
+    pub _directory_lock: File,
+}
+
+/// The alignment keeps the reference counts of the stripes in different cache lines.
+#[derive(Clone)]
+#[repr(align(128))]
+pub struct Current {
+    pub memory: Arc<Memory>,
+    pub version: Arc<Version>,
+    pub shared: Arc<Shared>,
+}
+
+#[repr(align(128))]
+struct Stripe(Mutex<Arc<Current>>);
+
+pub struct Readers {
+    /// Readers see the batches below this sequence number.
+    visible: AtomicU64,
+    stripes: Box<[Stripe]>,
+    /// The threads that sleep until `visible` advances.
+    sleepers: AtomicUsize,
+    sleep: Mutex<()>,
+    advanced: Condvar,
+}
+
+impl Readers {
+    pub fn new(visible: u64, current: Current, stripes: usize) -> Readers {
+        Readers {
+            visible: AtomicU64::new(visible),
+            stripes: (0..stripes).map(|_| Stripe(Mutex::new(Arc::new(current.clone())))).collect(),
+            sleepers: AtomicUsize::new(0),
+            sleep: Mutex::new(()),
+            advanced: Condvar::new(),
+        }
+    }
+
+    /// Returns the first sequence number that is not visible, and data that contains all earlier batches.
+    pub fn snapshot(&self) -> (u64, Arc<Current>) {
+        let current = self.stripe().lock();
+        (self.visible.load(SeqCst), current.clone())
+    }
+
+    pub fn memory(&self) -> Arc<Memory> {
+        self.stripe().lock().memory.clone()
+    }
+
+    pub fn version(&self) -> Arc<Version> {
+        self.stripe().lock().version.clone()
+    }
+
+    /// Makes a batch visible after all earlier ones. Call this for every sequence number, once its batch is in the memtables.
+    pub fn publish_batch(&self, seqno: u64) {
+        self.wait_until_visible(seqno - 1);
+        self.visible.store(seqno + 1, SeqCst);
+        if self.sleepers.load(SeqCst) > 0 {
+            let _sleep = self.sleep.lock();
+            self.advanced.notify_all();
+        }
+    }
+
+    pub fn wait_until_visible(&self, seqno: u64) {
+        let is_visible = || self.visible.load(SeqCst) > seqno;
+        for _ in 0..SPINS {
+            if is_visible() {
+                return;
+            }
+            std::hint::spin_loop();
+        }
+        self.sleepers.fetch_add(1, SeqCst);
+        self.advanced.wait_while(&mut self.sleep.lock(), |()| !is_visible());
+        self.sleepers.fetch_sub(1, SeqCst);
+    }
+
+    pub fn publish_memory(&self, memory: Arc<Memory>) {
+        self.publish(|current| current.memory = memory);
+    }
+
+    pub fn publish_version(&self, version: Version) {
+        self.publish(|current| current.version = Arc::new(version));
+    }
+
+    fn publish(&self, change: impl FnOnce(&mut Current)) {
+        let mut stripes: Vec<_> = self.stripes.iter().map(|stripe| stripe.0.lock()).collect();
+        let mut next = Current::clone(&stripes[0]);
+        change(&mut next);
+        let replace = stripes
+            .iter_mut()
+            .map(|stripe| std::mem::replace(&mut **stripe, Arc::new(next.clone())));
+        let previous: Vec<_> = replace.collect();
+        // Freeing memtables is slow, so release the locks first.
+        drop((stripes, previous));
+    }
+
+    fn stripe(&self) -> &Mutex<Arc<Current>> {
+        &self.stripes[stripe::of_thread(self.stripes.len())].0
+    }
+}
