@@ -14,6 +14,7 @@ macro_rules! suite {
     ($($test:ident)*) => {
         mod memory { $(#[test] fn $test() { super::$test(super::Kind::Memory); })* }
         mod lsm { $(#[test] fn $test() { super::$test(super::Kind::Lsm); })* }
+        mod parallel_lsm { $(#[test] fn $test() { super::$test(super::Kind::ParallelLsm); })* }
         #[cfg(feature = "rocksdb")]
         mod rocksdb { $(#[test] fn $test() { super::$test(super::Kind::RocksDb); })* }
     };

@@ -4,6 +4,7 @@
 //! The writer is this test binary, started with `FERRITE_CRASH_DIR` set. `FERRITE_CRASH_ROUNDS` sets the number of rounds.
 
 mod common;
+mod parallel_writer;
 mod writer;
 
 use std::io::{BufRead, BufReader};
@@ -23,6 +24,15 @@ fn child() {
     }
 }
 
+/// Not a test: the same for parallel compactions.
+#[test]
+#[ignore = "started by a test below"]
+fn parallel_child() {
+    if let Some(dir) = std::env::var_os("FERRITE_CRASH_DIR") {
+        parallel_writer::write_forever(Path::new(&dir));
+    }
+}
+
 fn rounds(default: u64) -> u64 {
     std::env::var("FERRITE_CRASH_ROUNDS")
         .ok()
@@ -33,6 +43,12 @@ fn rounds(default: u64) -> u64 {
 #[test]
 fn kill_leaves_a_prefix() {
     must_leave_a_prefix(Kind::Lsm);
+}
+
+#[test]
+fn kill_during_parallel_compactions_leaves_a_prefix() {
+    let dir = tempfile::tempdir().unwrap();
+    parallel_writer::interrupt_and_check(dir.path(), rounds(6), || {}, || {});
 }
 
 #[cfg(feature = "rocksdb")]
@@ -48,7 +64,7 @@ fn must_leave_a_prefix(kind: Kind) {
     let mut random = StdRng::seed_from_u64(7);
     let mut held = 0;
     for round in 0..rounds(12) {
-        let mut child = writer::start(dir.path());
+        let mut child = writer::start("child", dir.path());
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let acknowledged = writer::acknowledged(&mut lines, random.random_range(1..60));
         wait_a_little(Duration::from_micros(random.random_range(0..20_000)));

@@ -271,6 +271,112 @@ fn disjoint_ingestions_are_not_rewritten() {
     assert!((0..20).all(|id| dir.path().join(format!("{}/tables/{id}", CF.name())).exists()));
 }
 
+#[test]
+fn a_start_opens_many_ssts_through_a_manifest_with_a_base() {
+    let [dir, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (engine, rng) = (
+        LsmEngine::open_inline(dir.path(), &config(1)).unwrap(),
+        &mut SmallRng::seed_from_u64(1),
+    );
+    // Each value fills an SST.
+    let mut model: Model = (0..300).map(|number| (key(number), value(rng, 5_000))).collect();
+    engine.ingest(CF, &mut model.clone().into_iter()).unwrap();
+    engine.delete_range(CF, &key(101), &key(111)).unwrap();
+    model.retain(|other, _| !(key(101)..key(111)).contains(other));
+    engine.copy_as_cut(copy.path(), |_| 0).unwrap();
+    let (base, moved) = (copy.path().join("MANIFEST.base-1"), copy.path().join("moved"));
+    std::fs::rename(&base, &moved).unwrap();
+    let error = LsmEngine::open(copy.path(), &config(1)).unwrap_err();
+    assert!(error.to_string().contains("MANIFEST.base-1: is missing"), "{error}");
+    std::fs::rename(&moved, &base).unwrap();
+    let engine = LsmEngine::open(copy.path(), &config(1)).unwrap();
+    assert!(engine.sst_paths(CF).len() > 256);
+    assert_same(&*engine.snapshot(), &model, rng, "after the start");
+}
+
+#[test]
+fn deleting_the_range_between_two_boundaries_rewrites_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = LsmEngine::open_inline(dir.path(), &config(256)).unwrap();
+    // Each range fills less than half of an SST.
+    engine.set_boundaries((0..2_000).step_by(50).map(key).collect());
+    fill(&engine, 2_000);
+    engine.compact_range(CF, b"", b"").unwrap();
+    let before = engine.sst_paths(CF);
+    engine.delete_range(CF, &key(400), &key(550)).unwrap();
+    engine.tick().unwrap();
+    let after = engine.sst_paths(CF);
+    assert!(after.len() < before.len() && after.iter().all(|path| before.contains(path)));
+    assert_eq!(count(&*engine.snapshot()), 2_000 - 150);
+}
+
+#[test]
+fn zstd_saves_space_and_raises_the_format_only_while_it_is_in_use() {
+    let (dir, rng) = (tempfile::tempdir().unwrap(), &mut SmallRng::seed_from_u64(1));
+    let mut text = || -> Bytes { (0..200).map(|_| rng.random_range(b'a'..=b'p')).collect() };
+    let model: Model = (0..3_000).map(|number| (key(number), text())).collect();
+    (LsmEngine::open_inline(dir.path(), &config(256))
+        .unwrap()
+        .ingest(CF, &mut model.clone().into_iter()))
+    .unwrap();
+    let mut rewrite = |config: EngineConfig| {
+        let engine = LsmEngine::open_inline(dir.path(), &config).unwrap();
+        assert_same(&*engine.snapshot(), &model, rng, "before the compaction");
+        engine.compact_range(CF, b"", b"").unwrap();
+        drop(engine);
+        let format = std::fs::read_to_string(dir.path().join("FORMAT")).unwrap();
+        (format[..16].to_owned(), directory_bytes(dir.path()))
+    };
+    let (zstd, lz4) = (rewrite(common::with_zstd(config(256))), rewrite(config(256)));
+    assert_eq!((&*zstd.0, &*lz4.0), ("ferrite engine 3", "ferrite engine 2"));
+    assert!(zstd.1 < lz4.1 * 2 / 3, "{zstd:?}, {lz4:?}");
+}
+
+/// Each writer has its own keys, which are interleaved with those of the others. All of them also overwrite one shared key.
+#[test]
+fn concurrent_writers_and_compactions_lose_nothing() {
+    const WRITERS: u32 = 8;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = common::open_parallel(dir.path(), &config(64));
+    let write = |writer: u32| {
+        let (mut model, rng) = (Model::new(), &mut SmallRng::seed_from_u64(writer.into()));
+        for step in 1..=300 {
+            let mut batch = Batch::new();
+            for _ in 0..10 {
+                let (key, value) = (key(rng.random_range(0..KEYS / WRITERS) * WRITERS + writer), value(rng, 300));
+                if rng.random_ratio(1, 5) {
+                    model.remove(&key);
+                    batch.delete(CF, key);
+                } else {
+                    model.insert(key.clone(), value.clone());
+                    batch.put(CF, key, value);
+                }
+            }
+            let shared = value(rng, 8);
+            Cf::TXN.into_iter().for_each(|cf| batch.put(cf, "shared", shared.clone()));
+            engine.write(batch).unwrap();
+            let (snapshot, own) = (engine.snapshot(), key(rng.random_range(0..KEYS / WRITERS) * WRITERS + writer));
+            assert_eq!(snapshot.get(CF, &own).unwrap().as_ref(), model.get(&own));
+            let shared = Cf::TXN.map(|cf| snapshot.get(cf, b"shared").unwrap());
+            assert!(shared.iter().all(|value| *value == shared[0]));
+            if step % 100 == writer {
+                engine.compact_range(CF, &own, &key(KEYS / 2)).unwrap();
+            }
+        }
+        model
+    };
+    let model: Model = std::thread::scope(|scope| {
+        let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(move || write(writer))).collect();
+        writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect()
+    });
+    let (shared, rng) = (engine.get(Cf::Lock, b"shared").unwrap(), &mut SmallRng::seed_from_u64(1));
+    assert_same(&*engine.snapshot(), &model, rng, "after the writes");
+    drop(engine);
+    let engine = common::open_parallel(dir.path(), &config(64));
+    assert_same(&*engine.snapshot(), &model, rng, "after a restart");
+    assert_eq!(engine.get(Cf::Lock, b"shared").unwrap(), shared);
+}
+
 const KEYS: u32 = 12_000;
 
 fn assert_same(snapshot: &dyn Snapshot, model: &Model, rng: &mut SmallRng, what: &str) {
@@ -288,12 +394,12 @@ fn assert_same(snapshot: &dyn Snapshot, model: &Model, rng: &mut SmallRng, what:
     }
 }
 
-/// With `threads`, range deletions and ingestions race with compactions.
+/// With `threads`, range deletions and ingestions race with parallel compactions.
 fn random_operations(seed: u64, threads: bool) {
     let dir = tempfile::tempdir().unwrap();
     let open = || {
         if threads {
-            LsmEngine::open(dir.path(), &config(32)).unwrap()
+            common::open_parallel(dir.path(), &config(32))
         } else {
             LsmEngine::open_inline(dir.path(), &config(32)).unwrap()
         }

@@ -5,6 +5,7 @@
 //! and turns that skip into a failure.
 
 mod common;
+mod parallel_writer;
 mod writer;
 
 use std::fs::File;
@@ -29,14 +30,26 @@ fn child() {
     }
 }
 
+/// Not a test: the same for parallel compactions.
+#[test]
+#[ignore = "started by a test below"]
+fn parallel_child() {
+    if let Some(dir) = std::env::var_os("FERRITE_CRASH_DIR") {
+        parallel_writer::write_forever(Path::new(&dir));
+    }
+}
+
+fn cuts() -> u64 {
+    std::env::var(CUTS).ok().and_then(|n| n.parse().ok()).unwrap_or(4)
+}
+
 #[test]
 fn power_cut_leaves_a_prefix() {
-    let cuts: u64 = std::env::var(CUTS).ok().and_then(|n| n.parse().ok()).unwrap_or(4);
     let Some(disk) = Disk::maybe_create() else { return };
     let mut random = StdRng::seed_from_u64(11);
     let mut held = 0;
-    for cut in 0..cuts {
-        let mut child = writer::start(&disk.data());
+    for cut in 0..cuts() {
+        let mut child = writer::start("child", &disk.data());
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         // Ignore acknowledgements after the cut, because ext4 reports success for an in-flight sync although it has aborted the
         // journal. A loop of `write` and `fdatasync` loses its last record in half of such cuts.
@@ -56,6 +69,12 @@ fn power_cut_leaves_a_prefix() {
         held = found;
     }
     assert!(held > 100, "only {held} batches: the test tests nothing");
+}
+
+#[test]
+fn power_cut_during_parallel_compactions_leaves_a_prefix() {
+    let Some(disk) = Disk::maybe_create() else { return };
+    parallel_writer::interrupt_and_check(&disk.data(), cuts(), || disk.lose_power(), || disk.remount());
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Cursors over the versions of one key, which skip memtables and SSTs by their prefix filters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::{ByteSize, Ts, codec};
 use bytes::Bytes;
@@ -74,4 +74,71 @@ fn an_absent_key_needs_no_data_block() {
     assert!(read(KEYS / 2).is_err());
     let false_positives = (1..KEYS).step_by(2).filter(|number| read(*number).is_err()).count();
     assert!(false_positives < 100, "{false_positives}");
+}
+
+#[test]
+fn the_newest_version_needs_no_older_sst() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = LsmEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
+    for ts in [1, 2] {
+        let mut batch = Batch::new();
+        batch.put(Cf::Write, version(7, ts), "value");
+        engine.write(batch).unwrap();
+        if ts == 1 {
+            engine.compact_range(Cf::Write, b"", b"").unwrap();
+        }
+    }
+    // Every read of the file fails.
+    std::fs::File::create(&engine.sst_paths(Cf::Write)[0]).unwrap();
+    let cursor = |oldest| {
+        engine
+            .snapshot()
+            .cursor(Cf::Write, &version(7, 9), &version(7, oldest))
+            .unwrap()
+    };
+    let (mut all, mut recent) = (cursor(0), cursor(3));
+    assert_eq!(all.next().unwrap().unwrap().0, version(7, 2));
+    assert!(all.next().is_err());
+    assert_eq!(recent.next().unwrap(), None);
+}
+
+/// Restores, rollbacks and GC write old timestamps to new SSTs.
+#[test]
+fn versions_that_arrive_out_of_order_are_merged() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = EngineConfig {
+        memtable_size: ByteSize::kib(2),
+        ..EngineConfig::default()
+    };
+    let engine = LsmEngine::open_inline(dir.path(), &config).unwrap();
+    let (mut model, rng) = (BTreeMap::new(), &mut SmallRng::seed_from_u64(1));
+    for step in 0..2_000u64 {
+        // The timestamps of one memtable are close to each other.
+        let (number, ts) = (rng.random_range(0..4), step / 25 * 7 % 20 + rng.random_range(1..5));
+        let (mut key, mut batch) = (version(number, ts), Batch::new());
+        key.truncate(
+            key.len()
+                - if rng.random_ratio(1, 100) {
+                    rng.random_range(1..=8)
+                } else {
+                    0
+                },
+        );
+        if rng.random_ratio(1, 3) {
+            model.remove(&key);
+            batch.delete(Cf::Write, key);
+        } else {
+            model.insert(key.clone(), Bytes::from(step.to_string()));
+            batch.put(Cf::Write, key, step.to_string());
+        }
+        engine.write(batch).unwrap();
+        let (mut start, end) = (
+            version(number, rng.random_range(12..26)),
+            version(number, rng.random_range(0..12)),
+        );
+        start.truncate(start.len() - if rng.random() { 8 } else { 0 });
+        let mut cursor = engine.snapshot().cursor(Cf::Write, &start, &end).unwrap();
+        let expected = model.range(start..end).map(|(key, value)| (key.clone(), value.clone()));
+        assert!(std::iter::from_fn(|| cursor.next().unwrap()).eq(expected), "step {step}");
+    }
 }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use base::ByteSize;
 use bytes::Bytes;
-use engine::{Cf, Cursor, Engine, EngineConfig, LsmEngine, MemEngine, Snapshot};
+use engine::disk::Disk;
+use engine::{BottomCompression, Cf, Cursor, Engine, EngineConfig, LsmEngine, MemEngine, Resources, Snapshot};
 use tempfile::TempDir;
 
 /// Memtables so small that a few hundred writes pass through flushes and compactions.
@@ -19,10 +20,28 @@ pub fn small() -> EngineConfig {
     }
 }
 
+/// Opens the engine with the threads and the memtable shards of a machine with 48 cores.
+pub fn open_parallel(dir: &Path, config: &EngineConfig) -> LsmEngine {
+    let resources = Resources {
+        cores: 48,
+        memory_bytes: 64 << 30,
+    };
+    LsmEngine::open_sized(&Disk::new(dir), dir, config, resources).unwrap()
+}
+
+pub fn with_zstd(config: EngineConfig) -> EngineConfig {
+    EngineConfig {
+        bottom_compression: BottomCompression::Zstd,
+        ..config
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
     Memory,
     Lsm,
+    /// With many threads, and zstd in the bottom level.
+    ParallelLsm,
     #[cfg(feature = "rocksdb")]
     RocksDb,
 }
@@ -51,6 +70,7 @@ impl Fixture {
         match self.kind {
             Kind::Memory => Arc::new(self.memory.clone()),
             Kind::Lsm => Arc::new(LsmEngine::open(self.dir.path(), &small()).unwrap()),
+            Kind::ParallelLsm => Arc::new(open_parallel(self.dir.path(), &with_zstd(small()))),
             #[cfg(feature = "rocksdb")]
             Kind::RocksDb => Arc::new(engine::RocksEngine::open(self.dir.path(), &small()).unwrap()),
         }

@@ -85,11 +85,11 @@ pub fn write_forever(dir: &Path) {
     }
 }
 
-/// Starts this binary as the writer on `dir`. Its stderr is discarded, because it panics when its disk fails.
-pub fn start(dir: &Path) -> Child {
+/// Starts the test `name` of this binary as the writer on `dir`. Its stderr is discarded, because it panics when its disk fails.
+pub fn start(name: &str, dir: &Path) -> Child {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
-        .args(["--ignored", "--exact", "child", "--nocapture"])
+        .args(["--ignored", "--exact", name, "--nocapture"])
         .env("FERRITE_CRASH_DIR", dir);
     command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
 }
