@@ -388,8 +388,20 @@ fn assert_same(snapshot: &dyn Snapshot, model: &Model, rng: &mut SmallRng, what:
         assert_eq!(snapshot.get(CF, &start).unwrap().as_ref(), model.get(&start), "{what}");
         let cursor = || snapshot.cursor(CF, &start, &end).unwrap();
         let (mut forward, mut backward) = (cursor(), cursor());
-        let expected = model.range(start..end).map(|(key, value)| (key.clone(), value.clone()));
+        let expected = model
+            .range(start.clone()..end.clone())
+            .map(|(key, value)| (key.clone(), value.clone()));
         assert!(std::iter::from_fn(|| forward.next().unwrap()).eq(expected.clone()), "{what}");
+        // A walk that is interrupted continues after the last pair that it has lent.
+        let (mut walker, mut walked) = (cursor(), Vec::new());
+        for _ in 0..=expected.clone().count() / 7 {
+            let mut visit = |key: &[u8], value: &[u8]| {
+                walked.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+                walked.len() % 7 != 0
+            };
+            walker.walk(true, &mut visit).unwrap();
+        }
+        assert!(walked.into_iter().eq(expected.clone()), "{what}");
         assert!(std::iter::from_fn(|| backward.prev().unwrap()).eq(expected.rev()), "{what}");
     }
 }

@@ -165,14 +165,19 @@ impl Cursor for TreeCursor {
     }
 
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<()> {
+        let mut is_first = true;
         loop {
             self.step(forward)?;
-            let At::Pair(merge) = &self.at else { return Ok(()) };
+            let At::Pair(merge) = &mut self.at else { return Ok(()) };
             if !merge
                 .key()
                 .zip(merge.value())
                 .is_some_and(|(key, (value, _))| visit(key, value))
             {
+                return Ok(());
+            }
+            // Where the runs interleave, an attempt for each entry would only add a comparison.
+            if (std::mem::take(&mut is_first) || merge.is_at_block_start()) && !merge.walk_block(visit) {
                 return Ok(());
             }
         }

@@ -142,6 +142,32 @@ impl Merge {
         }
     }
 
+    #[inline]
+    pub fn is_at_block_start(&self) -> bool {
+        matches!(self.order.last().map(|current| self.source(*current)), Some(Source::Run(cursor, _)) if cursor.entry.is_first())
+    }
+
+    /// Advances through the values of the current block and lends them to `visit`, if no other source has a key among them. That
+    /// takes one comparison instead of three for each entry. Returns false as soon as `visit` does.
+    pub fn walk_block(&mut self, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> bool {
+        let Some((&current, others)) = self.order.split_last() else {
+            return true;
+        };
+        let bound = others.last().map(|other| self.source(*other).key());
+        let is_alone = matches!(self.source(current), Source::Run(cursor, _) if cursor.is_block_before(bound));
+        if let Some(Source::Run(SstCursor { entry, .. }, _)) = &mut self.sources[current]
+            && is_alone
+            && self.deferred.is_empty()
+        {
+            while entry.is_next_a_value() && entry.next() {
+                if !entry.value().is_some_and(|(value, _)| visit(entry.key(), value)) {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
     /// Opens the deferred runs that may have the current key or an earlier one.
     fn open_deferred(&mut self) -> Result<()> {
         while let Some(index) = (self.deferred.iter())

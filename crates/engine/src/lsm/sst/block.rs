@@ -15,6 +15,8 @@ const TRAILER_BYTES: usize = 31;
 const VALUE_TAG: u8 = 0;
 const TOMBSTONE_TAG: u8 = 1;
 const END_TAG: u8 = 255;
+const CACHE_LINE_BYTES: usize = 64;
+const PREFETCHED_ENTRY_BYTES_MAX: usize = 4 * CACHE_LINE_BYTES;
 
 /// The location of a block in its file, including the header.
 #[derive(Clone, Copy, Default)]
@@ -148,6 +150,25 @@ impl BlockCursor {
         self.value = (tag == VALUE_TAG).then(|| field(block, at));
         (self.next, self.next_at, self.until_restart) = (self.next + 1, *at, self.until_restart - 1);
         true
+    }
+
+    #[inline]
+    pub fn is_first(&self) -> bool {
+        self.next == 1
+    }
+
+    /// Returns true if another entry follows, and is not a tombstone.
+    #[inline]
+    pub fn is_next_a_value(&self) -> bool {
+        self.next < self.trailer.entries && self.block[self.next_at] == VALUE_TAG
+    }
+
+    /// Loads a block of small entries into the CPU cache. Decoding would take those misses one after another, because each entry
+    /// tells where the next one starts.
+    pub fn prefetch(&self) {
+        if self.trailer.entries * PREFETCHED_ENTRY_BYTES_MAX >= self.block.len() {
+            std::hint::black_box(self.block.iter().step_by(CACHE_LINE_BYTES).fold(0, |all, byte| all | byte));
+        }
     }
 
     /// Returns false, and stays in place, at the first entry.

@@ -341,6 +341,13 @@ impl SstCursor {
         Ok(is_valid && self.is_within_limit())
     }
 
+    /// Returns true if the cursor can take the rest of its block with [`BlockCursor::next`], and all those keys are before `bound`.
+    pub fn is_block_before(&self, bound: Option<&[u8]>) -> bool {
+        let last = Index::new(&self.index).last_key(self.block_number);
+        let is_plain = self.access != Access::Reverse && self.sst.highest_seqno == 0;
+        is_plain && [bound, self.limit.as_deref()].into_iter().flatten().all(|bound| last < bound)
+    }
+
     #[inline]
     fn is_within_limit(&self) -> bool {
         (self.limit.as_deref()).is_none_or(|limit| (self.entry.key() < limit) != (self.access == Access::Reverse))
@@ -389,6 +396,7 @@ impl SstCursor {
         } else if self.open_partition(|top| (next_index <= top.last()).then_some(next_index))? {
             self.open_block(0)?;
         }
+        self.entry.prefetch();
         Ok(self.entry.next())
     }
 
