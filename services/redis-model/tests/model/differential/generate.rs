@@ -195,6 +195,11 @@ fn is_comparable(args: &Args) -> bool {
         "expire" | "pexpire" | "setex" | "psetex" => !is_small(2),
         "set" | "getex" => !is_small_after(&["ex", "px"]),
         "xclaim" | "xautoclaim" => !is_small(4),
+        // Redis saturates a number near the lowest to the highest value of the field.
+        "bitfield" => {
+            !args.iter().any(|arg| arg == b"sat")
+                || !(1..args.len()).any(|at| number(at).is_some_and(|number| number < i64::MIN / 2))
+        }
         "xpending" => !is_small_after(&["idle"]),
         "spop" => args.len() != 2 && !is_small(2),
         "srandmember" | "hrandfield" | "zrandmember" => number(2).is_none_or(|count| count > -10_000),
