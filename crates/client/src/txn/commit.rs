@@ -37,6 +37,7 @@ use super::heartbeat::{CommitHeartbeat, LockTtl};
 use super::key_error::{KeyFailure, check, locked};
 use super::plan::{Next, Plan, Step};
 use super::resolve::Purpose;
+use super::txn_status::TxnOutcome;
 use crate::Error;
 use crate::call::Call;
 use crate::retry::Cause;
@@ -47,9 +48,9 @@ use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
 pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut call: Call) -> Result<Ts, Error> {
     plan.assert_invariants();
     let (heartbeat, ttl) = (CommitHeartbeat::new(), LockTtl::new(begun, plan.parts()));
-    let mut older = None;
+    let mut winner = None;
     let decide = async {
-        match core.prewrite(&plan, ttl, &heartbeat, &mut older, &mut call).await {
+        match core.prewrite(&plan, ttl, &heartbeat, &mut winner, &mut call).await {
             Ok(Next::CommitPrimary) => Box::pin(core.commit_primary(&plan, &mut call)).await,
             Ok(Next::Committed(ts)) => Ok((ts, plan.keys().cloned().collect())),
             Ok(Next::Done(ts)) => Ok((ts, Vec::new())),
@@ -76,8 +77,8 @@ pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut cal
                 Box::pin(core.roll_back_later(plan, call.left())).await;
             }
             // An immediate retry of the transaction would hit the same lock.
-            if let Some(older) = older {
-                Box::pin(core.await_lock(&mut call, older)).await;
+            if let Some(winner) = winner {
+                Box::pin(core.await_lock(&mut call, winner)).await;
             }
             Err(error)
         }
@@ -88,16 +89,16 @@ impl Core {
     /// Prewrites all keys, and retries those that were blocked by other transactions' locks.
     ///
     /// Stores do not detect deadlocks between prewrites, so a cycle would last until a lock expires. An optimistic transaction
-    /// that holds locks therefore waits only for younger ones. It aborts if it meets an older one, and stores that lock in
-    /// `older` (wait-die: Rosenkrantz, Stearns and Lewis, TODS 1978). This costs little, because the older transaction's commit
-    /// would conflict anyway. Other clients may not follow this rule, so heartbeats pause during a wait, which lets the locks
-    /// expire.
+    /// that holds locks therefore waits only for younger optimistic ones (wait-die: Rosenkrantz, Stearns and Lewis, TODS 1978).
+    /// It aborts if it meets an older one, or a pessimistic one, which never yields, and stores that lock in `winner`. This costs
+    /// little, because the other transaction's commit would conflict anyway. Other clients may not follow this rule, so heartbeats
+    /// pause during a wait, which lets the locks expire.
     async fn prewrite(
         self: &Arc<Self>,
         plan: &Plan,
         ttl: LockTtl,
         heartbeat: &CommitHeartbeat,
-        older: &mut Option<LockInfo>,
+        winner: &mut Option<LockInfo>,
         call: &mut Call,
     ) -> Result<Next, Error> {
         let (mut unlocked, mut later) = plan.order();
@@ -135,12 +136,12 @@ impl Core {
             }
             let last = locked(&locks[0], &self.router.form);
             match Box::pin(self.resolve(call, locks, Purpose::Write)).await?.waiting {
-                Some(lock) if plan.must_yield_to(lock.lock_version, !responses.is_empty()) && !call.is_undetermined() => {
+                Some(lock) if plan.must_yield_to(&lock, !responses.is_empty()) && !call.is_undetermined() => {
                     let holder = lock.lock_version;
-                    *older = Some(lock);
+                    *winner = Some(lock);
                     return Err(Error::Aborted {
                         start_ts: plan.start_ts,
-                        message: format!("yielded to the older transaction {holder}, which holds a lock"),
+                        message: format!("yielded to transaction {holder}, which holds a lock"),
                     });
                 }
                 Some(lock) => {
@@ -224,7 +225,12 @@ impl Core {
 
     /// Commits the remaining keys of a committed transaction in the background.
     async fn commit_later(self: &Arc<Self>, start_ts: Ts, commit_ts: Ts, keys: Vec<Bytes>, timeout: Duration) {
-        if keys.is_empty() || self.enqueue_secondary_commit(start_ts, commit_ts, &keys) {
+        if keys.is_empty() {
+            return;
+        }
+        // This client's next transaction can then resolve the locks without waiting for the background.
+        self.statuses.put(start_ts.0, TxnOutcome::Committed(commit_ts));
+        if self.enqueue_secondary_commit(start_ts, commit_ts, &keys) {
             return;
         }
         let core = self.clone();

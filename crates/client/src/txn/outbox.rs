@@ -16,7 +16,6 @@ use tokio::runtime::Handle;
 use super::Core;
 use super::background::{CLEAN_UP, Slot};
 use super::key_error::check;
-use super::txn_status::TxnOutcome;
 use crate::call::Call;
 
 /// A transaction with more keys gains little from batching, and would delay the others.
@@ -45,8 +44,6 @@ impl Core {
         let (Some(regions), Some(slot), Ok(runtime)) = (regions, self.background.slot(), Handle::try_current()) else {
             return false;
         };
-        // This client's readers can then resolve the locks without waiting for the batch.
-        self.statuses.put(start_ts.0, TxnOutcome::Committed(commit_ts));
         let slot = Arc::new(slot);
         for (key, region) in keys.iter().zip(regions) {
             let pending = PendingCommit {

@@ -156,9 +156,9 @@ impl Plan {
     }
 
     /// Returns true if the transaction must abort rather than wait for `holder`. `holds` is true if it already has locks.
-    pub fn must_yield_to(&self, holder: u64, holds: bool) -> bool {
+    pub fn must_yield_to(&self, holder: &kvrpcpb::LockInfo, holds: bool) -> bool {
         let optimistic = !self.for_update_ts.is_some();
-        optimistic && holds && holder < self.start_ts.0
+        optimistic && holds && (holder.lock_version < self.start_ts.0 || holder.lock_for_update_ts != 0)
     }
 
     /// Returns true if the keys are few and short enough for async commit. A resolver decides from the locks alone, so existence

@@ -31,3 +31,23 @@ async fn secondary_commits_are_batched_only_on_ferrite() {
         }
     }
 }
+
+/// The primary lock of an async commit does not show that it is committed, so the client would wait for it.
+#[tokio::test]
+async fn a_client_knows_the_outcome_of_its_own_large_commit() {
+    let (_fake, client) = start_v1().await;
+    let mut txn = client.begin(TxnOptions::default());
+    let pairs = (0..40).map(|number| (format!("{}{number}", ["a", "h"][number % 2]), "1"));
+    txn.batch_put(pairs).await.expect("put");
+    let lock = proto::kvrpcpb::LockInfo {
+        key: "h1".into(),
+        primary_lock: "a0".into(),
+        lock_version: txn.start_ts().await.expect("has a timestamp").0,
+        use_async_commit: true,
+        ..Default::default()
+    };
+    txn.commit().await.expect("commit");
+    client.resolve_locks_for_read(vec![lock], Ts::MAX).await.expect("resolve");
+    let metrics = client.metrics();
+    assert_eq!(metrics.command("kv_check_txn_status").map_or(0, |command| command.total()), 0);
+}

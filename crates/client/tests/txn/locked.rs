@@ -71,3 +71,31 @@ async fn a_snapshot_that_has_passed_many_transactions_passes_an_older_one() {
         assert_eq!(snapshot.get(key).await.expect("get"), None);
     }
 }
+
+/// The pessimistic transaction never yields, so each would wait for the other until a lock expires.
+#[tokio::test]
+async fn an_optimistic_commit_yields_to_a_younger_pessimistic_transaction() {
+    let (fake, client) = start_v1().await;
+    let client = client.with_deadline(Duration::from_secs(60));
+    let mut optimistic = client.begin(TxnOptions::default());
+    optimistic.start_ts().await.expect("begins");
+    optimistic.batch_put([("a", "1"), ("h", "1")]).await.expect("put");
+    let mut pessimistic = client.begin(TxnOptions::pessimistic());
+    pessimistic.put("h", "2").await.expect("lock");
+    let rival = async {
+        // The prewrite of "a" has succeeded when the commit asks for the status of the lock on "h".
+        while client
+            .metrics()
+            .command("kv_check_txn_status")
+            .is_none_or(|command| command.total() == 0)
+        {
+            tokio::task::yield_now().await;
+        }
+        pessimistic.put("a", "2").await.expect("lock");
+        pessimistic.commit().await.expect("commit");
+    };
+    let (outcome, ()) = tokio::join!(optimistic.commit(), rival);
+    assert!(matches!(outcome, Err(Error::Aborted { .. })), "{outcome:?}");
+    client.settled().await;
+    assert!(fake.mvcc().locks().is_empty());
+}
