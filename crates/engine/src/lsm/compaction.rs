@@ -52,12 +52,10 @@ struct Step<'a> {
 
 impl Core {
     pub(super) fn merge(&self, task: &Task, start: Start) -> Result<Progress> {
-        let (
-            job,
-            Start {
-                family, filter, memory, ..
-            },
-        ) = (&task.piece.job, start);
+        let job = &task.piece.job;
+        let Start {
+            family, filter, memory, ..
+        } = start;
         let (span, table_bytes) = (job.span(), self.picker.table_bytes(&family));
         let older = OlderData::new(&family, job);
         let mut entries = Merge::new(span.clone(), Access::Uncached);
@@ -108,8 +106,8 @@ impl Core {
         Ok(Progress::Finished)
     }
 
-    /// Fails unless the next file of each running piece fits. Only a job whose purpose is to free space may use the space that reservations,
-    /// the WAL and the next flush need.
+    /// Fails unless the next file of each running piece fits. Only a job whose purpose is to free space may use the space
+    /// that reservations, the WAL and the next flush need.
     fn check_job_space(&self, job: &Job, table_bytes: u64) -> Result<()> {
         let bytes = table_bytes * self.gauges.running();
         match job.kind {

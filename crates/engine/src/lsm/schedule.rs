@@ -217,7 +217,9 @@ impl Schedule {
         let is_busy = self.reservations().next().is_some();
         let tier = Cf::ALL.into_iter().filter(|cf| is_busy || is_tiered(*cf)).find_map(|cf| {
             let newest: Vec<_> = version[cf].level0().take_while(|run| !self.is_taken(cf, run)).collect();
-            picker.tier(cf, &version[cf], &newest, free_bytes)
+            picker
+                .tier(cf, &version[cf], &newest, free_bytes)
+                .filter(|job| self.is_free(job))
         });
         if let Some(job) = tier {
             return self.start_job(job, version);

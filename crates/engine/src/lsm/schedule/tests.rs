@@ -270,3 +270,24 @@ fn a_manual_compaction_finishes_the_job_in_its_way_and_then_runs_in_pieces() {
     }
     assert!(store.version[CF].runs().all(|(position, _)| position.level == BOTTOM));
 }
+
+/// The runs on both sides of the deleted ones have become adjacent, but the piece still commits between them.
+#[test]
+fn a_merge_within_level0_waits_for_a_piece_whose_runs_were_deleted() {
+    let mut store = Store::new(10 * GIB, 16 * MIB, 4, true);
+    let flush = |store: &mut Store, keys: std::ops::Range<u64>, bytes, count| {
+        for _ in 0..count {
+            let position = store.version[CF].new_level0_position();
+            store.version[CF].insert(position, store.ssts.extents(keys.clone(), bytes, bytes));
+        }
+    };
+    flush(&mut store, 0..KEYS, 16 * MIB, 1);
+    flush(&mut store, 10..20, MIB, 8);
+    let piece = store.start(Pick::OversizedLevel).unwrap();
+    assert_eq!(piece.job.inputs.len(), 8);
+    store.version[CF].remove_everywhere(&span(10..20));
+    flush(&mut store, 0..KEYS, 16 * MIB, 7);
+    assert!(store.start(Pick::OversizedLevel).is_none());
+    store.schedule.finish(&piece, true);
+    assert_eq!(store.start(Pick::OversizedLevel).unwrap().job.target.level, 0);
+}
