@@ -2,15 +2,19 @@
 //!
 //! Keys are uniformly distributed, and every write adds a new key. A thread merges at a fixed speed.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::MonoTime;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::limiter::Limiter;
 use crate::lsm::background::RUNS_MAX;
 use crate::lsm::made_up::{MadeUp, keys, span};
 use crate::lsm::run::Extent;
+use crate::lsm::version::Family;
 use crate::{Backlog, Pressure};
 
 const CF: Cf = Cf::Default;
@@ -144,7 +148,10 @@ impl Store {
 
     fn input_bytes(&self, job: &Job) -> u64 {
         let bytes = |(position, span): &(Position, Span)| -> u64 {
-            let extents = self.version[CF].run(*position).unwrap().overlapping(span);
+            let extents = self.version[CF]
+                .run(*position)
+                .into_iter()
+                .flat_map(|run| run.overlapping(span));
             extents.map(|extent| extent.narrow(span).bytes).sum()
         };
         job.inputs.iter().map(bytes).sum()
@@ -290,4 +297,70 @@ fn a_merge_within_level0_waits_for_a_piece_whose_runs_were_deleted() {
     assert!(store.start(Pick::OversizedLevel).is_none());
     store.schedule.finish(&piece, true);
     assert_eq!(store.start(Pick::OversizedLevel).unwrap().job.target.level, 0);
+}
+
+/// Tracks the age of the data in each of a few keys, and checks that no order of events moves newer data below older data.
+#[test]
+fn random_events_keep_the_order_of_writes() {
+    const SLOTS: u64 = 64;
+    const SLOT_KEYS: u64 = KEYS / SLOTS;
+    for seed in 0..std::env::var("FERRITE_LEVEL_SEEDS").map_or(4, |seeds| seeds.parse().unwrap()) {
+        let (mut store, rng) = (Store::new(0, MIB, 6, false), &mut SmallRng::seed_from_u64(seed));
+        // Each SST lists the time of its write for each slot. Only the first key of a slot counts.
+        let mut times: BTreeMap<(u64, u64), u32> = BTreeMap::new();
+        let mut newest: BTreeMap<u64, u32> = BTreeMap::new();
+        let read = |family: &Family, times: &BTreeMap<(u64, u64), u32>, job: Option<&Job>, slot: u64| {
+            let key = (slot * SLOT_KEYS).to_be_bytes();
+            let is_input =
+                |position| job.is_none_or(|job| job.inputs.iter().any(|(at, span)| *at == position && span.contains(&key)));
+            let mut runs = family.runs().filter(|(position, _)| is_input(*position));
+            runs.find_map(|(_, run)| times.get(&(run.find(&key)?.sst.id, slot)).copied())
+        };
+        for time in 0..400 {
+            let first = rng.random_range(0..SLOTS);
+            let slots = first..SLOTS.min(first + (1 << rng.random_range(0..7)));
+            let range = slots.start * SLOT_KEYS..slots.end * SLOT_KEYS;
+            store.conditions.bursts = [time / 50 % 2 == 1; Cf::ALL.len()];
+            match rng.random_range(0..20) {
+                0..6 => {
+                    let ssts = store.ssts.spread(range, rng.random_range(1..4 * MIB), MIB / 2);
+                    times.extend(ssts.iter().flat_map(|sst| slots.clone().map(|slot| ((sst.id, slot), time))));
+                    newest.extend(slots.map(|slot| (slot, time)));
+                    let picker = store.schedule.picker;
+                    picker.place(&mut store.version[CF], &ssts, |span| store.schedule.is_reserved(CF, span));
+                }
+                6 => {
+                    store.version[CF].remove_everywhere(&span(range));
+                    newest.retain(|slot, _| !slots.contains(slot));
+                }
+                7 => drop(store.schedule.start_manual(&store.version, CF, &span(range))),
+                8..13 => drop(Pick::ALL.into_iter().find_map(|pick| store.start(pick))),
+                _ if store.schedule.running.is_empty() => {}
+                13 => {
+                    let piece = store.schedule.running[0].piece.clone();
+                    store.schedule.finish(&piece, false);
+                }
+                _ => {
+                    let piece = store.schedule.running[rng.random_range(0..store.schedule.running())]
+                        .piece
+                        .clone();
+                    let merged =
+                        (0..SLOTS).filter_map(|slot| Some((slot, read(&store.version[CF], &times, Some(&piece.job), slot)?)));
+                    let merged: Vec<_> = merged.collect();
+                    store.finish(&piece);
+                    let target = store.version[CF].run(piece.job.target);
+                    for (slot, time) in merged {
+                        times.insert(
+                            (target.unwrap().find(&(slot * SLOT_KEYS).to_be_bytes()).unwrap().sst.id, slot),
+                            time,
+                        );
+                    }
+                }
+            }
+            for slot in 0..SLOTS {
+                let found = read(&store.version[CF], &times, None, slot);
+                assert_eq!(found.as_ref(), newest.get(&slot), "seed {seed}, time {time}, slot {slot}");
+            }
+        }
+    }
 }
