@@ -96,6 +96,7 @@ pub(crate) struct Context<'a> {
     removals: BTreeMap<Stamp, Bytes>,
     stamps: u32,
     is_peeking: bool,
+    /// True if the current step has written.
     has_written: bool,
     /// The size of the replies of the current step so far.
     reply_bytes: usize,
@@ -138,11 +139,6 @@ impl<'a> Context<'a> {
 
     pub fn random(&self) -> SmallRng {
         SmallRng::from_os_rng()
-    }
-
-    /// Returns true if the current step has written.
-    pub fn has_written(&self) -> bool {
-        self.has_written
     }
 
     /// Starts a command, a script or an `EXEC`.
@@ -374,13 +370,9 @@ impl<'a> Context<'a> {
         if self.script_get(sha)?.is_some() {
             return Ok(());
         }
-        // Storing a script is not a write of that script.
-        let has_written = self.has_written;
         self.in_db(SCRIPT_DB, |cx| {
             cx.save(&Bytes::copy_from_slice(sha), Value::from_string(source))
-        })?;
-        self.has_written = has_written;
-        Ok(())
+        })
     }
 
     pub fn script_flush(&mut self) -> Outcome<()> {

@@ -156,14 +156,6 @@ impl Database {
         }
     }
 
-    /// Reads from the cluster, to find out whether it is reachable and has transactions.
-    pub async fn check(&self) -> Result<(), Error> {
-        self.shared()
-            .executor
-            .call(Vec::new(), |cx| cx.get(&Bytes::new()).map(drop))
-            .await
-    }
-
     /// Moves every string that is in a raw record to the current format, and returns their number. Reads are faster afterwards.
     /// No proxy that uses raw records may serve the prefix any more, because it would not find the strings.
     pub async fn migrate(&self) -> Result<u64, Error> {
