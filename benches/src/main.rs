@@ -54,6 +54,8 @@ enum Bench {
     Clients(clients::Args),
     /// Measure the cache proxy's latency and throughput, compared with nutcracker.
     CacheProxy(cache_proxy::Args),
+    /// Measure the cache proxy on DPDK, compared with kernel sockets on the same veth.
+    CacheProxyDpdk(cache_proxy::dpdk::Args),
     /// Measure backup and restore, compared with zstd and batch puts.
     Backup(backup::Args),
     Demo(demo::Args),
@@ -80,6 +82,7 @@ fn main() -> ExitCode {
         Bench::Idle(args) => idle::run(&args),
         Bench::Clients(args) => clients::run(&args),
         Bench::CacheProxy(args) => cache_proxy::run(&args).map(|()| true),
+        Bench::CacheProxyDpdk(args) => cache_proxy::dpdk::run(&args).map(|()| true),
         Bench::Backup(args) => backup::run(&args).map(|()| true),
         Bench::Demo(args) => demo::run(&args).map(|()| true),
         Bench::TikvClientLoad(args) => clients::tikv_client_load(&args).map(|()| true),

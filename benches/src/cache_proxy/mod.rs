@@ -3,6 +3,7 @@
 //! All targets use the same servers. They alternate within each round, so a slow period of the machine affects them alike, and
 //! each figure is the median of the rounds. The cells of `durable` then compare a Ferrite pool with Redis and Kvrocks.
 
+pub mod dpdk;
 mod durable;
 mod load;
 mod request;
