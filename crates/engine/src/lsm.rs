@@ -108,8 +108,8 @@ pub(crate) use format::FORMAT_FILE;
 /// The row cache gets one in this many bytes of the cache. The block cache gets the rest.
 const ROWS_PART: u64 = 8;
 
-/// A large machine has about one memtable shard and one copy of the readers' state for each core, up to this many.
-const SHARDS_MAX: usize = 32;
+/// A large machine has about one memtable stripe and one copy of the readers' state for each core, up to this many.
+const STRIPES_MAX: usize = 32;
 
 /// Readers get copies of shorter keys and values. Longer ones share their buffer.
 const SHARE_FROM: usize = 1024;
@@ -173,7 +173,7 @@ impl LsmEngine {
         LsmEngine::open_sized(disk, dir, config, Resources::get())
     }
 
-    /// As [`LsmEngine::open_on`], with the threads, shards and default sizes for a machine with `resources`.
+    /// As [`LsmEngine::open_on`], with the threads, stripes and default sizes for a machine with `resources`.
     pub fn open_sized(disk: &Disk, dir: &Path, config: &EngineConfig, resources: Resources) -> Result<LsmEngine> {
         let core = Arc::new(Core::open(disk, dir, config, resources, false)?);
         let threads = background::start(&core);
@@ -184,8 +184,8 @@ impl LsmEngine {
 impl Core {
     fn open(disk: &Disk, dir: &Path, config: &EngineConfig, resources: Resources, is_inline: bool) -> Result<Core> {
         let config = &config.sized_for(resources);
-        let shards = if resources.cores > Resources::SMALL.cores {
-            SHARDS_MAX.min(resources.cores.next_power_of_two())
+        let stripes = if resources.cores > Resources::SMALL.cores {
+            STRIPES_MAX.min(resources.cores.next_power_of_two())
         } else {
             1
         };
@@ -196,7 +196,7 @@ impl Core {
         let row_cache_bytes = config.cache_size.0 / ROWS_PART;
         let files = Files::new(disk, dir, config.cache_size.0 - row_cache_bytes);
         let (version, base) = manifest::load(dir, &files, levels::PINNED_CACHES * config.cache_size.0)?;
-        let memory = Arc::new(Memory::new(shards));
+        let memory = Arc::new(Memory::new(stripes));
         let mut bytes = 0;
         let found = log::replay(&dir.join("log"), format.key, |seqno, mut ops| {
             ops.retain(|op| seqno > version[op.cf()].flushed);
@@ -238,7 +238,7 @@ impl Core {
             piece_ended: Condvar::new(),
             boundaries: Boundaries::default(),
             gauges: Gauges::default(),
-            readers: Readers::new(next_seqno, current, shards),
+            readers: Readers::new(next_seqno, current, stripes),
             reads,
             filters: Filters::default(),
             background: Background::default(),

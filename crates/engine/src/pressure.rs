@@ -21,7 +21,7 @@ impl Backlog {
     }
 }
 
-/// The result of [`Engine::pressure`](crate::Engine::pressure). The fields are read one by one, and can be from different moments.
+/// The result of [`Engine::pressure`](crate::Engine::pressure). The fields can be from different moments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pressure {
     /// The bytes that compactions must rewrite until every level is within its target. The engine does not stall at the limit.

@@ -39,8 +39,8 @@ impl Boundaries {
 }
 
 impl BoundaryCursor {
-    /// Ends the open file if a boundary is after the previous key, and at or before `key`. A small file continues if it started at
-    /// a boundary, so that small regions share files.
+    /// Ends the open file if a boundary is after the previous key, and at or before `key`. A small file continues if it
+    /// started at a boundary, so that small regions share files.
     #[inline]
     pub fn cut_before(&mut self, key: &[u8], output: &mut Output<'_>) -> Result<()> {
         let rest = &self.keys[self.next..];

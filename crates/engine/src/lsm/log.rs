@@ -126,7 +126,7 @@ impl Writer {
         ignore_transient(outcome)
     }
 
-    /// Returns a part of the current segment that the caller should [write back](writeback) after releasing the writer lock.
+    /// Returns a part of the current segment that the caller should [write back](crate::writeback) after releasing the writer lock.
     /// Otherwise the sync before a flush would write the whole segment at once, and delay the syncs of the Raft log.
     pub fn take_writeback(&mut self) -> Option<(Arc<File>, Range<u64>)> {
         let segment = &mut self.segment;

@@ -56,6 +56,6 @@ pub fn span(keys: Range<u64>) -> Span {
 }
 
 pub fn keys(span: &Span) -> Range<u64> {
-    let number = |key: &[u8]| u64::from_be_bytes(key.try_into().unwrap());
+    let number = |key: &[u8]| u64::from_be_bytes(key.try_into().expect("made-up keys have eight bytes"));
     number(&span.start)..number(&span.end)
 }

@@ -2,12 +2,12 @@
 //!
 //! Keys are indexed by a hash table, and sorted only when a cursor needs them. Most replicas are never read, and most reads are
 //! point lookups. A write is then only an append, and the keys are sorted once, during the flush. In the write column family,
-//! the table leads from a [prefix](prefix) to its keys in order, so that reading the versions of one key needs no sorting either.
+//! the table leads from a [prefix] to its keys in order, so that reading the versions of one key needs no sorting either.
 //!
-//! The hash also selects one of several shards, each with its own lock. A writer holds that lock for a few changes, so
+//! The hash also selects one of several stripes, each with its own lock. A writer holds that lock for a few changes, so
 //! batches are inserted concurrently, and a reader does not wait for a whole batch.
 
-mod shard;
+mod stripe;
 #[cfg(test)]
 mod tests;
 mod walk;
@@ -26,15 +26,15 @@ use super::record::{Body, Change};
 use super::span::Span;
 use super::{SHARE_FROM, prefix};
 use crate::{Cf, Op};
-use shard::Shard;
-pub use shard::{DELETES_LISTED, Newest};
+use stripe::Stripe;
+pub use stripe::{DELETES_LISTED, Newest};
 pub use walk::{Entry, Walk};
 
 /// The memory overhead of a change, in addition to its key and value.
 const CHANGE_BYTES: u64 = 64;
 /// The first cursors sort the new keys themselves. After this many, writers keep the keys sorted, so that readers do not wait.
 const WALKS_LAZY: u32 = 8;
-/// Readers wait for at most this many insertions into a shard.
+/// Readers wait for at most this many insertions into a stripe.
 const INSERTED_PER_LOCK: usize = 16;
 /// Cursors wait for at most this many insertions into the sorted index, unless it grows by more than an eighth at once.
 const SORTED_PER_LOCK: usize = 32;
@@ -50,10 +50,10 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// `shards` must be a power of two.
-    pub fn new(shards: usize) -> Memory {
+    /// `stripes` must be a power of two.
+    pub fn new(stripes: usize) -> Memory {
         Memory {
-            active: Cf::ALL.map(|cf| Arc::new(Memtable::new(cf, shards))),
+            active: Cf::ALL.map(|cf| Arc::new(Memtable::new(cf, stripes))),
             sealed: Default::default(),
         }
     }
@@ -62,7 +62,7 @@ impl Memory {
     pub fn seal(&self) -> Memory {
         Memory {
             sealed: self.active.clone().map(Some),
-            ..Memory::new(self.active[0].shards.len())
+            ..Memory::new(self.active[0].stripes.len())
         }
     }
 
@@ -102,33 +102,33 @@ pub struct Memtable {
     /// The batches that left their keys unsorted, and how many of them were sorted since.
     lazy_batches: AtomicU64,
     sorted_batches: AtomicU64,
-    /// How many slots of each shard are in `order`. The lock is held while sorting.
+    /// How many slots of each stripe are in `order`. The lock is held while sorting.
     sorted: Mutex<Vec<usize>>,
     order: RwLock<BTreeMap<Bytes, Place>>,
-    /// How many put records of each shard are in the set, and their keys. Extended on demand.
+    /// How many put records of each stripe are in the set, and their keys. Extended on demand.
     put_order: Mutex<(Vec<usize>, BTreeSet<Bytes>)>,
-    shards: Box<[Aligned]>,
+    stripes: Box<[Aligned]>,
 }
 
 #[repr(align(128))]
 #[derive(Default)]
-struct Aligned(RwLock<Shard>);
+struct Aligned(RwLock<Stripe>);
 
 #[derive(Clone, Copy)]
 struct Place {
-    shard: u32,
+    stripe: u32,
     slot: u32,
 }
 
-/// The keys that have the same hash. See [`Shard`].
+/// The keys that have the same hash. See [`Stripe`].
 #[derive(Clone, Copy)]
 struct Group {
-    shard: usize,
+    stripe: usize,
     hash: u32,
 }
 
 impl Memtable {
-    fn new(cf: Cf, shards: usize) -> Memtable {
+    fn new(cf: Cf, stripes: usize) -> Memtable {
         Memtable {
             cf,
             // The standard library seeds its hashers from the system's random source.
@@ -136,21 +136,21 @@ impl Memtable {
             walks: AtomicU32::new(0),
             lazy_batches: AtomicU64::new(0),
             sorted_batches: AtomicU64::new(0),
-            sorted: Mutex::new(vec![0; shards]),
+            sorted: Mutex::new(vec![0; stripes]),
             order: RwLock::default(),
-            put_order: Mutex::new((vec![0; shards], BTreeSet::new())),
-            shards: (0..shards).map(|_| Aligned::default()).collect(),
+            put_order: Mutex::new((vec![0; stripes], BTreeSet::new())),
+            stripes: (0..stripes).map(|_| Aligned::default()).collect(),
         }
     }
 
     /// Looks up `key` in the batches below `seqno`. Returns `None` if they did not write it, and `Some(None)` if they deleted it.
     pub fn get(&self, key: &[u8], seqno: u64) -> Option<Option<Bytes>> {
         let group = self.group_of(key);
-        let shard = self.shards[group.shard].0.read();
-        let value = shard.value(shard.find(group.hash, key)?, seqno)?;
-        Some(value.map(|value| match shard.read(value) {
+        let stripe = self.stripes[group.stripe].0.read();
+        let value = stripe.value(stripe.find(group.hash, key)?, seqno)?;
+        Some(value.map(|value| match stripe.read(value) {
             short if short.len() < SHARE_FROM => Bytes::copy_from_slice(short),
-            _ => shard.share(value),
+            _ => stripe.share(value),
         }))
     }
 
@@ -170,7 +170,7 @@ impl Memtable {
     pub fn walk_prefix(self: &Arc<Self>, prefix: &[u8], bounds: [Bound<&[u8]>; 2], seqno: u64, forward: bool) -> Option<Walk> {
         assert_eq!(self.cf, prefix::CF, "only this column family groups its keys by prefix");
         let group = self.group(prefix);
-        let exists = !self.shards[group.shard].0.read().group(group.hash).is_empty();
+        let exists = !self.stripes[group.stripe].0.read().group(group.hash).is_empty();
         exists.then(|| Walk::new(self.clone(), Some(group), bounds, seqno, forward))
     }
 
@@ -180,8 +180,8 @@ impl Memtable {
             return None;
         }
         let (sorted, order) = &mut *self.put_order.lock();
-        for (shard, sorted) in self.shards.iter().zip(sorted) {
-            let new = shard.0.read().put_keys_from(*sorted);
+        for (stripe, sorted) in self.stripes.iter().zip(sorted) {
+            let new = stripe.0.read().put_keys_from(*sorted);
             *sorted += new.len();
             order.extend(new);
         }
@@ -191,42 +191,42 @@ impl Memtable {
 
     /// Lends the last state of each key to `visit`, in key order. This blocks writers, so the memtable must be sealed.
     pub fn with_newest<T>(&self, visit: impl FnOnce(&[Newest<'_>]) -> T) -> T {
-        let shards: Vec<_> = self.shards.iter().map(|shard| shard.0.read()).collect();
-        let mut entries: Vec<_> = shards.iter().flat_map(|shard| shard.newest()).collect();
+        let stripes: Vec<_> = self.stripes.iter().map(|stripe| stripe.0.read()).collect();
+        let mut entries: Vec<_> = stripes.iter().flat_map(|stripe| stripe.newest()).collect();
         Newest::sort(&mut entries);
         visit(&entries)
     }
 
     pub fn is_empty(&self) -> bool {
-        self.shards.iter().all(|shard| shard.0.read().key_count() == 0)
+        self.stripes.iter().all(|stripe| stripe.0.read().key_count() == 0)
     }
 
     /// Returns the number of deletes.
     pub fn deletes(&self) -> u64 {
-        self.shards.iter().map(|shard| shard.0.read().deletes).sum()
+        self.stripes.iter().map(|stripe| stripe.0.read().deletes).sum()
     }
 
     /// The keys of up to [`DELETES_LISTED`] deletes, and the size of this memtable's values that were deleted again.
     pub fn deleted(&self) -> (Vec<Bytes>, u64) {
         let (mut keys, mut bytes) = (Vec::new(), 0);
-        for shard in self.shards.iter().map(|shard| shard.0.read()) {
-            keys.extend(shard.deleted_keys().take(DELETES_LISTED - keys.len()));
-            bytes += shard.deleted_bytes;
+        for stripe in self.stripes.iter().map(|stripe| stripe.0.read()) {
+            keys.extend(stripe.deleted_keys().take(DELETES_LISTED - keys.len()));
+            bytes += stripe.deleted_bytes;
         }
         (keys, bytes)
     }
 
     /// Returns true if it has a value or a tombstone in `span`.
     pub fn overlaps(&self, span: &Span) -> bool {
-        (self.shards.iter()).any(|shard| shard.0.read().overlaps(span))
+        (self.stripes.iter()).any(|stripe| stripe.0.read().overlaps(span))
     }
 
     /// Estimates the size of the pairs in `[start, end)`. An empty `end` is unbounded.
     pub fn bytes_in(&self, start: &[u8], end: &[u8]) -> u64 {
-        let sample = SAMPLE / self.shards.len();
-        self.shards
+        let sample = SAMPLE / self.stripes.len();
+        self.stripes
             .iter()
-            .map(|shard| shard.0.read().bytes_in(start, end, sample))
+            .map(|stripe| stripe.0.read().bytes_in(start, end, sample))
             .sum()
     }
 
@@ -234,10 +234,10 @@ impl Memtable {
         let mut locked = None;
         for (count, change) in changes.enumerate() {
             let group = self.group_of(&body[change.key.clone()]);
-            // Holding two shards could deadlock.
-            locked = locked.filter(|(shard, _)| *shard == group.shard && !count.is_multiple_of(INSERTED_PER_LOCK));
-            let (_, shard) = locked.get_or_insert_with(|| (group.shard, self.shards[group.shard].0.write()));
-            shard.insert(group.hash, seqno, body, change);
+            // Holding two stripes could deadlock.
+            locked = locked.filter(|(stripe, _)| *stripe == group.stripe && !count.is_multiple_of(INSERTED_PER_LOCK));
+            let (_, stripe) = locked.get_or_insert_with(|| (group.stripe, self.stripes[group.stripe].0.write()));
+            stripe.insert(group.hash, seqno, body, change);
         }
         drop(locked);
         if self.walks.load(Ordering::Relaxed) >= WALKS_LAZY {
@@ -254,7 +254,7 @@ impl Memtable {
     fn group(&self, hashed: &[u8]) -> Group {
         let hash = xxh3_64_with_seed(hashed, self.seed);
         Group {
-            shard: (hash >> 32) as usize & (self.shards.len() - 1),
+            stripe: (hash >> 32) as usize & (self.stripes.len() - 1),
             hash: hash as u32,
         }
     }
@@ -263,11 +263,11 @@ impl Memtable {
     fn sort(&self) {
         let mut sorted = self.sorted.lock();
         let (batches, mut new) = (self.lazy_batches.load(Ordering::Acquire), Vec::new());
-        for ((number, shard), sorted) in (0..).zip(&self.shards).zip(&mut *sorted) {
-            let shard = shard.0.read();
-            let places = (*sorted as u32..).map(|slot| Place { shard: number, slot });
-            new.extend(shard.keys_from(*sorted).zip(places));
-            *sorted = shard.key_count();
+        for ((number, stripe), sorted) in (0..).zip(&self.stripes).zip(&mut *sorted) {
+            let stripe = stripe.0.read();
+            let places = (*sorted as u32..).map(|slot| Place { stripe: number, slot });
+            new.extend(stripe.keys_from(*sorted).zip(places));
+            *sorted = stripe.key_count();
         }
         new.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         if new.len() > sorted.iter().sum::<usize>() / 8 {

@@ -20,7 +20,7 @@ pub struct Merge {
     /// Indexes into `sources`, with the current entry last. There are few sources, and mostly the same one stays last, so
     /// this beats a heap.
     order: Vec<usize>,
-    /// The length and the hash of the [prefix](prefix) that all keys of the span have.
+    /// The length and the hash of the [prefix] that all keys of the span have.
     prefix: Option<(usize, u64)>,
     /// From the newest to the oldest.
     deferred: Vec<Deferred>,

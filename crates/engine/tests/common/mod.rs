@@ -20,7 +20,7 @@ pub fn small() -> EngineConfig {
     }
 }
 
-/// Opens the engine with the threads and the memtable shards of a machine with 48 cores.
+/// Opens the engine with the threads and the memtable stripes of a machine with 48 cores.
 pub fn open_parallel(dir: &Path, config: &EngineConfig) -> LsmEngine {
     let resources = Resources {
         cores: 48,

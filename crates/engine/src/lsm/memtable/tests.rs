@@ -48,9 +48,9 @@ proptest! {
     #[test]
     fn readers_see_the_batches_below_their_number(
         batches in prop::collection::vec(prop::collection::vec((0..KEYS, any::<bool>()), 1..20), 1..40),
-        (low, high, forward, shards) in (0..KEYS / 2, KEYS / 2..KEYS, any::<bool>(), prop::sample::select(&[1, 8][..])),
+        (low, high, forward, stripes) in (0..KEYS / 2, KEYS / 2..KEYS, any::<bool>(), prop::sample::select(&[1, 8][..])),
     ) {
-        let (memory, mut model, mut readers) = (Memory::new(shards), BTreeMap::new(), Vec::new());
+        let (memory, mut model, mut readers) = (Memory::new(stripes), BTreeMap::new(), Vec::new());
         let memtable = &memory.active[CF as usize];
         let (row_end, low, high) = (key(low - low % VERSIONS + VERSIONS - 1), key(low), key(high));
         let bounds = [Bound::Excluded(&low[..]), Bound::Included(&high[..])];

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::shard::Shard;
+use super::stripe::Stripe;
 use super::{Group, Memtable, Place};
 
 /// The number of keys that a walk fetches at once. It starts small, because most scans are short.
@@ -74,20 +74,20 @@ impl Walk {
         let order = self.memtable.order.read();
         let (mut places, mut locked) = (order.range::<[u8], _>((low, high)), None);
         while self.taken.len() < self.step
-            && let Some((_, &Place { shard, slot })) = if self.forward { places.next() } else { places.next_back() }
+            && let Some((_, &Place { stripe, slot })) = if self.forward { places.next() } else { places.next_back() }
         {
-            // Holding two shards could deadlock with another walk, once writers wait for both.
-            locked = locked.filter(|(number, _)| *number == shard);
-            let (_, shard) = locked.get_or_insert_with(|| (shard, self.memtable.shards[shard as usize].0.read()));
-            self.taken.extend(entry(shard, slot, self.seqno));
+            // Holding two stripes could deadlock with another walk, once writers wait for both.
+            locked = locked.filter(|(number, _)| *number == stripe);
+            let (_, stripe) = locked.get_or_insert_with(|| (stripe, self.memtable.stripes[stripe as usize].0.read()));
+            self.taken.extend(entry(stripe, slot, self.seqno));
         }
     }
 
     fn take_from_group(&mut self, group: Group, [low, high]: [Bound<&[u8]>; 2]) {
-        let shard = self.memtable.shards[group.shard].0.read();
-        let slots = shard.group(group.hash);
-        let count_above = |key: &[u8]| slots.partition_point(|slot| *shard.key(*slot) > *key);
-        let count_from = |key: &[u8]| slots.partition_point(|slot| *shard.key(*slot) >= *key);
+        let stripe = self.memtable.stripes[group.stripe].0.read();
+        let slots = stripe.group(group.hash);
+        let count_above = |key: &[u8]| slots.partition_point(|slot| *stripe.key(*slot) > *key);
+        let count_from = |key: &[u8]| slots.partition_point(|slot| *stripe.key(*slot) >= *key);
         let first = match high {
             Bound::Included(key) => count_above(key),
             Bound::Excluded(key) => count_from(key),
@@ -100,7 +100,7 @@ impl Walk {
         };
         let descending = slots[first..end.max(first)]
             .iter()
-            .filter_map(|slot| entry(&shard, *slot, self.seqno));
+            .filter_map(|slot| entry(&stripe, *slot, self.seqno));
         if self.forward {
             self.taken.extend(descending.rev().take(self.step));
         } else {
@@ -122,9 +122,9 @@ impl Iterator for Walk {
     }
 }
 
-fn entry(shard: &Shard, slot: u32, seqno: u64) -> Option<Entry> {
+fn entry(stripe: &Stripe, slot: u32, seqno: u64) -> Option<Entry> {
     Some(Entry {
-        value: shard.value(slot, seqno)?.map(|value| shard.share(value)),
-        key: shard.share_key(slot),
+        value: stripe.value(slot, seqno)?.map(|value| stripe.share(value)),
+        key: stripe.share_key(slot),
     })
 }

@@ -88,7 +88,7 @@ impl Compressor {
     }
 }
 
-/// The start of one LZ4 sequence of literals. Its length is 15 in the token plus the following bytes; a block's trailer is longer.
+/// The start of one LZ4 sequence of literals. Its length is 15 in the token plus the following bytes. No block is shorter.
 fn literals_header(bytes: usize) -> impl Iterator<Item = u8> {
     let extra = bytes.saturating_sub(15);
     (std::iter::once(0xf0).chain(std::iter::repeat_n(255, extra / 255))).chain([(extra % 255) as u8])

@@ -341,7 +341,7 @@ impl SstCursor {
         Ok(is_valid && self.is_within_limit())
     }
 
-    /// Returns true if the cursor can take the rest of its block with [`BlockCursor::next`], and all those keys are before `bound`.
+    /// Returns true if [`BlockCursor::next`] can take the rest of the block, and all those keys are before `bound`.
     pub fn is_block_before(&self, bound: Option<&[u8]>) -> bool {
         let last = Index::new(&self.index).last_key(self.block_number);
         let is_plain = self.access != Access::Reverse && self.sst.highest_seqno == 0;

@@ -12,14 +12,14 @@ use crate::lsm::prefix;
 use crate::lsm::record::Change;
 use crate::lsm::span::Span;
 
-/// A shard lists the keys of its first deletes, up to this many.
+/// A stripe lists the keys of its first deletes, up to this many.
 pub const DELETES_LISTED: usize = 4096;
 /// Marks an entry of the hash table as an index into `lists`.
 const LIST: u32 = 1 << 31;
 
 /// The keys with the same hash form a *group*. That is mostly one key, or the keys with the same prefix.
 #[derive(Default)]
-pub struct Shard {
+pub struct Stripe {
     /// One slot for each key, in insertion order.
     slots: Vec<Slot>,
     versions: Vec<Version>,
@@ -30,7 +30,7 @@ pub struct Shard {
     pub deletes: u64,
     /// The slots of the first [`DELETES_LISTED`] deletes.
     deleted_slots: Vec<u32>,
-    /// The size of the values in this shard that were deleted again.
+    /// The size of the values in this stripe that were deleted again.
     pub deleted_bytes: u64,
     /// The slots that got a [put record](crate::PUT_TAG).
     put_slots: Vec<u32>,
@@ -84,7 +84,7 @@ impl Newest<'_> {
     }
 }
 
-impl Shard {
+impl Stripe {
     pub fn insert(&mut self, hash: u32, seqno: u64, body: &Bytes, change: Change) {
         if self.bodies.last().is_none_or(|last| last.as_ptr() != body.as_ptr()) {
             self.bodies.push(body.clone());
