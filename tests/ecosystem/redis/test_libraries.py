@@ -17,6 +17,7 @@ import pytest
 import redis
 import rq
 from cluster import TIMEOUT, Cluster, Process, wait_until
+from kombu.exceptions import OperationalError
 
 HERE = Path(__file__).parent
 # The jobs that must finish between two faults.
@@ -130,7 +131,7 @@ class Celery(JobQueue):
     def enqueue(self, proxy: int, number: int) -> bool:
         try:
             self.apps[proxy].send_task("record", (str(self.file), number), ignore_result=True)
-        except Exception:  # Celery wraps the errors of redis-py in several types.
+        except (redis.RedisError, OperationalError):
             return False
         return True
 

@@ -292,7 +292,8 @@ impl Connection {
     }
 }
 
-fn check(replies: &[Value]) -> Result<()> {
+/// Fails at the first error reply.
+pub fn check(replies: &[Value]) -> Result<()> {
     match replies.iter().find(|reply| matches!(reply, Value::Error(_))) {
         Some(Value::Error(text)) => Err(ErrorReply(text.clone()).into()),
         _ => Ok(()),

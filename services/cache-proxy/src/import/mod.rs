@@ -250,6 +250,8 @@ impl Import {
         let (sources, targets) = (sources?, targets?);
         let now = base::WallTime::now().0 as i64;
         let mut writes: Vec<Request> = Vec::new();
+        // Each written key with the range of its requests.
+        let mut written = Vec::new();
         for ((key, source), target) in keys.iter().zip(sources).zip(targets) {
             // A key that is gone from the source is deleted when the target is scanned.
             let Some(source) = source.filter(|source| source.expires.is_none_or(|expires| expires > now)) else {
@@ -263,10 +265,16 @@ impl Import {
                 }
             } else if !target.is_some_and(|target| source.is_copied_by(&target)) {
                 tally.written += 1;
+                let first = writes.len();
                 source.write(key, &mut writes);
+                written.push((key, first..writes.len()));
             }
         }
-        self.target.pipeline(writes).await.map(drop)
+        let replies = self.target.try_pipeline(writes).await?;
+        written.into_iter().try_for_each(|(key, range)| {
+            let context = || format!("write \"{:.200}\" to {}", key.escape_ascii().to_string(), self.target);
+            connection::check(&replies[range]).with_context(context)
+        })
     }
 
     /// Deletes those of the target's `keys` that the source does not have.

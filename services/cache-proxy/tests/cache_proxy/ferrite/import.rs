@@ -76,6 +76,11 @@ fn every_type_is_copied_and_verified() {
         let (code, output) = import(from, to, &["--yes"]);
         assert!(code == 2 && output.contains(error), "{output}");
     }
+
+    let oversized = "EVAL return(redis.call('rpush','huge',('x'):rep(8e6))) 0";
+    assert_eq!(pipeline(&mut source, &["SELECT 5", oversized]), ["OK", "1"]);
+    let (code, output) = import(&format!("{from}/5"), to, &["--yes"]);
+    assert!(code == 2 && output.contains("write \"huge\""), "{output}");
 }
 
 #[test]

@@ -147,6 +147,23 @@ fn limits_and_permissions_fail_a_transaction() {
         "{replies:?}"
     );
     assert_eq!([&replies[0], &replies[2]], ["1", "2"]);
+
+    let proxy = Proxy::start(&(rig.pool("") + "[[pools.users]]\nname = \"default\"\nkeys = [\"own:\"]\n"));
+    let mut client = proxy.client();
+    for denied in [
+        "RENAME a own:a",
+        "BLPOP own:l a 0",
+        "EVAL return 1 own:a",
+        "KEYS *",
+        "PUBLISH news x",
+    ] {
+        let replies = pipeline(&mut client, &["MULTI", "INCR own:n", denied, "EXEC"]);
+        assert!(
+            replies[2].starts_with("!NOPERM") && replies[3].starts_with("!EXECABORT"),
+            "{replies:?}"
+        );
+    }
+    assert_eq!(client.ask("INCR own:n"), "1");
 }
 
 #[test]
