@@ -126,7 +126,8 @@ int ferrite_dpdk_open(uint32_t buffers, struct port **opened, uint8_t mac[6]) {
     }
     port->id = rte_eth_find_next_owned_by(0, RTE_ETH_DEV_NO_OWNER);
     if ((error = start(port, buffers, mac)) < 0) {
-        ferrite_dpdk_close(port);
+        /* The device is not closed. If another process uses the interface, the AF_XDP driver would detach that one's program. */
+        free(port);
         return error;
     }
     *opened = port;
