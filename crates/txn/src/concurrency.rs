@@ -20,10 +20,10 @@
 //! above it, or the reader sees the lock. If the lock has already left the table, the reader's snapshot contains it. The argument
 //! needs one total order of the accesses to `max_ts` and `count`, so they are sequentially consistent.
 //!
-//! The table is sharded by the hash of the key, and the argument holds for each key alone. A prewrite reads `max_ts` again for
-//! each lock, while it holds that lock's shard, and commits above the greatest value. An earlier lock may thus show a lower
-//! `min_commit_ts` than the final one, which only blocks more readers. A reader of a range visits the shards one by one. A lock
-//! that enters a shard after the visit sees the reader's timestamp.
+//! The table is striped by the hash of the key, and the argument holds for each key alone. A prewrite reads `max_ts` again for
+//! each lock, while it holds that lock's stripe, and commits above the greatest value. An earlier lock may thus show a lower
+//! `min_commit_ts` than the final one, which only blocks more readers. A reader of a range visits the stripes one by one. A lock
+//! that enters a stripe after the visit sees the reader's timestamp.
 //!
 //! Earlier leaders served reads that this store never saw. So the scheduler raises `max_ts` to a fresh TSO timestamp before the
 //! first async commit or 1PC in each term and range version of a region.
@@ -53,13 +53,13 @@ use crate::key::Key;
 use crate::lock::Lock;
 use crate::mvcc::ReadOptions;
 
-/// A read of a range visits every shard, so more of them would cost scans more than they save.
-const SHARDS: usize = 32;
+/// A read of a range visits every stripe, so more of them would cost scans more than they save.
+const STRIPES: usize = 32;
 
-/// The in-memory locks of some keys. The alignment keeps shards from sharing a cache line.
+/// The in-memory locks of some keys. The alignment keeps stripes from sharing a cache line.
 #[derive(Default)]
 #[repr(align(128))]
-struct Shard {
+struct Stripe {
     /// An upper bound on the number of locks: raised before they are added, lowered after they are removed. While it is zero,
     /// readers skip the lock below.
     count: AtomicUsize,
@@ -69,12 +69,12 @@ struct Shard {
 #[derive(Default)]
 struct Locks {
     /// By key and by an id under which its guard removes it. A key has several locks only if a request names it twice, or if a
-    /// split or merge has moved it to another scheduler shard while a prewrite is in flight.
+    /// split or merge has moved it to another scheduler stripe while a prewrite is in flight.
     by_key: BTreeMap<(Key, u64), Lock>,
     next_id: u64,
 }
 
-impl Shard {
+impl Stripe {
     fn is_empty(&self) -> bool {
         self.count.load(SeqCst) == 0
     }
@@ -86,12 +86,12 @@ struct Table {
     /// Reads raise `max_ts` no further than this. Zero: no cap.
     max_ts_limit: AtomicU64,
     safe_point: SafePoint,
-    shards: [Shard; SHARDS],
+    stripes: [Stripe; STRIPES],
 }
 
 impl Table {
-    fn shard(&self, key: &Key) -> &Shard {
-        &self.shards[key.fingerprint() as usize % SHARDS]
+    fn stripe(&self, key: &Key) -> &Stripe {
+        &self.stripes[key.fingerprint() as usize % STRIPES]
     }
 }
 
@@ -178,11 +178,11 @@ impl ConcurrencyManager {
     /// Fails with `Error::Locked` if an in-memory lock on `key` blocks the read. The caller must first pass the read's timestamp
     /// to [`raise_max_ts`](ConcurrencyManager::raise_max_ts), and take its snapshot after this check.
     pub fn check_key(&self, key: &Key, options: &ReadOptions) -> Result<()> {
-        let shard = self.table.shard(key);
-        if shard.is_empty() {
+        let stripe = self.table.stripe(key);
+        if stripe.is_empty() {
             return Ok(());
         }
-        let locks = shard.locks.read();
+        let locks = stripe.locks.read();
         let from_key = locks.by_key.range((key.clone(), 0)..);
         let mut on_key = from_key.take_while(|((locked, _), _)| locked == key);
         on_key.try_for_each(|(_, lock)| options.check_lock(key, lock))
@@ -192,8 +192,8 @@ impl ConcurrencyManager {
     /// several locks block the read, it reports any of them.
     pub fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<()> {
         let first = LazyCell::new(|| (Key::from_encoded(Bytes::copy_from_slice(start)), 0));
-        for shard in self.table.shards.iter().filter(|shard| !shard.is_empty()) {
-            let locks = shard.locks.read();
+        for stripe in self.table.stripes.iter().filter(|stripe| !stripe.is_empty()) {
+            let locks = stripe.locks.read();
             let from_start = locks.by_key.range(&*first..);
             for ((key, _), lock) in from_start.take_while(|((key, _), _)| end.is_empty() || key.encoded()[..] < *end) {
                 options.check_lock(key, lock)?;
@@ -210,9 +210,9 @@ impl ConcurrencyManager {
         let mut min_commit_ts = above(self.max_ts().max(own.unwrap_or_default())).max(lower_bound);
         let mut keys = Vec::with_capacity(locks.len());
         for (key, mut lock) in locks {
-            let shard = self.table.shard(&key);
-            let mut locks = shard.locks.write();
-            shard.count.fetch_add(1, SeqCst);
+            let stripe = self.table.stripe(&key);
+            let mut locks = stripe.locks.write();
+            stripe.count.fetch_add(1, SeqCst);
             min_commit_ts = min_commit_ts.max(above(self.max_ts()));
             lock.min_commit_ts = min_commit_ts;
             let id = locks.next_id;
@@ -235,9 +235,9 @@ pub struct Guard {
 impl Drop for Guard {
     fn drop(&mut self) {
         for entry in &self.keys {
-            let shard = self.table.shard(&entry.0);
-            let _freed_after_unlock = shard.locks.write().by_key.remove(entry);
-            shard.count.fetch_sub(1, SeqCst);
+            let stripe = self.table.stripe(&entry.0);
+            let _freed_after_unlock = stripe.locks.write().by_key.remove(entry);
+            stripe.count.fetch_sub(1, SeqCst);
         }
     }
 }
@@ -290,7 +290,7 @@ mod tests {
             !is_locked(concurrency.check_key(&key("a"), &at(31))),
             "its snapshot will show it"
         );
-        assert!(concurrency.table.shards.iter().all(Shard::is_empty));
+        assert!(concurrency.table.stripes.iter().all(Stripe::is_empty));
     }
 
     /// A prewrite under the old region is still in flight when one under the new region locks the key.
@@ -353,7 +353,7 @@ mod tests {
         }
     }
 
-    /// Each prewrite has keys in several shards, and races with readers of each key and of the whole range.
+    /// Each prewrite has keys in several stripes, and races with readers of each key and of the whole range.
     #[test]
     fn readers_and_prewrites_on_threads_never_miss_each_other() {
         const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];

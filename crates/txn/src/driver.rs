@@ -44,7 +44,7 @@ pub struct Driver {
     pub detector_messages: Vec<Detect>,
     /// The priority of new commands.
     pub priority: Priority,
-    /// The events for other shards.
+    /// The events for other stripes.
     pub messages: Vec<(usize, Event)>,
     responses: Arc<Mutex<BTreeMap<u64, Result<Output>>>>,
     calls: u64,
@@ -55,7 +55,7 @@ impl Driver {
     pub fn new(config: Config) -> Driver {
         let concurrency = Arc::new(ConcurrencyManager::new(Ts(1), Default::default()));
         Driver {
-            scheduler: Scheduler::shards(&Config { shards: 1, ..config }, &concurrency).remove(0),
+            scheduler: Scheduler::stripes(&Config { stripes: 1, ..config }, &concurrency).remove(0),
             concurrency,
             kv: Arc::new(MemKv::whole()),
             now: MonoTime(1_000_000_000),

@@ -7,7 +7,7 @@
 //! admission -> latches -> snapshot -> job -> write -> response -> release of the latches
 //! ```
 //!
-//! A store has several schedulers, each for some of its regions (`shard`).
+//! A store has several schedulers, each for some of its regions (`stripe`).
 //!
 //! The job runs the command's action outside of the scheduler's lock. A pessimistic lock request that meets another transaction's
 //! lock gives up its latches and its admission quota, waits in the key's queue, and starts again when the lock is released. A
@@ -27,7 +27,7 @@ mod lock_wait;
 mod map;
 mod memory;
 mod rollbacks;
-mod shard;
+mod stripe;
 mod task;
 mod wait_queue;
 mod waiting;
@@ -58,18 +58,18 @@ use map::FastMap;
 pub use memory::MemoryLockSnapshot;
 use memory::MemoryLocks;
 pub(crate) use memory::TermAndEpoch;
-use shard::Shared;
-pub use shard::shard_of;
+use stripe::Shared;
+pub use stripe::stripe_of;
 use task::Task;
 use wait_queue::WaitQueues;
 
 /// The interval at which a waiting request checks the lock again and resends its wait to the deadlock detector.
 pub const WAIT_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of hints of each kind that a shard remembers.
+/// The number of hints of each kind that a stripe remembers.
 const HINTS_MAX: usize = 2048;
 
-/// Identifies a command in flight within its shard.
+/// Identifies a command in flight within its stripe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskId(pub u64);
 
@@ -112,11 +112,11 @@ pub enum Event {
     /// The response to [`Effects::timestamps`]: a timestamp that the TSO issued after the request, or `None` if it did not
     /// respond.
     Timestamp { task: TaskId, ts: Option<Ts> },
-    /// The response to [`Effects::detect`] if the wait would close a cycle. It names no region, so every shard gets it.
+    /// The response to [`Effects::detect`] if the wait would close a cycle. It names no region, so every stripe gets it.
     Deadlock(Deadlock),
     /// From [`Effects::messages`]: a queued command was given its quota.
     Admitted { task: TaskId, bytes: u64 },
-    /// From [`Effects::messages`]: a region of another shard has this range, which may be new.
+    /// From [`Effects::messages`]: a region of another stripe has this range, which may be new.
     RangeChanged(Arc<Region>),
     /// The timer event, due no later than [`Effects::wake_at`].
     Tick,
@@ -140,7 +140,7 @@ pub struct Effects {
     pub detect: Vec<Detect>,
     /// Responses to deliver with [`Response::send`], outside of any lock.
     pub responses: Vec<Response>,
-    /// Events for other shards, by index. They must not be lost.
+    /// Events for other stripes, by index. They must not be lost.
     pub messages: Vec<(usize, Event)>,
     /// The command whose write in `writes` commits a transaction.
     pub committing: Option<Arc<Command>>,
@@ -192,11 +192,11 @@ pub struct Deadlock {
     pub chain: Vec<WaitFor>,
 }
 
-/// The limits and timeouts of a store's commands. The limits apply to all shards together.
+/// The limits and timeouts of a store's commands. The limits apply to all stripes together.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The number of schedulers. An idle one costs about a kilobyte.
-    pub shards: usize,
+    pub stripes: usize,
     /// The maximum number of commands in flight, not counting those that wait for a lock. Further commands are queued.
     pub commands_max: usize,
     /// The maximum size of their keys and values. A larger command is still admitted, but runs alone.
@@ -223,7 +223,7 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Config {
         Config {
-            shards: 64,
+            stripes: 64,
             commands_max: 8192,
             bytes_max: 128 << 20,
             queue_max: 16384,
@@ -238,9 +238,9 @@ impl Default for Config {
     }
 }
 
-/// The state machine that runs the transactional commands of one shard.
+/// The state machine that runs the transactional commands of one stripe.
 pub struct Scheduler {
-    /// The index of its shard.
+    /// The index of its stripe.
     index: usize,
     config: Config,
     shared: Arc<Shared>,
@@ -261,7 +261,7 @@ pub struct Scheduler {
     reported_expired: Recent<(Ts, Ts, u64), ()>,
     /// The number of commands that wait for admission.
     queued: usize,
-    /// This shard's part of the admitted commands.
+    /// This stripe's part of the admitted commands.
     quota: Quota,
     /// The tasks that wait for a TSO timestamp. The first task in each list sent the request.
     syncing: BTreeMap<TermAndEpoch, Vec<TaskId>>,
@@ -339,7 +339,7 @@ impl Scheduler {
         self.memory.in_range(region, start, end)
     }
 
-    /// Returns the lock waits in this shard, in key order.
+    /// Returns the lock waits in this stripe, in key order.
     pub fn waits(&self) -> Vec<WaitFor> {
         self.waits.all().flat_map(|task| self.tasks[&task].wait_edges()).collect()
     }

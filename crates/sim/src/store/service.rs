@@ -292,7 +292,7 @@ fn call(api: ApiVersion, now: MonoTime, ctx: Context) -> Call {
     }
 }
 
-/// Every other store has one shard, and reports locks and conflicts immediately, so that clients still resolve live transactions
+/// Every other store has one stripe, and reports locks and conflicts immediately, so that clients still resolve live transactions
 /// often.
 fn scheduler_config(store: StoreId) -> scheduler::Config {
     let default = scheduler::Config::default();
@@ -300,7 +300,7 @@ fn scheduler_config(store: StoreId) -> scheduler::Config {
         return default;
     }
     scheduler::Config {
-        shards: 1,
+        stripes: 1,
         commit_wait_max: Duration::ZERO,
         conflict_delay_max: Duration::ZERO,
         ..default

@@ -26,11 +26,14 @@
 //! 20 retries and commits   30 gets WriteConflict as that write begins; its new read waits for the write
 //! ```
 
-use std::sync::Arc;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base::MonoTime;
+use base::metrics::counter;
+use prometheus::IntCounter;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Mutex, Notify};
 use txn::concurrency::ConcurrencyManager;
@@ -47,6 +50,15 @@ const SLOTS: usize = 1024;
 const TXN_KEYS_MAX: u64 = 256;
 /// How often a request runs again before it reports the lock.
 const RETRIES_MAX: u32 = 8;
+
+static COMMIT_WAITS: LazyLock<IntCounter> = LazyLock::new(|| {
+    let help = "Waits of reads and optimistic prewrites for another transaction's commit";
+    counter("ferrite_txn_commit_waits_total", help)
+});
+static CONFLICT_DELAYS: LazyLock<IntCounter> = LazyLock::new(|| {
+    let help = "Write conflicts that were reported late, so that an earlier loser on the key could retry first";
+    counter("ferrite_txn_conflict_delays_total", help)
+});
 
 pub struct Contention {
     config: Config,
@@ -128,7 +140,6 @@ impl Contention {
                 && (last.key_hash, last.commits) == (key_hash, slot.commits.load(Ordering::SeqCst))
                 && last.at + self.config.conflict_pause > runtime::now()
             {
-                runtime::reach("conflict_delayed");
                 runtime::timeout_at(last.at + self.config.conflict_pause, committing).await;
             }
             *last_turn = Some(Turn {
@@ -138,8 +149,14 @@ impl Contention {
             });
         };
         let until = wait_limit(call, self.config.conflict_delay_max);
-        if runtime::now() < until {
-            trace::wait(Stage::LockWait, Box::pin(runtime::timeout_at(until, take_turn))).await;
+        if runtime::now() >= until {
+            return;
+        }
+        let mut take_turn = pin!(runtime::timeout_at(until, take_turn));
+        if futures::poll!(&mut take_turn).is_pending() {
+            CONFLICT_DELAYS.inc();
+            runtime::reach("conflict_delayed");
+            trace::wait(Stage::LockWait, take_turn).await;
         }
     }
 
@@ -166,6 +183,7 @@ impl<'a> LockWatch<'a> {
         // The release of a key that was not watched may have been missed, so the request first runs again.
         let slot = contention.slot(&locked.key);
         if std::ptr::eq(slot, self.slot) {
+            COMMIT_WAITS.inc();
             trace::wait(Stage::LockWait, Box::pin(runtime::timeout_at(until, self.unlocked))).await?;
             runtime::reach("commit_awaited");
         }

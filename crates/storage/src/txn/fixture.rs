@@ -49,7 +49,7 @@ impl OrderedKv {
 
     /// Returns the reply to `request`, so that the caller's reply does not run under the lock.
     fn ordered<T: Send + 'static>(&self, request: impl FnOnce(&MemKv, Reply<T>)) -> Result<T, engine::kv::Error> {
-        let (sender, receiver) = mpsc::channel();
+        let (sender, receiver) = mpsc::sync_channel(1);
         request(&self.kv.lock(), Box::new(move |result| drop(sender.send(result))));
         receiver.try_recv().expect("MemKv replies synchronously")
     }

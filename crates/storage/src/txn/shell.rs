@@ -1,7 +1,7 @@
 //! [`Shell`]: executes the schedulers' effects on [`Kv`], the TSO and the deadlock detector, and runs their timer.
 //!
-//! Each scheduler shard has a mutex. The thread that delivers an event steps one shard under its mutex, and executes the effects
-//! after it has released it. So no thread holds two shards.
+//! Each scheduler stripe has a mutex. The thread that delivers an event steps one stripe under its mutex, and executes the
+//! effects after it has released it. So no thread holds two stripes.
 //!
 //! A leader returns a snapshot immediately, so a command runs on one thread from its arrival to its proposal. Short jobs run on
 //! the network threads. Long jobs and those that need the disk run on threads that may block.
@@ -17,7 +17,7 @@ use engine::kv::{Kv, WriteTimes};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use txn::concurrency::ConcurrencyManager;
-use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask, shard_of};
+use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask, stripe_of};
 
 use super::Timestamps;
 use super::contention::Contention;
@@ -30,7 +30,7 @@ const TIMESTAMP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Shell {
     pub contention: Contention,
-    shards: Vec<Shard>,
+    stripes: Vec<Stripe>,
     kv: Arc<dyn Kv>,
     timestamps: Timestamps,
     waits: DetectSender,
@@ -38,15 +38,15 @@ pub struct Shell {
     spawner: Spawner,
 }
 
-/// The alignment keeps shards from sharing a cache line.
+/// The alignment keeps stripes from sharing a cache line.
 #[repr(align(128))]
-struct Shard {
+struct Stripe {
     scheduler: Mutex<Scheduler>,
     /// When its next tick is due. Written under the mutex.
     wake_at: AtomicU64,
 }
 
-/// The events that arose on a thread while it was processing another event, each with its shard.
+/// The events that arose on a thread while it was processing another event, each with its stripe.
 type Waiting = VecDeque<(Arc<Shell>, usize, Event)>;
 
 thread_local! {
@@ -75,12 +75,12 @@ impl Shell {
         config: Config,
     ) -> Arc<Shell> {
         let timer = Arc::<Timer>::default();
-        let shard = |scheduler| Shard {
+        let stripe = |scheduler| Stripe {
             scheduler: Mutex::new(scheduler),
             wake_at: AtomicU64::new(u64::MAX),
         };
         let shell = Arc::new(Shell {
-            shards: Scheduler::shards(&config, &concurrency).into_iter().map(shard).collect(),
+            stripes: Scheduler::stripes(&config, &concurrency).into_iter().map(stripe).collect(),
             contention: Contention::new(config, concurrency),
             kv,
             timestamps,
@@ -92,41 +92,41 @@ impl Shell {
         shell
     }
 
-    /// Delivers an event to the shard of `region`.
+    /// Delivers an event to the stripe of `region`.
     pub fn send(self: &Arc<Self>, region: RegionId, event: Event) {
-        self.on(shard_of(region, self.shards.len()), event);
+        self.on(stripe_of(region, self.stripes.len()), event);
     }
 
-    /// Delivers an event to every shard.
+    /// Delivers an event to every stripe.
     pub fn broadcast(self: &Arc<Self>, event: impl Fn() -> Event) {
-        (0..self.shards.len()).for_each(|shard| self.on(shard, event()));
+        (0..self.stripes.len()).for_each(|stripe| self.on(stripe, event()));
     }
 
     /// Calls `inspect` with the scheduler of `region` locked.
     pub fn inspect<T>(&self, region: RegionId, inspect: impl FnOnce(&Scheduler) -> T) -> T {
-        inspect(&self.shards[shard_of(region, self.shards.len())].scheduler.lock())
+        inspect(&self.stripes[stripe_of(region, self.stripes.len())].scheduler.lock())
     }
 
     /// Calls `inspect` with each scheduler locked in turn.
     pub fn inspect_all<T>(&self, inspect: impl Fn(&Scheduler) -> T) -> impl Iterator<Item = T> {
-        self.shards.iter().map(move |shard| inspect(&shard.scheduler.lock()))
+        self.stripes.iter().map(move |stripe| inspect(&stripe.scheduler.lock()))
     }
 
     /// Processes an event, on any thread. A reentrant call queues its event for later. Otherwise synchronous replies would
     /// recurse as deeply as commands wait for each other.
-    fn on(self: &Arc<Self>, shard: usize, event: Event) {
+    fn on(self: &Arc<Self>, stripe: usize, event: Event) {
         if IS_BUSY.replace(true) {
-            return WAITING.with_borrow_mut(|waiting| waiting.push_back((self.clone(), shard, event)));
+            return WAITING.with_borrow_mut(|waiting| waiting.push_back((self.clone(), stripe, event)));
         }
         let _busy = Busy;
-        self.step(shard, event);
-        while let Some((shell, shard, event)) = WAITING.with_borrow_mut(VecDeque::pop_front) {
-            shell.step(shard, event);
+        self.step(stripe, event);
+        while let Some((shell, stripe, event)) = WAITING.with_borrow_mut(VecDeque::pop_front) {
+            shell.step(stripe, event);
         }
     }
 
-    fn step(self: &Arc<Self>, shard: usize, event: Event) {
-        let Shard { scheduler, wake_at } = &self.shards[shard];
+    fn step(self: &Arc<Self>, stripe: usize, event: Event) {
+        let Stripe { scheduler, wake_at } = &self.stripes[stripe];
         let mut scheduler = scheduler.lock();
         let effects = scheduler.step(runtime::now(), event);
         let due = effects.wake_at.map_or(u64::MAX, |at| at.0);
@@ -134,21 +134,21 @@ impl Shell {
             wake_at.store(due, Ordering::SeqCst);
         }
         drop(scheduler);
-        self.apply_effects(shard, effects);
+        self.apply_effects(stripe, effects);
     }
 
-    /// Ticks the shards that are due, and sets the timer for the others.
-    fn tick_due_shards(self: &Arc<Self>) {
+    /// Ticks the stripes that are due, and sets the timer for the others.
+    fn tick_due_stripes(self: &Arc<Self>) {
         let now = runtime::now();
-        for (index, shard) in self.shards.iter().enumerate() {
-            match MonoTime(shard.wake_at.load(Ordering::SeqCst)) {
+        for (index, stripe) in self.stripes.iter().enumerate() {
+            match MonoTime(stripe.wake_at.load(Ordering::SeqCst)) {
                 at if at <= now => self.on(index, Event::Tick),
                 at => self.timer.set(at),
             }
         }
     }
 
-    fn apply_effects(self: &Arc<Self>, shard: usize, effects: Effects) {
+    fn apply_effects(self: &Arc<Self>, stripe: usize, effects: Effects) {
         let Effects {
             snapshots,
             jobs,
@@ -166,14 +166,14 @@ impl Shell {
         }
         for (task, ctx) in snapshots {
             let shell = self.clone();
-            let reply = move |result| shell.on(shard, Event::Snapshot { task, result });
+            let reply = move |result| shell.on(stripe, Event::Snapshot { task, result });
             self.kv.snapshot(&ctx, runtime::now(), Box::new(reply));
         }
         for job in jobs {
-            self.run(shard, job);
+            self.run(stripe, job);
         }
         for write in writes {
-            self.write(shard, write);
+            self.write(stripe, write);
         }
         if let Some(command) = committing {
             self.contention.on_committing(&command);
@@ -189,7 +189,7 @@ impl Shell {
                 if ts.is_some() {
                     runtime::reach("max_ts_synchronised");
                 }
-                shell.on(shard, Event::Timestamp { task, ts });
+                shell.on(stripe, Event::Timestamp { task, ts });
             });
         }
         for detect in detect {
@@ -203,43 +203,43 @@ impl Shell {
         }
     }
 
-    fn write(self: &Arc<Self>, shard: usize, write: WriteTask) {
+    fn write(self: &Arc<Self>, stripe: usize, write: WriteTask) {
         let (shell, task, submitted) = (self.clone(), write.task, runtime::now());
         let reply = move |result| {
             let stages = WriteTimes::current().stages(submitted);
-            shell.on(shard, Event::Written { task, result, stages });
+            shell.on(stripe, Event::Written { task, result, stages });
         };
         self.kv.write(&write.ctx, write.changes, write.deadline, Box::new(reply));
     }
 
     /// Runs a short job inline if this is a network thread. A store thread has other regions to serve, so it spawns the job.
-    fn run(self: &Arc<Self>, shard: usize, job: Job) {
+    fn run(self: &Arc<Self>, stripe: usize, job: Job) {
         if job.is_long() {
-            self.run_blocking(shard, job);
+            self.run_blocking(stripe, job);
         } else if self.spawner.may_run_inline() {
-            self.run_short(shard, job);
+            self.run_short(stripe, job);
         } else {
             let shell = self.clone();
-            self.spawner.spawn(async move { shell.run_short(shard, job) });
+            self.spawner.spawn(async move { shell.run_short(stripe, job) });
         }
     }
 
-    fn run_short(self: &Arc<Self>, shard: usize, job: Job) {
+    fn run_short(self: &Arc<Self>, stripe: usize, job: Job) {
         match offload::attempt(|| job.run()) {
-            Some(job_result) => self.on(shard, Event::JobDone(job_result)),
-            None => self.run_blocking(shard, job),
+            Some(job_result) => self.on(stripe, Event::JobDone(job_result)),
+            None => self.run_blocking(stripe, job),
         }
     }
 
     /// The scheduler's limit on running commands bounds these jobs.
-    fn run_blocking(self: &Arc<Self>, shard: usize, job: Job) {
+    fn run_blocking(self: &Arc<Self>, stripe: usize, job: Job) {
         let shell = self.clone();
         self.spawner
-            .spawn_blocking(move || shell.on(shard, Event::JobDone(job.run())));
+            .spawn_blocking(move || shell.on(stripe, Event::JobDone(job.run())));
     }
 }
 
-/// The time of the next tick of any shard. An early tick is harmless.
+/// The time of the next tick of any stripe. An early tick is harmless.
 struct Timer {
     at: AtomicU64,
     moved: Notify,
@@ -279,7 +279,7 @@ async fn tick(shell: Weak<Shell>, timer: Arc<Timer>) {
         } else if wait.is_zero() {
             timer.at.store(u64::MAX, Ordering::SeqCst);
             let Some(shell) = shell.upgrade() else { return };
-            shell.tick_due_shards();
+            shell.tick_due_stripes();
         } else {
             runtime::timeout_at(MonoTime(at), timer.moved.notified()).await;
         }

@@ -1,7 +1,7 @@
-//! [`Admission`]: the store's budget of running commands, which all shards share.
+//! [`Admission`]: the store's budget of running commands, which all stripes share.
 //!
-//! While the budget suffices, a command costs two atomic updates. Otherwise commands queue here, whatever their shard. Each
-//! priority gets its share and is served in order of arrival, so that neither a large command nor a quiet shard starves.
+//! While the budget suffices, a command costs two atomic updates. Otherwise commands queue here, whatever their stripe. Each
+//! priority gets its share and is served in order of arrival, so that neither a large command nor a quiet stripe starves.
 //!
 //! Every step ends with [`Admission::admit_queued`]. A step that queues a command raises `queued` and then reads `used`. A step
 //! that releases quota lowers `used` and then reads `queued`. So at least one of them admits the command.
@@ -25,7 +25,7 @@ pub struct Ticket(Priority, u64);
 /// A command that waits for admission.
 #[derive(Clone, Copy, Debug)]
 pub struct Applicant {
-    pub shard: usize,
+    pub stripe: usize,
     pub task: TaskId,
     pub bytes: u64,
 }
@@ -51,7 +51,7 @@ pub struct Admission {
     used: AtomicU64,
     /// The length of the queue, which is read without its lock.
     queued: AtomicUsize,
-    /// Locked after a shard.
+    /// Locked after a stripe.
     queue: Mutex<Queue>,
 }
 

@@ -29,27 +29,27 @@ impl Scheduler {
             self.hold_quota(id);
             return self.start(now, id, false, fx);
         }
-        let (shard, until) = (self.index, now + self.config.busy_wait);
-        let Some(ticket) = self.shared.admission.enqueue(priority, Applicant { shard, task: id, bytes }) else {
+        let (stripe, until) = (self.index, now + self.config.busy_wait);
+        let Some(ticket) = self.shared.admission.enqueue(priority, Applicant { stripe, task: id, bytes }) else {
             return self.fail(now, id, busy("too many commands are queued"), fx);
         };
         self.queued += 1;
         self.set_state(now, id, State::Queued { until, ticket });
     }
 
-    /// Starts the queued commands of all shards that the budget allows.
+    /// Starts the queued commands of all stripes that the budget allows.
     pub(super) fn admit_queued(&mut self, now: MonoTime, fx: &mut Effects) {
-        for Applicant { shard, task, bytes } in self.shared.admission.admit_queued() {
-            if shard == self.index {
+        for Applicant { stripe, task, bytes } in self.shared.admission.admit_queued() {
+            if stripe == self.index {
                 self.on_admitted(now, task, bytes, fx);
             } else {
-                fx.messages.push((shard, Event::Admitted { task, bytes }));
+                fx.messages.push((stripe, Event::Admitted { task, bytes }));
             }
         }
     }
 
     pub(super) fn on_admitted(&mut self, now: MonoTime, id: TaskId, bytes: u64, fx: &mut Effects) {
-        // The command has timed out since another shard admitted it.
+        // The command has timed out since another stripe admitted it.
         if self.tasks.get(&id).is_none() {
             return self.shared.admission.release(bytes);
         }

@@ -81,13 +81,13 @@ impl MemoryLockSnapshot {
     }
 }
 
-/// The in-memory pessimistic locks of the regions in one shard.
+/// The in-memory pessimistic locks of the regions in one stripe.
 #[derive(Debug, Default)]
 pub struct MemoryLocks {
     regions: BTreeMap<RegionId, Region>,
     /// The regions that accept no in-memory locks in the given term and version, until the given time.
     closed: BTreeMap<RegionId, (TermAndEpoch, MonoTime)>,
-    /// The size of the locks in all shards.
+    /// The size of the locks in all stripes.
     store_bytes: Arc<AtomicUsize>,
     /// The time of the last search for idle regions.
     last_sweep: MonoTime,

@@ -16,7 +16,7 @@ use crate::recent::Recent;
 
 /// About 6 MiB when full.
 const ROLLBACKS_MAX: usize = 65_536;
-const STRIPES: usize = 32;
+const TABLES: usize = 32;
 
 /// What a rollback covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,15 +33,15 @@ impl Scope {
 }
 
 /// The greatest `for_update_ts` that was rolled back, by `start_ts` and scope. [`Ts::MAX`] means that the transaction has ended.
-type Stripe = Mutex<Recent<(Ts, Scope), Ts>>;
+type Table = Mutex<Recent<(Ts, Scope), Ts>>;
 
-/// The recent rollbacks of a store. All shards share them, because a key can move to another shard. A stripe is locked after a
-/// shard.
-pub struct Rollbacks([Stripe; STRIPES]);
+/// The recent rollbacks of a store. All schedulers share them, because a key can move to another one. A table is locked after a
+/// scheduler.
+pub struct Rollbacks([Table; TABLES]);
 
 impl Default for Rollbacks {
     fn default() -> Rollbacks {
-        Rollbacks(std::array::from_fn(|_| Mutex::new(Recent::new(ROLLBACKS_MAX / STRIPES))))
+        Rollbacks(std::array::from_fn(|_| Mutex::new(Recent::new(ROLLBACKS_MAX / TABLES))))
     }
 }
 
@@ -61,7 +61,7 @@ impl Rollbacks {
         };
         let whole_region = keys.is_empty().then_some(Scope::Region(region));
         for scope in keys.iter().map(Scope::of).chain(whole_region) {
-            self.stripe(start_ts, scope).lock().raise((start_ts, scope), for_update_ts);
+            self.table(start_ts, scope).lock().raise((start_ts, scope), for_update_ts);
         }
     }
 
@@ -97,12 +97,12 @@ impl Rollbacks {
     }
 
     fn get(&self, start_ts: Ts, scope: Scope) -> Option<Ts> {
-        self.stripe(start_ts, scope).lock().get(&(start_ts, scope))
+        self.table(start_ts, scope).lock().get(&(start_ts, scope))
     }
 
-    fn stripe(&self, start_ts: Ts, scope: Scope) -> &Stripe {
+    fn table(&self, start_ts: Ts, scope: Scope) -> &Table {
         let (Scope::KeyHash(bits) | Scope::Region(RegionId(bits))) = scope;
         let hash = (bits ^ start_ts.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        &self.0[hash as usize % STRIPES]
+        &self.0[hash as usize % TABLES]
     }
 }

@@ -2,8 +2,8 @@
 
 mod flow;
 mod late;
-mod shards;
 mod shared;
+mod stripes;
 mod waiting;
 
 use base::Ts;

@@ -20,7 +20,7 @@ use crate::metrics;
 pub struct WaitQueues {
     queues: BTreeMap<Key, BTreeSet<(Ts, TaskId)>>,
     len: usize,
-    /// The sum of `len` over all shards.
+    /// The sum of `len` over all stripes.
     store_len: Arc<AtomicUsize>,
 }
 
@@ -82,7 +82,7 @@ impl WaitQueues {
         queues.flat_map(|(_, queue)| queue).map(|(_, task)| *task)
     }
 
-    /// Returns the number of waiters in all shards.
+    /// Returns the number of waiters in all stripes.
     pub fn store_len(&self) -> usize {
         self.store_len.load(Ordering::Relaxed)
     }

@@ -1,6 +1,5 @@
 //! The tests poll requests themselves, and no wait times out unless they shorten it.
 
-use std::pin::pin;
 use std::task::Poll;
 
 use base::Ts;

@@ -1,4 +1,4 @@
-//! The shards on many threads.
+//! The stripes on many threads.
 
 use base::Ts;
 use engine::kv::memory;
@@ -15,7 +15,7 @@ const KEYS: [&str; 3] = ["a", "b", "c"];
 const CLIENTS: usize = 16;
 const INCREMENTS: usize = 30;
 
-/// A store with one counter per region. Each change of its layout gives the regions new ids, and so other shards.
+/// A store with one counter per region. Each change of its layout gives the regions new ids, and so other stripes.
 struct Counters {
     store: Store,
     layout: Mutex<u64>,
@@ -120,9 +120,9 @@ fn lock(key: &'static str, start_ts: Ts) -> Command {
     })
 }
 
-/// The budget is so small that most commands are admitted by a step of another shard.
+/// The budget is so small that most commands are admitted by a step of another stripe.
 #[tokio::test(flavor = "multi_thread", worker_threads = 16)]
-async fn no_increment_is_lost_while_keys_move_between_shards() {
+async fn no_increment_is_lost_while_keys_move_between_stripes() {
     let config = Config {
         commands_max: 3,
         conflict_pause: Duration::from_millis(1),
@@ -165,7 +165,7 @@ async fn no_increment_is_lost_while_keys_move_between_shards() {
 }
 
 #[tokio::test]
-async fn the_timer_serves_every_shard() {
+async fn the_timer_serves_every_stripe() {
     let counters = Counters {
         store: Store::start(Config::default()).await,
         layout: Mutex::default(),

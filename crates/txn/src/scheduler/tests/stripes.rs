@@ -1,14 +1,14 @@
-//! Two shards of one store: their common budgets, and keys that move between them.
+//! Two stripes of one store: their common budgets, and keys that move between them.
 
 use base::priority::Priority;
 
 use super::*;
 
-/// Returns a driver for each of two shards. They share the data, so a key is in the regions of both.
-fn shards(config: Config) -> [Driver; 2] {
+/// Returns a driver for each of two stripes. They share the data, so a key is in the regions of both.
+fn stripes(config: Config) -> [Driver; 2] {
     let mut drivers = [driver(), driver()];
     let (concurrency, kv) = (drivers[0].concurrency.clone(), drivers[0].kv.clone());
-    let schedulers = Scheduler::shards(&Config { shards: 2, ..config }, &concurrency);
+    let schedulers = Scheduler::stripes(&Config { stripes: 2, ..config }, &concurrency);
     for (driver, scheduler) in drivers.iter_mut().zip(schedulers) {
         (driver.scheduler, driver.concurrency, driver.kv) = (scheduler, concurrency.clone(), kv.clone());
     }
@@ -16,8 +16,8 @@ fn shards(config: Config) -> [Driver; 2] {
 }
 
 fn deliver(from: &mut Driver, to: &mut Driver) {
-    for (shard, event) in from.messages.drain(..) {
-        assert_eq!(shard, to.scheduler.index);
+    for (stripe, event) in from.messages.drain(..) {
+        assert_eq!(stripe, to.scheduler.index);
         to.step(event);
     }
 }
@@ -27,7 +27,7 @@ fn put(user: &str) -> Command {
 }
 
 fn one_command_at_a_time() -> [Driver; 2] {
-    shards(Config {
+    stripes(Config {
         commands_max: 1,
         queue_max: 2,
         ..Config::default()
@@ -35,16 +35,16 @@ fn one_command_at_a_time() -> [Driver; 2] {
 }
 
 #[test]
-fn regions_spread_evenly_over_shards() {
+fn regions_spread_evenly_over_stripes() {
     for stride in [1, 2, 4, 6, 64] {
         let mut regions = [0; 64];
-        (0..6400).for_each(|at| regions[shard_of(RegionId(2 + at * stride), 64)] += 1);
+        (0..6400).for_each(|at| regions[stripe_of(RegionId(2 + at * stride), 64)] += 1);
         assert!(regions.iter().all(|count| (50..200).contains(count)), "{stride}: {regions:?}");
     }
 }
 
 #[test]
-fn commands_of_all_shards_are_admitted_in_order_of_arrival() {
+fn commands_of_all_stripes_are_admitted_in_order_of_arrival() {
     let [mut left, mut right] = one_command_at_a_time();
     (left.hold_writes, right.hold_writes) = (true, true);
     left.submit(put("a"));
@@ -96,8 +96,8 @@ fn quota_for_a_command_that_has_timed_out_goes_to_the_next() {
 }
 
 #[test]
-fn the_limit_on_lock_waiters_covers_all_shards() {
-    let [mut left, mut right] = shards(Config {
+fn the_limit_on_lock_waiters_covers_all_stripes() {
+    let [mut left, mut right] = stripes(Config {
         lock_waiters_max: 1,
         ..Config::default()
     });
@@ -110,16 +110,16 @@ fn the_limit_on_lock_waiters_covers_all_shards() {
 }
 
 #[test]
-fn a_rollback_rejects_a_late_lock_in_another_shard() {
-    let [mut left, mut right] = shards(Config::default());
+fn a_rollback_rejects_a_late_lock_in_another_stripe() {
+    let [mut left, mut right] = stripes(Config::default());
     left.must(unlock(10, &["a"]));
     let late = right.try_run(pessimistic(lock(10, &["a"])));
     assert!(matches!(late, Err(Error::WriteConflict { .. })), "{late:?}");
 }
 
 #[test]
-fn waiters_get_a_region_error_when_their_key_moves_to_another_shard() {
-    let [mut left, mut right] = shards(Config::default());
+fn waiters_get_a_region_error_when_their_key_moves_to_another_stripe() {
+    let [mut left, mut right] = stripes(Config::default());
     left.must(Command::Prewrite(prewrite(10, &["a", "z"])));
     let [stays, moves] = ["a", "z"].map(|user| left.submit(pessimistic(lock(20, &[user]))));
     right.kv.set_regions(vec![kv::memory::region(1, key("m").encoded(), b"")]);
