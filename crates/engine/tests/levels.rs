@@ -323,7 +323,6 @@ fn zstd_saves_space_and_raises_the_format_only_while_it_is_in_use() {
         let engine = LsmEngine::open_inline(dir.path(), &config).unwrap();
         assert_same(&*engine.snapshot(), &model, rng, "before the compaction");
         engine.compact_range(CF, b"", b"").unwrap();
-        drop(engine);
         let format = std::fs::read_to_string(dir.path().join("FORMAT")).unwrap();
         (format[..16].to_owned(), directory_bytes(dir.path()))
     };

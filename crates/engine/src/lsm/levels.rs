@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use super::Core;
 use super::manifest::ManifestWriter;
 use super::memtable::Memory;
 use super::run::Extent;
@@ -13,6 +12,7 @@ use super::schedule::{Piece, Schedule};
 use super::span::Span;
 use super::sst::{Codec, Layout, Output, Sst};
 use super::version::{BOTTOM, Family, Position, Version};
+use super::{Core, ignore_transient};
 use crate::{BottomCompression, Cf, Compression, Pass, Result, metrics};
 
 /// Indexes and Bloom filters stay in memory for a column family of up to this many times the cache size. They take 1 to
@@ -53,7 +53,8 @@ impl Core {
     /// Starts new SSTs. A compaction passes its target.
     pub(super) fn output(&self, cf: Cf, target: Option<Position>) -> Output<'_> {
         let version = self.readers.version();
-        let is_bottom = target.is_some_and(|target| target.level == BOTTOM);
+        // A manual compaction, which removes zstd again, does not include the small local family.
+        let is_bottom = cf != Cf::Local && target.is_some_and(|target| target.level == BOTTOM);
         let layout = Layout {
             table_bytes: self.picker.table_bytes(&version[cf]),
             partitioned: version[cf].bytes() > PINNED_CACHES * self.config.cache_size.0,
@@ -178,11 +179,13 @@ impl Core {
             }
             return Err(self.fail(error));
         }
+        let lowered = levels.manifest.lower_format(&version);
         self.readers.publish_version(version);
         self.request_compaction(levels);
         for sst in new {
             metrics::SST_WRITTEN_BYTES.with_label_values(&[source]).inc_by(sst.bytes);
         }
-        Ok(())
+        // After a transient error, the next commit tries again.
+        ignore_transient(lowered).map_err(|e| self.fail(e))
     }
 }

@@ -107,7 +107,10 @@ impl Files {
 
     /// Deletes the files that neither the current version nor a snapshot uses. Readers therefore never wait for a deletion.
     pub fn delete_unused(&self) {
-        self.listed_bytes.fetch_sub(self.shared.delete_unused(), Ordering::Relaxed);
+        for (path, bytes) in self.shared.take_unused() {
+            self.listed_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            file::delete(&path);
+        }
     }
 
     /// Creates the family's directory if necessary, and deletes the files that a crash left in it. The caller syncs `dir`.

@@ -50,11 +50,16 @@ fn number(engine: &LsmEngine) -> u64 {
     stored.map_or(0, |bytes| u64::from_be_bytes(bytes[..].try_into().unwrap()))
 }
 
+fn has_base(dir: &Path) -> bool {
+    let mut names = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().file_name());
+    names.any(|name| name.to_string_lossy().starts_with("MANIFEST.base"))
+}
+
 pub fn write_forever(dir: &Path) {
     let engine = open(dir);
     for at in number(&engine) + 1.. {
         engine.write(changes(at)).unwrap();
-        if at > WARM_UP && engine.running_compactions() >= 2 {
+        if at > WARM_UP && has_base(dir) && engine.running_compactions() >= 2 {
             engine.sync().unwrap();
             println!("synced {at}");
         }
@@ -73,8 +78,6 @@ pub fn interrupt_and_check(dir: &Path, rounds: u64, before_kill: impl Fn(), afte
         child.kill().unwrap();
         child.wait().unwrap();
         after_kill();
-        let mut names = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().file_name());
-        assert!(names.any(|name| name.to_string_lossy().starts_with("MANIFEST.base")));
         let engine = open(dir);
         let found = number(&engine);
         assert!(

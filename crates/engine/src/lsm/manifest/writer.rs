@@ -82,13 +82,21 @@ impl ManifestWriter {
         Ok(())
     }
 
-    /// Returns the directory to format 2 unless an SST uses zstd, so that release 0.2.0 can open it again.
+    /// Replaces a manifest that has a base by a whole one, and [lowers the format](ManifestWriter::lower_format).
     pub fn close(&mut self, version: &Version) -> Result<()> {
         if self.base.is_some() {
             let prepared = self.stage(&Manifest::of(version, None), Some(None))?;
             self.install(prepared)?;
         }
-        if self.format.name == FORMAT_3 && !version.extents_from(0).any(|(.., extent)| extent.sst.is_zstd()) {
+        self.lower_format(version)
+    }
+
+    /// Returns the directory to format 2 if the installed `version` allows it, so that release 0.2.0 can open it again.
+    pub fn lower_format(&mut self, version: &Version) -> Result<()> {
+        if self.format.name == FORMAT_3
+            && self.base.is_none()
+            && !version.extents_from(0).any(|(.., extent)| extent.sst.is_zstd())
+        {
             self.set_format(FORMAT_2)?;
         }
         Ok(())

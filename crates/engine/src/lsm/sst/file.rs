@@ -60,14 +60,12 @@ impl Shared {
         self.blocks.clear();
     }
 
-    /// Returns the size of the deleted files.
+    /// Returns the files to delete, and their sizes.
     ///
     /// The current version holds all files of the durable manifest, so the dropped ones are obsolete. That no longer holds once
     /// the engine is closed or has failed to open, but then nothing calls this.
-    pub fn delete_unused(&self) -> u64 {
-        let unused = std::mem::take(&mut *self.unused.lock());
-        unused.iter().for_each(|(path, _)| delete(path));
-        unused.iter().map(|(_, bytes)| bytes).sum()
+    pub fn take_unused(&self) -> Vec<(PathBuf, u64)> {
+        std::mem::take(&mut *self.unused.lock())
     }
 }
 
@@ -190,7 +188,7 @@ impl Drop for BlockFile {
     }
 }
 
-fn delete(path: &Path) {
+pub fn delete(path: &Path) {
     if let Err(error) = fs::remove_file(path) {
         tracing::warn!(path = %path.display(), %error, "cannot delete an obsolete SST before the next start");
     }
