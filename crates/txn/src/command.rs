@@ -77,8 +77,8 @@ pub enum Command {
 impl Command {
     /// Returns the keys that the command reads and writes. A range delete and the scan step of a sweep have none.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
-        let (mut mutations, mut locks, mut found, mut keys): (&[Mutation], &[LockKey], &[(Key, Ts)], &[Key]) =
-            (&[], &[], &[], &[]);
+        let (mut mutations, mut locks): (&[Mutation], &[LockKey]) = (&[], &[]);
+        let (mut found, mut keys): (&[(Key, Ts)], &[Key]) = (&[], &[]);
         match self {
             Command::Prewrite(prewrite) => mutations = &prewrite.mutations,
             Command::PessimisticLock(lock) => locks = &lock.keys,
