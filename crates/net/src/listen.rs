@@ -4,7 +4,8 @@
 //! connections wait, and neither stalled handshakes nor idle clients lock other stores out (see `slots`).
 //!
 //! Shutdown has three steps. The listener stops accepting. Running requests finish, and long-lived streams see the end of their
-//! input. After a timeout, the remaining connections are closed.
+//! input. Connections of the second protocol, on which those requests may depend, close after them. After a timeout, the
+//! remaining connections are closed.
 
 mod coalesce;
 mod connection;
@@ -26,6 +27,7 @@ use futures::future::BoxFuture;
 use proto::tikvpb::tikv_server::TikvServer;
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::RwLock;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -49,6 +51,9 @@ pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("tikv-forwarded-h
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the requests of a connection may continue after its roles have changed.
 const REVOCATION_GRACE: Duration = Duration::from_secs(5);
+/// How long a stopped listener keeps its second protocol open for running requests. A store that clients cannot reach must not
+/// take part in Raft for long.
+const PROTOCOL_GRACE: Duration = Duration::from_secs(1);
 /// The backoff after `accept` fails for lack of a resource, such as file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -83,7 +88,8 @@ pub struct Protocol {
     pub first_byte: u8,
     /// The role that a connection must have.
     pub role: Role,
-    /// Serves a connection, starting with its first byte. The future is dropped when the listener stops.
+    /// Serves a connection, starting with its first byte. The future is dropped when the listener has stopped and its
+    /// requests have finished.
     pub serve: Arc<dyn Fn(Connection) -> BoxFuture<'static, ()> + Send + Sync>,
 }
 
@@ -137,6 +143,7 @@ pub fn serve_within(
         tls,
         stop: stop.clone(),
         abort: abort.clone(),
+        http_connections: RwLock::default(),
     };
     let task = tokio::spawn(Arc::new(port).run(TcpListener::from_std(listener)?));
     Ok(Listener {
@@ -178,10 +185,12 @@ struct Port {
     served: Served,
     slots: Slots,
     tls: Option<tls::Acceptor>,
-    /// Closes HTTP connections after their requests finish, and other connections immediately.
+    /// Closes HTTP connections after their requests finish, and other connections after those.
     stop: CancellationToken,
     /// Aborts all connections.
     abort: CancellationToken,
+    /// Each HTTP connection holds a read lock.
+    http_connections: RwLock<()>,
 }
 
 impl Port {
@@ -231,9 +240,14 @@ impl Port {
                     _ = closed => return,
                 };
                 drop(pending);
-                stop.run_until_cancelled((extra_protocol.serve)(connection)).await;
+                tokio::select! {
+                    biased;
+                    () = (extra_protocol.serve)(connection) => {}
+                    () = self.requests_finished(&stop) => {}
+                }
             }
             _ => {
+                let _is_open = self.http_connections.read().await;
                 let slot = self.slots.try_http_client();
                 let gate = slot.is_none().then(Gate::default);
                 let http = Http {
@@ -260,6 +274,14 @@ impl Port {
                 drop(pending);
                 served.await;
             }
+        }
+    }
+
+    /// Waits for a connection's `stop`, and at a shutdown also for the HTTP connections.
+    async fn requests_finished(&self, stop: &CancellationToken) {
+        stop.cancelled().await;
+        if self.stop.is_cancelled() {
+            let _in_time = tokio::time::timeout(PROTOCOL_GRACE, self.http_connections.write()).await;
         }
     }
 

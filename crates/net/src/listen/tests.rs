@@ -198,3 +198,49 @@ async fn listeners_share_descriptors_and_a_waiting_client_gets_the_next_free_one
     let response = tokio::time::timeout(LIMIT, waiting).await.expect("the descriptor is free");
     assert!(response.expect("no panic").expect("a response").status().is_success());
 }
+
+/// A store's writes complete only when it receives Raft's acknowledgements, which arrive on the other protocol.
+#[tokio::test]
+async fn running_requests_can_use_the_other_protocol_during_a_shutdown() {
+    let (count, acknowledged) = (Arc::new(AtomicUsize::new(0)), CancellationToken::new());
+    let (counted, signal) = (count.clone(), acknowledged.clone());
+    let receive = move |mut connection: Connection| -> BoxFuture<'static, ()> {
+        let (running, signal) = (Running::new(&counted), signal.clone());
+        Box::pin(async move {
+            connection.read_exact(&mut [0; 2]).await.expect("it is open");
+            signal.cancel();
+            std::future::pending::<()>().await;
+            drop(running);
+        })
+    };
+    let counted = count.clone();
+    let write = any(move || {
+        let running = Running::new(&counted);
+        async move {
+            acknowledged.cancelled().await;
+            drop(running);
+        }
+    });
+    let served = Served {
+        extra_protocol: Some(Protocol {
+            first_byte: b'f',
+            role: Role::Peer,
+            serve: Arc::new(receive),
+        }),
+        ..Router::new().fallback(write).into()
+    };
+    let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    let listener = serve(port, served, 10, None).expect("a bound socket can be served");
+    let mut peer = TcpStream::connect(listener.address).await.expect("connects");
+    peer.write_all(b"f").await.expect("it is open");
+    let response = tokio::spawn(connect(&listener).await.oneshot(post(PUT)));
+    must_run(&count, 2).await;
+
+    listener.stop.cancel();
+    // The runtime has one thread, so the connections see the stop first.
+    tokio::task::yield_now().await;
+    peer.write_all(b"!").await.expect("it is open");
+    assert!(listener.stop(Duration::from_secs(10)).await, "the request did not finish");
+    response.await.expect("no panic").expect("a response");
+    must_run(&count, 0).await;
+}
