@@ -4,6 +4,7 @@
 
 mod chart;
 
+use std::iter::{once, repeat_n};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -91,12 +92,12 @@ fn merge(args: &Args, names: &[&str]) -> Result<Option<Results>> {
 fn comparison(results: &Results) -> String {
     let mut table = Table::new(&["Workload", "Throughput", "p99 latency", "Server CPU", "Per second", "CPU µs"]);
     for rows in results.rows.chunk_by(|a, b| a.group == b.group) {
-        let heading = std::iter::once(format!("*{}*", rows[0].group));
-        table.row(heading.chain(std::iter::repeat_n(String::new(), 5)).collect());
+        let heading = once(format!("*{}*", rows[0].group));
+        table.row(heading.chain(repeat_n(String::new(), 5)).collect());
         for row in rows {
             let ratios = FIGURES.map(|figure| ratio(row, figure));
             let medians = [Figure::Throughput, Figure::Cpu].map(|figure| median(row, figure));
-            table.row([&[row.name.clone()], &ratios[..], &medians].concat());
+            table.row(once(row.name.clone()).chain(ratios).chain(medians).collect());
         }
     }
     format!(
@@ -111,7 +112,7 @@ fn cost(results: &Results) -> String {
     for row in &results.rows {
         let instructions = [median(row, Figure::Instructions), ratio(row, Figure::Instructions)];
         let others = [Figure::Allocations, Figure::SystemCalls, Figure::Syncs].map(|figure| median(row, figure));
-        table.row([&[row.name.clone()], &instructions[..], &others].concat());
+        table.row(once(row.name.clone()).chain(instructions).chain(others).collect());
     }
     format!("{}\n\n{}", origin(results), table.markdown())
 }

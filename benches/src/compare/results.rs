@@ -161,7 +161,7 @@ impl Results {
         rounds[round].extend(sample);
     }
 
-    /// Writes `NAME.json` and `NAME.md`, and returns the latter. Call it after each round, so that a failure loses no earlier one.
+    /// Writes `NAME.json` and `NAME.md`, and returns the latter. Saving after each round protects it from a later failure.
     pub fn save(&self, out: &Path, name: &str) -> Result<String> {
         let goals: Vec<_> = self.goals().iter().map(Goal::line).collect();
         let text = format!("{}\n\n{}{}\n", self.origin(), self.tables(), goals.join("\n"));
