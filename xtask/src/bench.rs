@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use crate::bindings::{self, Language};
 use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
-use crate::{needs, system, tools};
+use crate::{dpdk, needs, system, tools};
 
 /// Build in release mode and run a benchmark.
 ///
@@ -27,6 +27,7 @@ use crate::{needs, system, tools};
 ///   clients      each binding's overhead, and the Rust client compared with tikv-client
 ///   build-cache  compared with nginx
 ///   cache-proxy  compared with nutcracker; a Ferrite pool (--only durable) compared with Redis and Kvrocks
+///                (without arguments it includes cache-proxy-dpdk: DPDK compared with kernel sockets)
 ///   thumbnails   compared with sharp, vipsthumbnail and oximg
 ///   record       writes the results in target/bench to docs/reference/benchmarks.md
 ///
@@ -55,6 +56,10 @@ pub fn run(args: &Args) -> Result<bool> {
         report.stage("bench", || placement(&args.bench[1..]));
         return Ok(report.finish());
     }
+    if args.bench[0] == "cache-proxy-dpdk" {
+        report.stage("bench", || dpdk::bench(PACKAGES, &args.bench[1..]));
+        return Ok(report.finish());
+    }
     if args.bench[0] == "clients" {
         return clients(report, &args.bench);
     }
@@ -67,6 +72,9 @@ pub fn run(args: &Args) -> Result<bool> {
         stage::must(&mut workspace::build(Profile::Release, PACKAGES))?;
         bench(&args.bench)
     });
+    if args.bench == ["cache-proxy"] {
+        report.stage("bench with DPDK", || dpdk::bench(PACKAGES, &[]));
+    }
     Ok(report.finish())
 }
 

@@ -1,7 +1,7 @@
 //! `check`: all static checks.
 
 use crate::stage::{Outcome, Report};
-use crate::{codegen, deny, lint, needs, system, tidy, workspace};
+use crate::{codegen, deny, dpdk, lint, needs, system, tidy, workspace};
 use anyhow::Result;
 
 /// Run all static checks.
@@ -24,6 +24,7 @@ pub fn run(_args: &Args) -> Result<bool> {
         "clippy",
         workspace::cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--quiet", "--"]).args(["-D", "warnings"]),
     );
+    report.stage("clippy with DPDK", dpdk::clippy);
     lint::stages(&mut report)?;
     deny::stages(&mut report);
     codegen::check(&mut report);

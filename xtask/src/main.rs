@@ -11,6 +11,7 @@ mod codegen;
 mod demo;
 mod deny;
 mod dist;
+mod dpdk;
 mod fuzz;
 mod gallery;
 mod lint;

@@ -13,6 +13,9 @@ pub const HEIF_PLUGINS: &str = "?name(^libheif-plugin-libde265$)|?name(^libheif-
 /// Builds the thumbnail service's codecs.
 pub const CODECS: &[Need] = &[("cmake", "cmake"), ("nasm", "nasm"), ("perl", "perl")];
 pub const NETWORK: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux")];
+pub const LIBDPDK: Need = ("/usr/include/dpdk/rte_ethdev.h", "libdpdk-dev");
+/// Builds the cache proxy's feature `dpdk`, and prepares a veth for it.
+pub const DPDK: &[Need] = &[LIBDPDK, ("pkg-config", "pkgconf"), ("ethtool", "ethtool")];
 pub const BROWSER: &[Need] = &[("chromium", "chromium")];
 pub const DISKS: &[Need] = &[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
 
@@ -92,6 +95,7 @@ pub fn of_bench(name: &str) -> Vec<Need> {
         "sustained" => vec![("db_bench", "rocksdb-tools")],
         "backup" => vec![("zstd", "zstd")],
         "cache-proxy" => CACHE_SERVERS.to_vec(),
+        "cache-proxy-dpdk" => [CACHE_SERVERS, &[("perf", "linux-perf")]].concat(),
         "thumbnails" => [
             CODECS,
             &[("vipsthumbnail", "libvips-tools"), ("npm", "npm"), ("pip3", "python3-pip")],

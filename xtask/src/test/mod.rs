@@ -14,7 +14,7 @@ use anyhow::Result;
 use crate::packages::{self, Package};
 use crate::stage::{self, Report};
 use crate::workspace::{self, Profile};
-use crate::{bindings, codegen, needs, sim, system, tools};
+use crate::{bindings, codegen, dpdk, needs, sim, system, tools};
 
 /// Each simulator workload, with enough seeds to reach all of its coverage sites.
 const SIMULATIONS: [(&str, &[&str], &str); 5] = [
@@ -81,6 +81,9 @@ pub struct Args {
     /// Test the optional rav1e AVIF encoder, with and without libaom.
     #[arg(long, group = "suite")]
     rav1e: bool,
+    /// Test the cache proxy on DPDK's af_packet and af_xdp drivers, in network namespaces. Requires root.
+    #[arg(long, group = "suite")]
+    dpdk: bool,
     /// Arguments for `cargo test`.
     #[arg(group = "suite", trailing_var_arg = true, allow_hyphen_values = true)]
     cargo: Vec<String>,
@@ -101,6 +104,7 @@ pub fn run(args: &Args) -> Result<bool> {
         Args { tidb: Some(filter), .. } => clients::tidb(&mut report, filter, &args.rounds)?,
         Args { functions: true, .. } => clients::functions(&mut report, &args.rounds),
         Args { rav1e: true, .. } => rav1e(&mut report)?,
+        Args { dpdk: true, .. } => dpdk::test(&mut report, ""),
         _ if args.cargo.is_empty() => everything(&mut report)?,
         _ => selection(&mut report, &args.cargo)?,
     }
@@ -109,6 +113,10 @@ pub fn run(args: &Args) -> Result<bool> {
 
 fn build(report: &mut Report) -> Result<()> {
     install_prerequisites(&packages::all()?)?;
+    if workspace::in_ci() {
+        // `check` runs next, and lints the feature only if DPDK is installed.
+        dpdk::install()?;
+    }
     report.command("build", &mut workspace::build_all());
     Ok(())
 }
@@ -131,6 +139,7 @@ fn everything(report: &mut Report) -> Result<()> {
     dashboard::run(report);
     report.stage("command-line reference", codegen::check_cli);
     docs::run(report);
+    dpdk::test(report, "af_packet");
     Ok(())
 }
 
