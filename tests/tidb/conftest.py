@@ -89,5 +89,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture
 def sql(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Sql]:
     """A connection to an empty database."""
-    with cluster.database(re.sub(r"\W", "_", request.node.name)[:64]) as connection:
+    # A name has at most 64 characters. The end is kept, because it has the test's parameters.
+    with cluster.database(re.sub(r"\W", "_", f"t_{request.node.name[-62:]}")) as connection:
         yield connection

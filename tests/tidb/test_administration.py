@@ -120,7 +120,7 @@ def test_an_unsupported_statement_fails(cluster: Cluster, statement: str, reason
 
 def test_distribute_table_spreads_the_leaders(cluster: Cluster, sql: Sql) -> None:
     sql("CREATE TABLE t (id INT PRIMARY KEY)")
-    sql("SPLIT TABLE t BETWEEN (0) AND (900) REGIONS 9")
+    sql("SPLIT TABLE t BETWEEN (0) AND (90000) REGIONS 9")
     wait_until(cluster.is_replicated, "three replicas of each region")
 
     def leaders() -> dict[int, int]:

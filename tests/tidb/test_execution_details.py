@@ -32,12 +32,6 @@ def test_explain_analyze_shows_what_a_read_cost_the_store(photos: Sql, condition
     assert int(re.findall(r"total_process_keys_size: (\d+)", info)[0]) >= ROW_BYTES
 
 
-def test_explain_analyze_shows_the_raft_stages_of_a_commit(photos: Sql) -> None:
-    info = execution_info(photos, "INSERT INTO photos VALUES (2, 'p')")
-    for stage in ["persist_log: {total", "sync_log", "commit_log", "apply: {total"]:
-        assert re.search(re.escape(stage) + r": (?!0s)", info), f"{stage} in {info}"
-
-
 def test_the_slow_log_has_the_store_times_of_gets_and_commits(photos: Sql) -> None:
     photos("SET tidb_slow_log_threshold = 0")
     photos("SELECT LENGTH(image) FROM photos WHERE id = 1")
@@ -52,7 +46,8 @@ def test_the_slow_log_has_the_store_times_of_gets_and_commits(photos: Sql) -> No
     [plan] = logged("plan", "SELECT LENGTH")
     assert "total_process_time" in plan and "total_process_keys: 1," in plan, plan
     [plan] = logged("plan", "INSERT INTO photos VALUES (2")
-    assert re.search(r"commit_log: (?!0s)", plan), plan
+    for stage in ["persist_log: {total", "sync_log", "commit_log", "apply: {total"]:
+        assert re.search(re.escape(stage) + r": ?(?!0s)\d", plan), f"{stage} in {plan}"
 
 
 @pytest.mark.parametrize("condition", POINT_READS)
