@@ -212,14 +212,8 @@ impl Accumulator {
         match &mut self.states {
             States::Count(values) | States::Bits(values, ..) => values.drain(..count).for_each(|value| column.push_int(value)),
             States::SumDecimal(sums) => sums.drain(..count).for_each(|sum| column.push(Value::from(sum).as_ref())),
-            States::SumReal(sums) => {
-                for sum in sums.drain(..count) {
-                    if sum.is_some_and(|sum| !sum.is_finite()) {
-                        return Err(Error::overflow("DOUBLE", "sum"));
-                    }
-                    column.push(Value::from(sum).as_ref());
-                }
-            }
+            // As in TiDB, a sum that overflows is infinite.
+            States::SumReal(sums) => sums.drain(..count).for_each(|sum| column.push(Value::from(sum).as_ref())),
             States::SumInt(sums, _) => {
                 let result = &self.result_type;
                 for sum in sums.drain(..count) {

@@ -111,6 +111,20 @@ fn integer_sums_exceed_64_bits_only_as_decimals() {
 }
 
 #[test]
+fn a_sum_of_doubles_overflows_to_infinity() {
+    let largest = (f64::MAX.to_bits() | 1 << 63).to_be_bytes();
+    let pairs = (0..2)
+        .map(|id| (row_key(&ordered(id)), row(&[(2, Some(&largest))])))
+        .collect();
+    let sum = aggregate(ExprType::Sum, col(0), SqlType::Double);
+    let executors = vec![
+        table_scan(vec![column(2, SqlType::Double)]),
+        aggregation(ExecType::Aggregation, vec![sum], vec![]),
+    ];
+    assert_eq!(query(executors, 1, &pairs), ["inf"]);
+}
+
+#[test]
 fn min_and_max_compare_enums_by_name() {
     let columns = vec![tipb::ColumnInfo {
         elems: vec!["z".into(), "a".into()],
