@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-use crate::commands::table::{GROUPS, OUT_OF_SCOPE};
+use crate::commands::table::{GROUPS, OUT_OF_SCOPE, arity};
 use crate::commands::{is, parse_integer};
 use crate::context::{Context, Outcome};
 use crate::{Protocol, Reply};
@@ -117,7 +117,23 @@ impl Command {
         if !spec.accepts(args.len()) {
             return Err(Reply::error(wrong_arity(spec.name)));
         }
-        crate::commands::table::check_subcommand(spec.name, &args).map_err(Reply::error)?;
+        let subcommand = || String::from_utf8_lossy(&args[1]);
+        match arity(spec, &args) {
+            Some(arity) if accepts(arity, args.len()) => {}
+            Some(_) => {
+                return Err(Reply::error(wrong_arity(&format!(
+                    "{}|{}",
+                    spec.name,
+                    subcommand().to_lowercase()
+                ))));
+            }
+            None => {
+                let (shown, command) = (subcommand(), spec.name.to_ascii_uppercase());
+                return Err(Reply::error(format!(
+                    "ERR unknown subcommand '{shown:.128}'. Try {command} HELP."
+                )));
+            }
+        }
         Ok(Command {
             db,
             protocol,

@@ -22,6 +22,8 @@ const LOOKUPS_MAX: usize = 4096;
 /// The most members in a reply that may repeat them.
 const REPEATS_MAX: u64 = 1 << 20;
 
+type ToReply = fn(Bytes) -> Reply;
+
 pub fn subkey(member: &[u8]) -> Bytes {
     // FNV-1a, and a multiplication that carries the last bytes into the high bits.
     let hash = member.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -145,7 +147,7 @@ pub fn get_many(cx: &mut Context<'_>, args: &[Bytes], kind: Kind, reply: fn(Opti
 }
 
 /// `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`. `values` is the option that adds values, and how to convert one.
-pub fn random(cx: &mut Context<'_>, args: &[Bytes], kind: Kind, values: Option<(&str, fn(Bytes) -> Reply)>) -> Outcome {
+pub fn random(cx: &mut Context<'_>, args: &[Bytes], kind: Kind, values: Option<(&str, ToReply)>) -> Outcome {
     if values.is_none() && args.len() > 3 {
         return Err(SYNTAX.into());
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::args::{is, text};
+use super::args::is;
 use super::set::Operation::{Difference, Intersection, Union};
 use super::stream::{claim, group, info, read};
 use super::string::TimeUnit::{Millis, Seconds, UnixMillis, UnixSeconds};
@@ -10,7 +10,7 @@ use super::zset::combine::{Output, combine};
 use super::zset::range::{self, By};
 use super::{bitfield, bits, hash, keys, lcs, list, members, misc, scan, set, sort, stream, string, zset};
 use crate::command::Keys::{self, At, BeforeTimeout, Channel, Counted, From, Pairs, Script, StoreCounted, Streams, Two};
-use crate::command::{Spec, accepts, wrong_arity};
+use crate::command::Spec;
 use crate::context::{Context, Outcome};
 use crate::layout::Direction::{Backward, Forward};
 use crate::value::Kind;
@@ -265,25 +265,15 @@ const SUBCOMMANDS: &[(&str, &str, i32, &str)] = &[
     ("xinfo", "help", 2, ""),
 ];
 
-/// Checks the name and the arity of the subcommand, if the command has any.
-pub fn check_subcommand(command: &str, args: &[Bytes]) -> Result<(), String> {
-    if !matches!(command, "xgroup" | "xinfo") {
-        return Ok(());
-    }
-    match SUBCOMMANDS
+/// Returns the arity of the subcommand that `args` name, or else that of the command. Returns `None` for an unknown subcommand.
+pub fn arity(spec: &Spec, args: &[Bytes]) -> Option<i32> {
+    let ("xgroup" | "xinfo", Some(subcommand)) = (spec.name, args.get(1)) else {
+        return Some(spec.arity);
+    };
+    let found = SUBCOMMANDS
         .iter()
-        .find(|(parent, name, ..)| *parent == command && is(&args[1], name))
-    {
-        Some((_, _, arity, _)) if accepts(*arity, args.len()) => Ok(()),
-        Some((_, name, ..)) => Err(wrong_arity(&format!("{command}|{name}"))),
-        None => {
-            let shown = text(&args[1][..args[1].len().min(128)]);
-            Err(format!(
-                "ERR unknown subcommand '{shown}'. Try {} HELP.",
-                command.to_ascii_uppercase()
-            ))
-        }
-    }
+        .find(|(parent, name, ..)| *parent == spec.name && is(subcommand, name));
+    found.map(|(_, _, arity, _)| *arity)
 }
 
 /// Returns the reply to the subcommand `HELP`.

@@ -7,6 +7,8 @@ use mlua::{Lua, MultiValue, Result, Value};
 
 use super::library::{Call, Library, State, as_number};
 use super::{convert, sha1_hex};
+use crate::command::accepts;
+use crate::commands::table::arity;
 use crate::context::{Context, Failure};
 use crate::{Command, Protocol, Reply, format_double, lookup};
 
@@ -58,12 +60,14 @@ impl Host<'_, '_> {
                 "ERR Please specify at least one argument for this redis lib call",
             ));
         };
-        let problem = match lookup(name) {
+        let problem = match lookup(name).and_then(|spec| Some((spec, arity(spec, &words)?))) {
             None => "ERR Unknown Redis command called from script",
-            Some(spec) if !spec.accepts(words.len()) => "ERR Wrong number of args calling Redis command from script",
-            Some(spec) if !spec.is_allowed_in_scripts() => "ERR This Redis command is not allowed from script",
-            Some(spec) if self.is_read_only && spec.is_write() => "ERR Write commands are not allowed from read-only scripts.",
-            Some(spec) if !self.may_flush && matches!(spec.name, "flushdb" | "flushall") => {
+            Some((_, arity)) if !accepts(arity, words.len()) => "ERR Wrong number of args calling Redis command from script",
+            Some((spec, _)) if !spec.is_allowed_in_scripts() => "ERR This Redis command is not allowed from script",
+            Some((spec, _)) if self.is_read_only && spec.is_write() => {
+                "ERR Write commands are not allowed from read-only scripts."
+            }
+            Some((spec, _)) if !self.may_flush && matches!(spec.name, "flushdb" | "flushall") => {
                 "ERR scripts may not flush: set admin = true in the pool's configuration"
             }
             Some(_) => return Command::parse(words, self.cx.db, protocol),

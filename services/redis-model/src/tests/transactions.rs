@@ -69,7 +69,10 @@ async fn queued_clients_of_one_key_share_a_commit() {
     let shared = proxy.database().shared();
     let (release, released) = std::sync::mpsc::sync_channel::<()>(1);
     let key = shared.job_key(0, &"list".into(), crate::executor::Access::Write);
-    let holder = shared.executor.call(vec![key], move |_| Ok(released.recv().is_ok()));
+    let (start, mut started) = tokio::sync::mpsc::channel(1);
+    let hold = move |_: &mut crate::context::Context<'_>| Ok(start.try_send(()).is_ok() && released.recv().is_ok());
+    let holder = shared.executor.call(vec![key], hold);
+    started.recv().await.expect("the holder runs");
     let pushes = join_all((0..25).map(|_| proxy.run("rpush list x")));
     // `join` polls in order, so every push is queued before the key is released.
     let (lengths, ..) = futures::join!(pushes, async { drop(release) }, holder);

@@ -1,13 +1,15 @@
 //! Decides whether two replies mean the same. Each allowance is for something that Redis leaves open, or for a difference that
 //! `docs/services/redis-commands.md` states.
 
+use super::generate::SCRIPT;
 use super::{Args, Frame};
 
 /// The fields of `XINFO` that depend on the time or on Redis's data structures.
 const VOLATILE_FIELDS: [&str; 4] = ["radix-tree-keys", "radix-tree-nodes", "idle", "seen-time"];
 
 pub fn is_equivalent(args: &Args, expected: &Frame, found: &Frame) -> bool {
-    let command = String::from_utf8_lossy(&args[0]);
+    let is_in_script = args.get(1).is_some_and(|script| script == SCRIPT.as_bytes());
+    let command = String::from_utf8_lossy(&args[if is_in_script { 3 } else { 0 }]);
     let number = |frame: &Frame| {
         String::from_utf8_lossy(frame.text())
             .parse::<i64>()

@@ -11,8 +11,8 @@ const TYPES: [&str; 6] = ["string", "hash", "set", "list", "zset", "stream"];
 /// What replaces an argument, or is added, to break a request.
 const JUNK: &str = "|x|0|1|-1|2|1.5|007|+1| 1|1 |nan|inf|(|[|-|+|$|9223372036854775807|9223372036854775808|-9223372036854775807|\
                     4294967296|1e400|nx|count|limit|withscores|0-0|1-|k:missing";
-/// Redis does not count these commands as a change of a watched stream, but a Ferrite pool does.
-const UNWATCHED: [&str; 6] = ["xack", "xautoclaim", "xclaim", "xgroup", "xreadgroup", "xsetid"];
+/// Runs its arguments as a command, whose keys are then undeclared.
+pub const SCRIPT: &str = "return redis.pcall(unpack(ARGV))";
 
 pub struct Generator {
     random: SmallRng,
@@ -52,7 +52,7 @@ impl Generator {
             let mut queued = requests.split_off(start);
             queued.retain(|args| args[0] != b"select");
             if self.random.random_bool(0.6) {
-                requests.retain(|args| !UNWATCHED.iter().any(|name| args[0] == name.as_bytes()));
+                requests.retain(|args| !is_unwatched(args));
                 let used: Args = requests
                     .iter()
                     .flatten()
@@ -83,9 +83,15 @@ impl Generator {
             if !template.starts_with('!') && self.random.random_bool(0.15) {
                 self.damage(&mut args);
             }
-            if is_comparable(&args) {
-                return args;
+            if !is_comparable(&args) {
+                continue;
             }
+            let suits_a_script = !template.starts_with('!') && args[0] != b"unwatch" && !is_unwatched(&args);
+            if suits_a_script && self.random.random_bool(0.05) {
+                let eval = self.pick("eval|eval|eval|eval_ro");
+                args.splice(..0, [eval.into_bytes(), SCRIPT.into(), b"0".to_vec()]);
+            }
+            return args;
         }
     }
 
@@ -143,7 +149,7 @@ impl Generator {
                 _ => format!("k:{}{}", word.to_lowercase(), self.pick("0|0|0|1|1|2")),
             },
             "MEMBER" => match self.random.random_range(0..self.members) {
-                0 => self.pick("|a|\0|\u{ff}|1"),
+                0 => self.pick("|a|b\0c|\u{ff}|1"),
                 7 if self.random.random_bool(0.3) => format!("{}{}", self.pick("x|y"), "-".repeat(5000)),
                 number => format!("m{number}"),
             },
@@ -183,6 +189,13 @@ impl Generator {
         };
         text.into_bytes()
     }
+}
+
+/// Returns true for a command that only a Ferrite pool counts as a change of a watched stream.
+fn is_unwatched(args: &Args) -> bool {
+    ["xack", "xautoclaim", "xclaim", "xgroup", "xreadgroup", "xsetid"]
+        .iter()
+        .any(|name| args[0] == name.as_bytes())
 }
 
 /// Returns false if the effect of a request depends on the time or on chance, or if it would take a lot of memory.

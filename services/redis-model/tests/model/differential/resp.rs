@@ -88,7 +88,7 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    /// Returns `None`, and skips the test, if Redis is not installed.
+    /// Returns `None`, and skips the test, if Redis 7.0 is not installed.
     pub fn start() -> Option<RedisServer> {
         let port = testkit::free_port();
         let mut command = Command::new("redis-server");
@@ -103,17 +103,24 @@ impl RedisServer {
             "--port",
             &port.to_string(),
         ]);
-        let Ok(mut process) = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn() else {
+        // `SORT` depends on the locale.
+        command.env("LC_ALL", "C");
+        let Ok(process) = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn() else {
             testkit::skip_missing("redis-server");
             return None;
         };
-        let log = process.stdout.as_mut().expect("is a pipe");
-        let is_ready = BufReader::new(log)
+        let mut server = RedisServer { port, process };
+        let mut log = BufReader::new(server.process.stdout.as_mut().expect("is a pipe"))
             .lines()
-            .map_while(Result::ok)
-            .any(|line| line.contains("Ready to accept"));
-        let server = RedisServer { port, process };
-        assert!(is_ready, "redis-server exited");
+            .map_while(Result::ok);
+        let version = log
+            .find(|line| line.contains("Redis version=") || line.contains("Valkey version="))
+            .expect("redis-server starts");
+        assert!(log.any(|line| line.contains("Ready to accept")), "redis-server exited");
+        if !version.contains("version=7.0.") {
+            testkit::skip_unsupported("the replies to compare with are those of Redis 7.0, and another version is installed");
+            return None;
+        }
         Some(server)
     }
 }
