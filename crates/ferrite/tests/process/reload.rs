@@ -50,6 +50,7 @@ impl Secured {
         let [ca, cert, key] = [&ca, &cert, &key].map(|path| path.to_str().unwrap());
         let flags = [
             "ctl",
+            "--timeout=30s",
             "--pd-addr",
             &pd,
             "--ca-path",

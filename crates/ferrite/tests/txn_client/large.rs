@@ -8,7 +8,9 @@ use base::{MonoTime, Ts};
 use bytes::Bytes;
 use client::{Api, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
+use proto::kvrpcpb::{BatchRollbackRequest, Mutation, Op, PrewriteRequest};
 
+use super::replica::at_leader;
 use super::{Setup, wait_until};
 use crate::common::goal;
 
@@ -111,12 +113,22 @@ async fn a_large_transaction_locks_its_primary_first_and_for_longer() {
     assert_eq!(txn.get(key(0)).await.expect("get"), None);
     let pairs = (0..KEYS).map(|number| (key(number), value(number)));
     txn.batch_put(pairs).await.expect("put");
-    let hold = async |key| {
-        let mut holder = client.begin(TxnOptions::pessimistic());
-        holder.put(key, "held").await.expect("lock");
-        holder
+    let mut of_primary = client.begin(TxnOptions::pessimistic());
+    of_primary.put(key(0), "held").await.expect("lock");
+    // A commit that holds locks waits only for optimistic transactions.
+    let start_version = client.pd().timestamp().await.expect("a timestamp").0;
+    let of_another = PrewriteRequest {
+        mutations: vec![Mutation {
+            op: Op::Del.into(),
+            key: key(1),
+            ..Mutation::default()
+        }],
+        primary_lock: key(1),
+        start_version,
+        lock_ttl: DEADLINE.as_millis() as u64,
+        ..PrewriteRequest::default()
     };
-    let (of_primary, of_another) = (hold(key(0)).await, hold(key(1)).await);
+    assert_eq!(at_leader!(setup, "b/large/000001", kv_prewrite, of_another).errors, []);
     let committed = tokio::spawn(txn.commit());
     let prewritten = || {
         let locks = setup.cluster.ctl_json(&["locks"]).into_iter();
@@ -131,7 +143,12 @@ async fn a_large_transaction_locks_its_primary_first_and_for_longer() {
     for lock in prewritten() {
         assert!(lock["ttl_ms"].as_u64().expect("a number") >= 19_000, "{lock}");
     }
-    of_another.rollback().await.expect("roll back");
+    let rollback = BatchRollbackRequest {
+        keys: vec![key(1)],
+        start_version,
+        ..BatchRollbackRequest::default()
+    };
+    assert_eq!(at_leader!(setup, "b/large/000001", kv_batch_rollback, rollback).error, None);
     let commit_ts = committed.await.expect("no panic").expect("commit");
     must_be_readable(&client, commit_ts.expect("something was written"), KEYS).await;
 }

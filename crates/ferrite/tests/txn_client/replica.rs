@@ -292,3 +292,20 @@ async fn stale_reads_survive_leader_loss_and_wait_for_locks() {
     })
     .await;
 }
+
+/// Sends a request to the leader of a key until there is no region error.
+macro_rules! at_leader {
+    ($setup:expr, $key:expr, $rpc:ident, $request:expr) => {{
+        use $crate::replica::{ReadMode, Replicas};
+        let mut response = None;
+        $crate::wait_until("the leader responds", async || {
+            let (mut replicas, mut request) = (Replicas::of(&$setup, $key).await, $request.clone());
+            request.context = replicas.context(0, ReadMode::Leader);
+            let received = replicas.peers[0].1.$rpc(request).await.unwrap().into_inner();
+            response.insert(received).region_error.is_none()
+        })
+        .await;
+        response.unwrap()
+    }};
+}
+pub(super) use at_leader;

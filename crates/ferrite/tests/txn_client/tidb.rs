@@ -10,7 +10,7 @@ use proto::diagnosticspb::{LogLevel, SearchLogRequest, ServerInfoRequest};
 use proto::kvrpcpb::{BatchRollbackRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest, ScanLockRequest};
 use serde_json::Value;
 
-use super::replica::{ReadMode, Replicas};
+use super::replica::at_leader;
 use super::{Setup, wait_until};
 use crate::common::Cluster;
 
@@ -43,21 +43,6 @@ fn mutation(op: Op) -> Vec<Mutation> {
     }]
 }
 
-/// Sends a request to the leader of [`KEY`] until there is no region error.
-macro_rules! at_leader {
-    ($setup:expr, $rpc:ident, $request:expr) => {{
-        let mut response = None;
-        wait_until("the leader responds", async || {
-            let (mut replicas, mut request) = (Replicas::of(&$setup, "a").await, $request.clone());
-            request.context = replicas.context(0, ReadMode::Leader);
-            let received = replicas.peers[0].1.$rpc(request).await.unwrap().into_inner();
-            response.insert(received).region_error.is_none()
-        })
-        .await;
-        response.unwrap()
-    }};
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_resolved_timestamp_stops_at_locks_and_advances_during_hibernation() {
     let mut setup = Setup::start_with_raft(Api::V1, "hibernate-after = \"3s\"", "");
@@ -70,7 +55,7 @@ async fn the_resolved_timestamp_stops_at_locks_and_advances_during_hibernation()
         start_version,
         ..Default::default()
     };
-    assert_eq!(at_leader!(setup, kv_prewrite, prewrite).errors, []);
+    assert_eq!(at_leader!(setup, "a", kv_prewrite, prewrite).errors, []);
     wait_until("it reaches the lock", async || {
         resolved_ts(&setup.cluster) == start_version - 1
     })
@@ -80,7 +65,7 @@ async fn the_resolved_timestamp_stops_at_locks_and_advances_during_hibernation()
         start_version,
         ..Default::default()
     };
-    assert_eq!(at_leader!(setup, kv_batch_rollback, rollback).error, None);
+    assert_eq!(at_leader!(setup, "a", kv_batch_rollback, rollback).error, None);
 
     let stores = setup.cluster.stores();
     let mut last_awake = now().await;
@@ -117,7 +102,7 @@ async fn all_holders_of_a_shared_lock_are_reported_and_resolved() {
             wait_timeout: -1,
             ..Default::default()
         };
-        at_leader!(setup, kv_pessimistic_lock, request).errors
+        at_leader!(setup, "a", kv_pessimistic_lock, request).errors
     };
     for _ in 0..3 {
         assert_eq!(lock(Op::SharedPessimisticLock).await, []);
@@ -129,7 +114,7 @@ async fn all_holders_of_a_shared_lock_are_reported_and_resolved() {
         limit: 2,
         ..Default::default()
     };
-    assert_eq!(at_leader!(setup, kv_scan_lock, scan).locks, locked.shared_lock_infos);
+    assert_eq!(at_leader!(setup, "a", kv_scan_lock, scan).locks, locked.shared_lock_infos);
 
     let mut txn = client.begin(Default::default());
     txn.put("a", "written after the holders expired").await.unwrap();
