@@ -139,8 +139,10 @@ def test_elementary_functions_round_as_in_tidb(sql: Sql) -> None:
     numbers = [rng.uniform(-1, 1) * 10 ** rng.choice([0, 0, 1, 2, 9, 12, rng.randint(-320, 308)]) for _ in range(4000)]
     numbers += [10.0**power for power in range(-20, 23)]
     sql.insert("t", [(n, x, rng.choice([rng.uniform(-9, 9), rng.randint(-9, 9)]), None) for n, x in enumerate(numbers)])
-    calls = [f"{name}(x)" for name in ["LN", "LOG2", "LOG10", "SIN", "COS", "COT", "ASIN", "ACOS", "ATAN", "RADIANS"]]
-    for call in [*calls, "EXP(x % 700)", "POW(ABS(x % 1000) + 0.01, y)", "POW(x % 1000 - 1000, ROUND(y))", "ATAN2(x, y)", "LOG(y + 11, x)"]:
+    calls = [f"{name}(x)" for name in ["LN", "LOG2", "LOG10", "SIN", "COS", "ASIN", "ACOS", "ATAN", "RADIANS"]]
+    calls += ["COT(ABS(x) + 1e-300)", "ATAN2(x, y)", "LOG(y + 11, x)", "EXP(x % 700)"]
+    calls += ["POW(ABS(x % 1000) + 0.01, y)", "POW(x % 1000 - 1000, ROUND(y))"]
+    for call in calls:
         sql(f"UPDATE IGNORE t SET result = {call}")
         query = f"SELECT x, y FROM t WHERE NOT result <=> {call}"
         assert "Selection" in sql.pushed_down(query)

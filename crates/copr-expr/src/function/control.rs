@@ -1,4 +1,4 @@
-//! `CASE`, `IF`, `IFNULL` and `COALESCE`. Each branch is evaluated only for the rows that reach it.
+//! `CASE`, `IF`, `ELT`, `IFNULL` and `COALESCE`. Each branch is evaluated only for the rows that reach it.
 
 use std::borrow::Cow;
 
@@ -18,6 +18,18 @@ pub fn case(ctx: &mut Context, call: Call, columns: &[Column], rows: &[u32]) -> 
     }
     if let [value] = default {
         branches.evaluate(ctx, value, &open)?;
+    }
+    branches.assemble(ctx, call, None)
+}
+
+/// The first argument is the number of the branch, from 1.
+pub fn elt(ctx: &mut Context, call: Call, columns: &[Column], rows: &[u32]) -> Result<Column> {
+    let mut branches = Branches::new(columns, rows);
+    let numbers = call.args[0].operand(ctx, columns, rows)?;
+    for (number, value) in (1..).zip(&call.args[1..]) {
+        let is_taken = |position: &usize| numbers.get(*position) == ValueRef::Int(number);
+        let taken: Vec<usize> = (0..rows.len()).filter(is_taken).collect();
+        branches.evaluate(ctx, value, &taken)?;
     }
     branches.assemble(ctx, call, None)
 }

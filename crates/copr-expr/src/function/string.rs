@@ -32,16 +32,6 @@ fn join(ctx: &mut Context, function: &str, row: &Row, first: usize, separator: &
     Ok(ctx.allows_string(function, size)?.then(|| parts.join(separator)).into())
 }
 
-pub fn elt(_: &mut Context, row: &Row) -> Result<Value> {
-    let index = row.int_or(0, 0) as usize;
-    Ok(row
-        .values
-        .get(index)
-        .filter(|_| index > 0)
-        .map(|value| value.to_value())
-        .into())
-}
-
 pub fn hex(ctx: &mut Context, row: &Row) -> Result<Value> {
     Ok(ctx
         .allows_string("hex", 2 * row.bytes(0).len())?

@@ -411,7 +411,7 @@ signatures! {
     7005 CharLengthUTF8(Bytes) -> Int = Strict(|_, row| Ok(Value::Int(row.text(0).chars().count() as i64)));
     7006 Concat(Bytes) {Bytes} -> Bytes = Strict(string::concat);
     7007 ConcatWS(Bytes) {Bytes} -> Bytes = Nullable(string::concat_ws);
-    7009 Elt(Int) {Bytes} -> Bytes = Nullable(string::elt);
+    7009 Elt(Int) {Bytes} -> Bytes = Lazy(control::elt);
     7013 FieldInt(Int) {Int} -> Int = Nullable(compare::field);
     7014 FieldReal(Real) {Real} -> Int = Nullable(compare::field);
     7015 FieldString(Bytes) {Bytes} -> Int = Nullable(compare::field);

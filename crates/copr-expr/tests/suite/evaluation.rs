@@ -52,6 +52,10 @@ fn branches_run_only_for_the_selected_rows_that_reach_them() {
     );
     assert_eq!(kept(call("IfInt", [x(), quotient(), int(1)])).unwrap(), [0, 1, 3, 5]);
     assert_eq!(kept(call("CoalesceInt", [x(), quotient(), int(1)])).unwrap(), [0, 3, 4, 5]);
+    assert_eq!(
+        kept(call("Elt", [x(), quotient(), int(0), int(1), quotient()])).unwrap(),
+        [0, 5]
+    );
     assert_eq!(kept(call("InInt", [x(), int(20), int(1), int(0)])).unwrap(), [1, 4]);
 }
 
