@@ -69,6 +69,7 @@ impl Bug {
         match self {
             Bug::Raft(raftstore::injected_bugs::Bug::MergeOverEpoch) => 1640,
             Bug::Raft(raftstore::injected_bugs::Bug::LeaseOverPause) => 300,
+            Bug::Txn(txn::injected_bugs::Bug::LostLockFailsAssertion) => 520,
             _ => 0,
         }
     }
