@@ -1,59 +1,59 @@
 //! [`RegionMap`], a map by region ID for the lookups that every request and message makes.
 //!
-//! It is split into shards with their own locks and cache lines, so threads that work on different regions rarely meet.
+//! It is split into stripes with their own locks and cache lines, so threads that work on different regions rarely meet.
 
 use std::collections::BTreeMap;
 
 use base::RegionId;
 use parking_lot::RwLock;
 
-const SHARD_BITS: u32 = 6;
+const STRIPE_BITS: u32 = 6;
 
-pub(crate) struct RegionMap<V>(Box<[Shard<V>]>);
+pub(crate) struct RegionMap<V>(Box<[Stripe<V>]>);
 
 #[repr(align(128))]
-struct Shard<V>(RwLock<BTreeMap<RegionId, V>>);
+struct Stripe<V>(RwLock<BTreeMap<RegionId, V>>);
 
 impl<V> Default for RegionMap<V> {
     fn default() -> RegionMap<V> {
-        RegionMap((0..1 << SHARD_BITS).map(|_| Shard(RwLock::default())).collect())
+        RegionMap((0..1 << STRIPE_BITS).map(|_| Stripe(RwLock::default())).collect())
     }
 }
 
 impl<V> RegionMap<V> {
-    /// Returns the shard that holds the region. Lock only one shard at a time.
-    pub fn shard(&self, region: RegionId) -> &RwLock<BTreeMap<RegionId, V>> {
+    /// Returns the stripe that holds the region. Lock only one stripe at a time.
+    pub fn stripe(&self, region: RegionId) -> &RwLock<BTreeMap<RegionId, V>> {
         // Region IDs are not consecutive: the IDs of their peers lie between them.
         let hash = region.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        &self.0[(hash >> (u64::BITS - SHARD_BITS)) as usize].0
+        &self.0[(hash >> (u64::BITS - STRIPE_BITS)) as usize].0
     }
 
-    /// Calls `read` with the region's value, under its shard's lock.
+    /// Calls `read` with the region's value, under its stripe's lock.
     pub fn get<T>(&self, region: RegionId, read: impl FnOnce(&V) -> T) -> Option<T> {
-        self.shard(region).read().get(&region).map(read)
+        self.stripe(region).read().get(&region).map(read)
     }
 
     pub fn insert(&self, region: RegionId, value: V) {
-        self.shard(region).write().insert(region, value);
+        self.stripe(region).write().insert(region, value);
     }
 
     pub fn remove(&self, region: RegionId) {
-        self.shard(region).write().remove(&region);
+        self.stripe(region).write().remove(&region);
     }
 
     pub fn clear(&self) {
-        self.0.iter().for_each(|shard| shard.0.write().clear());
+        self.0.iter().for_each(|stripe| stripe.0.write().clear());
     }
 
     pub fn len(&self) -> usize {
-        self.0.iter().map(|shard| shard.0.read().len()).sum()
+        self.0.iter().map(|stripe| stripe.0.read().len()).sum()
     }
 
-    /// Collects what `select` returns for each region, shard by shard. The result is not a snapshot of one moment.
+    /// Collects what `select` returns for each region, stripe by stripe. The result is not a snapshot of one moment.
     pub fn collect<T>(&self, mut select: impl FnMut(RegionId, &V) -> Option<T>) -> Vec<T> {
         let mut selected = Vec::new();
-        for shard in &self.0 {
-            selected.extend(shard.0.read().iter().filter_map(|(region, value)| select(*region, value)));
+        for stripe in &self.0 {
+            selected.extend(stripe.0.read().iter().filter_map(|(region, value)| select(*region, value)));
         }
         selected
     }
@@ -64,12 +64,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn regions_with_regular_ids_spread_over_all_shards() {
+    fn regions_with_regular_ids_spread_over_all_stripes() {
         for stride in [1, 2, 4, 6, 64] {
             let map = RegionMap::default();
             (0..6400).for_each(|n| map.insert(RegionId(n * stride), n));
-            let largest = map.0.iter().map(|shard| shard.0.read().len()).max();
-            assert!(largest < Some(120), "{largest:?} regions share a shard at stride {stride}");
+            let largest = map.0.iter().map(|stripe| stripe.0.read().len()).max();
+            assert!(largest < Some(120), "{largest:?} regions share a stripe at stride {stride}");
             map.remove(RegionId(0));
             assert_eq!((map.len(), map.get(RegionId(7 * stride), |n| *n)), (6399, Some(7)));
             assert_eq!(map.collect(|_, n| (*n < 3).then_some(*n)).len(), 2);

@@ -153,7 +153,7 @@ impl<M, E> Router<M, E> {
             free: Condvar::new(),
             ready: self.ready.clone(),
         });
-        let mut all = self.mailboxes.shard(region).write();
+        let mut all = self.mailboxes.stripe(region).write();
         let before = all.insert(region, mailbox.clone());
         assert!(before.is_none(), "region {region} has a machine already");
         self.awake.write().insert(region, mailbox.clone());
@@ -163,7 +163,7 @@ impl<M, E> Router<M, E> {
     /// Removes a machine and returns it with its unprocessed events. It waits until the machine's last batch is dropped, so a
     /// polling thread must not call it.
     pub fn remove(&self, region: RegionId) -> Option<(M, VecDeque<E>)> {
-        let mut all = self.mailboxes.shard(region).write();
+        let mut all = self.mailboxes.stripe(region).write();
         let mailbox = all.remove(&region)?;
         self.awake.write().remove(&region);
         drop(all);
@@ -200,7 +200,7 @@ impl<M, E> Router<M, E> {
 
     /// Records whether a region is hibernated and so needs no ticks.
     pub fn set_hibernates(&self, region: RegionId, hibernates: bool) {
-        let all = self.mailboxes.shard(region).read();
+        let all = self.mailboxes.stripe(region).read();
         let Some(mailbox) = all.get(&region) else { return };
         let mut awake = self.awake.write();
         if hibernates {
