@@ -73,6 +73,14 @@ impl LsmEngine {
         Ok(true)
     }
 
+    /// Returns true if an SST has corrupt metadata that only its copy in memory makes up for. A restart before the file is
+    /// rewritten loses its data.
+    pub fn has_pending_rewrite(&self) -> bool {
+        let version = self.core.readers.version();
+        let mut extents = Cf::ALL.into_iter().flat_map(|cf| version[cf].extents());
+        extents.any(|extent| extent.sst.needs_rewrite())
+    }
+
     /// Copies an [inline](LsmEngine::open_inline) engine to `dir` as a power cut would leave it. `keep` receives the number of
     /// unsynced WAL bytes, and returns how many of them survive.
     pub fn copy_as_cut(&self, dir: &Path, keep: impl FnOnce(u64) -> u64) -> Result<()> {

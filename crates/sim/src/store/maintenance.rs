@@ -109,7 +109,8 @@ impl Store {
         let is_intact = self.data.engine.corruptions().is_empty();
         self.counts
             .add_many("corruption_found_by_scrub", u64::from(was_intact && !is_intact));
-        self.integrity.clean_passes = if is_intact && self.integrity.repair.status() == Status::default() {
+        let awaits_rewrite = self.data.real_engine().is_some_and(|engine| engine.has_pending_rewrite());
+        self.integrity.clean_passes = if is_intact && !awaits_rewrite && self.integrity.repair.status() == Status::default() {
             self.integrity.clean_passes + u32::from(scrubbed.is_pass_complete)
         } else {
             0
