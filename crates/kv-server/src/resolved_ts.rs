@@ -12,7 +12,7 @@
 //!    entry can have committed, and a later leader commits above a timestamp that it gets from PD after its first entry.
 //! 4. Any other region is awake anyway, and its leader computes the resolved timestamp as for a stale read.
 //!
-//! The stores also report which regions have woken, so that later passes can skip the others ([`tracker`]). GC uses the same
+//! The stores also report which regions have woken, so that later passes can skip the others (`tracker`). GC uses the same
 //! knowledge to skip their lock scans.
 
 mod tracker;
