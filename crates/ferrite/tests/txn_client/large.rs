@@ -149,8 +149,10 @@ async fn a_large_transaction_locks_its_primary_first_and_for_longer() {
         ..BatchRollbackRequest::default()
     };
     assert_eq!(at_leader!(setup, "b/large/000001", kv_batch_rollback, rollback).error, None);
-    let commit_ts = committed.await.expect("no panic").expect("commit");
-    must_be_readable(&client, commit_ts.expect("something was written"), KEYS).await;
+    // The rollback record is newer than the transaction.
+    let outcome = committed.await.expect("no panic");
+    assert!(matches!(outcome, Err(client::Error::WriteConflict { .. })), "{outcome:?}");
+    wait_until("its locks are removed", async || prewritten().is_empty()).await;
 }
 
 /// Returns the peak memory of each store.
