@@ -8,6 +8,7 @@ use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
+use redis_model::glob_matches;
 
 use super::string::{SYNTAX, integer};
 use super::{Error, Item, Store};
@@ -130,7 +131,7 @@ pub(super) async fn run(store: &Store, args: &[Bytes]) -> Result<Vec<u8>, Error>
         let key = Bytes::copy_from_slice(&key);
         let name = key.slice(store.prefix.len().min(key.len())..);
         let is_live = Item::decode(&value).is_some_and(|item| item.is_live(base::WallTime::now().0));
-        if is_live && options.pattern.as_ref().is_none_or(|pattern| matches(pattern, &name)) {
+        if is_live && options.pattern.as_ref().is_none_or(|pattern| glob_matches(pattern, &name)) {
             keys.push(name);
         }
         (count, last) = (count + 1, Some(key));
@@ -151,102 +152,9 @@ fn page(cursor: u64, keys: &[Bytes]) -> Vec<u8> {
     out
 }
 
-/// Matches `text` against a glob with `*`, `?`, `[a-z]`, `[^a]` and `\` escapes.
-fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut at, mut here) = (0, 0);
-    // The pattern position after the last `*`, and the text position up to which that `*` matched in the last attempt.
-    let mut star: Option<(usize, usize)> = None;
-    loop {
-        if pattern.get(at) == Some(&b'*') {
-            at += 1;
-            star = Some((at, here));
-            continue;
-        }
-        let fits = match (pattern.get(at..), text.get(here)) {
-            (None | Some([]), None) => return true,
-            (Some(pattern), Some(byte)) => match_element(pattern, *byte),
-            _ => None,
-        };
-        if let Some(taken) = fits {
-            (at, here) = (at + taken, here + 1);
-            continue;
-        }
-        match star {
-            Some((after, tried)) if tried < text.len() => {
-                (at, here) = (after, tried + 1);
-                star = Some((after, tried + 1));
-            }
-            _ => return false,
-        }
-    }
-}
-
-/// Matches `byte` against the first element of `pattern`. Returns the length of that element if it matches.
-fn match_element(pattern: &[u8], byte: u8) -> Option<usize> {
-    match pattern {
-        [] => None,
-        [b'?', ..] => Some(1),
-        [b'[', rest @ ..] => match_class(rest, byte).map(|taken| taken + 1),
-        [b'\\', literal, ..] => (*literal == byte).then_some(2),
-        [literal, ..] => (*literal == byte).then_some(1),
-    }
-}
-
-/// Like [`match_element`], for the pattern after a `[`. An unclosed class extends to the end of the pattern.
-fn match_class(pattern: &[u8], byte: u8) -> Option<usize> {
-    let is_negated = pattern.first() == Some(&b'^');
-    let mut at = usize::from(is_negated);
-    let mut is_in = false;
-    loop {
-        match pattern.get(at..).unwrap_or_default() {
-            [] => break,
-            [b']', ..] => {
-                at += 1;
-                break;
-            }
-            [b'\\', literal, ..] => {
-                is_in |= *literal == byte;
-                at += 2;
-            }
-            [low, b'-', high, ..] => {
-                let (low, high) = (low.min(high), low.max(high));
-                is_in |= (*low..=*high).contains(&byte);
-                at += 3;
-            }
-            [literal, ..] => {
-                is_in |= *literal == byte;
-                at += 1;
-            }
-        }
-    }
-    (is_in != is_negated).then_some(at)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn globs_match_as_in_redis() {
-        for (pattern, yes, no) in [
-            ("*", "", ""),
-            ("a*c", "abbc", "abbd"),
-            ("a*b*c", "axbybc", "axcyb"),
-            ("h?llo", "hello", "hllo"),
-            ("h[ae]llo", "hallo", "hillo"),
-            ("h[^e]llo", "hallo", "hello"),
-            ("h[a-c]llo", "hbllo", "hdllo"),
-            ("a\\*c", "a*c", "abc"),
-            ("[\\]]", "]", "x"),
-            ("x[ab", "xa", "xc"),
-            ("user:*:name", "user:7:name", "user:7:mail"),
-        ] {
-            assert!(matches(pattern.as_bytes(), yes.as_bytes()), "{pattern} {yes}");
-            assert!(no.is_empty() || !matches(pattern.as_bytes(), no.as_bytes()), "{pattern} {no}");
-        }
-        // This would not finish if every `*` backtracked over every length.
-        assert!(!matches(&[&b"a*".repeat(50)[..], b"b"].concat(), &[b'a'; 5000]));
-    }
 
     #[test]
     fn cursors_are_valid_until_evicted() {
