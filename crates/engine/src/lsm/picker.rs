@@ -70,7 +70,7 @@ impl Picker {
         PIECE_TABLES * self.table_bytes(family)
     }
 
-    /// Adds SSTs that are newer than all existing ones. `is_reserved` tells where the output of a compaction could overlap them.
+    /// Adds SSTs that are newer than all existing ones. `is_reserved` reports where a compaction's output could overlap them.
     pub fn place(self, family: &mut Family, ssts: &[Arc<Sst>], is_reserved: impl Fn(&Span) -> bool) {
         let level0 = family.new_level0_position();
         let run_bytes = ssts.iter().map(|sst| sst.bytes).sum();

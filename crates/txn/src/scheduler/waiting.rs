@@ -180,7 +180,7 @@ impl Scheduler {
             let first = &self.tasks[&self.waits.first(key)?];
             let wait = first.lock_wait.as_ref()?;
             let is_reserved = matches!(wait.state, WaitState::Delayed { .. }) && first.start_ts() < task.start_ts();
-            // A transaction must never be told to resolve its own lock.
+            // Never return a transaction's own lock to it for resolution.
             let is_own = wait.locked.lock.holders().any(|holder| holder == task.start_ts());
             (is_reserved && !is_own).then(|| wait.locked.clone())
         })

@@ -173,7 +173,7 @@ pub fn lmpop(cx: &mut Context<'_>, args: &[Bytes], is_blocking: bool) -> Outcome
     })
 }
 
-/// `LMOVE`, `BLMOVE`, `RPOPLPUSH` and `BRPOPLPUSH`, which the number of arguments tells apart.
+/// `LMOVE`, `BLMOVE`, `RPOPLPUSH` and `BRPOPLPUSH`, which differ in their number of arguments.
 pub fn lmove(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     let (from, to, timeout) = match &args[3..] {
         [from, to, timeout @ ..] => (args::end(from, ENDS)?, args::end(to, ENDS)?, timeout.first()),

@@ -164,7 +164,7 @@ impl BlockCursor {
     }
 
     /// Loads a block of small entries into the CPU cache. Decoding would take those misses one after another, because each entry
-    /// tells where the next one starts.
+    /// determines where the next one starts.
     pub fn prefetch(&self) {
         if self.trailer.entries * PREFETCHED_ENTRY_BYTES_MAX >= self.block.len() {
             std::hint::black_box(self.block.iter().step_by(CACHE_LINE_BYTES).fold(0, |all, byte| all | byte));
