@@ -41,6 +41,7 @@ impl Location {
     pub(crate) fn to_wire(&self) -> Option<StorageBackend> {
         Some(StorageBackend {
             backend: Some(self.0.clone()),
+            encrypted: None,
         })
     }
 

@@ -53,7 +53,10 @@ async fn a_range_is_backed_up_and_restored_under_another_prefix() {
         start_key: "t1".into(),
         end_key: "t2".into(),
         end_version: pd.timestamp().await.unwrap().0,
-        storage_backend: Some(StorageBackend { backend }),
+        storage_backend: Some(StorageBackend {
+            backend,
+            encrypted: None,
+        }),
         ..BackupRequest::default()
     };
     let back_up = async || -> BackupResponse {
@@ -136,6 +139,7 @@ async fn encrypted_tables_are_exchanged_with_rocksdb() {
     let found = pd.region(clients.txn.border("t1")).await.unwrap();
     let (region_id, region_epoch) = found.region.map(|region| (region.id, region.region_epoch)).unwrap();
     let storage_backend = Some(StorageBackend {
+        encrypted: None,
         backend: Some(storage_backend::Backend::Local(Local { path: backups.at("") })),
     });
     let cipher_info = Some(CipherInfo {
