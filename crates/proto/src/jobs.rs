@@ -15,6 +15,7 @@ pub const SUCCEEDED: &str = "/ferrite/jobs/succeeded/";
 
 /// The values of [`Job::kind`].
 pub const BACKUP: &str = "backup";
+pub const FLASHBACK: &str = "flashback";
 pub const RESTORE: &str = "restore";
 pub const MIGRATE: &str = "migrate";
 
