@@ -15,6 +15,7 @@ mod locks;
 mod member;
 mod offline;
 mod output;
+mod point_in_time;
 mod progress;
 mod rule;
 mod safe_to_stop;
