@@ -116,6 +116,10 @@ impl State {
             }
             Command::RaiseFeatureLevel(level) => self.feature_level = self.feature_level.max(*level),
             Command::SetExternalTs(ts) => self.set_external_ts(Ts(*ts))?,
+            Command::Tenants(_) => {
+                let reason = "this version does not support grants and quotas".to_owned();
+                return Err(Error::Invalid { reason });
+            }
             Command::CreateKeyspace(c) => return self.keyspaces.create(c).map(|made| Reply::Keyspaces(vec![made])),
         }
         Ok(Reply::Done)
@@ -315,6 +319,7 @@ impl State {
             keyspace_id_next: self.keyspaces.id_next(),
             feature_level: self.feature_level,
             external_ts: self.external_ts.0,
+            tenants: None,
         }
     }
 

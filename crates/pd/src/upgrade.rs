@@ -58,7 +58,7 @@ pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
         return Some(command);
     }
     match &mut command {
-        Command::SetExternalTs(_) => return None,
+        Command::SetExternalTs(_) | Command::Tenants(_) => return None,
         Command::Schedule(c) if matches!(c.kind, Some(Schedule::RuleBatch(_) | Schedule::LabelPatch(_))) => return None,
         Command::Schedule(c)
             if matches!(

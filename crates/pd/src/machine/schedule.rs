@@ -46,6 +46,7 @@ pub(super) fn affects_scheduling(command: &Command) -> bool {
         | Command::CreateKeyspace(_)
         | Command::RaiseFeatureLevel(_)
         | Command::SetExternalTs(_)
+        | Command::Tenants(_)
         | Command::ChangeMember(_) => false,
     }
 }
