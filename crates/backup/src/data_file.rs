@@ -101,7 +101,7 @@ impl Encoder {
             checksum,
             pairs: self.pairs,
             bytes: self.bytes,
-            tikv: None,
+            ..DataFile::default()
         };
         (self.pairs > 0).then(|| (file, self.file.into()))
     }

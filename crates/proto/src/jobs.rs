@@ -10,7 +10,7 @@ use crate::mvccpb::KeyValue;
 pub const RUNNING: &str = "/ferrite/jobs/running/";
 /// Followed by the job's id. The key exists from the job's first change to the data until its success.
 pub const UNFINISHED: &str = "/ferrite/jobs/unfinished/";
-/// Followed by a kind. The key holds the latest job of that kind that succeeded.
+/// Followed by a kind. The key holds the latest job of that kind that succeeded. Each promotion has a key of its own, its id.
 pub const SUCCEEDED: &str = "/ferrite/jobs/succeeded/";
 
 /// The values of [`Job::kind`].
@@ -18,6 +18,14 @@ pub const BACKUP: &str = "backup";
 pub const FLASHBACK: &str = "flashback";
 pub const RESTORE: &str = "restore";
 pub const MIGRATE: &str = "migrate";
+/// `backup follow`.
+pub const CONTINUOUS_BACKUP: &str = "continuous-backup";
+/// `migrate --follow`.
+pub const STANDBY: &str = "standby";
+pub const PROMOTE: &str = "promote";
+
+/// The kinds of job that follow a change feed until they are stopped. They report [`Job::recoverable_ts`].
+pub const FOLLOWERS: [&str; 2] = [CONTINUOUS_BACKUP, STANDBY];
 
 /// All stored jobs, each in one list.
 #[derive(Clone, Debug, Default)]

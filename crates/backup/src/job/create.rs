@@ -173,6 +173,7 @@ impl<'a> Job<'a> {
             rules: metadata.rules,
             rule_groups: metadata.rule_groups,
             format: options.format.into(),
+            finished_ts: 0,
         };
         Ok(Job {
             cluster,

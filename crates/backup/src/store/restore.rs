@@ -66,6 +66,7 @@ impl BackupService {
         let stored = StoredFile {
             storage: request.storage,
             file: request.file,
+            span: None,
         };
         let slot = self.slot().await?;
         let source = self.load(&slot, stored, request.keep_file).await?;

@@ -31,6 +31,7 @@ impl BackupService {
         let stored = StoredFile {
             storage: request.storage,
             file: Some(file),
+            span: None,
         };
         match self.load(&slot, stored, false).await {
             Ok(source) => Ok(slot.run(move || source.check()).await.map(|()| Done {})?),

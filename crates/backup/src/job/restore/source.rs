@@ -95,6 +95,7 @@ impl Part {
         StoredFile {
             storage: self.location.to_wire(),
             file: Some(self.file.clone()),
+            span: Some(self.span.clone()),
         }
     }
 }
