@@ -114,6 +114,7 @@ impl Part {
                 raw: cf.is_raw(),
                 pairs,
                 crc32: crc ^ raw_mask(cf),
+                ..SnapshotChunk::default()
             }),
             Part::Tail { chunks, bytes } => WirePart::Tail(SnapshotTail { chunks, bytes }),
         }

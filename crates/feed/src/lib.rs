@@ -1,0 +1,1 @@
+//! Change feeds: turns applied Raft entries into the events of `cdcpb.ChangeData`.
