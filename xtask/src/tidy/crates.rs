@@ -18,7 +18,7 @@ const EDGES: &[(&str, &str)] = &[
     ("feed", "base proto engine txn"),
     ("pd", "base crypto proto engine raftstore"),
     ("client", "base proto tls"),
-    ("net", "base proto tls http-guard"),
+    ("net", "base crypto proto tls http-guard"),
     ("storage", "base proto tls engine raftstore txn feed pd client net"),
     ("copr-expr", ""),
     ("copr", "base copr-expr"),
