@@ -21,6 +21,7 @@ const OPEN_ENDS: [&str; 6] = [
 const MACHINES: &[&str] = &[
     "crates/raftstore/src/",
     "crates/txn/src/",
+    "crates/feed/src/",
     "crates/pd/src/",
     "crates/sim/src/",
     "crates/engine/src/memory",
