@@ -92,6 +92,7 @@ async fn sum_target(cluster: &Cluster, span: &Span, expiry_cutoff_seconds: u64) 
         let request = ChecksumRegionRequest {
             target: Some(cluster.region_span(&route)),
             expiry_cutoff_seconds,
+            ts: 0,
         };
         let call = async |channel| BackupStoreClient::new(channel).checksum_region(request).await;
         checksum::add(&mut sum, cluster.call_store(route.leader.store_id, call).await?);
