@@ -69,6 +69,17 @@ pub enum Error {
     LeaseLost,
     #[error("the restore is incomplete; repeat the command to resume it")]
     PartialRestore(#[source] Box<Error>),
+    #[error("{0}")]
+    Unfinished(String),
+    #[error("cannot flash back: {0}")]
+    Flashback(String),
+    #[error("the flashback is incomplete, and its keys may be unavailable; repeat the command to resume it")]
+    PartialFlashback(#[source] Box<Error>),
+    #[error(
+        "the keys differ from their state at the target time: found {found} pairs, expected {expected}, with another checksum; \
+         stop range deletions and ingestions, and repeat the command"
+    )]
+    FlashbackMismatch { found: u64, expected: u64 },
     #[error("{0} is not supported")]
     Unsupported(&'static str),
     #[error("{peer}: {message}")]

@@ -176,7 +176,7 @@ struct ReadArgs {
 }
 
 #[derive(Debug, clap::Args)]
-struct SelectionArgs {
+pub struct SelectionArgs {
     /// First key [default: unbounded].
     #[arg(long, value_name = "KEY")]
     start: Option<String>,
@@ -414,7 +414,7 @@ impl ReadArgs {
 }
 
 impl SelectionArgs {
-    fn parse(&self, global: &Args, out: &Output<impl Write>) -> Result<Selection> {
+    pub fn parse(&self, global: &Args, out: &Output<impl Write>) -> Result<Selection> {
         Ok(Selection {
             keyspace: keyspace(options(global).api),
             range: data::key_range(out.form, &self.start, &self.end, &self.prefix)?,
@@ -471,7 +471,7 @@ fn snapshot_time(summary: &Summary) -> Option<String> {
 }
 
 /// Shows one bar for each phase that has work to do.
-fn progress_bars() -> impl Fn(backup::Progress) {
+pub fn progress_bars() -> impl Fn(backup::Progress) {
     let shown = RefCell::new(None::<(backup::Progress, Progress)>);
     move |now| {
         let mut shown = shown.borrow_mut();

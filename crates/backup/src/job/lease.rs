@@ -107,6 +107,15 @@ impl<'a> Lease<'a> {
     pub async fn begin(&self) -> Result<()> {
         let predecessors = self.predecessors().await?;
         let job = self.state.lock().job.clone();
+        // Only a flashback can take over from one, because its regions are closed.
+        let is_flashback = |job: &Job| job.kind == proto::jobs::FLASHBACK && !job.checkpoint.is_empty();
+        if let Some(Job { id, .. }) = predecessors
+            .iter()
+            .find(|earlier| is_flashback(earlier) && !is_flashback(&job))
+        {
+            let reason = format!("flashback job {id} on the same keys is unfinished; repeat or cancel it first");
+            return Err(Error::Unfinished(reason));
+        }
         self.write(|job| vec![put(UNFINISHED, &job.id, job, 0)]).await?;
         self.state.lock().has_begun = true;
         for earlier in predecessors {

@@ -9,11 +9,11 @@ use engine::kv::RegionSnapshot;
 use proto::ferrite_backup::{Checksum, ChecksumFilesRequest, ChecksumRegionRequest, Family, Span};
 use storage::ApiVersion;
 use storage::raw::api;
-use txn::mvcc::{self, ChangeSink, Version};
+use txn::mvcc::{self, ChangeSink, ReadOptions, Version};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::source::Filter;
-use super::{BackupService, Served, raw_cf, read_error, valid_span};
+use super::{BackupService, Served, Slot, raw_cf, read_error, valid_span};
 use crate::checksum;
 
 /// A stored raw value ends with at most this many bytes of expiry and flags.
@@ -29,9 +29,21 @@ struct Sum {
 impl BackupService {
     pub(super) async fn sum_region(&self, request: ChecksumRegionRequest) -> Served<Checksum> {
         let slot = self.slot().await?;
+        if request.ts != 0 {
+            return self.sum_snapshot(&slot, request).await;
+        }
         let (_, span, snapshot) = self.snapshot(request.target.unwrap_or_default()).await?;
         let mut sum = Sum::new(self.parts.api, &span, request.expiry_cutoff_seconds);
         let scan = move || sum.add_region(&*snapshot, &span).map(|()| sum.checksum);
+        slot.run(scan).await.map_err(read_error)
+    }
+
+    /// Adds the transactional pairs that are committed at the request's timestamp.
+    async fn sum_snapshot(&self, slot: &Slot, request: ChecksumRegionRequest) -> Served<Checksum> {
+        let ((call, span), ts) = (self.begin(request.target.unwrap_or_default())?, Ts(request.ts));
+        let snapshot = self.view(&call, &span, &mut ReadOptions::snapshot(ts), Ts(0)).await?;
+        let mut sum = Sum::new(self.parts.api, &span, 0);
+        let scan = move || mvcc::scan_changes(&*snapshot, (&span.start, &span.end), (Ts(0), ts), &mut sum).map(|_| sum.checksum);
         slot.run(scan).await.map_err(read_error)
     }
 

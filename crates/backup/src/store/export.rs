@@ -105,7 +105,7 @@ impl BackupService {
         Ok(exported)
     }
 
-    async fn view(&self, call: &Call, span: &Span, options: &mut ReadOptions, base_ts: Ts) -> Served<SnapshotRef> {
+    pub(super) async fn view(&self, call: &Call, span: &Span, options: &mut ReadOptions, base_ts: Ts) -> Served<SnapshotRef> {
         let range = KeyRange {
             start_key: span.start.clone(),
             end_key: span.end.clone(),

@@ -8,8 +8,8 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 
-const ACCOUNTS: usize = 120;
-const BALANCE: u64 = 1000;
+pub const ACCOUNTS: usize = 120;
+pub const BALANCE: u64 = 1000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_backup_and_two_increments_restore_the_exact_total() {
@@ -61,7 +61,7 @@ async fn a_full_backup_and_two_increments_restore_the_exact_total() {
     assert_eq!(restored.raw_pairs().await, source.raw_pairs().await);
 }
 
-async fn teller(client: TxnClient, seed: u64, commits: Arc<AtomicU64>) {
+pub async fn teller(client: TxnClient, seed: u64, commits: Arc<AtomicU64>) {
     let mut random = SmallRng::seed_from_u64(seed);
     loop {
         let from = random.random_range(0..ACCOUNTS);
@@ -91,16 +91,16 @@ async fn transfer(mut txn: client::Transaction, from: usize, to: usize, limit: u
     txn.commit().await.map(drop)
 }
 
-fn account(n: usize) -> String {
+pub fn account(n: usize) -> String {
     format!("a{n:03}")
 }
 
 /// Even balances are too long for a commit record.
-fn encode(balance: u64) -> Bytes {
+pub fn encode(balance: u64) -> Bytes {
     let width = if balance.is_multiple_of(2) { 2000 } else { 200 };
     format!("{balance:width$}").into()
 }
 
-fn decode(value: &[u8]) -> u64 {
+pub fn decode(value: &[u8]) -> u64 {
     std::str::from_utf8(value).unwrap().trim().parse().unwrap()
 }
