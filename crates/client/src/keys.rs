@@ -22,6 +22,13 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
+    /// Only `key`.
+    pub fn key(key: impl Into<Bytes>) -> KeyRange {
+        let start = key.into();
+        let end = crate::scan::after(&start);
+        KeyRange { start, end }
+    }
+
     /// All keys that begin with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> KeyRange {
         let start = prefix.into();
@@ -98,6 +105,14 @@ impl KeyForm {
         })
     }
 
+    /// Returns the wire range of all keyspaces of this API. In V1, that is every key.
+    pub fn all_keyspaces(&self) -> KeyRange {
+        match self {
+            KeyForm::V1(_) => KeyRange::default(),
+            KeyForm::V2 { prefix: [mode, ..], .. } => KeyRange::from(vec![*mode, 0, 0, 0]..vec![mode + 1, 0, 0, 0]),
+        }
+    }
+
     /// Returns the API version for the request context.
     pub fn api_version(&self) -> kvrpcpb::ApiVersion {
         match self {
@@ -155,6 +170,15 @@ impl KeyForm {
         match self {
             KeyForm::V1(Mode::Raw) => wire.clone(),
             KeyForm::V1(Mode::Txn) | KeyForm::V2 { .. } => codec::encode_bytes(wire).into(),
+        }
+    }
+
+    /// Encodes both ends of a wire range as region boundaries.
+    pub fn boundaries(&self, wire: &KeyRange) -> KeyRange {
+        let end = (!wire.end.is_empty()).then(|| self.boundary(&wire.end));
+        KeyRange {
+            start: self.boundary(&wire.start),
+            end: end.unwrap_or_default(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! An async client for Ferrite and TiKV. It requires a tokio runtime.
 //!
 //! [`RawClient`] reads and writes keys without transactions, [`TxnClient`] runs transactions, and [`Pd`] calls the placement
-//! driver (PD). The client uses protocol extensions only with servers that identify themselves as Ferrite.
+//! driver (PD). Both clients can [`Watch`] keys for changes. The client uses protocol extensions only with servers that identify themselves as Ferrite.
 //!
 //! # Guarantees
 //!
@@ -33,6 +33,7 @@ mod scan;
 mod store;
 mod tso;
 mod txn;
+mod watch;
 
 /// The region cache and the retry policy, without clocks or I/O. The simulator drives them directly.
 pub mod routing {
@@ -50,3 +51,4 @@ pub use raw::{Checksum, RawClient, Swap, Ttl};
 pub use scan::{Pair, ScanOptions};
 pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
 pub use txn::{GcPolicy, LockWait, ReadFrom, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions};
+pub use watch::{Change, ChangeBatch, ChangeKind, Watch, WatchError, WatchOptions};

@@ -14,7 +14,8 @@ use crate::pd::Pd;
 use crate::request::{Effect, Request};
 use crate::route::Router;
 use crate::scan::{self, Cursor, Page, Pages, Pair, ScanOptions, is_empty};
-use crate::{ClientOptions, Error, Metrics, ReadFrom};
+use crate::watch::Source;
+use crate::{ClientOptions, Error, Metrics, ReadFrom, Watch, WatchError, WatchOptions};
 
 /// A client of the raw key-value API. Clones share connections and the region cache.
 ///
@@ -342,6 +343,15 @@ impl RawClient {
         };
         self.each_region(range.into(), make, add).await?;
         Ok(sum)
+    }
+
+    /// Watches a range for changes. `ferrite ctl feed enable` must have been run for it. See [`Watch`] for the guarantees.
+    pub async fn watch(&self, range: impl Into<KeyRange>, options: WatchOptions) -> Result<Watch, WatchError> {
+        Watch::open(Source::Raw(self.clone()), self.deadline, range.into(), options).await
+    }
+
+    pub(crate) fn router(&self) -> &Router {
+        &self.router
     }
 
     /// Sends a range request to each region in turn, clipped to that region.

@@ -1,6 +1,7 @@
 //! Routes requests to regions and stores. A region error updates the cache and causes a retry.
 
 mod attempt;
+mod feed;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use crate::request::{Effect, Request};
 use crate::retry::Cause;
 use crate::scan::Pair;
 use crate::store::{PD_REFRESH_TIMEOUT, Stores};
+use crate::watch::HubSlot;
 use crate::{Api, ClientOptions, Error, Keyspace};
 
 /// The number of regions in one request when the cache is warmed up.
@@ -32,6 +34,7 @@ pub(crate) struct Router {
     pub form: KeyForm,
     pub options: Arc<ClientOptions>,
     pub jitter: Seeds,
+    pub watches: HubSlot,
     stores: Stores,
     cache: Mutex<RegionCache>,
     /// Held while asking PD for a region's new leader, so that waiting requests share the result.
@@ -54,6 +57,7 @@ impl Router {
             pd,
             form,
             options,
+            watches: HubSlot::default(),
             stores,
             cache: Mutex::default(),
             looking: Default::default(),
@@ -145,13 +149,7 @@ impl Router {
 
     /// Loads the regions of a range in pages, caches those that have a leader, and returns their number.
     pub async fn warm_up(&self, call: &mut Call, range: KeyRange, regions_max: usize) -> Result<usize, Error> {
-        let range = self.form.wire_range(range);
-        let mut start = self.form.boundary(&range.start);
-        let end = if range.end.is_empty() {
-            range.end
-        } else {
-            self.form.boundary(&range.end)
-        };
+        let KeyRange { mut start, end } = self.form.boundaries(&self.form.wire_range(range));
         let mut learned = 0;
         while learned < regions_max {
             let page = REGIONS_AT_ONCE.min(regions_max - learned);

@@ -9,6 +9,8 @@ mod gc;
 mod heartbeat;
 #[path = "txn/locked.rs"]
 mod locked;
+#[path = "txn/watch.rs"]
+mod watch;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

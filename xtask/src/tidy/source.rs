@@ -27,6 +27,7 @@ const MACHINES: &[&str] = &[
     "crates/engine/src/memory",
     "crates/client/src/cache",
     "crates/client/src/retry",
+    "crates/client/src/watch/order",
     "crates/history/src/check",
 ];
 

@@ -383,7 +383,7 @@ fn choose_peer(call: &mut Call, region: &Region, context: &mut kvrpcpb::Context)
 }
 
 /// Describes a region error. The description includes its kind, because the message may be empty.
-fn describe(error: &errorpb::Error) -> String {
+pub(super) fn describe(error: &errorpb::Error) -> String {
     let kinds = [
         (error.not_leader.is_some(), "the store is not the leader"),
         (error.region_not_found.is_some(), "not found on the store"),

@@ -10,8 +10,9 @@ use super::key_error::{KeyFailure, check};
 use super::resolve::Purpose;
 use super::{Core, TxnClient};
 use crate::Error;
+use crate::cache::Region;
 use crate::call::Call;
-use crate::keys::{KeyForm, KeyRange, Mode, min_end};
+use crate::keys::{KeyForm, KeyRange, min_end};
 use crate::scan::{after, is_empty};
 
 /// The number of locks in one scan request.
@@ -68,6 +69,26 @@ impl TxnClient {
             }
         }
         Ok(resolved)
+    }
+
+    /// Lets a region's resolved timestamp advance: resolves the locks of abandoned transactions, and pushes the commit timestamps
+    /// of live ones to the present.
+    pub(crate) async fn push_locks(&self, region: &Region) -> Result<(), Error> {
+        let (router, now) = (&self.core.router, self.timestamp().await?);
+        let all = router.form.all_keyspaces();
+        let mut rest = KeyRange {
+            start: router.wire_of_boundary(region.start())?.max(all.start),
+            end: min_end(&router.wire_of_boundary(region.end())?, &all.end),
+        };
+        while !is_empty(&rest) {
+            let (mut locks, next) = self.core.scan_locks(&mut self.call(), &rest, now).await?;
+            // A pessimistic lock has no value yet, and does not hold back the resolved timestamp.
+            locks.retain(|lock| lock.lock_type() != kvrpcpb::Op::PessimisticLock);
+            self.resolve_locks_for_read(locks, now).await?;
+            let Some(next) = next else { break };
+            rest.start = next;
+        }
+        Ok(())
     }
 
     /// Like [`TxnClient::resolve_locks`], for every region of every keyspace.
@@ -172,24 +193,8 @@ impl TxnClient {
                 .update_keyspace_safe_point(&mut self.call(), form.keyspace_id(), safe_point)
                 .await;
         }
-        self.resolve_wire(all_keyspaces(form), safe_point).await?;
+        self.resolve_wire(form.all_keyspaces(), safe_point).await?;
         pd.update_gc_safe_point_within(&mut self.call(), safe_point).await
-    }
-}
-
-/// Returns the wire range of all transactional keys that share a safe point with those of `form`.
-fn all_keyspaces(form: &KeyForm) -> KeyRange {
-    let of = |id| {
-        KeyForm::keyspace(Mode::Txn, id)
-            .expect("fits three bytes")
-            .wire_range(KeyRange::default())
-    };
-    match form {
-        KeyForm::V1(_) => KeyRange::default(),
-        KeyForm::V2 { .. } => KeyRange {
-            start: of(0).start,
-            end: of(0xff_ffff).end,
-        },
     }
 }
 
@@ -227,12 +232,13 @@ impl Core {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::keys::Mode;
 
     /// Otherwise, an interrupted commit in another keyspace would be rolled back after GC removes its primary's commit record.
     #[test]
     fn collection_looks_through_all_keyspaces() {
         let form = |mode, id| KeyForm::keyspace(mode, id).expect("fits");
-        let all = all_keyspaces(&form(Mode::Txn, 5));
+        let all = form(Mode::Txn, 5).all_keyspaces();
         let has = |form: KeyForm| {
             let key = form.wire("k".into());
             all.start <= key && key < all.end

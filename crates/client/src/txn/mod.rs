@@ -44,7 +44,8 @@ use crate::keys::{KeyRange, Mode};
 use crate::pd::Pd;
 use crate::retry::Cause;
 use crate::route::Router;
-use crate::{ClientOptions, Error, Hint, Metrics};
+use crate::watch::Source;
+use crate::{ClientOptions, Error, Hint, Metrics, Watch, WatchError, WatchOptions};
 
 /// A transactional client. Clones share connections, the region cache and the transaction status cache.
 ///
@@ -146,6 +147,15 @@ impl TxnClient {
     /// Waits for the background work started so far, which releases the locks of finished transactions.
     pub async fn settled(&self) {
         self.core.background.settled().await;
+    }
+
+    /// Watches a range for changes. See [`Watch`] for the guarantees.
+    pub async fn watch(&self, range: impl Into<KeyRange>, options: WatchOptions) -> Result<Watch, WatchError> {
+        Watch::open(Source::Txn(self.clone()), self.deadline, range.into(), options).await
+    }
+
+    pub(crate) fn router(&self) -> &Router {
+        &self.core.router
     }
 
     fn call(&self) -> Call {

@@ -3,6 +3,7 @@
 
 #![allow(dead_code)] // each test binary uses its part
 
+pub mod feed;
 mod pd;
 pub mod txn;
 mod txn_commands;
@@ -16,16 +17,19 @@ use base::codec;
 use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use proto::cdcpb::change_data_server::ChangeDataServer;
 use proto::pdpb::pd_server::PdServer;
 use proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use proto::tikvpb::{batch_commands_request::request::Cmd, batch_commands_response as answers};
 use proto::{errorpb, kvrpcpb, metapb, pdpb, tikvpb};
 use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::codegen::BoxStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::feed::{FakeFeeds, Feed};
 use self::pd::FakePd;
 
 pub const CLUSTER: u64 = 77;
@@ -66,6 +70,8 @@ pub struct Fake {
     pub held_by_service: AtomicU64,
     /// The store that responds to every request with `ServerIsBusy`.
     pub busy: AtomicU64,
+    /// The change feeds that clients have opened.
+    feeds: tokio::sync::Mutex<mpsc::Receiver<Feed>>,
 }
 
 struct State {
@@ -110,6 +116,7 @@ impl Fake {
             leaders: [(1, 1)].into(),
             next_id: 1000,
         };
+        let (opened, feeds) = mpsc::channel(16);
         let fake = Arc::new(Fake {
             encoded,
             addresses: stores,
@@ -130,19 +137,27 @@ impl Fake {
             safe_point: AtomicU64::new(0),
             held_by_service: AtomicU64::new(u64::MAX),
             busy: AtomicU64::new(0),
+            feeds: feeds.into(),
         });
         for (number, listener) in listeners.into_iter().enumerate() {
             let (incoming, fake) = (TcpListenerStream::new(listener), fake.clone());
             let server = match number.checked_sub(PDS) {
                 None => Server::builder().add_service(PdServer::new(FakePd { number, fake })),
-                Some(store) => Server::builder().add_service(TikvServer::new(FakeStore {
-                    id: store as u64 + 1,
-                    fake,
-                })),
+                Some(index) => {
+                    let (store, opened) = (index as u64 + 1, opened.clone());
+                    Server::builder()
+                        .add_service(TikvServer::new(FakeStore { id: store, fake }))
+                        .add_service(ChangeDataServer::new(FakeFeeds { store, opened }))
+                }
             };
             tokio::spawn(server.serve_with_incoming(incoming));
         }
         fake
+    }
+
+    /// Waits until a client opens a change feed.
+    pub async fn next_feed(&self) -> Feed {
+        self.feeds.lock().await.recv().await.expect("the stores are running")
     }
 
     pub fn endpoint(&self) -> String {

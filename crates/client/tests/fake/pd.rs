@@ -146,6 +146,17 @@ impl Pd for FakePd {
         }))
     }
 
+    async fn get_gc_safe_point(
+        &self,
+        request: Request<pdpb::GetGcSafePointRequest>,
+    ) -> Result<Response<pdpb::GetGcSafePointResponse>, Status> {
+        self.check(&request, |request| request.header.as_ref())?;
+        Ok(Response::new(pdpb::GetGcSafePointResponse {
+            header: self.fake.header(),
+            safe_point: self.fake.safe_point.load(Ordering::SeqCst),
+        }))
+    }
+
     async fn update_gc_safe_point(
         &self,
         request: Request<pdpb::UpdateGcSafePointRequest>,

@@ -1,0 +1,89 @@
+//! What a watch delivers.
+
+use base::Ts;
+use bytes::Bytes;
+
+/// The kind of a [`Change`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ChangeKind {
+    /// The key was set.
+    Put,
+    /// The key was deleted. It need not have existed.
+    Delete,
+    /// All keys from `key` up to `end_key` were deleted.
+    DeleteRange,
+    /// An import or a restore wrote keys from `key` up to `end_key` in bulk. Read that range again.
+    Ingest,
+}
+
+impl ChangeKind {
+    /// Returns the name that `ferrite ctl watch` and the other languages use.
+    pub fn name(self) -> &'static str {
+        match self {
+            ChangeKind::Put => "put",
+            ChangeKind::Delete => "delete",
+            ChangeKind::DeleteRange => "delete_range",
+            ChangeKind::Ingest => "ingest",
+        }
+    }
+
+    /// Returns true if the change concerns a range instead of one key.
+    pub fn is_range(self) -> bool {
+        matches!(self, ChangeKind::DeleteRange | ChangeKind::Ingest)
+    }
+}
+
+/// One change of a watched key or range.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    pub kind: ChangeKind,
+    /// The key, or the start of the range.
+    pub key: Bytes,
+    /// The exclusive end of the range, where empty means unbounded. Empty for a put or a delete.
+    pub end_key: Bytes,
+    /// The new value of a put. Empty for the other kinds.
+    pub value: Bytes,
+    /// The value before a put or a delete, if the watch asked for it. `None` if the key was absent. TiKV also reports
+    /// an empty value as absent.
+    pub old_value: Option<Bytes>,
+    pub commit_ts: Ts,
+    /// Identifies the transaction. Equals `commit_ts` for raw keys, ranges and snapshots.
+    pub start_ts: Ts,
+    /// When a raw value expires, in seconds since the Unix epoch. The expiry itself is not reported as a change.
+    pub expires_at: Option<u64>,
+}
+
+impl Change {
+    /// Creates a change without values.
+    pub(super) fn new(kind: ChangeKind, key: Bytes, ts: Ts) -> Change {
+        Change {
+            kind,
+            key,
+            end_key: Bytes::new(),
+            value: Bytes::new(),
+            old_value: None,
+            commit_ts: ts,
+            start_ts: ts,
+            expires_at: None,
+        }
+    }
+
+    /// Estimates the memory that the change occupies in a buffer.
+    pub(super) fn size(&self) -> usize {
+        let old_value = self.old_value.as_ref().map_or(0, Bytes::len);
+        2 * size_of::<Change>() + self.key.len() + self.end_key.len() + self.value.len() + old_value
+    }
+}
+
+/// Consecutive changes and the position after them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangeBatch {
+    /// Whole transactions, ordered by commit timestamp, start timestamp and key. A range follows the keys of its
+    /// timestamp. Empty if the batch only reports progress.
+    pub changes: Vec<Change>,
+    /// Every change up to this timestamp has been delivered. Pass it as [`WatchOptions::after`](super::WatchOptions::after) to
+    /// resume. It is zero in every batch of a snapshot but the last.
+    pub checkpoint: Ts,
+    /// True if the changes are the initial values that [`WatchOptions::snapshot`](super::WatchOptions::snapshot) asked for.
+    pub snapshot: bool,
+}

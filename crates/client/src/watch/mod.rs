@@ -1,0 +1,233 @@
+//! Watches: the changes of a range, in commit order.
+//!
+//! All watches of a client share a `hub`, which keeps one `ChangeData` stream per store. `wire` translates the messages, and the
+//! pure state machine in `order` decides what to register and what to deliver. `snapshot` reads the initial values.
+
+mod change;
+mod hub;
+mod order;
+mod snapshot;
+mod wire;
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use base::Ts;
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt, TryStreamExt};
+
+pub use change::{Change, ChangeBatch, ChangeKind};
+pub(crate) use hub::HubSlot;
+use hub::Subscription;
+
+use crate::call::Call;
+use crate::keys::{KeyForm, KeyRange, min_end};
+use crate::route::Router;
+use crate::scan::is_empty;
+use crate::{Error, Hint, RawClient, TxnClient};
+
+/// The size at which a batch ends, once its last transaction is complete.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Watch settings. The default delivers the changes from now on.
+#[derive(Clone, Debug)]
+pub struct WatchOptions {
+    /// Delivers the changes with a commit timestamp above this one, usually an earlier [`ChangeBatch::checkpoint`]. Default
+    /// none, which means now.
+    pub after: Option<Ts>,
+    /// First delivers the values at the start timestamp, as puts. Raw keys have no versions, so their snapshot is a scan
+    /// without expiry times, and may include writes that follow as changes too. Default false.
+    pub snapshot: bool,
+    /// Fills in [`Change::old_value`] for transactional keys, which costs the store a read per change. Default false.
+    pub old_values: bool,
+    /// After this time without a batch, an empty one reports a newer checkpoint. Zero reports every advance. Default 5 s.
+    pub progress_interval: Duration,
+    /// The memory for changes that were not delivered yet. Changes that do not fit are fetched again later. Default 64 MiB.
+    /// With TiKV, uncommitted changes may take the same amount again.
+    pub buffer_bytes_max: usize,
+    /// Delivers a transaction that exceeds the buffer in several batches, instead of failing. All but the last have a
+    /// checkpoint below its commit timestamp. Default false.
+    pub split_transactions: bool,
+    /// With API V2, watches all keyspaces. The range and the delivered keys then include the four-byte prefix. It cannot be
+    /// combined with `snapshot`. Default false.
+    pub all_keyspaces: bool,
+    /// Identifies the watch on the dashboard. Default empty.
+    pub name: String,
+}
+
+impl Default for WatchOptions {
+    fn default() -> WatchOptions {
+        WatchOptions {
+            after: None,
+            snapshot: false,
+            old_values: false,
+            progress_interval: Duration::from_secs(5),
+            buffer_bytes_max: 64 << 20,
+            split_transactions: false,
+            all_keyspaces: false,
+            name: String::new(),
+        }
+    }
+}
+
+/// The reason that a watch ended or could not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum WatchError {
+    /// GC has removed changes after the checkpoint, or feeds were enabled for the raw range after it.
+    #[error("checkpoint {checkpoint} is too old, because changes are kept only from {oldest}: start again with a snapshot")]
+    CheckpointTooOld { checkpoint: Ts, oldest: Ts },
+    /// A transaction does not fit in [`WatchOptions::buffer_bytes_max`]. All earlier changes were delivered.
+    #[error(
+        "the transaction committed at {commit_ts} exceeds the watch's buffer of {bytes_max} bytes: \
+         resume with a larger buffer, or allow transactions to be split"
+    )]
+    TransactionTooLarge { commit_ts: Ts, bytes_max: usize },
+    /// Feeds are not enabled for all of the raw range.
+    #[error("feeds are not enabled for all raw keys of the range: run `ferrite ctl feed enable` for it")]
+    FeedDisabled,
+    /// A request failed.
+    #[error(transparent)]
+    Client(#[from] Error),
+}
+
+impl WatchError {
+    /// Returns how the caller should handle this error.
+    pub fn hint(&self) -> Hint {
+        match self {
+            WatchError::CheckpointTooOld { .. } | WatchError::TransactionTooLarge { .. } => Hint::Refused,
+            WatchError::FeedDisabled => Hint::Configuration,
+            WatchError::Client(error) => error.hint(),
+        }
+    }
+}
+
+/// A stream of the changes in a range. Dropping it ends the watch.
+///
+/// - Changes arrive in commit order, without gaps or duplicates. A batch has whole transactions.
+/// - Splits, merges, elections and restarts only delay it. It retries for as long as the cluster is unavailable.
+/// - An error is final. To continue, start another watch after [`Watch::checkpoint`].
+/// - It does not hold back GC. A consumer that falls behind the GC safe point gets [`WatchError::CheckpointTooOld`].
+/// - Cancelling a call of `next` loses nothing.
+///
+/// TiKV serves only transactional watches. It reports no range deletions or ingestions, and omits keys that start with `r`.
+pub struct Watch {
+    /// `None` after an error.
+    batches: Option<BoxStream<'static, Result<ChangeBatch, WatchError>>>,
+    checkpoint: Ts,
+}
+
+/// The client that a watch belongs to.
+#[derive(Clone)]
+pub(crate) enum Source {
+    Raw(RawClient),
+    Txn(TxnClient),
+}
+
+impl Watch {
+    /// Returns the checkpoint of the last batch. Before the first, it is the start timestamp, or zero if a snapshot comes first.
+    pub fn checkpoint(&self) -> Ts {
+        self.checkpoint
+    }
+
+    /// Starts a watch. One that starts now is registered with all its regions when this returns.
+    pub(crate) async fn open(
+        source: Source,
+        deadline: Duration,
+        range: KeyRange,
+        options: WatchOptions,
+    ) -> Result<Watch, WatchError> {
+        let router = source.router();
+        let wire_range = wire_range(&router.form, range.clone(), &options)?;
+        let now = router.pd.timestamp_within(&mut Call::begin(deadline, &router.jitter)).await?;
+        let start = options.after.unwrap_or(now);
+        if start > now {
+            let message = format!("checkpoint {start} is after the current timestamp {now}: check that it is from this cluster");
+            return Err(Error::Refused { message }.into());
+        }
+        let snapshot = options.snapshot.then(|| snapshot::batches(&source, range, start));
+        let form = (!options.all_keyspaces).then(|| router.form.clone());
+        let starts_now = options.after.is_none();
+        let subscription = Subscription::open(&source, wire_range, start, options);
+        if starts_now {
+            subscription.wait_until_registered(deadline).await?;
+        }
+        let changes = stream::unfold(subscription, |subscription| async {
+            Some((subscription.next().await, subscription))
+        });
+        let changes = changes.map_ok(move |mut batch| {
+            if let Some(form) = &form {
+                batch.changes.iter_mut().for_each(|change| strip_prefix(form, change));
+            }
+            batch
+        });
+        Ok(Watch {
+            checkpoint: if snapshot.is_some() { Ts(0) } else { start },
+            batches: Some(stream::iter(snapshot).flatten().chain(changes).boxed()),
+        })
+    }
+}
+
+impl Stream for Watch {
+    type Item = Result<ChangeBatch, WatchError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(batches) = &mut self.batches else {
+            return Poll::Ready(None);
+        };
+        let next = ready!(batches.poll_next_unpin(context));
+        match &next {
+            Some(Ok(batch)) => self.checkpoint = batch.checkpoint,
+            _ => self.batches = None,
+        }
+        Poll::Ready(next)
+    }
+}
+
+impl std::fmt::Debug for Watch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Watch").field("checkpoint", &self.checkpoint).finish()
+    }
+}
+
+impl Source {
+    fn router(&self) -> &Router {
+        match self {
+            Source::Raw(client) => client.router(),
+            Source::Txn(client) => client.router(),
+        }
+    }
+
+    fn is_raw(&self) -> bool {
+        matches!(self, Source::Raw(_))
+    }
+}
+
+/// Validates the range, and converts it to wire keys.
+fn wire_range(form: &KeyForm, range: KeyRange, options: &WatchOptions) -> Result<KeyRange, Error> {
+    let reject = |message: &str| Err(Error::Refused { message: message.into() });
+    let range = if options.all_keyspaces {
+        let all = form.all_keyspaces();
+        KeyRange {
+            start: range.start.max(all.start),
+            end: min_end(&range.end, &all.end),
+        }
+    } else {
+        form.wire_range(range)
+    };
+    if options.all_keyspaces && options.snapshot {
+        return reject("a watch of all keyspaces cannot start with a snapshot: watch each keyspace on its own");
+    }
+    if is_empty(&range) {
+        return reject("the range to watch is empty: its start must be below its end");
+    }
+    Ok(range)
+}
+
+/// Converts the wire keys of a change to user keys.
+fn strip_prefix(form: &KeyForm, change: &mut Change) {
+    change.key = form.user(&change.key).expect("changes are clipped to the watched range");
+    // The end of the keyspace lacks the prefix, and becomes an unbounded end.
+    change.end_key = form.user(&change.end_key).unwrap_or_default();
+}

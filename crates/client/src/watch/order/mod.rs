@@ -1,0 +1,433 @@
+//! Turns the feeds of many regions into one ordered sequence per watch. It performs no I/O, and all keys are wire keys.
+//!
+//! A watch's range is divided into *spans*, one per region. A span is either being located or registered with a store. Its
+//! resolved timestamp says that all its changes up to there have arrived. The lowest one is the watch's *frontier*, up to which
+//! the `sorter` releases changes. A span that fails is replaced by a new one that registers from the old one's resolved
+//! timestamp, so the store sends the rest again and the sorter discards duplicates.
+//!
+//! An idle watch costs nothing when its region's resolved timestamp advances. The timestamp is stored once per region, and only
+//! *active* watches, which wait for it, look at it.
+//!
+//! Invariants:
+//!
+//! - The spans of a watch cover its range exactly, unless it has none because it failed or waits for its consumer.
+//! - A span's ID is the request ID of at most one registration, so events of an earlier registration are ignored.
+
+mod matcher;
+mod sorter;
+mod spans;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{MonoTime, RegionId, StoreId, Ts};
+use bytes::Bytes;
+
+use matcher::Matcher;
+pub(super) use matcher::{Outcome, Row};
+use sorter::{Sorter, TooLarge};
+
+use super::{ChangeBatch, WatchError, WatchOptions};
+use crate::cache::Region;
+use crate::keys::KeyRange;
+
+/// A region whose resolved timestamp has not advanced for this long is checked for abandoned locks and for a new leader.
+const STALLED_AFTER: Duration = Duration::from_secs(3);
+/// The interval between such checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of concurrent checks.
+const CHECKS_MAX: usize = 16;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct WatchId(u64);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SpanId(pub u64);
+
+/// A region on the stream to one store.
+type FeedId = (StoreId, RegionId);
+
+/// Work for the shell.
+#[derive(Debug)]
+pub(super) enum Effect {
+    /// Find the region of the range's start after `delay`, and call [`Machine::on_located`].
+    Locate {
+        span: SpanId,
+        range: KeyRange,
+        delay: Duration,
+    },
+    Register(Request),
+    Deregister {
+        span: SpanId,
+        region: Arc<Region>,
+    },
+    /// Ask the store to reach this resolved timestamp as soon as it can.
+    Resolve(StoreId, Ts),
+    /// Resolve the region's locks, look up its leader, and call [`Machine::on_checked`].
+    Check(Arc<Region>),
+    /// The watch is registered, has a batch, or has failed.
+    Wake(WatchId),
+}
+
+/// A registration to send to the region's leader.
+#[derive(Debug)]
+pub(super) struct Request {
+    pub span: SpanId,
+    pub region: Arc<Region>,
+    pub range: KeyRange,
+    pub checkpoint: Ts,
+    /// Changes above this timestamp would be discarded.
+    pub end_ts: Option<Ts>,
+    pub options: Arc<WatchOptions>,
+}
+
+/// The state of all watches of a client.
+#[derive(Default)]
+pub(super) struct Machine {
+    watches: BTreeMap<WatchId, WatchState>,
+    spans: BTreeMap<SpanId, Span>,
+    feeds: BTreeMap<FeedId, Feed>,
+    /// The watches that wait for their frontier to advance.
+    active: BTreeSet<WatchId>,
+    /// When each watch next reports progress.
+    timers: BTreeSet<(MonoTime, WatchId)>,
+    checks_in_flight: usize,
+    last_id: u64,
+    effects: Vec<Effect>,
+}
+
+struct WatchState {
+    range: KeyRange,
+    options: Arc<WatchOptions>,
+    sorter: Sorter,
+    /// The spans by start key.
+    spans: BTreeMap<Bytes, SpanId>,
+    /// The spans by [`Span::resolved`].
+    by_resolved: BTreeSet<(Ts, SpanId)>,
+    /// The number of registrations on each store.
+    stores: BTreeMap<StoreId, usize>,
+    /// The timestamp of the last [`Effect::Resolve`].
+    requested: Ts,
+    /// The number of spans whose incremental scan has ended.
+    initialized: usize,
+    /// The memory that the matchers of all spans use.
+    pending_bytes: usize,
+    /// The checkpoint of the last batch.
+    reported: Ts,
+    /// The entry in [`Machine::timers`], or `None` if a progress report is due.
+    progress_at: Option<MonoTime>,
+    failure: Option<WatchError>,
+}
+
+struct Span {
+    watch: WatchId,
+    range: KeyRange,
+    /// A lower bound of the resolved timestamp. [`Span::latest_resolved`] includes what the region has reported since.
+    resolved: Ts,
+    /// The number of consecutive attempts that made no progress.
+    failures: u32,
+    registration: Option<Registration>,
+}
+
+struct Registration {
+    region: Arc<Region>,
+    checkpoint: Ts,
+    matcher: Matcher,
+    /// The value of [`Feed::reports`] when the incremental scan ended. Only later reports apply to this registration.
+    initialized_at: Option<u64>,
+}
+
+/// What the registrations of one region on one stream share.
+struct Feed {
+    region: Arc<Region>,
+    spans: BTreeSet<SpanId>,
+    /// The last resolved timestamp that was reported for all registrations, and the number of such reports.
+    resolved: Ts,
+    reports: u64,
+    /// When to check the region, unless its resolved timestamp advances first. `None` during a check.
+    check_at: Option<MonoTime>,
+}
+
+impl Machine {
+    /// Returns the effects of the calls since the last time, in order.
+    pub fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Starts a watch of the changes after `checkpoint` in a range that is not empty.
+    pub fn open(&mut self, now: MonoTime, range: KeyRange, checkpoint: Ts, options: WatchOptions) -> WatchId {
+        let id = WatchId(self.next_id());
+        let watch = WatchState {
+            range: range.clone(),
+            sorter: Sorter::new(checkpoint, options.buffer_bytes_max, options.split_transactions),
+            options: Arc::new(options),
+            spans: BTreeMap::new(),
+            by_resolved: BTreeSet::new(),
+            stores: BTreeMap::new(),
+            requested: Ts(0),
+            initialized: 0,
+            pending_bytes: 0,
+            reported: checkpoint,
+            progress_at: None,
+            failure: None,
+        };
+        self.watches.insert(id, watch);
+        self.locate(id, range, checkpoint, 0);
+        self.schedule_progress(now, id);
+        self.update(id);
+        id
+    }
+
+    /// Ends a watch.
+    pub fn close(&mut self, id: WatchId) {
+        self.cancel_spans(id);
+        self.active.remove(&id);
+        if let Some(at) = self.watches.remove(&id).and_then(|watch| watch.progress_at) {
+            self.timers.remove(&(at, id));
+        }
+    }
+
+    /// Returns how many spans of a watch are initialized and how many it has, or the error that ended it.
+    pub fn initialized(&mut self, id: WatchId) -> Result<(usize, usize), WatchError> {
+        let watch = self.watch(id);
+        watch.failure.take().map_or(Ok((watch.initialized, watch.spans.len())), Err)
+    }
+
+    /// Returns the next batch, if there is one. An error follows the last batch of a failed watch.
+    pub fn take(&mut self, now: MonoTime, id: WatchId) -> Option<Result<ChangeBatch, WatchError>> {
+        self.advance_frontier(id);
+        let watch = self.watch(id);
+        if !watch.has_batch() {
+            return watch.failure.take().map(Err);
+        }
+        let (changes, checkpoint) = watch.sorter.take();
+        assert!(checkpoint >= watch.reported, "a checkpoint moved backwards");
+        watch.reported = checkpoint;
+        self.schedule_progress(now, id);
+        self.update(id);
+        Some(Ok(ChangeBatch {
+            changes,
+            checkpoint,
+            snapshot: false,
+        }))
+    }
+
+    /// Handles the rows of a registration. `oldest` is a GC safe point that was read after they arrived, or zero if the store
+    /// checks it.
+    pub fn on_rows(&mut self, id: SpanId, rows: Vec<Row>, oldest: Ts) {
+        let Some(span) = self.spans.get_mut(&id) else { return };
+        let Some(registration) = &mut span.registration else {
+            return;
+        };
+        let watch_id = span.watch;
+        let watch = self.watches.get_mut(&watch_id).expect("a span has a watch");
+        if registration.initialized_at.is_none() && rows.iter().any(|row| matches!(row, Row::Initialized)) {
+            if registration.checkpoint < oldest {
+                return self.on_too_old(id, oldest);
+            }
+            registration.initialized_at = Some(self.feeds[&feed_id(&registration.region)].reports);
+            watch.initialized += 1;
+            if watch.initialized == watch.spans.len() {
+                self.effects.push(Effect::Wake(watch_id));
+            }
+        }
+        watch.pending_bytes -= registration.matcher.bytes();
+        let mut rows = rows.into_iter().filter_map(|row| spans::clip(row, &span.range));
+        let result = rows.try_for_each(|row| registration.matcher.on_row(row, &mut watch.sorter));
+        watch.pending_bytes += registration.matcher.bytes();
+        match result.and_then(|()| self.limit_pending(watch_id)) {
+            Ok(()) => self.update(watch_id),
+            Err(TooLarge(commit_ts)) => {
+                let bytes_max = self.watch(watch_id).options.buffer_bytes_max;
+                self.fail(watch_id, WatchError::TransactionTooLarge { commit_ts, bytes_max });
+            }
+        }
+    }
+
+    /// Handles a resolved timestamp for all initialized registrations of `regions` on a store.
+    pub fn on_regions_resolved(&mut self, now: MonoTime, store: StoreId, regions: &[u64], ts: Ts) {
+        for region in regions {
+            if let Some(feed) = self.feeds.get_mut(&(store, RegionId(*region))) {
+                if ts > feed.resolved {
+                    feed.on_progress(now);
+                }
+                feed.resolved = ts;
+                feed.reports += 1;
+            }
+        }
+        for id in Vec::from_iter(self.active.iter().copied()) {
+            self.update(id);
+        }
+    }
+
+    /// Handles a resolved timestamp for one registration.
+    pub fn on_span_resolved(&mut self, now: MonoTime, id: SpanId, ts: Ts) {
+        let Some(span) = self.spans.get(&id).filter(|span| span.is_initialized() && ts > span.resolved) else {
+            return;
+        };
+        let watch = span.watch;
+        if let Some(feed) = span.region().and_then(|region| self.feeds.get_mut(&feed_id(region))) {
+            feed.on_progress(now);
+        }
+        self.raise_resolved(id, ts);
+        self.update(watch);
+    }
+
+    /// Ends the span's watch, because its changes before `oldest` are no longer kept.
+    pub fn on_too_old(&mut self, id: SpanId, oldest: Ts) {
+        if let Some(span) = self.spans.get(&id) {
+            let checkpoint = span.resolved;
+            self.fail(span.watch, WatchError::CheckpointTooOld { checkpoint, oldest });
+        }
+    }
+
+    /// Ends the span's watch with an error.
+    pub fn on_fatal(&mut self, id: SpanId, error: WatchError) {
+        if let Some(span) = self.spans.get(&id) {
+            self.fail(span.watch, error);
+        }
+    }
+
+    /// Starts the progress reports and the checks that are due.
+    pub fn on_tick(&mut self, now: MonoTime) {
+        while let Some(&(_, id)) = self.timers.first().filter(|(at, _)| *at <= now) {
+            self.timers.pop_first();
+            self.watch(id).progress_at = None;
+            self.update(id);
+        }
+        let is_due = |feed: &&mut Feed| feed.check_at.is_some_and(|at| at <= now);
+        let mut stalled: Vec<_> = self.feeds.values_mut().filter(is_due).collect();
+        stalled.sort_by_key(|feed| feed.check_at);
+        for feed in stalled.into_iter().take(CHECKS_MAX - self.checks_in_flight) {
+            feed.check_at = None;
+            self.checks_in_flight += 1;
+            self.effects.push(Effect::Check(feed.region.clone()));
+        }
+    }
+
+    /// Ends a check. If the region has another leader, its spans register again.
+    pub fn on_checked(&mut self, now: MonoTime, region: &Region, has_moved: bool) {
+        self.checks_in_flight -= 1;
+        let Some(feed) = self.feeds.get_mut(&feed_id(region)) else {
+            return;
+        };
+        // The region has made progress in the meantime.
+        if feed.check_at.is_some() {
+            return;
+        }
+        feed.check_at = Some(now + CHECK_INTERVAL);
+        if has_moved {
+            for id in feed.spans.clone() {
+                self.deregister(id);
+                self.retry(id);
+            }
+        }
+    }
+
+    /// Advances a watch after any change of its state.
+    fn update(&mut self, id: WatchId) {
+        self.advance_frontier(id);
+        if self.watch(id).sorter.is_pass_complete() {
+            self.cancel_spans(id);
+            let watch = self.watch(id);
+            if watch.sorter.is_empty() && watch.failure.is_none() {
+                let (range, checkpoint) = (watch.range.clone(), watch.sorter.start_next_pass());
+                watch.requested = Ts(0);
+                self.locate(id, range, checkpoint, 1);
+            }
+        }
+        let watch = self.watches.get_mut(&id).expect("the watch is open");
+        // One request is outstanding at a time. The next one covers all changes that arrive meanwhile.
+        if let Some(ts) = watch.sorter.awaited().filter(|_| watch.requested <= watch.sorter.resolved()) {
+            watch.requested = ts;
+            self.effects
+                .extend(watch.stores.keys().map(|store| Effect::Resolve(*store, ts)));
+        }
+        let has_batch = watch.has_batch();
+        let awaits_batch = !has_batch && (!watch.sorter.is_empty() || watch.progress_at.is_none());
+        if !watch.spans.is_empty() && (awaits_batch || watch.sorter.pass_end().is_some()) {
+            self.active.insert(id);
+        } else {
+            self.active.remove(&id);
+        }
+        if has_batch {
+            self.effects.push(Effect::Wake(id));
+        }
+    }
+
+    /// Refreshes the span with the lowest known resolved timestamp until that one is current, and passes it to the sorter.
+    fn advance_frontier(&mut self, id: WatchId) {
+        while let Some(&(known, span)) = self.watch(id).by_resolved.first() {
+            let latest = self.spans[&span].latest_resolved(&self.feeds);
+            if latest == known {
+                return self.watch(id).sorter.on_resolved(known);
+            }
+            self.raise_resolved(span, latest);
+        }
+    }
+
+    /// Drops prewrites until those of the watch fit its memory limit.
+    fn limit_pending(&mut self, id: WatchId) -> Result<(), TooLarge> {
+        let watch = self.watches.get_mut(&id).expect("the watch is open");
+        while watch.pending_bytes > watch.options.buffer_bytes_max {
+            let bytes = |span: &&SpanId| self.spans[*span].registration.as_ref().map_or(0, |it| it.matcher.bytes());
+            let largest = watch.spans.values().max_by_key(bytes);
+            let registration = largest.and_then(|span| self.spans.get_mut(span)?.registration.as_mut());
+            let matcher = &mut registration.expect("a registration holds the pending bytes").matcher;
+            watch.pending_bytes -= matcher.bytes();
+            let result = matcher.shrink(&mut watch.sorter);
+            watch.pending_bytes += matcher.bytes();
+            result?;
+        }
+        Ok(())
+    }
+
+    fn schedule_progress(&mut self, now: MonoTime, id: WatchId) {
+        let watch = self.watches.get_mut(&id).expect("the watch is open");
+        if let Some(at) = watch.progress_at.take() {
+            self.timers.remove(&(at, id));
+        }
+        let nanos = u64::try_from(watch.options.progress_interval.as_nanos()).unwrap_or(u64::MAX);
+        if nanos > 0 {
+            let at = MonoTime(now.0.saturating_add(nanos));
+            watch.progress_at = Some(at);
+            self.timers.insert((at, id));
+        }
+    }
+
+    fn fail(&mut self, id: WatchId, error: WatchError) {
+        self.cancel_spans(id);
+        self.active.remove(&id);
+        self.watch(id).failure = Some(error);
+        self.effects.push(Effect::Wake(id));
+    }
+
+    fn watch(&mut self, id: WatchId) -> &mut WatchState {
+        self.watches.get_mut(&id).expect("the watch is open")
+    }
+
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+}
+
+impl WatchState {
+    fn has_batch(&self) -> bool {
+        self.sorter.has_ready() || (self.progress_at.is_none() && self.sorter.ready_checkpoint() > self.reported)
+    }
+}
+
+impl Feed {
+    fn on_progress(&mut self, now: MonoTime) {
+        self.check_at = Some(now + STALLED_AFTER);
+    }
+}
+
+fn feed_id(region: &Region) -> FeedId {
+    (region.store(), region.id())
+}
+
+#[cfg(test)]
+mod tests;

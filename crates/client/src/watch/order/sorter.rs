@@ -1,0 +1,264 @@
+//! Sorts the changes of one watch within a memory limit.
+//!
+//! Changes arrive in any order, and may repeat. The sorter holds those between two positions: everything below `floor` was
+//! delivered, and everything at or above `ceiling` is discarded. Normally there is no ceiling. If the buffer overflows, the
+//! newest changes are dropped and the ceiling moves below them. Once everything under the ceiling is delivered, the *pass* is
+//! over, and the watch registers again from its checkpoint to fetch the rest.
+//!
+//! For example, with capacity for two changes and arrivals at timestamps 30, 10 and 20, the first pass delivers 10 and 20. The
+//! second pass starts after 29 and delivers 30.
+
+use std::collections::BTreeMap;
+
+use base::Ts;
+use bytes::Bytes;
+
+use crate::watch::{BATCH_BYTES, Change, ChangeKind};
+
+/// The shortest window of a pass: one millisecond.
+const WINDOW_MIN: u64 = 1 << Ts::LOGICAL_BITS;
+
+/// The place of a change in the order of delivery.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    commit_ts: Ts,
+    place: Place,
+}
+
+/// The order within one commit timestamp.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Place {
+    First,
+    Key { start_ts: Ts, key: Bytes },
+    BeforeRanges,
+    Range(ChangeKind, Bytes),
+}
+
+impl Position {
+    fn of(change: &Change) -> Position {
+        let (commit_ts, start_ts, key) = (change.commit_ts, change.start_ts, change.key.clone());
+        let place = if change.kind.is_range() {
+            Place::Range(change.kind, key)
+        } else {
+            Place::Key { start_ts, key }
+        };
+        Position { commit_ts, place }
+    }
+
+    fn before(commit_ts: Ts) -> Position {
+        let place = Place::First;
+        Position { commit_ts, place }
+    }
+
+    fn after(commit_ts: Ts) -> Position {
+        Position::before(Ts(commit_ts.0.saturating_add(1)))
+    }
+
+    /// Returns the highest timestamp whose changes are all below this position.
+    fn checkpoint(&self) -> Ts {
+        Ts(self.commit_ts.0 - 1)
+    }
+}
+
+/// The changes of one commit timestamp exceed the memory limit.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct TooLarge(pub Ts);
+
+pub(super) struct Sorter {
+    changes: BTreeMap<Position, Change>,
+    bytes: usize,
+    bytes_max: usize,
+    /// True if the ceiling may divide a transaction.
+    may_split: bool,
+    floor: Position,
+    ceiling: Option<Position>,
+    /// Every change up to this timestamp has arrived in this pass.
+    resolved: Ts,
+    /// The checkpoint from which this pass started.
+    pass_start: Ts,
+    /// True from an overflow until a pass starts close enough to the present to need no ceiling.
+    is_catching_up: bool,
+}
+
+impl Sorter {
+    /// Creates a sorter for the changes after `checkpoint`.
+    pub fn new(checkpoint: Ts, bytes_max: usize, may_split: bool) -> Sorter {
+        Sorter {
+            changes: BTreeMap::new(),
+            bytes: 0,
+            bytes_max,
+            may_split,
+            floor: Position::after(checkpoint),
+            ceiling: None,
+            resolved: checkpoint,
+            pass_start: checkpoint,
+            is_catching_up: false,
+        }
+    }
+
+    /// Adds a change, unless it is a duplicate or outside this pass.
+    pub fn insert(&mut self, change: Change) -> Result<(), TooLarge> {
+        let position = Position::of(&change);
+        if !self.is_in_pass(&position) {
+            return Ok(());
+        }
+        if let Some(known) = self.changes.get(&position) {
+            // Each region reports its own part of a range, so a repetition after a merge can reach further.
+            if !change.kind.is_range() || !ends_later(&change.end_key, &known.end_key) {
+                return Ok(());
+            }
+            self.bytes -= known.size();
+        }
+        self.bytes += change.size();
+        self.changes.insert(position, change);
+        self.evict()
+    }
+
+    /// Records a commit whose value is unknown. The next pass fetches it.
+    pub fn on_missing(&mut self, commit_ts: Ts, start_ts: Ts, key: Bytes) {
+        let place = Place::Key { start_ts, key };
+        let position = Position { commit_ts, place };
+        if self.is_in_pass(&position) && !self.changes.contains_key(&position) {
+            self.lower_ceiling(Position::before(commit_ts).max(self.floor.clone()));
+        }
+    }
+
+    /// Records that every change up to `ts` has arrived.
+    pub fn on_resolved(&mut self, ts: Ts) {
+        self.resolved = self.resolved.max(ts);
+    }
+
+    /// Returns true if no change is buffered.
+    pub fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    /// Returns true if [`Sorter::take`] would return changes.
+    pub fn has_ready(&self) -> bool {
+        let first = self.changes.first_key_value();
+        first.is_some_and(|(position, _)| position.commit_ts <= self.resolved)
+    }
+
+    /// Returns the resolved timestamp at which all buffered changes are ready, unless it has been reached.
+    pub fn awaited(&self) -> Option<Ts> {
+        let (last, _) = self.changes.last_key_value()?;
+        (last.commit_ts > self.resolved).then_some(last.commit_ts)
+    }
+
+    /// Returns the timestamp up to which every change has arrived.
+    pub fn resolved(&self) -> Ts {
+        self.resolved
+    }
+
+    /// Returns the checkpoint that follows all ready changes.
+    pub fn ready_checkpoint(&self) -> Ts {
+        self.ready_end().checkpoint()
+    }
+
+    /// Returns the highest commit timestamp that this pass needs, if it has a ceiling.
+    pub fn pass_end(&self) -> Option<Ts> {
+        self.ceiling.as_ref().map(|ceiling| ceiling.commit_ts)
+    }
+
+    /// Returns true if every change below the ceiling has arrived.
+    pub fn is_pass_complete(&self) -> bool {
+        self.ceiling
+            .as_ref()
+            .is_some_and(|ceiling| Position::after(self.resolved) >= *ceiling)
+    }
+
+    /// Removes about [`BATCH_BYTES`] of ready changes, in whole commit timestamps, and returns them with their checkpoint.
+    pub fn take(&mut self) -> (Vec<Change>, Ts) {
+        let (mut taken, mut bytes) = (Vec::<Change>::new(), 0);
+        let mut end = self.ready_end();
+        while let Some(entry) = self.changes.first_entry().filter(|entry| *entry.key() < end) {
+            let commit_ts = entry.key().commit_ts;
+            if bytes >= BATCH_BYTES && taken.last().is_some_and(|last| last.commit_ts < commit_ts) {
+                end = Position::before(commit_ts);
+                break;
+            }
+            let change = entry.remove();
+            bytes += change.size();
+            match taken.last_mut() {
+                Some(last) if continues_range(last, &change) => {
+                    if ends_later(&change.end_key, &last.end_key) {
+                        last.end_key = change.end_key;
+                    }
+                }
+                _ => taken.push(change),
+            }
+        }
+        self.bytes -= bytes;
+        self.floor = end;
+        (taken, self.floor.checkpoint())
+    }
+
+    /// Starts the next pass after a complete one was delivered, and returns the checkpoint to register from.
+    ///
+    /// During a catch-up, the pass gets a window of twice the time that the last one covered. A store can then leave out most
+    /// of what would be dropped, which keeps the total transfer proportional to the backlog.
+    pub fn start_next_pass(&mut self) -> Ts {
+        assert!(self.is_pass_complete() && self.is_empty());
+        self.floor = self.ready_end();
+        let checkpoint = self.floor.checkpoint();
+        let window = (checkpoint.0 - self.pass_start.0).max(WINDOW_MIN).saturating_mul(2);
+        let end = Ts(checkpoint.0.saturating_add(window));
+        self.is_catching_up &= end < self.resolved;
+        self.ceiling = self.is_catching_up.then(|| Position::after(end));
+        (self.resolved, self.pass_start) = (checkpoint, checkpoint);
+        checkpoint
+    }
+
+    fn is_in_pass(&self, position: &Position) -> bool {
+        *position >= self.floor && self.ceiling.as_ref().is_none_or(|ceiling| position < ceiling)
+    }
+
+    /// Returns the position below which all changes have arrived.
+    fn ready_end(&self) -> Position {
+        let resolved = Position::after(self.resolved).max(self.floor.clone());
+        match &self.ceiling {
+            Some(ceiling) => resolved.min(ceiling.clone()),
+            None => resolved,
+        }
+    }
+
+    /// Drops the newest changes until the rest fits.
+    fn evict(&mut self) -> Result<(), TooLarge> {
+        while self.bytes > self.bytes_max {
+            let (last, _) = self.changes.last_key_value().expect("the buffer is over its limit");
+            let (first, _) = self.changes.first_key_value().expect("the buffer is over its limit");
+            let commit_ts = last.commit_ts;
+            let ceiling = match (&first.place, &last.place) {
+                _ if commit_ts > self.floor.commit_ts => Position::before(commit_ts),
+                // The parts of a range stay together, because their boundaries may differ in the next pass.
+                (Place::Range(..), _) => break,
+                _ if !self.may_split => return Err(TooLarge(commit_ts)),
+                _ if first == last => break,
+                (_, Place::Range(..)) => Position {
+                    commit_ts,
+                    place: Place::BeforeRanges,
+                },
+                _ => last.clone(),
+            };
+            self.is_catching_up = true;
+            self.lower_ceiling(ceiling);
+        }
+        Ok(())
+    }
+
+    fn lower_ceiling(&mut self, ceiling: Position) {
+        self.bytes -= self.changes.split_off(&ceiling).values().map(Change::size).sum::<usize>();
+        self.ceiling = Some(ceiling);
+    }
+}
+
+/// Returns true if `next` is a part of the same range event as `last`, and touches or overlaps it.
+fn continues_range(last: &Change, next: &Change) -> bool {
+    let is_same_event = last.kind.is_range() && (last.kind, last.commit_ts) == (next.kind, next.commit_ts);
+    is_same_event && (last.end_key.is_empty() || next.key <= last.end_key)
+}
+
+/// Compares two end keys, where empty means unbounded.
+fn ends_later(end: &Bytes, other: &Bytes) -> bool {
+    !other.is_empty() && (end.is_empty() || end > other)
+}
