@@ -88,6 +88,12 @@ pub enum Error {
     /// The region rejects requests until its merge is committed or rolled back. Retry later.
     #[error("region {region} is being merged into its neighbour")]
     Merging { region: RegionId },
+    /// The region rejects new transactions until the flashback with this start timestamp ends.
+    #[error("region {region} is closed for a flashback")]
+    FlashbackInProgress { region: RegionId, start_ts: Ts },
+    /// The second phase of a flashback found the region open.
+    #[error("region {region} is not prepared for the flashback")]
+    FlashbackNotPrepared { region: RegionId },
     #[error("disk of store {store} is full")]
     DiskFull { store: u64 },
     /// The deadline passed. The outcome of a write is unknown.

@@ -180,11 +180,26 @@ impl StorePd {
         })
     }
 
+    /// Returns the addresses of the known members.
+    pub fn endpoints(&self) -> Vec<String> {
+        match &self.link {
+            Link::Local { pd, .. } => Vec::from_iter(pd.status().members.iter().flat_map(|member| member.client_urls.clone())),
+            Link::Remote(remote) => remote.endpoints(),
+        }
+    }
+
     async fn request_pd(&self, request: impl Into<Request>, deadline: MonoTime) -> Result<Reply, Error> {
         let request: Request = request.into();
         match &self.link {
             Link::Local { pd, .. } => retry(deadline, || "this process".to_owned(), || request_local(pd, request.clone())).await,
-            Link::Remote(remote) => retry(deadline, || remote.endpoints(), || remote.request_pd(request.clone())).await,
+            Link::Remote(remote) => {
+                retry(
+                    deadline,
+                    || remote.endpoints().join(", "),
+                    || remote.request_pd(request.clone()),
+                )
+                .await
+            }
         }
     }
 }

@@ -305,7 +305,8 @@ fn read_local(snapshot: &Arc<dyn Snapshot>, region: Region, now: Ts, cache: &Min
     let view = RegionView::new(snapshot.clone(), region.clone(), 0);
     Ok(Local {
         resolved: ResolvedTs::of(&view, now, cache)?,
-        has_locks: view.cursor(Cf::Lock, b"", b"")?.next()?.is_some(),
+        // The closed state is the lock of a flashback.
+        has_locks: region.is_in_flashback || view.cursor(Cf::Lock, b"", b"")?.next()?.is_some(),
         region,
     })
 }

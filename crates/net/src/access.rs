@@ -38,7 +38,7 @@ pub enum Role {
 
 impl Role {
     /// The message for a caller that lacks this role.
-    pub(crate) fn denial(self, request: &str) -> String {
+    pub fn denial(self, request: &str) -> String {
         let setting = match self {
             Role::Monitor => "metrics-allowed-cn",
             Role::Client => "cert-allowed-cn, if that is set, and not in security.metrics-allowed-cn",

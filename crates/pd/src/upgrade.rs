@@ -13,7 +13,7 @@
 
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Schedule;
-use proto::metapb::{Store, StoreLabel};
+use proto::metapb::{Store, StoreLabel, StoreState};
 
 /// The highest level that this binary supports.
 pub const FEATURE_LEVEL: u32 = 2;
@@ -30,6 +30,8 @@ const LEVEL_2_SETTINGS: [&str; 4] = [
 pub(crate) const STORE_LEVEL_LABEL: &str = "store-level";
 /// From this level on, a store that lacks the files of an ingestion catches up by Raft snapshot.
 pub const STORE_LEVEL_REBUILD: u32 = 1;
+/// From this level on, a store applies the command that closes a region for a flashback.
+const STORE_LEVEL_FLASHBACK: u32 = 1;
 
 /// Stores register their Ferrite version under this label, from release 0.3.0 on. Their `version` is the TiKV version that
 /// clients choose their behavior by.
@@ -47,6 +49,17 @@ pub fn store_level_label() -> StoreLabel {
 pub fn store_level(store: &Store) -> u32 {
     let label = store.labels.iter().find(|label| label.key == STORE_LEVEL_LABEL);
     label.and_then(|label| label.value.parse().ok()).unwrap_or(0)
+}
+
+/// Fails if a store would ignore the closing of a region. That includes stores without replicas, which may get one meanwhile.
+pub fn check_flashback<'a>(stores: impl IntoIterator<Item = &'a Store>) -> Result<(), String> {
+    let is_old = |store: &&Store| store.state() != StoreState::Tombstone && store_level(store) < STORE_LEVEL_FLASHBACK;
+    match stores.into_iter().find(is_old) {
+        Some(Store { id, .. }) => Err(format!(
+            "store {id} runs a release without flashback; finish the upgrade first"
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Returns `command` in a form that all members at `level` apply identically, or `None` if there is no such form.

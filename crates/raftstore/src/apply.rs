@@ -3,6 +3,7 @@
 //! Every engine batch includes the apply state, so the data and the applied index agree after any crash. Applying is
 //! deterministic: it depends only on the log, so an entry that one peer rejects is rejected by all.
 
+mod flashback;
 mod ingest;
 mod merge;
 
@@ -109,6 +110,8 @@ pub enum Change {
     Conf(ConfApplied),
     Split(Parts),
     Merge(MergeApplied),
+    /// The region was closed for a flashback or reopened. It has a new version and the same range.
+    Flashback(Region),
     /// Unsafe recovery has made this store's peer the only voter.
     OnlyVoter(Region),
 }
@@ -140,7 +143,7 @@ impl Change {
             Change::Conf(conf) => &conf.region,
             Change::Split(parts) => &parts.region,
             Change::Merge(merge) => &merge.region,
-            Change::OnlyVoter(region) => region,
+            Change::Flashback(region) | Change::OnlyVoter(region) => region,
         }
     }
 }
@@ -376,6 +379,8 @@ impl Applier {
                     return Ok(Some(entry));
                 };
                 result = ingested;
+            } else if let Some(flashback) = command.set_flashback {
+                result = self.apply_flashback(epoch, Ts(flashback.start_ts), applied);
             } else if is_merge(&command) {
                 admin_result = self.apply_merge(position, command, applied, outcome)?;
             } else {

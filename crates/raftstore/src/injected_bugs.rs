@@ -33,5 +33,7 @@ base::injected_bugs! {
         ElectionsNotPaced = "elections-not-paced",
         /// A region stays awake while one of its stores is unreachable.
         HibernationNeedsAll = "hibernation-needs-all",
+        /// The new regions of a split forget that their parent is closed for a flashback.
+        SplitReopensRegion = "split-reopens-region",
     }
 }

@@ -24,6 +24,7 @@ pub mod command;
 pub mod config;
 pub mod delegate;
 pub mod digest;
+pub mod flashback;
 pub mod injected_bugs;
 pub mod lease;
 pub mod legacy;

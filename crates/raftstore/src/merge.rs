@@ -118,6 +118,9 @@ fn check_pair(source: &Region, target: &Region) -> Result<(), AdminError> {
     if stores(source) != stores(target) {
         return reject("the regions to merge are not on the same stores");
     }
+    if source.is_in_flashback || target.is_in_flashback {
+        return reject("a region to merge is closed for a flashback");
+    }
     if !is_steady(source) || !is_steady(target) {
         return reject("a region to merge has learners or a membership change in progress");
     }

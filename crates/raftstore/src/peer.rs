@@ -37,6 +37,7 @@ mod backlog;
 mod compaction;
 mod election;
 mod event;
+mod flashback;
 mod hibernate;
 mod invariants;
 mod merge;
@@ -240,6 +241,7 @@ impl Peer {
             Event::Begin(region) => self.on_begin(now, *region, fx),
             Event::TransferLeader { to, reply } => self.on_transfer_leader(now, to, reply, fx),
             Event::UnsafeRecovery { order, reply } => self.on_unsafe_recovery(order, reply, fx),
+            Event::Flashback { ctx, start_ts, reply } => self.on_flashback(now, &ctx, start_ts, reply, fx),
             Event::Digest { wanted, reply } => self.on_digest(now, wanted, reply, fx),
             Event::Campaign => self.on_campaign(),
             Event::Lead if self.node.raft.leader_id == raft::INVALID_ID => self.on_campaign(),
@@ -411,7 +413,9 @@ impl Peer {
 fn reject(event: Event, region: RegionId, fx: &mut Effects) {
     let error = Error::RegionNotFound { region };
     match event {
-        Event::Write { reply, .. } | Event::Ingest { reply, .. } => fx.write_results.push((reply, Err(error))),
+        Event::Write { reply, .. } | Event::Ingest { reply, .. } | Event::Flashback { reply, .. } => {
+            fx.write_results.push((reply, Err(error)))
+        }
         Event::Read { reply, .. } => fx.read_errors.push((reply, error)),
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }

@@ -372,6 +372,11 @@ impl RaftStore {
         self.shared.send_change(ctx.region, Event::Ingest { ctx, ingest, reply });
     }
 
+    /// Closes a region that this store leads for the flashback `start_ts`, or reopens it if that is zero.
+    pub fn set_flashback(&self, ctx: Context, start_ts: base::Ts, reply: Reply<()>) {
+        self.shared.send_change(ctx.region, Event::Flashback { ctx, start_ts, reply });
+    }
+
     /// Changes the membership of a region that this store leads.
     pub fn change_membership(&self, region: RegionId, epoch: metapb::RegionEpoch, changes: Vec<ConfOne>, reply: AdminReply) {
         self.shared.send_request(region, Event::ConfChange { epoch, changes, reply });
@@ -633,7 +638,7 @@ impl Shared {
 /// Fails the request in an event that will not be handled.
 pub(crate) fn answer_error(event: Event, error: KvError) {
     match event {
-        Event::Write { reply, .. } | Event::Ingest { reply, .. } => reply(Err(error)),
+        Event::Write { reply, .. } | Event::Ingest { reply, .. } | Event::Flashback { reply, .. } => reply(Err(error)),
         Event::Read { reply, .. } => reply(Err(error)),
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }

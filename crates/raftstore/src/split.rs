@@ -32,6 +32,7 @@ use proto::metapb::{Peer, Region, RegionEpoch};
 pub use split::One as SplitOne;
 
 use crate::command::AdminError;
+use crate::injected_bugs::{self, Bug};
 use crate::region;
 
 /// The maximum number of new regions per split. Each immediately needs a peer, a mailbox and an election.
@@ -147,7 +148,8 @@ fn cut(region: &Region, new_regions: &[SplitOne]) -> Parts {
             end_key: key,
             region_epoch: epoch,
             peers: region.peers.iter().zip(&one.peer_ids).map(peer).collect(),
-            ..Region::default()
+            is_in_flashback: region.is_in_flashback && !injected_bugs::on(Bug::SplitReopensRegion),
+            flashback_start_ts: region.flashback_start_ts,
         });
     }
     let region = Region {

@@ -267,6 +267,8 @@ fn is_outcome_unknown(error: &Error) -> bool {
         | Error::ReadIndexNotReady { .. }
         | Error::DataIsNotReady { .. }
         | Error::Merging { .. }
+        | Error::FlashbackInProgress { .. }
+        | Error::FlashbackNotPrepared { .. }
         | Error::DiskFull { .. } => false,
     }
 }

@@ -30,10 +30,18 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         Workload::Overload => OVERLOAD.to_vec(),
         Workload::Elastic => all.chain(&ELASTIC).copied().collect(),
         Workload::Txn => all.chain(&TRANSACTIONS).copied().collect(),
+        Workload::Flashback => FLASHBACK.to_vec(),
         _ if workload.is_transactional() => all.copied().collect(),
         _ => all.chain(&OPERATIONS).copied().collect(),
     }
 }
+
+const FLASHBACK: [&str; 4] = [
+    "flashback_state_applied",
+    "flashback_met_lock",
+    "flashback_repeated",
+    "rejected_in_flashback",
+];
 
 const FAULTS: [&str; 54] = [
     "crash",

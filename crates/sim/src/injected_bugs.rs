@@ -54,6 +54,8 @@ impl Bug {
             ) => Workload::Elastic,
             Bug::Raft(raftstore::injected_bugs::Bug::ElectionsNotPaced | raftstore::injected_bugs::Bug::HibernationNeedsAll)
             | Bug::Pd(pd::injected_bugs::Bug::IdsNotBatched) => Workload::Overload,
+            Bug::Raft(raftstore::injected_bugs::Bug::SplitReopensRegion)
+            | Bug::Txn(txn::injected_bugs::Bug::ReadDuringFlashback) => Workload::Flashback,
             Bug::Raft(_) => Workload::All,
             Bug::Engine(_) => Workload::Combined,
             Bug::Pd(pd::injected_bugs::Bug::TsoBoundNotPersisted) => Workload::Txn,

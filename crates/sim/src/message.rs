@@ -267,6 +267,8 @@ pub enum TxnAction {
         end: Key,
         options: ReadOptions,
     },
+    /// Prepares the region while `commit_ts` is zero, and otherwise reverts it.
+    Flashback(txn::flashback::Flashback),
     /// Scans the region's locks whose start timestamp is at most `up_to`.
     Locks {
         up_to: Ts,

@@ -42,6 +42,8 @@ pub enum Workload {
     Skew,
     /// Rows with unlocked index entries in other regions, under pessimistic transactions whose commands often arrive twice.
     Rows,
+    /// `bank`, while one client keeps returning all accounts to an earlier state.
+    Flashback,
     /// Each seed runs two of the transactional workloads.
     Txn,
     /// Each seed runs `register`, `append` or `bank`, while regions split, merge and move, and PD members
@@ -67,6 +69,7 @@ impl Workload {
             Workload::Counter => "counter",
             Workload::Skew => "skew",
             Workload::Rows => "rows",
+            Workload::Flashback => "flashback",
             Workload::Txn => "txn",
             Workload::Elastic => "elastic",
             Workload::Members => "members",

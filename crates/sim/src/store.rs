@@ -8,6 +8,7 @@
 
 mod data;
 mod executor;
+mod flashback;
 mod hibernate;
 mod host;
 pub mod ingest;
@@ -663,6 +664,7 @@ impl Store {
                 Change::Conf(_) => self.counts.add("conf_change_applied"),
                 Change::Split(_) => self.note_split(region),
                 Change::Merge(merge) => self.note_merge(&merge.step),
+                Change::Flashback(_) => self.counts.add("flashback_state_applied"),
                 Change::OnlyVoter(_) => self.counts.add("only_voter"),
             }
         }

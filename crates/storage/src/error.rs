@@ -13,6 +13,7 @@
 //! - `UndeterminedResult`: the Go client ends the request. Older clients do not know this error and retry. That is harmless for
 //!   plain writes and for transactional commands, but not for a compare-and-swap. Its unknown outcome is therefore reported as
 //!   text, which ends the request in every client.
+//! - `FlashbackInProgress`: the Go client ends the request, and TiDB loads its schema from before the flashback.
 //! - A key error sets exactly one field, except that `TxnLockNotFound` also sets `retryable`, whose text older clients match.
 
 use base::codec;
@@ -103,9 +104,13 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
         E::LimitExceeded(LimitExceeded::Answers) => response_budget_exhausted(),
         // Clients match the first word.
         E::LimitExceeded(LimitExceeded::Key(_)) => WireError::Text(format!("KeyTooLarge: {error}")),
-        E::ApiVersion { .. } | E::NoTransactions | E::KeyMode | E::Panicked(_) | E::LimitExceeded(_) | E::InvertedRange => {
-            WireError::Text(error.to_string())
-        }
+        E::ApiVersion { .. }
+        | E::NoTransactions
+        | E::KeyMode
+        | E::Flashback(_)
+        | E::Panicked(_)
+        | E::LimitExceeded(_)
+        | E::InvertedRange => WireError::Text(error.to_string()),
     }
 }
 
@@ -235,6 +240,15 @@ pub fn of_region(error: kv::Error, kind: OpKind) -> WireError {
         }
         E::Merging { region } => {
             wire.proposal_in_merging_mode = Some(errorpb::ProposalInMergingMode { region_id: region.0 });
+        }
+        E::FlashbackInProgress { region, start_ts } => {
+            wire.flashback_in_progress = Some(errorpb::FlashbackInProgress {
+                region_id: region.0,
+                flashback_start_ts: start_ts.0,
+            });
+        }
+        E::FlashbackNotPrepared { region } => {
+            wire.flashback_not_prepared = Some(errorpb::FlashbackNotPrepared { region_id: region.0 });
         }
         E::DiskFull { store } => {
             wire.disk_full = Some(errorpb::DiskFull {

@@ -301,6 +301,8 @@ fn is_retryable(error: &Error) -> bool {
         | kv::Error::StoreNotMatch { .. }
         | kv::Error::MismatchPeer { .. }
         | kv::Error::EntryTooLarge { .. }
+        | kv::Error::FlashbackInProgress { .. }
+        | kv::Error::FlashbackNotPrepared { .. }
         | kv::Error::Shutdown => false,
         kv::Error::StaleCommand
         | kv::Error::Busy { .. }

@@ -35,5 +35,7 @@ base::injected_bugs! {
         LostLockFailsAssertion = "lost-lock-fails-assertion",
         /// A pessimistic lock request waits for an expired lock.
         ExpiredLockAwaited = "expired-lock-awaited",
+        /// A region that is closed for a flashback serves every read.
+        ReadDuringFlashback = "read-during-flashback",
     }
 }

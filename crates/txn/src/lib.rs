@@ -54,6 +54,7 @@ pub mod deadlock;
 mod driver;
 pub mod error;
 mod fields;
+pub mod flashback;
 pub mod gc;
 #[cfg(test)]
 mod golden;

@@ -99,6 +99,7 @@ impl ResolvedTs {
         let earliest_commits = txns
             .into_iter()
             .map(|(start_ts, (lowest, primary_min_commit_ts))| lowest.max(primary_min_commit_ts).max(cache.get(start_ts)));
+        let now = now.min(crate::flashback::resolved_ts_max(view.region()));
         let safe_ts = earliest_commits.fold(now, |safe_ts, commit_ts| safe_ts.min(Ts(commit_ts.0.saturating_sub(1))));
         Ok(ResolvedTs {
             version: view.region().region_epoch.unwrap_or_default().version,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base::RegionId;
+use base::{RegionId, Ts};
 use bytes::{Buf, Bytes};
 use prost::Message;
 use proto::ferrite_raft::ApplyState;
@@ -53,6 +53,17 @@ pub fn check_epoch(region: &Region, ctx: &Context) -> Result<(), Error> {
             current: vec![region.clone()],
         })
     }
+}
+
+/// Checks that `region` is not closed for a flashback.
+pub fn check_open(region: &Region) -> Result<(), Error> {
+    if !region.is_in_flashback {
+        return Ok(());
+    }
+    Err(Error::FlashbackInProgress {
+        region: RegionId(region.id),
+        start_ts: Ts(region.flashback_start_ts),
+    })
 }
 
 /// Bytes of all keys and values of a write.

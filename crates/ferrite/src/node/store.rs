@@ -15,6 +15,7 @@ use bytes::Bytes;
 use engine::{Resources, kv};
 use kv_server::data_dir::free_bytes;
 use kv_server::debug::DebugService;
+use kv_server::flashback::StoreFlashbackHost;
 use kv_server::heartbeat::StoreHeartbeat;
 use kv_server::leaders::LeaderStores;
 use kv_server::load::{self, LoadStats, LoadTrackingKv};
@@ -94,7 +95,8 @@ impl StoreNode {
         let started = RunningStoreCell::default();
         let splitter: Arc<OnceLock<Splitter>> = Arc::default();
         let pd_events = on_pd_event(started.clone(), splitter.clone());
-        let link: Arc<dyn PdLink> = Arc::new(connect(pd, pd_events, dir, &disk, &security.dialer).await?);
+        let pd = Arc::new(connect(pd, pd_events, dir, &disk, &security.dialer).await?);
+        let link: Arc<dyn PdLink> = pd.clone();
         let splits = splitter.get_or_init(|| Splitter::new(link.clone(), started.clone())).clone();
         let id = disk.identify(&*link).await?;
         let meta = Store {
@@ -191,6 +193,12 @@ impl StoreNode {
             TikvService::new(kv.clone(), txn.clone(), Identity { cluster, store: id }, api).with_splits(Arc::new(splits.clone()));
         let tikv = tikv.with_read_pool(config.read_pool.clone());
         let tikv = tikv.with_resolved_ts(StoreResolvedTs::new(raft.clone(), txn.clone(), link.clone(), stores.clone()));
+        let tikv = tikv.with_flashback(StoreFlashbackHost {
+            raft: raft.clone(),
+            pd,
+            splits: Arc::new(splits.clone()),
+            tls: security.client.clone(),
+        });
         let raw = tikv.raw();
         Throttle::connect(&[&raw.throttle, &txn.throttle], RaftWriteLimits(raft.clone()));
         let importer = Arc::new(Importer::new(import::Parts {

@@ -137,8 +137,8 @@ impl Remote {
     }
 
     /// Returns the known URLs of the members, for error messages.
-    pub fn endpoints(&self) -> String {
-        self.leader.lock().endpoints.join(", ")
+    pub fn endpoints(&self) -> Vec<String> {
+        self.leader.lock().endpoints.clone()
     }
 
     fn header(&self) -> RequestHeader {
@@ -600,7 +600,7 @@ mod tests {
         let _answer = remote
             .request_pd(ClusterRequest::StoreHeartbeat(StoreStats::default()).into())
             .await;
-        assert_ne!(remote.endpoints(), GONE);
+        assert_ne!(remote.endpoints(), [GONE]);
 
         *remote.leader.lock() = Leader {
             endpoints: vec![GONE.to_owned()],

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
+use net::access::Role;
 use net::inline_wake;
 use net::limits::{BATCH_RESPONSE_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
 use prost::Message;
@@ -57,6 +58,8 @@ type Work = BoxFuture<'static, Result<BatchResponse, Status>>;
 /// The response side of one stream.
 pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
     handlers: Arc<Handlers>,
+    /// Whether the client may send the commands that require the admin role.
+    is_admin: bool,
     /// `None` once the client has closed its side.
     commands: Option<S>,
     /// Commands that were received but not started. `arrival` is when they were received.
@@ -82,6 +85,7 @@ where
         let (sender, receiver) = mpsc::channel(STREAM_COMMANDS_MAX + STREAM_LOCKS_MAX);
         BatchCommands {
             handlers,
+            is_admin: false,
             commands: Some(commands),
             read: VecDeque::new(),
             arrival: Arrival::of_batch(),
@@ -93,6 +97,10 @@ where
             ready: BatchCommandsResponse::default(),
             ready_bytes: 0,
         }
+    }
+
+    pub fn with_admin_role(self, is_admin: bool) -> BatchCommands<S> {
+        BatchCommands { is_admin, ..self }
     }
 
     /// Collects results, starts commands and reads messages, until the response message is full or no more progress is possible.
@@ -162,7 +170,7 @@ where
         }
         let is_lock = matches!(command, Some(Request::PessimisticLock(_)));
         let is_batched_write = self.waiting > 0 && command.as_ref().is_some_and(is_plain_write);
-        let mut work = run(self.handlers.clone(), command, self.arrival);
+        let mut work = run(self.handlers.clone(), command, self.arrival, self.is_admin);
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
             return self.collect((id, done));
         }
@@ -326,7 +334,7 @@ fn with_ids(ids: Vec<u64>, responses: Vec<Fetch<RawGetResponse>>) -> impl Iterat
 
 /// Returns the future that runs a command. Each kind has its own future type, because a common one would be as large as the
 /// largest and expensive to move.
-fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> Work {
+fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival, is_admin: bool) -> Work {
     macro_rules! handle {
         ($command:ident, $handler:ident, $request:ident) => {
             Box::pin(async move {
@@ -380,8 +388,16 @@ fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> W
         Some(Request::Coprocessor(request)) => handle!(Coprocessor, coprocessor, request),
         Some(Request::RawCoprocessor(_)) => reject!(RawCoprocessor, error, unsupported("RawCoprocessor")),
         Some(Request::Import(_)) => reject!(Import, error, unsupported("KvImport")),
-        Some(Request::PrepareFlashbackToVersion(_)) => reject!(PrepareFlashbackToVersion, error, unsupported("flashback")),
-        Some(Request::FlashbackToVersion(_)) => reject!(FlashbackToVersion, error, unsupported("flashback")),
+        Some(Request::PrepareFlashbackToVersion(_)) if !is_admin => {
+            reject!(PrepareFlashbackToVersion, error, Role::Admin.denial("a flashback"))
+        }
+        Some(Request::FlashbackToVersion(_)) if !is_admin => {
+            reject!(FlashbackToVersion, error, Role::Admin.denial("a flashback"))
+        }
+        Some(Request::PrepareFlashbackToVersion(request)) => {
+            handle!(PrepareFlashbackToVersion, kv_prepare_flashback_to_version, request)
+        }
+        Some(Request::FlashbackToVersion(request)) => handle!(FlashbackToVersion, kv_flashback_to_version, request),
         Some(Request::Gc(_)) => {
             let error = KeyError {
                 abort: unsupported("KvGC"),

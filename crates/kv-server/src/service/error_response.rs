@@ -40,6 +40,8 @@ with_text!(
     RawCasResponse,
     DeleteRangeResponse,
     UnsafeDestroyRangeResponse,
+    PrepareFlashbackToVersionResponse,
+    FlashbackToVersionResponse,
     MvccGetByKeyResponse,
     MvccGetByStartTsResponse,
     GetLockWaitInfoResponse

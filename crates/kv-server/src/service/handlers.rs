@@ -36,6 +36,8 @@ pub struct Handlers {
     pub(super) splits: Option<Arc<dyn Splits>>,
     /// Absent without Raft.
     pub(super) resolved_ts: Option<Arc<crate::resolved_ts::StoreResolvedTs>>,
+    /// Absent without Raft.
+    pub(super) flashback: Option<Box<dyn storage::txn::flashback::FlashbackHost>>,
 }
 
 impl Handlers {
@@ -49,6 +51,7 @@ impl Handlers {
             api,
             splits: None,
             resolved_ts: None,
+            flashback: None,
         }
     }
 

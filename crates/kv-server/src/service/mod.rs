@@ -13,6 +13,7 @@ mod coprocessor;
 mod envelope;
 mod error_response;
 mod exec_details;
+mod flashback;
 mod handlers;
 mod import;
 mod metrics;
@@ -41,6 +42,7 @@ use storage::ApiVersion;
 use storage::raw::Raw;
 use storage::read_pool::{ReadPool, ReadPoolConfig};
 use storage::txn::Txn;
+use storage::txn::flashback::FlashbackHost;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
@@ -123,6 +125,13 @@ impl TikvService {
         self
     }
 
+    /// Enables the flashback RPCs.
+    pub fn with_flashback(mut self, host: impl FlashbackHost + 'static) -> TikvService {
+        let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
+        handlers.flashback = Some(Box::new(host));
+        self
+    }
+
     /// Replaces the default settings of the pool that runs coprocessor requests and long scans.
     pub fn with_read_pool(mut self, config: ReadPoolConfig) -> TikvService {
         let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
@@ -179,7 +188,9 @@ macro_rules! serve {
                 &self,
                 request: Request<Streaming<BatchCommandsRequest>>,
             ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
-                Ok(Response::new(Box::pin(BatchCommands::new(self.handlers.clone(), request.into_inner()))))
+                let is_admin = !request.metadata().contains_key(listen::NOT_ADMIN.as_str());
+                let commands = BatchCommands::new(self.handlers.clone(), request.into_inner());
+                Ok(Response::new(Box::pin(commands.with_admin_role(is_admin))))
             }
         }
     };
@@ -245,6 +256,8 @@ serve! {
     kv_scan_lock KvScanLock(ScanLockRequest) -> ScanLockResponse;
     kv_resolve_lock KvResolveLock(ResolveLockRequest) -> ResolveLockResponse;
     kv_delete_range KvDeleteRange(DeleteRangeRequest) -> DeleteRangeResponse;
+    kv_prepare_flashback_to_version KvPrepareFlashbackToVersion(PrepareFlashbackToVersionRequest) -> PrepareFlashbackToVersionResponse;
+    kv_flashback_to_version KvFlashbackToVersion(FlashbackToVersionRequest) -> FlashbackToVersionResponse;
     unsafe_destroy_range UnsafeDestroyRange(UnsafeDestroyRangeRequest) -> UnsafeDestroyRangeResponse;
     physical_scan_lock PhysicalScanLock(PhysicalScanLockRequest) -> PhysicalScanLockResponse;
     get_lock_wait_info GetLockWaitInfo(GetLockWaitInfoRequest) -> GetLockWaitInfoResponse;

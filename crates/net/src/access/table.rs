@@ -16,7 +16,7 @@ const RPCS: &[(&str, Role, &[&str])] = &[
         "RegisterLockObserver", "CheckLockObserver", "RemoveLockObserver", "PhysicalScanLock", "Coprocessor", "CoprocessorStream",
         "RawCoprocessor", "SplitRegion", "ReadIndex", "MvccGetByKey", "MvccGetByStartTs", "IsAlive", "GetStoreSafeTS",
         "GetLockWaitInfo", "GetLockWaitHistory", "GetHealthFeedback",
-        // Commands in a batch are not checked one by one, so a batch must serve only commands of this role.
+        // Commands in a batch are not checked here. The store rejects those for admins if it sees `listen::NOT_ADMIN`.
         "BatchCommands",
     ]),
     ("tikvpb.Tikv", Admin, &["UnsafeDestroyRange", "KvImport", "KvPrepareFlashbackToVersion", "KvFlashbackToVersion"]),

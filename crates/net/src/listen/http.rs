@@ -25,7 +25,7 @@ use tower::Service as _;
 use tracing::debug;
 
 use super::coalesce::Coalesced;
-use super::{Connection, FORWARDED_HOST};
+use super::{Connection, FORWARDED_HOST, NOT_ADMIN};
 use crate::access::{Permissions, Role, rpc_role};
 use crate::audit::Auditor;
 use crate::{inline_wake, limits};
@@ -181,6 +181,11 @@ impl Http {
 
     /// The handler starts only when the result is polled.
     fn route(&self, mut request: Request<Body>) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        if !self.permissions.has(Role::Admin) && request.uri().path() == "/tikvpb.Tikv/BatchCommands" {
+            request
+                .headers_mut()
+                .insert(NOT_ADMIN, axum::http::HeaderValue::from_static("1"));
+        }
         let is_for_store = request.uri().path().starts_with("/tikvpb.Tikv/") && !request.headers().contains_key(FORWARDED_HOST);
         match &self.tikv {
             Some(tikv) if is_for_store => tikv.clone().call(request),

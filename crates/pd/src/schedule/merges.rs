@@ -182,7 +182,7 @@ fn is_small(info: &RegionInfo, settings: &Settings) -> bool {
 }
 
 fn is_steady(info: &RegionInfo) -> bool {
-    info.term > 0 && info.down_peers.is_empty() && info.pending_peers.is_empty()
+    info.term > 0 && info.down_peers.is_empty() && info.pending_peers.is_empty() && !info.region.is_in_flashback
 }
 
 /// Returns the stores that have a peer of `one` but not of `other`.

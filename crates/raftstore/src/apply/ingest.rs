@@ -2,7 +2,7 @@
 //!
 //! A replica that cannot load the files stops before the entry. Its peer then retries, and requests a Raft snapshot.
 
-use engine::kv::Error as KvError;
+use engine::kv::{Error as KvError, view};
 use engine::staging::{self, LoadError, Loaded, Pin};
 use proto::ferrite_raft::Ingest;
 use proto::metapb::RegionEpoch;
@@ -29,6 +29,9 @@ impl Applier {
         }
         if self.merging.is_some() {
             return Ok(Some(Err(KvError::Merging { region })));
+        }
+        if let Err(error) = view::check_open(&self.region) {
+            return Ok(Some(Err(error)));
         }
         // Earlier entries must not overwrite the files' pairs.
         self.write_batch()?;

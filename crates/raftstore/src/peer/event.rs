@@ -46,6 +46,12 @@ pub enum Event {
         ingest: proto::ferrite_raft::Ingest,
         reply: Reply<()>,
     },
+    /// Close the region for the flashback `start_ts`, or reopen it if that is zero.
+    Flashback {
+        ctx: Context,
+        start_ts: base::Ts,
+        reply: Reply<()>,
+    },
     Read {
         ctx: Context,
         /// The read index, if the caller already has one from the leader.
@@ -192,6 +198,10 @@ pub enum Transition {
     },
     MergeCommitted,
     MergeRolledBack,
+    FlashbackStarted {
+        start_ts: u64,
+    },
+    FlashbackEnded,
     SnapshotSent {
         to_store: Option<u64>,
         ok: bool,

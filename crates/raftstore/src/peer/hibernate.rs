@@ -156,6 +156,7 @@ impl Peer {
             Event::Read { .. }
             | Event::Write { .. }
             | Event::Ingest { .. }
+            | Event::Flashback { .. }
             | Event::ConfChange { .. }
             | Event::Split { .. }
             | Event::Merge { .. }
@@ -495,6 +496,7 @@ fn is_request(event: &Event) -> bool {
         Event::Read { .. }
             | Event::Write { .. }
             | Event::Ingest { .. }
+            | Event::Flashback { .. }
             | Event::ConfChange { .. }
             | Event::Split { .. }
             | Event::Merge { .. }

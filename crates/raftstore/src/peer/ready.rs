@@ -338,6 +338,10 @@ impl Peer {
                     self.on_merge_step(now, merge, fx);
                     continue;
                 }
+                Change::Flashback(region) => {
+                    self.on_flashback_applied(now, region, fx);
+                    continue;
+                }
                 Change::OnlyVoter(_) => unreachable!("unsafe recovery is never batched with other changes"),
             };
             self.region = Arc::new(conf.region);

@@ -21,6 +21,7 @@ use txn::lock::Locked;
 use txn::mvcc::{Isolation, ReadOptions};
 use txn::{Command, Key, Lock, LockKind, Output, scheduler};
 
+use super::host::Host;
 use crate::client::LIST_SEPARATOR;
 use crate::message::{RawAction, TxnAction, TxnReply, TxnResult};
 
@@ -75,8 +76,8 @@ async fn append(raw: &Raw, call: &Call, key: Bytes, element: &Bytes) -> raw::Res
     }
 }
 
-pub async fn transactional(txn: &Txn, call: &Call, action: TxnAction) -> TxnResult {
-    dispatch(txn, call, action).await.map_err(|error| match error {
+pub async fn transactional(host: &Host, txn: &Txn, call: &Call, action: TxnAction) -> TxnResult {
+    dispatch(host, txn, call, action).await.map_err(|error| match error {
         storage::txn::Error::Txn(txn::Error::Engine(engine::Error::Corrupt { .. })) => Arc::new(txn::Error::Region {
             proposed: false,
             source: CORRUPT,
@@ -86,7 +87,7 @@ pub async fn transactional(txn: &Txn, call: &Call, action: TxnAction) -> TxnResu
     })
 }
 
-async fn dispatch(txn: &Txn, call: &Call, action: TxnAction) -> storage::txn::Result<TxnReply> {
+async fn dispatch(host: &Host, txn: &Txn, call: &Call, action: TxnAction) -> storage::txn::Result<TxnReply> {
     Ok(match action {
         TxnAction::Command(Command::PessimisticLock(request)) => TxnReply::Output(pessimistic_lock(txn, call, request).await?),
         TxnAction::Command(command) => TxnReply::Output(txn.run(call, command).await?),
@@ -127,6 +128,10 @@ async fn dispatch(txn: &Txn, call: &Call, action: TxnAction) -> storage::txn::Re
                 sample_step: 0,
             };
             pairs(txn.scan(call, scan, read_options(call, &options)).await?)?
+        }
+        TxnAction::Flashback(flashback) => {
+            super::flashback::serve(host, txn, call.clone(), flashback).await?;
+            TxnReply::Output(Output::Done)
         }
         TxnAction::Locks { up_to } => {
             let locks = txn.scan_locks(call, b"", b"", up_to, 0).await?;

@@ -171,8 +171,9 @@ impl Service {
         } = request;
         let (txn, mut call) = (self.txn.clone(), call(self.api, now, ctx));
         call.stale = read_mode == ReadMode::Stale;
+        let host = self.host.clone();
         self.respond(from, async move {
-            let result = requests::transactional(&txn, &call, action).await;
+            let result = requests::transactional(&host, &txn, &call, action).await;
             Message::TxnResponse(TxnResponse { id, result })
         });
     }
@@ -270,7 +271,7 @@ impl Store {
             Action::Send(to, message) => out.send.push((to, message)),
             Action::Post(region, event) if self.peer(region).is_some() => self.post(now, region, event, out),
             Action::Post(region, Event::Read { reply, .. }) => reply(Err(kv::Error::RegionNotFound { region })),
-            Action::Post(region, Event::Write { reply, .. } | Event::Ingest { reply, .. }) => {
+            Action::Post(region, Event::Write { reply, .. } | Event::Ingest { reply, .. } | Event::Flashback { reply, .. }) => {
                 reply(Err(kv::Error::RegionNotFound { region }))
             }
             Action::Post(..) => {}

@@ -99,7 +99,7 @@ pub async fn round(session: Session, pins: Pins, stores: Vec<u64>) {
 }
 
 /// Resolves all locks, in all regions, of transactions that started at or before `up_to`.
-async fn resolve_locks(session: &Session, up_to: Ts) -> CallResult<()> {
+pub(super) async fn resolve_locks(session: &Session, up_to: Ts) -> CallResult<()> {
     let (mut from, mut failures) = (Key::from_encoded(Bytes::new()), 0);
     loop {
         let locks = match session.call_region(&from, || TxnAction::Locks { up_to }).await {

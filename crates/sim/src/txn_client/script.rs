@@ -30,6 +30,8 @@ pub struct Script {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Plan {
     Read,
+    /// Returns all keys to their state of a moment ago. The stores compute the writes.
+    Flashback,
     /// Transfers from the first key's account to the second's, if the balance is sufficient.
     Transfer {
         amount: i64,
@@ -115,7 +117,7 @@ impl Script {
             write(at, (balance != BALANCE).then(|| format!("{balance} #{tag}.{at}")))
         };
         match &self.plan {
-            Plan::Read => Vec::new(),
+            Plan::Read | Plan::Flashback => Vec::new(),
             &Plan::Transfer { amount, tag } => match (balance(found(0)), balance(found(1))) {
                 (Some(from), Some(to)) if from >= amount => {
                     vec![account(0, from - amount, tag), account(1, to + amount, tag)]

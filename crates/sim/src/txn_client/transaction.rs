@@ -1,6 +1,7 @@
 //! Runs one transaction: timestamps, reads, locks, prewrite, commit and cleanup.
 
 mod commit;
+mod flashback;
 mod lock;
 mod pipeline;
 mod read;
@@ -17,7 +18,7 @@ use txn::command::{Assertion, CheckTxnStatus, Op};
 use txn::mvcc::Isolation;
 use txn::{Command, Error, Key, Output};
 
-use super::script::{Mode, Script};
+use super::script::{Mode, Plan, Script};
 use super::session::{CallError, Session};
 use crate::message::{TxnAction, TxnReply};
 
@@ -129,6 +130,9 @@ pub async fn run(session: Session, mode: Mode, script: Script, progress: Rc<RefC
 
 impl Transaction {
     async fn attempt(&mut self, script: &Script) -> Result<(), Stop> {
+        if script.plan == Plan::Flashback {
+            return self.flash_back(script).await;
+        }
         if script.latest {
             return self.read_latest(&script.reads[0]).await;
         }

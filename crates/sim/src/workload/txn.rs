@@ -20,6 +20,8 @@ pub const ACCOUNTS: usize = 2 * LETTERS.len();
 const HOT_KEYS: usize = 4;
 /// The minimum number of operations on a group before it is replaced.
 const GROUP_READS: u64 = 8;
+/// The share of flashbacks among the transactions of their coordinator.
+const FLASHBACK_SHARE: f64 = 0.3;
 
 /// The workload that a transaction belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +37,7 @@ enum Pattern {
 /// Generates the scripts of all clients.
 pub struct TxnGenerator {
     patterns: Vec<Pattern>,
+    has_flashbacks: bool,
     reads: f64,
     key_operations: u64,
     operations: u64,
@@ -78,7 +81,7 @@ impl TxnGenerator {
             Pattern::Rows,
         ];
         let patterns = match workload {
-            Workload::Bank => vec![Pattern::Bank],
+            Workload::Bank | Workload::Flashback => vec![Pattern::Bank],
             Workload::Lists => vec![Pattern::Lists],
             Workload::Fork => vec![Pattern::Fork],
             Workload::Counter => vec![Pattern::Counter],
@@ -89,6 +92,7 @@ impl TxnGenerator {
         };
         TxnGenerator {
             patterns,
+            has_flashbacks: workload == Workload::Flashback,
             reads,
             key_operations,
             operations: 0,
@@ -116,6 +120,14 @@ impl TxnGenerator {
             _ => {}
         }
         script
+    }
+
+    /// Sometimes returns a flashback. Only one client may call this, because two flashbacks can block each other.
+    pub fn maybe_flashback(&self, rng: &mut Rng) -> Option<Script> {
+        (self.has_flashbacks && rng.chance(FLASHBACK_SHARE)).then(|| Script {
+            plan: Plan::Flashback,
+            ..read(accounts())
+        })
     }
 
     fn tag(&mut self) -> u64 {

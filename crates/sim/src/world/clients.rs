@@ -371,6 +371,7 @@ pub(super) fn error_counter(error: &Error) -> &'static str {
         Error::RegionNotFound { .. } | Error::StoreNotMatch { .. } | Error::MismatchPeer { .. } => "rejected_wrong_peer",
         Error::EpochNotMatch { .. } | Error::KeyNotInRegion { .. } => "rejected_epoch",
         Error::StaleCommand => "rejected_stale_command",
+        Error::FlashbackInProgress { .. } => "rejected_in_flashback",
         _ => "rejected_otherwise",
     }
 }

@@ -103,7 +103,10 @@ impl World {
         }
         let script = match &mut slot.goal {
             Goal::Stop => return Ok(()),
-            Goal::Work => self.txn_generator.next(&mut slot.rng),
+            Goal::Work => {
+                let flashback = (id == 0 && self.chaos).then(|| self.txn_generator.maybe_flashback(&mut slot.rng));
+                flashback.flatten().unwrap_or_else(|| self.txn_generator.next(&mut slot.rng))
+            }
             Goal::Read(left) => match left.front() {
                 None => return Ok(()),
                 Some(script) => script.clone(),
@@ -115,7 +118,8 @@ impl World {
             self.counts.add("request_with_stale_route");
         }
         let mode = draw_mode(&self.options.txn, &script, &mut slot.rng);
-        let will_crash = self.chaos && works && slot.rng.chance(self.options.txn.client_crashes);
+        let will_crash =
+            self.chaos && works && slot.rng.chance(self.options.txn.client_crashes) && script.plan != Plan::Flashback;
         let crashes_after = will_crash.then(|| slot.rng.between(0, STEPS_MAX));
         slot.current = Some(script.clone());
         let process = slot.process;

@@ -13,6 +13,7 @@ mod contention;
 pub mod deadlock;
 #[cfg(test)]
 mod fixture;
+pub mod flashback;
 pub mod gc;
 pub mod keys;
 mod pairs;
@@ -68,6 +69,8 @@ pub enum Error {
     Panicked(#[from] crate::panic::Panicked),
     #[error("range ends before it starts")]
     InvertedRange,
+    #[error("cannot flash back the region: {0}")]
+    Flashback(String),
 }
 
 pub type Result<T> = std::result::Result<T, Error>;

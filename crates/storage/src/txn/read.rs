@@ -298,7 +298,7 @@ impl Txn {
         }
     }
 
-    async fn snapshot(&self, call: &Call) -> Result<SnapshotRef> {
+    pub(super) async fn snapshot(&self, call: &Call) -> Result<SnapshotRef> {
         call::snapshot(&*self.kv, call, runtime::now()).await.map_err(region)
     }
 }

@@ -151,6 +151,7 @@ impl Txn {
         } else {
             self.current_view(call, options, &ranges).await?
         };
+        txn::flashback::check_read(view.region(), options.ts)?;
         self.concurrency.check_ranges_safe_point(ranges, options.ts)?;
         Ok(view)
     }

@@ -50,6 +50,7 @@ impl Job {
 
     fn run_action(&self, stats: &Cell<ReadStats>) -> Result<Outcome> {
         let region = self.snapshot.region();
+        crate::flashback::check_command(region, &self.command)?;
         // A key that the snapshot does not cover would read as absent.
         for key in self.command.keys() {
             view::check_key(region, key.encoded()).map_err(|source| Error::Region { proposed: false, source })?;
