@@ -88,9 +88,34 @@ def test_bounded_staleness_reads_recent_rows(sql: Sql) -> None:
     assert sql("SELECT * FROM t AS OF TIMESTAMP TIDB_BOUNDED_STALENESS(NOW() - INTERVAL 5 MINUTE, NOW(3))") == [(1,)]
 
 
-def test_flashback_cluster_fails_and_changes_nothing(sql: Sql) -> None:
+def test_flashback_cluster_restores_rows_and_schema(cluster: Cluster, sql: Sql) -> None:
     wait_until(lambda: sql("SELECT 1 FROM mysql.tidb WHERE variable_name = 'tikv_gc_safe_point'"), "TiDB's first GC round")
-    with pytest.raises(pymysql.DatabaseError, match="Ferrite does not support FLASHBACK CLUSTER"):
-        sql(f"FLASHBACK CLUSTER TO TIMESTAMP '{resolved_time(sql)}'")
+    sql("CREATE TABLE t (id INT PRIMARY KEY, v INT, padding TEXT, KEY by_v (v))")
+    sql("CREATE TABLE dropped (id INT)")
+    sql("SPLIT TABLE t BETWEEN (0) AND (300) REGIONS 3")
+    rows = [(n, n % 7, "x" * 2 * n) for n in range(300)]
+    sql.insert("t", rows)
+    sql("INSERT INTO dropped VALUES (1)")
+    merge_limit = cluster.pd_get("config/schedule")["merge-schedule-limit"]
+    # TiDB's setting stays off after a flashback.
+    ttl_jobs = sql.value("SELECT @@global.tidb_ttl_job_enable")
+    target = resolved_time(sql)
+
+    sql("UPDATE t SET v = v + 1, padding = '' WHERE id % 2 = 0")
+    sql("DELETE FROM t WHERE id % 3 = 0")
+    sql("INSERT INTO t VALUES (1000, 1, 'new')")
+    sql("ALTER TABLE t ADD COLUMN added INT")
+    sql("DROP TABLE dropped")
+    sql("CREATE TABLE created (id INT)")
+    sql(f"FLASHBACK CLUSTER TO TIMESTAMP '{target}'")
+
+    assert sql("SHOW TABLES") == [("dropped",), ("t",)]
+    assert sql("SELECT * FROM t ORDER BY id") == rows
+    assert sql("SELECT * FROM dropped") == [(1,)]
+    sql("ADMIN CHECK TABLE t")
     assert sql("SELECT @@global.tidb_gc_enable, @@global.tidb_super_read_only") == [(1, 0)]
-    sql("CREATE TABLE t (id INT)")
+    assert cluster.pd_get("config/schedule")["merge-schedule-limit"] == merge_limit
+    sql(f"SET GLOBAL tidb_ttl_job_enable = {ttl_jobs}")
+    sql("INSERT INTO t VALUES (1000, 1, 'after')")
+    sql("CREATE TABLE created (id INT)")
+    resolved_time(sql)

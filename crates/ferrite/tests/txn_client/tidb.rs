@@ -122,9 +122,9 @@ async fn all_holders_of_a_shared_lock_are_reported_and_resolved() {
 }
 
 #[tokio::test]
-async fn diagnostics_are_served_and_flashback_is_rejected() {
+async fn diagnostics_and_scheduling_settings_are_served() {
     let cluster = Cluster::one(&[]);
-    assert!(pd_get(&cluster, "config/schedule").contains("does not support FLASHBACK"));
+    assert!(pd_get(&cluster, "config/schedule").contains("merge-schedule-limit"));
 
     let mut client = DiagnosticsClient::connect(format!("http://{}", cluster.endpoints()[0]))
         .await

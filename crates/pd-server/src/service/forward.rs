@@ -136,7 +136,7 @@ async fn forward(mut channel: Channel, request: Request) -> Response {
 }
 
 /// Returns true if another member has forwarded the request.
-pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
+fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(&FORWARDED_HEADER)
 }
 
