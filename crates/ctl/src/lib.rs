@@ -7,6 +7,7 @@ mod certificates;
 mod compact;
 mod compare;
 mod data;
+mod flashback;
 mod gc;
 mod inspect;
 mod jobs;
@@ -152,6 +153,7 @@ pub enum Command {
     SafeToStop(safe_to_stop::SafeToStopArgs),
     Backup(backups::BackupArgs),
     Restore(backups::RestoreArgs),
+    Flashback(flashback::FlashbackArgs),
     Job(jobs::JobArgs),
     Store(schedule::StoreArgs),
     #[command(subcommand)]
@@ -210,6 +212,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Migrate(migrate) => return finish(transfer::migrate::run(&args, &mut out, migrate).boxed_local().await, out),
         Command::Backup(backup) => return finish(backups::backup(&args, &mut out, backup).boxed_local().await, out),
         Command::Restore(restore) => return finish(backups::restore(&args, &mut out, restore).boxed_local().await, out),
+        Command::Flashback(flashback) => return finish(flashback::run(&args, &mut out, flashback).boxed_local().await, out),
         Command::Job(job) => return finish(jobs::run(&args, &mut out, job).boxed_local().await, out),
         Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
         Command::SupportBundle(bundle) => return finish(support::run(&args, &mut out, bundle).boxed_local().await, out),
@@ -261,6 +264,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         | Command::Migrate(_)
         | Command::Backup(_)
         | Command::Restore(_)
+        | Command::Flashback(_)
         | Command::Job(_) => {
             unreachable!("transfers connect by themselves")
         }

@@ -30,6 +30,7 @@ impl FerriteRequirement {
         let tool = match &args.command {
             Command::Backup(backup) if backup.uses_cluster() => "BR",
             Command::Restore(_) => "BR",
+            Command::Flashback(_) => "tikv-ctl",
             Command::Region(region) if region.compare => "tikv-ctl",
             Command::Compact(_) => "tikv-ctl",
             Command::Store(store) if store.action.is_some() => "pd-ctl",

@@ -1,0 +1,301 @@
+//! Coordinates a flashback of a transactional range. `txn::flashback` describes the protocol.
+//!
+//! 1. **Plan** checks the stores, the time, GC and other jobs. It changes nothing.
+//! 2. **Act** closes all regions, and then reverts and reopens each.
+//! 3. **Verify** compares the snapshots at the target time and at the flashback's commit, by checksums that the stores compute.
+//!
+//! The job stores each timestamp in its record in PD before a store sees it. A repeated command therefore continues the same
+//! flashback: from the first phase if there is no `commit_ts` yet, and from the second otherwise. A GC barrier protects the target
+//! time meanwhile. It does not expire, because a half reverted range can be completed only while the old versions exist.
+
+mod barrier;
+mod regions;
+
+use base::Ts;
+use bytes::Bytes;
+use prost::Message;
+use proto::ferrite_backup::{Family, FlashbackCheckpoint, Job, Span};
+use proto::jobs::{FLASHBACK, Jobs, RESTORE};
+use storage::ApiVersion;
+use txn::flashback::Flashback;
+
+use self::barrier::Barrier;
+use self::regions::Regions;
+use super::connections::retry;
+use super::lease::{self, Lease};
+use super::metadata::Metadata;
+use super::{Cluster, Selection};
+use crate::{Coverage, Error, Progress, Report, Result, span};
+
+/// What a flashback would do.
+#[derive(Clone, Debug)]
+pub struct FlashbackPlan {
+    pub target: Coverage,
+    pub regions: u64,
+    /// The numbers of pairs at the target time and now, without those of unresolved transactions.
+    pub pairs_then: u64,
+    pub pairs_now: u64,
+    /// Whether the range differs from its state at the target time.
+    pub has_changed: bool,
+    /// Whether it would continue an interrupted run.
+    pub resumes: bool,
+}
+
+/// The result of a flashback.
+#[derive(Clone, Debug)]
+pub struct FlashbackOutcome {
+    pub target: Coverage,
+    /// The last snapshot before the flashback's writes. A flashback to it undoes this one.
+    pub undo_ts: Ts,
+    pub commit_ts: Ts,
+    pub verified_pairs: u64,
+    pub resumed: bool,
+}
+
+/// The range of a flashback.
+struct Target<'a> {
+    cluster: &'a Cluster,
+    span: Span,
+    coverage: Coverage,
+}
+
+/// Runs the checks of [`flashback`], and compares the range with its state at `to_ts`.
+pub async fn plan_flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts, report: Report<'_>) -> Result<FlashbackPlan> {
+    let target = Target::select(cluster, selection).await?;
+    let interrupted = target.check(to_ts).await?;
+    // A closed region serves no later read.
+    let now = match interrupted {
+        Some(saved) => Ts(saved.start_ts),
+        None => timestamp(cluster).await?,
+    };
+    let [then, now] = target.regions(report).checksums("compare", [to_ts, now]).await?;
+    Ok(FlashbackPlan {
+        regions: cluster.partition(target.spans()).await?.len() as u64,
+        target: target.coverage,
+        pairs_then: then.pairs,
+        pairs_now: now.pairs,
+        has_changed: then != now,
+        resumes: interrupted.is_some(),
+    })
+}
+
+/// Returns the selected transactional keys to their state at `to_ts`, or continues an interrupted run with the same arguments.
+pub async fn flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts, report: Report<'_>) -> Result<FlashbackOutcome> {
+    let target = Target::select(cluster, selection).await?;
+    let subject = format!("--to-time {to_ts}");
+    let run = async |lease: &Lease<'_>| target.run(lease, to_ts, report).await;
+    let (outcome, start_ts) = Lease::hold(cluster, FLASHBACK, subject, target.spans().to_vec(), run).await?;
+    let _expires_anyway = target.barrier(start_ts).release().await;
+    Ok(outcome)
+}
+
+/// Reopens the closed regions of the selected range without changing a key, and returns their number.
+///
+/// Fails if an unfinished job may have reverted keys already. Without such a job, it reopens the regions of any flashback.
+pub async fn cancel_flashback(cluster: &Cluster, selection: &Selection, report: Report<'_>) -> Result<u64> {
+    let target = Target::select(cluster, selection).await?;
+    let cancel = async |lease: &Lease<'_>| target.cancel(lease, report).await;
+    Lease::hold(cluster, FLASHBACK, "--cancel".to_owned(), target.spans().to_vec(), cancel).await
+}
+
+impl<'a> Target<'a> {
+    async fn select(cluster: &'a Cluster, selection: &Selection) -> Result<Target<'a>> {
+        if cluster.api == ApiVersion::V2 && selection.keyspace.is_none() {
+            return Err(Error::Selection("a flashback requires --keyspace in API v2".into()));
+        }
+        let spans = selection.spans(cluster.api, &Metadata::of_cluster(cluster).await?.keyspaces)?;
+        let Some(span) = spans.into_iter().find(|span| span.family() == Family::Txn) else {
+            return Err(Error::Selection(format!("API {} has no transactions", cluster.api.name())));
+        };
+        Ok(Target {
+            cluster,
+            coverage: Coverage::of(cluster.api, std::slice::from_ref(&span)),
+            span,
+        })
+    }
+
+    /// Checks that the flashback can finish. Returns the checkpoint of the interrupted run that it continues, if there is one.
+    async fn check(&self, to_ts: Ts) -> Result<Option<FlashbackCheckpoint>> {
+        let cluster = self.cluster;
+        let stores = retry(async || Ok(cluster.pd().stores(true).await?)).await?;
+        pd::upgrade::check_flashback(&stores).map_err(Error::Flashback)?;
+        let jobs = lease::list(cluster).await?;
+        let earlier = self.overlapping(&jobs.unfinished);
+        let is_in_the_way = |job: &&Job| match job.kind.as_str() {
+            FLASHBACK => checkpoint(job).is_some() && (job.spans != self.spans() || job.snapshot_ts != to_ts.0),
+            _ => true,
+        };
+        if let Some(job) = earlier.clone().find(is_in_the_way) {
+            return Err(self.unfinished(job));
+        }
+        // A crash while one run takes over from another leaves both records.
+        if let Some(saved) = earlier.filter_map(checkpoint).max_by_key(|saved| saved.commit_ts) {
+            return Ok(Some(saved));
+        }
+        self.check_time(&jobs, to_ts).await?;
+        self.regions(&|_| {}).check_open().await.map(|()| None)
+    }
+
+    async fn check_time(&self, jobs: &Jobs, to_ts: Ts) -> Result<()> {
+        let now = timestamp(self.cluster).await?;
+        let safe_point = barrier::safe_point(self.cluster, self.coverage.keyspace_id).await?;
+        let is_later_restore = |job: &&Job| job.kind == RESTORE && job.ended_ms > to_ts.physical_ms();
+        let seconds = |from: Ts, to: Ts| (to.physical_ms() - from.physical_ms()).div_ceil(1000);
+        Err(Error::Flashback(if to_ts > now {
+            format!("the time is {} s in the future; check its zone", seconds(now, to_ts))
+        } else if to_ts < safe_point {
+            let seconds = seconds(to_ts, safe_point);
+            format!("the time is {seconds} s before the GC safe point (see `ferrite ctl gc`); restore a backup instead")
+        } else if let Some(job) = self.overlapping(&jobs.succeeded).find(is_later_restore) {
+            format!(
+                "restore job {} has replaced the history of these keys since that time",
+                job.id
+            )
+        } else {
+            return Ok(());
+        }))
+    }
+
+    /// Returns the outcome and the flashback's `start_ts`.
+    async fn run(&self, lease: &Lease<'_>, to_ts: Ts, report: Report<'_>) -> Result<(FlashbackOutcome, Ts)> {
+        let interrupted = self.check(to_ts).await?;
+        let saved = match interrupted {
+            Some(saved) => saved,
+            None => {
+                let start_ts = timestamp(self.cluster).await?;
+                self.barrier(start_ts).hold_briefly(to_ts).await?;
+                FlashbackCheckpoint {
+                    start_ts: start_ts.0,
+                    commit_ts: 0,
+                }
+            }
+        };
+        begin(lease, to_ts, saved).await?;
+        let report = |progress: Progress| {
+            lease.set_progress(progress);
+            report(progress);
+        };
+        let finished = self.act_and_verify(lease, to_ts, saved, &report).await;
+        let (commit_ts, verified_pairs) = finished.map_err(|error| match error {
+            Error::FlashbackMismatch { .. } => {
+                // All regions are open, so there is nothing to resume.
+                lease.set_checkpoint(Bytes::new());
+                error
+            }
+            Error::LeaseLost => error,
+            _ => Error::PartialFlashback(Box::new(error)),
+        })?;
+        let outcome = FlashbackOutcome {
+            target: self.coverage.clone(),
+            undo_ts: Ts(commit_ts.0 - 1),
+            commit_ts,
+            verified_pairs,
+            resumed: interrupted.is_some(),
+        };
+        Ok((outcome, Ts(saved.start_ts)))
+    }
+
+    /// Returns the commit timestamp and the number of verified pairs.
+    async fn act_and_verify(
+        &self,
+        lease: &Lease<'_>,
+        to_ts: Ts,
+        mut saved: FlashbackCheckpoint,
+        report: Report<'_>,
+    ) -> Result<(Ts, u64)> {
+        let start_ts = Ts(saved.start_ts);
+        let (regions, barrier) = (self.regions(report), self.barrier(start_ts));
+        barrier.hold_until_released(to_ts).await?;
+        if saved.commit_ts == 0 {
+            regions.prepare(lease, to_ts, start_ts).await?;
+            saved.commit_ts = timestamp(self.cluster).await?.0;
+            lease.set_checkpoint(saved.encode_to_vec().into());
+            lease.save().await?;
+        }
+        let commit_ts = Ts(saved.commit_ts);
+        let flashback = Flashback {
+            to_ts,
+            start_ts,
+            commit_ts,
+        };
+        regions.revert(lease, flashback).await?;
+        // Clients may write again, but they commit later.
+        let [expected, found] = regions.checksums("verify", [to_ts, commit_ts]).await?;
+        barrier.hold_briefly(to_ts).await?;
+        if found != expected {
+            let (found, expected) = (found.pairs, expected.pairs);
+            return Err(Error::FlashbackMismatch { found, expected });
+        }
+        Ok((commit_ts, found.pairs))
+    }
+
+    async fn cancel(&self, lease: &Lease<'_>, report: Report<'_>) -> Result<u64> {
+        let mut recorded = None;
+        for job in lease.predecessors().await? {
+            match checkpoint(&job) {
+                None => {}
+                Some(saved) if saved.commit_ts == 0 && job.spans == self.spans() => recorded = Some((Ts(job.snapshot_ts), saved)),
+                Some(_) => return Err(self.unfinished(&job)),
+            }
+        }
+        // Taking the record over stops the earlier command, in case it is only paused.
+        if let Some((to_ts, saved)) = recorded {
+            begin(lease, to_ts, saved).await?;
+        }
+        let own = recorded.map(|(_, saved)| Ts(saved.start_ts));
+        let reopened = self.regions(report).reopen(lease, own).await?;
+        for start_ts in reopened.keys().copied().chain(own) {
+            self.barrier(start_ts).release().await?;
+        }
+        Ok(reopened.values().sum())
+    }
+
+    /// Describes an unfinished job that is in the way, and how to end it.
+    fn unfinished(&self, job: &Job) -> Error {
+        let repeat = format!("repeat it on those keys with --to-time {}", job.snapshot_ts);
+        let advice = match checkpoint(job) {
+            Some(FlashbackCheckpoint { commit_ts: 0, .. }) => format!("{repeat}, or with --cancel"),
+            Some(_) => format!("it has begun to change keys, so {repeat}"),
+            None => "repeat its command, or see `ferrite ctl job forget`".to_owned(),
+        };
+        let keys = Coverage::of(self.cluster.api, &job.spans);
+        Error::Unfinished(format!("{} job {} on {keys} is unfinished; {advice}", job.kind, job.id))
+    }
+
+    fn overlapping<'b>(&'b self, jobs: &'b [Job]) -> impl Iterator<Item = &'b Job> + Clone {
+        jobs.iter().filter(|job| span::overlap(&job.spans, self.spans()))
+    }
+
+    fn spans(&self) -> &[Span] {
+        std::slice::from_ref(&self.span)
+    }
+
+    fn regions<'b>(&'b self, report: Report<'b>) -> Regions<'b> {
+        let (cluster, span) = (self.cluster, &self.span);
+        Regions { cluster, span, report }
+    }
+
+    fn barrier(&self, start_ts: Ts) -> Barrier<'a> {
+        Barrier {
+            cluster: self.cluster,
+            keyspace_id: self.coverage.keyspace_id,
+            start_ts,
+        }
+    }
+}
+
+async fn begin(lease: &Lease<'_>, to_ts: Ts, checkpoint: FlashbackCheckpoint) -> Result<()> {
+    lease.set_snapshot_ts(to_ts);
+    lease.set_checkpoint(checkpoint.encode_to_vec().into());
+    lease.begin().await
+}
+
+/// Returns the checkpoint of a flashback job that may have left regions closed.
+fn checkpoint(job: &Job) -> Option<FlashbackCheckpoint> {
+    let saved = FlashbackCheckpoint::decode(job.checkpoint.clone()).ok()?;
+    (job.kind == FLASHBACK && saved.start_ts != 0).then_some(saved)
+}
+
+async fn timestamp(cluster: &Cluster) -> Result<Ts> {
+    retry(async || Ok(cluster.pd().timestamp().await?)).await
+}
