@@ -4,7 +4,8 @@
 //!   For raw V1 that is the user key. Otherwise it is the memcomparable encoding, followed by a timestamp if the key is
 //!   versioned.
 //! - In the local column family, `s` holds the store identity. `r`, a big-endian region ID, and `m` or `a` hold the region state
-//!   or the apply state.
+//!   or the apply state. `f` and a region ID hold the [feed state](crate::kv::FeedState).
+//! - The [raw journal](crate::kv::journal) has the prefix `j`.
 
 use base::RegionId;
 use bytes::Bytes;
@@ -71,6 +72,11 @@ pub fn region_state(region: RegionId) -> Bytes {
 /// Key of a region's apply state (last applied index and term).
 pub fn apply_state(region: RegionId) -> Bytes {
     region_local(region, b'a')
+}
+
+/// Key of a region's feed state.
+pub fn feed_state(region: RegionId) -> Bytes {
+    [&b"f"[..], &region.0.to_be_bytes()].concat().into()
 }
 
 /// Range of all region keys in the local family.

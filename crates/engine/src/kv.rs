@@ -4,7 +4,11 @@
 //! Keys here are region keys (see [`crate::keys`]), without the engine's prefix. `raftstore` has the replicated implementation,
 //! and [`MemKv`] is a synchronous one for tests.
 
+pub mod feed_state;
+pub mod journal;
 pub mod memory;
+mod range;
+mod tap;
 mod times;
 pub mod view;
 
@@ -13,7 +17,10 @@ use base::{ClusterId, MonoTime, PeerId, RegionId, Ts};
 use bytes::Bytes;
 use proto::metapb::{Peer, Region, RegionEpoch};
 
+pub use feed_state::FeedState;
 pub use memory::MemKv;
+pub use range::Range;
+pub use tap::{AppliedBatch, Observer, Tap};
 pub use times::{WriteStages, WriteTimes};
 pub use view::RegionView;
 
@@ -36,6 +43,10 @@ pub struct Context {
     pub cluster: ClusterId,
     /// Decides the request's share where it has to queue.
     pub priority: Priority,
+    /// The timestamp under which change feeds report a write that has none in its keys, or zero.
+    pub stamp: Ts,
+    /// Whether a read leaves an awake region's idle time running.
+    pub allows_hibernation: bool,
 }
 
 /// One change.

@@ -444,6 +444,10 @@ pub trait Cursor: Send {
     /// A hint before the first move: the range is read once, forward, and should not displace other data from the block cache.
     fn bypass_cache(&mut self) {}
 
+    /// A hint before the first move over [`Cf::Write`]: the caller ignores the keys whose timestamp is at most `ts`. The engine
+    /// may then omit such keys, or return them although they were deleted.
+    fn skip_versions_up_to(&mut self, _ts: u64) {}
+
     /// Searches [`Cf::Write`] from `key` on, in a direction, for a value that starts with [`PUT_TAG`]. Does not move the cursor.
     ///
     /// Returns `None` if the rest of the range has no such value. Otherwise there is none before the returned key, which need

@@ -142,3 +142,34 @@ fn versions_that_arrive_out_of_order_are_merged() {
         assert!(std::iter::from_fn(|| cursor.next().unwrap()).eq(expected), "step {step}");
     }
 }
+
+#[test]
+fn a_scan_for_new_versions_skips_old_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = EngineConfig {
+        memtable_size: ByteSize::kib(64),
+        ..EngineConfig::default()
+    };
+    let engine = LsmEngine::open_inline(dir.path(), &config).unwrap();
+    let of = |ts: u64| version(ts * 7919 % KEYS, ts);
+    let write = |timestamps: std::ops::RangeInclusive<u64>| {
+        for ts in timestamps {
+            let mut batch = Batch::new();
+            batch.put(Cf::Write, of(ts), "value");
+            engine.write(batch).unwrap();
+        }
+    };
+    write(1..=20_000);
+    engine.compact_range(Cf::Write, b"", b"").unwrap();
+    write(20_001..=21_000);
+    for (checkpoint, forward) in [(0, true), (19_999, true), (20_000, true), (20_000, false), (20_900, true)] {
+        let (mut cursor, mut found) = (engine.snapshot().cursor(Cf::Write, b"", b"").unwrap(), BTreeSet::new());
+        cursor.skip_versions_up_to(checkpoint);
+        cursor.walk(forward, &mut |key, _| found.insert(key.to_vec())).unwrap();
+        assert!(
+            (checkpoint + 1..=21_000).all(|ts| found.contains(&of(ts)[..])),
+            "{checkpoint}"
+        );
+        assert!(checkpoint < 20_000 || found.len() <= 1000, "{checkpoint}: {}", found.len());
+    }
+}

@@ -172,6 +172,10 @@ impl Cursor for RegionCursor {
         self.inner.bypass_cache();
     }
 
+    fn skip_versions_up_to(&mut self, ts: u64) {
+        self.inner.skip_versions_up_to(ts);
+    }
+
     fn find_put(&self, key: &[u8], forward: bool) -> EngineResult<Option<Bytes>> {
         let found = keys::with_data_key(key, |key| self.inner.find_put(key, forward))?;
         Ok(found.as_ref().map(keys::region_key))

@@ -30,6 +30,8 @@ pub struct TreeCursor {
     cf: Cf,
     span: Span,
     forward_access: Access,
+    /// See [`Cursor::skip_versions_up_to`].
+    skipped_up_to: Option<u64>,
     at: At,
     chunk: BytesMut,
     chunk_bytes: usize,
@@ -49,6 +51,7 @@ impl TreeCursor {
             cf,
             span,
             forward_access: Access::Forward,
+            skipped_up_to: None,
             at: At::Fresh,
             chunk: BytesMut::new(),
             chunk_bytes: 0,
@@ -61,7 +64,7 @@ impl TreeCursor {
         let span = self.span_from(from, forward);
         if !span.is_empty() {
             let access = if forward { self.forward_access } else { Access::Reverse };
-            let mut merge = self.state.merge(self.cf, &span, access)?;
+            let mut merge = self.state.merge(self.cf, &span, access, self.skipped_up_to)?;
             if skip_tombstones(&mut merge, &self.state, self.cf)? {
                 self.at = At::Pair(merge);
             }
@@ -157,6 +160,11 @@ impl Cursor for TreeCursor {
 
     fn bypass_cache(&mut self) {
         self.forward_access = Access::Uncached;
+    }
+
+    fn skip_versions_up_to(&mut self, ts: u64) {
+        assert_eq!(self.cf, Cf::Write, "only the write column family records timestamps");
+        self.skipped_up_to = Some(ts);
     }
 
     fn find_put(&self, key: &[u8], forward: bool) -> Result<Option<Bytes>> {

@@ -99,6 +99,16 @@ impl Merge {
         Ok(())
     }
 
+    /// Adds the SSTs of a run that may have a timestamp above `ts`. Timestamps are inverted in keys.
+    pub fn add_newer_than(&mut self, run: &Run, ts: u64) -> Result<()> {
+        let newer = run.overlapping(&self.span).filter(|extent| !extent.sst.suffix_min > ts);
+        let mut extents: Vec<_> = newer.cloned().collect();
+        if !self.is_forward() {
+            extents.reverse();
+        }
+        self.add_extents(Extents::Owned(extents.into_iter()))
+    }
+
     /// Adds `span` of a run as the input of a compaction.
     pub fn add_input(&mut self, run: &Run, span: &Span) -> Result<()> {
         let extents: Vec<_> = run.overlapping(span).map(|extent| extent.narrow(span)).collect();

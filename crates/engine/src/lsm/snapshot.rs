@@ -53,8 +53,8 @@ impl ReadState {
         puts::find(&self.data.memory, &self.data.version[Cf::Write], span, forward)
     }
 
-    /// Starts reading `span`, which must not be empty.
-    pub fn merge(&self, cf: Cf, span: &Span, access: Access) -> Result<Merge> {
+    /// Starts reading `span`, which must not be empty. SSTs without a timestamp above `skipped_up_to` are left out.
+    pub fn merge(&self, cf: Cf, span: &Span, access: Access, skipped_up_to: Option<u64>) -> Result<Merge> {
         let prefix = (cf == prefix::CF).then(|| prefix::of_span(span)).flatten();
         let mut merge = Merge::new(span.clone(), access);
         for memtable in self.data.memory.of(cf) {
@@ -72,7 +72,10 @@ impl ReadState {
             None => self.shared().bursts.on_seek(cf),
         }
         for (_, run) in self.data.version[cf].runs() {
-            merge.add_run(run)?;
+            match skipped_up_to {
+                Some(ts) => merge.add_newer_than(run, ts)?,
+                None => merge.add_run(run)?,
+            }
         }
         Ok(merge)
     }

@@ -9,6 +9,7 @@ use std::io::{self, SeekFrom};
 use bytes::{Buf, BufMut, Bytes};
 
 use super::{Pin, Source, Staged, Staging, dir};
+use crate::kv::{Range, journal};
 use crate::{Batch, Cf, Engine, Error, KEY_BYTES_MAX, keys};
 
 const MAGIC: &[u8; 8] = b"FRINGS01";
@@ -137,10 +138,13 @@ impl Encoder {
 }
 
 /// The puts of a loaded file.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Loaded {
     pub keys: u64,
     pub bytes: u64,
+    /// From the first to the last key of its commit records, and of its raw puts and deletes that feeds report.
+    pub txn_range: Option<Range>,
+    pub raw_range: Option<Range>,
 }
 
 /// Why a pinned file was not loaded, or only in part.
@@ -170,7 +174,13 @@ pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engi
         let mut failure = None;
         let chunks = chunks.iter().map_while(|chunk| {
             let pairs = chunk.read(&mut *source, now_seconds);
-            pairs.map_err(|error| failure = Some(error)).ok()
+            let pairs = pairs.map_err(|error| failure = Some(error)).ok()?;
+            match cf {
+                Cf::Write => extend(&mut loaded.txn_range, &pairs, size_of::<u64>()),
+                journal::SOURCE_CF => extend(&mut loaded.raw_range, &pairs, 0),
+                _ => {}
+            }
+            Some(pairs)
         });
         if stream & DELETES == 0 {
             let mut pairs = chunks.fuse().flatten().inspect(|(key, value)| {
@@ -188,6 +198,19 @@ pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engi
         failure.map_or(Ok(()), |error| Err(unreadable(error)))?;
     }
     Ok(loaded)
+}
+
+/// Extends a range of region keys over sorted pairs, whose engine keys end with a timestamp of `ts_bytes`.
+fn extend(range: &mut Option<Range>, pairs: &[(Bytes, Bytes)], ts_bytes: usize) {
+    let Some((first, last)) = pairs.first().zip(pairs.last()) else {
+        return;
+    };
+    let [first, last] = [&first.0, &last.0].map(|key| key.get(1..key.len().saturating_sub(ts_bytes)).unwrap_or_default());
+    let added = Range {
+        start: Bytes::copy_from_slice(first),
+        end: [last, &[0]].concat().into(),
+    };
+    *range = Some(range.as_ref().map_or(added.clone(), |range| range.hull(&added)));
 }
 
 /// The location of a chunk's body.
