@@ -3,6 +3,7 @@
 //! Every engine batch includes the apply state, so the data and the applied index agree after any crash. Applying is
 //! deterministic: it depends only on the log, so an entry that one peer rejects is rejected by all.
 
+mod feed;
 mod flashback;
 mod ingest;
 mod merge;
@@ -11,11 +12,11 @@ use std::sync::Arc;
 
 use base::{MonoTime, PeerId, RegionId, Ts};
 use bytes::Bytes;
-use engine::kv::{Error as KvError, Modify, Reply, WriteTimes};
+use engine::kv::{Error as KvError, FeedState, Modify, Range, Reply, WriteTimes, journal};
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
-use proto::ferrite_raft::{ApplyState, Command, RegionState, region_state};
+use proto::ferrite_raft::{ApplyState, Command, RangeEvent, RegionState, region_state};
 use proto::metapb::{Peer, Region, RegionEpoch};
 use raft::eraftpb::ConfChangeV2;
 
@@ -217,6 +218,10 @@ pub struct Applier {
     /// The amount written since the last report to the peer.
     put_bytes: u64,
     put_keys: u64,
+    feed_state: Arc<FeedState>,
+    /// What the region's observer must learn with the next batch.
+    range_events: Vec<RangeEvent>,
+    is_feed_reset: bool,
     /// The changes that the injected bug `ApplyTwiceAfterSnapshot` repeats.
     replay: Vec<Modify>,
 }
@@ -250,6 +255,9 @@ impl Applier {
             waiting: Vec::new(),
             put_bytes: 0,
             put_keys: 0,
+            feed_state: Arc::default(),
+            range_events: Vec::new(),
+            is_feed_reset: false,
             replay: Vec::new(),
         }
     }
@@ -309,6 +317,7 @@ impl Applier {
                 self.since = region::epoch(&region);
                 self.region = region;
                 self.applied = INITIAL;
+                self.load_feed_state()?;
             }
             ApplyTask::OnlyVoter { region } => {
                 self.only_voter(&region)?;
@@ -346,7 +355,7 @@ impl Applier {
             index: entry.index,
             term: entry.term,
         };
-        let changes = applied.changes.len();
+        let (changes, version) = (applied.changes.len(), region::epoch(&self.region).version);
         let (mut result, mut admin_result) = (Ok(()), Ok(()));
         if entry.changes_conf {
             admin_result = self.apply_conf_change(&entry, applied)?;
@@ -373,7 +382,7 @@ impl Applier {
                     .digests
                     .push(self.digest(position, digest::Request { number, safe_point })?);
             } else if let Some(ingest) = command.ingest {
-                let Some(ingested) = self.apply_ingest(position, epoch, ingest)? else {
+                let Some(ingested) = self.apply_ingest(position, epoch, ingest, &command.stamps)? else {
                     applied.is_ingest_paused = true;
                     outcome.wakes = self.registry.set_paused(self.region_id(), true).or(outcome.wakes);
                     return Ok(Some(entry));
@@ -381,6 +390,8 @@ impl Applier {
                 result = ingested;
             } else if let Some(flashback) = command.set_flashback {
                 result = self.apply_flashback(epoch, Ts(flashback.start_ts), applied);
+            } else if let Some(change) = &command.set_journal {
+                result = self.apply_set_journal(epoch, change);
             } else if is_merge(&command) {
                 admin_result = self.apply_merge(position, command, applied, outcome)?;
             } else {
@@ -388,6 +399,7 @@ impl Applier {
             }
         }
         if applied.changes.len() > changes {
+            self.is_feed_reset |= region::epoch(&self.region).version != version;
             self.registry.on_region_changed(&self.region);
             outcome
                 .leaves
@@ -428,7 +440,7 @@ impl Applier {
         Ok(())
     }
 
-    fn apply_changes(&mut self, command: Command) -> Result<std::result::Result<(), KvError>> {
+    fn apply_changes(&mut self, mut command: Command) -> Result<std::result::Result<(), KvError>> {
         let is_current = command.epoch.unwrap_or_default().version == region::epoch(&self.region).version;
         if self.merging.is_some() && is_current {
             let region = RegionId(self.region.id);
@@ -437,10 +449,15 @@ impl Applier {
         if !is_current && !injected_bugs::on(Bug::WriteOverSplit) {
             return Ok(Err(self.epoch_not_match()));
         }
+        let stamps = std::mem::take(&mut command.stamps);
         let changes = command::changes_of(command).ok_or_else(|| Error::Inconsistent {
             region: RegionId(self.region.id),
             what: "a raft entry contains a change that this version does not support".to_owned(),
         })?;
+        let feed_records = match self.feed_records(&changes, &stamps) {
+            Ok(records) => records,
+            Err(error) => return Ok(Err(error)),
+        };
         if injected_bugs::on(Bug::ApplyTwiceAfterSnapshot) {
             self.replay.extend(changes.iter().cloned());
             self.replay.drain(..self.replay.len().saturating_sub(8));
@@ -450,6 +467,7 @@ impl Applier {
         for change in changes {
             self.apply_change(change)?;
         }
+        self.put_feed_records(feed_records);
         Ok(Ok(()))
     }
 
@@ -527,6 +545,7 @@ impl Applier {
                 });
                 self.put_apply_state(RegionId(child.region.id), INITIAL);
             }
+            self.split_feed_state(&parts.region, created.iter().map(|child| &child.region));
             self.write_batch()
         });
         written?;
@@ -579,7 +598,9 @@ impl Applier {
         self.put_apply_state(RegionId(self.region.id), self.applied);
         let batch = std::mem::take(&mut self.batch);
         let written = self.space.retry(Need::Bulk, || self.engine.write(batch.clone()));
-        written.map_err(|source| Error::Engine { act: "write", source })
+        written.map_err(|source| Error::Engine { act: "write", source })?;
+        self.notify_observer(batch);
+        Ok(())
     }
 
     fn sync(&self) -> Result<()> {
@@ -590,12 +611,14 @@ impl Applier {
     /// Replaces the data in the region's range by that of a snapshot. It can be repeated after a failure.
     fn replace_data(&self, key: Key, region: &Region) -> Result<()> {
         let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
+        let failed = |source| Error::Engine {
+            act: "clear a range of",
+            source,
+        };
         for cf in Cf::DATA {
-            self.engine.delete_range(cf, &start, &end).map_err(|source| Error::Engine {
-                act: "clear a range of",
-                source,
-            })?;
+            self.engine.delete_range(cf, &start, &end).map_err(failed)?;
         }
+        journal::clear(&*self.engine, &Range::of_region(region)).map_err(failed)?;
         self.snapshots.load(key, &*self.engine)
     }
 
@@ -612,6 +635,8 @@ impl Applier {
         self.siblings.clear();
         (self.merging, self.since) = (None, region::epoch(region));
         self.registry.on_installed(region);
+        self.load_feed_state()?;
+        self.is_feed_reset = true;
         self.put_own_state(region);
         for change in std::mem::take(&mut self.replay) {
             if injected_bugs::on(Bug::ApplyTwiceAfterSnapshot) {

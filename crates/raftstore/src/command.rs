@@ -9,7 +9,7 @@ use bytes::Bytes;
 use engine::Cf;
 use engine::kv::Modify;
 use prost::Message;
-use proto::ferrite_raft::{Change, Command, ConfChange, Ingest, change, conf_change};
+use proto::ferrite_raft::{Change, Command, ConfChange, Ingest, SetJournal, Stamp, change, conf_change};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
@@ -109,10 +109,16 @@ pub fn context_of(changes: &[Modify]) -> Vec<u8> {
 
 /// Encodes a batch of changes that were checked under `epoch`. Propose it with their [context](context_of).
 pub fn encode_changes(epoch: RegionEpoch, changes: Vec<Modify>) -> Vec<u8> {
+    encode_stamped_changes(epoch, changes, Vec::new())
+}
+
+/// Like [`encode_changes`], with the timestamps of some of the changes.
+pub fn encode_stamped_changes(epoch: RegionEpoch, changes: Vec<Modify>, stamps: Vec<Stamp>) -> Vec<u8> {
     let changes = changes.into_iter().map(change_to_wire).collect();
     Command {
         epoch: Some(epoch),
         changes,
+        stamps,
         marks_raw: true,
         ..Command::default()
     }
@@ -120,10 +126,30 @@ pub fn encode_changes(epoch: RegionEpoch, changes: Vec<Modify>) -> Vec<u8> {
 }
 
 /// Encodes an ingest command. Propose it with [`RANGE_CONTEXT`].
-pub fn encode_ingest(epoch: RegionEpoch, ingest: Ingest) -> Vec<u8> {
+pub fn encode_ingest(epoch: RegionEpoch, ingest: Ingest, stamp: base::Ts) -> Vec<u8> {
     Command {
         epoch: Some(epoch),
         ingest: Some(ingest),
+        stamps: stamp_of(0..0, stamp).into_iter().collect(),
+        ..Command::default()
+    }
+    .encode_to_vec()
+}
+
+/// Returns the stamp of the changes at `positions`, unless `ts` is zero.
+pub fn stamp_of(positions: std::ops::Range<usize>, ts: base::Ts) -> Option<Stamp> {
+    ts.is_some().then_some(Stamp {
+        start: positions.start as u32,
+        end: positions.end as u32,
+        ts: ts.0,
+    })
+}
+
+/// Encodes a command that opts a raw range in to change feeds, or out.
+pub fn encode_set_journal(epoch: RegionEpoch, change: SetJournal) -> Vec<u8> {
+    Command {
+        epoch: Some(epoch),
+        set_journal: Some(change),
         ..Command::default()
     }
     .encode_to_vec()

@@ -229,6 +229,7 @@ impl Peer {
                 deadline,
                 reply,
             } => self.on_write(now, ctx, changes, deadline, reply, fx),
+            Event::SetJournal { ctx, change, reply } => self.on_set_journal(now, &ctx, *change, reply, fx),
             Event::Ingest { ctx, ingest, reply } => self.on_ingest(now, &ctx, ingest, reply, fx),
             Event::Read { ctx, at, reply } => self.on_read(now, ctx, at, reply, fx),
             Event::ConfChange { epoch, changes, reply } => self.on_conf_change(now, epoch, changes, reply, fx),
@@ -413,9 +414,10 @@ impl Peer {
 fn reject(event: Event, region: RegionId, fx: &mut Effects) {
     let error = Error::RegionNotFound { region };
     match event {
-        Event::Write { reply, .. } | Event::Ingest { reply, .. } | Event::Flashback { reply, .. } => {
-            fx.write_results.push((reply, Err(error)))
-        }
+        Event::Write { reply, .. }
+        | Event::Ingest { reply, .. }
+        | Event::Flashback { reply, .. }
+        | Event::SetJournal { reply, .. } => fx.write_results.push((reply, Err(error))),
         Event::Read { reply, .. } => fx.read_errors.push((reply, error)),
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }

@@ -4,11 +4,13 @@
 //! Invariant: the ranges of different regions never overlap, including ranges that are reserved for incoming snapshots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::{PeerId, RegionId, StoreId};
 use bytes::Bytes;
 use engine::keys;
+use engine::kv::{Range, Tap, journal};
 use parking_lot::{Mutex, MutexGuard};
 use proto::metapb::{Peer, Region, RegionEpoch};
 
@@ -120,15 +122,21 @@ pub struct Registry {
     /// The peers in `inner.held`, so that incoming messages need not take its lock. It changes only under that lock.
     peers: RegionMap<PeerId>,
     version: AtomicU64,
+    tap: Arc<Tap>,
 }
 
 fn reaches(epoch: RegionEpoch, wanted: RegionEpoch) -> bool {
     epoch.version >= wanted.version && epoch.conf_ver >= wanted.conf_ver
 }
 
-/// A region's range in engine keys.
-fn engine_range(region: &Region) -> (Bytes, Bytes) {
-    (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key))
+/// The engine keys of a region's journal and of its data.
+fn engine_ranges(region: &Region) -> [(Bytes, Bytes); 2] {
+    let data = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
+    [journal::engine_range(&Range::of_region(region)), data]
+}
+
+fn has_engine_keys(region: &Region, start: &[u8], end: &[u8]) -> bool {
+    engine_ranges(region).iter().any(|range| overlaps(range, start, end))
 }
 
 fn overlaps(range: &(Bytes, Bytes), start: &[u8], end: &[u8]) -> bool {
@@ -142,10 +150,7 @@ impl Inner {
         others
             .flat_map(|(_, held)| held.region.iter().chain(&held.incoming))
             .any(|other| region::overlap(other, range))
-            || self
-                .clearing
-                .iter()
-                .any(|(start, end)| overlaps(&engine_range(range), start, end))
+            || self.clearing.iter().any(|(start, end)| has_engine_keys(range, start, end))
     }
 
     /// Returns true if the target's log, as applied on this store, proves that the merge cannot commit. If the target had
@@ -168,6 +173,11 @@ impl Inner {
 }
 
 impl Registry {
+    /// Returns the tap through which the appliers report their batches.
+    pub fn tap(&self) -> &Arc<Tap> {
+        &self.tap
+    }
+
     /// Returns a number that changes whenever [`Registry::stores`] or [`Registry::boundaries`] may have. Read it before them.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
@@ -392,7 +402,7 @@ impl Registry {
     pub fn overlapping(&self, start: &[u8], end: &[u8]) -> Vec<RegionId> {
         let inner = self.inner.lock();
         let regions = inner.held.values().filter_map(|held| held.region.as_ref());
-        let regions = regions.filter(|region| overlaps(&engine_range(region), start, end));
+        let regions = regions.filter(|region| has_engine_keys(region, start, end));
         regions.map(|region| RegionId(region.id)).collect()
     }
 
@@ -407,7 +417,7 @@ impl Registry {
         let mut inner = self.inner.lock();
         let regions = inner.held.values().flat_map(|held| held.region.iter().chain(&held.incoming));
         let mut owned: Vec<_> = regions
-            .map(engine_range)
+            .flat_map(engine_ranges)
             .filter(|range| overlaps(range, start, end))
             .collect();
         owned.sort();

@@ -17,6 +17,7 @@
 mod background;
 mod ballast;
 mod control;
+mod feed;
 mod full_disk;
 mod io;
 pub mod mailbox;
@@ -638,7 +639,10 @@ impl Shared {
 /// Fails the request in an event that will not be handled.
 pub(crate) fn answer_error(event: Event, error: KvError) {
     match event {
-        Event::Write { reply, .. } | Event::Ingest { reply, .. } | Event::Flashback { reply, .. } => reply(Err(error)),
+        Event::Write { reply, .. }
+        | Event::Ingest { reply, .. }
+        | Event::Flashback { reply, .. }
+        | Event::SetJournal { reply, .. } => reply(Err(error)),
         Event::Read { reply, .. } => reply(Err(error)),
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }

@@ -37,7 +37,8 @@ use std::sync::Arc;
 
 use base::RegionId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use engine::{Cf, Engine, Snapshot, keys};
+use engine::kv::{FeedState, Range, journal};
+use engine::{Batch, Cf, Engine, Snapshot, keys};
 use prost::Message;
 use proto::ferrite_raft::snapshot_part::Part as WirePart;
 use proto::ferrite_raft::{SnapshotChunk, SnapshotTail};
@@ -94,6 +95,10 @@ const CHUNK_BYTES: usize = 256 << 10;
 pub const CHUNK_BYTES_MAX: usize = 80 << 20;
 /// Marks the trailer, in place of a column family number.
 const TAIL: u8 = 0xff;
+/// Marks the feed state, in place of a column family number.
+const FEED_STATE: u8 = 0xfe;
+/// Stands for the raw journal, whose chunks have engine keys. The store's local records are never in a snapshot.
+const JOURNAL: Cf = Cf::Local;
 const MAGIC: &[u8; 8] = b"FRSNAP01";
 
 /// A part of a Raft snapshot, in a file or on the wire.
@@ -101,6 +106,8 @@ const MAGIC: &[u8; 8] = b"FRSNAP01";
 pub enum Part {
     /// Pairs of one column family. Each key and value is prefixed with its `u32` length.
     Chunk { cf: Cf, pairs: Bytes, crc: u32 },
+    /// The region's [`FeedState`], unless that is empty. It counts as a chunk without pairs, which it is to release 0.2.0.
+    FeedState(Bytes),
     /// The trailer, with the number of chunks and the total size of their pairs.
     Tail { chunks: u64, bytes: u64 },
 }
@@ -116,6 +123,12 @@ impl Part {
                 crc32: crc ^ raw_mask(cf),
                 ..SnapshotChunk::default()
             }),
+            Part::FeedState(feed_state) => WirePart::Chunk(SnapshotChunk {
+                raw: true,
+                crc32: checksum(Cf::Default, &[]),
+                feed_state,
+                ..SnapshotChunk::default()
+            }),
             Part::Tail { chunks, bytes } => WirePart::Tail(SnapshotTail { chunks, bytes }),
         }
     }
@@ -125,8 +138,9 @@ impl Part {
         match part {
             WirePart::Head(_) => Err(bad("duplicate header")),
             WirePart::Tail(SnapshotTail { chunks, bytes }) => Ok(Part::Tail { chunks, bytes }),
+            WirePart::Chunk(chunk) if !chunk.feed_state.is_empty() => Ok(Part::FeedState(chunk.feed_state)),
             WirePart::Chunk(chunk) => {
-                let cf = command::cf_from_wire(chunk.cf, chunk.raw);
+                let cf = command::cf_from_wire(chunk.cf, chunk.raw).or((chunk.cf == JOURNAL as u32).then_some(JOURNAL));
                 let cf = cf.ok_or_else(|| bad(&format!("column family {} does not exist", chunk.cf)))?;
                 Ok(Part::Chunk {
                     cf,
@@ -140,7 +154,7 @@ impl Part {
 
 /// Passes the region's contents in `data` to `out`, one part at a time.
 pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Part) -> io::Result<()>) -> io::Result<()> {
-    let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
+    let range = Range::of_region(region);
     let (mut chunks, mut bytes) = (0, 0);
     let mut give = |cf, pairs: &mut BytesMut| {
         let pairs = pairs.split().freeze();
@@ -151,12 +165,17 @@ pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Par
             pairs,
         })
     };
-    for cf in Cf::DATA {
+    for cf in Cf::DATA.into_iter().chain([JOURNAL]) {
         let mut pairs = BytesMut::new();
-        let mut cursor = data.cursor(cf, &start, &end).map_err(io::Error::other)?;
+        let (stored_cf, (start, end)) = match cf {
+            JOURNAL => (journal::CF, journal::engine_range(&range)),
+            _ => (cf, (keys::data_key(&range.start), keys::data_end_key(&range.end))),
+        };
+        let mut cursor = data.cursor(stored_cf, &start, &end).map_err(io::Error::other)?;
         cursor.bypass_cache();
         while let Some((key, value)) = cursor.next().map_err(io::Error::other)? {
-            for part in [&keys::region_key(&key), &value] {
+            let key = if cf == JOURNAL { key } else { keys::region_key(&key) };
+            for part in [&key, &value] {
                 pairs.put_u32(part.len() as u32);
                 pairs.put_slice(part);
             }
@@ -169,6 +188,11 @@ pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Par
         if !pairs.is_empty() || cf == Cf::RawDefault {
             give(cf, &mut pairs)?;
         }
+    }
+    let feed_state = FeedState::read_with_store_events(data, RegionId(region.id), &range).map_err(io::Error::other)?;
+    if !feed_state.is_empty() {
+        chunks += 1;
+        out(Part::FeedState(feed_state.encode()))?;
     }
     out(Part::Tail { chunks, bytes })
 }
@@ -210,6 +234,10 @@ impl Checker {
                 }
                 (self.chunks, self.bytes) = (self.chunks + 1, self.bytes + pairs.len() as u64);
             }
+            Part::FeedState(state) => {
+                FeedState::decode(state).map_err(|_| bad("the feed state cannot be read"))?;
+                self.chunks += 1;
+            }
             Part::Tail { chunks, bytes } => {
                 if (*chunks, *bytes) != (self.chunks, self.bytes) {
                     return Err(bad("chunks are missing"));
@@ -250,13 +278,15 @@ pub fn read_head(input: &mut dyn Read) -> io::Result<Region> {
 
 /// Writes a part to a file or buffer.
 pub fn write_part(part: &Part, out: &mut dyn Write) -> io::Result<()> {
+    let mut write_chunk = |kind: u8, body: &[u8], crc: u32| {
+        out.write_all(&[kind])?;
+        out.write_all(&(body.len() as u32).to_be_bytes())?;
+        out.write_all(&crc.to_be_bytes())?;
+        out.write_all(body)
+    };
     match part {
-        Part::Chunk { cf, pairs, crc } => {
-            out.write_all(&[*cf as u8])?;
-            out.write_all(&(pairs.len() as u32).to_be_bytes())?;
-            out.write_all(&crc.to_be_bytes())?;
-            out.write_all(pairs)
-        }
+        Part::Chunk { cf, pairs, crc } => write_chunk(*cf as u8, pairs, *crc),
+        Part::FeedState(state) => write_chunk(FEED_STATE, state, crc32fast::hash(state)),
         Part::Tail { chunks, bytes } => {
             out.write_all(&[TAIL])?;
             out.write_all(&chunks.to_be_bytes())?;
@@ -281,22 +311,28 @@ pub fn read_part(input: &mut dyn Read) -> io::Result<Part> {
             bytes: number()?,
         });
     }
-    let cf = command::cf_from_number(kind[0].into()).ok_or_else(|| bad("unknown column family"))?;
     let (len, crc) = (u32_bytes()? as usize, u32_bytes()?);
     if len > CHUNK_BYTES_MAX {
         return Err(bad("a chunk is too large"));
     }
     let mut pairs = vec![0; len];
     input.read_exact(&mut pairs)?;
+    if kind[0] == FEED_STATE {
+        let is_intact = crc32fast::hash(&pairs) == crc;
+        return is_intact
+            .then(|| Part::FeedState(pairs.into()))
+            .ok_or_else(|| bad("feed state checksum mismatch"));
+    }
+    let cf = command::cf_from_number(kind[0].into()).or((kind[0] == JOURNAL as u8).then_some(JOURNAL));
     Ok(Part::Chunk {
-        cf,
+        cf: cf.ok_or_else(|| bad("unknown column family"))?,
         pairs: pairs.into(),
         crc,
     })
 }
 
 /// Iterates over the pairs of a chunk, with the keys converted to engine keys.
-fn pairs(mut chunk: Bytes) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> {
+fn pairs(cf: Cf, mut chunk: Bytes) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> {
     let mut take = move || -> io::Result<Option<Bytes>> {
         if chunk.is_empty() {
             return Ok(None);
@@ -311,7 +347,7 @@ fn pairs(mut chunk: Bytes) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> {
         let pair = (|| match take()? {
             None => Ok(None),
             Some(key) => Ok(Some((
-                keys::data_key(&key),
+                if cf == JOURNAL { key } else { keys::data_key(&key) },
                 take()?.ok_or_else(|| bad("a key has no value"))?,
             ))),
         })();
@@ -332,20 +368,23 @@ pub(crate) fn load_parts(
         region: key.region,
         source,
     };
-    let mut checker = Checker::default();
+    let (mut checker, mut feed_state) = (Checker::default(), Bytes::new());
     let mut next_chunk = || -> io::Result<Option<(Cf, Bytes)>> {
-        let part = next()?;
-        checker.check(&part)?;
-        Ok(match part {
-            Part::Chunk { cf, pairs, .. } => Some((cf, pairs)),
-            Part::Tail { .. } => None,
-        })
+        loop {
+            let part = next()?;
+            checker.check(&part)?;
+            match part {
+                Part::Chunk { cf, pairs, .. } => return Ok(Some((cf, pairs))),
+                Part::FeedState(state) => feed_state = state,
+                Part::Tail { .. } => return Ok(None),
+            }
+        }
     };
     let mut ahead = next_chunk().map_err(broken)?;
     let mut is_format_1 = true;
     while let Some((cf, first)) = ahead.take() {
         is_format_1 &= !cf.is_raw();
-        let mut chunk = pairs(first);
+        let mut chunk = pairs(cf, first);
         let mut fault = None;
         let mut next_pair = || -> io::Result<Option<(Bytes, Bytes)>> {
             loop {
@@ -353,7 +392,7 @@ pub(crate) fn load_parts(
                     return pair.map(Some);
                 }
                 match next_chunk()? {
-                    Some((same, bytes)) if same == cf => chunk = pairs(bytes),
+                    Some((same, bytes)) if same == cf => chunk = pairs(cf, bytes),
                     other => {
                         ahead = other;
                         return Ok(None);
@@ -367,6 +406,7 @@ pub(crate) fn load_parts(
                 None
             })
         });
+        let cf = if cf == JOURNAL { journal::CF } else { cf };
         engine.ingest(cf, &mut pairs.fuse()).map_err(|source| Error::Engine {
             act: "ingest into",
             source,
@@ -380,7 +420,16 @@ pub(crate) fn load_parts(
             &keys::data_end_key(&region.end_key),
         )?;
     }
-    Ok(())
+    replace_feed_state(engine, key.region, &feed_state).map_err(|source| Error::Engine { act: "write", source })
+}
+
+fn replace_feed_state(engine: &dyn Engine, region: RegionId, encoded: &[u8]) -> engine::Result<()> {
+    let (state, mut batch) = (FeedState::decode(encoded)?, Batch::new());
+    if FeedState::read(&*engine.snapshot(), region)? == state {
+        return Ok(());
+    }
+    state.write(region, &mut batch);
+    engine.write(batch)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ mod records;
 use std::sync::Arc;
 
 use base::{MonoTime, PeerId, RegionId, StoreId};
+use engine::kv::{Range, journal};
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
@@ -255,6 +256,7 @@ impl Store {
             self.registry.restore(id, past.since, past.merging.clone());
         }
         let mut applier = self.applier(me, region.clone(), applied);
+        applier.load_feed_state()?;
         (applier.since, applier.merging) = (past.since, past.merging.clone());
         let start = Start {
             peer: me,
@@ -614,6 +616,10 @@ impl Store {
         let mut batch = Batch::new();
         batch.put(Cf::Local, keys::region_state(id), state.encode_to_vec());
         batch.delete(Cf::Local, keys::apply_state(id));
+        if read::<proto::ferrite_raft::FeedState>(&*self.engine, &keys::feed_state(id), "feed state")?.is_some() {
+            batch.delete(Cf::Local, keys::feed_state(id));
+            self.registry.tap().publish_journal(id, &Arc::default());
+        }
         self.space
             .retry(Need::Bulk, || self.engine.write(batch.clone()))
             .and_then(|()| self.space.retry(Need::Urgent, || self.engine.sync()))
@@ -623,13 +629,16 @@ impl Store {
     fn erase(&self, region: &Region) -> Result<()> {
         if !region.peers.is_empty() && !self.registry.is_taken(region) {
             let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
+            let failed = |source| Error::Engine {
+                act: "delete a range of",
+                source,
+            };
             for cf in Cf::DATA {
                 let deleted = self.space.retry(Need::Urgent, || self.engine.delete_range(cf, &start, &end));
-                deleted.map_err(|source| Error::Engine {
-                    act: "delete a range of",
-                    source,
-                })?;
+                deleted.map_err(failed)?;
             }
+            let clear_journal = || journal::clear(&*self.engine, &Range::of_region(region));
+            self.space.retry(Need::Urgent, clear_journal).map_err(failed)?;
         }
         Ok(())
     }

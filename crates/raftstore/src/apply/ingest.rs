@@ -4,7 +4,7 @@
 
 use engine::kv::{Error as KvError, view};
 use engine::staging::{self, LoadError, Loaded, Pin};
-use proto::ferrite_raft::Ingest;
+use proto::ferrite_raft::{Ingest, Stamp};
 use proto::metapb::RegionEpoch;
 use tracing::warn;
 
@@ -20,6 +20,7 @@ impl Applier {
         position: LogPosition,
         epoch: RegionEpoch,
         ingest: Ingest,
+        stamps: &[Stamp],
     ) -> Result<Option<std::result::Result<(), KvError>>> {
         let region = self.region_id();
         assert_eq!(position.term, ingest.term, "region {region}: files are pinned for one term");
@@ -43,6 +44,8 @@ impl Applier {
             Ok(files) => {
                 self.put_bytes += files.iter().map(|file| file.bytes).sum::<u64>();
                 self.put_keys += files.iter().map(|file| file.keys).sum::<u64>();
+                let ts = base::Ts(stamps.first().map_or(0, |stamp| stamp.ts));
+                self.put_feed_records(self.ingestion_records(&files, ts));
             }
             Err(LoadError::Engine(source)) if !source.is_transient() => {
                 let act = "ingest into";

@@ -172,6 +172,7 @@ impl Applier {
         // As in a split, do not hold the registry lock during a write stall.
         self.write_batch()?;
         self.put_own_state(merged);
+        self.merge_feed_state(id)?;
         self.applied = at;
         let written = registry.merge(id, merged, |peer| {
             self.put_region_state(RegionState {

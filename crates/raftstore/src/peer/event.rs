@@ -52,6 +52,12 @@ pub enum Event {
         start_ts: base::Ts,
         reply: Reply<()>,
     },
+    /// Opt a raw range in to change feeds, or out.
+    SetJournal {
+        ctx: Context,
+        change: Box<proto::ferrite_raft::SetJournal>,
+        reply: Reply<()>,
+    },
     Read {
         ctx: Context,
         /// The read index, if the caller already has one from the leader.

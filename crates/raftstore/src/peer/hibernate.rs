@@ -151,12 +151,14 @@ impl Peer {
                 !self.is_ticking() && message.from.is_some_and(|from| self.remotes.is_unreachable(&from))
             }
             Event::Read { at: Some(index), .. } => *index > self.applied.index,
+            Event::Read { ctx, .. } if ctx.allows_hibernation && matches!(self.hibernation.state, State::Awake) => false,
             Event::Read { ctx, .. } if ctx.replica_read => true,
             // A hibernated follower only names its leader. A queued one may have none.
             Event::Read { .. }
             | Event::Write { .. }
             | Event::Ingest { .. }
             | Event::Flashback { .. }
+            | Event::SetJournal { .. }
             | Event::ConfChange { .. }
             | Event::Split { .. }
             | Event::Merge { .. }
@@ -497,6 +499,7 @@ fn is_request(event: &Event) -> bool {
             | Event::Write { .. }
             | Event::Ingest { .. }
             | Event::Flashback { .. }
+            | Event::SetJournal { .. }
             | Event::ConfChange { .. }
             | Event::Split { .. }
             | Event::Merge { .. }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::{MonoTime, PeerId};
 use engine::kv::{Context, Error, Modify, Reply};
-use proto::ferrite_raft::Ingest;
+use proto::ferrite_raft::{Ingest, SetJournal, Stamp};
 use proto::metapb::RegionEpoch;
 
 use super::{AdminReply, Effects, Peer, Transition};
@@ -53,6 +53,7 @@ pub(super) struct Proposal {
 #[derive(Default)]
 pub(super) struct Batch {
     changes: Vec<Modify>,
+    stamps: Vec<Stamp>,
     replies: Vec<Reply<()>>,
     bytes: usize,
     epoch: RegionEpoch,
@@ -90,8 +91,9 @@ impl Peer {
             Err(error) => return fx.write_results.push((reply, Err(error))),
         };
         let under = (region::epoch(&self.region), self.term());
-        // Range deletions get their own entry, so that they can be routed to the bulk apply threads.
-        let is_alone = command::is_range_deletion(&changes);
+        // Range deletions get their own entry, so that they can be routed to the bulk apply threads. They also divide an
+        // entry over several engine batches, and feeds could not tell from the applied index which of those a snapshot has.
+        let is_alone = changes.iter().any(|change| matches!(change, Modify::DeleteRange { .. }));
         if is_alone
             || self.proposals.batch.bytes + bytes > BATCH_BYTES_MAX
             || (self.proposals.batch.epoch, self.proposals.batch.term) != under
@@ -100,6 +102,9 @@ impl Peer {
         }
         (self.proposals.batch.epoch, self.proposals.batch.term) = under;
         self.proposals.batch.bytes += bytes;
+        let first = self.proposals.batch.changes.len();
+        let stamp = command::stamp_of(first..first + changes.len(), ctx.stamp);
+        self.proposals.batch.stamps.extend(stamp);
         self.proposals.batch.changes.extend(changes);
         self.proposals.batch.replies.push(reply);
         if is_alone {
@@ -114,8 +119,30 @@ impl Peer {
             if ingest.term != self.term() {
                 return Err(Error::StaleCommand);
             }
-            let (context, data) = (command::RANGE_CONTEXT.to_vec(), command::encode_ingest(ctx.epoch, ingest));
+            let (context, data) = (
+                command::RANGE_CONTEXT.to_vec(),
+                command::encode_ingest(ctx.epoch, ingest, ctx.stamp),
+            );
             self.node.propose(context, data).map_err(|_| self.dropped_proposal_error())
+        });
+        match proposed {
+            Ok(()) => self.track_proposal(now, vec![reply], None),
+            Err(error) => fx.write_results.push((reply, Err(error))),
+        }
+    }
+
+    pub(super) fn on_set_journal(
+        &mut self,
+        now: MonoTime,
+        ctx: &Context,
+        change: SetJournal,
+        reply: Reply<()>,
+        fx: &mut Effects,
+    ) {
+        self.flush_writes(now, fx);
+        let proposed = self.check_leader(ctx).and_then(|()| {
+            let data = command::encode_set_journal(ctx.epoch, change);
+            self.node.propose(Vec::new(), data).map_err(|_| self.dropped_proposal_error())
         });
         match proposed {
             Ok(()) => self.track_proposal(now, vec![reply], None),
@@ -185,6 +212,7 @@ impl Peer {
         }
         let Batch {
             changes,
+            stamps,
             replies,
             epoch,
             term,
@@ -197,7 +225,10 @@ impl Peer {
                 .extend(replies.into_iter().map(|reply| (reply, Err(error.clone()))));
             return;
         }
-        let (context, data) = (command::context_of(&changes), command::encode_changes(epoch, changes));
+        let (context, data) = (
+            command::context_of(&changes),
+            command::encode_stamped_changes(epoch, changes, stamps),
+        );
         match self.node.propose(context, data) {
             Ok(()) => self.track_proposal(now, replies, None),
             Err(_) => {

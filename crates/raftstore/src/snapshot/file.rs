@@ -70,13 +70,15 @@ impl OutgoingSnapshot {
     /// has dropped garbage since. The chunk boundaries would shift, and a receiver that resumes would miss pairs.
     pub fn read(&self, first_chunk: u64, give: &mut dyn FnMut(Part) -> io::Result<()>) -> io::Result<()> {
         let mut chunk = 0;
-        super::write_parts(&*self.data, &self.region, &mut |part| match part {
-            Part::Chunk { crc, .. } => {
-                self.check_chunk(chunk, crc)?;
-                chunk += 1;
-                if chunk as u64 > first_chunk { give(part) } else { Ok(()) }
-            }
-            Part::Tail { .. } => give(part),
+        super::write_parts(&*self.data, &self.region, &mut |part| {
+            let crc = match &part {
+                Part::Chunk { crc, .. } => *crc,
+                Part::FeedState(state) => crc32fast::hash(state),
+                Part::Tail { .. } => return give(part),
+            };
+            self.check_chunk(chunk, crc)?;
+            chunk += 1;
+            if chunk as u64 > first_chunk { give(part) } else { Ok(()) }
         })
     }
 

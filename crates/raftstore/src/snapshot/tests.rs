@@ -172,3 +172,45 @@ fn resuming_fails_after_data_changes() {
         .expect_err("the data changed");
     assert!(error.to_string().contains("GC changed its data"), "{error}");
 }
+
+#[test]
+fn the_journal_and_the_feed_state_move_with_their_region() {
+    use engine::kv::feed_state;
+    use proto::ferrite_raft::range_event::Kind;
+
+    let (source, target, mut batch) = (filled(1), MemEngine::new(), Batch::new());
+    let entry = |key: &'static str| {
+        let (key, ts, value) = (key.into(), base::Ts(5), None);
+        journal::Entry { key, ts, value }.encode()
+    };
+    for (key, value) in [entry("k1"), entry("outside")] {
+        batch.put(journal::CF, key, value);
+    }
+    let (mut own, mut of_store) = (FeedState::default(), FeedState::default());
+    own.enable_journal(&Range::of_region(&region()), base::Ts(1));
+    own.write(KEY.region, &mut batch);
+    of_store.record(feed_state::event(Kind::Delete, false, &Range::default(), base::Ts(3)));
+    of_store.write(feed_state::STORE, &mut batch);
+    source.write(batch).expect("memory takes it");
+
+    let mut file = Vec::new();
+    let mut transfer = |part: Part| write_part(&Part::from_wire(part.into_wire())?, &mut file);
+    write_parts(&*source.snapshot(), &region(), &mut transfer).expect("memory reads");
+    let mut input = &file[..];
+    load_parts(KEY, &region(), &target, &mut || read_part(&mut input)).expect("load");
+    let has = |key| target.get(journal::CF, &entry(key).0).expect("memory reads").is_some();
+    assert!(has("k1") && !has("outside"));
+    own.absorb(of_store.clipped(&Range::of_region(&region())));
+    assert_eq!(FeedState::read(&*target.snapshot(), KEY.region).expect("memory reads"), own);
+}
+
+#[test]
+fn release_0_2_0_takes_the_feed_state_for_an_empty_chunk() {
+    let WirePart::Chunk(mut chunk) = Part::FeedState("state".into()).into_wire() else {
+        panic!("the feed state is sent as a chunk");
+    };
+    chunk.feed_state = Bytes::new();
+    let (part, mut checker) = (Part::from_wire(WirePart::Chunk(chunk)).expect("a chunk"), Checker::default());
+    checker.check(&part).expect("its checksum is right");
+    checker.check(&Part::Tail { chunks: 1, bytes: 0 }).expect("it has no pairs");
+}

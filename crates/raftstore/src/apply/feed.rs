@@ -1,0 +1,184 @@
+//! The applier's part in change feeds: it journals raw writes, records range events, and keeps the region's [`FeedState`].
+//!
+//! A write to a journaled range must carry a timestamp. A leader that did not know of the range has proposed it without one.
+//! Every replica then rejects the entry, and the writer retries.
+
+use std::sync::Arc;
+
+use base::{RegionId, Ts};
+use bytes::Bytes;
+use engine::Cf;
+use engine::kv::{AppliedBatch, Error as KvError, FeedState, Modify, Range, feed_state, journal};
+use engine::staging::Loaded;
+use proto::ferrite_raft::range_event::Kind;
+use proto::ferrite_raft::{RangeEvent, SetJournal, Stamp};
+use proto::metapb::RegionEpoch;
+
+use super::Applier;
+use crate::{Error, Result, region};
+
+/// What one entry adds to the journal and to the region's events.
+#[derive(Default)]
+pub(super) struct FeedRecords {
+    entries: Vec<journal::Entry>,
+    events: Vec<RangeEvent>,
+}
+
+impl Applier {
+    /// Reads the region's state from the engine.
+    pub(crate) fn load_feed_state(&mut self) -> Result<()> {
+        self.feed_state = Arc::new(self.read_feed_state(self.region_id())?);
+        self.registry.tap().publish_journal(self.region_id(), &self.feed_state);
+        Ok(())
+    }
+
+    /// Returns the records for an entry's changes, or fails if one lacks its timestamp.
+    pub(super) fn feed_records(&self, changes: &[Modify], stamps: &[Stamp]) -> std::result::Result<FeedRecords, KvError> {
+        let mut records = FeedRecords::default();
+        if stamps.is_empty() && self.feed_state.journaled().is_empty() {
+            return Ok(records);
+        }
+        let mut stamps = stamps.iter().peekable();
+        for (position, change) in (0..).zip(changes) {
+            while stamps.next_if(|stamp| stamp.end <= position).is_some() {}
+            let ts = stamps
+                .peek()
+                .filter(|stamp| stamp.start <= position)
+                .map(|stamp| Ts(stamp.ts));
+            let required_ts = || {
+                let reason = "the range has just opted in to change feeds";
+                ts.ok_or(KvError::Busy { reason })
+            };
+            match change {
+                Modify::DeleteRange {
+                    cf: Cf::Lock,
+                    start,
+                    end,
+                } => {
+                    let event = |(range, ts)| feed_state::event(Kind::Delete, false, &range, ts);
+                    records.events.extend(self.clip(start, end).zip(ts).map(event));
+                }
+                _ if !self.feed_state.journals(change) => {}
+                Modify::DeleteRange { start, end, .. } => {
+                    let ts = required_ts()?;
+                    let event = |range| feed_state::event(Kind::Delete, true, &range, ts);
+                    records.events.extend(self.clip(start, end).map(event));
+                }
+                Modify::Put { key, value, .. } => records.add_entry(key, required_ts()?, Some(value)),
+                Modify::Delete { key, .. } => records.add_entry(key, required_ts()?, None),
+            }
+        }
+        Ok(records)
+    }
+
+    /// Returns the records for an ingestion.
+    pub(super) fn ingestion_records(&self, files: &[Loaded], ts: Ts) -> FeedRecords {
+        let event = |raw: bool| {
+            let ranges = files
+                .iter()
+                .filter_map(|file| if raw { file.raw_range.clone() } else { file.txn_range.clone() });
+            let range = ranges.reduce(|all, next| all.hull(&next))?;
+            let is_needed = ts.is_some() && (!raw || self.feed_state.journals_part_of(&range));
+            is_needed.then(|| feed_state::event(Kind::Ingest, raw, &range, ts))
+        };
+        FeedRecords {
+            entries: Vec::new(),
+            events: [false, true].into_iter().filter_map(event).collect(),
+        }
+    }
+
+    /// Adds records to the batch. It must next be written with the index of their entry.
+    pub(super) fn put_feed_records(&mut self, records: FeedRecords) {
+        for (key, value) in records.entries.iter().map(journal::Entry::encode) {
+            self.batch.put(journal::CF, key, value);
+        }
+        if !records.events.is_empty() {
+            self.change_feed_state(|state| records.events.iter().for_each(|event| state.record(event.clone())));
+            self.range_events.extend(records.events);
+        }
+    }
+
+    pub(super) fn apply_set_journal(&mut self, epoch: RegionEpoch, change: &SetJournal) -> std::result::Result<(), KvError> {
+        let region = self.region_id();
+        if epoch.version != region::epoch(&self.region).version {
+            return Err(self.epoch_not_match());
+        }
+        if self.merging.is_some() {
+            return Err(KvError::Merging { region });
+        }
+        match self.clip(&change.start, &change.end) {
+            Some(range) if change.enable => self.change_feed_state(|state| state.enable_journal(&range, Ts(change.ts))),
+            Some(range) => {
+                self.change_feed_state(|state| state.disable_journal(&range));
+                self.is_feed_reset = true;
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Adds the states of a split's new regions, and the remaining state of this one, to the batch.
+    pub(super) fn split_feed_state<'a>(
+        &mut self,
+        kept: &proto::metapb::Region,
+        created: impl Iterator<Item = &'a proto::metapb::Region>,
+    ) {
+        if self.feed_state.is_empty() {
+            return;
+        }
+        for child in created {
+            let state = self.feed_state.clipped(&Range::of_region(child));
+            state.write(RegionId(child.id), &mut self.batch);
+        }
+        self.change_feed_state(|state| *state = state.clipped(&Range::of_region(kept)));
+    }
+
+    /// Moves the state of a merge source to this region, in the batch.
+    pub(super) fn merge_feed_state(&mut self, source: RegionId) -> Result<()> {
+        let absorbed = self.read_feed_state(source)?;
+        if !absorbed.is_empty() {
+            FeedState::default().write(source, &mut self.batch);
+            self.registry.tap().publish_journal(source, &Arc::default());
+            self.change_feed_state(|state| state.absorb(absorbed));
+        }
+        Ok(())
+    }
+
+    /// Passes a batch that has just been written to the region's observer, if it has one.
+    pub(super) fn notify_observer(&mut self, batch: engine::Batch) {
+        let (region, events) = (self.region_id(), std::mem::take(&mut self.range_events));
+        let is_reset = std::mem::take(&mut self.is_feed_reset);
+        match self.registry.tap().observer_of(region) {
+            Some(observer) if is_reset => observer.on_reset(region),
+            Some(observer) => observer.on_batch(AppliedBatch {
+                region,
+                index: self.applied.index,
+                batch,
+                events,
+                snapshot: self.engine.snapshot(),
+            }),
+            None => {}
+        }
+    }
+
+    fn change_feed_state(&mut self, change: impl FnOnce(&mut FeedState)) {
+        change(Arc::make_mut(&mut self.feed_state));
+        self.feed_state.write(self.region_id(), &mut self.batch);
+        self.registry.tap().publish_journal(self.region_id(), &self.feed_state);
+    }
+
+    fn read_feed_state(&self, region: RegionId) -> Result<FeedState> {
+        FeedState::read(&*self.engine.snapshot(), region).map_err(|source| Error::Engine { act: "read", source })
+    }
+
+    fn clip(&self, start: &Bytes, end: &Bytes) -> Option<Range> {
+        Range::new(start, end).intersection(&Range::of_region(&self.region))
+    }
+}
+
+impl FeedRecords {
+    fn add_entry(&mut self, key: &Bytes, ts: Ts, value: Option<&Bytes>) {
+        let (key, value) = (key.clone(), value.cloned());
+        self.entries.push(journal::Entry { key, ts, value });
+    }
+}
