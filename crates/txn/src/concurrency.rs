@@ -202,6 +202,18 @@ impl ConcurrencyManager {
         Ok(())
     }
 
+    /// Returns the key and `min_commit_ts` of each in-memory lock, in key order. A lock that is missing commits above the `max_ts`
+    /// from before the call, unless its write is applied.
+    pub fn locks_in_flight(&self) -> Vec<(Key, Ts)> {
+        let mut all = Vec::new();
+        for stripe in self.table.stripes.iter().filter(|stripe| !stripe.is_empty()) {
+            let locks = stripe.locks.read();
+            all.extend(locks.by_key.iter().map(|((key, _), lock)| (key.clone(), lock.min_commit_ts)));
+        }
+        all.sort_unstable();
+        all
+    }
+
     /// Adds the in-memory locks of an async commit or 1PC, and returns its `min_commit_ts`. That is at least `lower_bound`, and
     /// above `max_ts` and each lock's `start_ts` and `for_update_ts`. Dropping the guard removes the locks.
     pub fn lock_keys(&self, locks: Vec<(Key, Lock)>, lower_bound: Ts) -> (Ts, Guard) {

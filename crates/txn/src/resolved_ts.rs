@@ -57,7 +57,8 @@ impl MinCommitTsCache {
         self.0.lock().raise(start_ts, min_commit_ts);
     }
 
-    fn get(&self, start_ts: Ts) -> Ts {
+    /// Returns the lowest commit timestamp that is known for the transaction, or zero.
+    pub fn get(&self, start_ts: Ts) -> Ts {
         self.0.lock().get(&start_ts).unwrap_or_default()
     }
 }

@@ -1,0 +1,192 @@
+//! Sends the changes of applied batches to the subscriptions that cover them, and tracks the locks.
+
+use std::collections::BTreeMap;
+
+use base::{RegionId, Ts};
+use bytes::Bytes;
+use engine::kv::{AppliedBatch, RegionView, feed_state, journal};
+use engine::{Cf, Op, keys};
+use proto::cdcpb::event::Row;
+use proto::ferrite_raft::RangeEvent;
+use proto::ferrite_raft::range_event::Kind;
+use txn::{Key, Write};
+
+use super::{Hub, Observed, Parts, Stream, StreamId, Subscription, SubscriptionId};
+use crate::index::RangeIndex;
+use crate::{Error, rows};
+
+/// Delivers one batch of one region.
+struct Delivery<'a> {
+    parts: &'a Parts,
+    streams: &'a BTreeMap<StreamId, Stream>,
+    subscriptions: &'a BTreeMap<SubscriptionId, Subscription>,
+    observed: &'a mut Observed,
+    /// The batch's log index.
+    index: u64,
+    /// The subscriptions that have missed a change, and must end before anything else is sent.
+    failed: BTreeMap<SubscriptionId, Error>,
+}
+
+impl Hub {
+    pub(super) fn on_applied(&mut self, applied: &AppliedBatch) {
+        // An older batch is in the snapshots of the locks and of all scans.
+        if self
+            .regions
+            .get(&applied.region)
+            .is_none_or(|observed| applied.index <= observed.applied)
+        {
+            return;
+        }
+        self.deliver(applied.region, applied.index, |delivery| {
+            delivery.observed.applied = applied.index;
+            let view = RegionView::new(
+                applied.snapshot.clone(),
+                delivery.observed.target.leadership.region.clone(),
+                0,
+            );
+            applied.batch.ops().iter().try_for_each(|op| delivery.on_op(&view, op))?;
+            applied.events.iter().for_each(|event| delivery.on_range_event(event));
+            Ok(())
+        });
+    }
+
+    pub(super) fn on_destroyed(&mut self, event: &RangeEvent) {
+        for region in self.regions.keys().copied().collect::<Vec<_>>() {
+            self.deliver(region, u64::MAX, |delivery| {
+                delivery.on_range_event(event);
+                Ok(())
+            });
+        }
+    }
+
+    /// Runs `work` on an observed region. If it fails, all subscriptions of the region end.
+    fn deliver(&mut self, region: RegionId, index: u64, work: impl FnOnce(&mut Delivery) -> Result<(), Error>) {
+        let mut delivery = Delivery {
+            parts: &self.parts,
+            streams: &self.streams,
+            subscriptions: &self.subscriptions,
+            observed: self.regions.get_mut(&region).expect("the caller found the region"),
+            index,
+            failed: BTreeMap::new(),
+        };
+        let result = work(&mut delivery);
+        for (id, error) in delivery.failed {
+            self.fail(id, &error);
+        }
+        if let Err(error) = result {
+            self.fail_region(region, &error);
+        }
+    }
+}
+
+impl Delivery<'_> {
+    fn on_op(&mut self, view: &RegionView, op: &Op) -> Result<(), Error> {
+        match op {
+            Op::Put {
+                cf: Cf::Lock,
+                key,
+                value,
+            } => self.observed.locks.put(&keys::region_key(key), value, &self.parts.quota),
+            Op::Delete { cf: Cf::Lock, key } => {
+                self.observed.locks.remove(&keys::region_key(key));
+                Ok(())
+            }
+            Op::Put {
+                cf: journal::CF,
+                key,
+                value,
+            } if journal::is_entry(key) => self.on_raw_write(key, value),
+            Op::Put {
+                cf: Cf::Write,
+                key,
+                value,
+            } => self.on_record(view, &keys::region_key(key), value),
+            Op::Put { .. } | Op::Delete { .. } => Ok(()),
+        }
+    }
+
+    fn on_record(&mut self, view: &RegionView, versioned: &Bytes, record: &Bytes) -> Result<(), Error> {
+        let ((key, commit_ts), write) = (Key::split(versioned)?, Write::decode(record)?);
+        if !write.is_version() {
+            return Ok(());
+        }
+        let (receivers, resolved) = (self.receivers(key.encoded(), commit_ts, false), self.observed.resolved_txn);
+        if commit_ts <= resolved {
+            // A rollback at the timestamp of an old commit rewrites that record.
+            if !write.overlapped_rollback {
+                let late = |id| (id, Error::LateCommit { commit_ts, resolved });
+                self.failed.extend(receivers.into_iter().map(late));
+            }
+            return Ok(());
+        }
+        if receivers.is_empty() {
+            return Ok(());
+        }
+        let row = rows::of_commit(view, &key, commit_ts, &write)?;
+        let needs_old_value = |id: &SubscriptionId| self.subscriptions[id].subscribed.needs_old_values;
+        let (with_old_value, without): (Vec<_>, Vec<_>) = receivers.into_iter().partition(needs_old_value);
+        self.send(&without, &row);
+        if !with_old_value.is_empty() {
+            self.send(&with_old_value, &rows::with_old_value(view, &key, row)?);
+        }
+        Ok(())
+    }
+
+    fn on_raw_write(&mut self, key: &Bytes, value: &Bytes) -> Result<(), Error> {
+        let entry = journal::Entry::decode(key, value)?;
+        let receivers = self.receivers(&entry.key, entry.ts, true);
+        if !receivers.is_empty() {
+            self.send(&receivers, &rows::of_journal(&self.parts.raw_format, entry)?);
+        }
+        Ok(())
+    }
+
+    fn on_range_event(&mut self, event: &RangeEvent) {
+        if event.kind() == Kind::Delete && !event.raw {
+            self.observed.locks.remove_range(&feed_state::range_of(event));
+        }
+        for id in self.observed.subscriptions.clone() {
+            let subscription = &self.subscriptions[&id];
+            if self.index <= subscription.scanned_index || !self.streams[&subscription.stream].dialect.has_extensions {
+                continue;
+            }
+            match rows::of_range_event(&self.parts.raw_format, event, &subscription.subscribed) {
+                Ok(Some(row)) => self.send(&[id], &row),
+                Ok(None) => {}
+                Err(error) => _ = self.failed.insert(id, error),
+            }
+        }
+    }
+
+    /// Returns the subscriptions that need a change of a region key from this batch.
+    fn receivers(&mut self, key: &[u8], ts: Ts, is_raw: bool) -> Vec<SubscriptionId> {
+        let Observed {
+            index, subscriptions, ..
+        } = &mut *self.observed;
+        let ranges = subscriptions
+            .iter()
+            .map(|id| (self.subscriptions[id].subscribed.range.clone(), *id));
+        let needs = |id: &SubscriptionId| {
+            let Subscription {
+                subscribed,
+                scanned_index,
+                ..
+            } = &self.subscriptions[id];
+            subscribed.is_raw == is_raw && subscribed.covers(ts) && self.index > *scanned_index && !self.failed.contains_key(id)
+        };
+        let found = index.get_or_insert_with(|| RangeIndex::new(ranges)).find(key);
+        found.into_iter().copied().filter(needs).collect()
+    }
+
+    fn send(&mut self, receivers: &[SubscriptionId], row: &Row) {
+        for id in receivers {
+            let Subscription { stream, subscribed, .. } = &self.subscriptions[id];
+            let outbox = &self.streams[stream].outbox;
+            if outbox.is_congested() {
+                self.failed.insert(*id, Error::Congested);
+            } else {
+                outbox.push_row(subscribed.region, subscribed.request_id, row.clone());
+            }
+        }
+    }
+}

@@ -1,0 +1,269 @@
+//! Starts and ends streams and subscriptions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use base::{MonoTime, RegionId, Ts};
+use engine::kv::{self, FeedState, Range, RegionSnapshot, RegionView};
+use engine::{Snapshot, staging};
+use proto::cdcpb::event::{Event as Payload, Row};
+use tracing::{debug, warn};
+
+use super::{
+    Effects, Hub, Leadership, Observed, RESOLVE_INTERVAL_MAX, RESOLVE_INTERVAL_MIN, ScanJob, Stream, StreamId, Subscription,
+    SubscriptionId, Target,
+};
+use crate::locks::Locks;
+use crate::{Chunk, Dialect, Error, Outbox, Registration, Scan, metrics, rows};
+
+const SUBSCRIPTIONS_MAX: usize = 200_000;
+
+impl Hub {
+    pub(super) fn on_opened(&mut self, id: StreamId, client: String, dialect: Dialect, outbox: Arc<Outbox>) {
+        let stream = Stream {
+            client,
+            dialect,
+            outbox,
+            subscriptions: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            resolve_interval: RESOLVE_INTERVAL_MAX,
+            next_resolve: MonoTime(0),
+            awaited: Ts(0),
+            is_waiting: false,
+        };
+        self.streams.insert(id, stream);
+    }
+
+    pub(super) fn on_closed(&mut self, id: StreamId) {
+        let subscriptions = self
+            .streams
+            .get(&id)
+            .into_iter()
+            .flat_map(|stream| stream.subscriptions.values());
+        for subscription in subscriptions.copied().collect::<Vec<_>>() {
+            self.remove(subscription);
+        }
+        self.streams.remove(&id);
+    }
+
+    pub(super) fn on_register(
+        &mut self,
+        now: MonoTime,
+        id: StreamId,
+        registration: Registration,
+        leadership: Result<Leadership, Error>,
+        fx: &mut Effects,
+    ) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        if let Some(interval) = registration.resolve_interval {
+            stream.resolve_interval = interval.clamp(RESOLVE_INTERVAL_MIN, RESOLVE_INTERVAL_MAX);
+            stream.next_resolve = stream.next_resolve.min(now + stream.resolve_interval);
+        }
+        let (region, request_id) = (registration.region, registration.request_id);
+        // An error event ends the subscription that it names, so a duplicate also ends the original.
+        if let Some(original) = stream.subscriptions.get(&(request_id, region)).copied() {
+            return self.fail(original, &Error::Duplicate);
+        }
+        match leadership.and_then(|leadership| self.subscribe(id, registration, leadership)) {
+            Ok(scan) => fx.scans.push(scan),
+            Err(error) => {
+                self.maybe_stop_observing(region);
+                self.streams[&id].send_error(region, request_id, &error);
+            }
+        }
+    }
+
+    pub(super) fn on_deregister(&mut self, id: StreamId, request_id: u64, region: RegionId) {
+        let Some(stream) = self.streams.get(&id) else { return };
+        let last = if region.is_some() { region } else { RegionId(u64::MAX) };
+        let ended = stream.subscriptions.range((request_id, region)..=(request_id, last));
+        for subscription in ended.map(|(_, subscription)| *subscription).collect::<Vec<_>>() {
+            self.remove(subscription);
+        }
+    }
+
+    pub(super) fn on_scanned(&mut self, now: MonoTime, id: SubscriptionId, chunk: Result<Chunk, Error>) {
+        let chunk = match chunk {
+            Ok(chunk) => chunk,
+            Err(error) => return self.fail(id, &error),
+        };
+        let Some(subscription) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let stream = self
+            .streams
+            .get_mut(&subscription.stream)
+            .expect("a subscription has its stream");
+        let Registration {
+            region,
+            request_id,
+            is_raw,
+            ..
+        } = *subscription.subscribed;
+        for row in chunk.rows.into_iter().chain(chunk.is_last.then(rows::initialized)) {
+            stream.outbox.push_row(region, request_id, row);
+        }
+        if chunk.is_last {
+            subscription.scanning = None;
+            let group = stream.groups.entry((region, is_raw)).or_default();
+            group.request_ids.insert(request_id);
+            group.sent = Ts(0);
+            stream.is_waiting = true;
+            let stream = subscription.stream;
+            self.resolve_soon(now, stream, region);
+        }
+    }
+
+    /// Ends a subscription with an error, unless it has ended already.
+    pub(super) fn fail(&mut self, id: SubscriptionId, error: &Error) {
+        if let Some(Subscription { stream, subscribed, .. }) = self.remove(id) {
+            self.streams[&stream].send_error(subscribed.region, subscribed.request_id, error);
+        }
+    }
+
+    pub(super) fn fail_region(&mut self, region: RegionId, error: &Error) {
+        let subscriptions = self.regions.get(&region).map(|observed| observed.subscriptions.clone());
+        subscriptions.into_iter().flatten().for_each(|id| self.fail(id, error));
+    }
+
+    fn subscribe(&mut self, stream: StreamId, mut subscribed: Registration, leadership: Leadership) -> Result<ScanJob, Error> {
+        if self.subscriptions.len() >= SUBSCRIPTIONS_MAX {
+            let reason = "the store has too many subscriptions";
+            return Err(kv::Error::Busy { reason }.into());
+        }
+        let (region, range) = (subscribed.region, Range::of_region(&leadership.region));
+        subscribed.range = (subscribed.range.intersection(&range)).ok_or(Error::Invalid("the range has no key of the region"))?;
+        let (snapshot, scanned_index) = self.observe(&leadership)?;
+        let range_rows = self.read_history(&*snapshot, &subscribed, self.streams[&stream].dialect)?;
+
+        let (id, subscribed, is_alive) = (SubscriptionId(self.next_id()), Arc::new(subscribed), Arc::new(()));
+        let observed = self.regions.get_mut(&region).expect("observed above");
+        observed.subscriptions.insert(id);
+        observed.index = None;
+        let owner = self.streams.get_mut(&stream).expect("the caller found the stream");
+        owner.subscriptions.insert((subscribed.request_id, region), id);
+        for row in range_rows {
+            owner.outbox.push_row(region, subscribed.request_id, row);
+        }
+        let job = ScanJob {
+            stream,
+            subscription: id,
+            scan: Scan::new(subscribed.clone(), snapshot, leadership.region, self.parts.raw_format.clone()),
+            outbox: owner.outbox.clone(),
+            is_alive: Arc::downgrade(&is_alive),
+        };
+        let subscription = Subscription {
+            stream,
+            subscribed,
+            scanned_index,
+            scanning: Some(is_alive),
+        };
+        self.subscriptions.insert(id, subscription);
+        Ok(job)
+    }
+
+    /// Observes a region. Returns a snapshot with its applied index, after which every batch will arrive.
+    fn observe(&mut self, leadership: &Leadership) -> Result<(Arc<dyn Snapshot>, u64), Error> {
+        let (region, (_, version)) = (RegionId(leadership.region.id), leadership.key());
+        match self.regions.get(&region).map(|observed| observed.target.leadership.key()) {
+            Some(known) if known > leadership.key() => return Err(Error::region_changed()),
+            Some(known) if known < leadership.key() => self.fail_region(region, &Error::region_changed()),
+            _ => {}
+        }
+        self.parts.tap.set_observed(region, true);
+        let snapshot = self.parts.engine.snapshot();
+        if staging::applied_epoch(&*snapshot, region)?.is_none_or(|epoch| epoch.version != version) {
+            return Err(Error::region_changed());
+        }
+        let view = RegionView::new(snapshot.clone(), leadership.region.clone(), leadership.term);
+        let applied = view.applied()?;
+        if !self.regions.contains_key(&region) {
+            let observed = Observed {
+                locks: Locks::load(&view, &self.parts.quota)?,
+                target: Target {
+                    leadership: leadership.clone(),
+                    observation: self.next_id(),
+                },
+                applied,
+                subscriptions: BTreeSet::new(),
+                index: None,
+                resolved_txn: Ts(0),
+                resolved_raw: Ts(0),
+                due: BTreeSet::new(),
+                is_checking: false,
+            };
+            self.regions.insert(region, observed);
+        }
+        Ok((snapshot, applied))
+    }
+
+    /// Checks that `snapshot` has every change above the checkpoint, and returns the range events among them.
+    fn read_history(&self, snapshot: &dyn Snapshot, subscribed: &Registration, dialect: Dialect) -> Result<Vec<Row>, Error> {
+        let (range, checkpoint) = (&subscribed.range, subscribed.checkpoint);
+        let state = FeedState::read_with_store_events(snapshot, subscribed.region, range)?;
+        // A store raises its safe point before it removes anything, so this covers what the snapshot lacks.
+        let mut oldest = self.parts.safe_point.all().of_range(&range.start, &range.end);
+        if subscribed.is_raw {
+            oldest = oldest.max(state.journaled_since(range).ok_or(Error::RawFeedDisabled)?);
+        }
+        if checkpoint < oldest {
+            return Err(Error::CheckpointTooOld { checkpoint, oldest });
+        }
+        let events = state.events().iter().filter(|_| dialect.has_extensions);
+        let row_of = |event| rows::of_range_event(&self.parts.raw_format, event, subscribed).transpose();
+        events.filter_map(row_of).collect()
+    }
+
+    fn remove(&mut self, id: SubscriptionId) -> Option<Subscription> {
+        let subscription = self.subscriptions.remove(&id)?;
+        let Registration {
+            region,
+            request_id,
+            is_raw,
+            ..
+        } = *subscription.subscribed;
+        let stream = self
+            .streams
+            .get_mut(&subscription.stream)
+            .expect("a subscription has its stream");
+        stream.subscriptions.remove(&(request_id, region));
+        if let Some(group) = stream.groups.get_mut(&(region, is_raw)) {
+            group.request_ids.remove(&request_id);
+            if group.request_ids.is_empty() {
+                stream.groups.remove(&(region, is_raw));
+            }
+        }
+        let observed = self.regions.get_mut(&region).expect("a subscription's region is observed");
+        observed.subscriptions.remove(&id);
+        observed.index = None;
+        self.maybe_stop_observing(region);
+        Some(subscription)
+    }
+
+    fn maybe_stop_observing(&mut self, region: RegionId) {
+        if self
+            .regions
+            .get(&region)
+            .is_none_or(|observed| observed.subscriptions.is_empty())
+        {
+            self.regions.remove(&region);
+            self.parts.tap.set_observed(region, false);
+        }
+    }
+}
+
+impl Stream {
+    fn send_error(&self, region: RegionId, request_id: u64, error: &Error) {
+        let (region_id, client) = (region.0, &self.client);
+        match error {
+            Error::Read { .. } | Error::LateCommit { .. } => warn!(region_id, client, %error, "subscription failed"),
+            _ => debug!(region_id, client, %error, "subscription ended"),
+        }
+        let (wire, reason) = error.to_wire(region, self.dialect);
+        metrics::ERRORS.with_label_values(&[reason]).inc();
+        self.outbox.push_event(region, request_id, Payload::Error(wire));
+        if self.dialect.closes_on_error {
+            self.outbox.close(&format!("subscription to region {region} ended: {error}"));
+        }
+    }
+}
