@@ -5,6 +5,7 @@ pub mod data_dir;
 pub mod debug;
 pub mod disk_space;
 pub mod drain;
+pub mod feed;
 pub mod flashback;
 pub mod forward;
 pub mod heartbeat;

@@ -232,7 +232,7 @@ impl StoreResolvedTs {
     }
 
     /// Returns a store's ID and its response, which is empty if the store fails.
-    async fn ask(&self, request: ProgressRequest) -> (u64, ProgressResponse) {
+    pub(crate) async fn ask(&self, request: ProgressRequest) -> (u64, ProgressResponse) {
         let store = StoreId(request.store_id);
         let response = if store == self.raft.store_id() {
             self.progress(request).await.ok()

@@ -259,7 +259,7 @@ impl Port {
                     auditor: Auditor::new(connection.names.as_deref(), connection.peer, permissions.has(Role::Peer)),
                     permissions,
                     gate: gate.clone(),
-                    state: ConnectionState::default(),
+                    state: ConnectionState::of_peer(connection.peer),
                 };
                 let mut served = pin!(inline_wake::at_once(http.serve(connection, stop.clone())));
                 let _slot = match gate {

@@ -32,6 +32,8 @@ pub(crate) const STORE_LEVEL_LABEL: &str = "store-level";
 pub const STORE_LEVEL_REBUILD: u32 = 1;
 /// From this level on, a store applies the command that closes a region for a flashback.
 const STORE_LEVEL_FLASHBACK: u32 = 1;
+/// From this level on, a store keeps the raw journal of change feeds.
+pub const STORE_LEVEL_JOURNAL: u32 = 1;
 
 /// Stores register their Ferrite version under this label, from release 0.3.0 on. Their `version` is the TiKV version that
 /// clients choose their behavior by.

@@ -166,6 +166,11 @@ impl Importer {
         }
     }
 
+    /// Returns the raw API, whose latches ingestion shares.
+    pub fn raw(&self) -> &Raw {
+        &self.parts.raw
+    }
+
     /// Starts a staged file with the UUID and region of `meta`. May block.
     pub fn writer(&self, meta: &SstMeta) -> Result<Writer> {
         Writer::new(self, meta)
@@ -354,13 +359,18 @@ impl Importer {
             let replication = &*self.parts.replication;
             quorum::confirm_caught_up(replication, region, self.parts.store, pinned, applied, call.deadline).await?;
         }
+        let mut ctx = call.ctx.clone();
+        let stamp = match self.parts.txn.stamper() {
+            Some(stamper) => Some(stamper.stamp(&mut ctx, call.deadline).await.map_err(Error::not_proposed)?),
+            None => None,
+        };
         let (sender, receiver) = oneshot::channel();
         let (raw, region) = (self.parts.raw.clone(), call.ctx.region);
         let reply = move |result| {
             raw.forget_forecast(region);
-            drop((sender.send(result), latch));
+            drop((sender.send(result), latch, stamp));
         };
-        self.parts.replication.propose(&call.ctx, ingest, Box::new(reply));
+        self.parts.replication.propose(&ctx, ingest, Box::new(reply));
         match call::await_reply(call, receiver).await.unwrap_or_else(Err) {
             Ok(()) => Ok(()),
             Err(source @ kv::Error::Busy { .. }) => Err(Error::not_proposed(source)),

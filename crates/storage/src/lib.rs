@@ -4,6 +4,7 @@ mod api_version;
 pub mod budget;
 pub mod call;
 pub mod error;
+pub mod feed;
 pub mod import;
 pub mod injected_bugs;
 pub mod offload;

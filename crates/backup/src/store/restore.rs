@@ -2,12 +2,11 @@
 
 use base::{Ts, WallTime};
 use engine::Cf;
-use engine::kv::{Modify, RegionSnapshot, SnapshotRef};
+use engine::kv::{RegionSnapshot, SnapshotRef};
 use proto::ferrite_backup::{Checksum, RegionSpan, Span, StageRequest, StageResponse, StoredFile};
 use proto::import_sstpb::SstMeta;
 use storage::ApiVersion;
 use storage::call::{self, Call};
-use tokio::sync::oneshot;
 use txn::mvcc::{self, ChangeSink, Version};
 
 use super::source::Filter;
@@ -47,12 +46,11 @@ impl BackupService {
                 .await?;
             return Ok(());
         };
-        let (sender, receiver) = oneshot::channel();
-        let reply = Box::new(move |result| drop(sender.send(result)));
-        self.parts
-            .kv
-            .write(&call.ctx, vec![Modify::DeleteRange { cf, start, end }], call.deadline, reply);
-        call::await_reply(&call, receiver).await.flatten().map_err(region_error)
+        let deleted = self.parts.importer.raw().delete_region_keys(&call, cf, start, end).await;
+        deleted.map_err(|error| match error {
+            storage::raw::Error::Region { source, .. } => region_error(source),
+            other => import_error(other.into()),
+        })
     }
 
     pub(super) async fn stage_span(&self, request: StageRequest) -> Served<StageResponse> {

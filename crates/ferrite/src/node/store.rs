@@ -15,6 +15,7 @@ use bytes::Bytes;
 use engine::{Resources, kv};
 use kv_server::data_dir::free_bytes;
 use kv_server::debug::DebugService;
+use kv_server::feed::{LockResolver, StoreReplicas};
 use kv_server::flashback::StoreFlashbackHost;
 use kv_server::heartbeat::StoreHeartbeat;
 use kv_server::leaders::LeaderStores;
@@ -22,7 +23,7 @@ use kv_server::load::{self, LoadStats, LoadTrackingKv};
 use kv_server::operators::{RunningStore, RunningStoreCell, on_pd_event};
 use kv_server::pd_client::{PdEventHandler, PdLink, StorePd, deadline};
 use kv_server::resolved_ts::StoreResolvedTs;
-use kv_server::service::{Identity, ImportService, TikvService};
+use kv_server::service::{FeedService, Identity, ImportService, TikvService};
 use kv_server::split::Splitter;
 use kv_server::stale_peers::StalePeers;
 use kv_server::transport::{Network, service};
@@ -35,6 +36,7 @@ use proto::API_LABEL;
 use proto::metapb::{Store, StoreLabel};
 use raftstore::Transport;
 use raftstore::shell::{Parts, RaftStore};
+use storage::feed::{self, Feeds};
 use storage::import::{self, Importer};
 use storage::raw::expiry;
 use storage::throttle::Throttle;
@@ -69,6 +71,7 @@ pub struct StoreNode {
     pub address: String,
     running: RunningStore,
     network: Network,
+    feeds: Arc<Feeds>,
     listener: Listener,
     heartbeat: StoreHeartbeat,
     space: Arc<disk_space::SpaceGuard>,
@@ -192,14 +195,32 @@ impl StoreNode {
         let tikv =
             TikvService::new(kv.clone(), txn.clone(), Identity { cluster, store: id }, api).with_splits(Arc::new(splits.clone()));
         let tikv = tikv.with_read_pool(config.read_pool.clone());
-        let tikv = tikv.with_resolved_ts(StoreResolvedTs::new(raft.clone(), txn.clone(), link.clone(), stores.clone()));
+        let resolved_ts = StoreResolvedTs::new(raft.clone(), txn.clone(), link.clone(), stores.clone());
+        let tikv = tikv.with_resolved_ts(resolved_ts.clone());
         let tikv = tikv.with_flashback(StoreFlashbackHost {
             raft: raft.clone(),
-            pd,
+            pd: pd.clone(),
             splits: Arc::new(splits.clone()),
             tls: security.client.clone(),
         });
         let raw = tikv.raw();
+        let feeds = Feeds::new(feed::Parts {
+            cluster,
+            store: id,
+            api,
+            memory_bytes: feed_memory_bytes(),
+            kv: Arc::new(raft.clone()),
+            engine: disk.engine.clone(),
+            tap: raft.tap().clone(),
+            replicas: Arc::new(StoreReplicas {
+                raft: raft.clone(),
+                resolved_ts,
+                resolver: LockResolver::new(pd, security.client.clone(), api),
+            }),
+            raw: raw.clone(),
+            txn: txn.clone(),
+        });
+        let feed_service = FeedService::new(feeds.clone(), link.clone(), Identity { cluster, store: id });
         Throttle::connect(&[&raw.throttle, &txn.throttle], RaftWriteLimits(raft.clone()));
         let importer = Arc::new(Importer::new(import::Parts {
             store: id,
@@ -233,6 +254,8 @@ impl StoreNode {
             .add_service(receiver.clone().into_service())
             .add_service(imports.server())
             .add_service(imports.peer_server())
+            .add_service(feed_service.change_data_server())
+            .add_service(feed_service.admin_server())
             .add_service(crate::diagnostics::server())
             .add_service(backups.server())
             .add_service(backups.br_server())
@@ -301,6 +324,7 @@ impl StoreNode {
             address,
             running,
             network,
+            feeds: feeds.clone(),
             listener,
             heartbeat,
             space: disk.guard.clone(),
@@ -312,6 +336,7 @@ impl StoreNode {
                 load_splitter,
                 rate_updater,
                 probe,
+                tokio::spawn(feeds.run()),
                 tokio::spawn(imports.sweep()),
             ],
             _metrics: metrics,
@@ -340,6 +365,7 @@ impl StoreNode {
 
     /// Drains the requests in flight, and then makes all data durable.
     pub async fn stop(self, drain: Duration) -> anyhow::Result<()> {
+        self.feeds.stop();
         self.listener.stop(drain).await;
         self.heartbeats.abort();
         self.tasks.iter().for_each(JoinHandle::abort);
@@ -350,6 +376,11 @@ impl StoreNode {
         self.space.close();
         blocking(move || Ok(raft.stop()?)).await.context("stop the store")
     }
+}
+
+/// Returns the limit on the unsent events of change feeds: 1/32 of the machine's memory, from 64 MiB to 512 MiB.
+fn feed_memory_bytes() -> usize {
+    (Resources::get().memory_bytes / 32).clamp(64 << 20, 512 << 20) as usize
 }
 
 fn log_sizes(config: &Config) {

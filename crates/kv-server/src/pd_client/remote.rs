@@ -323,7 +323,7 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
                 count,
                 ..TsoRequest::default()
             };
-            // Stores need timestamps too rarely to keep a stream open.
+            // Stores need timestamps rarely, or share one request among many callers, so they keep no stream open.
             let mut responses = client.tso(tokio_stream::once(request)).await?.into_inner();
             let response = responses.message().await?;
             let response = response.ok_or_else(|| Status::unavailable("the timestamp stream ended"))?;

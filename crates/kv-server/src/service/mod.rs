@@ -13,6 +13,7 @@ mod coprocessor;
 mod envelope;
 mod error_response;
 mod exec_details;
+mod feed;
 mod flashback;
 mod handlers;
 mod import;
@@ -46,6 +47,7 @@ use storage::txn::flashback::FlashbackHost;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
+pub use self::feed::FeedService;
 use batch_commands::BatchCommands;
 use handlers::Handlers;
 pub use import::ImportService;

@@ -3,6 +3,7 @@
 //! This module ignores `grpc-timeout`. A client that times out resets its stream, which drops the call.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -83,6 +84,17 @@ pub(super) struct Gate {
 pub struct ConnectionState(Arc<Mutex<Extensions>>);
 
 impl ConnectionState {
+    pub(super) fn of_peer(address: Option<SocketAddr>) -> ConnectionState {
+        let state = ConnectionState::default();
+        state.0.lock().insert(address);
+        state
+    }
+
+    /// Returns the address of the connection's other end.
+    pub fn peer(&self) -> Option<SocketAddr> {
+        self.0.lock().get().copied().flatten()
+    }
+
     /// Returns the connection's value of type `T`, which is created on first use.
     pub fn get<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         self.0.lock().get_or_insert_default::<Arc<T>>().clone()

@@ -3,6 +3,8 @@
 //! Plain writes share the latch of their key, and a compare-and-swap holds it exclusively. A range delete holds the latch of its
 //! region exclusively, and every compare-and-swap in the region shares that latch.
 //!
+//! A write to a range that is journaled for change feeds takes the latches of a compare-and-swap, which order its timestamp.
+//!
 //! A latch is held until replication responds, even if the client has gone, because a write in flight must finish before the next
 //! compare-and-swap reads. Writes from a term that has ended are applied or discarded before the next leader reads.
 //!
@@ -33,6 +35,12 @@ pub struct Latches {
 pub struct Held {
     shared: Vec<OwnedRwLockReadGuard<()>>,
     exclusive: Vec<OwnedRwLockWriteGuard<()>>,
+}
+
+impl Held {
+    pub fn is_exclusive(&self) -> bool {
+        !self.exclusive.is_empty()
+    }
 }
 
 impl Default for Latches {

@@ -13,7 +13,7 @@ mod latch;
 mod read;
 mod write;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use base::MonoTime;
 use engine::kv::{self, Kv, RegionSnapshot, SnapshotRef, view};
@@ -21,6 +21,7 @@ use net::limits::LimitExceeded;
 
 use crate::ApiVersion;
 use crate::call::{self, Call, OpKind};
+use crate::feed::Stamper;
 use crate::offload::Scans;
 use crate::throttle::Throttle;
 use latch::Latches;
@@ -67,6 +68,8 @@ pub struct Raw {
     kv: Arc<dyn Kv>,
     api: ApiVersion,
     latches: Latches,
+    /// Set if the store serves change feeds.
+    stamper: OnceLock<Arc<Stamper>>,
     sweeps: expiry::Schedule,
     pub scans: Scans,
     pub throttle: Throttle,
@@ -79,10 +82,15 @@ impl Raw {
             kv,
             api,
             latches: Latches::default(),
+            stamper: OnceLock::new(),
             sweeps: expiry::Schedule::default(),
             scans: Scans::default(),
             throttle: Throttle::default(),
         }
+    }
+
+    pub(crate) fn set_stamper(&self, stamper: Arc<Stamper>) {
+        assert!(self.stamper.set(stamper).is_ok(), "a store has one stamper");
     }
 
     /// Excludes read-modify-write operations from the call's region until the result is dropped. Returns `None` at the deadline.

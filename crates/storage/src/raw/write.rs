@@ -1,8 +1,11 @@
 //! Raw writes: put, delete, delete range, compare and swap. Each is one replicated entry.
 
+use std::borrow::Cow;
 use std::pin::pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use engine::Cf;
 use engine::kv::{self, Modify, RegionSnapshot, WriteTimes};
 use proto::kvrpcpb::KvPair;
 use tokio::sync::oneshot;
@@ -11,6 +14,7 @@ use super::api::{self, Value};
 use super::latch::Held;
 use super::{Error, Raw, Result};
 use crate::call::{Backoff, Call, OpKind, await_reply, with_deadline};
+use crate::feed::Stamper;
 use crate::injected_bugs::{self, Bug};
 use crate::runtime;
 use crate::throttle;
@@ -93,6 +97,11 @@ impl Raw {
         if start == end && !end.is_empty() {
             return Ok(());
         }
+        self.delete_region_keys(call, cf, start, end).await
+    }
+
+    /// Like [`Raw::delete_range`], for region keys.
+    pub async fn delete_region_keys(&self, call: &Call, cf: Cf, start: Bytes, end: Bytes) -> Result<()> {
         let held = self.latched(call, OpKind::Write, self.latches.range(call.ctx.region)).await?;
         self.write(call, OpKind::Write, vec![Modify::DeleteRange { cf, start, end }], held)
             .await
@@ -132,7 +141,7 @@ impl Raw {
         Ok(api::encode_value(self.api, Value { user, expiry }))
     }
 
-    /// Writes puts and deletes under shared latches.
+    /// Writes puts and deletes, under shared latches unless they are journaled.
     async fn write_keys(&self, call: &Call, changes: Vec<Modify>) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
@@ -142,12 +151,22 @@ impl Raw {
             Modify::Put { key, .. } | Modify::Delete { key, .. } => &key[..],
             Modify::DeleteRange { .. } => unreachable!("a range delete is not a point write"),
         });
-        let held = match self.latches.try_share(keys.clone()) {
-            Some(held) => held,
-            // Boxed, so that this rare path does not enlarge every write.
-            None => Box::pin(self.latched(call, OpKind::Write, self.latches.share(keys))).await?,
+        // Boxed, so that the rare paths do not enlarge every write.
+        let held = if self.stamper_for(call, &changes).is_some() {
+            Box::pin(self.latched(call, OpKind::Write, self.latches.swap(call.ctx.region, keys))).await?
+        } else if let Some(held) = self.latches.try_share(keys.clone()) {
+            held
+        } else {
+            Box::pin(self.latched(call, OpKind::Write, self.latches.share(keys))).await?
         };
         self.write(call, OpKind::Write, changes, held).await
+    }
+
+    /// Returns the stamper if one of the changes is journaled, as far as this store has applied its log.
+    fn stamper_for(&self, call: &Call, changes: &[Modify]) -> Option<&Arc<Stamper>> {
+        let stamper = self.stamper.get()?;
+        let state = stamper.tap.journal_of(call.ctx.region)?;
+        changes.iter().any(|change| state.journals(change)).then_some(stamper)
     }
 
     /// Delays puts while an engine is behind. Nothing has been proposed, so errors are reported as for a read.
@@ -189,8 +208,15 @@ impl Raw {
     /// Replicates `changes`. The reply callback owns the latches and releases them when the write finishes, even if the caller
     /// has gone. It returns them only after a busy error, for the retry.
     async fn write(&self, call: &Call, kind: OpKind, changes: Vec<Modify>, held: Held) -> Result<()> {
-        let mut backoff = Backoff::of(call);
-        let mut held = Some(held);
+        let (mut backoff, mut ctx) = (Backoff::of(call), Cow::Borrowed(&call.ctx));
+        // If the range has opted in since the shared latches were taken, the write fails as busy.
+        let stamp = match self.stamper_for(call, &changes).filter(|_| held.is_exclusive()) {
+            Some(stamper) => {
+                Some((Box::pin(stamper.stamp(ctx.to_mut(), call.deadline)).await).map_err(super::read::read_failed)?)
+            }
+            None => None,
+        };
+        let mut held = Some((held, stamp));
         loop {
             let (sender, receiver) = oneshot::channel();
             let (mut latches, submitted) = (held.take(), runtime::now());
@@ -199,7 +225,7 @@ impl Raw {
                 let written = outcome.map(|()| WriteTimes::current().stages(submitted));
                 drop(sender.send((written, latches)));
             };
-            self.kv.write(&call.ctx, changes.clone(), call.deadline, Box::new(reply));
+            self.kv.write(&ctx, changes.clone(), call.deadline, Box::new(reply));
             let source = match trace::wait(Stage::Replicate, pin!(await_reply(call, receiver))).await {
                 Ok((Ok(stages), _)) => {
                     trace::record_write(stages);

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::Ts;
-use engine::kv::{self, RegionView};
+use engine::kv::{self, Range, RegionView};
 use engine::{Cf, Engine, keys as engine_keys};
 use net::limits::ResponseQuota;
 use proto::kvrpcpb::LockInfo;
@@ -14,9 +15,11 @@ use txn::Error as TxnError;
 use txn::mvcc::Locks;
 
 use super::keys::encode_boundary;
-use super::read::{collect_locks, run_blocking_read};
+use super::read::{collect_locks, region, run_blocking_read};
 use super::{Error, Result, Txn};
 use crate::{ApiVersion, runtime};
+
+const STAMP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Txn {
     /// Deletes all data in `[start, end)` on this store only, with immediate effect for all readers. Regions are unchanged. It
@@ -37,12 +40,22 @@ impl Txn {
             ApiVersion::V1 => &Cf::TXN,
             ApiVersion::V1Ttl | ApiVersion::V2 => &Cf::DATA,
         };
+        let stamp = match self.stamper() {
+            Some(stamper) => Some(stamper.stamp_store(runtime::now() + STAMP_TIMEOUT).await.map_err(region)?),
+            None => None,
+        };
         self.on_engine(move |engine| {
-            let (from, to) = (engine_keys::data_key(&start), engine_keys::data_key(&end));
-            for &cf in families {
-                engine.delete_range(cf, &from, &to).map_err(TxnError::from)?;
-            }
-            Ok(engine.sync().map_err(TxnError::from)?)
+            let destroy = || {
+                let (from, to) = (engine_keys::data_key(&start), engine_keys::data_key(&end));
+                families.iter().try_for_each(|cf| engine.delete_range(*cf, &from, &to))?;
+                engine.sync()
+            };
+            let includes_raw = families.contains(&Cf::RawDefault);
+            let destroyed = match stamp.filter(|_| start < end) {
+                Some(stamp) => stamp.record_destruction(engine, &Range::new(&start, &end), includes_raw, destroy),
+                None => destroy(),
+            };
+            Ok(destroyed.map_err(TxnError::from)?)
         })
         .await
     }

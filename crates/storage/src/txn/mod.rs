@@ -43,6 +43,7 @@ use txn::{Command, Error as TxnError, Output};
 
 use crate::ApiVersion;
 use crate::call::Call;
+use crate::feed::Stamper;
 use crate::injected_bugs::{self, Bug};
 use crate::offload::Scans;
 use crate::runtime;
@@ -258,6 +259,23 @@ impl Txn {
     /// What clients have broadcast about their long transactions.
     pub fn min_commit_ts_cache(&self) -> &Arc<MinCommitTsCache> {
         &self.min_commit_ts_cache
+    }
+
+    pub(crate) fn concurrency(&self) -> &Arc<ConcurrencyManager> {
+        &self.concurrency
+    }
+
+    pub(crate) fn timestamps(&self) -> &Timestamps {
+        &self.timestamps
+    }
+
+    pub(crate) fn set_stamper(&self, stamper: Arc<Stamper>) {
+        assert!(self.shell.stamper.set(stamper).is_ok(), "a store has one stamper");
+    }
+
+    /// Returns the stamper, if the store serves change feeds.
+    pub(crate) fn stamper(&self) -> Option<&Arc<Stamper>> {
+        self.shell.stamper.get()
     }
 
     /// Returns this store's deadlock detector.

@@ -9,11 +9,12 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use base::{MonoTime, RegionId};
-use engine::kv::{Kv, WriteTimes};
+use engine::Cf;
+use engine::kv::{Kv, Modify, WriteTimes};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use txn::concurrency::ConcurrencyManager;
@@ -22,6 +23,7 @@ use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask, stripe_o
 use super::Timestamps;
 use super::contention::Contention;
 use super::deadlock::DetectSender;
+use crate::feed::{Stamp, Stamper};
 use crate::offload;
 use crate::runtime::{self, Spawner};
 
@@ -30,6 +32,7 @@ const TIMESTAMP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Shell {
     pub contention: Contention,
+    pub stamper: OnceLock<Arc<Stamper>>,
     stripes: Vec<Stripe>,
     kv: Arc<dyn Kv>,
     timestamps: Timestamps,
@@ -82,6 +85,7 @@ impl Shell {
         let shell = Arc::new(Shell {
             stripes: Scheduler::stripes(&config, &concurrency).into_iter().map(stripe).collect(),
             contention: Contention::new(config, concurrency),
+            stamper: OnceLock::new(),
             kv,
             timestamps,
             waits,
@@ -203,9 +207,28 @@ impl Shell {
         }
     }
 
-    fn write(self: &Arc<Self>, stripe: usize, write: WriteTask) {
+    fn write(self: &Arc<Self>, stripe: usize, mut write: WriteTask) {
+        // GC deletes ranges too, but never of locks.
+        let deletes_range = |change: &Modify| matches!(change, Modify::DeleteRange { cf: Cf::Lock, .. });
+        let Some(stamper) = self.stamper.get().filter(|_| write.changes.iter().any(deletes_range)) else {
+            return self.replicate(stripe, write, None);
+        };
+        let (shell, stamper) = (self.clone(), stamper.clone());
+        self.spawner.spawn(async move {
+            match stamper.stamp(&mut write.ctx, write.deadline).await {
+                Ok(stamp) => shell.replicate(stripe, write, Some(stamp)),
+                Err(error) => {
+                    let (task, result, stages) = (write.task, Err(error), Default::default());
+                    shell.on(stripe, Event::Written { task, result, stages });
+                }
+            }
+        });
+    }
+
+    fn replicate(self: &Arc<Self>, stripe: usize, write: WriteTask, stamp: Option<Stamp>) {
         let (shell, task, submitted) = (self.clone(), write.task, runtime::now());
         let reply = move |result| {
+            drop(stamp);
             let stages = WriteTimes::current().stages(submitted);
             shell.on(stripe, Event::Written { task, result, stages });
         };

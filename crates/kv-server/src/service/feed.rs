@@ -1,0 +1,181 @@
+//! TiKV's `ChangeData` service, and Ferrite's service that administers feeds. See [`storage::feed`].
+
+use std::sync::Arc;
+use std::task::Poll;
+
+use base::StoreId;
+use engine::kv::{self, Range};
+use futures::{StreamExt, stream};
+use net::{limits, listen};
+use proto::cdcpb::change_data_server::{ChangeData, ChangeDataServer};
+use proto::cdcpb::{ChangeDataEvent, ChangeDataRequest};
+use proto::ferrite_feed::feeds_server::{self, FeedsServer};
+use proto::ferrite_feed::{GetRawFeedRequest, ListRequest, ListResponse, RawFeedResponse, SetRawFeedRequest};
+use proto::ferrite_raft::JournaledRange;
+use proto::kvrpcpb::Context;
+use storage::call::{Call, OpKind};
+use storage::error::{WireError, of_region};
+use storage::feed::{Feeds, Session};
+use tokio_util::sync::CancellationToken;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Response, Status, Streaming, async_trait};
+
+use super::envelope::Envelope;
+use super::{Arrival, Identity};
+use crate::pd_client::{PdLink, deadline};
+
+/// A request has two keys and a name.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+const FEATURES_HEADER: &str = "features";
+const MULTIPLEXING: &str = "stream-multiplexing";
+
+#[derive(Clone)]
+pub struct FeedService {
+    feeds: Arc<Feeds>,
+    link: Arc<dyn PdLink>,
+    identity: Identity,
+}
+
+type Requests = Request<Streaming<ChangeDataRequest>>;
+type Events = Result<Response<BoxStream<ChangeDataEvent>>, Status>;
+
+impl FeedService {
+    pub fn new(feeds: Arc<Feeds>, link: Arc<dyn PdLink>, identity: Identity) -> FeedService {
+        FeedService { feeds, link, identity }
+    }
+
+    pub fn change_data_server(&self) -> ChangeDataServer {
+        ChangeDataServer::new(self.clone())
+            .max_decoding_message_size(REQUEST_BYTES_MAX)
+            .max_encoding_message_size(usize::MAX)
+    }
+
+    pub fn admin_server(&self) -> FeedsServer {
+        FeedsServer::new(self.clone()).max_decoding_message_size(REQUEST_BYTES_MAX)
+    }
+
+    fn serve(&self, requests: Requests, is_multiplexed: bool) -> Events {
+        let client = requests.extensions().get().and_then(listen::ConnectionState::peer);
+        let client = client.map_or_else(String::new, |address| address.to_string());
+        let session = self.feeds.open(client, is_multiplexed);
+        let session = session.ok_or_else(|| Status::resource_exhausted("the store has too many change feed streams"))?;
+        let (outbox, ended) = (session.outbox().clone(), CancellationToken::new());
+        tokio::spawn(
+            ended
+                .clone()
+                .run_until_cancelled_owned(read_requests(session, requests.into_inner())),
+        );
+        // The response owns the guard, so the session ends when the consumer goes away.
+        let mut guard = Some(ended.drop_guard());
+        Ok(Response::new(Box::pin(stream::poll_fn(move |cx| {
+            if guard.is_none() {
+                return Poll::Ready(None);
+            }
+            let next = std::task::ready!(outbox.poll_next(cx));
+            if next.is_err() {
+                guard = None;
+            }
+            Poll::Ready(Some(next.map_err(Status::unavailable)))
+        }))))
+    }
+
+    fn call<T>(&self, request: &Request<T>, context: Option<&Context>) -> Result<Call, Status> {
+        let mut envelope = Envelope::of(context);
+        let (cluster, store) = (envelope.ctx.cluster, StoreId(envelope.store));
+        if (cluster.is_some() && cluster != self.identity.cluster) || (store.is_some() && store != self.identity.store) {
+            return Err(Status::unavailable(format!("this is not store {store} of cluster {cluster}")));
+        }
+        envelope.ctx.replica_read = false;
+        Ok(envelope.into_call(Arrival::read(limits::grpc_timeout(request.metadata()))))
+    }
+
+    /// Returns why the cluster cannot journal raw writes. An older store would neither write nor receive the journal.
+    async fn find_obstacle(&self) -> Result<Option<String>, Status> {
+        let stores = self.link.stores(deadline()).await;
+        let stores = stores.map_err(|error| Status::unavailable(base::log::chain(&error).to_string()))?;
+        let outdated = (stores.iter()).find(|store| pd::upgrade::store_level(store) < pd::upgrade::STORE_LEVEL_JOURNAL);
+        Ok(outdated.map(|store| format!("store {} does not support raw feeds; upgrade or remove it first", store.id)))
+    }
+}
+
+/// Runs until cancelled. A consumer that has sent its last request still receives events.
+async fn read_requests(mut session: Session, mut requests: Streaming<ChangeDataRequest>) {
+    while let Some(request) = requests.next().await {
+        match request {
+            Ok(request) => session.on_request(request).await,
+            Err(status) => {
+                return session
+                    .outbox()
+                    .close(&format!("failed to read a request: {}", status.message()));
+            }
+        }
+    }
+    std::future::pending().await
+}
+
+#[async_trait]
+impl ChangeData for FeedService {
+    async fn event_feed(&self, requests: Requests) -> Events {
+        self.serve(requests, false)
+    }
+
+    async fn event_feed_v2(&self, requests: Requests) -> Events {
+        let mut is_multiplexed = false;
+        for header in requests.metadata().get_all(FEATURES_HEADER) {
+            let features = String::from_utf8_lossy(header.as_bytes());
+            for feature in features.split(',').map(str::trim).filter(|feature| !feature.is_empty()) {
+                if feature != MULTIPLEXING {
+                    return Err(Status::unimplemented(format!("unknown feature {feature:?}")));
+                }
+                is_multiplexed = true;
+            }
+        }
+        self.serve(requests, is_multiplexed)
+    }
+}
+
+#[async_trait]
+impl feeds_server::Feeds for FeedService {
+    async fn list(&self, _request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+        let feeds = self.feeds.clone();
+        let listed = tokio::task::spawn_blocking(move || feeds.list()).await;
+        let feeds = listed.map_err(|_| Status::unavailable("the store is shutting down"))?;
+        Ok(Response::new(ListResponse { feeds }))
+    }
+
+    async fn set_raw_feed(&self, request: Request<SetRawFeedRequest>) -> Result<Response<RawFeedResponse>, Status> {
+        let call = self.call(&request, request.get_ref().context.as_deref())?;
+        let SetRawFeedRequest { start, end, enable, .. } = request.into_inner();
+        let range = Range { start, end };
+        if let Err(error) = ::feed::check_bounds(&range) {
+            return Ok(rejection(error.to_string()));
+        }
+        if enable && let Some(obstacle) = self.find_obstacle().await? {
+            return Ok(rejection(obstacle));
+        }
+        Ok(response(self.feeds.set_raw_feed(&call, &range, enable).await))
+    }
+
+    async fn get_raw_feed(&self, request: Request<GetRawFeedRequest>) -> Result<Response<RawFeedResponse>, Status> {
+        let call = self.call(&request, request.get_ref().context.as_deref())?;
+        Ok(response(self.feeds.raw_feed_ranges(&call).await))
+    }
+}
+
+fn response(result: Result<Vec<JournaledRange>, kv::Error>) -> Response<RawFeedResponse> {
+    let mut response = RawFeedResponse::default();
+    // The calls are idempotent, so an unknown outcome is reported as for a read.
+    match result.map_err(|error| of_region(error, OpKind::Read)) {
+        Ok(ranges) => response.ranges = ranges,
+        Err(WireError::Region(error)) => response.region_error = Some(error),
+        Err(other) => response.error = format!("{other:?}"),
+    }
+    Response::new(response)
+}
+
+fn rejection(error: String) -> Response<RawFeedResponse> {
+    Response::new(RawFeedResponse {
+        error,
+        ..RawFeedResponse::default()
+    })
+}

@@ -1,0 +1,157 @@
+//! Opts raw ranges in to the [journal](engine::kv::journal) and out of it, and trims it at the GC safe point.
+
+use std::time::Duration;
+
+use base::{Ts, codec};
+use bytes::Bytes;
+use engine::kv::{self, FeedState, Range, journal};
+use engine::{Batch, Engine};
+use proto::ferrite_raft::{JournaledRange, SetJournal};
+use tokio::sync::oneshot;
+use tracing::warn;
+use txn::gc::SafePoints;
+
+use super::Feeds;
+use super::stamps::NO_TIMESTAMP;
+use crate::call::{self, Call};
+use crate::runtime;
+
+/// A trim reads the whole journal, so it runs at most this often.
+const TRIM_INTERVAL: Duration = Duration::from_secs(120);
+/// The entries that one step of a trim reads.
+const TRIM_ENTRIES: usize = 4096;
+/// Each raw write of a region searches its journaled ranges, and each change rewrites all of them.
+const RANGES_MAX: usize = 1024;
+
+impl Feeds {
+    /// Opts the part of `range` that is in the call's region in or out, and returns the region's journaled ranges. The call can be
+    /// repeated after any error.
+    pub async fn set_raw_feed(&self, call: &Call, range: &Range, enable: bool) -> Result<Vec<JournaledRange>, kv::Error> {
+        let _latch = self.parts.raw.latch_region(call).await.ok_or(kv::Error::StaleCommand)?;
+        let snapshot = call::snapshot(&*self.parts.kv, call, runtime::now()).await?;
+        if let Some(range) = range.intersection(&Range::of_region(snapshot.region())) {
+            let state = self.parts.tap.journal_of(call.ctx.region).unwrap_or_default();
+            let is_done = if enable {
+                state.journaled_since(&range).is_some()
+            } else {
+                !state.journals_part_of(&range)
+            };
+            if !is_done && state.journaled().len() >= RANGES_MAX && range != Range::of_region(snapshot.region()) {
+                let reason = "the region has too many raw feed ranges; split it, or change it as a whole";
+                return Err(kv::Error::Busy { reason });
+            }
+            if !is_done {
+                self.change_journal(call, snapshot.term(), range, enable).await?;
+            }
+        }
+        self.raw_feed_ranges(call).await
+    }
+
+    /// Returns the journaled ranges of the call's region.
+    pub async fn raw_feed_ranges(&self, call: &Call) -> Result<Vec<JournaledRange>, kv::Error> {
+        call::snapshot(&*self.parts.kv, call, runtime::now()).await?;
+        let state: std::sync::Arc<FeedState> = self.parts.tap.journal_of(call.ctx.region).unwrap_or_default();
+        let ranges = state.journaled().iter().filter(|range| range.since_ts != u64::MAX);
+        Ok(ranges.cloned().collect())
+    }
+
+    /// Opting in takes two entries. Plain writes pass the latch, so only a timestamp from after the first entry is one above which
+    /// the journal is complete.
+    async fn change_journal(&self, call: &Call, term: u64, range: Range, enable: bool) -> Result<(), kv::Error> {
+        let ctx = kv::Context {
+            term,
+            ..call.ctx.clone()
+        };
+        let propose = async |ts: Ts| {
+            let (Range { start, end }, (sender, receiver)) = (range.clone(), oneshot::channel());
+            let change = SetJournal {
+                start,
+                end,
+                enable,
+                ts: ts.0,
+            };
+            let reply = Box::new(move |result| drop(sender.send(result)));
+            self.parts.replicas.set_journal(&ctx, change, reply);
+            call::await_reply(call, receiver).await.flatten()
+        };
+        propose(Ts::MAX).await?;
+        if enable {
+            propose(self.stamper.timestamp(call.deadline).await.ok_or(NO_TIMESTAMP)?).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the entries at or below the safe point from all replicas on this store, until aborted. Each store does so by itself.
+    pub(super) async fn trim_journal(&self) {
+        let mut trimmed = SafePoints::default();
+        loop {
+            runtime::sleep(TRIM_INTERVAL).await;
+            let safe_points = self.parts.txn.concurrency().safe_point().all();
+            if !safe_points.exceeds(&trimmed) {
+                continue;
+            }
+            let mut next = Some(journal::engine_range(&Range::default()).0);
+            while let Some(from) = next.take() {
+                let (engine, up_to) = (self.parts.engine.clone(), safe_points.clone());
+                match runtime::unblock(move || trim(&*engine, &from, &up_to)).await {
+                    Some(Ok(Some(key))) => next = Some(key),
+                    Some(Ok(None)) => trimmed = safe_points.clone(),
+                    Some(Err(error)) => warn!(error = %base::log::chain(&error), "failed to trim the raw journal"),
+                    None => return,
+                }
+            }
+        }
+    }
+}
+
+/// Trims some entries from the engine key `from` on. Returns the key at which to continue.
+fn trim(engine: &dyn Engine, from: &[u8], safe_points: &SafePoints) -> engine::Result<Option<Bytes>> {
+    let (_, end) = journal::engine_range(&Range::default());
+    let (mut cursor, mut batch) = (engine.snapshot().cursor(journal::CF, from, &end)?, Batch::new());
+    cursor.bypass_cache();
+    for _ in 0..TRIM_ENTRIES {
+        let Some((key, value)) = cursor.next()? else { break };
+        let entry = journal::Entry::decode(&key, &value)?;
+        // Only encoded keys belong to a keyspace.
+        let safe_point = if codec::is_encoded(&entry.key) {
+            safe_points.of(&entry.key)
+        } else {
+            safe_points.lowest()
+        };
+        if entry.ts <= safe_point {
+            batch.delete(journal::CF, key);
+        }
+    }
+    if !batch.is_empty() {
+        engine.write(batch)?;
+    }
+    Ok(cursor.next()?.map(|(key, _)| key))
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::MemEngine;
+
+    use super::*;
+
+    #[test]
+    fn a_trim_deletes_exactly_the_entries_up_to_the_safe_point() {
+        let (engine, mut batch) = (MemEngine::new(), Batch::new());
+        for (number, ts) in (0..3000u32).flat_map(|number| [10, 20, 21].map(|ts| (number, Ts(ts)))) {
+            let (key, value) = (number.to_be_bytes().to_vec().into(), None);
+            let (key, value) = journal::Entry { key, ts, value }.encode();
+            batch.put(journal::CF, key, value);
+        }
+        batch.put(journal::CF, engine::keys::data_key(b"other"), "data");
+        engine.write(batch).expect("memory");
+        let mut next = Some(journal::engine_range(&Range::default()).0);
+        while let Some(from) = next {
+            next = trim(&engine, &from, &Ts(20).into()).expect("memory");
+        }
+        let (mut cursor, mut left) = (engine.snapshot().cursor(journal::CF, b"", b"").expect("memory"), Vec::new());
+        while let Some((key, value)) = cursor.next().expect("memory") {
+            left.push(journal::Entry::decode(&key, &value).ok().map(|entry| entry.ts));
+        }
+        assert_eq!(left, [vec![Some(Ts(21)); 3000], vec![None]].concat());
+    }
+}

@@ -1,0 +1,101 @@
+//! Runs incremental scans, one chunk at a time per stream, and no faster than the consumer reads.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::MonoTime;
+use feed::{Error, Event, ScanJob, StreamId};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::Feeds;
+use crate::runtime;
+
+/// The chunks that a store reads at the same time.
+const READERS_MAX: usize = 2;
+/// This many scans of a stream take turns, so that a long one does not delay the others, and few cursors are open.
+const INTERLEAVED_MAX: usize = 8;
+/// A scan pins a snapshot of the engine, so it fails if its consumer leaves it no capacity for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const CAPACITY_POLL: Duration = Duration::from_millis(5);
+
+pub(super) struct Scans {
+    /// A stream has an entry while a task serves it.
+    queues: Mutex<BTreeMap<StreamId, VecDeque<ScanJob>>>,
+    readers: Semaphore,
+}
+
+impl Default for Scans {
+    fn default() -> Scans {
+        Scans {
+            queues: Mutex::default(),
+            readers: Semaphore::new(READERS_MAX),
+        }
+    }
+}
+
+impl Scans {
+    /// Queues the job that is `unfinished`, and returns the next one. If there is none, the task must end.
+    fn next(&self, stream: StreamId, unfinished: Option<ScanJob>) -> Option<ScanJob> {
+        let mut queues = self.queues.lock();
+        let queue = queues.get_mut(&stream).expect("only the stream's task removes its queue");
+        if let Some(job) = unfinished {
+            queue.insert(queue.len().min(INTERLEAVED_MAX - 1), job);
+        }
+        let next = queue.pop_front();
+        if next.is_none() {
+            queues.remove(&stream);
+        }
+        next
+    }
+}
+
+impl Feeds {
+    pub(super) fn queue_scan(self: &Arc<Self>, job: ScanJob) {
+        let (mut queues, stream) = (self.scans.queues.lock(), job.stream);
+        let queue = queues.entry(stream).or_insert_with(|| {
+            runtime::spawn(self.clone().run_scans(stream));
+            VecDeque::new()
+        });
+        // Cancelled jobs would pile up behind one that waits. Dropping them before the queue grows takes amortized constant time.
+        if queue.len() == queue.capacity() {
+            queue.retain(|job| !job.is_cancelled());
+            queue.reserve(queue.len());
+        }
+        queue.push_back(job);
+    }
+
+    async fn run_scans(self: Arc<Self>, stream: StreamId) {
+        let (mut unfinished, mut give_up) = (None, runtime::now() + STALL_TIMEOUT);
+        while let Some(mut job) = self.scans.next(stream, unfinished.take()) {
+            let (subscription, outbox) = (job.subscription, job.outbox.clone());
+            let mut chunk = Err(Error::Congested);
+            if self.wait_for_capacity(&mut job, give_up).await {
+                let _permit = self.scans.readers.acquire().await.expect("the semaphore is never closed");
+                if let Some((read, job)) = runtime::unblock(move || (job.scan.next_chunk(), job)).await {
+                    unfinished = Some(job).filter(|_| read.as_ref().is_ok_and(|chunk| !chunk.is_last));
+                    chunk = read;
+                }
+                give_up = runtime::now() + STALL_TIMEOUT;
+            }
+            let charge = outbox.charge(chunk.as_ref().map_or(0, |chunk| chunk.bytes));
+            self.inbox
+                .post([Event::Scanned { subscription, chunk }, Event::Release(charge)]);
+        }
+    }
+
+    /// Returns false if the scan must not continue. A job is not `Sync`, so it is borrowed exclusively.
+    async fn wait_for_capacity(&self, job: &mut ScanJob, give_up: MonoTime) -> bool {
+        while !job.is_cancelled() && !self.inbox.is_closed() {
+            if job.outbox.admits_scan() {
+                return true;
+            }
+            if runtime::now() >= give_up {
+                break;
+            }
+            runtime::sleep(CAPACITY_POLL).await;
+        }
+        false
+    }
+}
