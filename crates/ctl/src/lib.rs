@@ -7,6 +7,7 @@ mod certificates;
 mod compact;
 mod compare;
 mod data;
+mod feed;
 mod flashback;
 mod gc;
 mod inspect;
@@ -165,6 +166,8 @@ pub enum Command {
     Region(inspect::RegionArgs),
     Member(member::MemberArgs),
     Keyspace(keyspace::KeyspaceArgs),
+    #[command(subcommand)]
+    Feed(feed::FeedAction),
     Gc(gc::GcArgs),
     Compact(compact::CompactArgs),
     UnsafeRecover(unsafe_recovery::UnsafeRecoverArgs),
@@ -280,6 +283,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Region(region) => inspect::regions(&client, &mut out, &region, boundary).await,
         Command::Member(member) => member::run(&client, &mut out, &member, time).await,
         Command::Keyspace(keyspace) => keyspace::run(&client, &mut out, &keyspace).await,
+        Command::Feed(action) => feed::run(&client, &mut out, &action).boxed_local().await,
         Command::Gc(gc) => gc::run(&client, &mut out, &gc).boxed_local().await,
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
         Command::Status | Command::SafeToStop(_) => unreachable!("served above, without a client"),
