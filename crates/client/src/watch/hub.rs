@@ -30,6 +30,8 @@ use crate::{Error, Hint, net};
 
 /// The interval of the state machine's timer.
 const TICK: Duration = Duration::from_millis(100);
+/// The minimum time between warnings about failures that are retried.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent region lookups.
 const LOOKUPS_MAX: usize = 16;
 
@@ -59,6 +61,7 @@ struct State {
     streams: BTreeMap<StoreId, FeedStream>,
     /// The last failure that was retried. It explains a watch that does not register in time.
     last_failure: Option<Error>,
+    warned_at: Option<MonoTime>,
 }
 
 struct FeedStream {
@@ -358,13 +361,22 @@ impl State {
 
     /// Retries a span, or ends its watch if the error is permanent.
     fn on_failure(&mut self, span: SpanId, error: Error) {
-        if error.hint() == Hint::Retry {
-            tracing::debug!(error = %base::log::chain(&error), "register a watch again");
-            self.last_failure = Some(error);
-            self.machine.retry(span);
-        } else {
-            self.machine.on_fatal(span, error.into());
+        // A handshake can fail while a server stops or certificates are replaced.
+        let may_be_tls = matches!(
+            error,
+            Error::Tls { .. } | Error::PdUnreachable { .. } | Error::DeadlineExceeded { .. }
+        );
+        if error.hint() != Hint::Retry && !may_be_tls {
+            return self.machine.on_fatal(span, error.into());
         }
+        // Region errors are routine.
+        let now = MonoTime::now();
+        if !matches!(error, Error::Region { .. }) && self.warned_at.is_none_or(|at| now.since(at) >= WARNING_INTERVAL) {
+            self.warned_at = Some(now);
+            tracing::warn!(error = %base::log::chain(&error), "a watch was interrupted, and will resume");
+        }
+        self.last_failure = Some(error);
+        self.machine.retry(span);
     }
 }
 
