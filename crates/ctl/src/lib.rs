@@ -29,6 +29,7 @@ mod tikv;
 mod transfer;
 mod txn;
 mod unsafe_recovery;
+mod watch;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -146,6 +147,7 @@ pub enum Command {
     DelRange(data::DelRangeArgs),
     Cas(data::CasArgs),
     Scan(data::ScanArgs),
+    Watch(watch::WatchArgs),
     Import(transfer::import::ImportArgs),
     Export(transfer::export::ExportArgs),
     Migrate(transfer::migrate::MigrateArgs),
@@ -222,6 +224,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
         Command::Status => return finish(status::run(&args, &mut out).await, out),
         Command::SafeToStop(stop) => return finish(safe_to_stop::run(&args, &mut out, stop).boxed_local().await, out),
+        Command::Watch(watch) => return finish(watch::run(&args, &mut out, watch).boxed_local().await, out),
         _ => {}
     }
     if let Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) = args.command {
@@ -291,6 +294,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Txn(_)
         | Command::Mvcc { .. }
         | Command::Locks(_)
+        | Command::Watch(_)
         | Command::Offline(_)
         | Command::Certificates(_)
         | Command::SupportBundle(_) => {

@@ -1,0 +1,176 @@
+//! `watch`: prints the changes of a range as JSON lines.
+
+use std::io::Write;
+use std::time::Duration;
+
+use base::{Span, Ts};
+use client::{Change, ChangeBatch, ChangeKind, KeyRange, WatchError, WatchOptions};
+use futures::TryStreamExt;
+use serde_json::Value;
+
+use super::output::{self, Field, Output};
+use super::text::Form;
+use super::{Args, data};
+
+/// A watch that reports no progress for this long, beyond its progress interval, causes a warning.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+
+/// Print the changes of a key, prefix or range in commit order, one JSON object per line.
+///
+/// To resume without gaps, pass the `checkpoint_ts` of the last line that you handled to --after. Raw keys need `ferrite ctl feed
+/// enable` first.
+#[derive(Debug, clap::Args)]
+pub struct WatchArgs {
+    /// First key [default: unbounded].
+    start: Option<String>,
+    /// Exclusive end key [default: unbounded].
+    end: Option<String>,
+    /// Only keys with this prefix.
+    #[arg(long, conflicts_with_all = ["start", "end"])]
+    prefix: Option<String>,
+    /// Only this key.
+    #[arg(long, conflicts_with_all = ["start", "end", "prefix"])]
+    key: Option<String>,
+    /// Watch transactional keys instead of raw ones.
+    #[arg(long)]
+    txn: bool,
+    /// Start after this timestamp [default: now].
+    #[arg(long, value_name = "TS")]
+    after: Option<u64>,
+    /// First print the values at the start.
+    #[arg(long)]
+    snapshot: bool,
+    /// Print the previous value with each change.
+    #[arg(long, requires = "txn")]
+    old_values: bool,
+    /// Print a checkpoint after this time without a change, such as 5s.
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
+    progress: Option<Span>,
+    /// Exit after this many changes; 0 for never.
+    #[arg(long, default_value_t = 0)]
+    limit: usize,
+    /// The watch's name on the dashboard.
+    #[arg(long, default_value = "ferrite ctl watch")]
+    name: String,
+}
+
+pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchArgs) -> anyhow::Result<bool> {
+    // `jq` and JavaScript would round a checkpoint that is a number.
+    out.use_plain_json();
+    let range = match &watch_args.key {
+        Some(key) => KeyRange::key(out.form.parse(key)?),
+        None => data::key_range(out.form, &watch_args.start, &watch_args.end, &watch_args.prefix)?,
+    };
+    let defaults = WatchOptions::default();
+    let progress_interval = watch_args.progress.map_or(defaults.progress_interval, |span| span.0);
+    let options = WatchOptions {
+        after: watch_args.after.map(Ts),
+        snapshot: watch_args.snapshot,
+        old_values: watch_args.old_values,
+        progress_interval,
+        // Each line has its own checkpoint, so batches are not visible.
+        split_transactions: true,
+        name: watch_args.name.clone(),
+        ..defaults
+    };
+    let opened = if watch_args.txn {
+        super::connect_txn(args).await?.watch(range, options).await
+    } else {
+        super::connect(args).await?.watch(range, options).await
+    };
+    let mut watch = opened.map_err(unwrap_client_error)?;
+    if !watch_args.snapshot {
+        eprintln!("watching after {}", watch.checkpoint());
+    }
+    let mut left = if watch_args.limit == 0 { usize::MAX } else { watch_args.limit };
+    while left > 0 {
+        let Ok(next) = tokio::time::timeout(progress_interval.saturating_add(STALLED_AFTER), watch.try_next()).await else {
+            match watch.checkpoint() {
+                Ts(0) => eprintln!("waiting for the cluster: see `ferrite ctl status`"),
+                checkpoint => eprintln!("no progress since {}: see `ferrite ctl status`", output::time(checkpoint)),
+            }
+            continue;
+        };
+        let Some(batch) = next.map_err(unwrap_client_error)? else {
+            break;
+        };
+        if batch.changes.is_empty() && watch_args.progress.is_some() {
+            out.row(vec![
+                ("kind", "progress".into()),
+                ("checkpoint_ts", batch.checkpoint.0.into()),
+            ])?;
+        }
+        for (index, change) in batch.changes.iter().enumerate().take(left) {
+            let mut row = fields(out.form, change, watch_args.old_values && !batch.snapshot);
+            row.push(("checkpoint_ts", checkpoint_after(&batch, index).0.into()));
+            row.extend(batch.snapshot.then_some(("snapshot", true.into())));
+            out.row(row)?;
+        }
+        left = left.saturating_sub(batch.changes.len());
+        out.flush()?;
+    }
+    Ok(true)
+}
+
+/// The caller adds advice to the client's errors.
+fn unwrap_client_error(error: WatchError) -> anyhow::Error {
+    match error {
+        WatchError::Client(error) => error.into(),
+        error => error.into(),
+    }
+}
+
+fn fields(form: Form, change: &Change, has_old_value: bool) -> Vec<Field> {
+    let mut fields = vec![("kind", change.kind.name().into()), ("key", form.value(&change.key))];
+    match change.kind {
+        ChangeKind::Put => fields.push(("value", form.value(&change.value))),
+        ChangeKind::Delete => {}
+        ChangeKind::DeleteRange | ChangeKind::Ingest => fields.push(("end_key", form.value(&change.end_key))),
+    }
+    if has_old_value && !change.kind.is_range() {
+        let old_value = change.old_value.as_ref().map_or(Value::Null, |value| form.value(value));
+        fields.push(("old_value", old_value));
+    }
+    fields.extend(change.expires_at.map(|seconds| ("expires_at", seconds.into())));
+    fields.push(("commit_ts", change.commit_ts.0.into()));
+    fields.push(("start_ts", change.start_ts.0.into()));
+    fields
+}
+
+/// Returns the checkpoint of a consumer that has handled the batch up to the change at `index`.
+fn checkpoint_after(batch: &ChangeBatch, index: usize) -> Ts {
+    match batch.changes.get(index + 1) {
+        None => batch.checkpoint,
+        Some(_) if batch.snapshot => Ts(0),
+        Some(next) => Ts(next.commit_ts.0 - 1),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoint_passes_a_transaction_only_with_its_last_change() {
+        let change = |ts| Change {
+            kind: ChangeKind::Delete,
+            key: "k".into(),
+            end_key: "".into(),
+            value: "".into(),
+            old_value: None,
+            commit_ts: Ts(ts),
+            start_ts: Ts(ts - 1),
+            expires_at: None,
+        };
+        let checkpoints = |snapshot| {
+            let batch = ChangeBatch {
+                changes: [20, 20, 30].map(change).into(),
+                checkpoint: Ts(40),
+                snapshot,
+            };
+            [0, 1, 2].map(|index| checkpoint_after(&batch, index).0)
+        };
+        assert_eq!(checkpoints(false), [19, 29, 40]);
+        assert_eq!(checkpoints(true), [0, 0, 40]);
+    }
+}
