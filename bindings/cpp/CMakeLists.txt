@@ -40,7 +40,7 @@ install(FILES ${CMAKE_CURRENT_BINARY_DIR}/ferrite-client-config.cmake ${CMAKE_CU
 
 option(FERRITE_BUILD_EXAMPLES "Build the examples" OFF)
 if(FERRITE_BUILD_EXAMPLES)
-  foreach(example first task_queue inventory bulk_load)
+  foreach(example first task_queue inventory bulk_load watch_settings)
     add_executable(${example} examples/${example}.cpp)
     target_link_libraries(${example} PRIVATE ferrite::client)
   endforeach()

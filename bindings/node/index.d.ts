@@ -6,7 +6,7 @@ export type Pair = [key: Buffer, value: Buffer]
 
 export type Kind =
   | 'retryable' | 'deadline' | 'conflict' | 'locked' | 'deadlock' | 'aborted' | 'exists' | 'undetermined' | 'not_found' | 'configuration'
-  | 'refused' | 'cancelled' | 'closed' | 'internal'
+  | 'refused' | 'cancelled' | 'closed' | 'internal' | 'too_old'
 
 /** A call failed. */
 export class FerriteError extends Error {
@@ -86,6 +86,56 @@ export interface SnapshotOptions {
   readFrom?: 'leader' | 'replica' | 'stale'
 }
 
+/** Give at most one of `key`, `prefix`, and `start` with `end`. Aborting `signal` also ends a loop over the watch. */
+export interface WatchOptions extends CallOptions {
+  key?: Bytes
+  prefix?: Bytes
+  /** The first key. */
+  start?: Bytes
+  /** The first key after the range; no bound if not given. */
+  end?: Bytes
+  /** Delivers the changes after this checkpoint. The default is now. */
+  after?: bigint
+  /** First delivers the values at the start, as puts. */
+  snapshot?: boolean
+  /** Fills in `oldValue` for transactional keys. */
+  oldValues?: boolean
+  /** After this many milliseconds without a change, an empty batch reports a newer checkpoint; 5000 if not given. */
+  progressInterval?: number
+  /** The memory for undelivered changes; 64 MiB if not given. */
+  bufferBytesMax?: number
+  /** Delivers a transaction that exceeds the buffer in several batches, instead of failing. */
+  splitTransactions?: boolean
+  /** Identifies the watch on the dashboard. */
+  name?: string
+}
+
+export interface Change {
+  /** `delete_range` deleted all keys from `key` up to `endKey`. `ingest` wrote that range in bulk: read it again. */
+  kind: 'put' | 'delete' | 'delete_range' | 'ingest'
+  key: Buffer
+  /** The first key after the range. Empty for no bound, and for a single key. */
+  endKey: Buffer
+  /** The new value of a put. */
+  value: Buffer
+  /** The previous value, if the watch has `oldValues` and the key existed. */
+  oldValue?: Buffer
+  commitTs: bigint
+  /** Identifies the transaction. */
+  startTs: bigint
+  /** When a raw value expires, in seconds since the Unix epoch. */
+  expiresAt?: number
+}
+
+/** Whole transactions in commit order. A batch without changes reports progress. */
+export interface ChangeBatch {
+  changes: Change[]
+  /** Every change up to this timestamp has been delivered. Pass it as `after` to resume. */
+  checkpoint: bigint
+  /** Whether these are initial values. The checkpoint is 0 in all such batches but the last. */
+  snapshot: boolean
+}
+
 export interface Swap {
   done: boolean
   /** The previous value, whether or not the swap succeeded. */
@@ -110,6 +160,19 @@ declare class Reader extends Held {
   batchGet(keys: Iterable<Bytes>, options?: CallOptions): Promise<Pair[]>
   /** Pairs of a range, page by page: `for await (const [key, value] of client.scan())`. Leaving the loop ends the scan. */
   scan(options?: ScanOptions): AsyncGenerator<Pair, void, void>
+}
+
+/**
+ * The changes of a range, without gaps or duplicates: `for await (const batch of watch)`. Leaving the loop closes the watch, and
+ * closing the watch ends the loop.
+ */
+export class Watch extends Held implements AsyncIterable<ChangeBatch> {
+  private constructor()
+  /** The checkpoint of the last batch. Before the first, it is the start timestamp, or 0 if a snapshot comes first. */
+  readonly checkpoint: bigint
+  /** Waits for the next batch, without a deadline. Read one at a time. An aborted read loses nothing, and any other error is final. */
+  next(options?: CallOptions): Promise<ChangeBatch>
+  [Symbol.asyncIterator](): AsyncGenerator<ChangeBatch, void, void>
 }
 
 /** A raw (non-transactional) client. */
@@ -140,6 +203,8 @@ export class RawClient extends Reader {
   compareAndSwap(key: Bytes, expected: Bytes | undefined, value: Bytes | undefined, options?: CallOptions): Promise<Swap>
   /** Returns a key's remaining TTL in seconds: Infinity if it does not expire, undefined if it does not exist. */
   ttl(key: Bytes, options?: CallOptions): Promise<number | undefined>
+  /** Watches keys for changes. `ferrite ctl feed enable` must have been run for them. */
+  watch(options?: WatchOptions): Promise<Watch>
   /** The checksum of the pairs in a range. */
   checksum(start?: Bytes, end?: Bytes, options?: CallOptions): Promise<Checksum>
 }
@@ -196,6 +261,8 @@ export class TxnClient extends Held {
   timestamp(options?: CallOptions): Promise<bigint>
   /** Creates a snapshot at `ts`, a timestamp from `timestamp`. By default, the first read gets the timestamp. */
   snapshot(ts?: bigint, options?: SnapshotOptions): Promise<Snapshot>
+  /** Watches keys for changes. */
+  watch(options?: WatchOptions): Promise<Watch>
   /** Resolves old locks and advances the GC safe point. Returns the resulting safe point. */
   gc(safePoint: bigint, options?: CallOptions): Promise<bigint>
   /** Resolves the range's locks of transactions that started at or before `ts`. Returns the number of locks. */

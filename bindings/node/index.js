@@ -19,7 +19,7 @@ const keysOf = (values) => new Arguments().keys(values)
 /** Options as text: the library knows their names, and tells faults. */
 function text(options = {}) {
   const dashed = (name) => name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
-  const value = (name, given) => (typeof given === 'number' && /[dD]eadline|lockWait/.test(name) ? `${given}ms` : given)
+  const value = (name, given) => (typeof given === 'number' && /[dD]eadline|lockWait|progressInterval/.test(name) ? `${given}ms` : given)
   return Object.entries(options)
     .filter(([name, given]) => given !== undefined && name !== 'signal')
     .map(([name, given]) => `${dashed(name)}=${value(name, given)}`)
@@ -47,6 +47,45 @@ async function* pages(source, options) {
     }
   } finally {
     scan.close()
+  }
+}
+
+/** The changes of a range, batch by batch. */
+class Watch extends Held {
+  #received = 0
+  #signal
+
+  constructor({ handle, checkpoint }, signal) {
+    super(handle)
+    this.checkpoint = checkpoint
+    this.#signal = signal
+  }
+
+  static async open(client, options) {
+    const { start: from, end, prefix, key: only, ...rest } = options ?? {}
+    if ([from ?? end, prefix, only].filter((given) => given !== undefined).length > 1) {
+      throw new TypeError('expected only one of a range, a prefix and a key')
+    }
+    const match = only !== undefined ? 'key' : prefix !== undefined ? 'prefix' : 'range'
+    const args = new Arguments().range(only ?? prefix ?? from, end).bytes(text({ ...rest, match }))
+    return new Watch(await start(client.handle, op.watch, args, rest.signal), rest.signal)
+  }
+
+  async next(options) {
+    const batch = await start(this.handle, op.nextBatch, new Arguments().u64(this.#received), options?.signal ?? this.#signal)
+    this.#received++
+    this.checkpoint = batch.checkpoint
+    return batch
+  }
+
+  async *[Symbol.asyncIterator]() {
+    try {
+      for (;;) yield await this.next()
+    } catch (error) {
+      if (error?.kind !== 'closed') throw error
+    } finally {
+      this.close()
+    }
   }
 }
 
@@ -105,6 +144,10 @@ class RawClient extends Reader {
 
   compareAndSwap(k, expected, value, options) {
     return start(this.handle, op.compareAndSwap, key(k).optional(expected).optional(value), options?.signal)
+  }
+
+  watch(options) {
+    return Watch.open(this, options)
   }
 
   ttl(k, options) {
@@ -216,6 +259,10 @@ class TxnClient extends Held {
     return new Snapshot(Number(await quick(this.handle, op.snapshot, args)))
   }
 
+  watch(options) {
+    return Watch.open(this, options)
+  }
+
   gc(safePoint, options) {
     return start(this.handle, op.gc, new Arguments().u64(safePoint), options?.signal)
   }
@@ -225,4 +272,4 @@ class TxnClient extends Held {
   }
 }
 
-module.exports = { RawClient, TxnClient, Transaction, Snapshot, FerriteError, LATEST }
+module.exports = { RawClient, TxnClient, Transaction, Snapshot, Watch, FerriteError, LATEST }

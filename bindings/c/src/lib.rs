@@ -18,9 +18,10 @@ mod result;
 mod scan;
 mod txn;
 mod value;
+mod watch;
 
 /// Returns the ABI version, which increases with each addition.
 #[unsafe(no_mangle)]
 pub extern "C" fn ferrite_abi_version() -> u32 {
-    4
+    5
 }

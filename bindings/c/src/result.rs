@@ -9,12 +9,14 @@ use crate::handle::{boxed, free};
 use crate::raw::RawHandle;
 use crate::txn::{TxnHandle, TxnsHandle};
 use crate::value::{Pair, Slice};
+use crate::watch::{ChangeParts, WatchHandle};
 
 /// The result of a call. Data read from it is valid until it is freed.
 pub struct ResultHandle {
     outcome: Outcome,
-    /// Points into `outcome`.
+    /// Both point into `outcome`.
     pairs: Vec<Pair>,
+    changes: Vec<ChangeParts>,
     message: Option<CString>,
     hint: Option<CString>,
 }
@@ -52,6 +54,8 @@ pub enum ClassCode {
     Closed = 13,
     /// A bug in the library.
     Internal = 14,
+    /// The changes after a watch's checkpoint are no longer kept.
+    TooOld = 15,
 }
 
 /// A key's remaining time to live (TTL).
@@ -96,6 +100,7 @@ impl ClassCode {
             Class::Cancelled => ClassCode::Cancelled,
             Class::Closed => ClassCode::Closed,
             Class::Internal => ClassCode::Internal,
+            Class::TooOld => ClassCode::TooOld,
         }
     }
 }
@@ -112,6 +117,10 @@ impl ResultHandle {
                 .collect(),
             _ => Vec::new(),
         };
+        let changes = match &outcome {
+            Ok(Reply::Batch(batch)) => batch.changes.iter().map(ChangeParts::of).collect(),
+            _ => Vec::new(),
+        };
         let (message, hint) = match &outcome {
             Ok(_) => (None, None),
             Err(failure) => (Some(text(&failure.message)), Some(text(failure.hint))),
@@ -119,6 +128,7 @@ impl ResultHandle {
         boxed(ResultHandle {
             outcome,
             pairs,
+            changes,
             message,
             hint,
         })
@@ -258,6 +268,29 @@ pub unsafe extern "C" fn ferrite_result_pairs(result: *const ResultHandle, count
     pairs.as_ptr()
 }
 
+/// Returns the changes of a watch's batch and stores their number in `count`.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet; `count` NULL or writable.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_changes(result: *const ResultHandle, count: *mut usize) -> *const ChangeParts {
+    // SAFETY: guaranteed by the caller.
+    let changes = unsafe { result.as_ref() }.map_or(&[][..], |result| &result.changes);
+    // SAFETY: guaranteed by the caller.
+    unsafe { write_output(count, Some(changes.len())) };
+    changes.as_ptr()
+}
+
+/// Returns true if a watch's batch has initial values. The checkpoint is 0 in all such batches but the last.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_is_snapshot(result: *const ResultHandle) -> bool {
+    // SAFETY: guaranteed by the caller.
+    matches!(unsafe { reply(result) }, Some(Reply::Batch(batch)) if batch.snapshot)
+}
+
 /// Returns the result of `ferrite_raw_ttl` and stores the remaining time in `seconds`.
 ///
 /// # Safety
@@ -278,7 +311,8 @@ pub unsafe extern "C" fn ferrite_result_ttl(result: *const ResultHandle, seconds
     }
 }
 
-/// Gets a timestamp or a count. Returns false if there is none, as for the commit of a transaction that wrote nothing.
+/// Gets a timestamp, a checkpoint or a count. Returns false if there is none, as for the commit of a transaction that wrote
+/// nothing.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet; `number` NULL or writable.
@@ -288,6 +322,7 @@ pub unsafe extern "C" fn ferrite_result_number(result: *const ResultHandle, numb
     let found = match unsafe { reply(result) } {
         Some(Reply::Ts(ts)) => *ts,
         Some(Reply::Count(count)) => Some(*count),
+        Some(Reply::Batch(batch)) => Some(batch.checkpoint.0),
         _ => None,
     };
     // SAFETY: guaranteed by the caller.
@@ -355,6 +390,20 @@ pub unsafe extern "C" fn ferrite_result_take_txn(result: *mut ResultHandle) -> *
     }
 }
 
+/// Takes the watch from a result of `ferrite_txns_watch` or `ferrite_raw_watch`. Returns NULL on later calls and for other
+/// results. Free it with `ferrite_watch_free`.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_take_watch(result: *mut ResultHandle) -> *mut WatchHandle {
+    // SAFETY: guaranteed by the caller.
+    match unsafe { result.as_mut() }.and_then(|result| result.take(|reply| matches!(reply, Reply::Watch(_)))) {
+        Some(Reply::Watch(watch)) => boxed(WatchHandle(watch)),
+        _ => null_mut(),
+    }
+}
+
 /// Frees a result and the data read from it. Handles taken from it stay valid.
 ///
 /// # Safety
@@ -384,6 +433,7 @@ pub extern "C" fn ferrite_class_name(class: u32) -> *const c_char {
         c"cancelled",
         c"closed",
         c"internal",
+        c"too_old",
     ];
     names.get(class as usize).map_or(c"unknown", |name| *name).as_ptr()
 }

@@ -25,6 +25,7 @@ struct held {
     ferrite_txns *txns;
     ferrite_txn *txn;
     ferrite_snapshot *snapshot;
+    ferrite_watch *watch;
 };
 
 /* An operation under way. */
@@ -34,7 +35,7 @@ struct operation {
     ferrite_call *call;
     /* The name under which what it opens is kept. */
     char *as;
-    bool is_swap, is_ttl;
+    bool is_swap, is_ttl, is_batch;
     /* A scan: pairs so far, and after how many it is given up. */
     ferrite_scan *scan;
     size_t stop, found;
@@ -152,6 +153,7 @@ static void let_go(struct held *held) {
     ferrite_txns_free(held->txns);
     ferrite_txn_free(held->txn);
     ferrite_snapshot_free(held->snapshot);
+    ferrite_watch_free(held->watch);
     free(held->name);
     free(held);
 }
@@ -221,12 +223,32 @@ static void tell_pairs(FILE *to, const ferrite_pair *pairs, size_t count, size_t
     }
 }
 
+static void print_changes(const ferrite_result *result) {
+    static const char *const kinds[] = {"put", "delete", "delete_range", "ingest"};
+    size_t count;
+    const ferrite_change *changes = ferrite_result_changes(result, &count);
+    printf(" snapshot=%s changes=", ferrite_result_is_snapshot(result) ? "true" : "false");
+    for (const ferrite_change *change = changes; change < changes + count; change++) {
+        printf("%s%s", change == changes ? "" : ",", kinds[change->kind]);
+        ferrite_bytes fields[] = {change->key, change->end_key, change->value, change->old_value};
+        for (size_t at = 0; at < 4; at++) {
+            printf(":");
+            hex(stdout, fields[at]);
+        }
+        printf("%s:%llu:%llu:%llu", change->has_old_value ? "" : "-", (unsigned long long)change->commit_ts,
+               (unsigned long long)change->start_ts, (unsigned long long)change->expires_at);
+    }
+}
+
 static void tell(struct operation *operation, ferrite_result *result) {
     ferrite_bytes value;
     ferrite_checksum checksum;
     uint64_t told;
     size_t count;
     printf("%s ok", operation->id);
+    if (operation->is_batch) {
+        print_changes(result);
+    }
     if (operation->is_swap) {
         printf(" swapped=%s", ferrite_result_swapped(result) ? "true" : "false");
     }
@@ -297,7 +319,8 @@ static void done(void *user, ferrite_result *result) {
         held->raw = ferrite_result_take_raw(result);
         held->txns = ferrite_result_take_txns(result);
         held->txn = ferrite_result_take_txn(result);
-        say(operation->id, "ok");
+        held->watch = ferrite_result_take_watch(result);
+        say(operation->id, "ok number=%llu", (unsigned long long)ferrite_watch_start(held->watch));
     } else {
         tell(operation, result);
     }
@@ -433,6 +456,19 @@ static void start_scan(struct operation *operation, const struct held *on, const
     drop(range.start), drop(range.end);
 }
 
+static void start_watch(struct operation *operation, const struct held *on, const struct line *line) {
+    char options[256];
+    const char *match = get(line, "match"), *given = get(line, "options");
+    snprintf(options, sizeof options, "match=%s,%s", match, given == NULL ? "" : given);
+    ferrite_bytes start = bytes(line, "start"), end = bytes(line, "end");
+    if (on->raw != NULL) {
+        ferrite_raw_watch(on->raw, start, end, options, done, operation, &operation->call);
+    } else {
+        ferrite_txns_watch(on->txns, start, end, options, done, operation, &operation->call);
+    }
+    drop(start), drop(end);
+}
+
 /* Starts what the line wants; false if the runner does not know it. The lock is held. */
 static bool start(struct operation *operation, const struct line *line) {
     const char *as = get(line, "as"), *dot = strchr(line->operation, '.');
@@ -451,6 +487,11 @@ static bool start(struct operation *operation, const struct line *line) {
         return false;
     } else if (strcmp(dot, ".scan") == 0) {
         start_scan(operation, on, line);
+    } else if (strcmp(dot, ".watch") == 0) {
+        start_watch(operation, on, line);
+    } else if (on->watch != NULL) {
+        operation->is_batch = true;
+        ferrite_watch_next(on->watch, done, operation, &operation->call);
     } else if (on->txns == NULL) {
         return start_on(operation, on, dot + 1, line);
     } else if (strcmp(dot, ".begin") == 0) {

@@ -69,7 +69,11 @@ pub struct Step {
     pub savepoint: Option<String>,
     /// The replicas that serve a snapshot.
     pub read_from: Option<String>,
+    /// Watches this prefix instead of a range.
+    pub prefix: Option<String>,
 
+    /// The changes that a watch must deliver next, in the form of [`crate::changes`]. The step reads as many batches as needed.
+    pub gives_changes: Option<Vec<String>>,
     /// The expected value or pairs, or `false` for no value.
     pub gives: Option<ExpectedValue>,
     /// A line that the returned text must contain.

@@ -111,12 +111,21 @@ impl Cluster {
     /// Disables leader balancing. It would move leaders after each fault, and a client cannot discover a new store while PD is
     /// down.
     pub fn keep_leaders(&self) -> Result<()> {
+        self.ctl(&["scheduler", "remove", "balance-leader"])
+    }
+
+    /// Lets clients watch the raw keys that start with `prefix`.
+    pub fn enable_raw_feed(&self, prefix: &[u8]) -> Result<()> {
+        let prefix = crate::protocol::hex(prefix);
+        self.ctl(&["--keyspace", "DEFAULT", "--hex", "feed", "enable", "--prefix", &prefix])
+    }
+
+    fn ctl(&self, args: &[&str]) -> Result<()> {
         let mut ctl = Command::new(&self.nodes[0].binary);
         ctl.args(["ctl", "--pd-addr", self.endpoint.as_str(), "--timeout", "30s"]);
-        ctl.args(["scheduler", "remove", "balance-leader"]);
-        let output = ctl.output().context("start ferrite ctl")?;
+        let output = ctl.args(args).output().context("start ferrite ctl")?;
         let message = String::from_utf8_lossy(&output.stderr);
-        anyhow::ensure!(output.status.success(), "remove balance-leader: {message}");
+        anyhow::ensure!(output.status.success(), "ctl {}: {message}", args.join(" "));
         Ok(())
     }
 

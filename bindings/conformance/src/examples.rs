@@ -56,14 +56,15 @@ impl std::str::FromStr for Program {
 /// An example that every language must have.
 struct Example {
     name: &'static str,
-    /// `None` for the minimal example, which takes only an address. The others take these flags and those for TLS.
+    /// `None` for the short examples, which take only an address. The others take these flags and those for TLS.
     arguments: Option<&'static [&'static str]>,
     /// The raw and the transactional keys that an earlier run would have left.
     left_behind: [&'static [&'static str]; 2],
-    check: fn(&Runtime, &Clients) -> Result<()>,
+    /// Checks the database and the program's output.
+    check: fn(&Runtime, &Clients, &str) -> Result<()>,
 }
 
-static EXAMPLES: [Example; 4] = [
+static EXAMPLES: [Example; 5] = [
     Example {
         name: "first",
         arguments: None,
@@ -87,6 +88,12 @@ static EXAMPLES: [Example; 4] = [
         arguments: Some(&["--tasks", "60", "--workers", "6"]),
         left_behind: [&[], &["queue/todo/000003", "queue/todo/999999", "queue/done/999999"]],
         check: has_worked,
+    },
+    Example {
+        name: "watch_settings",
+        arguments: None,
+        left_behind: [&[], &["settings/size"]],
+        check: has_watched,
     },
 ];
 
@@ -151,12 +158,11 @@ fn run_example(
         None => command.arg(database.pd()),
         Some(arguments) => command.args(flags(database)).args(arguments),
     };
-    finish(&mut command)?;
-    (example.check)(runtime, clients)
+    (example.check)(runtime, clients, &finish(&mut command)?)
 }
 
-/// Runs a program to completion. If it fails, the error includes its output.
-fn finish(command: &mut Command) -> Result<()> {
+/// Runs a program to completion, and returns its output. If it fails, the error includes the output.
+fn finish(command: &mut Command) -> Result<String> {
     let dir = tempfile::Builder::new().prefix("ferrite-example").tempdir()?;
     let log = dir.path().join("said");
     let output = File::create(&log)?;
@@ -176,7 +182,7 @@ fn finish(command: &mut Command) -> Result<()> {
     };
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
     match ended {
-        Some(status) if status.success() => Ok(()),
+        Some(status) if status.success() => Ok(text()),
         Some(status) => bail!("ended with {status}: {}", text()),
         None => bail!("has not ended within {TIMEOUT:?}: {}", text()),
     }
@@ -256,19 +262,19 @@ fn texts(pairs: Vec<client::Pair>) -> Pairs {
     pairs.iter().map(|(key, value)| (text(key), text(value))).collect()
 }
 
-fn has_greeted(runtime: &Runtime, clients: &Clients) -> Result<()> {
+fn has_greeted(runtime: &Runtime, clients: &Clients, _output: &str) -> Result<()> {
     let found = runtime.block_on(clients.raw.get("greeting"))?;
     ensure!(found.as_deref() == Some(b"hello"), "the greeting is {found:?}");
     Ok(())
 }
 
-fn has_loaded(runtime: &Runtime, clients: &Clients) -> Result<()> {
+fn has_loaded(runtime: &Runtime, clients: &Clients, _output: &str) -> Result<()> {
     let found = runtime.block_on(clients.raw_pairs("bulk/"))?;
     let expected = (0..3000).map(|number| (format!("bulk/{number:09}"), format!("value of {number}")));
     check_equal(&found, expected.collect())
 }
 
-fn has_sold(runtime: &Runtime, clients: &Clients) -> Result<()> {
+fn has_sold(runtime: &Runtime, clients: &Clients, _output: &str) -> Result<()> {
     let found = runtime.block_on(clients.txn_pairs("inventory/"))?;
     let (sold, left): (Pairs, Pairs) = found.into_iter().partition(|(key, _)| key.starts_with("inventory/sold/"));
     // Any twelve of the twenty buyers are served.
@@ -283,7 +289,7 @@ fn has_sold(runtime: &Runtime, clients: &Clients) -> Result<()> {
     check_equal(&left, none_left.into())
 }
 
-fn has_worked(runtime: &Runtime, clients: &Clients) -> Result<()> {
+fn has_worked(runtime: &Runtime, clients: &Clients, _output: &str) -> Result<()> {
     let found = runtime.block_on(clients.txn_pairs("queue/"))?;
     // Any worker may have done a task.
     let results = found.into_iter().map(|(key, value)| match value.split_once(" by worker ") {
@@ -292,6 +298,12 @@ fn has_worked(runtime: &Runtime, clients: &Clients) -> Result<()> {
     });
     let expected = (0..60).map(|task: u32| (format!("queue/done/{task:06}"), task.pow(2).to_string()));
     check_equal(&results.collect::<Pairs>(), expected.collect())
+}
+
+fn has_watched(_: &Runtime, _: &Clients, output: &str) -> Result<()> {
+    let expected = "settings/size = 7\nsettings/color = blue\nsettings/size was deleted\n";
+    ensure!(output.ends_with(expected), "it printed:\n{output}");
+    Ok(())
 }
 
 /// Fails with the first difference.

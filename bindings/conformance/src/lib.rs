@@ -8,6 +8,7 @@
 //! and the others continue. Every process is killed at the end.
 
 mod case;
+mod changes;
 mod cluster;
 pub mod examples;
 pub mod load;

@@ -30,6 +30,8 @@
 //! | `txn.start_ts`, `txn.savepoint` | `on`; returns a number |
 //! | `txn.rollback_to` | `on savepoint` |
 //! | `txn.commit`, `txn.rollback` | `on` |
+//! | `raw.watch`, `txns.watch` | `on as match start end options`, with `range`, `prefix` or `key`; returns the checkpoint |
+//! | `watch.next` | `on`; returns `changes`, `snapshot`, and the checkpoint as a number |
 //! | `drop` | `on`; frees the handle |
 //! | `cancel` | `call`, the ID of an operation in flight; responds immediately |
 //!
@@ -37,7 +39,8 @@
 //! Python, break out of the first one after `leave` pairs.
 //!
 //! A response can have `value` (omitted for an absent key), `pairs`, `swapped`, `ttl` (`missing`, `forever` or seconds) and
-//! `number`.
+//! `number`. A change is `kind:key:end_key:value:old_value:commit_ts:start_ts:expires_at`, with `-` for no old value and 0 for no
+//! expiry.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

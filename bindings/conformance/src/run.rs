@@ -35,6 +35,8 @@ struct Participant {
     prefix: String,
     saved: BTreeMap<String, u64>,
     started: BTreeMap<String, (u64, MonoTime)>,
+    /// The checkpoint of each watch.
+    checkpoints: BTreeMap<String, u64>,
     fault: Option<String>,
 }
 
@@ -62,6 +64,7 @@ pub fn run(setup: &Setup) -> Result<bool> {
             prefix: String::new(),
             saved: BTreeMap::new(),
             started: BTreeMap::new(),
+            checkpoints: BTreeMap::new(),
             fault: None,
         });
     }
@@ -137,6 +140,7 @@ fn inject_fault(setup: &Setup, cluster: &mut Cluster, participants: &[Participan
         "dead-client" => leave_locks(setup, cluster, &keys),
         "dead-before-commit" => keys.iter().try_for_each(|key| cluster.leave_prewrite(key, false)),
         "dead-after-commit" => keys.iter().try_for_each(|key| cluster.leave_prewrite(key, true)),
+        "enable-feeds" => keys.iter().try_for_each(|prefix| cluster.enable_raw_feed(prefix)),
         "split-regions" => cluster.split_at(&keys),
         _ => cluster.fault(fault, &keys[0]),
     }
@@ -198,6 +202,7 @@ fn finish(cluster: &Cluster, participant: &mut Participant, step: &Step, mut id:
         participant.started.insert(name.clone(), (id, begun));
         return Ok(());
     }
+    let mut changes = Vec::new();
     loop {
         // Wait beyond the step's timeout, so that a late response is reported with its content.
         let timeout = step.timeout() + Duration::from_secs(30);
@@ -208,6 +213,19 @@ fn finish(cluster: &Cluster, participant: &mut Participant, step: &Step, mut id:
             "took {took:.1?}, expected {:?}: {answer}",
             step.timeout()
         );
+        if let (Some(watch), "ok") = (&step.on, answer.what.as_str())
+            && answer.parts.contains_key("changes")
+        {
+            let checkpoint = participant.checkpoints.entry(watch.clone()).or_default();
+            changes.extend(crate::changes::describe(&answer, &participant.prefix, checkpoint)?);
+            let expected = step.gives_changes.as_deref().unwrap_or_default();
+            ensure!(expected.starts_with(&changes), "delivered {changes:?}, expected {expected:?}");
+            // A batch that reports progress may precede the changes or the error.
+            if changes.len() < expected.len() || step.fails.is_some() {
+                id = participant.runner.send(Line::new(0, "watch.next").with("on", watch))?;
+                continue;
+            }
+        }
         match check(participant, step, &answer) {
             Err(_) if step.until && took < step.timeout() => {
                 std::thread::park_timeout(Duration::from_millis(20));
@@ -280,6 +298,22 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
             "endpoints",
             Some(step.value.clone().unwrap_or_else(|| cluster.endpoint.clone())),
         );
+    }
+    if operation.ends_with(".watch") {
+        let after = step.ts.as_ref().map(|ts| participant.number(ts)).transpose()?;
+        let options = step.options.clone().into_iter().chain(after.map(|ts| format!("after={ts}")));
+        set("options", Some(Vec::from_iter(options).join(",")));
+        let (scope, start) = match (&step.key, &step.prefix) {
+            (Some(key), _) => ("key", key),
+            (_, Some(prefix)) => ("prefix", prefix),
+            _ => (
+                "range",
+                step.start_key.as_ref().context("a watch needs a key, a prefix or a range")?,
+            ),
+        };
+        set("match", Some(scope.into()));
+        set("start", Some(key(start)?));
+        set("end", Some(step.end_key.as_ref().map(key).transpose()?.unwrap_or_default()));
     }
     if [".scan", "_range", ".checksum", ".resolve_locks"]
         .iter()
@@ -397,6 +431,9 @@ fn check(participant: &mut Participant, step: &Step, answer: &Line) -> Result<()
             let left: u64 = reported.parse().with_context(|| format!("expected seconds: {answer}"))?;
             ensure!((1..=*most).contains(&left), "expected 1 to {most} seconds: {answer}");
         }
+    }
+    if let Some(name) = step.r#as.as_ref().filter(|_| answer.parts.contains_key("number")) {
+        participant.checkpoints.insert(name.clone(), answer.number("number")?);
     }
     if let Some(name) = &step.save {
         ensure!(answer.parts.contains_key("number"), "expected a number: {answer}");

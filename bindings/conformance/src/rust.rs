@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail};
 use base::Ts;
 use bytes::Bytes;
 use client::{
-    Api, ClientOptions, Error, Hint, KeyRange, LockWait, Pair, RawClient, ReadFrom, Savepoint, ScanOptions, Snapshot,
-    Transaction, Ttl, TxnClient, TxnOptions,
+    Api, Change, ClientOptions, Error, Hint, KeyRange, LockWait, Pair, RawClient, ReadFrom, Savepoint, ScanOptions, Snapshot,
+    Transaction, Ttl, TxnClient, TxnOptions, Watch, WatchError, WatchOptions,
 };
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable};
@@ -24,6 +24,7 @@ enum Handle {
     Txns(TxnClient),
     Snapshot(Snapshot),
     Txn(Arc<tokio::sync::Mutex<Option<Open>>>),
+    Watch(Arc<tokio::sync::Mutex<Watch>>),
 }
 
 struct Open {
@@ -40,6 +41,7 @@ struct State {
 /// A client error, the use of a finished transaction, or a mistake in the case.
 enum Failure {
     Client(Error),
+    Watch(WatchError),
     Used,
     Case(anyhow::Error),
 }
@@ -47,6 +49,15 @@ enum Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         Failure::Client(error)
+    }
+}
+
+impl From<WatchError> for Failure {
+    fn from(error: WatchError) -> Failure {
+        match error {
+            WatchError::Client(error) => Failure::Client(error),
+            error => Failure::Watch(error),
+        }
     }
 }
 
@@ -100,6 +111,17 @@ fn error_line(id: u64, failure: Failure) -> Line {
             )
             .with("hint", hex(error.hint().advice().as_bytes()))
             .with("message", hex(base::log::chain(&error).to_string().as_bytes())),
+        Failure::Watch(error) => {
+            let class = match error {
+                WatchError::CheckpointTooOld { .. } => "too_old",
+                WatchError::FeedDisabled => "configuration",
+                _ => "refused",
+            };
+            line.with("class", class)
+                .with("retryable", "false")
+                .with("hint", hex(error.hint().advice().as_bytes()))
+                .with("message", hex(error.to_string().as_bytes()))
+        }
         Failure::Used => line.with("class", "closed").with("retryable", "false"),
         Failure::Case(error) => line
             .with("class", "case")
@@ -153,6 +175,25 @@ async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
             state.handles.lock().unwrap().remove(line.text("on"));
             Ok(Line::new(line.id, "ok"))
         }
+        (_, "watch") => {
+            let (range, options) = (watched_range(line)?, watch_options(line)?);
+            let watch = match on()? {
+                Handle::Raw(client) => client.watch(range, options).await?,
+                Handle::Txns(client) => client.watch(range, options).await?,
+                _ => return Err(wrong(line)),
+            };
+            let checkpoint = watch.checkpoint().to_string();
+            keep(Handle::Watch(Arc::new(watch.into()))).map(|answer: Line| answer.with("number", checkpoint))
+        }
+        ("watch", "next") => match on()? {
+            Handle::Watch(watch) => {
+                let batch = watch.lock().await.next().await.ok_or(Failure::Used)??;
+                let changes = Vec::from_iter(batch.changes.iter().map(change_text)).join(",");
+                let answer = number(line, batch.checkpoint.0).with("changes", changes);
+                Ok(answer.with("snapshot", batch.snapshot.to_string()))
+            }
+            _ => Err(wrong(line)),
+        },
         ("raw", verb) => match on()? {
             Handle::Raw(client) if verb == "with_replica_reads" => keep(Handle::Raw(client.with_replica_reads())),
             Handle::Raw(client) if verb == "with_deadline" => keep(Handle::Raw(client.with_deadline(deadline(line)?))),
@@ -313,6 +354,39 @@ fn pairs(line: &Line, pairs: Vec<Pair>) -> Line {
 
 fn number(line: &Line, number: u64) -> Line {
     Line::new(line.id, "ok").with("number", number.to_string())
+}
+
+fn change_text(change: &Change) -> String {
+    let [key, end_key, value] = [&change.key, &change.end_key, &change.value].map(|bytes| hex(bytes));
+    let old_value = change.old_value.as_deref().map_or_else(|| "-".into(), hex);
+    let (kind, expires_at) = (change.kind.name(), change.expires_at.unwrap_or(0));
+    format!(
+        "{kind}:{key}:{end_key}:{value}:{old_value}:{}:{}:{expires_at}",
+        change.commit_ts, change.start_ts
+    )
+}
+
+fn watched_range(line: &Line) -> Result<KeyRange> {
+    match line.text("match") {
+        "key" => line.bytes("start").map(KeyRange::key),
+        "prefix" => line.bytes("start").map(KeyRange::prefix),
+        _ => range(line),
+    }
+}
+
+fn watch_options(line: &Line) -> Result<WatchOptions> {
+    let mut options = WatchOptions::default();
+    for (name, value) in named(line) {
+        match name {
+            "after" => options.after = Some(Ts(value.parse()?)),
+            "snapshot" => options.snapshot = value == "true",
+            "old-values" => options.old_values = value == "true",
+            "progress-interval" => options.progress_interval = span(value)?,
+            "buffer-bytes-max" => options.buffer_bytes_max = value.parse()?,
+            other => bail!("the runner does not know the option `{other}`"),
+        }
+    }
+    Ok(options)
 }
 
 fn deadline(line: &Line) -> Result<Duration> {

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::fmt;
 
 use bytes::Bytes;
-use client::{Error, Hint, PdError};
+use client::{Error, Hint, PdError, WatchError};
 
 /// The kind of a failure. Numbers and names are the same in every language, and never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +38,8 @@ pub enum Class {
     Closed = 13,
     /// A bug in the library.
     Internal = 14,
+    /// The changes after a watch's checkpoint are no longer kept.
+    TooOld = 15,
 }
 
 /// Why a call failed.
@@ -56,7 +58,7 @@ pub struct Failure {
 
 impl Class {
     /// All classes, in numeric order.
-    pub const ALL: [Class; 14] = [
+    pub const ALL: [Class; 15] = [
         Class::Retryable,
         Class::Deadline,
         Class::Conflict,
@@ -71,6 +73,7 @@ impl Class {
         Class::Cancelled,
         Class::Closed,
         Class::Internal,
+        Class::TooOld,
     ];
 
     /// Returns the lowercase name.
@@ -90,6 +93,7 @@ impl Class {
             Class::Cancelled => "cancelled",
             Class::Closed => "closed",
             Class::Internal => "internal",
+            Class::TooOld => "too_old",
         }
     }
 }
@@ -129,8 +133,18 @@ impl Failure {
     pub(crate) fn freed() -> Failure {
         Failure {
             class: Class::Closed,
-            message: "the client, transaction or scan has been closed".into(),
+            message: "the client, transaction, scan or watch has been closed".into(),
             hint: "reconnect or begin a new transaction, and close a handle only after its last use",
+            retryable: false,
+            key: None,
+        }
+    }
+
+    pub(crate) fn watch_closed() -> Failure {
+        Failure {
+            class: Class::Closed,
+            message: "the watch has been closed".into(),
+            hint: "start a new watch after the last checkpoint",
             retryable: false,
             key: None,
         }
@@ -175,6 +189,24 @@ impl From<Error> for Failure {
                 | Error::Deadlock { key, .. } => Some(key),
                 _ => None,
             },
+        }
+    }
+}
+
+impl From<WatchError> for Failure {
+    fn from(error: WatchError) -> Failure {
+        let (class, hint) = match error {
+            WatchError::Client(error) => return error.into(),
+            WatchError::CheckpointTooOld { .. } => (Class::TooOld, "discard the copy, and start a new watch with a snapshot"),
+            WatchError::FeedDisabled => (Class::Configuration, "enable feeds for the range: retrying does not help"),
+            _ => (Class::Refused, error.hint().advice()),
+        };
+        Failure {
+            class,
+            message: error.to_string(),
+            hint,
+            retryable: false,
+            key: None,
         }
     }
 }

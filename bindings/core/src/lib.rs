@@ -1,6 +1,6 @@
 //! The core of all language bindings: handles, and one representation of calls, replies and failures.
 //!
-//! A binding gets a future from a handle ([`Raw`], [`Txns`], [`Txn`], [`Snap`], [`Scan`]), passes it to [`start`] with a
+//! A binding gets a future from a handle ([`Raw`], [`Txns`], [`Txn`], [`Snap`], [`Scan`], [`Watch`]), passes it to [`start`] with a
 //! callback, and converts the [`Reply`] or [`Failure`] to its language's values. Options are text ([`options`]), so a new option
 //! changes no signature. Semantics, retries and deadlines belong to `client`.
 //!
@@ -16,17 +16,19 @@ mod raw;
 mod reply;
 mod scan;
 mod txn;
+mod watch;
 
 pub use bytes::Bytes;
 pub use call::{
     Attended, Call, poll_once, prepare, spawn, start, start_attended, start_together, wait, wait_for, wake_for_completions,
 };
-pub use client::ReadFrom;
+pub use client::{Change, ChangeBatch, ChangeKind, ReadFrom};
 pub use failure::{Class, Failure};
 pub use raw::Raw;
 pub use reply::{Outcome, Reply, ttl_seconds};
 pub use scan::{Scan, ScanRequest};
 pub use txn::{Snap, Txn, Txns};
+pub use watch::Watch;
 
 /// The half-open range from `start` to `end` (empty: no bound).
 pub fn range(start: Bytes, end: Bytes) -> client::KeyRange {

@@ -3,8 +3,8 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use base::Span;
-use client::{Api, ClientOptions, Keyspace, LockWait, ReadFrom, ScanOptions, TlsOptions, TxnOptions};
+use base::{Span, Ts};
+use client::{Api, ClientOptions, KeyRange, Keyspace, LockWait, ReadFrom, ScanOptions, TlsOptions, TxnOptions, WatchOptions};
 
 use crate::Failure;
 
@@ -64,6 +64,41 @@ pub fn txn(text: &str) -> Result<TxnOptions, Failure> {
         }
     }
     Ok(options)
+}
+
+/// Parses [`WatchOptions`], such as `snapshot,progress-interval=1s`, and returns them with the range to watch. With `match=prefix`
+/// or `match=key`, the start of `range` is a prefix or the only key.
+pub fn watch(mut range: KeyRange, text: &str) -> Result<(KeyRange, WatchOptions), Failure> {
+    let mut options = WatchOptions::default();
+    for (name, value) in pairs(text)? {
+        match name {
+            "after" => options.after = Some(Ts(parse(name, value, "a timestamp")?)),
+            "snapshot" => options.snapshot = flag(name, value)?,
+            "old-values" => options.old_values = flag(name, value)?,
+            "progress-interval" => options.progress_interval = time(name, value)?,
+            "buffer-bytes-max" => options.buffer_bytes_max = parse(name, value, "a number of bytes")?,
+            "split-transactions" => options.split_transactions = flag(name, value)?,
+            "name" => options.name = value.to_owned(),
+            "match" => {
+                range = match value {
+                    "range" => range,
+                    "prefix" if range.end.is_empty() => KeyRange::prefix(range.start),
+                    "key" if range.end.is_empty() => KeyRange::key(range.start),
+                    _ => {
+                        let message = format!("match={value}: expected range, or else prefix or key without an end key");
+                        return Err(Failure::configuration(message));
+                    }
+                }
+            }
+            _ => {
+                return Err(unknown(
+                    name,
+                    "after, snapshot, old-values, progress-interval, buffer-bytes-max, split-transactions, name, match",
+                ));
+            }
+        }
+    }
+    Ok((range, options))
 }
 
 /// Parses a [`ReadFrom`]: `leader`, `replica` or `stale`.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use client::{KeyRange, Pair, RawClient};
 
-use crate::{Outcome, Reply, Scan, ScanRequest, options};
+use crate::{Outcome, Reply, Scan, ScanRequest, Watch, options};
 
 /// A raw (non-transactional) client. Cheap to clone.
 #[derive(Clone)]
@@ -103,6 +103,14 @@ impl Raw {
     pub fn checksum(&self, range: KeyRange) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move { Ok(Reply::Checksum(client.checksum(range).await?)) }
+    }
+
+    /// Starts a watch with the text form of [`options::watch`]. Returns [`Reply::Watch`].
+    pub fn watch(&self, range: KeyRange, options: String) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.clone();
+        Watch::open(range, options, move |range, options| async move {
+            client.watch(range, options).await
+        })
     }
 
     /// Returns the client's metrics in the Prometheus text format.

@@ -1,9 +1,11 @@
 //! The results of calls.
 
-use bytes::Bytes;
-use client::{Checksum, Pair, Swap, Ttl};
+use std::sync::Arc;
 
-use crate::{Failure, Raw, Txn, Txns};
+use bytes::Bytes;
+use client::{ChangeBatch, Checksum, Pair, Swap, Ttl};
+
+use crate::{Failure, Raw, Txn, Txns, Watch};
 
 pub type Outcome = Result<Reply, Failure>;
 
@@ -27,6 +29,9 @@ pub enum Reply {
     Raw(Raw),
     Txns(Txns),
     Txn(Txn),
+    Watch(Watch),
+    /// The next changes of a watch.
+    Batch(Arc<ChangeBatch>),
 }
 
 /// Returns the remaining seconds, or `None` if the key never expires.

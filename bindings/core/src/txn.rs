@@ -12,7 +12,7 @@ use client::{Error, KeyRange, Pair, ReadFrom, Savepoint, Snapshot, Transaction, 
 use futures::FutureExt;
 use tokio::sync::RwLock;
 
-use crate::{Failure, Outcome, Reply, Scan, ScanRequest, options};
+use crate::{Failure, Outcome, Reply, Scan, ScanRequest, Watch, options};
 
 /// A client for transactions. Cheap to clone.
 #[derive(Clone)]
@@ -81,6 +81,14 @@ impl Txns {
     pub fn timestamp(&self) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move { Ok(Reply::Ts(Some(client.timestamp().await?.0))) }
+    }
+
+    /// Starts a watch with the text form of [`options::watch`]. Returns [`Reply::Watch`].
+    pub fn watch(&self, range: KeyRange, options: String) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.clone();
+        Watch::open(range, options, move |range, options| async move {
+            client.watch(range, options).await
+        })
     }
 
     /// Returns the client's metrics in the Prometheus text format.

@@ -12,7 +12,8 @@ namespace {
 
 using line = std::map<std::string, std::string>;
 using handle = std::variant<std::shared_ptr<ferrite::raw_client>, std::shared_ptr<ferrite::txn_client>,
-                            std::shared_ptr<ferrite::snapshot>, std::shared_ptr<ferrite::transaction>>;
+                            std::shared_ptr<ferrite::snapshot>, std::shared_ptr<ferrite::transaction>,
+                            std::shared_ptr<ferrite::watch>>;
 
 // `for (auto pair : client.batch_get(keys).get().value())` must not look into a result that is gone.
 using fleeting = ferrite::result<ferrite::pairs>;
@@ -128,6 +129,18 @@ std::string told(const ferrite::pairs& pairs) {
         add(text, pair);
     }
     return " pairs=" + text;
+}
+
+std::string told(const ferrite::change_batch& batch) {
+    static const char* const kinds[] = {"put", "delete", "delete_range", "ingest"};
+    std::string text;
+    for (const ferrite::change_view& change : batch) {
+        auto expires_at = change.expires_at.value_or(std::chrono::sys_seconds{}).time_since_epoch().count();
+        text += std::string(text.empty() ? "" : ",") + kinds[static_cast<int>(change.kind)] + ":" + hex(change.key) + ":" +
+                hex(change.end_key) + ":" + hex(change.value) + ":" + (change.old_value ? hex(*change.old_value) : "-") + ":" +
+                std::to_string(change.commit_ts) + ":" + std::to_string(change.start_ts) + ":" + std::to_string(expires_at);
+    }
+    return told(batch.checkpoint()) + " snapshot=" + (batch.is_snapshot() ? "true" : "false") + " changes=" + text;
 }
 
 std::string told(const ferrite::error& error) {
@@ -298,6 +311,28 @@ bool operate(const std::string& id, const std::string& operation, const line& li
             },
             on);
         return true;
+    }
+    if (verb == "watch") {
+        std::string match = get(line, "match"), options = get(line, "options");
+        auto keep = [name = get(line, "as")](ferrite::watch& watch) {
+            std::uint64_t start = watch.start();
+            return keeping<ferrite::watch>(name)(watch) + told(start);
+        };
+        std::visit(
+            [&](auto& on) {
+                if constexpr (requires { on->watch_key(with.start); }) {
+                    answer(id,
+                           match == "key"      ? on->watch_key(with.start, options)
+                           : match == "prefix" ? on->watch_prefix(with.start, options)
+                                               : on->watch(with.start, with.end, options),
+                           keep);
+                }
+            },
+            on);
+        return true;
+    }
+    if (auto* watch = std::get_if<std::shared_ptr<ferrite::watch>>(&on)) {
+        return answer(id, (*watch)->next()), true;
     }
     if (auto* raw = std::get_if<std::shared_ptr<ferrite::raw_client>>(&on)) {
         auto& client = **raw;

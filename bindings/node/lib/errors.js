@@ -16,7 +16,7 @@ class FerriteError extends Error {
 /** Kinds by their numbers. */
 const kinds = [
   'ok', 'retryable', 'deadline', 'conflict', 'locked', 'deadlock', 'aborted', 'exists', 'undetermined', 'not_found', 'configuration', 'refused',
-  'cancelled', 'closed', 'internal',
+  'cancelled', 'closed', 'internal', 'too_old',
 ]
 
 /** The error in a frame that says that a call failed. */

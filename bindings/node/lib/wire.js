@@ -5,8 +5,10 @@ const op = {
   rawConnect: 1, txnsConnect: 2, withDeadline: 3, get: 4, put: 5, delete: 6, batchGet: 7, batchPut: 8, batchDelete: 9, deleteRange: 10,
   compareAndSwap: 11, ttl: 12, checksum: 13, scan: 14, next: 15, begin: 16, timestamp: 17, snapshot: 18, gc: 19, resolveLocks: 20,
   getForUpdate: 21, batchGetForUpdate: 22, insert: 23, lockKeys: 24, savepoint: 25, rollbackTo: 26, commit: 27, rollback: 28, metrics: 29,
-  withReplicaReads: 30, startTs: 31,
+  withReplicaReads: 30, startTs: 31, watch: 32, nextBatch: 33,
 }
+
+const changeKinds = ['put', 'delete', 'delete_range', 'ingest']
 
 const HIGH = 2 ** 32
 
@@ -156,6 +158,11 @@ class Frame {
     return this.buffer.toString('utf8', this.at - length, this.at)
   }
 
+  change() {
+    const change = { kind: changeKinds[this.byte()], key: this.bytes(), endKey: this.bytes(), value: this.bytes(), oldValue: this.optional() }
+    return { ...change, commitTs: this.u64(), startTs: this.u64(), expiresAt: Number(this.u64()) || undefined }
+  }
+
   /** The answer of a call that did not fail. */
   reply() {
     switch (this.byte()) {
@@ -184,6 +191,10 @@ class Frame {
       }
       case 7:
         return { handle: Number(this.u64()) }
+      case 8:
+        return { handle: Number(this.u64()), checkpoint: this.u64() }
+      case 9:
+        return { checkpoint: this.u64(), snapshot: this.byte() === 1, changes: Array.from({ length: this.u32() }, () => this.change()) }
       default:
         throw new Error('unknown response type: check that the extension and the package have the same version')
     }

@@ -14,6 +14,12 @@ const valueText = (value) => (value === undefined ? '' : `value=${value.toString
 const numberText = (number) => (number === undefined ? '' : `number=${number}`)
 const pairsText = (pairs) => `pairs=${pairs.map(([key, value]) => `${key.toString('hex')}:${value.toString('hex')}`).join(',')}`
 
+function batchText({ changes, checkpoint, snapshot }) {
+  const text = ({ kind, key, endKey, value, oldValue, commitTs, startTs, expiresAt }) =>
+    [kind, ...[key, endKey, value, oldValue].map((data) => data?.toString('hex') ?? '-'), commitTs, startTs, expiresAt ?? 0].join(':')
+  return `number=${checkpoint} snapshot=${snapshot} changes=${changes.map(text).join(',')}`
+}
+
 /** The options of a case as an object. */
 function options(text, signal) {
   const found = { signal }
@@ -22,6 +28,7 @@ function options(text, signal) {
     const camel = name.replace(/-[a-z]/g, (part) => part[1].toUpperCase())
     const time = /^(\d+)(ms|s)$/.exec(value)
     if (time) found[camel] = Number(time[1]) * (time[2] === 's' ? 1000 : 1)
+    else if (name === 'after') found.after = BigInt(value)
     else if (value === 'no') found[camel] = 0
     else found[camel] = value === 'true' ? true : value === 'false' ? false : value
   }
@@ -98,6 +105,14 @@ async function operate(operation, line, signal) {
       }
       return pairsText(found)
     }
+    case 'watch': {
+      const range = line.match === 'range' ? { start: bytes(line.start), end: bytes(line.end) } : { [line.match]: bytes(line.start) }
+      const watch = await on.watch({ ...range, ...options(line.options, signal) })
+      handles.set(line.as, watch)
+      return numberText(watch.checkpoint)
+    }
+    case 'next':
+      return batchText(await on.next(given))
     case 'begin':
       handles.set(line.as, await on.begin(options(line.options, signal)))
       return ''

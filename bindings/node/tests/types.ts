@@ -26,6 +26,10 @@ export async function use(): Promise<number> {
     const kind: Kind = error.kind
     console.log(kind, error.hint, error.retryable, error.key)
   }
+  for await (const batch of await txns.watch({ prefix: 'a', after: 1n, oldValues: true })) {
+    const checkpoint: bigint = batch.checkpoint
+    console.log(checkpoint, batch.changes.map((change) => change.kind === 'put' && change.oldValue?.length))
+  }
   // @ts-expect-error: a number is no key
   await raw.get(1)
   return pairs + sum + (ttl ?? 0)

@@ -37,13 +37,17 @@ from .errors import (
     NotFoundError,
     RefusedError,
     RetryableError,
+    TooOldError,
     UndeterminedError,
 )
+from .watch import Change, ChangeBatch, Watch
 
 __all__ = [
     "LATEST",
     "AbortedError",
     "Call",
+    "Change",
+    "ChangeBatch",
     "Checksum",
     "ClientOptions",
     "ClosedError",
@@ -62,8 +66,10 @@ __all__ = [
     "Scan",
     "Snapshot",
     "Swap",
+    "TooOldError",
     "Transaction",
     "TransactionStart",
     "TxnClient",
     "UndeterminedError",
+    "Watch",
 ]

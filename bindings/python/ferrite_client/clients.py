@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict
 from . import _native as extension
 from .calls import Call, Scan
 from .errors import ClosedError, FerriteError
+from .watch import Watch
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -108,6 +109,47 @@ class _Reader:
     ) -> Scan:
         """Scans the pairs from ``start`` inclusive to ``end`` exclusive (empty: no bound), at most ``limit`` (0: all)."""
         return Scan(self._native.scan(start, end, limit, reverse, keys_only), self)
+
+
+class _Watchable:
+    """The watch operation, which both clients have."""
+
+    _native: extension.Raw | extension.Txns
+
+    def watch(
+        self,
+        start: bytes = b"",
+        end: bytes = b"",
+        *,
+        prefix: bytes | None = None,
+        key: bytes | None = None,
+        after: int | None = None,
+        snapshot: bool = False,
+        old_values: bool = False,
+        progress_interval: float | None = None,
+        buffer_bytes_max: int | None = None,
+        split_transactions: bool = False,
+        name: str | None = None,
+    ) -> Call[Watch]:
+        """Watches a ``key``, a ``prefix``, or the keys from ``start`` inclusive to ``end`` exclusive (empty: no bound).
+
+        It delivers the changes ``after`` a checkpoint, or from now on. ``snapshot`` first delivers the values at that time.
+        After ``progress_interval`` seconds without a change (default 5), an empty batch reports a newer checkpoint. A transaction
+        that exceeds ``buffer_bytes_max`` (default 64 MiB) is an error, unless ``split_transactions`` is set. ``name`` appears on
+        the dashboard. Raw keys need ``ferrite ctl feed enable`` first."""
+        if (prefix is not None) + (key is not None) + bool(start or end) > 1:
+            raise TypeError("watch() takes only one of a range, a prefix and a key")
+        options: dict[str, Any] = {
+            "match": "key" if key is not None else "prefix" if prefix is not None else "range",
+            "after": after,
+            "snapshot": snapshot,
+            "old_values": old_values,
+            "progress_interval": None if progress_interval is None else float(progress_interval),
+            "buffer_bytes_max": buffer_bytes_max,
+            "split_transactions": split_transactions,
+            "name": name,
+        }
+        return Call(self._native.watch(key or prefix or start, end, _options(options)), Watch)
 
 
 class Snapshot(_Reader):
@@ -236,8 +278,10 @@ class TransactionStart(Call[Transaction]):
         return super().__await__()
 
 
-class TxnClient:
+class TxnClient(_Watchable):
     """A client for transactions; may be used from any thread and any event loop."""
+
+    _native: extension.Txns
 
     def __init__(self, native: extension.Txns) -> None:
         self._native = native
@@ -297,7 +341,7 @@ class TxnClient:
         return Call(self._native.resolve_locks(start, end, ts))
 
 
-class RawClient(_Reader):
+class RawClient(_Reader, _Watchable):
     """A raw (non-transactional) client; may be used from any thread and any event loop. A scan of it is not a snapshot."""
 
     _native: extension.Raw

@@ -102,6 +102,12 @@ class ClosedError(FerriteError):
     kind = "closed"
 
 
+class TooOldError(FerriteError):
+    """The changes after a watch's checkpoint are no longer kept. Start again with a snapshot."""
+
+    kind = "too_old"
+
+
 _KINDS: dict[str, type[FerriteError]] = {
     error.kind: error
     for error in (
@@ -118,6 +124,7 @@ _KINDS: dict[str, type[FerriteError]] = {
         RefusedError,
         CancelledError,
         ClosedError,
+        TooOldError,
     )
 }
 

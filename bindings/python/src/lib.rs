@@ -21,6 +21,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<objects::Txn>()?;
     module.add_class::<objects::Snapshot>()?;
     module.add_class::<objects::Scan>()?;
+    module.add_class::<objects::Watch>()?;
     module.add_function(wrap_pyfunction!(objects::connect_raw, module)?)?;
     module.add_function(wrap_pyfunction!(objects::connect_txns, module)?)?;
     Ok(())

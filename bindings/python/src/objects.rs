@@ -75,6 +75,10 @@ impl Raw {
         Operation::new(self.0.compare_and_swap(key.0, expected, new))
     }
 
+    fn watch(&self, start: Blob, end: Blob, options: String) -> Operation {
+        Operation::new(self.0.watch(binding::range(start.0, end.0), options))
+    }
+
     fn ttl(&self, key: Blob) -> Operation {
         Operation::new(self.0.ttl(key.0))
     }
@@ -113,6 +117,10 @@ impl Txns {
     fn snapshot(&self, py: Python<'_>, ts: u64, read_from: &str) -> PyResult<Snapshot> {
         let from = binding::options::read_from(read_from).map_err(|failure| values::error(py, failure))?;
         Ok(Snapshot(self.0.snapshot(ts, from)))
+    }
+
+    fn watch(&self, start: Blob, end: Blob, options: String) -> Operation {
+        Operation::new(self.0.watch(binding::range(start.0, end.0), options))
     }
 
     fn gc(&self, safe_point: u64) -> Operation {
@@ -218,6 +226,25 @@ pub struct Scan(pub binding::Scan);
 impl Scan {
     fn next(&self, pairs_max: usize) -> Operation {
         Operation::new(self.0.next(pairs_max))
+    }
+}
+
+/// A watch of a range.
+#[pyclass(frozen, module = "ferrite_client._native")]
+pub struct Watch(pub binding::Watch);
+
+#[pymethods]
+impl Watch {
+    fn start(&self) -> u64 {
+        self.0.start()
+    }
+
+    fn next(&self, received: u64) -> Operation {
+        Operation::new(self.0.next(Some(received)))
+    }
+
+    fn close(&self) {
+        self.0.close();
     }
 }
 

@@ -1,12 +1,12 @@
 //! Conversions between Rust and Python values.
 
-use binding::{Bytes, Failure, Outcome, Reply};
+use binding::{Bytes, Change, Failure, Outcome, Reply};
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyList, PyTuple};
 
-use crate::objects::{Raw, Txn, Txns};
+use crate::objects::{Raw, Txn, Txns, Watch};
 
 /// Python's bytes are shared from this size on. Copying smaller ones is cheaper.
 const SHARED_BYTES: usize = 4096;
@@ -71,8 +71,29 @@ fn from_reply(py: Python<'_>, reply: Reply) -> PyResult<Py<PyAny>> {
         Reply::Raw(raw) => Bound::new(py, Raw(raw))?.into_any().unbind(),
         Reply::Txns(txns) => Bound::new(py, Txns(txns))?.into_any().unbind(),
         Reply::Txn(txn) => Bound::new(py, Txn(txn))?.into_any().unbind(),
+        Reply::Watch(watch) => Bound::new(py, Watch(watch))?.into_any().unbind(),
+        Reply::Batch(batch) => {
+            let changes: PyResult<Vec<_>> = batch.changes.iter().map(|change| from_change(py, change)).collect();
+            let fields = (changes?, batch.checkpoint.0, batch.snapshot);
+            fields.into_pyobject(py)?.into_any().unbind()
+        }
     };
     Ok(value)
+}
+
+/// Returns the fields of `ferrite_client.Change`.
+fn from_change<'py>(py: Python<'py>, change: &Change) -> PyResult<Bound<'py, PyTuple>> {
+    let fields = (
+        change.kind.name(),
+        PyBytes::new(py, &change.key),
+        PyBytes::new(py, &change.value),
+        optional(py, change.old_value.clone()),
+        PyBytes::new(py, &change.end_key),
+        change.commit_ts.0,
+        change.start_ts.0,
+        change.expires_at,
+    );
+    fields.into_pyobject(py)
 }
 
 fn optional(py: Python<'_>, value: Option<Bytes>) -> Py<PyAny> {

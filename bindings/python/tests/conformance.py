@@ -48,6 +48,22 @@ async def scanned(line: dict[str, str], on: Any) -> str:
     return pairs_text(found)
 
 
+async def watched(line: dict[str, str], on: Any) -> str:
+    start, end = bytes.fromhex(line["start"]), bytes.fromhex(line["end"])
+    keys = {"start": start, "end": end} if line["match"] == "range" else {line["match"]: start}
+    watch = handles[line["as"]] = await on.watch(**keys, **options(line.get("options", "")))
+    return number_text(watch.checkpoint)
+
+
+def batch_text(batch: ferrite.ChangeBatch) -> str:
+    def text(change: ferrite.Change) -> str:
+        old_value = "-" if change.old_value is None else change.old_value.hex()
+        data = f"{change.key.hex()}:{change.end_key.hex()}:{change.value.hex()}:{old_value}"
+        return f"{change.kind}:{data}:{change.commit_ts}:{change.start_ts}:{change.expires_at or 0}"
+
+    return f"number={batch.checkpoint} snapshot={str(batch.snapshot).lower()} changes={','.join(map(text, batch.changes))}"
+
+
 def seconds(text: str) -> float:
     return float(text[:-2]) / 1000 if text.endswith("ms") else float(text[:-1])
 
@@ -60,7 +76,9 @@ def options(text: str) -> dict[str, Any]:
         name = name.replace("-", "_")
         if name == "keyspace":
             found[name] = value
-        elif name == "deadline":
+        elif name in ("after", "buffer_bytes_max"):
+            found[name] = int(value)
+        elif name in ("deadline", "progress_interval"):
             found[name] = seconds(value)
         elif name == "lock_wait":
             found[name] = 0 if value == "no" else seconds(value)
@@ -85,7 +103,9 @@ async def operate(operation: str, line: dict[str, str]) -> str:
     if operation == "txns.connect":
         return await connected(ferrite.TxnClient, line)
     if operation == "drop":
-        del handles[line["on"]]
+        dropped = handles.pop(line["on"])
+        if isinstance(dropped, ferrite.Watch):
+            dropped.close()
         return ""
     on = handles[line["on"]]
     verb = operation.split(".")[1]
@@ -119,6 +139,10 @@ async def operate(operation: str, line: dict[str, str]) -> str:
         return "ttl=" + ("missing" if left is None else "forever" if left == math.inf else str(int(left)))
     elif verb == "scan":
         return await scanned(line, on)
+    elif verb == "watch":
+        return await watched(line, on)
+    elif verb == "next":
+        return batch_text(await on.next())
     elif verb == "begin":
         handles[line["as"]] = await on.begin(**options(line.get("options", "")))
     elif verb == "timestamp":

@@ -110,7 +110,7 @@ mod tests {
             names.sort();
             assert_eq!(
                 names,
-                ["bulk_load", "first", "inventory", "task_queue"],
+                ["bulk_load", "first", "inventory", "task_queue", "watch_settings"],
                 "{}",
                 language.name()
             );

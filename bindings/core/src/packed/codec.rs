@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{KeyRange, Pair};
+use client::{ChangeBatch, ChangeKind, KeyRange, Pair};
 
 use crate::{Failure, Reply, ScanRequest};
 
@@ -170,6 +170,14 @@ impl<'a> Writer<'a> {
         self.u64(handle);
     }
 
+    /// Writes a reply of kind 8: `handle: u64, checkpoint: u64`.
+    pub fn watch(&mut self, checkpoint: u64, handle: u64) {
+        self.u8(0);
+        self.u8(8);
+        self.u64(handle);
+        self.u64(checkpoint);
+    }
+
     /// Writes a reply. The kinds are:
     /// - 0: no result
     /// - 1: `value: optional`
@@ -178,6 +186,7 @@ impl<'a> Writer<'a> {
     /// - 4: `kind: u8` (0 missing, 1 no expiry, 2 expiring), `seconds: u64`
     /// - 5: `crc: u64, pairs: u64, bytes: u64`
     /// - 6: `is_present: u8, number: u64`
+    /// - 9: the fields that [`Writer::batch`] lists
     pub fn reply(&mut self, reply: Reply) {
         self.u8(0);
         match reply {
@@ -213,7 +222,32 @@ impl<'a> Writer<'a> {
             }
             Reply::Ts(number) => self.number(number),
             Reply::Count(number) => self.number(Some(number)),
-            Reply::Raw(_) | Reply::Txns(_) | Reply::Txn(_) => unreachable!("handles are kept by the hub"),
+            Reply::Batch(batch) => self.batch(&batch),
+            Reply::Raw(_) | Reply::Txns(_) | Reply::Txn(_) | Reply::Watch(_) => unreachable!("handles are kept by the hub"),
+        }
+    }
+
+    /// Writes `checkpoint: u64, snapshot: u8` and a list of changes. Each is `kind: u8` (0 put, 1 delete, 2 range deletion, 3
+    /// ingestion), `key, end_key, value, old_value: optional, commit_ts: u64, start_ts: u64, expires_at: u64` (0 for none).
+    fn batch(&mut self, batch: &ChangeBatch) {
+        self.u8(9);
+        self.u64(batch.checkpoint.0);
+        self.u8(u8::from(batch.snapshot));
+        self.frames.extend_from_slice(&(batch.changes.len() as u32).to_le_bytes());
+        for change in &batch.changes {
+            self.u8(match change.kind {
+                ChangeKind::Put => 0,
+                ChangeKind::Delete => 1,
+                ChangeKind::DeleteRange => 2,
+                ChangeKind::Ingest => 3,
+            });
+            self.bytes(&change.key);
+            self.bytes(&change.end_key);
+            self.bytes(&change.value);
+            self.optional_bytes(change.old_value.as_deref());
+            self.u64(change.commit_ts.0);
+            self.u64(change.start_ts.0);
+            self.u64(change.expires_at.unwrap_or(0));
         }
     }
 

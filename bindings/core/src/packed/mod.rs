@@ -17,7 +17,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::Notify;
 
-use crate::{Call, Failure, Outcome, Raw, Reply, Scan, Snap, Txn, Txns, options};
+use crate::{Call, Failure, Outcome, Raw, Reply, Scan, Snap, Txn, Txns, Watch, options};
 use codec::{Reader, Writer};
 
 /// The object behind a handle number.
@@ -28,6 +28,7 @@ enum Handle {
     Snap(Snap),
     Txn(Txn),
     Scan(Scan),
+    Watch(Watch),
 }
 
 /// One program's handles, calls in flight and queued completions.
@@ -249,6 +250,7 @@ impl Hub {
             Reply::Raw(raw) => writer.handle(self.keep(Handle::Raw(raw))),
             Reply::Txns(txns) => writer.handle(self.keep(Handle::Txns(txns))),
             Reply::Txn(txn) => writer.handle(self.keep(Handle::Txn(txn))),
+            Reply::Watch(watch) => writer.watch(watch.start(), self.keep(Handle::Watch(watch))),
             other => writer.reply(other),
         }
     }
@@ -316,6 +318,9 @@ impl Hub {
             (op::SCAN, Some(Handle::Snap(snap))) => self.keep_scan(snap.scan(read.request()?)),
             (op::SCAN, Some(Handle::Txn(txn))) => self.keep_scan(txn.scan(read.request()?)),
             (op::NEXT, Some(Handle::Scan(scan))) => scan.next(read.u32()? as usize).boxed(),
+            (op::WATCH, Some(Handle::Raw(raw))) => raw.watch(read.range()?, read.text()?).boxed(),
+            (op::WATCH, Some(Handle::Txns(txns))) => txns.watch(read.range()?, read.text()?).boxed(),
+            (op::NEXT_BATCH, Some(Handle::Watch(watch))) => watch.next(Some(read.u64()?)).boxed(),
             (op::BEGIN, Some(Handle::Txns(txns))) => txns.begin(read.text()?).boxed(),
             (op::TIMESTAMP, Some(Handle::Txns(txns))) => txns.timestamp().boxed(),
             (op::SNAPSHOT, Some(Handle::Txns(txns))) => {

@@ -63,3 +63,7 @@ pub const METRICS: u8 = 29;
 pub const WITH_REPLICA_READS: u8 = 30;
 /// No arguments, on a transaction.
 pub const START_TS: u8 = 31;
+/// `start, end, options: text`, on either client. Returns a watch.
+pub const WATCH: u8 = 32;
+/// `received: u64`, the number of batches that the caller has, on a watch.
+pub const NEXT_BATCH: u8 = 33;

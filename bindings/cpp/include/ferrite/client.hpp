@@ -70,6 +70,7 @@ enum class kind : std::uint8_t {
     cancelled = FERRITE_CLASS_CANCELLED,
     closed = FERRITE_CLASS_CLOSED,
     internal = FERRITE_CLASS_INTERNAL,
+    too_old = FERRITE_CLASS_TOO_OLD,
 };
 
 /// Why a call failed.
@@ -453,8 +454,128 @@ private:
     std::size_t taken_ = 0;
 };
 
+/// The kind of a change.
+enum class change_kind : std::uint8_t {
+    put = FERRITE_CHANGE_KIND_PUT,
+    remove = FERRITE_CHANGE_KIND_DELETE,
+    /// All keys from `key` up to `end_key` were deleted.
+    remove_range = FERRITE_CHANGE_KIND_DELETE_RANGE,
+    /// An import or a restore wrote keys from `key` up to `end_key` in bulk. Read that range again.
+    ingest = FERRITE_CHANGE_KIND_INGEST,
+};
+
+/// One change within a change_batch.
+struct change_view {
+    change_kind kind;
+    /// The key, or the start of the range.
+    bytes_view key;
+    /// The first key after the range; empty for no bound, and for a single key.
+    bytes_view end_key;
+    bytes_view value;
+    /// Set if the watch has the option `old-values` and the key had a value.
+    std::optional<bytes_view> old_value;
+    std::uint64_t commit_ts;
+    /// Identifies the transaction.
+    std::uint64_t start_ts;
+    /// When a raw value expires.
+    std::optional<std::chrono::sys_seconds> expires_at;
+
+    explicit change_view(const ferrite_change& change)
+        : kind(static_cast<change_kind>(change.kind)), key(change.key), end_key(change.end_key), value(change.value),
+          commit_ts(change.commit_ts), start_ts(change.start_ts) {
+        if (change.has_old_value) {
+            old_value = bytes_view(change.old_value);
+        }
+        if (change.expires_at != 0) {
+            expires_at = std::chrono::sys_seconds(std::chrono::seconds(change.expires_at));
+        }
+    }
+};
+
+/// Whole transactions in commit order, in the library's memory. A batch without changes reports progress.
+class change_batch {
+public:
+    explicit change_batch(detail::result_ptr result) : result_(std::move(result)) {
+        std::size_t count = 0;
+        const ferrite_change* first = ferrite_result_changes(result_.get(), &count);
+        changes_ = std::vector<change_view>(first, first + count);
+        ferrite_result_number(result_.get(), &checkpoint_);
+    }
+
+    /// Every change up to this timestamp has been delivered. Pass it as the option `after` to resume.
+    std::uint64_t checkpoint() const { return checkpoint_; }
+    /// Whether these are initial values. The checkpoint is 0 in all such batches but the last.
+    bool is_snapshot() const { return ferrite_result_is_snapshot(result_.get()); }
+    std::size_t size() const { return changes_.size(); }
+    bool empty() const { return changes_.empty(); }
+    const change_view& operator[](std::size_t at) const { return changes_[at]; }
+    auto begin() const { return changes_.begin(); }
+    auto end() const { return changes_.end(); }
+
+private:
+    detail::result_ptr result_;
+    std::vector<change_view> changes_;
+    std::uint64_t checkpoint_ = 0;
+};
+
+/// The changes of a range, without gaps or duplicates. Destroying it ends the watch, and fails a pending read with kind::closed.
+class watch {
+public:
+    explicit watch(ferrite_watch* handle) : handle_(handle) {}
+
+    /// The checkpoint before the first batch: the start timestamp, or 0 if a snapshot comes first.
+    std::uint64_t start() const { return ferrite_watch_start(handle_.get()); }
+
+    /// Waits for the next batch, without a deadline. To stop waiting, cancel the call and then get its result: a call that is
+    /// only destroyed discards a batch. Any error but kind::cancelled ends the watch.
+    call<change_batch> next() {
+        return call<change_batch>::begin([](detail::result_ptr result) { return change_batch(std::move(result)); },
+                                         [&](auto... to) { ferrite_watch_next(handle_.get(), to...); });
+    }
+
+    /// Blocks and passes each batch to `take` until it returns false.
+    template <class F>
+    result<done> for_each(F&& take) {
+        for (;;) {
+            result<change_batch> batch = next().get();
+            if (!batch) {
+                return batch.error();
+            }
+            if (!take(*batch)) {
+                return done{};
+            }
+        }
+    }
+
+private:
+    detail::unique<ferrite_watch, ferrite_watch_free> handle_;
+};
+
+namespace detail {
+
+/// The ways to start a watch, which both clients offer. Options are a comma-separated list of `name=value`, such as `snapshot`
+/// or `after=CHECKPOINT`; see ferrite_txns_watch() in ferrite_client.h.
+template <class Client>
+class watchable {
+public:
+    /// Watches the keys from `start` inclusive to `end` exclusive (empty: no bound).
+    call<ferrite::watch> watch(bytes_view start, bytes_view end, const std::string& options = {}) const {
+        return call<ferrite::watch>::begin(
+            [](result_ptr result) { return ferrite::watch(ferrite_result_take_watch(result.get())); },
+            [&](auto... to) { static_cast<const Client*>(this)->start_watch(start.raw(), end.raw(), options.c_str(), to...); });
+    }
+    call<ferrite::watch> watch_prefix(bytes_view prefix, const std::string& options = {}) const {
+        return watch(prefix, {}, "match=prefix," + options);
+    }
+    call<ferrite::watch> watch_key(bytes_view key, const std::string& options = {}) const {
+        return watch(key, {}, "match=key," + options);
+    }
+};
+
+}  // namespace detail
+
 /// A raw (non-transactional) client. May be used from any thread.
-class raw_client {
+class raw_client : public detail::watchable<raw_client> {
 public:
     /// Connects through any of the comma-separated PD endpoints. Options are a comma-separated list of `name=value`; see
     /// ferrite_client.h.
@@ -522,7 +643,9 @@ public:
     }
 
 private:
+    friend watchable;
     explicit raw_client(ferrite_raw* handle) : handle_(handle) {}
+    void start_watch(auto... arguments) const { ferrite_raw_watch(handle_.get(), arguments...); }
 
     template <class T, class F, class... A>
     call<T> begin(typename call<T>::shape shape, F function, A... arguments) const {
@@ -637,7 +760,7 @@ enum class read_from : std::uint8_t {
 };
 
 /// A client for transactions. May be used from any thread.
-class txn_client {
+class txn_client : public detail::watchable<txn_client> {
 public:
     /// For snapshot(): reads the latest version of each key, which is not consistent across keys.
     static constexpr std::uint64_t latest = std::numeric_limits<std::uint64_t>::max();
@@ -684,7 +807,9 @@ public:
     }
 
 private:
+    friend watchable;
     explicit txn_client(ferrite_txns* handle) : handle_(handle) {}
+    void start_watch(auto... arguments) const { ferrite_txns_watch(handle_.get(), arguments...); }
 
     detail::unique<ferrite_txns, ferrite_txns_free> handle_;
 };

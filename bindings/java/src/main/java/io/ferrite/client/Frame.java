@@ -3,6 +3,7 @@ package io.ferrite.client;
 import java.nio.ByteBuffer;
 import java.nio.ByteOrder;
 import java.nio.charset.StandardCharsets;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.OptionalLong;
@@ -71,9 +72,32 @@ final class Frame {
             }
             case 7:
                 return new Opened(bytes.getLong());
+            case 8:
+                return new Watching(bytes.getLong(), bytes.getLong());
+            case 9:
+                return batch();
             default:
                 throw new IllegalStateException("unknown response type: check that the native library and the jar have the same version");
         }
+    }
+
+    private ChangeBatch batch() {
+        long checkpoint = bytes.getLong();
+        boolean snapshot = bytes.get() != 0;
+        int count = bytes.getInt();
+        Change.Kind[] kinds = Change.Kind.values();
+        List<Change> changes = new ArrayList<>(count);
+        for (int at = 0; at < count; at++) {
+            changes.add(new Change(kinds[bytes.get()], take(), take(), take(), optional(), bytes.getLong(), bytes.getLong(), expiry()));
+        }
+        return new ChangeBatch(changes, checkpoint, snapshot);
+    }
+
+    private Instant expiry() {
+        long seconds = bytes.getLong();
+        // An expiry can be further away than an Instant can express.
+        long max = Instant.MAX.getEpochSecond();
+        return seconds == 0 ? null : Instant.ofEpochSecond(seconds < 0 ? max : Math.min(seconds, max));
     }
 
     private byte[] take() {
@@ -92,4 +116,7 @@ final class Frame {
 
     /** A handle, and when a transaction reads. */
     record Opened(long handle) {}
+
+    /** The handle of a watch, and its first checkpoint. */
+    record Watching(long handle, long checkpoint) {}
 }

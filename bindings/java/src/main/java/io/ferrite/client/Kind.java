@@ -29,7 +29,9 @@ public enum Kind {
     /** The transaction was used after commit or rollback. */
     CLOSED,
     /** A bug in the library. */
-    INTERNAL;
+    INTERNAL,
+    /** The changes after a watch's checkpoint are no longer kept. */
+    TOO_OLD;
 
     private static final Kind[] ALL = values();
 

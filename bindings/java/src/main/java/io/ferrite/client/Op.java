@@ -33,6 +33,8 @@ final class Op {
     static final int METRICS = 29;
     static final int WITH_REPLICA_READS = 30;
     static final int START_TS = 31;
+    static final int WATCH = 32;
+    static final int NEXT_BATCH = 33;
 
     private Op() {}
 }

@@ -40,6 +40,16 @@ public final class RawClient extends Reader {
         return run(Op.WITH_REPLICA_READS, Args.begin(), reply -> new RawClient(Shape.handle(reply)));
     }
 
+    /** Watches keys for changes. {@code ferrite ctl feed enable} must have been run for them. */
+    public Watch watch(WatchOptions options) throws FerriteException {
+        return run(Op.WATCH, options.args(), Watch::new);
+    }
+
+    /** Watches keys for changes. {@code ferrite ctl feed enable} must have been run for them. */
+    public CompletableFuture<Watch> watchAsync(WatchOptions options) {
+        return start(Op.WATCH, options.args(), Watch::new);
+    }
+
     /** Returns the client's metrics in the Prometheus text format. */
     public String metrics() throws FerriteException {
         return run(Op.METRICS, Args.begin(), Shape.TEXT);

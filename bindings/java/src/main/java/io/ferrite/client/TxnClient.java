@@ -35,6 +35,16 @@ public final class TxnClient extends Held {
         return run(Op.WITH_DEADLINE, Args.begin().u64(Math.max(0, deadline.toMillis())), reply -> new TxnClient(Shape.handle(reply)));
     }
 
+    /** Watches keys for changes. */
+    public Watch watch(WatchOptions options) throws FerriteException {
+        return run(Op.WATCH, options.args(), Watch::new);
+    }
+
+    /** Watches keys for changes. */
+    public CompletableFuture<Watch> watchAsync(WatchOptions options) {
+        return start(Op.WATCH, options.args(), Watch::new);
+    }
+
     /** Returns the client's metrics in the Prometheus text format. */
     public String metrics() throws FerriteException {
         return run(Op.METRICS, Args.begin(), Shape.TEXT);

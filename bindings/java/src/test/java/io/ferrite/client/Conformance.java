@@ -99,6 +99,10 @@ public final class Conformance {
             return "pairs=" + pairs.stream().map(pair -> (Pair) pair)
                     .map(pair -> HEX.formatHex(pair.key()) + ":" + HEX.formatHex(pair.value())).collect(Collectors.joining(","));
         }
+        if (answer instanceof ChangeBatch batch) {
+            return "number=" + batch.checkpoint() + " snapshot=" + batch.snapshot() + " changes="
+                    + batch.changes().stream().map(Conformance::describe).collect(Collectors.joining(","));
+        }
         if (answer instanceof Swap swap) {
             return "swapped=" + swap.done() + (swap.previous() == null ? "" : " value=" + HEX.formatHex(swap.previous()));
         }
@@ -112,6 +116,27 @@ public final class Conformance {
             return "number=" + Long.toUnsignedString(number);
         }
         return answer instanceof String text ? text : "";
+    }
+
+    private static String describe(Change change) {
+        return String.join(":", change.kind().name().toLowerCase(Locale.ROOT), HEX.formatHex(change.key()), HEX.formatHex(change.endKey()),
+                HEX.formatHex(change.value()), change.oldValue() == null ? "-" : HEX.formatHex(change.oldValue()),
+                Long.toString(change.commitTs()), Long.toString(change.startTs()),
+                Long.toString(change.expiresAt() == null ? 0 : change.expiresAt().getEpochSecond()));
+    }
+
+    private static CompletableFuture<Long> watch(Held on, Map<String, String> line, byte[] start, byte[] end) {
+        WatchOptions options = switch (line.get("match")) {
+            case "key" -> WatchOptions.key(start);
+            case "prefix" -> WatchOptions.prefix(start);
+            default -> WatchOptions.range(start, end);
+        };
+        list(line.get("options")).map(option -> option.split("=", 2))
+                .forEach(option -> options.with(option[0], option.length == 2 ? option[1] : "true"));
+        return (on instanceof RawClient raw ? raw.watchAsync(options) : ((TxnClient) on).watchAsync(options)).thenApply(watch -> {
+            HANDLES.put(line.get("as"), watch);
+            return watch.checkpoint();
+        });
     }
 
     private static Options options(String text) {
@@ -153,6 +178,12 @@ public final class Conformance {
                 HANDLES.remove(line.get("on")).close();
                 return CompletableFuture.completedFuture(null);
             default:
+        }
+        if (operation.endsWith(".watch")) {
+            return watch(on, line, start, end);
+        }
+        if (on instanceof Watch watch) {
+            return watch.nextAsync();
         }
         if (operation.endsWith(".scan")) {
             return CompletableFuture.supplyAsync(() -> scan(on, line, start, end), SCANS);

@@ -1,0 +1,154 @@
+//! Watches, batch by batch.
+
+use std::sync::Arc;
+
+use client::{ChangeBatch, KeyRange, WatchError, WatchOptions};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tokio::sync::{Mutex, watch};
+
+use crate::{Failure, Outcome, Reply, options};
+
+/// A watch. Freeing its last handle closes it.
+#[derive(Clone)]
+pub struct Watch {
+    state: Arc<Mutex<State>>,
+    is_closed: watch::Sender<bool>,
+    start: u64,
+}
+
+struct State {
+    /// The failure that ended the watch, once there is one.
+    batches: Result<BoxStream<'static, Result<ChangeBatch, WatchError>>, Failure>,
+    /// The last batch, and the number of batches so far.
+    last: Option<Arc<ChangeBatch>>,
+    count: u64,
+}
+
+impl Watch {
+    /// Parses the options, and passes them and the range to `open`. Returns [`Reply::Watch`].
+    pub(crate) async fn open<F>(range: KeyRange, options: String, open: impl FnOnce(KeyRange, WatchOptions) -> F) -> Outcome
+    where
+        F: Future<Output = Result<client::Watch, WatchError>>,
+    {
+        let (range, options) = options::watch(range, &options)?;
+        let watch = open(range, options).await?;
+        Ok(Reply::Watch(Watch::of(watch.checkpoint().0, watch.boxed())))
+    }
+
+    fn of(start: u64, batches: BoxStream<'static, Result<ChangeBatch, WatchError>>) -> Watch {
+        let state = State {
+            batches: Ok(batches),
+            last: None,
+            count: 0,
+        };
+        Watch {
+            state: Arc::new(Mutex::new(state)),
+            is_closed: watch::Sender::new(false),
+            start,
+        }
+    }
+
+    /// Returns the checkpoint before the first batch.
+    pub fn start(&self) -> u64 {
+        self.start
+    }
+
+    /// Waits for a [`Reply::Batch`], without a deadline.
+    ///
+    /// A language whose cancellation can discard a finished call passes the number of batches that it has `received`. If it
+    /// missed the last one, it gets that one again.
+    pub fn next(&self, received: Option<u64>) -> impl Future<Output = Outcome> + Send + use<> {
+        let (state, mut is_closed) = (self.state.clone(), self.is_closed.subscribe());
+        async move {
+            let mut state = state.lock().await;
+            // The wait also ends when the last handle is dropped.
+            let closed = async { drop(is_closed.wait_for(|is_closed| *is_closed).await) };
+            let next = tokio::select! {
+                biased;
+                () = closed => Err(Failure::watch_closed()),
+                next = state.next(received) => next,
+            };
+            if let Err(failure) = &next {
+                state.batches = Err(failure.clone());
+            }
+            next.map(Reply::Batch)
+        }
+    }
+
+    /// Ends the watch. Pending and later reads fail with [`crate::Class::Closed`].
+    pub fn close(&self) {
+        self.is_closed.send_replace(true);
+        // If a read holds the lock, it ends the stream.
+        if let Ok(mut state) = self.state.try_lock() {
+            state.batches = Err(Failure::watch_closed());
+        }
+    }
+}
+
+impl State {
+    async fn next(&mut self, received: Option<u64>) -> Result<Arc<ChangeBatch>, Failure> {
+        if let Some(last) = self
+            .last
+            .clone()
+            .filter(|_| received.is_some_and(|received| received < self.count))
+        {
+            return Ok(last);
+        }
+        self.last = None;
+        let batches = self.batches.as_mut().map_err(|failure| failure.clone())?;
+        let batch = Arc::new(batches.next().await.ok_or_else(Failure::watch_closed)??);
+        self.count += 1;
+        Ok(self.last.insert(batch).clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::Ts;
+    use futures::stream;
+
+    use super::*;
+    use crate::Class;
+
+    fn progress(checkpoint: u64) -> Result<ChangeBatch, WatchError> {
+        Ok(ChangeBatch {
+            changes: Vec::new(),
+            checkpoint: Ts(checkpoint),
+            snapshot: false,
+        })
+    }
+
+    fn checkpoint(next: impl Future<Output = Outcome>) -> Result<u64, Class> {
+        match crate::wait(next).map_err(|failure| failure.class)? {
+            Reply::Batch(batch) => Ok(batch.checkpoint.0),
+            _ => panic!("not a batch"),
+        }
+    }
+
+    #[test]
+    fn missed_batch_and_failure_are_repeated() {
+        let too_old = WatchError::CheckpointTooOld {
+            checkpoint: Ts(2),
+            oldest: Ts(3),
+        };
+        let watch = Watch::of(0, stream::iter([progress(1), progress(2), Err(too_old)]).boxed());
+        let results = [0, 0, 1, 2, 2].map(|received| checkpoint(watch.next(Some(received))));
+        assert_eq!(results, [Ok(1), Ok(1), Ok(2), Err(Class::TooOld), Err(Class::TooOld)]);
+    }
+
+    #[test]
+    fn closing_or_freeing_ends_a_pending_read() {
+        for is_freed in [false, true] {
+            let watch = Watch::of(0, stream::pending().boxed());
+            let mut next = Box::pin(watch.next(None));
+            assert!(crate::poll_once(&mut next).is_none());
+            if is_freed {
+                drop(watch);
+            } else {
+                watch.close();
+            }
+            assert_eq!(checkpoint(next), Err(Class::Closed));
+        }
+    }
+}

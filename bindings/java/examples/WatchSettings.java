@@ -1,0 +1,33 @@
+import io.ferrite.client.Change;
+import io.ferrite.client.Options;
+import io.ferrite.client.Transaction;
+import io.ferrite.client.TxnClient;
+import io.ferrite.client.Watch;
+import io.ferrite.client.WatchOptions;
+import java.time.Duration;
+
+/**
+ * Prints the settings, changes them, and prints the changes as the watch reports them:
+ * {@code java -cp ferrite-client.jar WatchSettings.java [ENDPOINTS]}.
+ */
+public final class WatchSettings {
+    public static void main(String[] args) throws Exception {
+        String endpoints = args.length > 0 ? args[0] : "127.0.0.1:2379";
+        try (TxnClient txns = TxnClient.connect(endpoints, Options.none().deadline(Duration.ofSeconds(20)));
+                Watch watch = txns.watch(WatchOptions.prefix("settings/".getBytes()).withSnapshot());
+                Transaction txn = txns.begin(Options.none())) {
+            txn.put("settings/color".getBytes(), "blue".getBytes());
+            txn.delete("settings/size".getBytes());
+            long commitTs = txn.commit().orElseThrow();
+
+            watch.forEach(batch -> {
+                for (Change change : batch.changes()) {
+                    String what = change.kind() == Change.Kind.PUT ? " = " + new String(change.value()) : " was deleted";
+                    System.out.println(new String(change.key()) + what);
+                }
+                // A service would store the checkpoint, and resume with WatchOptions.after.
+                return batch.checkpoint() < commitTs;
+            });
+        }
+    }
+}

@@ -1,0 +1,59 @@
+package io.ferrite.client;
+
+import java.time.Duration;
+
+/** The keys and the options of a watch. By default, it delivers the changes from now on. */
+public final class WatchOptions {
+    private final byte[] start;
+    private final byte[] end;
+    private final Options options = Options.none();
+
+    private WatchOptions(String match, byte[] start, byte[] end) {
+        this.start = start;
+        this.end = end;
+        options.with("match", match);
+    }
+
+    /** The keys from {@code start} inclusive to {@code end} exclusive (null: no bound). */
+    public static WatchOptions range(byte[] start, byte[] end) {
+        return new WatchOptions("range", start, end);
+    }
+
+    public static WatchOptions prefix(byte[] prefix) {
+        return new WatchOptions("prefix", prefix, null);
+    }
+
+    public static WatchOptions key(byte[] key) {
+        return new WatchOptions("key", key, null);
+    }
+
+    /** Delivers the changes after a checkpoint. */
+    public WatchOptions after(long checkpoint) {
+        return with("after", Long.toUnsignedString(checkpoint));
+    }
+
+    /** First delivers the values at the start, as puts. */
+    public WatchOptions withSnapshot() {
+        return with("snapshot", true);
+    }
+
+    /** Fills in {@link Change#oldValue} for transactional keys. */
+    public WatchOptions withOldValues() {
+        return with("old-values", true);
+    }
+
+    /** After this time without a change, an empty batch reports a newer checkpoint. The default is 5 s. */
+    public WatchOptions progressInterval(Duration interval) {
+        return with("progress-interval", interval);
+    }
+
+    /** Sets an option by name: also {@code buffer-bytes-max}, {@code split-transactions} and {@code name}. */
+    public WatchOptions with(String name, Object value) {
+        options.with(name, value);
+        return this;
+    }
+
+    Args args() {
+        return Args.begin().range(start, end).text(options.text());
+    }
+}

@@ -1,0 +1,23 @@
+'use strict'
+// Prints the settings, changes them, and prints the changes as the watch reports them: `watch_settings.js [ENDPOINTS]`.
+
+/** @type {(endpoints?: string) => Promise<void>} */
+async function main(endpoints = '127.0.0.1:2379') {
+  const { TxnClient } = await import('ferrite-client')
+  const txns = await TxnClient.connect(endpoints, { deadline: 20_000 })
+  const watch = await txns.watch({ prefix: 'settings/', snapshot: true })
+
+  const txn = await txns.begin()
+  await txn.put('settings/color', 'blue')
+  await txn.delete('settings/size')
+  const commitTs = (await txn.commit()) ?? 0n
+
+  for await (const batch of watch) {
+    for (const { kind, key, value } of batch.changes) console.log(kind === 'put' ? `${key} = ${value}` : `${key} was deleted`)
+    // A service would store the checkpoint, and resume with `after: checkpoint`.
+    if (batch.checkpoint >= commitTs) break
+  }
+  txns.close()
+}
+
+main(process.argv[2])
