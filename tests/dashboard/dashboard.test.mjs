@@ -156,6 +156,14 @@ describe('three nodes', () => {
     assert.doesNotMatch(JSON.stringify(cluster.nodes.map(node => node.log)), /right\d/);
   });
 
+  it('list a feed with its lag while it runs', async () => {
+    await tab.go('Feeds');
+    const watch = cluster.watch('--txn', '--prefix', 'watched', '--name', MARKUP);
+    await tab.find('Change feeds', MARKUP, /live\s*\d\.\d s/, 'transactional');
+    watch.kill();
+    await tab.find('Change feeds', 'No client is watching');
+  });
+
   it('change the log level at run time', async () => {
     const [node] = cluster.nodes;
     const set = async body => (await fetch(`${node.url}log-level`, { method: 'PUT', body })).status;

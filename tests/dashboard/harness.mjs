@@ -108,6 +108,11 @@ export class Cluster {
     return child;
   }
 
+  /** Starts `ferrite ctl watch`. */
+  watch(...args) {
+    return this.#spawn([FERRITE, ...this.#ctlArgs(['watch', ...args])]);
+  }
+
   /** Runs a transaction script up to 20 times a second, until the returned function is called. */
   repeat(script) {
     let child = this.session();

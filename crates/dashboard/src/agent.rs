@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use raftstore::shell::RaftStore;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use storage::feed::Feeds;
 use storage::txn::Txn;
 
 use crate::health::readiness::is_crash_loop;
@@ -67,6 +68,35 @@ pub struct Activity {
     pub slow_requests: Vec<SlowRequest>,
     pub lock_waits: Vec<LockWait>,
     pub deadlocks: Vec<Deadlock>,
+    pub feeds: Vec<Feed>,
+}
+
+/// The registrations of one change feed that have the same name.
+#[derive(Serialize, Deserialize)]
+pub struct Feed {
+    name: String,
+    client: String,
+    is_raw: bool,
+    registrations: u64,
+    /// The registrations whose incremental scan is not complete.
+    scanning: u64,
+    /// The age of the lowest resolved timestamp.
+    pub lag_ms: u64,
+    queued_bytes: u64,
+}
+
+impl From<proto::ferrite_feed::Feed> for Feed {
+    fn from(feed: proto::ferrite_feed::Feed) -> Feed {
+        Feed {
+            name: feed.name,
+            client: feed.client,
+            is_raw: feed.raw,
+            registrations: feed.subscriptions,
+            scanning: feed.scanning,
+            lag_ms: feed.lag_ms,
+            queued_bytes: feed.queued_bytes,
+        }
+    }
 }
 
 /// Transactions are named by their start timestamps, as text because JavaScript's integers end at 53 bits.
@@ -100,6 +130,7 @@ pub struct LocalStore {
     pub raft: RaftStore,
     pub txn: Arc<Txn>,
     pub loads: Arc<LoadStats>,
+    pub feeds: Arc<Feeds>,
 }
 
 pub struct Agent {
@@ -193,6 +224,8 @@ impl Agent {
             ..Activity::default()
         };
         for store in self.stores() {
+            let feeds = store.feeds.list().into_iter().take(ACTIVITY_MAX);
+            activity.feeds.extend(feeds.map(Feed::from));
             let waits = store.txn.waits().into_iter().take(ACTIVITY_MAX);
             activity
                 .lock_waits

@@ -165,6 +165,7 @@ async fn activity(State(collector): Shared) -> Result<Json<Value>, Error> {
 
 fn merge_activity<'a>(nodes: impl Iterator<Item = (&'a String, Result<Activity, Error>)>) -> Value {
     let (mut slow, mut waits, mut deadlocks, mut errors) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut feeds = Vec::new();
     for (address, activity) in nodes {
         let activity = activity
             .inspect_err(|error| errors.push(error.to_string()))
@@ -172,11 +173,14 @@ fn merge_activity<'a>(nodes: impl Iterator<Item = (&'a String, Result<Activity, 
         slow.extend(activity.slow_requests.into_iter().map(|request| (address, request)));
         waits.extend(activity.lock_waits.into_iter().map(|wait| (address, wait)));
         deadlocks.extend(activity.deadlocks);
+        feeds.extend(activity.feeds.into_iter().map(|feed| (address, feed)));
     }
     slow.sort_by_key(|(_, request)| Reverse(request.time_ms));
     deadlocks.sort_by_key(|deadlock| Reverse(deadlock.time_ms));
+    feeds.sort_by_key(|(_, feed)| Reverse(feed.lag_ms));
+    feeds.truncate(ACTIVITY_MAX);
     slow.truncate(ACTIVITY_MAX);
     waits.truncate(ACTIVITY_MAX);
     deadlocks.truncate(ACTIVITY_MAX);
-    json!({ "slow_requests": slow, "lock_waits": waits, "deadlocks": deadlocks, "errors": errors })
+    json!({ "slow_requests": slow, "lock_waits": waits, "deadlocks": deadlocks, "feeds": feeds, "errors": errors })
 }

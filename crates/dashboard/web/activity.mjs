@@ -29,7 +29,7 @@ const breakdown = ({ stages, write_stages, seconds }) => {
 };
 
 /** @type {(errors: string[]) => Node[]} */
-const omissions = errors => errors.map(error => row(badge('warn', 'incomplete'), error));
+export const omissions = errors => errors.map(error => row(badge('warn', 'incomplete'), error));
 
 /** @type {(wait: LockWait) => Node} */
 const edge = wait =>

@@ -35,8 +35,10 @@
  * @typedef {{time_ms: number, rpc: string, region: number, seconds: number, stages: [string, number][],
  *   write_stages: [string, number][], key: string | null}} SlowRequest
  * @typedef {{waiter: string, holder: string, key: string}} LockWait
+ * @typedef {{name: string, client: string, is_raw: boolean, registrations: number, scanning: number, lag_ms: number,
+ *   queued_bytes: number}} Feed
  * @typedef {{slow_requests: [node: string, SlowRequest][], lock_waits: [node: string, LockWait][],
- *   deadlocks: {time_ms: number, cycle: LockWait[]}[], errors: string[]}} Activity
+ *   deadlocks: {time_ms: number, cycle: LockWait[]}[], feeds?: [node: string, Feed][], errors: string[]}} Activity
  *
  * @typedef {{overview: Overview, history: History, heat: HeatMap, regions: RegionPage, activity: Activity,
  *   events: ClusterEvent[], 'node-history': History}} Endpoints

@@ -5,6 +5,7 @@ import { locksPage, slowPage } from './activity.mjs';
 import { get } from './api.mjs';
 import { TONES, badge, byId, href, icon, link } from './dom.mjs';
 import { eventsPage } from './events.mjs';
+import { feedsPage } from './feeds.mjs';
 import * as format from './format.mjs';
 import { heatPage } from './heat.mjs';
 import { nodesPage } from './nodes.mjs';
@@ -23,6 +24,7 @@ const PAGES = [
   ['regions', 'Regions', regionsPage, 'M12 4l9 5-9 5-9-5zM3 15l9 5 9-5'],
   ['slow', 'Slow requests', slowPage, 'M12 3a9 9 0 1 0 .1 0zM12 7v5l3 3'],
   ['locks', 'Locks', locksPage, 'M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3'],
+  ['feeds', 'Feeds', feedsPage, 'M5 11a8 8 0 0 1 8 8M5 5a14 14 0 0 1 14 14M6 18h.1'],
   ['profile', 'Profiles', profilePage, 'M4 5h16M4 10h9M17 10h3M4 15h6M4 20h2'],
 ];
 

@@ -291,6 +291,7 @@ impl StoreNode {
             raft: raft.clone(),
             txn: txn.clone(),
             loads: loads.clone(),
+            feeds: feeds.clone(),
         });
         let source = cluster_view.clone();
         let led = move || source.regions().into_iter().map(|led| led.ctx).collect();
