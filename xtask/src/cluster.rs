@@ -67,6 +67,15 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
+    /// Watch the bank and raw keys while processes are killed and regions split and merge. No change may be lost or repeated.
+    Watch {
+        /// How long, in seconds.
+        #[arg(long, default_value_t = 600)]
+        seconds: u32,
+        /// Use the debug build.
+        #[arg(long)]
+        dev: bool,
+    },
     /// Commit a very large transaction and check that the stores' memory stays bounded.
     LargeTxn {
         /// Its size, in MiB.
@@ -90,7 +99,7 @@ enum Chaos {
     },
     /// Run all features at once against a model, with kills, pauses, full disks and bit flips.
     ///
-    /// Covers transactions, raw writes, imports, backups, restores, GC, compactions, splits, merges and moves.
+    /// Covers transactions, raw writes, watches, imports, backups, restores, GC, compactions, splits, merges and moves.
     /// Full disks require root and loop devices.
     Everything {
         /// How long, in seconds. API V1 and API V2 run at the same time.
@@ -163,6 +172,7 @@ pub fn run(args: &Args) -> Result<bool> {
             let pause = ("FERRITE_CHAOS_BANK_KILL_EVERY_MS", *kill_every_ms);
             ("bank::bank", *dev, vec![("FERRITE_CHAOS_BANK_SECONDS", *seconds), pause])
         }
+        Chaos::Watch { seconds, dev } => ("watch::watch", *dev, vec![("FERRITE_CHAOS_WATCH_SECONDS", *seconds)]),
         Chaos::LargeTxn { mib, dev } => {
             let name = "large::a_large_transaction_is_written_in_bounded_memory";
             (name, *dev, vec![("FERRITE_TXN_LARGE_MIB", *mib)])

@@ -22,8 +22,8 @@ use crate::common::{Cluster, rows};
 use crate::{count, goal, runtime};
 
 /// The key prefix of accounts.
-const ACCOUNT: &str = "account-";
-const ACCOUNTS: u64 = 48;
+pub const ACCOUNT: &str = "account-";
+pub const ACCOUNTS: u64 = 48;
 const BALANCE: i64 = 1000;
 const TELLERS: u64 = 8;
 /// The time allowed after the last fault for the cluster to recover and for clients to release their locks.
@@ -62,7 +62,7 @@ impl Seen {
     }
 }
 
-fn account(number: u64) -> String {
+pub fn account(number: u64) -> String {
     format!("{ACCOUNT}{number:03}")
 }
 
@@ -293,7 +293,7 @@ async fn audit(client: TxnClient, seen: Arc<Seen>) -> Result<()> {
     Ok(())
 }
 
-fn check_total(ts: Ts, pairs: &[client::Pair]) -> Result<()> {
+pub fn check_total(ts: Ts, pairs: &[client::Pair]) -> Result<()> {
     let amounts = pairs.iter().map(|(_, value)| amount(value)).collect::<Result<Vec<_>>>()?;
     let (total, wanted) = (amounts.iter().sum::<i64>(), ACCOUNTS as i64 * BALANCE);
     ensure!(pairs.len() as u64 == ACCOUNTS, "at {ts}: {} accounts", pairs.len());

@@ -27,6 +27,7 @@ use tokio::task::JoinSet;
 
 use crate::bank::Bank;
 use crate::common::{Cluster, Host, Part};
+use crate::watch::Mirrors;
 use crate::{count, runtime};
 use faults::Faults;
 use table::{Kind, Table};
@@ -205,6 +206,7 @@ async fn run(cluster: &mut Cluster, faults: &mut Faults, api: Api, duration: Dur
     });
     run.ctl_until_success(&["rule", "check", "--strict"]).await?;
     let mut bank = Bank::open(&endpoints, &options, seed, 2).await?;
+    let mut mirrors = Mirrors::start(&run.txn);
     let mut workloads = start_workloads(&run, seed);
 
     let end = MonoTime::now() + duration;
@@ -213,6 +215,7 @@ async fn run(cluster: &mut Cluster, faults: &mut Faults, api: Api, duration: Dur
         ensure!(!is_overdue, "these never happened: {:?}", run.missing_events());
         faults.inject(cluster, &run).await?;
         bank.check()?;
+        mirrors.check()?;
         if let Some(ended) = workloads.try_join_next() {
             ended??;
             bail!("a workload ended early");
@@ -224,6 +227,7 @@ async fn run(cluster: &mut Cluster, faults: &mut Faults, api: Api, duration: Dur
         ended??;
     }
     bank.close(cluster).await?;
+    mirrors.finish().await?;
     check_cluster(cluster, &run).await?;
     println!("everything: {:?}", run.events.lock());
     Ok(())

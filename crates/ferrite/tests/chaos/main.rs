@@ -2,7 +2,7 @@
 //!
 //! Writers number their values, and all keys are read after each fault. The history must be linearizable, and every value must be
 //! intact. The store must serve a write and reads of all regions again within [`RESTART_WITHIN`]. The runs are short by default.
-//! `cargo xtask cluster kill9`, `power-cut`, `disk-full`, `bank`, `elastic` and `network` run them for longer with an optimized
+//! `cargo xtask cluster kill9`, `power-cut`, `disk-full`, `bank`, `watch`, `elastic` and `network` run them for longer with an optimized
 //! build.
 
 mod bank;
@@ -16,6 +16,7 @@ mod load;
 mod network;
 mod process;
 mod value;
+mod watch;
 
 use std::fs::File;
 use std::time::Duration;
