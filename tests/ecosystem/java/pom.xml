@@ -9,12 +9,27 @@
 
   <properties>
     <out>${java.io.tmpdir}/ferrite-ecosystem-java</out>
+    <tikv.version>3.3.5</tikv.version>
+    <sources.included>**/*.java</sources.included>
+    <sources.excluded>**/CdcTest.java</sources.excluded>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
 
+  <profiles>
+    <!-- Release 3.2.0 has the CDCClient, which 3.3.5 lacks. -->
+    <profile>
+      <id>cdc</id>
+      <properties>
+        <tikv.version>3.2.0</tikv.version>
+        <sources.included>**/CdcTest.java</sources.included>
+        <sources.excluded>none</sources.excluded>
+      </properties>
+    </profile>
+  </profiles>
+
   <dependencies>
-    <dependency><groupId>org.tikv</groupId><artifactId>tikv-client-java</artifactId><version>3.3.5</version></dependency>
+    <dependency><groupId>org.tikv</groupId><artifactId>tikv-client-java</artifactId><version>${tikv.version}</version></dependency>
     <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-jdk14</artifactId><version>2.0.17</version></dependency>
     <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-api</artifactId><version>2.0.17</version></dependency>
     <dependency><groupId>org.junit.jupiter</groupId><artifactId>junit-jupiter</artifactId><version>5.14.4</version></dependency>
@@ -24,7 +39,14 @@
     <directory>${out}</directory>
     <plugins>
       <plugin><artifactId>maven-resources-plugin</artifactId><version>3.3.1</version></plugin>
-      <plugin><artifactId>maven-compiler-plugin</artifactId><version>3.14.1</version></plugin>
+      <plugin>
+        <artifactId>maven-compiler-plugin</artifactId>
+        <version>3.14.1</version>
+        <configuration>
+          <testIncludes><include>**/Cluster.java</include><include>${sources.included}</include></testIncludes>
+          <testExcludes><exclude>${sources.excluded}</exclude></testExcludes>
+        </configuration>
+      </plugin>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>
         <version>3.5.4</version>

@@ -39,11 +39,8 @@ pub fn ecosystem(report: &mut Report, languages: &[String]) -> Result<()> {
         go(report);
     }
     if is_selected("java") {
-        report.stage("TiKV's Java client", || {
-            system::ensure_with(&[("mvn", "maven"), ("javac", "default-jdk-headless")])?;
-            let out = format!("-Dout={}", workspace::target().join("ecosystem/java").display());
-            stage::run(in_suite("ecosystem/java", "mvn").args(["-B", "-ntp", &out, "test"]))
-        });
+        report.stage("TiKV's Java client", || maven("java", &[]));
+        report.stage("CDCClient of TiKV's Java client", || maven("java-cdc", &["-Pcdc"]));
     }
     if is_selected("python") {
         report.stage("TiKV's Python client", || {
@@ -54,6 +51,17 @@ pub fn ecosystem(report: &mut Report, languages: &[String]) -> Result<()> {
         report.stage("Redis libraries", redis_libraries);
     }
     Ok(())
+}
+
+/// Runs the Java suite with its output in the directory `name`.
+fn maven(name: &str, arguments: &[&str]) -> Result<Outcome> {
+    system::ensure_with(&[("mvn", "maven"), ("javac", "default-jdk-headless")])?;
+    let out = format!("-Dout={}", workspace::target().join("ecosystem").join(name).display());
+    stage::run(
+        in_suite("ecosystem/java", "mvn")
+            .args(["-B", "-ntp", &out, "test"])
+            .args(arguments),
+    )
 }
 
 /// Runs job queues and locks through two cache proxies, while proxies and a store are killed.
