@@ -10,6 +10,7 @@ mod copr;
 mod cost;
 mod demo;
 mod engine;
+mod feed;
 mod idle;
 mod kv;
 mod record;
@@ -50,6 +51,8 @@ enum Bench {
     Tso(tso::Args),
     /// Measure the CPU, memory and restart time of thousands of idle regions.
     Idle(idle::Args),
+    /// Measure the latency of watches, and what feeds cost writers, an idle cluster and a registration.
+    Feed(feed::Args),
     /// Measure each binding's overhead, and compare the Rust client with tikv-client.
     Clients(clients::Args),
     /// Measure the cache proxy's latency and throughput, compared with nutcracker.
@@ -80,6 +83,7 @@ fn main() -> ExitCode {
         Bench::Copr(args) => copr::run(&args).map(|()| true),
         Bench::Tso(args) => tso::run(&args),
         Bench::Idle(args) => idle::run(&args),
+        Bench::Feed(args) => feed::run(&args),
         Bench::Clients(args) => clients::run(&args),
         Bench::CacheProxy(args) => cache_proxy::run(&args).map(|()| true),
         Bench::CacheProxyDpdk(args) => cache_proxy::dpdk::run(&args).map(|()| true),

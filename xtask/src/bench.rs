@@ -22,6 +22,7 @@ use crate::{dpdk, needs, system, tools};
 ///   copr         pushed-down queries, compared with DuckDB, and with unistore if TIDB_SERVER is set
 ///   tso          timestamp throughput
 ///   idle         the cost of hibernated regions, also when one of three stores fails or restarts
+///   feed         a watch's latency, and the cost of feeds to writers, of idle watches and of a registration
 ///   backup       backup and restore, compared with zstd and batch puts
 ///   placement    PD scheduling for 100 simulated stores and 1,000,000 regions
 ///   clients      each binding's overhead, and the Rust client compared with tikv-client
