@@ -110,9 +110,12 @@ pub async fn verify(location: &Location, options: &ReadOptions, report: Report<'
         chain => chain?,
     };
     let checks = chain.iter().flat_map(|backup| {
-        backup
-            .files()
-            .map(move |(span, file)| (file.bytes, backup.verify_file(span, file)))
+        backup.files().map(move |(span, file)| {
+            (
+                file.bytes,
+                verify_file(&backup.directory, span, file, Ts(backup.manifest.snapshot_ts)),
+            )
+        })
     });
     let totals = Totals::of(chain.iter().flat_map(Backup::files).map(|(_, file)| file));
     run_checks(
@@ -148,6 +151,11 @@ async fn run_checks(
 }
 
 impl Entry {
+    /// The manifest without its pieces, if the backup is in Ferrite's format and can be restored.
+    pub(crate) fn restorable_header(&self) -> Option<&Manifest> {
+        self.header.as_ref().filter(|_| self.summary.is_ok() && self.broken.is_none())
+    }
+
     /// Returns `None` if the directory has no backup.
     async fn read(directory: Directory, options: &ReadOptions) -> Option<Entry> {
         let (summary, broken, header) = match Backup::read(directory.clone()).await {
@@ -292,22 +300,22 @@ impl Backup {
             }),
         })
     }
+}
 
-    async fn verify_file(&self, span: Span, file: &DataFile) -> Result<()> {
-        let body = self.directory.read_expected(file).await?;
-        let (expected_pairs, snapshot_ts) = (file.pairs, Ts(self.manifest.snapshot_ts));
-        let checked = unblock(move || {
-            let (mut decoder, mut pairs) = (Decoder::new(&body, span.family())?, 0);
-            while let Some(version) = decoder.read()? {
-                if version.key < span.start || !span::is_before(version.key, &span.end) || version.commit_ts > snapshot_ts {
-                    return Err(Defect::Corrupt("a pair is outside its range or snapshot"));
-                }
-                pairs += 1;
+/// Reads every pair of a data file.
+pub(crate) async fn verify_file(directory: &Directory, span: Span, file: &DataFile, snapshot_ts: Ts) -> Result<()> {
+    let (body, expected_pairs) = (directory.read_expected(file).await?, file.pairs);
+    let checked = unblock(move || {
+        let (mut decoder, mut pairs) = (Decoder::new(&body, span.family())?, 0);
+        while let Some(version) = decoder.read()? {
+            if !span::contains(&span, version.key) || version.commit_ts > snapshot_ts {
+                return Err(Defect::Corrupt("a pair is outside its range or snapshot"));
             }
-            (pairs == expected_pairs)
-                .then_some(())
-                .ok_or(Defect::Corrupt("wrong number of pairs"))
-        });
-        checked.await.map_err(|defect| self.directory.defective(&file.name, defect))
-    }
+            pairs += 1;
+        }
+        (pairs == expected_pairs)
+            .then_some(())
+            .ok_or(Defect::Corrupt("wrong number of pairs"))
+    });
+    checked.await.map_err(|defect| directory.defective(&file.name, defect))
 }

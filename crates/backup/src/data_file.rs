@@ -127,10 +127,11 @@ pub struct Decoder<'a> {
     key: Vec<u8>,
     commit_ts: Ts,
     is_first: bool,
+    allows_repeats: bool,
 }
 
-impl Decoder<'_> {
-    pub fn new(body: &[u8], family: Family) -> Result<Decoder<'_>, Defect> {
+impl<'a> Decoder<'a> {
+    pub fn new(body: &'a [u8], family: Family) -> Result<Decoder<'a>, Defect> {
         Ok(Decoder {
             family,
             blocks: body
@@ -142,10 +143,19 @@ impl Decoder<'_> {
             key: Vec::new(),
             commit_ts: Ts(0),
             is_first: true,
+            allows_repeats: false,
         })
     }
 
-    /// Returns the next pair. Keys ascend strictly, and raw pairs always have a value.
+    /// Also accepts a key that equals the previous one.
+    pub fn with_repeated_keys(self) -> Decoder<'a> {
+        Decoder {
+            allows_repeats: true,
+            ..self
+        }
+    }
+
+    /// Returns the next pair. Keys ascend strictly.
     #[inline]
     pub fn read(&mut self) -> Result<Option<Version<'_>>, Defect> {
         if self.position == self.block.len() {
@@ -178,10 +188,11 @@ impl Decoder<'_> {
         }
         let suffix = rest.split_off(..suffix_len)?;
         let value = match value_len {
-            None if self.family == Family::Txn => None,
-            len => Some(rest.split_off(..len?)?),
+            None => None,
+            Some(len) => Some(rest.split_off(..len)?),
         };
-        if suffix <= self.key.get(shared..)? && !self.is_first {
+        let previous = self.key.get(shared..)?;
+        if suffix <= previous && !self.is_first && !(self.allows_repeats && suffix == previous) {
             return None;
         }
         self.key.truncate(shared);

@@ -80,6 +80,27 @@ pub enum Error {
          stop range deletions and ingestions, and repeat the command"
     )]
     FlashbackMismatch { found: u64, expected: u64 },
+    #[error("cannot follow the cluster to {location}: {reason}")]
+    CannotFollow { location: String, reason: String },
+    #[error("cannot enable the feed of the raw data: {0}; pass --txn to follow only the transactional data")]
+    RawFeed(String),
+    #[error("{location} has no log; --to-time requires the directory that `ferrite ctl backup follow` writes to")]
+    NoLog { location: String },
+    #[error("{location} holds a continuous backup; pass --to-time with a time or `latest`, or name one of its backups")]
+    NoTime { location: String },
+    #[error("{location} restores no time, because it continues no complete backup; see `ferrite ctl backup list`")]
+    NoWindow { location: String },
+    #[error("{time} is outside the window that can be restored: {windows}")]
+    OutsideWindow { time: String, windows: String },
+    #[error(
+        "the log has a gap at this time, because {keys} were deleted or ingested before it had their changes; restore \
+         {before} or {after}, select other keys, or pass --allow-gaps"
+    )]
+    Gap { keys: Coverage, before: String, after: String },
+    #[error("cannot sort the log in a temporary file; set TMPDIR to a directory with enough free space")]
+    TemporaryFile(#[source] std::io::Error),
+    #[error("the change feed failed")]
+    Feed(#[from] client::WatchError),
     #[error("{0} is not supported")]
     Unsupported(&'static str),
     #[error("{peer}: {message}")]
@@ -124,7 +145,8 @@ impl Error {
         )
     }
 
-    pub(crate) fn is_transient(&self) -> bool {
+    /// Returns true if repeating the step may succeed.
+    pub fn is_transient(&self) -> bool {
         match self {
             Error::Region { .. } => true,
             // A broken connection can surface as any of these.

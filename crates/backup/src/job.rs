@@ -1,10 +1,13 @@
 //! The coordinators of a backup and of a restore. Both can be interrupted at any point, and resume when they are run again.
 
-mod barrier;
+pub mod barrier;
 mod cluster;
 mod connections;
 mod create;
+mod export;
 mod flashback;
+mod follow;
+pub mod follower;
 mod kind;
 mod layout;
 pub mod lease;
@@ -17,7 +20,9 @@ pub use cluster::Cluster;
 pub use connections::Connections;
 pub use create::{CreateOptions, create};
 pub use flashback::{FlashbackOutcome, FlashbackPlan, cancel_flashback, flashback, plan_flashback};
+pub use follow::{Feeds, FollowOptions, Follower, Notice, Stopped};
 pub use kind::Kind;
+pub use metadata::raise_tso;
 pub use restore::{Destination, Plan, RestoreOptions, plan_restore, restore};
 pub use selection::Selection;
 

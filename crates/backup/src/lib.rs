@@ -8,6 +8,8 @@
 //! - **Restore.** The job checks the cluster and every file before it changes anything. It then clears, splits and scatters the
 //!   target range. For each file and region, the replicas stage the pairs, and one Raft entry ingests them. Finally, the stores
 //!   compare the range with the backup.
+//! - **Continuous backup.** The job writes the cluster's change feed to a [`log`] next to the backups. A restore to a time adds
+//!   that log to a backup.
 //!
 //! TiDB's BR is another coordinator for the same code in the stores. It uses TiKV's format, which the jobs can also read and
 //! write. `docs/reference/formats.md` describes the files.
@@ -23,6 +25,7 @@ mod error;
 pub mod job;
 mod local;
 mod location;
+pub mod log;
 pub mod prune;
 mod rewrite;
 mod span;
@@ -52,12 +55,20 @@ pub struct Progress {
 pub type Report<'a> = &'a dyn Fn(Progress);
 
 impl Progress {
-    fn start(phase: &'static str, total: u64, report: Report) -> Progress {
-        let progress = Progress {
+    /// A phase of unknown length.
+    pub fn phase(phase: &'static str) -> Progress {
+        Progress {
             phase,
             done: 0,
-            total,
+            total: 0,
             bytes: 0,
+        }
+    }
+
+    fn start(phase: &'static str, total: u64, report: Report) -> Progress {
+        let progress = Progress {
+            total,
+            ..Progress::phase(phase)
         };
         report(progress);
         progress

@@ -11,6 +11,11 @@ pub fn is_before(key: &[u8], end: &[u8]) -> bool {
     end.is_empty() || key < end
 }
 
+#[inline]
+pub fn contains(span: &Span, key: &[u8]) -> bool {
+    key >= span.start && is_before(key, &span.end)
+}
+
 pub fn of(piece: &Piece) -> Span {
     piece.span.clone().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! The GC barrier of a backup. It outlives an interrupted job for a while, so that the job can resume.
+//! The GC barriers of jobs. A barrier outlives an interrupted job, so that the job can resume.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use base::Ts;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{DeleteGlobalGcBarrierRequest, SetGlobalGcBarrierRequest};
 
-use super::Cluster;
+use super::{Cluster, Connections};
 use crate::{Error, Result};
 
 const TTL: Duration = Duration::from_secs(3600);
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
-pub struct Barrier<'a> {
+pub(super) struct Barrier<'a> {
     cluster: &'a Cluster,
     name: String,
     ts: Ts,
@@ -41,25 +41,35 @@ impl<'a> Barrier<'a> {
     }
 
     pub async fn hold(&self, ts: Ts, ttl: Duration) -> Result<()> {
-        let request = SetGlobalGcBarrierRequest {
-            header: self.cluster.header(),
-            barrier_id: self.name.clone(),
-            barrier_ts: ts.0,
-            ttl_seconds: ttl.as_secs().max(1).try_into().unwrap_or(i64::MAX),
-        };
-        let set = async |channel| PdClient::new(channel).set_global_gc_barrier(request.clone()).await;
-        match self.cluster.call_pd(set).await?.header.and_then(|header| header.error) {
-            Some(error) => Err(Error::Collected(error.message)),
-            None => Ok(()),
-        }
+        hold(self.cluster, &self.name, ts, ttl).await
     }
 
     pub async fn release(self) {
-        let request = DeleteGlobalGcBarrierRequest {
-            header: self.cluster.header(),
-            barrier_id: self.name,
-        };
-        let delete = async |channel| PdClient::new(channel).delete_global_gc_barrier(request.clone()).await;
-        let _expires_anyway = self.cluster.call_pd(delete).await;
+        release(self.cluster, &self.name).await;
     }
+}
+
+/// Sets or moves a barrier for all keyspaces. Fails with [`Error::Collected`] if GC has passed `ts`.
+pub async fn hold(connections: &Connections, name: &str, ts: Ts, ttl: Duration) -> Result<()> {
+    let request = SetGlobalGcBarrierRequest {
+        header: connections.header(),
+        barrier_id: name.to_owned(),
+        barrier_ts: ts.0,
+        ttl_seconds: ttl.as_secs().max(1).try_into().unwrap_or(i64::MAX),
+    };
+    let set = async |channel| PdClient::new(channel).set_global_gc_barrier(request.clone()).await;
+    match connections.call_pd(set).await?.header.and_then(|header| header.error) {
+        Some(error) => Err(Error::Collected(error.message)),
+        None => Ok(()),
+    }
+}
+
+/// Deletes a barrier. After a failure it stays until it expires, and `ferrite ctl gc` lists it.
+pub async fn release(connections: &Connections, name: &str) {
+    let request = DeleteGlobalGcBarrierRequest {
+        header: connections.header(),
+        barrier_id: name.to_owned(),
+    };
+    let delete = async |channel| PdClient::new(channel).delete_global_gc_barrier(request.clone()).await;
+    let _best_effort = connections.call_pd(delete).await;
 }

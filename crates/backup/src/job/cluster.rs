@@ -12,7 +12,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{CheckFileRequest, DataFile, RegionSpan, Span};
-use proto::kvrpcpb::LockInfo;
+use proto::kvrpcpb::{Context, LockInfo};
 use proto::{metapb, pdpb};
 use storage::ApiVersion;
 
@@ -94,6 +94,17 @@ impl Cluster {
             region_id: route.region.id,
             epoch: route.region.region_epoch,
             span: Some(route.span.clone()),
+        }
+    }
+
+    /// Addresses the route's leader in a request of TiKV's protocol.
+    pub(super) fn context(&self, route: &Route) -> Context {
+        Context {
+            cluster_id: self.id(),
+            region_id: route.region.id,
+            region_epoch: route.region.region_epoch,
+            peer: Some(route.leader),
+            ..Context::default()
         }
     }
 

@@ -6,16 +6,16 @@ use std::time::Duration;
 use base::Ts;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Format, Manifest, Piece, Span};
 use tokio::sync::Notify;
 
 use super::barrier::Barrier;
 use super::cluster::Route;
+use super::connections::retry;
 use super::kind::{self, Kind};
 use super::lease::{self, Lease};
 use super::metadata::Metadata;
-use super::{Cluster, Outcome, Selection};
+use super::{Cluster, Outcome, Selection, export};
 use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED, Summary};
 use crate::data_file::stored_files;
 use crate::directory::Directory;
@@ -248,9 +248,17 @@ impl<'a> Job<'a> {
         let progress = Mutex::new(Progress::start("backup", parts.len() as u64, report));
         // The families of a region count as done together, since most of them are empty.
         let exports = stream::iter(parts.chunk_by(|a, b| a.start == b.start)).map(async |families| {
-            let mut bypass_locks = Vec::new();
+            let mut request = ExportRequest {
+                storage: self.options.to.to_wire(),
+                backup_id: self.header.id.clone(),
+                snapshot_ts: self.header.snapshot_ts,
+                base_ts: self.base_ts().unwrap_or_default().0,
+                rate_limit: self.options.rate_limit,
+                format: self.header.format,
+                ..ExportRequest::default()
+            };
             let mut step = async |route| {
-                let piece = self.export(&route, &mut bypass_locks).await?;
+                let piece = self.export(&route, &mut request).await?;
                 progress
                     .lock()
                     .advance(0, piece.file.as_ref().map_or(0, |file| file.bytes), report);
@@ -267,40 +275,12 @@ impl<'a> Job<'a> {
         exports.buffer_unordered(self.cluster.concurrency()).try_collect().await
     }
 
-    async fn export(&self, route: &Route, bypass_locks: &mut Vec<u64>) -> Result<Piece> {
-        let mut previous_locks = Vec::new();
-        loop {
-            let request = ExportRequest {
-                source: Some(self.cluster.region_span(route)),
-                storage: self.options.to.to_wire(),
-                backup_id: self.header.id.clone(),
-                snapshot_ts: self.header.snapshot_ts,
-                base_ts: self.base_ts().unwrap_or_default().0,
-                bypass_locks: bypass_locks.clone(),
-                rate_limit: self.options.rate_limit,
-                format: self.header.format,
-            };
-            let call = async |channel| BackupStoreClient::new(channel).export(request).await;
-            let response = self.cluster.call_store(route.leader.store_id, call).await?;
-            if let Some(piece) = response.piece {
-                if self.options.format == Format::Tikv && piece.file.as_ref().is_some_and(|file| file.tikv.is_none()) {
-                    return Err(Error::OldStore(route.leader.store_id));
-                }
-                return Ok(piece);
-            }
-            if response.locks == previous_locks {
-                return Err(Error::Region {
-                    region: route.region.id,
-                    reason: "an unfinished transaction holds locks".into(),
-                });
-            }
-            previous_locks = response.locks.clone();
-            let pushed = self
-                .cluster
-                .resolve_locks(response.locks, Ts(self.header.snapshot_ts))
-                .await?;
-            bypass_locks.extend(pushed.iter().map(|ts| ts.0));
+    async fn export(&self, route: &Route, request: &mut ExportRequest) -> Result<Piece> {
+        let piece = export::piece(self.cluster, route, request).await?;
+        if self.options.format == Format::Tikv && piece.file.as_ref().is_some_and(|file| file.tikv.is_none()) {
+            return Err(Error::OldStore(route.leader.store_id));
         }
+        Ok(piece)
     }
 
     /// Periodically records the pieces after the first `saved`.
@@ -349,6 +329,7 @@ impl<'a> Job<'a> {
         }
         let manifest = Manifest {
             pieces,
+            finished_ts: retry(async || Ok(self.cluster.pd().timestamp().await?)).await?.0,
             ..self.header.clone()
         };
         match self.options.format {

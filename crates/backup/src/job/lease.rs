@@ -5,7 +5,8 @@
 //! 1. **Acquire.** One etcd transaction adds the job to the running ones, unless another job was added since they were listed.
 //! 2. **Begin.** Before its first change to the data, the job records itself as unfinished. It also invalidates the checkpoints
 //!    of earlier jobs on the same keys.
-//! 3. **End.** Success deletes the unfinished record. After a failure or a crash, `ferrite ctl status` reports it.
+//! 3. **End.** Success deletes the unfinished record. After a failure or a crash, `ferrite ctl status` reports it. A job
+//!    that follows a feed never finishes, so its record stays.
 //!
 //! The lease does not block clients, and stores do not check it. A job calls [`Lease::check`] before each change, so that it
 //! stops after a long pause, and it ends by verifying its result.
@@ -24,11 +25,11 @@ use proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use proto::ferrite_backup::{Job, Span};
-use proto::jobs::{BACKUP, Jobs, MIGRATE, RUNNING, SUCCEEDED, UNFINISHED};
+use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, FOLLOWERS, Jobs, MIGRATE, PROMOTE, RUNNING, STANDBY, SUCCEEDED, UNFINISHED};
 use tokio::sync::Semaphore;
 use tonic::{Code, Response};
 
-use super::Connections;
+use super::{Connections, barrier};
 use crate::{Error, Progress, Result, random_id, span};
 
 /// A killed command blocks its range for this long.
@@ -97,10 +98,11 @@ impl<'a> Lease<'a> {
         outcome.and_then(|value| Ok(recorded.map(|()| value)?))
     }
 
-    /// Returns the jobs that have left some of this job's keys partly written.
+    /// Returns the jobs that have left some of this job's keys partly written. For a continuous backup, which writes no keys,
+    /// returns the stopped ones of its kind.
     pub async fn predecessors(&self) -> Result<Vec<Job>> {
-        let spans = self.state.lock().job.spans.clone();
-        unfinished(self.connections, &spans).await
+        let job = self.state.lock().job.clone();
+        stopped(self.connections, &job.spans, job.kind == CONTINUOUS_BACKUP).await
     }
 
     /// Records the job as unfinished. Call this before the first change to the data.
@@ -119,18 +121,22 @@ impl<'a> Lease<'a> {
         self.write(|job| vec![put(UNFINISHED, &job.id, job, 0)]).await?;
         self.state.lock().has_begun = true;
         for earlier in predecessors {
-            let mut ops = vec![delete(UNFINISHED, &earlier.id)];
+            let (mut ops, gc_barrier) = (vec![delete(UNFINISHED, &earlier.id)], earlier.gc_barrier.clone());
             let is_covered = |span: &Span| span::select(span, &job.spans).as_ref() == Some(span);
             if !earlier.spans.iter().all(is_covered) {
                 // The rest of its keys stays partly written. The new id stops the earlier command, in case it is only paused.
                 let rest = Job {
                     id: random_id(),
                     checkpoint: Bytes::new(),
+                    gc_barrier: String::new(),
                     ..earlier
                 };
                 ops.push(put(UNFINISHED, &rest.id, &rest, 0));
             }
             self.write(|_| ops.clone()).await?;
+            if !gc_barrier.is_empty() && gc_barrier != job.gc_barrier {
+                barrier::release(self.connections, &gc_barrier).await;
+            }
         }
         Ok(())
     }
@@ -152,6 +158,15 @@ impl<'a> Lease<'a> {
 
     pub fn set_checkpoint(&self, checkpoint: Bytes) {
         self.update(|job| job.checkpoint = checkpoint);
+    }
+
+    pub fn set_recoverable_ts(&self, ts: Ts) {
+        self.update(|job| job.recoverable_ts = ts.0);
+    }
+
+    /// Names a barrier to release when the job is forgotten, or when a job with another barrier replaces it.
+    pub fn set_gc_barrier(&self, name: String) {
+        self.update(|job| job.gc_barrier = name);
     }
 
     /// Stores the job's current state in PD.
@@ -276,11 +291,11 @@ impl<'a> Lease<'a> {
         let error = error.unwrap_or_default().chars().take(ERROR_CHARS_MAX).collect();
         self.update(|job| (job.ended_ms, job.error) = (ended_ms, error));
         let ops = |job: &Job| {
-            if has_failed {
-                self.unfinished_record(job)
-            } else {
-                vec![delete(UNFINISHED, &job.id), put(SUCCEEDED, &job.kind, job, 0)]
+            if has_failed || FOLLOWERS.contains(&job.kind.as_str()) {
+                return self.unfinished_record(job);
             }
+            let name = if job.kind == PROMOTE { &job.id } else { &job.kind };
+            vec![delete(UNFINISHED, &job.id), put(SUCCEEDED, name, job, 0)]
         };
         self.write(ops).await?;
         let id = self.state.lock().etcd_lease;
@@ -317,21 +332,44 @@ pub async fn list(connections: &Connections) -> Result<Jobs> {
 
 /// Returns the jobs that have left some keys of `spans` partly written.
 pub async fn unfinished(connections: &Connections, spans: &[Span]) -> Result<Vec<Job>> {
+    stopped(connections, spans, false).await
+}
+
+/// Returns the promotions of some keys of `spans`, finished or not.
+pub async fn promotions(connections: &Connections, spans: &[Span]) -> Result<Vec<Job>> {
+    let jobs = list(connections).await?;
+    let all = jobs.unfinished.into_iter().chain(jobs.succeeded);
+    Ok(all
+        .filter(|job| job.kind == PROMOTE && span::overlap(&job.spans, spans))
+        .collect())
+}
+
+/// Deletes the record of an unfinished job or of a promotion, and its GC barrier. Returns false if the job is running.
+pub async fn forget(connections: &Connections, job: &Job) -> Result<bool> {
+    let is_stopped = has_version(RUNNING, &job.id, CompareResult::Equal);
+    let deletes = vec![delete(UNFINISHED, &job.id), delete(SUCCEEDED, &job.id)];
+    let is_forgotten = transact(connections, is_stopped, deletes).await?;
+    if is_forgotten && !job.gc_barrier.is_empty() {
+        barrier::release(connections, &job.gc_barrier).await;
+    }
+    Ok(is_forgotten)
+}
+
+async fn stopped(connections: &Connections, spans: &[Span], are_continuous_backups: bool) -> Result<Vec<Job>> {
     let mut jobs = list(connections).await?.unfinished;
-    jobs.retain(|job| span::overlap(&job.spans, spans));
+    jobs.retain(|job| (job.kind == CONTINUOUS_BACKUP) == are_continuous_backups && span::overlap(&job.spans, spans));
     Ok(jobs)
 }
 
-/// Deletes the record of an unfinished job. Returns false if the job is running.
-pub async fn forget(connections: &Connections, id: &str) -> Result<bool> {
-    let is_stopped = has_version(RUNNING, id, CompareResult::Equal);
-    transact(connections, is_stopped, vec![delete(UNFINISHED, id)]).await
-}
-
-/// A backup only reads, and a migration writes like any client, which a backup tolerates.
 fn conflict(job: &Job, other: &Job) -> bool {
-    let kinds = [job.kind.as_str(), other.kind.as_str()];
-    let are_compatible = matches!(kinds, [BACKUP, BACKUP | MIGRATE] | [MIGRATE, BACKUP]);
+    let are_compatible = match [job.kind.as_str(), other.kind.as_str()] {
+        [CONTINUOUS_BACKUP, CONTINUOUS_BACKUP] => false,
+        // It records what any other job does.
+        [CONTINUOUS_BACKUP, _] | [_, CONTINUOUS_BACKUP] => true,
+        // A backup only reads, and these jobs write like any client, which a backup tolerates.
+        [BACKUP, kind] | [kind, BACKUP] => [BACKUP, MIGRATE, STANDBY, PROMOTE].contains(&kind),
+        _ => false,
+    };
     job.id != other.id && !are_compatible && span::overlap(&job.spans, &other.spans)
 }
 

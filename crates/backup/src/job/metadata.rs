@@ -124,6 +124,7 @@ impl Metadata {
     }
 }
 
+/// Makes all later timestamps of the cluster greater than `above`.
 pub async fn raise_tso(cluster: &Cluster, above: u64) -> Result<()> {
     let request = RaiseTsoRequest {
         cluster_id: cluster.id(),

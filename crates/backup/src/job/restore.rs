@@ -5,21 +5,23 @@
 //! 3. **Verify** (`verify`) compares the range with the backup, by checksums that the stores compute.
 //!
 //! The job holds a [`Lease`] on the range throughout. No step depends on the backup's format: they all work on a
-//! `source::Source`.
+//! `source::Source`. For a restore to a time, `replay` adds the log of a continuous backup to it.
 
 mod ingest;
 mod plan;
+mod replay;
+mod sorter;
 mod source;
 mod verify;
 mod work;
 
+use base::Ts;
 use bytes::Bytes;
 use client::Keyspace;
 use prost::Message;
 use proto::ferrite_backup::{Job, RestoreCheckpoint};
 
 pub use self::plan::Plan;
-use self::source::Source;
 use self::work::Work;
 use super::lease::{self, Lease};
 use super::metadata::raise_tso;
@@ -28,6 +30,10 @@ use crate::{Error, Location, ReadOptions, Report, Result};
 
 pub struct RestoreOptions {
     pub from: Location,
+    /// Restores this time from the log of a continuous backup. [`Ts::MAX`] is the latest one that the log has.
+    pub to_time: Option<Ts>,
+    /// Restores `to_time` even if the log does not determine all keys at that time.
+    pub allow_gaps: bool,
     pub read: ReadOptions,
     pub selection: Selection,
     /// Restores the keys under other names.
@@ -55,7 +61,7 @@ pub struct Destination {
 
 /// Runs all checks of [`restore`], and returns what it would do.
 pub async fn plan_restore(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<Plan> {
-    let work = Work::select(cluster, options, Source::open(&options.from, &options.read).await?).await?;
+    let work = Box::pin(Work::select(cluster, options, report)).await?;
     let earlier = lease::unfinished(cluster, &work.spans).await?;
     let resumed_files = files_done(&work, &earlier).filter(|_| !options.restart);
     let (plan, _) = plan::make(cluster, options, &work, resumed_files).await?;
@@ -70,7 +76,7 @@ pub async fn restore(
     report: Report<'_>,
     announce: &dyn Fn(&Plan),
 ) -> Result<Outcome> {
-    let work = Work::select(cluster, options, Source::open(&options.from, &options.read).await?).await?;
+    let work = Box::pin(Work::select(cluster, options, report)).await?;
     let (subject, spans) = (options.from.to_string(), work.spans.clone());
     Lease::hold(cluster, proto::jobs::RESTORE, subject, spans, async |lease| {
         lease.set_snapshot_ts(work.summary.snapshot_ts);
@@ -146,7 +152,7 @@ impl Run<'_> {
             summary: work.summary.clone(),
             resumed_files: resumed_files.map(|files| files as u64),
             verified_pairs: Some(verified_pairs),
-            warnings: Vec::from_iter(warning),
+            warnings: work.warnings.iter().cloned().chain(warning).collect(),
         })
     }
 

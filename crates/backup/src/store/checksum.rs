@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::source::Filter;
 use super::{BackupService, Served, Slot, raw_cf, read_error, valid_span};
-use crate::checksum;
+use crate::{checksum, span};
 
 /// A stored raw value ends with at most this many bytes of expiry and flags.
 const RAW_TRAILER_BYTES_MAX: usize = 9;
@@ -57,7 +57,12 @@ impl BackupService {
         let mut sum = Sum::new(filter.api, &filter.span, request.expiry_cutoff_seconds);
         let (slot, mut seen, count) = (self.slot().await?, HashSet::new(), request.files.len());
         for (index, stored) in request.files.into_iter().enumerate() {
-            let (source, filter, is_last) = (self.load(&slot, stored, false).await?, filter.clone(), index + 1 == count);
+            let own = stored.span.as_ref().unwrap_or(&filter.span);
+            let Some(span) = span::clip(&filter.span, &own.start, &own.end) else {
+                continue;
+            };
+            let filter = Filter { span, ..filter.clone() };
+            let (source, is_last) = (self.load(&slot, stored, false).await?, index + 1 == count);
             let read = move || {
                 let added = filter.for_each(&source, |version| {
                     let hash = xxh3_128(version.key);

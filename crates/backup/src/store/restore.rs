@@ -81,9 +81,14 @@ impl BackupService {
                 if let Some(value) = value {
                     checksum::add_pair(&mut sum, key, value);
                 }
-                let written = match cf {
-                    Some(cf) => writer.put_stored(cf, key, value.unwrap_or_default()),
-                    None => writer.put_txn(&source.user_key(key)?, value, version.start_ts, version.commit_ts),
+                let written = match (cf, value) {
+                    (Some(cf), Some(value)) => writer.put_stored(cf, key, value),
+                    (Some(Cf::RawDefault), None) => {
+                        let key = storage::raw::api::user_key(filter.api, key.to_vec().into())?;
+                        writer.put_raw(key, None, 0)
+                    }
+                    (Some(_), None) => Err(storage::import::Error::Invalid("only the default family has raw deletes")),
+                    (None, _) => writer.put_txn(&source.user_key(key)?, value, version.start_ts, version.commit_ts),
                 };
                 written.map_err(import_error)
             })?;

@@ -12,13 +12,16 @@ use super::export::Exported;
 use super::{BackupService, Served, describe, import_error};
 use crate::catalog::{BR_INDEX, MANIFEST, STARTED};
 use crate::data_file::stored_files;
-use crate::{Error, Location, random_id};
+use crate::{Error, Location, log, random_id};
+
+/// A request carries up to two files of sorted changes, each of which can end with the largest value.
+const REQUEST_BYTES_MAX: usize = 48 << 20;
 
 type Reply<T> = Result<Response<T>, Status>;
 
 impl BackupService {
     pub fn server(&self) -> BackupStoreServer {
-        BackupStoreServer::new(self.clone())
+        BackupStoreServer::new(self.clone()).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
     async fn check(&self, request: CheckFileRequest) -> Served<Done> {
@@ -26,7 +29,7 @@ impl BackupService {
         // The caller has just read these itself.
         let must_exist = stored_files(&file)
             .iter()
-            .any(|(name, _)| [STARTED, MANIFEST, BR_INDEX].contains(name));
+            .any(|(name, _)| [STARTED, MANIFEST, BR_INDEX, log::HEADER].contains(name));
         let is_local = Location::from_wire(request.storage.clone())?.local_path().is_some();
         let stored = StoredFile {
             storage: request.storage,

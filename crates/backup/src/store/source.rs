@@ -53,7 +53,10 @@ impl BackupService {
         for name in names.iter().take(Tables::FILES_MAX) {
             // Opening checks the access to each name.
             let directory = self.open(slot, stored.storage.clone(), name).await?;
-            contents.push(self.downloads.get(&directory, name, keep).await?);
+            contents.push(match std::mem::take(&mut file.content) {
+                content if content.is_empty() => self.downloads.get(&directory, name, keep).await?,
+                content => content,
+            });
             opened = Some(directory);
         }
         let Some(directory) = opened.filter(|_| contents.len() == names.len()) else {
@@ -119,7 +122,7 @@ impl Filter {
     pub fn for_each(&self, source: &Source, mut visit: impl FnMut(Version) -> Served<()>) -> Served<()> {
         let (api, span, family) = (self.api, &self.span, self.span.family());
         let mut select = |version: Version| {
-            if version.key >= span.start && span::is_before(version.key, &span.end) {
+            if span::contains(span, version.key) {
                 visit(version)
             } else {
                 Ok(())

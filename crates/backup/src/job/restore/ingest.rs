@@ -11,7 +11,6 @@ use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{Checksum, StageRequest, StageResponse};
 use proto::import_sstpb::MultiIngestRequest;
 use proto::import_sstpb::import_sst_client::ImportSstClient;
-use proto::kvrpcpb::Context;
 use proto::metapb::{Peer, PeerRole};
 
 use super::Run;
@@ -75,15 +74,8 @@ impl Run<'_> {
         let (cluster, response) = (self.cluster, self.stage(part, route).await?);
         let sum = response.checksum.unwrap_or_default();
         let Some(staged) = response.staged else { return Ok(sum) };
-        let context = Context {
-            cluster_id: cluster.id(),
-            region_id: route.region.id,
-            region_epoch: route.region.region_epoch,
-            peer: Some(route.leader),
-            ..Context::default()
-        };
         let request = MultiIngestRequest {
-            context: Some(Box::new(context)),
+            context: Some(Box::new(cluster.context(route))),
             ssts: vec![staged],
         };
         self.lease.check().await?;
@@ -116,7 +108,7 @@ impl Run<'_> {
         let request = StageRequest {
             target: Some(cluster.region_span(route)),
             storage: part.location.to_wire(),
-            file: Some(part.file.clone()),
+            file: Some(part.load()?),
             uuid: Bytes::from(random_id()),
             rewrite: self.work.rewrite.clone(),
             keep_file: route.span.end != part.span.end,

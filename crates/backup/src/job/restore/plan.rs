@@ -92,7 +92,8 @@ pub async fn check_files(cluster: &Cluster, work: &Work, resumed_files: Option<u
     for (location, file) in &work.probes {
         cluster.check_access(location, file).await?;
     }
-    let parts = &work.parts[resumed_files.unwrap_or(0)..];
+    let parts = work.parts[resumed_files.unwrap_or(0)..].iter();
+    let parts = Vec::from_iter(parts.filter(|part| part.chunk.is_none()));
     let mut progress = Progress::start("check", parts.iter().map(|part| part.file.bytes).sum(), report);
     let checks = stream::iter(parts).enumerate().map(async |(turn, part)| {
         let check = async |store| cluster.check_file(store, &part.location, &part.file).await;

@@ -2,9 +2,12 @@
 
 use proto::ferrite_backup::{DataFile, Family, Span, StoredFile};
 
+use super::replay::Replay;
+use super::sorter::Chunk;
 use crate::catalog::{Backup, Summary};
 use crate::directory::Directory;
 use crate::job::metadata::Metadata;
+use crate::log::Log;
 use crate::tikv::TikvBackup;
 use crate::{Error, Location, ReadOptions, Result};
 
@@ -19,9 +22,13 @@ pub struct Source {
     pub probes: Vec<(Location, DataFile)>,
     /// In ascending order of layer.
     pub parts: Vec<Part>,
+    /// The log that is yet to be added to `parts`, for a restore to a time.
+    pub replay: Option<Replay>,
+    pub warnings: Vec<String>,
 }
 
 /// A data file. Only the stores look into it.
+#[derive(Clone)]
 pub struct Part {
     /// The position of its backup in the chain. A higher layer overrides a lower one. The parts of one layer must not overlap.
     pub layer: usize,
@@ -30,6 +37,8 @@ pub struct Part {
     pub span: Span,
     /// A region of the source cluster started here.
     pub starts_region: bool,
+    /// Set if the command has made the file, which is then not in the location.
+    pub chunk: Option<Chunk>,
 }
 
 impl Source {
@@ -38,6 +47,9 @@ impl Source {
             Err(Error::WrittenByBr { .. }) => {
                 Source::of_tikv(&TikvBackup::read(Directory::open(location.clone())?, options).await?)
             }
+            Err(Error::Missing { .. }) if Log::open(&Directory::open(location.clone())?).await?.is_some() => Err(Error::NoTime {
+                location: location.to_string(),
+            }),
             chain => Ok(Source::of_chain(&chain?)),
         }
     }
@@ -51,6 +63,7 @@ impl Source {
             file: file.clone(),
             span,
             starts_region: false,
+            chunk: None,
         });
         Ok(Source {
             id: backup.id.clone(),
@@ -59,11 +72,13 @@ impl Source {
             metadata: Metadata::default(),
             probes: vec![(location.clone(), backup.index_file.clone())],
             parts: parts.collect(),
+            replay: None,
+            warnings: Vec::new(),
         })
     }
 
     /// `chain` starts with the newest backup. Every backup has all raw data, so only that one's is used.
-    fn of_chain(chain: &[Backup]) -> Source {
+    pub fn of_chain(chain: &[Backup]) -> Source {
         let mut parts = Vec::new();
         for (layer, backup) in chain.iter().rev().enumerate() {
             let is_newest = layer + 1 == chain.len();
@@ -74,6 +89,7 @@ impl Source {
                     span: piece.span.clone().filter(|span| is_newest || span.family() == Family::Txn)?,
                     location: backup.directory.location.clone(),
                     starts_region: piece.starts_region,
+                    chunk: None,
                 })
             }));
         }
@@ -86,16 +102,27 @@ impl Source {
             metadata: Metadata::of_backup(manifest),
             probes: chain.iter().map(probe).collect(),
             parts,
+            replay: None,
+            warnings: Vec::new(),
         }
     }
 }
 
 impl Part {
-    pub fn stored_file(&self) -> StoredFile {
-        StoredFile {
+    /// Describes the file for a request to a store. Includes its content if the store cannot download it.
+    pub fn load(&self) -> Result<DataFile> {
+        let content = self.chunk.as_ref().map(Chunk::read).transpose();
+        Ok(DataFile {
+            content: content.map_err(Error::TemporaryFile)?.unwrap_or_default(),
+            ..self.file.clone()
+        })
+    }
+
+    pub fn stored_file(&self) -> Result<StoredFile> {
+        Ok(StoredFile {
             storage: self.location.to_wire(),
-            file: Some(self.file.clone()),
+            file: Some(self.load()?),
             span: Some(self.span.clone()),
-        }
+        })
     }
 }

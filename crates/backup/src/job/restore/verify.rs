@@ -70,7 +70,7 @@ async fn compare_with_files(cluster: &Cluster, work: &Work, segment: &Segment, t
     parts.sort_by_key(|part| std::cmp::Reverse(part.layer));
     let request = ChecksumFilesRequest {
         span: Some(segment.span.clone()),
-        files: parts.iter().map(|part| part.stored_file()).collect(),
+        files: parts.iter().map(|part| part.stored_file()).collect::<Result<_>>()?,
         rewrite: work.rewrite.clone(),
         expiry_cutoff_seconds,
     };

@@ -5,13 +5,13 @@ use proto::ferrite_backup::{DataFile, RestoreCheckpoint, Rewrite, Span};
 use storage::ApiVersion;
 
 use super::source::{Part, Source};
-use super::{Destination, RestoreOptions};
+use super::{Destination, RestoreOptions, replay};
 use crate::catalog::{Summary, Totals};
 use crate::job::Cluster;
 use crate::job::metadata::Metadata;
 use crate::job::selection::find_keyspace;
 use crate::rewrite::Prefixes;
-use crate::{Coverage, Error, Location, Result, span};
+use crate::{Coverage, Error, Location, Report, Result, span};
 
 pub struct Work {
     api: ApiVersion,
@@ -26,10 +26,15 @@ pub struct Work {
     pub probes: Vec<(Location, DataFile)>,
     /// In the order of ingestion. Their spans are within the target range.
     pub parts: Vec<Part>,
+    pub warnings: Vec<String>,
 }
 
 impl Work {
-    pub async fn select(cluster: &Cluster, options: &RestoreOptions, source: Source) -> Result<Work> {
+    pub async fn select(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<Work> {
+        let mut source = match options.to_time {
+            Some(ts) => replay::open(&options.from, ts).await?,
+            None => Source::open(&options.from, &options.read).await?,
+        };
         let api = cluster.api;
         if source.summary.api_version != api.name() {
             let (required, actual) = (&source.summary.api_version, api.name());
@@ -51,6 +56,17 @@ impl Work {
             Some(destination) => Some(rewrite(cluster, destination, coverage.keyspace_id).await?),
             None => None,
         };
+        if let Some(replay) = &source.replay {
+            match replay.find_gap(&selected).await? {
+                Some(Error::Gap { keys, .. }) if options.allow_gaps => source.warnings.push(format!(
+                    "the log has a gap at this time, so the restored {keys} may be incomplete, and so may other deleted or \
+                     ingested ranges; see `ferrite ctl backup list`"
+                )),
+                Some(gap) => return Err(gap),
+                None => {}
+            }
+            source.parts = replay.apply(source.parts, &selected, report).await?;
+        }
         let translate = |span: &Span| {
             let span = span::select(span, &selected)?;
             match &rewrite {
@@ -88,6 +104,7 @@ impl Work {
             metadata,
             probes: source.probes,
             parts,
+            warnings: source.warnings,
         })
     }
 

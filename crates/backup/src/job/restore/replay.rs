@@ -1,0 +1,321 @@
+//! [`Replay`]: turns a log into two more layers on top of its base, so that a restore to a time works like any other.
+//!
+//! 1. A replacement cuts its range out of the base and out of earlier replacements. Its own files form the first layer.
+//! 2. The latest change of each key forms the second. The command sorts these, and sends them to the stores within its requests,
+//!    so the backup's location may be read-only.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use base::Ts;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use proto::ferrite_backup::{LogSegment, Replacement, Span};
+
+use super::sorter::{MEMORY_BYTES, Sorter};
+use super::source::{Part, Source};
+use crate::catalog::{self, Backup, Entry};
+use crate::directory::{Directory, unblock};
+use crate::log::{self, Interval, Log, Track, changes};
+use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, span};
+
+const FILES_AT_ONCE: usize = 4;
+
+pub struct Replay {
+    log: Log,
+    ts: Ts,
+    /// For each track, the timestamp after which its changes apply, and the segments that have them.
+    segments: Vec<(Ts, Vec<LogSegment>)>,
+}
+
+/// The latest replacement of each key, as disjoint ranges by their start.
+#[derive(Default)]
+struct Replaced(BTreeMap<Bytes, (Span, Ts)>);
+
+/// Describes the state at `ts`, or at the end of the log if that is [`Ts::MAX`]. `location` is a directory with a log and its
+/// bases, or one of those bases.
+pub async fn open(location: &Location, ts: Ts) -> Result<Source> {
+    let (directory, backups) = (
+        Directory::open(location.clone())?,
+        catalog::list(location, &ReadOptions::default()).await?,
+    );
+    let is_base = backups.iter().any(|entry| entry.location == *location);
+    let parent = if is_base { directory.join("..")? } else { directory };
+    let log = Log::open(&parent).await?.ok_or_else(|| Error::NoLog {
+        location: parent.location.to_string(),
+    })?;
+    let (base, ts) = choose_base(&log, &backups, ts)?;
+    let chain = Backup::open_chain(&base.location).await?;
+    let (mut source, manifest) = (Source::of_chain(&chain), &chain[0].manifest);
+    let reaches = log.reaches(manifest).ok_or_else(|| Error::Base {
+        location: base.location.to_string(),
+        reason: "it was replaced while it was read".to_owned(),
+    })?;
+
+    let mut segments = Vec::new();
+    for (track, reach) in log.tracks.iter().zip(reaches) {
+        let names = track.segments.iter().filter(|name| name.to > reach.start && name.from < ts);
+        segments.push((reach.start, track.read_all(names).await?));
+    }
+    let keyspaces = &mut source.metadata.keyspaces;
+    for keyspace in segments
+        .iter()
+        .flat_map(|(_, read)| read)
+        .rev()
+        .flat_map(|segment| &segment.keyspaces)
+    {
+        if keyspaces
+            .iter()
+            .all(|known| known.id != keyspace.id && known.name != keyspace.name)
+        {
+            keyspaces.push(keyspace.clone());
+        }
+    }
+    let is_followed = |part: &Part| log.header.spans.iter().any(|span| span.family == part.span.family);
+    if !source.parts.iter().all(is_followed) {
+        let base = &base.location;
+        let warning = format!("{base} also has a kind of data that the log does not follow, which was not restored");
+        source.warnings.push(warning);
+    }
+    let (_, marker) = log.directory.read(log::HEADER).await?;
+    source.probes.push((log.directory.location.clone(), marker));
+    source.id = format!("{}@{}", source.id, ts.0);
+    source.spans.clone_from(&log.header.spans);
+    source.summary.base = Some(std::mem::replace(&mut source.summary.location, parent.location.to_string()));
+    source.summary.snapshot_ts = ts;
+    source.summary.coverage = Coverage::of(log.api(), &source.spans);
+    source.summary.keyspaces = Vec::from_iter(source.metadata.keyspaces.iter().map(|keyspace| keyspace.name.clone()));
+    source.replay = Some(Replay { log, ts, segments });
+    Ok(source)
+}
+
+/// Returns the newest base, which leaves the least to replay, and the time to restore.
+fn choose_base<'a>(log: &Log, backups: &'a [Entry], requested: Ts) -> Result<(&'a Entry, Ts)> {
+    let windows = log.windows(backups);
+    let ts = windows
+        .last()
+        .filter(|_| requested == Ts::MAX)
+        .map_or(requested, |last| last.to);
+    let leads_there = |base: &&Entry| log.window(base).is_some_and(|window| window.contains(ts));
+    if let Some(base) = backups.iter().rfind(leads_there) {
+        return Ok((base, ts));
+    }
+    if windows.is_empty() {
+        return Err(Error::NoWindow {
+            location: log.directory.location.to_string(),
+        });
+    }
+    Err(Error::OutsideWindow {
+        time: log::time(ts),
+        windows: Vec::from_iter(windows.iter().map(ToString::to_string)).join(", and "),
+    })
+}
+
+impl Replay {
+    /// Returns an error if the log does not determine all of the `selected` keys.
+    pub async fn find_gap(&self, selected: &[Span]) -> Result<Option<Error>> {
+        let mut gaps = self.log.gaps(self.ts).await?;
+        gaps.retain(|gap| span::overlap(gap.span.as_slice(), selected));
+        let Some(gap) = gaps.iter().find(|gap| Interval::of_gap(gap).contains(self.ts)) else {
+            return Ok(None);
+        };
+        let merged = log::window::union(gaps.iter().map(Interval::of_gap).collect());
+        let around = merged.into_iter().find(|times| times.contains(self.ts));
+        let around = around.expect("a union contains its parts");
+        Ok(Some(Error::Gap {
+            keys: Coverage::of(self.log.api(), gap.span.as_slice()),
+            before: log::time(Ts(around.from.0 - 1)),
+            after: log::time(Ts(around.to.0.saturating_add(Ts::compose(1, 0).0))),
+        }))
+    }
+
+    /// Adds the log to the parts of the base. Changes outside `selected` are left out.
+    pub async fn apply(&self, base: Vec<Part>, selected: &[Span], report: Report<'_>) -> Result<Vec<Part>> {
+        let layer = base.last().map_or(0, |part| part.layer + 1);
+        let mut parts = Vec::<Part>::new();
+        for (track, (start, segments)) in self.log.tracks.iter().zip(&self.segments) {
+            let Some(selected) = span::select(&track.span, selected) else {
+                continue;
+            };
+            let mut replacements = Vec::from_iter(segments.iter().flat_map(|segment| &segment.replacements));
+            replacements.retain(|replacement| start.0 < replacement.ts && replacement.ts <= self.ts.0);
+            replacements.sort_by_key(|replacement| replacement.ts);
+            let (mut replaced, first) = (Replaced::default(), parts.len());
+            for replacement in replacements.into_iter().rev() {
+                parts.extend(replaced.add_earlier(replacement, layer, &track.directory.location));
+            }
+            for part in base.iter().filter(|part| part.span.family == selected.family) {
+                parts.extend(replaced.subtract(&part.span).into_iter().map(|span| Part {
+                    starts_region: part.starts_region && span.start == part.span.start,
+                    span,
+                    ..part.clone()
+                }));
+            }
+            // The target's regions will start at these keys, and a file is sent to every region that it overlaps.
+            let mut boundaries = Vec::from_iter(parts[first..].iter().map(|part| part.span.start.clone()));
+            boundaries.sort();
+            let sorter = self.sort(track, *start, segments, selected, replaced, report).await?;
+            let chunks = unblock(move || sorter.finish(&boundaries))
+                .await
+                .map_err(Error::TemporaryFile)?;
+            parts.extend(chunks.into_iter().map(|(span, chunk)| Part {
+                layer: layer + 1,
+                location: track.directory.location.clone(),
+                file: chunk.file.clone(),
+                span,
+                starts_region: false,
+                chunk: Some(chunk),
+            }));
+        }
+        parts.sort_by_key(|part| part.layer);
+        Ok(parts)
+    }
+
+    async fn sort(
+        &self,
+        track: &Track,
+        start: Ts,
+        segments: &[LogSegment],
+        selected: Span,
+        replaced: Replaced,
+        report: Report<'_>,
+    ) -> Result<Sorter> {
+        let mut sorter = Sorter::new(selected.family(), MEMORY_BYTES).map_err(Error::TemporaryFile)?;
+        let (files, end) = (segments.iter().flat_map(|segment| &segment.changes), self.ts);
+        let phase = if log::track_name(&selected) == "txn" {
+            "sort"
+        } else {
+            "sort raw"
+        };
+        let mut progress = Progress::start(phase, files.clone().map(|file| file.bytes).sum(), report);
+        let filter = Arc::new((selected, replaced));
+        let reads = stream::iter(files).map(async |file| {
+            let (body, filter) = (track.directory.read_expected(file).await?, filter.clone());
+            let decoded = unblock(move || {
+                let (selected, replaced) = &*filter;
+                changes::decode(&body, |version| {
+                    let (key, ts) = (version.key, version.commit_ts);
+                    start < ts && ts <= end && span::contains(selected, key) && ts > replaced.ts_of(key)
+                })
+            });
+            let changes = decoded
+                .await
+                .map_err(|defect| track.directory.defective(&file.name, defect))?;
+            Ok::<_, Error>((changes, file.bytes))
+        });
+        let mut reads = reads.buffered(FILES_AT_ONCE);
+        while let Some((changes, bytes)) = reads.try_next().await? {
+            let added = unblock(move || sorter.extend(changes).map(|()| sorter));
+            sorter = added.await.map_err(Error::TemporaryFile)?;
+            progress.advance(bytes, bytes, report);
+        }
+        Ok(sorter)
+    }
+}
+
+impl Replaced {
+    /// Adds a replacement that precedes all others. Returns the parts of its files that those leave.
+    fn add_earlier(&mut self, replacement: &Replacement, layer: usize, location: &Location) -> Vec<Part> {
+        let mut parts = Vec::new();
+        for rest in replacement
+            .span
+            .iter()
+            .flat_map(|span| self.subtract(span))
+            .collect::<Vec<_>>()
+        {
+            parts.extend(replacement.pieces.iter().filter_map(|piece| {
+                Some(Part {
+                    layer,
+                    location: location.clone(),
+                    span: span::clip(piece.span.as_ref()?, &rest.start, &rest.end)?,
+                    file: piece.file.clone()?,
+                    starts_region: piece.starts_region,
+                    chunk: None,
+                })
+            }));
+            self.0.insert(rest.start.clone(), (rest, Ts(replacement.ts)));
+        }
+        parts
+    }
+
+    /// Returns the parts of `span` that are not replaced.
+    fn subtract(&self, span: &Span) -> Vec<Span> {
+        let first = self.preceding(&span.start).map_or(&span.start, |(range, _)| &range.start);
+        let ranges = self.0.range::<Bytes, _>(first..).map(|(_, (range, _))| range);
+        let (mut parts, mut rest) = (Vec::new(), Some(span.clone()));
+        for range in ranges.take_while(|range| span::is_before(&range.start, &span.end)) {
+            let Some(current) = rest else { break };
+            if current.start < range.start {
+                parts.push(Span {
+                    end: range.start.clone(),
+                    ..current.clone()
+                });
+            }
+            rest = span::after(&current, &range.end);
+        }
+        parts.extend(rest);
+        parts
+    }
+
+    /// When `key` was last replaced, or zero.
+    fn ts_of(&self, key: &[u8]) -> Ts {
+        let containing = self.preceding(key).filter(|(range, _)| span::contains(range, key));
+        containing.map_or(Ts(0), |(_, ts)| *ts)
+    }
+
+    /// The last range that starts at or before `key`.
+    fn preceding(&self, key: &[u8]) -> Option<&(Span, Ts)> {
+        use std::ops::Bound::{Included, Unbounded};
+        let mut ranges = self.0.range::<[u8], _>((Unbounded, Included(key)));
+        ranges.next_back().map(|(_, range)| range)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::ferrite_backup::{DataFile, Piece};
+
+    use super::*;
+
+    fn span(text: &'static str) -> Span {
+        let (start, end) = text.split_once('-').unwrap();
+        Span {
+            family: 0,
+            start: start.into(),
+            end: end.into(),
+        }
+    }
+
+    #[test]
+    fn a_later_replacement_hides_earlier_ones_and_the_base() {
+        let (mut replaced, location) = (Replaced::default(), Location::parse("/log").unwrap());
+        let mut add = |text, ts| {
+            let piece = Piece {
+                span: Some(span(text)),
+                file: Some(DataFile::default()),
+                ..Piece::default()
+            };
+            let replacement = Replacement {
+                span: Some(span(text)),
+                ts,
+                pieces: vec![piece],
+            };
+            Vec::from_iter(
+                replaced
+                    .add_earlier(&replacement, 1, &location)
+                    .into_iter()
+                    .map(|part| part.span),
+            )
+        };
+        assert_eq!(add("d-f", 9), [span("d-f")]);
+        assert_eq!(add("x-", 8), [span("x-")]);
+        assert_eq!(add("c-h", 7), ["c-d", "f-h"].map(span));
+        assert_eq!(add("d-e", 6), []);
+        assert_eq!(replaced.subtract(&span("-")), ["-c", "h-x"].map(span));
+        assert_eq!(replaced.subtract(&span("e-j")), [span("h-j")]);
+        assert_eq!(replaced.subtract(&span("j-k")), [span("j-k")]);
+        assert_eq!(replaced.subtract(&span("y-z")), []);
+        let times = ["b", "c", "d", "f", "h", "z"].map(|key| replaced.ts_of(key.as_bytes()).0);
+        assert_eq!(times, [0, 7, 9, 7, 0, 8]);
+    }
+}

@@ -1,0 +1,285 @@
+//! The change log of a continuous backup. It lives in the directory `log`, next to the backups that it continues.
+//!
+//! The log has one *track* for transactional data and one for raw data. A track is a sequence of immutable *segments*, each
+//! with all changes in an interval of timestamps. The state at a time is a backup (the *base*) plus the segments up to that time.
+//!
+//! Range deletions and ingestions create no versions, so a segment records them as *replacements* of their range. For an
+//! ingestion, the stores export the range again. Two cases leave a *gap*, an interval in which the log does not determine a range:
+//!
+//! - A range deletion also destroys the versions that the follower has not read yet.
+//! - Raw data has no snapshots, so an exported range is exact only once the changes made during the export are applied.
+//!
+//! `window` computes what can be restored from the names of the files alone. `docs/reference/formats.md` describes them.
+
+pub(crate) mod changes;
+pub(crate) mod name;
+mod verify;
+pub(crate) mod window;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use base::Ts;
+use futures::{StreamExt, TryStreamExt, stream};
+use proto::ferrite_backup::{self, Family, LogHeader, LogSegment, Manifest, Span};
+use storage::ApiVersion;
+
+use self::name::{SegmentKind, SegmentName};
+pub use self::verify::{LogSummary, verify};
+use self::window::Reach;
+use crate::catalog::Entry;
+use crate::directory::Directory;
+use crate::error::Defect;
+use crate::{Coverage, Error, Location, Result, span};
+
+/// The name of the log's directory.
+pub(crate) const DIRECTORY: &str = "log";
+/// The file with the [`LogHeader`].
+pub(crate) const HEADER: &str = "LOG";
+const REQUESTS_AT_ONCE: usize = 16;
+
+/// The times from `from` to `to`, both inclusive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Interval {
+    pub from: Ts,
+    pub to: Ts,
+}
+
+/// What a log and its bases can restore.
+pub struct Windows {
+    pub location: String,
+    pub keys: Coverage,
+    /// `txn`, `raw`, or both.
+    pub data: Vec<&'static str>,
+    /// In ascending order. There are several if the log was interrupted.
+    pub windows: Vec<Interval>,
+    /// The exceptions within the windows.
+    pub gaps: Vec<Gap>,
+}
+
+/// Times at which the log does not determine some keys.
+pub struct Gap {
+    pub times: Interval,
+    pub keys: Coverage,
+    /// `txn` or `raw`.
+    pub data: &'static str,
+}
+
+/// A log as it was when its files were listed.
+pub(crate) struct Log {
+    pub directory: Directory,
+    pub header: LogHeader,
+    pub tracks: Vec<Track>,
+}
+
+/// The part of a log that follows one family.
+pub(crate) struct Track {
+    pub span: Span,
+    pub directory: Directory,
+    /// The segments whose change files all exist, in ascending order of their start.
+    pub segments: Vec<SegmentName>,
+    files: BTreeMap<String, u64>,
+}
+
+/// Describes the log below `location`, if there is one. `backups` is the result of [`crate::catalog::list`].
+pub async fn windows(location: &Location, backups: &[Entry]) -> Result<Option<Windows>> {
+    let Some(log) = Log::open(&Directory::open(location.clone())?).await? else {
+        return Ok(None);
+    };
+    let windows = log.windows(backups);
+    let mut gaps = Vec::<Gap>::new();
+    for gap in log.gaps(windows.first().map_or(Ts::MAX, |window| window.from)).await? {
+        let (times, span) = (Interval::of_gap(&gap), gap.span.unwrap_or_default());
+        gaps.extend(windows.iter().filter_map(|window| window.intersect(times)).map(|times| Gap {
+            times,
+            keys: Coverage::of(log.api(), std::slice::from_ref(&span)),
+            data: track_name(&span),
+        }));
+    }
+    gaps.sort_by_key(|gap| gap.times.from);
+    Ok(Some(Windows {
+        location: log.directory.location.to_string(),
+        keys: Coverage::of(log.api(), &log.header.spans),
+        data: log.header.spans.iter().map(track_name).collect(),
+        windows,
+        gaps,
+    }))
+}
+
+/// Formats the physical part of a timestamp, such as `2026-03-01T12:00:00.250Z`.
+pub fn time(ts: Ts) -> String {
+    let time = jiff::Timestamp::from_millisecond(ts.physical_ms() as i64);
+    format!(
+        "{:.3}",
+        time.expect("the physical part of a timestamp ends before the year 9999")
+    )
+}
+
+impl Interval {
+    pub(crate) fn of_gap(gap: &ferrite_backup::Gap) -> Interval {
+        Interval {
+            from: Ts(gap.after_ts.saturating_add(1)),
+            to: Ts(gap.before_ts.saturating_sub(1)),
+        }
+    }
+
+    pub fn contains(self, ts: Ts) -> bool {
+        self.from <= ts && ts <= self.to
+    }
+
+    /// The first and the last whole millisecond, so that `--to-time` with either one is within the interval.
+    pub fn times(self) -> [String; 2] {
+        let first = Ts(self.from.0.saturating_add(Ts::compose(1, 0).0 - 1));
+        [time(first.min(self.to)), time(self.to)]
+    }
+
+    fn intersect(self, other: Interval) -> Option<Interval> {
+        let (from, to) = (self.from.max(other.from), self.to.min(other.to));
+        (from <= to).then_some(Interval { from, to })
+    }
+}
+
+impl fmt::Display for Interval {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [from, to] = self.times();
+        write!(f, "{from} to {to}")
+    }
+}
+
+impl Log {
+    /// Opens the log of a directory of backups.
+    pub async fn open(parent: &Directory) -> Result<Option<Log>> {
+        Log::read(parent.join(DIRECTORY)?).await
+    }
+
+    /// Returns `None` if `directory` is not a log.
+    pub async fn read(directory: Directory) -> Result<Option<Log>> {
+        let header: LogHeader = match directory.read_message(HEADER).await {
+            Err(Error::Missing { .. }) => return Ok(None),
+            read => read?.0,
+        };
+        let families = Vec::from_iter(header.spans.iter().map(|span| Family::try_from(span.family).ok()));
+        let (txn, raw) = (Some(Family::Txn), Some(Family::RawDefault));
+        if families != [txn] && families != [raw] && families != [txn, raw] {
+            return Err(directory.defective(HEADER, Defect::Corrupt("it has no valid key ranges")));
+        }
+        let mut tracks = Vec::new();
+        for span in &header.spans {
+            tracks.push(Track::list(directory.join(track_name(span))?, span.clone()).await?);
+        }
+        Ok(Some(Log {
+            directory,
+            header,
+            tracks,
+        }))
+    }
+
+    pub fn api(&self) -> ApiVersion {
+        let is_v2 = self.header.api_version == ApiVersion::V2.name();
+        if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 }
+    }
+
+    /// How far each track continues a backup. Returns `None` unless the backup has all of the log's keys.
+    pub fn reaches(&self, backup: &Manifest) -> Option<Vec<Reach>> {
+        let reach = |track: &Track| {
+            let is_covered = span::select(&track.span, &backup.spans).as_ref() == Some(&track.span);
+            window::reach(&track.segments, Ts(backup.snapshot_ts)).filter(|_| is_covered)
+        };
+        let is_same_cluster = backup.cluster_id == self.header.cluster_id;
+        self.tracks
+            .iter()
+            .map(reach)
+            .collect::<Option<_>>()
+            .filter(|_| is_same_cluster)
+    }
+
+    /// The times that can be restored from `base`. They start when it had finished, because it read raw data until then.
+    pub fn window(&self, base: &Entry) -> Option<Interval> {
+        let header = base.restorable_header().filter(|header| header.finished_ts > 0)?;
+        let (from, to) = (
+            Ts(header.finished_ts),
+            self.reaches(header)?.iter().map(|reach| reach.end).min()?,
+        );
+        (from <= to).then_some(Interval { from, to })
+    }
+
+    pub fn windows(&self, backups: &[Entry]) -> Vec<Interval> {
+        window::union(backups.iter().filter_map(|base| self.window(base)).collect())
+    }
+
+    /// Returns at least the gaps that end after `ts`.
+    pub async fn gaps(&self, ts: Ts) -> Result<Vec<ferrite_backup::Gap>> {
+        let mut gaps = Vec::new();
+        for track in &self.tracks {
+            // A raw gap can end after its segment.
+            let may_matter = |name: &&SegmentName| name.to >= ts || track.span.family() != Family::Txn;
+            let names = track.segments.iter().filter(|name| name.kind == SegmentKind::Gaps);
+            let segments = track.read_all(names.filter(may_matter)).await?;
+            gaps.extend(segments.into_iter().flat_map(|segment| segment.gaps));
+        }
+        Ok(gaps)
+    }
+}
+
+impl Track {
+    async fn list(directory: Directory, span: Span) -> Result<Track> {
+        let files = directory.list().await?.files;
+        let is_whole = |name: &SegmentName| name.change_files().all(|file| files.contains_key(&file));
+        let mut segments = Vec::from_iter(files.keys().filter_map(|name| SegmentName::parse(name)).filter(is_whole));
+        segments.sort_by_key(|name| (name.from, name.to));
+        Ok(Track {
+            span,
+            directory,
+            segments,
+            files,
+        })
+    }
+
+    /// The segment after which the follower resumes.
+    pub fn last(&self) -> Option<&SegmentName> {
+        self.segments.iter().max_by_key(|name| (name.to, name.confirmed))
+    }
+
+    /// An idle segment is not read, because the follower may have replaced it since it was listed.
+    pub async fn read(&self, name: &SegmentName) -> Result<LogSegment> {
+        if name.kind == SegmentKind::Idle {
+            return Ok(LogSegment::default());
+        }
+        let file = name.to_string();
+        let (segment, _) = self.directory.read_message::<LogSegment>(&file).await?;
+        let has_its_files = segment.changes.iter().map(|file| file.name.clone()).eq(name.change_files());
+        if has_its_files && segment.gaps.is_empty() != (name.kind == SegmentKind::Gaps) {
+            Ok(segment)
+        } else {
+            Err(self.directory.defective(&file, Defect::Corrupt("it does not match its name")))
+        }
+    }
+
+    pub async fn read_all<'a>(&self, names: impl Iterator<Item = &'a SegmentName>) -> Result<Vec<LogSegment>> {
+        let reads = stream::iter(names).map(|name| self.read(name));
+        reads.buffered(REQUESTS_AT_ONCE).try_collect().await
+    }
+
+    /// The files that hold only changes up to `ts`: first the segments, oldest first, and then their data. The last segment is
+    /// never among them.
+    pub fn files_up_to(&self, ts: Ts) -> [Vec<String>; 2] {
+        let needed = self.segments.iter().filter(|name| name.to > ts).chain(self.last());
+        let Some(floor) = needed.map(|name| name.from).min() else {
+            return Default::default();
+        };
+        let (mut segments, mut data) = (Vec::new(), Vec::new());
+        for file in self.files.keys() {
+            match SegmentName::parse(file) {
+                Some(name) if name.from < floor => segments.push(file.clone()),
+                None if name::timestamp(file).is_some_and(|ts| ts < floor) => data.push(file.clone()),
+                _ => {}
+            }
+        }
+        [segments, data]
+    }
+}
+
+/// The name of a track's directory.
+pub(crate) fn track_name(span: &Span) -> &'static str {
+    if span.family() == Family::Txn { "txn" } else { "raw" }
+}
