@@ -1,5 +1,7 @@
 //! `backup` and `restore`.
 
+mod log;
+
 use std::cell::RefCell;
 use std::io::Write;
 use std::path::PathBuf;
@@ -25,16 +27,18 @@ Examples:
   ferrite ctl backup create --to /mnt/backups/tue --base /mnt/backups/mon
   ferrite ctl backup create --to s3://bucket/shop --keyspace shop
   ferrite ctl backup create --to /mnt/backups/for-tikv --format tikv
+  ferrite ctl backup follow --to /mnt/backups
   ferrite ctl backup list /mnt/backups
   ferrite ctl backup verify /mnt/backups/tue
   ferrite ctl backup prune /mnt/backups --keep 14d --yes
   ferrite ctl restore --from /mnt/backups/tue --dry-run
   ferrite ctl restore --from /mnt/backups/tue
+  ferrite ctl restore --from /mnt/backups --to-time '2026-12-28 14:03:07Z'
 
 A URL is a directory that all stores share, or starts with s3://, gs:// or azure://.
 Repeat an interrupted command to resume it. See docs/how-to/back-up.md.";
 
-/// Create, list, verify and prune backups.
+/// Create, continue, list, verify and prune backups.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct BackupArgs {
@@ -44,20 +48,21 @@ pub struct BackupArgs {
 
 impl BackupArgs {
     pub fn uses_cluster(&self) -> bool {
-        matches!(self.action, Action::Create(_))
+        matches!(self.action, Action::Create(_) | Action::Follow(_))
     }
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
     Create(CreateArgs),
-    /// Describe a backup, or the backups in a directory; exit code 1 if there are none. Needs no cluster.
+    Follow(log::FollowArgs),
+    /// Describe a backup, or the backups in a directory and the times that their log restores; exit code 1 if there are none. Needs no cluster.
     List {
         url: String,
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Check every file of a backup and of its bases; exit code 1 if one is bad. Needs no cluster.
+    /// Check every file of a backup and of its bases, or of a log; exit code 1 if one is bad. Needs no cluster.
     Verify {
         url: String,
         #[command(flatten)]
@@ -69,7 +74,7 @@ enum Action {
 /// Delete the old backups in a directory; exit code 1 if it has no backups. Needs no cluster.
 ///
 /// The newest restorable backup of each cluster and key range is always kept, and so are the bases of all kept backups.
-/// Increments in other directories are not seen.
+/// Increments in other directories are not seen. With a log, every time within --keep stays restorable.
 #[derive(Debug, clap::Args)]
 struct PruneArgs {
     /// The directory or prefix that contains the backups.
@@ -132,6 +137,13 @@ pub struct RestoreArgs {
     /// The backup, which may be a raw or transactional one of BR. An incremental one is restored together with its bases.
     #[arg(long, value_name = "URL")]
     from: String,
+    /// Restore the state at this time, such as '2026-12-28 14:03:07Z', a TSO timestamp or `latest`. --from is then the directory
+    /// of `backup follow`.
+    #[arg(long, value_name = "TIME", value_parser = log::parse_time)]
+    to_time: Option<Ts>,
+    /// Restore that time even if `backup list` shows a gap there. The keys of the gap may then be incomplete.
+    #[arg(long, requires = "to_time")]
+    allow_gaps: bool,
     #[command(flatten)]
     read: ReadArgs,
     #[command(flatten)]
@@ -191,6 +203,7 @@ pub struct SelectionArgs {
 pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupArgs) -> Result<bool> {
     match &args.action {
         Action::Create(args) => create(global, out, args).await,
+        Action::Follow(args) => Box::pin(log::follow(global, out, args)).await,
         Action::List { url, read } => list(out, &Location::parse(url)?, &read.load()?).await,
         Action::Verify { url, read } => verify(out, &Location::parse(url)?, &read.load()?).await,
         Action::Prune(args) => prune(out, args).await,
@@ -200,6 +213,8 @@ pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupAr
 pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &RestoreArgs) -> Result<bool> {
     let options = RestoreOptions {
         from: Location::parse(&args.from)?,
+        to_time: args.to_time,
+        allow_gaps: args.allow_gaps,
         read: args.read.load()?,
         selection: args.keys.parse(global, out)?,
         destination: args.destination(out)?,
@@ -277,7 +292,8 @@ async fn run_job(
 
 async fn list(out: &mut Output<impl Write>, location: &Location, options: &ReadOptions) -> Result<bool> {
     let found = catalog::list(location, options).await?;
-    if found.is_empty() {
+    let windows = backup::log::windows(location, &found).await?;
+    if found.is_empty() && windows.is_none() {
         eprintln!("no backups in {location}");
         return Ok(false);
     }
@@ -303,14 +319,17 @@ async fn list(out: &mut Output<impl Write>, location: &Location, options: &ReadO
         row.splice(..1, [("location", location.to_string().into()), ("state", state.into())]);
         rows.push(row);
     }
+    let has_backups = !rows.is_empty();
     out.table(rows)?;
-    Ok(true)
+    windows.iter().try_for_each(|windows| log::print_windows(out, windows))?;
+    Ok(has_backups)
 }
 
 async fn prune(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool> {
     let location = Location::parse(&args.url)?;
-    let decisions = prune::plan(&location, args.keep.0, WallTime::now()).await?;
-    if decisions.is_empty() {
+    let plan = prune::plan(&location, args.keep.0, WallTime::now()).await?;
+    let decisions = &plan.decisions;
+    if decisions.is_empty() && plan.log.is_none() {
         eprintln!("no backups in {location}");
         return Ok(false);
     }
@@ -320,6 +339,7 @@ async fn prune(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool> {
             Verdict::KeepRecent => ("keep", "recent"),
             Verdict::KeepLatest => ("keep", "latest"),
             Verdict::KeepBase => ("keep", "base"),
+            Verdict::KeepWindow => ("keep", "window"),
             Verdict::KeepUnreadable => ("keep", "unreadable"),
             Verdict::KeepTikv => ("keep", "tikv-format"),
         };
@@ -330,25 +350,39 @@ async fn prune(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool> {
             ("reason", reason.into()),
         ]
     });
+    let old_log = plan.log.as_ref().filter(|log| log.files() > 0);
+    let rows = rows.chain(old_log.map(|log| {
+        vec![
+            ("location", log.location.to_string().into()),
+            ("time", Value::Null),
+            ("action", "trim".into()),
+            ("reason", "old".into()),
+        ]
+    }));
     let count = decisions
         .iter()
         .filter(|decision| decision.verdict == Verdict::Delete)
         .count();
     // Deleting comes first, because a closed pipe ends the command without an error.
     if args.yes && !args.dry_run {
-        prune::apply(&decisions).await?;
+        prune::apply(&plan).await?;
     }
     out.table(rows.collect())?;
     out.flush()?;
+    let of_log = old_log.map_or(String::new(), |log| format!(" and {} files of their log", log.files()));
     ensure!(
-        count == 0 || args.yes || args.dry_run,
-        "nothing was deleted: pass --yes to delete {count} of these backups"
+        (count == 0 && old_log.is_none()) || args.yes || args.dry_run,
+        "nothing was deleted: pass --yes to delete {count} of these backups{of_log}"
     );
     Ok(true)
 }
 
 async fn verify(out: &mut Output<impl Write>, location: &Location, options: &ReadOptions) -> Result<bool> {
-    let verified = catalog::verify(location, options, &progress_bars()).await;
+    let verified = match backup::log::verify(location, &progress_bars()).await {
+        Ok(Some(summary)) => return log::print_verified(out, location, &summary),
+        Ok(None) => catalog::verify(location, options, &progress_bars()).await,
+        Err(error) => Err(error),
+    };
     let (mut fields, errors) = match verified {
         Ok((summary, errors)) => (fields(out, &summary), errors),
         Err(error) if error.is_bad_backup() => (vec![("location", location.to_string().into())], vec![error]),
@@ -475,7 +509,7 @@ pub fn progress_bars() -> impl Fn(backup::Progress) {
     let shown = RefCell::new(None::<(backup::Progress, Progress)>);
     move |now| {
         let mut shown = shown.borrow_mut();
-        shown.take_if(|(last, _)| last.phase != now.phase);
+        shown.take_if(|(last, _)| last.phase != now.phase || last.bytes > now.bytes);
         if now.total > 0 {
             let (last, bar) = shown.get_or_insert_with(|| (now, Progress::start(now.phase.to_owned(), now.total as usize)));
             bar.add_bytes(now.bytes - last.bytes);

@@ -5,8 +5,9 @@ use std::io::Write;
 use anyhow::{Result, ensure};
 use backup::Coverage;
 use backup::job::{Cluster, lease};
-use base::Ts;
+use base::{Ts, WallTime};
 use proto::ferrite_backup::Job;
+use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE};
 
 use super::output::{Field, Output, time};
 use super::{Args, endpoints, options};
@@ -22,10 +23,10 @@ pub struct JobArgs {
 enum Action {
     /// List jobs (the default).
     List,
-    /// Stop reporting an unfinished job; exit code 1 if there is none with this id. Its keys stay as they are.
+    /// Stop reporting an unfinished job or a promotion; exit code 1 if there is none with this id. Its keys stay as they are.
     Forget {
         id: String,
-        /// Confirm that the job's keys may stay partly written.
+        /// Confirm that the job is given up, and that its keys may stay partly written.
         #[arg(long)]
         yes: bool,
     },
@@ -46,18 +47,21 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
         out.table(rows.collect())?;
         return Ok(true);
     };
-    let Some(job) = jobs.unfinished.iter().chain(&jobs.running).find(|job| job.id == *id) else {
+    let promotions = jobs.succeeded.iter().filter(|job| job.kind == PROMOTE);
+    let mut candidates = jobs.unfinished.iter().chain(&jobs.running).chain(promotions);
+    let Some(job) = candidates.find(|job| job.id == *id) else {
         eprintln!("there is no unfinished job {id}");
         return Ok(false);
     };
     let keys = Coverage::of(cluster.api(), &job.spans);
+    let consequence = match job.kind.as_str() {
+        CONTINUOUS_BACKUP => "GC may then remove the changes that the continuous backup has not written".to_owned(),
+        PROMOTE if jobs.succeeded.contains(job) => format!("`migrate --follow --yes` may then overwrite {keys}"),
+        kind => format!("the {kind} job may have written {keys} only in part"),
+    };
+    ensure!(*yes, "{consequence}: pass --yes to forget it");
     ensure!(
-        *yes,
-        "the {} job may have written {keys} only in part: pass --yes to forget it",
-        job.kind
-    );
-    ensure!(
-        lease::forget(&cluster, id).await?,
+        lease::forget(&cluster, job).await?,
         "job {id} is running: stop its command first"
     );
     Ok(true)
@@ -66,6 +70,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
 fn fields(cluster: &Cluster, state: &str, job: &Job) -> Vec<Field> {
     let text = |text: &str| (!text.is_empty()).then(|| text.replace(char::is_control, " ")).into();
     let at = |ms: u64| (ms > 0).then(|| time(Ts(ms.saturating_mul(Ts::compose(1, 0).0)))).into();
+    let lag = pd_server::jobs::lag(job, WallTime::now());
     vec![
         ("id", text(&job.id)),
         ("kind", text(&job.kind)),
@@ -74,6 +79,7 @@ fn fields(cluster: &Cluster, state: &str, job: &Job) -> Vec<Field> {
         ("ended", at(job.ended_ms)),
         ("phase", text(&job.phase)),
         ("percent", job.done.saturating_mul(100).checked_div(job.total).into()),
+        ("lag_seconds", lag.map(|lag| lag.as_millis() as f64 / 1000.0).into()),
         ("keys", Coverage::of(cluster.api(), &job.spans).to_string().into()),
         ("subject", text(&job.subject)),
         ("error", text(&job.error)),

@@ -22,6 +22,7 @@ mod progress;
 mod rule;
 mod safe_to_stop;
 mod schedule;
+mod signals;
 mod status;
 mod support;
 mod text;
@@ -151,6 +152,7 @@ pub enum Command {
     Import(transfer::import::ImportArgs),
     Export(transfer::export::ExportArgs),
     Migrate(transfer::migrate::MigrateArgs),
+    Promote(transfer::standby::promote::PromoteArgs),
     /// Print the cluster's health and the reasons for it; exit code 1 unless it is healthy.
     Status,
     SafeToStop(safe_to_stop::SafeToStopArgs),
@@ -215,6 +217,12 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Import(import) => return finish(transfer::import::run(&args, &mut out, import).boxed_local().await, out),
         Command::Export(export) => return finish(transfer::export::run(&args, &mut out, export).boxed_local().await, out),
         Command::Migrate(migrate) => return finish(transfer::migrate::run(&args, &mut out, migrate).boxed_local().await, out),
+        Command::Promote(promote) => {
+            return finish(
+                transfer::standby::promote::run(&args, &mut out, promote).boxed_local().await,
+                out,
+            );
+        }
         Command::Backup(backup) => return finish(backups::backup(&args, &mut out, backup).boxed_local().await, out),
         Command::Restore(restore) => return finish(backups::restore(&args, &mut out, restore).boxed_local().await, out),
         Command::Flashback(flashback) => return finish(flashback::run(&args, &mut out, flashback).boxed_local().await, out),
@@ -268,6 +276,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Import(_)
         | Command::Export(_)
         | Command::Migrate(_)
+        | Command::Promote(_)
         | Command::Backup(_)
         | Command::Restore(_)
         | Command::Flashback(_)

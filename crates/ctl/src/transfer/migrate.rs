@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use backup::Progress;
 use backup::job::Connections;
 use backup::job::lease::{Describe, Lease};
 use base::{MonoTime, Ts};
@@ -14,6 +15,7 @@ use futures::TryStreamExt;
 use super::checkpoint::{Checkpoint, Job};
 use super::safe_point::SafePoint;
 use super::source::Source;
+use super::standby::{self, Route};
 use super::verify::Comparison;
 use super::{Cluster, Record, Selection, Totals, TtlPolicy, target, verify};
 use crate::output::Output;
@@ -26,20 +28,28 @@ const EXAMPLES: &str = "\
 Examples:
   ferrite ctl migrate --from old-pd:2379 --txn
   ferrite ctl migrate --from old-pd:2379 --prefix user:
-  ferrite ctl migrate --from old-pd:2379 --from-keyspace shop --keyspace shop";
+  ferrite ctl migrate --from old-pd:2379 --from-keyspace shop --keyspace shop
+  ferrite ctl migrate --from old-pd:2379 --txn --follow";
 
 /// Copy data from a TiKV or Ferrite cluster into this one, then compare them; exit code 1 if they differ.
 ///
 /// Stop the source's writers first, because later writes count as differences. Run the same command again to resume.
+/// With --follow, the writers keep running until you switch over; see docs/how-to/standby.md.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct MigrateArgs {
     #[command(flatten)]
     selection: Selection,
+    /// After the copy, apply the source's changes until SIGINT or SIGTERM. Then run `promote`.
+    #[arg(long, conflicts_with = "checkpoint")]
+    follow: bool,
+    /// Only compare the standby of --follow with its source. It may be running, stopped or promoted.
+    #[arg(long, conflicts_with_all = ["follow", "checkpoint", "yes"])]
+    compare: bool,
     /// The file that records progress. It is deleted at the end.
     #[arg(long, value_name = "FILE", default_value = "ferrite-migrate.json")]
     checkpoint: PathBuf,
-    /// Copy into a range that is not empty, overwriting keys that exist in both clusters.
+    /// Copy into a range that is not empty, overwriting keys that exist in both clusters. --follow also deletes the others.
     #[arg(long)]
     yes: bool,
     /// Succeed even if the source has no data in the range.
@@ -70,10 +80,26 @@ struct Migrated {
     resumed: bool,
 }
 
-/// Why the job did not succeed.
+/// The error of a job that transfers data.
+pub(super) struct JobError(pub anyhow::Error);
+
+/// Why a migration did not succeed.
 enum Failure {
     Differences(Box<Migrated>),
-    Error(anyhow::Error),
+    Error(JobError),
+}
+
+impl<E: Into<anyhow::Error>> From<E> for JobError {
+    fn from(error: E) -> JobError {
+        JobError(error.into())
+    }
+}
+
+impl Describe for JobError {
+    fn describe(&self) -> String {
+        // The errors of a transfer quote keys.
+        "see the command's output".to_owned()
+    }
 }
 
 impl From<backup::Error> for Failure {
@@ -86,9 +112,44 @@ impl Describe for Failure {
     fn describe(&self) -> String {
         match self {
             Failure::Differences(_) => "the target differs from the source".to_owned(),
-            // The errors of a migration quote keys.
-            Failure::Error(_) => "see the command's output".to_owned(),
+            Failure::Error(error) => error.describe(),
         }
+    }
+}
+
+impl MigrateArgs {
+    pub(super) fn ttl_policy(&self) -> Option<TtlPolicy> {
+        self.selection.ttl
+    }
+
+    /// The checks before the first write of a new migration.
+    pub(super) async fn check_ranges(&self, source: &Source<'_>, to: &Cluster, range: &KeyRange) -> anyhow::Result<()> {
+        ensure!(
+            !source.reads_ttl || to.supports_ttl().await? != Some(false),
+            "the source supports TTLs, but the target does not: create it with --api-version v1ttl or v2, or pass `--ttl drop`"
+        );
+        if source
+            .scan(range.clone())
+            .try_next()
+            .await
+            .context("read the source")?
+            .is_none()
+            && !self.allow_empty
+        {
+            self.selection.report_empty();
+            bail!("the source has no data in this range: check --txn, --from-keyspace and the key range, or pass --allow-empty");
+        }
+        let mut existing = Source::new(to, Some(TtlPolicy::Drop)).await?.scan(range.clone());
+        if let Some((key, _)) = existing.try_next().await.context("read the target")?
+            && !self.yes
+        {
+            let effect = if self.follow { "overwrite or delete" } else { "overwrite" };
+            bail!(
+                "the target range already contains key {}: pass --yes to {effect} existing keys",
+                excerpt(&key)
+            );
+        }
+        Ok(())
     }
 }
 
@@ -97,13 +158,33 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
     let to = Cluster::from_args(global, args.selection.txn).await?;
     let from = connect_source(args, global.timeout.0).await?;
     let span = backup::job::Selection::client_span(to.keyspace_id, &range, args.selection.txn);
+    ensure!(
+        (from.pd().cluster_id(), from.keyspace_id) != (to.pd().cluster_id(), to.keyspace_id),
+        "the source and the target are the same: --from names the source, and --pd-addr the target"
+    );
+    if args.follow || args.compare {
+        let route = Route {
+            from: &from,
+            to: &to,
+            range: &range,
+            span,
+        };
+        return if args.follow {
+            Box::pin(standby::follow::run(out, args, &route)).await
+        } else {
+            standby::compare::run(out, &route).await
+        };
+    }
     let (connections, subject) = (Connections::new(to.pd()), format!("cluster {}", from.pd().cluster_id()));
     let job = Lease::hold(
         &connections,
         proto::jobs::MIGRATE,
         subject,
         vec![span],
-        async |lease| match migrate(args, lease, &from, &to, &range).await.map_err(Failure::Error)? {
+        async |lease| match migrate(args, lease, &from, &to, &range)
+            .await
+            .map_err(|error| Failure::Error(error.into()))?
+        {
             migrated if migrated.comparison.differences == 0 => Ok(migrated),
             migrated => Err(Failure::Differences(Box::new(migrated))),
         },
@@ -111,7 +192,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
     let migrated = match job.await {
         Ok(migrated) => migrated,
         Err(Failure::Differences(migrated)) => *migrated,
-        Err(Failure::Error(error)) => return Err(error),
+        Err(Failure::Error(JobError(error))) => return Err(error),
     };
 
     if let Some((key, difference)) = &migrated.comparison.first_difference {
@@ -147,10 +228,10 @@ async fn migrate(
 
     let safe_point = SafePoint::new(&source, "migrate", SAFE_POINT_TTL);
     let work = safe_point.hold(async {
-        set_phase(lease, "copy");
+        lease.set_progress(Progress::phase("copy"));
         lease.begin().await?;
         let totals = copy(args, lease, &source, to, &mut checkpoint).await?;
-        set_phase(lease, "verify");
+        lease.set_progress(Progress::phase("verify"));
         // The copied snapshot may be hours old, so the comparison reads both clusters as they are now.
         let current = Source {
             ts: from.pd().timestamp().await?,
@@ -180,15 +261,6 @@ async fn migrate(
         snapshot_ts: source.ts,
         resumed,
     })
-}
-
-fn set_phase(lease: &Lease, phase: &'static str) {
-    lease.set_progress(backup::Progress {
-        phase,
-        done: 0,
-        total: 0,
-        bytes: 0,
-    });
 }
 
 async fn connect_source(args: &MigrateArgs, deadline: Duration) -> anyhow::Result<Cluster> {
@@ -225,38 +297,11 @@ async fn start_or_resume(
         start: Form::Hex.print(&range.start),
         end: Form::Hex.print(&range.end),
     };
-    ensure!(
-        (job.source_cluster, job.source_keyspace) != (job.target_cluster, job.target_keyspace),
-        "the source and the target are the same: --from names the source, and --pd-addr the target"
-    );
     if let Some(checkpoint) = Checkpoint::load(&args.checkpoint, &job)? {
         eprintln!("resuming from {}", args.checkpoint.display());
         return Ok((checkpoint, true));
     }
-    ensure!(
-        !job.keeps_ttl || to.supports_ttl().await? != Some(false),
-        "the source supports TTLs, but the target does not: create it with --api-version v1ttl or v2, or pass `--ttl drop`"
-    );
-    if source
-        .scan(range.clone())
-        .try_next()
-        .await
-        .context("read the source")?
-        .is_none()
-        && !args.allow_empty
-    {
-        args.selection.report_empty();
-        bail!("the source has no data in this range: check --txn, --from-keyspace and the key range, or pass --allow-empty");
-    }
-    let mut existing = Source::new(to, Some(TtlPolicy::Drop)).await?.scan(range.clone());
-    if let Some((key, _)) = existing.try_next().await.context("read the target")?
-        && !args.yes
-    {
-        bail!(
-            "the target range already contains key {}: pass --yes to overwrite existing keys",
-            excerpt(&key)
-        );
-    }
+    args.check_ranges(source, to, range).await?;
     let checkpoint = Checkpoint {
         snapshot_ts: source.ts.0,
         next_key: job.start.clone(),

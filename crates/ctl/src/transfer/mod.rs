@@ -1,4 +1,4 @@
-//! `import`, `export` and `migrate`: bulk transfers through the ordinary client.
+//! `import`, `export`, `migrate` and `promote`: bulk transfers through the ordinary client.
 //!
 //! Records come from a file (`file`) or a cluster (`source`) and go to a file or a cluster (`target`). They move in chunks
 //! of bounded size, and the next chunk is read while the current one is written.
@@ -10,6 +10,7 @@ pub mod import;
 pub mod migrate;
 mod safe_point;
 mod source;
+pub mod standby;
 mod target;
 mod verify;
 
@@ -172,6 +173,10 @@ impl Cluster {
             Client::Raw(client) => client.pd(),
             Client::Txn(client) => client.pd(),
         }
+    }
+
+    fn is_txn(&self) -> bool {
+        matches!(self.client, Client::Txn(_))
     }
 
     /// Encodes `key` as a region boundary.

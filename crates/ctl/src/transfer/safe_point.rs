@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use base::Ts;
 
-use super::Client;
 use super::source::Source;
+use super::{Client, Cluster};
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -71,15 +71,20 @@ impl<'a> SafePoint<'a> {
         if let Client::Raw(_) = cluster.client {
             return Ok(ts);
         }
-        let update = |keyspace_id| cluster.pd().update_service_safe_point(&self.service, keyspace_id, ts, ttl);
-        let global = update(None).await?;
-        if cluster.keyspace_id.is_none() {
-            return Ok(global);
-        }
-        // Depending on PD's version and settings, a keyspace follows either the global safe point or its own.
-        match update(cluster.keyspace_id).await {
-            Err(client::Error::Rpc { status, .. }) if status.code() == tonic::Code::Unimplemented => Ok(global),
-            own => Ok(own?.max(global)),
-        }
+        update(cluster, &self.service, ts, ttl).await
+    }
+}
+
+/// Sets a service safe point, or with a zero `ttl` removes it. Returns the timestamp that GC may have reached.
+pub(super) async fn update(cluster: &Cluster, service: &str, ts: Ts, ttl: Duration) -> Result<Ts, client::Error> {
+    let update = |keyspace_id| cluster.pd().update_service_safe_point(service, keyspace_id, ts, ttl);
+    let global = update(None).await?;
+    if cluster.keyspace_id.is_none() {
+        return Ok(global);
+    }
+    // Depending on PD's version and settings, a keyspace follows either the global safe point or its own.
+    match update(cluster.keyspace_id).await {
+        Err(client::Error::Rpc { status, .. }) if status.code() == tonic::Code::Unimplemented => Ok(global),
+        own => Ok(own?.max(global)),
     }
 }

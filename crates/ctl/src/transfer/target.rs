@@ -1,6 +1,7 @@
 //! Writes chunks to a cluster in concurrent batches.
 
 use anyhow::Context;
+use bytes::Bytes;
 use client::{Hint, TxnOptions};
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -14,10 +15,30 @@ const BATCHES_IN_FLIGHT: usize = 16;
 /// How often a transaction with an unknown outcome is repeated. That is safe because it reads nothing.
 const UNDETERMINED_RETRIES: usize = 3;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Put,
+    Delete,
+}
+
 /// Writes all records, but not atomically. If a key repeats, its last record wins.
 pub(super) async fn write(cluster: &Cluster, records: &[Record]) -> anyhow::Result<()> {
+    apply(cluster, Operation::Put, records).await
+}
+
+/// Deletes all keys, but not atomically.
+pub(super) async fn delete(cluster: &Cluster, keys: Vec<Bytes>) -> anyhow::Result<()> {
+    let record = |key| Record {
+        key,
+        value: Bytes::new(),
+        ttl: None,
+    };
+    apply(cluster, Operation::Delete, &Vec::from_iter(keys.into_iter().map(record))).await
+}
+
+async fn apply(cluster: &Cluster, operation: Operation, records: &[Record]) -> anyhow::Result<()> {
     let writes = stream::iter(batches(records)).map(|batch| async move {
-        write_batch(&cluster.client, &batch).await.with_context(|| {
+        write_batch(&cluster.client, operation, &batch).await.with_context(|| {
             let bytes = batch.iter().map(|record| record.size() as u64).sum();
             format!(
                 "write a batch of {} that starts at key {}",
@@ -53,17 +74,22 @@ fn batches(records: &[Record]) -> Vec<Vec<&Record>> {
     batches
 }
 
-async fn write_batch(client: &Client, batch: &[&Record]) -> Result<(), client::Error> {
+async fn write_batch(client: &Client, operation: Operation, batch: &[&Record]) -> Result<(), client::Error> {
     let entries = batch
         .iter()
         .map(|record| (record.key.clone(), record.value.clone(), record.ttl));
+    let is_put = operation == Operation::Put;
     let client = match client {
-        Client::Raw(client) => return client.batch_put_with_ttls(entries).await,
+        Client::Raw(client) if is_put => return client.batch_put_with_ttls(entries).await,
+        Client::Raw(client) => return client.batch_delete(entries.map(|(key, ..)| key)).await,
         Client::Txn(client) => client,
     };
     let mut retries = 0;
     loop {
-        let changes = entries.clone().map(|(key, value, _)| (key, Some(value))).collect();
+        let changes = entries
+            .clone()
+            .map(|(key, value, _)| (key, is_put.then_some(value)))
+            .collect();
         match client.write(changes, TxnOptions::default()).await {
             Err(error) if error.hint() == Hint::Undetermined && retries < UNDETERMINED_RETRIES => retries += 1,
             outcome => return outcome.map(drop),

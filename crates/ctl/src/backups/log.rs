@@ -1,0 +1,152 @@
+//! `backup follow`, and the part of `backup list` and `backup verify` that concerns its log.
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use backup::job::follower::Stop;
+use backup::job::{Cluster, Feeds, FollowOptions, Follower, Kind, Notice};
+use backup::log::{self, Interval, LogSummary, Windows};
+use backup::{Coverage, Location};
+use base::{Span, Ts};
+
+use super::{SelectionArgs, bytes, parse_rate, progress_bars};
+use crate::output::Output;
+use crate::signals::stop_at_signal;
+use crate::{Args, endpoints, options, point_in_time};
+
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The follower renews its GC barrier several times within this.
+const KEEP_HISTORY_MIN: Duration = Duration::from_secs(60);
+
+/// Write every change to a log next to the backups, so that `restore --to-time` can restore any moment.
+///
+/// The command takes a full backup whenever the log has none to start from. It runs until SIGINT or SIGTERM, and exits 0 if
+/// everything up to that signal can be restored. Run it again to resume. See docs/how-to/point-in-time-recovery.md.
+#[derive(Debug, clap::Args)]
+pub struct FollowArgs {
+    /// The directory of the backups: a shared directory, or s3://, gs:// or azure://BUCKET/PATH.
+    #[arg(long, value_name = "URL")]
+    to: String,
+    #[command(flatten)]
+    keys: SelectionArgs,
+    /// Follow only the raw data [default: raw and transactional data].
+    #[arg(long, conflicts_with = "txn")]
+    raw: bool,
+    /// Follow only the transactional data. Raw writes then need no journal.
+    #[arg(long)]
+    txn: bool,
+    /// How often to write the changes. If the cluster is lost, about this much is lost with it.
+    #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = str::parse::<Span>)]
+    interval: Span,
+    /// Hold back GC for this long after the command has stopped, so that it can resume.
+    #[arg(long, value_name = "SPAN", default_value = "24h", value_parser = str::parse::<Span>)]
+    keep_history: Span,
+    /// Bytes per second and store for full backups; 0 is unlimited [default: each store's backup.rate-limit].
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    rate_limit: Option<u64>,
+}
+
+pub async fn follow(global: &Args, out: &mut Output<impl Write>, args: &FollowArgs) -> Result<bool> {
+    let (interval, keep_history) = (args.interval.0, args.keep_history.0);
+    ensure!(interval >= INTERVAL_MIN, "--interval must be at least {INTERVAL_MIN:?}");
+    ensure!(
+        keep_history >= KEEP_HISTORY_MIN,
+        "--keep-history must be at least {KEEP_HISTORY_MIN:?}"
+    );
+    let follow = FollowOptions {
+        to: Location::parse(&args.to)?,
+        selection: args.keys.parse(global, out)?,
+        kind: args.raw.then_some(Kind::Raw).or(args.txn.then_some(Kind::Txn)),
+        interval,
+        keep_history,
+        rate_limit: args.rate_limit,
+    };
+    let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
+    let follower = Follower {
+        cluster: &cluster,
+        feeds: &Feeds::connect(&cluster, &endpoints(global), options(global)).await?,
+        options: &follow,
+        stop: &Stop::default(),
+        notify: &print_notice,
+        report: &progress_bars(),
+    };
+    let stopped = stop_at_signal(follower.stop, async { Ok(follower.run().await?) }).await?;
+    let ts = Some(stopped.recoverable_ts).filter(|ts| *ts > Ts(0));
+    out.card(vec![
+        ("location", follow.to.to_string().into()),
+        ("recoverable_time", ts.map(log::time).into()),
+        ("recoverable_ts", ts.map(|ts| ts.0).into()),
+        ("caught_up", stopped.is_caught_up.into()),
+    ])?;
+    Ok(stopped.is_caught_up)
+}
+
+/// Parses the value of `restore --to-time`.
+pub fn parse_time(text: &str) -> Result<Ts, String> {
+    if text == "latest" {
+        Ok(Ts::MAX)
+    } else {
+        point_in_time::parse(text)
+    }
+}
+
+/// Prints a second table after the backups.
+pub fn print_windows(out: &mut Output<impl Write>, log: &Windows) -> Result<()> {
+    if log.windows.is_empty() {
+        eprintln!(
+            "{} restores no time yet, because it continues no complete backup",
+            log.location
+        );
+    }
+    let row = |state: &str, times: Interval, keys: &Coverage, data: &[&str]| {
+        let [from, to] = times.times();
+        vec![
+            ("location", log.location.clone().into()),
+            ("state", state.into()),
+            ("from", from.into()),
+            ("to", to.into()),
+            ("from_ts", times.from.0.into()),
+            ("to_ts", times.to.0.into()),
+            ("data", data.to_vec().into()),
+            ("range", keys.to_string().into()),
+        ]
+    };
+    let windows = log.windows.iter().map(|window| row("window", *window, &log.keys, &log.data));
+    let gaps = log.gaps.iter().map(|gap| row("gap", gap.times, &gap.keys, &[gap.data]));
+    if !out.is_json() {
+        out.row(Vec::new())?;
+    }
+    Ok(out.table(windows.chain(gaps).collect())?)
+}
+
+pub fn print_verified(out: &mut Output<impl Write>, location: &Location, summary: &LogSummary) -> Result<bool> {
+    summary.errors.iter().for_each(|error| eprintln!("{error}"));
+    out.card(vec![
+        ("location", location.to_string().into()),
+        ("segments", summary.segments.into()),
+        ("files", summary.totals.files.into()),
+        ("pairs", summary.totals.pairs.into()),
+        ("bytes", bytes(out, summary.totals.bytes)),
+        ("stored_bytes", bytes(out, summary.totals.stored_bytes)),
+        ("valid", summary.errors.is_empty().into()),
+    ])?;
+    Ok(summary.errors.is_empty())
+}
+
+fn print_notice(notice: Notice) {
+    let text = match notice {
+        Notice::Following { after, is_resumed } => {
+            let verb = if is_resumed { "resuming" } else { "starting" };
+            format!("{verb} the log at {}", log::time(after))
+        }
+        Notice::Interrupted(ts) => format!(
+            "warning: the cluster no longer has the changes after {}; the times until the next full backup cannot be restored",
+            log::time(ts)
+        ),
+        Notice::TakingBase(location) => format!("taking a full backup in {location}"),
+        Notice::Restorable(ts) => format!("the times after {} can be restored", log::time(ts)),
+        Notice::Retrying(error) => format!("warning: will retry: {}", base::log::chain(&error)),
+    };
+    eprintln!("{}", backup::redact_urls(&text));
+}

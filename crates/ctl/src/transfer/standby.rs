@@ -1,0 +1,89 @@
+//! A standby: a range of this cluster that follows another cluster's change feed (`migrate --follow`), until `promote`.
+//!
+//! The follower copies a snapshot, and then writes the source's changes as an ordinary client, in parallel and without regard to
+//! the source's transactions. Whenever all changes up to a timestamp of the source are written, it takes a timestamp of the
+//! target. Such a pair is a *recovery point*: the target's snapshot at the one equals the source's at the other.
+//!
+//! ```text
+//! source   --- 10 ---- 20 ---- 25 (lost in the middle of a transaction)
+//!               \       \       \
+//! target   ---- 110 --- 120 ---- part of the changes
+//!                        ^ promotion undoes everything after this
+//! ```
+//!
+//! The job's record in the target's PD has the latest point, and a GC barrier keeps its snapshot. The follower deletes ranges key
+//! by key, so that everything it does can be undone. Raw data has no snapshots and no transactions, and nothing is undone.
+
+pub mod compare;
+pub mod follow;
+pub mod promote;
+mod writes;
+
+use std::time::Duration;
+
+use base::Ts;
+use client::{KeyRange, Watch, WatchError, WatchOptions};
+use prost::Message;
+use proto::ferrite_backup::{Job, Span, StandbyCheckpoint};
+
+use super::{Client, Cluster};
+use crate::output::Field;
+
+/// The two clusters of a migration, and its keys.
+pub(super) struct Route<'a> {
+    pub from: &'a Cluster,
+    pub to: &'a Cluster,
+    pub range: &'a KeyRange,
+    /// The same keys in the target.
+    pub span: Span,
+}
+
+impl Route<'_> {
+    /// Returns the latest checkpoint of this migration among `jobs`.
+    fn find_checkpoint<'j>(&self, jobs: impl IntoIterator<Item = &'j Job>) -> Option<StandbyCheckpoint> {
+        let source = (self.from.pd().cluster_id(), self.from.keyspace_id);
+        latest_checkpoint(jobs, &self.span).filter(|found| (found.source_cluster_id, found.source_keyspace_id) == source)
+    }
+}
+
+/// Returns the checkpoint of the latest standby or promotion on exactly these keys.
+fn latest_checkpoint<'j>(jobs: impl IntoIterator<Item = &'j Job>, span: &Span) -> Option<StandbyCheckpoint> {
+    let on_span = jobs
+        .into_iter()
+        .filter(|job| is_standby(job) && job.spans == std::slice::from_ref(span));
+    let latest = on_span.max_by_key(|job| job.started_ms)?;
+    let checkpoint = StandbyCheckpoint::decode(latest.checkpoint.clone()).ok()?;
+    (!checkpoint.id.is_empty()).then_some(checkpoint)
+}
+
+fn is_standby(job: &Job) -> bool {
+    [proto::jobs::STANDBY, proto::jobs::PROMOTE].contains(&job.kind.as_str())
+}
+
+/// The name of the standby's GC barrier in the target, and of its service safe point in the source.
+fn safe_point_name(checkpoint: &StandbyCheckpoint) -> String {
+    format!("ferrite-standby-{}", checkpoint.id)
+}
+
+fn point_fields(checkpoint: &StandbyCheckpoint) -> Vec<Field> {
+    let ts = Some(Ts(checkpoint.source_ts)).filter(|ts| *ts > Ts(0));
+    vec![
+        ("source_cluster_id", checkpoint.source_cluster_id.into()),
+        ("source_time", ts.map(backup::log::time).into()),
+        ("source_ts", ts.map(|ts| ts.0).into()),
+    ]
+}
+
+async fn watch(cluster: &Cluster, range: &KeyRange, after: Option<Ts>, progress_interval: Duration) -> Result<Watch, WatchError> {
+    let options = WatchOptions {
+        after,
+        progress_interval,
+        split_transactions: true,
+        name: "standby".to_owned(),
+        ..WatchOptions::default()
+    };
+    match &cluster.client {
+        Client::Raw(client) => client.watch(range.clone(), options).await,
+        Client::Txn(client) => client.watch(range.clone(), options).await,
+    }
+}

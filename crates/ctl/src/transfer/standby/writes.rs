@@ -1,0 +1,143 @@
+//! [`Writes`]: puts and deletes for the target, from a feed or from the difference between two ranges.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use backup::job::lease::Lease;
+use bytes::Bytes;
+use client::{KeyRange, Pair};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+
+use crate::transfer::source::Source;
+use crate::transfer::{CHUNK_BYTES_MAX, CHUNK_RECORDS_MAX, Client, Cluster, Record, target};
+
+/// A buffer in which the last write of a key wins. It is written whenever it is full.
+pub struct Writes<'a> {
+    to: &'a Cluster,
+    lease: &'a Lease<'a>,
+    /// `None` is a delete.
+    pending: BTreeMap<Bytes, Option<Record>>,
+    bytes: usize,
+}
+
+/// The target's pairs in a range, with one pair of lookahead.
+struct Existing {
+    pairs: BoxStream<'static, Result<Pair, client::Error>>,
+    head: Option<Pair>,
+}
+
+impl<'a> Writes<'a> {
+    pub fn new(to: &'a Cluster, lease: &'a Lease<'a>) -> Writes<'a> {
+        Writes {
+            to,
+            lease,
+            pending: BTreeMap::new(),
+            bytes: 0,
+        }
+    }
+
+    pub async fn put(&mut self, record: Record) -> Result<()> {
+        self.add(record.key.clone(), Some(record)).await
+    }
+
+    pub async fn delete(&mut self, key: Bytes) -> Result<()> {
+        self.add(key, None).await
+    }
+
+    pub async fn flush(&mut self) -> Result<()> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        let (mut puts, mut deletes) = (Vec::new(), Vec::new());
+        for (key, record) in std::mem::take(&mut self.pending) {
+            match record {
+                Some(record) => puts.push(record),
+                None => deletes.push(key),
+            }
+        }
+        self.bytes = 0;
+        self.lease.check().await?;
+        futures::try_join!(target::write(self.to, &puts), target::delete(self.to, deletes)).map(drop)
+    }
+
+    /// Deletes a range. Transactional keys are deleted one by one, which keeps their history.
+    pub async fn clear(&mut self, range: KeyRange) -> Result<()> {
+        self.flush().await?;
+        if let Client::Raw(client) = &self.to.client {
+            self.lease.check().await?;
+            return Ok(client.delete_range(range).await?);
+        }
+        let mut existing = Existing::scan(self.to, range).await?;
+        self.delete_before(&mut existing, None).await?;
+        self.flush().await
+    }
+
+    /// Makes a range equal to the source's, and writes only what differs. Calls `on_progress` with a key below which it is done.
+    pub async fn copy(
+        &mut self,
+        source: &Source<'_>,
+        range: KeyRange,
+        label: Option<&str>,
+        on_progress: impl Fn(&Bytes),
+    ) -> Result<()> {
+        self.flush().await?;
+        let mut existing = Existing::scan(self.to, range.clone()).await?;
+        // A scan does not show TTLs, so equal values prove nothing if there can be any.
+        let compares = !source.reads_ttl;
+        let write = async |records: &[Record]| {
+            for record in records {
+                self.delete_before(&mut existing, Some(&record.key)).await?;
+                let old = existing.next_if(|key| *key == record.key).await?;
+                if !(compares && old.is_some_and(|(_, value)| value == record.value)) {
+                    self.put(record.clone()).await?;
+                }
+            }
+            self.flush().await?;
+            if let Some(last) = records.last() {
+                on_progress(&last.key);
+            }
+            Ok(())
+        };
+        source.copy(label, range, write).await?;
+        self.delete_before(&mut existing, None).await?;
+        self.flush().await
+    }
+
+    async fn delete_before(&mut self, existing: &mut Existing, end: Option<&Bytes>) -> Result<()> {
+        while let Some((key, _)) = existing.next_if(|key| end.is_none_or(|end| key < end)).await? {
+            self.delete(key).await?;
+        }
+        Ok(())
+    }
+
+    async fn add(&mut self, key: Bytes, record: Option<Record>) -> Result<()> {
+        self.bytes += record.as_ref().map_or(key.len(), Record::size);
+        self.pending.insert(key, record);
+        if self.bytes >= CHUNK_BYTES_MAX || self.pending.len() >= CHUNK_RECORDS_MAX {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+}
+
+impl Existing {
+    async fn scan(cluster: &Cluster, range: KeyRange) -> Result<Existing> {
+        let now = Source {
+            cluster,
+            ts: cluster.pd().timestamp().await?,
+            reads_ttl: false,
+        };
+        let mut pairs = now.scan(range).fuse().boxed();
+        let head = pairs.try_next().await?;
+        Ok(Existing { pairs, head })
+    }
+
+    async fn next_if(&mut self, accept: impl Fn(&Bytes) -> bool) -> Result<Option<Pair>> {
+        let taken = self.head.take_if(|(key, _)| accept(key));
+        if taken.is_some() {
+            self.head = self.pairs.try_next().await?;
+        }
+        Ok(taken)
+    }
+}
