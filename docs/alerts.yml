@@ -179,6 +179,13 @@ groups:
           severity: warning
         annotations:
           summary: "A restore or migration has left its keys partly written: see `ferrite ctl job`"
+      - alert: FerriteJobLagging
+        expr: avg by (job) (ferrite_health_condition{code="job_lagging", severity="warning"}) >= 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A continuous backup or a standby has stopped, or is more than 5 minutes behind: see `ferrite ctl job`"
       - alert: FerriteCorruptionRepaired
         expr: ferrite_health_condition{code="corruption_repaired", severity="notice"} == 1
         labels:

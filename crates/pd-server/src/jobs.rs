@@ -3,14 +3,14 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use base::Ts;
+use base::{Ts, WallTime};
 use futures::StreamExt;
 use pd::Handle;
-use prometheus::IntGauge;
+use prometheus::{IntGauge, IntGaugeVec};
 use prost::Message;
 use proto::etcdserverpb::RangeRequest;
 use proto::ferrite_backup::Job;
-use proto::jobs::{Jobs, RUNNING};
+use proto::jobs::{FOLLOWERS, Jobs, RUNNING};
 use proto::mvccpb::Event;
 use proto::mvccpb::event::EventType;
 use tracing::{info, warn};
@@ -18,6 +18,8 @@ use tracing::{info, warn};
 use crate::etcd::local;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The lag grows even if no record changes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 static LAST_BACKUP: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
@@ -32,6 +34,27 @@ static UNFINISHED: LazyLock<IntGauge> = LazyLock::new(|| {
         "Restores and migrations that were interrupted or have failed, and have left keys partly written.",
     )
 });
+
+static LAG: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    base::metrics::gauges(
+        "ferrite_pd_job_lag_seconds",
+        "Age of the latest time that a continuous backup or a standby can recover, whether it runs or not. The highest of its kind, or 0.",
+        &["kind"],
+    )
+});
+
+/// Returns the lag of a continuous backup or a standby: the age of the latest time that it can recover, or else its own age.
+pub fn lag(job: &Job, now: WallTime) -> Option<Duration> {
+    let since_ms = match job.recoverable_ts {
+        0 => job.started_ms,
+        ts => Ts(ts).physical_ms(),
+    };
+    is_follower(job).then(|| Duration::from_millis(now.0.saturating_sub(since_ms)))
+}
+
+fn is_follower(job: &Job) -> bool {
+    FOLLOWERS.contains(&job.kind.as_str())
+}
 
 /// Returns the jobs as this member knows them.
 pub async fn read(handle: &Handle) -> Result<Jobs, pd::Error> {
@@ -50,14 +73,18 @@ pub async fn watch(handle: Handle) {
 async fn follow(handle: &Handle) -> Result<(), pd::Error> {
     let (revision, all) = (update_metrics(handle).await?, Jobs::request());
     let mut batches = std::pin::pin!(local::watch(handle, (&all.key, &all.range_end), revision + 1, true).await?);
-    while let Some(changes) = batches.next().await {
-        let (events, status) = (changes?.events, handle.status());
+    loop {
+        let events = match tokio::time::timeout(REFRESH_INTERVAL, batches.next()).await {
+            Ok(Some(changes)) => changes?.events,
+            Ok(None) => return Ok(()),
+            Err(_) => Vec::new(),
+        };
+        let status = handle.status();
         if status.leader == Some(status.me) {
             events.iter().for_each(log);
         }
         update_metrics(handle).await?;
     }
-    Ok(())
 }
 
 async fn read_with_revision(handle: &Handle) -> Result<(Jobs, i64), pd::Error> {
@@ -73,7 +100,13 @@ async fn read_with_revision(handle: &Handle) -> Result<(Jobs, i64), pd::Error> {
 async fn update_metrics(handle: &Handle) -> Result<i64, pd::Error> {
     let (jobs, revision) = read_with_revision(handle).await?;
     LAST_BACKUP.set(jobs.last_backup().map_or(0, |job| Ts(job.snapshot_ts).physical_ms() / 1000) as i64);
-    UNFINISHED.set(jobs.unfinished.len() as i64);
+    UNFINISHED.set(jobs.unfinished.iter().filter(|job| !is_follower(job)).count() as i64);
+    for kind in FOLLOWERS {
+        let of_kind = jobs.running.iter().chain(&jobs.unfinished).filter(|job| job.kind == kind);
+        let highest = of_kind.filter_map(|job| lag(job, WallTime::now())).max();
+        LAG.with_label_values(&[kind])
+            .set(highest.unwrap_or_default().as_secs() as i64);
+    }
     Ok(revision)
 }
 
@@ -91,6 +124,7 @@ fn log(event: &Event) {
     match (is_deleted, job.ended_ms, job.error.as_str()) {
         (false, ..) => info!(id, kind, subject, "job started"),
         (true, 0, _) => warn!(id, kind, subject, phase = job.phase, "job was interrupted"),
+        (true, _, "") if is_follower(&job) => info!(id, kind, subject, seconds, "job stopped"),
         (true, _, "") => info!(id, kind, subject, seconds, snapshot_ts = job.snapshot_ts, "job succeeded"),
         (true, _, error) => warn!(id, kind, subject, seconds, error, "job failed"),
     }

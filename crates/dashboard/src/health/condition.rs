@@ -101,6 +101,8 @@ conditions! {
         "Add a new CA to the CA file of every node and client, and then issue new certificates with it.";
     JobUnfinished: "job_unfinished", Warning, Cluster, "A job is unfinished",
         "Repeat its command, or run `ferrite ctl job forget`. See `ferrite ctl job`.";
+    JobLagging: "job_lagging", Warning, Cluster, "A continuous backup or a standby is behind",
+        "Read the output of its command. See `ferrite ctl job`.";
 
     CorruptionRepaired: "corruption_repaired", Notice, Node, "Corruption was repaired",
         "Check the disk, and replace it if this repeats.";

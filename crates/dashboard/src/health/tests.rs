@@ -71,8 +71,8 @@ fn hold_gc(cluster: &mut Cluster, minutes: u64) {
     wait_minutes(cluster, minutes);
 }
 
-fn add_job(cluster: &mut Cluster, list: &str) {
-    cluster.topology.jobs = serde_json::from_value(serde_json::json!({ list: [{ "id": "1", "kind": "restore" }] })).unwrap();
+fn add_job(cluster: &mut Cluster, list: &str, kind: &str) {
+    cluster.topology.jobs = serde_json::from_value(serde_json::json!({ list: [{ "id": "1", "kind": kind }] })).unwrap();
 }
 
 /// Causes `condition` and nothing else. It affects store 1 if it concerns a node.
@@ -108,12 +108,13 @@ fn health_with(condition: Condition) -> Health {
         ClockSkew => node(c, 1).clock_offset_ms = -1500,
         CertificateExpiring => report(c).gauges.certificate_expiry = Some(2000),
         CaExpiring => report(c).gauges.ca_expiry = Some(2000),
-        JobUnfinished => add_job(c, "unfinished"),
+        JobUnfinished => add_job(c, "unfinished", "restore"),
+        JobLagging => add_job(c, "unfinished", "continuous-backup"),
         CorruptionRepaired => report(c).gauges.corrupt_blocks = 1,
         StoreDraining => c.topology.stores[0].is_being_removed = true,
         MixedVersions => report(c).version = "0.1.0 (commit)".into(),
         SingleStore => c.topology.stores.truncate(1),
-        JobRunning => add_job(c, "running"),
+        JobRunning => add_job(c, "running", "restore"),
     }
     c.health()
 }
