@@ -112,6 +112,20 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
+    /// Follow bank transfers with a continuous backup and a standby, through kills, splits and merges, and then lose the source.
+    ///
+    /// Restores to random times and the promoted standby must equal the source's snapshots.
+    Failover {
+        /// How many faults.
+        #[arg(long, default_value_t = 100)]
+        rounds: u32,
+        /// The seed of the faults and times [default: random]. Every run prints its seed.
+        #[arg(long)]
+        seed: Option<u32>,
+        /// Use the debug build.
+        #[arg(long)]
+        dev: bool,
+    },
     /// Upgrade a cluster from each release, 0.1.0 and 0.2.0, to this checkout.
     ///
     /// Builds the releases from git once. If FERRITE_RELEASED is the path of a `ferrite` binary, upgrades only from that.
@@ -194,6 +208,11 @@ pub fn run(args: &Args) -> Result<bool> {
             let seconds = ("FERRITE_CHAOS_EVERYTHING_SECONDS", *seconds);
             ("everything::api_v1 everything::api_v2", *dev, vec![seconds, seed])
         }
+        Chaos::Failover { rounds, seed, dev } => {
+            let seed = ("FERRITE_CHAOS_SEED", seed.unwrap_or_else(std::process::id));
+            let name = "failover::random_times_and_a_promoted_standby_have_the_exact_total";
+            (name, *dev, vec![("FERRITE_CHAOS_FAILOVER_ROUNDS", *rounds), seed])
+        }
         Chaos::Network { seconds, seed, dev } => {
             let seed = seed.map(|seed| ("FERRITE_CHAOS_SEED", seed));
             let seconds = ("FERRITE_CHAOS_NETWORK_SECONDS", *seconds);
@@ -202,6 +221,7 @@ pub fn run(args: &Args) -> Result<bool> {
     };
     let tests = match args.chaos {
         Chaos::LargeTxn { .. } => "txn_client",
+        Chaos::Failover { .. } => "backup",
         _ => "chaos",
     };
     let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", tests]);

@@ -6,13 +6,17 @@ mod br;
 mod common;
 mod contents;
 mod daily;
+mod failover;
 mod fixture;
+mod follower;
 mod kills;
 mod leases;
 mod oracle;
 mod plan;
+mod point_in_time;
 mod rejections;
 mod s3;
+mod standby;
 mod tikv;
 
 use std::path::{Path, PathBuf};

@@ -1,0 +1,203 @@
+//! `backup follow` and `restore --to-time`.
+
+use backup::prune::Verdict;
+
+use super::follower::*;
+use super::*;
+
+const V2: [&str; 2] = ["--api-version", "v2"];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn every_time_is_restored_across_range_deletions_and_ingestions() {
+    let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
+    let (clients, restored) = (Clients::of(&source).await, Clients::of(&target).await);
+    let (url, old) = (backups.at("all"), backups.at("old"));
+    for key in ["a", "m1", "m2", "z"] {
+        clients.put_both(key, "old").await;
+    }
+    must_succeed(&source, &["backup", "create", "--to", &old, "--prefix", "m"]);
+    let follower = follow_log(&source, &url, &[]);
+    must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+
+    let mut states = Vec::new();
+    let mut record = async || {
+        // A gap may end a little after the step that causes it.
+        must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+        let ts = must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+        states.push((ts, clients.txn_pairs().await, clients.raw_pairs().await));
+    };
+    clients.split("m2").await;
+    for key in ["m1", "m3"] {
+        clients.put_both(key, "new").await;
+    }
+    clients.commit(&[("a", None), ("b", Some(&"long".repeat(1000)))]).await;
+    clients.raw.delete("z").await.unwrap();
+    record().await;
+    clients.raw.delete_range("a".."m2").await.unwrap();
+    clients.raw.put("b", "after").await.unwrap();
+    record().await;
+    // This deletes a range, and ingests versions that are older than the log.
+    must_succeed(&source, &["restore", "--from", &old, "--yes"]);
+    clients.put_both("m2", "after").await;
+    record().await;
+
+    // The same while the follower is stopped. The deletion destroys a change that it has not read.
+    must_stop(follower);
+    clients.put_both("m1", "lost").await;
+    clients.put_both("z", "kept").await;
+    let in_gap = clients.txn.timestamp().await.unwrap().0.to_string();
+    must_succeed(&source, &["restore", "--from", &old, "--yes"]);
+    let follower = follow_log(&source, &url, &[]);
+    record().await;
+    must_stop(follower);
+
+    for (ts, txn, raw) in states {
+        let summary = must_succeed(&target, &restore(&url, &ts.0.to_string(), &["--yes"]));
+        assert_eq!(summary["verified_pairs"], txn.len() + raw.len());
+        assert_eq!((restored.txn_pairs().await, restored.raw_pairs().await), (txn, raw));
+    }
+    let is_listed = |(from, to): &(u64, u64)| (*from..=*to).contains(&in_gap.parse().unwrap());
+    assert!(intervals(&source, &url, "gap").iter().any(is_listed));
+    must_fail(&target, &restore(&url, &in_gap, &["--yes"]), 2, "has a gap");
+    must_succeed(&target, &restore(&url, &in_gap, &["--prefix", "z", "--into-prefix", "zz"]));
+    assert_eq!(restored.txn_pairs().await.last(), pairs(&[("zz", "kept")]).last());
+    must_fail(
+        &target,
+        &restore(&url, &in_gap, &["--yes", "--allow-gaps"]),
+        0,
+        "may be incomplete",
+    );
+    assert_eq!(
+        must_succeed(&source, &["backup", "verify", &format!("{url}/log")])["valid"],
+        true
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
+    let (cluster, backups) = (Cluster::one(&[]), Backups::new());
+    let (clients, url) = (Clients::of(&cluster).await, backups.at("all"));
+    let (log, changes) = (format!("{url}/log"), || files(format!("{url}/log/txn"), ".changes"));
+    let write = async |value| {
+        clients.commit(&[("key", Some(value))]).await;
+        must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await.0.to_string()
+    };
+    must_fail(&cluster, &restore(&url, "latest", &[]), 2, "has no log");
+    let follower = follow_log(&cluster, &url, &["--txn"]);
+    must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+    must_report(&cluster, "job_running", CONTINUOUS_BACKUP).await;
+    must_fail(
+        &cluster,
+        &["backup", "follow", "--to", &backups.at("second")],
+        2,
+        "is running",
+    );
+    must_fail(&cluster, &["backup", "follow", "--to", &url], 2, "follows the txn data");
+    let first = write("1").await;
+    write("2").await;
+    write("3").await;
+    must_succeed(&cluster, &["backup", "create", "--to", &format!("{url}/later")]);
+    let last = write("4").await;
+    must_stop(follower);
+
+    must_fail(&cluster, &["restore", "--from", &url, "--yes"], 2, "pass --to-time");
+    let [(from, to)] = intervals(&cluster, &url, "window")[..] else {
+        panic!("expected one window")
+    };
+    for outside in [from - 1, to + 1] {
+        must_fail(
+            &cluster,
+            &restore(&url, &outside.to_string(), &["--yes"]),
+            2,
+            "outside the window",
+        );
+    }
+    assert_eq!(clients.txn_pairs().await, pairs(&[("key", "4")]));
+    let window = must_succeed(&cluster, &["backup", "list", &url]);
+    for edge in ["from", "to"] {
+        must_succeed(
+            &cluster,
+            &restore(&url, window[edge].as_str().unwrap(), &["--dry-run", "--allow-empty"]),
+        );
+    }
+
+    // The oldest recent time needs the first backup, although that is older.
+    let (location, now) = (
+        backup::Location::parse(&url).unwrap(),
+        Ts(first.parse().unwrap()).physical_ms(),
+    );
+    let keep = backup::prune::plan(&location, Duration::from_millis(1), base::WallTime(now)).await;
+    let verdicts = Vec::from_iter(keep.unwrap().decisions.iter().map(|decision| decision.verdict));
+    assert_eq!(verdicts, [Verdict::KeepWindow, Verdict::KeepRecent]);
+    let before = changes().len();
+    must_fail(&cluster, &["backup", "prune", &url, "--keep", "1ms"], 2, "files of their log");
+    must_succeed(&cluster, &["backup", "prune", &url, "--keep", "1ms", "--yes"]);
+    assert!(changes().len() < before);
+    must_succeed(&cluster, &["backup", "verify", &log]);
+    must_fail(&cluster, &restore(&url, &first, &["--yes"]), 2, "outside the window");
+    must_succeed(
+        &cluster,
+        &restore(&format!("{url}/later"), &last, &["--into-prefix", "copy-"]),
+    );
+    assert_eq!(clients.txn_pairs().await, pairs(&[("copy-key", "4"), ("key", "4")]));
+
+    let newest = changes().into_iter().max().unwrap();
+    std::fs::write(&newest, "corrupt").unwrap();
+    must_fail(&cluster, &["backup", "verify", &log], 1, "corrupt");
+    must_fail(&cluster, &restore(&url, &last, &["--yes"]), 2, "corrupt");
+    std::fs::remove_file(&newest).unwrap();
+    must_fail(&cluster, &["backup", "verify", &log], 1, "is missing");
+    must_fail(&cluster, &restore(&url, &last, &["--yes"]), 2, "");
+    assert_eq!(clients.txn_pairs().await.len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_stopped_follower_holds_gc_and_is_reported_until_it_is_forgotten() {
+    let (source, target, backups) = (Cluster::one(&V2), Cluster::one(&V2), Backups::new());
+    let (default, url) = (Clients::of_keyspace(&source, "DEFAULT").await, backups.at("all"));
+    let follower = follow_log(&source, &url, &[]);
+    must_catch_up(CONTINUOUS_BACKUP, &default, &default).await;
+    must_succeed(&source, &["keyspace", "create", "shop"]);
+    let shop = Clients::of_keyspace(&source, "shop").await;
+    shop.put_both("gone", "1").await;
+    shop.raw.delete("gone").await.unwrap();
+    shop.raw.put_with_ttl("key", "1", Duration::from_secs(3600)).await.unwrap();
+    let stopped = Ts(must_stop(follower)["recoverable_ts"].as_u64().unwrap());
+
+    must_succeed(&target, &restore(&url, "latest", &[]));
+    let restored = Clients::of_keyspace(&target, "shop").await;
+    assert_eq!(restored.txn_pairs().await, pairs(&[("gone", "1")]));
+    assert_eq!(restored.raw_pairs().await, pairs(&[("key", "1")]));
+    assert!(matches!(restored.raw.ttl("key").await.unwrap(), Some(client::Ttl::Left(_))));
+
+    must_report(&source, "job_lagging", "has stopped").await;
+    let lag = r#"ferrite_pd_job_lag_seconds{kind="continuous-backup"}"#;
+    wait_until("the lag to grow", async || source.nodes[0].metric(lag) >= 2.0).await;
+    let collect = async || default.txn.gc(default.txn.timestamp().await.unwrap()).await.unwrap();
+    assert!(collect().await < stopped);
+    must_succeed(&source, &["job", "forget", &job_id(&source, CONTINUOUS_BACKUP), "--yes"]);
+    wait_until("the lag to end", async || source.nodes[0].metric(lag) == 0.0).await;
+    let missed = default.txn.timestamp().await.unwrap();
+    assert!(collect().await > missed);
+    let is_known_to_the_store = async || default.txn.snapshot(missed).get("key").await.is_err();
+    wait_until("the safe point", is_known_to_the_store).await;
+
+    let follower = follow_log(&source, &url, &[]);
+    shop.put_both("key", "2").await;
+    must_catch_up(CONTINUOUS_BACKUP, &default, &default).await;
+    must_stop(follower);
+    assert_eq!(intervals(&source, &url, "window").len(), 2);
+    must_fail(
+        &target,
+        &restore(&url, &missed.0.to_string(), &["--yes"]),
+        2,
+        "outside the window",
+    );
+    must_succeed(&target, &restore(&url, "latest", &["--keyspace", "shop", "--yes"]));
+    assert_eq!(restored.raw_pairs().await, pairs(&[("key", "2")]));
+    must_succeed(&source, &["backup", "verify", &format!("{url}/log")]);
+}
+
+pub fn restore<'a>(from: &'a str, time: &'a str, args: &[&'a str]) -> Vec<&'a str> {
+    [&["restore", "--from", from, "--to-time", time], args].concat()
+}

@@ -1,0 +1,97 @@
+//! `migrate --follow` and `promote`.
+
+use super::follower::*;
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_standby_follows_a_restore_and_is_promoted_once() {
+    let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
+    let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
+    let (from, old) = (source.endpoints().join(","), backups.at("old"));
+    primary
+        .commit(&[("a", Some("1")), ("m1", Some("old")), ("m2", Some("old"))])
+        .await;
+    must_succeed(&source, &["backup", "create", "--to", &old, "--prefix", "m"]);
+    standby.commit(&[("a", Some("other")), ("stray", Some("1"))]).await;
+    must_fail(&target, &["promote", "--yes"], 1, "no standby");
+    must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "overwrite or delete");
+
+    let follower = follow_source(&target, &source, &["--txn", "--yes"]);
+    must_catch_up(STANDBY, &standby, &primary).await;
+    primary
+        .commit(&[("m1", None), ("m2", Some("new")), ("m3", Some("new"))])
+        .await;
+    must_catch_up(STANDBY, &standby, &primary).await;
+    assert_eq!(standby.txn_pairs().await, primary.txn_pairs().await);
+    must_report(&target, "job_running", STANDBY).await;
+    must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "is running");
+    must_fail(&target, &["promote", "--yes"], 2, "still following");
+    must_succeed(&target, &migrate(&from, &["--txn", "--compare"]));
+    must_stop(follower);
+
+    must_succeed(&source, &["restore", "--from", &old, "--yes"]);
+    primary.commit(&[("m2", Some("after"))]).await;
+    let follower = follow_source(&target, &source, &["--txn"]);
+    must_catch_up(STANDBY, &standby, &primary).await;
+    let stopped = must_stop(follower);
+
+    // As if the follower had been killed in the middle of a transaction.
+    standby
+        .commit(&[("a", None), ("m1", Some("half")), ("new", Some("half"))])
+        .await;
+    must_fail(&target, &["promote"], 2, "--yes");
+    let promoted = must_succeed(&target, &["promote", "--yes"]);
+    assert_eq!(
+        (&promoted["source_ts"], &promoted["undone_keys"]),
+        (&stopped["source_ts"], &3.into())
+    );
+    let expected = pairs(&[("a", "1"), ("m1", "old"), ("m2", "after")]);
+    assert_eq!(standby.txn_pairs().await, expected);
+    must_succeed(&target, &migrate(&from, &["--txn", "--compare"]));
+    let now = standby.txn.timestamp().await.unwrap();
+    assert_eq!(standby.txn.gc(now).await.unwrap(), now);
+
+    must_fail(&target, &migrate(&from, &["--txn", "--follow", "--yes"]), 2, "were promoted");
+    must_succeed(&target, &["job", "forget", &job_id(&target, "promote"), "--yes"]);
+    must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "overwrite or delete");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collected() {
+    let v2 = ["--api-version", "v2"];
+    let (source, target) = (Cluster::one(&v2), Cluster::one(&v2));
+    must_succeed(&source, &["keyspace", "create", "shop"]);
+    let primary = Clients::of_keyspace(&source, "shop").await;
+    let standby = Clients::of_keyspace(&target, "DEFAULT").await;
+    let (args, hour) = (
+        ["--from-keyspace", "shop", "--keyspace", "DEFAULT"],
+        Duration::from_secs(3600),
+    );
+    primary.raw.batch_put([("a", "1"), ("b", "1"), ("c", "1")]).await.unwrap();
+    let follower = follow_source(&target, &source, &args);
+    must_catch_up(STANDBY, &standby, &primary).await;
+    primary.raw.put_with_ttl("a", "2", hour).await.unwrap();
+    primary.raw.delete_range("b"..).await.unwrap();
+    primary.raw.batch_put([("c", "2"), ("d", "2"), ("e", "2")]).await.unwrap();
+    primary.raw.delete("d").await.unwrap();
+    must_stop(follower);
+    assert_eq!(standby.raw_pairs().await, pairs(&[("a", "2"), ("c", "2"), ("e", "2")]));
+    assert!(matches!(standby.raw.ttl("a").await.unwrap(), Some(client::Ttl::Left(_))));
+    must_report(&target, "job_lagging", "has stopped").await;
+
+    primary.raw.delete("c").await.unwrap();
+    primary.raw.put("f", "3").await.unwrap();
+    let barriers = source.ctl_json(&["gc"]);
+    let mut names = barriers.iter().filter_map(|barrier| barrier["name"].as_str());
+    must_succeed(
+        &source,
+        &["gc", "release", names.find(|name| name.contains(STANDBY)).unwrap(), "--yes"],
+    );
+    let now = primary.txn.timestamp().await.unwrap();
+    assert_eq!(primary.txn.gc(now).await.unwrap(), now);
+    let follower = follow_source(&target, &source, &args);
+    must_catch_up(STANDBY, &standby, &primary).await;
+    must_stop(follower);
+    must_succeed(&target, &["promote", "--yes"]);
+    assert_eq!(standby.raw_pairs().await, pairs(&[("a", "2"), ("e", "2"), ("f", "3")]));
+}
