@@ -56,3 +56,59 @@ pub fn set(region: &Region, epoch: RegionEpoch, start_ts: Ts) -> Result<Region, 
         ..region.clone()
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use engine::kv::memory;
+
+    use super::*;
+    use crate::command::AdminError;
+    use crate::{merge, split};
+
+    fn change(region: &Region, start_ts: u64) -> Result<Region, Error> {
+        set(region, region::epoch(region), Ts(start_ts))
+    }
+
+    #[test]
+    fn each_step_increases_the_version_and_cannot_be_repeated() {
+        let open = memory::region(1, b"", b"");
+        let closed = change(&open, 7).expect("closes");
+        let reopened = change(&closed, 0).expect("reopens");
+        let state = |region: &Region| {
+            (
+                region.is_in_flashback,
+                region.flashback_start_ts,
+                region::epoch(region).version,
+            )
+        };
+        assert_eq!([state(&closed), state(&reopened)], [(true, 7, 2), (false, 0, 3)]);
+
+        let (region, start_ts) = (RegionId(1), Ts(7));
+        assert_eq!(change(&closed, 8), Err(Error::FlashbackInProgress { region, start_ts }));
+        assert_eq!(change(&reopened, 0), Err(Error::FlashbackNotPrepared { region }));
+        let delayed = set(&reopened, region::epoch(&open), start_ts);
+        assert!(matches!(delayed, Err(Error::EpochNotMatch { .. })), "{delayed:?}");
+    }
+
+    #[test]
+    fn the_parts_of_a_split_stay_closed() {
+        let closed = change(&memory::region(1, b"", b""), 7).expect("closes");
+        let new_regions = split::new_regions(&closed, vec!["m".into()], 10);
+        let parts = split::split(&closed, region::epoch(&closed), &new_regions).expect("splits");
+        for part in [&parts.region, &parts.children[0]] {
+            assert_eq!((part.is_in_flashback, part.flashback_start_ts), (true, 7));
+        }
+    }
+
+    #[test]
+    fn a_closed_region_is_neither_source_nor_target_of_a_merge() {
+        let (open, neighbor) = (memory::region(1, b"", b"m"), memory::region(2, b"m", b""));
+        let closed = change(&open, 7).expect("closes");
+        let prepare = |source: &Region, target: &Region| merge::prepare(source, region::epoch(source), target);
+        let prepared = prepare(&neighbor, &open).expect("open regions merge");
+        for rejected in [prepare(&closed, &neighbor), prepare(&neighbor, &closed)] {
+            assert!(matches!(rejected, Err(AdminError::Rejected { .. })), "{rejected:?}");
+        }
+        assert!(merge::commit(&closed, region::epoch(&open), &prepared).is_err());
+    }
+}

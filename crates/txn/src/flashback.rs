@@ -202,3 +202,6 @@ fn split(pair: Option<(Bytes, Bytes)>) -> Result<Option<(Key, Ts, Bytes)>> {
 fn rejected(source: kv::Error) -> Error {
     Error::Region { proposed: false, source }
 }
+
+#[cfg(test)]
+mod tests;

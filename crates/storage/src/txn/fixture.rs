@@ -37,6 +37,10 @@ impl OrderedKv {
         *self.held.lock() = Some(VecDeque::new());
     }
 
+    pub fn held_writes(&self) -> usize {
+        self.held.lock().as_ref().map_or(0, VecDeque::len)
+    }
+
     /// Applies the oldest delayed write.
     pub fn release_write(&self) {
         let write = self.held.lock().as_mut().and_then(VecDeque::pop_front);

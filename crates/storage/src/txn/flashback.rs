@@ -195,3 +195,6 @@ fn invalid(reason: &'static str) -> Error {
 fn busy(reason: &'static str) -> Error {
     region(kv::Error::Busy { reason })
 }
+
+#[cfg(test)]
+mod tests;
