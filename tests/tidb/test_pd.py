@@ -92,7 +92,7 @@ def test_flashback_cluster_restores_rows_and_schema(cluster: Cluster, sql: Sql) 
     wait_until(lambda: sql("SELECT 1 FROM mysql.tidb WHERE variable_name = 'tikv_gc_safe_point'"), "TiDB's first GC round")
     sql("CREATE TABLE t (id INT PRIMARY KEY, v INT, padding TEXT, KEY by_v (v))")
     sql("CREATE TABLE dropped (id INT)")
-    sql("SPLIT TABLE t BETWEEN (0) AND (300) REGIONS 3")
+    sql("SPLIT TABLE t BY (100), (200)")
     rows = [(n, n % 7, "x" * 2 * n) for n in range(300)]
     sql.insert("t", rows)
     sql("INSERT INTO dropped VALUES (1)")
