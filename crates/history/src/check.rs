@@ -151,6 +151,7 @@ mod testing {
             writes: w.iter().map(write).collect(),
             start_ts: Some(start_ts),
             commit_ts: (commit_ts != 0).then_some(commit_ts),
+            is_flashback: false,
         }
     }
 

@@ -68,6 +68,9 @@ pub struct Txn {
     /// Present if the transaction wrote something and is known to have committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit_ts: Option<u64>,
+    /// A flashback writes earlier values again, which only the checkers `snapshot` and `bank` support.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_flashback: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -301,7 +304,7 @@ fn check_values_unique(operations: &[Operation]) -> Result<(), Error> {
     let written = |operation: &'_ Operation| -> Vec<String> {
         match &operation.op {
             Op::Put { value, .. } | Op::Append { element: value, .. } => vec![value.clone()],
-            Op::Txn(txn) => txn.writes.iter().filter_map(|write| write.value.clone()).collect(),
+            Op::Txn(txn) if !txn.is_flashback => txn.writes.iter().filter_map(|write| write.value.clone()).collect(),
             _ => Vec::new(),
         }
     };

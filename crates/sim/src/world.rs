@@ -111,7 +111,7 @@ pub enum Failure {
     SafetyViolation(#[from] crate::observer::SafetyViolation),
     #[error(transparent)]
     Violation(#[from] history::check::Violation),
-    #[error("history of the run")]
+    #[error("history of the run: {0}")]
     History(#[from] history::Error),
     #[error("no progress: {what} within {bound:?} after healing")]
     NoProgress { what: String, bound: Duration },

@@ -23,6 +23,7 @@ fn must_be_deterministic(workload: Workload) {
     let seeds = match workload {
         Workload::Overload => 1,
         Workload::Combined => 4,
+        Workload::Flashback => 10,
         _ => 20,
     };
     let summary = campaign(
@@ -50,6 +51,11 @@ fn txn_seeds_are_deterministic() {
 #[test]
 fn elastic_seeds_are_deterministic() {
     must_be_deterministic(Workload::Elastic);
+}
+
+#[test]
+fn flashback_seeds_are_deterministic() {
+    must_be_deterministic(Workload::Flashback);
 }
 
 #[test]
@@ -190,6 +196,16 @@ fn delete_collected_alone_is_caught() {
 #[test]
 fn swap_without_latch_is_caught() {
     must_catch("swap-without-latch");
+}
+
+#[test]
+fn read_during_flashback_is_caught() {
+    must_catch("read-during-flashback");
+}
+
+#[test]
+fn split_reopens_region_is_caught() {
+    must_catch("split-reopens-region");
 }
 
 #[test]

@@ -38,6 +38,7 @@ impl Transaction {
         let mut txn = history::Txn {
             start_ts: Some(self.start_ts.0),
             commit_ts: Some(flashback.commit_ts.0),
+            is_flashback: true,
             ..Default::default()
         };
         for key in &script.reads {
