@@ -8,6 +8,7 @@ mod contents;
 mod daily;
 mod failover;
 mod fixture;
+mod flashback;
 mod follower;
 mod kills;
 mod leases;
