@@ -92,6 +92,14 @@ async fn rolling_upgrade_fails_no_request() {
         cluster.nodes[node].must_be_ready();
         run_load().await;
         use_released_client(&cluster, &node.to_string());
+        let now = cluster.ctl_json(&["tso"])[0]["ts"].to_string();
+        let flashback = cluster.ctl(&["flashback", "--prefix", "unused", "--to-time", &now, "--yes"]);
+        let is_rejected = String::from_utf8_lossy(&flashback.stderr).contains("finish the upgrade");
+        assert_eq!(
+            (is_rejected, flashback.status.success()),
+            (node < 2, node == 2),
+            "{flashback:?}"
+        );
     }
     stop.store(true, Ordering::Relaxed);
     let (raw, txn) = load.await.expect("no request fails");

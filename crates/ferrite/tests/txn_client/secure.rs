@@ -220,6 +220,7 @@ async fn an_application_certificate_cannot_act_as_a_store_or_an_operator() {
     let store = &secure.cluster.nodes[1];
     let address = store.report()["stores"][0]["address"].as_str().unwrap().to_owned();
     let dialer = tls::Dialer::new(Some(&operator.client_options())).unwrap();
+    a_batched_flashback_requires_the_admin_role(&address, &secure.client, &operator).await;
     let mut link = dialer.stream(&address, |_| Ok(())).await.unwrap();
     link.write_all(b"ferraft1").await.unwrap();
     link.flush().await.unwrap();
@@ -228,6 +229,41 @@ async fn an_application_certificate_cannot_act_as_a_store_or_an_operator() {
     })
     .await;
     assert!(link.read_u8().await.is_err());
+}
+
+/// TiDB sends these commands in `BatchCommands`, which any client may call. Another store may forward the stream.
+async fn a_batched_flashback_requires_the_admin_role(address: &str, client: &Files, operator: &Files) {
+    use proto::tikvpb::batch_commands_request::Request;
+    use proto::tikvpb::batch_commands_request::request::Cmd;
+
+    let commands = [
+        Cmd::PrepareFlashbackToVersion(Default::default()),
+        Cmd::FlashbackToVersion(Default::default()),
+    ];
+    let batch = proto::tikvpb::BatchCommandsRequest {
+        requests: commands.map(|cmd| Request { cmd: Some(cmd) }).into(),
+        request_ids: vec![1, 2],
+        ..Default::default()
+    };
+    for (files, is_forwarded, expected) in [
+        (client, false, 2),
+        (client, true, 2),
+        (operator, false, 0),
+        (operator, true, 0),
+    ] {
+        let dialer = tls::Dialer::new(Some(&files.client_options())).unwrap();
+        let mut store = proto::tikvpb::tikv_client::TikvClient::new(dialer.connect_lazy(dialer.endpoint(address).unwrap()));
+        let mut request = tonic::Request::new(futures::stream::iter([batch.clone()]));
+        if is_forwarded {
+            request.metadata_mut().insert("tikv-forwarded-host", address.parse().unwrap());
+        }
+        let (mut stream, mut responses) = (store.batch_commands(request).await.unwrap().into_inner(), Vec::new());
+        while responses.len() < 2 {
+            responses.extend(stream.message().await.unwrap().unwrap().responses);
+        }
+        let denials = format!("{responses:?}").matches("security.admin-allowed-cn").count();
+        assert_eq!(denials, expected, "{responses:?}");
+    }
 }
 
 fn ctl_works(secure: &Secure) {
