@@ -2,8 +2,6 @@
 
 import time
 
-import pymysql
-import pytest
 from harness import Cluster, Sql, wait_until
 
 

@@ -6,8 +6,8 @@
 //!
 //! 1. **Prepare** closes each region of the range. A closed region rejects new locks, range deletions and reads above `start_ts`,
 //!    and its resolved timestamp stays at or below `start_ts`. Its locks are then resolved through their primary keys.
-//! 2. When all regions are prepared, the coordinator takes a `commit_ts` and stores it. **Revert** writes a version at `commit_ts`
-//!    for each key of a region whose value differs from the one at `to_ts`, and then reopens the region.
+//! 2. When all regions are prepared, the coordinator takes a `commit_ts` and stores it. **Revert** writes a version at
+//!    `commit_ts` for each key of a region whose value differs from the one at `to_ts`, and then reopens the region.
 //!
 //! Either step can be repeated after a failure, because it continues from what the region shows.
 //!
@@ -16,7 +16,7 @@
 //! A flashback behaves like one transaction whose lock is the closed state.
 //!
 //! - Every other transaction that has touched the range ends before `commit_ts` is taken. It is committed or rolled back as a
-//!   whole, including its keys outside the range, so no snapshot shows half of it. TiKV instead rolls back the locks that it finds.
+//!   whole, including its keys outside the range, so no snapshot shows half of it. TiKV rolls back every lock instead.
 //! - A read at or above `commit_ts` fails until its region is completely reverted. An earlier read does not see the new versions.
 //! - No resolved timestamp reaches `commit_ts` before the region has all its writes, so stale reads and feeds miss none.
 //! - A transaction that started earlier and writes a reverted key afterwards gets a write conflict.

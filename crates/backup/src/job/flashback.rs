@@ -5,8 +5,8 @@
 //! 3. **Verify** compares the snapshots at the target time and at the flashback's commit, by checksums that the stores compute.
 //!
 //! The job stores each timestamp in its record in PD before a store sees it. A repeated command therefore continues the same
-//! flashback: from the first phase if there is no `commit_ts` yet, and from the second otherwise. A GC barrier protects the target
-//! time meanwhile. It does not expire, because a half reverted range can be completed only while the old versions exist.
+//! flashback: from the first phase if there is no `commit_ts` yet, and from the second otherwise. A GC barrier protects the
+//! target time meanwhile. It does not expire, because a half reverted range can be completed only while the old versions exist.
 
 mod barrier;
 mod regions;
@@ -15,7 +15,7 @@ use base::Ts;
 use bytes::Bytes;
 use prost::Message;
 use proto::ferrite_backup::{Family, FlashbackCheckpoint, Job, Span};
-use proto::jobs::{FLASHBACK, Jobs, RESTORE};
+use proto::jobs::{FLASHBACK, RESTORE};
 use storage::ApiVersion;
 use txn::flashback::Flashback;
 
@@ -119,34 +119,35 @@ impl<'a> Target<'a> {
         let cluster = self.cluster;
         let stores = retry(async || Ok(cluster.pd().stores(true).await?)).await?;
         pd::upgrade::check_flashback(&stores).map_err(Error::Flashback)?;
-        let jobs = lease::list(cluster).await?;
-        let earlier = self.overlapping(&jobs.unfinished);
+        let earlier = lease::unfinished(cluster, self.spans()).await?;
         let is_in_the_way = |job: &&Job| match job.kind.as_str() {
             FLASHBACK => checkpoint(job).is_some() && (job.spans != self.spans() || job.snapshot_ts != to_ts.0),
             _ => true,
         };
-        if let Some(job) = earlier.clone().find(is_in_the_way) {
+        if let Some(job) = earlier.iter().find(is_in_the_way) {
             return Err(self.unfinished(job));
         }
         // A crash while one run takes over from another leaves both records.
-        if let Some(saved) = earlier.filter_map(checkpoint).max_by_key(|saved| saved.commit_ts) {
+        if let Some(saved) = earlier.iter().filter_map(checkpoint).max_by_key(|saved| saved.commit_ts) {
             return Ok(Some(saved));
         }
-        self.check_time(&jobs, to_ts).await?;
+        self.check_time(to_ts).await?;
         self.regions(&|_| {}).check_open().await.map(|()| None)
     }
 
-    async fn check_time(&self, jobs: &Jobs, to_ts: Ts) -> Result<()> {
+    async fn check_time(&self, to_ts: Ts) -> Result<()> {
+        let mut succeeded = lease::list(self.cluster).await?.succeeded.into_iter();
         let now = timestamp(self.cluster).await?;
         let safe_point = barrier::safe_point(self.cluster, self.coverage.keyspace_id).await?;
-        let is_later_restore = |job: &&Job| job.kind == RESTORE && job.ended_ms > to_ts.physical_ms();
+        let is_later_restore =
+            |job: &Job| job.kind == RESTORE && job.ended_ms > to_ts.physical_ms() && span::overlap(&job.spans, self.spans());
         let seconds = |from: Ts, to: Ts| (to.physical_ms() - from.physical_ms()).div_ceil(1000);
         Err(Error::Flashback(if to_ts > now {
             format!("the time is {} s in the future; check its zone", seconds(now, to_ts))
         } else if to_ts < safe_point {
             let seconds = seconds(to_ts, safe_point);
             format!("the time is {seconds} s before the GC safe point (see `ferrite ctl gc`); restore a backup instead")
-        } else if let Some(job) = self.overlapping(&jobs.succeeded).find(is_later_restore) {
+        } else if let Some(job) = succeeded.find(is_later_restore) {
             format!(
                 "restore job {} has replaced the history of these keys since that time",
                 job.id
@@ -260,10 +261,6 @@ impl<'a> Target<'a> {
         };
         let keys = Coverage::of(self.cluster.api, &job.spans);
         Error::Unfinished(format!("{} job {} on {keys} is unfinished; {advice}", job.kind, job.id))
-    }
-
-    fn overlapping<'b>(&'b self, jobs: &'b [Job]) -> impl Iterator<Item = &'b Job> + Clone {
-        jobs.iter().filter(|job| span::overlap(&job.spans, self.spans()))
     }
 
     fn spans(&self) -> &[Span] {

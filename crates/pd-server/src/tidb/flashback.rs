@@ -1,7 +1,7 @@
 //! Makes `FLASHBACK CLUSTER` fail early while a store is too old for it.
 //!
 //! By the time TiDB calls a store, it is read-only and its job cannot be cancelled. Its first step is to read the scheduling
-//! settings, which it does for nothing else. TiDB 7.5 cannot be recognized, and waits in the store's retries until the upgrade ends.
+//! settings, which it does for nothing else. TiDB 7.5 cannot be recognized, and keeps retrying until the upgrade ends.
 
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode};

@@ -14,6 +14,13 @@ use crate::resolved_ts::{MinCommitTsCache, ResolvedTs};
 const START_TS: Ts = Ts(100);
 const COMMIT_TS: Ts = Ts(110);
 const BATCH_BYTES_MAX: u64 = 4096;
+const KINDS: [WriteKind; 5] = [
+    WriteKind::Put,
+    WriteKind::Put,
+    WriteKind::Delete,
+    WriteKind::Lock,
+    WriteKind::Rollback,
+];
 
 fn flashback(to_ts: u64) -> Flashback {
     Flashback {
@@ -95,7 +102,7 @@ proptest! {
             (
                 0..4usize,
                 2..60u64,
-                prop::sample::select(&[WriteKind::Put, WriteKind::Put, WriteKind::Delete, WriteKind::Lock, WriteKind::Rollback][..]),
+                prop::sample::select(&KINDS[..]),
                 prop::sample::select(&[0, 1, SHORT_VALUE_MAX, SHORT_VALUE_MAX + 1][..]),
             ),
             0..120,

@@ -176,6 +176,6 @@ fn check_response(route: &Route, region_error: Option<Box<errorpb::Error>>, erro
 
 fn closed_by_another(region: u64) -> Error {
     Error::Flashback(format!(
-        "another flashback has closed region {region}; wait for it, or use --cancel if neither TiDB nor `ferrite ctl` will finish it"
+        "another flashback has closed region {region}; wait for it, or use --cancel if neither TiDB nor a job will finish it"
     ))
 }
