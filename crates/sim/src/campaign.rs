@@ -152,9 +152,9 @@ pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
         );
     }
     // The speed goal applies only to optimized builds. Test builds are so close to the limit that machine load would decide the
-    // result. `combined` is exempt because it spends most of its time in the engine's file operations, and `overload`
+    // result. `combined` and `feeds` are exempt because they spend much time in the engine's file operations, and `overload`
     // because it has many more regions.
-    if !cfg!(debug_assertions) && !matches!(plan.workload, Workload::Combined | Workload::Overload) {
+    if !cfg!(debug_assertions) && !matches!(plan.workload, Workload::Combined | Workload::Feeds | Workload::Overload) {
         let speed = summary.speed();
         goals.add("speed_x_per_core", &format!("{speed:.0}"), ">= 100", speed >= 100.0);
     }

@@ -30,11 +30,27 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         Workload::Overload => OVERLOAD.to_vec(),
         Workload::Elastic => all.chain(&ELASTIC).copied().collect(),
         Workload::Txn => all.chain(&TRANSACTIONS).copied().collect(),
+        Workload::Feeds => FEEDS.to_vec(),
         Workload::Flashback => FLASHBACK.to_vec(),
         _ if workload.is_transactional() => all.copied().collect(),
         _ => all.chain(&OPERATIONS).copied().collect(),
     }
 }
+
+const FEEDS: [&str; 12] = [
+    "feed_checked",
+    "feed_commit_live",
+    "feed_commit_scanned",
+    "feed_raw_write_live",
+    "feed_raw_write_scanned",
+    "feed_range_deleted",
+    "feed_ingested",
+    "feed_range_event_replayed",
+    "feed_region_error",
+    "feed_congested",
+    "feed_pushed_transaction",
+    "feed_resolved_hibernated_region",
+];
 
 const FLASHBACK: [&str; 4] = [
     "flashback_state_applied",

@@ -10,6 +10,7 @@ pub enum Bug {
     Pd(pd::injected_bugs::Bug),
     Txn(txn::injected_bugs::Bug),
     Storage(storage::injected_bugs::Bug),
+    Feed(feed::injected_bugs::Bug),
     /// The simulator's own transactional clients commit secondary keys before the primary.
     SecondaryBeforePrimary,
 }
@@ -25,6 +26,7 @@ impl Bug {
             .chain(engine)
             .chain(storage)
             .chain(pd)
+            .chain(feed::injected_bugs::Bug::ALL.iter().copied().map(Bug::Feed))
             .chain([Bug::SecondaryBeforePrimary])
             .collect()
     }
@@ -36,6 +38,7 @@ impl Bug {
             Bug::Pd(bug) => bug.name(),
             Bug::Txn(bug) => bug.name(),
             Bug::Storage(bug) => bug.name(),
+            Bug::Feed(bug) => bug.name(),
             Bug::SecondaryBeforePrimary => "secondary-before-primary",
         }
     }
@@ -57,6 +60,7 @@ impl Bug {
             Bug::Raft(raftstore::injected_bugs::Bug::SplitReopensRegion)
             | Bug::Txn(txn::injected_bugs::Bug::ReadDuringFlashback) => Workload::Flashback,
             Bug::Raft(_) => Workload::All,
+            Bug::Feed(_) => Workload::Feeds,
             Bug::Engine(_) => Workload::Combined,
             Bug::Pd(pd::injected_bugs::Bug::TsoBoundNotPersisted) => Workload::Txn,
             Bug::Pd(_) => Workload::Members,

@@ -6,7 +6,7 @@ use base::{PeerId, RegionId, Ts};
 use bytes::Bytes;
 use engine::kv::{Context, Error};
 use pd::Operator;
-use proto::ferrite_read::{SafeTsRequest, SafeTsResponse};
+use proto::ferrite_read::{ProgressRequest, ProgressResponse, SafeTsRequest, SafeTsResponse};
 use proto::kvrpcpb::{ReadIndexRequest, ReadIndexResponse};
 use proto::metapb::{Peer, Region, RegionEpoch};
 use proto::pdpb::StoreStats;
@@ -62,6 +62,15 @@ pub enum Message {
     SafeTs {
         id: u64,
         response: SafeTsResponse,
+    },
+    /// A leader with feeds asks a store which of its replicas hibernate.
+    AskProgress {
+        id: u64,
+        request: ProgressRequest,
+    },
+    Progress {
+        id: u64,
+        response: ProgressResponse,
     },
     /// Stages a file for ingestion.
     Stage {
@@ -155,6 +164,8 @@ impl Message {
             Message::ReadIndex { .. } => "read-index",
             Message::AskSafeTs { .. } => "ask-safe-ts",
             Message::SafeTs { .. } => "safe-ts",
+            Message::AskProgress { .. } => "ask-progress",
+            Message::Progress { .. } => "progress",
             Message::Stage { .. } => "stage",
             Message::Pin { .. } => "pin",
             Message::FileDone { .. } => "file-done",

@@ -55,6 +55,8 @@ pub enum Workload {
     Combined,
     /// A bulk split, and then store failures while the CPU is too slow for all regions to be awake. Each overload must clear.
     Overload,
+    /// Each seed runs `txn`, `all`, `elastic`, `flashback` or `combined`, while consumers check the change feeds of all keys.
+    Feeds,
 }
 
 impl Workload {
@@ -75,6 +77,7 @@ impl Workload {
             Workload::Members => "members",
             Workload::Combined => "combined",
             Workload::Overload => "overload",
+            Workload::Feeds => "feeds",
         }
     }
 
@@ -83,15 +86,29 @@ impl Workload {
         match self {
             Workload::Elastic => [Workload::Register, Workload::Append, Workload::Bank][(seed % 3) as usize],
             Workload::Overload => Workload::Register,
+            Workload::Feeds => Workload::under_feeds(seed).of_seed(seed),
             one => one,
         }
+    }
+
+    /// Returns the workload whose clients and faults a seed of `feeds` has. The length of the list is coprime to 2 and 3, by which
+    /// those workloads vary.
+    fn under_feeds(seed: u64) -> Workload {
+        use Workload::{All, Combined, Elastic, Flashback, Txn};
+        [Txn, Elastic, All, Txn, Flashback, Elastic, Combined][(seed % 7) as usize]
     }
 
     /// Whether the clients of every seed run transactions instead of single-key operations.
     pub fn is_transactional(self) -> bool {
         !matches!(
             self,
-            Workload::Register | Workload::Append | Workload::All | Workload::Elastic | Workload::Members | Workload::Overload
+            Workload::Register
+                | Workload::Append
+                | Workload::All
+                | Workload::Elastic
+                | Workload::Members
+                | Workload::Overload
+                | Workload::Feeds
         )
     }
 }
@@ -284,6 +301,8 @@ pub struct Options {
     pub executes_operators: bool,
     /// Whether some raw puts and deletes are ingested as files.
     pub ingests: bool,
+    /// Whether stores serve change feeds, and consumers check them.
+    pub feeds: bool,
     /// Manual operators that an administrator requests from PD.
     pub admin_requests: Option<Recurring>,
     /// The time after which a small region is merged into a neighbour. Zero disables these merges.
@@ -311,6 +330,7 @@ impl Options {
             network: NetworkOptions::healthy(),
             disk: DiskOptions::healthy(),
             real_engine: false,
+            feeds: false,
             engine: EngineConfig {
                 memtable_size: MEMTABLE,
                 ..EngineConfig::default()
@@ -372,6 +392,10 @@ impl Options {
     /// Returns the options of `seed` for a workload.
     pub fn swarm_of(seed: u64, workload: Workload) -> Options {
         match workload {
+            Workload::Feeds => Options {
+                feeds: true,
+                ..Options::swarm_of(seed, Workload::under_feeds(seed))
+            },
             Workload::Elastic => Options::swarm_elastic(seed),
             Workload::Combined => Options::swarm_combined(seed),
             Workload::Overload => Options::swarm_overload(seed),

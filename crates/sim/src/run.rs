@@ -150,6 +150,13 @@ pub fn finish(world: &mut World) -> Result<(), Failure> {
     }
     let done = world.run_until(bound, |world| world.corrupt_store().is_none())?;
     require(done, bound, || "a corrupt store was not repaired".into())?;
+    if world.options.feeds {
+        let goal = world.feed_goal();
+        let done = world.run_until(bound, |world| world.feeds_resolved() >= goal)?;
+        require(done, bound, || {
+            format!("change feeds are at {}, and not at {goal}", world.feeds_resolved())
+        })?;
+    }
     let done = world.run_until(bound, World::replicas_agree)?;
     require(done, bound, || "replicas did not catch up".into())?;
     PROGRESS.set((world.step_number(), world.elapsed()));

@@ -8,6 +8,7 @@
 
 mod data;
 mod executor;
+mod feed;
 mod flashback;
 mod hibernate;
 mod host;
@@ -42,6 +43,7 @@ use raftstore::{Config, RaftMessage};
 use storage::ApiVersion;
 
 pub use self::data::Data;
+pub use self::feed::FeedStream;
 use self::host::{Host, LOCATE_ID};
 use self::maintenance::Integrity;
 use self::operators::PendingSplits;
@@ -49,7 +51,7 @@ use self::service::Service;
 use crate::counts::Counts;
 use crate::disk::Disk;
 use crate::fail::{FailPoints, Failing};
-use crate::message::Message;
+use crate::message::{Message, TxnResponse};
 use crate::network::Node;
 use crate::rng::Rng;
 
@@ -137,6 +139,7 @@ pub struct StoreOptions {
     pub executes_operators: bool,
     /// Whether some raw writes are ingested as files.
     pub ingests: bool,
+    pub feeds: bool,
     pub api: ApiVersion,
     pub fail_points: Arc<FailPoints>,
 }
@@ -231,7 +234,7 @@ impl Store {
         let liveness = StoreLiveness::new(id, &config);
         let host = Host::new(id, data.engine.clone(), rng.seed() >> 1);
         let task_rng = Rng::stream(rng.seed(), "tasks");
-        let service = Service::start(host, &data, &options, now, task_rng);
+        let service = Service::start(host, &data, &options, control.registry().tap(), now, task_rng);
         Store {
             id,
             config,
@@ -328,6 +331,8 @@ impl Store {
             Message::Timestamp { id, .. }
             | Message::ReadIndex { id, .. }
             | Message::SafeTs { id, .. }
+            | Message::Progress { id, .. }
+            | Message::TxnResponse(TxnResponse { id, .. })
             | Message::FileDone { id, .. } => self.service.host.on_response(id, message),
             Message::Located { .. } => self.service.host.on_response(LOCATE_ID, message),
             Message::RequestHeartbeats => self.report_all(now, out),
@@ -338,6 +343,7 @@ impl Store {
                 .for_each(|question| self.send_raft(question, out)),
             Message::AskReadIndex { id, request } => self.service.on_read_index(now, from, id, request),
             Message::AskSafeTs { id, request } => self.service.on_safe_ts(now, from, id, request),
+            Message::AskProgress { id, request } => self.on_progress(from, id, &request, out),
             Message::Stage { id, file } => self.service.on_stage(from, id, *file),
             Message::Pin { id, request } => self.service.on_pin(from, id, request),
             Message::Detect(detect) => self.service.on_detect(from, detect),

@@ -6,6 +6,7 @@
 mod clients;
 mod disks;
 mod faults;
+mod feeds;
 mod inspect;
 mod members;
 mod overload;
@@ -75,6 +76,10 @@ pub(crate) enum Event {
         client: u64,
     },
     Collect,
+    /// A consumer of change feeds reads its streams.
+    PollFeed {
+        consumer: usize,
+    },
     /// A late copy of a transaction's command arrives. `store` is where its client sent it.
     Replay {
         client: u64,
@@ -121,6 +126,8 @@ pub enum Failure {
     Guarantee { client: u64, what: String },
     #[error("records of the stores: {what}")]
     Records { what: String },
+    #[error("change feed: {what}")]
+    Feed { what: String },
     #[error("table {table}: {what}")]
     Table { table: char, what: String },
 }
@@ -143,6 +150,7 @@ pub struct World {
     txn_generator: TxnGenerator,
     /// By ID. Their IDs follow those of the other clients.
     table_clients: BTreeMap<u64, TableClient>,
+    consumers: Vec<feeds::Consumer>,
     pins: Pins,
     pub history: History,
     observer: Observer,
@@ -260,6 +268,7 @@ impl World {
             generator: Generator::new(workload, options.reads, options.value_bytes, options.key_operations),
             txn_clients: Vec::new(),
             table_clients: BTreeMap::new(),
+            consumers: Vec::new(),
             pins: Pins::default(),
             txn_generator: TxnGenerator::new(
                 workload,
@@ -289,6 +298,7 @@ impl World {
             world.add_clients()
         }
         world.add_table_clients();
+        world.add_feed_consumers();
         world
     }
 
@@ -389,6 +399,7 @@ impl World {
             }
             Event::ClientNext { client } if self.is_transactional() => self.begin_transaction(client)?,
             Event::ClientNext { client } => self.begin_operation(client),
+            Event::PollFeed { consumer } => self.poll_feed(consumer)?,
             Event::Collect => self.collect()?,
             Event::Replay { client, store, request } => self.replay(client, store, *request)?,
             Event::Fault(fault) => self.on_fault(fault)?,
@@ -518,6 +529,7 @@ impl World {
             pessimistic_in_memory: in_memory,
             executes_operators: self.options.executes_operators,
             ingests: self.options.ingests,
+            feeds: self.options.feeds,
             api: self.options.api,
             apply_mean: self.options.apply_mean,
             batch_max: self.options.batch_max,

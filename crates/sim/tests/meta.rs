@@ -24,6 +24,7 @@ fn must_be_deterministic(workload: Workload) {
         Workload::Overload => 1,
         Workload::Combined => 4,
         Workload::Flashback => 10,
+        Workload::Feeds => 7,
         _ => 20,
     };
     let summary = campaign(
@@ -66,6 +67,11 @@ fn members_seeds_are_deterministic() {
 #[test]
 fn combined_seeds_are_deterministic() {
     must_be_deterministic(Workload::Combined);
+}
+
+#[test]
+fn feeds_seeds_are_deterministic() {
+    must_be_deterministic(Workload::Feeds);
 }
 
 #[test]
@@ -331,4 +337,14 @@ fn expired_lock_awaited_is_caught() {
 #[test]
 fn inverted_scan_fails_is_caught() {
     must_catch("inverted-scan-fails");
+}
+
+#[test]
+fn feed_scan_skips_versions_is_caught() {
+    must_catch("feed-scan-skips-versions");
+}
+
+#[test]
+fn feed_resolves_past_locks_is_caught() {
+    must_catch("feed-resolves-past-locks");
 }

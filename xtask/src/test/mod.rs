@@ -17,11 +17,12 @@ use crate::workspace::{self, Profile};
 use crate::{bindings, codegen, dpdk, needs, sim, system, tools};
 
 /// Each simulator workload, with enough seeds to reach all of its coverage sites.
-const SIMULATIONS: [(&str, &[&str], &str); 5] = [
+const SIMULATIONS: [(&str, &[&str], &str); 6] = [
     ("simulation: raw operations", &[], "200"),
     ("simulation: transactions", &["txn"], "2000"),
     ("simulation: splits, merges and moves", &["elastic"], "300"),
     ("simulation: combined features", &["combined"], "16"),
+    ("simulation: change feeds", &["feeds"], "100"),
     ("simulation: overload", &["overload"], "16"),
 ];
 const QUICK_SEEDS: &str = "4";

@@ -45,6 +45,9 @@ impl Store {
     pub(super) fn record_activity(&mut self, now: MonoTime, region: RegionId, fx: &Effects, out: &mut Out) {
         if let Some((activity, cell)) = fx.activity.zip(self.cells.get_mut(&region)) {
             cell.is_awake = activity == Activity::Awake;
+            if let Some(feeds) = &mut self.service.feeds {
+                feeds.on_activity(region, activity);
+            }
             let mut stores = cell.peer.region().peers.iter().map(|peer| StoreId(peer.store_id));
             let is_partial = stores.any(|store| self.liveness.is_unreachable(store));
             self.counts.add(match (activity, cell.peer.is_leader()) {

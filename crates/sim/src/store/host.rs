@@ -111,6 +111,10 @@ impl Host {
         };
     }
 
+    pub fn delegate(&self, region: RegionId) -> Option<Delegate> {
+        self.0.delegates.lock().get(&region).cloned()
+    }
+
     pub fn led_regions(&self) -> Vec<RegionId> {
         self.0.delegates.lock().keys().copied().collect()
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::{MonoTime, RegionId, StoreId, Ts};
 use engine::Cf;
-use engine::kv::{self, Context};
+use engine::kv::{self, Context, Tap};
 use futures::FutureExt;
 use raftstore::peer::Event;
 use storage::call::Call;
@@ -16,6 +16,7 @@ use storage::{ApiVersion, runtime};
 use txn::scheduler::{self, Detect};
 
 use super::executor::Executor;
+use super::feed::FeedService;
 use super::host::{Action, Host};
 use super::ingest::{self, Content};
 use super::tables::{self, Services};
@@ -43,6 +44,8 @@ pub struct Service {
     txn: Arc<Txn>,
     /// Set in runs with ingestion.
     importer: Option<Arc<Importer>>,
+    /// Set in runs with change feeds.
+    pub feeds: Option<FeedService>,
 }
 
 impl Service {
@@ -50,6 +53,7 @@ impl Service {
         (host, actions): (Host, mpsc::Receiver<Action>),
         data: &Data,
         options: &StoreOptions,
+        tap: &Arc<Tap>,
         now: MonoTime,
         rng: Rng,
     ) -> Service {
@@ -70,8 +74,13 @@ impl Service {
             safe_point: Default::default(),
         }));
         executor.spawn(gc::run(txn.clone(), shared.clone()));
-        let raw = options.ingests.then(|| Arc::new(Raw::new(shared.clone(), options.api)));
-        let importer = raw.clone().map(|raw| {
+        let raw = (options.ingests || options.feeds).then(|| Arc::new(Raw::new(shared.clone(), options.api)));
+        let feeds = raw.clone().filter(|_| options.feeds);
+        let feeds = feeds.map(|raw| FeedService::new(&host, data, options, tap.clone(), (raw, txn.clone())));
+        if let Some(service) = &feeds {
+            executor.spawn(service.feeds.clone().run());
+        }
+        let importer = raw.clone().filter(|_| options.ingests).map(|raw| {
             Arc::new(Importer::new(import::Parts {
                 store: host.id(),
                 api: options.api,
@@ -97,6 +106,7 @@ impl Service {
             wake_at: None,
             raw,
             importer,
+            feeds,
             txn,
         }
     }
@@ -225,6 +235,10 @@ impl Service {
         });
     }
 
+    pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.executor.spawn(task);
+    }
+
     fn respond(&mut self, to: Node, response: impl Future<Output = Message> + Send + 'static) {
         let host = self.host.clone();
         self.executor.spawn(response.map(move |response| host.send(to, response)));
@@ -271,9 +285,13 @@ impl Store {
             Action::Send(to, message) => out.send.push((to, message)),
             Action::Post(region, event) if self.peer(region).is_some() => self.post(now, region, event, out),
             Action::Post(region, Event::Read { reply, .. }) => reply(Err(kv::Error::RegionNotFound { region })),
-            Action::Post(region, Event::Write { reply, .. } | Event::Ingest { reply, .. } | Event::Flashback { reply, .. }) => {
-                reply(Err(kv::Error::RegionNotFound { region }))
-            }
+            Action::Post(
+                region,
+                Event::Write { reply, .. }
+                | Event::Ingest { reply, .. }
+                | Event::Flashback { reply, .. }
+                | Event::SetJournal { reply, .. },
+            ) => reply(Err(kv::Error::RegionNotFound { region })),
             Action::Post(..) => {}
             Action::Call(callback) => callback(),
             Action::Count(site) => self.counts.add(site),
@@ -282,7 +300,7 @@ impl Store {
     }
 }
 
-fn call(api: ApiVersion, now: MonoTime, ctx: Context) -> Call {
+pub(super) fn call(api: ApiVersion, now: MonoTime, ctx: Context) -> Call {
     Call {
         ctx,
         version: storage::raw::api::wire_version(api).into(),

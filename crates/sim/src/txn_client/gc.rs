@@ -32,6 +32,8 @@ struct Pinned {
     next: u64,
     /// Each pinned timestamp, with the time at which its transaction and all of its background work ended.
     held: BTreeMap<u64, (Ts, Option<MonoTime>)>,
+    /// The checkpoint of the change feeds, if the run has any.
+    feeds: Option<Ts>,
     collected: Ts,
 }
 
@@ -63,12 +65,18 @@ impl Pins {
         })
     }
 
+    /// Keeps the safe point at or below `checkpoint`, as a consumer's service safe point does.
+    pub fn hold_for_feeds(&self, checkpoint: Ts) {
+        self.0.borrow_mut().feeds = Some(checkpoint);
+    }
+
     fn lowest(&self, now: MonoTime) -> Option<Ts> {
         let mut pinned = self.0.borrow_mut();
         pinned
             .held
             .retain(|_, (_, ended)| ended.is_none_or(|ended| now.since(ended) < LINGER));
-        pinned.held.values().map(|(ts, _)| *ts).min()
+        let feeds = pinned.feeds.map(|checkpoint| Ts(checkpoint.0 + 1));
+        pinned.held.values().map(|(ts, _)| *ts).chain(feeds).min()
     }
 
     /// Keeps the maximum, because rounds may complete out of order.
