@@ -616,7 +616,7 @@ fn commit_is_broadcast_only_if_no_entry_follows() {
 }
 
 /// GC writes mix range deletions with other changes. They are short, and must not wait behind the long deletions of other
-/// regions.
+/// regions. They still get an entry of their own, so that a feed's snapshot never has only a part of an entry's commits.
 #[test]
 fn only_pure_range_deletions_get_bulk_context() {
     let range = Modify::DeleteRange {
@@ -634,7 +634,7 @@ fn only_pure_range_deletions_get_bulk_context() {
     let fx = lead_alone().step(START, writes);
     let entries = fx.writes.iter().flat_map(|write| &write.entries);
     let is_bulk: Vec<bool> = entries.map(|entry| entry.context == crate::command::RANGE_CONTEXT).collect();
-    assert_eq!(is_bulk, [false, true, false]);
+    assert_eq!(is_bulk, [false, true, false, false]);
 }
 
 #[test]
