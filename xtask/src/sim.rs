@@ -15,6 +15,7 @@ use crate::workspace::{self, Profile};
 ///   cargo xtask sim txn --seeds 2000         transactions
 ///   cargo xtask sim elastic --seeds 5000     region splits, merges and moves
 ///   cargo xtask sim combined --seconds 1200  all storage features on the real engine
+///   cargo xtask sim feeds --seeds 1000       change feeds under the faults of the other workloads
 ///   cargo xtask sim append --seed 51f2       replay one seed of one workload
 ///   cargo xtask sim --inject                check that every injected bug is caught
 ///

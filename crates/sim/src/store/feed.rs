@@ -90,6 +90,7 @@ impl Store {
     pub fn open_feed(&mut self) -> FeedStream {
         let session = self.feed_service().feeds.open("consumer".to_owned(), false);
         let mut session = session.expect("a run has few streams");
+        // Bounded by the consumer's spans: it sends one registration for each, and one more request per poll.
         let ((requests, mut received), outbox) = (mpsc::unbounded(), session.outbox().clone());
         self.service.spawn(async move {
             while let Some(request) = received.next().await {
