@@ -115,6 +115,8 @@ pub enum Event {
         chunk: Result<Chunk, Error>,
     },
     Checked(Vec<(Target, Check)>),
+    /// Ends the streams whose consumers have read nothing of their backlog since the previous such event.
+    Sweep,
     /// Releases memory that was counted for earlier events.
     Release(Charge),
 }
@@ -299,6 +301,7 @@ impl Hub {
             Event::Destroyed(event) => self.on_destroyed(&event),
             Event::Scanned { subscription, chunk } => self.on_scanned(now, subscription, chunk),
             Event::Checked(checks) => self.on_checked(checks, fx),
+            Event::Sweep => self.on_sweep(),
             Event::Release(charge) => drop(charge),
         }
     }

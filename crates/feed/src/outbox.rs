@@ -96,6 +96,8 @@ pub struct Outbox {
 struct Queue {
     messages: VecDeque<(ChangeDataEvent, Charge)>,
     consumer: Option<Waker>,
+    /// Set if the consumer had a backlog at the last check, and has taken nothing since.
+    is_stalled: bool,
     /// Why the stream ends after the queued messages.
     closed: Option<String>,
 }
@@ -113,6 +115,7 @@ impl Outbox {
     pub fn poll_next(&self, cx: &Context<'_>) -> Poll<Result<ChangeDataEvent, String>> {
         let mut queue = self.queue.lock();
         if let Some((message, _)) = queue.messages.pop_front() {
+            queue.is_stalled = false;
             return Poll::Ready(Ok(message));
         }
         queue.consumer = Some(cx.waker().clone());
@@ -122,6 +125,20 @@ impl Outbox {
     /// Ends the stream after the messages that are queued now.
     pub fn close(&self, reason: &str) {
         self.change(|queue| queue.closed = Some(reason.to_owned()));
+    }
+
+    /// Discards the messages and ends the stream, if the consumer has taken none of its backlog since the previous call. Returns
+    /// true if it did.
+    pub(crate) fn abort_if_stalled(&self) -> bool {
+        let mut queue = self.queue.lock();
+        let has_backlog = self.bytes() > STREAM_BYTES_MIN && !queue.messages.is_empty();
+        let was_stalled = std::mem::replace(&mut queue.is_stalled, has_backlog);
+        if was_stalled {
+            queue.messages.clear();
+            drop(queue);
+            self.close("the consumer has stopped reading; resume from the last resolved timestamp");
+        }
+        was_stalled
     }
 
     /// Counts memory that is on its way to this outbox.

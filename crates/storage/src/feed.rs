@@ -19,7 +19,7 @@ use base::{ClusterId, MonoTime, RegionId, StoreId, Ts, WallTime};
 use bytes::Bytes;
 use engine::Engine;
 use engine::kv::{self, Kv, Reply, Tap};
-use feed::{Effects, Hibernated, Hub, Leadership, Quota, RawFormat};
+use feed::{Effects, Event, Hibernated, Hub, Leadership, Quota, RawFormat};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::ferrite_feed::Feed;
@@ -37,6 +37,9 @@ use crate::{ApiVersion, runtime};
 
 /// The pause after a step that had events. It lets a busy store handle many batches per wake-up and per message.
 const STEP_PAUSE: Duration = Duration::from_millis(2);
+
+/// A consumer that reads nothing of its backlog for this long loses its stream.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How feeds reach Raft and other stores.
 pub trait Replicas: Send + Sync + 'static {
@@ -114,7 +117,7 @@ impl Feeds {
 
     /// Serves the feeds and trims the raw journal until aborted.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.step_hub(), self.trim_journal());
+        tokio::join!(self.step_hub(), self.sweep_streams(), self.trim_journal());
     }
 
     /// Ends all streams, so that their consumers move to other stores.
@@ -142,6 +145,13 @@ impl Feeds {
             if had_events {
                 runtime::sleep(STEP_PAUSE).await;
             }
+        }
+    }
+
+    async fn sweep_streams(&self) {
+        loop {
+            runtime::sleep(SWEEP_INTERVAL).await;
+            self.inbox.post([Event::Sweep]);
         }
     }
 

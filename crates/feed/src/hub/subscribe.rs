@@ -46,6 +46,18 @@ impl Hub {
         self.streams.remove(&id);
     }
 
+    /// A stalled stream would keep its memory, and the snapshots of its scans, for as long as its connection lasts.
+    pub(super) fn on_sweep(&mut self) {
+        let stalled = self.streams.iter().filter(|(_, stream)| stream.outbox.abort_if_stalled());
+        for id in stalled.map(|(id, _)| *id).collect::<Vec<_>>() {
+            warn!(
+                client = self.streams[&id].client,
+                "closed a change feed whose consumer has stopped reading"
+            );
+            self.on_closed(id);
+        }
+    }
+
     pub(super) fn on_register(
         &mut self,
         now: MonoTime,

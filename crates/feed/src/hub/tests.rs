@@ -365,6 +365,21 @@ fn a_slow_consumer_is_congested_and_can_resume() {
 }
 
 #[test]
+fn a_consumer_that_stops_reading_loses_its_stream_and_frees_the_memory() {
+    let (mut fixture, value) = (Fixture::new(FERRITE), "v".repeat(100_000));
+    fixture.subscribe(from(1, 1));
+    fixture.apply(commit("a", Some(&value), 10));
+    fixture.step(Event::Sweep);
+    assert_eq!(fixture.received(), ["1 a=vvv@10"]);
+    fixture.apply(commit("a", Some(&value), 20));
+    fixture.step(Event::Sweep);
+    assert_eq!(fixture.hub.subscriptions.len(), 1, "it has read since the previous sweep");
+    fixture.step(Event::Sweep);
+    assert_eq!((fixture.hub.parts.quota.used(), fixture.hub.subscriptions.len()), (0, 0));
+    assert_eq!(fixture.received(), ["closed"]);
+}
+
+#[test]
 fn too_many_locks_end_the_subscriptions_and_free_their_memory() {
     let mut fixture = Fixture::new(FERRITE);
     fixture.subscribe(from(1, 1));

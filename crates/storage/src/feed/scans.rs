@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::MonoTime;
-use feed::{Error, Event, ScanJob, StreamId};
+use engine::kv;
+use feed::{Event, ScanJob, StreamId};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -16,8 +16,6 @@ use crate::runtime;
 const READERS_MAX: usize = 2;
 /// This many scans of a stream take turns, so that a long one does not delay the others, and few cursors are open.
 const INTERLEAVED_MAX: usize = 8;
-/// A scan pins a snapshot of the engine, so it fails if its consumer leaves it no capacity for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const CAPACITY_POLL: Duration = Duration::from_millis(5);
 
 pub(super) struct Scans {
@@ -67,18 +65,20 @@ impl Feeds {
     }
 
     async fn run_scans(self: Arc<Self>, stream: StreamId) {
-        let (mut unfinished, mut give_up) = (None, runtime::now() + STALL_TIMEOUT);
+        let mut unfinished = None;
         while let Some(mut job) = self.scans.next(stream, unfinished.take()) {
-            let (subscription, outbox) = (job.subscription, job.outbox.clone());
-            let mut chunk = Err(Error::Congested);
-            if self.wait_for_capacity(&mut job, give_up).await {
-                let _permit = self.scans.readers.acquire().await.expect("the semaphore is never closed");
-                if let Some((read, job)) = runtime::unblock(move || (job.scan.next_chunk(), job)).await {
-                    unfinished = Some(job).filter(|_| read.as_ref().is_ok_and(|chunk| !chunk.is_last));
-                    chunk = read;
-                }
-                give_up = runtime::now() + STALL_TIMEOUT;
+            if !self.wait_for_capacity(&mut job).await {
+                continue;
             }
+            let (subscription, outbox) = (job.subscription, job.outbox.clone());
+            let _permit = self.scans.readers.acquire().await.expect("the semaphore is never closed");
+            let chunk = match runtime::unblock(move || (job.scan.next_chunk(), job)).await {
+                Some((chunk, job)) => {
+                    unfinished = Some(job).filter(|_| chunk.as_ref().is_ok_and(|chunk| !chunk.is_last));
+                    chunk
+                }
+                None => Err(kv::Error::Shutdown.into()),
+            };
             let charge = outbox.charge(chunk.as_ref().map_or(0, |chunk| chunk.bytes));
             self.inbox
                 .post([Event::Scanned { subscription, chunk }, Event::Release(charge)]);
@@ -86,13 +86,10 @@ impl Feeds {
     }
 
     /// Returns false if the scan must not continue. A job is not `Sync`, so it is borrowed exclusively.
-    async fn wait_for_capacity(&self, job: &mut ScanJob, give_up: MonoTime) -> bool {
+    async fn wait_for_capacity(&self, job: &mut ScanJob) -> bool {
         while !job.is_cancelled() && !self.inbox.is_closed() {
             if job.outbox.admits_scan() {
                 return true;
-            }
-            if runtime::now() >= give_up {
-                break;
             }
             runtime::sleep(CAPACITY_POLL).await;
         }
