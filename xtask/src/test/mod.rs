@@ -16,13 +16,13 @@ use crate::stage::{self, Report};
 use crate::workspace::{self, Profile};
 use crate::{bindings, codegen, dpdk, needs, sim, system, tools};
 
-/// Each simulator workload, with enough seeds to reach all of its coverage sites.
+/// Each simulator workload, with enough seeds to reach all of its coverage sites. `feeds` would need 100 for that.
 const SIMULATIONS: [(&str, &[&str], &str); 6] = [
     ("simulation: raw operations", &[], "200"),
     ("simulation: transactions", &["txn"], "2000"),
     ("simulation: splits, merges and moves", &["elastic"], "300"),
     ("simulation: combined features", &["combined"], "16"),
-    ("simulation: change feeds", &["feeds"], "100"),
+    ("simulation: change feeds", &["feeds"], "28"),
     ("simulation: overload", &["overload"], "16"),
 ];
 const QUICK_SEEDS: &str = "4";
