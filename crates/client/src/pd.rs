@@ -710,6 +710,7 @@ responses!(
     pdpb::ScanRegionsResponse,
     pdpb::SplitRegionsResponse,
     pdpb::GetGcSafePointResponse,
+    pdpb::GetGcSafePointV2Response,
     pdpb::UpdateGcSafePointResponse,
     pdpb::UpdateGcSafePointV2Response,
     pdpb::GetAllKeyspacesGcStatesResponse,

@@ -73,6 +73,18 @@ impl Pd {
         Ok(Ts(response.await?.min_safe_point))
     }
 
+    /// Returns the GC safe point of one keyspace.
+    pub(crate) async fn keyspace_safe_point(&self, keyspace_id: u32) -> Result<Ts, Error> {
+        let mut call = self.begin();
+        let response = self.shared.ask(&mut call, |link, header| {
+            let mut client = link.client.clone();
+            let header = Some(header);
+            let request = pdpb::GetGcSafePointV2Request { header, keyspace_id };
+            async move { client.get_gc_safe_point_v2(request).await }
+        });
+        Ok(Ts(response.await?.safe_point))
+    }
+
     /// Advances the safe point of one keyspace and returns its new value.
     pub(crate) async fn update_keyspace_safe_point(&self, call: &mut Call, keyspace_id: u32, target: Ts) -> Result<Ts, Error> {
         let response = self.shared.ask(call, |link, header| {

@@ -87,6 +87,9 @@ pub enum WatchError {
     /// Feeds are not enabled for all of the raw range.
     #[error("feeds are not enabled for all raw keys of the range: run `ferrite ctl feed enable` for it")]
     FeedDisabled,
+    /// The range, the options or the checkpoint are invalid.
+    #[error("{message}")]
+    Invalid { message: String },
     /// A request failed.
     #[error(transparent)]
     Client(#[from] Error),
@@ -96,7 +99,9 @@ impl WatchError {
     /// Returns how the caller should handle this error.
     pub fn hint(&self) -> Hint {
         match self {
-            WatchError::CheckpointTooOld { .. } | WatchError::TransactionTooLarge { .. } => Hint::Refused,
+            WatchError::CheckpointTooOld { .. } | WatchError::TransactionTooLarge { .. } | WatchError::Invalid { .. } => {
+                Hint::Refused
+            }
             WatchError::FeedDisabled => Hint::Configuration,
             WatchError::Client(error) => error.hint(),
         }
@@ -144,7 +149,7 @@ impl Watch {
         let start = options.after.unwrap_or(now);
         if start > now {
             let message = format!("checkpoint {start} is after the current timestamp {now}: check that it is from this cluster");
-            return Err(Error::Refused { message }.into());
+            return Err(WatchError::Invalid { message });
         }
         let snapshot = options.snapshot.then(|| snapshot::batches(&source, range, start));
         let form = (!options.all_keyspaces).then(|| router.form.clone());
@@ -205,8 +210,8 @@ impl Source {
 }
 
 /// Validates the range, and converts it to wire keys.
-fn wire_range(form: &KeyForm, range: KeyRange, options: &WatchOptions) -> Result<KeyRange, Error> {
-    let reject = |message: &str| Err(Error::Refused { message: message.into() });
+fn wire_range(form: &KeyForm, range: KeyRange, options: &WatchOptions) -> Result<KeyRange, WatchError> {
+    let reject = |message: &str| Err(WatchError::Invalid { message: message.into() });
     let range = if options.all_keyspaces {
         let all = form.all_keyspaces();
         KeyRange {

@@ -7,6 +7,8 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 
 use super::{BATCH_BYTES, Change, ChangeBatch, ChangeKind, Source, WatchError};
+use crate::keys::KeyForm;
+use crate::route::Router;
 use crate::{Error, Hint, KeyRange, Pair, ScanOptions};
 
 /// The pause before a failed page is read again.
@@ -62,8 +64,12 @@ async fn read_batch(pairs: &mut Pairs, ts: Ts) -> Result<(Vec<Change>, bool), Er
 
 /// Reports a failed read as a checkpoint that is too old, if GC has passed it.
 async fn explain(source: &Source, checkpoint: Ts, error: Error) -> WatchError {
-    let router = source.router();
-    match router.pd.gc_safe_point().await {
+    let Router { pd, form, .. } = source.router();
+    let safe_point = match form {
+        KeyForm::V2 { .. } if pd.is_ferrite() => pd.keyspace_safe_point(form.keyspace_id()).await,
+        _ => pd.gc_safe_point().await,
+    };
+    match safe_point {
         Ok(oldest) if checkpoint < oldest => WatchError::CheckpointTooOld { checkpoint, oldest },
         _ => error.into(),
     }

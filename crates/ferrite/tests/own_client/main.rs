@@ -6,6 +6,7 @@ mod common;
 mod ctl_basics;
 mod hot_keys;
 mod transfer;
+mod watch;
 
 use std::process::{Command, Output};
 
