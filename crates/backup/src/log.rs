@@ -30,7 +30,7 @@ use self::window::Reach;
 use crate::catalog::Entry;
 use crate::directory::Directory;
 use crate::error::Defect;
-use crate::{Coverage, Error, Location, Result, span};
+use crate::{Coverage, Location, Result, span};
 
 /// The name of the log's directory.
 pub(crate) const DIRECTORY: &str = "log";
@@ -154,10 +154,11 @@ impl Log {
 
     /// Returns `None` if `directory` is not a log.
     pub async fn read(directory: Directory) -> Result<Option<Log>> {
-        let header: LogHeader = match directory.read_message(HEADER).await {
-            Err(Error::Missing { .. }) => return Ok(None),
-            read => read?.0,
-        };
+        // The client does not retry a "not found" response that breaks off, and most directories have no log.
+        if !directory.list().await?.files.contains_key(HEADER) {
+            return Ok(None);
+        }
+        let (header, _) = directory.read_message::<LogHeader>(HEADER).await?;
         let families = Vec::from_iter(header.spans.iter().map(|span| Family::try_from(span.family).ok()));
         let (txn, raw) = (Some(Family::Txn), Some(Family::RawDefault));
         if families != [txn] && families != [raw] && families != [txn, raw] {
