@@ -56,10 +56,16 @@ async fn the_resolved_timestamp_stops_at_locks_and_advances_during_hibernation()
         ..Default::default()
     };
     assert_eq!(at_leader!(setup, "a", kv_prewrite, prewrite).errors, []);
+    // GC may have resolved the region beyond `start_version` before the lock was written, but not beyond `locked`.
+    let locked = now().await;
     wait_until("it reaches the lock", async || {
-        resolved_ts(&setup.cluster) == start_version - 1
+        resolved_ts(&setup.cluster) >= start_version - 1
     })
     .await;
+    for _ in 0..10 {
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        assert!(resolved_ts(&setup.cluster) < locked, "it has passed the lock");
+    }
     let rollback = BatchRollbackRequest {
         keys: vec![KEY],
         start_version,
