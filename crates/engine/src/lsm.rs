@@ -50,6 +50,7 @@ mod made_up;
 mod manifest;
 mod memtable;
 mod merge;
+mod pace;
 mod parallel;
 mod picker;
 mod prefix;

@@ -25,6 +25,7 @@
 //! A job that meets a corrupt block is abandoned. Later jobs are picked from a version without the block's key range, and leave
 //! that range unchanged in every run until it is deleted.
 
+use base::MonoTime;
 use bytes::Bytes;
 
 use super::Core;
@@ -32,6 +33,7 @@ use super::job::{Job, Kind};
 use super::levels::{Start, Task};
 use super::live_filter::LiveFilter;
 use super::merge::Merge;
+use super::pace::Pace;
 use super::span::Span;
 use super::sst::{Access, Output};
 use super::version::Family;
@@ -72,6 +74,7 @@ impl Core {
             filtered: false,
         };
         let mut count = 0u64;
+        let mut pace = task.is_paced.then(|| Pace::new(MonoTime::now()));
         while let Some(key) = entries.key() {
             count += 1;
             if count.is_multiple_of(STOP_CHECK_ENTRIES) && self.background.is_stopping() {
@@ -84,6 +87,13 @@ impl Core {
                 self.finish_step(task, &mut step, key)?;
             }
             let mut value = entries.value().map(|(value, _)| value);
+            if let Some(pace) = &mut pace
+                && pace.on_entry(key.len() + value.map_or(0, <[u8]>::len))
+                && self.reads.bursts.active()[job.cf as usize]
+                && !self.background.sleep(pace.pause(MonoTime::now(), &self.pressure()))
+            {
+                return Ok(Progress::Interrupted);
+            }
             if let Some((filter, stored)) = filter.as_mut().zip(value)
                 && filter.drops(key, stored)?
             {

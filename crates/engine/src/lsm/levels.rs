@@ -37,6 +37,8 @@ pub struct Task {
     pub piece: Piece,
     /// The corrupt ranges that it leaves unchanged in every run. Sorted and disjoint.
     pub skipped: Vec<Span>,
+    /// True if nothing waits for the piece, so that it may [pause](super::pace) during a write burst.
+    pub is_paced: bool,
 }
 
 /// The state of a piece's column family at the moment when the piece started.
@@ -118,7 +120,15 @@ impl Core {
             corruption_finds,
         };
         let skipped = std::mem::take(&mut picked.corrupt[cf as usize]);
-        (Task { piece, skipped }, start)
+        let is_paced = false;
+        (
+            Task {
+                piece,
+                skipped,
+                is_paced,
+            },
+            start,
+        )
     }
 
     pub(super) fn end_task(&self, task: &Task, has_succeeded: bool) {

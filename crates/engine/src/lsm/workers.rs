@@ -69,7 +69,9 @@ impl Core {
             let is_busy = levels.schedule.running() > 0;
             return Ok(if is_busy { Progress::Busy } else { Progress::Idle });
         };
-        let (task, start) = self.begin_task(&levels, piece, picked, finds);
+        let (mut task, start) = self.begin_task(&levels, piece, picked, finds);
+        let is_awaited = self.is_inline || levels.schedule.manual.iter().any(|count| *count > 0);
+        task.is_paced = pick == Pick::OversizedLevel && !is_awaited;
         drop(levels);
         self.run_task(&task, start)
     }
