@@ -11,6 +11,8 @@ use crate::size::{Limits, Measured};
 const CHECK_TICKS: u64 = 10;
 /// A region is scanned again only after this fraction of the split size has been written.
 const SCAN_FRACTION: u64 = 16;
+/// Overwrites do not grow a region. At most this many written bytes count as one, which limits how late a split can come.
+const WRITES_PER_GROWTH_MAX: u64 = 4;
 
 /// A request to split a region at these keys.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,6 +29,8 @@ pub(super) struct Size {
     is_known: bool,
     put_bytes: u64,
     put_keys: u64,
+    /// The ratio of writes to growth between the last two scans, or zero if it is unknown.
+    writes_per_growth: u64,
     /// The amount written since the last report.
     flow_bytes: u64,
     flow_keys: u64,
@@ -39,17 +43,41 @@ impl Size {
     /// Returns the approximate bytes and keys. The bytes are zero exactly if the size is unknown.
     pub fn estimate(&self) -> (u64, u64) {
         if self.is_known {
-            ((self.bytes + self.put_bytes).max(1), self.keys + self.put_keys)
+            let (bytes, keys) = self.growth();
+            ((self.bytes + bytes).max(1), self.keys + keys)
         } else {
             (0, 0)
         }
     }
 
+    /// Returns the bytes and keys that the writes since the last scan have probably added.
+    fn growth(&self) -> (u64, u64) {
+        let divisor = self.writes_per_growth.max(1);
+        (self.put_bytes / divisor, self.put_keys / divisor)
+    }
+
     /// Returns true if the size is unknown or may exceed the limits.
     fn needs_scan(&self, limits: &Limits) -> bool {
-        let (bytes, keys) = (self.bytes + self.put_bytes, self.keys + self.put_keys);
-        let grew = self.put_bytes >= limits.bytes / SCAN_FRACTION || self.put_keys >= limits.keys.div_ceil(SCAN_FRACTION);
-        !self.is_known || (grew && limits.exceeds(bytes, keys))
+        let (bytes, keys) = self.growth();
+        let grew = bytes >= limits.bytes / SCAN_FRACTION || keys >= limits.keys.div_ceil(SCAN_FRACTION);
+        !self.is_known || (grew && limits.exceeds(self.bytes + bytes, self.keys + keys))
+    }
+
+    /// Replaces the estimate with the result of a scan.
+    fn on_measured(&mut self, measured: &Measured) {
+        let ratio = |written: u64, before: u64, after: u64| written / after.saturating_sub(before).max(1);
+        let writes_per_growth = ratio(self.put_bytes, self.bytes, measured.bytes)
+            .min(ratio(self.put_keys, self.keys, measured.keys))
+            .min(if self.is_known { WRITES_PER_GROWTH_MAX } else { 0 });
+        *self = Size {
+            bytes: measured.bytes,
+            keys: measured.keys,
+            is_known: true,
+            writes_per_growth,
+            flow_bytes: self.flow_bytes,
+            flow_keys: self.flow_keys,
+            ..Size::default()
+        };
     }
 
     /// Returns true if the region has grown, or a scan has requested a split. An unknown size does not count, because a store may
@@ -108,14 +136,7 @@ impl Peer {
         let Some(measured) = measured.filter(|measured| measured.version == version) else {
             return;
         };
-        self.size = Size {
-            bytes: measured.bytes,
-            keys: measured.keys,
-            is_known: true,
-            flow_bytes: self.size.flow_bytes,
-            flow_keys: self.size.flow_keys,
-            ..Size::default()
-        };
+        self.size.on_measured(&measured);
         if measured.cuts.is_empty() || !self.is_leader() {
             return;
         }
@@ -126,5 +147,49 @@ impl Peer {
             region: (*self.region).clone(),
             keys: measured.cuts,
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: Limits = Limits {
+        bytes: 9600,
+        bytes_max: 14_400,
+        keys: u64::MAX,
+        keys_max: u64::MAX,
+    };
+
+    fn measured(bytes: u64) -> Measured {
+        Measured {
+            bytes,
+            keys: bytes / 100,
+            ..Measured::default()
+        }
+    }
+
+    /// Writes rows of 100 bytes until a scan is due, and returns their number.
+    fn rows_until_scan(size: &mut Size) -> u64 {
+        let mut rows = 0;
+        while !size.needs_scan(&LIMITS) {
+            size.on_put(100, 1);
+            rows += 1;
+        }
+        rows
+    }
+
+    #[test]
+    fn a_region_is_scanned_less_often_while_its_writes_are_overwrites() {
+        let mut size = Size::default();
+        size.on_measured(&measured(9600));
+        assert_eq!(rows_until_scan(&mut size), 49);
+        size.on_measured(&measured(9600));
+        assert_eq!(rows_until_scan(&mut size), 193);
+
+        // Those rows were inserts. The split leaves parts of a third.
+        size.on_measured(&measured(28_900));
+        size.on_split_applied(3);
+        assert_eq!(rows_until_scan(&mut size), 48);
     }
 }
