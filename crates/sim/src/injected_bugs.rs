@@ -59,7 +59,9 @@ impl Bug {
             Bug::Pd(pd::injected_bugs::Bug::TsoBoundNotPersisted) => Workload::Txn,
             Bug::Pd(_) => Workload::Members,
             Bug::Storage(storage::injected_bugs::Bug::SwapWithoutLatch) => Workload::Append,
-            Bug::Txn(txn::injected_bugs::Bug::LatePrewriteLocksAgain) => Workload::Rows,
+            Bug::Txn(txn::injected_bugs::Bug::LatePrewriteLocksAgain | txn::injected_bugs::Bug::LostLockFailsAssertion) => {
+                Workload::Rows
+            }
             Bug::Txn(_) | Bug::Storage(_) | Bug::SecondaryBeforePrimary => Workload::Txn,
         }
     }
@@ -69,7 +71,6 @@ impl Bug {
         match self {
             Bug::Raft(raftstore::injected_bugs::Bug::MergeOverEpoch) => 1640,
             Bug::Raft(raftstore::injected_bugs::Bug::LeaseOverPause) => 300,
-            Bug::Txn(txn::injected_bugs::Bug::LostLockFailsAssertion) => 520,
             _ => 0,
         }
     }
