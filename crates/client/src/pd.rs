@@ -19,7 +19,7 @@ use proto::pdpb::pd_client::PdClient;
 use proto::{keyspacepb, metapb, pdpb};
 use tls::{ClientOptions as TlsOptions, Dialer};
 use tonic::transport::Channel;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::call::{Call, Seeds};
 use crate::error::{PdError, is_rejection};
@@ -98,6 +98,9 @@ impl Pd {
             match find_leader(&dialer, seeds.iter(), 0, call.left()).await {
                 Ok(found) => break found,
                 Err(error @ (Error::BadAddress { .. } | Error::WrongCluster { .. } | Error::Tls { .. })) => return Err(error),
+                Err(Error::Rpc { address, status }) if status.code() == Code::PermissionDenied && is_rejection(&status) => {
+                    return Err(Error::Rpc { address, status });
+                }
                 Err(error) => call
                     .pause(Cause::Unreachable, 0, error)
                     .await

@@ -125,6 +125,7 @@ async fn a_metrics_certificate_reads_only_metrics() {
     for line in ["get k", "del k", "scheduler balance off"] {
         let output = node.ctl("prometheus", line);
         assert!(stderr(&output).contains("metrics-allowed-cn"), "{output:?}");
+        assert!(!stderr(&output).contains("no placement driver responded"), "{output:?}");
     }
     assert!(node.ctl("ops", "scheduler balance off").status.success());
     crate::must("the change is logged with its certificate", || {
