@@ -33,6 +33,7 @@ pub(crate) struct Plan {
     pub commit_ts_min: Ts,
     /// The `for_update_ts` that each fair lock must still have.
     pub fair_locks: BTreeMap<Bytes, Ts>,
+    pub allow_almost_full: bool,
 }
 
 /// One key of a plan.
@@ -103,6 +104,7 @@ impl Plan {
             commit_ts_max: Ts(0),
             commit_ts_min: Ts(start_ts.max(for_update_ts).0 + 1),
             fair_locks: BTreeMap::new(),
+            allow_almost_full: false,
         })
     }
 
@@ -185,7 +187,12 @@ impl Plan {
                 expected_for_update_ts: self.fair_locks.get(&step.mutation.key)?.0,
             })
         };
+        let on_almost_full = || kvrpcpb::Context {
+            disk_full_opt: kvrpcpb::DiskFullOpt::AllowedOnAlmostFull.into(),
+            ..Default::default()
+        };
         kvrpcpb::PrewriteRequest {
+            context: self.allow_almost_full.then(|| on_almost_full().into()),
             mutations: steps.iter().map(|step| step.mutation.clone()).collect(),
             primary_lock: self.primary.clone(),
             start_version: self.start_ts.0,
@@ -295,6 +302,15 @@ mod tests {
             [check, PessimisticAction::DoPessimisticCheck.into(), check]
         );
         assert_eq!((request.for_update_ts, request.min_commit_ts), (20, 21));
+    }
+
+    #[test]
+    fn a_prewrite_can_use_the_disk_reserve() {
+        let mut plan = plan(0, &[]);
+        assert_eq!(plan.prewrite(&plan.steps, 100).context, None);
+        plan.allow_almost_full = true;
+        let context = plan.prewrite(&plan.steps, 100).context.expect("has a context");
+        assert_eq!(context.disk_full_opt(), kvrpcpb::DiskFullOpt::AllowedOnAlmostFull);
     }
 
     #[test]

@@ -41,6 +41,7 @@ pub struct Transaction {
     deadline: Duration,
     buffer: Buffer,
     locks: Locks,
+    allow_almost_full: bool,
 }
 
 impl Transaction {
@@ -53,6 +54,7 @@ impl Transaction {
             deadline,
             buffer: Buffer::default(),
             locks: Locks::default(),
+            allow_almost_full: false,
         }
     }
 
@@ -268,6 +270,12 @@ impl Transaction {
         self.buffer.return_to(&savepoint.0);
     }
 
+    /// Lets the commit put values while a store's disk is almost full, when it otherwise accepts only deletes. This is meant for
+    /// a transaction that frees more space than it takes. It does not apply to pessimistic locks.
+    pub fn allow_almost_full(&mut self) {
+        self.allow_almost_full = true;
+    }
+
     /// Commits and returns the commit timestamp, or `None` if there was nothing to commit. The commit continues if the
     /// future is dropped.
     ///
@@ -310,6 +318,7 @@ impl Transaction {
         plan.fair_locks = std::mem::take(&mut locks.fair);
         plan.async_commit = self.options.async_commit && plan.may_commit_async();
         plan.one_phase = self.options.one_phase;
+        plan.allow_almost_full = self.allow_almost_full;
         if (plan.async_commit || plan.one_phase) && !is_fresh && !self.options.causal {
             match self.core.router.pd.timestamp_within(&mut call).await {
                 Ok(now) => plan.commit_ts_min = Ts(now.0 + 1),
