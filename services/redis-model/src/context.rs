@@ -95,6 +95,8 @@ pub(crate) struct Context<'a> {
     /// The collections that are due for [`Value::avoid_tombstones`], each with a removed subkey.
     removals: BTreeMap<Stamp, Bytes>,
     stamps: u32,
+    /// False while the transaction has only deleted keys and removed elements. It can then commit on an almost full disk.
+    adds_data: bool,
     is_peeking: bool,
     /// True if the current step has written.
     has_written: bool,
@@ -121,6 +123,7 @@ impl<'a> Context<'a> {
             drained: BTreeSet::new(),
             removals: BTreeMap::new(),
             stamps: 0,
+            adds_data: false,
             is_peeking: false,
             has_written: false,
             reply_bytes: 0,
@@ -410,6 +413,10 @@ impl<'a> Context<'a> {
             (true, bytes) => (bytes.saturating_sub(head_bytes(&slot.value)), 0),
             (false, bytes) => (bytes + slot.name.len(), 1),
         };
+        let shrinks = |old: &Value, new: &Value| new.kind == old.kind && new.kind != Kind::String && new.len < old.len;
+        self.adds_data |= value
+            .as_ref()
+            .is_some_and(|new| !slot.value.as_ref().is_some_and(|old| shrinks(old, new)));
         (slot.value, slot.is_dirty, slot.is_checked) = (value, true, true);
         self.count_write(bytes, records)
     }

@@ -6,6 +6,7 @@ mod steps;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -82,6 +83,8 @@ pub(crate) struct Shared {
     pub executor: Executor,
     pub scripts: Arc<Scripts>,
     pub reply_bytes_max: usize,
+    /// The deadline of each request to the cluster.
+    pub timeout: Duration,
     pub counters: Counters,
 }
 
@@ -134,6 +137,7 @@ impl Database {
             executor: Executor::new(options.client.deadline),
             scripts: Arc::new(Scripts::new(options.scripts)),
             reply_bytes_max: options.reply_bytes_max,
+            timeout: options.client.deadline,
             counters: Counters::default(),
         });
         let owner = Owner {

@@ -7,10 +7,11 @@
 //! | `k` | database, name | A [`Value`](crate::value::Value): the *head* of a Redis key |
 //! | `e` | collection ID, subkey | An element of a large collection |
 //! | `t` | time, database, name | Nothing: the expiry index |
-//! | `g` | collection ID | Where the deletion of a dropped collection's elements continues |
+//! | `g` | time, collection ID | Where the deletion of a dropped collection's elements continues |
 //! | `s` | database | Nothing: locked by transactions that list keys and then write |
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
@@ -90,6 +91,14 @@ impl Direction {
     }
 }
 
+/// The lists of records that the sweeper must visit. Their keys start with the time at which they are due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Index {
+    Expiry = b't',
+    Garbage = b'g',
+}
+
 /// Returns the smallest key after `key`.
 pub(crate) fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
@@ -148,13 +157,13 @@ impl Layout {
     }
 
     pub fn expiry(&self, time_ms: u64, head: &[u8]) -> Bytes {
-        self.key(b't', &time_ms.to_be_bytes(), &head[self.root_len()..])
+        self.key(Index::Expiry as u8, &time_ms.to_be_bytes(), &head[self.root_len()..])
     }
 
-    /// Returns the index entries with times in `from_ms..to_ms`.
-    pub fn expiries(&self, from_ms: u64, to_ms: u64) -> Span {
-        let bound = |time_ms: u64| self.key(b't', &time_ms.to_be_bytes(), &[]);
-        Span::new(bound(from_ms), bound(to_ms))
+    /// Returns the entries of an index that are due in a range of Unix milliseconds.
+    pub fn due(&self, index: Index, times_ms: Range<u64>) -> Span {
+        let bound = |time_ms: u64| self.key(index as u8, &time_ms.to_be_bytes(), &[]);
+        Span::new(bound(times_ms.start), bound(times_ms.end))
     }
 
     /// Returns the time and the head of an index entry.
@@ -163,16 +172,12 @@ impl Layout {
         (!rest.is_empty()).then(|| (u64::from_be_bytes(*time), self.key(b'k', rest, &[])))
     }
 
-    pub fn garbage(&self, id: Stamp) -> Bytes {
-        self.key(b'g', &id.0, &[])
-    }
-
-    pub fn all_garbage(&self) -> Span {
-        Span::prefix(self.key(b'g', &[], &[]))
+    pub fn garbage(&self, time_ms: u64, id: Stamp) -> Bytes {
+        self.key(Index::Garbage as u8, &time_ms.to_be_bytes(), &id.0)
     }
 
     pub fn parse_garbage(&self, key: &[u8]) -> Option<Stamp> {
-        key.get(self.root_len()..)?.try_into().ok().map(Stamp)
+        key.get(self.root_len() + size_of::<u64>()..)?.try_into().ok().map(Stamp)
     }
 
     pub fn listing_guard(&self, db: u8) -> Bytes {
@@ -204,9 +209,12 @@ mod tests {
         assert_eq!(head, &b"p:\0k\x03key"[..]);
         assert_eq!(layout.element(id, b"sub"), &b"p:\0e\0\0\0\0\0\0\x01\x02\0\0\0\x07sub"[..]);
         assert_eq!(layout.expiry(0x0405, &head), &b"p:\0t\0\0\0\0\0\0\x04\x05\x03key"[..]);
-        assert_eq!(layout.garbage(id), &b"p:\0g\0\0\0\0\0\0\x01\x02\0\0\0\x07"[..]);
+        assert_eq!(
+            layout.garbage(9, id),
+            &b"p:\0g\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\x01\x02\0\0\0\x07"[..]
+        );
         assert_eq!(layout.parse_expiry(&layout.expiry(9, &head)), Some((9, head)));
-        assert_eq!(layout.parse_garbage(&layout.garbage(id)), Some(id));
+        assert_eq!(layout.parse_garbage(&layout.garbage(9, id)), Some(id));
     }
 
     #[test]

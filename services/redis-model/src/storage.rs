@@ -26,8 +26,8 @@ pub(crate) trait Storage: Send + Sync {
 
     fn raw_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort>;
 
-    /// Returns the first raw records from `start` on whose keys start with `prefix`.
-    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<Vec<Pair>, Abort>;
+    /// Returns the first raw records from `start` on whose keys start with `prefix`, like [`Transaction::scan`].
+    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<(Vec<Pair>, bool), Abort>;
 
     /// Deletes each raw record that still has the given value.
     fn raw_remove(&self, records: Vec<Pair>) -> Result<(), Abort>;
@@ -46,6 +46,12 @@ pub(crate) trait Transaction {
 
     /// Returns the first `limit` records of `span`, or fewer if they are large. The flag is true if no more follow.
     fn scan(&mut self, span: &Span, direction: Direction, limit: usize) -> Result<(Vec<Pair>, bool), Abort>;
+
+    /// Like a forward [`Transaction::scan`], but leaves the values empty.
+    fn scan_keys(&mut self, span: &Span, limit: usize) -> Result<(Vec<Pair>, bool), Abort>;
+
+    /// Lets the commit use the space that a store keeps in reserve for removing data.
+    fn allow_almost_full(&mut self);
 
     /// Applies `writes` atomically, provided that the records in `reads` still have the values that this transaction read.
     fn commit(self: Box<Self>, reads: RecordMap, writes: RecordMap) -> Result<(), Abort>;

@@ -3,6 +3,8 @@
 //! Every proxy sweeps. All deletions are ordinary transactions, so two sweepers can waste work but do no harm. The cluster's GC
 //! then frees the space.
 
+mod cursor;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -13,11 +15,13 @@ use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::context::{Abort, Context, Failure};
+use self::cursor::Cursor;
+use crate::context::{Abort, Context};
 use crate::database::Shared;
 use crate::executor::{Access, JobKey};
-use crate::layout::{Direction, Span, successor};
+use crate::layout::{Direction, Index, Span, successor};
 use crate::storage::{Pair, RecordMap};
+use crate::value::Value;
 use crate::{Error, Item};
 
 /// The pause after a pass that found nothing more, in milliseconds. It is random, so that proxies take turns.
@@ -28,11 +32,10 @@ const BUSY_PAUSE: Duration = Duration::from_millis(1);
 const PAGE_RECORDS: usize = 1024;
 /// The dropped collections that one pass works on.
 const COLLECTIONS_MAX: usize = 16;
-/// A pass continues in the expiry index where the last one ended, so that it does not pass the same tombstones again. An entry can
-/// be committed behind that position, so the sweeper starts from the beginning at this interval.
-const RESTART_MS: u64 = 60_000;
-/// How far the position stays behind the clock, to leave time for commits that are in flight.
-const LAG_MS: u64 = 5000;
+/// Expiring a key reads its head, which can be large. A page of expired keys therefore starts with this many, and grows while
+/// there is a backlog and its heads stay below [`PAGE_BYTES`].
+const PAGE_KEYS_MIN: usize = 16;
+const PAGE_BYTES: usize = 4 << 20;
 
 /// Owns the sweeper's thread.
 pub(crate) struct Sweeper(mpsc::SyncSender<()>);
@@ -40,10 +43,11 @@ pub(crate) struct Sweeper(mpsc::SyncSender<()>);
 /// Where the sweeper continues.
 #[derive(Default)]
 pub(crate) struct Position {
-    expiry: Bytes,
-    garbage: Bytes,
+    expiry: Cursor,
+    /// The size of the next page of expired keys, if that is above the minimum.
+    page_keys: usize,
+    garbage: Cursor,
     raw: Bytes,
-    restarted_ms: u64,
 }
 
 impl Sweeper {
@@ -75,80 +79,20 @@ impl Position {
     /// Deletes a page of each kind of garbage. Returns true if more is due.
     pub fn sweep(&mut self, shared: &Shared) -> Result<bool, Abort> {
         let now_ms = WallTime::now().0;
-        if now_ms.abs_diff(self.restarted_ms) >= RESTART_MS {
-            (self.expiry, self.restarted_ms) = (Bytes::new(), now_ms);
-        }
-        let has_expired = self.sweep_expired(shared, now_ms);
+        let sweep = |span: &mut Span| sweep_expired(shared, span, &mut self.page_keys);
+        let has_expired = self
+            .expiry
+            .advance(&shared.layout, Index::Expiry, now_ms, shared.timeout, sweep);
         if has_expired == Err(Error::NoTransactions.into()) {
             return has_expired;
         }
         // A failure of one kind must not stop the others.
-        let (has_dropped, has_raw) = (self.sweep_dropped(shared), self.sweep_raw(shared, now_ms));
+        let sweep = |span: &mut Span| sweep_dropped(shared, span);
+        let has_dropped = self
+            .garbage
+            .advance(&shared.layout, Index::Garbage, now_ms, shared.timeout, sweep);
+        let has_raw = self.sweep_raw(shared, now_ms);
         Ok(has_expired? | has_dropped? | has_raw?)
-    }
-
-    fn sweep_expired(&mut self, shared: &Shared, now_ms: u64) -> Result<bool, Abort> {
-        let layout = &shared.layout;
-        let mut due = layout.expiries(0, now_ms + 1);
-        due.start = due.start.max(self.expiry.clone());
-        if due.is_empty() {
-            return Ok(false);
-        }
-        let mut snapshot = shared.storage.begin(&Default::default())?;
-        let (records, is_complete) = snapshot.scan(&due, Direction::Forward, PAGE_RECORDS)?;
-        let entries: Vec<(u64, Bytes)> = records.iter().filter_map(|(key, _)| layout.parse_expiry(key)).collect();
-        if !entries.is_empty() {
-            let key = |(_, head): &(u64, Bytes)| JobKey {
-                head: head.clone(),
-                name: layout.parse_head(head).1,
-                access: Access::Write,
-            };
-            let keys = entries.iter().map(key).collect();
-            let reclaim = move |cx: &mut Context<'_>| {
-                let deleted = entries
-                    .iter()
-                    .map(|(indexed, head)| cx.reclaim(head, *indexed).map(u64::from));
-                deleted.sum::<Result<u64, Failure>>()
-            };
-            let deleted = futures::executor::block_on(shared.executor.call(keys, reclaim))?;
-            shared.counters.expired_keys.fetch_add(deleted, Ordering::Relaxed);
-        }
-        self.expiry = match records.last() {
-            Some((last, _)) if !is_complete => successor(last),
-            _ => layout.expiries(0, now_ms.saturating_sub(LAG_MS)).end,
-        };
-        Ok(!is_complete)
-    }
-
-    /// Deletes elements of the next dropped collections. Nothing refers to them, so this needs no job.
-    fn sweep_dropped(&mut self, shared: &Shared) -> Result<bool, Abort> {
-        let layout = &shared.layout;
-        let mut span = layout.all_garbage();
-        span.start = span.start.max(std::mem::take(&mut self.garbage));
-        let mut transaction = shared.storage.begin(&Default::default())?;
-        let (collections, is_complete) = transaction.scan(&span, Direction::Forward, COLLECTIONS_MAX)?;
-        let (mut writes, mut deleted, mut has_more) = (RecordMap::new(), 0, !is_complete);
-        let mut next = collections.last().filter(|_| !is_complete).map(|(key, _)| successor(key));
-        for (key, from) in collections {
-            let Some(id) = layout.parse_garbage(&key) else { continue };
-            let rest = Span::new(layout.element(id, &from), layout.elements(id).end);
-            let (elements, is_done) = transaction.scan(&rest, Direction::Forward, PAGE_RECORDS - deleted)?;
-            let resume = elements
-                .last()
-                .filter(|_| !is_done)
-                .map(|(last, _)| successor(&layout.parse_element(last)));
-            deleted += elements.len();
-            writes.extend(elements.into_iter().map(|(key, _)| (Bytes::copy_from_slice(&key), None)));
-            writes.insert(key.clone(), resume);
-            if !is_done {
-                (next, has_more) = (Some(key), true);
-                break;
-            }
-        }
-        transaction.commit(RecordMap::new(), writes)?;
-        self.garbage = next.unwrap_or_default();
-        shared.counters.reclaimed_records.fetch_add(deleted as u64, Ordering::Relaxed);
-        Ok(has_more)
     }
 
     /// Deletes the expired raw records of one page. They have no index, so the sweeper walks through all of them slowly.
@@ -165,6 +109,68 @@ impl Position {
         self.raw = next.unwrap_or_default();
         Ok(expired.len() >= PAGE_RECORDS / 4)
     }
+}
+
+/// Handles the first entries of the expiry index in `span`, and removes their range from it. Returns true if there were any.
+fn sweep_expired(shared: &Shared, span: &mut Span, page_keys: &mut usize) -> Result<bool, Abort> {
+    let layout = &shared.layout;
+    let limit = (*page_keys).clamp(PAGE_KEYS_MIN, PAGE_RECORDS);
+    let (records, is_complete) = shared.storage.begin(&Default::default())?.scan_keys(span, limit)?;
+    let entries: Vec<(u64, Bytes)> = records.iter().filter_map(|(key, _)| layout.parse_expiry(key)).collect();
+    if !entries.is_empty() {
+        // After a failure, the next page is small.
+        *page_keys = 0;
+        let key = |(_, head): &(u64, Bytes)| JobKey {
+            head: head.clone(),
+            name: layout.parse_head(head).1,
+            access: Access::Write,
+        };
+        let keys = entries.iter().map(key).collect();
+        let reclaim = move |cx: &mut Context<'_>| {
+            let (mut deleted, mut bytes) = (0, 0);
+            for (indexed, head) in &entries {
+                bytes += cx.cached(head).map_or(0, Value::inline_len);
+                deleted += u64::from(cx.reclaim(head, *indexed)?);
+            }
+            Ok((deleted, bytes))
+        };
+        let (deleted, bytes) = futures::executor::block_on(shared.executor.call(keys, reclaim))?;
+        shared.counters.expired_keys.fetch_add(deleted, Ordering::Relaxed);
+        *page_keys = (records.len() * 4).min(PAGE_BYTES / (bytes / records.len()).max(1));
+    }
+    span.start = next_key(&records, is_complete).unwrap_or_else(|| span.end.clone());
+    Ok(!records.is_empty())
+}
+
+/// Like [`sweep_expired`] for the elements of dropped collections. Nothing refers to them, so this needs no job.
+fn sweep_dropped(shared: &Shared, span: &mut Span) -> Result<bool, Abort> {
+    let layout = &shared.layout;
+    let mut transaction = shared.storage.begin(&Default::default())?;
+    let (collections, is_complete) = transaction.scan(span, Direction::Forward, COLLECTIONS_MAX)?;
+    let (mut writes, mut deleted, mut next) = (RecordMap::new(), 0, next_key(&collections, is_complete));
+    for (key, from) in &collections {
+        let Some(id) = layout.parse_garbage(key) else { continue };
+        let rest = Span::new(layout.element(id, from), layout.elements(id).end);
+        let (elements, is_done) = transaction.scan_keys(&rest, PAGE_RECORDS - deleted)?;
+        let resume = next_key(&elements, is_done).map(|next| layout.parse_element(&next));
+        deleted += elements.len();
+        writes.extend(elements.into_iter().map(|(key, _)| (key, None)));
+        writes.insert(key.clone(), resume);
+        if !is_done {
+            next = Some(key.clone());
+            break;
+        }
+    }
+    transaction.allow_almost_full();
+    transaction.commit(RecordMap::new(), writes)?;
+    span.start = next.unwrap_or_else(|| span.end.clone());
+    shared.counters.reclaimed_records.fetch_add(deleted as u64, Ordering::Relaxed);
+    Ok(!collections.is_empty())
+}
+
+/// Returns the key at which a forward scan continues after `page`, unless it is complete.
+fn next_key(page: &[Pair], is_complete: bool) -> Option<Bytes> {
+    page.last().filter(|_| !is_complete).map(|(last, _)| successor(last))
 }
 
 /// Adopts every raw record, and returns their number.
@@ -189,11 +195,11 @@ pub(crate) fn migrate(shared: &Shared) -> Result<u64, Error> {
 /// Reads a page of raw records from the name `start` on. Returns the names of the selected items, and the start of the next page.
 fn raw_page(shared: &Shared, start: Bytes, select: impl Fn(&Item) -> bool) -> Result<(Vec<Bytes>, Option<Bytes>), Abort> {
     let prefix = shared.layout.prefix();
-    let records = shared.storage.raw_scan(prefix, shared.layout.raw(&start), PAGE_RECORDS)?;
+    let (records, is_complete) = shared.storage.raw_scan(prefix, shared.layout.raw(&start), PAGE_RECORDS)?;
     let name = |(key, _): &Pair| Bytes::copy_from_slice(&key[prefix.len()..]);
     let selected = records
         .iter()
         .filter(|(_, record)| Item::decode(record).is_some_and(|item| select(&item)));
-    let next = records.get(PAGE_RECORDS - 1).map(|last| successor(&name(last)));
+    let next = next_key(&records, is_complete).map(|next| next.slice(prefix.len()..));
     Ok((selected.map(name).collect(), next))
 }

@@ -4,6 +4,7 @@ mod blocking;
 mod manual;
 mod raw_records;
 mod space;
+mod sweeping;
 mod transactions;
 
 use std::time::Duration;
@@ -17,6 +18,13 @@ const PREFIX: &str = "p:";
 
 fn open(memory: &Memory) -> Handle {
     open_with(memory, Options::default())
+}
+
+/// Opens a database whose sweeper runs only when the test asks.
+fn open_quiet(memory: &Memory) -> Handle {
+    let proxy = open(memory);
+    proxy.database().stop_sweeper();
+    proxy
 }
 
 fn open_with(memory: &Memory, options: Options) -> Handle {

@@ -63,10 +63,11 @@ impl Error {
 impl From<client::Error> for Error {
     fn from(error: client::Error) -> Error {
         use client::Hint;
+        let text = base::log::chain(&error).to_string();
         Error::Cluster(match error.hint() {
             Hint::Undetermined => redis_model::Error::Undetermined,
-            Hint::Refused => redis_model::Error::Rejected(error.to_string()),
-            Hint::Retry | Hint::RetryTransaction | Hint::Configuration => redis_model::Error::Unavailable(error.to_string()),
+            Hint::Refused => redis_model::Error::Rejected(text),
+            Hint::Retry | Hint::RetryTransaction | Hint::Configuration => redis_model::Error::Unavailable(text),
         })
     }
 }

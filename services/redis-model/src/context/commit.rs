@@ -29,7 +29,7 @@ impl Context<'_> {
         for id in self.dropped_collections() {
             self.records.discard(layout.elements(id));
             if !self.created.contains(&id) {
-                writes.insert(layout.garbage(id), Some(Bytes::new()));
+                writes.insert(layout.garbage(self.now_ms, id), Some(Bytes::new()));
             }
         }
         for (head, index) in self.heads {
@@ -61,6 +61,9 @@ impl Context<'_> {
             let stored = transaction.get(vec![guard.clone()])?.pop().map(|(_, value)| value);
             reads.insert(guard.clone(), stored);
             writes.insert(guard, Some(transaction.id().to_be_bytes().to_vec().into()));
+        }
+        if !self.adds_data {
+            self.records.transaction()?.allow_almost_full();
         }
         self.records.commit(reads, writes).map(|()| stamps)
     }

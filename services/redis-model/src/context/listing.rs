@@ -141,8 +141,7 @@ impl Context<'_> {
         let layout = self.layout();
         let prefix = layout.raw(&prefix[..prefix.len().min(crate::layout::FOLD_BYTES)]);
         let start = layout.raw(&layout.parse_head(&examined.start).1);
-        let records = self.shared.storage.raw_scan(&prefix, start, limit)?;
-        let is_complete = records.len() < limit;
+        let (records, is_complete) = self.shared.storage.raw_scan(&prefix, start, limit)?;
         for (key, record) in records {
             let name = Bytes::copy_from_slice(&key[layout.prefix().len()..]);
             let head = layout.head(0, &name);

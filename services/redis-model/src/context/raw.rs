@@ -46,7 +46,7 @@ impl Shared {
     /// Looks for a raw record under the pool's prefix.
     pub fn probe_raw(&self) -> Result<bool, Abort> {
         let prefix = self.layout.prefix();
-        let exist = self.raw.is_possible && !self.storage.raw_scan(prefix, prefix.clone(), 1)?.is_empty();
+        let exist = self.raw.is_possible && !self.storage.raw_scan(prefix, prefix.clone(), 1)?.0.is_empty();
         self.raw.state.store(if exist { PRESENT } else { ABSENT }, Ordering::Relaxed);
         Ok(exist)
     }

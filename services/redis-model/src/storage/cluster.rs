@@ -7,7 +7,7 @@ use base::Ts;
 use bytes::Bytes;
 use client::{AbortKind, ClientOptions, Hint, KeyRange, RawClient, ScanOptions, Snapshot, TxnClient, TxnOptions};
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::OnceCell;
 
@@ -46,6 +46,8 @@ struct ClusterTransaction {
     locked: RecordMap,
     /// A pessimistic transaction takes its snapshot after its locks, so that elements match the heads that it has locked.
     snapshot: Option<Snapshot>,
+    /// The average size of the records that the last scan returned.
+    record_bytes: usize,
 }
 
 impl Clients {
@@ -131,6 +133,7 @@ impl Storage for Cluster {
                 inner: Some(inner),
                 id: start_ts.0,
                 locked,
+                record_bytes: 0,
             }) as Box<dyn Transaction>)
         })
     }
@@ -149,7 +152,7 @@ impl Storage for Cluster {
         })
     }
 
-    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<Vec<Pair>, Abort> {
+    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
         let range = KeyRange {
             start,
             ..KeyRange::prefix(prefix.clone())
@@ -158,7 +161,7 @@ impl Storage for Cluster {
             limit,
             ..ScanOptions::default()
         };
-        self.run(async { self.clients.raw().await?.scan(range, options).try_collect().await })
+        self.run(async { read_page(self.clients.raw().await?.scan(range, options), limit).await })
     }
 
     fn raw_remove(&self, records: Vec<Pair>) -> Result<(), Abort> {
@@ -191,6 +194,11 @@ impl ClusterTransaction {
         }
         let ts = self.handle.block_on(self.client.timestamp())?;
         Ok(self.snapshot.insert(self.client.snapshot(ts)).clone())
+    }
+
+    fn read_page(&mut self, span: &Span, options: ScanOptions) -> Result<(Vec<Pair>, bool), client::Error> {
+        let pairs = self.snapshot()?.scan(span.start.clone()..span.end.clone(), options);
+        self.handle.block_on(read_page(pairs, options.limit))
     }
 
     /// Locks what a pessimistic transaction has not locked yet, and checks that what it read there is still current.
@@ -234,12 +242,28 @@ impl Transaction for ClusterTransaction {
 
     fn scan(&mut self, span: &Span, direction: Direction, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
         let options = ScanOptions {
-            limit,
+            // The client does not know the size of the records before its first request.
+            limit: limit.min(SCAN_BYTES_MAX.div_ceil(self.record_bytes.max(1))),
             reverse: direction == Direction::Backward,
             keys_only: false,
         };
-        let pairs = self.snapshot()?.scan(span.start.clone()..span.end.clone(), options);
-        Ok(self.handle.block_on(read_page(pairs, limit))?)
+        let (pairs, is_complete) = self.read_page(span, options)?;
+        let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
+        self.record_bytes = bytes / pairs.len().max(1);
+        Ok((pairs, is_complete))
+    }
+
+    fn scan_keys(&mut self, span: &Span, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
+        let options = ScanOptions {
+            limit,
+            reverse: false,
+            keys_only: true,
+        };
+        Ok(self.read_page(span, options)?)
+    }
+
+    fn allow_almost_full(&mut self) {
+        self.inner.iter_mut().for_each(client::Transaction::allow_almost_full);
     }
 
     fn commit(mut self: Box<Self>, reads: RecordMap, writes: RecordMap) -> Result<(), Abort> {
@@ -299,13 +323,19 @@ async fn get_in_parts(
     Ok(pairs)
 }
 
+/// Reads up to `limit` pairs. After [`SCAN_BYTES_MAX`], it takes only those that have already arrived.
 async fn read_page(
     mut stream: BoxStream<'static, Result<Pair, client::Error>>,
     limit: usize,
 ) -> Result<(Vec<Pair>, bool), client::Error> {
     let (mut pairs, mut bytes) = (Vec::new(), 0);
-    while pairs.len() < limit && bytes < SCAN_BYTES_MAX {
-        let Some((key, value)) = stream.try_next().await? else {
+    while pairs.len() < limit {
+        let next = match stream.try_next().now_or_never() {
+            Some(next) => next,
+            None if bytes < SCAN_BYTES_MAX => stream.try_next().await,
+            None => break,
+        };
+        let Some((key, value)) = next? else {
             return Ok((pairs, true));
         };
         bytes += key.len() + value.len();
@@ -316,9 +346,11 @@ async fn read_page(
 
 impl From<client::Error> for Abort {
     fn from(error: client::Error) -> Abort {
+        let text = || base::log::chain(&error).to_string();
         match (&error, error.hint()) {
             (_, Hint::Undetermined) => Error::Undetermined.into(),
             _ if error.abort_kind() == Some(AbortKind::NoTransactions) => Error::NoTransactions.into(),
+            _ if error.abort_kind() == Some(AbortKind::StoreFailure) => Error::Unavailable(text()).into(),
             (client::Error::WriteConflict { key, .. } | client::Error::Deadlock { key, .. }, _) => {
                 Abort::Conflict(Some(key.clone()))
             }
@@ -327,8 +359,47 @@ impl From<client::Error> for Abort {
                 Abort::Conflict(None)
             }
             (_, Hint::RetryTransaction) => Abort::Conflict(None),
-            (_, Hint::Refused) => Error::Rejected(error.to_string()).into(),
-            (_, Hint::Retry | Hint::Configuration) => Error::Unavailable(error.to_string()).into(),
+            (_, Hint::Refused) => Error::Rejected(text()).into(),
+            (_, Hint::Retry | Hint::Configuration) => Error::Unavailable(text()).into(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn an_error_names_its_cause() {
+        let full = client::Error::Region {
+            region: 2,
+            message: "the store's disk is full".into(),
+        };
+        let timed_out = client::Error::DeadlineExceeded {
+            deadline: Duration::from_secs(2),
+            attempts: 7,
+            last: Some(full.into()),
+        };
+        let text = "timed out after 2s and 7 attempts: region 2: the store's disk is full";
+        assert_eq!(Abort::from(timed_out), Error::Unavailable(text.into()).into());
+    }
+
+    #[test]
+    fn a_failure_of_the_store_is_not_retried_as_a_conflict() {
+        let failed = client::Error::Aborted {
+            start_ts: Ts(1),
+            message: "storage engine failed".into(),
+        };
+        assert!(matches!(Abort::from(failed), Abort::Failed(Error::Unavailable(_))));
+    }
+
+    #[tokio::test]
+    async fn a_page_keeps_all_pairs_that_have_arrived() {
+        let pair = || Ok((Bytes::new(), Bytes::from(vec![0; 1 << 20])));
+        let arrived = stream::repeat_with(pair).take(10).chain(stream::pending());
+        let (pairs, is_complete) = read_page(arrived.boxed(), 100).await.expect("reads");
+        assert_eq!((pairs.len(), is_complete), (10, false));
     }
 }

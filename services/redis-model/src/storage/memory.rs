@@ -26,12 +26,18 @@ pub(crate) struct State {
     pub records_written: u64,
     /// The next commit with writes returns this error. It is applied first if the error is [`Error::Undetermined`].
     pub commit_error: Option<Error>,
+    /// A read times out if it passes more records and tombstones than this, or returns more bytes.
+    pub read_records_max: Option<u64>,
+    pub read_bytes_max: Option<usize>,
+    /// Rejects the commits that put a record, unless they are allowed on an almost full disk.
+    pub is_almost_full: bool,
 }
 
 struct MemoryTransaction {
     memory: Memory,
     start_ts: u64,
     locks: BTreeSet<Bytes>,
+    allow_almost_full: bool,
 }
 
 impl Memory {
@@ -45,6 +51,14 @@ impl State {
         self.records_visited += keys.len() as u64;
         let found = |key: Bytes| visible(self.records.get(&key)?, ts).map(|value| (key, value));
         keys.into_iter().filter_map(found).collect()
+    }
+
+    fn check_read(&self, visited: u64, pairs: &[Pair]) -> Result<(), Abort> {
+        let bytes: usize = pairs.iter().map(|(_, value)| value.len()).sum();
+        if self.read_records_max.is_some_and(|max| visited > max) || self.read_bytes_max.is_some_and(|max| bytes > max) {
+            return Err(Error::Unavailable("timed out".into()).into());
+        }
+        Ok(())
     }
 }
 
@@ -62,6 +76,7 @@ impl Storage for Memory {
             memory: self.clone(),
             start_ts: state.clock,
             locks: locks.clone(),
+            allow_almost_full: false,
         }))
     }
 
@@ -75,10 +90,12 @@ impl Storage for Memory {
         Ok(keys.into_iter().filter_map(found).collect())
     }
 
-    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<Vec<Pair>, Abort> {
+    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
         let state = self.state();
         let records = state.raw.range(start..).take_while(|(key, _)| key.starts_with(prefix));
-        Ok(records.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect())
+        let pairs: Vec<Pair> = records.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect();
+        let is_complete = pairs.len() < limit;
+        Ok((pairs, is_complete))
     }
 
     fn raw_remove(&self, records: Vec<Pair>) -> Result<(), Abort> {
@@ -97,16 +114,8 @@ impl Storage for Memory {
     }
 }
 
-impl Transaction for MemoryTransaction {
-    fn id(&self) -> u64 {
-        self.start_ts
-    }
-
-    fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
-        Ok(self.memory.state().get(keys, self.start_ts))
-    }
-
-    fn scan(&mut self, span: &Span, direction: Direction, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
+impl MemoryTransaction {
+    fn read_page(&self, span: &Span, direction: Direction, limit: usize, keys_only: bool) -> Result<(Vec<Pair>, bool), Abort> {
         let mut state = self.memory.state();
         let mut records = state.records.range(span.start.clone()..span.end.clone());
         let (mut pairs, mut visited) = (Vec::new(), 0);
@@ -117,11 +126,37 @@ impl Transaction for MemoryTransaction {
             }
         {
             visited += 1;
-            pairs.extend(visible(versions, self.start_ts).map(|value| (key.clone(), value)));
+            let value = visible(versions, self.start_ts);
+            pairs.extend(value.map(|value| (key.clone(), if keys_only { Bytes::new() } else { value })));
         }
         state.records_visited += visited;
+        state.check_read(visited, &pairs)?;
         let is_complete = pairs.len() < limit;
         Ok((pairs, is_complete))
+    }
+}
+
+impl Transaction for MemoryTransaction {
+    fn id(&self) -> u64 {
+        self.start_ts
+    }
+
+    fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
+        let mut state = self.memory.state();
+        let pairs = state.get(keys, self.start_ts);
+        state.check_read(0, &pairs).map(|()| pairs)
+    }
+
+    fn scan(&mut self, span: &Span, direction: Direction, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
+        self.read_page(span, direction, limit, false)
+    }
+
+    fn scan_keys(&mut self, span: &Span, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
+        self.read_page(span, Direction::Forward, limit, true)
+    }
+
+    fn allow_almost_full(&mut self) {
+        self.allow_almost_full = true;
     }
 
     fn commit(self: Box<Self>, reads: RecordMap, writes: RecordMap) -> Result<(), Abort> {
@@ -134,6 +169,9 @@ impl Transaction for MemoryTransaction {
             if state.locked.contains(key) || last.is_some_and(|(commit_ts, _)| *commit_ts > self.start_ts) {
                 return Err(Abort::Conflict(Some(key.clone())));
             }
+        }
+        if state.is_almost_full && !self.allow_almost_full && writes.values().any(Option::is_some) {
+            return Err(Error::Unavailable("the disk is full".into()).into());
         }
         let error = state.commit_error.take();
         if matches!(error, None | Some(Error::Undetermined)) {

@@ -15,13 +15,6 @@ async fn cost(memory: &Memory, proxy: &Handle, line: &str) -> (u64, u64) {
     (counts().0 - before.0, counts().1 - before.1)
 }
 
-/// Opens a database whose sweeper runs only when the test asks, so that it adds nothing to the counts.
-fn open_quiet(memory: &Memory) -> Handle {
-    let proxy = open(memory);
-    proxy.database().stop_sweeper();
-    proxy
-}
-
 #[tokio::test]
 async fn dropping_a_collection_takes_constant_time_and_frees_its_records() {
     let memory = Memory::default();
