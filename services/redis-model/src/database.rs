@@ -213,7 +213,7 @@ impl Handle {
     pub async fn execute(&self, steps: Vec<Step>) -> Result<Vec<Reply>, Error> {
         if let [Step::Command(command)] = &steps[..] {
             if command.runs_alone() {
-                return Ok(vec![self.flush(command).await?]);
+                return Ok(vec![Box::pin(self.flush(command)).await?]);
             }
             if let Some(name) = command.single_read_key()
                 && let Some(reply) = self.read_head(command.db, name, |cx| cx.call_for_client(command)).await?

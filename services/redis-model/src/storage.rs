@@ -1,6 +1,7 @@
 //! What the data model requires of a cluster. All calls block, so only the executor's threads make them.
 
 pub(crate) mod cluster;
+mod gather;
 pub(crate) mod memory;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,6 +11,7 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::OnceCell;
 
+use super::gather::Gatherer;
 use super::{Pair, RecordMap, Storage, Transaction};
 use crate::error::{Abort, Error};
 use crate::layout::{Direction, Span};
@@ -26,6 +27,7 @@ pub(crate) struct Clients {
     options: ClientOptions,
     txn: OnceCell<TxnClient>,
     raw: OnceCell<RawClient>,
+    gatherer: Gatherer,
 }
 
 /// Clients with a runtime of their own, so that threads can block on them.
@@ -61,12 +63,22 @@ impl Clients {
             },
             txn: OnceCell::new(),
             raw: OnceCell::new(),
+            gatherer: Gatherer::default(),
         }
     }
 
     /// Reads the latest version of one record, without a timestamp from PD.
     pub async fn latest(&self, key: Bytes) -> Result<Option<Bytes>, Abort> {
-        Ok(self.txn().await?.snapshot(Ts::MAX).get(key).await?)
+        let (client, read) = (self.txn().await?, self.gatherer.begin());
+        let batch_get = || {
+            let snapshot = client.snapshot(Ts::MAX);
+            move |keys: Vec<Bytes>| async move { snapshot.batch_get(keys).await.ok() }
+        };
+        match read.try_shared(&key, batch_get).await {
+            Some(value) => Ok(value),
+            // Boxed, so that it does not enlarge the future of every read.
+            None => Ok(Box::pin(client.snapshot(Ts::MAX).get(key)).await?),
+        }
     }
 
     pub async fn raw_get(&self, key: Bytes) -> Result<Option<Bytes>, Abort> {
