@@ -9,7 +9,7 @@ mod listing;
 mod raw;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use base::WallTime;
@@ -41,6 +41,7 @@ const JOB_REPLY_BYTES_MIN: usize = 256 << 20;
 
 /// One Redis key in a transaction.
 struct Slot {
+    head: Bytes,
     name: Bytes,
     /// The head record in the snapshot.
     stored: Option<Bytes>,
@@ -84,7 +85,11 @@ pub(crate) struct Context<'a> {
     now_ms: u64,
     slots: Vec<Slot>,
     /// The index in `slots` of each head.
-    heads: BTreeMap<Bytes, usize>,
+    heads: HashMap<Bytes, usize>,
+    /// The same in order. It has only the slots that existed when keys were last listed.
+    sorted_heads: BTreeMap<Bytes, usize>,
+    /// True if a head that was read refers to element records.
+    has_elements: bool,
     job: JobState,
     /// The databases whose listing guards the commit must write.
     guards: BTreeSet<u8>,
@@ -116,7 +121,9 @@ impl<'a> Context<'a> {
             shared,
             now_ms: WallTime::now().0,
             slots: Vec::new(),
-            heads: BTreeMap::new(),
+            heads: HashMap::new(),
+            sorted_heads: BTreeMap::new(),
+            has_elements: false,
             job: JobState::default(),
             guards: BTreeSet::new(),
             created: BTreeSet::new(),
@@ -260,17 +267,28 @@ impl<'a> Context<'a> {
     }
 
     /// Reads the heads that are not cached yet, each given with its name.
-    pub fn load(&mut self, mut keys: BTreeMap<Bytes, Bytes>) -> Result<(), Abort> {
-        keys.retain(|head, _| !self.heads.contains_key(head));
+    pub fn load(&mut self, mut keys: Vec<(Bytes, Bytes)>) -> Result<(), Abort> {
+        keys.retain(|(head, _)| !self.heads.contains_key(head));
         if keys.is_empty() {
             return Ok(());
         }
-        let heads = keys.keys().cloned().collect();
-        let mut stored: BTreeMap<Bytes, Bytes> = self.records.transaction()?.get(heads)?.into_iter().collect();
+        // The maps of the commit are cheap to build from slots that are in order.
+        keys.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        keys.dedup_by(|a, b| a.0 == b.0);
+        let heads = keys.iter().map(|(head, _)| head.clone()).collect();
+        let mut stored = self.records.transaction()?.get(heads)?;
+        stored.sort_by(|a, b| a.0.cmp(&b.0));
         let mut raw = self.read_raw(&keys, &stored)?;
+        self.heads.reserve(keys.len());
+        self.slots.reserve(keys.len());
+        let mut stored = stored.into_iter().peekable();
         for (head, name) in keys {
-            let (stored, raw) = (stored.remove(&head), raw.remove(&head));
-            self.insert_slot(head, name, stored, raw);
+            let record = stored.next_if(|(key, _)| *key == head).map(|(_, record)| record);
+            let raw = raw.remove(&head);
+            self.insert_slot(head, name, record, raw);
+        }
+        if stored.next().is_some() {
+            return Err(Error::Unavailable("a store returned a record that was not requested".into()).into());
         }
         Ok(())
     }
@@ -280,17 +298,25 @@ impl<'a> Context<'a> {
         let decoded = stored.clone().and_then(Head::decode);
         let item = raw.as_ref().and_then(crate::Item::decode);
         let long_name = decoded.as_ref().map(|head| &head.long_name).filter(|name| !name.is_empty());
-        self.heads.insert(head, self.slots.len());
+        let stored_id = decoded.as_ref().and_then(|head| head.value.external_id());
+        self.has_elements |= stored_id.is_some();
+        self.heads.insert(head.clone(), self.slots.len());
         self.slots.push(Slot {
+            head,
             name: long_name.cloned().unwrap_or(name),
             stored,
             indexed: decoded.as_ref().map_or(0, |head| head.indexed),
-            stored_id: decoded.as_ref().and_then(|head| head.value.external_id()),
+            stored_id,
             raw: raw.filter(|_| item.is_some()),
             value: item.map(crate::Item::into_value).or(decoded.map(|head| head.value)),
             is_dirty: false,
             is_checked: false,
         });
+    }
+
+    /// Returns true if any of the keys that were read is stored in element records.
+    pub fn has_elements(&self) -> bool {
+        self.has_elements
     }
 
     /// Returns the cached value of a head, without counting that as a read.
@@ -384,14 +410,7 @@ impl<'a> Context<'a> {
 
     /// Returns the index of a key's slot, and records the read.
     fn slot(&mut self, name: &Bytes) -> Outcome<usize> {
-        let head = self.layout().head(self.db, name);
-        let index = match self.heads.get(&head) {
-            Some(index) => *index,
-            None => {
-                self.load([(head.clone(), name.clone())].into())?;
-                self.heads[&head]
-            }
-        };
+        let index = self.find_slot(name)?;
         let slot = &mut self.slots[index];
         if slot.stored.is_some() && slot.value.is_none() && !slot.is_dirty {
             return Err(Failure::corrupt("key"));
@@ -404,6 +423,22 @@ impl<'a> Context<'a> {
             self.job.reads.push(index);
         }
         Ok(index)
+    }
+
+    fn find_slot(&mut self, name: &Bytes) -> Result<usize, Abort> {
+        // Most commands read a key and then write it.
+        if let Some(&last) = self.job.reads.last()
+            && self.slots[last].name == name
+            && self.layout().database(&self.slots[last].head) == self.db
+        {
+            return Ok(last);
+        }
+        let head = self.layout().head(self.db, name);
+        if let Some(index) = self.heads.get(&head) {
+            return Ok(*index);
+        }
+        self.load(vec![(head.clone(), name.clone())])?;
+        Ok(self.heads[&head])
     }
 
     fn replace(&mut self, index: usize, value: Option<Value>) -> Outcome<()> {

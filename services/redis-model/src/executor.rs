@@ -13,6 +13,7 @@ mod batch;
 mod queue;
 mod waiters;
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -86,6 +87,8 @@ pub(crate) struct Job {
     pub is_withdrawn: Option<Arc<AtomicBool>>,
     /// The order of arrival.
     pub ticket: u64,
+    /// The hashes of [`Job::exclusive_heads`]. The queue tests them many times.
+    exclusive: Vec<u64>,
     queued_at: MonoTime,
     has_parked: bool,
 }
@@ -95,6 +98,7 @@ pub(crate) struct Executor {
     has_work: Condvar,
     has_waiters: Condvar,
     tickets: AtomicU64,
+    hasher: RandomState,
 }
 
 /// Work that is a function.
@@ -135,6 +139,7 @@ impl Executor {
             has_work: Condvar::new(),
             has_waiters: Condvar::new(),
             tickets: AtomicU64::new(0),
+            hasher: RandomState::new(),
         }
     }
 
@@ -160,16 +165,19 @@ impl Executor {
     }
 
     pub fn job(&self, work: Box<dyn Work>, keys: Vec<JobKey>, bytes: usize) -> Job {
-        Job {
+        let mut job = Job {
             is_solitary: keys.len() >= queue::BATCH_KEYS_MAX || bytes >= queue::BATCH_BYTES_MAX,
             work,
             keys,
             bytes,
             is_withdrawn: None,
             ticket: self.tickets.fetch_add(1, Ordering::Relaxed),
+            exclusive: Vec::new(),
             queued_at: MonoTime::now(),
             has_parked: false,
-        }
+        };
+        job.exclusive = job.exclusive_heads().map(|head| self.hasher.hash_one(head)).collect();
+        job
     }
 
     /// Queues a job. The number of connections bounds the queue, because each has one job at a time.

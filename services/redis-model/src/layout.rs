@@ -137,9 +137,13 @@ impl Layout {
         Span::prefix(self.key(b'k', &[db], &prefix[..prefix.len().min(FOLD_BYTES)]))
     }
 
+    pub fn database(&self, head: &[u8]) -> u8 {
+        head[self.root_len()]
+    }
+
     /// Returns the database and the folded name of a head.
     pub fn parse_head(&self, head: &Bytes) -> (u8, Bytes) {
-        (head[self.root_len()], head.slice(self.root_len() + 1..))
+        (self.database(head), head.slice(self.root_len() + 1..))
     }
 
     /// Returns the key of an element. `subkey` must be folded.

@@ -1,6 +1,6 @@
 //! Turns the changed keys of a transaction into writes: their heads, the expiry index and the list of garbage.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -12,30 +12,29 @@ use crate::value::Value;
 impl Context<'_> {
     /// Returns the heads that the commit checks. An attempt after a conflict locks them first.
     pub fn checked_heads(&self) -> impl Iterator<Item = &Bytes> {
-        let checked = self.heads.iter().filter(|(_, index)| self.slots[**index].is_checked);
-        checked.map(|(head, _)| head)
+        self.slots.iter().filter(|slot| slot.is_checked).map(|slot| &slot.head)
     }
 
     /// Commits, and returns the new stamp of each head that was written, or `None` if the key was deleted.
-    pub fn commit(mut self) -> Result<BTreeMap<Bytes, Option<Stamp>>, Abort> {
+    pub fn commit(mut self) -> Result<Vec<(Bytes, Option<Stamp>)>, Abort> {
         let raw = self.slots.iter().filter(|slot| slot.is_checked && slot.raw.is_some());
         let raw: Vec<Bytes> = raw.map(|slot| slot.name.clone()).collect();
         if !raw.is_empty() {
             return Err(Abort::Adopt(raw));
         }
         self.tidy_collections().map_err(Failure::into_abort)?;
-        let (layout, mut stamps) = (self.layout(), BTreeMap::new());
-        let (mut reads, mut writes) = (RecordMap::new(), RecordMap::new());
+        let layout = self.layout();
+        let (mut stamps, mut reads, mut writes) = (Vec::new(), Vec::new(), Vec::new());
         for id in self.dropped_collections() {
             self.records.discard(layout.elements(id));
             if !self.created.contains(&id) {
-                writes.insert(layout.garbage(self.now_ms, id), Some(Bytes::new()));
+                writes.push((layout.garbage(self.now_ms, id), Some(Bytes::new())));
             }
         }
-        for (head, index) in self.heads {
-            let slot = &self.slots[index];
+        for slot in self.slots {
+            let head = slot.head;
             if slot.is_checked {
-                reads.insert(head.clone(), slot.stored.clone());
+                reads.push((head.clone(), slot.stored));
             }
             if !slot.is_dirty {
                 continue;
@@ -51,20 +50,21 @@ impl Context<'_> {
                 writes.extend((slot.indexed != 0).then(|| (layout.expiry(slot.indexed, &head), None)));
                 writes.extend((indexed != 0).then(|| (layout.expiry(indexed, &head), Some(Bytes::new()))));
             }
-            stamps.insert(head.clone(), slot.value.as_ref().map(|value| value.stamp));
-            writes.insert(head, slot.value.as_ref().map(|value| value.encode(&slot.name, indexed)));
+            stamps.push((head.clone(), slot.value.as_ref().map(|value| value.stamp)));
+            writes.push((head, slot.value.as_ref().map(|value| value.encode(&slot.name, indexed))));
         }
         for db in self.guards {
             // The value differs each time, so that a pessimistic transaction also notices another writer.
             let guard = layout.listing_guard(db);
             let transaction = self.records.transaction()?;
             let stored = transaction.get(vec![guard.clone()])?.pop().map(|(_, value)| value);
-            reads.insert(guard.clone(), stored);
-            writes.insert(guard, Some(transaction.id().to_be_bytes().to_vec().into()));
+            reads.push((guard.clone(), stored));
+            writes.push((guard, Some(transaction.id().to_be_bytes().to_vec().into())));
         }
         if !self.adds_data {
             self.records.transaction()?.allow_almost_full();
         }
+        let (reads, writes) = (RecordMap::from_iter(reads), RecordMap::from_iter(writes));
         self.records.commit(reads, writes).map(|()| stamps)
     }
 

@@ -54,7 +54,10 @@ impl Context<'_> {
             });
             keys.entry(key).or_insert(listed);
         }
-        for (head, index) in self.heads.range(examined.start.clone()..examined.end.clone()) {
+        let unsorted = self.slots.iter().zip(0..).skip(self.sorted_heads.len());
+        self.sorted_heads
+            .extend(unsorted.map(|(slot, index)| (slot.head.clone(), index)));
+        for (head, index) in self.sorted_heads.range(examined.start.clone()..examined.end.clone()) {
             let slot = &self.slots[*index];
             if slot.is_dirty {
                 self.job.depends_on_commit = true;

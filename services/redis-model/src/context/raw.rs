@@ -91,18 +91,13 @@ impl Shared {
 }
 
 impl Context<'_> {
-    /// Returns the raw records of `keys` by head. `stored` are the heads that exist in the snapshot.
-    pub(super) fn read_raw(
-        &self,
-        keys: &BTreeMap<Bytes, Bytes>,
-        stored: &BTreeMap<Bytes, Bytes>,
-    ) -> Result<BTreeMap<Bytes, Bytes>, Abort> {
+    /// Returns the raw records of `keys` by head. `stored` are the heads that exist in the snapshot, in order.
+    pub(super) fn read_raw(&self, keys: &[(Bytes, Bytes)], stored: &[Pair]) -> Result<BTreeMap<Bytes, Bytes>, Abort> {
         let shared = self.shared;
         if !shared.has_raw()? {
             return Ok(BTreeMap::new());
         }
-        let raw_key =
-            |(head, name): (&Bytes, &Bytes)| Some((shared.raw_key(shared.layout.parse_head(head).0, name)?, head.clone()));
+        let raw_key = |(head, name): &(Bytes, Bytes)| Some((shared.raw_key(shared.layout.database(head), name)?, head.clone()));
         let mut heads: BTreeMap<Bytes, Bytes> = keys.iter().filter_map(raw_key).collect();
         let found = shared.storage.raw_get(heads.keys().cloned().collect())?;
         let items = found.into_iter().filter(|(_, record)| crate::Item::decode(record).is_some());
@@ -110,7 +105,8 @@ impl Context<'_> {
             .filter_map(|(key, record)| Some((heads.remove(&key)?, record)))
             .collect();
         // A key that was adopted after the snapshot is in neither place.
-        let missing = heads.into_values().filter(|head| !stored.contains_key(head)).collect();
+        let is_missing = |head: &Bytes| stored.binary_search_by(|(key, _)| key.cmp(head)).is_err();
+        let missing = heads.into_values().filter(is_missing).collect();
         match shared.storage.latest(missing)?.pop() {
             Some((head, _)) => Err(Abort::Conflict(Some(head))),
             None => Ok(raw),

@@ -16,6 +16,7 @@ use crate::Error;
 use crate::commands::Prefetch;
 use crate::context::{Abort, Context};
 use crate::database::Shared;
+use crate::layout::Stamp;
 
 /// A batch that still conflicts after this long fails. It exceeds the lifetime of the locks that a crashed proxy leaves.
 pub(super) const CONFLICT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,7 +26,7 @@ pub(super) const CONFLICT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Report {
     pub blocked: Vec<(Job, Stamps)>,
     /// The new stamps of the keys that it wrote.
-    pub stamps: Stamps,
+    pub stamps: Vec<(Bytes, Option<Stamp>)>,
     pub conflicts: Vec<Bytes>,
     /// Why the cluster could not be reached.
     pub outage: Option<Error>,
@@ -100,9 +101,11 @@ impl Group<'_> {
         let mut cx = Context::new(self.shared, Some(self.shared.storage.begin(&self.locks)?));
         let keys = self.jobs.iter().flat_map(|job| &job.keys);
         cx.load(keys.map(|key| (key.head.clone(), key.name.clone())).collect())?;
-        let mut prefetch = Prefetch::default();
-        self.jobs.iter().for_each(|job| job.work.prefetch(&cx, &mut prefetch));
-        cx.records.prefetch(prefetch.records)?;
+        if cx.has_elements() {
+            let mut prefetch = Prefetch::default();
+            self.jobs.iter().for_each(|job| job.work.prefetch(&cx, &mut prefetch));
+            cx.records.prefetch(prefetch.records)?;
+        }
 
         // For each job that waits for the commit, the stamps that it saw if it is blocked.
         let mut blocked: Vec<Option<Stamps>> = Vec::new();

@@ -1,6 +1,7 @@
 //! Decides which jobs run next. It reads no clock: the caller passes the time.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -8,21 +9,46 @@ use base::MonoTime;
 use bytes::Bytes;
 
 use super::batch::{CONFLICT_TIMEOUT, Report};
-use super::waiters::Waiters;
+use super::waiters::{Stamps, Waiters};
 use super::{Access, Job, POLL_INTERVAL};
 use crate::Error;
-use crate::layout::Stamp;
 
 /// A batch takes no further job when it has this many keys or bytes. The client sends as much in one request, and a transaction
 /// in one request can commit in one phase.
 pub(super) const BATCH_KEYS_MAX: usize = 512;
 pub(super) const BATCH_BYTES_MAX: usize = 512 << 10;
-/// Few large batches cost less than many small ones, so only this many run at once. A batch stops counting when it is slow, so
-/// that a long script or an unavailable region does not hold up other keys.
+/// Few large batches cost less than many small ones, so a small one starts only while fewer than this many run. A batch stops
+/// counting when it is slow, so that a long script or an unavailable region does not hold up other keys.
 const RUNNING_MAX: usize = 2;
 const SLOW: Duration = Duration::from_millis(10);
+/// A batch with this many keys is not small: its fixed costs no longer matter.
+const LARGE_KEYS: usize = 128;
+/// A job that has waited this long for a busy key reserves its other keys, so that later jobs cannot starve it. Reserving them at
+/// once would chain long pipelines together, and leave few that can run.
+const RESERVE_AFTER: Duration = Duration::from_millis(20);
 /// After a conflict on a key, batches that write it begin by locking for this long.
 const CONTENDED_FOR: Duration = Duration::from_secs(1);
+
+/// The hashes of some keys. Two keys with the same hash only wait for each other.
+type KeySet = HashSet<u64, BuildHasherDefault<Unchanged>>;
+
+/// A hasher for numbers that are hashes already.
+#[derive(Default)]
+struct Unchanged(u64);
+
+impl Hasher for Unchanged {
+    fn write(&mut self, _bytes: &[u8]) {
+        unreachable!("only numbers are hashed");
+    }
+
+    fn write_u64(&mut self, hash: u64) {
+        self.0 = hash;
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
 
 pub(super) struct Queue {
     pub waiters: Waiters,
@@ -31,8 +57,10 @@ pub(super) struct Queue {
     pub has_timer: bool,
     pub poll_interval: Duration,
     pending: VecDeque<Job>,
+    /// The number of keys of the pending jobs that found none of them busy when they were last examined.
+    free_keys: usize,
     /// The keys of the running batches.
-    busy: HashSet<Bytes>,
+    busy: KeySet,
     /// The start of each running batch, in ascending order.
     running: Vec<MonoTime>,
     /// The keys that recently had a conflict, each with the time at which that is forgotten.
@@ -50,7 +78,7 @@ pub(super) struct Batch {
     pub is_contended: bool,
     /// True if the batch was full, so another thread can take more.
     pub left_runnable: bool,
-    heads: Vec<Bytes>,
+    hashes: Vec<u64>,
     started_at: MonoTime,
 }
 
@@ -62,7 +90,8 @@ impl Queue {
             has_timer: false,
             poll_interval: *POLL_INTERVAL.end(),
             pending: VecDeque::new(),
-            busy: HashSet::new(),
+            free_keys: 0,
+            busy: KeySet::default(),
             running: Vec::new(),
             contended: HashMap::new(),
             outage: None,
@@ -72,22 +101,25 @@ impl Queue {
 
     /// Adds a job, and returns true if an idle thread should look at the queue.
     pub fn push(&mut self, job: Job) -> bool {
-        let is_free = !job.exclusive_heads().any(|head| self.busy.contains(head));
+        let is_free = !job.exclusive.iter().any(|hash| self.busy.contains(hash));
+        if is_free {
+            self.free_keys += job.keys.len();
+        }
         self.pending.push_back(job);
-        is_free && (!self.has_timer || self.running.len() < RUNNING_MAX)
+        is_free && (!self.has_timer || self.running.len() < RUNNING_MAX || self.free_keys >= LARGE_KEYS)
     }
 
-    /// Returns how long the pending jobs must wait because enough batches are running.
+    /// Returns how long the pending jobs must wait because they are few, and enough batches are running.
     pub fn delay(&self, now: MonoTime) -> Option<Duration> {
         let started_at = self.running[self.running.len().checked_sub(RUNNING_MAX)?];
         let delay = (started_at + SLOW).since(now);
-        (!delay.is_zero() && !self.pending.is_empty() && !self.is_closed).then_some(delay)
+        (!delay.is_zero() && !self.pending.is_empty() && self.free_keys < LARGE_KEYS && !self.is_closed).then_some(delay)
     }
 
-    /// Takes the jobs that can run now. A job never overtakes an earlier one that has one of its keys.
+    /// Takes the jobs that can run now. None overtakes a job that has one of its keys and is blocking or has waited long.
     pub fn take(&mut self, now: MonoTime) -> Option<Batch> {
         let (mut jobs, mut overdue, mut left) = (Vec::new(), Vec::new(), VecDeque::new());
-        let (mut reserved, mut keys, mut bytes) = (HashSet::new(), 0, 0);
+        let (mut reserved, mut keys, mut bytes) = (KeySet::default(), 0, 0);
         while keys < BATCH_KEYS_MAX
             && bytes < BATCH_BYTES_MAX
             && let Some(job) = self.pending.pop_front()
@@ -95,10 +127,13 @@ impl Queue {
             if self.is_overdue(&job, now) {
                 overdue.push(job);
             } else if job
-                .exclusive_heads()
-                .any(|head| self.busy.contains(head) || reserved.contains(head))
+                .exclusive
+                .iter()
+                .any(|hash| self.busy.contains(hash) || reserved.contains(hash))
             {
-                reserved.extend(job.exclusive_heads().filter(|head| !self.busy.contains(*head)).cloned());
+                if job.is_withdrawn.is_some() || now.since(job.queued_at) >= RESERVE_AFTER {
+                    reserved.extend(&job.exclusive);
+                }
                 left.push_back(job);
             } else if job.is_solitary {
                 if jobs.is_empty() {
@@ -115,11 +150,13 @@ impl Queue {
         let left_runnable = !self.pending.is_empty();
         left.append(&mut self.pending);
         self.pending = left;
+        let hashes = jobs.iter().flat_map(|job| &job.exclusive);
+        let hashes = hashes.copied().filter(|hash| self.busy.insert(*hash)).collect();
+        // After a full batch, the count includes jobs that a reservation holds back. The next call corrects it.
+        self.free_keys = if left_runnable { self.count_free_keys() } else { 0 };
         if jobs.is_empty() && overdue.is_empty() {
             return None;
         }
-        let heads = jobs.iter().flat_map(Job::exclusive_heads);
-        let heads = heads.filter(|head| self.busy.insert((*head).clone())).cloned().collect();
         self.running.push(now);
         self.contended.retain(|_, until| *until > now);
         let mut written = jobs
@@ -133,15 +170,15 @@ impl Queue {
             overdue,
             overdue_error: recent_outage.map_or(Error::Contended, |(_, error)| error.clone()),
             left_runnable,
-            heads,
+            hashes,
             started_at: now,
         })
     }
 
     /// Ends a batch: frees its keys, parks its blocked jobs, and wakes those that wait for its writes.
     pub fn release(&mut self, batch: Batch, report: Report, now: MonoTime) {
-        for head in &batch.heads {
-            self.busy.remove(head);
+        for hash in &batch.hashes {
+            self.busy.remove(hash);
         }
         let at = self.running.iter().position(|started_at| *started_at == batch.started_at);
         self.running.remove(at.expect("the batch is running"));
@@ -159,12 +196,15 @@ impl Queue {
                 self.waiters.insert(job, stamps);
             }
         }
-        self.wake(&report.stamps, now);
+        if self.waiters.len() > 0 {
+            self.wake(&report.stamps.into_iter().collect(), now);
+        }
+        self.free_keys = self.count_free_keys();
     }
 
     /// Queues the parked jobs that last saw other stamps, ahead of the rest and in their order of arrival. Returns true if there
     /// are any.
-    pub fn wake(&mut self, stamps: &BTreeMap<Bytes, Option<Stamp>>, now: MonoTime) -> bool {
+    pub fn wake(&mut self, stamps: &Stamps, now: MonoTime) -> bool {
         let woken = self.waiters.take_changed(stamps);
         let is_any = !woken.is_empty();
         for mut job in woken.into_iter().rev() {
@@ -172,6 +212,20 @@ impl Queue {
             self.pending.push_front(job);
         }
         is_any
+    }
+
+    /// Counts the keys of the pending jobs that have no busy key, but stops when they make a large batch.
+    fn count_free_keys(&self) -> usize {
+        let mut keys = 0;
+        for job in &self.pending {
+            if !job.exclusive.iter().any(|hash| self.busy.contains(hash)) {
+                keys += job.keys.len();
+            }
+            if keys >= LARGE_KEYS {
+                break;
+            }
+        }
+        keys
     }
 
     /// A job can wait long behind conflicts and scripts. It fails sooner if the batches before it could not reach the cluster.
@@ -183,5 +237,73 @@ impl Queue {
             self.timeout + CONFLICT_TIMEOUT
         };
         !job.has_parked && now.since(job.queued_at) > limit
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Executor, JobKey, Progress, Work};
+    use super::*;
+    use crate::context::{Abort, Context};
+
+    struct Idle;
+
+    impl Work for Idle {
+        fn run(&mut self, _cx: &mut Context<'_>) -> Result<Progress, Abort> {
+            Ok(Progress::Done)
+        }
+
+        fn finish(self: Box<Self>, _outcome: Result<(), Error>) {}
+    }
+
+    const START: MonoTime = MonoTime(0);
+
+    fn job(executor: &Executor, keys: impl IntoIterator<Item = usize>) -> Job {
+        let key = |n: usize| JobKey {
+            head: n.to_string().into(),
+            name: Bytes::new(),
+            access: Access::Write,
+        };
+        Job {
+            queued_at: START,
+            ..executor.job(Box::new(Idle), keys.into_iter().map(key).collect(), 0)
+        }
+    }
+
+    #[test]
+    fn a_job_is_overtaken_only_until_it_has_waited_long_and_never_if_it_blocks() {
+        for (waited, is_blocking, is_overtaken) in [
+            (Duration::ZERO, false, true),
+            (RESERVE_AFTER, false, false),
+            (Duration::ZERO, true, false),
+        ] {
+            let executor = Executor::new(Duration::from_secs(1));
+            let mut queue = executor.queue.lock();
+            queue.push(job(&executor, [1]));
+            assert!(queue.take(START).is_some());
+            queue.push(Job {
+                is_withdrawn: is_blocking.then(Default::default),
+                ..job(&executor, [1, 2])
+            });
+            queue.push(job(&executor, [2]));
+            assert_eq!(queue.take(START + waited).is_some(), is_overtaken);
+        }
+    }
+
+    #[test]
+    fn only_a_large_batch_starts_while_enough_are_running() {
+        let executor = Executor::new(Duration::from_secs(1));
+        let mut queue = executor.queue.lock();
+        for key in 0..RUNNING_MAX {
+            queue.push(job(&executor, [key]));
+            assert!(queue.take(START).is_some());
+        }
+        queue.push(job(&executor, 0..LARGE_KEYS));
+        queue.push(job(&executor, 1001..1000 + LARGE_KEYS));
+        assert_eq!(queue.delay(START), Some(SLOW));
+        assert!(queue.push(job(&executor, [1000])));
+        assert_eq!(queue.delay(START), None);
+        assert_eq!(queue.take(START).expect("two jobs are free").jobs.len(), 2);
+        assert_eq!(queue.delay(START), Some(SLOW));
     }
 }

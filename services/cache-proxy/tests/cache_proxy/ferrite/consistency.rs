@@ -62,6 +62,29 @@ fn check_pipeline_order(layout: &str) {
     assert_eq!(proxies[1].client().ask("MGET data ready"), "[300 300]");
 }
 
+/// Enough clients read at once for their reads to share requests. The keys are in two regions.
+#[test]
+fn concurrent_reads_see_the_last_write_of_their_own_key() {
+    let rig = Rig::start();
+    let proxies = [rig.proxy(), rig.proxy()];
+    let (mut writer, mut readers) = (proxies[0].client(), Vec::from_iter((0..50).map(|_| proxies[1].client())));
+    let keys = Vec::from_iter((0..readers.len()).map(|n| format!("{}{n}", ["a", "z"][n % 2])));
+    for round in 0..10 {
+        let values = Vec::from_iter((0..keys.len()).map(|n| ((n + round) % 3 > 0).then(|| format!("{round}.{n}"))));
+        let write = |(key, value): (&String, &Option<String>)| match value {
+            Some(value) => format!("SET {key} {value}"),
+            None => format!("DEL {key}"),
+        };
+        pipeline(&mut writer, &Vec::from_iter(keys.iter().zip(&values).map(write)));
+        for (reader, key) in readers.iter_mut().zip(&keys) {
+            reader.send(format!("GET {key}\r\n").as_bytes());
+        }
+        for (reader, value) in readers.iter_mut().zip(&values) {
+            assert_eq!(short(&reader.reply().expect("a reply")), value.as_deref().unwrap_or("(nil)"));
+        }
+    }
+}
+
 /// The clients use two proxies and both protocols.
 #[test]
 fn fifty_clients_share_one_counter() {
