@@ -98,7 +98,8 @@ impl Config {
             // The crate's batching can add entries to an empty probe for a different log position. The response would then
             // acknowledge entries that the follower never received.
             batch_append: false,
-            max_uncommitted_size: 8 * self.entry_max.0,
+            // The crate rejects a limit below the size of a message.
+            max_uncommitted_size: (8 * self.entry_max.0).max(self.message_max.0),
             max_committed_size_per_ready: 16 << 20,
             ..raft::Config::default()
         }
