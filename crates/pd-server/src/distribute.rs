@@ -90,17 +90,27 @@ fn invalid(reason: String) -> Error {
 
 /// Returns all jobs, oldest first.
 pub(crate) async fn list(handle: &Handle) -> Result<Vec<Job>, Error> {
-    let found = local::range(handle, local::prefix_range(PREFIX.to_owned())).await?.kvs;
-    let jobs = found.iter().filter_map(|pair| {
+    Ok(list_with_revision(handle).await?.0)
+}
+
+async fn list_with_revision(handle: &Handle) -> Result<(Vec<Job>, i64), Error> {
+    let found = local::range(handle, local::prefix_range(PREFIX.to_owned())).await?;
+    let jobs = found.kvs.iter().filter_map(|pair| {
         let (job, revision) = (serde_json::from_slice(&pair.value).ok()?, pair.mod_revision);
         Some(Job { revision, ..job })
     });
-    Ok(jobs.collect())
+    Ok((jobs.collect(), found.header.as_ref().map_or(0, |header| header.revision)))
 }
 
 /// Queues a job. Its alias names the table, which must have no other active job.
 pub(crate) async fn add(handle: &Handle, alias: String, rule: Rule, ranges: Ranges, timeout: Duration) -> Result<(), Error> {
-    let jobs = list(handle).await?;
+    while !try_add(handle, alias.clone(), rule, ranges.clone(), timeout).await? {}
+    Ok(())
+}
+
+/// Returns false if another job was added meanwhile, which may be for the same table.
+async fn try_add(handle: &Handle, alias: String, rule: Rule, ranges: Ranges, timeout: Duration) -> Result<bool, Error> {
+    let (jobs, revision) = list_with_revision(handle).await?;
     if let Some(job) = jobs.iter().find(|job| job.is_active() && job.alias == alias) {
         return Err(invalid(format!(
             "job {} already distributes {alias:?}; wait for it, or cancel it",
@@ -137,7 +147,15 @@ pub(crate) async fn add(handle: &Handle, alias: String, rule: Rule, ranges: Rang
         ended: None,
         revision: 0,
     };
-    save(handle, &job).await.map(drop)
+    let all = local::prefix_range(PREFIX.to_owned());
+    let none_is_new = Compare {
+        key: all.key,
+        range_end: all.range_end,
+        result: CompareResult::Less as i32,
+        target: CompareTarget::Create as i32,
+        target_union: Some(TargetUnion::CreateRevision(revision + 1)),
+    };
+    save_if(handle, &job, none_is_new).await
 }
 
 pub(crate) async fn cancel(handle: &Handle, id: u64) -> Result<(), Error> {
@@ -155,6 +173,17 @@ pub(crate) async fn cancel(handle: &Handle, id: u64) -> Result<(), Error> {
 
 /// Writes a record, and returns true, unless it has changed since it was read.
 async fn save(handle: &Handle, job: &Job) -> Result<bool, Error> {
+    let is_unchanged = Compare {
+        key: job.key(),
+        result: CompareResult::Equal as i32,
+        target: CompareTarget::Mod as i32,
+        target_union: Some(TargetUnion::ModRevision(job.revision)),
+        ..Compare::default()
+    };
+    save_if(handle, job, is_unchanged).await
+}
+
+async fn save_if(handle: &Handle, job: &Job, condition: Compare) -> Result<bool, Error> {
     let value = serde_json::to_vec(job).expect("a job has only string keys");
     if job.revision == 0 && value.len() > RECORD_BYTES_MAX {
         return Err(invalid(format!("{} key ranges are too many for one job", job.ranges.len())));
@@ -165,13 +194,7 @@ async fn save(handle: &Handle, job: &Job) -> Result<bool, Error> {
         ..PutRequest::default()
     };
     let request = TxnRequest {
-        compare: vec![Compare {
-            key: job.key(),
-            result: CompareResult::Equal as i32,
-            target: CompareTarget::Mod as i32,
-            target_union: Some(TargetUnion::ModRevision(job.revision)),
-            ..Compare::default()
-        }],
+        compare: vec![condition],
         success: vec![RequestOp {
             request: Some(request_op::Request::RequestPut(put)),
         }],

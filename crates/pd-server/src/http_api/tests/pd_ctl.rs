@@ -218,3 +218,22 @@ async fn distribution_jobs_are_validated_run_and_cancelled() {
     assert_eq!(operator, "status: SUCCESS, operator: scatter-region (region:11)");
     assert_eq!(must_get(&routes, JOBS).await[1]["status"], "cancelled");
 }
+
+fn distribute_request(timeout: &str) -> String {
+    let body = json!({
+        "name": "balance-range-scheduler", "alias": "table", "engine": "tikv", "rule": "leader-scatter",
+        "start-key": "h", "end-key": "i", "timeout": timeout,
+    });
+    body.to_string()
+}
+
+#[tokio::test]
+async fn only_one_of_several_concurrent_jobs_for_a_table_is_accepted() {
+    let (_pd, routes) = upgraded().await;
+    let add = |_| answer(&routes, Call::post("/pd/api/v1/schedulers"), distribute_request(""));
+    let responses = futures::future::join_all((0..4).map(add)).await;
+    let mut codes = Vec::from_iter(responses.iter().map(|(code, _)| *code));
+    codes.sort_unstable();
+    assert_eq!(codes, [200, 400, 400, 400], "{responses:?}");
+    assert_eq!(must_get(&routes, JOBS).await.as_array().unwrap().len(), 1);
+}
