@@ -1,7 +1,8 @@
 //! Jobs that spread the leaders or replicas of some key ranges evenly over the stores, for TiDB's `DISTRIBUTE TABLE`.
 //!
 //! Each job is a record in the etcd store, so it survives a PD election. The leader runs one job at a time, by scattering its
-//! regions in a group of their own. A new leader starts an unfinished job again.
+//! regions in a group of their own. A move that fails is repeated until the job times out. A new leader starts an
+//! unfinished job again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -262,9 +263,17 @@ impl Run {
         Ok(Run { job, waiting, moving })
     }
 
-    /// Forgets the regions that are in place, and starts to move others.
+    /// Forgets the regions that are in place, queues those again whose move has failed, and starts to move others.
     async fn advance(&mut self, handle: &Handle, rule: Rule) -> Result<(), Error> {
-        self.moving = self.still_moving(handle).await?;
+        let moves = self.moves(handle).await?;
+        self.moving.clear();
+        for (region, progress) in moves {
+            match progress {
+                Some(Progress::Done) => {}
+                Some(Progress::Running) => self.moving.push(region),
+                Some(Progress::TimedOut | Progress::Cancelled | Progress::Replaced) | None => self.waiting.push_back(region),
+            }
+        }
         let what = match rule {
             Rule::Leaders => Scattered::Leaders,
             Rule::Peers => Scattered::Peers,
@@ -283,19 +292,21 @@ impl Run {
         Ok(())
     }
 
-    async fn still_moving(&self, handle: &Handle) -> Result<Vec<RegionId>, Error> {
-        let mut moving = Vec::new();
+    /// Returns the status of each move that was running, or `None` if PD has forgotten it or shows a later operator.
+    async fn moves(&self, handle: &Handle) -> Result<Vec<(RegionId, Option<Progress>)>, Error> {
+        let mut moves = Vec::new();
         for &region in &self.moving {
-            let progress = ask(handle, ClusterRequest::OperatorOf(region)).await?;
-            if progress == Reply::OperatorOf(Some((OperatorKind::Scatter, Progress::Running))) {
-                moving.push(region);
-            }
+            moves.push(match ask(handle, ClusterRequest::OperatorOf(region)).await? {
+                Reply::OperatorOf(Some((OperatorKind::Scatter, progress))) => (region, Some(progress)),
+                _ => (region, None),
+            });
         }
-        Ok(moving)
+        Ok(moves)
     }
 
     async fn cancel(self, handle: &Handle) -> Result<(), Error> {
-        for region in self.still_moving(handle).await? {
+        let moves = self.moves(handle).await?.into_iter();
+        for (region, _) in moves.filter(|(_, progress)| *progress == Some(Progress::Running)) {
             // It may have finished just now.
             let _ended = ask(handle, ClusterRequest::CancelOperator(region)).await;
         }

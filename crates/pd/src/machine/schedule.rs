@@ -356,7 +356,10 @@ impl<T> Machine<T> {
         let regions = &self.regions;
         let exists = |region| regions.get(&Lookup::Id(region)).is_some();
         self.operators.prune(exists);
-        self.manual.prune(now, exists);
+        for (region, kind) in self.manual.prune(now, exists) {
+            // Otherwise the result of the request's last completed step would stand for the whole.
+            self.operators.remember(region, kind, Progress::TimedOut);
+        }
         self.hot.prune(now);
         let Some(store) = self.state.stores.get(&id) else { return };
         if self.state.unconfirmed_stores.contains(&id) && !is_tombstone(store) {

@@ -120,10 +120,12 @@ impl ManualOperators {
         }
     }
 
-    /// Drops expired requests, requests for regions that no longer exist, and unused groups.
-    pub fn prune(&mut self, now: MonoTime, exists: impl Fn(RegionId) -> bool) {
-        self.requests.retain(|region, request| request.until > now && exists(*region));
+    /// Drops expired requests, requests for regions that no longer exist, and unused groups. Returns the expired requests.
+    pub fn prune(&mut self, now: MonoTime, exists: impl Fn(RegionId) -> bool) -> Vec<(RegionId, OperatorKind)> {
+        self.requests.retain(|region, _| exists(*region));
         self.groups.retain(|_, group| now.since(group.used) < GROUP_MAX);
+        let expired = self.requests.extract_if(.., |_, request| request.until <= now);
+        expired.map(|(region, request)| (region, request.kind)).collect()
     }
 
     /// Transfers leadership to the peer on `to`.

@@ -237,3 +237,19 @@ async fn only_one_of_several_concurrent_jobs_for_a_table_is_accepted() {
     assert_eq!(codes, [200, 400, 400, 400], "{responses:?}");
     assert_eq!(must_get(&routes, JOBS).await.as_array().unwrap().len(), 1);
 }
+
+#[tokio::test]
+async fn a_distribution_job_whose_moves_fail_does_not_finish() {
+    let (pd, routes) = upgraded().await;
+    expect(&routes, 200, &format!("POST schedulers {}", distribute_request("1s"))).await;
+    let handle = pd.pd.handle();
+    let task = tokio::spawn(crate::distribute::run(handle.clone()));
+    let deadline = MonoTime::now() + Duration::from_secs(60);
+    while must_get(&routes, JOBS).await[0]["finish"].is_null() {
+        assert!(MonoTime::now() < deadline, "{}", must_get(&routes, JOBS).await);
+        let _may_not_be_running = ask(handle, ClusterRequest::CancelOperator(base::RegionId(11))).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    task.abort();
+    assert_eq!(must_get(&routes, JOBS).await[0]["status"], "cancelled");
+}

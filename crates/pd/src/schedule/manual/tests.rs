@@ -167,7 +167,12 @@ fn a_manual_operator_ends_when_it_cannot_proceed() {
     let end = next(&mut manual, NOW + MOVE_TIMEOUT, "1:5/1 2:5/1 3:5/1 4:5/1");
     assert_eq!(end, Some(Next::End(OperatorKind::Manual, Progress::TimedOut)));
     ask(&mut manual).expect("it may");
-    manual.prune(NOW, |_| false);
+    assert_eq!(
+        manual.prune(NOW + MOVE_TIMEOUT, |_| true),
+        [(info.id(), OperatorKind::Manual)]
+    );
+    ask(&mut manual).expect("it may");
+    assert_eq!(manual.prune(NOW, |_| false), []);
     assert_eq!(manual.kind(info.id()), None);
 }
 
