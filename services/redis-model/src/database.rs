@@ -6,6 +6,7 @@ mod steps;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -82,6 +83,8 @@ pub(crate) struct Shared {
     pub executor: Executor,
     pub scripts: Arc<Scripts>,
     pub reply_bytes_max: usize,
+    /// The deadline of each request to the cluster.
+    pub timeout: Duration,
     pub counters: Counters,
 }
 
@@ -134,6 +137,7 @@ impl Database {
             executor: Executor::new(options.client.deadline),
             scripts: Arc::new(Scripts::new(options.scripts)),
             reply_bytes_max: options.reply_bytes_max,
+            timeout: options.client.deadline,
             counters: Counters::default(),
         });
         let owner = Owner {
@@ -209,7 +213,7 @@ impl Handle {
     pub async fn execute(&self, steps: Vec<Step>) -> Result<Vec<Reply>, Error> {
         if let [Step::Command(command)] = &steps[..] {
             if command.runs_alone() {
-                return Ok(vec![self.flush(command).await?]);
+                return Ok(vec![Box::pin(self.flush(command)).await?]);
             }
             if let Some(name) = command.single_read_key()
                 && let Some(reply) = self.read_head(command.db, name, |cx| cx.call_for_client(command)).await?

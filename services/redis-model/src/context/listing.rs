@@ -54,7 +54,10 @@ impl Context<'_> {
             });
             keys.entry(key).or_insert(listed);
         }
-        for (head, index) in self.heads.range(examined.start.clone()..examined.end.clone()) {
+        let unsorted = self.slots.iter().zip(0..).skip(self.sorted_heads.len());
+        self.sorted_heads
+            .extend(unsorted.map(|(slot, index)| (slot.head.clone(), index)));
+        for (head, index) in self.sorted_heads.range(examined.start.clone()..examined.end.clone()) {
             let slot = &self.slots[*index];
             if slot.is_dirty {
                 self.job.depends_on_commit = true;
@@ -141,8 +144,7 @@ impl Context<'_> {
         let layout = self.layout();
         let prefix = layout.raw(&prefix[..prefix.len().min(crate::layout::FOLD_BYTES)]);
         let start = layout.raw(&layout.parse_head(&examined.start).1);
-        let records = self.shared.storage.raw_scan(&prefix, start, limit)?;
-        let is_complete = records.len() < limit;
+        let (records, is_complete) = self.shared.storage.raw_scan(&prefix, start, limit)?;
         for (key, record) in records {
             let name = Bytes::copy_from_slice(&key[layout.prefix().len()..]);
             let head = layout.head(0, &name);
