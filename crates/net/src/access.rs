@@ -5,9 +5,11 @@
 //! - An RPC must use HTTP/2 and `application/grpc`, which a web page cannot send without the server's consent.
 //! - An HTTP request must pass [`http_guard`].
 //! - The client certificate must have the [`Role`] that the table in `access/table.rs` assigns to the request.
+//! - A [tenant](crate::tenants) may make only the requests that `access/tenant_table.rs` lists.
 
 mod names;
 mod table;
+mod tenant_table;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +24,11 @@ use tonic::Status;
 pub use self::names::AllowedNames;
 use self::names::Roles;
 pub use self::table::{route_role, rpc_role};
+pub use self::tenant_table::{TenantRule, route_tenant_rule, rpc_tenant_rule};
+use crate::tenants::{Caller, Registry};
+
+/// Clients of PD match "not leader", and then try another member.
+const STARTING: &str = "not leader: this node is starting, and has not loaded the grants yet";
 
 /// A set of operations that a certificate can be allowed to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +61,8 @@ impl Role {
 pub struct Policy {
     /// Shared by the listeners of a process, and replaced when the configuration is reloaded.
     pub names: watch::Sender<AllowedNames>,
+    /// Shared by the listeners of a process.
+    pub tenants: Registry,
     /// Grants the admin role to connections without a certificate.
     pub allows_anonymous_admins: bool,
     /// `server.allowed-hosts`.
@@ -71,21 +80,29 @@ impl Policy {
         let checks_host = names.is_none() && (address.to_canonical().is_loopback() || !self.allowed_hosts.is_empty());
         Permissions {
             roles,
+            listed_roles: self.names.borrow().listed_roles(names),
+            names: self.names.clone(),
+            tenants: self.tenants.clone(),
             hosts: checks_host.then(|| AllowedHosts::new(address, &[&self.allowed_hosts[..], &self.own_hosts].concat())),
         }
     }
 
     /// Completes when a certificate with these common names no longer has exactly the roles of `granted`.
     pub(crate) fn roles_changed(&self, names: Vec<String>, granted: &Permissions) -> impl Future<Output = ()> + use<> {
-        let (sender, granted) = (self.names.clone(), granted.roles);
+        let (sender, tenants) = (self.names.clone(), self.tenants.clone());
+        let (roles, listed_roles) = (granted.roles, granted.listed_roles);
+        let relies_on_empty_list = roles != listed_roles && !tenants.is_enforced();
         async move {
-            // This cannot fail while `sender` exists.
-            drop(
-                sender
-                    .subscribe()
-                    .wait_for(|allowed| allowed.roles(Some(&names)) != granted)
-                    .await,
-            );
+            let mut lists = sender.subscribe();
+            let has_changed = |allowed: &AllowedNames| {
+                allowed.roles(Some(&names)) != roles
+                    || (tenants.is_enforced() && allowed.listed_roles(Some(&names)) != listed_roles)
+            };
+            tokio::select! {
+                // This cannot fail while `sender` exists.
+                () = async { drop(lists.wait_for(has_changed).await) } => {}
+                () = tenants.wait_for(|rules| rules.is_enforced()), if relies_on_empty_list => {}
+            }
         }
     }
 }
@@ -93,28 +110,52 @@ impl Policy {
 /// What one connection may do.
 pub(crate) struct Permissions {
     roles: Roles,
+    /// The roles while grants are enforced.
+    listed_roles: Roles,
     hosts: Option<AllowedHosts>,
+    names: watch::Sender<AllowedNames>,
+    tenants: Registry,
 }
 
 impl Permissions {
     pub fn has(&self, role: Role) -> bool {
-        self.roles.has(role)
+        if self.tenants.is_enforced() {
+            self.listed_roles
+        } else {
+            self.roles
+        }
+        .has(role)
     }
 
-    /// Returns the response to send if `request` is rejected.
-    pub fn check<B>(&self, request: &Request<B>) -> Result<(), Response> {
+    /// Returns true if grants never restrict this connection.
+    pub fn is_privileged(&self) -> bool {
+        self.listed_roles.is_admin
+    }
+
+    /// Returns true if grants never restrict a certificate with these common names.
+    pub fn are_privileged(&self, names: &[String]) -> bool {
+        self.names.borrow().listed_roles(Some(names)).is_admin
+    }
+
+    /// Returns the response to send if `request` is rejected. `caller` differs from the connection if a peer has forwarded it.
+    pub fn check<B>(&self, request: &Request<B>, caller: &Caller) -> Result<(), Response> {
         if is_rpc_path(request.uri().path()) {
-            self.check_rpc(request)
+            self.check_rpc(request, caller)
         } else {
-            self.check_route(request)
+            self.check_route(request, caller)
         }
+    }
+
+    /// Returns true if the connection might be a tenant's, and the process does not know the policy yet.
+    fn awaits_policy(&self, rule: impl FnOnce() -> Option<TenantRule>) -> bool {
+        self.tenants.is_pending() && !self.has(Role::Admin) && rule() != Some(TenantRule::Allowed)
     }
 
     fn has_every_role(&self) -> bool {
         self.has(Role::Peer) && self.has(Role::Admin)
     }
 
-    fn check_rpc<B>(&self, request: &Request<B>) -> Result<(), Response> {
+    fn check_rpc<B>(&self, request: &Request<B>, caller: &Caller) -> Result<(), Response> {
         let content_type = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
         let subtype = content_type.and_then(|value| value.strip_prefix(b"application/grpc"));
         let is_grpc = matches!(subtype, Some([] | [b'+' | b';', ..]));
@@ -122,19 +163,33 @@ impl Permissions {
             let reason = "gRPC requires a POST over HTTP/2 with content type application/grpc\n";
             return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, reason).into_response());
         }
+        let path = request.uri().path();
+        let action = &path[1..];
+        if self.awaits_policy(|| rpc_tenant_rule(path)) {
+            return Err(Status::unavailable(STARTING).into_http());
+        }
+        if caller.is_tenant() && self.has(Role::Client) {
+            return match (rpc_tenant_rule(path), rpc_role(path)) {
+                (Some(TenantRule::Allowed | TenantRule::Keys | TenantRule::Watch | TenantRule::Feed), _) => Ok(()),
+                (Some(TenantRule::Unserved), _) | (None, None) => Err(Status::unimplemented("").into_http()),
+                (Some(TenantRule::Denied) | None, role) => {
+                    let role = role.filter(|role| *role == Role::Peer).unwrap_or(Role::Admin);
+                    Err(Status::permission_denied(caller.deny(action, role.denial(path))).into_http())
+                }
+            };
+        }
         if self.has_every_role() {
             return Ok(());
         }
-        let path = request.uri().path();
         match rpc_role(path) {
             Some(role) if self.has(role) => Ok(()),
-            Some(role) => Err(Status::permission_denied(role.denial(path)).into_http()),
+            Some(role) => Err(Status::permission_denied(caller.deny(action, role.denial(path))).into_http()),
             // Clients probe for newer RPCs and fall back on this status.
             None => Err(Status::unimplemented("").into_http()),
         }
     }
 
-    fn check_route<B>(&self, request: &Request<B>) -> Result<(), Response> {
+    fn check_route<B>(&self, request: &Request<B>, caller: &Caller) -> Result<(), Response> {
         let header = |name| request.headers().get(name).map(HeaderValue::as_bytes);
         let authority = request.uri().authority().map(|authority| authority.as_str().as_bytes());
         let headers = http_guard::Headers {
@@ -145,14 +200,22 @@ impl Permissions {
         if let Some(hosts) = &self.hosts {
             hosts.check(headers.host).map_err(forbidden)?;
         }
-        let role = route_role(request.method().as_str(), request.uri().path());
+        let (method, path) = (request.method().as_str(), request.uri().path());
+        let role = route_role(method, path);
         // This covers every write, and reads that start work, such as a profile.
         if !matches!(role, Some(Role::Monitor | Role::Client)) {
             http_guard::check_write(headers).map_err(forbidden)?;
         }
+        let deny = |role: Role| {
+            let action = format!("{method} {}", crate::audit::without_key(path));
+            Err(forbidden(caller.deny(&action, role.denial("this request"))))
+        };
+        let rule = || route_tenant_rule(method, path);
         match role {
-            Some(role) if !self.has(role) => Err(forbidden(role.denial("this request"))),
+            Some(role) if !self.has(role) => deny(role),
             None if !self.has_every_role() => Err(StatusCode::NOT_FOUND.into_response()),
+            _ if self.awaits_policy(rule) => Err((StatusCode::SERVICE_UNAVAILABLE, STARTING).into_response()),
+            _ if caller.is_tenant() && !matches!(rule(), Some(TenantRule::Allowed | TenantRule::Keys)) => deny(Role::Admin),
             _ => Ok(()),
         }
     }

@@ -1,4 +1,4 @@
-//! The audit log: one line for each request that changes the cluster, with its caller, arguments and outcome.
+//! The audit log: one line for each request that changes the cluster or is denied, with its caller, arguments and outcome.
 //!
 //! The listener records requests here before it routes them, so no handler can omit a line. `audit/table.rs` lists the RPCs, and
 //! every HTTP request with an unsafe method counts as a change. A line is written when the response has been sent or the caller
@@ -7,6 +7,7 @@
 //! A forwarded request is logged by both nodes. The first one names the caller in `CALLER_HEADER`, and the second logs that as
 //! `caller` and its own connection as `via`. The header is believed only from a connection with the peer role.
 
+mod line;
 mod redact;
 mod table;
 #[cfg(test)]
@@ -15,7 +16,7 @@ mod tests;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -24,15 +25,19 @@ use base::MonoTime;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
+use prometheus::IntCounter;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
+pub use self::line::{Line, Sink, record_settings, set_sink};
 pub use self::redact::hide_json_keys;
+pub(crate) use self::redact::without_key;
 use self::table::{Change, Describe, Frequency};
 
 /// Names the original caller of a forwarded request.
 const CALLER_HEADER: HeaderName = HeaderName::from_static("ferrite-caller");
 const CALLER_BYTES_MAX: usize = 256;
+const ACTION_BYTES_MAX: usize = 256;
 /// A larger body is described only by its size.
 const BODY_BYTES_MAX: usize = 64 << 10;
 /// The limit on each field of a line.
@@ -44,12 +49,20 @@ const WINDOW: Duration = Duration::from_secs(600);
 /// The number of distinct callers and actions that are counted per connection. Further ones share a count.
 const COUNTS_MAX: usize = 256;
 
+static DENIALS: LazyLock<IntCounter> = LazyLock::new(|| {
+    base::metrics::counter(
+        "ferrite_server_requests_denied_total",
+        "Requests that were denied because the caller lacks a role or a grant.",
+    )
+});
+
 /// The audit state of one connection.
 pub(crate) struct Auditor {
     /// The common names of the certificate, if there is one, and the address.
     connection: String,
     may_forward: bool,
     repeats: Mutex<Repeats>,
+    denials: Mutex<Repeats>,
 }
 
 #[derive(Default)]
@@ -97,6 +110,7 @@ impl Auditor {
             connection,
             may_forward,
             repeats: Mutex::default(),
+            denials: Mutex::default(),
         })
     }
 
@@ -128,11 +142,45 @@ impl Auditor {
         });
         Some(Recording(record))
     }
+
+    /// Records a denied request. `origin` is its caller if it was forwarded. After [`REPEATS_MAX`] lines, only every doubling
+    /// of the count gets one, so a client in a loop cannot fill the disk.
+    pub fn record_denial(&self, origin: Option<&str>, action: &str, reason: &str) {
+        DENIALS.inc();
+        let (caller, via) = self.caller_and_via(origin);
+        let action = truncate(action.to_owned(), ACTION_BYTES_MAX);
+        let count = self.denials.lock().count(MonoTime::now(), caller, &action);
+        if count <= REPEATS_MAX || count.is_power_of_two() {
+            let line = Line {
+                message: "denied request",
+                caller: Some(caller),
+                via,
+                action: Some(&action),
+                status: Some("PermissionDenied"),
+                response: Some(reason),
+                count: (count > 1).then_some(count),
+                ..Line::default()
+            };
+            line.write();
+        }
+    }
+
+    fn caller_and_via<'a>(&'a self, origin: Option<&'a str>) -> (&'a str, Option<&'a str>) {
+        match origin {
+            Some(origin) => (origin, Some(&self.connection)),
+            None => (&self.connection, None),
+        }
+    }
 }
 
 impl Repeats {
     /// Counts a request, and returns true if it is within [`REPEATS_MAX`].
     fn admit(&mut self, now: MonoTime, caller: &str, action: &str) -> bool {
+        self.count(now, caller, action) <= REPEATS_MAX
+    }
+
+    /// Counts a request, and returns its number within the window.
+    fn count(&mut self, now: MonoTime, caller: &str, action: &str) -> u32 {
         if self.counts.is_empty() || now.since(self.window_start) >= WINDOW {
             (self.window_start, self.counts) = (now, HashMap::new());
         }
@@ -142,7 +190,7 @@ impl Repeats {
         }
         let count = self.counts.entry(kind).or_default();
         *count = count.saturating_add(1);
-        *count <= REPEATS_MAX
+        *count
     }
 }
 
@@ -217,30 +265,23 @@ impl Record {
 
 impl Drop for Record {
     fn drop(&mut self) {
-        let connection = self.auditor.connection.as_str();
-        let (caller, via) = match &self.origin {
-            Some(origin) => (origin.as_str(), Some(connection)),
-            None => (connection, None),
+        let (caller, via) = self.auditor.caller_and_via(self.origin.as_deref());
+        let (request, response) = (self.request.describe(self.change.request), self.describe_response());
+        let line = Line {
+            message: "administrative request",
+            caller: Some(caller),
+            via,
+            action: Some(&self.action),
+            status: Some(&self.status()),
+            request: request.as_deref(),
+            response: response.as_deref(),
+            ..Line::default()
         };
-        macro_rules! log {
-            ($level:ident) => {
-                tracing::$level!(
-                    target: "audit",
-                    caller,
-                    via,
-                    action = self.action,
-                    status = self.status(),
-                    request = self.request.describe(self.change.request).map(tracing::field::display),
-                    response = self.describe_response(),
-                    "administrative request"
-                )
-            };
-        }
         let is_always_logged = self.change.frequency == Frequency::Rare && (self.is_success() || self.outcome.is_none());
         if is_always_logged || self.auditor.repeats.lock().admit(MonoTime::now(), caller, &self.action) {
-            log!(info)
+            line.write();
         } else {
-            log!(debug)
+            line.log_debug();
         }
     }
 }

@@ -10,5 +10,6 @@ pub mod inline_wake;
 pub mod limits;
 pub mod listen;
 pub mod security;
+pub mod tenants;
 
 pub use id::random_id;

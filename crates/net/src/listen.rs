@@ -40,6 +40,7 @@ use crate::access::{Policy, Role};
 use crate::audit::Auditor;
 use crate::descriptors::Pools;
 use crate::inline_wake;
+use crate::tenants::{Caller, Identity};
 
 /// The maximum gRPC message size in either direction, which is twice the default limit of a Raft entry. Each service applies it.
 pub const MESSAGE_MAX: usize = 16 << 20;
@@ -250,10 +251,20 @@ impl Port {
                 let _is_open = self.http_connections.read().await;
                 let slot = self.slots.try_http_client();
                 let gate = slot.is_none().then(Gate::default);
+                let auditor = Auditor::new(connection.names.as_deref(), connection.peer, permissions.has(Role::Peer));
+                let identity = Identity::new(
+                    connection.names.clone().unwrap_or_default(),
+                    connection.peer.map(|address| address.to_string()).unwrap_or_default(),
+                    permissions.is_privileged(),
+                    self.served.policy.tenants.clone(),
+                    auditor.clone(),
+                );
                 let http = Http {
                     routes: self.served.routes.clone(),
                     tikv: self.served.tikv.clone(),
-                    auditor: Auditor::new(connection.names.as_deref(), connection.peer, permissions.has(Role::Peer)),
+                    auditor,
+                    caller: Caller(Some(Arc::new(identity))),
+                    is_secure: self.tls.is_some(),
                     permissions,
                     gate: gate.clone(),
                     state: ConnectionState::default(),

@@ -10,6 +10,7 @@ use tls::{Acceptor, ClientAuth, ClientOptions, Dialer, Identity, Pem, ServerOpti
 use tokio::sync::watch;
 
 use crate::access::AllowedNames;
+use crate::tenants::Registry;
 
 section! { "security",
     /// Mutual TLS on every port. It is off if `ca-path`, `cert-path` and `key-path` are empty. Either all processes of a cluster
@@ -47,6 +48,17 @@ impl SecurityConfig {
         [&self.ca_path, &self.cert_path, &self.key_path]
             .iter()
             .any(|path| !path.as_os_str().is_empty())
+    }
+
+    /// Returns why these settings cannot tell tenants from administrators, if they cannot.
+    pub fn grant_obstacle(&self) -> Option<&'static str> {
+        let obstacles = [
+            (!self.is_on(), "TLS is off"),
+            (self.peer_allowed_cn.is_empty(), "security.peer-allowed-cn is empty"),
+            (self.admin_allowed_cn.is_empty(), "security.admin-allowed-cn is empty"),
+            (!self.status_client_cert, "security.status-client-cert is false"),
+        ];
+        obstacles.into_iter().find_map(|(applies, text)| applies.then_some(text))
     }
 
     fn allowed_names(&self) -> AllowedNames {
@@ -100,13 +112,21 @@ pub struct Security {
     pub client: Option<ClientOptions>,
     /// For the [`Policy`](crate::access::Policy) of each listener.
     pub names: watch::Sender<AllowedNames>,
+    pub tenants: Registry,
 }
 
 impl Security {
     /// Loads the certificate files. An error names the unusable file and the reason.
     pub fn open(config: &SecurityConfig) -> Result<Security, tls::Error> {
+        let tenants = if config.is_on() {
+            Registry::pending()
+        } else {
+            Registry::default()
+        };
+        tenants.set_obstacle(config.grant_obstacle());
         if !config.is_on() {
             return Ok(Security {
+                tenants,
                 dialer: Dialer::plain().for_peer(),
                 ..Security::default()
             });
@@ -139,6 +159,7 @@ impl Security {
             dialer: Dialer::new(Some(&client))?.for_peer(),
             client: Some(client),
             names: watch::Sender::new(config.allowed_names()),
+            tenants,
         })
     }
 
@@ -150,6 +171,7 @@ impl Security {
             status_acceptor.reload(config.status_allowed_cn())?;
         }
         self.names.send_replace(config.allowed_names());
+        self.tenants.set_obstacle(config.grant_obstacle());
         Ok(())
     }
 

@@ -29,6 +29,17 @@ impl AllowedNames {
             is_peer: is_client && is_allowed(&self.peers),
         }
     }
+
+    /// Like [`AllowedNames::roles`], while grants are enforced: an empty list of admins or peers then allows none.
+    pub(super) fn listed_roles(&self, names: Option<&[String]>) -> Roles {
+        let is_listed = |listed: &[String]| names.unwrap_or_default().iter().any(|name| listed.contains(name));
+        let roles = self.roles(names);
+        Roles {
+            is_admin: roles.is_admin && (is_listed(&self.admins) || is_listed(&self.peers)),
+            is_peer: roles.is_peer && is_listed(&self.peers),
+            ..roles
+        }
+    }
 }
 
 /// The roles of one connection.

@@ -119,11 +119,13 @@ pub fn rpc_role(path: &str) -> Option<Role> {
 
 /// The role of an HTTP request.
 pub fn route_role(method: &str, path: &str) -> Option<Role> {
-    let matches = |pattern: &str| {
-        pattern
-            .strip_suffix('*')
-            .map_or(path == pattern, |prefix| path.starts_with(prefix))
-    };
-    let (_, reader) = ROUTES.iter().find(|(pattern, _)| matches(pattern))?;
+    let (_, reader) = ROUTES.iter().find(|(pattern, _)| matches(pattern, path))?;
     Some(if http_guard::is_safe_method(method) { *reader } else { Admin })
+}
+
+/// Returns true if `pattern` is `path`, or a prefix of it followed by `*`.
+pub(super) fn matches(pattern: &str, path: &str) -> bool {
+    pattern
+        .strip_suffix('*')
+        .map_or(path == pattern, |prefix| path.starts_with(prefix))
 }

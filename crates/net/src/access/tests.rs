@@ -8,8 +8,7 @@ use super::*;
 
 const LOOPBACK: [u8; 4] = [127, 0, 0, 1];
 
-#[test]
-fn every_rpc_has_a_role() {
+fn rpc_paths() -> Vec<String> {
     let files = prost_types::FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap().file;
     let mut paths = Vec::new();
     for file in &files {
@@ -20,6 +19,19 @@ fn every_rpc_has_a_role() {
         }
     }
     assert!(paths.len() > 150);
+    paths
+}
+
+#[test]
+fn every_rpc_for_clients_has_a_rule_for_tenants() {
+    let mut paths = rpc_paths();
+    paths.retain(|path| rpc_role(path) == Some(Role::Client) && rpc_tenant_rule(path).is_none());
+    assert!(paths.is_empty(), "add to access/tenant_table.rs: {paths:?}");
+}
+
+#[test]
+fn every_rpc_has_a_role() {
+    let mut paths = rpc_paths();
     paths.retain(|path| !is_rpc_path(path) || rpc_role(path).is_none());
     assert!(paths.is_empty(), "add to access/table.rs: {paths:?}");
 }
@@ -37,13 +49,26 @@ fn routes_in(path: &Path, routes: &mut Vec<String>) {
     routes.extend(source.split(".route(").skip(1).filter_map(literal));
 }
 
-#[test]
-fn every_route_has_a_role() {
+fn route_paths() -> Vec<String> {
     let mut routes = Vec::new();
     for server in ["../dashboard/src", "../ferrite/src", "../kv-server/src", "../pd-server/src"] {
         routes_in(Path::new(server), &mut routes);
     }
     assert!(routes.len() > 40);
+    routes
+}
+
+#[test]
+fn every_route_for_clients_has_a_rule_for_tenants() {
+    let mut routes = route_paths();
+    let is_for_clients = |path: &str| matches!(route_role("GET", path), Some(Role::Monitor | Role::Client));
+    routes.retain(|path| is_for_clients(path) && route_tenant_rule("GET", path).is_none());
+    assert!(routes.is_empty(), "add to access/tenant_table.rs: {routes:?}");
+}
+
+#[test]
+fn every_route_has_a_role() {
+    let mut routes = route_paths();
     routes.retain(|path| !is_rpc_path(path) && route_role("GET", path).is_none());
     assert!(routes.is_empty(), "add to access/table.rs: {routes:?}");
 }
@@ -66,7 +91,7 @@ fn rpcs_require_http2_and_the_grpc_content_type() {
         (Version::HTTP_2, "text/plain", false),
         (Version::HTTP_11, "application/grpc", false),
     ] {
-        let checked = open.check(&rpc("/tikvpb.Tikv/RawPut", version, content_type));
+        let checked = open.check(&rpc("/tikvpb.Tikv/RawPut", version, content_type), &Caller::default());
         assert_eq!(checked.is_ok(), is_served, "{version:?} {content_type}");
     }
 }
@@ -104,7 +129,7 @@ fn certificates_get_only_their_roles() {
         for name in ["app", "ops", "db", "scraper", "unlisted"] {
             let permissions = policy.permissions(LOOPBACK.into(), Some(&[name.into()]));
             assert_eq!(
-                permissions.check(&request).is_ok(),
+                permissions.check(&request, &Caller::default()).is_ok(),
                 allowed.contains(name),
                 "{name} {request:?}"
             );
@@ -141,7 +166,9 @@ fn web_pages_cannot_write_or_rebind() {
             .uri(path)
             .header("host", host)
             .header("sec-fetch-site", site);
-        let checked = policy.permissions(address.into(), None).check(&request.body(()).unwrap());
+        let checked = policy
+            .permissions(address.into(), None)
+            .check(&request.body(()).unwrap(), &Caller::default());
         assert_eq!(checked.is_ok(), is_served, "{method} {host}{path} {site}");
     }
 }

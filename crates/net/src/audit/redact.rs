@@ -5,8 +5,8 @@ use serde_json::Value;
 
 /// The length of the prefix of a gRPC message: a compression flag and a length.
 const GRPC_PREFIX: usize = 5;
-/// The only `bytes` field that holds a name instead of a user's key or value.
-const SERVICE_ID: &str = "service_id: ";
+/// What precedes the `bytes` fields that hold a name or the scope of a grant, instead of a user's key or value.
+const SHOWN: [&str; 2] = ["service_id: ", "Prefix("];
 
 /// Describes a gRPC body of one uncompressed message. Every `bytes` field is hidden, and strings are kept.
 pub(super) fn message<M: Message + Default + std::fmt::Debug>(body: &[u8]) -> Option<String> {
@@ -25,6 +25,11 @@ pub(super) fn json(body: &[u8]) -> Option<String> {
 /// For bodies that are streams, or whose strings may hold values or credentials.
 pub(super) fn opaque(_body: &[u8]) -> Option<String> {
     None
+}
+
+/// Cuts the key off a path such as `/pd/api/v1/region/key/KEY`.
+pub(crate) fn without_key(path: &str) -> &str {
+    path.find("/key/").map_or(path, |at| &path[..at + "/key/".len()])
 }
 
 /// Hides the strings in fields such as `start_key`, `keys` and `split-keys`. A field named `key` is the name of a label.
@@ -61,7 +66,9 @@ fn hide_bytes(mut debug: &str) -> String {
         let (before, rest) = debug.split_at(start);
         let (literal, after) = rest.split_at(literal_length(rest));
         match before.strip_suffix('b') {
-            Some(before) if literal != "\"\"" && !before.ends_with(SERVICE_ID) => shown.extend([before, "<hidden>"]),
+            Some(before) if literal != "\"\"" && !SHOWN.iter().any(|shown| before.ends_with(shown)) => {
+                shown.extend([before, "<hidden>"])
+            }
             _ => shown.extend([before, literal]),
         }
         debug = after;

@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 
 use axum::http::Method;
 use proto::{
-    debugpb, etcdserverpb, ferrite_backup, ferrite_pd, ferrite_rescue, import_sstpb, keyspacepb, kvrpcpb, meta_storagepb, pdpb,
-    resource_manager,
+    debugpb, etcdserverpb, ferrite_backup, ferrite_pd, ferrite_rescue, ferrite_tenant, import_sstpb, keyspacepb, kvrpcpb,
+    meta_storagepb, pdpb, resource_manager,
 };
 
 use self::Frequency::{Rare, Routine};
@@ -78,6 +78,9 @@ pub(super) const RPCS: &[(&str, Change)] = rpcs! {
         Routine DeleteGCBarrier(DeleteGcBarrierRequest) -> DeleteGcBarrierResponse;
         Routine SetGlobalGCBarrier(SetGlobalGcBarrierRequest) -> SetGlobalGcBarrierResponse;
         Routine DeleteGlobalGCBarrier(DeleteGlobalGcBarrierRequest) -> DeleteGlobalGcBarrierResponse;
+    }
+    "ferrite_tenant.Tenants" in ferrite_tenant {
+        Rare Change(ChangeRequest) -> ChangeResponse;
     }
     "keyspacepb.Keyspace" in keyspacepb {
         Rare UpdateKeyspaceState(UpdateKeyspaceStateRequest) -> UpdateKeyspaceStateResponse;

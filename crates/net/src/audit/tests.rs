@@ -23,6 +23,7 @@ const EXEMPT: &[(&str, &[&str])] = &[
     ("ferrite_backup.BackupStore", &["CheckFile", "Probe", "ChecksumRegion", "ChecksumFiles"]),
     ("ferrite_pd.PdPeers", &["Hello", "CheckRules"]),
     ("ferrite_rescue.Rescue", &["Report", "Digest"]),
+    ("ferrite_tenant.Tenants", &["Describe"]),
     ("import_sstpb.ImportSST", &["DuplicateDetect"]),
     ("tsopb.TSO", &["FindGroupByKeyspaceID"]),
     // Data and transactions.
@@ -47,6 +48,8 @@ const EXEMPT: &[(&str, &[&str])] = &[
     ("ferrite_raft.Ingestion", &["Pin"]),
     ("ferrite_raft.StoreTransport", &["Snapshot", "HeldSnapshot"]),
     ("ferrite_read.ReplicaReads", &["SafeTs", "Progress", "LockFreeRanges"]),
+    ("ferrite_tenant.TenantNode", &["Confirm"]),
+    ("ferrite_tenant.Tenants", &["Sync"]),
     ("tikvpb.Tikv", &["CheckLeader"]),
     ("pdpb.PD", &[
         "StoreHeartbeat", "RegionHeartbeat", "AskSplit", "ReportSplit", "AskBatchSplit", "ReportBatchSplit", "ReportBuckets",

@@ -26,8 +26,10 @@ use tracing::debug;
 
 use super::coalesce::Coalesced;
 use super::{Connection, FORWARDED_HOST};
-use crate::access::{Permissions, Role, rpc_role};
+use crate::access::{Permissions, Role, TenantRule, rpc_role, rpc_tenant_rule};
 use crate::audit::Auditor;
+use crate::tenants::revocation::Revocation;
+use crate::tenants::{Caller, FORWARDED};
 use crate::{inline_wake, limits};
 
 /// The maximum number of concurrent requests on one connection, as in other servers of this protocol. Clients open several
@@ -66,6 +68,9 @@ pub(super) struct Http {
     pub tikv: Option<TikvServer>,
     pub permissions: Permissions,
     pub auditor: Arc<Auditor>,
+    pub caller: Caller,
+    /// Whether the connection uses TLS.
+    pub is_secure: bool,
     /// Set if the connection had no slot when it began.
     pub gate: Option<Gate>,
     pub state: ConnectionState,
@@ -156,20 +161,35 @@ impl Http {
 
     /// Routes a request if the connection may make it, once the connection has a slot.
     fn admit(&self, request: Request<Body>) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        if let Err(rejection) = self.permissions.check(&request) {
+        let forwarded = self.forwarded_caller(&request);
+        let caller = forwarded.as_ref().unwrap_or(&self.caller);
+        if let Err(rejection) = self.permissions.check(&request, caller) {
             return Box::pin(std::future::ready(Ok(rejection.map(Body::new))));
         }
         let Some(gate) = self.gate.as_ref().filter(|gate| !gate.open.is_cancelled()) else {
-            return self.route(request);
+            return self.route(request, caller);
         };
         if self.is_from_peer(&request) {
             gate.is_peer.cancel();
         }
-        let (opened, response) = (gate.open.clone().cancelled_owned(), self.route(request));
+        let (opened, response) = (gate.open.clone().cancelled_owned(), self.route(request, caller));
         Box::pin(async {
             opened.await;
             response.await
         })
+    }
+
+    /// Returns the caller on whose behalf a peer sends the request.
+    fn forwarded_caller(&self, request: &Request<Body>) -> Option<Caller> {
+        let peer = self
+            .caller
+            .0
+            .as_ref()
+            .filter(|_| self.is_secure && self.permissions.has(Role::Peer))?;
+        let identity = peer.on_behalf_of(request.headers().get(FORWARDED)?, |names| {
+            self.permissions.are_privileged(names)
+        });
+        Some(Caller(Some(Arc::new(identity))))
     }
 
     /// Stores and PD members also make calls that any client may make. Their user agent identifies them then.
@@ -180,14 +200,32 @@ impl Http {
     }
 
     /// The handler starts only when the result is polled.
-    fn route(&self, mut request: Request<Body>) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+    fn route(&self, mut request: Request<Body>, caller: &Caller) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
         let is_for_store = request.uri().path().starts_with("/tikvpb.Tikv/") && !request.headers().contains_key(FORWARDED_HOST);
         match &self.tikv {
-            Some(tikv) if is_for_store => tikv.clone().call(request),
+            Some(tikv) if is_for_store => {
+                // This spares an allocation. A store without TLS does not start while grants are enforced.
+                if self.is_secure || caller.is_tenant() {
+                    request.extensions_mut().insert(caller.clone());
+                }
+                tikv.clone().call(request)
+            }
             _ => {
+                let revocation = match (rpc_tenant_rule(request.uri().path()), &caller.0) {
+                    (Some(TenantRule::Watch), Some(identity)) => Some(Revocation::of(identity.clone(), false)),
+                    (Some(TenantRule::Feed), Some(identity)) => Some(Revocation::of(identity.clone(), true)),
+                    _ => None,
+                };
                 request.extensions_mut().insert(self.state.clone());
+                request.extensions_mut().insert(caller.clone());
                 let answer = self.routes.clone().call(request);
-                Box::pin(async { Ok(answer.await?.map(Body::new)) })
+                Box::pin(async {
+                    let response = answer.await?.map(Body::new);
+                    Ok(match revocation {
+                        Some(revocation) => revocation.attach(response),
+                        None => response,
+                    })
+                })
             }
         }
     }

@@ -1,0 +1,235 @@
+//! What a node knows about tenants: their grants, and the states and quotas of keyspaces (RFC 18).
+//!
+//! PD replicates one [`Policy`]. Each process holds the latest version that it has seen in a [`Registry`]. While the policy
+//! enforces grants, every caller that is neither an admin nor a peer is a [`Tenant`], and is checked in two steps:
+//!
+//! 1. The listener rejects the RPCs and routes that are not for tenants (`access/tenant_table.rs`).
+//! 2. The handler takes the [`Caller`] from the request, and compares the request's keys with the tenant's [`Rights`].
+//!
+//! Rights are looked up for each request or message, so a change applies to open connections. A stream that outlives its check,
+//! such as a watch, is ended when its caller loses a right (`revocation`).
+
+mod caller;
+mod confirm;
+mod key_set;
+mod regions;
+pub(crate) mod revocation;
+mod rights;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use proto::ferrite_tenant::{Enforcement, Grant, KeyspacePolicy, Policy};
+use proto::keyspacepb::KeyspaceState;
+use tokio::sync::watch;
+
+pub(crate) use self::caller::Identity;
+pub use self::caller::{Caller, FORWARDED, Tenant};
+pub use self::confirm::confirm_server;
+pub use self::key_set::{KeyRange, KeySet, keyspace_of, keyspace_ranges};
+pub use self::regions::{Owner, RegionMask};
+pub use self::rights::{Rights, tidb_etcd_prefix};
+
+/// The policy in effect in one process. Clones share it. The default has no grants, states or quotas.
+#[derive(Clone, Debug, Default)]
+pub struct Registry(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    rules: watch::Sender<Arc<Rules>>,
+    /// Copies of the fields of `rules` that every request reads. They are written after the rules, under their lock.
+    generation: AtomicU64,
+    is_enforced: AtomicBool,
+    is_pending: AtomicBool,
+    limits_keyspaces: AtomicBool,
+    obstacle: Mutex<Option<&'static str>>,
+}
+
+/// One version of the policy, prepared for lookups.
+#[derive(Debug, Default)]
+pub struct Rules {
+    policy: Policy,
+    /// Counts the changes in this process.
+    generation: u64,
+    is_enforced: bool,
+    /// The process has not received the policy yet.
+    is_pending: bool,
+    /// The keys of the keyspaces that are not enabled.
+    closed: KeySet,
+    /// The latest generations at which enforcement began, a keyspace was closed, and each name lost a right.
+    enforced_at: u64,
+    closed_at: u64,
+    revoked_at: BTreeMap<String, u64>,
+}
+
+impl Registry {
+    /// Returns a registry that serves no data to possible tenants until the first [`install`](Registry::install).
+    pub fn pending() -> Registry {
+        let registry = Registry::default();
+        registry.replace(|_| {
+            Some(Rules {
+                is_pending: true,
+                ..Rules::default()
+            })
+        });
+        registry
+    }
+
+    /// Applies `policy`, unless a later version is in effect.
+    pub fn install(&self, policy: &Policy) {
+        self.replace(|old| (old.is_pending || policy.version > old.policy.version).then(|| old.followed_by(policy)));
+    }
+
+    /// Enforces grants until a policy turns them off. A node calls this if its disk shows that it has enforced them before, so
+    /// that a PD which has lost its data does not open the cluster.
+    pub fn assume_enforced(&self) {
+        self.replace(|old| {
+            (old.policy.enforcement() == Enforcement::Unset && !old.is_enforced).then(|| Rules {
+                is_enforced: true,
+                is_pending: old.is_pending,
+                enforced_at: old.generation + 1,
+                ..old.followed_by(&old.policy)
+            })
+        });
+    }
+
+    pub fn rules(&self) -> Arc<Rules> {
+        self.0.rules.borrow().clone()
+    }
+
+    pub fn is_enforced(&self) -> bool {
+        self.0.is_enforced.load(Ordering::Acquire)
+    }
+
+    /// Returns true if any keyspace has a quota or is not enabled.
+    pub fn limits_keyspaces(&self) -> bool {
+        self.0.limits_keyspaces.load(Ordering::Acquire)
+    }
+
+    /// Why this node's configuration cannot tell tenants from administrators, if it cannot.
+    pub fn obstacle(&self) -> Option<&'static str> {
+        *self.0.obstacle.lock()
+    }
+
+    pub fn set_obstacle(&self, obstacle: Option<&'static str>) {
+        *self.0.obstacle.lock() = obstacle;
+    }
+
+    pub(crate) fn is_pending(&self) -> bool {
+        self.0.is_pending.load(Ordering::Acquire)
+    }
+
+    fn generation(&self) -> u64 {
+        self.0.generation.load(Ordering::Acquire)
+    }
+
+    /// Completes when the rules satisfy `condition`.
+    pub(crate) async fn wait_for(&self, mut condition: impl FnMut(&Rules) -> bool) {
+        // This cannot fail while the sender exists.
+        drop(self.0.rules.subscribe().wait_for(|rules| condition(rules)).await);
+    }
+
+    fn replace(&self, successor: impl FnOnce(&Rules) -> Option<Rules>) {
+        let shared = &*self.0;
+        shared.rules.send_if_modified(|rules| {
+            let Some(new) = successor(rules) else { return false };
+            if new.is_enforced != rules.is_enforced {
+                tracing::info!(enforced = new.is_enforced, "the enforcement of grants has changed");
+            }
+            *rules = Arc::new(new);
+            shared.generation.store(rules.generation, Ordering::Release);
+            shared.is_enforced.store(rules.is_enforced, Ordering::Release);
+            shared.is_pending.store(rules.is_pending, Ordering::Release);
+            let limits_keyspaces = !rules.policy.keyspaces.is_empty();
+            shared.limits_keyspaces.store(limits_keyspaces, Ordering::Release);
+            true
+        });
+    }
+}
+
+impl Rules {
+    pub fn policy(&self) -> &Policy {
+        &self.policy
+    }
+
+    pub fn is_enforced(&self) -> bool {
+        self.is_enforced
+    }
+
+    /// Returns an error for clients if the range `[start, end)` has keys of a keyspace that is not enabled.
+    pub fn check_open(&self, start: &[u8], end: &[u8]) -> Result<(), String> {
+        if !self.closed.overlaps(start, end) {
+            return Ok(());
+        }
+        let overlaps = |keyspace: &&KeyspacePolicy| KeySet::from_iter(keyspace_ranges(keyspace.id)).overlaps(start, end);
+        let closed = self.policy.keyspaces.iter().filter(is_closed).find(overlaps);
+        Err(closed_message(closed.expect("`closed` consists of these keyspaces")))
+    }
+
+    /// Like [`Rules::check_open`], for one keyspace.
+    pub fn check_keyspace_open(&self, id: u32) -> Result<(), String> {
+        self.keyspace(id).filter(is_closed).map(closed_message).map_or(Ok(()), Err)
+    }
+
+    /// Returns the state and quota of a keyspace, unless it is enabled and unlimited.
+    pub fn keyspace(&self, id: u32) -> Option<&KeyspacePolicy> {
+        let all = &self.policy.keyspaces;
+        all.binary_search_by_key(&id, |keyspace| keyspace.id).ok().map(|at| &all[at])
+    }
+
+    fn followed_by(&self, policy: &Policy) -> Rules {
+        let generation = self.generation + 1;
+        let is_enforced = match policy.enforcement() {
+            Enforcement::Unset => self.is_enforced,
+            Enforcement::On => true,
+            Enforcement::Off => false,
+        };
+        let closed = || policy.keyspaces.iter().filter(is_closed);
+        let closes_more = closed().any(|keyspace| self.check_keyspace_open(keyspace.id).is_ok());
+        let is_lost = |old: &&Grant| !grants_of(policy, &old.name).any(|new| new.scope == old.scope && new.access >= old.access);
+        let mut revoked_at = self.revoked_at.clone();
+        revoked_at.extend(
+            self.policy
+                .grants
+                .iter()
+                .filter(is_lost)
+                .map(|lost| (lost.name.clone(), generation)),
+        );
+        Rules {
+            policy: policy.clone(),
+            generation,
+            is_enforced,
+            is_pending: false,
+            closed: closed().flat_map(|keyspace| keyspace_ranges(keyspace.id)).collect(),
+            enforced_at: if is_enforced && !self.is_enforced {
+                generation
+            } else {
+                self.enforced_at
+            },
+            closed_at: if closes_more { generation } else { self.closed_at },
+            revoked_at,
+        }
+    }
+}
+
+fn grants_of<'a>(policy: &'a Policy, name: &'a str) -> impl Iterator<Item = &'a Grant> {
+    let first = policy.grants.partition_point(|grant| grant.name.as_str() < name);
+    policy.grants[first..].iter().take_while(move |grant| grant.name == name)
+}
+
+fn is_closed(keyspace: &&KeyspacePolicy) -> bool {
+    keyspace.state() != KeyspaceState::Enabled
+}
+
+fn closed_message(keyspace: &KeyspacePolicy) -> String {
+    let state = match keyspace.state() {
+        KeyspaceState::Enabled | KeyspaceState::Disabled => "is disabled",
+        KeyspaceState::Archived => "is archived",
+        KeyspaceState::Tombstone => "was deleted",
+    };
+    format!("keyspace `{}` {state}", keyspace.name)
+}

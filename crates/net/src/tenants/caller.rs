@@ -1,0 +1,186 @@
+//! The caller of a request, and how it is passed on when the request is forwarded.
+
+use std::fmt::{self, Write as _};
+use std::sync::Arc;
+
+use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue};
+use base::codec::first_key_from;
+use parking_lot::RwLock;
+use proto::ferrite_tenant::Access;
+use tonic::Status;
+
+use super::{Registry, Rights, Rules};
+use crate::audit::Auditor;
+
+/// Marks a forwarded request, and names its caller as `NAME,NAME@ADDRESS` with the names in hexadecimal. It is believed only from
+/// a peer. A PD member of release 0.2.0 overwrites the value with `1`, so what it forwards has no name and therefore no rights.
+pub const FORWARDED: HeaderName = HeaderName::from_static("ferrite-forwarded");
+
+/// The origin of a request. The default is unrestricted, and stands for a call within the process.
+#[derive(Clone, Default)]
+pub struct Caller(pub(crate) Option<Arc<Identity>>);
+
+/// The client of a connection, or of a forwarded request.
+pub(crate) struct Identity {
+    /// The common names of its certificate.
+    names: Vec<String>,
+    address: String,
+    /// Whether it is listed as an admin or a peer.
+    is_privileged: bool,
+    is_forwarded: bool,
+    pub registry: Registry,
+    auditor: Arc<Auditor>,
+    /// With the generation of the rules that they derive from.
+    rights: RwLock<Option<(u64, Arc<Rights>)>>,
+}
+
+/// A caller that is confined to its grants.
+#[derive(Clone)]
+pub struct Tenant {
+    pub rights: Arc<Rights>,
+    identity: Arc<Identity>,
+}
+
+impl Caller {
+    pub fn of<T>(request: &tonic::Request<T>) -> Caller {
+        Caller::from_extensions(request.extensions())
+    }
+
+    pub fn from_extensions(extensions: &Extensions) -> Caller {
+        extensions.get::<Caller>().cloned().unwrap_or_default()
+    }
+
+    /// Returns the caller with its current rights, or `None` if it is unrestricted. Call it again for each message of a stream.
+    pub fn tenant(&self) -> Option<Tenant> {
+        let identity = self.0.as_ref().filter(|identity| identity.is_tenant())?;
+        Some(Tenant {
+            rights: identity.rights(),
+            identity: identity.clone(),
+        })
+    }
+
+    /// Like `tenant().is_some()`, but cheaper.
+    pub fn is_tenant(&self) -> bool {
+        self.0.as_ref().is_some_and(|identity| identity.is_tenant())
+    }
+
+    /// Returns a denial of `action` unless the caller is unrestricted, or its rights satisfy `is_allowed`. `lacks` completes "has
+    /// no grant to".
+    pub fn require(&self, action: &str, lacks: &str, is_allowed: impl FnOnce(&Rights) -> bool) -> Result<(), Status> {
+        match self.tenant() {
+            Some(tenant) if !is_allowed(&tenant.rights) => Err(Status::permission_denied(tenant.deny(action, lacks))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the registration of a change feed for `[start, end)`: the caller may read these keys, and their keyspace is
+    /// enabled. The bounds are memcomparable if `is_encoded`. The listener ends the stream if either stops being true.
+    pub fn check_feed(&self, start: &[u8], end: &[u8], is_encoded: bool) -> Result<(), Status> {
+        let Some(identity) = &self.0 else { return Ok(()) };
+        let decode = |bound: &[u8]| if is_encoded { first_key_from(bound) } else { bound.to_vec() };
+        let (start, end) = (decode(start), decode(end));
+        self.require("cdcpb.ChangeData/EventFeed", "read this range", |rights| {
+            let keys = rights.keys(Access::Read);
+            // An empty range would still reveal the region's progress.
+            keys.contains(&start) && keys.covers(&start, &end)
+        })?;
+        let is_open = identity.registry.rules().check_open(&start, &end);
+        is_open.map_err(Status::permission_denied)
+    }
+
+    /// Records a denial in the audit log, and returns `message`.
+    pub(crate) fn deny(&self, action: &str, message: String) -> String {
+        self.0.iter().for_each(|identity| identity.record_denial(action, &message));
+        message
+    }
+
+    /// Marks a request as forwarded on behalf of this caller.
+    pub fn forward(&self, headers: &mut HeaderMap) {
+        let mut value = String::new();
+        if let Some(identity) = &self.0 {
+            for (at, name) in identity.names.iter().enumerate() {
+                value.extend((at > 0).then_some(','));
+                name.bytes().for_each(|byte| _ = write!(value, "{byte:02x}"));
+            }
+            value.extend(["@", &identity.address]);
+        }
+        headers.insert(
+            FORWARDED,
+            HeaderValue::try_from(value).unwrap_or(HeaderValue::from_static("1")),
+        );
+    }
+}
+
+impl Tenant {
+    /// Records a denial in the audit log, and returns the message for the client. `lacks` completes "has no grant to".
+    pub fn deny(&self, action: &str, lacks: &str) -> String {
+        let names = self.identity.names.join(",");
+        let message = format!("permission denied: the certificate {names:?} has no grant to {lacks}");
+        self.identity.record_denial(action, &message);
+        message
+    }
+}
+
+impl Identity {
+    pub fn new(names: Vec<String>, address: String, is_privileged: bool, registry: Registry, auditor: Arc<Auditor>) -> Identity {
+        Identity {
+            names,
+            address,
+            is_privileged,
+            is_forwarded: false,
+            registry,
+            auditor,
+            rights: RwLock::default(),
+        }
+    }
+
+    /// Returns the caller that this peer names in the header [`FORWARDED`]. A malformed value names none.
+    pub fn on_behalf_of(&self, header: &HeaderValue, is_privileged: impl FnOnce(&[String]) -> bool) -> Identity {
+        let (names, address) = header.to_str().ok().and_then(|text| text.split_once('@')).unwrap_or_default();
+        let names = names.split_terminator(',').map(from_hex).collect::<Option<Vec<_>>>();
+        let names = names.unwrap_or_default();
+        let (is_privileged, address) = (is_privileged(&names), address.chars().take(64).collect());
+        Identity {
+            is_forwarded: true,
+            ..Identity::new(names, address, is_privileged, self.registry.clone(), self.auditor.clone())
+        }
+    }
+
+    fn is_tenant(&self) -> bool {
+        !self.is_privileged && self.registry.is_enforced()
+    }
+
+    /// Returns true if this caller has lost a right since the rules of `generation`.
+    pub fn has_lost_rights(&self, rules: &Rules, generation: u64) -> bool {
+        let is_revoked = |name| rules.revoked_at.get(name).is_some_and(|at| *at > generation);
+        !self.is_privileged && rules.is_enforced && (rules.enforced_at > generation || self.names.iter().any(is_revoked))
+    }
+
+    fn record_denial(&self, action: &str, reason: &str) {
+        let origin = self.is_forwarded.then(|| self.to_string());
+        self.auditor.record_denial(origin.as_deref(), action, reason);
+    }
+
+    fn rights(&self) -> Arc<Rights> {
+        if let Some((generation, rights)) = &*self.rights.read()
+            && *generation == self.registry.generation()
+        {
+            return rights.clone();
+        }
+        let rules = self.registry.rules();
+        let rights = Arc::new(Rights::of(&rules.policy, &self.names));
+        *self.rights.write() = Some((rules.generation, rights.clone()));
+        rights
+    }
+}
+
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.names.join(",").escape_default(), self.address)
+    }
+}
+
+fn from_hex(text: &str) -> Option<String> {
+    let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
+    String::from_utf8((0..text.len()).step_by(2).map(byte).collect::<Option<_>>()?).ok()
+}

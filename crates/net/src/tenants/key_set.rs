@@ -1,0 +1,103 @@
+//! Sets of keys, and the keys of a keyspace.
+
+use bytes::Bytes;
+
+/// The keys in `[start, end)`. An empty `end` is unbounded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyRange {
+    pub start: Bytes,
+    pub end: Bytes,
+}
+
+/// A union of ranges. In all methods, an empty `end` is unbounded.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeySet {
+    /// Ascending, not empty, and neither overlapping nor adjacent.
+    ranges: Vec<KeyRange>,
+}
+
+impl KeyRange {
+    pub fn of_prefix(prefix: impl Into<Bytes>) -> KeyRange {
+        let start = prefix.into();
+        let end = base::codec::prefix_end(&start).unwrap_or_default().into();
+        KeyRange { start, end }
+    }
+
+    pub fn of_key(key: &[u8]) -> KeyRange {
+        KeyRange {
+            start: Bytes::copy_from_slice(key),
+            end: [key, &[0]].concat().into(),
+        }
+    }
+}
+
+impl KeySet {
+    pub fn ranges(&self) -> &[KeyRange] {
+        &self.ranges
+    }
+
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.ranges.get(self.position(key)).is_some_and(|range| *range.start <= *key)
+    }
+
+    /// Returns true if the set has every key of `[start, end)`.
+    pub fn covers(&self, start: &[u8], end: &[u8]) -> bool {
+        let fits = |range: &KeyRange| *range.start <= *start && (range.end.is_empty() || (!end.is_empty() && *end <= *range.end));
+        !is_before(start, end) || self.ranges.get(self.position(start)).is_some_and(fits)
+    }
+
+    /// Returns true if the set has any key of `[start, end)`.
+    pub fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
+        let next = self.ranges.get(self.position(start));
+        is_before(start, end) && next.is_some_and(|range| is_before(&range.start, end))
+    }
+
+    /// Returns the index of the first range that ends after `key`.
+    pub(super) fn position(&self, key: &[u8]) -> usize {
+        self.ranges.partition_point(|range| !is_before(key, &range.end))
+    }
+}
+
+impl FromIterator<KeyRange> for KeySet {
+    fn from_iter<I: IntoIterator<Item = KeyRange>>(given: I) -> KeySet {
+        let mut given: Vec<KeyRange> = given
+            .into_iter()
+            .filter(|range| is_before(&range.start, &range.end))
+            .collect();
+        given.sort_by(|a, b| a.start.cmp(&b.start));
+        let mut ranges: Vec<KeyRange> = Vec::new();
+        for range in given {
+            match ranges.last_mut() {
+                Some(last) if last.end.is_empty() => break,
+                Some(last) if range.start <= last.end => {
+                    if is_before(&last.end, &range.end) {
+                        last.end = range.end;
+                    }
+                }
+                _ => ranges.push(range),
+            }
+        }
+        KeySet { ranges }
+    }
+}
+
+/// Returns the raw and the transactional keys of a keyspace, with the bounds that clients of API V2 send.
+pub fn keyspace_ranges(id: u32) -> [KeyRange; 2] {
+    [b'r', b'x'].map(|mode| {
+        let prefix = u32::from(mode) << 24 | id;
+        let [start, end] = [prefix, prefix.saturating_add(1)].map(|bound| Bytes::copy_from_slice(&bound.to_be_bytes()));
+        KeyRange { start, end }
+    })
+}
+
+/// Returns the keyspace of a key of API V2.
+pub fn keyspace_of(key: &[u8]) -> Option<u32> {
+    match *key {
+        [b'r' | b'x', a, b, c, ..] => Some(u32::from_be_bytes([0, a, b, c])),
+        _ => None,
+    }
+}
+
+pub(super) fn is_before(key: &[u8], end: &[u8]) -> bool {
+    end.is_empty() || key < end
+}
