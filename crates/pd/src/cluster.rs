@@ -6,3 +6,4 @@ pub(crate) mod leases;
 pub mod regions;
 pub mod rules;
 pub mod stores;
+pub(crate) mod usage;

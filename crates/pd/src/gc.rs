@@ -42,6 +42,7 @@ use proto::ferrite_pd::{AdvanceTxnSafePoint, Pin, PutServiceSafePoint, TsoGap};
 
 pub(crate) use self::plan::{Decision, Planner};
 pub use self::scopes::Scopes;
+pub(crate) use self::tidb::tidb_key;
 use crate::Error;
 
 /// A keyspace, or `None` for the shared scope: all keys that are not in a keyspace with its own GC state.

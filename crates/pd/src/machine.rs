@@ -18,6 +18,7 @@ use crate::cluster::labels::LabelMap;
 use crate::cluster::regions::{Directory, KeyRange, Lookup, RegionInfo};
 use crate::cluster::rules::RuleSet;
 use crate::cluster::stores::{Liveness, StoreHeartbeats, StoreView};
+use crate::cluster::usage::UsageReports;
 use crate::injected_bugs::{self, Bug};
 use crate::request::{ClusterRequest, Reply, Request};
 use crate::schedule::fleet::Fleet;
@@ -41,6 +42,7 @@ mod log;
 mod members;
 pub mod memory_log;
 mod schedule;
+mod tenants;
 
 pub use self::log::{LogEvent, Proposal, ProposalId};
 
@@ -93,7 +95,7 @@ pub enum HeartbeatRequest {
     Region(RegionId),
 }
 
-/// The membership and the leader, which any thread may read at any time.
+/// The membership, the leader and the policy for tenants, which any thread may read at any time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Status {
     /// Zero until the first leader has initialized the cluster.
@@ -105,6 +107,8 @@ pub struct Status {
     pub members: Vec<record::Member>,
     /// This member was removed.
     pub removed: bool,
+    /// As of the commands that this member has applied.
+    pub tenants: Arc<proto::ferrite_tenant::Policy>,
 }
 
 impl Status {
@@ -184,6 +188,7 @@ pub struct Machine<T> {
     labels: LabelMap,
     fleet: Fleet,
     hot: Hot,
+    usage: UsageReports,
     manual: ManualOperators,
     /// The volatile state of etcd watches and leases.
     clients: etcd::Clients<T>,
@@ -256,6 +261,7 @@ impl<T> Machine<T> {
             labels: LabelMap::default(),
             fleet: Fleet::default(),
             hot: Hot::default(),
+            usage: UsageReports::default(),
             manual: ManualOperators::default(),
             clients: etcd::Clients::default(),
             unpublished: BTreeSet::new(),
@@ -298,6 +304,7 @@ impl<T> Machine<T> {
             leader: if self.leads { Some(me) } else { self.leader },
             members: self.state.members.values().cloned().collect(),
             removed: self.removed,
+            tenants: self.state.tenants.clone(),
         }
     }
 
@@ -397,6 +404,7 @@ impl<T> Machine<T> {
                 Ok(Step::Reply(Reply::Keyspaces(found.into_iter().collect())))
             }
             Request::Keyspaces { start } => Ok(Step::Reply(Reply::Keyspaces(self.state.keyspaces.tail(start).to_vec()))),
+            Request::Tenants(request) => Ok(self.on_tenants(now, wall, request, effects)),
             Request::Gc(request) => self.plan_gc(wall, request),
             Request::Cluster(request) => self.on_cluster_request(now, wall, request, effects),
         };
@@ -583,7 +591,10 @@ impl<T> Machine<T> {
         if outcome.is_ok() && matches!(command, Command::Bootstrap(_)) {
             self.regions = first_regions(&self.state);
         }
-        effects.status_changed |= matches!(command, Command::Init(_) | Command::PutMember(_) | Command::ChangeMember(_));
+        effects.status_changed |= matches!(
+            command,
+            Command::Init(_) | Command::PutMember(_) | Command::ChangeMember(_) | Command::Tenants(_)
+        );
         if let Command::Etcd(write) = command {
             self.after_etcd(now, write, &outcome);
         }
@@ -625,6 +636,7 @@ impl<T> Machine<T> {
         self.lease_until = MonoTime::default();
         effects.status_changed = true;
         self.heartbeats = StoreHeartbeats::new(now, wall);
+        self.usage = UsageReports::default();
         self.fleet.invalidate();
         self.forget_leases();
         self.republish_safe_points();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use base::{RegionId, StoreId, Ts};
 use bytes::Bytes;
 use proto::ferrite_pd as record;
+use proto::ferrite_tenant::{DescribeResponse, SyncRequest, SyncResponse, change};
 use proto::keyspacepb::KeyspaceMeta;
 use proto::metapb::{Peer, Region, Store};
 use proto::pdpb::StoreStats;
@@ -64,8 +65,19 @@ pub enum Request {
     Keyspaces {
         start: u32,
     },
+    Tenants(TenantRequest),
     Gc(GcRequest),
     Cluster(ClusterRequest),
+}
+
+/// A request about grants, quotas and the states of keyspaces.
+#[derive(Clone, Debug, PartialEq)]
+pub enum TenantRequest {
+    /// The reply lists the keyspace whose state or configuration has changed, if any.
+    Change(change::Kind),
+    Describe,
+    /// A store's periodic report.
+    Sync(SyncRequest),
 }
 
 /// A request about stores, regions or scheduling. It fails with [`Error::NotBootstrapped`](crate::Error::NotBootstrapped) until
@@ -247,6 +259,8 @@ pub enum Reply {
     Etcd(Box<etcd::EtcdResponse>),
     /// The keyspaces that were found, or the one that was created.
     Keyspaces(Vec<KeyspaceMeta>),
+    Tenants(Box<DescribeResponse>),
+    TenantSync(Box<SyncResponse>),
     MaxPeerCount(u32),
     ExternalTs(Ts),
     SafePoints(proto::ferrite_raft::SafePoints),

@@ -79,6 +79,16 @@ pub struct Handle {
     inbox: Arc<Inbox>,
 }
 
+/// See [`Handle::downgrade`].
+pub struct WeakHandle(std::sync::Weak<Inbox>);
+
+impl WeakHandle {
+    /// Returns `None` once all handles are dropped.
+    pub fn status(&self) -> Option<Arc<Status>> {
+        Some(self.0.upgrade()?.status.lock().clone())
+    }
+}
+
 impl Handle {
     /// Returns a handle for a member that [`Pd::start`] will start later. Until then it reports no leader.
     pub fn not_started(me: MemberId) -> Handle {
@@ -118,6 +128,11 @@ impl Handle {
     /// Registers a listener that is called whenever region leaders should send heartbeats immediately.
     pub fn on_heartbeat_requests(&self, listener: ReportListener) {
         self.inbox.report_listeners.lock().push(listener);
+    }
+
+    /// Returns a handle for listeners, which the member owns and which therefore must not keep it alive.
+    pub fn downgrade(&self) -> WeakHandle {
+        WeakHandle(Arc::downgrade(&self.inbox))
     }
 
     /// Registers a listener that is called whenever [`Handle::status`] changes.

@@ -5,14 +5,17 @@
 //! TSO below its bound.
 
 mod stores;
+mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use base::{ClusterId, StoreId, Ts};
 use proto::etcdserverpb::PutRequest;
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::change_member::Kind;
 use proto::ferrite_pd::command::Kind as Command;
+use proto::ferrite_tenant::Policy;
 use proto::metapb::{NodeState, Region, Store, StoreState};
 
 use proto::ferrite_pd::schedule::Kind as Schedule;
@@ -54,6 +57,8 @@ pub struct State {
     /// The store behind the etcd API.
     pub etcd: Etcd,
     pub keyspaces: Keyspaces,
+    /// Grants, quotas, and the keyspaces that are not enabled.
+    pub tenants: Arc<Policy>,
     /// See [`crate::upgrade`].
     pub feature_level: u32,
     /// A timestamp that a replication tool publishes for readers. It only increases.
@@ -76,6 +81,7 @@ impl Default for State {
             scheduling: Scheduling::default(),
             etcd: Etcd::default(),
             keyspaces: Keyspaces::default(),
+            tenants: Arc::default(),
             feature_level: 0,
             external_ts: Ts::default(),
         }
@@ -116,10 +122,7 @@ impl State {
             }
             Command::RaiseFeatureLevel(level) => self.feature_level = self.feature_level.max(*level),
             Command::SetExternalTs(ts) => self.set_external_ts(Ts(*ts))?,
-            Command::Tenants(_) => {
-                let reason = "this version does not support grants and quotas".to_owned();
-                return Err(Error::Invalid { reason });
-            }
+            Command::Tenants(c) => return self.change_tenants(c),
             Command::CreateKeyspace(c) => return self.keyspaces.create(c).map(|made| Reply::Keyspaces(vec![made])),
         }
         Ok(Reply::Done)
@@ -235,6 +238,7 @@ impl State {
     fn put_store_unchecked(&mut self, store: Option<&Store>) -> Result<Reply, Error> {
         let mut store = store.cloned().unwrap_or_default();
         check_store(&store)?;
+        self.check_enforces_tenants(&store)?;
         let id = StoreId(store.id);
         let known = self.stores.get(&id);
         if known.is_some_and(is_tombstone) {
@@ -319,7 +323,7 @@ impl State {
             keyspace_id_next: self.keyspaces.id_next(),
             feature_level: self.feature_level,
             external_ts: self.external_ts.0,
-            tenants: None,
+            tenants: (self.tenants.version > 0).then(|| Policy::clone(&self.tenants)),
         }
     }
 
@@ -355,6 +359,7 @@ impl State {
             scheduling: Scheduling::from_record(record.scheduling.unwrap_or_default()),
             etcd: Etcd::from_record(record.etcd.unwrap_or_default()),
             keyspaces: Keyspaces::from_record(record.keyspaces, record.keyspace_id_next),
+            tenants: Arc::new(record.tenants.unwrap_or_default()),
             feature_level: record.feature_level,
             external_ts: Ts(record.external_ts),
         }

@@ -9,7 +9,7 @@
 //! - Level 1 adds GC per keyspace, expiring GC takeovers, TSO gaps, rule batches and groups, label rules, settings, store
 //!   patches, and the external timestamp.
 //! - Level 2 adds store weights, leader priorities, tombstones for unknown stores, and the settings for disk space, pending peers
-//!   and hot regions.
+//!   and hot regions, and grants, quotas and the states of keyspaces.
 
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Schedule;
@@ -30,6 +30,8 @@ const LEVEL_2_SETTINGS: [&str; 4] = [
 pub(crate) const STORE_LEVEL_LABEL: &str = "store-level";
 /// From this level on, a store that lacks the files of an ingestion catches up by Raft snapshot.
 pub const STORE_LEVEL_REBUILD: u32 = 1;
+/// From this level on, a store enforces grants, quotas and the states of keyspaces.
+pub(crate) const STORE_LEVEL_TENANTS: u32 = 1;
 
 /// Stores register their Ferrite version under this label, from release 0.3.0 on. Their `version` is the TiKV version that
 /// clients choose their behavior by.
@@ -102,7 +104,9 @@ pub(crate) fn has_setting(name: &str, level: u32) -> bool {
 }
 
 fn requires_level_2(command: &Command) -> bool {
-    let Command::Schedule(change) = command else { return false };
+    let Command::Schedule(change) = command else {
+        return matches!(command, Command::Tenants(_));
+    };
     match &change.kind {
         Some(Schedule::LeaderPriority(_) | Schedule::LoseUnknownStore(_)) => true,
         Some(Schedule::StorePatch(patch)) => patch.shares.is_some(),

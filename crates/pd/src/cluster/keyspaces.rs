@@ -3,10 +3,15 @@
 //! A client either looks up the id by name or is configured with an id, so data may exist under ids that have no name. A name
 //! gets such an id only on explicit request.
 //!
-//! Invariants: `DEFAULT` always exists and has id 0. Names and ids are unique.
+//! Its state changes as in TiKV's PD: enabled ⇄ disabled → archived → tombstone. A tombstone keeps its name and id.
+//!
+//! Invariants: `DEFAULT` always exists, is enabled and has id 0. Names and ids are unique.
+
+use std::collections::BTreeMap;
 
 use proto::ferrite_pd::CreateKeyspace;
-use proto::keyspacepb::KeyspaceMeta;
+use proto::ferrite_tenant::PatchConfig;
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 use crate::Error;
 
@@ -15,6 +20,8 @@ pub const COUNT_MAX: usize = 65_536;
 const NAME_BYTES_MAX: usize = 64;
 /// The limit on the keys and values of one keyspace's configuration.
 const CONFIG_BYTES_MAX: usize = 1024;
+/// The entry of a configuration that selects how TiDB collects garbage.
+const GC_MODE: &str = "gc_management_type";
 /// The first automatically assigned id. Lower ids are left for clients that are configured with an id.
 const ID_FIRST: u32 = 1024;
 /// An id takes three bytes in a key.
@@ -57,7 +64,6 @@ impl Keyspaces {
     fn check(&self, request: &CreateKeyspace, id: u32) -> Result<(), String> {
         let name = &request.name;
         let is_good = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        let config_bytes: usize = request.config.iter().map(|(key, value)| key.len() + value.len()).sum();
         if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(is_good) {
             return Err(format!(
                 "a keyspace name must have 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`"
@@ -68,8 +74,10 @@ impl Keyspaces {
                 "`{name}` would be mistaken for a keyspace id: a name must not consist only of digits"
             ));
         }
-        if self.find(name).is_some() {
-            return Err(format!("keyspace `{name}` already exists"));
+        match self.find(name).map(KeyspaceMeta::state) {
+            Some(KeyspaceState::Tombstone) => return Err(format!("keyspace `{name}` was deleted: choose another name")),
+            Some(_) => return Err(format!("keyspace `{name}` already exists")),
+            None => {}
         }
         if let Some(taken) = self.by_id(id) {
             return Err(format!("{id} is the id of keyspace `{}`", taken.name));
@@ -77,15 +85,67 @@ impl Keyspaces {
         if id > ID_MAX {
             return Err(format!("the maximum keyspace id is {ID_MAX}: specify an unused id"));
         }
-        if config_bytes > CONFIG_BYTES_MAX {
-            return Err(format!(
-                "a configuration of {config_bytes} bytes exceeds the limit of {CONFIG_BYTES_MAX}"
-            ));
-        }
+        check_config(&request.config)?;
         if self.all.len() >= COUNT_MAX {
             return Err(format!("the limit of {COUNT_MAX} keyspaces is reached"));
         }
         Ok(())
+    }
+
+    /// Changes the state of a keyspace, and returns it. Setting its current state changes nothing.
+    pub fn set_state(&mut self, id: u32, state: KeyspaceState, now_seconds: u64) -> Result<KeyspaceMeta, Error> {
+        use KeyspaceState::{Archived, Disabled, Enabled, Tombstone};
+        let keyspace = self.get_mut(id)?;
+        match (keyspace.state(), state) {
+            (from, to) if from == to => {}
+            (Enabled, Disabled) | (Disabled, Enabled | Archived) | (Archived, Tombstone) => {
+                keyspace.set_state(state);
+                keyspace.state_changed_at = i64::try_from(now_seconds).unwrap_or_default();
+            }
+            (from, to) => {
+                let (name, from, to) = (&keyspace.name, from.as_str_name(), to.as_str_name());
+                let reason = format!(
+                    "keyspace `{name}` cannot change from {from} to {to}: the order is ENABLED, DISABLED, ARCHIVED, TOMBSTONE, \
+                     and only DISABLED can be undone"
+                );
+                return Err(Error::Invalid { reason });
+            }
+        }
+        Ok(keyspace.clone())
+    }
+
+    /// Changes the configuration of a keyspace, and returns it.
+    pub fn patch_config(&mut self, patch: &PatchConfig) -> Result<KeyspaceMeta, Error> {
+        let keyspace = self.get_mut(patch.keyspace)?;
+        let mut config = keyspace.config.clone();
+        config.retain(|key, _| !patch.deletes.contains(key));
+        config.extend(patch.puts.clone());
+        let checked = if keyspace.state() > KeyspaceState::Disabled {
+            Err(format!("keyspace `{}` is {}", keyspace.name, keyspace.state().as_str_name()))
+        } else if config.get(GC_MODE) != keyspace.config.get(GC_MODE) {
+            Err(format!("{GC_MODE} can be set only when a keyspace is created"))
+        } else {
+            check_config(&config)
+        };
+        checked.map_err(|reason| Error::Invalid { reason })?;
+        keyspace.config = config;
+        Ok(keyspace.clone())
+    }
+
+    /// Like [`Keyspaces::get`], but rejects `DEFAULT`, which snapshots do not store.
+    fn get_mut(&mut self, id: u32) -> Result<&mut KeyspaceMeta, Error> {
+        if self.get(id)?.id == 0 {
+            let reason = "the state and the configuration of keyspace `DEFAULT` cannot change".to_owned();
+            return Err(Error::Invalid { reason });
+        }
+        let at = self.position_of(id);
+        Ok(&mut self.all[at])
+    }
+
+    pub fn get(&self, id: u32) -> Result<&KeyspaceMeta, Error> {
+        self.by_id(id).ok_or_else(|| Error::Invalid {
+            reason: format!("no keyspace has the id {id}: name it with `ferrite ctl keyspace create NAME --id {id}`"),
+        })
     }
 
     /// Skips `seen` and all ids that lost members may have assigned. There are at most [`COUNT_MAX`] of those.
@@ -136,6 +196,16 @@ impl Keyspaces {
         let id_next = id_next.max(ID_FIRST);
         Keyspaces { all, id_next }
     }
+}
+
+fn check_config(config: &BTreeMap<String, String>) -> Result<(), String> {
+    let bytes: usize = config.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if bytes > CONFIG_BYTES_MAX {
+        return Err(format!(
+            "a configuration of {bytes} bytes exceeds the limit of {CONFIG_BYTES_MAX}"
+        ));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -32,6 +32,11 @@ impl Scopes {
         }
     }
 
+    /// Gives a keyspace its own state, unless it has one.
+    pub(crate) fn separate(&mut self, keyspace: u32) {
+        self.of_mut(Some(keyspace));
+    }
+
     pub(crate) fn advance_gc_safe_point(&mut self, command: &record::AdvanceGcSafePoint) -> Result<Advanced, Error> {
         self.of_mut(command.keyspace).advance_gc(Ts(command.target))
     }

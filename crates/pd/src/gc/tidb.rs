@@ -76,7 +76,7 @@ fn etcd_prefix(etcd: &Etcd, prefix: &str) -> Vec<KeyValue> {
     etcd.range(&request).map(|found| found.kvs).unwrap_or_default()
 }
 
-fn tidb_key(scope: Scope, key: &str) -> String {
+pub(crate) fn tidb_key(scope: Scope, key: &str) -> String {
     scope.map_or_else(|| key.to_owned(), |id| format!("{KEYSPACE_PREFIX}{id}{key}"))
 }
 

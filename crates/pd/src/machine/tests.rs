@@ -17,6 +17,7 @@ mod labels;
 mod overload;
 mod placement;
 mod settings;
+mod tenants;
 mod unique;
 
 /// A machine with an in-memory log and manual clocks.

@@ -1,0 +1,196 @@
+//! Grants, quotas and the states of keyspaces through the machine and its log.
+
+use proto::etcdserverpb::PutRequest;
+use proto::ferrite_tenant::change::Kind;
+use proto::ferrite_tenant::grant::Scope;
+use proto::ferrite_tenant::{Access, Enforcement, Grant, GrantList, PatchConfig, SetQuota, SetState, SyncRequest};
+use proto::keyspacepb::KeyspaceState::{self, Archived, Disabled, Enabled, Tombstone};
+use proto::metapb::StoreLabel;
+
+use super::*;
+use crate::request::TenantRequest;
+
+const SHOP: u32 = 1024;
+
+fn current_store(id: u64, api: &str) -> Store {
+    let api = StoreLabel {
+        key: proto::API_LABEL.to_owned(),
+        value: api.to_owned(),
+    };
+    Store {
+        labels: vec![upgrade::store_level_label(), api],
+        ..store(id)
+    }
+}
+
+/// Returns a cluster of one store, with the keyspace `SHOP`.
+fn cluster(store: Store) -> Bench {
+    let mut bench = Bench::new();
+    bench.step(vec![Event::Log(LogEvent::AllUpgraded)]);
+    bench.settle();
+    let regions = vec![region(2, b"", b"", 1, &[peer(3, store.id)])];
+    bench.must_ask(Request::Bootstrap { store, regions });
+    bench.must_ask(Request::CreateKeyspace(record::CreateKeyspace {
+        name: "shop".to_owned(),
+        ..record::CreateKeyspace::default()
+    }));
+    bench
+}
+
+fn change(bench: &mut Bench, kind: Kind) -> Result<(), String> {
+    let before = bench.machine.state().tenants.clone();
+    let outcome = bench.ask(Request::Tenants(TenantRequest::Change(kind)));
+    assert!(outcome.is_ok() || bench.machine.state().tenants == before);
+    outcome.map(drop).map_err(|error| error.to_string())
+}
+
+fn list(name: &str, scopes: &[Option<Scope>]) -> GrantList {
+    let grant = |scope: &Option<Scope>| Grant {
+        name: name.to_owned(),
+        scope: scope.clone(),
+        access: Access::Write.into(),
+    };
+    GrantList {
+        grants: scopes.iter().map(grant).collect(),
+    }
+}
+
+fn grant_shop() -> Kind {
+    Kind::Grant(list("app", &[Some(Scope::Keyspace(SHOP))]))
+}
+
+fn set_state(keyspace: u32, state: KeyspaceState) -> Kind {
+    let state = state.into();
+    Kind::SetState(SetState { keyspace, state })
+}
+
+#[test]
+fn the_first_grant_starts_enforcement_and_the_last_revocation_keeps_it() {
+    let mut bench = cluster(current_store(1, "v2"));
+    assert_eq!(bench.machine.state().to_record().tenants, None);
+    change(&mut bench, grant_shop()).unwrap();
+    let granted = bench.machine.status().tenants;
+    assert_eq!((granted.enforcement(), granted.grants.len()), (Enforcement::On, 1));
+    assert!(bench.machine.state().gc.keyspaces.contains_key(&SHOP));
+    bench.snapshot();
+    bench.crash(0);
+    assert_eq!(bench.machine.status().tenants, granted);
+
+    assert!(change(&mut bench, Kind::Revoke(list("ap", &[None]))).is_err());
+    change(&mut bench, Kind::Revoke(list("app", &[None]))).unwrap();
+    let revoked = bench.machine.status().tenants;
+    assert_eq!((revoked.enforcement(), revoked.grants.len()), (Enforcement::On, 0));
+    assert!(revoked.version > granted.version);
+
+    change(&mut bench, Kind::Enforce(Enforcement::Off.into())).unwrap();
+    change(&mut bench, grant_shop()).unwrap();
+    assert_eq!(bench.machine.status().tenants.enforcement(), Enforcement::Off);
+}
+
+#[test]
+fn invalid_grants_change_nothing() {
+    let prefix = |text: &str| Some(Scope::Prefix(text.to_owned().into()));
+    for (api, name, scope) in [
+        ("v2", "", prefix("m")),
+        ("v2", "a\nb", prefix("m")),
+        ("v2", "app", None),
+        ("v2", "app", Some(Scope::Keyspace(7))),
+        ("v2", "app", prefix("r")),
+        ("v1", "app", prefix(&"k".repeat(257))),
+        ("v1", "app", Some(Scope::Keyspace(SHOP))),
+    ] {
+        let mut bench = cluster(current_store(1, api));
+        let outcome = change(&mut bench, Kind::Grant(list(name, &[prefix("t"), scope.clone()])));
+        assert!(outcome.is_err(), "{api} {name} {scope:?}");
+    }
+    assert!(change(&mut cluster(current_store(1, "v1")), set_state(SHOP, Disabled)).is_err());
+}
+
+#[test]
+fn older_stores_and_members_exclude_a_policy() {
+    let mut bench = cluster(current_store(1, "v2"));
+    bench.must_ask(Request::PutStore(store(2)));
+    assert!(change(&mut bench, grant_shop()).unwrap_err().contains("store 2"));
+    bench.must_ask(Request::PutStore(current_store(2, "v2")));
+    change(&mut bench, grant_shop()).unwrap();
+    for downgraded_or_new in [2, 3] {
+        assert!(bench.ask(Request::PutStore(store(downgraded_or_new))).is_err());
+    }
+    assert_eq!(upgrade::restrict(Command::Tenants(Default::default()), 1), None);
+}
+
+#[test]
+fn a_keyspace_is_deleted_in_steps_with_all_that_pd_holds_for_it() {
+    let mut bench = cluster(current_store(1, "v2"));
+    change(&mut bench, grant_shop()).unwrap();
+    let quota = SetQuota {
+        keyspace: SHOP,
+        space_bytes: Some(1),
+        requests_per_second: None,
+    };
+    change(&mut bench, Kind::SetQuota(quota)).unwrap();
+    for key in ["/keyspaces/tidb/1024/a", "/keyspaces/tidb/10240/a"] {
+        let put = record::etcd_command::Kind::Put(PutRequest {
+            key: key.into(),
+            ..PutRequest::default()
+        });
+        bench.must_ask(Request::Etcd(crate::etcd::EtcdRequest::Write(put)));
+    }
+    assert!(change(&mut bench, set_state(0, Disabled)).is_err());
+    for (state, is_allowed) in [
+        (Tombstone, false),
+        (Archived, false),
+        (Disabled, true),
+        (Enabled, true),
+        (Disabled, true),
+        (Disabled, true),
+        (Archived, true),
+        (Enabled, false),
+        (Tombstone, true),
+        (Disabled, false),
+    ] {
+        assert_eq!(change(&mut bench, set_state(SHOP, state)).is_ok(), is_allowed, "{state:?}");
+    }
+    let state = bench.machine.state();
+    assert!(state.tenants.grants.is_empty() && state.gc.keyspaces.is_empty());
+    assert_eq!(
+        (state.tenants.keyspaces[0].state(), state.tenants.keyspaces[0].quota),
+        (Tombstone, None)
+    );
+    let all = proto::etcdserverpb::RangeRequest {
+        key: "/keyspaces/".into(),
+        range_end: "/keyspaces0".into(),
+        ..Default::default()
+    };
+    assert_eq!(state.etcd.range(&all).unwrap().count, 1);
+    assert!(change(&mut bench, grant_shop()).is_err() && change(&mut bench, Kind::SetQuota(quota)).is_err());
+}
+
+#[test]
+fn a_configuration_changes_except_for_its_gc_mode() {
+    let mut bench = cluster(current_store(1, "v2"));
+    let mut patch = |key: &str, value: String| {
+        let patch = PatchConfig {
+            keyspace: SHOP,
+            puts: [(key.to_owned(), value)].into(),
+            deletes: Vec::new(),
+        };
+        change(&mut bench, Kind::PatchConfig(patch)).is_ok()
+    };
+    assert!(patch("owner", "sales".to_owned()));
+    assert!(!patch("gc_management_type", "keyspace_level".to_owned()) && !patch("note", "x".repeat(1024)));
+    assert_eq!(bench.machine.state().keyspaces.find("shop").unwrap().config.len(), 1);
+}
+
+#[test]
+fn a_store_that_has_enforced_grants_closes_a_pd_that_has_lost_them() {
+    let mut bench = cluster(current_store(1, "v2"));
+    for (was_enforced, expected) in [(false, Enforcement::Unset), (true, Enforcement::On)] {
+        bench.must_ask(Request::Tenants(TenantRequest::Sync(SyncRequest {
+            store_id: 1,
+            was_enforced,
+            ..SyncRequest::default()
+        })));
+        assert_eq!(bench.machine.status().tenants.enforcement(), expected);
+    }
+}

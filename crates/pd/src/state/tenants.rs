@@ -1,0 +1,228 @@
+//! Applies changes of grants, quotas and the states of keyspaces (RFC 18).
+//!
+//! Invariant: while the policy restricts anything, every store that has not been removed has [`STORE_LEVEL_TENANTS`]. A change
+//! is rejected otherwise, and so is the registration of an older store.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use proto::etcdserverpb::DeleteRangeRequest;
+use proto::ferrite_pd::{EtcdCommand, etcd_command};
+use proto::ferrite_tenant::change::Kind;
+use proto::ferrite_tenant::grant::Scope;
+use proto::ferrite_tenant::{Access, Change, Enforcement, Grant, KeyspacePolicy, Policy, Quota, SetQuota};
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use proto::metapb::Store;
+
+use super::{State, is_tombstone};
+use crate::Error;
+use crate::request::Reply;
+use crate::upgrade::{STORE_LEVEL_TENANTS, store_level};
+
+/// Every node holds all grants in memory, and receives them after each change.
+const GRANTS_MAX: usize = 16_384;
+const GRANTS_PER_NAME_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = 128;
+const PREFIX_BYTES_MAX: usize = 256;
+
+impl State {
+    pub(super) fn change_tenants(&mut self, change: &Change) -> Result<Reply, Error> {
+        let kind = change
+            .kind
+            .as_ref()
+            .ok_or_else(|| invalid("this version does not support that change"))?;
+        if !matches!(kind, Kind::PatchConfig(_)) {
+            self.serving_stores().try_for_each(check_level)?;
+        }
+        let mut policy = Policy::clone(&self.tenants);
+        let mut changed = None;
+        match kind {
+            Kind::Grant(list) => self.grant(&mut policy, &list.grants)?,
+            Kind::Revoke(list) => list.grants.iter().try_for_each(|grant| revoke(&mut policy, grant))?,
+            Kind::Enforce(code) => match Enforcement::try_from(*code) {
+                Ok(enforcement @ (Enforcement::On | Enforcement::Off)) => policy.set_enforcement(enforcement),
+                Ok(Enforcement::Unset) | Err(_) => return Err(invalid("enforcement must be on or off")),
+            },
+            Kind::SetQuota(quota) => self.set_quota(&mut policy, quota)?,
+            Kind::SetState(set) => {
+                let state = KeyspaceState::try_from(set.state).map_err(|_| invalid("unknown keyspace state"))?;
+                changed = Some(self.set_state(&mut policy, set.keyspace, state, change.now_ms / 1000)?);
+            }
+            Kind::PatchConfig(patch) => return Ok(Reply::Keyspaces(vec![self.keyspaces.patch_config(patch)?])),
+        }
+        // A PD that is rebuilt without its data must still continue above the version that the stores hold.
+        policy.version = change.now_ms.max(policy.version + 1);
+        self.tenants = Arc::new(policy);
+        Ok(Reply::Keyspaces(changed.into_iter().collect()))
+    }
+
+    /// Rejects a store that would ignore the policy.
+    pub(super) fn check_enforces_tenants(&self, store: &Store) -> Result<(), Error> {
+        let is_restrictive = self.tenants.enforcement() == Enforcement::On || !self.tenants.keyspaces.is_empty();
+        if is_restrictive { check_level(store) } else { Ok(()) }
+    }
+
+    pub(crate) fn serving_stores(&self) -> impl Iterator<Item = &Store> {
+        self.stores.values().filter(|store| !is_tombstone(store))
+    }
+
+    fn grant(&mut self, policy: &mut Policy, grants: &[Grant]) -> Result<(), Error> {
+        if grants.is_empty() || grants.len() > GRANTS_PER_NAME_MAX {
+            return Err(invalid(format!("expected 1 to {GRANTS_PER_NAME_MAX} grants")));
+        }
+        for grant in grants {
+            self.check_grant(grant)?;
+            match policy.grants.binary_search_by_key(&order(grant), order) {
+                Ok(at) => policy.grants[at] = grant.clone(),
+                Err(at) => policy.grants.insert(at, grant.clone()),
+            }
+            let of_name = policy.grants.iter().filter(|other| other.name == grant.name).count();
+            if of_name > GRANTS_PER_NAME_MAX || policy.grants.len() > GRANTS_MAX {
+                return Err(invalid(format!(
+                    "the limit of {GRANTS_PER_NAME_MAX} grants per name or {GRANTS_MAX} in total is reached: revoke unused ones"
+                )));
+            }
+        }
+        if policy.enforcement() == Enforcement::Unset {
+            policy.set_enforcement(Enforcement::On);
+        }
+        for grant in grants {
+            if let Some(Scope::Keyspace(id)) = grant.scope {
+                // In the shared scope, the tenant's old transactions would hold back the GC of all others.
+                self.gc.separate(id);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_grant(&self, grant: &Grant) -> Result<(), Error> {
+        if grant.name.is_empty() || grant.name.len() > NAME_BYTES_MAX || grant.name.contains(char::is_control) {
+            return Err(invalid(format!(
+                "a certificate name must have 1 to {NAME_BYTES_MAX} bytes and no control characters"
+            )));
+        }
+        if grant.access() == Access::None {
+            return Err(invalid("a grant must give read or write access"));
+        }
+        match &grant.scope {
+            None => Err(invalid("a grant requires a keyspace or a prefix")),
+            Some(Scope::Keyspace(id)) => self.live_keyspace(*id).map(drop),
+            Some(Scope::Prefix(prefix) | Scope::EtcdPrefix(prefix)) if prefix.len() > PREFIX_BYTES_MAX => Err(invalid(format!(
+                "a prefix of {} bytes exceeds the limit of {PREFIX_BYTES_MAX}",
+                prefix.len()
+            ))),
+            Some(Scope::Prefix(prefix)) if self.has_keyspaces() && !matches!(prefix.first(), None | Some(b'm' | b't')) => Err(
+                invalid("on API V2, a prefix can only name TiDB's keys, which start with `m` or `t`: grant a keyspace instead"),
+            ),
+            Some(Scope::Prefix(_) | Scope::EtcdPrefix(_)) => Ok(()),
+        }
+    }
+
+    fn set_quota(&self, policy: &mut Policy, set: &SetQuota) -> Result<(), Error> {
+        update_keyspace(policy, self.live_keyspace(set.keyspace)?, |quota| Quota {
+            space_bytes: set.space_bytes.unwrap_or(quota.space_bytes),
+            requests_per_second: set.requests_per_second.unwrap_or(quota.requests_per_second),
+        });
+        Ok(())
+    }
+
+    fn set_state(&mut self, policy: &mut Policy, id: u32, state: KeyspaceState, now_seconds: u64) -> Result<KeyspaceMeta, Error> {
+        self.check_has_keyspaces()?;
+        let keyspace = self.keyspaces.set_state(id, state, now_seconds)?;
+        let is_deleted = state == KeyspaceState::Tombstone;
+        update_keyspace(policy, &keyspace, |quota| if is_deleted { Quota::default() } else { quota });
+        if is_deleted {
+            policy.grants.retain(|grant| grant.scope != Some(Scope::Keyspace(id)));
+            self.gc.keyspaces.remove(&id);
+            self.delete_etcd_prefix(&crate::gc::tidb_key(Some(id), "/"));
+        }
+        Ok(keyspace)
+    }
+
+    fn delete_etcd_prefix(&mut self, prefix: &str) {
+        let kind = Some(etcd_command::Kind::DeleteRange(DeleteRangeRequest {
+            key: Bytes::copy_from_slice(prefix.as_bytes()),
+            range_end: base::codec::prefix_end(prefix.as_bytes()).unwrap_or_default().into(),
+            prev_kv: false,
+        }));
+        // The store accepts every deletion.
+        let _deleted = self.etcd.apply(&EtcdCommand { kind });
+    }
+
+    fn live_keyspace(&self, id: u32) -> Result<&KeyspaceMeta, Error> {
+        self.check_has_keyspaces()?;
+        let keyspace = self.keyspaces.get(id)?;
+        if keyspace.state() == KeyspaceState::Tombstone {
+            return Err(invalid(format!("keyspace `{}` was deleted", keyspace.name)));
+        }
+        Ok(keyspace)
+    }
+
+    /// On API V1, the keys that would belong to a keyspace are ordinary keys.
+    fn check_has_keyspaces(&self) -> Result<(), Error> {
+        if self.has_keyspaces() {
+            return Ok(());
+        }
+        Err(invalid(
+            "keyspaces require stores that use API V2: on API V1, grant a key prefix",
+        ))
+    }
+
+    pub(crate) fn has_keyspaces(&self) -> bool {
+        let mut labels = self.serving_stores().flat_map(|store| &store.labels);
+        labels.any(|label| label.key == proto::API_LABEL && label.value == "v2")
+    }
+}
+
+/// Fails if nothing is removed, so that a misspelled name does not look like a revocation.
+fn revoke(policy: &mut Policy, revoked: &Grant) -> Result<(), Error> {
+    let before = policy.grants.len();
+    let is_revoked = |grant: &Grant| grant.name == revoked.name && (revoked.scope.is_none() || grant.scope == revoked.scope);
+    policy.grants.retain(|grant| !is_revoked(grant));
+    if policy.grants.len() == before {
+        return Err(invalid(format!(
+            "{:?} has no such grant: `ferrite ctl grants` lists them",
+            revoked.name
+        )));
+    }
+    Ok(())
+}
+
+/// Sets the keyspace's entry from its state and its new quota. An enabled keyspace without a quota has none.
+fn update_keyspace(policy: &mut Policy, keyspace: &KeyspaceMeta, quota: impl FnOnce(Quota) -> Quota) {
+    let found = policy.keyspaces.binary_search_by_key(&keyspace.id, |entry| entry.id);
+    let old = found.ok().and_then(|at| policy.keyspaces.remove(at).quota);
+    let quota = Some(quota(old.unwrap_or_default())).filter(|quota| *quota != Quota::default());
+    if quota.is_some() || keyspace.state() != KeyspaceState::Enabled {
+        let entry = KeyspacePolicy {
+            id: keyspace.id,
+            name: keyspace.name.clone(),
+            state: keyspace.state,
+            quota,
+        };
+        policy.keyspaces.insert(found.unwrap_or_else(|at| at), entry);
+    }
+}
+
+fn order(grant: &Grant) -> (&str, u8, u32, &[u8]) {
+    match &grant.scope {
+        None => (&grant.name, 0, 0, &[]),
+        Some(Scope::Keyspace(id)) => (&grant.name, 1, *id, &[]),
+        Some(Scope::Prefix(prefix)) => (&grant.name, 2, 0, prefix),
+        Some(Scope::EtcdPrefix(prefix)) => (&grant.name, 3, 0, prefix),
+    }
+}
+
+fn check_level(store: &Store) -> Result<(), Error> {
+    if store_level(store) >= STORE_LEVEL_TENANTS {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "store {} at {} runs a release that does not enforce grants, quotas and the states of keyspaces: upgrade it",
+        store.id, store.address
+    )))
+}
+
+fn invalid(reason: impl Into<String>) -> Error {
+    Error::Invalid { reason: reason.into() }
+}
