@@ -1,6 +1,7 @@
 //! The network side of PD: its gRPC services, HTTP API and etcd API, the transport between members, and the leader's background
 //! tasks.
 
+mod access;
 pub mod clock;
 pub mod distribute;
 pub mod drain;
@@ -13,6 +14,7 @@ pub mod leader_priority;
 pub mod peers;
 pub mod restore;
 pub mod service;
+pub mod tenants;
 pub mod tidb;
 pub mod tikv_version;
 mod walk;

@@ -4,6 +4,7 @@
 //! the member itself are served locally. All other RPCs return UNIMPLEMENTED.
 
 use futures::StreamExt;
+use net::tenants::Caller;
 use pd::Handle;
 use pd::etcd::{EtcdRequest, EtcdResponse};
 use proto::etcdserverpb::auth_server::{Auth, AuthServer};
@@ -16,6 +17,8 @@ use proto::etcdserverpb::*;
 use proto::ferrite_pd::etcd_command::Kind;
 use tonic::codegen::BoxStream;
 use tonic::{Request as Call, Response, Status, Streaming};
+
+use crate::access::{self, checked};
 
 mod error;
 pub(crate) mod local;
@@ -81,19 +84,19 @@ impl Etcd {
 #[tonic::async_trait]
 impl Kv for Etcd {
     async fn range(&self, call: Call<RangeRequest>) -> Outcome<RangeResponse> {
-        answer!(self, EtcdRequest::Range(call.into_inner()), Range)
+        answer!(self, EtcdRequest::Range(checked(call)?), Range)
     }
 
     async fn put(&self, call: Call<PutRequest>) -> Outcome<PutResponse> {
-        answer!(self, EtcdRequest::Write(Kind::Put(call.into_inner())), Put)
+        answer!(self, EtcdRequest::Write(Kind::Put(checked(call)?)), Put)
     }
 
     async fn delete_range(&self, call: Call<DeleteRangeRequest>) -> Outcome<DeleteRangeResponse> {
-        answer!(self, EtcdRequest::Write(Kind::DeleteRange(call.into_inner())), DeleteRange)
+        answer!(self, EtcdRequest::Write(Kind::DeleteRange(checked(call)?)), DeleteRange)
     }
 
     async fn txn(&self, call: Call<TxnRequest>) -> Outcome<TxnResponse> {
-        answer!(self, EtcdRequest::Write(Kind::Txn(call.into_inner())), Txn)
+        answer!(self, EtcdRequest::Write(Kind::Txn(checked(call)?)), Txn)
     }
 
     async fn compact(&self, call: Call<CompactionRequest>) -> Outcome<CompactionResponse> {
@@ -104,20 +107,25 @@ impl Kv for Etcd {
 #[tonic::async_trait]
 impl Lease for Etcd {
     async fn lease_grant(&self, call: Call<LeaseGrantRequest>) -> Outcome<LeaseGrantResponse> {
-        let mut lease = call.into_inner();
+        let (caller, mut lease) = (Caller::of(&call), call.into_inner());
         if lease.id == 0 {
-            lease.id = net::random_id() as i64;
+            let random = net::random_id();
+            lease.id = caller
+                .tenant()
+                .map_or(random as i64, |tenant| tenant.rights.lease_id(random as u32));
         }
+        access::check(&caller, &lease)?;
         answer!(self, EtcdRequest::Write(Kind::Grant(lease)), Grant)
     }
 
     async fn lease_revoke(&self, call: Call<LeaseRevokeRequest>) -> Outcome<LeaseRevokeResponse> {
-        answer!(self, EtcdRequest::Write(Kind::Revoke(call.into_inner())), Revoke)
+        answer!(self, EtcdRequest::Write(Kind::Revoke(checked(call)?)), Revoke)
     }
 
     async fn lease_keep_alive(&self, call: Call<Streaming<LeaseKeepAliveRequest>>) -> Outcome<BoxStream<LeaseKeepAliveResponse>> {
-        let service = self.clone();
+        let (service, caller) = (self.clone(), Caller::of(&call));
         let answers = call.into_inner().then(move |request| {
+            let request = request.and_then(|request| access::check(&caller, &request).map(|()| request));
             let service = service.clone();
             async move {
                 let answer: Outcome<LeaseKeepAliveResponse> = answer!(service, EtcdRequest::KeepAlive(request?), KeepAlive);
@@ -128,11 +136,16 @@ impl Lease for Etcd {
     }
 
     async fn lease_time_to_live(&self, call: Call<LeaseTimeToLiveRequest>) -> Outcome<LeaseTimeToLiveResponse> {
-        answer!(self, EtcdRequest::TimeToLive(call.into_inner()), TimeToLive)
+        answer!(self, EtcdRequest::TimeToLive(checked(call)?), TimeToLive)
     }
 
-    async fn lease_leases(&self, _: Call<LeaseLeasesRequest>) -> Outcome<LeaseLeasesResponse> {
-        answer!(self, EtcdRequest::Leases, Leases)
+    async fn lease_leases(&self, call: Call<LeaseLeasesRequest>) -> Outcome<LeaseLeasesResponse> {
+        let answer: Outcome<LeaseLeasesResponse> = answer!(self, EtcdRequest::Leases, Leases);
+        let mut answer = answer?;
+        if let Some(tenant) = Caller::of(&call).tenant() {
+            answer.get_mut().leases.retain(|lease| tenant.rights.owns_lease(lease.id));
+        }
+        Ok(answer)
     }
 }
 

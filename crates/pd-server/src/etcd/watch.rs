@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use net::tenants::Caller;
 use pd::etcd::{EtcdRequest, EtcdResponse, KeyRange, Watch as StoreWatch};
 use pd::{Handle, Reply, Request};
 use proto::etcdserverpb::watch_create_request::FilterType;
@@ -47,6 +48,7 @@ impl Watch for Etcd {
         let needs_leader = call.metadata().get(NEEDS_LEADER).is_some_and(|value| value == "true");
         let session = Session {
             service: self.clone(),
+            caller: Caller::of(&call),
             sender,
             watches: BTreeMap::new(),
             next_id: 0,
@@ -87,6 +89,7 @@ struct StreamClosed;
 /// The state of one watch stream.
 struct Session {
     service: Etcd,
+    caller: Caller,
     sender: mpsc::Sender<Result<WatchResponse, Status>>,
     watches: BTreeMap<i64, ActiveWatch>,
     /// Ids are never reused, because a client may still cancel a watch that has ended.
@@ -184,7 +187,9 @@ impl Session {
             create.key.clone()
         };
         let range = KeyRange::new(&key, &create.range_end);
+        let denial = crate::access::check(&self.caller, &create).err();
         let rejected = match create.watch_id {
+            _ if denial.is_some() => denial.as_ref().map(Status::message),
             _ if range.is_empty() => Some("mvcc: watcher range is empty"),
             _ if self.watches.len() >= WATCHES_MAX => Some(error::TOO_MANY),
             id if self.watches.contains_key(&id) && id != 0 => Some("mvcc: duplicate watch ID provided on the WatchStream"),

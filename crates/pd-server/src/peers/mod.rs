@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use base::{ClusterId, RegionId, StoreId};
 use futures::StreamExt;
+use net::tenants::Caller;
 use parking_lot::Mutex;
 use pd::log::Identity;
 use pd::{ClusterRequest, Handle, ManualRequest, MemberId, Reply, Request};
@@ -21,6 +22,7 @@ mod transport;
 pub(crate) use transport::endpoint;
 pub use transport::{Links, connect};
 
+use crate::access::visible_keyspaces;
 use crate::service::{ask, error};
 
 /// The largest message is a snapshot of the state. The etcd store can take up half of this.
@@ -220,7 +222,11 @@ impl PdPeers for Peers {
     }
 
     async fn list_keyspaces(&self, call: Call<KeyspacesRequest>) -> Result<Response<KeyspacesAnswer>, Status> {
-        self.check_cluster(call.into_inner().cluster_id)?;
-        self.respond(Request::Keyspaces { start: 0 }, convert::keyspaces).await
+        self.check_cluster(call.get_ref().cluster_id)?;
+        let caller = Caller::of(&call);
+        let visible = |reply| KeyspacesAnswer {
+            keyspaces: visible_keyspaces(&caller, convert::keyspaces(reply).keyspaces),
+        };
+        self.respond(Request::Keyspaces { start: 0 }, visible).await
     }
 }

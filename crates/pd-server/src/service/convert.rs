@@ -68,7 +68,7 @@ macro_rules! answers {
     };
 }
 
-answers! { keyspacepb: GetAllKeyspacesResponse }
+answers! { keyspacepb: GetAllKeyspacesResponse, UpdateKeyspaceStateResponse }
 
 answers! {
     pdpb:

@@ -3,6 +3,7 @@
 //! A client that can reach only a follower names the leader in `pd-forwarded-host`. The header only enables forwarding: the
 //! request goes to the leader that this member knows, never to an address from the client. HTTP and etcd requests are forwarded
 //! without it, because their clients expect any member to serve them. A request is forwarded at most once.
+//! The leader checks it against the grants of its original caller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +11,11 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::http::HeaderMap;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use base::MonoTime;
+use net::tenants::{Caller, FORWARDED};
 use parking_lot::Mutex;
 use pd::Handle;
 use tls::Dialer;
@@ -24,8 +26,6 @@ use crate::peers;
 
 /// The header with which a client requests forwarding.
 pub const FORWARD_HOST_HEADER: &str = "pd-forwarded-host";
-/// The header that marks a forwarded request.
-const FORWARDED_HEADER: HeaderName = HeaderName::from_static("ferrite-forwarded");
 /// The endpoints that every member serves itself.
 const LOCAL_PATHS: [&str; 8] = [
     "/pd/ping",
@@ -117,7 +117,7 @@ async fn forward(mut channel: Channel, request: Request) -> Response {
     for header in ["host", "connection", "keep-alive", "transfer-encoding", "upgrade"] {
         request.headers_mut().remove(header);
     }
-    request.headers_mut().insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
+    Caller::from_extensions(request.extensions()).forward(request.headers_mut());
     let answer = match channel.ready().await {
         Ok(channel) => channel.call(request).await,
         Err(error) => Err(error),
@@ -137,7 +137,7 @@ async fn forward(mut channel: Channel, request: Request) -> Response {
 
 /// Returns true if another member has forwarded the request.
 pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
-    headers.contains_key(&FORWARDED_HEADER)
+    headers.contains_key(&FORWARDED)
 }
 
 fn is_grpc(headers: &HeaderMap) -> bool {

@@ -2,6 +2,7 @@
 
 use base::Ts;
 use bytes::Bytes;
+use net::tenants::Caller;
 use pd::gc::{Advanced, GLOBAL_PREFIX, Gc, GcRequest, GcStates, Scope, ServiceSafePoint, is_global, ttl_seconds};
 use pd::{Handle, Reply, Request};
 use proto::NULL_KEYSPACE;
@@ -10,16 +11,17 @@ use proto::pdpb::*;
 
 use super::rpc::mismatch;
 use super::{PdService, ask};
+use crate::access::visible_gc_states;
 
 type Result<T> = std::result::Result<T, pd::Error>;
 
 /// The scope that a keyspace id names.
-pub(super) fn scope_of_id(keyspace_id: u32) -> Scope {
+pub(crate) fn scope_of_id(keyspace_id: u32) -> Scope {
     (keyspace_id != NULL_KEYSPACE).then_some(keyspace_id)
 }
 
 /// The scope that a request names.
-pub(super) fn scope_of(scope: Option<KeyspaceScope>) -> Scope {
+pub(crate) fn scope_of(scope: Option<KeyspaceScope>) -> Scope {
     scope_of_id(scope?.keyspace_id)
 }
 
@@ -32,6 +34,11 @@ pub async fn gc_states(handle: &Handle) -> Result<GcStates> {
 }
 
 impl PdService {
+    /// The GC state of the scopes that `caller` may see.
+    pub(super) async fn gc_states_for(&self, caller: &Caller) -> Result<GcStates> {
+        Ok(visible_gc_states(caller, gc_states(&self.handle).await?))
+    }
+
     async fn ask_gc(&self, request: GcRequest) -> Result<Reply> {
         ask(&self.handle, Request::Gc(request)).await
     }

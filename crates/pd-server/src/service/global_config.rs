@@ -99,7 +99,7 @@ fn watch_response(cluster_id: u64, changes: Changes) -> WatchGlobalConfigRespons
     }
 }
 
-fn prefix(path: &str) -> String {
+pub(crate) fn prefix(path: &str) -> String {
     let path = if path.is_empty() { DEFAULT_PATH } else { path };
     format!("{}/", path.trim_end_matches('/'))
 }

@@ -12,6 +12,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request as Call, Response, Status};
 
 use super::error::to_status;
+use crate::access::checked;
 use crate::etcd::local;
 
 type Outcome<T> = Result<Response<T>, Status>;
@@ -22,7 +23,7 @@ pub(super) struct MetaStorageService(pub Handle);
 #[tonic::async_trait]
 impl MetaStorage for MetaStorageService {
     async fn get(&self, call: Call<GetRequest>) -> Outcome<GetResponse> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         self.check_cluster(request.header)?;
         let range = etcd::RangeRequest {
             key: request.key,
@@ -41,7 +42,7 @@ impl MetaStorage for MetaStorageService {
     }
 
     async fn put(&self, call: Call<PutRequest>) -> Outcome<PutResponse> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         self.check_cluster(request.header)?;
         let put = etcd::PutRequest {
             key: request.key,
@@ -58,7 +59,7 @@ impl MetaStorage for MetaStorageService {
     }
 
     async fn delete(&self, call: Call<DeleteRequest>) -> Outcome<DeleteResponse> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         self.check_cluster(request.header)?;
         let delete = etcd::DeleteRangeRequest {
             key: request.key,
@@ -74,7 +75,7 @@ impl MetaStorage for MetaStorageService {
     }
 
     async fn watch(&self, call: Call<WatchRequest>) -> Outcome<BoxStream<WatchResponse>> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         self.check_cluster(request.header)?;
         let range = (&request.key, &request.range_end);
         let changes = local::watch(&self.0, range, request.start_revision, request.prev_kv).await;

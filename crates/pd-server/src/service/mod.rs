@@ -20,12 +20,13 @@ use tonic::{Response, Status};
 mod convert;
 pub(crate) mod error;
 pub mod forward;
-mod gc;
-mod global_config;
+pub(crate) mod gc;
+pub(crate) mod global_config;
 pub(crate) mod keyspace;
 mod meta_storage;
 pub(crate) mod operators;
-mod resource_groups;
+mod regions;
+pub(crate) mod resource_groups;
 mod rpc;
 mod stores;
 pub mod tso;
@@ -158,7 +159,7 @@ impl PdService {
 }
 
 /// Returns the error that clients expect from a follower, unless this member considers itself the leader.
-fn check_is_leader(handle: &Handle) -> Result<(), Status> {
+pub(crate) fn check_is_leader(handle: &Handle) -> Result<(), Status> {
     if handle.status().leads() {
         Ok(())
     } else {
@@ -172,7 +173,7 @@ fn check_cluster(handle: &Handle, header: Option<RequestHeader>) -> Result<(), S
     check_cluster_id(handle, header.map_or(0, |header| header.cluster_id))
 }
 
-fn check_cluster_id(handle: &Handle, cluster_id: u64) -> Result<(), Status> {
+pub(crate) fn check_cluster_id(handle: &Handle, cluster_id: u64) -> Result<(), Status> {
     let (found, expected) = (ClusterId(cluster_id), handle.cluster());
     if found == expected {
         Ok(())

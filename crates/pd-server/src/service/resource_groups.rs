@@ -11,6 +11,7 @@ use std::time::Duration;
 use base::MonoTime;
 use base::metrics::float_counter;
 use futures::StreamExt;
+use net::tenants::Caller;
 use parking_lot::Mutex;
 use pd::Handle;
 use pd::tokens::{TokenBucket as Bucket, effective_limit};
@@ -26,6 +27,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request as Call, Response, Status, Streaming};
 
 use super::error::to_status;
+use crate::access::{self, checked};
 use crate::etcd::local;
 
 type Outcome<T> = Result<Response<T>, Status>;
@@ -73,7 +75,7 @@ struct Usage {
 #[tonic::async_trait]
 impl ResourceManager for ResourceGroups {
     async fn list_resource_groups(&self, call: Call<ListResourceGroupsRequest>) -> Outcome<ListResourceGroupsResponse> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         let stored = local::range(&self.handle, local::prefix_range(key(request.keyspace_id, ""))).await;
         let stored = stored.map_err(to_status)?.kvs;
         let mut groups: Vec<ResourceGroup> = stored.iter().filter_map(|pair| decode(&pair.value)).collect();
@@ -88,7 +90,7 @@ impl ResourceManager for ResourceGroups {
     }
 
     async fn get_resource_group(&self, call: Call<GetResourceGroupRequest>) -> Outcome<GetResourceGroupResponse> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         let mut group = self.find(request.keyspace_id, &request.resource_group_name).await?;
         if let Some(group) = group.as_mut().filter(|_| request.with_ru_stats) {
             self.add_stats(group);
@@ -135,8 +137,9 @@ impl ResourceManager for ResourceGroups {
         &self,
         call: Call<Streaming<TokenBucketsRequest>>,
     ) -> Outcome<BoxStream<TokenBucketsResponse>> {
-        let service = self.clone();
+        let (service, caller) = (self.clone(), Caller::of(&call));
         let responses = call.into_inner().then(move |request| {
+            let request = request.and_then(|request| access::check(&caller, &request).map(|()| request));
             let service = service.clone();
             async move { service.acquire(request?).await }
         });
@@ -261,7 +264,7 @@ impl ResourceGroups {
     }
 }
 
-fn key(keyspace: Option<KeyspaceIdValue>, name: &str) -> String {
+pub(crate) fn key(keyspace: Option<KeyspaceIdValue>, name: &str) -> String {
     match keyspace.map_or(NULL_KEYSPACE, |keyspace| keyspace.value) {
         NULL_KEYSPACE => format!("resource_group/settings/{name}"),
         id => format!("resource_group/keyspace/settings/{id}/{name}"),

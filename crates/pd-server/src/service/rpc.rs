@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use base::{RegionId, StoreId, Ts};
 use futures::{StreamExt, stream};
+use net::tenants::Caller;
 use pd::wire::{heartbeat_of_wire, operator_to_wire};
 use pd::{ClusterRequest, HeartbeatRequest, KeyRange, Lookup, RegionInfo, Reply, Request};
 use proto::metapb;
@@ -18,14 +19,23 @@ use tonic::{Request as Call, Response, Status, Streaming};
 use super::convert::{found, hide_down_peers, in_lists, members};
 use super::gc::{gc_states, scope_of, scope_of_id};
 use super::operators::{operator_kind, operator_status, percentage};
+use super::regions::Regions;
 use super::tso::{self, timestamp};
-use super::txn_view::Caller;
+use super::txn_view::Client;
 use super::{PdService, ask, error, gc, global_config};
+use crate::access::checked;
 
 /// The most concurrent requests per stream. Responses keep their order, and further requests wait in the stream's window.
 const STREAM_PIPELINE: usize = 32;
 
 type Outcome<T> = Result<Response<T>, Status>;
+
+/// What decides how a caller sees the regions.
+#[derive(Clone)]
+struct Viewer {
+    client: Arc<Client>,
+    regions: Regions,
+}
 
 /// Panics, because each request has exactly one reply type.
 pub(super) fn mismatch(reply: Reply) -> ! {
@@ -64,10 +74,10 @@ impl Pd for PdService {
     }
 
     async fn tso(&self, call: Call<Streaming<TsoRequest>>) -> Outcome<BoxStream<TsoResponse>> {
-        let (handle, caller) = (self.handle.clone(), Caller::of(&call));
+        let (handle, client) = (self.handle.clone(), Client::of(&call));
         let answers = call.into_inner().map(move |request| {
             // Not when the stream opens: the raw Go client opens one too, and sends nothing.
-            caller.on_timestamp_request();
+            client.on_timestamp_request();
             let handle = handle.clone();
             async move { tso::timestamps(&handle, request?).await }
         });
@@ -207,34 +217,34 @@ impl Pd for PdService {
     }
 
     async fn get_region(&self, call: Call<GetRegionRequest>) -> Outcome<GetRegionResponse> {
-        let caller = Caller::of(&call);
+        let viewer = self.viewer(&call);
         let GetRegionRequest { header, region_key, .. } = call.into_inner();
-        self.region(&caller, header, Lookup::Key(region_key)).await
+        self.region(&viewer, header, Lookup::Key(region_key)).await
     }
 
     async fn get_prev_region(&self, call: Call<GetRegionRequest>) -> Outcome<GetRegionResponse> {
-        let caller = Caller::of(&call);
+        let viewer = self.viewer(&call);
         let GetRegionRequest { header, region_key, .. } = call.into_inner();
-        self.region(&caller, header, Lookup::Previous(region_key)).await
+        self.region(&viewer, header, Lookup::Previous(region_key)).await
     }
 
     async fn get_region_by_id(&self, call: Call<GetRegionByIdRequest>) -> Outcome<GetRegionResponse> {
-        let caller = Caller::of(&call);
+        let viewer = self.viewer(&call);
         let GetRegionByIdRequest { header, region_id, .. } = call.into_inner();
-        self.region(&caller, header, Lookup::Id(RegionId(region_id))).await
+        self.region(&viewer, header, Lookup::Id(RegionId(region_id))).await
     }
 
     async fn query_region(&self, call: Call<Streaming<QueryRegionRequest>>) -> Outcome<BoxStream<QueryRegionResponse>> {
-        let (service, caller) = (self.clone(), Caller::of(&call));
+        let (service, viewer) = (self.clone(), self.viewer(&call));
         let answers = call.into_inner().map(move |request| {
-            let (service, caller) = (service.clone(), caller.clone());
-            async move { service.query(&caller, request?).await }
+            let (service, viewer) = (service.clone(), viewer.clone());
+            async move { service.query(&viewer, request?).await }
         });
         Ok(Response::new(Box::pin(answers.buffered(STREAM_PIPELINE))))
     }
 
     async fn scan_regions(&self, call: Call<ScanRegionsRequest>) -> Outcome<ScanRegionsResponse> {
-        let caller = Caller::of(&call);
+        let viewer = self.viewer(&call);
         let ScanRegionsRequest {
             header,
             start_key,
@@ -246,7 +256,9 @@ impl Pd for PdService {
             end: end_key,
         }];
         self.check_cluster(header.clone())?;
-        let found = caller.scan(&self.handle, header.as_ref(), ranges, limit_of(limit), false);
+        let found = viewer
+            .client
+            .scan(&viewer.regions, header.as_ref(), ranges, limit_of(limit), false);
         self.respond(found.await.map(|infos| {
             let mut regions = regions(&infos);
             // Of the clients that call this, only PD's Go client sets a caller id.
@@ -264,7 +276,7 @@ impl Pd for PdService {
     }
 
     async fn batch_scan_regions(&self, call: Call<BatchScanRegionsRequest>) -> Outcome<BatchScanRegionsResponse> {
-        let caller = Caller::of(&call);
+        let viewer = self.viewer(&call);
         let BatchScanRegionsRequest {
             header,
             ranges,
@@ -280,7 +292,13 @@ impl Pd for PdService {
             })
             .collect();
         self.check_cluster(header.clone())?;
-        let found = caller.scan(&self.handle, header.as_ref(), ranges, limit_of(limit), contain_all_key_range);
+        let found = viewer.client.scan(
+            &viewer.regions,
+            header.as_ref(),
+            ranges,
+            limit_of(limit),
+            contain_all_key_range,
+        );
         self.respond(found.await.map(|infos| BatchScanRegionsResponse {
             regions: regions(&infos),
             header: None,
@@ -313,7 +331,7 @@ impl Pd for PdService {
     }
 
     async fn update_gc_safe_point(&self, call: Call<UpdateGcSafePointRequest>) -> Outcome<UpdateGcSafePointResponse> {
-        let UpdateGcSafePointRequest { header, safe_point } = call.into_inner();
+        let UpdateGcSafePointRequest { header, safe_point } = checked(call)?;
         self.check_cluster(header)?;
         let reached = self.update_gc(None, Ts(safe_point)).await;
         self.respond(reached.map(|ts| UpdateGcSafePointResponse {
@@ -326,7 +344,7 @@ impl Pd for PdService {
         &self,
         call: Call<UpdateServiceGcSafePointRequest>,
     ) -> Outcome<UpdateServiceGcSafePointResponse> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         self.check_cluster(request.header)?;
         let lowest = self
             .put_service(None, &request.service_id, Ts(request.safe_point), request.ttl)
@@ -340,7 +358,7 @@ impl Pd for PdService {
     }
 
     async fn get_gc_safe_point_v2(&self, call: Call<GetGcSafePointV2Request>) -> Outcome<GetGcSafePointV2Response> {
-        let GetGcSafePointV2Request { header, keyspace_id } = call.into_inner();
+        let GetGcSafePointV2Request { header, keyspace_id } = checked(call)?;
         self.check_cluster(header)?;
         self.respond(gc_states(&self.handle).await.map(|states| GetGcSafePointV2Response {
             safe_point: states.of(scope_of_id(keyspace_id)).gc_safe_point.0,
@@ -349,7 +367,7 @@ impl Pd for PdService {
     }
 
     async fn update_gc_safe_point_v2(&self, call: Call<UpdateGcSafePointV2Request>) -> Outcome<UpdateGcSafePointV2Response> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         self.check_cluster(request.header)?;
         let reached = self.update_gc(scope_of_id(request.keyspace_id), Ts(request.safe_point)).await;
         self.respond(reached.map(|ts| UpdateGcSafePointV2Response {
@@ -362,7 +380,7 @@ impl Pd for PdService {
         &self,
         call: Call<UpdateServiceSafePointV2Request>,
     ) -> Outcome<UpdateServiceSafePointV2Response> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         self.check_cluster(request.header)?;
         let scope = scope_of_id(request.keyspace_id);
         let lowest = self
@@ -377,21 +395,22 @@ impl Pd for PdService {
     }
 
     async fn get_all_gc_safe_point_v2(&self, call: Call<GetAllGcSafePointV2Request>) -> Outcome<GetAllGcSafePointV2Response> {
+        let caller = Caller::of(&call);
         self.check_cluster(call.into_inner().header)?;
-        self.respond(gc_states(&self.handle).await.map(|states| GetAllGcSafePointV2Response {
+        self.respond(self.gc_states_for(&caller).await.map(|states| GetAllGcSafePointV2Response {
             gc_safe_points: gc::all_safe_points(&states),
             ..GetAllGcSafePointV2Response::default()
         }))
     }
 
     async fn advance_gc_safe_point(&self, call: Call<AdvanceGcSafePointRequest>) -> Outcome<AdvanceGcSafePointResponse> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         self.check_cluster(request.header)?;
         self.respond(self.advance_gc(scope_of(request.keyspace_scope), Ts(request.target)).await)
     }
 
     async fn advance_txn_safe_point(&self, call: Call<AdvanceTxnSafePointRequest>) -> Outcome<AdvanceTxnSafePointResponse> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         self.check_cluster(request.header)?;
         let moved = self.advance_txn(scope_of(request.keyspace_scope), Ts(request.target)).await;
         self.respond(moved.map(|moved| AdvanceTxnSafePointResponse {
@@ -409,7 +428,7 @@ impl Pd for PdService {
             barrier_id,
             barrier_ts,
             ttl_seconds,
-        } = call.into_inner();
+        } = checked(call)?;
         self.check_cluster(header)?;
         let set = self
             .put_barrier(scope_of(keyspace_scope), barrier_id.clone(), Ts(barrier_ts), ttl_seconds)
@@ -426,7 +445,7 @@ impl Pd for PdService {
     }
 
     async fn delete_gc_barrier(&self, call: Call<DeleteGcBarrierRequest>) -> Outcome<DeleteGcBarrierResponse> {
-        let request = call.into_inner();
+        let request = checked(call)?;
         self.check_cluster(request.header)?;
         let deleted = self
             .delete_barrier(scope_of(request.keyspace_scope), request.barrier_id)
@@ -443,7 +462,7 @@ impl Pd for PdService {
             barrier_id,
             barrier_ts,
             ttl_seconds,
-        } = call.into_inner();
+        } = checked(call)?;
         self.check_cluster(header)?;
         let set = self
             .put_barrier(None, gc::global_name(&barrier_id), Ts(barrier_ts), ttl_seconds)
@@ -460,7 +479,7 @@ impl Pd for PdService {
     }
 
     async fn delete_global_gc_barrier(&self, call: Call<DeleteGlobalGcBarrierRequest>) -> Outcome<DeleteGlobalGcBarrierResponse> {
-        let DeleteGlobalGcBarrierRequest { header, barrier_id } = call.into_inner();
+        let DeleteGlobalGcBarrierRequest { header, barrier_id } = checked(call)?;
         self.check_cluster(header)?;
         let deleted = self.delete_barrier(None, gc::global_name(&barrier_id)).await;
         self.respond(deleted.map(|deleted| DeleteGlobalGcBarrierResponse {
@@ -470,9 +489,10 @@ impl Pd for PdService {
     }
 
     async fn get_gc_state(&self, call: Call<GetGcStateRequest>) -> Outcome<GetGcStateResponse> {
-        let GetGcStateRequest { header, keyspace_scope } = call.into_inner();
+        let caller = Caller::of(&call);
+        let GetGcStateRequest { header, keyspace_scope } = checked(call)?;
         self.check_cluster(header)?;
-        self.respond(gc_states(&self.handle).await.map(|states| GetGcStateResponse {
+        self.respond(self.gc_states_for(&caller).await.map(|states| GetGcStateResponse {
             gc_state: Some(gc::state(&states, scope_of(keyspace_scope))),
             header: None,
         }))
@@ -482,8 +502,9 @@ impl Pd for PdService {
         &self,
         call: Call<GetAllKeyspacesGcStatesRequest>,
     ) -> Outcome<GetAllKeyspacesGcStatesResponse> {
+        let caller = Caller::of(&call);
         self.check_cluster(call.into_inner().header)?;
-        self.respond(gc_states(&self.handle).await.map(|states| gc::all_states(&states)))
+        self.respond(self.gc_states_for(&caller).await.map(|states| gc::all_states(&states)))
     }
 
     async fn get_external_timestamp(&self, call: Call<GetExternalTimestampRequest>) -> Outcome<GetExternalTimestampResponse> {
@@ -503,11 +524,11 @@ impl Pd for PdService {
     }
 
     async fn load_global_config(&self, call: Call<LoadGlobalConfigRequest>) -> Outcome<LoadGlobalConfigResponse> {
-        global_config::load(&self.handle, call.into_inner()).await.map(Response::new)
+        global_config::load(&self.handle, checked(call)?).await.map(Response::new)
     }
 
     async fn watch_global_config(&self, call: Call<WatchGlobalConfigRequest>) -> Outcome<BoxStream<WatchGlobalConfigResponse>> {
-        global_config::watch(&self.handle, call.into_inner()).await.map(Response::new)
+        global_config::watch(&self.handle, checked(call)?).await.map(Response::new)
     }
 
     /// Allocates the ids for the new regions and peers of a split.
@@ -555,7 +576,7 @@ impl Pd for PdService {
 
     /// Waits a few seconds at most for the splits.
     async fn split_regions(&self, call: Call<SplitRegionsRequest>) -> Outcome<SplitRegionsResponse> {
-        let SplitRegionsRequest { header, split_keys, .. } = call.into_inner();
+        let SplitRegionsRequest { header, split_keys, .. } = checked(call)?;
         self.check_cluster(header)?;
         Ok(Response::new(match self.split_at(&split_keys).await {
             Ok(regions_id) => SplitRegionsResponse {
@@ -661,6 +682,11 @@ impl Pd for PdService {
 }
 
 impl PdService {
+    fn viewer<T>(&self, call: &Call<T>) -> Viewer {
+        let (client, regions) = (Client::of(call), Regions::new(&self.handle, Caller::of(call)));
+        Viewer { client, regions }
+    }
+
     /// The external timestamp never decreases, so one from the future would block all later updates.
     async fn set_external_ts(&self, ts: Ts) -> Result<(), pd::Error> {
         let now = fill!(Reply::Timestamps { last, .. } => last)(ask(&self.handle, Request::Tso { count: 1 }).await?);
@@ -671,11 +697,14 @@ impl PdService {
         ask(&self.handle, ClusterRequest::SetExternalTs(ts)).await.map(drop)
     }
 
-    async fn region(&self, caller: &Caller, header: Option<RequestHeader>, lookup: Lookup) -> Outcome<GetRegionResponse> {
+    async fn region(&self, viewer: &Viewer, header: Option<RequestHeader>, lookup: Lookup) -> Outcome<GetRegionResponse> {
         self.check_cluster(header.clone())?;
         let mut retries = 0;
         loop {
-            let infos = caller.find(&self.handle, header.as_ref(), vec![lookup.clone()]).await;
+            let infos = viewer
+                .client
+                .find(&viewer.regions, header.as_ref(), vec![lookup.clone()])
+                .await;
             let answer = self.respond(infos.map(|mut infos| match infos.pop().flatten() {
                 Some(info) => found!(&info => GetRegionResponse),
                 None => GetRegionResponse::default(),
@@ -692,7 +721,7 @@ impl PdService {
         }
     }
 
-    async fn query(&self, caller: &Caller, request: QueryRegionRequest) -> Result<QueryRegionResponse, Status> {
+    async fn query(&self, viewer: &Viewer, request: QueryRegionRequest) -> Result<QueryRegionResponse, Status> {
         let QueryRegionRequest {
             header,
             ids,
@@ -707,7 +736,7 @@ impl PdService {
             .chain(ids.into_iter().map(|id| Lookup::Id(RegionId(id))));
         let lookups: Vec<Lookup> = lookups.collect();
         self.check_cluster(header.clone())?;
-        let infos = caller.find(&self.handle, header.as_ref(), lookups).await;
+        let infos = viewer.client.find(&viewer.regions, header.as_ref(), lookups).await;
         let response = infos.map(|infos| {
             let id = |info: &Option<Arc<RegionInfo>>| info.as_ref().map_or(0, |info| info.region.id);
             QueryRegionResponse {

@@ -14,7 +14,7 @@
 //! infers it: a transactional client looks up only memcomparable keys. A raw client can do so too, when it continues a scan at
 //! such a boundary. Two things protect it:
 //!
-//! - PD remembers that a connection has looked up a raw key ([`Caller`]).
+//! - PD remembers that a connection has looked up a raw key ([`Client`]).
 //! - The voters of an altered region have the role [`proto::TXN_VIEW_ROLE`], which clients copy into their requests. A store
 //!   rejects a raw range operation with that role, and returns the real region.
 //!
@@ -26,26 +26,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use base::codec;
 use bytes::Bytes;
 use net::listen::ConnectionState;
-use pd::{ClusterRequest, Error, Handle, KeyRange, Lookup, RegionInfo, Reply};
+use pd::{Error, KeyRange, Lookup, RegionInfo};
 use proto::metapb::PeerRole;
 use proto::pdpb::RequestHeader;
 use tonic::Request as Call;
 
-use super::ask;
-use super::rpc::mismatch;
-
-type Info = Arc<RegionInfo>;
+use super::regions::{Info, Regions};
 
 /// What the calls on one connection have revealed about its client.
 #[derive(Default)]
-pub(super) struct Caller {
+pub(super) struct Client {
     has_raw_keys: AtomicBool,
     /// Raw clients never request timestamps. A connection that serves both kinds is judged by each request's key.
     has_timestamps: AtomicBool,
 }
 
-impl Caller {
-    pub fn of<T>(call: &Call<T>) -> Arc<Caller> {
+impl Client {
+    pub fn of<T>(call: &Call<T>) -> Arc<Client> {
         let connection = call.extensions().get::<ConnectionState>();
         connection.map(ConnectionState::get).unwrap_or_default()
     }
@@ -73,11 +70,11 @@ impl Caller {
     /// Looks regions up, in the form that this caller needs.
     pub async fn find(
         &self,
-        handle: &Handle,
+        regions: &Regions,
         header: Option<&RequestHeader>,
         lookups: Vec<Lookup>,
     ) -> Result<Vec<Option<Info>>, Error> {
-        let mut found = find(handle, lookups.clone()).await?;
+        let mut found = regions.find(lookups.clone()).await?;
         if is_from_ferrite(header) {
             return Ok(found);
         }
@@ -88,7 +85,7 @@ impl Caller {
             };
             *found = match (view(real), lookup) {
                 (Some(view), _) => Some(view),
-                (None, Lookup::Previous(_)) => last_view_before(handle, rounded(&real.region.end_key)).await?,
+                (None, Lookup::Previous(_)) => last_view_before(regions, rounded(&real.region.end_key)).await?,
                 (None, Lookup::Key(_) | Lookup::Id(_)) => continue,
             };
         }
@@ -98,7 +95,7 @@ impl Caller {
     /// Lists the regions of `ranges`, in the form that this caller needs.
     pub async fn scan(
         &self,
-        handle: &Handle,
+        regions: &Regions,
         header: Option<&RequestHeader>,
         ranges: Vec<KeyRange>,
         limit: Option<usize>,
@@ -111,9 +108,9 @@ impl Caller {
         };
         let needs_view = !is_from_ferrite(header) && keys().count() > 0 && keys().all(|key| self.needs_view_of_key(key));
         if needs_view {
-            scan_views(handle, ranges, limit.unwrap_or(usize::MAX), no_gaps).await
+            scan_views(regions, ranges, limit.unwrap_or(usize::MAX), no_gaps).await
         } else {
-            scan(handle, ranges, limit, no_gaps).await
+            regions.scan(ranges, limit, no_gaps).await
         }
     }
 }
@@ -146,11 +143,11 @@ fn view(real: &Info) -> Option<Info> {
 }
 
 /// Fills the page although regions are left out, because clients take a short page for the last one.
-async fn scan_views(handle: &Handle, mut ranges: Vec<KeyRange>, limit: usize, no_gaps: bool) -> Result<Vec<Info>, Error> {
+async fn scan_views(regions: &Regions, mut ranges: Vec<KeyRange>, limit: usize, no_gaps: bool) -> Result<Vec<Info>, Error> {
     let mut views = Vec::new();
     while views.len() < limit && !ranges.is_empty() {
         let missing = limit - views.len();
-        let page = scan(handle, ranges.clone(), Some(missing), no_gaps).await?;
+        let page = regions.scan(ranges.clone(), Some(missing), no_gaps).await?;
         // Rounding can move a region's start to the end of a range, and thereby out of it.
         let is_requested = |view: &Info| {
             let next = ranges.partition_point(|range| !range.end.is_empty() && range.end <= view.region.start_key);
@@ -172,13 +169,13 @@ async fn scan_views(handle: &Handle, mut ranges: Vec<KeyRange>, limit: usize, no
 }
 
 /// Returns the view that ends at `end`. It starts from a key slightly below, to avoid a walk over all raw regions in between.
-async fn last_view_before(handle: &Handle, end: Bytes) -> Result<Option<Info>, Error> {
+async fn last_view_before(regions: &Regions, end: Bytes) -> Result<Option<Info>, Error> {
     let Some(below) = key_slightly_below(codec::first_key_from(&end)) else {
         return Ok(None);
     };
     let mut key = Bytes::from(codec::encode_bytes(&below));
     loop {
-        let real = find(handle, vec![Lookup::Key(key)]).await?.pop().flatten();
+        let real = regions.find(vec![Lookup::Key(key)]).await?.pop().flatten();
         match real.as_ref().and_then(view) {
             Some(view) if !view.region.end_key.is_empty() && view.region.end_key < end => key = view.region.end_key.clone(),
             last => return Ok(last),
@@ -193,20 +190,6 @@ fn key_slightly_below(mut key: Vec<u8>) -> Option<Vec<u8>> {
         key.extend([0xff; 8]);
     }
     Some(key)
-}
-
-async fn find(handle: &Handle, lookups: Vec<Lookup>) -> Result<Vec<Option<Info>>, Error> {
-    match ask(handle, ClusterRequest::Regions(lookups)).await? {
-        Reply::Regions(found) => Ok(found),
-        other => mismatch(other),
-    }
-}
-
-async fn scan(handle: &Handle, ranges: Vec<KeyRange>, limit: Option<usize>, no_gaps: bool) -> Result<Vec<Info>, Error> {
-    match ask(handle, ClusterRequest::Scan { ranges, limit, no_gaps }).await? {
-        Reply::Scanned(found) => Ok(found),
-        other => mismatch(other),
-    }
 }
 
 #[cfg(test)]
@@ -237,28 +220,34 @@ mod tests {
             .map(|(id, pair)| region(id, pair[0], pair[1], 1));
         let (store, regions) = (store(1), regions.collect());
         let bootstrap = pd::Request::Bootstrap { store, regions };
-        ask(pd.pd.handle(), bootstrap).await.expect("the regions cover all keys");
+        crate::service::ask(pd.pd.handle(), bootstrap)
+            .await
+            .expect("the regions cover all keys");
         pd
+    }
+
+    fn regions(pd: &TestPd) -> Regions {
+        Regions::new(pd.pd.handle(), Default::default())
     }
 
     fn encoded(key: &[u8]) -> Bytes {
         codec::encode_bytes(key).into()
     }
 
-    async fn look_up(pd: &TestPd, caller: &Caller, lookup: Lookup) -> Option<Region> {
-        let mut found = caller.find(pd.pd.handle(), None, vec![lookup]).await.expect("PD leads");
+    async fn look_up(pd: &TestPd, caller: &Client, lookup: Lookup) -> Option<Region> {
+        let mut found = caller.find(&regions(pd), None, vec![lookup]).await.expect("PD leads");
         found.pop().flatten().map(|info| info.region.clone())
     }
 
     async fn list(pd: &TestPd, start: Bytes, end: Bytes, limit: Option<usize>) -> Vec<Region> {
-        let (caller, ranges) = (Caller::default(), vec![KeyRange { start, end }]);
-        let found = caller.scan(pd.pd.handle(), None, ranges, limit, true).await.expect("no gaps");
+        let (caller, ranges) = (Client::default(), vec![KeyRange { start, end }]);
+        let found = caller.scan(&regions(pd), None, ranges, limit, true).await.expect("no gaps");
         found.iter().map(|info| info.region.clone()).collect()
     }
 
     #[tokio::test]
     async fn every_way_of_walking_finds_the_same_decodable_regions() {
-        let (pd, caller) = (start().await, Caller::default());
+        let (pd, caller) = (start().await, Client::default());
         let all = list(&pd, encoded(b""), Bytes::new(), None).await;
         assert_eq!(all.iter().map(|region| region.id).collect::<Vec<_>>(), [2, 3, 6, 7, 9]);
         for (at, view) in all.iter().enumerate() {
@@ -289,7 +278,7 @@ mod tests {
         assert_eq!(list(&pd, "a".into(), Bytes::new(), None).await.len(), 8);
         let (boundary, real) = (Lookup::Key(encoded(b"m")), region(3, BOUNDARIES[2], BOUNDARIES[3], 1));
 
-        let raw = Caller::default();
+        let raw = Client::default();
         look_up(&pd, &raw, Lookup::Key("a".into())).await;
         assert_eq!(look_up(&pd, &raw, boundary.clone()).await.as_ref(), Some(&real));
         raw.on_timestamp_request();
@@ -299,7 +288,7 @@ mod tests {
             caller_component: proto::CLIENT_COMPONENT.to_owned(),
             ..RequestHeader::default()
         };
-        let found = raw.find(pd.pd.handle(), Some(&header), vec![boundary]).await;
+        let found = raw.find(&regions(&pd), Some(&header), vec![boundary]).await;
         assert_eq!(found.expect("PD leads")[0].as_ref().map(|info| &info.region), Some(&real));
     }
 }

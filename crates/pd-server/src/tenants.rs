@@ -1,0 +1,158 @@
+//! `ferrite_tenant.Tenants`: changes grants and quotas, and distributes them to the stores (RFC 18).
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use net::tenants::Registry;
+use pd::{ClusterRequest, Handle, Reply, Request, TenantRequest};
+use proto::ferrite_tenant::change::Kind;
+use proto::ferrite_tenant::tenant_node_client::TenantNodeClient;
+use proto::ferrite_tenant::tenants_server::{Tenants, TenantsServer};
+use proto::ferrite_tenant::*;
+use proto::keyspacepb::KeyspaceMeta;
+use tls::Dialer;
+use tonic::{Request as Call, Response, Status};
+
+use crate::service::error::to_status;
+use crate::service::keyspace::keyspaces;
+use crate::service::{ask, check_cluster_id, check_is_leader};
+
+/// How long a node may take to confirm a change. Stores ask for changes every second.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+
+struct TenantService {
+    handle: Handle,
+    dialer: Dialer,
+}
+
+/// A store or a PD member.
+struct Node {
+    label: String,
+    address: String,
+}
+
+pub fn server(handle: Handle, dialer: Dialer) -> TenantsServer {
+    TenantsServer::new(TenantService { handle, dialer })
+}
+
+/// Keeps `registry` at the policy of this member's state. The policy changes on PD's thread, before the member responds with
+/// anything that is newer. A member that knows no leader may be far behind, so it leaves a pending registry pending.
+pub fn follow(handle: &Handle, registry: Registry) {
+    let member = handle.downgrade();
+    handle.on_status(Box::new(move || {
+        let Some(status) = member.status() else { return false };
+        if status.cluster.is_some() && (status.leader.is_some() || status.removed) {
+            registry.install(&status.tenants);
+        }
+        true
+    }));
+}
+
+/// Returns the policy, the keyspaces and their usage.
+pub async fn describe(handle: &Handle) -> Result<DescribeResponse, pd::Error> {
+    match ask(handle, Request::Tenants(TenantRequest::Describe)).await? {
+        Reply::Tenants(described) => Ok(*described),
+        other => unreachable!("unexpected reply type: {other:?}"),
+    }
+}
+
+/// Applies a change. Returns the keyspace whose state or configuration it has changed.
+pub(crate) async fn change(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::Error> {
+    Ok(keyspaces(ask(handle, Request::Tenants(TenantRequest::Change(kind))).await?).pop())
+}
+
+#[tonic::async_trait]
+impl Tenants for TenantService {
+    async fn change(&self, call: Call<ChangeRequest>) -> Result<Response<ChangeResponse>, Status> {
+        let request = call.into_inner();
+        self.check_cluster(request.cluster_id)?;
+        let kind = request.change.and_then(|change| change.kind);
+        let kind = kind.ok_or_else(|| Status::invalid_argument("this version does not support that change"))?;
+        let nodes = self.nodes().await?;
+        if starts_enforcement(&kind, self.handle.status().tenants.enforcement()) {
+            self.check_can_enforce(&nodes).await?;
+        }
+        change(&self.handle, kind).await.map_err(to_status)?;
+        let policy = self.handle.status().tenants.clone();
+        let confirmed = join_all(nodes.iter().map(|node| self.confirm(node, policy.version))).await;
+        let unconfirmed = nodes.into_iter().zip(confirmed).filter(|(_, outcome)| outcome.is_err());
+        Ok(Response::new(ChangeResponse {
+            enforcement: policy.enforcement,
+            unconfirmed: unconfirmed.map(|(node, _)| node.label).collect(),
+        }))
+    }
+
+    async fn describe(&self, call: Call<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
+        self.check_cluster(call.get_ref().cluster_id)?;
+        describe(&self.handle).await.map(Response::new).map_err(to_status)
+    }
+
+    async fn sync(&self, call: Call<SyncRequest>) -> Result<Response<SyncResponse>, Status> {
+        self.check_cluster(call.get_ref().cluster_id)?;
+        let request = Request::Tenants(TenantRequest::Sync(call.into_inner()));
+        match ask(&self.handle, request).await.map_err(to_status)? {
+            Reply::TenantSync(response) => Ok(Response::new(*response)),
+            other => unreachable!("unexpected reply type: {other:?}"),
+        }
+    }
+}
+
+impl TenantService {
+    fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
+        check_is_leader(&self.handle)?;
+        check_cluster_id(&self.handle, cluster_id)
+    }
+
+    async fn nodes(&self) -> Result<Vec<Node>, Status> {
+        let stores = match ask(&self.handle, ClusterRequest::AllStores).await.map_err(to_status)? {
+            Reply::Stores(views) => views.into_iter().map(|view| view.store),
+            other => unreachable!("unexpected reply type: {other:?}"),
+        };
+        let stores = stores.filter(|store| !pd::state::is_tombstone(store)).map(|store| Node {
+            label: format!("store {} at {}", store.id, store.address),
+            address: store.address,
+        });
+        let status = self.handle.status();
+        let members = status.members.iter().map(|member| Node {
+            label: format!("PD member {}", member.name),
+            address: member.client_urls.first().cloned().unwrap_or_default(),
+        });
+        Ok(stores.chain(members).collect())
+    }
+
+    /// A node that cannot tell tenants from admins would lock both out, and one that is cut off would go on serving everybody.
+    async fn check_can_enforce(&self, nodes: &[Node]) -> Result<(), Status> {
+        let outcomes = join_all(nodes.iter().map(|node| self.confirm(node, 0))).await;
+        for (node, outcome) in nodes.iter().zip(outcomes) {
+            let obstacle = match outcome {
+                Ok(response) if response.obstacle.is_empty() => continue,
+                Ok(response) => format!("{}; see docs/how-to/tenants.md", response.obstacle),
+                Err(status) if status.code() == tonic::Code::Unimplemented => "it runs an older release; upgrade it".to_owned(),
+                Err(status) => format!("it does not respond ({}); start or remove it", status.message()),
+            };
+            return Err(Status::failed_precondition(format!(
+                "{} cannot enforce grants: {obstacle}",
+                node.label
+            )));
+        }
+        Ok(())
+    }
+
+    async fn confirm(&self, node: &Node, version: u64) -> Result<ConfirmResponse, Status> {
+        let endpoint = crate::peers::endpoint(&self.dialer.url(&node.address), &self.dialer);
+        let endpoint = endpoint.map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut client = TenantNodeClient::new(self.dialer.connect_lazy(endpoint));
+        match tokio::time::timeout(CONFIRM_TIMEOUT, client.confirm(ConfirmRequest { version })).await {
+            Ok(outcome) => outcome.map(Response::into_inner),
+            Err(_) => Err(Status::deadline_exceeded("the request timed out")),
+        }
+    }
+}
+
+fn starts_enforcement(change: &Kind, current: Enforcement) -> bool {
+    match change {
+        Kind::Grant(_) => current == Enforcement::Unset,
+        Kind::Enforce(wanted) => *wanted == i32::from(Enforcement::On) && current != Enforcement::On,
+        Kind::Revoke(_) | Kind::SetQuota(_) | Kind::SetState(_) | Kind::PatchConfig(_) => false,
+    }
+}
