@@ -2,7 +2,8 @@
 //!
 //! The client names the target in [`FORWARDED_HOST`]. The Java client does so by default, and the Go client and TiDB do with
 //! `enable-forwarding`. Requests, responses and streams are forwarded without being decoded. The target must be a store of this
-//! cluster. The header is removed, so a request is forwarded only once.
+//! cluster. The header is removed, so a request is forwarded only once. The target checks it against the grants of its
+//! original caller.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use base::MonoTime;
 use net::listen::FORWARDED_HOST;
+use net::tenants::Caller;
 use parking_lot::Mutex;
 use tls::Dialer;
 use tonic::Status;
@@ -57,6 +59,7 @@ impl Forwarder {
         let header = request.headers_mut().remove(FORWARDED_HOST);
         let address = header.as_ref().and_then(|header| header.to_str().ok()).unwrap_or_default();
         let channel = self.channel(address).await?;
+        Caller::from_extensions(request.extensions()).forward(request.headers_mut());
         let response = channel.oneshot(request.map(tonic::body::Body::new)).await;
         response.map(|response| response.map(Body::new)).map_err(|error| {
             // The store may have moved to another address.

@@ -19,6 +19,7 @@ pub mod service;
 pub mod slow_log;
 pub mod split;
 pub mod stale_peers;
+pub mod tenants;
 pub mod transport;
 pub mod unsafe_recovery;
 pub mod write_limits;

@@ -12,7 +12,8 @@ use std::time::Duration;
 use base::{ClusterId, MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pd::{ClusterRequest, HeartbeatRequest, Lookup, Operator, RegionInfo, Reply, Request};
+use pd::{ClusterRequest, HeartbeatRequest, Lookup, Operator, RegionInfo, Reply, Request, TenantRequest};
+use proto::ferrite_tenant::{SyncRequest, SyncResponse};
 use proto::metapb::{Peer, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
 use tls::Dialer;
@@ -108,6 +109,9 @@ pub trait PdLink: Send + Sync + 'static {
 
     /// Returns the GC safe points. No snapshot below them is read any more, so old versions may be collected.
     async fn gc_safe_point(&self, deadline: MonoTime) -> Result<txn::gc::SafePoints, Error>;
+
+    /// Reports the usage of keyspaces, and returns the grants and quotas. A PD that has none returns an empty response.
+    async fn sync_tenants(&self, report: SyncRequest, deadline: MonoTime) -> Result<SyncResponse, Error>;
 
     /// Removes a store from the cache, so that the next lookup queries PD.
     fn forget_store(&self, id: StoreId);
@@ -287,6 +291,16 @@ impl PdLink for StorePd {
     async fn gc_safe_point(&self, deadline: MonoTime) -> Result<txn::gc::SafePoints, Error> {
         match self.request_pd(Request::Gc(pd::GcRequest::SafePoints), deadline).await? {
             Reply::SafePoints(all) => Ok(all.into()),
+            other => mismatch(other),
+        }
+    }
+
+    async fn sync_tenants(&self, report: SyncRequest, deadline: MonoTime) -> Result<SyncResponse, Error> {
+        match self
+            .request_pd(Request::Tenants(TenantRequest::Sync(report)), deadline)
+            .await?
+        {
+            Reply::TenantSync(response) => Ok(*response),
             other => mismatch(other),
         }
     }

@@ -8,7 +8,7 @@ use proto::ferrite_pd::rule_change::Kind;
 use proto::ferrite_pd::{
     KeyspacesRequest, PlacementRule, RuleBatch, RuleChange, RuleGroup, Schedule, ScheduleRequest, SchedulingRequest, schedule,
 };
-use proto::keyspacepb::KeyspaceMeta;
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
 use super::Cluster;
@@ -70,7 +70,16 @@ impl Metadata {
 
     /// Drops the keyspaces that `target` already has. Keys contain their keyspace's id, so names and ids must agree.
     pub fn reconcile(&mut self, target: &Metadata) -> Result<()> {
+        let is_deleted = |keyspace: &KeyspaceMeta| keyspace.state() == KeyspaceState::Tombstone;
+        self.keyspaces.retain(|own| !is_deleted(own));
         for existing in &target.keyspaces {
+            // The stores would destroy the restored data.
+            if is_deleted(existing) && self.keyspaces.iter().any(|own| own.id == existing.id) {
+                return Err(Error::Incompatible(format!(
+                    "the cluster has deleted keyspace {:?} (id {}): restore it with --into-keyspace, or into another cluster",
+                    existing.name, existing.id
+                )));
+            }
             self.keyspaces
                 .retain(|own| own.id != existing.id || own.name != existing.name);
             if let Some(own) = self

@@ -384,6 +384,10 @@ fn choose_peer(call: &mut Call, region: &Region, context: &mut kvrpcpb::Context)
 
 /// Describes a region error. The description includes its kind, because the message may be empty.
 fn describe(error: &errorpb::Error) -> String {
+    // Ferrite reports some denials in this form, which TiKV's clients do not retry.
+    if error.raft_entry_too_large.as_ref().is_some_and(|entry| entry.entry_size == 0) && !error.message.is_empty() {
+        return error.message.clone();
+    }
     let kinds = [
         (error.not_leader.is_some(), "the store is not the leader"),
         (error.region_not_found.is_some(), "not found on the store"),

@@ -10,6 +10,7 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use pd::wire::{heartbeat_to_wire, operator_of_wire};
 use pd::{ClusterRequest, Liveness, RegionInfo, Reply, Request, StoreView};
+use proto::ferrite_tenant::tenants_client::TenantsClient;
 use proto::metapb::Store;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::*;
@@ -33,6 +34,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The capacity of the stream's send queue. Further heartbeats wait in a map that keeps only the latest of each region.
 const HEARTBEAT_QUEUE_MAX: usize = 64;
+/// Above the size of the most grants and quotas that PD accepts.
+const POLICY_BYTES_MAX: usize = 32 << 20;
 
 /// A connection to PD that follows its leader.
 pub struct Remote {
@@ -51,7 +54,7 @@ struct Leader {
     /// The known URLs of the members.
     endpoints: Vec<String>,
     /// `None` after a failure, until the leader is found again.
-    client: Option<PdClient<Channel>>,
+    client: Option<Channel>,
 }
 
 /// The latest unsent heartbeat of each region.
@@ -119,7 +122,7 @@ impl Remote {
     pub async fn request_pd(&self, request: Request) -> Result<Reply, Failure> {
         let client = self.client().await?;
         if matches!(request, Request::Cluster(ClusterRequest::StoreHeartbeat(_))) {
-            self.refresh_members(client.clone()).await;
+            self.refresh_members(PdClient::new(client.clone())).await;
         }
         let outcome = tokio::time::timeout(ATTEMPT_TIMEOUT, call(client, self.header(), request)).await;
         let outcome = outcome.unwrap_or_else(|_| Err(CallError::Status(Status::deadline_exceeded("the request timed out"))));
@@ -149,8 +152,8 @@ impl Remote {
         }
     }
 
-    /// Returns the cached client of the leader, or finds the leader.
-    async fn client(&self) -> Result<PdClient<Channel>, Failure> {
+    /// Returns the cached connection to the leader, or finds the leader.
+    async fn client(&self) -> Result<Channel, Failure> {
         if let Some(client) = self.leader.lock().client.clone() {
             return Ok(client);
         }
@@ -223,8 +226,8 @@ fn check(header: Option<ResponseHeader>) -> Result<(), CallError> {
         .map_or(Ok(()), |error| Err(CallError::Header(error)))
 }
 
-async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Request) -> Result<Reply, CallError> {
-    let header = Some(header);
+async fn call(channel: Channel, header: RequestHeader, request: Request) -> Result<Reply, CallError> {
+    let (mut client, header) = (PdClient::new(channel.clone()), Some(header));
     match request {
         Request::IsBootstrapped => {
             let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
@@ -361,6 +364,18 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
             }
             Ok(Reply::SafePoints(all))
         }
+        Request::Tenants(pd::TenantRequest::Sync(report)) => {
+            let mut tenants = TenantsClient::new(channel).max_decoding_message_size(POLICY_BYTES_MAX);
+            match tenants.sync(report).await {
+                Ok(response) => Ok(Reply::TenantSync(Box::new(response.into_inner()))),
+                // An older member cannot lead once there is a policy. Only a leader serves the second call.
+                Err(status) if status.code() == tonic::Code::Unimplemented => {
+                    let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
+                    check(response.header).map(|()| Reply::TenantSync(Box::default()))
+                }
+                Err(status) => Err(status.into()),
+            }
+        }
         other => unreachable!("stores do not send {other:?}"),
     }
 }
@@ -379,7 +394,7 @@ struct Found {
     cluster: ClusterId,
     /// All members' URLs.
     endpoints: Vec<String>,
-    client: PdClient<Channel>,
+    client: Channel,
 }
 
 /// Asks each endpoint in turn for the leader. Another cluster may have reused an address, so a cluster id mismatch is a permanent
@@ -406,8 +421,8 @@ async fn find_leader(endpoints: &[String], dialer: &Dialer, expected: Option<Clu
 }
 
 async fn leader_via(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
-    let mut seed = dial(endpoint, dialer).await?;
-    let response = seed
+    let seed = dial(endpoint, dialer).await?;
+    let response = PdClient::new(seed.clone())
         .get_members(GetMembersRequest::default())
         .await
         .map_err(|status| tls::explain_error(&status).unwrap_or_else(|| status.message().to_owned()))?
@@ -433,7 +448,7 @@ async fn leader_via(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
     })
 }
 
-async fn dial(url: &str, dialer: &Dialer) -> Result<PdClient<Channel>, String> {
+async fn dial(url: &str, dialer: &Dialer) -> Result<Channel, String> {
     let endpoint = dialer.endpoint(url).map_err(|error| error.to_string())?;
     let endpoint = endpoint
         .tcp_nodelay(true)
@@ -441,11 +456,10 @@ async fn dial(url: &str, dialer: &Dialer) -> Result<PdClient<Channel>, String> {
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
-    let channel = dialer
+    dialer
         .connect(endpoint)
         .await
-        .map_err(|error| tls::explain_error(&error).unwrap_or_else(|| base::log::chain(&error).to_string()))?;
-    Ok(PdClient::new(channel))
+        .map_err(|error| tls::explain_error(&error).unwrap_or_else(|| base::log::chain(&error).to_string()))
 }
 
 /// Keeps a heartbeat stream open until the client is dropped.
@@ -458,7 +472,7 @@ async fn send_heartbeats(remote: std::sync::Weak<Remote>, heartbeats: Arc<Heartb
         let reason = match client {
             Ok(client) => {
                 let opened = MonoTime::now();
-                let status = run_stream(client, header, &heartbeats, &on_pd_event).await;
+                let status = run_stream(PdClient::new(client), header, &heartbeats, &on_pd_event).await;
                 if MonoTime::now().since(opened) > BACKOFF_MAX {
                     backoff = BACKOFF_MIN;
                 }

@@ -24,6 +24,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use net::inline_wake;
 use net::limits::{BATCH_RESPONSE_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
+use net::tenants::Caller;
 use prost::Message;
 use proto::kvrpcpb::{KeyError, RawGetRequest, RawGetResponse};
 use proto::tikvpb::batch_commands_request::request::Cmd as Request;
@@ -37,6 +38,7 @@ use tonic::{Status, Streaming};
 
 use super::Arrival;
 use super::envelope::Envelope;
+use super::guard::mask_raw;
 use super::handlers::Handlers;
 use super::metrics::{BATCH_COMMANDS, BATCH_MESSAGES, BATCH_WAITING};
 
@@ -57,6 +59,7 @@ type Work = BoxFuture<'static, Result<BatchResponse, Status>>;
 /// The response side of one stream.
 pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
     handlers: Arc<Handlers>,
+    caller: Caller,
     /// `None` once the client has closed its side.
     commands: Option<S>,
     /// Commands that were received but not started. `arrival` is when they were received.
@@ -82,6 +85,7 @@ where
         let (sender, receiver) = mpsc::channel(STREAM_COMMANDS_MAX + STREAM_LOCKS_MAX);
         BatchCommands {
             handlers,
+            caller: Caller::default(),
             commands: Some(commands),
             read: VecDeque::new(),
             arrival: Arrival::of_batch(),
@@ -93,6 +97,11 @@ where
             ready: BatchCommandsResponse::default(),
             ready_bytes: 0,
         }
+    }
+
+    /// Checks each command against the grants that `caller` has when the command starts.
+    pub fn of(self, caller: Caller) -> BatchCommands<S> {
+        BatchCommands { caller, ..self }
     }
 
     /// Collects results, starts commands and reads messages, until the response message is full or no more progress is possible.
@@ -157,12 +166,18 @@ where
 
     /// Polls a command once, and moves it to another task if it is still pending.
     fn start(&mut self, cx: &mut Context<'_>, id: u64, command: Option<Request>) -> Result<(), Status> {
-        if let Some(Request::RawGet(request)) = command {
-            return self.start_gets(cx, id, request);
-        }
+        let command = match command {
+            Some(Request::RawGet(request)) if self.may_start_get()(&request) => return self.start_gets(cx, id, request),
+            other => other,
+        };
         let is_lock = matches!(command, Some(Request::PessimisticLock(_)));
         let is_batched_write = self.waiting > 0 && command.as_ref().is_some_and(is_plain_write);
-        let mut work = run(self.handlers.clone(), command, self.arrival);
+        let caller = if self.caller.is_tenant() {
+            self.caller.clone()
+        } else {
+            Caller::default()
+        };
+        let mut work = run(self.handlers.clone(), caller, command, self.arrival);
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
             return self.collect((id, done));
         }
@@ -176,6 +191,13 @@ where
             tokio::spawn(async move { send_outcome(&sender, (id, work.await)) });
         }
         Ok(())
+    }
+
+    /// Returns the check of gets that share a snapshot. A get that fails it runs alone, which rejects or delays it.
+    fn may_start_get(&self) -> impl Fn(&RawGetRequest) -> bool {
+        let tenant = self.caller.tenant();
+        let is_guarded = tenant.is_some() || self.handlers.guard.is_active();
+        move |get| !is_guarded || self.handlers.admit_at_once(tenant.as_ref(), get, self.arrival.now)
     }
 
     /// Starts a raw get together with the matching gets that follow it.
@@ -226,11 +248,12 @@ where
     /// Returns `first` and the queued gets directly behind it that have the same envelope, up to the stream's limits.
     fn take_gets(&mut self, envelope: &Envelope, id: u64, first: RawGetRequest) -> (Vec<u64>, Vec<Get>) {
         let capacity = (RESPONSES_MAX - self.ready.responses.len()).min(STREAM_COMMANDS_MAX + self.waiting_locks - self.waiting);
-        let has_same_envelope = |(_, command): &&(u64, Option<Request>)| match command {
-            Some(Request::RawGet(next)) => Envelope::of(next.context.as_deref()) == *envelope,
+        let may_start = self.may_start_get();
+        let may_join = move |(_, command): &&(u64, Option<Request>)| match command {
+            Some(Request::RawGet(next)) => Envelope::of(next.context.as_deref()) == *envelope && may_start(next),
             _ => false,
         };
-        let count = self.read.iter().take(capacity - 1).take_while(has_same_envelope).count();
+        let count = self.read.iter().take(capacity - 1).take_while(may_join).count();
         let following = self.read.drain(..count).map(|(id, command)| match command {
             Some(Request::RawGet(next)) => (id, next),
             _ => unreachable!("these commands were counted as gets"),
@@ -240,7 +263,13 @@ where
     }
 
     fn collect(&mut self, (id, outcome): Outcome) -> Result<(), Status> {
-        let response = outcome?;
+        let mut response = outcome?;
+        if let Some(Response::RawGet(get)) = &mut response.cmd
+            && get.region_error.is_some()
+            && let Some(tenant) = self.caller.tenant()
+        {
+            mask_raw(&tenant.rights, &mut get.region_error);
+        }
         if self.ready.responses.is_empty() {
             let expected = (1 + self.receiver.len() + self.read.len()).min(RESPONSES_MAX);
             self.ready.request_ids.reserve(expected);
@@ -326,11 +355,12 @@ fn with_ids(ids: Vec<u64>, responses: Vec<Fetch<RawGetResponse>>) -> impl Iterat
 
 /// Returns the future that runs a command. Each kind has its own future type, because a common one would be as large as the
 /// largest and expensive to move.
-fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> Work {
+fn run(handlers: Arc<Handlers>, caller: Caller, command: Option<Request>, arrival: Arrival) -> Work {
     macro_rules! handle {
         ($command:ident, $handler:ident, $request:ident) => {
             Box::pin(async move {
-                let response = handlers.$handler($request, arrival).await?;
+                let handler = |request, arrival| handlers.$handler(request, arrival);
+                let response = handlers.guarded(caller, $request, arrival, handler).await?;
                 Ok(BatchResponse {
                     cmd: Some(Response::$command(response)),
                 })

@@ -21,6 +21,7 @@ use tonic::Status;
 use super::envelope::Envelope;
 use super::error_response::ErrorResponse;
 use super::exec_details::{self, Timeline, TxnResponse};
+use super::guard::Guard;
 use super::metrics::{REJECTED, Timed, count_error};
 use super::{Arrival, Identity, Rpc, Splits};
 
@@ -31,7 +32,8 @@ pub struct Handlers {
     pub(super) read_pool: Arc<ReadPool>,
     identity: Identity,
     admission: Admission,
-    api: ApiVersion,
+    pub(super) api: ApiVersion,
+    pub(super) guard: Guard,
     /// Absent if the server cannot split regions.
     pub(super) splits: Option<Arc<dyn Splits>>,
     /// Absent without Raft.
@@ -47,6 +49,7 @@ impl Handlers {
             identity,
             admission,
             api,
+            guard: Guard::default(),
             splits: None,
             resolved_ts: None,
         }

@@ -1,6 +1,6 @@
 //! The `tikvpb.Tikv` service, which serves clients' requests as unary calls or through `BatchCommands`.
 //!
-//! Each request gets a deadline, passes admission control, and goes to [`storage::raw`] or [`storage::txn`]. The result becomes
+//! Each request gets a deadline, passes the `guard` and admission control, and goes to [`storage::raw`] or [`storage::txn`]. The result becomes
 //! the fields of the response or a wire error ([`storage::error`]). Unary and batched requests run the same `handlers`. No task
 //! is spawned for a unary request, or for a batched command that completes immediately. Unsupported RPCs return UNIMPLEMENTED,
 //! which makes clients fall back to other RPCs.
@@ -13,6 +13,7 @@ mod coprocessor;
 mod envelope;
 mod error_response;
 mod exec_details;
+mod guard;
 mod handlers;
 mod import;
 mod metrics;
@@ -29,6 +30,7 @@ use engine::kv::{self, Kv};
 use futures::future::BoxFuture;
 use net::limits::{self, Admission};
 use net::listen;
+use net::tenants::{Caller, Registry};
 use proto::ferrite_read::replica_reads_server::{ReplicaReads, ReplicaReadsServer};
 use proto::ferrite_read::{
     LockFreeRangesRequest, LockFreeRangesResponse, ProgressRequest, ProgressResponse, SafeTsRequest, SafeTsResponse,
@@ -88,6 +90,17 @@ impl Arrival {
         }
     }
 
+    /// Returns the arrival of a request that has waited for a quota. Its deadline stays the same.
+    fn after_delay(self) -> Arrival {
+        let read = Arrival::read(None);
+        let timeout = self.timeout.map(|timeout| timeout.saturating_sub(read.now.since(self.now)));
+        Arrival {
+            timeout,
+            batched: self.batched,
+            ..read
+        }
+    }
+
     /// Returns the arrival of batched commands, which have no timeout header of their own.
     fn of_batch() -> Arrival {
         Arrival {
@@ -113,6 +126,13 @@ impl TikvService {
     pub fn with_resolved_ts(mut self, resolved_ts: Arc<crate::resolved_ts::StoreResolvedTs>) -> TikvService {
         let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
         handlers.resolved_ts = Some(resolved_ts);
+        self
+    }
+
+    /// Enforces the keyspace states of `registry`, and `quotas`.
+    pub fn with_tenants(mut self, registry: Registry, quotas: Arc<crate::tenants::Quotas>) -> TikvService {
+        let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
+        handlers.guard = guard::Guard { registry, quotas };
         self
     }
 
@@ -172,14 +192,17 @@ macro_rules! serve {
         impl Tikv for TikvService {
             $(async fn $rpc(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let arrival = Arrival::read(limits::grpc_timeout(request.metadata()));
-                self.handlers.$rpc(request.into_inner(), arrival).await.map(Response::new)
+                let (caller, handlers) = (Caller::of(&request), &self.handlers);
+                let handler = |request, arrival| handlers.$rpc(request, arrival);
+                handlers.guarded(caller, request.into_inner(), arrival, handler).await.map(Response::new)
             })*
 
             async fn batch_commands(
                 &self,
                 request: Request<Streaming<BatchCommandsRequest>>,
             ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
-                Ok(Response::new(Box::pin(BatchCommands::new(self.handlers.clone(), request.into_inner()))))
+                let caller = Caller::of(&request);
+                Ok(Response::new(Box::pin(BatchCommands::new(self.handlers.clone(), request.into_inner()).of(caller))))
             }
         }
     };

@@ -471,7 +471,7 @@ impl Handlers {
     }
 
     /// Runs `work`, which builds the response, and requires this store to be the region's leader.
-    fn run_on_leader<A: TxnResponse>(
+    pub(super) fn run_on_leader<A: TxnResponse>(
         &self,
         rpc: Rpc,
         mut context: Option<Box<Context>>,

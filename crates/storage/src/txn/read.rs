@@ -222,11 +222,31 @@ impl Txn {
     /// An empty start means the start of the region. So a caller that iterates over regions need not know their boundaries, which
     /// may not be valid transactional keys.
     pub async fn scan_locks(&self, call: &Call, start: &[u8], end: &[u8], max_ts: Ts, limit: usize) -> Result<Vec<LockInfo>> {
+        self.scan_visible_locks(call, (start, end), max_ts, limit, |_| true).await
+    }
+
+    /// Like [`Txn::scan_locks`], for a caller that may see only some keys.
+    pub async fn scan_visible_locks(
+        &self,
+        call: &Call,
+        (start, end): (&[u8], &[u8]),
+        max_ts: Ts,
+        limit: usize,
+        is_visible: impl Fn(&Key) -> bool + Send + Sync + 'static,
+    ) -> Result<Vec<LockInfo>> {
         let keys = self.keys(call)?;
         let (start, end) = (encode_boundary(start), encode_boundary(end));
         self.record_read(max_ts).await?;
-        self.wait_for_memory_locks(call, &start, &end, &ReadOptions::snapshot(max_ts))
-            .await?;
+        match self
+            .wait_for_memory_locks(call, &start, &end, &ReadOptions::snapshot(max_ts))
+            .await
+        {
+            Err(Error::Txn(TxnError::Locked(locked))) if !is_visible(&locked.key) => {
+                let reason = "a commit is in flight";
+                return Err(region(kv::Error::Busy { reason }));
+            }
+            outcome => outcome?,
+        };
         // Copy the in-memory locks before the snapshot, because locks move from memory to the lock column family, never back.
         let memory = self.memory_locks(call, &start, &end);
         let snapshot = self.snapshot(call).await?;
@@ -237,13 +257,38 @@ impl Txn {
         let scan = move |quota: fn() -> ResponseQuota| {
             let locks = Locks::open(&*snapshot, &memory, &start, &end)?;
             collect_locks(locks, limit, quota(), |locked| {
-                locked.lock.start_ts <= max_ts && keys.contains(&locked.key)
+                locked.lock.start_ts <= max_ts && keys.contains(&locked.key) && is_visible(&locked.key)
             })
         };
         let scan = Arc::new(scan);
         budget::run(call.deadline, |quota| {
             let scan = scan.clone();
             run_blocking_read(move || scan(quota))
+        })
+        .await
+    }
+
+    /// Returns the keys and start timestamps of about `limit` selected locks in the call's region, from the encoded key `from` on.
+    pub async fn find_locks(
+        &self,
+        call: &Call,
+        from: Bytes,
+        limit: usize,
+        is_selected: Arc<dyn Fn(&Locked) -> bool + Send + Sync>,
+    ) -> Result<Vec<(Key, Ts)>> {
+        let memory = self.memory_locks(call, &from, b"");
+        let snapshot = self.snapshot(call).await?;
+        let memory = memory.valid_for(&*snapshot);
+        run_blocking_read(move || {
+            let (mut locks, mut found) = (Locks::open(&*snapshot, &memory, &from, b"")?, Vec::new());
+            while (found.len() < limit || locks.is_within_key())
+                && let Some(locked) = locks.next()?
+            {
+                if is_selected(&locked) {
+                    found.push((locked.key, locked.lock.start_ts));
+                }
+            }
+            Ok(found)
         })
         .await
     }

@@ -1,0 +1,325 @@
+//! Checks the keys of each request against the caller's grants, and against the state and the quotas of their keyspace.
+//!
+//! A request is served only if its type implements [`Guarded`], which names its keys. What its context claims does not matter.
+//! A store without grants, quotas or closed keyspaces skips all of this.
+
+mod confined;
+mod requests;
+mod responses;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::MonoTime;
+use engine::kv;
+use futures::future::BoxFuture;
+use net::limits;
+use net::tenants::{Caller, Registry, Rights, Rules, Tenant, keyspace_of};
+use proto::errorpb;
+use proto::ferrite_tenant::Access;
+use storage::ApiVersion;
+use storage::call::OpKind;
+use storage::error::{self, WireError};
+use tonic::Status;
+
+use self::responses::GuardedResponse;
+pub(super) use self::responses::mask_raw;
+use super::Arrival;
+use super::handlers::Handlers;
+use super::metrics::REJECTED;
+use crate::tenants::{Lane, Meter, Meters, Quotas};
+
+/// The longest wait for a rate quota. A request that would wait longer is rejected as busy.
+const DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The rules that a store enforces.
+#[derive(Default)]
+pub(super) struct Guard {
+    pub registry: Registry,
+    pub quotas: Arc<Quotas>,
+}
+
+/// A request that can be checked.
+pub(super) trait Guarded: Sized + Send {
+    type Response: GuardedResponse;
+    /// For the audit log.
+    const ACTION: &str;
+
+    /// Passes all keys and ranges of the request to `check`.
+    fn check(&self, check: &mut Check<'_>) -> Verdict;
+
+    /// Returns true if a client would misread an error in the response's own field. See [`final_region_error`].
+    fn needs_region_error(&self) -> bool {
+        false
+    }
+
+    /// Serves a tenant's request that would otherwise act on all keys of its region. Returns any other request.
+    fn run_confined<'a>(self, _: &'a Handlers, _: &Arc<Rights>, _: Arrival) -> Result<Confined<'a, Self::Response>, Self> {
+        Err(self)
+    }
+}
+
+type Confined<'a, A> = BoxFuture<'a, Result<A, Status>>;
+type Verdict = Result<(), Rejection>;
+
+/// What a request does with a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Use {
+    Read,
+    /// Stores a value.
+    Put,
+    /// Deletes, locks or splits, which a full keyspace allows.
+    Change,
+    /// Completes one of the caller's transactions, which a closed keyspace allows.
+    Finish,
+    /// Finds or resolves the locks of other transactions, as every reader and GC must.
+    Resolve,
+}
+
+#[derive(Debug)]
+pub(super) enum Rejection {
+    /// Completes "has no grant to".
+    Denied(&'static str),
+    Closed(String),
+    Full(String),
+    Busy,
+}
+
+/// The check of one request.
+pub(super) struct Check<'a> {
+    api: ApiVersion,
+    rights: Option<&'a Rights>,
+    /// Absent if no keyspace is closed or has a quota.
+    rules: Option<&'a Rules>,
+    meters: &'a Meters,
+    now: MonoTime,
+    /// `None` rejects a request that would have to wait, without counting it.
+    delay_max: Option<Duration>,
+    delay: Duration,
+    /// The keyspace of the previous key, which has already been charged.
+    charged: Option<(u32, Option<&'a Meter>)>,
+}
+
+impl Guard {
+    pub fn is_active(&self) -> bool {
+        self.registry.is_enforced() || self.registry.limits_keyspaces()
+    }
+}
+
+impl Handlers {
+    /// Runs `handler` if `caller` may send `request`, after any delay for a rate quota.
+    pub(super) async fn guarded<Q: Guarded, F: Future<Output = Result<Q::Response, Status>>>(
+        &self,
+        caller: Caller,
+        mut request: Q,
+        mut arrival: Arrival,
+        handler: impl FnOnce(Q, Arrival) -> F,
+    ) -> Result<Q::Response, Status> {
+        let tenant = caller.tenant();
+        if tenant.is_some() || self.guard.is_active() {
+            let time_allowed = limits::time_allowed(arrival.timeout, 0);
+            match self.check(tenant.as_ref(), &request, arrival.now, Some(DELAY_MAX.min(time_allowed / 2))) {
+                Ok(Duration::ZERO) => {}
+                Ok(delay) => {
+                    Box::pin(tokio::time::sleep(delay)).await;
+                    arrival = arrival.after_delay();
+                }
+                Err(rejection) => {
+                    let error = rejection.into_wire(tenant.as_ref(), Q::ACTION, request.needs_region_error());
+                    return Ok(Q::Response::rejected(if arrival.batched { error } else { error.for_unary() }));
+                }
+            }
+        }
+        let mut response = 'served: {
+            if let Some(tenant) = &tenant {
+                match request.run_confined(self, &tenant.rights, arrival) {
+                    Ok(work) => break 'served work.await?,
+                    Err(returned) => request = returned,
+                }
+            }
+            handler(request, arrival).await?
+        };
+        tenant.inspect(|tenant| response.redact(&tenant.rights));
+        Ok(response)
+    }
+
+    /// Returns true if `request` may run now, and then charges it. Otherwise [`Handlers::guarded`] must decide.
+    pub(super) fn admit_at_once(&self, tenant: Option<&Tenant>, request: &impl Guarded, now: MonoTime) -> bool {
+        self.check(tenant, request, now, None).is_ok()
+    }
+
+    /// Returns how long the request must wait.
+    fn check(
+        &self,
+        tenant: Option<&Tenant>,
+        request: &impl Guarded,
+        now: MonoTime,
+        delay_max: Option<Duration>,
+    ) -> Result<Duration, Rejection> {
+        let Guard { registry, quotas } = &self.guard;
+        let (rules, meters) = (registry.limits_keyspaces().then(|| registry.rules()), quotas.meters());
+        let mut check = Check {
+            api: self.api,
+            rights: tenant.map(|tenant| &*tenant.rights),
+            rules: rules.as_deref(),
+            meters: &meters,
+            now,
+            delay_max,
+            delay: Duration::ZERO,
+            charged: None,
+        };
+        request.check(&mut check).map(|()| check.delay)
+    }
+}
+
+impl Use {
+    fn access(self) -> Access {
+        match self {
+            Use::Read | Use::Resolve => Access::Read,
+            Use::Put | Use::Change | Use::Finish => Access::Write,
+        }
+    }
+
+    fn lane(self) -> Lane {
+        match self {
+            Use::Read | Use::Put | Use::Change => Lane::Requests,
+            Use::Finish | Use::Resolve => Lane::Completions,
+        }
+    }
+}
+
+impl Check<'_> {
+    fn key(&mut self, usage: Use, key: &[u8]) -> Verdict {
+        self.granted(usage, key)?;
+        keyspace_of(key).map_or(Ok(()), |keyspace| self.charge(usage, keyspace))
+    }
+
+    fn keys<K: AsRef<[u8]>>(&mut self, usage: Use, keys: impl IntoIterator<Item = K>) -> Verdict {
+        keys.into_iter().try_for_each(|key| self.key(usage, key.as_ref()))
+    }
+
+    /// Checks only the grant, for a key that the request refers to without accessing it.
+    fn granted(&self, usage: Use, key: &[u8]) -> Verdict {
+        let lacks = if usage.access() == Access::Read {
+            "read this key"
+        } else {
+            "write this key"
+        };
+        self.require(lacks, |rights| rights.keys(usage.access()).contains(key))
+    }
+
+    /// An empty `end` is unbounded.
+    fn range(&mut self, usage: Use, start: &[u8], end: &[u8]) -> Verdict {
+        if !end.is_empty() && start >= end {
+            return self.keyless(usage);
+        }
+        let lacks = if usage.access() == Access::Read {
+            "read all of this range"
+        } else {
+            "write all of this range"
+        };
+        self.require(lacks, |rights| rights.keys(usage.access()).covers(start, end))?;
+        if let Some(rules) = self.rules {
+            rules.check_open(start, end).map_err(Rejection::Closed)?;
+        }
+        keyspace_of(start).map_or(Ok(()), |keyspace| self.charge(usage, keyspace))
+    }
+
+    /// Checks a request that names no key. Its handler confines it to the tenant's keys.
+    fn keyless(&mut self, usage: Use) -> Verdict {
+        self.require("make this request", |rights| !rights.keys(usage.access()).ranges().is_empty())?;
+        match self
+            .rights
+            .and_then(Rights::first_keyspace)
+            .filter(|_| self.charged.is_none())
+        {
+            Some(keyspace) => self.meter(usage, keyspace),
+            None => Ok(()),
+        }
+    }
+
+    fn require(&self, lacks: &'static str, is_allowed: impl FnOnce(&Rights) -> bool) -> Verdict {
+        if self.rights.is_none_or(is_allowed) {
+            Ok(())
+        } else {
+            Err(Rejection::Denied(lacks))
+        }
+    }
+
+    fn deny_tenants(&self) -> Verdict {
+        self.require("make this request", |_| false)
+    }
+
+    fn charge(&mut self, usage: Use, keyspace: u32) -> Verdict {
+        let meter = match self.charged {
+            Some((charged, meter)) if charged == keyspace => meter,
+            _ => {
+                if let Some(rules) = self.rules.filter(|_| usage.lane() == Lane::Requests) {
+                    rules.check_keyspace_open(keyspace).map_err(Rejection::Closed)?;
+                }
+                self.meter(usage, keyspace)?;
+                self.meters.get(&keyspace).map(|meter| &**meter)
+            }
+        };
+        self.charged = Some((keyspace, meter));
+        if usage == Use::Put && meter.is_some_and(Meter::is_full) {
+            let name = self
+                .rules
+                .and_then(|rules| rules.keyspace(keyspace))
+                .map_or("", |keyspace| &keyspace.name);
+            return Err(Rejection::Full(format!(
+                "keyspace `{name}` has reached its space quota: delete data, or raise the quota"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Takes one request from the rate quota. The cluster's own GC and backups resolve locks without one.
+    fn meter(&mut self, usage: Use, keyspace: u32) -> Verdict {
+        let is_metered = usage.lane() == Lane::Requests || self.rights.is_some();
+        if let Some(meter) = self.meters.get(&keyspace).filter(|_| is_metered) {
+            let delay = meter.admit(usage.lane(), self.now, self.delay_max).ok_or(Rejection::Busy)?;
+            self.delay = self.delay.max(delay);
+        }
+        Ok(())
+    }
+}
+
+impl Rejection {
+    fn into_wire(self, tenant: Option<&Tenant>, action: &str, needs_region_error: bool) -> WireError {
+        let count = |reason| REJECTED.with_label_values(&[reason]).inc();
+        let message = match self {
+            Rejection::Denied(lacks) => tenant.expect("only tenants are denied").deny(action, lacks),
+            Rejection::Closed(message) => {
+                count("keyspace_state");
+                message
+            }
+            Rejection::Full(message) => {
+                count("space_quota");
+                message
+            }
+            Rejection::Busy => {
+                count("rate_quota");
+                let reason = "the keyspace has exceeded its quota of requests per second";
+                return error::of_region(kv::Error::Busy { reason }, OpKind::Read);
+            }
+        };
+        if needs_region_error {
+            final_region_error(message)
+        } else {
+            WireError::Text(message)
+        }
+    }
+}
+
+/// Returns the only kind of region error that none of TiKV's clients retries. Its size of zero marks it as a rejection.
+///
+/// In some responses, clients check no other field. After a commit, they take any other error as proof that the transaction has
+/// failed, although an earlier attempt may have succeeded.
+fn final_region_error(message: String) -> WireError {
+    WireError::Region(Box::new(errorpb::Error {
+        message,
+        raft_entry_too_large: Some(Default::default()),
+        ..Default::default()
+    }))
+}
