@@ -1,21 +1,32 @@
-//! `keyspace`: lists and creates the named keyspaces of API V2.
+//! `keyspace`: lists, creates, disables and deletes the named keyspaces of API V2, and sets their quotas.
 
 use std::io::Write;
 
-use client::RawClient;
+use anyhow::ensure;
+use base::ByteSize;
 use proto::ferrite_pd::{KeyspacesRequest, MakeKeyspaceRequest};
+use proto::ferrite_tenant::change::Kind;
+use proto::ferrite_tenant::{SetQuota, SetState, Usage};
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use serde_json::Value;
 
-use super::output::Output;
+use super::output::{Field, Output, size};
 use super::schedule::asked;
+use crate::tenants::Link;
+use crate::{Args, connect};
 
 const EXAMPLES: &str = "\
 Examples:
   ferrite ctl keyspace
   ferrite ctl keyspace create shop             create a keyspace
   ferrite ctl --keyspace shop put greeting hello
-  ferrite ctl keyspace create log --id 7       name the data that clients wrote under id 7";
+  ferrite ctl keyspace create log --id 7       name the data that clients wrote under id 7
+  ferrite ctl keyspace quota shop --space 10GiB --rate 5000
+  ferrite ctl keyspace usage
+  ferrite ctl keyspace disable shop
+  ferrite ctl keyspace delete shop --yes";
 
-/// List or create keyspaces (API V2).
+/// List, create, limit, disable or delete keyspaces (API V2).
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct KeyspaceArgs {
@@ -27,7 +38,7 @@ pub struct KeyspaceArgs {
 enum Action {
     /// List keyspaces (the default).
     List,
-    /// Create a keyspace. It cannot be deleted.
+    /// Create a keyspace.
     Create {
         /// Up to 64 letters, digits, `-` and `_`; not digits alone.
         name: String,
@@ -35,41 +46,142 @@ enum Action {
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
         id: Option<u32>,
     },
+    /// Show the space, the request rate and the quotas of each keyspace.
+    Usage,
+    /// Set the quotas of a keyspace. 0 removes one.
+    #[command(group = clap::ArgGroup::new("quota").required(true).multiple(true))]
+    Quota {
+        name: String,
+        /// The size of one replica on disk, such as 10GiB. Above it, only reads and deletes work.
+        #[arg(long, value_name = "SIZE", value_parser = parse_space, group = "quota")]
+        space: Option<ByteSize>,
+        /// Requests per second, in all stores together.
+        #[arg(long, value_name = "N", group = "quota")]
+        rate: Option<u64>,
+    },
+    /// Reject all reads and writes of a keyspace, and keep its data. Exit code 1 if a node has not confirmed it.
+    Disable { name: String },
+    /// Serve a disabled keyspace again.
+    Enable { name: String },
+    /// Destroy the data and the grants of a disabled keyspace. Its name and id cannot be used again.
+    Delete {
+        name: String,
+        /// Confirm the deletion.
+        #[arg(long, required = true)]
+        yes: bool,
+    },
 }
 
 /// Runs `keyspace`.
-pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &KeyspaceArgs) -> anyhow::Result<bool> {
-    let cluster_id = client.pd().cluster_id();
-    let answer = match &args.action {
-        None | Some(Action::List) => {
-            asked(client, |mut link| async move {
-                link.list_keyspaces(KeyspacesRequest { cluster_id }).await
-            })
-            .await?
-        }
-        Some(Action::Create { name, id }) => {
-            if let Some(api) = super::inspect::api_version(client.pd()).await? {
-                anyhow::ensure!(
-                    api == "v2",
-                    "keyspaces require API V2, but this cluster uses {api}: create a cluster with `ferrite server --api-version v2`"
-                );
-            }
-            let request = MakeKeyspaceRequest {
-                cluster_id,
-                name: name.clone(),
-                id: id.unwrap_or_default(),
+pub async fn run(args: &Args, out: &mut Output<impl Write>, keyspace: &KeyspaceArgs) -> anyhow::Result<bool> {
+    match keyspace.action.as_ref().unwrap_or(&Action::List) {
+        Action::List => list(args, out).await?,
+        Action::Create { name, id } => create(args, out, name, *id).await?,
+        Action::Usage => usage(args, out).await?,
+        Action::Quota { name, space, rate } => {
+            let mut link = Link::connect(args).await?;
+            let quota = SetQuota {
+                keyspace: link.keyspace(name).await?.id,
+                space_bytes: space.map(|space| space.0),
+                requests_per_second: *rate,
             };
-            asked(client, |mut link| async move { link.make_keyspace(request).await }).await?
+            link.change(Kind::SetQuota(quota)).await?;
         }
-    };
-    let rows = answer.keyspaces.into_iter().map(|keyspace| {
-        let state = keyspace.state().as_str_name().to_lowercase();
-        vec![
-            ("id", keyspace.id.into()),
-            ("name", keyspace.name.into()),
-            ("state", state.into()),
-        ]
-    });
-    out.table(rows.collect())?;
+        Action::Disable { name } => return set_state(args, name, KeyspaceState::Disabled).await,
+        Action::Enable { name } => _ = set_state(args, name, KeyspaceState::Enabled).await?,
+        Action::Delete { name, .. } => delete(args, name).await?,
+    }
     Ok(true)
+}
+
+async fn list(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<()> {
+    let client = connect(args).await?;
+    let request = KeyspacesRequest {
+        cluster_id: client.pd().cluster_id(),
+    };
+    let answer = asked(&client, |mut link| async move { link.list_keyspaces(request).await }).await?;
+    Ok(out.table(answer.keyspaces.iter().map(fields).collect())?)
+}
+
+async fn create(args: &Args, out: &mut Output<impl Write>, name: &str, id: Option<u32>) -> anyhow::Result<()> {
+    let client = connect(args).await?;
+    if let Some(api) = super::inspect::api_version(client.pd()).await? {
+        ensure!(
+            api == "v2",
+            "keyspaces require API V2, but this cluster uses {api}: create a cluster with `ferrite server --api-version v2`"
+        );
+    }
+    let request = MakeKeyspaceRequest {
+        cluster_id: client.pd().cluster_id(),
+        name: name.to_owned(),
+        id: id.unwrap_or_default(),
+    };
+    let answer = asked(&client, |mut link| async move { link.make_keyspace(request).await }).await?;
+    Ok(out.table(answer.keyspaces.iter().map(fields).collect())?)
+}
+
+async fn usage(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<()> {
+    let described = Link::connect(args).await?.describe().await?;
+    let (limited, is_json) = (described.policy.unwrap_or_default().keyspaces, out.is_json());
+    let bytes = |bytes: u64| if is_json { Value::from(bytes) } else { size(bytes).into() };
+    let row = |(keyspace, usage): (&KeyspaceMeta, &Usage)| {
+        let found = limited.binary_search_by_key(&keyspace.id, |limited| limited.id);
+        let quota = found.ok().and_then(|at| limited[at].quota).unwrap_or_default();
+        let mut row = fields(keyspace);
+        row.extend([
+            ("space", bytes(usage.space_bytes)),
+            (
+                "space_quota",
+                (quota.space_bytes > 0).then(|| bytes(quota.space_bytes)).into(),
+            ),
+            ("rate", (usage.requests_per_second.round() as u64).into()),
+            ("rate_quota", Some(quota.requests_per_second).filter(|rate| *rate > 0).into()),
+            ("throttled", (usage.throttled_per_second.round() as u64).into()),
+        ]);
+        row
+    };
+    Ok(out.table(described.keyspaces.iter().zip(&described.usage).map(row).collect())?)
+}
+
+async fn set_state(args: &Args, name: &str, state: KeyspaceState) -> anyhow::Result<bool> {
+    let mut link = Link::connect(args).await?;
+    let keyspace = link.keyspace(name).await?.id;
+    link.change(state_change(keyspace, state)).await
+}
+
+async fn delete(args: &Args, name: &str) -> anyhow::Result<()> {
+    let mut link = Link::connect(args).await?;
+    let keyspace = link.keyspace(name).await?;
+    ensure!(
+        keyspace.state() != KeyspaceState::Enabled,
+        "keyspace `{0}` is enabled: run `ferrite ctl keyspace disable {0}` first, and check that nothing needs it",
+        keyspace.name
+    );
+    for state in [KeyspaceState::Archived, KeyspaceState::Tombstone] {
+        if keyspace.state() < state {
+            link.change(state_change(keyspace.id, state)).await?;
+        }
+    }
+    Ok(())
+}
+
+fn state_change(keyspace: u32, state: KeyspaceState) -> Kind {
+    let state = state.into();
+    Kind::SetState(SetState { keyspace, state })
+}
+
+fn fields(keyspace: &KeyspaceMeta) -> Vec<Field> {
+    vec![
+        ("id", keyspace.id.into()),
+        ("name", keyspace.name.clone().into()),
+        ("state", keyspace.state().as_str_name().to_lowercase().into()),
+    ]
+}
+
+fn parse_space(text: &str) -> Result<ByteSize, String> {
+    if text == "0" {
+        Ok(ByteSize(0))
+    } else {
+        text.parse().map_err(|error| format!("{error}"))
+    }
 }

@@ -22,6 +22,7 @@ mod safe_to_stop;
 mod schedule;
 mod status;
 mod support;
+mod tenants;
 mod text;
 mod tikv;
 mod transfer;
@@ -63,6 +64,7 @@ const EXAMPLES: &str = r#"Examples:
   ferrite ctl offline check DATA_DIR         the data of a stopped store
   ferrite ctl support-bundle                 logs, metrics and profiles of all nodes
   ferrite ctl certificates db-1 db-2         for TLS
+  ferrite ctl grant app write --prefix app/  confine a certificate; see also revoke and grants
 
 Each command has its own --help. For troubleshooting, see docs/how-to/monitor.md.
 Exit codes: 0 done, 1 no (not found), 2 error."#;
@@ -163,6 +165,9 @@ pub enum Command {
     Region(inspect::RegionArgs),
     Member(member::MemberArgs),
     Keyspace(keyspace::KeyspaceArgs),
+    Grant(tenants::GrantArgs),
+    Revoke(tenants::RevokeArgs),
+    Grants(tenants::GrantsArgs),
     Gc(gc::GcArgs),
     Compact(compact::CompactArgs),
     UnsafeRecover(unsafe_recovery::UnsafeRecoverArgs),
@@ -214,6 +219,10 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
         Command::SupportBundle(bundle) => return finish(support::run(&args, &mut out, bundle).boxed_local().await, out),
         Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
+        Command::Keyspace(keyspace) => return finish(keyspace::run(&args, &mut out, keyspace).boxed_local().await, out),
+        Command::Grant(grant) => return finish(tenants::grant(&args, out.form, grant).boxed_local().await, out),
+        Command::Revoke(revoke) => return finish(tenants::revoke(&args, out.form, revoke).boxed_local().await, out),
+        Command::Grants(grants) => return finish(tenants::grants(&args, &mut out, grants).boxed_local().await, out),
         Command::Status => return finish(status::run(&args, &mut out).await, out),
         Command::SafeToStop(stop) => return finish(safe_to_stop::run(&args, &mut out, stop).boxed_local().await, out),
         _ => {}
@@ -275,7 +284,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Hot(hot) => schedule::hot(&client, &mut out, &hot).await,
         Command::Region(region) => inspect::regions(&client, &mut out, &region, boundary).await,
         Command::Member(member) => member::run(&client, &mut out, &member, time).await,
-        Command::Keyspace(keyspace) => keyspace::run(&client, &mut out, &keyspace).await,
+        Command::Keyspace(_) | Command::Grant(_) | Command::Revoke(_) | Command::Grants(_) => unreachable!("served above"),
         Command::Gc(gc) => gc::run(&client, &mut out, &gc).boxed_local().await,
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
         Command::Status | Command::SafeToStop(_) => unreachable!("served above, without a client"),

@@ -20,7 +20,7 @@ use crate::heat::HeatMap;
 use crate::history::Timeline;
 use crate::journal::{Event, Journal};
 use crate::topology::Topology;
-use crate::{Collector, Condition, Error, Summary, blocking, regions};
+use crate::{Collector, Condition, Error, Summary, blocking, keyspaces, regions};
 
 /// Requests that compute or contact other nodes. Further ones wait.
 const CONCURRENCY_MAX: usize = 8;
@@ -47,6 +47,7 @@ impl Collector {
             .route("/dashboard/api/heat", get(heat))
             .route("/dashboard/api/activity", get(activity))
             .route("/dashboard/api/regions", get(regions::list))
+            .route("/dashboard/api/keyspaces", get(keyspaces::list))
             .route_layer(GlobalConcurrencyLimitLayer::new(CONCURRENCY_MAX))
             .route("/dashboard/api/overview", get(overview))
             .route("/dashboard/api/events", get(events))
@@ -54,6 +55,7 @@ impl Collector {
             .route(Summary::PATH, get(summary))
             .route(TOPOLOGY_PATH, get(topology))
             .route(regions::LEADER_PATH, get(regions::list_on_leader))
+            .route(keyspaces::LEADER_PATH, get(keyspaces::list_on_leader))
             .with_state(self.clone())
     }
 }

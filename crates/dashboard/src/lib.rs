@@ -23,6 +23,7 @@ mod history;
 mod jobs;
 mod journal;
 mod keys;
+mod keyspaces;
 mod node_history;
 mod regions;
 mod sampler;

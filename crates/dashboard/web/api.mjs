@@ -32,6 +32,12 @@
  *   key_count: number, replicas: Replica[]}} Region
  * @typedef {{regions: Region[], next: number | null}} RegionPage
  *
+ * @typedef {{name: string, may_write: boolean}} Holder
+ * @typedef {{id: number, name: string, state: string, space_bytes: number, space_quota: number | null, requests: number | null,
+ *   rate_quota: number | null, throttled: number, grants: Holder[]}} Keyspace
+ * @typedef {{are_grants_enforced: boolean, count: number, keyspaces: Keyspace[],
+ *   prefix_grants: (Holder & {is_etcd: boolean, prefix_key: string})[]}} Keyspaces
+ *
  * @typedef {{time_ms: number, rpc: string, region: number, seconds: number, stages: [string, number][],
  *   write_stages: [string, number][], key: string | null}} SlowRequest
  * @typedef {{waiter: string, holder: string, key: string}} LockWait
@@ -39,7 +45,7 @@
  *   deadlocks: {time_ms: number, cycle: LockWait[]}[], errors: string[]}} Activity
  *
  * @typedef {{overview: Overview, history: History, heat: HeatMap, regions: RegionPage, activity: Activity,
- *   events: ClusterEvent[], 'node-history': History}} Endpoints
+ *   events: ClusterEvent[], keyspaces: Keyspaces, 'node-history': History}} Endpoints
  */
 
 const TIMEOUT_MS = 30_000;

@@ -7,6 +7,7 @@ import { TONES, badge, byId, href, icon, link } from './dom.mjs';
 import { eventsPage } from './events.mjs';
 import * as format from './format.mjs';
 import { heatPage } from './heat.mjs';
+import { keyspacesPage } from './keyspaces.mjs';
 import { nodesPage } from './nodes.mjs';
 import { overviewPage } from './overview.mjs';
 import { profilePage } from './profile.mjs';
@@ -21,6 +22,7 @@ const PAGES = [
   ['events', 'Events', eventsPage, 'M9 6h11M9 12h11M9 18h11M4 6h.1M4 12h.1M4 18h.1'],
   ['heat', 'Heat map', heatPage, 'M4 4h16v16H4zM4 12h16M12 4v16'],
   ['regions', 'Regions', regionsPage, 'M12 4l9 5-9 5-9-5zM3 15l9 5 9-5'],
+  ['keyspaces', 'Keyspaces', keyspacesPage, 'M4 4h7v7H4zM13 4h7v7h-7zM4 13h7v7H4zM13 13h7v7h-7z'],
   ['slow', 'Slow requests', slowPage, 'M12 3a9 9 0 1 0 .1 0zM12 7v5l3 3'],
   ['locks', 'Locks', locksPage, 'M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3'],
   ['profile', 'Profiles', profilePage, 'M4 5h16M4 10h9M17 10h3M4 15h6M4 20h2'],

@@ -1,0 +1,272 @@
+//! `grant`, `revoke` and `grants`, and the connection to PD's service for tenants.
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use client::{Api, ClientOptions, RawClient};
+use proto::ferrite_tenant::change::Kind;
+use proto::ferrite_tenant::grant::Scope;
+use proto::ferrite_tenant::tenants_client::TenantsClient;
+use proto::ferrite_tenant::{Access, Change, ChangeRequest, DescribeRequest, DescribeResponse, Enforcement, Grant, GrantList};
+use proto::keyspacepb::KeyspaceMeta;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use crate::output::Output;
+use crate::text::Form;
+use crate::{Args, advise};
+
+/// PD waits twice for all nodes, for up to five seconds each time.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_BYTES_MAX: usize = 128 << 20;
+
+const GRANT_EXAMPLES: &str = "\
+Examples:
+  ferrite ctl grant shop-app write --keyspace shop     API V2
+  ferrite ctl grant reports read --prefix orders/      API V1
+  ferrite ctl grant elector write --etcd-prefix /election/
+
+The first grant turns enforcement on. From then on, a certificate that is neither an admin nor a peer can use only what it is
+granted. See docs/how-to/tenants.md.";
+
+/// Give a certificate access to a keyspace (--keyspace) or to key prefixes.
+#[derive(Debug, clap::Args)]
+#[command(after_help = GRANT_EXAMPLES)]
+pub struct GrantArgs {
+    /// The common name of the certificate.
+    name: String,
+    /// It replaces the access of an earlier grant for the same keys.
+    access: AccessArg,
+    #[command(flatten)]
+    prefixes: Prefixes,
+}
+
+/// Remove a certificate's grants: those for the given keyspace and prefixes, or else all. Exit code 1 if a node has not
+/// confirmed it.
+#[derive(Debug, clap::Args)]
+pub struct RevokeArgs {
+    /// The common name of the certificate.
+    name: String,
+    #[command(flatten)]
+    prefixes: Prefixes,
+}
+
+/// List the grants, or turn their enforcement on or off.
+#[derive(Debug, clap::Args)]
+pub struct GrantsArgs {
+    #[command(subcommand)]
+    action: Option<GrantsAction>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum GrantsAction {
+    /// List the grants (the default).
+    List,
+    /// Enforce the grants. Exit code 1 if a node has not confirmed it.
+    On,
+    /// Let every client certificate use all data. The grants are kept, and new ones do not turn enforcement on.
+    Off {
+        /// Confirm the change.
+        #[arg(long, required = true)]
+        yes: bool,
+    },
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum AccessArg {
+    Read,
+    /// Includes reading.
+    Write,
+}
+
+#[derive(Debug, clap::Args)]
+struct Prefixes {
+    /// The raw and transactional keys with this prefix. Can be repeated. An empty prefix means all keys.
+    #[arg(long, value_name = "KEY")]
+    prefix: Vec<String>,
+    /// The etcd keys with this prefix. Can be repeated.
+    #[arg(long, value_name = "KEY")]
+    etcd_prefix: Vec<String>,
+}
+
+/// A connection to the PD leader.
+pub(crate) struct Link {
+    client: TenantsClient<Channel>,
+    cluster_id: u64,
+    timeout: Duration,
+}
+
+pub async fn grant(args: &Args, form: Form, grant: &GrantArgs) -> anyhow::Result<bool> {
+    let mut link = Link::connect(args).await?;
+    let scopes = link.scopes(args, form, &grant.prefixes).await?;
+    ensure!(
+        !scopes.is_empty(),
+        "specify what to grant with --keyspace, --prefix or --etcd-prefix"
+    );
+    let access = match grant.access {
+        AccessArg::Read => Access::Read,
+        AccessArg::Write => Access::Write,
+    };
+    let before = link.describe().await?.policy.unwrap_or_default().enforcement();
+    link.change(Kind::Grant(list(&grant.name, scopes.into_iter().map(Some), access)))
+        .await?;
+    match before {
+        Enforcement::Unset => eprintln!("grants are now enforced: other certificates need one too, except for admins and peers"),
+        Enforcement::Off => eprintln!("grants are not enforced: run `ferrite ctl grants on` when all are in place"),
+        Enforcement::On => {}
+    }
+    Ok(true)
+}
+
+pub async fn revoke(args: &Args, form: Form, revoke: &RevokeArgs) -> anyhow::Result<bool> {
+    let mut link = Link::connect(args).await?;
+    let scopes = link.scopes(args, form, &revoke.prefixes).await?;
+    let all = scopes.is_empty().then_some(None);
+    let scopes = scopes.into_iter().map(Some).chain(all);
+    link.change(Kind::Revoke(list(&revoke.name, scopes, Access::None))).await
+}
+
+pub async fn grants(args: &Args, out: &mut Output<impl Write>, grants: &GrantsArgs) -> anyhow::Result<bool> {
+    let mut link = Link::connect(args).await?;
+    match grants.action {
+        Some(GrantsAction::On) => return link.change(Kind::Enforce(Enforcement::On.into())).await,
+        Some(GrantsAction::Off { .. }) => return link.change(Kind::Enforce(Enforcement::Off.into())).await.map(|_| true),
+        None | Some(GrantsAction::List) => {}
+    }
+    let described = link.describe().await?;
+    let policy = described.policy.unwrap_or_default();
+    let is_enforced = policy.enforcement() == Enforcement::On;
+    let row = |grant: &Grant| {
+        let (kind, scope) = match grant.scope.as_ref()? {
+            Scope::Keyspace(id) => {
+                let keyspace = described.keyspaces.iter().find(|keyspace| keyspace.id == *id)?;
+                ("keyspace", keyspace.name.clone().into())
+            }
+            Scope::Prefix(prefix) => ("prefix", out.form.value(prefix)),
+            Scope::EtcdPrefix(prefix) => ("etcd-prefix", out.form.value(prefix)),
+        };
+        Some(vec![
+            ("name", grant.name.clone().into()),
+            ("access", grant.access().as_str_name().to_lowercase().into()),
+            ("kind", kind.into()),
+            ("scope", scope),
+            ("enforced", is_enforced.into()),
+        ])
+    };
+    let rows = policy.grants.iter().filter_map(row).collect();
+    out.table(rows)?;
+    if !is_enforced {
+        eprintln!("grants are not enforced: every client certificate can use all data");
+    } else if policy.grants.is_empty() {
+        eprintln!("grants are enforced, and there are none: only admins and peers can use data");
+    }
+    Ok(true)
+}
+
+impl Link {
+    pub async fn connect(args: &Args) -> anyhow::Result<Link> {
+        // Here, `--keyspace` names the subject of the command.
+        let options = ClientOptions {
+            api: Api::V1,
+            ..crate::options(args)
+        };
+        let connected = RawClient::connect(&crate::endpoints(args), options).await;
+        let cluster = connected.map_err(|error| advise(error.into()))?;
+        let (pd, dialer) = (cluster.pd(), cluster.pd().dialer());
+        let leader = pd
+            .members()
+            .await?
+            .leader
+            .context("PD has no leader; see `ferrite ctl member`")?;
+        let url = leader.client_urls.first().context("the leader has no address")?;
+        let channel = dialer
+            .connect(dialer.endpoint(url)?.connect_timeout(crate::CONNECT_TIMEOUT))
+            .await;
+        let channel = channel.with_context(|| format!("connect to the leader at {url}"))?;
+        Ok(Link {
+            client: TenantsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX),
+            cluster_id: pd.cluster_id(),
+            timeout: args.timeout.0,
+        })
+    }
+
+    pub async fn describe(&mut self) -> anyhow::Result<DescribeResponse> {
+        let cluster_id = self.cluster_id;
+        call(self.timeout, self.client.describe(DescribeRequest { cluster_id })).await
+    }
+
+    /// Applies a change. Returns false, after a warning, if a node has not confirmed it.
+    pub async fn change(&mut self, kind: Kind) -> anyhow::Result<bool> {
+        let request = ChangeRequest {
+            cluster_id: self.cluster_id,
+            change: Some(Change {
+                now_ms: 0,
+                kind: Some(kind),
+            }),
+        };
+        let changed = call(self.timeout + CHANGE_TIMEOUT, self.client.change(request)).await?;
+        for node in &changed.unconfirmed {
+            eprintln!(
+                "warning: {node} has not confirmed the change. If it is stopped, it loads the change before it serves again. If it is \
+                 only cut off from PD, it keeps the previous rules until it reconnects."
+            );
+        }
+        Ok(changed.unconfirmed.is_empty())
+    }
+
+    /// Looks up a keyspace by its name or id.
+    pub async fn keyspace(&mut self, name: &str) -> anyhow::Result<KeyspaceMeta> {
+        let all = self.describe().await?.keyspaces;
+        ensure!(
+            !all.is_empty(),
+            "keyspaces require API V2, which this cluster does not use: grant a --prefix instead"
+        );
+        let found = all
+            .into_iter()
+            .find(|keyspace| keyspace.name == name || name.parse() == Ok(keyspace.id));
+        found.with_context(|| format!("keyspace `{name}` does not exist: `ferrite ctl keyspace` lists them"))
+    }
+
+    async fn scopes(&mut self, args: &Args, form: Form, prefixes: &Prefixes) -> anyhow::Result<Vec<Scope>> {
+        let mut scopes = Vec::new();
+        if let Some(name) = &args.keyspace {
+            ensure!(
+                prefixes.prefix.is_empty(),
+                "--prefix cannot be combined with --keyspace: a grant covers a whole keyspace"
+            );
+            scopes.push(Scope::Keyspace(self.keyspace(name).await?.id));
+        }
+        for prefix in &prefixes.prefix {
+            scopes.push(Scope::Prefix(form.parse(prefix)?));
+        }
+        for prefix in &prefixes.etcd_prefix {
+            scopes.push(Scope::EtcdPrefix(form.parse(prefix)?));
+        }
+        Ok(scopes)
+    }
+}
+
+async fn call<A>(timeout: Duration, call: impl Future<Output = Result<Response<A>, Status>>) -> anyhow::Result<A> {
+    match tokio::time::timeout(timeout, call).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => Err(anyhow!(
+            "PD does not support grants, quotas and the states of keyspaces: upgrade all nodes"
+        )),
+        Ok(Err(status)) => Err(anyhow!("{}", status.message())),
+        Err(_) => Err(anyhow!(
+            "the PD leader did not respond within {timeout:?}: a change may still be applied"
+        )),
+    }
+}
+
+fn list(name: &str, scopes: impl Iterator<Item = Option<Scope>>, access: Access) -> GrantList {
+    let grant = |scope| Grant {
+        name: name.to_owned(),
+        scope,
+        access: access.into(),
+    };
+    GrantList {
+        grants: scopes.map(grant).collect(),
+    }
+}
