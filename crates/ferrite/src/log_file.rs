@@ -3,6 +3,7 @@
 //! The thread `log-file` swaps the descriptor atomically, so no line is lost or split, and threads that log never wait for a
 //! rotation. Lines that a full disk rejects are dropped.
 
+mod audit;
 mod rotation;
 
 use std::fs::File;
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
+pub use self::audit::AuditFile;
 pub use self::rotation::old_path;
 use crate::config::LoggingConfig;
 

@@ -31,7 +31,7 @@ pub use self::reload::LoadConfig;
 pub use self::store::{PdLocation, StoreNode};
 use crate::config::{Config, Role, listen_addr, strip_scheme};
 use crate::failure::Failure;
-use crate::log_file::{self, LogFile};
+use crate::log_file::{self, AuditFile, LogFile};
 use crate::status::crashes::CrashMarker;
 use crate::status::{self, Status};
 
@@ -76,6 +76,8 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     let mut stop_signal = StopSignal::new()?;
     let hangup = signal(SignalKind::hangup()).context("listen for signals")?;
     let security = Security::open(&config.security)?;
+    kv_server::tenants::recall(&config.server.data_dir.join("store"), &security.tenants);
+    let audit_file = AuditFile::start(&config.log)?;
     let ports = Ports::bind(config)?;
     ports.register_advertised(config)?;
     let data = DataDir::open(&config.server.data_dir, config.server.disk_reserve)?;
@@ -88,6 +90,7 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     let reloader = reload::Reloader {
         load,
         log_file,
+        audit_file,
         security: security.clone(),
         status: status.clone(),
     };

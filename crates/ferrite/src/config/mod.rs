@@ -159,10 +159,13 @@ section! { "pd",
 }
 
 section! { "log",
-    /// Logging. SIGHUP reloads `level`, `slow-threshold` and `redact-keys`, and reopens `file`.
+    /// Logging. SIGHUP reloads `level`, `slow-threshold` and `redact-keys`, and reopens `file` and `audit-file`.
     pub struct LoggingConfig {
         /// File to append the log to. Empty logs to standard error.
         pub file: PathBuf = PathBuf::new(),
+        /// File for the audit log of administrative changes and denied requests, with one JSON object per line. It rotates as
+        /// `file` does, and ignores `level`. Empty writes these lines to the log.
+        pub audit_file: PathBuf = PathBuf::new(),
         /// Size at which `file` is renamed to `file.1` and a new one is started. 0 disables rotation; otherwise at least 4KiB.
         pub file_size: ByteSize = ByteSize::mib(256),
         /// Rotated files to keep, from 1 to 1000.
@@ -422,6 +425,13 @@ impl Config {
         if log.file_size.0 > 0 && log.file_size < ByteSize::kib(4) {
             errors.add("log.file-size", log.file_size, "0, or at least 4KiB");
         }
+        if !log.audit_file.as_os_str().is_empty() && log.audit_file == log.file {
+            errors.add(
+                "log.audit-file",
+                format_args!("{:?}", log.audit_file),
+                "another path than log.file",
+            );
+        }
         errors.within("log.old-files-max", log.old_files_max, 1, 1000);
         if let Err(reason) = base::log::check_filter(&log.level) {
             errors.add(
@@ -502,6 +512,7 @@ impl Config {
     pub fn access_policy(&self, security: &Security) -> Policy {
         Policy {
             names: security.names.clone(),
+            tenants: security.tenants.clone(),
             allows_anonymous_admins: false,
             allowed_hosts: self.server.allowed_hosts.clone(),
             own_hosts: vec![

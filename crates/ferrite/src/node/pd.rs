@@ -23,6 +23,7 @@ use pd_server::peers::{Links, Peers};
 use pd_server::service;
 use pd_server::{clock, gc_driver, health};
 use proto::ferrite_pd::Member;
+use proto::ferrite_tenant::Enforcement;
 use tls::Dialer;
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
@@ -81,6 +82,12 @@ impl PdNode {
             me.name = known.name;
         }
         let handle = Handle::not_started(MemberId(me.id));
+        // The member may serve requests before it has replayed its log.
+        if pd::recovery::state(log.stored())?.tenants.enforcement() == Enforcement::On {
+            security.tenants.assume_enforced();
+        }
+        kv_server::tenants::check_can_enforce(&security.tenants)?;
+        pd_server::tenants::follow(&handle, security.tenants.clone());
         let (mode, mut identity) = (bootstrap_mode(config), log.stored().identity.clone());
         // A member that has received nothing from its group looks for it again, because recovery may have replaced it.
         if log.stored().is_empty() && !matches!(mode, Bootstrap::Single) {
@@ -201,6 +208,8 @@ fn serve(
         .add_service(status.grpc_health())
         .add_service(crate::diagnostics::server())
         .add_service(pd_server::restore::server(handle.clone()))
+        .add_service(pd_server::tenants::server(handle.clone(), security.dialer.clone()))
+        .add_service(net::tenants::confirm_server(security.tenants.clone()))
         .into_axum_router()
         .merge(http_api::routes(handle.clone(), crate::COMMIT))
         .merge(pages)

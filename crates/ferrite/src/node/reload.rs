@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use net::security::Security;
 use tokio::signal::unix::Signal;
-use tracing::{error, info, warn};
+use tracing::{error, warn};
 
 use super::blocking;
 use crate::config::Config;
 use crate::failure::Failure;
-use crate::log_file::LogFile;
+use crate::log_file::{AuditFile, LogFile};
 use crate::status::Status;
 
 /// Reads the configuration file again, and overrides it with the command line.
@@ -20,6 +20,7 @@ pub type LoadConfig = Arc<dyn Fn() -> Result<Config, Failure> + Send + Sync>;
 pub(super) struct Reloader {
     pub load: LoadConfig,
     pub log_file: LogFile,
+    pub audit_file: AuditFile,
     pub security: Security,
     pub status: Arc<Status>,
 }
@@ -29,9 +30,10 @@ impl Reloader {
     pub async fn run(self, mut hangup: Signal) {
         while hangup.recv().await.is_some() {
             self.log_file.reopen();
+            self.audit_file.reopen();
             let reloader = self.clone();
             match blocking(move || reloader.status.update_config(|old| reloader.reload(old))).await {
-                Ok(changed) => info!(target: "audit", changed = changed.join(", "), "reloaded the configuration"),
+                Ok(changed) => net::audit::record_settings("reloaded the configuration", &changed),
                 Err(error) => {
                     let error = base::log::chain(error.as_ref()).to_string();
                     error!(error, "failed to reload the configuration; keeping the previous settings");
@@ -48,6 +50,13 @@ impl Reloader {
         for config in [&loaded, &new] {
             let errors = config.validate();
             ensure!(errors.is_empty(), "{}", errors.join("; "));
+        }
+        if let Some(obstacle) = loaded
+            .security
+            .grant_obstacle()
+            .filter(|_| self.security.tenants.is_enforced())
+        {
+            bail!("the cluster enforces grants, but {obstacle}");
         }
         self.security.reload(&new.security).context("reload the certificates")?;
         let ignored = new.changed_options(&loaded);

@@ -24,6 +24,7 @@ use kv_server::resolved_ts::StoreResolvedTs;
 use kv_server::service::{Identity, ImportService, TikvService};
 use kv_server::split::Splitter;
 use kv_server::stale_peers::StalePeers;
+use kv_server::tenants::Enforcer;
 use kv_server::transport::{Network, service};
 use kv_server::unsafe_recovery::UnsafeRecoveryService;
 use kv_server::write_limits::RaftWriteLimits;
@@ -121,6 +122,9 @@ impl StoreNode {
         let safe_point = SafePoint::default();
         safe_point.raise_each(&link.gc_safe_point(deadline()).await.context("get the GC safe point")?);
 
+        let data = (disk.engine.clone(), config.server.api_version);
+        let enforcer = Enforcer::start(id, link.clone(), security.tenants.clone(), data, dir).await?;
+
         let cluster = link.cluster();
         let network = Network::new(
             cluster,
@@ -191,6 +195,7 @@ impl StoreNode {
             TikvService::new(kv.clone(), txn.clone(), Identity { cluster, store: id }, api).with_splits(Arc::new(splits.clone()));
         let tikv = tikv.with_read_pool(config.read_pool.clone());
         let tikv = tikv.with_resolved_ts(StoreResolvedTs::new(raft.clone(), txn.clone(), link.clone(), stores.clone()));
+        let tikv = tikv.with_tenants(security.tenants.clone(), enforcer.quotas());
         let raw = tikv.raw();
         Throttle::connect(&[&raw.throttle, &txn.throttle], RaftWriteLimits(raft.clone()));
         let importer = Arc::new(Importer::new(import::Parts {
@@ -232,6 +237,7 @@ impl StoreNode {
             .add_service(UnsafeRecoveryService::new(raft.clone(), link.clone()).into_server())
             .add_service(DebugService::server(raft.engine().clone()))
             .add_service(status.grpc_health())
+            .add_service(net::tenants::confirm_server(security.tenants.clone()))
             .into_axum_router()
             .merge(status.node_routes())
             .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
@@ -305,6 +311,7 @@ impl StoreNode {
                 rate_updater,
                 probe,
                 tokio::spawn(imports.sweep()),
+                tokio::spawn(enforcer.run()),
             ],
             _metrics: metrics,
         };

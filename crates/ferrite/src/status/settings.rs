@@ -9,7 +9,7 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use dashboard::Audience;
 use serde_json::{Map, Value, json};
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::Status;
 use crate::compat;
@@ -88,7 +88,7 @@ async fn apply(status: Arc<Status>, changes: Map<String, Value>) -> Result<(), R
     let outcome = tokio::task::spawn_blocking(apply).await;
     let outcome = outcome.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the process is shutting down\n".to_owned()))?;
     let changed = outcome.map_err(|error| bad_request(&error.to_string()))?;
-    info!(target: "audit", changed = changed.join(", "), "changed the configuration");
+    net::audit::record_settings("changed the configuration", &changed);
     Ok(())
 }
 
