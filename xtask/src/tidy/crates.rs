@@ -24,7 +24,7 @@ const EDGES: &[(&str, &str)] = &[
     ("copr", "base copr-expr"),
     ("rocksdb-table", ""),
     ("backup", "base crypto proto engine txn pd client storage rocksdb-table"),
-    ("kv-server", "base crypto proto tls http-guard engine raftstore txn feed pd client net storage copr backup"),
+    ("kv-server", "base proto tls http-guard engine raftstore txn feed pd client net storage copr backup"),
     ("pd-server", "base proto tls http-guard engine raftstore txn pd client net storage"),
     ("dashboard", "base crypto proto tls raftstore pd net storage kv-server pd-server"),
     ("test-pd", "base proto pd pd-server"),
