@@ -3,8 +3,11 @@
 //! A [`Disk`] accounts for two resources. *Space*: a large write first takes a [`Reservation`], so that concurrent writers
 //! do not count on the same free bytes. *File descriptors*: SSTs are opened through a bounded cache, which gives
 //! descriptors back when the process has none left. Tests and the simulator can inject a shortage of either.
+//!
+//! It also carries the store's [`Keyring`], with which every user of the disk seals what it writes.
 
 mod renew;
+mod sealed;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -13,11 +16,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
+use crypto::Keyring;
 use quick_cache::sync::Cache;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
 pub use self::renew::{NEW, renew};
+pub use self::sealed::stream_usage;
 
 /// An engine takes a quarter of the process's descriptors, within these limits.
 const ENGINE_DESCRIPTORS_MIN: u64 = 40;
@@ -35,6 +40,7 @@ pub struct Disk(Arc<Shared>);
 
 struct Shared {
     dir: PathBuf,
+    keyring: Keyring,
     reserved_bytes: AtomicU64,
     cached_files: Cache<u64, Arc<File>>,
     next_file_number: AtomicU64,
@@ -60,14 +66,24 @@ pub(crate) struct CachedFile {
 impl Disk {
     /// `dir` is any directory on the file system. It must exist whenever the free space is read.
     pub fn new(dir: &Path) -> Disk {
+        Disk::with_keyring(dir, Keyring::default())
+    }
+
+    /// As [`Disk::new`], for files that are encrypted as `keyring` requires.
+    pub fn with_keyring(dir: &Path, keyring: Keyring) -> Disk {
         Disk(Arc::new(Shared {
             dir: dir.to_owned(),
+            keyring,
             reserved_bytes: AtomicU64::new(0),
             cached_files: Cache::new((engine_descriptors(descriptor_limit()) - UNCACHED_DESCRIPTORS) as usize),
             next_file_number: AtomicU64::new(0),
             injected_free_bytes: AtomicU64::new(NOT_INJECTED),
             injects_descriptor_shortage: AtomicBool::new(false),
         }))
+    }
+
+    pub fn keyring(&self) -> &Keyring {
+        &self.0.keyring
     }
 
     /// The bytes that this process can still write, including reserved ones.

@@ -38,13 +38,14 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::Bytes;
+use crypto::{KeyId, Usage};
 
 #[cfg(feature = "rocksdb")]
 pub use self::rocksdb::RocksEngine;
 pub use config::{BottomCompression, Compression, EngineConfig, Kind};
 use disk::Disk;
 pub use filter::{Filter, Pass};
-pub use lsm::LsmEngine;
+pub use lsm::{LsmEngine, is_encrypted};
 pub use memory::{Fault, MemEngine};
 pub use pressure::{Backlog, Pressure};
 pub use resources::Resources;
@@ -54,7 +55,7 @@ pub fn open(dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
     open_on(&Disk::new(dir), dir, config)
 }
 
-/// As [`open`], on a disk that is shared with other writers. RocksDB does not use `disk`.
+/// As [`open`], on a disk that is shared with other writers. RocksDB does not use `disk`, and cannot encrypt.
 pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
     // Only RocksDB creates a file named `CURRENT`.
     let kind = match (dir.join("CURRENT").exists(), dir.join(lsm::FORMAT_FILE).exists()) {
@@ -64,6 +65,10 @@ pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<Arc<dyn
     };
     match kind {
         Kind::Lsm | Kind::Fjall => Ok(Arc::new(LsmEngine::open_on(disk, dir, config)?)),
+        Kind::RocksDb if disk.keyring().has_secrets() => Err(Error::Backend {
+            act: "open",
+            message: format!("{} is a RocksDB directory, which cannot be encrypted", dir.display()),
+        }),
         #[cfg(feature = "rocksdb")]
         Kind::RocksDb => Ok(Arc::new(RocksEngine::open(dir, config)?)),
         #[cfg(not(feature = "rocksdb"))]
@@ -158,6 +163,9 @@ pub enum Error {
     /// A checksum or structure on disk is not what was written.
     #[error("data is corrupt: {what}")]
     Corrupt { what: String },
+    /// A file needs a key that the store does not have. Unlike after corruption, the right keys make it readable.
+    #[error("cannot open {path}")]
+    Key { path: String, source: crypto::Error },
     /// The disk has no free space.
     #[error("no space left on the disk of {dir}")]
     DiskFull { dir: String },
@@ -189,6 +197,17 @@ impl Error {
     /// Returns true if the engine is intact, and the call can be repeated once there is free space or a free descriptor.
     pub fn is_transient(&self) -> bool {
         matches!(self, Error::DiskFull { .. } | Error::OutOfDescriptors { .. })
+    }
+
+    /// Converts the error from opening `part` of a file, whose checksum was valid.
+    fn from_crypto(path: &Path, part: &str, source: crypto::Error) -> Error {
+        let path = path.display().to_string();
+        match source {
+            crypto::Error::Forged => Error::Corrupt {
+                what: format!("{path}: {part}: {source}"),
+            },
+            source => Error::Key { path, source },
+        }
     }
 
     /// Distinguishes the transient errors from other failures of the system.
@@ -401,6 +420,19 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
 
     /// Bytes on disk of the whole engine, for reports.
     fn disk_bytes(&self) -> u64;
+
+    /// The keys that the engine's files need.
+    fn key_usage(&self) -> Usage {
+        let mut usage = Usage::default();
+        usage.add(KeyId::PLAIN, self.disk_bytes());
+        usage
+    }
+
+    /// Rewrites everything but the SSTs with the current key of the [`Disk`]. [`compact_range`](Engine::compact_range) rewrites
+    /// those. Cheap if there is nothing to do.
+    fn reseal(&self) -> Result<()> {
+        Ok(())
+    }
 
     /// Estimates the bytes that compactions must move to a deeper level, if the engine can.
     fn compaction_backlog(&self) -> Option<u64> {

@@ -58,6 +58,7 @@ mod ranges;
 mod readers;
 mod reclaim;
 mod record;
+mod reseal;
 mod rows;
 mod run;
 mod schedule;
@@ -77,6 +78,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
+use crypto::Usage;
 use parking_lot::{Condvar, Mutex};
 
 use crate::disk::Disk;
@@ -104,6 +106,7 @@ use span::Span;
 use sst::Files;
 
 pub(crate) use format::FORMAT_FILE;
+pub use format::is_encrypted;
 
 /// The row cache gets one in this many bytes of the cache. The block cache gets the rest.
 const ROWS_PART: u64 = 8;
@@ -195,10 +198,10 @@ impl Core {
         metrics::export_lookups();
         let row_cache_bytes = config.cache_size.0 / ROWS_PART;
         let files = Files::new(disk, dir, config.cache_size.0 - row_cache_bytes);
-        let (version, base) = manifest::load(dir, &files, levels::PINNED_CACHES * config.cache_size.0)?;
+        let (version, base, manifest_usage) = manifest::load(dir, &files, levels::PINNED_CACHES * config.cache_size.0)?;
         let memory = Arc::new(Memory::new(stripes));
         let mut bytes = 0;
-        let found = log::replay(&dir.join("log"), format.key, |seqno, mut ops| {
+        let found = log::replay(&dir.join("log"), format.key, disk.keyring(), |seqno, mut ops| {
             ops.retain(|op| seqno > version[op.cf()].flushed);
             bytes += memtable::accounted_bytes(&ops);
             memory.insert(seqno, &ops, &Body::encode(&ops));
@@ -233,7 +236,7 @@ impl Core {
             log: Log::new(found.last),
             levels: Mutex::new(Levels {
                 schedule: Schedule::new(picker, config.compaction_threads),
-                manifest: ManifestWriter::new(disk, dir, format, base, config.memtable_size.0),
+                manifest: ManifestWriter::new(disk, dir, format, base, manifest_usage, config.memtable_size.0),
             }),
             piece_ended: Condvar::new(),
             boundaries: Boundaries::default(),
@@ -250,7 +253,7 @@ impl Core {
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
         core.gauges.on_write(bytes);
         core.request_compaction(&mut core.levels.lock());
-        core.remove_replayed_segments(found)?;
+        core.remove_replayed_segments(&found)?;
         Ok(core)
     }
 }
@@ -372,6 +375,14 @@ impl Engine for LsmEngine {
 
     fn disk_bytes(&self) -> u64 {
         self.core.files.bytes() + log::disk_bytes(&self.core.dir.join("log"))
+    }
+
+    fn key_usage(&self) -> Usage {
+        self.core.key_usage()
+    }
+
+    fn reseal(&self) -> Result<()> {
+        self.core.reseal()
     }
 
     fn compaction_backlog(&self) -> Option<u64> {

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::small;
-use engine::{Batch, Cf, Engine, Error, LsmEngine};
+use common::{keys, small};
+use engine::{Batch, Cf, Engine, Error};
 use rand::{Rng, SeedableRng, rngs::StdRng};
+use tempfile::TempDir;
 
 /// Values that the store below holds.
 fn value(number: u32) -> String {
@@ -21,7 +22,7 @@ const KEYS: u32 = 2000;
 
 /// A store with tables in each family and a log that is not flushed; every batch synced.
 fn store(dir: &Path) {
-    let engine = LsmEngine::open(dir, &small()).unwrap();
+    let engine = common::open(dir, &small()).unwrap();
     for number in 0..KEYS {
         let mut batch = Batch::new();
         for cf in Cf::ALL {
@@ -57,7 +58,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Opens the engine, reads everything and returns the number of batches. Panics unless they are a correct prefix.
 fn read_all(dir: &Path) -> engine::Result<u32> {
-    let engine = LsmEngine::open(dir, &small())?;
+    let engine = common::open(dir, &small())?;
     let snapshot = engine.snapshot();
     let mut counts = BTreeMap::new();
     for cf in Cf::ALL {
@@ -82,9 +83,23 @@ fn is_corruption_error(error: &Error) -> bool {
     matches!(error, Error::Corrupt { .. } | Error::Format { .. })
 }
 
-#[test]
-fn flipped_bits() {
-    let whole = tempfile::tempdir().unwrap();
+/// Declares each test for a plain and for an encrypted directory.
+macro_rules! suite {
+    ($($test:ident)*) => {
+        mod plain { $(#[test] fn $test() { super::$test(tempfile::tempdir().unwrap()); })* }
+        mod encrypted { $(#[test] fn $test() { super::$test(super::encrypted_dir()); })* }
+    };
+}
+
+suite! { flipped_bits truncated_wal missing_files }
+
+fn encrypted_dir() -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    keys::encrypt(dir.path());
+    dir
+}
+
+fn flipped_bits(whole: TempDir) {
     store(whole.path());
     let mut random = StdRng::seed_from_u64(3);
     let mut kinds: BTreeMap<String, (u32, u32)> = BTreeMap::new();
@@ -135,11 +150,9 @@ fn flipped_bits() {
     assert!(detected > 20, "{kinds:?}");
 }
 
-#[test]
-fn truncated_wal() {
-    let whole = tempfile::tempdir().unwrap();
+fn truncated_wal(whole: TempDir) {
     {
-        let engine = LsmEngine::open(whole.path(), &Default::default()).unwrap();
+        let engine = common::open(whole.path(), &Default::default()).unwrap();
         for number in 0..KEYS {
             let mut batch = Batch::new();
             for cf in Cf::ALL {
@@ -166,19 +179,17 @@ fn truncated_wal() {
         let about = (u64::from(KEYS) * cut / len) as u32;
         assert!(count.abs_diff(about) <= 20, "cut to {cut} of {len}: {count} batches");
         // The truncated batches stay lost, and new writes succeed.
-        let engine = LsmEngine::open(dir.path(), &small()).unwrap();
+        let engine = common::open(dir.path(), &small()).unwrap();
         let mut batch = Batch::new();
         batch.put(Cf::Lock, "new", "batch");
         engine.write(batch).unwrap();
         drop(engine);
-        let engine = LsmEngine::open(dir.path(), &small()).unwrap();
+        let engine = common::open(dir.path(), &small()).unwrap();
         assert!(engine.get(Cf::Lock, b"new").unwrap().is_some());
     }
 }
 
-#[test]
-fn missing_files() {
-    let whole = tempfile::tempdir().unwrap();
+fn missing_files(whole: TempDir) {
     store(whole.path());
     for file in files(whole.path()) {
         let name = file.strip_prefix(whole.path()).unwrap();
@@ -192,6 +203,7 @@ fn missing_files() {
                 "{} is missing: only {count} batches",
                 name.display()
             ),
+            Err(Error::Key { .. }) if name == Path::new(crypto::KEYS_FILE) => {}
             Err(error) => assert!(is_corruption_error(&error), "{} is missing: {error:?}", name.display()),
         }
     }
@@ -203,7 +215,7 @@ fn other_formats_are_rejected() {
     store(dir.path());
     for text in ["ferrite engine 2 key 00000001\n", "", "something else"] {
         fs::write(dir.path().join("FORMAT"), text).unwrap();
-        let error = LsmEngine::open(dir.path(), &small()).unwrap_err();
+        let error = common::open(dir.path(), &small()).unwrap_err();
         assert!(matches!(error, Error::Format { .. }), "{text:?}: {error:?}");
     }
 }
@@ -211,7 +223,7 @@ fn other_formats_are_rejected() {
 #[test]
 fn an_interrupted_creation_is_begun_again() {
     let whole = tempfile::tempdir().unwrap();
-    LsmEngine::open(whole.path(), &small()).unwrap();
+    common::open(whole.path(), &small()).unwrap();
     for keep in ["", "default", "log"] {
         let dir = tempfile::tempdir().unwrap();
         for file in files(whole.path()) {

@@ -1,5 +1,7 @@
 //! Corrupt SSTs: what fails, what keeps working, and how the corruption is found and removed.
 
+mod common;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,6 +9,7 @@ use std::time::Duration;
 
 use base::{ByteSize, MonoTime};
 use bytes::Bytes;
+use common::keys;
 use engine::{Batch, Cf, Corruption, Engine, EngineConfig, Error, LsmEngine};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -32,6 +35,10 @@ fn config() -> EngineConfig {
     }
 }
 
+fn open(dir: &Path) -> LsmEngine {
+    LsmEngine::open_inline_on(&keys::disk(dir), dir, &config()).unwrap()
+}
+
 fn key(number: u32) -> Bytes {
     format!("key{number:05}").into()
 }
@@ -49,11 +56,25 @@ fn flip(path: &Path, at: impl FnOnce(&[u8]) -> usize) {
 }
 
 impl Fixture {
-    /// Starts with all keys in the bottom level.
     fn new(seed: u64) -> Fixture {
+        Fixture::create(seed, false)
+    }
+
+    /// A plain and an encrypted engine.
+    fn both(seed: u64) -> impl Iterator<Item = Fixture> {
+        [false, true]
+            .into_iter()
+            .map(move |is_encrypted| Fixture::create(seed, is_encrypted))
+    }
+
+    /// Starts with all keys in the bottom level.
+    fn create(seed: u64, is_encrypted: bool) -> Fixture {
         let dir = tempfile::tempdir().unwrap();
+        if is_encrypted {
+            keys::encrypt(dir.path());
+        }
         let mut fixture = Fixture {
-            engine: LsmEngine::open_inline(dir.path(), &config()).unwrap(),
+            engine: open(dir.path()),
             model: BTreeMap::new(),
             rng: SmallRng::seed_from_u64(seed),
             dir,
@@ -65,7 +86,7 @@ impl Fixture {
 
     fn reopen(self) -> Fixture {
         drop(self.engine);
-        let engine = LsmEngine::open_inline(self.dir.path(), &config()).unwrap();
+        let engine = open(self.dir.path());
         Fixture { engine, ..self }
     }
 
@@ -142,14 +163,15 @@ impl Fixture {
 
 #[test]
 fn a_corrupt_block_fails_only_its_own_key_range() {
-    let fixture = Fixture::new(1);
-    let file = fixture.corrupt_a_data_block();
-    assert_eq!(fixture.engine.corruptions(), []);
-    assert!(matches!(fixture.scan(b"", b"", true), Err(Error::Corrupt { .. })));
-    let [corruption] = fixture.engine.corruptions().try_into().unwrap();
-    assert_eq!((corruption.cf, &corruption.file), (CF, &file));
-    assert!(fixture.model.keys().filter(|key| contains(&corruption, key)).count() < 30);
-    fixture.assert_reads();
+    for fixture in Fixture::both(1) {
+        let file = fixture.corrupt_a_data_block();
+        assert_eq!(fixture.engine.corruptions(), []);
+        assert!(matches!(fixture.scan(b"", b"", true), Err(Error::Corrupt { .. })));
+        let [corruption] = fixture.engine.corruptions().try_into().unwrap();
+        assert_eq!((corruption.cf, &corruption.file), (CF, &file));
+        assert!(fixture.model.keys().filter(|key| contains(&corruption, key)).count() < 30);
+        fixture.assert_reads();
+    }
 }
 
 #[test]
@@ -184,26 +206,27 @@ fn the_background_scrub_finds_corruption_without_reads() {
 /// The last replica of a range stays corrupt indefinitely.
 #[test]
 fn writes_and_compactions_continue_around_corruption() {
-    let mut fixture = Fixture::new(1);
-    let file = fixture.corrupt_a_data_block();
-    assert!(matches!(
-        fixture.engine.compact_range(CF, b"", b""),
-        Err(Error::Corrupt { .. })
-    ));
-    let corruptions = fixture.engine.corruptions();
-    // More flushes than level 0 may have runs.
-    (0..50).for_each(|_| fixture.put_random(600));
-    assert!(
-        fixture.engine.disk_bytes() < 4 * u64::from(KEYS) * 160,
-        "{}",
-        fixture.engine.disk_bytes()
-    );
-    assert_eq!(fixture.engine.corruptions(), corruptions);
-    let mut fixture = fixture.reopen();
-    fixture.assert_reads();
-    assert!(file.exists());
-    fixture.repair();
-    assert!(!file.exists());
+    for mut fixture in Fixture::both(1) {
+        let file = fixture.corrupt_a_data_block();
+        assert!(matches!(
+            fixture.engine.compact_range(CF, b"", b""),
+            Err(Error::Corrupt { .. })
+        ));
+        let corruptions = fixture.engine.corruptions();
+        // More flushes than level 0 may have runs.
+        (0..50).for_each(|_| fixture.put_random(600));
+        assert!(
+            fixture.engine.disk_bytes() < 4 * u64::from(KEYS) * 160,
+            "{}",
+            fixture.engine.disk_bytes()
+        );
+        assert_eq!(fixture.engine.corruptions(), corruptions);
+        let mut fixture = fixture.reopen();
+        fixture.assert_reads();
+        assert!(file.exists());
+        fixture.repair();
+        assert!(!file.exists());
+    }
 }
 
 #[test]
@@ -249,38 +272,39 @@ fn a_range_deletion_removes_corruption_that_was_not_found_before() {
 
 #[test]
 fn a_corrupt_bloom_filter_loses_nothing() {
-    let fixture = Fixture::new(1);
-    let file = fixture.engine.sst_paths(CF).remove(1);
-    // The header of a block starts with a magic number and its type.
-    flip(&file, |bytes| {
-        bytes.windows(5).rposition(|header| header == b"LSM\x03\x02").unwrap() + 50
-    });
-    fixture.assert_reads();
-    fixture.engine.tick().unwrap();
-    assert_eq!((fixture.scrub(), file.exists()), (Vec::new(), false));
-    fixture.assert_reads();
+    for fixture in Fixture::both(1) {
+        let file = fixture.engine.sst_paths(CF).remove(1);
+        // The header of a block starts with a magic number and its type.
+        flip(&file, |bytes| {
+            bytes.windows(5).rposition(|header| header == b"LSM\x03\x02").unwrap() + 50
+        });
+        fixture.assert_reads();
+        fixture.engine.tick().unwrap();
+        assert_eq!((fixture.scrub(), file.exists()), (Vec::new(), false));
+        fixture.assert_reads();
+    }
 }
 
 #[test]
 fn a_truncated_file_is_reported_at_startup() {
-    let fixture = Fixture::new(1);
-    let file = fixture.engine.sst_paths(CF).remove(1);
-    fs::File::options().write(true).open(&file).unwrap().set_len(1_000).unwrap();
-    let mut fixture = fixture.reopen();
-    assert_eq!(fixture.engine.corruptions()[0].file, file);
-    (0..6).for_each(|_| fixture.put_random(600));
-    fixture = fixture.reopen();
-    fixture.assert_reads();
-    fixture.repair();
-    assert!(!file.exists());
+    for fixture in Fixture::both(1) {
+        let file = fixture.engine.sst_paths(CF).remove(1);
+        fs::File::options().write(true).open(&file).unwrap().set_len(1_000).unwrap();
+        let mut fixture = fixture.reopen();
+        assert_eq!(fixture.engine.corruptions()[0].file, file);
+        (0..6).for_each(|_| fixture.put_random(600));
+        fixture = fixture.reopen();
+        fixture.assert_reads();
+        fixture.repair();
+        assert!(!file.exists());
+    }
 }
 
 /// `FERRITE_FLIP_SEEDS` sets the number of seeds.
 #[test]
 fn random_bit_flips_never_cause_a_wrong_read_or_stop_the_engine() {
     let seeds = std::env::var("FERRITE_FLIP_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
-        let mut fixture = Fixture::new(seed);
+    for mut fixture in (0..seeds).flat_map(Fixture::both) {
         for _ in 0..80 {
             let first = fixture.rng.random_range(0..KEYS);
             match fixture.rng.random_range(0..20) {

@@ -11,7 +11,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::time::Duration;
 
-use common::small;
+use common::{keys, small};
 use engine::{EngineConfig, Kind};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
@@ -42,25 +42,36 @@ fn rounds(default: u64) -> u64 {
 
 #[test]
 fn kill_leaves_a_prefix() {
-    must_leave_a_prefix(Kind::Lsm);
+    must_leave_a_prefix(Kind::Lsm, false);
+}
+
+/// The writer also rotates master keys and data keys, and retires them.
+#[test]
+fn kill_during_key_rotations_leaves_a_prefix() {
+    must_leave_a_prefix(Kind::Lsm, true);
 }
 
 #[test]
 fn kill_during_parallel_compactions_leaves_a_prefix() {
     let dir = tempfile::tempdir().unwrap();
     parallel_writer::interrupt_and_check(dir.path(), rounds(6), || {}, || {});
+    keys::encrypt(dir.path());
+    parallel_writer::interrupt_and_check(dir.path(), rounds(3), || {}, || {});
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
 fn kill_leaves_a_prefix_in_rocksdb() {
-    must_leave_a_prefix(Kind::RocksDb);
+    must_leave_a_prefix(Kind::RocksDb, false);
 }
 
-fn must_leave_a_prefix(kind: Kind) {
+fn must_leave_a_prefix(kind: Kind, is_encrypted: bool) {
     let dir = tempfile::tempdir().unwrap();
     // Later opens detect the engine kind from the directory.
     drop(engine::open(dir.path(), &EngineConfig { kind, ..small() }).unwrap());
+    if is_encrypted {
+        keys::encrypt(dir.path());
+    }
     let mut random = StdRng::seed_from_u64(7);
     let mut held = 0;
     for round in 0..rounds(12) {
@@ -71,7 +82,7 @@ fn must_leave_a_prefix(kind: Kind) {
         child.kill().unwrap();
         child.wait().unwrap();
         let acknowledged = writer::last_of(lines).max(acknowledged);
-        let engine = engine::open(dir.path(), &small()).unwrap();
+        let engine = engine::open_on(&keys::disk(dir.path()), dir.path(), &small()).unwrap();
         let found = writer::check(&*engine, &format!("round {round}"));
         assert!(
             found >= acknowledged,

@@ -14,7 +14,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use common::small;
+use common::{keys, small};
 use engine::{Batch, Cf, Engine, Error, LsmEngine};
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 
@@ -45,7 +45,20 @@ fn cuts() -> u64 {
 
 #[test]
 fn power_cut_leaves_a_prefix() {
+    must_leave_a_prefix(false);
+}
+
+/// The writer also rotates master keys and data keys, and retires them.
+#[test]
+fn power_cut_during_key_rotations_leaves_a_prefix() {
+    must_leave_a_prefix(true);
+}
+
+fn must_leave_a_prefix(is_encrypted: bool) {
     let Some(disk) = Disk::maybe_create() else { return };
+    if is_encrypted {
+        keys::encrypt(&disk.data());
+    }
     let mut random = StdRng::seed_from_u64(11);
     let mut held = 0;
     for cut in 0..cuts() {
@@ -58,7 +71,7 @@ fn power_cut_leaves_a_prefix() {
         child.kill().unwrap();
         child.wait().unwrap();
         disk.remount();
-        let engine = LsmEngine::open(&disk.data(), &small()).unwrap();
+        let engine = common::open(&disk.data(), &small()).unwrap();
         let found = writer::check(&engine, &format!("cut {cut}"));
         println!("cut {cut}: {acknowledged} batches synced, {found} found");
         assert!(
@@ -74,6 +87,8 @@ fn power_cut_leaves_a_prefix() {
 #[test]
 fn power_cut_during_parallel_compactions_leaves_a_prefix() {
     let Some(disk) = Disk::maybe_create() else { return };
+    parallel_writer::interrupt_and_check(&disk.data(), cuts(), || disk.lose_power(), || disk.remount());
+    keys::encrypt(&disk.data());
     parallel_writer::interrupt_and_check(&disk.data(), cuts(), || disk.lose_power(), || disk.remount());
 }
 

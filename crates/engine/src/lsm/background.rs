@@ -245,14 +245,15 @@ pub fn start(core: &Arc<Core>) -> Vec<JoinHandle<()>> {
 impl Core {
     /// Deletes the recovered WAL segments, so that restarts do not accumulate them. If they held unflushed batches, this starts
     /// the flush that deletes them.
-    pub(super) fn remove_replayed_segments(&self, found: log::Found) -> Result<()> {
+    pub(super) fn remove_replayed_segments(&self, found: &log::Found) -> Result<()> {
         let mut front = self.front.lock();
         if front.bytes > 0 {
             return self.maybe_seal(&mut front);
         }
         front.log.set_flushed(found.last);
         // On a full disk the segments stay until the next flush.
-        ignore_transient((front.log.sync_locked()).and_then(|()| log::remove_until(&self.dir.join("log"), found.segment)))
+        let removed = (front.log.sync_locked()).and_then(|()| log::remove_until(&self.dir.join("log"), found.segment));
+        ignore_transient(removed.map(|()| front.log.on_removed(found.segment)))
     }
 
     /// Seals the memtables, unless an earlier set still waits. After a transient error the flush thread tries again.

@@ -38,7 +38,9 @@ impl Core {
         self.readers.publish_memory(front.memory.clone());
         drop(front);
         self.log.sync_marks(&self.front)?;
-        log::remove_until(&self.dir.join("log"), sealed.segment)
+        log::remove_until(&self.dir.join("log"), sealed.segment)?;
+        self.front.lock().log.on_removed(sealed.segment);
+        Ok(())
     }
 
     fn flush_threads(&self) -> usize {

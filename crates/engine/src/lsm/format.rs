@@ -5,6 +5,8 @@ use std::hash::{BuildHasher, Hasher};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
 
+use crypto::Key;
+
 use super::dir::{fatal, sync_dir};
 use super::log::{self, Writer};
 use super::manifest::Manifest;
@@ -20,6 +22,8 @@ pub(super) const FORMAT_1: &str = "ferrite engine 1";
 pub(super) const FORMAT_2: &str = "ferrite engine 2";
 /// Adds SSTs with zstd, and manifests with a base. A directory has this format only while it may contain either.
 pub(super) const FORMAT_3: &str = "ferrite engine 3";
+/// Adds encryption to format 3. A directory has this format while its keyring has a secret. Older releases quote the name.
+pub(super) const FORMAT_4: &str = "ferrite engine 4 (encrypted)";
 
 /// The contents of [`FORMAT_FILE`].
 #[derive(Clone, Copy)]
@@ -47,7 +51,14 @@ pub fn lock(dir: &Path) -> Result<File> {
 
 /// Creates the directory or upgrades it from format 1, if necessary.
 pub fn prepare(disk: &Disk, dir: &Path) -> Result<Format> {
-    let (manifest, name, key) = match read_format(dir)? {
+    let (found, has_secrets) = (read_format(dir)?, disk.keyring().has_secrets());
+    // The manifest comes before the format, so it may be sealed only if the directory is new.
+    let manifest_key = if found.is_none() {
+        disk.keyring().current()
+    } else {
+        Key::default()
+    };
+    let (manifest, mut name, key) = match found {
         Some((FORMAT_1, key)) => (Some(upgrade::convert(disk, dir)?), FORMAT_2, key),
         Some((name, key)) => (None, name, key),
         None => (
@@ -56,12 +67,20 @@ pub fn prepare(disk: &Disk, dir: &Path) -> Result<Format> {
             create_wal(disk, dir)?,
         ),
     };
-    if let Some(manifest) = manifest {
-        Manifest::install(&manifest.prepare(disk, dir)?)?;
+    if let Some(manifest) = &manifest {
+        Manifest::install(&manifest.prepare(disk, dir, &manifest_key)?)?;
+    }
+    if manifest.is_some() || (has_secrets && name != FORMAT_4) {
+        name = if has_secrets { FORMAT_4 } else { name };
         write_format(dir, name, key)?;
     }
     upgrade::remove_old_lists(dir)?;
     Ok(Format { name, key })
+}
+
+/// Returns true if the engine in `dir` may contain encrypted data.
+pub fn is_encrypted(dir: &Path) -> bool {
+    matches!(read_format(dir), Ok(Some((FORMAT_4, _))))
 }
 
 /// Returns the directory's format and key, or `None` if its creation has not completed.
@@ -80,9 +99,9 @@ fn read_format(dir: &Path) -> Result<Option<(&'static str, u32)>> {
     let format = || Error::Format {
         dir: dir.display().to_string(),
         found: format!("{:?}", found.trim_end()),
-        wanted: format!("{FORMAT_3} and earlier"),
+        wanted: format!("{FORMAT_4} and earlier"),
     };
-    [FORMAT_1, FORMAT_2, FORMAT_3]
+    [FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4]
         .into_iter()
         .find_map(parse)
         .map(Some)

@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crypto::{Keyring, Usage};
 use parking_lot::{Condvar, Mutex};
 
 use super::dir::{Dir, fatal};
@@ -39,6 +40,10 @@ pub struct Writer {
     /// See [`Header`].
     synced: u64,
     flushed: u64,
+    /// The keys of the batches in the current segment.
+    usage: Usage,
+    /// The same for the earlier segments that exist, by number.
+    older_usage: Vec<(u64, Usage)>,
 }
 
 struct Segment {
@@ -96,6 +101,8 @@ impl Writer {
             last,
             synced,
             flushed,
+            usage: Usage::default(),
+            older_usage: vec![(found.segment, found.usage.clone())],
         })
     }
 
@@ -104,12 +111,25 @@ impl Writer {
         self.last
     }
 
+    pub fn key_usage(&self) -> Usage {
+        let mut total = self.usage.clone();
+        self.older_usage.iter().for_each(|(_, usage)| total.merge(usage));
+        total
+    }
+
+    /// Call this after [`remove_until`].
+    pub fn on_removed(&mut self, number: u64) {
+        self.older_usage.retain(|(segment, _)| *segment > number);
+    }
+
     /// Appends a batch. An error is never transient.
     pub fn append(&mut self, seqno: u64, body: &Body) -> Result<()> {
         let header = Header::new(seqno, self.last, self.synced, self.flushed);
         self.buffer.extend(record::encode_header(self.key, header, body));
         self.last = seqno;
-        let (mut rest, mut outcome) = (&body.bytes[..], Ok(()));
+        let (mut rest, mut outcome) = (body.stored(), Ok(()));
+        self.usage
+            .add(body.key.id(), (record::RECORD_HEADER_BYTES + rest.len()) as u64);
         if rest.len() >= BUFFER_BYTES {
             // A large body is not copied, except for a part that does not fit on the disk.
             outcome = self.write_out().and_then(|file| {
@@ -161,6 +181,7 @@ impl Writer {
         self.buffer.shrink_to(BUFFER_BYTES * 2);
         self.unsynced.push(file);
         self.dir_unsynced = true;
+        self.older_usage.push((self.segment.number, std::mem::take(&mut self.usage)));
         Ok(std::mem::replace(&mut self.segment, next).number)
     }
 
@@ -360,7 +381,7 @@ fn segments(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
 }
 
 /// The result of WAL recovery.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub struct Found {
     /// The last record of the chain, or the last flushed one if that is later.
     pub last: u64,
@@ -368,6 +389,8 @@ pub struct Found {
     pub flushed: u64,
     /// The highest segment.
     pub segment: u64,
+    /// The keys of the batches in all segments.
+    pub usage: Usage,
 }
 
 /// Reads the WAL, and passes every unflushed batch to `apply` in order.
@@ -375,7 +398,7 @@ pub struct Found {
 /// The chain of records ends at the first one that is missing or corrupt. A crash can do that to unsynced records. If any valid
 /// header shows that later records were synced, acknowledged data is lost, and the result is [`Error::Corrupt`]. Otherwise the
 /// unreachable tail is truncated, so that it is never read again.
-pub fn replay(dir: &Path, key: u32, mut apply: impl FnMut(u64, Vec<Op>)) -> Result<Found> {
+pub fn replay(dir: &Path, key: u32, keyring: &Keyring, mut apply: impl FnMut(u64, Vec<Op>)) -> Result<Found> {
     let paths = segments(dir)?;
     let segment = paths
         .last()
@@ -385,7 +408,7 @@ pub fn replay(dir: &Path, key: u32, mut apply: impl FnMut(u64, Vec<Op>)) -> Resu
         .0;
     let (flushed, synced) = scan_watermarks(dir, key, &paths)?;
     let mut last = flushed;
-    let mut tails = Vec::new();
+    let (mut tails, mut usage) = (Vec::new(), Usage::default());
     for (_, path) in &paths {
         let bytes = read(dir, path)?;
         let mut at = 0;
@@ -397,11 +420,15 @@ pub fn replay(dir: &Path, key: u32, mut apply: impl FnMut(u64, Vec<Op>)) -> Resu
                 if prev != last {
                     break;
                 }
-                let ops = record.ops().ok_or_else(|| Error::Corrupt {
+                let ops = (record.ops(keyring)).map_err(|e| Error::from_crypto(path, &format!("record {seqno}"), e))?;
+                let ops = ops.ok_or_else(|| Error::Corrupt {
                     what: format!("record {seqno} of {}", path.display()),
                 })?;
                 apply(seqno, ops);
                 last = seqno;
+            }
+            if !record.is_mark() {
+                usage.add(record.key(), record.len as u64);
             }
             at += record.len;
         }
@@ -424,7 +451,12 @@ pub fn replay(dir: &Path, key: u32, mut apply: impl FnMut(u64, Vec<Op>)) -> Resu
     for (_, path) in &paths {
         disk::renew(path).map_err(|e| Error::from_io("rewrite WAL", dir, e))?;
     }
-    Ok(Found { last, flushed, segment })
+    Ok(Found {
+        last,
+        flushed,
+        segment,
+        usage,
+    })
 }
 
 /// Returns the highest `flushed` and `synced` in any valid header. Skips the bodies of valid records.
@@ -508,7 +540,7 @@ mod tests {
         writer.close().expect("writes");
         let inode = || fs::metadata(&segments(dir.path()).expect("lists")[0].1).expect("there").ino();
         let before = inode();
-        assert_eq!(replay(dir.path(), 7, |_, _| {}).expect("reads").last, 1);
+        assert_eq!(replay(dir.path(), 7, &Keyring::default(), |_, _| {}).expect("reads").last, 1);
         assert_ne!(inode(), before);
     }
 }

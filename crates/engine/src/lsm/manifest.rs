@@ -1,7 +1,8 @@
 //! The manifest: a [`Version`] on disk.
 //!
 //! The file is a protobuf message followed by its CRC-32. Each change replaces the whole file by an atomic rename. A large
-//! manifest refers to a `base` for most of its extents.
+//! manifest refers to a `base` for most of its extents. An encrypted one has `FRMANSLD` and a sealed record in place of the
+//! message.
 
 mod base;
 #[cfg(test)]
@@ -14,6 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use crypto::{Header, Key, KeyId, Keyring, Purpose, Usage};
 use prost::Message;
 
 use self::base::Base;
@@ -29,6 +31,8 @@ pub use writer::ManifestWriter;
 
 const FILE: &str = "MANIFEST";
 const NEW_FILE: &str = "MANIFEST.new";
+/// No plain manifest starts like this, because its first byte is the tag of `families`.
+const SEALED_MAGIC: &[u8] = b"FRMANSLD";
 /// The bounds of a whole SST are recorded only up to this length, which keeps the manifest small.
 const OPTIONAL_BOUNDS_BYTES_MAX: usize = 512;
 /// A start uses a thread for each of this many SSTs, up to a limit. The threads mostly wait for the disk.
@@ -113,8 +117,8 @@ impl Manifest {
     }
 
     /// Writes and syncs the new manifest under a temporary name, and returns its directory. A failure changes nothing.
-    pub fn prepare(&self, disk: &Disk, dir: &Path) -> Result<Dir> {
-        self.write(disk, &dir.join(NEW_FILE))?;
+    pub fn prepare(&self, disk: &Disk, dir: &Path, key: &Key) -> Result<Dir> {
+        self.write(disk, &dir.join(NEW_FILE), key)?;
         Dir::open(disk, dir)
     }
 
@@ -126,8 +130,11 @@ impl Manifest {
         dir.sync()
     }
 
-    fn write(&self, disk: &Disk, path: &Path) -> Result<()> {
+    fn write(&self, disk: &Disk, path: &Path, key: &Key) -> Result<()> {
         let mut bytes = self.encode_to_vec();
+        if let Some(sealed) = key.seal_after(SEALED_MAGIC, Purpose::Manifest, &[], &[&bytes]) {
+            bytes = sealed;
+        }
         bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
         let written = disk.retry_open(|| File::create(path)).and_then(|file| {
             disk.write_all(&file, &bytes)?;
@@ -136,39 +143,49 @@ impl Manifest {
         written.map_err(|e| Error::from_io("write the manifest", path, e))
     }
 
-    /// Returns the current manifest with all its extents, and its base.
-    fn read(dir: &Path) -> Result<(Manifest, Option<Base>)> {
-        let mut manifest = Manifest::read_file(&dir.join(FILE))?;
+    /// Returns the current manifest with all its extents, its base, and the keys of their files.
+    fn read(dir: &Path, keyring: &Keyring) -> Result<(Manifest, Option<Base>, Usage)> {
+        let mut usage = Usage::default();
+        let mut manifest = Manifest::read_file(&dir.join(FILE), keyring, &mut usage)?;
         if manifest.base == 0 {
-            return Ok((manifest, None));
+            return Ok((manifest, None, usage));
         }
         let path = Base::path(dir, manifest.base);
-        let base = Base::new(manifest.base, Manifest::read_file(&path)?);
+        let base = Base::new(manifest.base, Manifest::read_file(&path, keyring, &mut usage)?);
         for run in manifest.families.iter_mut().flat_map(|family| &mut family.runs) {
             run.extents = (base.expand(&run.extents)).ok_or_else(|| corrupt(&path, "belongs to another manifest"))?;
         }
-        Ok((manifest, Some(base)))
+        Ok((manifest, Some(base), usage))
     }
 
-    fn read_file(path: &Path) -> Result<Manifest> {
+    fn read_file(path: &Path, keyring: &Keyring, usage: &mut Usage) -> Result<Manifest> {
         let bytes = fs::read(path).map_err(|e| read_error(path, e))?;
         let (message, _) = bytes
             .split_last_chunk()
             .filter(|(message, checksum)| crc32fast::hash(message) == u32::from_le_bytes(**checksum))
             .ok_or_else(|| corrupt(path, "checksum mismatch"))?;
+        let open = || match message.strip_prefix(SEALED_MAGIC) {
+            Some(record) => Ok((
+                Header::split(record)?.0.key,
+                keyring.open_record(Purpose::Manifest, &[], record)?,
+            )),
+            None => keyring.get(KeyId::PLAIN).map(|_| (KeyId::PLAIN, message.to_vec())),
+        };
+        let (key, message) = open().map_err(|e| Error::from_crypto(path, "the manifest", e))?;
+        usage.add(key, message.len() as u64);
         let is_valid = |manifest: &Manifest| {
             let mut runs = manifest.families.iter().flat_map(|family| &family.runs);
             manifest.families.len() == Cf::ALL.len() && runs.all(|run| run.level <= BOTTOM.into())
         };
-        let manifest = Manifest::decode(message).ok().filter(is_valid);
+        let manifest = Manifest::decode(&message[..]).ok().filter(is_valid);
         manifest.ok_or_else(|| corrupt(path, "has an unknown format"))
     }
 }
 
 /// Opens the SSTs that the manifest lists, and deletes all others. Indexes and Bloom filters stay in memory for the newest
-/// `pinned_bytes` of each column family.
-pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<(Version, Option<Base>)> {
-    let (manifest, base) = Manifest::read(dir)?;
+/// `pinned_bytes` of each column family. Also returns the manifest's base and keys.
+pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<(Version, Option<Base>, Usage)> {
+    let (manifest, base, usage) = Manifest::read(dir, files.disk.keyring())?;
     let mut version = Version::default();
     let mut listed: [BTreeSet<u64>; Cf::ALL.len()] = Default::default();
     for (cf, record) in Cf::ALL.into_iter().zip(manifest.families) {
@@ -204,7 +221,7 @@ pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<(Version, Op
     if creates_directories {
         sync_dir(dir)?;
     }
-    Ok((version, base))
+    Ok((version, base, usage))
 }
 
 /// An SST with corrupt metadata does not fail the start if the manifest has its bounds. Its whole range is then corrupt.

@@ -3,15 +3,22 @@
 //! Each record has its own checksums, so a reader can find valid records after a corrupt one. The records also form a chain, in
 //! which `prev` names the previous batch. Only an unbroken chain is applied. Header checksums are seeded with the directory's
 //! random key, so a user's value cannot be mistaken for a header.
+//!
+//! In an encrypted record, the body is the byte [`SEALED`], and then the sealed batch. The checksums
+//! cover the stored bytes, so recovery finds the end of the chain without a key.
 
 use std::ops::Range;
 
 use bytes::Bytes;
+use crypto::{Key, KeyId, Keyring, Purpose};
 
 use crate::{Cf, Op};
 
 const MAGIC: [u8; 4] = *b"FLR1";
 pub const RECORD_HEADER_BYTES: usize = 48;
+
+/// Starts an encrypted body. No change has this tag.
+const SEALED: u8 = 0x7f;
 
 /// The maximum size of a body, which is one batch.
 const BODY_BYTES_MAX: usize = 1 << 30;
@@ -54,17 +61,33 @@ fn header_crc(key: u32, header: &[u8]) -> u32 {
 #[derive(Default)]
 pub struct Body {
     pub bytes: Bytes,
+    /// What the WAL stores instead of `bytes`, if it is encrypted.
+    sealed: Option<Vec<u8>>,
+    /// Of the stored bytes.
     crc: u32,
+    pub key: Key,
 }
 
 impl Body {
     pub fn encode(ops: &[Op]) -> Body {
+        Body::seal(ops, Key::default())
+    }
+
+    pub fn seal(ops: &[Op], key: Key) -> Body {
         let mut bytes = Vec::with_capacity(ops.iter().map(encoded_len).sum());
         ops.iter().for_each(|op| encode_op(op, &mut bytes));
+        let sealed = key.seal_after(&[SEALED], Purpose::Wal, &[], &[&bytes]);
         Body {
-            crc: crc32fast::hash(&bytes),
+            crc: crc32fast::hash(sealed.as_ref().unwrap_or(&bytes)),
             bytes: bytes.into(),
+            sealed,
+            key,
         }
+    }
+
+    /// The bytes that follow the record's header.
+    pub fn stored(&self) -> &[u8] {
+        self.sealed.as_deref().unwrap_or(&self.bytes)
     }
 
     /// Returns where the key and the value of each of the encoded `ops` are. The memtables keep the body instead of copies. They
@@ -93,7 +116,7 @@ pub struct Change {
 
 /// Returns the bytes that precede `body` in its record.
 pub fn encode_header(key: u32, header: Header, body: &Body) -> [u8; RECORD_HEADER_BYTES] {
-    let (body_len, body_crc) = (body.bytes.len() as u32, body.crc);
+    let (body_len, body_crc) = (body.stored().len() as u32, body.crc);
     let mut bytes = [0; RECORD_HEADER_BYTES];
     bytes[..4].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&body_len.to_le_bytes());
@@ -168,15 +191,26 @@ impl Record<'_> {
         self.body.is_empty()
     }
 
-    /// Decodes the batch. The checksum was valid, so `None` indicates a bug rather than corruption.
-    pub fn ops(&self) -> Option<Vec<Op>> {
-        let mut ops = Vec::new();
-        let mut rest = self.body;
-        while !rest.is_empty() {
-            ops.push(decode_op(&mut rest)?);
-        }
-        Some(ops)
+    pub fn key(&self) -> KeyId {
+        let header = (self.body.strip_prefix(&[SEALED])).and_then(|record| crypto::Header::split(record).ok());
+        header.map_or(KeyId::PLAIN, |(header, _)| header.key)
     }
+
+    /// Decodes the batch. The checksum was valid, so `None` indicates a bug rather than corruption.
+    pub fn ops(&self, keyring: &Keyring) -> crypto::Result<Option<Vec<Op>>> {
+        match self.body.strip_prefix(&[SEALED]) {
+            Some(record) => Ok(decode_ops(&keyring.open_record(Purpose::Wal, &[], record)?)),
+            None => keyring.get(KeyId::PLAIN).map(|_| decode_ops(self.body)),
+        }
+    }
+}
+
+fn decode_ops(mut rest: &[u8]) -> Option<Vec<Op>> {
+    let mut ops = Vec::new();
+    while !rest.is_empty() {
+        ops.push(decode_op(&mut rest)?);
+    }
+    Some(ops)
 }
 
 fn decode_op(rest: &mut &[u8]) -> Option<Op> {
@@ -283,7 +317,7 @@ mod tests {
         let record = decode(KEY, &bytes[6..]).expect("whole");
         let header = record.header;
         assert_eq!((header.seqno, header.prev, header.synced, header.flushed), (9, 7, 5, 3));
-        assert_eq!(record.ops(), Some(ops()));
+        assert_eq!(record.ops(&Keyring::default()).expect("plain"), Some(ops()));
         assert!(!record.is_mark());
         let mark = decode(KEY, &bytes[6 + record.len..]).expect("whole");
         assert!(mark.is_mark() && mark.header.synced == 9);

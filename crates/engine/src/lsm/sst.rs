@@ -12,6 +12,7 @@ mod file;
 mod footer;
 mod output;
 mod reader;
+mod seal;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -24,7 +25,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crypto::Usage;
 use lsm_tree::table::filter::standard_bloom;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::dir::sync_dir;
@@ -38,6 +41,7 @@ use footer::Footer;
 pub use footer::take;
 pub use output::{Layout, Output};
 pub use reader::{Access, Sst, SstCursor};
+use seal::Seal;
 pub use verify::BlockPosition;
 
 /// This metadata property is 1 if the Bloom filter includes [prefixes](super::prefix).
@@ -57,8 +61,8 @@ pub struct Files {
     dir: PathBuf,
     shared: Arc<Shared>,
     next_id: AtomicU64,
-    /// The size of the files that a manifest has listed, and that were not deleted yet.
-    listed_bytes: AtomicU64,
+    /// The files that a manifest has listed, and that were not deleted yet.
+    listed: Mutex<Usage>,
 }
 
 impl Files {
@@ -69,7 +73,7 @@ impl Files {
             dir: dir.to_owned(),
             shared: Arc::new(Shared::new(cache_bytes)),
             next_id: AtomicU64::new(0),
-            listed_bytes: AtomicU64::new(0),
+            listed: Mutex::default(),
         }
     }
 
@@ -84,7 +88,7 @@ impl Files {
     pub fn open_unreadable(&self, cf: Cf, id: u64, span: Span, cause: &Error) -> Result<Sst> {
         let path = self.path(cf, id);
         let (file, bytes) = self.open_file(&path)?;
-        let sst = Sst::unreadable(id, self.block_file(path, self.disk.cache(file), bytes), span);
+        let sst = Sst::unreadable(id, self.block_file(path, self.disk.cache(file), bytes, Seal::default()), span);
         sst.file.corruption.record_lost(sst.span.clone(), cause);
         self.mark_listed(&sst);
         Ok(sst)
@@ -93,7 +97,11 @@ impl Files {
     /// Returns an SST that has no file.
     #[cfg(test)]
     pub fn made_up(&self, id: u64, span: Span, bytes: u64) -> Sst {
-        Sst::unreadable(id, self.block_file(PathBuf::new(), self.disk.uncached(), bytes), span)
+        Sst::unreadable(
+            id,
+            self.block_file(PathBuf::new(), self.disk.uncached(), bytes, Seal::default()),
+            span,
+        )
     }
 
     pub fn clear_block_cache(&self) {
@@ -107,9 +115,9 @@ impl Files {
 
     /// Deletes the files that neither the current version nor a snapshot uses. Readers therefore never wait for a deletion.
     pub fn delete_unused(&self) {
-        for (path, bytes) in self.shared.take_unused() {
-            self.listed_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        for (path, key, bytes) in self.shared.take_unused() {
             file::delete(&path);
+            self.listed.lock().subtract(key, bytes);
         }
     }
 
@@ -133,12 +141,17 @@ impl Files {
 
     /// The size of the files, including obsolete ones that a snapshot still uses.
     pub fn bytes(&self) -> u64 {
-        self.listed_bytes.load(Ordering::Relaxed)
+        self.listed.lock().total_bytes()
+    }
+
+    /// The same by key. A file whose metadata is corrupt counts as plain.
+    pub fn key_usage(&self) -> Usage {
+        self.listed.lock().clone()
     }
 
     fn mark_listed(&self, sst: &Sst) {
         sst.file.mark_listed();
-        self.listed_bytes.fetch_add(sst.file.bytes, Ordering::Relaxed);
+        self.listed.lock().add(sst.file.seal.key_id(), sst.file.bytes);
     }
 
     fn path(&self, cf: Cf, id: u64) -> PathBuf {
@@ -152,18 +165,18 @@ impl Files {
         Ok((file, bytes))
     }
 
-    fn block_file(&self, path: PathBuf, descriptor: CachedFile, bytes: u64) -> BlockFile {
-        BlockFile::new(path, descriptor, bytes, self.shared.clone(), self.corruption.clone())
+    fn block_file(&self, path: PathBuf, descriptor: CachedFile, bytes: u64, seal: Seal) -> BlockFile {
+        BlockFile::new(path, descriptor, bytes, seal, self.shared.clone(), self.corruption.clone())
     }
 
     fn load(&self, cf: Cf, id: u64) -> Result<Sst> {
         let path = self.path(cf, id);
         let (file, bytes) = self.open_file(&path)?;
-        let footer = Footer::read(&file, bytes, &path)?;
+        let (footer, seal) = Footer::read(&file, bytes, &path, |header| Seal::open(self.disk.keyring(), header))?;
         if footer.id != id {
             return Err(corrupt(&path, "contains another SST"));
         }
-        Ok(Sst::new(footer, self.block_file(path, self.disk.cache(file), bytes)))
+        Ok(Sst::new(footer, self.block_file(path, self.disk.cache(file), bytes, seal)))
     }
 }
 

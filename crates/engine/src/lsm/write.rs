@@ -7,7 +7,8 @@ use crate::{Batch, Result, metrics, writeback};
 impl Core {
     pub(super) fn write(&self, batch: &Batch) -> Result<()> {
         self.background.wait_while_stalled(self)?;
-        let (body, bytes) = (Body::encode(batch.ops()), memtable::accounted_bytes(batch.ops()));
+        let body = Body::seal(batch.ops(), self.files.disk.keyring().current());
+        let bytes = memtable::accounted_bytes(batch.ops());
 
         let mut front = self.front.lock();
         let timer = metrics::WRITER_LOCK_SECONDS.start_timer();

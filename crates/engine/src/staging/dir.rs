@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::{ByteSize, RegionId};
+use crypto::{Key, Purpose, Usage, stream};
 use parking_lot::Mutex;
 
 use super::{Pin, Source, Staged, Staging};
-use crate::disk::{Disk, Reservation};
+use crate::disk::{self, Disk, Reservation};
 use crate::writeback;
 
 const STAGED: &str = "tmp";
@@ -34,9 +35,19 @@ struct DirFile {
     shared: Arc<Shared>,
     path: PathBuf,
     /// Closed when finished, because thousands of files can wait.
-    file: Option<File>,
+    file: Option<stream::Writer<RawFile>>,
+    /// Before encryption.
     bytes: u64,
     reservation: Option<Reservation>,
+    /// Held until the file has its final name.
+    _key: Key,
+}
+
+/// Receives the bytes that are stored.
+struct RawFile {
+    disk: Disk,
+    file: File,
+    bytes: u64,
 }
 
 impl DirStaging {
@@ -71,18 +82,26 @@ impl DirStaging {
         let next = AtomicU64::new(0);
         Ok(DirStaging { shared, next })
     }
+
+    pub fn key_usage(&self) -> io::Result<Usage> {
+        disk::stream_usage(&self.shared.dir)
+    }
 }
 
 impl Staging for DirStaging {
     fn create(&self) -> io::Result<Box<dyn Staged>> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let path = self.shared.dir.join(format!("{number}.{STAGED}"));
+        let (disk, key) = (self.shared.disk.clone(), self.shared.disk.keyring().current());
+        let file = disk.retry_open(|| File::create_new(&path))?;
+        let file = stream::Writer::new(RawFile { disk, file, bytes: 0 }, &key, Purpose::Staged);
         Ok(Box::new(DirFile {
-            file: Some(self.shared.disk.retry_open(|| File::create_new(&path))?),
+            file: Some(file.inspect_err(|_| remove(&path))?),
             shared: self.shared.clone(),
             path,
             bytes: 0,
             reservation: None,
+            _key: key,
         }))
     }
 
@@ -95,7 +114,7 @@ impl Staging for DirStaging {
         if disk.free_bytes()? < file.metadata()?.len().saturating_add(keep_free.0 / 4) {
             Err(io::ErrorKind::StorageFull.into())
         } else {
-            Ok(Box::new(file))
+            Ok(Box::new(stream::Reader::new(file, disk.keyring(), Purpose::Staged)?))
         }
     }
 
@@ -128,9 +147,22 @@ impl Write for DirFile {
         let len = bytes.len() as u64;
         self.reserve(len)?;
         let file = self.file.as_mut().expect("a finished file is not written");
-        self.shared.disk.write_all(file, bytes)?;
-        writeback::after_append(file, self.bytes..self.bytes + len);
+        file.write_all(bytes)?;
         self.bytes += len;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Write for RawFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let end = self.bytes + bytes.len() as u64;
+        self.disk.write_all(&self.file, bytes)?;
+        writeback::after_append(&self.file, self.bytes..end);
+        self.bytes = end;
         Ok(bytes.len())
     }
 
@@ -141,7 +173,7 @@ impl Write for DirFile {
 
 impl Staged for DirFile {
     fn finish(&mut self) -> io::Result<()> {
-        self.file.take().map_or(Ok(()), |file| file.sync_data())
+        self.file.take().map_or(Ok(()), |file| file.finish()?.file.sync_data())
     }
 
     fn pin(mut self: Box<Self>, pin: Pin) -> io::Result<()> {

@@ -177,3 +177,37 @@ fn files_reserve_the_space_for_their_ssts_until_they_are_removed() {
     staging.remove(PIN);
     assert_eq!(reserved(), 0);
 }
+
+#[test]
+fn an_encrypted_file_has_the_checksum_of_a_plain_one_and_holds_its_key() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let masters = crypto::MasterKeys::of(crypto::MasterKey::from_bytes(&[1; 32]).expect("32 bytes"));
+    let keyring = crypto::Keyring::open(dir.path(), &masters, false, base::WallTime(0)).expect("keys");
+    let disk = crate::disk::Disk::with_keyring(dir.path(), keyring.clone());
+    let (staging, key) = (
+        DirStaging::open_on(&disk, dir.path(), ByteSize(0)).expect("open"),
+        keyring.epoch(),
+    );
+    let write = |staging: &dyn Staging| {
+        let mut encoder = encoder(staging);
+        for number in 0..20_000u32 {
+            encoder
+                .add(Cf::Write, &number.to_be_bytes(), Value::Put(b"marker"))
+                .expect("add");
+        }
+        encoder.finish().expect("finish").expect("not empty")
+    };
+    let (file, summary) = write(&staging);
+    assert_eq!(summary, write(&MemStaging::default()).1);
+    file.pin(PIN).expect("pin");
+    let stored = std::fs::read(dir.path().join("ingest").join(dir::name(PIN))).expect("read");
+    assert!(!stored.windows(6).any(|window| window == b"marker"));
+
+    keyring.rotate(base::WallTime(0)).expect("rotate");
+    let retire = || keyring.retire(|| staging.key_usage(), || Ok(())).expect("retire");
+    retire();
+    assert_eq!(load(&staging, PIN, 0, &MemEngine::new()).expect("load").keys, 20_000);
+    staging.remove(PIN);
+    retire();
+    assert!(!keyring.ids().contains(&key));
+}

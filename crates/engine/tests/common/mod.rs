@@ -1,13 +1,14 @@
 //! Helpers that open, close and reopen each engine.
 #![allow(dead_code)] // each test binary uses a part
 
+pub mod keys;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use base::ByteSize;
 use bytes::Bytes;
-use engine::disk::Disk;
 use engine::{BottomCompression, Cf, Cursor, Engine, EngineConfig, LsmEngine, MemEngine, Resources, Snapshot};
 use tempfile::TempDir;
 
@@ -20,13 +21,18 @@ pub fn small() -> EngineConfig {
     }
 }
 
+/// Opens the engine, with its keys if it has any.
+pub fn open(dir: &Path, config: &EngineConfig) -> engine::Result<LsmEngine> {
+    LsmEngine::open_on(&keys::disk(dir), dir, config)
+}
+
 /// Opens the engine with the threads and the memtable stripes of a machine with 48 cores.
 pub fn open_parallel(dir: &Path, config: &EngineConfig) -> LsmEngine {
     let resources = Resources {
         cores: 48,
         memory_bytes: 64 << 30,
     };
-    LsmEngine::open_sized(&Disk::new(dir), dir, config, resources).unwrap()
+    LsmEngine::open_sized(&keys::disk(dir), dir, config, resources).unwrap()
 }
 
 pub fn with_zstd(config: EngineConfig) -> EngineConfig {
@@ -40,7 +46,7 @@ pub fn with_zstd(config: EngineConfig) -> EngineConfig {
 pub enum Kind {
     Memory,
     Lsm,
-    /// With many threads, and zstd in the bottom level.
+    /// With many threads, zstd in the bottom level, and encryption.
     ParallelLsm,
     #[cfg(feature = "rocksdb")]
     RocksDb,
@@ -62,6 +68,9 @@ impl Fixture {
             memory: MemEngine::new(),
             engine: None,
         };
+        if kind == Kind::ParallelLsm {
+            keys::encrypt(fixture.dir());
+        }
         fixture.engine = Some(fixture.open());
         fixture
     }
@@ -70,7 +79,7 @@ impl Fixture {
         match self.kind {
             Kind::Memory => Arc::new(self.memory.clone()),
             Kind::Lsm => Arc::new(LsmEngine::open(self.dir.path(), &small()).unwrap()),
-            Kind::ParallelLsm => Arc::new(open_parallel(self.dir.path(), &with_zstd(small()))),
+            Kind::ParallelLsm => Arc::new(open_parallel(self.dir(), &with_zstd(small()))),
             #[cfg(feature = "rocksdb")]
             Kind::RocksDb => Arc::new(engine::RocksEngine::open(self.dir.path(), &small()).unwrap()),
         }

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use bytes::Bytes;
 use engine::{Batch, Cf, Engine, Op};
 
-use crate::common::{Model, assert_same, contents, small};
+use crate::common::{Model, assert_same, contents, keys, small};
 
 /// Key in the local family that each batch sets to its number.
 const NUMBER: &[u8] = b"number";
@@ -67,13 +67,18 @@ fn number(engine: &dyn Engine) -> u64 {
 
 /// Continues writing after the last stored batch, and prints the batch number after each completed sync.
 pub fn write_forever(dir: &Path) {
-    let engine = engine::open(dir, &small()).unwrap();
-    let mut at = number(&*engine);
+    let disk = keys::disk(dir);
+    let engine = engine::open_on(&disk, dir, &small()).unwrap();
+    keys::while_rotating(&*engine, disk.keyring(), || write_batches(&*engine));
+}
+
+fn write_batches(engine: &dyn Engine) {
+    let mut at = number(engine);
     println!("synced {at}");
     loop {
         // Also after a restart, because the crash may have interrupted the load.
         if at.is_multiple_of(LOAD_EVERY) {
-            reload(&*engine, at);
+            reload(engine, at);
         }
         at += 1;
         engine.write(changes(at)).unwrap();

@@ -20,7 +20,7 @@ fn bases(dir: &Path) -> usize {
 }
 
 fn assert_stored(dir: &Path, version: &Version) {
-    let (mut stored, _) = Manifest::read(dir).unwrap();
+    let (mut stored, ..) = Manifest::read(dir, &Keyring::default()).unwrap();
     stored.base = 0;
     assert!(stored.encode_to_vec() == Manifest::of(version, None).encode_to_vec());
 }
@@ -30,7 +30,14 @@ fn a_change_writes_a_small_part_of_a_large_manifest() {
     let (dir, ssts, rng) = (tempfile::tempdir().unwrap(), MadeUp::new(), &mut SmallRng::seed_from_u64(1));
     let (dir, bottom) = (dir.path(), Position::of_level(BOTTOM));
     let disk = Disk::new(dir);
-    let mut writer = ManifestWriter::new(&disk, dir, format::prepare(&disk, dir).unwrap(), None, 1 << 20);
+    let mut writer = ManifestWriter::new(
+        &disk,
+        dir,
+        format::prepare(&disk, dir).unwrap(),
+        None,
+        Usage::default(),
+        1 << 20,
+    );
     let mut commit = |version: &Version| {
         let prepared = writer.prepare(version, &[])?;
         writer.install(prepared)

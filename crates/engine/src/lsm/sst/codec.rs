@@ -26,6 +26,18 @@ impl Codec {
             .find(|codec| *tag == [*codec as u8])
     }
 
+    /// As [`Codec::decompress`], but does not copy a body that is not compressed.
+    pub(super) fn decompress_owned(self, body: Vec<u8>, bytes: usize) -> Option<Bytes> {
+        match self {
+            Codec::None => Some(body.into()),
+            Codec::Lz4 if is_literals(&body, bytes) => {
+                let start = body.len() - bytes;
+                Some(Bytes::from(body).slice(start..))
+            }
+            Codec::Lz4 | Codec::Zstd => self.decompress(&body, bytes),
+        }
+    }
+
     /// `bytes` is the uncompressed size.
     pub(super) fn decompress(self, body: &[u8], bytes: usize) -> Option<Bytes> {
         thread_local!(static ZSTD: RefCell<zstd::bulk::Decompressor<'static>> = RefCell::default());

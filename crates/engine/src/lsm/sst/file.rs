@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use crypto::KeyId;
 use parking_lot::Mutex;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
@@ -15,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::block::{Handle, u32_at};
 use super::codec::Codec;
 use super::corruption::{CorruptionCounts, FileCorruption};
+use super::seal::{self, Seal};
 use super::{corrupt, read_error};
 use crate::disk::CachedFile;
 use crate::metrics::Lookup;
@@ -29,8 +31,8 @@ const CACHE_ENTRY_BYTES: u64 = 128;
 pub struct Shared {
     /// By file number and offset.
     blocks: Cache<(u64, u64), Bytes, ByBytes, foldhash::fast::RandomState>,
-    /// The listed files that were dropped, and their sizes.
-    unused: Mutex<Vec<(PathBuf, u64)>>,
+    /// The listed files that were dropped, with their keys and sizes.
+    unused: Mutex<Vec<(PathBuf, KeyId, u64)>>,
 }
 
 #[derive(Clone)]
@@ -60,11 +62,11 @@ impl Shared {
         self.blocks.clear();
     }
 
-    /// Returns the files to delete, and their sizes.
+    /// Returns the files to delete, with their keys and sizes.
     ///
     /// The current version holds all files of the durable manifest, so the dropped ones are obsolete. That no longer holds once
     /// the engine is closed or has failed to open, but then nothing calls this.
-    pub fn take_unused(&self) -> Vec<(PathBuf, u64)> {
+    pub fn take_unused(&self) -> Vec<(PathBuf, KeyId, u64)> {
         std::mem::take(&mut *self.unused.lock())
     }
 }
@@ -96,6 +98,7 @@ pub struct BlockFile {
     pub path: PathBuf,
     pub bytes: u64,
     pub corruption: FileCorruption,
+    pub seal: Seal,
     /// Its number identifies the file in the block cache. The IDs of format 1 are unique only within a column family.
     descriptor: CachedFile,
     shared: Arc<Shared>,
@@ -110,6 +113,7 @@ impl BlockFile {
         path: PathBuf,
         descriptor: CachedFile,
         bytes: u64,
+        seal: Seal,
         shared: Arc<Shared>,
         corruption: Arc<CorruptionCounts>,
     ) -> BlockFile {
@@ -117,6 +121,7 @@ impl BlockFile {
             path,
             bytes,
             corruption: FileCorruption::new(corruption),
+            seal,
             descriptor,
             shared,
             is_new: false,
@@ -149,13 +154,8 @@ impl BlockFile {
             window.bytes.resize(handle.bytes.max(ahead), 0);
             self.read_at(&mut window.bytes, handle.offset)?;
         }
-        let block = window.get(handle).and_then(|stored| unpack(stored, codec));
-        block.ok_or_else(|| {
-            corrupt(
-                &self.path,
-                &format!("checksum mismatch in the block at byte {}", handle.offset),
-            )
-        })
+        let block = unpack(window.get(handle).unwrap_or_default(), handle.offset, codec, &self.seal);
+        block.map_err(|defect| corrupt(&self.path, &format!("{defect} in the block at byte {}", handle.offset)))
     }
 
     /// Returns the open file. Opens it again if the cache has closed it.
@@ -181,7 +181,8 @@ impl Drop for BlockFile {
     fn drop(&mut self) {
         self.descriptor.close();
         if *self.is_listed.get_mut() {
-            self.shared.unused.lock().push((std::mem::take(&mut self.path), self.bytes));
+            let unused = (std::mem::take(&mut self.path), self.seal.key_id(), self.bytes);
+            self.shared.unused.lock().push(unused);
         } else if self.is_new {
             delete(&self.path);
         }
@@ -206,11 +207,23 @@ fn read_from_page_cache(_: &File, _: &mut [u8], _: u64) -> bool {
     false
 }
 
-/// Verifies and decompresses a block.
-pub fn unpack(stored: &[u8], codec: Codec) -> Option<Bytes> {
-    let (header, body) = stored.split_first_chunk::<HEADER_BYTES>()?;
-    if xxh3_128(&header[..29]).to_le_bytes()[..4] != header[29..] || xxh3_128(body).to_le_bytes() != header[5..21] {
-        return None;
+/// Verifies, decrypts and decompresses the block at `offset`. An error describes the defect.
+pub fn unpack(stored: &[u8], offset: u64, codec: Codec, seal: &Seal) -> std::result::Result<Bytes, &'static str> {
+    const MISMATCH: &str = "checksum mismatch";
+    let (header, body) = stored.split_first_chunk::<HEADER_BYTES>().ok_or(MISMATCH)?;
+    if xxh3_128(&header[..29]).to_le_bytes()[..4] != header[29..] {
+        return Err(MISMATCH);
     }
-    codec.decompress(body, u32_at(header, 25))
+    let (is_intact, bytes) = (|| xxh3_128(body).to_le_bytes() == header[5..21], u32_at(header, 25));
+    let block = match &seal.cipher {
+        None if is_intact() => codec.decompress(body, bytes),
+        None => None,
+        // The tag detects all that the checksum does, so the checksum is computed only to name the cause of a failure.
+        Some(cipher) => match cipher.open(offset, &seal::context(header[4], bytes as u32), body) {
+            Ok(body) => codec.decompress_owned(body, bytes),
+            Err(_) if is_intact() => return Err("authentication failed"),
+            Err(_) => None,
+        },
+    };
+    block.ok_or(MISMATCH)
 }

@@ -6,14 +6,16 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use crypto::Header;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::block::{BlockCursor, Handle};
 use super::codec::Codec;
 use super::file::unpack;
+use super::seal::Seal;
 use super::{PREFIX_PROPERTY, SUFFIX_PROPERTY, corrupt, read_error};
-use crate::Result;
 use crate::lsm::span::Span;
+use crate::{Error, Result};
 
 /// The magic number, the version and the checksum type. The checksum, position and length of the directory follow them.
 const TRAILER_START: &[u8] = b"SFA!\x01\x00";
@@ -44,11 +46,17 @@ pub struct Sections {
     /// The top-level index of a partitioned Bloom filter.
     pub filter_index: Option<Handle>,
     metadata: Handle,
+    seal: Option<Handle>,
 }
 
 impl Footer {
-    /// `bytes` is the length of the file.
-    pub fn read(file: &File, bytes: u64, path: &Path) -> Result<Footer> {
+    /// `bytes` is the length of the file. `open_seal` receives the header of the file's cipher, if it has one.
+    pub fn read(
+        file: &File,
+        bytes: u64,
+        path: &Path,
+        open_seal: impl FnOnce(Option<Header>) -> crypto::Result<Seal>,
+    ) -> Result<(Footer, Seal)> {
         let read = |offset: u64, len: usize| {
             let mut buffer = vec![0; len];
             let outcome = file.read_exact_at(&mut buffer, offset);
@@ -71,10 +79,17 @@ impl Footer {
             return Err(corrupt(path, "section checksum mismatch"));
         }
         let sections = Sections::parse(&directory).ok_or_else(|| corrupt(path, "lacks a section"))?;
-        let stored = part(sections.metadata.offset, sections.metadata.bytes)?;
+        let block = |handle: Handle, seal: &Seal| {
+            let unpacked = unpack(&part(handle.offset, handle.bytes)?, handle.offset, Codec::None, seal);
+            unpacked.map_err(|defect| corrupt(path, &format!("metadata {defect}")))
+        };
+        let header = sections.seal.map(|handle| block(handle, &Seal::default())).transpose()?;
+        let header = header.map(|block| Header::split(&block).map(|(header, _)| header));
+        let seal = (header.transpose().and_then(open_seal)).map_err(|e| Error::from_crypto(path, "metadata", e))?;
         let mut properties = BlockCursor::default();
-        properties.open(unpack(&stored, Codec::None).ok_or_else(|| corrupt(path, "metadata checksum mismatch"))?);
-        Footer::parse(properties, sections).ok_or_else(|| corrupt(path, "has metadata of an unknown format"))
+        properties.open(block(sections.metadata, &seal)?);
+        let footer = Footer::parse(properties, sections).ok_or_else(|| corrupt(path, "has metadata of an unknown format"))?;
+        Ok((footer, seal))
     }
 
     fn parse(mut properties: BlockCursor, sections: Sections) -> Option<Footer> {
@@ -117,6 +132,7 @@ impl Sections {
                 b"filter" => sections.filter = Some(handle),
                 b"filter_tli" => sections.filter_index = Some(handle),
                 b"meta" => sections.metadata = handle,
+                b"seal" => sections.seal = Some(handle),
                 _ => {}
             }
         }

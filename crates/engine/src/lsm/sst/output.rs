@@ -108,7 +108,7 @@ impl<'a> Output<'a> {
         else {
             return Ok(());
         };
-        writer.finish().map_err(|e| Error::from_io("write SST", &path.0, e))?;
+        let _seal = writer.finish().map_err(|e| Error::from_io("write SST", &path.0, e))?;
         let mut sst = self.files.load(self.cf, id)?;
         sst.pin();
         sst.file.is_new = true;

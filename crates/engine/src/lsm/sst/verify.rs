@@ -72,7 +72,8 @@ impl Sst {
 
     /// Verifies everything but the data blocks and the partitions of the index.
     fn verify_metadata(&self, bytes: &mut u64) -> Result<()> {
-        Footer::read(&*self.file.open()?, self.file.bytes, &self.file.path)?;
+        let seal = |_| Ok(self.file.seal.clone());
+        Footer::read(&*self.file.open()?, self.file.bytes, &self.file.path, seal)?;
         let mut read = |handle: Handle, codec| {
             *bytes += handle.bytes as u64;
             self.file.read(handle, codec, &mut Window::default())

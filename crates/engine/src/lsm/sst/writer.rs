@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::block::{BlockBuilder, Handle};
 use super::codec::{Codec, Compressor};
 use super::file::HEADER_BYTES;
+use super::seal::{self, Seal};
 use super::{PREFIX_PROPERTY, SUFFIX_PROPERTY, key_hash};
 use crate::disk::Disk;
 use crate::lsm::prefix;
@@ -39,6 +40,7 @@ pub struct Writer {
     id: u64,
     codec: Codec,
     compressor: Compressor,
+    seal: Seal,
     is_partitioned: bool,
     has_prefixes: bool,
     data: BlockBuilder,
@@ -72,6 +74,7 @@ impl Writer {
             id,
             codec,
             compressor: Compressor::new(codec)?,
+            seal: Seal::for_new_file(disk.keyring()),
             is_partitioned,
             has_prefixes,
             data: BlockBuilder::new(RESTART_INTERVAL),
@@ -123,8 +126,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Completes and syncs the file, which must have an entry.
-    pub fn finish(mut self) -> io::Result<()> {
+    /// Completes and syncs the file, which must have an entry. The caller keeps the seal until it has opened the file.
+    pub fn finish(mut self) -> io::Result<Seal> {
         self.finish_block(true)?;
         let metadata = self.metadata();
         let (indexes, filters) = (std::mem::take(&mut self.indexes), std::mem::take(&mut self.filters));
@@ -136,8 +139,13 @@ impl Writer {
             self.section("filter", BlockType::Filter, &filters[0].block)?;
         }
         self.section("meta", BlockType::Meta, &metadata)?;
+        // Without the seal, the last block stays readable.
+        let seal = std::mem::take(&mut self.seal);
+        if let Some(cipher) = &seal.cipher {
+            self.section("seal", BlockType::Meta, &cipher.header().to_bytes())?;
+        }
         match self.file.into_inner() {
-            Ok(file) => file.sync_all(),
+            Ok(file) => file.sync_all().map(|()| seal),
             Err(sfa::Error::Io(error)) => Err(error),
             Err(other) => Err(io::Error::other(other)),
         }
@@ -171,6 +179,10 @@ impl Writer {
         match kind {
             BlockType::Data => self.compressor.append(block, &mut self.buffer)?,
             _ => self.buffer.extend_from_slice(block),
+        }
+        if let Some(cipher) = &self.seal.cipher {
+            let context = seal::context(kind.into(), block.len() as u32);
+            cipher.seal(offset, &context, &mut self.buffer, start + HEADER_BYTES);
         }
         let (header, body) = self.buffer[start..].split_at_mut(HEADER_BYTES);
         header[..4].copy_from_slice(&MAGIC_BYTES);
