@@ -34,6 +34,9 @@ pub enum Error {
     DiskFull { dir: PathBuf },
     #[error("raft log in {dir} is corrupt: {message}")]
     Corrupt { dir: PathBuf, message: String },
+    /// An entry needs a key that the store does not have.
+    #[error("cannot open an entry of the raft log in {dir}")]
+    Key { dir: PathBuf, source: crypto::Error },
     /// Written data may be lost. The store must restart and recover.
     #[error("sync in {dir} failed: {message}")]
     Sync { dir: PathBuf, message: String },

@@ -33,7 +33,7 @@ const MACHINES: &[&str] = &[
 /// The files that give the machines threads and I/O, and the one hash map, which does not allow iteration.
 const SHELLS: &[&str] = &[
     "crates/raftstore/src/shell",
-    "crates/raftstore/src/log/engine.rs",
+    "crates/raftstore/src/log/engine",
     "crates/raftstore/src/log/files.rs",
     "crates/raftstore/src/log/synced_marker.rs",
     "crates/raftstore/src/snapshot/file.rs",

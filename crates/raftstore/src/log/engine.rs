@@ -1,12 +1,15 @@
 //! The Raft log on disk, built on the `raft-engine` crate. All regions append to one sequence of recycled files.
 
+mod seal;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
 use base::{ByteSize, RegionId, section};
-use parking_lot::Mutex;
+use crypto::Keyring;
+use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use proto::ferrite_raft::RaftState;
 use raft::eraftpb::Entry;
@@ -78,6 +81,10 @@ pub struct EngineLog {
     poisoned: AtomicBool,
     /// Held during a purge, and by a read that must not overlap one.
     purging: Mutex<()>,
+    /// Shared by all writes, so that [`EngineLog::reseal`] can exclude them. Taken after `purging`.
+    writing: RwLock<()>,
+    keyring: Keyring,
+    files: Arc<Files>,
 }
 
 impl fmt::Debug for EngineLog {
@@ -137,6 +144,7 @@ impl EngineLog {
             synced_marker: Arc::new(synced_marker),
             space,
             has_started: AtomicBool::new(false),
+            discards_recycled: AtomicBool::new(false),
         });
         let opened = Engine::open_with_file_system(options, files.clone()).map_err(|e| describe(e, "open", dir))?;
         files.has_started.store(true, Ordering::Release);
@@ -145,7 +153,15 @@ impl EngineLog {
             dir: dir.to_owned(),
             poisoned: AtomicBool::new(false),
             purging: Mutex::default(),
+            writing: RwLock::default(),
+            keyring: Keyring::default(),
+            files,
         })
+    }
+
+    /// Seals and opens entries with `keyring`. Call it before the first use.
+    pub fn with_keyring(self, keyring: Keyring) -> EngineLog {
+        EngineLog { keyring, ..self }
     }
 
     fn failed(&self, act: &'static str) -> impl Fn(raft_engine::Error) -> Error {
@@ -213,6 +229,7 @@ impl EngineLog {
 
     /// Deletes a region's entries up to and including `to`.
     fn compact(&self, region: RegionId, to: u64) -> Result<()> {
+        let _writing = self.writing.read();
         let mut batch = LogBatch::default();
         batch.add_command(region.0, Command::Compact { index: to + 1 });
         self.write_batch(batch, false)
@@ -262,14 +279,15 @@ fn describe(error: raft_engine::Error, act: &'static str, dir: &Path) -> Error {
 
 impl RaftLog for EngineLog {
     fn write(&self, writes: &[RaftWrite], sync: bool) -> Result<()> {
-        let mut batch = LogBatch::with_capacity(writes.len() * 2);
+        let _writing = self.writing.read();
+        let (mut batch, key) = (LogBatch::with_capacity(writes.len() * 2), self.keyring.current());
         for write in writes {
             let region = write.region.0;
             if write.reset {
                 batch.add_command(region, Command::Clean);
             }
             batch
-                .add_entries::<Entries>(region, &write.entries)
+                .add_entries::<Entries>(region, &seal::seal(&key, write.region, &write.entries))
                 .map_err(self.failed("write"))?;
             if let Some(state) = &write.state {
                 batch
@@ -284,6 +302,7 @@ impl RaftLog for EngineLog {
     }
 
     fn sync(&self) -> Result<()> {
+        let _writing = self.writing.read();
         // The crate's `sync` does nothing unless there is something to write.
         let mut batch = LogBatch::default();
         batch
@@ -357,17 +376,26 @@ impl RaftLog for EngineLog {
     }
 
     fn entries(&self, region: RegionId, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>> {
-        self.fetch::<Entries>(region, low, high, bytes_max)
+        let read = || self.unseal(region, self.fetch::<Entries>(region, low, high, bytes_max)?);
+        match read() {
+            // The entries were resealed, and their old key retired, after they were fetched.
+            Err(Error::Key { .. }) => read(),
+            outcome => outcome,
+        }
     }
 
     fn remove(&self, region: RegionId) -> Result<()> {
+        let _writing = self.writing.read();
         let mut batch = LogBatch::default();
         batch.add_command(region.0, Command::Clean);
         self.write_batch(batch, false)
     }
 
     fn purge(&self) -> Result<()> {
-        let _purging = self.purging.lock();
+        // Resealing takes long, and purges too.
+        let Some(_purging) = self.purging.try_lock() else {
+            return Ok(());
+        };
         // The crate rewrites old entries that are still needed, and returns the regions that should be compacted. That list can
         // be ignored, because regions compact their logs as they grow and when they hibernate.
         self.engine.purge_expired_files().map(drop).map_err(self.failed("purge"))

@@ -30,6 +30,8 @@ pub(super) struct Files {
     pub space: Space,
     /// Set when recovery has finished reading the existing files.
     pub has_started: AtomicBool,
+    /// While this is set, a recycled file is replaced by an empty one, so that nothing of its old contents remains.
+    pub discards_recycled: AtomicBool,
 }
 
 /// A file handle that records its syncs and reports their failures.
@@ -119,6 +121,20 @@ impl FileSystem for Files {
 
     fn rename<P: AsRef<Path>>(&self, from: P, to: P) -> io::Result<()> {
         DefaultFileSystem.rename(from, to)
+    }
+
+    /// The crate still lists the recycled files that [`EngineLog::reseal`](super::EngineLog::reseal) has deleted.
+    fn reuse<P: AsRef<Path>>(&self, from: P, to: P) -> io::Result<()> {
+        if from.as_ref().exists() {
+            if !self.discards_recycled.load(Ordering::Acquire) {
+                return self.rename(from, to);
+            }
+            match self.delete(from) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        self.create(to).map(drop)
     }
 
     fn new_reader(&self, handle: Arc<Watched>) -> io::Result<Self::Reader> {

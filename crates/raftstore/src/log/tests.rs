@@ -1,5 +1,7 @@
 //! A contract test for both implementations, and tests of disk faults.
 
+mod encrypted;
+
 use super::*;
 use base::ByteSize;
 

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use base::{ByteSize, RegionId};
-use engine::disk::{Disk, Reservation};
+use crypto::{Keyring, Purpose, Usage, stream};
+use engine::disk::{self, Disk, Reservation};
 use engine::{Engine, Snapshot};
 use parking_lot::Mutex;
 use proto::metapb::Region;
@@ -50,6 +51,9 @@ fn parse(name: &str) -> Option<Key> {
         position: LogPosition { index, term },
     })
 }
+
+type FileWriter = stream::Writer<BufWriter<SyncingWriter>>;
+type FileReader = BufReader<stream::Reader<File>>;
 
 /// An outgoing Raft snapshot, backed by an engine snapshot.
 pub struct OutgoingSnapshot {
@@ -97,7 +101,9 @@ pub struct Receiving {
     temporary: PathBuf,
     dir: PathBuf,
     key: Key,
-    out: Option<BufWriter<SyncingWriter>>,
+    out: Option<FileWriter>,
+    /// Held until the file has its final name.
+    _data_key: crypto::Key,
     checker: Checker,
     space: Arc<Reservations>,
     reservation: Option<Reservation>,
@@ -133,6 +139,10 @@ impl FileSnapshots {
         })
     }
 
+    pub fn key_usage(&self) -> io::Result<Usage> {
+        disk::stream_usage(&self.dir)
+    }
+
     fn received_path(&self, key: Key) -> PathBuf {
         self.dir.join(name(key))
     }
@@ -149,22 +159,24 @@ impl FileSnapshots {
     pub fn receive(&self, key: Key, region: &Region) -> io::Result<Receiving> {
         let attempt = RandomState::new().hash_one(key.position.index);
         let temporary = self.dir.join(format!("{}.{attempt}.tmp", name(key)));
-        let out = create(&temporary, region)?;
+        let data_key = self.space.disk.keyring().current();
+        let out = create(&temporary, region, &data_key)?;
         Ok(Receiving {
             temporary,
             dir: self.dir.clone(),
             key,
             out: Some(out),
+            _data_key: data_key,
             checker: Checker::default(),
             space: self.space.clone(),
             reservation: None,
         })
     }
 
-    fn open_received(&self, key: Key) -> Result<(Region, BufReader<File>)> {
+    fn open_received(&self, key: Key) -> Result<(Region, FileReader)> {
         self.space
             .disk
-            .retry_open(|| open(&self.received_path(key)))
+            .retry_open(|| open(&self.received_path(key), self.space.disk.keyring()))
             .map_err(|source| Error::Snapshot {
                 act: "open",
                 region: key.region,
@@ -200,22 +212,24 @@ impl Write for SyncingWriter {
     }
 }
 
-fn create(path: &Path, region: &Region) -> io::Result<BufWriter<SyncingWriter>> {
+fn create(path: &Path, region: &Region, key: &crypto::Key) -> io::Result<FileWriter> {
     let file = File::create(path)?;
-    let mut out = BufWriter::with_capacity(256 << 10, SyncingWriter { file, unsynced: 0 });
+    let out = BufWriter::with_capacity(256 << 10, SyncingWriter { file, unsynced: 0 });
+    let mut out = stream::Writer::new(out, key, Purpose::Snapshot)?;
     super::write_head(region, &mut out)?;
     Ok(out)
 }
 
 /// Opens a snapshot file. Returns its region and a reader at the first part.
-fn open(path: &Path) -> io::Result<(Region, BufReader<File>)> {
-    let mut input = BufReader::with_capacity(256 << 10, File::open(path)?);
+fn open(path: &Path, keyring: &Keyring) -> io::Result<(Region, FileReader)> {
+    let input = stream::Reader::new(File::open(path)?, keyring, Purpose::Snapshot)?;
+    let mut input = BufReader::with_capacity(256 << 10, input);
     Ok((super::read_head(&mut input)?, input))
 }
 
 /// Makes a file durable under its final name.
-fn publish(out: BufWriter<SyncingWriter>, from: &Path, to: &Path, dir: &Path) -> io::Result<()> {
-    out.into_inner().map_err(|e| e.into_error())?.file.sync_all()?;
+fn publish(out: FileWriter, from: &Path, to: &Path, dir: &Path) -> io::Result<()> {
+    out.finish()?.into_inner().map_err(|e| e.into_error())?.file.sync_all()?;
     fs::rename(from, to)?;
     File::open(dir)?.sync_all()
 }

@@ -172,3 +172,33 @@ fn resuming_fails_after_data_changes() {
         .expect_err("the data changed");
     assert!(error.to_string().contains("GC changed its data"), "{error}");
 }
+
+#[test]
+fn an_encrypted_snapshot_has_no_plain_text_and_holds_its_key() {
+    let (dir, source, target) = (tempfile::tempdir().expect("temp dir"), filled(1000), MemEngine::new());
+    let masters = crypto::MasterKeys::of(crypto::MasterKey::from_bytes(&[1; 32]).expect("32 bytes"));
+    let keyring = crypto::Keyring::open(dir.path(), &masters, false, base::WallTime(0)).expect("keys");
+    let (disk, path) = (
+        engine::disk::Disk::with_keyring(dir.path(), keyring.clone()),
+        dir.path().join("snapshots"),
+    );
+    let snapshots = FileSnapshots::open_on(&disk, &path, base::ByteSize(0)).expect("open");
+    let rotate_and_retire = || {
+        keyring.rotate(base::WallTime(0)).expect("rotate");
+        keyring.retire(|| snapshots.key_usage(), || Ok(())).expect("retire");
+        keyring.ids().len()
+    };
+    let mut receiving = snapshots.receive(KEY, &region()).expect("receive");
+    assert_eq!(rotate_and_retire(), 2, "the file is still empty");
+    write_parts(&*source.snapshot(), &region(), &mut |part| receiving.part(&part)).expect("good parts");
+    receiving.finish().expect("whole");
+    assert_eq!(rotate_and_retire(), 2);
+
+    let file = std::fs::read_dir(&path).expect("list").next().expect("one").expect("entry");
+    let stored = std::fs::read(file.path()).expect("read");
+    assert!(!stored.windows(7).any(|window| window == b"k000500"));
+    snapshots.load(KEY, &target).expect("load");
+    assert_eq!(dump(&target).len(), 2000);
+    snapshots.remove(KEY);
+    assert_eq!(rotate_and_retire(), 1);
+}
