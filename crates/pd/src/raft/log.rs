@@ -191,6 +191,9 @@ pub enum Error {
     Corrupt { path: String, at: u64, what: &'static str },
     #[error("{path} has format {found}, this version reads up to {wanted}")]
     Format { path: String, found: u32, wanted: u32 },
+    /// The checksums are valid, but the file needs another key or was modified.
+    #[error("cannot open {path}")]
+    Key { path: String, source: crypto::Error },
     /// A newer version probably wrote the entry.
     #[error("this version does not support the command at log index {index}: start a newer version")]
     UnknownCommand { index: u64 },

@@ -14,16 +14,24 @@
 //! On a full disk the log continues in place instead of being written again, and appends use the space of a [`Ballast`] file.
 //!
 //! Data of format 1 is converted to format 2 when it is opened.
+//!
+//! A file has format 3 if its payloads are sealed. After the data key has changed, the next write replaces both files, and then
+//! retires the old keys.
+
+mod seal;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use crypto::{Key, KeyId, Keyring, Purpose, Usage};
 use prost::Message;
 use proto::ferrite_pd::{self as record, LogWrite, MemberSnapshot};
 use raftstore::shell::Ballast;
 use raftstore::storage::LogPosition;
 
+use self::seal::{Opener, SEALED_FORMAT};
+pub use self::seal::{is_encrypted, key_usage};
 use super::frame::{self, Frames, LOG_MAGIC, SNAPSHOT_MAGIC, corrupt, io_error, write_new};
 use super::{Error, HardState, Identity, Snapshot, Stored, Write, old};
 use crate::MemberId;
@@ -42,6 +50,11 @@ pub struct FileLog {
     writes: u64,
     stored: Stored,
     ballast: Ballast,
+    keyring: Keyring,
+    /// The key of the log's file, which is also used to append to it.
+    key: Key,
+    /// The keyring's epoch when both files were last replaced by this process.
+    epoch: KeyId,
     /// Held for as long as the log is open.
     _lock: File,
 }
@@ -59,22 +72,30 @@ enum Found {
 struct End {
     writes: u64,
     bytes: u64,
+    key: KeyId,
 }
 
 impl FileLog {
     /// Opens the log in `dir`, creating the directory if necessary. A new member gets the id `member_if_new`. A torn last write
     /// is truncated, and any other corruption is an error.
     pub fn open(dir: &Path, member_if_new: MemberId) -> Result<FileLog, Error> {
+        FileLog::open_with(dir, member_if_new, Keyring::default())
+    }
+
+    /// As [`FileLog::open`], with the keys of `dir`.
+    pub fn open_with(dir: &Path, member_if_new: MemberId, keyring: Keyring) -> Result<FileLog, Error> {
         fs::create_dir_all(dir).map_err(io_error("create", dir))?;
         let lock = frame::lock(&dir.join("lock"))?;
-        let found = read(dir, member_if_new)?;
-        let mut writes = 1;
+        let found = read(dir, member_if_new, &keyring)?;
+        let (mut writes, mut key) = (1, keyring.current());
         match &found {
             Found::Nothing => {}
-            Found::Old(stored) => write_whole(dir, stored)?,
-            Found::Log(stored, end) => match (write_log(dir, stored), end) {
-                (Err(error), Some(end)) if error.is_disk_full() => {
+            Found::Old(stored) => write_whole(dir, stored, &key)?,
+            Found::Log(stored, end) => match (write_log(dir, stored, &key), end) {
+                // A plain log must not continue once encryption is on.
+                (Err(error), Some(end)) if error.is_disk_full() && (key.is_plain() || end.key != KeyId::PLAIN) => {
                     sync_in_place(&dir.join("log"), end.bytes)?;
+                    key = keyring.get(end.key).map_err(seal::key_error(dir))?;
                     writes = end.writes;
                 }
                 (written, _) => written?,
@@ -86,6 +107,9 @@ impl FileLog {
             writes,
             ballast: Ballast::open(dir, BALLAST_BYTES).map_err(io_error("open the ballast file in", dir))?,
             stored: Stored::joining(member_if_new, 0, Vec::new()),
+            keyring,
+            key,
+            epoch: KeyId::PLAIN,
             _lock: lock,
         };
         if let Found::Old(stored) | Found::Log(stored, _) = found {
@@ -98,6 +122,10 @@ impl FileLog {
     /// Returns true if nothing is on disk yet. Call [`FileLog::begin`] before the first write.
     pub fn is_new(&self) -> bool {
         self.file.is_none()
+    }
+
+    pub fn keyring(&self) -> &Keyring {
+        &self.keyring
     }
 
     /// Returns the durable contents.
@@ -124,17 +152,15 @@ impl FileLog {
     }
 
     fn persist(&mut self, write: &Write) -> Result<(), Error> {
-        if write.snapshot.is_some() {
+        if write.snapshot.is_some() || self.epoch != self.keyring.epoch() {
             match self.rewrite() {
-                // The member's own snapshot only shortens the log, which is also valid without it.
+                // The log is also valid without the member's own snapshot, which only shortens it, and with its old key.
                 Err(error) if error.is_disk_full() && !write.reset && !self.is_new() => {}
                 result => return result,
             }
         }
-        let frame = frame::frame(
-            self.writes + 1,
-            &log_write(self.stored.hard_state, None, write.entries.clone()).encode_to_vec(),
-        );
+        let payload = log_write(self.stored.hard_state, None, write.entries.clone()).encode_to_vec();
+        let frame = seal::frame(&self.key, Purpose::PdLog, self.writes + 1, &payload);
         let path = self.dir.join("log");
         let file = self.file.as_mut().expect("a member begins before it writes");
         let length = |file: &File| file.metadata().map(|meta| meta.len()).map_err(io_error("inspect", &path));
@@ -158,12 +184,26 @@ impl FileLog {
     }
 
     fn rewrite(&mut self) -> Result<(), Error> {
+        // The epoch comes first, so that a rotation in between causes another rewrite.
+        let (epoch, key) = (self.keyring.epoch(), self.keyring.current());
         if self.is_new() {
-            write_log(&self.dir, &self.stored)?;
+            write_log(&self.dir, &self.stored, &key)?;
         }
-        write_whole(&self.dir, &self.stored)?;
-        self.writes = 1;
-        self.open_file()
+        write_whole(&self.dir, &self.stored, &key)?;
+        (self.writes, self.key, self.epoch) = (1, key, epoch);
+        self.open_file()?;
+        if let Err(error) = self.retire_keys() {
+            tracing::warn!(error = %base::log::chain(&error), "cannot retire old data keys before the next snapshot");
+        }
+        Ok(())
+    }
+
+    /// Both files must be durable with `self.key`.
+    fn retire_keys(&self) -> crypto::Result<()> {
+        let mut usage = Usage::default();
+        usage.add(self.key.id(), 0);
+        self.keyring.retire(|| Ok::<_, crypto::Error>(usage), || Ok(()))?;
+        self.keyring.maybe_delete()
     }
 
     fn open_file(&mut self) -> Result<(), Error> {
@@ -181,7 +221,7 @@ fn sync_in_place(path: &Path, bytes: u64) -> Result<(), Error> {
 }
 
 /// Rewrites both files, the snapshot first.
-fn write_whole(dir: &Path, stored: &Stored) -> Result<(), Error> {
+fn write_whole(dir: &Path, stored: &Stored, key: &Key) -> Result<(), Error> {
     let Identity { member, group, founders } = stored.identity.clone();
     let position = stored.snapshot.position;
     let snapshot = MemberSnapshot {
@@ -192,18 +232,23 @@ fn write_whole(dir: &Path, stored: &Stored) -> Result<(), Error> {
         conf_state: Some(stored.snapshot.conf_state.clone()),
         state: Some(stored.snapshot.state.clone()),
     };
-    let mut bytes = frame::head(SNAPSHOT_MAGIC, FORMAT);
-    bytes.extend(frame::frame(position.index, &snapshot.encode_to_vec()));
+    let mut bytes = frame::head(SNAPSHOT_MAGIC, seal::format(key));
+    bytes.extend(seal::frame(
+        key,
+        Purpose::PdSnapshot,
+        position.index,
+        &snapshot.encode_to_vec(),
+    ));
     write_new(dir, "snapshot", &bytes)?;
-    write_log(dir, stored)
+    write_log(dir, stored, key)
 }
 
 /// Rewrites the log file.
-fn write_log(dir: &Path, stored: &Stored) -> Result<(), Error> {
+fn write_log(dir: &Path, stored: &Stored, key: &Key) -> Result<(), Error> {
     let position = stored.snapshot.position;
     let write = log_write(stored.hard_state, Some(position), stored.entries.iter().cloned().collect());
-    let mut bytes = frame::head(LOG_MAGIC, FORMAT);
-    bytes.extend(frame::frame(1, &write.encode_to_vec()));
+    let mut bytes = frame::head(LOG_MAGIC, seal::format(key));
+    bytes.extend(seal::frame(key, Purpose::PdLog, 1, &write.encode_to_vec()));
     write_new(dir, "log", &bytes)
 }
 
@@ -220,28 +265,30 @@ fn log_write(hard_state: HardState, after: Option<LogPosition>, entries: Vec<pro
     }
 }
 
-fn read(dir: &Path, member_if_new: MemberId) -> Result<Found, Error> {
+fn read(dir: &Path, member_if_new: MemberId, keyring: &Keyring) -> Result<Found, Error> {
     let (log_path, snapshot_path) = (dir.join("log"), dir.join("snapshot"));
     let (log, snapshot) = (read_file(&log_path)?, read_file(&snapshot_path)?);
     let log_format = format(&log_path, log.as_deref(), LOG_MAGIC)?;
     let snapshot_format = format(&snapshot_path, snapshot.as_deref(), SNAPSHOT_MAGIC)?;
+    let log_opener = Opener::new(&log_path, log_format, Purpose::PdLog, keyring)?;
+    let snapshot_opener = Opener::new(&snapshot_path, snapshot_format, Purpose::PdSnapshot, keyring)?;
     match (log.as_deref(), snapshot.as_deref()) {
         (None, None) => Ok(Found::Nothing),
         (None, Some(_)) => Err(corrupt(&log_path, 0, "the log is missing, but a snapshot exists")),
         // The process crashed during the format conversion.
-        (Some(_), Some(snapshot)) if log_format == Some(old::FORMAT) && snapshot_format == Some(FORMAT) => {
-            Ok(Found::Old(Box::new(read_snapshot(&snapshot_path, snapshot)?)))
+        (Some(_), Some(snapshot)) if log_format == Some(old::FORMAT) && snapshot_format != Some(old::FORMAT) => {
+            Ok(Found::Old(Box::new(read_snapshot(&snapshot_opener, snapshot)?)))
         }
         (Some(log), snapshot) if log_format == Some(old::FORMAT) => {
             let (state, last) = old::read((&log_path, log), snapshot.map(|bytes| (&*snapshot_path, bytes)))?;
             Ok(Found::Old(Box::new(upgraded(state.to_record(), last, member_if_new))))
         }
         // The process crashed during its first start, before any other member depended on it.
-        (Some(log), None) if is_first_write(&log_path, log)? => Ok(Found::Nothing),
+        (Some(log), None) if is_first_write(&log_opener, log)? => Ok(Found::Nothing),
         (Some(_), None) => Err(corrupt(&snapshot_path, 0, "the snapshot is missing, but a log exists")),
         (Some(log), Some(snapshot)) => {
-            let stored = read_snapshot(&snapshot_path, snapshot)?;
-            read_log(&log_path, log, stored)
+            let stored = read_snapshot(&snapshot_opener, snapshot)?;
+            read_log(&log_opener, log, stored)
         }
     }
 }
@@ -260,10 +307,11 @@ fn upgraded(state: record::State, last: u64, member_if_new: MemberId) -> Stored 
     Stored::beginning(member, vec![founder], vec![member.0], position, state)
 }
 
-fn read_snapshot(path: &Path, bytes: &[u8]) -> Result<Stored, Error> {
-    let at = frame::HEAD_BYTES;
+fn read_snapshot(opener: &Opener<'_>, bytes: &[u8]) -> Result<Stored, Error> {
+    let (path, at) = (opener.path, frame::HEAD_BYTES);
     let (index, payload) = frame::read_frame(&bytes[at..]).map_err(|what| corrupt(path, at, what))?;
-    let read = MemberSnapshot::decode(payload).map_err(|_| corrupt(path, at, "the snapshot cannot be decoded"))?;
+    let (_, payload) = opener.open(index, payload)?;
+    let read = MemberSnapshot::decode(&payload[..]).map_err(|_| corrupt(path, at, "the snapshot cannot be decoded"))?;
     let position = LogPosition { index, term: read.term };
     Ok(Stored {
         identity: Identity {
@@ -285,7 +333,8 @@ fn read_snapshot(path: &Path, bytes: &[u8]) -> Result<Stored, Error> {
     })
 }
 
-fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Error> {
+fn read_log(opener: &Opener<'_>, bytes: &[u8], mut stored: Stored) -> Result<Found, Error> {
+    let (path, mut key) = (opener.path, KeyId::PLAIN);
     let (mut frames, mut writes) = (Frames::new(path, bytes), 0);
     let mut after = LogPosition::default();
     while let Some((number, payload)) = frames.next()? {
@@ -293,7 +342,9 @@ fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Erro
         if number != writes {
             return Err(corrupt(path, frames.end, "a preceding record is missing"));
         }
-        let write = LogWrite::decode(payload).map_err(|_| corrupt(path, frames.end, "a record cannot be decoded"))?;
+        let plain;
+        (key, plain) = opener.open(number, payload)?;
+        let write = LogWrite::decode(&plain[..]).map_err(|_| corrupt(path, frames.end, "a record cannot be decoded"))?;
         if writes == 1 {
             after = LogPosition {
                 index: write.after_index,
@@ -326,7 +377,7 @@ fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Erro
         tracing::info!(path = %path.display(), "truncated a torn write after a crash");
     }
     let bytes = frames.end as u64;
-    let end = fit_to_snapshot(&mut stored, after).then_some(End { writes, bytes });
+    let end = fit_to_snapshot(&mut stored, after).then_some(End { writes, bytes, key });
     Ok(Found::Log(Box::new(stored), end))
 }
 
@@ -359,19 +410,22 @@ fn read_file(path: &Path) -> Result<Option<Vec<u8>>, Error> {
 fn format(path: &Path, bytes: Option<&[u8]>, magic: &[u8; 8]) -> Result<Option<u32>, Error> {
     let Some(bytes) = bytes else { return Ok(None) };
     match frame::format_of(path, bytes, magic)? {
-        found @ (old::FORMAT | FORMAT) => Ok(Some(found)),
+        found @ (old::FORMAT | FORMAT | SEALED_FORMAT) => Ok(Some(found)),
         found => Err(Error::Format {
             path: path.display().to_string(),
             found,
-            wanted: FORMAT,
+            wanted: SEALED_FORMAT,
         }),
     }
 }
 
 /// Returns true if the log contains only the initial write.
-fn is_first_write(path: &Path, bytes: &[u8]) -> Result<bool, Error> {
-    let mut frames = Frames::new(path, bytes);
-    let first = frames.next()?.and_then(|(_, payload)| LogWrite::decode(payload).ok());
+fn is_first_write(opener: &Opener<'_>, bytes: &[u8]) -> Result<bool, Error> {
+    let mut frames = Frames::new(opener.path, bytes);
+    let first = frames.next()?.map(|(number, payload)| opener.open(number, payload));
+    let first = first
+        .transpose()?
+        .and_then(|(_, payload)| LogWrite::decode(&payload[..]).ok());
     Ok(first.is_some_and(|first| first.entries.is_empty() && first.vote == 0) && frames.next()?.is_none())
 }
 

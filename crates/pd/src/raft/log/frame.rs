@@ -17,7 +17,7 @@ use super::Error;
 pub(super) const LOG_MAGIC: &[u8; 8] = b"FERRPDLG";
 pub(super) const SNAPSHOT_MAGIC: &[u8; 8] = b"FERRPDSN";
 pub(super) const HEAD_BYTES: usize = 16;
-const FRAME_HEAD_BYTES: usize = 20;
+pub(super) const FRAME_HEAD_BYTES: usize = 20;
 /// The unit that a disk writes atomically.
 pub(super) const SECTOR_BYTES: usize = 512;
 

@@ -1,3 +1,5 @@
+mod encrypted;
+
 use std::fs;
 use std::path::Path;
 
@@ -214,12 +216,12 @@ fn a_newer_format_is_named() {
     let dir = tempfile::tempdir().unwrap();
     three_writes(dir.path());
     let mut bytes = fs::read(dir.path().join("log")).unwrap();
-    bytes[8] = 3;
+    bytes[8] = 4;
     let checksum = crc32fast::hash(&bytes[..12]).to_le_bytes();
     bytes[12..16].copy_from_slice(&checksum);
     fs::write(dir.path().join("log"), &bytes).unwrap();
     let error = open_error(dir.path()).to_string();
-    assert!(error.ends_with("has format 3, this version reads up to 2"), "{error}");
+    assert!(error.ends_with("has format 4, this version reads up to 3"), "{error}");
 }
 
 fn hex(bytes: &[u8]) -> String {
