@@ -1,4 +1,6 @@
 //! [`Directory`]: reads and writes the files at a location. A write is atomic and durable, and a read verifies the checksum.
+//!
+//! If the location has a key, this is where files are encrypted and decrypted. Callers see only plain contents and their sizes.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -50,6 +52,12 @@ impl Directory {
         Directory::new(self.store.clone(), self.location.join(relative))
     }
 
+    /// The same directory, for files in TiKV's format.
+    pub fn without_key(mut self) -> Directory {
+        self.location = self.location.with_key(None);
+        self
+    }
+
     fn new(store: Arc<dyn ObjectStore>, location: Location) -> Result<Directory> {
         let prefix = location.prefix()?;
         Ok(Directory { location, store, prefix })
@@ -67,11 +75,12 @@ impl Directory {
         };
         let listed = listed.map_err(|error| self.failed("", error))?;
         let name = |path: &Path| path.filename().unwrap_or_default().to_owned();
+        let overhead = self.location.key().map_or(0, |_| envelope::ENCRYPTION_BYTES);
         Ok(Listing {
             files: listed
                 .objects
                 .iter()
-                .map(|object| (name(&object.location), object.size))
+                .map(|object| (name(&object.location), object.size.saturating_sub(overhead)))
                 .collect(),
             directories: listed.common_prefixes.iter().map(name).collect(),
         })
@@ -85,7 +94,7 @@ impl Directory {
         }
     }
 
-    /// Returns the content of a file of any format, without verifying it.
+    /// Returns the content of a file of any format, without verifying more than its encryption.
     pub async fn download(&self, name: &str) -> Result<Bytes> {
         let found = self.store.get(&self.path(name)?).await.map_err(|error| match error {
             object_store::Error::NotFound { .. } => Error::Missing { path: self.show(name) },
@@ -94,7 +103,13 @@ impl Directory {
         if found.meta.size > FILE_BYTES_MAX {
             return Err(self.defective(name, Defect::Corrupt("it is too large")));
         }
-        found.bytes().await.map_err(|error| self.failed(name, error))
+        let content = found.bytes().await.map_err(|error| self.failed(name, error))?;
+        let (key, stored, owned_name) = (self.location.key().cloned(), content.clone(), name.to_owned());
+        let decrypted = match key {
+            Some(key) => unblock(move || envelope::decrypt(Some(&key), &owned_name, &stored)).await,
+            None => envelope::decrypt(None, name, &stored),
+        };
+        Ok((decrypted.map_err(|defect| self.defective(name, defect))?).map_or(content, Bytes::from))
     }
 
     /// Returns the body of a file, and its name, size and checksum.
@@ -148,7 +163,11 @@ impl Directory {
     }
 
     async fn put(&self, name: &str, content: Bytes, options: PutOptions) -> Result<()> {
-        let path = self.path(name)?;
+        let (path, owned_name) = (self.path(name)?, name.to_owned());
+        let content = match self.location.key().cloned() {
+            Some(key) => unblock(move || envelope::encrypt(&key, &owned_name, &content)).await.into(),
+            None => content,
+        };
         let Some(directory) = self.location.local_path() else {
             let written = self.store.put_opts(&path, content.into(), options).await;
             return written.map(drop).map_err(|error| self.failed(name, error));

@@ -1,11 +1,19 @@
 //! What all files in Ferrite's format share: a magic number, the format version, and a trailing checksum.
+//!
+//! An encrypted file has an envelope of its own, whose body is the whole sealed file.
 
 use crc_fast::CrcAlgorithm::Crc64Xz;
+
+use crypto::{MasterKey, Purpose};
 
 use crate::error::Defect;
 
 const MAGIC: &[u8; 8] = b"FRBACKUP";
 const VERSION: u32 = 1;
+/// The version of the outer envelope. The bit is apart from the versions of the inner file, which can then advance.
+const ENCRYPTED: u32 = 1 << 8;
+/// What [`encrypt`] adds to a file.
+pub const ENCRYPTION_BYTES: u64 = (MAGIC.len() + 4 + MasterKey::OVERHEAD_BYTES + 8) as u64;
 
 /// Starts a file. The caller appends the body and calls [`seal`].
 pub fn begin() -> Vec<u8> {
@@ -25,6 +33,41 @@ pub fn has_header(file: &[u8]) -> bool {
 
 /// Verifies a file, and returns its body and checksum.
 pub fn open(file: &[u8]) -> Result<(&[u8], u64), Defect> {
+    match verify(file)? {
+        (VERSION, body, checksum) => Ok((body, checksum)),
+        (other, ..) => Err(Defect::Version(other)),
+    }
+}
+
+/// The result decrypts only under the same `name`.
+pub fn encrypt(key: &MasterKey, name: &str, file: &[u8]) -> Vec<u8> {
+    let mut encrypted = Vec::with_capacity(file.len() + ENCRYPTION_BYTES as usize);
+    encrypted.extend(MAGIC.iter().chain(&ENCRYPTED.to_le_bytes()));
+    key.seal(Purpose::Backup, name.as_bytes(), file, &mut encrypted);
+    seal(&mut encrypted);
+    encrypted
+}
+
+/// Returns the inner file, or `None` if `file` is to be used as it is. With a key, a file in this format must be encrypted.
+pub fn decrypt(key: Option<&MasterKey>, name: &str, file: &[u8]) -> Result<Option<Vec<u8>>, Defect> {
+    let claims_encryption = file
+        .get(MAGIC.len()..)
+        .is_some_and(|rest| rest.starts_with(&ENCRYPTED.to_le_bytes()));
+    if !has_header(file) || (key.is_none() && !claims_encryption) {
+        return Ok(None);
+    }
+    let (ENCRYPTED, body, _) = verify(file)? else {
+        return Err(Defect::NotEncrypted);
+    };
+    match key.ok_or(Defect::NeedsKey)?.open(Purpose::Backup, name.as_bytes(), body) {
+        Ok(inner) => Ok(Some(inner)),
+        Err(crypto::Error::UnknownKey(expected)) => Err(Defect::WrongKey(expected)),
+        Err(_) => Err(Defect::Corrupt("authentication failed")),
+    }
+}
+
+/// Returns the version, the body and the checksum.
+fn verify(file: &[u8]) -> Result<(u32, &[u8], u64), Defect> {
     let (content, checksum) = file.split_last_chunk().ok_or(Defect::Corrupt("it is too short"))?;
     let checksum = u64::from_le_bytes(*checksum);
     let Some((version, body)) = content.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk) else {
@@ -33,10 +76,7 @@ pub fn open(file: &[u8]) -> Result<(&[u8], u64), Defect> {
     if crc_fast::checksum(Crc64Xz, content) != checksum {
         return Err(Defect::Corrupt("checksum mismatch"));
     }
-    match u32::from_le_bytes(*version) {
-        VERSION => Ok((body, checksum)),
-        other => Err(Defect::Version(other)),
-    }
+    Ok((u32::from_le_bytes(*version), body, checksum))
 }
 
 #[cfg(test)]
@@ -53,6 +93,25 @@ mod tests {
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert!(matches!(open(&flipped), Err(Defect::Corrupt(_))));
             assert!(matches!(open(&file[..bit / 8]), Err(Defect::Corrupt(_))));
+        }
+    }
+
+    #[test]
+    fn a_wrong_key_differs_from_corruption_and_forgery() {
+        let [key, other] = [1, 2].map(|byte| MasterKey::from_bytes(&[byte; 32]).unwrap());
+        let mut plain = [begin(), b"body".to_vec()].concat();
+        seal(&mut plain);
+        let file = encrypt(&key, "a", &plain);
+        assert_eq!(file.len() as u64, plain.len() as u64 + ENCRYPTION_BYTES);
+        assert_eq!(decrypt(Some(&key), "a", &file), Ok(Some(plain.clone())));
+        assert_eq!(decrypt(Some(&other), "a", &file), Err(Defect::WrongKey(key.id())));
+        assert_eq!(decrypt(None, "a", &file), Err(Defect::NeedsKey));
+        assert_eq!(decrypt(Some(&key), "a", &plain), Err(Defect::NotEncrypted));
+        assert_eq!(decrypt(Some(&key), "b", &file), Err(Defect::Corrupt("authentication failed")));
+        for at in MAGIC.len()..file.len() {
+            let mut flipped = file.clone();
+            flipped[at] ^= 1;
+            assert_eq!(decrypt(Some(&key), "a", &flipped), Err(Defect::Corrupt("checksum mismatch")));
         }
     }
 

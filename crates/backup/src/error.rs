@@ -99,6 +99,12 @@ pub enum Defect {
     Version(u32),
     #[error("uses {0}, which is not supported")]
     Unsupported(&'static str),
+    #[error("is encrypted; pass its key with --encryption-key-file or --encryption-key-command")]
+    NeedsKey,
+    #[error("is encrypted with another key, whose fingerprint is {0}")]
+    WrongKey(crypto::KeyId),
+    #[error("is not encrypted, although a key was given")]
+    NotEncrypted,
 }
 
 impl From<rocksdb_table::Error> for Defect {
@@ -113,10 +119,12 @@ impl From<rocksdb_table::Error> for Defect {
 impl Error {
     /// Returns true if the backup itself is unusable, as opposed to unreachable.
     pub fn is_bad_backup(&self) -> bool {
+        if let Error::File { defect, .. } = self {
+            return !matches!(defect, Defect::NeedsKey | Defect::WrongKey(_));
+        }
         matches!(
             self,
             Error::Missing { .. }
-                | Error::File { .. }
                 | Error::Incomplete { .. }
                 | Error::Base { .. }
                 | Error::WrittenByBr { .. }

@@ -1,4 +1,4 @@
-//! Writes the files of a local backup. They hold the whole database without encryption, so only their owner may read them.
+//! Writes the files of a local backup. They may hold the whole database in plain text, so only their owner may read them.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};

@@ -1,4 +1,4 @@
-//! [`Location`]: where a backup is stored, and the credentials for it.
+//! [`Location`]: where a backup is stored, the credentials for it, and the key of its files.
 
 mod connect;
 mod http;
@@ -10,8 +10,10 @@ mod tests;
 use std::fmt;
 use std::path::Path;
 
-use proto::backup::StorageBackend;
+use bytes::Bytes;
+use crypto::MasterKey;
 use proto::backup::storage_backend::Backend;
+use proto::backup::{EncryptedStorage, StorageBackend};
 
 pub(crate) use self::connect::Clients;
 pub use self::parse::redact_urls;
@@ -21,13 +23,29 @@ const MASK: &str = "[redacted]";
 
 /// A local directory, or a prefix in a bucket. It is displayed without credentials, and has no `Debug` for that reason.
 #[derive(Clone, PartialEq)]
-pub struct Location(Backend);
+pub struct Location(Backend, Option<MasterKey>);
 
 impl Location {
+    /// Encrypts and decrypts all files in Ferrite's format with `key`, here and at the locations that this one leads to.
+    pub fn with_key(self, key: Option<MasterKey>) -> Location {
+        Location(self.0, key)
+    }
+
+    pub fn key(&self) -> Option<&MasterKey> {
+        self.1.as_ref()
+    }
+
     pub(crate) fn from_wire(storage: Option<StorageBackend>) -> Result<Location> {
-        let backend = storage.and_then(|storage| storage.backend);
+        let StorageBackend { backend, encrypted } = storage.unwrap_or_default();
+        let (backend, key) = match encrypted {
+            Some(encrypted) => {
+                let key = MasterKey::from_bytes(&encrypted.key).ok_or(Error::Key("expected 32 bytes"))?;
+                (encrypted.storage.and_then(|storage| storage.backend), Some(key))
+            }
+            None => (backend, None),
+        };
         backend
-            .map(Location)
+            .map(|backend| Location(backend, key))
             .ok_or(Error::Unsupported("storage other than a local path, S3, GCS or Azure"))
     }
 
@@ -39,9 +57,15 @@ impl Location {
     }
 
     pub(crate) fn to_wire(&self) -> Option<StorageBackend> {
-        Some(StorageBackend {
+        let storage = StorageBackend {
             backend: Some(self.0.clone()),
             encrypted: None,
+        };
+        let Some(key) = self.key() else { return Some(storage) };
+        let (storage, key) = (Some(storage.into()), Bytes::copy_from_slice(key.expose()));
+        Some(StorageBackend {
+            backend: None,
+            encrypted: Some(EncryptedStorage { storage, key }.into()),
         })
     }
 
@@ -72,7 +96,7 @@ impl Location {
             Backend::Gcs(gcs) => gcs.prefix = path,
             Backend::AzureBlobStorage(azure) => azure.prefix = path,
         }
-        Location(backend)
+        Location(backend, self.1.clone())
     }
 
     /// The relative path to `other`, unless that is in another bucket.

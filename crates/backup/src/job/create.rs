@@ -135,6 +135,9 @@ impl<'a> Job<'a> {
         let mut metadata = Metadata::of_cluster(cluster).await?;
         let mut spans = options.selection.spans(cluster.api, &metadata.keyspaces)?;
         if options.format == Format::Tikv {
+            if options.to.key().is_some() {
+                return Err(Error::Unsupported("encrypting a backup in TiKV's format"));
+            }
             if options.base.is_some() {
                 return Err(Error::Unsupported("an incremental backup in TiKV's format"));
             }

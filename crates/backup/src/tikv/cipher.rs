@@ -25,6 +25,15 @@ pub struct EncryptionKey {
     bytes: Bytes,
 }
 
+impl From<&crypto::MasterKey> for EncryptionKey {
+    fn from(key: &crypto::MasterKey) -> EncryptionKey {
+        EncryptionKey {
+            method: AES_METHODS[2].0,
+            bytes: Bytes::copy_from_slice(key.expose()),
+        }
+    }
+}
+
 impl EncryptionKey {
     /// Parses the content of BR's key file. The length selects the method.
     pub fn from_hex(text: &str) -> Result<EncryptionKey> {
@@ -33,6 +42,11 @@ impl EncryptionKey {
             Some((method, _)) => Ok(EncryptionKey { method, bytes }),
             None => Err(Error::Key("expected 32, 48 or 64 hexadecimal digits")),
         }
+    }
+
+    /// The key as one for Ferrite's format, which requires 256 bits.
+    pub fn to_master_key(&self) -> Option<crypto::MasterKey> {
+        crypto::MasterKey::from_bytes(&self.bytes)
     }
 
     /// Returns `None` for a request without encryption.

@@ -60,6 +60,7 @@ pub struct TikvBackup {
 
 impl TikvBackup {
     pub async fn read(directory: Directory, options: &ReadOptions) -> Result<TikvBackup> {
+        let directory = directory.without_key();
         let content = directory.download(BR_INDEX).await?;
         let index = File {
             name: BR_INDEX.to_owned(),
