@@ -130,6 +130,7 @@ const ELASTIC: [&str; 7] = [
 
 /// The features that `combined` combines. Its seeds are slow, so the rare faults are left to the other workloads.
 const COMBINED: &[&str] = &[
+    "data_key_retired",
     "crash_cut_log_of_real_engine",
     "partition",
     "split_applied",

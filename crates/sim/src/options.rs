@@ -217,6 +217,8 @@ pub struct Options {
     pub disk: DiskOptions,
     /// Whether stores keep their data in the default engine, on files, rather than in memory.
     pub real_engine: bool,
+    /// Whether the real engine encrypts its files, and rotates and retires its keys.
+    pub encrypted: bool,
     pub engine: EngineConfig,
     pub api: ApiVersion,
     pub tables: TableOptions,
@@ -308,6 +310,7 @@ impl Options {
             network: NetworkOptions::healthy(),
             disk: DiskOptions::healthy(),
             real_engine: false,
+            encrypted: false,
             engine: EngineConfig {
                 memtable_size: MEMTABLE,
                 ..EngineConfig::default()
@@ -522,6 +525,7 @@ impl Options {
             network: swarm_network(rng),
             disk: swarm_disk(rng),
             real_engine: seed % REAL_ENGINE_SEEDS == REAL_ENGINE_SEEDS / 2,
+            encrypted: seed % 4 >= 2,
             failing_calls: *Rng::stream(seed, "options of fail points").pick(&[0.0, 0.0, 0.0, 0.03, 0.15]),
             crashes: maybe(rng, 0.7, (2_000, 8_000), (50, 3_000)),
             crashes_of_all: *rng.pick(&[0.0, 0.1, 0.3]),
@@ -629,6 +633,7 @@ impl fmt::Display for Options {
         )?;
         write!(f, " sync={:?} stall={}", self.disk.sync_mean, self.disk.stall)?;
         write!(f, " real_engine={} failing_calls={}", self.real_engine, self.failing_calls)?;
+        write!(f, " encrypted={}", self.real_engine && self.encrypted)?;
         write!(f, " memtable={} cache={}", self.engine.memtable_size, self.engine.cache_size)?;
         write!(f, " api={} tables={:?}", self.api.name(), self.tables.rows)?;
         write!(f, " gc_interval={:?}", self.txn.gc_interval)?;

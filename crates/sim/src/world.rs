@@ -240,6 +240,7 @@ impl World {
                 StoreId(id),
                 &regions,
                 options.real_engine.then_some(&options.engine),
+                options.encrypted,
             )),
             inbox: None,
         };

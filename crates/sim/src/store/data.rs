@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use base::StoreId;
+use base::{StoreId, WallTime};
+use crypto::{Keyring, MasterKey, MasterKeys};
 use engine::disk::Disk;
 use engine::staging::MemStaging;
 use engine::{Cf, Engine, EngineConfig, LsmEngine, MemEngine};
@@ -51,7 +52,8 @@ impl Kind {
         let dir = TempDir::with_prefix_in("ferrite-sim-", IN_MEMORY).or_else(|_| TempDir::with_prefix("ferrite-sim-"));
         let dir = dir.expect("a temporary directory");
         fill(&dir);
-        let disk = Disk::new(dir.path());
+        let keyring = Keyring::open_unchanged(dir.path(), &master_keys(), engine::is_encrypted(dir.path()));
+        let disk = Disk::with_keyring(dir.path(), keyring.expect("the keys survive a crash"));
         disk.inject_free_bytes(Some(free_bytes.unwrap_or(HEALTHY_FREE_BYTES)));
         let engine = LsmEngine::open_inline_on(&disk, dir.path(), config);
         let engine = engine.unwrap_or_else(|error| panic!("the engine does not open: {}", base::log::chain(&error)));
@@ -82,9 +84,13 @@ impl Data {
 
     /// Creates a store's data with its peers of `regions`. Uses the real engine if `real` configures one, and otherwise the
     /// in-memory one.
-    pub fn bootstrap(store: StoreId, regions: &[Region], real: Option<&EngineConfig>) -> Data {
+    pub fn bootstrap(store: StoreId, regions: &[Region], real: Option<&EngineConfig>, is_encrypted: bool) -> Data {
+        let create_keys = |dir: &TempDir| {
+            let masters = master_keys().encrypting(is_encrypted);
+            Keyring::open(dir.path(), &masters, false, WallTime(0)).expect("write the keys");
+        };
         let kind = match real {
-            Some(config) => Kind::real(config, None, |_| {}),
+            Some(config) => Kind::real(config, None, create_keys),
             None => Kind::Memory(MemEngine::new()),
         };
         let data = Data::new(kind, MemLog::new(), Arc::default(), MemStaging::default());
@@ -144,6 +150,12 @@ impl Data {
         }
     }
 
+    /// The keys of the real engine, if it is encrypted.
+    pub fn keyring(&self) -> Option<Keyring> {
+        let Kind::Real { disk, .. } = &self.kind else { return None };
+        Some(disk.keyring().clone()).filter(Keyring::exists)
+    }
+
     /// Returns the free space while a full disk is injected.
     pub fn free_bytes(&self) -> Option<u64> {
         let Kind::Real { disk, .. } = &self.kind else { return None };
@@ -165,6 +177,11 @@ impl Data {
             Kind::Real { .. } => 0,
         }
     }
+}
+
+/// Data keys and salts are random. They change the contents of files but not their sizes, so a run stays deterministic.
+fn master_keys() -> MasterKeys {
+    MasterKeys::of(MasterKey::from_bytes(&[7; 32]).expect("32 bytes"))
 }
 
 /// Chooses how many of `count` unsynced writes reached the disk, with a bias towards none and all.

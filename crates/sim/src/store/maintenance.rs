@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use base::{MonoTime, RegionId, StoreId};
+use base::{MonoTime, RegionId, StoreId, WallTime};
+use crypto::Keyring;
 use engine::{Cf, Engine};
 use parking_lot::Mutex;
 use raftstore::RaftMessage;
@@ -16,6 +17,8 @@ use crate::rng::Rng;
 
 /// The engine's background threads look for work once in this many Raft ticks, which is a second.
 const ENGINE_TICKS: u64 = 10;
+/// An encrypted store starts a new data key once in this many ticks.
+const ROTATION_TICKS: u64 = 3 * ENGINE_TICKS;
 /// A store measures its free space once in this many ticks, so some writes hit a full disk before it is detected.
 const SPACE_TICKS: u64 = 3;
 /// A disk with less free space is full, and one with less than [`ALMOST_FULL_BYTES`] is almost full.
@@ -69,6 +72,9 @@ impl Store {
         }
         if self.ticks.is_multiple_of(ENGINE_TICKS) {
             engine.tick().unwrap_or_else(|error| self.stop(&error));
+            if let Some(keyring) = self.data.keyring() {
+                self.tick_keys(&*engine, &keyring);
+            }
             for (cf, site) in [
                 (Cf::Write, "txn_data_in_three_levels"),
                 (Cf::RawDefault, "raw_data_in_three_levels"),
@@ -83,6 +89,24 @@ impl Store {
         } else {
             assert_eq!(engine.corruptions(), [], "store {} is corrupt without a flipped bit", self.id);
         }
+    }
+
+    /// Rotates and retires data keys. A key that is retired too early fails a read, or the start after the next crash.
+    fn tick_keys(&mut self, engine: &dyn Engine, keyring: &Keyring) {
+        if self.ticks.is_multiple_of(ROTATION_TICKS) {
+            keyring.rotate(WallTime(0)).expect("write the keys");
+        } else {
+            // Resealing comes a second later, so that crashes find a WAL with two keys.
+            match engine.reseal() {
+                Err(error) if !error.is_transient() => self.stop(&error),
+                _ => {}
+            }
+        }
+        let secrets = || keyring.ids().into_iter().filter(|id| *id != crypto::KeyId::PLAIN).count();
+        let before = secrets();
+        let retired = keyring.retire(|| Ok::<_, crypto::Error>(engine.key_usage()), || Ok(()));
+        retired.expect("write the keys");
+        self.counts.add_many("data_key_retired", (before - secrets()) as u64);
     }
 
     /// Compacts the engine keys `[start, end)` into the bottom level.
