@@ -2,19 +2,19 @@
 
 use std::cell::RefCell;
 use std::io::Write;
-use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use backup::catalog::{self, Summary};
 use backup::job::{self, Cluster, CreateOptions, Destination, Kind, Outcome, Plan, RestoreOptions, Selection};
 use backup::prune::{self, Verdict};
-use backup::{BackupConfig, EncryptionKey, Error, Location, ReadOptions, Report};
+use backup::{BackupConfig, Error, Location, ReadOptions, Report};
 use base::{ByteSize, MonoTime, Span, Ts, WallTime};
 use client::{Api, Keyspace};
 use proto::ferrite_backup::Format;
 use serde_json::Value;
 use storage::ApiVersion;
 
+use super::backup_key::KeyArgs;
 use super::output::{Field, Output, size, time};
 use super::progress::Progress;
 use super::{Args, data, endpoints, options};
@@ -25,6 +25,7 @@ Examples:
   ferrite ctl backup create --to /mnt/backups/tue --base /mnt/backups/mon
   ferrite ctl backup create --to s3://bucket/shop --keyspace shop
   ferrite ctl backup create --to /mnt/backups/for-tikv --format tikv
+  ferrite ctl backup create --to /mnt/backups/wed --encryption-key-file backup.key
   ferrite ctl backup list /mnt/backups
   ferrite ctl backup verify /mnt/backups/tue
   ferrite ctl backup prune /mnt/backups --keep 14d --yes
@@ -74,6 +75,8 @@ enum Action {
 struct PruneArgs {
     /// The directory or prefix that contains the backups.
     url: String,
+    #[command(flatten)]
+    key: KeyArgs,
     /// Keep the backups that are younger than this, such as 14d.
     #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
     keep: Span,
@@ -91,6 +94,8 @@ struct CreateArgs {
     /// Where to write the backup: a shared directory, or s3://, gs:// or azure://BUCKET/PATH.
     #[arg(long, value_name = "URL")]
     to: String,
+    #[command(flatten)]
+    key: KeyArgs,
     /// The file format.
     #[arg(long, value_enum, default_value_t = FormatArg::Ferrite)]
     format: FormatArg,
@@ -167,9 +172,8 @@ pub struct RestoreArgs {
 
 #[derive(Debug, clap::Args)]
 struct ReadArgs {
-    /// For an encrypted backup of BR, the file with its AES key in hexadecimal.
-    #[arg(long, value_name = "FILE")]
-    encryption_key_file: Option<PathBuf>,
+    #[command(flatten)]
+    key: KeyArgs,
     /// For a backup of BR, the API version of the cluster that it was taken from [default: the one that the backup states].
     #[arg(long, value_enum, value_name = "VERSION")]
     source_api_version: Option<ApiVersion>,
@@ -191,16 +195,17 @@ pub struct SelectionArgs {
 pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupArgs) -> Result<bool> {
     match &args.action {
         Action::Create(args) => create(global, out, args).await,
-        Action::List { url, read } => list(out, &Location::parse(url)?, &read.load()?).await,
-        Action::Verify { url, read } => verify(out, &Location::parse(url)?, &read.load()?).await,
+        Action::List { url, read } => list(out, &read.load(url)?).await,
+        Action::Verify { url, read } => verify(out, &read.load(url)?).await,
         Action::Prune(args) => prune(out, args).await,
     }
 }
 
 pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &RestoreArgs) -> Result<bool> {
+    let (from, read) = args.read.load(&args.from)?;
     let options = RestoreOptions {
-        from: Location::parse(&args.from)?,
-        read: args.read.load()?,
+        from,
+        read,
         selection: args.keys.parse(global, out)?,
         destination: args.destination(out)?,
         replace: args.yes,
@@ -239,14 +244,16 @@ async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) 
         kind.is_none() || args.format == FormatArg::Tikv,
         "--raw and --txn require --format tikv"
     );
+    let to = args.key.location_to_write(&args.to)?;
+    let base = args.base.as_deref().map(Location::parse).transpose()?;
     let options = CreateOptions {
-        to: Location::parse(&args.to)?,
+        base: base.map(|base| base.with_key(to.key().cloned())),
+        to,
         format: match args.format {
             FormatArg::Ferrite => Format::Ferrite,
             FormatArg::Tikv => Format::Tikv,
         },
         kind,
-        base: args.base.as_deref().map(Location::parse).transpose()?,
         selection: args.keys.parse(global, out)?,
         rate_limit: args.rate_limit,
         keep_history: args.keep_history.map(|span| span.0),
@@ -275,7 +282,7 @@ async fn run_job(
     Ok(true)
 }
 
-async fn list(out: &mut Output<impl Write>, location: &Location, options: &ReadOptions) -> Result<bool> {
+async fn list(out: &mut Output<impl Write>, (location, options): &(Location, ReadOptions)) -> Result<bool> {
     let found = catalog::list(location, options).await?;
     if found.is_empty() {
         eprintln!("no backups in {location}");
@@ -308,7 +315,7 @@ async fn list(out: &mut Output<impl Write>, location: &Location, options: &ReadO
 }
 
 async fn prune(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool> {
-    let location = Location::parse(&args.url)?;
+    let (location, _) = args.key.location_to_read(&args.url)?;
     let decisions = prune::plan(&location, args.keep.0, WallTime::now()).await?;
     if decisions.is_empty() {
         eprintln!("no backups in {location}");
@@ -347,7 +354,7 @@ async fn prune(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool> {
     Ok(true)
 }
 
-async fn verify(out: &mut Output<impl Write>, location: &Location, options: &ReadOptions) -> Result<bool> {
+async fn verify(out: &mut Output<impl Write>, (location, options): &(Location, ReadOptions)) -> Result<bool> {
     let verified = catalog::verify(location, options, &progress_bars()).await;
     let (mut fields, errors) = match verified {
         Ok((summary, errors)) => (fields(out, &summary), errors),
@@ -401,15 +408,9 @@ impl RestoreArgs {
 }
 
 impl ReadArgs {
-    fn load(&self) -> Result<ReadOptions> {
-        let read_key = |path: &PathBuf| -> Result<EncryptionKey> {
-            let text = std::fs::read(path).with_context(|| format!("cannot read the key file {}", path.display()))?;
-            Ok(EncryptionKey::from_hex(&String::from_utf8_lossy(&text))?)
-        };
-        Ok(ReadOptions {
-            key: self.encryption_key_file.as_ref().map(read_key).transpose()?,
-            api_version: self.source_api_version,
-        })
+    fn load(&self, url: &str) -> Result<(Location, ReadOptions)> {
+        let ((location, key), api_version) = (self.key.location_to_read(url)?, self.source_api_version);
+        Ok((location, ReadOptions { key, api_version }))
     }
 }
 

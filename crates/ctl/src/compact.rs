@@ -19,7 +19,8 @@ const STEPS_MAX: usize = 100;
 
 /// Rewrite the data of stores to free all the space of deleted and overwritten values.
 ///
-/// Stores free most of that space automatically. This command compacts one store at a time, while it serves requests.
+/// Stores free most of that space automatically. This command compacts one store at a time, while it serves requests. It
+/// also encrypts all data with the current data key, after which the older keys are retired.
 #[derive(Debug, clap::Args)]
 pub struct CompactArgs {
     /// Compact only this store. Can be repeated [default: all stores].

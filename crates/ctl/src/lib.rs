@@ -2,11 +2,13 @@
 //!
 //! Results go to standard output, as text or (`--json`) as one object per line. Diagnostics go to standard error.
 
+mod backup_key;
 mod backups;
 mod certificates;
 mod compact;
 mod compare;
 mod data;
+mod encryption;
 mod gc;
 mod inspect;
 mod jobs;
@@ -170,6 +172,7 @@ pub enum Command {
     Grants(tenants::GrantsArgs),
     Gc(gc::GcArgs),
     Compact(compact::CompactArgs),
+    Encryption(encryption::EncryptionArgs),
     UnsafeRecover(unsafe_recovery::UnsafeRecoverArgs),
     Offline(offline::OfflineArgs),
     Certificates(certificates::CertificatesArgs),
@@ -224,6 +227,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Revoke(revoke) => return finish(tenants::revoke(&args, out.form, revoke).boxed_local().await, out),
         Command::Grants(grants) => return finish(tenants::grants(&args, &mut out, grants).boxed_local().await, out),
         Command::Status => return finish(status::run(&args, &mut out).await, out),
+        Command::Encryption(keys) => return finish(encryption::run(&args, &mut out, keys).boxed_local().await, out),
         Command::SafeToStop(stop) => return finish(safe_to_stop::run(&args, &mut out, stop).boxed_local().await, out),
         _ => {}
     }
@@ -287,7 +291,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Keyspace(_) | Command::Grant(_) | Command::Revoke(_) | Command::Grants(_) => unreachable!("served above"),
         Command::Gc(gc) => gc::run(&client, &mut out, &gc).boxed_local().await,
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
-        Command::Status | Command::SafeToStop(_) => unreachable!("served above, without a client"),
+        Command::Status | Command::SafeToStop(_) | Command::Encryption(_) => unreachable!("served above, without a client"),
         Command::Tso => inspect::tso(&client, &mut out).await,
         Command::Txn(_)
         | Command::Mvcc { .. }

@@ -16,7 +16,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Returns true if the cluster is healthy. It uses no database client, which would require a PD leader.
 pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
-    let summary = fetch(args).await?;
+    let (_, summary) = fetch(args).await?;
     let health = &summary.health;
     let mut fields = vec![("verdict", json!(health.verdict))];
     if args.json || args.plain_json {
@@ -53,7 +53,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
 }
 
 /// Waits until the timeout for a cluster that is still starting.
-async fn fetch(args: &Args) -> anyhow::Result<Summary> {
+pub async fn fetch(args: &Args) -> anyhow::Result<(Client, Summary)> {
     let dialer = Dialer::new(super::options(args).tls.as_ref()).context("check --ca-path, --cert-path and --key-path")?;
     let addresses: Vec<String> = super::endpoints(args).into_iter().map(str::to_owned).collect();
     let (client, deadline) = (Client::new(dialer), MonoTime::now() + args.timeout.0);
@@ -63,7 +63,8 @@ async fn fetch(args: &Args) -> anyhow::Result<Summary> {
             .as_ref()
             .map_or_else(|error| error.status() == 503, |summary| summary.stores.is_empty());
         if !is_starting || MonoTime::now() >= deadline {
-            return outcome.context("no PD member reports the cluster's health; check --pd-addr, and --ca-path if it uses TLS");
+            let advice = "no PD member reports the cluster's health; check --pd-addr, and --ca-path if it uses TLS";
+            return Ok((client, outcome.context(advice)?));
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }

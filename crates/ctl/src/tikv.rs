@@ -31,7 +31,7 @@ impl FerriteRequirement {
             Command::Backup(backup) if backup.uses_cluster() => "BR",
             Command::Restore(_) => "BR",
             Command::Region(region) if region.compare => "tikv-ctl",
-            Command::Compact(_) => "tikv-ctl",
+            Command::Compact(_) | Command::Encryption(_) => "tikv-ctl",
             Command::Store(store) if store.action.is_some() => "pd-ctl",
             Command::Status
             | Command::SafeToStop(_)

@@ -24,6 +24,8 @@ use crate::{Error, INTERVAL, NodeState, Readiness, blocking, keys};
 pub const REPORT_PATH: &str = "/dashboard/node/report";
 pub const CLOCK_PATH: &str = "/dashboard/node/clock";
 pub const ACTIVITY_PATH: &str = "/dashboard/node/activity";
+/// Serves the keys of the store or PD member on whose port it is. `POST` rotates them.
+pub const ENCRYPTION_PATH: &str = "/dashboard/api/encryption";
 pub const STATE_PATH: &str = "/dashboard/api/state";
 /// The first sample comes early, so that a restart does not hide the process's conditions for long.
 const FIRST_SAMPLE_AFTER: Duration = Duration::from_secs(1);
@@ -43,6 +45,8 @@ pub struct Report {
     pub keys: Vec<KeyLoad>,
     /// At the time of the request. Release 0.2.0 has none.
     pub state: Option<NodeState>,
+    /// By the address of the store or PD member. Release 0.2.0 has none.
+    pub encryption: BTreeMap<String, crypto::Report>,
 }
 
 impl Report {
@@ -102,12 +106,16 @@ pub struct LocalStore {
     pub loads: Arc<LoadStats>,
 }
 
+/// Reads the state of encryption at rest. It may block.
+type ReadEncryption = Arc<dyn Fn() -> crypto::Report + Send + Sync>;
+
 pub struct Agent {
     report: Mutex<Report>,
     readiness: Arc<Readiness>,
     crashes_ms: Mutex<Vec<u64>>,
     /// A playground has several.
     stores: Mutex<Vec<LocalStore>>,
+    encryption: Mutex<BTreeMap<String, ReadEncryption>>,
 }
 
 impl Agent {
@@ -123,6 +131,7 @@ impl Agent {
             readiness,
             crashes_ms: Mutex::default(),
             stores: Mutex::default(),
+            encryption: Mutex::default(),
         });
         let (weak, started) = (Arc::downgrade(&agent), MonoTime::now());
         tokio::spawn(async move {
@@ -140,6 +149,11 @@ impl Agent {
 
     pub fn add_store(&self, store: LocalStore) {
         self.stores.lock().push(store);
+    }
+
+    /// Registers the source of the keys of the store or PD member at `address`.
+    pub fn add_encryption(&self, address: &str, read: impl Fn() -> crypto::Report + Send + Sync + 'static) {
+        self.encryption.lock().insert(address.to_owned(), Arc::new(read));
     }
 
     /// Sets the times of the crashes that preceded this run, ascending.
@@ -166,7 +180,10 @@ impl Agent {
             .iter()
             .flat_map(|store| key_loads(&store.loads, elapsed))
             .collect();
+        let sources = self.encryption.lock().clone();
+        let encryption = sources.into_iter().map(|(address, read)| (address, read())).collect();
         let mut report = self.report.lock();
+        report.encryption = encryption;
         report.rates = totals.rates_since(earlier, elapsed);
         (report.gauges, report.keys, report.uptime_seconds) = (gauges, keys, uptime.as_secs());
         totals

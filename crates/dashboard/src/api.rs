@@ -113,6 +113,7 @@ fn node(cluster: &Cluster, record: &impl Serialize, address: &str, is_up: bool) 
     node["process_addresses"] = json!(cluster.journal.process_addresses(address));
     node["version"] = json!(cluster.journal.version(address));
     if let Some(report) = cluster.report(address) {
+        node["encryption"] = json!(report.encryption.get(address));
         node["process"] = json!({
             "version": report.version,
             "uptime_seconds": report.uptime_seconds,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
-use axum::http::{Request, StatusCode};
+use axum::http::{Method, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -13,11 +13,13 @@ use tls::Dialer;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::agent::{REPORT_PATH, Report, STATE_PATH};
+use crate::agent::{ENCRYPTION_PATH, REPORT_PATH, Report, STATE_PATH};
 use crate::{NodeState, Summary};
 
 /// For requests that a node serves from memory.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
+/// A node may run the command for its master key twice.
+const ROTATE_TIMEOUT: Duration = Duration::from_secs(150);
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -109,13 +111,36 @@ impl Client {
         }
     }
 
+    /// Asks a store or PD member for its keys.
+    pub async fn encryption(&self, address: &str, timeout: Duration) -> Result<crypto::Report, Error> {
+        self.call_encryption(Method::GET, address, timeout).await
+    }
+
+    /// Makes a store or PD member rotate its keys, and returns them.
+    pub async fn rotate_keys(&self, address: &str) -> Result<crypto::Report, Error> {
+        self.call_encryption(Method::POST, address, ROTATE_TIMEOUT).await
+    }
+
+    async fn call_encryption(&self, method: Method, address: &str, timeout: Duration) -> Result<crypto::Report, Error> {
+        match self.call(method, address, ENCRYPTION_PATH, timeout).await {
+            Err(error) if error.status() == StatusCode::NOT_FOUND => {
+                Err(Error::new(error.status(), "its release has no encryption at rest"))
+            }
+            body => parse(&body?),
+        }
+    }
+
     pub(crate) async fn json<T: DeserializeOwned>(&self, address: &str, path: &str, timeout: Duration) -> Result<T, Error> {
         parse(&self.get(address, path, timeout).await?)
     }
 
     /// Returns the body of a successful response.
     pub async fn get(&self, address: &str, path: &str, timeout: Duration) -> Result<Bytes, Error> {
-        let reason = match tokio::time::timeout(timeout, self.exchange(address, path)).await {
+        self.call(Method::GET, address, path, timeout).await
+    }
+
+    async fn call(&self, method: Method, address: &str, path: &str, timeout: Duration) -> Result<Bytes, Error> {
+        let reason = match tokio::time::timeout(timeout, self.exchange(method, address, path)).await {
             Ok(Ok((StatusCode::OK, body))) => return Ok(body),
             Ok(Ok((status, body))) if body.is_empty() => return Err(Error::new(status, status)),
             Ok(Ok((status, body))) => return Err(Error::new(status, String::from_utf8_lossy(&body).trim())),
@@ -133,11 +158,11 @@ impl Client {
         self.channels.lock().retain(|address, _| addresses.contains(address));
     }
 
-    async fn exchange(&self, address: &str, path: &str) -> Result<(StatusCode, Bytes), axum::BoxError> {
+    async fn exchange(&self, method: Method, address: &str, path: &str) -> Result<(StatusCode, Bytes), axum::BoxError> {
         let endpoint = self.dialer.endpoint(address)?.connect_timeout(TIMEOUT);
         let connect = || self.dialer.connect_lazy(endpoint);
         let channel = self.channels.lock().entry(address.to_owned()).or_insert_with(connect).clone();
-        let request = Request::get(path).body(tonic::body::Body::empty())?;
+        let request = Request::builder().method(method).uri(path).body(tonic::body::Body::empty())?;
         let (head, body) = channel.oneshot(request).await?.into_parts();
         Ok((head.status, to_bytes(Body::new(body), RESPONSE_BYTES_MAX).await?))
     }

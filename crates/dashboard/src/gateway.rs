@@ -30,7 +30,8 @@ macro_rules! assets {
 
 const ASSETS: &[(&str, &str)] = assets! {
     "icon.svg" "style.css" "app.mjs" "api.mjs" "chart.mjs" "dom.mjs" "format.mjs"
-    "activity.mjs" "events.mjs" "heat.mjs" "keyspaces.mjs" "node.mjs" "nodes.mjs" "overview.mjs" "profile.mjs" "regions.mjs"
+    "activity.mjs" "encryption.mjs" "events.mjs" "heat.mjs" "keyspaces.mjs" "node.mjs" "nodes.mjs"
+    "overview.mjs" "profile.mjs" "regions.mjs"
 };
 
 /// Who can reach the status port.

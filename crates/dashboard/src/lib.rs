@@ -35,7 +35,7 @@ use std::time::Duration;
 use base::time::thread_time;
 use prometheus::Histogram;
 
-pub use agent::{Agent, LocalStore};
+pub use agent::{Agent, ENCRYPTION_PATH, LocalStore};
 pub use client::{Client, Error};
 pub use collector::{Collector, Summary};
 pub use gateway::{Audience, Gateway};

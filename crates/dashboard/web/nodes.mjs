@@ -4,6 +4,7 @@
 import { get } from './api.mjs';
 import { chart } from './chart.mjs';
 import { badge, card, el, form, href, meter, muted, nodeLink, row, table } from './dom.mjs';
+import { encryptionCards } from './encryption.mjs';
 import * as format from './format.mjs';
 import { nodePage, version } from './node.mjs';
 import { profileLinks } from './profile.mjs';
@@ -109,6 +110,7 @@ export const nodesPage = (params, closed) => {
       return [
         card('Stores', `${shown.length} of ${stores.length}, problems first`, storeTable),
         card('PD members', '', memberTable),
+        ...encryptionCards([...shown, ...members]),
         ...(await comparison(shown.slice(0, COLORS.length).sort((a, b) => a.id - b.id))),
       ];
     },

@@ -16,6 +16,7 @@ use futures::FutureExt;
 
 use crate::compat::{self, PdArgs, TikvArgs};
 use crate::config::{ApiVersion, Config, Role};
+use crate::encryption::Encryption;
 use crate::failure::Failure;
 use crate::node::{self, LoadConfig};
 use crate::playground::{self, PlaygroundArgs};
@@ -302,6 +303,7 @@ fn offline_settings(path: Option<&Path>) -> anyhow::Result<ctl::Settings> {
     Ok(ctl::Settings {
         engine: config.engine,
         raft_log: config.raft_log,
+        encryption: config.security.encryption,
         replicas: config.pd.replicas,
     })
 }
@@ -327,7 +329,14 @@ fn server(check: bool, print_config: bool, load: LoadConfig) -> anyhow::Result<E
 /// Validates the configuration, and prints its errors and warnings to standard error, one per line.
 fn check_config(config: Result<Config, Failure>) -> ExitCode {
     let (errors, warnings) = match config {
-        Ok(config) => (config.validate(), config.warnings()),
+        Ok(config) => {
+            let mut errors = config.validate();
+            if errors.is_empty() {
+                let keys = Encryption::new(&config.security.encryption).check(&config.server.data_dir, config.server.role);
+                errors.extend(keys.err().map(|error| format!("{error:#}")));
+            }
+            (errors, config.warnings())
+        }
         Err(error) => (vec![base::log::chain(&error).to_string()], Vec::new()),
     };
     for line in errors.iter().chain(&warnings) {

@@ -6,6 +6,7 @@ pub mod cli;
 mod compat;
 pub mod config;
 mod diagnostics;
+mod encryption;
 pub mod failure;
 mod log_file;
 pub mod node;

@@ -1,7 +1,7 @@
 //! Starts and stops the parts of a process in order: ports, data directory, status port, PD and store.
 //!
-//! Ports are bound first, because that is the most common failure and nothing has changed yet. The data directory is locked next.
-//! The status port then serves requests while PD and the store start. Shutdown, on SIGTERM or SIGINT, runs in reverse order and
+//! Ports are bound first, because that is the most common failure and nothing has changed yet. The master key is checked next,
+//! and then the data directory is locked. The status port then serves requests while PD and the store start. Shutdown, on SIGTERM or SIGINT, runs in reverse order and
 //! is bounded in time.
 
 mod duplicate_store;
@@ -80,10 +80,12 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     let audit_file = AuditFile::start(&config.log)?;
     let ports = Ports::bind(config)?;
     ports.register_advertised(config)?;
+    let status = Status::new(config, &security, awaited(config.server.role));
+    let (encryption, data_dir, role) = (status.encryption.clone(), config.server.data_dir.clone(), config.server.role);
+    blocking(move || encryption.check(&data_dir, role)).await?;
     let data = DataDir::open(&config.server.data_dir, config.server.disk_reserve)?;
     info!(version = crate::VERSION, commit = crate::COMMIT, data_dir = %data.path().display(), grpc_threads = config.grpc_threads(), "start");
     config.warnings().iter().for_each(|warning| warn!("{warning}"));
-    let status = Status::new(config, &security, awaited(config.server.role));
     let crash_marker = CrashMarker::read(data.path(), base::WallTime::now());
     status.agent.set_crashes(crash_marker.crashes_ms.clone());
     tokio::spawn(security.clone().watch());

@@ -39,6 +39,8 @@ section! { "security",
         /// Require a client certificate on the status port. If false, anyone who reaches it can read metrics, configuration and
         /// profiles.
         pub status_client_cert: bool = true,
+        /// The section `[security.encryption]`.
+        pub encryption: crypto::EncryptionConfig = crypto::EncryptionConfig::default(),
     }
 }
 

@@ -11,6 +11,7 @@ use pd::{MemberId, recovery};
 use raftstore::offline::Facts;
 
 use super::Disk;
+use super::keys::Keys;
 
 /// Rebuild PD from a store's data, after the data of all PD members is lost.
 ///
@@ -24,11 +25,17 @@ pub struct FoundArgs {
 }
 
 /// Runs the command. `replicas` becomes the cluster's replica count.
-pub fn found(args: &FoundArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>, replicas: usize) -> anyhow::Result<bool> {
+pub fn found(
+    args: &FoundArgs,
+    open: impl Fn(&Path) -> anyhow::Result<Disk>,
+    replicas: usize,
+    keys: &Keys,
+) -> anyhow::Result<bool> {
     let (disk, dir) = (open(&args.data_dir)?, args.data_dir.join("pd"));
     let member = MemberId(random_id());
     // A start that waited for other members leaves a log without data.
-    if dir.join("log").exists() && !FileLog::open(&dir, member).is_ok_and(|log| log.stored().is_empty()) {
+    let is_empty = |keyring| FileLog::open_with(&dir, member, keyring).is_ok_and(|log| log.stored().is_empty());
+    if dir.join("log").exists() && !keys.of_pd(&dir).is_ok_and(is_empty) {
         bail!(
             "{} already holds PD data: recover it with `ferrite ctl offline unsafe-recover-pd`, or move it aside if it is corrupt",
             dir.display()
@@ -57,7 +64,7 @@ pub fn found(args: &FoundArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>, rep
         return Ok(true);
     }
     std::fs::create_dir_all(&dir).with_context(|| format!("create directory {}", dir.display()))?;
-    FileLog::open(&dir, member)?
+    FileLog::open_with(&dir, member, keys.of_new_pd(&dir)?)?
         .begin(begun)
         .context("write the initial PD state")?;
     eprintln!("done: start this process first, with --role all, then the others");

@@ -11,6 +11,7 @@ use pd::{MemberId, recovery};
 use serde_json::json;
 
 use super::hold;
+use super::keys::Keys;
 use crate::output::Output;
 
 /// Make one PD member the only member, after half or more of the members are permanently lost.
@@ -25,7 +26,7 @@ pub struct MemberArgs {
 }
 
 /// Runs the command.
-pub fn recover(out: &mut Output<impl Write>, args: &MemberArgs) -> anyhow::Result<bool> {
+pub fn recover(out: &mut Output<impl Write>, args: &MemberArgs, keys: &Keys) -> anyhow::Result<bool> {
     let dir = args.data_dir.join("pd");
     if !dir.join("log").is_file() {
         bail!(
@@ -34,7 +35,7 @@ pub fn recover(out: &mut Output<impl Write>, args: &MemberArgs) -> anyhow::Resul
         );
     }
     let _held = hold(&args.data_dir)?;
-    let mut log = FileLog::open(&dir, MemberId(random_id()))?;
+    let mut log = FileLog::open_with(&dir, MemberId(random_id()), keys.of_pd(&dir)?)?;
     let stored = log.stored();
     if stored.is_empty() {
         bail!("this member has no data: use another member's, or use `found-pd` if all PD data is lost");

@@ -2,6 +2,7 @@
 //! that have permanently lost a majority of their voters ([`raftstore::unsafe_recovery`]), and recovers PD ([`pd::recovery`]).
 
 mod found;
+mod keys;
 mod member;
 pub(super) mod recover;
 mod report;
@@ -23,6 +24,7 @@ use raftstore::snapshot::FileSnapshots;
 use raftstore::store;
 use serde_json::{Value, json};
 
+use self::keys::Keys;
 use super::output::Output;
 use super::text::Form;
 
@@ -40,9 +42,12 @@ Pass the --data-dir of a stopped `ferrite server`. See docs/how-to/recover.md fo
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct OfflineArgs {
-    /// Configuration file of the store, if it sets [engine] or [raft-log].
+    /// Configuration file of the store, if it sets [engine], [raft-log] or [security.encryption].
     #[arg(long, value_name = "FILE", env = "FERRITE_CONFIG", global = true)]
     config: Option<PathBuf>,
+    /// The master key of an encrypted directory. Can be repeated for directories with different keys.
+    #[arg(long, value_name = "FILE", global = true)]
+    master_key_file: Vec<PathBuf>,
     #[command(subcommand)]
     action: Action,
 }
@@ -92,6 +97,7 @@ enum Action {
 pub struct Settings {
     pub engine: engine::EngineConfig,
     pub raft_log: raftstore::log::LogConfig,
+    pub encryption: crypto::EncryptionConfig,
     /// `pd.replicas`.
     pub replicas: usize,
 }
@@ -102,7 +108,8 @@ pub type LoadSettings = fn(Option<&Path>) -> anyhow::Result<Settings>;
 /// Runs the command.
 pub fn run(out: &mut Output<impl Write>, args: &OfflineArgs, load: LoadSettings) -> anyhow::Result<bool> {
     let config = load(args.config.as_deref())?;
-    let open = |dir: &Path| Disk::open(dir, &config);
+    let keys = Keys::new(&args.master_key_file, &config.encryption);
+    let open = |dir: &Path| Disk::open(dir, &config, &keys);
     match &args.action {
         Action::Regions { data_dir } => show::regions(&open(data_dir)?, out),
         Action::Region { data_dir, id } => show::region(&open(data_dir)?, out, RegionId(*id)),
@@ -113,8 +120,8 @@ pub fn run(out: &mut Output<impl Write>, args: &OfflineArgs, load: LoadSettings)
         Action::UnsafeRecover(args) => recover::recover(out, args, open),
         Action::DestroyRegion(args) => recover::destroy(args, open),
         Action::CreateRegion(args) => recover::create(out.form, args, open),
-        Action::UnsafeRecoverPd(args) => member::recover(out, args),
-        Action::FoundPd(args) => found::found(args, open, config.replicas),
+        Action::UnsafeRecoverPd(args) => member::recover(out, args, &keys),
+        Action::FoundPd(args) => found::found(args, open, config.replicas, &keys),
     }
 }
 
@@ -131,7 +138,7 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    fn open(dir: &Path, config: &Settings) -> anyhow::Result<Disk> {
+    fn open(dir: &Path, config: &Settings, keys: &Keys) -> anyhow::Result<Disk> {
         let data = dir.join("store");
         if !data.join("engine").is_dir() {
             bail!(
@@ -140,23 +147,20 @@ impl Disk {
             );
         }
         let held = hold(dir)?;
+        let files = engine::disk::Disk::with_keyring(&data, keys.of_store(&data)?);
         kv_server::migrate::upgrade(&data, &config.engine)?;
-        let engine = engine::open(&data.join("engine"), &config.engine)?;
+        let engine = engine::open_on(&files, &data.join("engine"), &config.engine)?;
         kv_server::migrate::run(&*engine, &data)?;
-        let log = Arc::new(EngineLog::open(
-            &data.join("raft-log"),
-            &config.raft_log,
-            Box::new(end_process),
-        )?);
-        let snapshots = FileSnapshots::open(&data.join("snapshots")).context("open raft snapshots")?;
-        let staging = DirStaging::open(&data, base::ByteSize(0)).context("open the ingestion directory")?;
+        let log = EngineLog::open(&data.join("raft-log"), &config.raft_log, Box::new(end_process))?;
+        let snapshots = FileSnapshots::open_on(&files, &data.join("snapshots"), ByteSize(0)).context("open raft snapshots")?;
+        let staging = DirStaging::open_on(&files, &data, ByteSize(0)).context("open the ingestion directory")?;
         let ident = store::read_ident(&*engine)?;
         let ident = ident.with_context(|| format!("the store in {} never joined a cluster", dir.display()))?;
         Ok(Disk {
             cluster: ClusterId(ident.cluster_id),
             id: StoreId(ident.store_id),
             engine,
-            log,
+            log: Arc::new(log.with_keyring(files.keyring().clone())),
             snapshots: Arc::new(snapshots),
             staging: Arc::new(staging),
             _held: held,

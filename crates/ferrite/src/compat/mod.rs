@@ -3,6 +3,7 @@
 //! Flags become settings under their upstream names, and override the file. Each setting is then applied, rejected because
 //! ignoring it would be unsafe, or listed in one warning. The result is an ordinary [`Config`](crate::config::Config).
 
+mod encryption;
 mod names;
 mod pd;
 #[cfg(test)]
@@ -83,11 +84,7 @@ impl CommonArgs {
         settings.convert("security.redact-info-log", "log.redact-keys", |mode: toml::Value| {
             mode.as_bool() != Some(false) && mode.as_str() != Some("off")
         });
-        settings.require(
-            "security.encryption.data-encryption-method",
-            "plaintext",
-            "Ferrite has no encryption at rest; use an encrypted file system and remove this setting",
-        );
+        encryption::translate(&mut settings);
         Ok(settings)
     }
 }

@@ -95,16 +95,31 @@ fn pd_settings_are_applied() {
 }
 
 #[test]
+fn encryption_has_the_upstream_keys_and_default() {
+    let file = "[security.encryption]\nmaster-key = { type = 'file', path = 'k' }\ndata-key-rotation-period = '48h'\n";
+    for command in ["tikv", "pd"] {
+        let on = format!("{file}data-encryption-method = 'aes128-ctr'");
+        let encryption = translate(command, &on).unwrap().security.encryption;
+        assert!(encryption.is_on());
+        assert_eq!(encryption, Config::parse("own", &on, None).unwrap().security.encryption);
+        let off = translate(command, file).unwrap();
+        assert!(off.warnings().iter().any(|warning| warning.contains("not encrypted")));
+        let kms = translate(command, &on.replace("'file'", "'kms'")).unwrap_err().to_string();
+        assert!(kms.contains("fetches the key from your KMS"), "{kms}");
+    }
+}
+
+#[test]
 fn unsafe_and_invalid_settings_are_rejected_by_name() {
     for (command, key, value) in [
-        ("tikv", "security.encryption.data-encryption-method", "'aes256-ctr'"),
+        ("tikv", "security.encryption.data-encryption-method", "'sm4-ctr'"),
         ("tikv", "security.cert-allowed-san", "['db']"),
         ("tikv", "securty.ca_path", "'ca.pem'"),
         ("tikv", "pd.endpoints", "['https://a:1']"),
         ("tikv", "storage.api-version", "3"),
         ("tikv", "raftstore.capacity", "'large'"),
         ("tikv", "ferrite.server.unknown", "1"),
-        ("pd", "security.encryption.data-encryption-method", "'aes128-ctr'"),
+        ("pd", "security.encryption.data-encryption-methods", "'aes128-ctr'"),
         ("pd", "replication.isolation-level", "'zone'"),
         ("pd", "replication.max-replicas", "0"),
         ("pd", "replication-mode.replication-mode", "'dr-auto-sync'"),

@@ -9,9 +9,8 @@ use toml::{Table, Value};
 use crate::config::{Config, LoadError, load_table};
 use crate::failure::Failure;
 
-/// The only security settings that may be ignored. Encryption is known to be off.
-const HARMLESS_SECURITY: [&str; 6] = [
-    "encryption.data-key-rotation-period",
+/// The only security settings that may be ignored. What is left of a master key does not belong to the type in use.
+const HARMLESS_SECURITY: [&str; 5] = [
     "encryption.enable-file-dictionary-log",
     "encryption.file-dictionary-rewrite-threshold",
     "encryption.master-key.",

@@ -7,6 +7,8 @@ use toml::{Table, Value};
 
 use super::{Config, SECTIONS};
 
+const NESTED: SectionDoc = crypto::EncryptionConfig::DOC;
+
 /// Renders `config.example.toml`, which lists every option with its description and commented-out default.
 pub fn example_toml() -> String {
     let mut out = String::from(
@@ -14,9 +16,9 @@ pub fn example_toml() -> String {
          # Uncomment what you change; check with `ferrite server --config FILE --check-config`.\n",
     );
     let defaults = defaults();
-    for section in SECTIONS {
+    for section in sections() {
         let _ = write!(out, "\n# {}\n[{}]\n", paragraph(section.lines), section.name);
-        for option in section.options {
+        for option in options(&section) {
             let _ = writeln!(out);
             for line in option.lines {
                 let _ = writeln!(out, "#{line}");
@@ -39,14 +41,14 @@ pub fn reference_page() -> String {
          every option with its default.\n",
     );
     let defaults = defaults();
-    for section in SECTIONS {
+    for section in sections() {
         let _ = write!(
             out,
             "\n## `[{}]`\n\n{}\n\n| option | default | meaning |\n|---|---|---|\n",
             section.name,
             paragraph(section.lines)
         );
-        for option in section.options {
+        for option in options(&section) {
             let meaning = paragraph(option.lines).replace('|', "\\|");
             let _ = writeln!(
                 out,
@@ -59,6 +61,20 @@ pub fn reference_page() -> String {
     out
 }
 
+/// All sections, each followed by the one that is nested in it.
+fn sections() -> impl Iterator<Item = SectionDoc> {
+    let nested = |outer: SectionDoc| NESTED.name.starts_with(&format!("{}.", outer.name)).then_some(NESTED);
+    SECTIONS
+        .into_iter()
+        .flat_map(move |section| [Some(section), nested(section)])
+        .flatten()
+}
+
+fn options(section: &SectionDoc) -> impl Iterator<Item = &OptionDoc> {
+    let is_section = |option: &OptionDoc| format!("{}.{}", section.name, option.key()) == NESTED.name;
+    section.options.iter().filter(move |option| !is_section(option))
+}
+
 fn paragraph(lines: &[&str]) -> String {
     lines.iter().map(|line| line.trim()).collect::<Vec<_>>().join(" ")
 }
@@ -68,9 +84,9 @@ fn defaults() -> Table {
 }
 
 fn default_of<'a>(defaults: &'a Table, section: &SectionDoc, option: &OptionDoc) -> &'a Value {
-    defaults
-        .get(section.name)
-        .and_then(|options| options.get(option.key()))
+    (section.name.split('.'))
+        .try_fold(defaults, |table, name| table.get(name)?.as_table())
+        .and_then(|options| options.get(&option.key()))
         .expect("every documented option has a default")
 }
 

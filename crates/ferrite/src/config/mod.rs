@@ -350,6 +350,7 @@ impl Config {
             self.raft_log.validate(),
             self.read_pool.validate(),
             self.backup.validate(),
+            self.security.encryption.validate(),
         ]
         .concat()
     }
@@ -505,6 +506,9 @@ impl Config {
         if security.is_on() && security.admin_allowed_cn.is_empty() {
             warnings.push("security.admin-allowed-cn is not set: any client certificate can administer the cluster".into());
         }
+        if security.encryption.master_key.is_set() && !security.encryption.is_on() {
+            warnings.push("security.encryption.data-encryption-method is \"plaintext\": new data is not encrypted".into());
+        }
         warnings
     }
 
@@ -526,6 +530,9 @@ impl Config {
 
     fn validate_security(&self, errors: &mut Errors) {
         let security = &self.security;
+        if security.encryption.is_on() && self.engine.kind == engine::Kind::RocksDb {
+            errors.add("engine.kind", "\"rocksdb\"", "\"lsm\", because RocksDB cannot be encrypted");
+        }
         let paths = [
             ("security.ca-path", &security.ca_path),
             ("security.cert-path", &security.cert_path),

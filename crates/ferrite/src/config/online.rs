@@ -28,8 +28,12 @@ const RELOAD_ONLY: [&str; 4] = [
 impl Config {
     /// Returns this configuration with the options of `loaded` that need no restart.
     pub(crate) fn with_reloadable(&self, loaded: &Config) -> Config {
+        let mut base = self.clone();
+        if loaded.security.encryption.is_on() == self.security.encryption.is_on() {
+            base.security.encryption.clone_from(&loaded.security.encryption);
+        }
         let loaded = loaded.to_json();
-        ONLINE.iter().chain(&RELOAD_ONLY).fold(self.clone(), |config, option| {
+        ONLINE.iter().chain(&RELOAD_ONLY).fold(base, |config, option| {
             let value = loaded.pointer(&pointer(option)).expect("the option exists");
             config.with_option(option, value).expect("the value is from a configuration")
         })
@@ -66,6 +70,9 @@ impl Config {
 
     fn with_change(&self, key: &str, value: Value) -> Result<Config, String> {
         let option = compat::option_of(key);
+        if option.starts_with("security.encryption.") {
+            return Err("keys cannot change over the network; edit the configuration file and send SIGHUP".to_owned());
+        }
         if self.to_json().pointer(&pointer(option)).is_none_or(Value::is_object) {
             return Err(format!(
                 "Ferrite has no such setting; these can change online: {}",

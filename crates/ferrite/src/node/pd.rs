@@ -30,6 +30,7 @@ use tracing::{info, warn};
 
 use super::{PD, advertised_address, blocking, checked, exit_on_fatal_error, random_id};
 use crate::config::{Config, strip_scheme};
+use crate::encryption::{Encryption, Part};
 use crate::failure::Failure;
 use crate::status::{PdReport, Status, probes};
 
@@ -74,7 +75,15 @@ impl PdNode {
             ..Member::default()
         };
         kv_server::private_dir::enforce(dir);
-        let mut log = relocate::open_at(config, security, dir, peer_port.as_ref().unwrap_or(&port), &me).await?;
+        let mut log = relocate::open_at(
+            config,
+            security,
+            &status.encryption,
+            dir,
+            peer_port.as_ref().unwrap_or(&port),
+            &me,
+        )
+        .await?;
         me.id = log.stored().identity.member.0;
         if config.pd.name.is_empty()
             && let Some(known) = pd::recovery::state(log.stored())?.members.remove(&MemberId(me.id))
@@ -95,7 +104,7 @@ impl PdNode {
         }
         let needs_group = identity.group == 0;
         let cluster = if needs_group {
-            store_cluster(config, dir).await?
+            store_cluster(config, dir, &status.encryption).await?
         } else {
             None
         };
@@ -106,9 +115,15 @@ impl PdNode {
             address: address.clone(),
             tls: security.client.clone(),
         };
+        let encrypted = Part {
+            dir: dir.to_owned(),
+            keyring: log.keyring().clone(),
+            store: None,
+        };
         let pages = collector
             .routes()
             .merge(status.node_routes())
+            .merge(encrypted.register(&address, status))
             .merge(failed_stores::routes(endpoint.clone()));
         let listener = serve(config, security, port, &handle, &peers, pages, status)?;
         status.gateway.add_pd(&address);
@@ -138,6 +153,7 @@ impl PdNode {
         let register = bootstrap::register(handle.clone(), group, me.clone(), mode.urls(dialer), dialer.clone());
         let mut tasks = vec![tokio::spawn(register), tokio::spawn(health::watch(handle.clone(), survey))];
         tasks.push(tokio::spawn(collector.run()));
+        tasks.push(tokio::spawn(encrypted.maintain(status.clone())));
         tasks.push(tokio::spawn(pd_server::jobs::watch(handle.clone())));
         wait_for_leader(&handle).await?;
         if handle.status().removed {
@@ -182,14 +198,14 @@ impl PdNode {
     }
 }
 
-async fn open(dir: &Path) -> anyhow::Result<FileLog> {
-    let (dir, member_if_new) = (dir.to_owned(), MemberId(random_id()));
+async fn open(dir: &Path, encryption: &Arc<Encryption>) -> anyhow::Result<FileLog> {
+    let (dir, member_if_new, encryption) = (dir.to_owned(), MemberId(random_id()), encryption.clone());
     let opened = blocking(move || {
         let failed = |source| Failure::PdData {
             dir: dir.clone(),
             source,
         };
-        Ok(FileLog::open(&dir, member_if_new).map_err(failed)?)
+        Ok(FileLog::open_with(&dir, member_if_new, encryption.open_pd(&dir)?).map_err(failed)?)
     });
     opened.await
 }
@@ -256,10 +272,12 @@ fn bootstrap_mode(config: &Config) -> Bootstrap {
 }
 
 /// Returns the cluster of the store that shares a data directory with the PD directory `dir`, if there is one.
-async fn store_cluster(config: &Config, dir: &Path) -> anyhow::Result<Option<ClusterId>> {
-    let (config, dir) = (config.clone(), dir.with_file_name("store"));
-    blocking(move || super::store::stored_cluster(&config, &dir).with_context(|| format!("read the store in {}", dir.display())))
-        .await
+async fn store_cluster(config: &Config, dir: &Path, encryption: &Arc<Encryption>) -> anyhow::Result<Option<ClusterId>> {
+    let (config, dir, encryption) = (config.clone(), dir.with_file_name("store"), encryption.clone());
+    blocking(move || {
+        super::store::stored_cluster(&config, &dir, &encryption).with_context(|| format!("read the store in {}", dir.display()))
+    })
+    .await
 }
 
 /// Adds a member without data to its Raft group. An initial member waits for the other initial members. `cluster` is that of the

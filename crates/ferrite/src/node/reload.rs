@@ -42,7 +42,7 @@ impl Reloader {
         }
     }
 
-    /// Reloads the certificates, and returns the configuration to apply. An invalid one changes nothing.
+    /// Reloads the certificates and the master key, and returns the configuration to apply. An invalid one changes nothing.
     fn reload(&self, old: &Config) -> anyhow::Result<Config> {
         let loaded = (self.load)()?;
         let new = old.with_reloadable(&loaded);
@@ -59,6 +59,7 @@ impl Reloader {
             bail!("the cluster enforces grants, but {obstacle}");
         }
         self.security.reload(&new.security).context("reload the certificates")?;
+        (self.status.encryption.reload(&new.security.encryption)).context("reload the master key")?;
         let ignored = new.changed_options(&loaded);
         if !ignored.is_empty() {
             warn!(options = ignored.join(", "), "changed settings apply only after a restart");

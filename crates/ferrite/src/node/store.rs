@@ -91,7 +91,7 @@ impl StoreNode {
         let address = advertised_address(&config.server.advertise_addr, port.local_addr()?);
         kv_server::private_dir::enforce(dir);
         log_sizes(config);
-        let disk = Disk::open(config, dir).await?;
+        let disk = Disk::open(config, dir, &status.encryption).await?;
         let started = RunningStoreCell::default();
         let splitter: Arc<OnceLock<Splitter>> = Arc::default();
         let pd_events = on_pd_event(started.clone(), splitter.clone());
@@ -240,6 +240,7 @@ impl StoreNode {
             .add_service(net::tenants::confirm_server(security.tenants.clone()))
             .into_axum_router()
             .merge(status.node_routes())
+            .merge(disk.encrypted.register(&address, status))
             .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
             .fallback(listen::unknown_route);
         let (outgoing, incoming, mut changes) = (network.clone(), receiver.clone(), status.config());
@@ -310,6 +311,7 @@ impl StoreNode {
                 load_splitter,
                 rate_updater,
                 probe,
+                tokio::spawn(disk.encrypted.clone().maintain(status.clone())),
                 tokio::spawn(imports.sweep()),
                 tokio::spawn(enforcer.run()),
             ],

@@ -33,6 +33,7 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::config::{ApiVersion, Config, listen_addr};
+use crate::encryption::Encryption;
 use crate::failure::Failure;
 
 /// The limit on concurrent connections, which is enough for a few operators and metric scrapers.
@@ -94,6 +95,7 @@ pub struct Status {
     pub agent: Arc<Agent>,
     pub gateway: Arc<Gateway>,
     pub readiness: Arc<Readiness>,
+    pub(crate) encryption: Arc<Encryption>,
     grpc_health: HealthReporter,
     audience: Audience,
     started: MonoTime,
@@ -118,6 +120,7 @@ impl Status {
             agent: Agent::start(format!("{} ({})", crate::VERSION, crate::COMMIT), readiness.clone()),
             gateway,
             readiness,
+            encryption: Arc::new(Encryption::new(&config.security.encryption)),
             grpc_health: HealthReporter::new(),
             audience,
             started: MonoTime::now(),

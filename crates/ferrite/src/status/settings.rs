@@ -29,7 +29,9 @@ pub(super) fn routes() -> Router<Arc<Status>> {
 }
 
 pub(super) async fn show(State(status): State<Arc<Status>>, headers: HeaderMap) -> Json<Value> {
-    let mut json = with_client_settings(&status.effective_config());
+    let mut config = status.effective_config();
+    config.security.encryption.redact();
+    let mut json = with_client_settings(&config);
     if headers.contains_key(TIDB_HEADER) {
         compat::to_tikv_names(&mut json);
     }

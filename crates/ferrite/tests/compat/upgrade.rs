@@ -102,3 +102,53 @@ async fn rolling_upgrade_fails_no_request() {
     ctl(CURRENT, &cluster, &["region", "--compare"], "");
     println!("{rounds} rounds of raw and transactional requests, none failed; all replicas are equal");
 }
+
+/// The directory is the release's own, which this version has encrypted.
+#[test]
+#[ignore = "needs the released binary"]
+fn a_release_rejects_an_encrypted_directory() {
+    let (mut cluster, temp) = (released_cluster(1, "v1"), tempfile::tempdir().unwrap());
+    ctl(&released(), &cluster, &["put", "key", "value"], "");
+    cluster.nodes[0].stop();
+    let (config, dir) = (temp.path().join("config"), cluster.nodes[0].data_dir().to_owned());
+    let server = |config: &str| {
+        format!(
+            "server --pd-addr {} --status-addr {} {config}",
+            cluster.nodes[0].pd_addr, cluster.nodes[0].status
+        )
+    };
+    let [plain, keyed] = [
+        server("--addr 127.0.0.1:0"),
+        server(&format!("--addr 127.0.0.1:0 --config {}", config.display())),
+    ];
+    let key = format!("{{ type = 'command', command = ['echo', '{}'] }}", "7".repeat(64));
+    let settings = format!("[security.encryption]\nmaster-key = {key}");
+    std::fs::write(&config, settings).unwrap();
+    cluster.nodes[0].set_command(CURRENT, &keyed);
+    cluster.start_all();
+    assert_eq!(ctl(CURRENT, &cluster, &["get", "key"], "").trim(), "value");
+    cluster.nodes[0].kill();
+
+    // The release writes its process ID to `LOCK` before it reads anything.
+    let digest = "find . -type f ! -name LOCK ! -name lock -exec cksum {} + | sort";
+    let digest = || {
+        Command::new("sh")
+            .args(["-c", digest])
+            .current_dir(&dir)
+            .output()
+            .unwrap()
+            .stdout
+    };
+    let before = digest();
+    let store_only = format!(
+        "server --role store --join {} --addr 127.0.0.1:0 --status-addr 127.0.0.1:0",
+        cluster.nodes[0].pd_addr
+    );
+    for (line, reason) in [(&plain, "has format 3"), (&store_only, "ferrite engine 4 (encrypted)")] {
+        cluster.nodes[0].set_command(&released(), line);
+        cluster.nodes[0].start();
+        assert_eq!(cluster.nodes[0].must_exit().code(), Some(2));
+        assert!(cluster.nodes[0].log().contains(reason), "{}", cluster.nodes[0].log());
+        assert!(!before.is_empty() && digest() == before, "{line}");
+    }
+}

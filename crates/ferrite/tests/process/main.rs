@@ -5,6 +5,7 @@ mod command_line;
 #[path = "../common/mod.rs"]
 mod common;
 mod corruption;
+mod encryption;
 mod full_disk;
 mod health;
 mod logs;

@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::Context;
 use net::security::Security;
@@ -15,17 +16,19 @@ use tracing::info;
 
 use super::{blocking, bootstrap_mode, open, random_id, serve_peers, write};
 use crate::config::{Config, strip_scheme};
+use crate::encryption::Encryption;
 use crate::failure::Failure;
 
 /// Opens the log in `dir` for a member with the configured name and addresses of `me`. Other members reach it on `port`.
 pub(super) async fn open_at(
     config: &Config,
     security: &Security,
+    encryption: &Arc<Encryption>,
     dir: &Path,
     port: &TcpListener,
     me: &Member,
 ) -> anyhow::Result<FileLog> {
-    let log = open(dir).await?;
+    let log = open(dir, encryption).await?;
     let (state, identity) = (recovery::state(log.stored())?, log.stored().identity.clone());
     let Some(old) = state
         .members
@@ -83,7 +86,7 @@ pub(super) async fn open_at(
             drop(log);
             let old_dir = dir.to_owned();
             blocking(move || set_aside(&old_dir).with_context(|| format!("set {} aside", old_dir.display()))).await?;
-            open(dir).await
+            open(dir, encryption).await
         }
     }
 }

@@ -16,6 +16,7 @@ use raftstore::store;
 use tracing::info;
 
 use crate::config::{ApiVersion, Config};
+use crate::encryption::{Encryption, Part, StoreFiles};
 use crate::failure::Failure;
 use crate::node::{STORE, blocking, exit_on_fatal_error};
 
@@ -32,11 +33,12 @@ pub struct Disk {
     pub log: Arc<dyn RaftLog>,
     pub snapshots: Arc<FileSnapshots>,
     pub staging: Arc<DirStaging>,
+    pub encrypted: Part,
 }
 
 impl Disk {
-    pub async fn open(config: &Config, dir: &Path) -> anyhow::Result<Disk> {
-        let (dir, config) = (dir.to_owned(), config.clone());
+    pub async fn open(config: &Config, dir: &Path, encryption: &Arc<Encryption>) -> anyhow::Result<Disk> {
+        let (dir, config, encryption) = (dir.to_owned(), config.clone(), encryption.clone());
         blocking(move || {
             std::fs::create_dir_all(&dir).map_err(|source| {
                 Failure::DataDir(data_dir::Error::Dir {
@@ -46,16 +48,18 @@ impl Disk {
                 })
             })?;
             upgrade(&config, &dir)?;
-            let (files, reserve) = (engine::disk::Disk::new(&dir), config.server.disk_reserve);
+            let (keyring, reserve) = (encryption.open_store(&dir)?, config.server.disk_reserve);
+            let files = engine::disk::Disk::with_keyring(&dir, keyring.clone());
             let guard = SpaceGuard::open(&dir, reserve).context("open the ballast file")?;
             let engine = engine::open_on(&files, &dir.join("engine"), &config.engine)?;
             kv_server::migrate::run(&*engine, &dir)?;
-            let log = Arc::new(EngineLog::open_waiting(
+            let log = EngineLog::open_waiting(
                 &dir.join("raft-log"),
                 &config.raft_log,
                 Box::new(|error| exit_on_fatal_error(STORE, error)),
                 guard.space(),
-            )?);
+            )?;
+            let log = Arc::new(log.with_keyring(keyring.clone()));
             let snapshots = FileSnapshots::open_on(&files, &dir.join("snapshots"), reserve);
             let snapshots = snapshots.map_err(|source| {
                 Failure::DataDir(data_dir::Error::Dir {
@@ -65,14 +69,28 @@ impl Disk {
                 })
             })?;
             let staging = DirStaging::open_on(&files, &dir, reserve).context("open the ingestion directory")?;
+            let (snapshots, staging) = (Arc::new(snapshots), Arc::new(staging));
+            let store = StoreFiles {
+                disk: files.clone(),
+                keep_free: reserve,
+                engine: engine.clone(),
+                log: log.clone(),
+                snapshots: snapshots.clone(),
+                staging: staging.clone(),
+            };
             Ok(Disk {
+                encrypted: Part {
+                    dir: dir.clone(),
+                    keyring,
+                    store: Some(store),
+                },
                 dir,
                 files,
                 guard,
                 engine,
                 log,
-                snapshots: Arc::new(snapshots),
-                staging: Arc::new(staging),
+                snapshots,
+                staging,
             })
         })
         .await
@@ -120,12 +138,13 @@ pub fn cluster_of(engine: &dyn Engine) -> anyhow::Result<Option<ClusterId>> {
 }
 
 /// Like [`cluster_of`], for a store in `dir` that is not running or may not exist.
-pub fn stored_cluster(config: &Config, dir: &Path) -> anyhow::Result<Option<ClusterId>> {
+pub fn stored_cluster(config: &Config, dir: &Path, encryption: &Encryption) -> anyhow::Result<Option<ClusterId>> {
     kv_server::migrate::upgrade(dir, &config.engine)?;
     if !dir.join("engine").exists() {
         return Ok(None);
     }
-    cluster_of(&*engine::open(&dir.join("engine"), &config.engine)?)
+    let files = engine::disk::Disk::with_keyring(dir, encryption.open_store(dir)?);
+    cluster_of(&*engine::open_on(&files, &dir.join("engine"), &config.engine)?)
 }
 
 /// Upgrades the store in `dir` if an earlier release wrote it. A failure leaves the directory as it was.

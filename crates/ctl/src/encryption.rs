@@ -1,0 +1,86 @@
+//! `encryption`: shows the keys of all nodes, and rotates them.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+
+use anyhow::ensure;
+use crypto::Report;
+use futures::{StreamExt, stream};
+use serde_json::Value;
+
+use super::Args;
+use super::output::{Field, Output, size};
+
+const NODES_AT_ONCE: usize = 16;
+
+/// Show the bytes under each data key and in plain text, for every store and PD member.
+///
+/// `ferrite ctl compact` moves the data of stores to their current keys. See docs/how-to/encrypt.md.
+#[derive(Debug, clap::Args)]
+pub struct EncryptionArgs {
+    #[command(subcommand)]
+    action: Option<Action>,
+    /// Only the store or PD member at this address. Can be repeated [default: all].
+    #[arg(long, value_name = "ADDR", global = true)]
+    node: Vec<String>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// Start new data keys. Each node first reads its master key again, and changes to it if it is new.
+    Rotate,
+}
+
+/// Fails after printing the other nodes if one of them fails.
+pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &EncryptionArgs) -> anyhow::Result<bool> {
+    let (client, summary) = super::status::fetch(global).await?;
+    let (stores, members) = (summary.stores.iter(), summary.members.iter());
+    let mut nodes: Vec<_> = (stores.map(|node| ("store", node)).chain(members.map(|node| ("pd", node)))).collect();
+    let known: BTreeSet<_> = nodes.iter().map(|(_, address)| *address).collect();
+    for address in &args.node {
+        ensure!(
+            known.contains(address),
+            "{address} is not a store or PD member; expected one of {known:?}"
+        );
+    }
+    nodes.retain(|(_, address)| args.node.is_empty() || args.node.contains(address));
+
+    let ask = async |(_, address): &(&str, &String)| match args.action {
+        Some(Action::Rotate) => client.rotate_keys(address).await,
+        None => client.encryption(address, global.timeout.0).await,
+    };
+    let reports: Vec<_> = stream::iter(&nodes).map(ask).buffered(NODES_AT_ONCE).collect().await;
+    let (mut table, mut failed) = (Vec::new(), 0);
+    for ((role, address), report) in nodes.iter().zip(reports) {
+        match report {
+            Ok(report) => table.extend(rows(role, address, &report, out.is_json())),
+            Err(error) => {
+                eprintln!("{role} {address}: {error}");
+                failed += 1;
+            }
+        }
+    }
+    out.table(table)?;
+    out.flush()?;
+    ensure!(failed == 0, "{failed} of {} nodes failed", nodes.len());
+    Ok(true)
+}
+
+fn rows(role: &str, address: &str, report: &Report, is_json: bool) -> Vec<Vec<Field>> {
+    let row = |(index, key): (usize, &crypto::KeyReport)| {
+        let created = key
+            .created_ms
+            .and_then(|ms| jiff::Timestamp::from_second((ms / 1000) as i64).ok());
+        let bytes: Value = if is_json { key.bytes.into() } else { size(key.bytes).into() };
+        vec![
+            ("node", address.into()),
+            ("role", role.into()),
+            ("master_key", report.master_id.clone().into()),
+            ("data_key", key.id.as_deref().unwrap_or("plaintext").into()),
+            ("state", if index + 1 == report.keys.len() { "current" } else { "old" }.into()),
+            ("created", created.map(|time| time.to_string()).into()),
+            ("bytes", bytes),
+        ]
+    };
+    report.keys.iter().enumerate().map(row).collect()
+}

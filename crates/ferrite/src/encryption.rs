@@ -1,0 +1,244 @@
+//! Encryption at rest in a running process: opens the keyrings, rotates their keys, and retires the old ones.
+//!
+//! A PD member replaces its two files at its next write after a rotation, and retires its keys itself. For a store, the task of
+//! [`Part::maintain`] moves the logs and the manifest to the current key. SSTs follow as they are compacted.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::routing::get;
+use axum::{Json, Router};
+use base::{ByteSize, WallTime};
+use crypto::{EncryptionConfig, KeyId, Keyring, MasterKeys, Report, Usage};
+use engine::Engine;
+use engine::disk::Disk;
+use engine::staging::DirStaging;
+use parking_lot::Mutex;
+use raftstore::log::{EngineLog, RaftLog};
+use raftstore::snapshot::FileSnapshots;
+use tokio::task::spawn_blocking;
+use tracing::{info, warn};
+
+use crate::config::Role;
+use crate::status::Status;
+
+const TICK: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
+
+/// The master keys of a process, and the keyrings that they have opened.
+pub struct Encryption {
+    /// Held while a master key is loaded or changed.
+    state: Mutex<Opened>,
+}
+
+struct Opened {
+    masters: MasterKeys,
+    keyrings: BTreeMap<PathBuf, Keyring>,
+}
+
+/// The encrypted files of a store or a PD member.
+#[derive(Clone)]
+pub struct Part {
+    pub dir: PathBuf,
+    pub keyring: Keyring,
+    /// `None` for a PD member.
+    pub store: Option<StoreFiles>,
+}
+
+#[derive(Clone)]
+pub struct StoreFiles {
+    pub disk: Disk,
+    /// `server.disk-reserve`.
+    pub keep_free: ByteSize,
+    pub engine: Arc<dyn Engine>,
+    pub log: Arc<EngineLog>,
+    pub snapshots: Arc<FileSnapshots>,
+    pub staging: Arc<DirStaging>,
+}
+
+/// All methods block.
+impl Encryption {
+    /// Loads no key yet.
+    pub fn new(config: &EncryptionConfig) -> Encryption {
+        let (masters, keyrings) = (MasterKeys::new(config), BTreeMap::new());
+        let state = Mutex::new(Opened { masters, keyrings });
+        Encryption { state }
+    }
+
+    /// Fails unless the configured keys open the parts of `data_dir` that `role` uses. Changes nothing.
+    pub fn check(&self, data_dir: &Path, role: Role) -> anyhow::Result<()> {
+        let (masters, store, pd) = (&self.state.lock().masters, data_dir.join("store"), data_dir.join("pd"));
+        let check = |dir, is_encrypted| match Keyring::check(dir, masters, is_encrypted) {
+            // Opening the data directory explains better why it is inaccessible.
+            Err(crypto::Error::Io { .. }) => Ok(()),
+            outcome => outcome,
+        };
+        if role.has_store() {
+            ensure!(
+                !masters.config().is_on() || !store.join("engine/CURRENT").exists(),
+                "{} uses RocksDB, which cannot be encrypted; replace this store by one with the default engine",
+                store.display()
+            );
+            check(&store, engine::is_encrypted(&store.join("engine")))?;
+        }
+        if role.has_pd() {
+            check(&pd, pd::log::file::is_encrypted(&pd))?;
+        }
+        Ok(())
+    }
+
+    /// Opens the keyring of the store in `dir`, which must exist. It replaces the one from an earlier call.
+    pub fn open_store(&self, dir: &Path) -> crypto::Result<Keyring> {
+        self.open(dir, engine::is_encrypted(&dir.join("engine")))
+    }
+
+    /// As [`Encryption::open_store`], for a PD member.
+    pub fn open_pd(&self, dir: &Path) -> crypto::Result<Keyring> {
+        self.open(dir, pd::log::file::is_encrypted(dir))
+    }
+
+    /// Reads the master key again, and changes every keyring to it.
+    pub fn reload(&self, config: &EncryptionConfig) -> crypto::Result<()> {
+        let (state, masters) = (&mut *self.state.lock(), MasterKeys::new(config));
+        for (dir, keyring) in &state.keyrings {
+            if keyring.maybe_change_master(&masters, WallTime::now())? {
+                info!(target: "audit", dir = %dir.display(), "changed the master key");
+            }
+        }
+        state.masters = masters;
+        Ok(())
+    }
+
+    /// As [`Encryption::reload`] with the configuration in effect, and gives `keyring` a new data key.
+    fn rotate(&self, keyring: &Keyring) -> crypto::Result<()> {
+        let (config, epoch) = (self.state.lock().masters.config().clone(), keyring.epoch());
+        self.reload(&config)?;
+        if keyring.epoch() == epoch {
+            keyring.rotate(WallTime::now())?;
+        }
+        Ok(())
+    }
+
+    fn open(&self, dir: &Path, is_encrypted: bool) -> crypto::Result<Keyring> {
+        let state = &mut *self.state.lock();
+        let keyring = Keyring::open(dir, &state.masters, is_encrypted, WallTime::now())?;
+        state.keyrings.insert(dir.to_owned(), keyring.clone());
+        Ok(keyring)
+    }
+}
+
+impl Part {
+    /// Shows this part on the dashboard, and returns the routes for its port.
+    pub fn register(&self, address: &str, status: &Arc<Status>) -> Router {
+        let part = self.clone();
+        (status.agent).add_encryption(address, move || part.report().unwrap_or_default());
+        let routes = Router::new().route(dashboard::ENCRYPTION_PATH, get(show).post(rotate));
+        routes.with_state((self.clone(), status.clone()))
+    }
+
+    /// Rotates the data key by age, and retires old ones. Runs until aborted.
+    pub async fn maintain(self, status: Arc<Status>) {
+        if !self.keyring.exists() {
+            return;
+        }
+        loop {
+            let (part, period) = (
+                self.clone(),
+                status.config().borrow().security.encryption.data_key_rotation_period,
+            );
+            let Ok(outcome) = spawn_blocking(move || part.tick(period.0)).await else {
+                return;
+            };
+            if let Err(error) = &outcome {
+                let error = base::log::chain(error.as_ref()).to_string();
+                warn!(dir = %self.dir.display(), error, "failed to rotate or retire a data key: retrying later");
+            }
+            tokio::time::sleep(if outcome.is_ok() { TICK } else { PAUSE_AFTER_ERROR }).await;
+        }
+    }
+
+    fn tick(&self, period: Duration) -> anyhow::Result<()> {
+        self.keyring.maybe_rotate(period, WallTime::now())?;
+        let is_settled = self.keyring.ids().len() == 1 && self.keyring.has_secrets();
+        let Some(store) = self.store.as_ref().filter(|_| !is_settled && self.keyring.exists()) else {
+            return Ok(());
+        };
+        store.engine.reseal()?;
+        if let Some(bytes) = store.log.bytes_to_reseal() {
+            let _space = (store.disk.reserve(bytes, store.keep_free.0)).context("reserve space to rewrite the Raft log")?;
+            store.log.reseal()?;
+        }
+        self.keyring.retire(|| self.usage(), || store.sync_deletions(&self.dir))?;
+        if !self.keyring.has_secrets() {
+            // This returns the engine to an unencrypted format.
+            store.engine.reseal()?;
+            self.keyring.maybe_delete()?;
+        }
+        Ok(())
+    }
+
+    fn usage(&self) -> anyhow::Result<Usage> {
+        let Some(store) = &self.store else {
+            return Ok(pd::log::file::key_usage(&self.dir));
+        };
+        let mut usage = store.engine.key_usage();
+        usage.merge(&store.log.key_usage());
+        usage.merge(&store.snapshots.key_usage().context("read the Raft snapshots")?);
+        usage.merge(&store.staging.key_usage().context("read the files to ingest")?);
+        Ok(usage)
+    }
+
+    fn report(&self) -> anyhow::Result<Report> {
+        let usage = match &self.store {
+            // A store without encryption opens no files for this.
+            Some(store) if !self.keyring.exists() => {
+                let mut usage = Usage::default();
+                usage.add(KeyId::PLAIN, store.engine.disk_bytes() + store.log.disk_bytes());
+                usage
+            }
+            _ => self.usage()?,
+        };
+        Ok(self.keyring.report(&usage))
+    }
+}
+
+impl StoreFiles {
+    /// Keeps a power cut from bringing back a file whose key is about to be retired. It also fails if the engine has stopped,
+    /// because it is then unknown which manifest is on disk.
+    fn sync_deletions(&self, dir: &Path) -> anyhow::Result<()> {
+        self.engine.sync()?;
+        for path in ["snapshots", "ingest"].map(|name| dir.join(name)) {
+            (File::open(&path).and_then(|dir| dir.sync_all())).with_context(|| format!("sync {}", path.display()))?;
+        }
+        Ok(())
+    }
+}
+
+type Response = Result<Json<Report>, (StatusCode, String)>;
+
+async fn show(State((part, _)): State<(Part, Arc<Status>)>) -> Response {
+    respond(move || part.report()).await
+}
+
+async fn rotate(State((part, status)): State<(Part, Arc<Status>)>) -> Response {
+    if part.keyring.current().is_plain() {
+        let reason = "encryption is off; set security.encryption.master-key and restart the node\n";
+        return Err((StatusCode::CONFLICT, reason.to_owned()));
+    }
+    respond(move || {
+        status.encryption.rotate(&part.keyring)?;
+        part.report()
+    })
+    .await
+}
+
+async fn respond(work: impl FnOnce() -> anyhow::Result<Report> + Send + 'static) -> Response {
+    let outcome = spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
+    (outcome.map(Json)).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}\n")))
+}
