@@ -30,6 +30,7 @@
 use std::collections::BTreeMap;
 
 use base::Ts;
+use bytes::Bytes;
 use engine::kv::RegionSnapshot;
 use parking_lot::Mutex;
 
@@ -82,15 +83,16 @@ impl ResolvedTs {
     /// Only transactions with locks in `view` can then commit at or below `now`. Each may commit at the `min_commit_ts` of its
     /// lock, unless its primary lock or `cache` shows a later one.
     pub fn of(view: &dyn RegionSnapshot, now: Ts, cache: &MinCommitTsCache) -> Result<ResolvedTs> {
-        // By `start_ts`: the lowest commit timestamp that one of the locks allows, and the one that the primary lock allows.
-        let mut txns: BTreeMap<Ts, (Ts, Ts)> = BTreeMap::new();
+        // By transaction: the lowest commit timestamp that one of the locks allows, and the one that the primary lock allows.
+        // Another tenant can use the same `start_ts`, but not the same primary key.
+        let mut txns: BTreeMap<(Ts, Bytes), (Ts, Ts)> = BTreeMap::new();
         let no_memory_locks = BTreeMap::new();
         let mut locks = Locks::open(view, &no_memory_locks, b"", b"")?;
         while let Some(Locked { key, lock, .. }) = locks.next()? {
             if lock.kind == LockKind::Pessimistic || injected_bugs::on(injected_bugs::Bug::SafeTsPastLocks) {
                 continue;
             }
-            let (lowest, primary_min_commit_ts) = txns.entry(lock.start_ts).or_insert((Ts::MAX, Ts(0)));
+            let (lowest, primary_min_commit_ts) = txns.entry((lock.start_ts, lock.primary.clone())).or_insert((Ts::MAX, Ts(0)));
             *lowest = lock.start_ts.max(lock.min_commit_ts).min(*lowest);
             if key.is_of(&lock.primary) {
                 *primary_min_commit_ts = lock.min_commit_ts;
@@ -98,7 +100,7 @@ impl ResolvedTs {
         }
         let earliest_commits = txns
             .into_iter()
-            .map(|(start_ts, (lowest, primary_min_commit_ts))| lowest.max(primary_min_commit_ts).max(cache.get(start_ts)));
+            .map(|((start_ts, _), (lowest, primary_min_commit_ts))| lowest.max(primary_min_commit_ts).max(cache.get(start_ts)));
         let safe_ts = earliest_commits.fold(now, |safe_ts, commit_ts| safe_ts.min(Ts(commit_ts.0.saturating_sub(1))));
         Ok(ResolvedTs {
             version: view.region().region_epoch.unwrap_or_default().version,
@@ -162,6 +164,21 @@ mod tests {
         cache.raise(Ts(10), Ts(500));
         cache.raise(Ts(20), Ts(500));
         assert_eq!(safe_ts(&driver), Ts(100));
+    }
+
+    #[test]
+    fn another_primary_with_the_same_start_ts_does_not_advance_the_resolved_ts() {
+        let mut driver = Driver::new(Config::default());
+        driver.must(Command::Prewrite(prewrite(10, &["a"])));
+        driver.must(Command::Prewrite(prewrite(10, &["b"])));
+        driver.must(Command::HeartBeat {
+            primary: key("b"),
+            start_ts: Ts(10),
+            advise_ttl_ms: 0,
+            min_commit_ts: Ts(50),
+        });
+        let resolved = ResolvedTs::of(&*driver.view(), Ts(100), &MinCommitTsCache::default());
+        assert_eq!(resolved.expect("memory").safe_ts, Ts(9));
     }
 
     #[test]
