@@ -17,8 +17,8 @@ use crate::output::Output;
 use crate::text::Form;
 use crate::{Args, advise};
 
-/// PD waits twice for all nodes, for up to five seconds each time.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+/// PD waits twice for all nodes, for up to ten seconds each time.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 const GRANT_EXAMPLES: &str = "\

@@ -212,6 +212,7 @@ impl Permissions {
         };
         let rule = || route_tenant_rule(method, path);
         match role {
+            Some(_) if caller.is_tenant() && self.has(Role::Client) && rule() == Some(TenantRule::Keys) => Ok(()),
             Some(role) if !self.has(role) => deny(role),
             None if !self.has_every_role() => Err(StatusCode::NOT_FOUND.into_response()),
             _ if self.awaits_policy(rule) => Err((StatusCode::SERVICE_UNAVAILABLE, STARTING).into_response()),

@@ -1,5 +1,7 @@
 //! Which of PD's requests a tenant may make: those on its own etcd keys and leases, regions and GC state.
 
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use net::tenants::{Caller, KeyRange, Rights};
 use pd::gc::{GC_WORKER, GcStates, Scope};
 use proto::etcdserverpb::request_op::Request as Op;
@@ -28,6 +30,17 @@ pub(crate) fn checked<T: Checked>(call: Call<T>) -> Result<T, Status> {
 
 pub(crate) fn check<T: Checked>(caller: &Caller, request: &T) -> Result<(), Status> {
     caller.require(T::ACTION, T::LACKS, |rights| request.is_allowed(rights))
+}
+
+/// Like [`Caller::require`], for an HTTP request.
+pub(crate) fn require(
+    caller: &Caller,
+    action: &str,
+    lacks: &str,
+    is_allowed: impl FnOnce(&Rights) -> bool,
+) -> Result<(), Response> {
+    let checked = caller.require(action, lacks, is_allowed);
+    checked.map_err(|denial| (StatusCode::FORBIDDEN, format!("{}\n", denial.message())).into_response())
 }
 
 /// Removes the keyspaces that `caller` has no grant for.
@@ -102,8 +115,8 @@ rules! {
     }
     "control the GC of this keyspace" {
         "pdpb.PD/UpdateGCSafePointV2" pdpb::UpdateGcSafePointV2Request: |r, rights| rights.has_keyspace(scope_of_id(r.keyspace_id), Write);
-        "pdpb.PD/AdvanceGCSafePoint" pdpb::AdvanceGcSafePointRequest: |r, rights| rights.has_keyspace(scope_of(r.keyspace_scope), Write);
-        "pdpb.PD/AdvanceTxnSafePoint" pdpb::AdvanceTxnSafePointRequest: |r, rights| rights.has_keyspace(scope_of(r.keyspace_scope), Write);
+        "pdpb.PD/AdvanceGCSafePoint" pdpb::AdvanceGcSafePointRequest: |r, rights| may_advance(rights, scope_of(r.keyspace_scope));
+        "pdpb.PD/AdvanceTxnSafePoint" pdpb::AdvanceTxnSafePointRequest: |r, rights| may_advance(rights, scope_of(r.keyspace_scope));
         "pdpb.PD/UpdateServiceSafePointV2" pdpb::UpdateServiceSafePointV2Request:
             |r, rights| may_pin(rights, scope_of_id(r.keyspace_id), &r.service_id);
         "pdpb.PD/SetGCBarrier" pdpb::SetGcBarrierRequest: |r, rights| may_pin(rights, scope_of(r.keyspace_scope), r.barrier_id.as_bytes());
@@ -157,6 +170,11 @@ fn may_run(rights: &Rights, txn: &etcd::TxnRequest) -> bool {
 
 fn may_read_gc(rights: &Rights, scope: Scope) -> bool {
     scope.is_none() || rights.has_keyspace(scope, Read)
+}
+
+/// TiDB's metadata starts with `m`. Its calls for the shared scope only follow the safe point, and do not move it.
+fn may_advance(rights: &Rights, scope: Scope) -> bool {
+    rights.has_keyspace(scope, Write) || (scope.is_none() && rights.keys(Write).covers(b"m", b"n"))
 }
 
 /// A reader may keep versions, for example during an export. The service `gc_worker` instead advances the safe point.

@@ -18,7 +18,7 @@ use crate::service::keyspace::keyspaces;
 use crate::service::{ask, check_cluster_id, check_is_leader};
 
 /// How long a node may take to confirm a change. Stores ask for changes every second.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct TenantService {
     handle: Handle,
@@ -139,7 +139,7 @@ impl TenantService {
     }
 
     async fn confirm(&self, node: &Node, version: u64) -> Result<ConfirmResponse, Status> {
-        let endpoint = crate::peers::endpoint(&self.dialer.url(&node.address), &self.dialer);
+        let endpoint = self.dialer.endpoint(&node.address);
         let endpoint = endpoint.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client = TenantNodeClient::new(self.dialer.connect_lazy(endpoint));
         match tokio::time::timeout(CONFIRM_TIMEOUT, client.confirm(ConfirmRequest { version })).await {

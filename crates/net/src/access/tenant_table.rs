@@ -56,6 +56,8 @@ const RPCS: &[(&str, TenantRule, &[&str])] = &[
         "UpdateGCSafePoint", "UpdateServiceGCSafePoint", "GetGCSafePointV2", "UpdateGCSafePointV2", "UpdateServiceSafePointV2",
         "GetAllGCSafePointV2", "AdvanceGCSafePoint", "AdvanceTxnSafePoint", "SetGCBarrier", "DeleteGCBarrier", "SetGlobalGCBarrier",
         "DeleteGlobalGCBarrier", "GetGCState", "GetAllKeyspacesGCStates", "LoadGlobalConfig",
+        // It otherwise requires the admin role. TiDB calls it after a split.
+        "ScatterRegion",
     ]),
     ("pdpb.PD", Watch, &["WatchGlobalConfig"]),
     ("pdpb.PD", Denied, &["AllocID"]),
@@ -80,7 +82,7 @@ const RPCS: &[(&str, TenantRule, &[&str])] = &[
     ("etcdserverpb.Auth", Allowed, &["Authenticate"]),
 ];
 
-/// The rules for reading paths, or prefixes followed by `*`. The first match counts. Tenants use no other HTTP method.
+/// The rules for reading paths, or prefixes followed by `*`. The first match counts.
 #[rustfmt::skip]
 const ROUTES: &[(TenantRule, &[&str])] = &[
     (Allowed, &[
@@ -89,13 +91,19 @@ const ROUTES: &[(TenantRule, &[&str])] = &[
         "/pd/api/v1/stores", "/pd/api/v1/store/*", "/pd/api/v1/min-resolved-ts", "/pd/api/v1/config", "/pd/api/v1/config/replicate",
         "/pd/api/v1/config/schedule", "/pd/api/v1/config/cluster-version", "/resource-manager/api/v1/config/controller",
     ]),
-    (Keys, &["/pd/api/v2/keyspaces", "/pd/api/v2/keyspaces/*"]),
+    (Keys, &["/pd/api/v2/keyspaces", "/pd/api/v2/keyspaces/*", "/pd/api/v1/stats/region", "/pd/api/v1/config/region-label/rules/ids"]),
     (Denied, &[
         "/", "/status", "/config", "/log-level", "/dashboard/*", "/pd/api/dashboard/*", "/pd/api/v1/admin/*", "/pd/api/v1/checker/*",
         "/pd/api/v1/config/*", "/pd/api/v1/gc/*", "/pd/api/v1/hotspot/*", "/pd/api/v1/labels*", "/pd/api/v1/leader/*",
-        "/pd/api/v1/members/*", "/pd/api/v1/operators*", "/pd/api/v1/region*", "/pd/api/v1/scheduler*", "/pd/api/v1/stats/*",
+        "/pd/api/v1/members/*", "/pd/api/v1/operators*", "/pd/api/v1/region*", "/pd/api/v1/scheduler*",
         "/pd/api/v1/service-middleware/*", "/pd/api/v1/stores/*", "/pd/api/v2/affinity-groups", "/pd/api/{*unknown}",
     ]),
+];
+
+/// The only writes that tenants may send. Their handlers accept them if they change nothing.
+const WRITES: [(&str, &str); 2] = [
+    ("PATCH", "/pd/api/v1/config/region-label/rules"),
+    ("POST", "/pd/api/v1/config/placement-rule"),
 ];
 
 /// The rule for the RPC at `/package.Service/Method`.
@@ -110,6 +118,9 @@ pub fn rpc_tenant_rule(path: &str) -> Option<TenantRule> {
 
 /// The rule for an HTTP request.
 pub fn route_tenant_rule(method: &str, path: &str) -> Option<TenantRule> {
+    if WRITES.contains(&(method, path)) {
+        return Some(Keys);
+    }
     let (rule, _) = ROUTES
         .iter()
         .find(|(_, patterns)| patterns.iter().any(|pattern| matches(pattern, path)))?;

@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 
 use axum::http::Method;
 use proto::{
-    debugpb, etcdserverpb, ferrite_backup, ferrite_pd, ferrite_rescue, ferrite_tenant, import_sstpb, keyspacepb, kvrpcpb,
-    meta_storagepb, pdpb, resource_manager,
+    debugpb, etcdserverpb, ferrite_backup, ferrite_feed, ferrite_pd, ferrite_rescue, ferrite_tenant, import_sstpb, keyspacepb,
+    kvrpcpb, meta_storagepb, pdpb, resource_manager,
 };
 
 use self::Frequency::{Rare, Routine};
@@ -115,6 +115,9 @@ pub(super) const RPCS: &[(&str, Change)] = rpcs! {
         Routine KvImport(_) -> _;
         Routine KvPrepareFlashbackToVersion(_) -> _;
         Routine KvFlashbackToVersion(_) -> _;
+    }
+    "ferrite_feed.Feeds" in ferrite_feed {
+        Routine SetRawFeed(SetRawFeedRequest) -> _;
     }
     "ferrite_rescue.Rescue" in ferrite_rescue {
         Rare GoOn(GoOnRequest) -> GoOnAnswer;

@@ -13,6 +13,7 @@ const READ_VERBS: [&str; 8] = ["Get", "List", "Load", "Scan", "BatchScan", "Quer
 #[rustfmt::skip]
 const EXEMPT: &[(&str, &[&str])] = &[
     // Reads.
+    ("cdcpb.ChangeData", &["EventFeed", "EventFeedV2"]),
     ("debugpb.Debug", &["RegionSize", "CheckRegionConsistency"]),
     ("diagnosticspb.Diagnostics", &["search_log", "server_info"]),
     ("etcdserverpb.Auth", &["Authenticate"]),

@@ -9,8 +9,9 @@ use proto::ferrite_tenant::{Access, Grant, Policy};
 
 use super::{KeyRange, KeySet, RegionMask, grants_of, keyspace_ranges};
 
-/// The etcd keys that every tenant may read. Go clients poll the GC safe point, and TiDB loads the costs of its request units.
-const COMMON_ETCD_KEYS: [&str; 2] = ["/tidb/store/gcworker/saved_safe_point", "resource_group/controller"];
+/// The etcd keys that every tenant may read. Go clients poll the GC safe point and look for PD's microservices, and TiDB loads
+/// the costs of its request units.
+const COMMON_ETCD_PREFIXES: [&str; 3] = ["/tidb/store/gcworker/saved_safe_point", "/ms/", "resource_group/controller"];
 
 /// The union of the grants of a certificate's common names.
 #[derive(Debug)]
@@ -120,7 +121,7 @@ impl Granted {
             }
         }
         if access == Access::Read && !grants.is_empty() {
-            etcd_keys.extend(COMMON_ETCD_KEYS.map(|key| KeyRange::of_key(key.as_bytes())));
+            etcd_keys.extend(COMMON_ETCD_PREFIXES.map(KeyRange::of_prefix));
         }
         Granted {
             keys: keys.into_iter().collect(),

@@ -4,20 +4,22 @@ use std::collections::BTreeSet;
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
+use axum::http::{Extensions, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use base::{Span, WallTime};
 use bytes::Bytes;
+use net::tenants::Caller;
 use pd::Handle;
 use pd::cluster::labels::LabelRules;
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{LabelPatch, LabelRange, LabelRule, RegionLabel};
+use proto::ferrite_tenant::Access;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::scheduling::{change_schedule, scheduling};
-use super::{Json, Page, bad_request, lower_hex, null_as_default, of_hex, parse_body};
+use super::{Json, Page, bad_request, done, lower_hex, null_as_default, of_hex, parse_body};
 
 const RULE_TYPE: &str = "key-range";
 
@@ -74,9 +76,13 @@ async fn all(State(handle): State<Handle>) -> Page {
 }
 
 /// The body of this GET request lists the ids. Unknown ids are ignored.
-async fn by_ids(State(handle): State<Handle>, body: Bytes) -> Page {
+async fn by_ids(State(handle): State<Handle>, extensions: Extensions, body: Bytes) -> Page {
     let ids: BTreeSet<String> = parse_body(&body)?;
-    let rules = live_rules(&handle).await?;
+    let mut rules = live_rules(&handle).await?;
+    if let Some(tenant) = Caller::from_extensions(&extensions).tenant() {
+        let keys = tenant.rights.region_keys(Access::Read);
+        rules.retain(|rule| rule.ranges.iter().all(|range| keys.covers(&range.start_key, &range.end_key)));
+    }
     Ok(Json(
         rules.iter().filter(|rule| ids.contains(&rule.id)).map(rule_json).collect(),
     ))
@@ -96,8 +102,21 @@ async fn delete(State(handle): State<Handle>, Path(id): Path<String>) -> Page {
     apply(&handle, Vec::new(), vec![id]).await
 }
 
-async fn patch(State(handle): State<Handle>, body: Bytes) -> Page {
+/// A tenant may only delete rules that do not exist, as TiDB does for every table that it drops or renames.
+async fn patch(State(handle): State<Handle>, extensions: Extensions, body: Bytes) -> Page {
     let PatchBody { sets, deletes } = parse_body(&body)?;
+    let caller = Caller::from_extensions(&extensions);
+    if caller.is_tenant() {
+        let (rules, deletes) = (live_rules(&handle).await?, BTreeSet::from_iter(deletes));
+        let changes_nothing = sets.is_empty() && !rules.iter().any(|rule| deletes.contains(&rule.id));
+        crate::access::require(
+            &caller,
+            "PATCH /pd/api/v1/config/region-label/rules",
+            "change label rules",
+            |_| changes_nothing,
+        )?;
+        return done("There was nothing to change.");
+    }
     apply(&handle, sets, deletes).await
 }
 

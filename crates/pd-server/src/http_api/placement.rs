@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::{Extensions, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use base::RegionId;
 use bytes::Bytes;
+use net::tenants::Caller;
 use pd::rules::Rule;
 use pd::schedule::config::Scheduling;
 use pd::{ClusterRequest, Handle, Lookup, Reply};
@@ -237,14 +238,29 @@ async fn delete_group(State(handle): State<Handle>, Path(id): Path<String>) -> P
 }
 
 /// Replaces the given bundles. Without `partial`, also deletes all others.
-async fn set_bundles(State(handle): State<Handle>, uri: Uri, body: Bytes) -> Page {
+/// A tenant may only empty groups that do not exist, as TiDB does for every table that it has dropped.
+async fn set_bundles(State(handle): State<Handle>, uri: Uri, extensions: Extensions, body: Bytes) -> Page {
     let replace_all = match parameters(&uri).get("partial").map(|value| &value[..]) {
         None | Some(b"false") => true,
         Some(b"" | b"true") => false,
         Some(_) => return Err(bad_request("partial must be true or false")),
     };
+    let (bundles, caller) = (parse_body::<Vec<BundleBody>>(&body)?, Caller::from_extensions(&extensions));
+    if caller.is_tenant() {
+        let config = scheduling(&handle).await?;
+        let groups = group_ids(&config);
+        let is_absent = |bundle: &BundleBody| bundle.rules.is_empty() && !groups.contains(bundle.group_id.as_str());
+        let changes_nothing = !replace_all && bundles.iter().all(is_absent);
+        crate::access::require(
+            &caller,
+            "POST /pd/api/v1/config/placement-rule",
+            "change placement rules",
+            |_| changes_nothing,
+        )?;
+        return super::done("There was nothing to change.");
+    }
     let mut changes = Vec::new();
-    for bundle in parse_body::<Vec<BundleBody>>(&body)? {
+    for bundle in bundles {
         changes.extend(replace_bundle(bundle)?);
     }
     apply(&handle, changes, replace_all).await

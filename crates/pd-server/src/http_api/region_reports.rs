@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::Uri;
+use axum::http::{Extensions, Uri};
 use axum::response::Response;
 use axum::routing::get;
 use bytes::Bytes;
+use net::tenants::{Caller, Rights};
 use pd::schedule::hot::Rates;
 use pd::{Handle, RegionInfo};
+use proto::ferrite_tenant::Access;
 use serde_json::{Value, json};
 
 use super::regions::{EMPTY_BYTES, hex};
@@ -85,7 +87,7 @@ async fn holes(State(handle): State<Handle>) -> Page {
 }
 
 /// Sums up the regions of a range, in total and per store.
-async fn stats(State(handle): State<Handle>, uri: Uri) -> Page {
+async fn stats(State(handle): State<Handle>, uri: Uri, extensions: Extensions) -> Page {
     #[derive(Default)]
     struct Sum {
         count: u64,
@@ -101,7 +103,13 @@ async fn stats(State(handle): State<Handle>, uri: Uri) -> Page {
     }
     let mut parameters = parameters(&uri);
     let mut key = |name: &str| parameters.remove(name).unwrap_or_default();
-    let walk = Walk::new(handle, key("start_key"), key("end_key"));
+    let (caller, start, end) = (Caller::from_extensions(&extensions), key("start_key"), key("end_key"));
+    let is_granted = |rights: &Rights| {
+        let keys = rights.region_keys(Access::Read);
+        keys.contains(&start) && keys.covers(&start, &end)
+    };
+    crate::access::require(&caller, "GET /pd/api/v1/stats/region", "read all of this range", is_granted)?;
+    let walk = Walk::new(handle, start, end);
     let (mut all, mut empty) = (Sum::default(), 0);
     let (mut peers, mut leaders): (BTreeMap<u64, Sum>, BTreeMap<u64, Sum>) = Default::default();
     let summed = walk.for_each(|info| {

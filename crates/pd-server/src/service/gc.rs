@@ -7,6 +7,7 @@ use pd::gc::{Advanced, GLOBAL_PREFIX, Gc, GcRequest, GcStates, Scope, ServiceSaf
 use pd::{Handle, Reply, Request};
 use proto::NULL_KEYSPACE;
 use proto::ferrite_pd::Pin;
+use proto::ferrite_tenant::Access;
 use proto::pdpb::*;
 
 use super::rpc::mismatch;
@@ -43,7 +44,23 @@ impl PdService {
         ask(&self.handle, Request::Gc(request)).await
     }
 
-    pub(super) async fn advance_txn(&self, scope: Scope, target: Ts) -> Result<Advanced> {
+    /// A TiDB that is a tenant does not control the shared scope, but destroys dropped tables only after an advance. It is
+    /// therefore told how far the cluster's own GC has come.
+    pub(super) async fn advance_txn_for(&self, caller: &Caller, scope: Scope, target: Ts) -> Result<Advanced> {
+        if caller
+            .tenant()
+            .is_none_or(|tenant| tenant.rights.has_keyspace(scope, Access::Write))
+        {
+            return self.advance_txn(scope, target).await;
+        }
+        Ok(Advanced {
+            old: Ts::default(),
+            new: target.min(gc_states(&self.handle).await?.of(scope).gc_safe_point),
+            blocker: "the caller has no grant to control GC, which follows pd.gc-life-time".to_owned(),
+        })
+    }
+
+    async fn advance_txn(&self, scope: Scope, target: Ts) -> Result<Advanced> {
         match self.ask_gc(GcRequest::AdvanceTxnSafePoint { scope, target }).await? {
             Reply::Advanced(moved) => Ok(moved),
             other => mismatch(other),

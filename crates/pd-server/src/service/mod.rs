@@ -23,6 +23,7 @@ pub mod forward;
 pub(crate) mod gc;
 pub(crate) mod global_config;
 pub(crate) mod keyspace;
+mod lookups;
 mod meta_storage;
 pub(crate) mod operators;
 mod regions;

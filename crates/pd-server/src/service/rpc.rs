@@ -19,7 +19,6 @@ use tonic::{Request as Call, Response, Status, Streaming};
 use super::convert::{found, hide_down_peers, in_lists, members};
 use super::gc::{gc_states, scope_of, scope_of_id};
 use super::operators::{operator_kind, operator_status, percentage};
-use super::regions::Regions;
 use super::tso::{self, timestamp};
 use super::txn_view::Client;
 use super::{PdService, ask, error, gc, global_config};
@@ -29,13 +28,6 @@ use crate::access::checked;
 const STREAM_PIPELINE: usize = 32;
 
 type Outcome<T> = Result<Response<T>, Status>;
-
-/// What decides how a caller sees the regions.
-#[derive(Clone)]
-struct Viewer {
-    client: Arc<Client>,
-    regions: Regions,
-}
 
 /// Panics, because each request has exactly one reply type.
 pub(super) fn mismatch(reply: Reply) -> ! {
@@ -410,9 +402,11 @@ impl Pd for PdService {
     }
 
     async fn advance_txn_safe_point(&self, call: Call<AdvanceTxnSafePointRequest>) -> Outcome<AdvanceTxnSafePointResponse> {
-        let request = checked(call)?;
+        let (caller, request) = (Caller::of(&call), checked(call)?);
         self.check_cluster(request.header)?;
-        let moved = self.advance_txn(scope_of(request.keyspace_scope), Ts(request.target)).await;
+        let moved = self
+            .advance_txn_for(&caller, scope_of(request.keyspace_scope), Ts(request.target))
+            .await;
         self.respond(moved.map(|moved| AdvanceTxnSafePointResponse {
             old_txn_safe_point: moved.old.0,
             new_txn_safe_point: moved.new.0,
@@ -593,6 +587,7 @@ impl Pd for PdService {
 
     /// Responds once the target stores are chosen. `GetOperator` reports when the regions have moved.
     async fn scatter_region(&self, call: Call<ScatterRegionRequest>) -> Outcome<ScatterRegionResponse> {
+        let caller = Caller::of(&call);
         let ScatterRegionRequest {
             header,
             region_id,
@@ -603,6 +598,7 @@ impl Pd for PdService {
         // Older clients name a single region.
         let one = Some(region_id).filter(|id| *id != 0 && regions_id.is_empty());
         let regions: Vec<RegionId> = regions_id.into_iter().chain(one).map(RegionId).collect();
+        self.check_may_scatter(caller, &regions).await?;
         let requested = regions.len();
         let to_response = fill!(Reply::Scattered { failed } => ScatterRegionResponse {
             finished_percentage: percentage(requested - failed.len(), requested),
@@ -682,11 +678,6 @@ impl Pd for PdService {
 }
 
 impl PdService {
-    fn viewer<T>(&self, call: &Call<T>) -> Viewer {
-        let (client, regions) = (Client::of(call), Regions::new(&self.handle, Caller::of(call)));
-        Viewer { client, regions }
-    }
-
     /// The external timestamp never decreases, so one from the future would block all later updates.
     async fn set_external_ts(&self, ts: Ts) -> Result<(), pd::Error> {
         let now = fill!(Reply::Timestamps { last, .. } => last)(ask(&self.handle, Request::Tso { count: 1 }).await?);
@@ -695,62 +686,6 @@ impl PdService {
             return Err(pd::Error::Invalid { reason });
         }
         ask(&self.handle, ClusterRequest::SetExternalTs(ts)).await.map(drop)
-    }
-
-    async fn region(&self, viewer: &Viewer, header: Option<RequestHeader>, lookup: Lookup) -> Outcome<GetRegionResponse> {
-        self.check_cluster(header.clone())?;
-        let mut retries = 0;
-        loop {
-            let infos = viewer
-                .client
-                .find(&viewer.regions, header.as_ref(), vec![lookup.clone()])
-                .await;
-            let answer = self.respond(infos.map(|mut infos| match infos.pop().flatten() {
-                Some(info) => found!(&info => GetRegionResponse),
-                None => GetRegionResponse::default(),
-            }))?;
-            let found = answer.get_ref();
-            let has_error = found.header.as_ref().is_some_and(|header| header.error.is_some());
-            // After a split, part of the range has no region until both leaders have reported.
-            let is_gap = found.region.is_none() && !has_error && matches!(lookup, Lookup::Key(_));
-            if !is_gap || retries == GAP_RETRIES {
-                return Ok(answer);
-            }
-            retries += 1;
-            tokio::time::sleep(GAP_PAUSE).await;
-        }
-    }
-
-    async fn query(&self, viewer: &Viewer, request: QueryRegionRequest) -> Result<QueryRegionResponse, Status> {
-        let QueryRegionRequest {
-            header,
-            ids,
-            keys,
-            prev_keys,
-            ..
-        } = request;
-        let (keys_len, prev_keys_len) = (keys.len(), prev_keys.len());
-        let keys = keys.into_iter().map(Lookup::Key);
-        let lookups = keys
-            .chain(prev_keys.into_iter().map(Lookup::Previous))
-            .chain(ids.into_iter().map(|id| Lookup::Id(RegionId(id))));
-        let lookups: Vec<Lookup> = lookups.collect();
-        self.check_cluster(header.clone())?;
-        let infos = viewer.client.find(&viewer.regions, header.as_ref(), lookups).await;
-        let response = infos.map(|infos| {
-            let id = |info: &Option<Arc<RegionInfo>>| info.as_ref().map_or(0, |info| info.region.id);
-            QueryRegionResponse {
-                key_id_map: infos[..keys_len].iter().map(id).collect(),
-                prev_key_id_map: infos[keys_len..keys_len + prev_keys_len].iter().map(id).collect(),
-                regions_by_id: infos
-                    .iter()
-                    .flatten()
-                    .map(|info| (info.region.id, found!(info => RegionResponse)))
-                    .collect(),
-                header: None,
-            }
-        });
-        self.respond(response).map(Response::into_inner)
     }
 
     /// Returns the response to a heartbeat, if it needs one: an operator or an error.
@@ -777,10 +712,6 @@ impl PdService {
         }))
     }
 }
-
-/// The number of retries for a key without a region, and the pause between them. Clients treat an empty result as final.
-const GAP_RETRIES: u32 = 10;
-const GAP_PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
 
 fn regions(infos: &[Arc<RegionInfo>]) -> Vec<Region> {
     infos.iter().map(|info| found!(info => Region)).collect()
