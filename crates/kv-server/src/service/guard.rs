@@ -238,6 +238,17 @@ impl Check<'_> {
         }
     }
 
+    /// Checks a request that may return the value of any key that the tenant can read.
+    fn any_readable_key(&mut self) -> Verdict {
+        if let (Some(rights), Some(rules)) = (self.rights, self.rules) {
+            let mut ranges = rights.keys(Access::Read).ranges().iter();
+            ranges
+                .try_for_each(|range| rules.check_open(&range.start, &range.end))
+                .map_err(Rejection::Closed)?;
+        }
+        self.keyless(Use::Read)
+    }
+
     fn require(&self, lacks: &'static str, is_allowed: impl FnOnce(&Rights) -> bool) -> Verdict {
         if self.rights.is_none_or(is_allowed) {
             Ok(())

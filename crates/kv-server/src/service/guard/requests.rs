@@ -68,7 +68,7 @@ guarded! {
         ranges.try_for_each(|range| check.range(Read, &range.start, &range.end))
     };
     "MvccGetByKey" MvccGetByKeyRequest => MvccGetByKeyResponse: |r, check| check.key(Read, &r.key);
-    "MvccGetByStartTs" MvccGetByStartTsRequest => MvccGetByStartTsResponse: |_, check| check.keyless(Read);
+    "MvccGetByStartTs" MvccGetByStartTsRequest => MvccGetByStartTsResponse: |_, check| check.any_readable_key();
     "GetLockWaitInfo" GetLockWaitInfoRequest => GetLockWaitInfoResponse: |_, check| check.keyless(Read);
 
     "KvPrewrite" PrewriteRequest => PrewriteResponse: |r, check| {
