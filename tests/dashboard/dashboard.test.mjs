@@ -105,6 +105,12 @@ describe('three nodes', () => {
     await tab.page.getByText('11 of 100').waitFor();
   });
 
+  it('say that keyspaces require API V2', async () => {
+    await tab.go('Keyspaces');
+    await tab.find('Keyspaces', 'Keyspaces require API V2');
+    await tab.find('Grants for prefixes', 'No prefix has been granted');
+  });
+
   it('draw flame graphs of another node', async test => {
     test.after(cluster.repeat(`begin\nput large ${'x'.repeat(100_000)}\ncommit\n`));
     for (const name of ['CPU', 'Heap']) {

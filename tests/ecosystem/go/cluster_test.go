@@ -47,6 +47,8 @@ type cluster struct {
 	t           *testing.T
 	dir         string
 	pds, stores []*node
+	// The directory of the certificates, if the cluster uses TLS.
+	certificates string
 }
 
 type node struct {
@@ -58,8 +60,11 @@ type node struct {
 
 // start returns once the first region is on all stores. flags are given to every process.
 func start(t *testing.T, pds int, flags ...string) *cluster {
-	c := &cluster{t: t, dir: t.TempDir()}
-	addrs := freeAddrs(t, pds+3)
+	return (&cluster{t: t, dir: t.TempDir()}).start(pds, flags...)
+}
+
+func (c *cluster) start(pds int, flags ...string) *cluster {
+	addrs := freeAddrs(c.t, pds+3)
 	var members []string
 	for i, addr := range addrs[:pds] {
 		members = append(members, fmt.Sprintf("pd-%d=%s", i, addr))
@@ -140,7 +145,7 @@ func (c *cluster) ctl(args ...string) string {
 
 func (c *cluster) try(args ...string) (string, error) {
 	all := append([]string{"ctl", "--pd-addr", strings.Join(c.endpoints(), ","), "--timeout", "20s"}, args...)
-	out, err := ferrite(all...).CombinedOutput()
+	out, err := ferrite(append(all, c.tlsFlags("ops")...)...).CombinedOutput()
 	if err != nil {
 		return "", fmt.Errorf("ctl %v: %w: %s", args, err, out)
 	}

@@ -17,6 +17,7 @@ mod small_disk;
 mod startup_errors;
 mod supervisors;
 mod support_bundle;
+mod tenants;
 mod tls;
 
 use std::io::{BufRead, BufReader, Read, Write};
