@@ -5,6 +5,8 @@ import (
 	"errors"
 	"time"
 
+	"github.com/pingcap/kvproto/pkg/kvrpcpb"
+	"github.com/tikv/client-go/v2/config"
 	tikverr "github.com/tikv/client-go/v2/error"
 	"github.com/tikv/client-go/v2/kv"
 	"github.com/tikv/client-go/v2/rawkv"
@@ -34,12 +36,18 @@ type outcome struct {
 	retries  int64
 }
 
-func connect(pd []string, isTxn bool) (client, error) {
+// connect uses API V2 if there is a keyspace, and TLS if security names a CA.
+func connect(pd []string, isTxn bool, keyspace string, security config.Security) (client, error) {
+	version := kvrpcpb.APIVersion_V1
+	if keyspace != "" {
+		version = kvrpcpb.APIVersion_V2
+	}
 	if isTxn {
-		client, err := txnkv.NewClient(pd)
+		config.UpdateGlobal(func(all *config.Config) { all.Security = security })
+		client, err := txnkv.NewClient(pd, txnkv.WithAPIVersion(version), txnkv.WithKeyspace(keyspace))
 		return txnClient{client}, err
 	}
-	client, err := rawkv.NewClientWithOpts(ctx, pd)
+	client, err := rawkv.NewClientWithOpts(ctx, pd, rawkv.WithAPIVersion(version), rawkv.WithKeyspace(keyspace), rawkv.WithSecurity(security))
 	return rawClient{client}, err
 }
 

@@ -1,4 +1,4 @@
-// Command client-go generates the load of the benchmarks ycsb, sustained and cost with TiKV's client for Go.
+// Command client-go generates the load of the benchmarks ycsb, sustained, cost and tenants with TiKV's client for Go.
 //
 // The flags describe one data set. The program prints `{}` when it is connected. It then runs one request per line of its
 // input, and prints one result per line, both in JSON:
@@ -18,6 +18,7 @@ import (
 	"strings"
 
 	"github.com/pingcap/log"
+	"github.com/tikv/client-go/v2/config"
 	"go.uber.org/zap/zapcore"
 )
 
@@ -61,6 +62,11 @@ func serve() error {
 	var data dataSet
 	pd := flag.String("pd", "127.0.0.1:2379", "PD addresses, separated by commas")
 	isTxn := flag.Bool("txn", false, "use transactions instead of the raw API")
+	keyspace := flag.String("keyspace", "", "use API V2 with this keyspace")
+	var security config.Security
+	flag.StringVar(&security.ClusterSSLCA, "ca-path", "", "CA certificate, which enables TLS")
+	flag.StringVar(&security.ClusterSSLCert, "cert-path", "", "client certificate")
+	flag.StringVar(&security.ClusterSSLKey, "key-path", "", "private key of the client certificate")
 	flag.StringVar(&data.prefix, "prefix", "ycsb/", "prefix of all keys")
 	flag.Int64Var(&data.records, "records", 100_000, "number of records")
 	flag.IntVar(&data.valueBytes, "value", 1024, "bytes per value")
@@ -75,7 +81,7 @@ func serve() error {
 	// The heap is small, so the default would spend much of the shared CPU on garbage collection.
 	debug.SetGCPercent(400)
 
-	client, err := connect(strings.Split(*pd, ","), *isTxn)
+	client, err := connect(strings.Split(*pd, ","), *isTxn, *keyspace, security)
 	if err != nil {
 		return fmt.Errorf("connect to %s: %w", *pd, err)
 	}

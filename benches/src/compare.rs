@@ -3,6 +3,7 @@
 pub mod cluster;
 pub mod generator;
 pub mod results;
+pub mod security;
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -11,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use tokio::process::Command;
 
 use self::cluster::{Cluster, Setup};
+use self::security::Access;
 use crate::report::Origin;
 
 /// The name of the system that goals refer to.
@@ -54,6 +56,7 @@ pub struct System {
     pub name: &'static str,
     pub version: String,
     source: Source,
+    access: Access,
 }
 
 enum Source {
@@ -88,12 +91,19 @@ impl Args {
             let Some(path) = path.cloned() else { continue };
             let version = version(&path).await?;
             let source = Source::Binary { path, engine };
-            systems.push(System { name, version, source });
+            let access = Access::Plaintext;
+            systems.push(System {
+                name,
+                version,
+                source,
+                access,
+            });
         }
         if let Some(External { pd: Some(pd), pids, .. }) = external {
             systems.push(System {
                 name: "external",
                 version: "a running cluster".to_owned(),
+                access: Access::Plaintext,
                 source: Source::Running {
                     pd: pd.clone(),
                     pids: pids.clone(),
@@ -102,11 +112,32 @@ impl Args {
         }
         Ok(systems)
     }
+
+    /// Returns this build with and without grants. Both use TLS, which grants require.
+    pub async fn systems_with_and_without_grants(&self) -> Result<Vec<System>> {
+        let version = version(&self.ferrite).await?;
+        let system = |(name, access)| System {
+            name,
+            version: version.clone(),
+            source: Source::Binary {
+                path: self.ferrite.clone(),
+                engine: "fjall",
+            },
+            access,
+        };
+        Ok([("with grants", Access::Grants), ("TLS only", Access::Tls)]
+            .map(system)
+            .into())
+    }
 }
 
 impl System {
     /// Starts an empty cluster with its data under `parent`, or connects to the running one.
     pub async fn start(&self, setup: &Setup, parent: &Path) -> Result<Cluster> {
+        let setup = &Setup {
+            access: self.access,
+            ..setup.clone()
+        };
         let cluster = match &self.source {
             Source::Binary { path, engine } => Cluster::start(path, engine, setup, parent).await,
             Source::Running { pd, pids } => Cluster::connect(pd, pids).await,
@@ -135,7 +166,7 @@ pub async fn output(command: &mut Command) -> Result<String> {
 }
 
 /// Runs a benchmark until it ends or is interrupted. Dropping it stops its processes and removes their data.
-pub fn run(benchmark: impl Future<Output = Result<()>>) -> Result<()> {
+pub fn run<T>(benchmark: impl Future<Output = Result<T>>) -> Result<T> {
     use tokio::signal::unix::{SignalKind, signal};
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {

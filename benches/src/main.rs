@@ -17,6 +17,7 @@ mod report;
 mod spread;
 mod sql;
 mod sustained;
+mod tenants;
 mod tso;
 mod txn;
 mod ycsb;
@@ -36,6 +37,8 @@ enum Bench {
     Cost(cost::Args),
     /// Measure each second of minutes of writes, with the causes of slow seconds, compared with an older build and RocksDB.
     Sustained(sustained::Args),
+    /// Measure the latency of one tenant while another sends ten times its rate quota.
+    Tenants(tenants::Args),
     /// Write the results of earlier runs into the benchmark page, and draw its chart.
     Record(record::Args),
     /// Measure the storage engines: loads, synced batches, gets, seeks, scans, memory and disk use.
@@ -73,6 +76,7 @@ fn main() -> ExitCode {
         Bench::Sql(args) => compare::run(sql::run(&args)).map(|()| true),
         Bench::Cost(args) => compare::run(cost::run(&args)).map(|()| true),
         Bench::Sustained(args) => compare::run(sustained::run(&args)).map(|()| true),
+        Bench::Tenants(args) => compare::run(tenants::run(&args)),
         Bench::Record(args) => record::run(&args).map(|()| true),
         Bench::Engine(args) => engine::run(&args),
         Bench::Kv(args) => kv::run(&args),

@@ -15,6 +15,7 @@ use self::case::{Case, Step};
 use crate::compare::cluster::{self, Cluster, Setup};
 use crate::compare::generator::{self, Generator, Reply, Request};
 use crate::compare::results::{Figure, Method, Results, Row, Sample};
+use crate::compare::security::CLIENT;
 use crate::compare::{self, External};
 use crate::spread;
 
@@ -55,6 +56,9 @@ pub struct Args {
     /// The longest wait for the servers to become idle, after a load and before `footprint`.
     #[arg(long, default_value = "2m")]
     settle: base::Span,
+    /// Compare this build with a grant for the client's keys, and without any. Both use TLS.
+    #[arg(long, conflicts_with_all = ["baseline", "rocksdb", "pd"])]
+    grants: bool,
     #[command(flatten)]
     method: Method,
     #[command(flatten)]
@@ -66,7 +70,11 @@ pub struct Args {
 }
 
 pub async fn run(args: &Args) -> Result<()> {
-    let systems = args.common.systems(Some(&args.external)).await?;
+    let systems = if args.grants {
+        args.common.systems_with_and_without_grants().await?
+    } else {
+        args.common.systems(Some(&args.external)).await?
+    };
     let mut results = Results::new(args.common.prepare()?, &systems, &args.method);
     let mut report = String::new();
     for (number, case) in args.cases.iter().enumerate() {
@@ -81,7 +89,7 @@ pub async fn run(args: &Args) -> Result<()> {
                     .and(measured)
                     .with_context(|| format!("{case}: {}", systems[index].name))?;
             }
-            report = results.save(&args.common.out, "ycsb")?;
+            report = results.save(&args.common.out, if args.grants { "ycsb-grants" } else { "ycsb" })?;
         }
     }
     print!("{report}");
@@ -90,7 +98,8 @@ pub async fn run(args: &Args) -> Result<()> {
 
 async fn measure(args: &Args, case: &Case, number: usize, cluster: &mut Cluster, mut add: impl FnMut(Row, Sample)) -> Result<()> {
     let group = case.to_string();
-    let mut generator = Generator::start(&args.generator, &cluster.pd, &case.data, number).await?;
+    let mut generator =
+        Generator::start_with(&args.generator, &cluster.pd, &cluster.tls_flags(CLIENT), &case.data, number).await?;
     let before = cluster.cpu();
     let mut reply = generator.load(args.clients).await?;
     // Work that a system defers belongs to the load.
@@ -160,8 +169,12 @@ async fn footprint(case: &Case, cluster: &mut Cluster, last: &Reply) -> Result<S
     let start = MonoTime::now();
     cluster.spawn().await?;
     // A new client has no broken connections to back off from.
-    let client = RawClient::connect(&[&cluster.pd], ClientOptions::default()).await?;
-    client.with_deadline(cluster::TIMEOUT).get("ycsb/").await?;
+    let options = ClientOptions {
+        tls: cluster.tls_options(CLIENT),
+        ..ClientOptions::default()
+    };
+    let client = RawClient::connect(&[&cluster.pd], options).await?;
+    client.with_deadline(cluster::TIMEOUT).get(generator::PREFIX).await?;
     sample.insert(Figure::Start, MonoTime::now().since(start).as_secs_f64() * 1e3);
     Ok(sample)
 }

@@ -16,6 +16,7 @@ use crate::{dpdk, needs, system, tools};
 ///   sql          sysbench, TPC-C and scans through the TiDB that TIDB_SERVER names, compared likewise
 ///   cost         instructions, allocations, system calls and syncs per operation, compared with an older build
 ///   sustained    each second of ten minutes of writes; --db-bench includes RocksDB
+///   tenants      one tenant's p99 while another sends ten times its rate quota
 ///   kv           puts, gets, startup and failover, compared with etcd and a gRPC echo server
 ///   txn          1PC, async commit and 2PC, compared with etcd
 ///   engine       the storage engines; --rocksdb includes RocksDB
@@ -130,7 +131,7 @@ fn bench(arguments: &[String]) -> Result<Outcome> {
     let mut command = Command::new(workspace::binary(Profile::Release, "ferrite-bench"));
     command.args(arguments).current_dir(workspace::root());
     match arguments[0].as_str() {
-        "ycsb" | "cost" | "sustained" => command.env("CLIENT_GO", client_go()?),
+        "ycsb" | "cost" | "sustained" | "tenants" => command.env("CLIENT_GO", client_go()?),
         "sql" => command.env("GO_TPC", tools::go_tpc()?),
         "copr" => {
             let bin = tools::python("bench-copr", "duckdb==2.0.1\nPyMySQL==1.2.4")?;

@@ -15,6 +15,7 @@ use proto::metapb::PeerRole;
 use rustix::fs::{Advice, fadvise};
 use tempfile::TempDir;
 
+use super::security::{ADMIN, Access, CLIENT, Certificates};
 use crate::kv::process::{self, Server, free_ports, wait_for};
 
 pub const ENGINE_DIR: &str = "store/engine";
@@ -24,8 +25,12 @@ pub const CACHE_BYTES: u64 = 256 << 20;
 const POLL: Duration = Duration::from_millis(250);
 
 /// How to start a cluster.
+#[derive(Clone)]
 pub struct Setup {
     pub stores: u64,
+    pub access: Access,
+    /// Whether the stores use API V2.
+    pub has_keyspaces: bool,
     /// The status port serves metrics, and samples the process for the dashboard.
     pub has_status_port: bool,
     /// A program and its arguments, which replaces itself with each server.
@@ -44,6 +49,8 @@ pub struct Cluster {
     /// Dropped before their directories.
     servers: Vec<Server>,
     nodes: Vec<Node>,
+    binary: PathBuf,
+    certificates: Option<Certificates>,
     written_before_restart: u64,
 }
 
@@ -57,6 +64,8 @@ impl Setup {
     pub fn stores(stores: u64) -> Setup {
         Setup {
             stores,
+            access: Access::Plaintext,
+            has_keyspaces: false,
             has_status_port: true,
             wrapper: Vec::new(),
         }
@@ -85,19 +94,28 @@ impl Cluster {
         let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let mut cluster = Cluster {
             pd: addresses[0].clone(),
+            binary: binary.to_owned(),
             ..Cluster::default()
         };
+        if setup.access != Access::Plaintext {
+            cluster.certificates = Some(Certificates::create(binary, parent).await?);
+        }
+        let security = cluster.certificates.as_ref().map(Certificates::settings).unwrap_or_default();
         for pair in addresses[1..].chunks(2) {
             let (dir, address) = (tempfile::tempdir_in(parent)?, pair[0].clone());
             let status = if setup.has_status_port { pair[1].as_str() } else { "" };
             let config = dir.path().join("config.toml");
             let cache = ByteSize(CACHE_BYTES);
-            fs::write(&config, format!("[engine]\nkind = \"{engine}\"\ncache-size = \"{cache}\"\n"))?;
+            fs::write(
+                &config,
+                format!("[engine]\nkind = \"{engine}\"\ncache-size = \"{cache}\"\n{security}"),
+            )?;
             let mut words = setup.wrapper.iter().map(OsStr::new).chain([binary.as_os_str()]);
             let mut command = Command::new(words.next().expect("the binary is a word"));
             command.args(words);
             command.args(["server", "--log-level", "warn", "--status-addr", status, "--addr", &address]);
             command.arg("--config").arg(config);
+            command.args(setup.has_keyspaces.then_some("--api-version=v2"));
             command.arg("--data-dir").arg(dir.path().join("data"));
             if cluster.nodes.is_empty() {
                 cluster.status = status.to_owned();
@@ -108,7 +126,10 @@ impl Cluster {
             cluster.nodes.push(Node { command, address, dir });
         }
         cluster.spawn().await?;
-        let pd = client::Pd::connect(&[&cluster.pd], TIMEOUT).await?;
+        let pd = match cluster.tls_options(ADMIN) {
+            Some(tls) => client::Pd::connect_secure(&[&cluster.pd], TIMEOUT, &tls).await?,
+            None => client::Pd::connect(&[&cluster.pd], TIMEOUT).await?,
+        };
         wait_for("a replica on every store", TIMEOUT, async || {
             let region = pd.region(Bytes::new()).await?.region.context("no region")?;
             let voters = region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter).count();
@@ -116,7 +137,36 @@ impl Cluster {
             Ok(())
         })
         .await?;
+        if setup.access == Access::Grants {
+            cluster
+                .ctl(&["grant", CLIENT, "write", "--prefix", super::generator::PREFIX])
+                .await?;
+        }
         Ok(cluster)
+    }
+
+    /// Runs `ferrite ctl` as an admin.
+    pub async fn ctl(&self, args: &[&str]) -> Result<String> {
+        let mut command = tokio::process::Command::new(&self.binary);
+        super::output(
+            command
+                .args(["ctl", "--pd-addr", &self.pd])
+                .args(self.tls_flags(ADMIN))
+                .args(args),
+        )
+        .await
+    }
+
+    /// The flags with which `ferrite ctl` and the load generator use the certificate `name`. There are none without TLS.
+    pub fn tls_flags(&self, name: &str) -> Vec<String> {
+        self.certificates
+            .iter()
+            .flat_map(|certificates| certificates.flags(name))
+            .collect()
+    }
+
+    pub fn tls_options(&self, name: &str) -> Option<client::TlsOptions> {
+        Some(self.certificates.as_ref()?.options(name))
     }
 
     /// Starts the processes, and waits until they listen.

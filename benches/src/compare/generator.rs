@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
+/// All keys start with this.
+pub const PREFIX: &str = "ycsb/";
 const KEY_BYTES: u64 = 24;
 
 #[derive(clap::Args)]
@@ -35,6 +37,7 @@ pub struct Request {
     pub clients: u64,
     pub seconds: f64,
     pub operations: u64,
+    pub rate: f64,
     pub locking: &'static str,
     pub commit: &'static str,
 }
@@ -86,6 +89,7 @@ impl Request {
             clients: 1,
             seconds: 0.0,
             operations: 0,
+            rate: 0.0,
             locking: "optimistic",
             commit: "1pc",
         }
@@ -103,10 +107,15 @@ impl Request {
 impl Generator {
     /// Data sets with different numbers have different keys.
     pub async fn start(args: &Args, pd: &str, data: &DataSet, number: usize) -> Result<Generator> {
+        Generator::start_with(args, pd, &[], data, number).await
+    }
+
+    /// Like [`Generator::start`], with further flags.
+    pub async fn start_with(args: &Args, pd: &str, flags: &[String], data: &DataSet, number: usize) -> Result<Generator> {
         let mut command = Command::new(&args.client_go);
-        command.args([
+        command.args(flags).args([
             format!("-pd={pd}"),
-            format!("-prefix=ycsb/{}{number:02}", if data.is_txn { 't' } else { 'r' }),
+            format!("-prefix={PREFIX}{}{number:02}", if data.is_txn { 't' } else { 'r' }),
             format!("-txn={}", data.is_txn),
             format!("-records={}", data.records),
             format!("-value={}", data.value_bytes),

@@ -59,9 +59,9 @@ impl Meter {
                 .into(),
         };
         let setup = Setup {
-            stores: 1,
             has_status_port: false,
             wrapper,
+            ..Setup::stores(1)
         };
         Ok(Meter {
             tool,
