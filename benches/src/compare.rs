@@ -57,6 +57,7 @@ pub struct System {
     pub version: String,
     source: Source,
     access: Access,
+    is_encrypted: bool,
 }
 
 enum Source {
@@ -97,6 +98,7 @@ impl Args {
                 version,
                 source,
                 access,
+                is_encrypted: false,
             });
         }
         if let Some(External { pd: Some(pd), pids, .. }) = external {
@@ -104,6 +106,7 @@ impl Args {
                 name: "external",
                 version: "a running cluster".to_owned(),
                 access: Access::Plaintext,
+                is_encrypted: false,
                 source: Source::Running {
                     pd: pd.clone(),
                     pids: pids.clone(),
@@ -115,8 +118,19 @@ impl Args {
 
     /// Returns this build with and without grants. Both use TLS, which grants require.
     pub async fn systems_with_and_without_grants(&self) -> Result<Vec<System>> {
+        self.variants([("with grants", Access::Grants, false), ("TLS only", Access::Tls, false)])
+            .await
+    }
+
+    /// Returns this build with and without encryption at rest. The latter is the baseline of the goals.
+    pub async fn systems_with_and_without_encryption(&self) -> Result<Vec<System>> {
+        self.variants([("encrypted", Access::Plaintext, true), (BASELINE, Access::Plaintext, false)])
+            .await
+    }
+
+    async fn variants(&self, variants: [(&'static str, Access, bool); 2]) -> Result<Vec<System>> {
         let version = version(&self.ferrite).await?;
-        let system = |(name, access)| System {
+        let system = |(name, access, is_encrypted)| System {
             name,
             version: version.clone(),
             source: Source::Binary {
@@ -124,10 +138,9 @@ impl Args {
                 engine: "fjall",
             },
             access,
+            is_encrypted,
         };
-        Ok([("with grants", Access::Grants), ("TLS only", Access::Tls)]
-            .map(system)
-            .into())
+        Ok(variants.map(system).into())
     }
 }
 
@@ -136,6 +149,7 @@ impl System {
     pub async fn start(&self, setup: &Setup, parent: &Path) -> Result<Cluster> {
         let setup = &Setup {
             access: self.access,
+            is_encrypted: self.is_encrypted,
             ..setup.clone()
         };
         let cluster = match &self.source {

@@ -14,15 +14,19 @@ use client::{ClientOptions, RawClient};
 use self::case::{Case, Step};
 use crate::compare::cluster::{self, Cluster, Setup};
 use crate::compare::generator::{self, Generator, Reply, Request};
-use crate::compare::results::{Figure, Method, Results, Row, Sample};
+use crate::compare::results::{Figure, Method, Results, Row, Sample, Targets};
 use crate::compare::security::CLIENT;
 use crate::compare::{self, External};
+use crate::report::Target;
 use crate::spread;
 
 /// After a load, the servers must be idle for this long. Deferred compactions start within that time.
 const IDLE_AFTER_LOAD: Duration = Duration::from_secs(5);
 /// Before the disk is measured, regions must also have hibernated and their Raft logs must have been purged.
 const IDLE_BEFORE_FOOTPRINT: Duration = Duration::from_secs(22);
+/// Uniform keys make most reads miss the cache, and decrypt a block.
+const ENCRYPTION_CASE: &str = "size=2560MiB,keys=uniform,run=c+b+a+e+put";
+const ENCRYPTION_TARGETS: Targets = &[(Figure::Throughput, Target::AtLeast(0.93))];
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -46,6 +50,7 @@ pub struct Args {
     /// `/fair` selects locking, and `/async` or `/2pc` the commit protocol. TiDB uses fair locking.
     /// The default cases cover every goal, and take about 15 minutes per system.
     #[arg(long = "case", verbatim_doc_comment, default_values = case::DEFAULTS)]
+    #[arg(default_value_if("encryption", "true", ENCRYPTION_CASE))]
     cases: Vec<Case>,
     /// Number of closed-loop clients.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=10_000))]
@@ -59,6 +64,9 @@ pub struct Args {
     /// Compare this build with a grant for the client's keys, and without any. Both use TLS.
     #[arg(long, conflicts_with_all = ["baseline", "rocksdb", "pd"])]
     grants: bool,
+    /// Compare this build with and without encryption at rest. The default case then has ten times the data of the cache.
+    #[arg(long, conflicts_with_all = ["baseline", "rocksdb", "pd", "grants"])]
+    encryption: bool,
     #[command(flatten)]
     method: Method,
     #[command(flatten)]
@@ -70,10 +78,12 @@ pub struct Args {
 }
 
 pub async fn run(args: &Args) -> Result<()> {
-    let systems = if args.grants {
-        args.common.systems_with_and_without_grants().await?
+    let (name, systems) = if args.grants {
+        ("ycsb-grants", args.common.systems_with_and_without_grants().await?)
+    } else if args.encryption {
+        ("ycsb-encryption", args.common.systems_with_and_without_encryption().await?)
     } else {
-        args.common.systems(Some(&args.external)).await?
+        ("ycsb", args.common.systems(Some(&args.external)).await?)
     };
     let mut results = Results::new(args.common.prepare()?, &systems, &args.method);
     let mut report = String::new();
@@ -82,14 +92,19 @@ pub async fn run(args: &Args) -> Result<()> {
         for round in 0..args.method.rounds {
             for index in spread::order(round, systems.len()) {
                 let mut cluster = systems[index].start(&Setup::stores(case.stores), &args.common.dir).await?;
-                let add = |row, sample| results.add(row, index, round, sample);
+                let add = |mut row: Row, sample| {
+                    if args.encryption {
+                        row.targets = ENCRYPTION_TARGETS.to_vec();
+                    }
+                    results.add(row, index, round, sample);
+                };
                 let measured = measure(args, case, number, &mut cluster, add).await;
                 cluster
                     .check_alive()
                     .and(measured)
                     .with_context(|| format!("{case}: {}", systems[index].name))?;
             }
-            report = results.save(&args.common.out, if args.grants { "ycsb-grants" } else { "ycsb" })?;
+            report = results.save(&args.common.out, name)?;
         }
     }
     print!("{report}");
@@ -177,4 +192,25 @@ async fn footprint(case: &Case, cluster: &mut Cluster, last: &Reply) -> Result<S
     client.with_deadline(cluster::TIMEOUT).get(generator::PREFIX).await?;
     sample.insert(Figure::Start, MonoTime::now().since(start).as_secs_f64() * 1e3);
     Ok(sample)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Command {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    #[test]
+    fn encryption_has_a_default_case_of_its_own() {
+        let cases = |flags: &[&str]| Command::parse_from([&["ycsb", "--client-go=x"], flags].concat()).args.cases;
+        assert_eq!(cases(&[]).len(), case::DEFAULTS.len());
+        let [case] = cases(&["--encryption"]).try_into().unwrap();
+        assert!(case.data.records * case.data.record_bytes() > 9 * cluster::CACHE_BYTES);
+    }
 }

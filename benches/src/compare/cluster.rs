@@ -29,6 +29,8 @@ const POLL: Duration = Duration::from_millis(250);
 pub struct Setup {
     pub stores: u64,
     pub access: Access,
+    /// Whether the servers have a master key.
+    pub is_encrypted: bool,
     /// Whether the stores use API V2.
     pub has_keyspaces: bool,
     /// The status port serves metrics, and samples the process for the dashboard.
@@ -65,6 +67,7 @@ impl Setup {
         Setup {
             stores,
             access: Access::Plaintext,
+            is_encrypted: false,
             has_keyspaces: false,
             has_status_port: true,
             wrapper: Vec::new(),
@@ -100,7 +103,12 @@ impl Cluster {
         if setup.access != Access::Plaintext {
             cluster.certificates = Some(Certificates::create(binary, parent).await?);
         }
-        let security = cluster.certificates.as_ref().map(Certificates::settings).unwrap_or_default();
+        let mut security = cluster.certificates.as_ref().map(Certificates::settings).unwrap_or_default();
+        if setup.is_encrypted {
+            // The data is made up, so the key need not be secret.
+            let key = "5".repeat(64);
+            security += &format!("[security.encryption]\nmaster-key = {{ type = 'command', command = ['echo', '{key}'] }}\n");
+        }
         for pair in addresses[1..].chunks(2) {
             let (dir, address) = (tempfile::tempdir_in(parent)?, pair[0].clone());
             let status = if setup.has_status_port { pair[1].as_str() } else { "" };
