@@ -1,5 +1,6 @@
 //! `grant`, `revoke` and `grants`, and the connection to PD's service for tenants.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::Duration;
 
@@ -95,6 +96,8 @@ pub(crate) struct Link {
     client: TenantsClient<Channel>,
     cluster_id: u64,
     timeout: Duration,
+    /// The nodes that a warning has named. A command may make several changes.
+    warned: BTreeSet<String>,
 }
 
 pub async fn grant(args: &Args, form: Form, grant: &GrantArgs) -> anyhow::Result<bool> {
@@ -188,6 +191,7 @@ impl Link {
             client: TenantsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX),
             cluster_id: pd.cluster_id(),
             timeout: args.timeout.0,
+            warned: BTreeSet::new(),
         })
     }
 
@@ -206,7 +210,7 @@ impl Link {
             }),
         };
         let changed = call(self.timeout + CHANGE_TIMEOUT, self.client.change(request)).await?;
-        for node in &changed.unconfirmed {
+        for node in changed.unconfirmed.iter().filter(|&node| self.warned.insert(node.clone())) {
             eprintln!(
                 "warning: {node} has not confirmed the change. If it is stopped, it loads the change before it serves again. If it is \
                  only cut off from PD, it keeps the previous rules until it reconnects."
