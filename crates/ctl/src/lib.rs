@@ -2,11 +2,13 @@
 //!
 //! Results go to standard output, as text or (`--json`) as one object per line. Diagnostics go to standard error.
 
+mod backup_key;
 mod backups;
 mod certificates;
 mod compact;
 mod compare;
 mod data;
+mod encryption;
 mod feed;
 mod flashback;
 mod gc;
@@ -25,6 +27,7 @@ mod schedule;
 mod signals;
 mod status;
 mod support;
+mod tenants;
 mod text;
 mod tikv;
 mod transfer;
@@ -67,6 +70,7 @@ const EXAMPLES: &str = r#"Examples:
   ferrite ctl offline check DATA_DIR         the data of a stopped store
   ferrite ctl support-bundle                 logs, metrics and profiles of all nodes
   ferrite ctl certificates db-1 db-2         for TLS
+  ferrite ctl grant app write --prefix app/  confine a certificate; see also revoke and grants
 
 Each command has its own --help. For troubleshooting, see docs/how-to/monitor.md.
 Exit codes: 0 done, 1 no (not found), 2 error."#;
@@ -170,10 +174,14 @@ pub enum Command {
     Region(inspect::RegionArgs),
     Member(member::MemberArgs),
     Keyspace(keyspace::KeyspaceArgs),
+    Grant(tenants::GrantArgs),
+    Revoke(tenants::RevokeArgs),
+    Grants(tenants::GrantsArgs),
     #[command(subcommand)]
     Feed(feed::FeedAction),
     Gc(gc::GcArgs),
     Compact(compact::CompactArgs),
+    Encryption(encryption::EncryptionArgs),
     UnsafeRecover(unsafe_recovery::UnsafeRecoverArgs),
     Offline(offline::OfflineArgs),
     Certificates(certificates::CertificatesArgs),
@@ -230,7 +238,12 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
         Command::SupportBundle(bundle) => return finish(support::run(&args, &mut out, bundle).boxed_local().await, out),
         Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
+        Command::Keyspace(keyspace) => return finish(keyspace::run(&args, &mut out, keyspace).boxed_local().await, out),
+        Command::Grant(grant) => return finish(tenants::grant(&args, out.form, grant).boxed_local().await, out),
+        Command::Revoke(revoke) => return finish(tenants::revoke(&args, out.form, revoke).boxed_local().await, out),
+        Command::Grants(grants) => return finish(tenants::grants(&args, &mut out, grants).boxed_local().await, out),
         Command::Status => return finish(status::run(&args, &mut out).await, out),
+        Command::Encryption(keys) => return finish(encryption::run(&args, &mut out, keys).boxed_local().await, out),
         Command::SafeToStop(stop) => return finish(safe_to_stop::run(&args, &mut out, stop).boxed_local().await, out),
         Command::Watch(watch) => return finish(watch::run(&args, &mut out, watch).boxed_local().await, out),
         _ => {}
@@ -294,11 +307,11 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Hot(hot) => schedule::hot(&client, &mut out, &hot).await,
         Command::Region(region) => inspect::regions(&client, &mut out, &region, boundary).await,
         Command::Member(member) => member::run(&client, &mut out, &member, time).await,
-        Command::Keyspace(keyspace) => keyspace::run(&client, &mut out, &keyspace).await,
+        Command::Keyspace(_) | Command::Grant(_) | Command::Revoke(_) | Command::Grants(_) => unreachable!("served above"),
         Command::Feed(action) => feed::run(&client, &mut out, &action).boxed_local().await,
         Command::Gc(gc) => gc::run(&client, &mut out, &gc).boxed_local().await,
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
-        Command::Status | Command::SafeToStop(_) => unreachable!("served above, without a client"),
+        Command::Status | Command::SafeToStop(_) | Command::Encryption(_) => unreachable!("served above, without a client"),
         Command::Tso => inspect::tso(&client, &mut out).await,
         Command::Txn(_)
         | Command::Mvcc { .. }

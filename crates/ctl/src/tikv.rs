@@ -32,7 +32,7 @@ impl FerriteRequirement {
             Command::Restore(_) => "BR",
             Command::Flashback(_) => "tikv-ctl",
             Command::Region(region) if region.compare => "tikv-ctl",
-            Command::Compact(_) => "tikv-ctl",
+            Command::Compact(_) | Command::Encryption(_) => "tikv-ctl",
             Command::Store(store) if store.action.is_some() => "pd-ctl",
             Command::Status
             | Command::SafeToStop(_)

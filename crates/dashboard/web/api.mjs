@@ -8,8 +8,10 @@
  *   is_resolved: boolean}} ClusterEvent
  * @typedef {{version: string, uptime_seconds: number, requests: number, log_p99: number | null, is_disk_full: boolean,
  *   cpu?: number | null, memory?: number | null}} Process
+ * @typedef {{id: string | null, created_ms: number | null, bytes: number}} DataKey
+ * @typedef {{master_id: string | null, keys: DataKey[]}} Encryption
  * @typedef {{address: string, is_up: boolean, down_since_ms?: number | null, version?: string | null,
- *   process_addresses?: string[], process?: Process}} ClusterNode
+ *   process_addresses?: string[], process?: Process, encryption?: Encryption | null}} ClusterNode
  * @typedef {ClusterNode & {name: string, is_leader: boolean}} Member
  * @typedef {ClusterNode & {id: number, labels: Record<string, string>, is_being_removed: boolean, regions: number,
  *   leaders: number, disk_used: number, disk_free: number}} Store
@@ -32,6 +34,12 @@
  *   key_count: number, replicas: Replica[]}} Region
  * @typedef {{regions: Region[], next: number | null}} RegionPage
  *
+ * @typedef {{name: string, may_write: boolean}} Holder
+ * @typedef {{id: number, name: string, state: string, space_bytes: number, space_quota: number | null, requests: number | null,
+ *   rate_quota: number | null, throttled: number, grants: Holder[]}} Keyspace
+ * @typedef {{are_grants_enforced: boolean, count: number, keyspaces: Keyspace[],
+ *   prefix_grants: (Holder & {is_etcd: boolean, prefix_key: string})[]}} Keyspaces
+ *
  * @typedef {{time_ms: number, rpc: string, region: number, seconds: number, stages: [string, number][],
  *   write_stages: [string, number][], key: string | null}} SlowRequest
  * @typedef {{waiter: string, holder: string, key: string}} LockWait
@@ -41,7 +49,7 @@
  *   deadlocks: {time_ms: number, cycle: LockWait[]}[], feeds?: [node: string, Feed][], errors: string[]}} Activity
  *
  * @typedef {{overview: Overview, history: History, heat: HeatMap, regions: RegionPage, activity: Activity,
- *   events: ClusterEvent[], 'node-history': History}} Endpoints
+ *   events: ClusterEvent[], keyspaces: Keyspaces, 'node-history': History}} Endpoints
  */
 
 const TIMEOUT_MS = 30_000;

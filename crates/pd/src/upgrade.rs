@@ -9,7 +9,7 @@
 //! - Level 1 adds GC per keyspace, expiring GC takeovers, TSO gaps, rule batches and groups, label rules, settings, store
 //!   patches, and the external timestamp.
 //! - Level 2 adds store weights, leader priorities, tombstones for unknown stores, and the settings for disk space, pending peers
-//!   and hot regions.
+//!   and hot regions, and grants, quotas and the states of keyspaces.
 
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Schedule;
@@ -34,6 +34,8 @@ pub const STORE_LEVEL_REBUILD: u32 = 1;
 const STORE_LEVEL_FLASHBACK: u32 = 1;
 /// From this level on, a store keeps the raw journal of change feeds.
 pub const STORE_LEVEL_JOURNAL: u32 = 1;
+/// From this level on, a store enforces grants, quotas and the states of keyspaces.
+pub(crate) const STORE_LEVEL_TENANTS: u32 = 1;
 
 /// Stores register their Ferrite version under this label, from release 0.3.0 on. Their `version` is the TiKV version that
 /// clients choose their behavior by.
@@ -117,7 +119,9 @@ pub(crate) fn has_setting(name: &str, level: u32) -> bool {
 }
 
 fn requires_level_2(command: &Command) -> bool {
-    let Command::Schedule(change) = command else { return false };
+    let Command::Schedule(change) = command else {
+        return matches!(command, Command::Tenants(_));
+    };
     match &change.kind {
         Some(Schedule::LeaderPriority(_) | Schedule::LoseUnknownStore(_)) => true,
         Some(Schedule::StorePatch(patch)) => patch.shares.is_some(),

@@ -11,6 +11,7 @@ use backup::{Coverage, Location};
 use base::{Span, Ts};
 
 use super::{SelectionArgs, bytes, parse_rate, progress_bars};
+use crate::backup_key::KeyArgs;
 use crate::output::Output;
 use crate::signals::stop_at_signal;
 use crate::{Args, endpoints, options, point_in_time};
@@ -30,6 +31,8 @@ pub struct FollowArgs {
     to: String,
     #[command(flatten)]
     keys: SelectionArgs,
+    #[command(flatten)]
+    key: KeyArgs,
     /// Follow only the raw data [default: raw and transactional data].
     #[arg(long, conflicts_with = "txn")]
     raw: bool,
@@ -55,7 +58,7 @@ pub async fn follow(global: &Args, out: &mut Output<impl Write>, args: &FollowAr
         "--keep-history must be at least {KEEP_HISTORY_MIN:?}"
     );
     let follow = FollowOptions {
-        to: Location::parse(&args.to)?,
+        to: args.key.location_to_write(&args.to)?,
         selection: args.keys.parse(global, out)?,
         kind: args.raw.then_some(Kind::Raw).or(args.txn.then_some(Kind::Txn)),
         interval,

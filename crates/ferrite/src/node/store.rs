@@ -26,6 +26,7 @@ use kv_server::resolved_ts::StoreResolvedTs;
 use kv_server::service::{FeedService, Identity, ImportService, TikvService};
 use kv_server::split::Splitter;
 use kv_server::stale_peers::StalePeers;
+use kv_server::tenants::Enforcer;
 use kv_server::transport::{Network, service};
 use kv_server::unsafe_recovery::UnsafeRecoveryService;
 use kv_server::write_limits::RaftWriteLimits;
@@ -94,7 +95,7 @@ impl StoreNode {
         let address = advertised_address(&config.server.advertise_addr, port.local_addr()?);
         kv_server::private_dir::enforce(dir);
         log_sizes(config);
-        let disk = Disk::open(config, dir).await?;
+        let disk = Disk::open(config, dir, &status.encryption).await?;
         let started = RunningStoreCell::default();
         let splitter: Arc<OnceLock<Splitter>> = Arc::default();
         let pd_events = on_pd_event(started.clone(), splitter.clone());
@@ -125,6 +126,9 @@ impl StoreNode {
         // Load the safe point before serving reads or receiving data, because a previous run may have garbage-collected up to it.
         let safe_point = SafePoint::default();
         safe_point.raise_each(&link.gc_safe_point(deadline()).await.context("get the GC safe point")?);
+
+        let data = (disk.engine.clone(), config.server.api_version);
+        let enforcer = Enforcer::start(id, link.clone(), security.tenants.clone(), data, dir).await?;
 
         let cluster = link.cluster();
         let network = Network::new(
@@ -203,6 +207,7 @@ impl StoreNode {
             splits: Arc::new(splits.clone()),
             tls: security.client.clone(),
         });
+        let tikv = tikv.with_tenants(security.tenants.clone(), enforcer.quotas());
         let raw = tikv.raw();
         let feeds = Feeds::new(feed::Parts {
             cluster,
@@ -263,8 +268,10 @@ impl StoreNode {
             .add_service(UnsafeRecoveryService::new(raft.clone(), link.clone()).into_server())
             .add_service(DebugService::server(raft.engine().clone()))
             .add_service(status.grpc_health())
+            .add_service(net::tenants::confirm_server(security.tenants.clone()))
             .into_axum_router()
             .merge(status.node_routes())
+            .merge(disk.encrypted.register(&address, status))
             .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
             .fallback(listen::unknown_route);
         let (outgoing, incoming, mut changes) = (network.clone(), receiver.clone(), status.config());
@@ -338,7 +345,9 @@ impl StoreNode {
                 rate_updater,
                 probe,
                 tokio::spawn(feeds.run()),
+                tokio::spawn(disk.encrypted.clone().maintain(status.clone())),
                 tokio::spawn(imports.sweep()),
+                tokio::spawn(enforcer.run()),
             ],
             _metrics: metrics,
         };

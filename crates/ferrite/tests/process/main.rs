@@ -5,6 +5,7 @@ mod command_line;
 #[path = "../common/mod.rs"]
 mod common;
 mod corruption;
+mod encryption;
 mod full_disk;
 mod health;
 mod logs;
@@ -16,6 +17,7 @@ mod small_disk;
 mod startup_errors;
 mod supervisors;
 mod support_bundle;
+mod tenants;
 mod tls;
 
 use std::io::{BufRead, BufReader, Read, Write};

@@ -2,24 +2,27 @@
 
 use base::Ts;
 use bytes::Bytes;
+use net::tenants::Caller;
 use pd::gc::{Advanced, GLOBAL_PREFIX, Gc, GcRequest, GcStates, Scope, ServiceSafePoint, is_global, ttl_seconds};
 use pd::{Handle, Reply, Request};
 use proto::NULL_KEYSPACE;
 use proto::ferrite_pd::Pin;
+use proto::ferrite_tenant::Access;
 use proto::pdpb::*;
 
 use super::rpc::mismatch;
 use super::{PdService, ask};
+use crate::access::visible_gc_states;
 
 type Result<T> = std::result::Result<T, pd::Error>;
 
 /// The scope that a keyspace id names.
-pub(super) fn scope_of_id(keyspace_id: u32) -> Scope {
+pub(crate) fn scope_of_id(keyspace_id: u32) -> Scope {
     (keyspace_id != NULL_KEYSPACE).then_some(keyspace_id)
 }
 
 /// The scope that a request names.
-pub(super) fn scope_of(scope: Option<KeyspaceScope>) -> Scope {
+pub(crate) fn scope_of(scope: Option<KeyspaceScope>) -> Scope {
     scope_of_id(scope?.keyspace_id)
 }
 
@@ -32,11 +35,32 @@ pub async fn gc_states(handle: &Handle) -> Result<GcStates> {
 }
 
 impl PdService {
+    /// The GC state of the scopes that `caller` may see.
+    pub(super) async fn gc_states_for(&self, caller: &Caller) -> Result<GcStates> {
+        Ok(visible_gc_states(caller, gc_states(&self.handle).await?))
+    }
+
     async fn ask_gc(&self, request: GcRequest) -> Result<Reply> {
         ask(&self.handle, Request::Gc(request)).await
     }
 
-    pub(super) async fn advance_txn(&self, scope: Scope, target: Ts) -> Result<Advanced> {
+    /// A TiDB that is a tenant does not control the shared scope, but destroys dropped tables only after an advance. It is
+    /// therefore told how far the cluster's own GC has come.
+    pub(super) async fn advance_txn_for(&self, caller: &Caller, scope: Scope, target: Ts) -> Result<Advanced> {
+        if caller
+            .tenant()
+            .is_none_or(|tenant| tenant.rights.has_keyspace(scope, Access::Write))
+        {
+            return self.advance_txn(scope, target).await;
+        }
+        Ok(Advanced {
+            old: Ts::default(),
+            new: target.min(gc_states(&self.handle).await?.of(scope).gc_safe_point),
+            blocker: "the caller has no grant to control GC, which follows pd.gc-life-time".to_owned(),
+        })
+    }
+
+    async fn advance_txn(&self, scope: Scope, target: Ts) -> Result<Advanced> {
         match self.ask_gc(GcRequest::AdvanceTxnSafePoint { scope, target }).await? {
             Reply::Advanced(moved) => Ok(moved),
             other => mismatch(other),
