@@ -66,9 +66,9 @@ impl Error {
                 wire.not_leader = Some(errorpb::NotLeader { region_id, leader });
                 "not_leader"
             }
-            Error::Region(kv::Error::EpochNotMatch { current }) => {
-                let current_regions = current.clone();
-                wire.epoch_not_match = Some(errorpb::EpochNotMatch { current_regions });
+            Error::Region(kv::Error::EpochNotMatch { .. }) => {
+                // The boundaries of the current regions may be another tenant's keys, so the consumer must ask PD.
+                wire.epoch_not_match = Some(errorpb::EpochNotMatch::default());
                 "epoch_not_match"
             }
             Error::Region(kv::Error::Busy { .. }) | Error::Read { .. } => {

@@ -86,6 +86,10 @@ pub struct Feeds {
 }
 
 impl Feeds {
+    pub fn api(&self) -> ApiVersion {
+        self.parts.api
+    }
+
     /// From this call on, the store timestamps its range deletions, ingestions and journaled writes. Call it before the store
     /// serves requests, and then poll [`Feeds::run`].
     pub fn new(parts: Parts) -> Arc<Feeds> {
