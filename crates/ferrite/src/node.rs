@@ -97,12 +97,16 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
         .map(|port| serve_status(port, config, &status, &security))
         .transpose()?;
     let drain = config.server.drain.0;
+    // Set first, because the node recovers its data and becomes ready before `Node::start` returns.
+    crash_marker.set();
     let started = tokio::select! {
-        node = Node::start(config, &security, &data, ports.pd, ports.store, &status) => Some(node?),
-        () = stop_signal.wait() => None,
+        node = Node::start(config, &security, &data, ports.pd, ports.store, &status) => node.map(Some),
+        () = stop_signal.wait() => Ok(None),
     };
-    if let Some(node) = started {
-        crash_marker.set();
+    if !matches!(started, Ok(Some(_))) {
+        crash_marker.restore();
+    }
+    if let Some(node) = started? {
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
             warn!(%error, "failed to notify systemd");
         }
