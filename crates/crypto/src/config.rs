@@ -1,10 +1,9 @@
 //! The section `[security.encryption]`, which has TiKV's keys.
 
-use std::fmt;
-use std::path::PathBuf;
-
 use base::{Span, section};
 use serde::{Deserialize, Serialize};
+
+use crate::KeySource;
 
 section! { "security.encryption",
     /// Encryption at rest. It is on if `master-key` is set. SIGHUP reloads the keys and the period; turning encryption on or off
@@ -33,37 +32,6 @@ pub enum Method {
     Aes256Gcm,
 }
 
-/// Where a master key comes from.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all = "kebab-case", deny_unknown_fields)]
-pub enum KeySource {
-    /// No key. The braces make `serde` reject a path that lacks its type.
-    Plaintext {},
-    File {
-        path: PathBuf,
-    },
-    Command {
-        command: Vec<String>,
-    },
-}
-
-impl KeySource {
-    pub fn is_set(&self) -> bool {
-        *self != KeySource::Plaintext {}
-    }
-}
-
-/// Omits a command's arguments, which may contain credentials.
-impl fmt::Display for KeySource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            KeySource::Plaintext {} => f.write_str("the configuration"),
-            KeySource::File { path } => write!(f, "file {}", path.display()),
-            KeySource::Command { command } => write!(f, "command {:?}", command.first().map_or("", String::as_str)),
-        }
-    }
-}
-
 impl EncryptionConfig {
     /// Encrypts with the key from `source`.
     pub fn with_master_key(source: KeySource) -> EncryptionConfig {
@@ -84,14 +52,8 @@ impl EncryptionConfig {
 
     /// Replaces the arguments of commands, for a configuration that is shown to others.
     pub fn redact(&mut self) {
-        for source in [&mut self.master_key, &mut self.previous_master_key] {
-            if let KeySource::Command { command } = source {
-                command
-                    .iter_mut()
-                    .skip(1)
-                    .for_each(|argument| *argument = "[redacted]".into());
-            }
-        }
+        self.master_key.redact();
+        self.previous_master_key.redact();
     }
 
     /// Returns all validation errors, each with the option's name. It reads no key.

@@ -87,7 +87,7 @@ impl Keyring {
         match keyring.maybe_change_master(masters, now) {
             // A node that cannot start could not free any space.
             Err(Error::Io { source, .. }) if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-                tracing::warn!(dir = %dir.display(), "disk is full: keeping the previous master key until the next SIGHUP");
+                tracing::warn!(dir = %dir.display(), "disk is full: keeping the previous master key until there is free space");
             }
             outcome => outcome.map(drop)?,
         }

@@ -25,13 +25,15 @@ mod error;
 mod key;
 mod keyring;
 mod master;
+mod source;
 pub mod stream;
 mod usage;
 
 pub use cipher::{Cipher, Header, KeyId, Purpose, TAG_BYTES};
-pub use config::{EncryptionConfig, KeySource, Method};
+pub use config::{EncryptionConfig, Method};
 pub use error::{Error, Result};
 pub use key::Key;
 pub use keyring::{KEYS_FILE, Keyring};
 pub use master::{MasterKey, MasterKeys, forbid_core_dumps};
+pub use source::KeySource;
 pub use usage::{KeyReport, Report, Usage};

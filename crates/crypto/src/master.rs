@@ -1,24 +1,13 @@
-//! Master keys: loading them from a file or a command, and sealing whole files with them.
+//! Master keys: loading them once, and sealing whole files with them.
 
 use std::fmt;
-use std::fs::File;
-use std::io::{self, Read};
-use std::process::{Command, Stdio};
-use std::sync::{Once, OnceLock, mpsc};
-use std::time::Duration;
+use std::sync::{Once, OnceLock};
 
-use base::MonoTime;
 use ring::hkdf::{HKDF_SHA256, Salt};
 use rustix::process::{Resource, Rlimit, setrlimit};
-use zeroize::Zeroizing;
 
 use crate::cipher::{SECRET_BYTES, Secret};
 use crate::{Cipher, EncryptionConfig, Error, Header, KeyId, KeySource, Purpose, Result, TAG_BYTES};
-
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// A key has 64 digits. The rest is for white space.
-const TEXT_BYTES_MAX: usize = 256;
 
 /// A key that the operator provides, for a node or for a backup. Creating one [forbids core dumps](forbid_core_dumps).
 #[derive(Clone, PartialEq, Eq)]
@@ -33,16 +22,7 @@ impl MasterKey {
 
     /// Reads the file or runs the command. Blocks.
     pub fn load(source: &KeySource) -> Result<MasterKey> {
-        forbid_core_dumps();
-        let key = match source {
-            KeySource::Plaintext {} => Err(io::Error::other("no key is set")),
-            KeySource::File { path } => File::open(path).and_then(read_text).and_then(|text| parse(&text)),
-            KeySource::Command { command } => run(command, COMMAND_TIMEOUT).and_then(|text| parse(&text)),
-        };
-        key.map_err(|error| Error::KeySource {
-            origin: source.to_string(),
-            reason: error.to_string(),
-        })
+        Ok(MasterKey::from_bytes(&source.read(&[SECRET_BYTES])?).expect("it has the requested size"))
     }
 
     /// As [`MasterKey::load`], for a key that is about to encrypt data. A command that generates a key instead of fetching one
@@ -94,13 +74,13 @@ impl MasterKey {
     }
 
     fn check_repeatable(&self, source: &KeySource) -> Result<()> {
-        if MasterKey::load(source)? == *self {
-            return Ok(());
+        if matches!(source, KeySource::File { path } if path.metadata().is_ok_and(|found| !found.is_file())) {
+            return Err(source.failed("it is not a regular file, so the key could not be read again; use a command instead"));
         }
-        Err(Error::KeySource {
-            origin: source.to_string(),
-            reason: "it yields a different key each time, so the data could not be read again".into(),
-        })
+        if MasterKey::load(source)? != *self {
+            return Err(source.failed("it yields a different key each time, so the data could not be read again"));
+        }
+        Ok(())
     }
 }
 
@@ -197,47 +177,6 @@ fn load_once<'a>(cell: &'a OnceLock<MasterKey>, source: &KeySource) -> Result<&'
     }
 }
 
-fn read_text(input: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
-    // The spare capacity prevents a reallocation, which would leave a copy behind.
-    let mut text = Zeroizing::new(Vec::with_capacity(2 * TEXT_BYTES_MAX));
-    input.take(TEXT_BYTES_MAX as u64).read_to_end(&mut text)?;
-    Ok(text)
-}
-
-fn parse(text: &[u8]) -> io::Result<MasterKey> {
-    let mut secret = Secret::default();
-    // The decoder's own error would quote a character of the text.
-    let decoded = hex::decode_to_slice(text.trim_ascii(), &mut *secret).ok();
-    let key = decoded.and_then(|()| MasterKey::from_bytes(&*secret));
-    key.ok_or_else(|| io::Error::other("expected 64 hexadecimal digits, as `openssl rand -hex 32` prints them"))
-}
-
-/// Returns what the command prints. Its standard error is discarded, because a script may trace the key there.
-#[allow(
-    clippy::disallowed_methods,
-    reason = "the standard library cannot wait for a child with a timeout"
-)]
-fn run(command: &[String], timeout: Duration) -> io::Result<Zeroizing<Vec<u8>>> {
-    let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stderr(Stdio::null());
-    let mut child = command.stdout(Stdio::piped()).spawn()?;
-    let (deadline, output) = (MonoTime::now() + timeout, child.stdout.take().expect("it is piped"));
-    let (sender, receiver) = mpsc::sync_channel(1);
-    base::thread::spawn("master-key", move || drop(sender.send(read_text(output))));
-    if let Ok(text) = receiver.recv_timeout(timeout) {
-        while MonoTime::now() < deadline {
-            match child.try_wait()? {
-                Some(status) if status.success() => return text,
-                Some(status) => return Err(io::Error::other(format!("it failed ({status}); run it to see its error"))),
-                None => std::thread::sleep(EXIT_POLL_INTERVAL),
-            }
-        }
-    }
-    child.kill().and_then(|()| child.wait())?;
-    Err(io::Error::other(format!("it did not finish within {timeout:?}")))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -279,10 +218,48 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_hangs_is_ended() {
-        for script in ["exec sleep 600", "exec sleep 600 >&-"] {
-            let error = run(&["sh", "-c", script].map(String::from), Duration::from_millis(50)).unwrap_err();
-            assert!(error.to_string().contains("did not finish"), "{error}");
+    fn a_key_file_may_come_from_any_editor() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let load = |content: &[u8]| {
+            std::fs::write(&file, content).unwrap();
+            let path = file.path().into();
+            MasterKey::load(&KeySource::File { path }).map_err(|error| error.to_string())
+        };
+        for text in [HEX.to_uppercase(), format!("\u{feff}{HEX}\r\n"), format!("\n {HEX}\t\n\n")] {
+            assert_eq!(load(text.as_bytes()), load(HEX.as_bytes()), "{text:?}");
         }
+        let utf16 = Vec::from_iter(format!("\u{feff}{HEX}").encode_utf16().flat_map(u16::to_le_bytes));
+        for (content, found) in [
+            (&utf16[..], "UTF-16"),
+            (b"", "found 0 digits"),
+            (&HEX.as_bytes()[..32], "found 32 digits"),
+            (&[200; 32], "found 32 bytes with other characters"),
+            (format!("{HEX}{}{HEX}", " ".repeat(2000)).as_bytes(), "more than"),
+        ] {
+            let outcome = load(content);
+            assert!(outcome.as_ref().is_err_and(|error| error.contains(found)), "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn errors_do_not_quote_a_misplaced_key() {
+        let command = vec![format!("echo {HEX}")];
+        for (source, cause) in [
+            (KeySource::Command { command }, "without a shell"),
+            (KeySource::File { path: HEX.into() }, "looks like the key"),
+        ] {
+            let error = MasterKey::load(&source).unwrap_err().to_string();
+            assert!(error.contains(cause) && !error.contains(&HEX[..8]), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_new_key_cannot_come_from_a_pipe() {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        std::io::Write::write_all(&mut writer, HEX.as_bytes()).unwrap();
+        drop(writer);
+        let path = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&reader)).into();
+        let error = MasterKey::load_repeatable(&KeySource::File { path }).unwrap_err();
+        assert!(error.to_string().contains("not a regular file"), "{error}");
     }
 }

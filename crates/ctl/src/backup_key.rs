@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use backup::{EncryptionKey, Location};
 use crypto::{KeySource, MasterKey};
 
@@ -26,15 +26,10 @@ impl KeyArgs {
     /// Parses the location of an existing backup. Also returns the key for the case that BR wrote it.
     pub fn location_to_read(&self, url: &str) -> Result<(Location, Option<EncryptionKey>)> {
         let location = Location::parse(url)?;
-        let key = match self.source() {
-            None => return Ok((location, None)),
-            Some(KeySource::File { path }) => {
-                crypto::forbid_core_dumps();
-                let text = std::fs::read(&path).with_context(|| format!("cannot read the key file {}", path.display()))?;
-                EncryptionKey::from_hex(&String::from_utf8_lossy(&text))?
-            }
-            Some(command) => EncryptionKey::from(&MasterKey::load(&command)?),
+        let Some(source) = self.source() else {
+            return Ok((location, None));
         };
+        let key = EncryptionKey::load(&source)?;
         Ok((location.with_key(key.to_master_key()), Some(key)))
     }
 

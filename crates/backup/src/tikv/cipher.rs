@@ -25,23 +25,13 @@ pub struct EncryptionKey {
     bytes: Bytes,
 }
 
-impl From<&crypto::MasterKey> for EncryptionKey {
-    fn from(key: &crypto::MasterKey) -> EncryptionKey {
-        EncryptionKey {
-            method: AES_METHODS[2].0,
-            bytes: Bytes::copy_from_slice(key.expose()),
-        }
-    }
-}
-
 impl EncryptionKey {
-    /// Parses the content of BR's key file. The length selects the method.
-    pub fn from_hex(text: &str) -> Result<EncryptionKey> {
-        let bytes = Bytes::from(hex::decode(text.trim()).unwrap_or_default());
-        match AES_METHODS.into_iter().find(|(_, len)| *len == bytes.len()) {
-            Some((method, _)) => Ok(EncryptionKey { method, bytes }),
-            None => Err(Error::Key("expected 32, 48 or 64 hexadecimal digits")),
-        }
+    /// Reads a key in hexadecimal, as BR's key file has it. The length selects the method. Blocks.
+    pub fn load(source: &crypto::KeySource) -> crypto::Result<EncryptionKey> {
+        let bytes = Bytes::copy_from_slice(&source.read(&AES_METHODS.map(|(_, len)| len))?);
+        let found = AES_METHODS.into_iter().find(|(_, len)| *len == bytes.len());
+        let (method, _) = found.expect("it has one of the requested sizes");
+        Ok(EncryptionKey { method, bytes })
     }
 
     /// The key as one for Ferrite's format, which requires 256 bits.

@@ -16,13 +16,17 @@ fn directory(path: &std::path::Path) -> Directory {
 /// The expected bytes end the output of `openssl enc` for 1,040 zeros. The counter carries beyond 64 bits.
 #[test]
 fn encryption_matches_openssl() {
+    let load = |text: &str| {
+        let command = vec!["echo".into(), text.into()];
+        EncryptionKey::load(&crypto::KeySource::Command { command })
+    };
     let iv = hex::decode("00000000000000fffffffffffffffff0").unwrap();
     for (len, expected) in [
         (16, "71c928cbfe24d48f83415fdc6bdb83fbf9a42a27"),
         (24, "c748de6c781e7892466656e411b367f1bcfebaa2"),
         (32, "0d8968e08026b3d5d2b8a106e60e85398f01be52"),
     ] {
-        let key = EncryptionKey::from_hex(&(hex::encode(Vec::from_iter(0..len as u8)) + "\n")).unwrap();
+        let key = load(&hex::encode(Vec::from_iter(0..len as u8))).unwrap();
         let keystream = cipher::decrypt(Some(&key), &iv, vec![0; 1040].into()).unwrap();
         assert_eq!(hex::encode(&keystream[1020..]), expected);
         assert!(cipher::decrypt(Some(&key), &iv[1..], Bytes::new()).is_err());
@@ -36,7 +40,7 @@ fn encryption_matches_openssl() {
         cipher_key: vec![0; 16].into(),
     };
     assert!(matches!(EncryptionKey::from_wire(Some(&sm4)), Err(Error::Unsupported(_))));
-    assert!(EncryptionKey::from_hex("not hexadecimal").is_err());
+    assert!(load("not hexadecimal").is_err());
 }
 
 #[test]

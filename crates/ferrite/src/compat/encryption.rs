@@ -27,9 +27,17 @@ fn source(settings: &mut Translation, name: &str, method: Method) -> KeySource {
         Some("file") => KeySource::File {
             path: settings.take(&key("path")).unwrap_or_default(),
         },
-        Some("command") => KeySource::Command {
-            command: settings.take(&key("command")).unwrap_or_default(),
-        },
+        Some("command") => {
+            // The usual error would quote the command, which may contain credentials.
+            let command = settings.take::<toml::Value>(&key("command")).map(toml::Value::try_into);
+            let command = command.transpose().unwrap_or_else(|_| {
+                settings.reject(&key("command"), "expected a list of strings: a program and its arguments");
+                None
+            });
+            KeySource::Command {
+                command: command.unwrap_or_default(),
+            }
+        }
         Some(other) if other != "plaintext" && method != Method::Plaintext => {
             let advice = "expected \"file\", or \"command\" with a program that fetches the key from your KMS";
             settings.reject(&key("type"), advice);

@@ -110,6 +110,18 @@ fn encryption_has_the_upstream_keys_and_default() {
 }
 
 #[test]
+fn errors_do_not_quote_a_misplaced_master_key() {
+    for value in ["'SECRET'", "{ type = 'command', command = 'echo SECRET' }"] {
+        let file = format!("[security.encryption]\nmaster-key = {value}");
+        let own = Config::parse("own", &file, None).unwrap_err().to_string();
+        assert!(own.starts_with("own:2: expected { type = "), "{own}");
+        for error in [own, translate("tikv", &file).unwrap_err()] {
+            assert!(!error.contains("SECRET"), "{error}");
+        }
+    }
+}
+
+#[test]
 fn unsafe_and_invalid_settings_are_rejected_by_name() {
     for (command, key, value) in [
         ("tikv", "security.encryption.data-encryption-method", "'sm4-ctr'"),
