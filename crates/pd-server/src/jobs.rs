@@ -126,6 +126,15 @@ fn log(event: &Event) {
         (true, 0, _) => warn!(id, kind, subject, phase = job.phase, "job was interrupted"),
         (true, _, "") if is_follower(&job) => info!(id, kind, subject, seconds, "job stopped"),
         (true, _, "") => info!(id, kind, subject, seconds, snapshot_ts = job.snapshot_ts, "job succeeded"),
-        (true, _, error) => warn!(id, kind, subject, seconds, error, "job failed"),
+        (true, _, error) => warn!(id, kind, subject, seconds, error = without_keys(error), "job failed"),
     }
+}
+
+/// The errors of jobs put keys in double quotes. The log is not encrypted, so it gets none.
+fn without_keys(error: &str) -> String {
+    let Some((before, rest)) = error.split_once('"') else {
+        return error.to_owned();
+    };
+    let after = rest.rsplit_once('"').map_or("", |(_, after)| after);
+    format!("{before}<hidden>{after}")
 }

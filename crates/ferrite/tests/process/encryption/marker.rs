@@ -39,6 +39,20 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
     ] {
         ctl(&cluster, &line);
     }
+    // The error of this job names its keys.
+    let prefix = format!("{MARKER}absent");
+    cluster.ctl(&[
+        "--timeout=60s",
+        "backup",
+        "create",
+        "--to",
+        &keys.path("empty"),
+        "--prefix",
+        &prefix,
+    ]);
+    wait_until("the job's failure is logged", || {
+        std::fs::read_to_string(&log).unwrap().contains("job failed")
+    });
     search(&cluster);
 
     let stores = [0, 1].map(|node| cluster.nodes[node].store_id());
