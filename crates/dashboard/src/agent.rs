@@ -1,7 +1,7 @@
 //! The part that runs in every process. It samples the process, and serves the results to the collectors.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::extract::{Path, State};
@@ -11,6 +11,7 @@ use base::{MonoTime, RegionId, WallTime};
 use kv_server::load::LoadStats;
 use kv_server::slow_log::{self, SlowRequest};
 use parking_lot::Mutex;
+use prometheus::IntGaugeVec;
 use raftstore::shell::RaftStore;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -32,6 +33,14 @@ pub const STATE_PATH: &str = "/dashboard/api/state";
 const FIRST_SAMPLE_AFTER: Duration = Duration::from_secs(1);
 /// Limits each list of an [`Activity`].
 pub const ACTIVITY_MAX: usize = 100;
+
+static ENCRYPTION_BYTES: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    base::metrics::gauges(
+        "ferrite_encryption_bytes",
+        "Size of the files of the store and the PD member, by their data key: `current`, `old` or `plaintext`.",
+        &["key"],
+    )
+});
 
 /// A process during the last interval. Fields may be missing during a rolling upgrade.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -213,6 +222,7 @@ impl Agent {
             .collect();
         let sources = self.encryption.lock().clone();
         let encryption = sources.into_iter().map(|(address, read)| (address, read())).collect();
+        export_encryption(&encryption);
         let mut report = self.report.lock();
         report.encryption = encryption;
         report.rates = totals.rates_since(earlier, elapsed);
@@ -259,6 +269,22 @@ impl Agent {
             }
         }
         activity
+    }
+}
+
+fn export_encryption(reports: &BTreeMap<String, crypto::Report>) {
+    let (mut current, mut old, mut plain) = (0, 0, 0);
+    for report in reports.values() {
+        for (age, key) in report.keys.iter().rev().enumerate() {
+            match (&key.id, age) {
+                (None, _) => plain += key.bytes,
+                (Some(_), 0) => current += key.bytes,
+                (Some(_), _) => old += key.bytes,
+            }
+        }
+    }
+    for (label, bytes) in [("current", current), ("old", old), ("plaintext", plain)] {
+        ENCRYPTION_BYTES.with_label_values(&[label]).set(bytes as i64);
     }
 }
 
