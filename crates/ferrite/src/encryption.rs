@@ -103,26 +103,27 @@ impl Encryption {
         self.open(dir, pd::log::file::is_encrypted(dir))
     }
 
-    /// Reads the master key again, and changes every keyring to it.
+    /// Reads the master key again, and changes every keyring to it. An error changes nothing.
     pub fn reload(&self, config: &EncryptionConfig) -> crypto::Result<()> {
-        let (state, masters) = (&mut *self.state.lock(), MasterKeys::new(config));
-        for (dir, keyring) in &state.keyrings {
-            if keyring.maybe_change_master(&masters, WallTime::now())? {
-                info!(target: "audit", dir = %dir.display(), "changed the master key");
-            }
-        }
-        state.masters = masters;
-        Ok(())
+        self.state.lock().reload(config)
     }
 
     /// As [`Encryption::reload`] with the configuration in effect, and gives `keyring` a new data key.
     fn rotate(&self, keyring: &Keyring) -> crypto::Result<()> {
-        let (config, epoch) = (self.state.lock().masters.config().clone(), keyring.epoch());
-        self.reload(&config)?;
+        // Without the lock, this could undo a concurrent change of the configuration.
+        let mut state = self.state.lock();
+        let (config, epoch) = (state.masters.config().clone(), keyring.epoch());
+        state.reload(&config)?;
         if keyring.epoch() == epoch {
             keyring.rotate(WallTime::now())?;
         }
         Ok(())
+    }
+
+    /// Repeats a change of the master key that could not be written, as on a full disk. Loads no key, and waits for none.
+    fn finish_change(&self, part: &Part) -> crypto::Result<()> {
+        let state = self.state.try_lock();
+        state.map_or(Ok(()), |state| change_master(&part.dir, &part.keyring, &state.masters))
     }
 
     fn open(&self, dir: &Path, is_encrypted: bool) -> crypto::Result<Keyring> {
@@ -131,6 +132,30 @@ impl Encryption {
         state.keyrings.insert(dir.to_owned(), keyring.clone());
         Ok(keyring)
     }
+}
+
+impl Opened {
+    fn reload(&mut self, config: &EncryptionConfig) -> crypto::Result<()> {
+        let masters = MasterKeys::new(config);
+        for (dir, keyring) in &self.keyrings {
+            match change_master(dir, keyring, &masters) {
+                // Another keyring may have changed already, so this one must follow.
+                Err(error @ crypto::Error::Io { .. }) => {
+                    warn!(error = %base::log::chain(&error), "failed to change the master key: retrying later");
+                }
+                outcome => outcome?,
+            }
+        }
+        self.masters = masters;
+        Ok(())
+    }
+}
+
+fn change_master(dir: &Path, keyring: &Keyring, masters: &MasterKeys) -> crypto::Result<()> {
+    if keyring.maybe_change_master(masters, WallTime::now())? {
+        info!(target: "audit", dir = %dir.display(), "changed the master key");
+    }
+    Ok(())
 }
 
 impl Part {
@@ -148,22 +173,21 @@ impl Part {
             return;
         }
         loop {
-            let (part, period) = (
-                self.clone(),
-                status.config().borrow().security.encryption.data_key_rotation_period,
-            );
-            let Ok(outcome) = spawn_blocking(move || part.tick(period.0)).await else {
+            let period = status.config().borrow().security.encryption.data_key_rotation_period;
+            let (part, encryption) = (self.clone(), status.encryption.clone());
+            let Ok(outcome) = spawn_blocking(move || part.tick(&encryption, period.0)).await else {
                 return;
             };
             if let Err(error) = &outcome {
                 let error = base::log::chain(error.as_ref()).to_string();
-                warn!(dir = %self.dir.display(), error, "failed to rotate or retire a data key: retrying later");
+                warn!(dir = %self.dir.display(), error, "failed to rotate or retire a key: retrying later");
             }
             tokio::time::sleep(if outcome.is_ok() { TICK } else { PAUSE_AFTER_ERROR }).await;
         }
     }
 
-    fn tick(&self, period: Duration) -> anyhow::Result<()> {
+    fn tick(&self, encryption: &Encryption, period: Duration) -> anyhow::Result<()> {
+        encryption.finish_change(self)?;
         self.keyring.maybe_rotate(period, WallTime::now())?;
         let is_settled = self.keyring.ids().len() == 1 && self.keyring.has_secrets();
         let Some(store) = self.store.as_ref().filter(|_| !is_settled && self.keyring.exists()) else {

@@ -82,7 +82,11 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     ports.register_advertised(config)?;
     let status = Status::new(config, &security, awaited(config.server.role));
     let (encryption, data_dir, role) = (status.encryption.clone(), config.server.data_dir.clone(), config.server.role);
-    blocking(move || encryption.check(&data_dir, role)).await?;
+    // A command for the master key may take a minute.
+    tokio::select! {
+        checked = blocking(move || encryption.check(&data_dir, role)) => checked?,
+        () = stop_signal.wait() => return Ok(()),
+    }
     let data = DataDir::open(&config.server.data_dir, config.server.disk_reserve)?;
     info!(version = crate::VERSION, commit = crate::COMMIT, data_dir = %data.path().display(), grpc_threads = config.grpc_threads(), "start");
     config.warnings().iter().for_each(|warning| warn!("{warning}"));

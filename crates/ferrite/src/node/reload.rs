@@ -45,7 +45,7 @@ impl Reloader {
     /// Reloads the certificates and the master key, and returns the configuration to apply. An invalid one changes nothing.
     fn reload(&self, old: &Config) -> anyhow::Result<Config> {
         let loaded = (self.load)()?;
-        let new = old.with_reloadable(&loaded);
+        let mut new = old.with_reloadable(&loaded);
         // The first must be valid for the next start, and the second for this process.
         for config in [&loaded, &new] {
             let errors = config.validate();
@@ -59,8 +59,12 @@ impl Reloader {
             bail!("the cluster enforces grants, but {obstacle}");
         }
         self.security.reload(&new.security).context("reload the certificates")?;
-        (self.status.encryption.reload(&new.security.encryption)).context("reload the master key")?;
         let ignored = new.changed_options(&loaded);
+        // An unreachable KMS must not hold back the other settings.
+        if let Err(error) = self.status.encryption.reload(&new.security.encryption) {
+            error!(error = %base::log::chain(&error), "failed to reload the master key; keeping the previous one");
+            new.security.encryption.clone_from(&old.security.encryption);
+        }
         if !ignored.is_empty() {
             warn!(options = ignored.join(", "), "changed settings apply only after a restart");
         }

@@ -124,6 +124,8 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
     wait_until("plain text is reported", || {
         cluster.ctl_json(&["encryption"]).iter().any(is_old_plain_text)
     });
+    let bytes = |cluster: &Cluster, key| cluster.nodes[0].metric(&format!("ferrite_encryption_bytes{{key=\"{key}\"}}"));
+    wait_until("the metric shows plain text", || bytes(&cluster, "plaintext") > 0.0);
     ctl(&cluster, "compact");
     let first = wait_for_keys(&cluster, |row| row["data_key"] != "plaintext" && row["bytes"] != 0);
     assert_eq!(marked(&dir), [""; 0]);
@@ -144,6 +146,9 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
     wait_until("the dashboard shows the keys", || {
         let overview = page("/dashboard/api/overview");
         overview.contains(master) && overview.contains(data)
+    });
+    wait_until("the metric shows only the current key", || {
+        ["current", "old", "plaintext"].map(|key| bytes(&cluster, key) > 0.0) == [true, false, false]
     });
     for path in ["/config", "/debug/support/config", "/debug/support/log", "/status"] {
         assert!(!page(path).contains(&key_b), "{path}");
@@ -209,6 +214,55 @@ fn a_wrong_key_changes_nothing_and_the_right_one_opens_a_moved_directory() {
     keys.configure(&keys.master("b"));
     restart(&mut cluster);
     assert_eq!(ctl(&cluster, "get key").trim(), "value");
+}
+
+#[test]
+fn a_failing_key_command_does_not_hold_back_other_settings() {
+    let keys = Keys::new();
+    keys.configure(&keys.master("a"));
+    let cluster = keys.start(&[Part::Both]);
+    keys.configure("master-key = { type = 'command', command = ['false'] }\n[log]\nslow-threshold = '1234ms'");
+    let node = &cluster.nodes[0];
+    kill_process(node.pid(), Signal::HUP).unwrap();
+    let config = || get(node.status, "/config", &[]).unwrap().1;
+    wait_until("the configuration is reloaded", || config().contains("1234ms"));
+    assert!(config().contains(&keys.path("a")));
+    wait_until("the failure is logged", || {
+        node.log().contains("failed to reload the master key")
+    });
+}
+
+#[test]
+fn a_change_of_the_master_key_that_cannot_be_written_is_repeated() {
+    let keys = Keys::new();
+    keys.configure(&keys.master("a"));
+    let cluster = keys.start(&[Part::Both]);
+    let first = wait_for_keys(&cluster, |row| row["data_key"] != "plaintext");
+    let node = &cluster.nodes[0];
+    let obstacle = node.data_dir().join("store/KEYS.new");
+    std::os::unix::fs::symlink("/dev/full", &obstacle).unwrap();
+    keys.configure(&keys.master("b"));
+    kill_process(node.pid(), Signal::HUP).unwrap();
+    wait_until("the change has failed", || node.log().contains("No space left"));
+    fs::remove_file(obstacle).unwrap();
+    wait_until("the master key has changed", || {
+        let rows = cluster.ctl_json(&["encryption"]);
+        rows.iter().all(|row| row["master_key"] != first[0]["master_key"])
+    });
+}
+
+#[test]
+fn a_node_that_waits_for_its_key_can_be_stopped() {
+    let keys = Keys::new();
+    // The command runs until the test deletes its directory.
+    let (script, started) = ("touch $0; while [ -e $0 ]; do sleep 1; done", keys.path("started"));
+    keys.configure(&format!(
+        "master-key = {{ type = 'command', command = ['sh', '-c', '{script}', '{started}'] }}"
+    ));
+    let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &["--config", &keys.path("config")]);
+    cluster.nodes[0].start();
+    wait_until("the command runs", || Path::new(&started).exists());
+    cluster.nodes[0].stop();
 }
 
 /// `FERRITE_CRASH_ROUNDS` sets the number of kills.
