@@ -27,7 +27,7 @@ use crate::locks::Locks;
 use crate::{Charge, Chunk, Dialect, Error, Outbox, Quota, RawFormat, Registration, Scan, metrics};
 
 /// The bounds of the time between a stream's resolved timestamps. The upper one is the default.
-const RESOLVE_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const RESOLVE_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const RESOLVE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The limit on the length of [`Hub::list`].
 const LISTED_MAX: usize = 1000;

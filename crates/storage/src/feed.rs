@@ -36,7 +36,7 @@ use crate::txn::Txn;
 use crate::{ApiVersion, runtime};
 
 /// The pause after a step that had events. It lets a busy store handle many batches per wake-up and per message.
-const STEP_PAUSE: Duration = Duration::from_millis(2);
+const STEP_PAUSE: Duration = Duration::from_millis(5);
 
 /// A consumer that reads nothing of its backlog for this long loses its stream.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
