@@ -182,6 +182,6 @@ fn parse_space(text: &str) -> Result<ByteSize, String> {
     if text == "0" {
         Ok(ByteSize(0))
     } else {
-        text.parse().map_err(|error| format!("{error}"))
+        text.parse()
     }
 }

@@ -243,7 +243,6 @@ async fn a_batched_flashback_requires_the_admin_role(address: &str, client: &Fil
     let batch = proto::tikvpb::BatchCommandsRequest {
         requests: commands.map(|cmd| Request { cmd: Some(cmd) }).into(),
         request_ids: vec![1, 2],
-        ..Default::default()
     };
     for (files, is_forwarded, expected) in [
         (client, false, 2),
