@@ -179,9 +179,5 @@ fn fields(keyspace: &KeyspaceMeta) -> Vec<Field> {
 }
 
 fn parse_space(text: &str) -> Result<ByteSize, String> {
-    if text == "0" {
-        Ok(ByteSize(0))
-    } else {
-        text.parse()
-    }
+    if text == "0" { Ok(ByteSize(0)) } else { text.parse() }
 }

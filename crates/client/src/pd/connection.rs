@@ -1,0 +1,352 @@
+//! Finds the PD leader, follows its changes, and retries requests to it.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::MonoTime;
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use parking_lot::RwLock;
+use proto::keyspacepb::keyspace_client::KeyspaceClient;
+use proto::pdpb;
+use proto::pdpb::pd_client::PdClient;
+use tls::Dialer;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use super::response::{PdResponse, check_header};
+use crate::call::{Call, Seeds};
+use crate::error::{PdError, is_rejection};
+use crate::metrics::{Command, RequestOutcome};
+use crate::retry::Cause;
+use crate::{Error, Hint, net};
+
+/// The timeout of a `GetMembers` request.
+const MEMBERS_MAX: Duration = Duration::from_secs(2);
+/// How long to wait for the other endpoints' cluster IDs after the first response. Without this check, a race would choose
+/// between two clusters.
+const OTHERS_MAX: Duration = Duration::from_millis(100);
+/// A request that is pending for this long checks for a new leader, because a hung or partitioned member returns no error.
+const LEADER_CHECK_AFTER: Duration = Duration::from_millis(700);
+/// The interval between such checks, which all pending requests share.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The state shared by all clones of a [`Pd`](super::Pd).
+pub(crate) struct Shared {
+    seeds: Vec<String>,
+    pub dialer: Dialer,
+    pub(super) deadline: Duration,
+    pub(super) cluster_id: u64,
+    link: RwLock<Arc<Link>>,
+    /// The time of the last leader check. The lock is held during discovery, so that only one caller performs it.
+    looking: tokio::sync::Mutex<MonoTime>,
+    pub(super) jitter: Seeds,
+}
+
+/// A connection to the member that was the leader when it was opened.
+pub(crate) struct Link {
+    pub url: String,
+    pub client: PdClient<Channel>,
+    /// True if the member serves timestamps over plain frames in addition to gRPC.
+    pub has_tso_frames: bool,
+    pub(super) keyspaces: KeyspaceClient<Channel>,
+    members: Vec<String>,
+}
+
+impl Shared {
+    pub(super) async fn connect(dialer: Dialer, endpoints: &[impl AsRef<str>], deadline: Duration) -> Result<Shared, Error> {
+        let seeds: Vec<String> = endpoints
+            .iter()
+            .map(|endpoint| net::url(&dialer, endpoint.as_ref()))
+            .collect();
+        let jitter = Seeds::new(MonoTime::now().0 ^ (std::process::id() as u64) << 32, Arc::default());
+        let mut call = Call::begin(deadline, &jitter);
+        let (link, cluster_id) = loop {
+            call.on_try();
+            match find_leader(&dialer, seeds.iter(), 0, call.left()).await {
+                Ok(found) => break found,
+                Err(error @ (Error::BadAddress { .. } | Error::WrongCluster { .. } | Error::Tls { .. })) => return Err(error),
+                Err(Error::Rpc { address, status }) if status.code() == Code::PermissionDenied && is_rejection(&status) => {
+                    return Err(Error::Rpc { address, status });
+                }
+                Err(error) => call
+                    .pause(Cause::Unreachable, 0, error)
+                    .await
+                    .map_err(|over| unreachable(&seeds, deadline, over))?,
+            }
+        };
+        let others = seeds.iter().filter(|seed| seeds.len() > 1 && **seed != link.url);
+        let wait = OTHERS_MAX.min(call.left());
+        let others = others.map(|seed| fetch_members(&dialer, seed, cluster_id, wait));
+        for reply in join_all(others).await {
+            // A member that is starting reports cluster ID 0.
+            if let Err(error @ Error::WrongCluster { actual: 1.., .. }) = reply {
+                return Err(error);
+            }
+        }
+        let link = RwLock::new(Arc::new(link));
+        Ok(Shared {
+            seeds,
+            dialer,
+            deadline,
+            cluster_id,
+            link,
+            looking: Default::default(),
+            jitter,
+        })
+    }
+
+    pub fn link(&self) -> Arc<Link> {
+        self.link.read().clone()
+    }
+
+    pub fn header(&self) -> pdpb::RequestHeader {
+        pdpb::RequestHeader {
+            cluster_id: self.cluster_id,
+            caller_component: proto::CLIENT_COMPONENT.to_owned(),
+            ..Default::default()
+        }
+    }
+
+    /// Sends a request to the leader, and retries transport failures and transient PD errors.
+    pub(super) async fn ask<A: PdResponse, F, Fut>(&self, call: &mut Call, request: F) -> Result<A, Error>
+    where
+        F: Fn(&Link, pdpb::RequestHeader) -> Fut,
+        Fut: Future<Output = Result<Response<A>, Status>>,
+    {
+        loop {
+            match self.ask_once(call, &request).await {
+                Err(
+                    error @ Error::Pd {
+                        kind: PdError::NotBootstrapped | PdError::RegionNotFound,
+                        ..
+                    },
+                ) => call.pause(Cause::Election, 0, error).await?,
+                settled => return settled,
+            }
+        }
+    }
+
+    /// Sends a request to the leader, and retries until there is a response.
+    pub(super) async fn ask_once<A: PdResponse, F, Fut>(&self, call: &mut Call, request: F) -> Result<A, Error>
+    where
+        F: Fn(&Link, pdpb::RequestHeader) -> Fut,
+        Fut: Future<Output = Result<Response<A>, Status>>,
+    {
+        loop {
+            let link = self.link();
+            call.on_try();
+            let counted = self.jitter.counters.begin(Command::PD);
+            let response = tokio::time::timeout(call.left(), self.wait_while_leading(&link, request(&link, self.header()))).await;
+            counted.end(match &response {
+                Ok(Ok(_)) => RequestOutcome::Ok,
+                Ok(Err(status)) if is_rejection(status) => RequestOutcome::Refused,
+                Ok(Err(_)) => RequestOutcome::Failed,
+                Err(_) => RequestOutcome::Deadline,
+            });
+            let Ok(response) = response else {
+                return Err(call.deadline_error(None));
+            };
+            match response {
+                Ok(response) => {
+                    let response = response.into_inner();
+                    return check_header(response.header(), &link.url, self.cluster_id).map(|()| response);
+                }
+                Err(status) if status.code() == tonic::Code::ResourceExhausted => {
+                    call.pause(Cause::Busy, 0, Error::rpc(&link.url, status)).await?;
+                }
+                Err(status) if is_rejection(&status) => return Err(Error::rpc(&link.url, status)),
+                Err(status) => {
+                    call.pause(Cause::Unreachable, 0, Error::rpc(&link.url, status)).await?;
+                    self.look_for_leader(&link, call.left()).await;
+                }
+            }
+        }
+    }
+
+    /// Waits for a response, and fails early if the member loses its leadership.
+    pub async fn wait_while_leading<A>(
+        &self,
+        asked: &Arc<Link>,
+        response: impl Future<Output = Result<A, Status>>,
+    ) -> Result<A, Status> {
+        let mut response = pin!(response);
+        if let Ok(response) = tokio::time::timeout(LEADER_CHECK_AFTER, &mut response).await {
+            return response;
+        }
+        let replaced = async {
+            while !self.is_replaced(asked).await {
+                tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            response = response => response,
+            () = replaced => Err(Status::unavailable("the PD leader changed")),
+        }
+    }
+
+    /// Returns true if `asked` is no longer the leader, and switches to the new one.
+    async fn is_replaced(&self, asked: &Arc<Link>) -> bool {
+        let mut looked = self.looking.lock().await;
+        if !Arc::ptr_eq(asked, &self.link()) {
+            return true;
+        }
+        if MonoTime::now().since(*looked) < LEADER_CHECK_INTERVAL {
+            return false;
+        }
+        let candidates = self.candidates(asked);
+        let mut responses: FuturesUnordered<_> = candidates
+            .iter()
+            .map(|address| async move {
+                let reply = fetch_members(&self.dialer, address, self.cluster_id, MEMBERS_MAX).await;
+                (address, reply)
+            })
+            .collect();
+        let mut without_news = 0;
+        // Stop waiting for unresponsive members once a majority has reported no new leader.
+        while without_news <= candidates.len() / 2
+            && let Some((address, reply)) = responses.next().await
+        {
+            match reply {
+                Ok(reply) if leader_urls(&reply).is_some_and(|urls| !urls.contains(&asked.url)) => {
+                    match connect_to_leader(&self.dialer, address, reply).await {
+                        Ok((link, _)) if link.url != asked.url => {
+                            *self.link.write() = Arc::new(link);
+                            return true;
+                        }
+                        _ => without_news += 1,
+                    }
+                }
+                Ok(_) => without_news += 1,
+                Err(_) => {}
+            }
+        }
+        *looked = MonoTime::now();
+        false
+    }
+
+    /// Rediscovers the leader, unless another caller has already replaced `failed`. Keeps the old link on failure.
+    pub async fn look_for_leader(&self, failed: &Arc<Link>, left: Duration) {
+        let looked = async {
+            let _looking = self.looking.lock().await;
+            if !Arc::ptr_eq(failed, &self.link()) {
+                return;
+            }
+            match find_leader(&self.dialer, self.candidates(failed).into_iter(), self.cluster_id, left).await {
+                Ok((link, _)) => *self.link.write() = Arc::new(link),
+                Err(error) => tracing::debug!(error = %base::log::chain(&error), "find the placement driver's leader"),
+            }
+        };
+        // The timeout includes the wait for the lock. The caller reports an expired deadline.
+        let _in_time = tokio::time::timeout(left, looked).await;
+    }
+
+    /// Returns the addresses of known members and the configured endpoints.
+    fn candidates<'a>(&'a self, known: &'a Link) -> BTreeSet<&'a String> {
+        known.members.iter().chain(&self.seeds).collect()
+    }
+}
+
+/// Asks all `candidates` for the leader of cluster `expected` (0 for any). Returns a connection to the leader and the cluster ID,
+/// from the first useful response.
+async fn find_leader<'a>(
+    dialer: &Dialer,
+    candidates: impl Iterator<Item = &'a String>,
+    expected: u64,
+    left: Duration,
+) -> Result<(Link, u64), Error> {
+    let time = MEMBERS_MAX.min(left);
+    let mut asked: FuturesUnordered<_> = candidates
+        .map(|address| async move {
+            let members = fetch_members(dialer, address, expected, time).await?;
+            connect_to_leader(dialer, address, members).await
+        })
+        .collect();
+    let mut last = Error::Pd {
+        kind: PdError::Other,
+        message: "no endpoint was given".into(),
+    };
+    while let Some(response) = asked.next().await {
+        match response {
+            Ok(found) => return Ok(found),
+            // Prefer a permanent error as the cause.
+            Err(error) if last.hint() != Hint::Configuration => last = error,
+            Err(_) => {}
+        }
+    }
+    Err(last)
+}
+
+/// Fetches the member list from one member.
+async fn fetch_members(dialer: &Dialer, address: &str, expected: u64, time: Duration) -> Result<pdpb::GetMembersResponse, Error> {
+    let mut client = PdClient::new(net::to_pd(dialer, address)?);
+    let asked = client.get_members(pdpb::GetMembersRequest {
+        header: Some(Default::default()),
+    });
+    let response = tokio::time::timeout(time, asked).await;
+    let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out while asking for the PD leader")));
+    let response = response.map_err(|status| Error::rpc(address, status))?.into_inner();
+    let cluster_id = response.header.as_ref().map_or(0, |header| header.cluster_id);
+    check_header(
+        response.header.as_ref(),
+        address,
+        if expected == 0 { cluster_id } else { expected },
+    )?;
+    Ok(response)
+}
+
+/// Returns the leader's URLs, if there is a leader.
+fn leader_urls(reply: &pdpb::GetMembersResponse) -> Option<&Vec<String>> {
+    let leader = reply.leader.as_ref()?;
+    Some(&leader.client_urls).filter(|urls| !urls.is_empty())
+}
+
+/// Connects to the leader named by the member at `address`, and returns the link and the cluster ID.
+async fn connect_to_leader(dialer: &Dialer, address: &str, reply: pdpb::GetMembersResponse) -> Result<(Link, u64), Error> {
+    let urls = leader_urls(&reply).ok_or_else(|| Error::Pd {
+        kind: PdError::Other,
+        message: "PD has no leader: a majority of its members must be up and connected".into(),
+    })?;
+    let url = reachable_url(dialer, urls, address).await;
+    let channel = net::to_pd(dialer, &url)?;
+    let link = Link {
+        url,
+        client: PdClient::new(channel.clone()),
+        has_tso_frames: reply.leader.is_some_and(|leader| leader.ferrite_tso_frames),
+        keyspaces: KeyspaceClient::new(channel),
+        members: reply.members.into_iter().flat_map(|member| member.client_urls).collect(),
+    };
+    Ok((link, reply.header.map_or(0, |header| header.cluster_id)))
+}
+
+/// Returns the first reachable advertised URL. Falls back to `answered`, the address that just responded, which may be a
+/// forwarded port.
+async fn reachable_url(dialer: &Dialer, advertised: &[String], answered: &str) -> String {
+    for url in advertised {
+        if url == answered || net::reachable(dialer, url).await {
+            return url.clone();
+        }
+    }
+    tracing::warn!(
+        ?advertised,
+        used = answered,
+        "the placement driver's advertised URLs cannot be reached"
+    );
+    answered.to_owned()
+}
+
+fn unreachable(endpoints: &[String], waited: Duration, over: Error) -> Error {
+    let last = match over {
+        Error::DeadlineExceeded { last, .. } => last,
+        other => Some(Box::new(other)),
+    };
+    Error::PdUnreachable {
+        endpoints: endpoints.join(", "),
+        waited,
+        last,
+    }
+}
