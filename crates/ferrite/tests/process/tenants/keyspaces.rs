@@ -117,8 +117,6 @@ async fn a_keyspace_is_disabled_enabled_and_deleted() {
 async fn a_full_keyspace_accepts_deletes_and_then_writes_again() {
     let (cluster, shop, txn, other) = start().await;
     fill(&shop, 3).await;
-    // The estimate would omit a memtable while it is flushed.
-    ctl(&cluster, "compact");
     ctl(&cluster, "keyspace quota shop --space 2MiB");
     wait_until("the quota applies", async || shop.put("k", "v").await.is_err()).await;
     assert_refused(shop.put("k", "v").await, "space quota");
