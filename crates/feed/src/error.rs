@@ -27,6 +27,9 @@ pub enum Error {
     ClusterMismatch { own: ClusterId, requested: ClusterId },
     #[error("invalid request: {0}")]
     Invalid(&'static str),
+    /// The consumer has no grant for the range, or its keyspace is not enabled.
+    #[error("{0}")]
+    Denied(String),
 }
 
 impl From<engine::Error> for Error {
@@ -111,6 +114,10 @@ impl Error {
             Error::Invalid(_) => {
                 wire.compatibility = Some(incompatible());
                 "invalid"
+            }
+            Error::Denied(_) => {
+                wire.compatibility = Some(incompatible());
+                "denied"
             }
         };
         // TiCDC would retry an error that it does not know forever. It stops at this one, and logs its text.

@@ -76,7 +76,12 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     let mut stop_signal = StopSignal::new()?;
     let hangup = signal(SignalKind::hangup()).context("listen for signals")?;
     let security = Security::open(&config.security)?;
-    kv_server::tenants::recall(&config.server.data_dir.join("store"), &security.tenants);
+    let store_dir = config.server.data_dir.join("store");
+    kv_server::tenants::recall(&store_dir, &security.tenants);
+    // A PD member must read its log first.
+    if !config.server.role.has_pd() && store_dir.exists() {
+        security.tenants.assume_unchanged();
+    }
     let audit_file = AuditFile::start(&config.log)?;
     let ports = Ports::bind(config)?;
     ports.register_advertised(config)?;

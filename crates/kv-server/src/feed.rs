@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use base::{RegionId, Ts};
-use client::{Api, ClientOptions, Keyspace, TlsOptions, TxnClient};
 use engine::kv;
 use feed::Leadership;
 use futures::FutureExt;
@@ -12,52 +11,16 @@ use proto::ferrite_raft::SetJournal;
 use proto::ferrite_read::{ProgressRequest, ProgressResponse};
 use proto::kvrpcpb::LockInfo;
 use raftstore::shell::RaftStore;
-use storage::ApiVersion;
 use storage::feed::Replicas;
-use tokio::sync::OnceCell;
 use tracing::debug;
 
-use crate::pd_client::StorePd;
+use crate::lock_resolver::LockResolver;
 use crate::resolved_ts::StoreResolvedTs;
 
 pub struct StoreReplicas {
     pub raft: RaftStore,
     pub resolved_ts: Arc<StoreResolvedTs>,
-    pub resolver: LockResolver,
-}
-
-/// Resolves locks as a client of the cluster. It connects when it is first needed.
-pub struct LockResolver {
-    pd: Arc<StorePd>,
-    tls: Option<TlsOptions>,
-    api: ApiVersion,
-    /// For keys outside of keyspaces, and for those inside. Locks have complete keys, so any keyspace will do.
-    clients: [OnceCell<TxnClient>; 2],
-}
-
-impl LockResolver {
-    pub fn new(pd: Arc<StorePd>, tls: Option<TlsOptions>, api: ApiVersion) -> LockResolver {
-        LockResolver {
-            pd,
-            tls,
-            api,
-            clients: Default::default(),
-        }
-    }
-
-    async fn push(&self, lock: LockInfo, ts: Ts) -> Result<bool, client::Error> {
-        // TiDB's keys use API V1 even in a V2 cluster.
-        let in_keyspace = self.api == ApiVersion::V2 && lock.key.starts_with(b"x");
-        let options = ClientOptions {
-            api: if in_keyspace { Api::V2(Keyspace::Id(0)) } else { Api::V1 },
-            tls: self.tls.clone(),
-            ..ClientOptions::default()
-        };
-        let endpoints = self.pd.endpoints();
-        let connect = || TxnClient::connect(&endpoints, options);
-        let client = self.clients[usize::from(in_keyspace)].get_or_try_init(connect).await?;
-        Ok(!client.resolve_locks_for_read(vec![lock], ts).await?.is_empty())
-    }
+    pub resolver: Arc<LockResolver>,
 }
 
 impl Replicas for StoreReplicas {

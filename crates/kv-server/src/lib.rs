@@ -11,6 +11,7 @@ pub mod forward;
 pub mod heartbeat;
 pub mod leaders;
 pub mod load;
+pub mod lock_resolver;
 pub mod migrate;
 pub mod operators;
 pub mod pd_client;

@@ -16,8 +16,9 @@ use anyhow::{Context, bail};
 use base::{MonoTime, StoreId};
 use engine::Engine;
 use net::tenants::Registry;
-use proto::ferrite_tenant::{SyncRequest, Usage};
+use proto::ferrite_tenant::{Enforcement, SyncRequest, Usage};
 use storage::ApiVersion;
+use storage::txn::Txn;
 use tracing::{debug, warn};
 
 pub use self::meter::Quotas;
@@ -100,11 +101,11 @@ impl Enforcer {
     }
 
     /// Runs until aborted.
-    pub async fn run(mut self) {
+    pub async fn run(mut self, txn: Arc<Txn>) {
         let reclaimer = self
             .engine
             .clone()
-            .map(|engine| space::reclaim(engine, self.registry.clone(), self.quotas()));
+            .map(|engine| space::reclaim(engine, txn, self.registry.clone(), self.quotas()));
         let syncs = async {
             loop {
                 tokio::time::sleep(INTERVAL).await;
@@ -128,11 +129,15 @@ impl Enforcer {
         };
         let response = self.link.sync_tenants(request, deadline()).await?;
         let policy = response.policy.as_ref().unwrap_or(known.policy());
-        // The quotas come first, because installing a policy confirms it.
+        // The marker and the quotas come first, because installing a policy confirms it.
+        let is_enforced = match policy.enforcement() {
+            Enforcement::Unset => known.is_enforced(),
+            set => set == Enforcement::On,
+        };
+        self.update_marker(is_enforced).await;
         self.quotas.update(policy, &response.allowances);
         self.registry.install(policy);
         self.requested = response.measure;
-        self.update_marker().await;
         Ok(())
     }
 
@@ -187,8 +192,8 @@ impl Enforcer {
     }
 
     /// After a failure, the next call tries again.
-    async fn update_marker(&mut self) {
-        let (is_enforced, dir) = (self.registry.is_enforced(), self.dir.clone());
+    async fn update_marker(&mut self, is_enforced: bool) {
+        let dir = self.dir.clone();
         if is_enforced == self.has_marker {
             return;
         }

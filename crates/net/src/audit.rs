@@ -165,6 +165,26 @@ impl Auditor {
         }
     }
 
+    /// Records a routine change that was a command of a stream. The error of `outcome` must not contain keys.
+    pub fn record_streamed(&self, origin: Option<&str>, action: &str, outcome: Result<(), &str>) {
+        let (caller, via) = self.caller_and_via(origin);
+        let line = Line {
+            message: "administrative request",
+            caller: Some(caller),
+            via,
+            action: Some(action),
+            // As for a unary call, whose response holds the error.
+            status: Some("Ok"),
+            response: outcome.err(),
+            ..Line::default()
+        };
+        if self.repeats.lock().admit(MonoTime::now(), caller, action) {
+            line.write();
+        } else {
+            line.log_debug();
+        }
+    }
+
     fn caller_and_via<'a>(&'a self, origin: Option<&'a str>) -> (&'a str, Option<&'a str>) {
         match origin {
             Some(origin) => (origin, Some(&self.connection)),

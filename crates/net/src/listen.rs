@@ -48,7 +48,7 @@ pub const MESSAGE_MAX: usize = 16 << 20;
 /// The header that names a request's target store when the client sends it through another store.
 pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("tikv-forwarded-host");
 
-/// The header that a listener adds to a `BatchCommands` request from a caller without the admin role. Forwarding preserves it.
+/// The header that a listener adds to a `BatchCommands` or change feed request from a caller without the admin role. Forwarding preserves it.
 pub const NOT_ADMIN: HeaderName = HeaderName::from_static("ferrite-not-admin");
 
 /// How long to wait for aborted connections to end. That normally takes microseconds.

@@ -97,6 +97,12 @@ impl Registry {
         });
     }
 
+    /// Serves all callers without waiting for the policy, unless grants are enforced. A node calls this if it has run before, so
+    /// that its disk would show if they were.
+    pub fn assume_unchanged(&self) {
+        self.replace(|old| (old.is_pending && !old.is_enforced).then(|| old.followed_by(&old.policy)));
+    }
+
     pub fn rules(&self) -> Arc<Rules> {
         self.0.rules.borrow().clone()
     }

@@ -66,6 +66,25 @@ impl TxnClient {
     pub async fn resolve_locks_for_read(&self, locks: Vec<LockInfo>, ts: Ts) -> Result<Vec<Ts>, Error> {
         Ok(self.core.resolve(&mut self.call(), locks, Purpose::Read(ts)).await?.pushed)
     }
+
+    /// Asks the primary key for the outcome of the transaction that has prewritten `lock`. Returns its commit timestamp, zero for a
+    /// rollback, or `None` if it is still running. It is rolled back if it has expired, or with `may_abort`, unless it has reached
+    /// its commit point. Stores use this to verify the outcome that a client claims.
+    pub async fn txn_outcome(&self, lock: &LockInfo, may_abort: bool) -> Result<Option<Ts>, Error> {
+        let (mut call, mut force_sync) = (self.call(), false);
+        let purpose = if may_abort { Purpose::Collect } else { Purpose::Write };
+        loop {
+            let outcome = match self.core.check_primary(&mut call, lock, purpose, force_sync).await? {
+                PrimaryStatus::Alive { .. } | PrimaryStatus::Release => return Ok(None),
+                PrimaryStatus::Ended(outcome) => Some(outcome),
+                PrimaryStatus::CheckSecondaries(primary) => self.core.check_secondaries(&mut call, &primary).await?,
+            };
+            match outcome {
+                Some(outcome) => return Ok(Some(Ts(outcome.commit_version()))),
+                None => force_sync = true,
+            }
+        }
+    }
 }
 
 impl Core {

@@ -94,6 +94,8 @@ impl PdNode {
         // The member may serve requests before it has replayed its log.
         if pd::recovery::state(log.stored())?.tenants.enforcement() == Enforcement::On {
             security.tenants.assume_enforced();
+        } else if !log.stored().is_empty() {
+            security.tenants.assume_unchanged();
         }
         kv_server::tenants::check_can_enforce(&security.tenants)?;
         pd_server::tenants::follow(&handle, security.tenants.clone());

@@ -15,11 +15,12 @@ use bytes::Bytes;
 use engine::{Resources, kv};
 use kv_server::data_dir::free_bytes;
 use kv_server::debug::DebugService;
-use kv_server::feed::{LockResolver, StoreReplicas};
+use kv_server::feed::StoreReplicas;
 use kv_server::flashback::StoreFlashbackHost;
 use kv_server::heartbeat::StoreHeartbeat;
 use kv_server::leaders::LeaderStores;
 use kv_server::load::{self, LoadStats, LoadTrackingKv};
+use kv_server::lock_resolver::LockResolver;
 use kv_server::operators::{RunningStore, RunningStoreCell, on_pd_event};
 use kv_server::pd_client::{PdEventHandler, PdLink, StorePd, deadline};
 use kv_server::resolved_ts::StoreResolvedTs;
@@ -207,7 +208,8 @@ impl StoreNode {
             splits: Arc::new(splits.clone()),
             tls: security.client.clone(),
         });
-        let tikv = tikv.with_tenants(security.tenants.clone(), enforcer.quotas());
+        let resolver = Arc::new(LockResolver::new(pd, security.client.clone(), api));
+        let tikv = tikv.with_tenants(security.tenants.clone(), enforcer.quotas(), resolver.clone());
         let raw = tikv.raw();
         let feeds = Feeds::new(feed::Parts {
             cluster,
@@ -220,7 +222,7 @@ impl StoreNode {
             replicas: Arc::new(StoreReplicas {
                 raft: raft.clone(),
                 resolved_ts,
-                resolver: LockResolver::new(pd, security.client.clone(), api),
+                resolver,
             }),
             raw: raw.clone(),
             txn: txn.clone(),
@@ -302,7 +304,7 @@ impl StoreNode {
         });
         let source = cluster_view.clone();
         let led = move || source.regions().into_iter().map(|led| led.ctx).collect();
-        let collector = tokio::spawn(txn::gc::run(txn, cluster_view));
+        let collector = tokio::spawn(txn::gc::run(txn.clone(), cluster_view));
         let sweeper = tokio::spawn(expiry::run(raw, led, config.server.expired_sweep.0));
         let current = status.config();
         let load_splitter = tokio::spawn(load::split_hot_regions(
@@ -347,7 +349,7 @@ impl StoreNode {
                 tokio::spawn(feeds.run()),
                 tokio::spawn(disk.encrypted.clone().maintain(status.clone())),
                 tokio::spawn(imports.sweep()),
-                tokio::spawn(enforcer.run()),
+                tokio::spawn(enforcer.run(txn)),
             ],
             _metrics: metrics,
         };

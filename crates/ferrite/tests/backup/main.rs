@@ -10,6 +10,7 @@ mod failover;
 mod fixture;
 mod flashback;
 mod follower;
+mod keyspaces;
 mod kills;
 mod leases;
 mod oracle;

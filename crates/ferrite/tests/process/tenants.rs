@@ -3,7 +3,9 @@
 mod every_rpc;
 mod grants;
 mod keyspaces;
+mod locks;
 mod probes;
+mod watches;
 
 use std::path::PathBuf;
 use std::process::Output;

@@ -180,7 +180,12 @@ where
         };
         let is_lock = matches!(command, Some(Request::PessimisticLock(_)));
         let is_batched_write = self.waiting > 0 && command.as_ref().is_some_and(is_plain_write);
-        let caller = if self.caller.is_tenant() {
+        let is_audited = matches!(
+            command,
+            Some(Request::PrepareFlashbackToVersion(_) | Request::FlashbackToVersion(_))
+        );
+        // This spares other commands a reference count that the whole connection shares.
+        let caller = if is_audited || self.caller.is_tenant() {
             self.caller.clone()
         } else {
             Caller::default()
@@ -385,6 +390,28 @@ fn run(handlers: Arc<Handlers>, caller: Caller, command: Option<Request>, arriva
             Box::pin(std::future::ready(Ok(BatchResponse { cmd: Some(response) })))
         }};
     }
+    // The listener checks and records these only as unary calls.
+    macro_rules! flashback {
+        ($command:ident, $handler:ident, $request:ident) => {{
+            let action = concat!("tikvpb.Tikv/Kv", stringify!($command));
+            if !is_admin {
+                return reject!(
+                    $command,
+                    error,
+                    caller.deny(action, format!("permission denied: {}", Role::Admin.denial("a flashback")))
+                );
+            }
+            Box::pin(async move {
+                let handler = |request, arrival| handlers.$handler(request, arrival);
+                let response = handlers.guarded(caller.clone(), $request, arrival, handler).await?;
+                let is_done = response.error.is_empty() && response.region_error.is_none();
+                caller.record_change(action, is_done.then_some(()).ok_or("failed"));
+                Ok(BatchResponse {
+                    cmd: Some(Response::$command(response)),
+                })
+            })
+        }};
+    }
     match command {
         Some(Request::RawGet(request)) => handle!(RawGet, raw_get, request),
         Some(Request::RawBatchGet(request)) => handle!(RawBatchGet, raw_batch_get, request),
@@ -418,16 +445,10 @@ fn run(handlers: Arc<Handlers>, caller: Caller, command: Option<Request>, arriva
         Some(Request::Coprocessor(request)) => handle!(Coprocessor, coprocessor, request),
         Some(Request::RawCoprocessor(_)) => reject!(RawCoprocessor, error, unsupported("RawCoprocessor")),
         Some(Request::Import(_)) => reject!(Import, error, unsupported("KvImport")),
-        Some(Request::PrepareFlashbackToVersion(_)) if !is_admin => {
-            reject!(PrepareFlashbackToVersion, error, Role::Admin.denial("a flashback"))
-        }
-        Some(Request::FlashbackToVersion(_)) if !is_admin => {
-            reject!(FlashbackToVersion, error, Role::Admin.denial("a flashback"))
-        }
         Some(Request::PrepareFlashbackToVersion(request)) => {
-            handle!(PrepareFlashbackToVersion, kv_prepare_flashback_to_version, request)
+            flashback!(PrepareFlashbackToVersion, kv_prepare_flashback_to_version, request)
         }
-        Some(Request::FlashbackToVersion(request)) => handle!(FlashbackToVersion, kv_flashback_to_version, request),
+        Some(Request::FlashbackToVersion(request)) => flashback!(FlashbackToVersion, kv_flashback_to_version, request),
         Some(Request::Gc(_)) => {
             let error = KeyError {
                 abort: unsupported("KvGC"),

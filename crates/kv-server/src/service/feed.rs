@@ -1,6 +1,6 @@
 //! TiKV's `ChangeData` service, and Ferrite's service that administers feeds. See [`storage::feed`].
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::Poll;
 
 use base::StoreId;
@@ -8,7 +8,6 @@ use engine::kv::{self, Range};
 use futures::{StreamExt, stream};
 use net::tenants::Caller;
 use net::{limits, listen};
-use proto::cdcpb::change_data_request::Request as Kind;
 use proto::cdcpb::change_data_server::{ChangeData, ChangeDataServer};
 use proto::cdcpb::{ChangeDataEvent, ChangeDataRequest};
 use proto::ferrite_feed::feeds_server::{self, FeedsServer};
@@ -61,15 +60,19 @@ impl FeedService {
         let client = requests.extensions().get().and_then(listen::ConnectionState::peer);
         let client = client.map_or_else(String::new, |address| address.to_string());
         let session = self.feeds.open(client, is_multiplexed);
-        let session = session.ok_or_else(|| Status::resource_exhausted("the store has too many change feed streams"))?;
+        let mut session = session.ok_or_else(|| Status::resource_exhausted("the store has too many change feed streams"))?;
         let (outbox, ended) = (session.outbox().clone(), CancellationToken::new());
-        let (caller, api, denial) = (Caller::of(&requests), self.feeds.api(), Arc::new(OnceLock::new()));
-        let denied = denial.clone();
-        let is_allowed = move |request: &ChangeDataRequest| {
-            let checked = check_access(&caller, api, request);
-            checked.map_err(|status| denied.set(status)).is_ok()
-        };
-        let reader = read_requests(session, requests.into_inner(), is_allowed);
+        let (caller, api) = (Caller::of(&requests), self.feeds.api());
+        let is_admin = !requests.metadata().contains_key(listen::NOT_ADMIN.as_str());
+        session.restrict(move |registration| {
+            // A continuous backup covers keyspaces in any state, as a full backup does.
+            if is_admin && registration.name == backup::job::FEED_NAME {
+                return Ok(());
+            }
+            let Range { start, end } = &registration.range;
+            caller.check_feed(start, end, !registration.is_raw || api == ApiVersion::V2)
+        });
+        let reader = read_requests(session, requests.into_inner());
         tokio::spawn(ended.clone().run_until_cancelled_owned(reader));
         // The response owns the guard, so the session ends when the consumer goes away.
         let mut guard = Some(ended.drop_guard());
@@ -81,9 +84,7 @@ impl FeedService {
             if next.is_err() {
                 guard = None;
             }
-            Poll::Ready(Some(next.map_err(|reason| {
-                denial.get().cloned().unwrap_or_else(|| Status::unavailable(reason))
-            })))
+            Poll::Ready(Some(next.map_err(Status::unavailable)))
         }))))
     }
 
@@ -106,25 +107,11 @@ impl FeedService {
     }
 }
 
-/// Checks the range that a registration would cover, which is all keys if its bounds do not decode.
-fn check_access(caller: &Caller, api: ApiVersion, request: &ChangeDataRequest) -> Result<(), Status> {
-    if !matches!(request.request, None | Some(Kind::Register(_))) {
-        return Ok(());
-    }
-    let ::feed::Registration { range, is_raw, .. } = ::feed::Registration::of(request);
-    caller.check_feed(&range.start, &range.end, !is_raw || api == ApiVersion::V2)
-}
-
-/// Runs until cancelled, or until a request is denied. A consumer that has sent its last request still receives events.
-async fn read_requests(
-    mut session: Session,
-    mut requests: Streaming<ChangeDataRequest>,
-    is_allowed: impl Fn(&ChangeDataRequest) -> bool,
-) {
+/// Runs until cancelled. A consumer that has sent its last request still receives events.
+async fn read_requests(mut session: Session, mut requests: Streaming<ChangeDataRequest>) {
     while let Some(request) = requests.next().await {
         match request {
-            Ok(request) if is_allowed(&request) => session.on_request(request).await,
-            Ok(_) => return session.outbox().close("a registration was denied"),
+            Ok(request) => session.on_request(request).await,
             Err(status) => {
                 return session
                     .outbox()

@@ -5,6 +5,7 @@
 
 mod confined;
 mod requests;
+mod resolve;
 mod responses;
 
 use std::sync::Arc;
@@ -27,6 +28,7 @@ pub(super) use self::responses::mask_raw;
 use super::Arrival;
 use super::handlers::Handlers;
 use super::metrics::REJECTED;
+use crate::lock_resolver::LockResolver;
 use crate::tenants::{Lane, Meter, Meters, Quotas};
 
 /// The longest wait for a rate quota. A request that would wait longer is rejected as busy.
@@ -37,6 +39,8 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Guard {
     pub registry: Registry,
     pub quotas: Arc<Quotas>,
+    /// Absent without a cluster.
+    pub resolver: Option<Arc<LockResolver>>,
 }
 
 /// A request that can be checked.
@@ -53,7 +57,7 @@ pub(super) trait Guarded: Sized + Send {
         false
     }
 
-    /// Serves a tenant's request that would otherwise act on all keys of its region. Returns any other request.
+    /// Serves a tenant's request whose effect depends on its rights, such as one for a whole region. Returns any other request.
     fn run_confined<'a>(self, _: &'a Handlers, _: &Arc<Rights>, _: Arrival) -> Result<Confined<'a, Self::Response>, Self> {
         Err(self)
     }
@@ -72,7 +76,7 @@ pub(super) enum Use {
     Change,
     /// Completes one of the caller's transactions, which a closed keyspace allows.
     Finish,
-    /// Finds or resolves the locks of other transactions, as every reader and GC must.
+    /// Finds or resolves the locks of other transactions, as every reader and GC must. See [`resolve`].
     Resolve,
 }
 
@@ -156,7 +160,7 @@ impl Handlers {
         now: MonoTime,
         delay_max: Option<Duration>,
     ) -> Result<Duration, Rejection> {
-        let Guard { registry, quotas } = &self.guard;
+        let Guard { registry, quotas, .. } = &self.guard;
         let (rules, meters) = (registry.limits_keyspaces().then(|| registry.rules()), quotas.meters());
         let mut check = Check {
             api: self.api,

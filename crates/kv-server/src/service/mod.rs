@@ -50,6 +50,8 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 pub use self::feed::FeedService;
+use crate::lock_resolver::LockResolver;
+use crate::tenants::Quotas;
 use batch_commands::BatchCommands;
 use handlers::Handlers;
 pub use import::ImportService;
@@ -133,10 +135,14 @@ impl TikvService {
         self
     }
 
-    /// Enforces the keyspace states of `registry`, and `quotas`.
-    pub fn with_tenants(mut self, registry: Registry, quotas: Arc<crate::tenants::Quotas>) -> TikvService {
+    /// Enforces the keyspace states of `registry`, and `quotas`. `resolver` verifies the outcomes of transactions under grants.
+    pub fn with_tenants(mut self, registry: Registry, quotas: Arc<Quotas>, resolver: Arc<LockResolver>) -> TikvService {
         let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
-        handlers.guard = guard::Guard { registry, quotas };
+        handlers.guard = guard::Guard {
+            registry,
+            quotas,
+            resolver: Some(resolver),
+        };
         self
     }
 

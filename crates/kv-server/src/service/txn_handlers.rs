@@ -293,6 +293,9 @@ impl Handlers {
         mut request: ResolveLockRequest,
         arrival: Arrival,
     ) -> Result<ResolveLockResponse, Status> {
+        if self.guard.registry.is_enforced() {
+            return Box::pin(self.resolve_verified(request, None, arrival)).await;
+        }
         let context = request.context.take();
         let command = |keys| wire::resolve_lock(&request, keys);
         self.command(Rpc::KvResolveLock, context, arrival, command, done).await

@@ -11,6 +11,8 @@ use engine::keys::data_key;
 use engine::{Cf, Engine};
 use net::tenants::{Registry, keyspace_ranges};
 use proto::keyspacepb::KeyspaceState;
+use storage::txn::Txn;
+use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
 use super::{INTERVAL, Quotas};
@@ -21,16 +23,15 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 
-struct Reclaimer {
+/// Compacts full keyspaces. Deleted keys take space until a compaction, and a full keyspace writes too little to cause one.
+struct Compactor {
     engine: Arc<dyn Engine>,
-    /// The policy version and the time of the last check of the deleted keyspaces.
-    checked: Option<(u64, MonoTime)>,
     /// The space of each full keyspace after its last compaction.
     compacted: BTreeMap<u32, u64>,
-    compact_at: MonoTime,
 }
 
-/// Estimates the bytes of a keyspace in all replicas of this store.
+/// Estimates the bytes of a keyspace in all replicas of this store. The raw journal does not count, because it exists for
+/// feeds and backups that the keyspace's clients do not control.
 pub fn measure(engine: &dyn Engine, keyspace: u32) -> engine::Result<u64> {
     spans(keyspace)
         .map(|(cf, start, end)| engine.approximate_size(cf, &start, &end))
@@ -38,72 +39,66 @@ pub fn measure(engine: &dyn Engine, keyspace: u32) -> engine::Result<u64> {
 }
 
 /// Runs until aborted.
-pub async fn reclaim(engine: Arc<dyn Engine>, registry: Registry, quotas: Arc<Quotas>) {
-    let mut reclaimer = Reclaimer {
-        engine,
-        checked: None,
-        compacted: BTreeMap::new(),
-        compact_at: MonoTime::default(),
-    };
-    loop {
-        tokio::time::sleep(INTERVAL).await;
-        if !registry.limits_keyspaces() {
-            continue;
-        }
-        let (rules, full) = (registry.rules(), quotas.full_keyspaces());
-        let round = move || {
-            let policy = rules.policy();
-            let deleted = policy
-                .keyspaces
-                .iter()
-                .filter(|keyspace| keyspace.state() == KeyspaceState::Tombstone);
-            reclaimer.maybe_destroy(policy.version, deleted.map(|keyspace| keyspace.id));
-            reclaimer.maybe_compact(&full);
-            reclaimer
-        };
-        // An error means that the runtime is shutting down.
-        let Ok(returned) = tokio::task::spawn_blocking(round).await else {
-            return;
-        };
-        reclaimer = returned;
-    }
+pub async fn reclaim(engine: Arc<dyn Engine>, txn: Arc<Txn>, registry: Registry, quotas: Arc<Quotas>) {
+    tokio::join!(destroy_deleted(&engine, &txn, &registry), compact_full(&engine, &quotas));
 }
 
-impl Reclaimer {
-    fn maybe_destroy(&mut self, version: u64, deleted: impl Iterator<Item = u32>) {
-        let now = MonoTime::now();
-        if self
-            .checked
-            .is_some_and(|(checked, at)| checked == version && now.since(at) < RECHECK_INTERVAL)
-        {
-            return;
+async fn destroy_deleted(engine: &Arc<dyn Engine>, txn: &Txn, registry: &Registry) {
+    let (mut checked_version, mut recheck_at) = (0, MonoTime::default());
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let (rules, now) = (registry.rules(), MonoTime::now());
+        let policy = rules.policy();
+        if policy.version == checked_version && now < recheck_at {
+            continue;
         }
-        self.checked = Some((version, now));
-        for keyspace in deleted {
-            match destroy(&*self.engine, keyspace) {
+        (checked_version, recheck_at) = (policy.version, now + RECHECK_INTERVAL);
+        let deleted = policy
+            .keyspaces
+            .iter()
+            .filter(|each| each.state() == KeyspaceState::Tombstone);
+        for keyspace in Vec::from_iter(deleted.map(|each| each.id)) {
+            match destroy(engine, txn, keyspace).await {
                 Ok(true) => info!(keyspace, "destroyed the data of a deleted keyspace"),
                 Ok(false) => {}
                 Err(error) => {
-                    warn!(keyspace, error = %base::log::chain(&error), "failed to destroy a deleted keyspace; will retry")
+                    let error = format!("{error:#}");
+                    warn!(keyspace, error, "failed to destroy a deleted keyspace; will retry");
                 }
             }
         }
     }
+}
 
-    /// Deleted keys take space until a compaction, and a full keyspace writes too little to cause one.
-    fn maybe_compact(&mut self, full: &[u32]) {
-        self.compacted.retain(|keyspace, _| full.contains(keyspace));
-        let started = MonoTime::now();
-        if full.is_empty() || started < self.compact_at {
-            return;
+async fn compact_full(engine: &Arc<dyn Engine>, quotas: &Quotas) {
+    let mut compactor = Compactor {
+        engine: engine.clone(),
+        compacted: BTreeMap::new(),
+    };
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let (full, started) = (quotas.full_keyspaces(), MonoTime::now());
+        compactor.compacted.retain(|keyspace, _| full.contains(keyspace));
+        if full.is_empty() {
+            continue;
         }
+        // An error means that the runtime is shutting down.
+        let Ok(returned) = spawn_blocking(move || compactor.compact(&full)).await else {
+            return;
+        };
+        compactor = returned;
+        tokio::time::sleep(PAUSE_MIN.max(MonoTime::now().since(started) * PAUSE_FACTOR)).await;
+    }
+}
+
+impl Compactor {
+    fn compact(mut self, full: &[u32]) -> Compactor {
         for &keyspace in full {
             if let Err(error) = self.compact_if_changed(keyspace) {
                 warn!(keyspace, error = %base::log::chain(&error), "failed to compact a full keyspace");
             }
         }
-        let now = MonoTime::now();
-        self.compact_at = now + PAUSE_MIN.max(now.since(started) * PAUSE_FACTOR);
+        self
     }
 
     fn compact_if_changed(&mut self, keyspace: u32) -> engine::Result<()> {
@@ -116,25 +111,33 @@ impl Reclaimer {
     }
 }
 
-/// Deletes the data of a keyspace from this store, without Raft. Returns true if there was any.
-fn destroy(engine: &dyn Engine, keyspace: u32) -> engine::Result<bool> {
-    let mut had_data = false;
-    for (cf, start, end) in spans(keyspace) {
+/// Deletes the data of a keyspace from this store, without Raft. Returns true if there was any. The raw journal is left
+/// to GC, because a continuous backup may not have read it yet.
+async fn destroy(engine: &Arc<dyn Engine>, txn: &Txn, keyspace: u32) -> anyhow::Result<bool> {
+    let (searched, compacted) = (engine.clone(), engine.clone());
+    let find = move || {
         // A corrupt range is deleted too.
-        let first = engine
-            .snapshot()
-            .cursor(cf, &start, &end)
-            .and_then(|mut cursor| cursor.next());
-        if !matches!(first, Ok(None)) {
-            had_data = true;
-            engine.delete_range(cf, &start, &end)?;
-            engine.compact_range(cf, &start, &end)?;
-        }
+        let has_data = |(cf, start, end): &(Cf, Bytes, Bytes)| {
+            let cursor = searched.snapshot().cursor(*cf, start, end);
+            !matches!(cursor.and_then(|mut cursor| cursor.next()), Ok(None))
+        };
+        Vec::from_iter(spans(keyspace).filter(has_data))
+    };
+    let occupied = spawn_blocking(find).await?;
+    if occupied.is_empty() {
+        return Ok(false);
     }
-    if had_data {
-        engine.sync()?;
+    // Feeds must learn of the deletion, or they would wait forever for the locks that it removes.
+    for range in keyspace_ranges(keyspace) {
+        txn.destroy_range(&range.start, &range.end).await?;
     }
-    Ok(had_data)
+    let compact = move || {
+        occupied
+            .iter()
+            .try_for_each(|(cf, start, end)| compacted.compact_range(*cf, start, end))
+    };
+    spawn_blocking(compact).await??;
+    Ok(true)
 }
 
 /// Returns the engine's ranges that hold a keyspace.

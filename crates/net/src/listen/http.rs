@@ -213,7 +213,8 @@ impl Http {
 
     /// The handler starts only when the result is polled.
     fn route(&self, mut request: Request<Body>, caller: &Caller) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        if !self.permissions.has(Role::Admin) && request.uri().path() == "/tikvpb.Tikv/BatchCommands" {
+        let is_batch = request.uri().path() == "/tikvpb.Tikv/BatchCommands";
+        if !self.permissions.has(Role::Admin) && (is_batch || request.uri().path().starts_with("/cdcpb.")) {
             request
                 .headers_mut()
                 .insert(NOT_ADMIN, axum::http::HeaderValue::from_static("1"));
@@ -221,8 +222,8 @@ impl Http {
         let is_for_store = request.uri().path().starts_with("/tikvpb.Tikv/") && !request.headers().contains_key(FORWARDED_HOST);
         match &self.tikv {
             Some(tikv) if is_for_store => {
-                // This spares an allocation. A store without TLS does not start while grants are enforced.
-                if self.is_secure || caller.is_tenant() {
+                // This spares a unary call an allocation. A store without TLS does not start while grants are enforced.
+                if self.is_secure || caller.is_tenant() || is_batch {
                     request.extensions_mut().insert(caller.clone());
                 }
                 tikv.clone().call(request)

@@ -75,21 +75,31 @@ impl Caller {
 
     /// Checks the registration of a change feed for `[start, end)`: the caller may read these keys, and their keyspace is
     /// enabled. The bounds are memcomparable if `is_encoded`. The listener ends the stream if either stops being true.
-    pub fn check_feed(&self, start: &[u8], end: &[u8], is_encoded: bool) -> Result<(), Status> {
+    pub fn check_feed(&self, start: &[u8], end: &[u8], is_encoded: bool) -> Result<(), String> {
         let Some(identity) = &self.0 else { return Ok(()) };
         let decode = |bound: &[u8]| if is_encoded { first_key_from(bound) } else { bound.to_vec() };
         let (start, end) = (decode(start), decode(end));
-        self.require("cdcpb.ChangeData/EventFeed", "read this range", |rights| {
-            let keys = rights.keys(Access::Read);
+        if let Some(tenant) = self.tenant() {
+            let keys = tenant.rights.keys(Access::Read);
             // An empty range would still reveal the region's progress.
-            keys.contains(&start) && keys.covers(&start, &end)
-        })?;
-        let is_open = identity.registry.rules().check_open(&start, &end);
-        is_open.map_err(Status::permission_denied)
+            if !keys.contains(&start) || !keys.covers(&start, &end) {
+                return Err(tenant.deny("cdcpb.ChangeData/EventFeed", "read this range"));
+            }
+        }
+        identity.registry.rules().check_open(&start, &end)
+    }
+
+    /// Records a change that arrives inside a stream, where the listener does not see it.
+    pub fn record_change(&self, action: &str, outcome: Result<(), &str>) {
+        if let Some(identity) = &self.0 {
+            identity
+                .auditor
+                .record_streamed(identity.origin().as_deref(), action, outcome);
+        }
     }
 
     /// Records a denial in the audit log, and returns `message`.
-    pub(crate) fn deny(&self, action: &str, message: String) -> String {
+    pub fn deny(&self, action: &str, message: String) -> String {
         self.0.iter().for_each(|identity| identity.record_denial(action, &message));
         message
     }
@@ -157,8 +167,12 @@ impl Identity {
     }
 
     fn record_denial(&self, action: &str, reason: &str) {
-        let origin = self.is_forwarded.then(|| self.to_string());
-        self.auditor.record_denial(origin.as_deref(), action, reason);
+        self.auditor.record_denial(self.origin().as_deref(), action, reason);
+    }
+
+    /// Names the caller for the audit log, if it is not the connection's client.
+    fn origin(&self) -> Option<String> {
+        self.is_forwarded.then(|| self.to_string())
     }
 
     fn rights(&self) -> Arc<Rights> {

@@ -156,6 +156,8 @@ fn lease_ids_are_stable_and_name_their_owner() {
 fn only_a_later_explicit_policy_ends_enforcement() {
     let registry = Registry::pending();
     registry.assume_enforced();
+    registry.assume_unchanged();
+    assert!(registry.is_pending());
     registry.install(&Policy::default());
     assert!(registry.is_enforced() && !registry.is_pending());
     registry.install(&policy(5, Enforcement::On, Vec::new()));

@@ -32,7 +32,11 @@ pub struct Session {
     /// The consumer's address, until the first request announces the stream to the hub.
     client: Option<String>,
     is_multiplexed: bool,
+    access: AccessCheck,
 }
+
+/// Returns why the consumer may not have a subscription.
+type AccessCheck = Box<dyn Fn(&Registration) -> Result<(), String> + Send + Sync>;
 
 impl Feeds {
     /// Opens a stream for the consumer at the address `client`. Returns `None` if the store has too many.
@@ -44,6 +48,7 @@ impl Feeds {
             outbox: Outbox::new(self.quota.clone()),
             client: Some(client),
             is_multiplexed,
+            access: Box::new(|_| Ok(())),
         };
         has_capacity.then_some(session)
     }
@@ -83,6 +88,11 @@ impl Feeds {
 }
 
 impl Session {
+    /// Rejects each registration for which `check` returns a reason. The stream's other subscriptions continue.
+    pub fn restrict(&mut self, check: impl Fn(&Registration) -> Result<(), String> + Send + Sync + 'static) {
+        self.access = Box::new(check);
+    }
+
     /// Returns the messages for the consumer.
     pub fn outbox(&self) -> &Arc<Outbox> {
         &self.outbox
@@ -108,7 +118,8 @@ impl Session {
         let event = match &request.request {
             None | Some(Request::Register(_)) => {
                 let registration = Registration::of(&request);
-                let leadership = match feed::check_bounds(&registration.range) {
+                let allowed = (self.access)(&registration).map_err(Error::Denied);
+                let leadership = match allowed.and_then(|()| feed::check_bounds(&registration.range)) {
                     Ok(()) => self.feeds.find_leadership(&request, &registration).await,
                     Err(error) => Err(error),
                 };

@@ -154,6 +154,14 @@ impl Txn {
         Ok(self.ts_validator.validate(ts).await?)
     }
 
+    /// Returns `ts` if PD has issued it, and otherwise a timestamp that PD issued a few seconds ago at most.
+    pub async fn limit_to_issued(&self, ts: Ts) -> Result<Ts> {
+        if ts != Ts::MAX {
+            self.check_issued(ts).await?;
+        }
+        Ok(ts.min(self.concurrency.max_ts_limit()))
+    }
+
     /// Validates the timestamp of a read, and raises `max_ts` to it.
     async fn record_read(&self, ts: Ts) -> Result<()> {
         if ts != Ts::MAX && !injected_bugs::on(Bug::ReadNotRecorded) {

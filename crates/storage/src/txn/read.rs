@@ -268,14 +268,14 @@ impl Txn {
         .await
     }
 
-    /// Returns the keys and start timestamps of about `limit` selected locks in the call's region, from the encoded key `from` on.
+    /// Returns about `limit` selected locks in the call's region, from the encoded key `from` on.
     pub async fn find_locks(
         &self,
         call: &Call,
         from: Bytes,
         limit: usize,
         is_selected: Arc<dyn Fn(&Locked) -> bool + Send + Sync>,
-    ) -> Result<Vec<(Key, Ts)>> {
+    ) -> Result<Vec<Locked>> {
         let memory = self.memory_locks(call, &from, b"");
         let snapshot = self.snapshot(call).await?;
         let memory = memory.valid_for(&*snapshot);
@@ -285,7 +285,29 @@ impl Txn {
                 && let Some(locked) = locks.next()?
             {
                 if is_selected(&locked) {
-                    found.push((locked.key, locked.lock.start_ts));
+                    found.push(locked);
+                }
+            }
+            Ok(found)
+        })
+        .await
+    }
+
+    /// Returns the locks on `keys`, with one entry for each holder of a shared lock.
+    pub async fn locks_on(&self, call: &Call, keys: Vec<Key>) -> Result<Vec<Locked>> {
+        let (Some(first), Some(last)) = (keys.iter().min(), keys.iter().max()) else {
+            return Ok(Vec::new());
+        };
+        let memory = self.memory_locks(call, first.encoded(), &range_of(last).end_key);
+        let snapshot = self.snapshot(call).await?;
+        let memory = memory.valid_for(&*snapshot);
+        run_blocking_read(move || {
+            let mut found = Vec::new();
+            for key in keys {
+                check_key(&*snapshot, key.encoded())?;
+                let mut locks = Locks::open(&*snapshot, &memory, key.encoded(), &range_of(&key).end_key)?;
+                while let Some(locked) = locks.next()? {
+                    found.push(locked);
                 }
             }
             Ok(found)

@@ -15,6 +15,9 @@ use crate::job::follower::PROGRESS_INTERVAL;
 use crate::log::changes::Change;
 use crate::{Error, Result, span};
 
+/// The name of a log's feeds. Stores serve them to an admin even in keyspaces that are not enabled.
+pub const FEED_NAME: &str = "backup follow";
+
 /// Clients that see keys with their keyspace prefix.
 pub struct Feeds {
     api: ApiVersion,
@@ -44,7 +47,7 @@ impl Feeds {
             progress_interval: PROGRESS_INTERVAL,
             split_transactions: true,
             all_keyspaces: !is_txn && self.api == ApiVersion::V2,
-            name: "backup follow".to_owned(),
+            name: FEED_NAME.to_owned(),
             ..WatchOptions::default()
         };
         let range = KeyRange { start, end };

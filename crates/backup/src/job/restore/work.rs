@@ -2,6 +2,7 @@
 
 use client::Keyspace;
 use proto::ferrite_backup::{DataFile, RestoreCheckpoint, Rewrite, Span};
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
 use super::source::{Part, Source};
@@ -131,7 +132,20 @@ async fn rewrite(cluster: &Cluster, destination: &Destination, old_keyspace: Opt
         }
         (Some(_), None) => return Err(Error::Selection(format!("API {} has no keyspaces", cluster.api.name()))),
         (Some(keyspace), Some(_)) => {
-            let found = find_keyspace(keyspace, &Metadata::of_cluster(cluster).await?.keyspaces);
+            let known = Metadata::of_cluster(cluster).await?.keyspaces;
+            let found = find_keyspace(keyspace, &known);
+            let is_target = |known: &&KeyspaceMeta| found.as_ref().is_ok_and(|id| *id == known.id);
+            // The stores would destroy the restored data.
+            if let Some(target) = known
+                .iter()
+                .find(is_target)
+                .filter(|target| target.state() == KeyspaceState::Tombstone)
+            {
+                return Err(Error::Selection(format!(
+                    "keyspace {:?} was deleted; create another one with `ferrite ctl keyspace create`",
+                    target.name
+                )));
+            }
             Some(found.map_err(|error| match (error, keyspace) {
                 (_, Keyspace::Name(name)) => Error::Selection(format!(
                     "the cluster has no keyspace {name:?}; create it with `ferrite ctl keyspace create`"

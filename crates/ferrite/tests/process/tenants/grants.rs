@@ -8,6 +8,9 @@ use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::watch_client::WatchClient;
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use proto::tikvpb::batch_commands_request::request::Cmd;
+use proto::tikvpb::tikv_client::TikvClient;
+use proto::tikvpb::{BatchCommandsRequest, batch_commands_request};
 use rustix::process::Signal;
 use serde_json::Value;
 use tonic::transport::Channel;
@@ -128,6 +131,17 @@ async fn a_revocation_reaches_open_streams_and_is_audited() {
     for _ in 0..100 {
         assert_refused(raw.get("private-key").await, DENIED);
     }
+    for name in ["a", "ops"] {
+        let flashback = Cmd::PrepareFlashbackToVersion(Default::default());
+        let batch = message!(BatchCommandsRequest {
+            requests: vec![batch_commands_request::Request { cmd: Some(flashback) }],
+            request_ids: vec![1],
+        });
+        let address = &raw.pd().stores(true).await.expect("stores")[0].address;
+        let mut store = TikvClient::new(secure.channel(name, address));
+        let responses = store.batch_commands(stream::iter([batch])).await.expect("open");
+        responses.into_inner().message().await.expect("a response");
+    }
     let text = std::fs::read_to_string(secure.dir.path().join("audit.jsonl")).expect("the audit file");
     let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     let count = |caller: &str, action: &str, status: &str| {
@@ -141,6 +155,9 @@ async fn a_revocation_reaches_open_streams_and_is_audited() {
         (5..50).contains(&count("a@", "tikvpb.Tikv/RawGet", "PermissionDenied")),
         "{text}"
     );
+    let flashback = "tikvpb.Tikv/KvPrepareFlashbackToVersion";
+    assert_eq!(count("a@", flashback, "PermissionDenied"), 1, "{text}");
+    assert_eq!(count("ops@", flashback, "Ok"), 1, "{text}");
     assert!(!text.contains("private"), "{text}");
 }
 
@@ -193,6 +210,32 @@ async fn restarts_and_missing_settings_do_not_open_the_cluster() {
     secure.cluster.nodes[1].kill();
     std::fs::write(secure.config(), "").expect("write the configuration");
     must_not_start(&mut secure.cluster.nodes[1]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_waits_for_the_grants_only_if_it_has_enforced_them() {
+    let mut secure = Secure::start(&[Part::Both, Part::Pd, Part::Store], "v1", |_| NAMES.to_owned());
+    let tls = flags(&secure.files("a"));
+    for expected in ["200", "503"] {
+        // One of two PD members has no quorum, so neither it nor the store can get the policy.
+        secure.cluster.nodes.iter_mut().for_each(common::Node::kill);
+        for node in &mut secure.cluster.nodes[1..] {
+            node.start();
+            wait_until(&format!("/config responds {expected}"), async || {
+                common::get(node.status, "/config", &tls).is_some_and(|response| response.0 == expected)
+            })
+            .await;
+        }
+        if expected == "200" {
+            secure.cluster.nodes[0].start();
+            secure.cluster.nodes.iter_mut().for_each(common::Node::must_be_ready);
+            // `on` fails unless all nodes confirm it.
+            wait_until("grants are enforced", async || {
+                secure.ctl("ops", "grants on").status.success()
+            })
+            .await;
+        }
+    }
 }
 
 /// One of the two members forwards each write to the other, under its own certificate.

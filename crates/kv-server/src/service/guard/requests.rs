@@ -95,17 +95,18 @@ guarded! {
     "KvCommit" CommitRequest => CommitResponse: |r, check| check.keys(Finish, &r.keys), region_error: |_| true;
     "KvBatchRollback" BatchRollbackRequest => BatchRollbackResponse: |r, check| check.keys(Finish, &r.keys);
     "KvTxnHeartBeat" TxnHeartBeatRequest => TxnHeartBeatResponse: |r, check| check.key(Finish, &r.primary_lock);
-    // A reader removes the expired pessimistic locks that it meets.
+    // Pessimistic locks do not block readers.
     "KVPessimisticRollback" PessimisticRollbackRequest => PessimisticRollbackResponse:
-        |r, check| keys_or_region(check, &r.keys), confined: |r| r.keys.is_empty() => roll_back_own_pessimistic_locks;
-    "KvCleanup" CleanupRequest => CleanupResponse: |r, check| check.key(Resolve, &r.key);
-    "KvCheckTxnStatus" CheckTxnStatusRequest => CheckTxnStatusResponse: |r, check| check.key(Resolve, &r.primary_key);
+        |r, check| keys_or_region(check, Finish, &r.keys), confined: |r| r.keys.is_empty() => roll_back_own_pessimistic_locks;
+    "KvCleanup" CleanupRequest => CleanupResponse: |r, check| check.key(Resolve, &r.key), confined: |_| true => clean_up_for_tenant;
+    "KvCheckTxnStatus" CheckTxnStatusRequest => CheckTxnStatusResponse:
+        |r, check| check.key(Resolve, &r.primary_key), confined: |_| true => check_status_for_tenant;
     "KvCheckSecondaryLocks" CheckSecondaryLocksRequest => CheckSecondaryLocksResponse:
         |r, check| check.keys(Resolve, &r.keys), region_error: |_| true;
     "KvResolveLock" ResolveLockRequest => ResolveLockResponse: |r, check| {
         check.keys(Resolve, r.txn_infos.iter().filter_map(|info| info.ferrite_key.as_ref()))?;
-        keys_or_region(check, &r.keys)
-    }, confined: |r| r.keys.is_empty() => resolve_own_locks;
+        keys_or_region(check, Resolve, &r.keys)
+    }, confined: |_| true => resolve_for_tenant;
     // Clients start at a region's boundary, so the range may include other keys.
     "KvScanLock" ScanLockRequest => ScanLockResponse: |r, check| {
         check.require("read any of this range", |rights| rights.keys(Access::Read).overlaps(&r.start_key, &r.end_key))?;
@@ -153,10 +154,10 @@ fn mutations(check: &mut Check<'_>, primary: &[u8], mutations: &[Mutation]) -> V
 }
 
 /// No keys stand for the whole region.
-fn keys_or_region(check: &mut Check<'_>, keys: &[Bytes]) -> Verdict {
+fn keys_or_region(check: &mut Check<'_>, usage: Use, keys: &[Bytes]) -> Verdict {
     if keys.is_empty() {
-        check.keyless(Resolve)
+        check.keyless(usage)
     } else {
-        check.keys(Resolve, keys)
+        check.keys(usage, keys)
     }
 }
