@@ -2,7 +2,8 @@
 //!
 //! [`workloads`] run transactions, raw writes, imports, backups and restores, while GC, compactions, splits, merges and moves
 //! rearrange the data. [`faults`] kills and pauses processes, fills disks and flips bits. Each read must match the [`model`], and
-//! no process may exit. In the end the cluster must be healthy, with equal replicas and no corrupt file.
+//! no process may exit. In the end the cluster must be healthy, with equal replicas and no corrupt file. The nodes of the run on
+//! API V2 are encrypted, and rotate their data keys every few seconds.
 //!
 //! To cover a new feature, implement [`Workload`] for it on a key prefix of its own, and start it in [`start_workloads`].
 
@@ -52,6 +53,11 @@ flush-interval = "1s"
 hibernate-after = "4s"
 raft-threads = 4
 apply-threads = 4
+"#;
+const ENCRYPTION: &str = r#"
+[security.encryption]
+master-key = { type = "command", command = ["printf", "%064d", "7"] }
+data-key-rotation-period = "5s"
 "#;
 /// The limit for anything that must succeed eventually.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -175,7 +181,8 @@ fn must_pass(api: Api, api_version: &str) {
     let seed = count("FERRITE_CHAOS_SEED", 1);
     let duration = Duration::from_secs(count("FERRITE_CHAOS_EVERYTHING_SECONDS", 20));
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(&config, CONFIG).expect("the configuration is written");
+    let encryption = if api == Api::V1 { "" } else { ENCRYPTION };
+    std::fs::write(&config, [CONFIG, encryption].concat()).expect("the configuration is written");
     let args = ["--config", &config.path().display().to_string(), "--api-version", api_version];
     let cluster = Cluster::stopped(Host::on_loopback(PARTS.len()), &PARTS, &args);
     let mut faults = Faults::new(&cluster, seed).expect("the stores have data directories");
@@ -268,10 +275,12 @@ fn start<W: Workload>(tasks: &mut JoinSet<Result<()>>, run: &Arc<Run>, seed: u64
 async fn check_cluster(cluster: &mut Cluster, run: &Run) -> Result<()> {
     run.wait_until_healthy().await?;
     run.ctl_until_success(&["region", "--compare"]).await?;
+    let config = run.path("offline.toml");
+    std::fs::write(&config, ENCRYPTION)?;
     for store in cluster.stores() {
         cluster.nodes[store].stop();
         let dir = cluster.nodes[store].data_dir().display().to_string();
-        let output = run.ctl(&["offline", "check", &dir]).await?;
+        let output = run.ctl(&["offline", "check", &dir, "--config", &config]).await?;
         ensure!(output.status.success(), "the offline check of {dir} failed: {output:?}");
     }
     Ok(())
