@@ -3,6 +3,8 @@
 //! They bound the resolved timestamp by the rule of [`txn::resolved_ts`], at a cost per transaction instead of a scan.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
 
 use base::{Ts, codec};
 use bytes::Bytes;
@@ -20,10 +22,13 @@ const STALLED_MS: u64 = 500;
 /// The memory of a map entry besides its key.
 const ENTRY_BYTES: usize = 64;
 
+/// The `start_ts` and the primary key. Another tenant can use the same `start_ts`, but not the same primary key.
+type TxnId = Arc<(Ts, Bytes)>;
+
 pub struct Locks {
-    /// The `start_ts` of each locked region key.
-    keys: BTreeMap<Box<[u8]>, Ts>,
-    txns: BTreeMap<Ts, Txn>,
+    /// The transaction of each locked region key.
+    keys: BTreeMap<Box<[u8]>, TxnId>,
+    txns: BTreeMap<TxnId, Txn>,
     memory: Charge,
 }
 
@@ -62,17 +67,16 @@ impl Locks {
             self.remove(key);
             return Ok(());
         }
-        let is_new = self.keys.get(&key[..]) != Some(&lock.start_ts);
+        let id = (lock.start_ts, lock.primary.clone());
+        let is_new = self.keys.get(&key[..]).is_none_or(|known| **known != id);
         if is_new {
             self.remove(key);
-            self.keys.insert(key[..].into(), lock.start_ts);
+            let known = self.txns.get_key_value(&id).map(|(id, _)| id.clone());
+            let shared = known.unwrap_or_else(|| self.add_txn(key, &lock));
+            self.keys.insert(key[..].into(), shared);
             self.memory.grow(key.len() + ENTRY_BYTES);
         }
-        let txn = self.txns.entry(lock.start_ts).or_insert_with(|| {
-            let txn = Txn::new(key, &lock);
-            self.memory.grow(txn.memory());
-            txn
-        });
+        let txn = self.txns.get_mut(&id).expect("every lock has its transaction");
         txn.locks += usize::from(is_new);
         txn.lowest = txn.lowest.min(lock.start_ts.max(lock.min_commit_ts));
         if Key::from_encoded(key.clone()).is_of(&lock.primary) {
@@ -86,18 +90,22 @@ impl Locks {
     }
 
     pub fn remove(&mut self, key: &[u8]) {
-        let Some(start_ts) = self.keys.remove(key) else { return };
+        let Some(id) = self.keys.remove(key) else { return };
         self.memory.shrink(key.len() + ENTRY_BYTES);
-        let txn = self.txns.get_mut(&start_ts).expect("every lock has its transaction");
+        let txn = self.txns.get_mut(&id).expect("every lock has its transaction");
         txn.locks -= 1;
         if txn.locks == 0 {
             self.memory.shrink(txn.memory());
-            self.txns.remove(&start_ts);
+            self.txns.remove(&id);
         }
     }
 
+    pub fn has_any_in(&self, range: &Range) -> bool {
+        self.keys_in(range).next().is_some()
+    }
+
     pub fn remove_range(&mut self, range: &Range) {
-        let inside: Vec<_> = self.keys.keys().filter(|key| range.contains(key)).cloned().collect();
+        let inside: Vec<_> = self.keys_in(range).map(<[u8]>::to_vec).collect();
         inside.iter().for_each(|key| self.remove(key));
     }
 
@@ -105,8 +113,9 @@ impl Locks {
     /// to `stalled`.
     pub fn resolve(&mut self, now: Ts, pushed: &MinCommitTsCache, stalled: &mut Vec<LockInfo>) -> Ts {
         let mut resolved = now;
-        for (start_ts, txn) in &mut self.txns {
-            let earliest_commit = txn.lowest.max(txn.primary_min_commit_ts).max(pushed.get(*start_ts));
+        for (id, txn) in &mut self.txns {
+            let (start_ts, primary) = &**id;
+            let earliest_commit = txn.lowest.max(txn.primary_min_commit_ts).max(pushed.get(*start_ts, primary));
             resolved = resolved.min(Ts(earliest_commit.0.saturating_sub(1)));
             let since = earliest_commit.max(*txn.first_seen.get_or_insert(now));
             if now.physical_ms() >= since.physical_ms() + STALLED_MS {
@@ -114,6 +123,21 @@ impl Locks {
             }
         }
         resolved
+    }
+
+    fn add_txn(&mut self, key: &[u8], lock: &Lock) -> TxnId {
+        let txn = Txn::new(key, lock);
+        let id = Arc::new((lock.start_ts, txn.sample.primary_lock.clone()));
+        self.memory.grow(txn.memory());
+        self.txns.insert(id.clone(), txn);
+        id
+    }
+
+    fn keys_in(&self, range: &Range) -> impl Iterator<Item = &[u8]> {
+        let from_start = self
+            .keys
+            .range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
+        from_start.map(|(key, _)| &key[..]).take_while(|key| range.contains(key))
     }
 }
 

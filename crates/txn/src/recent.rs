@@ -11,7 +11,7 @@ pub(crate) struct Recent<K, V> {
     capacity: usize,
 }
 
-impl<K: Copy + Ord, V: Copy + Ord> Recent<K, V> {
+impl<K: Clone + Ord, V: Copy + Ord> Recent<K, V> {
     pub fn new(capacity: usize) -> Recent<K, V> {
         Recent {
             entries: BTreeMap::new(),
@@ -35,7 +35,7 @@ impl<K: Copy + Ord, V: Copy + Ord> Recent<K, V> {
         {
             self.entries.remove(&oldest);
         }
-        self.order.push_back(key);
+        self.order.push_back(key.clone());
         self.entries.insert(key, value);
         true
     }

@@ -42,25 +42,39 @@ use crate::recent::Recent;
 
 const CACHE_ENTRIES_MAX: usize = 16_384;
 
-/// The timestamps below which long transactions can no longer commit, as their clients have broadcast them. A heartbeat raises
-/// only the primary lock's `min_commit_ts`, so other regions learn of it from here. One per store.
-pub struct MinCommitTsCache(Mutex<Recent<Ts, Ts>>);
+/// The timestamps below which long transactions can no longer commit, as their clients have broadcast them or as this store
+/// has pushed them. Both raise only the primary lock's `min_commit_ts`, so other regions learn of it from here. One per store.
+pub struct MinCommitTsCache {
+    broadcast: Mutex<Recent<Ts, Ts>>,
+    /// By `start_ts` and primary key, because another tenant can use the same `start_ts`. Tenants cannot broadcast.
+    pushed: Mutex<Recent<(Ts, Bytes), Ts>>,
+}
 
 impl Default for MinCommitTsCache {
     fn default() -> MinCommitTsCache {
-        MinCommitTsCache(Mutex::new(Recent::new(CACHE_ENTRIES_MAX)))
+        MinCommitTsCache {
+            broadcast: Mutex::new(Recent::new(CACHE_ENTRIES_MAX)),
+            pushed: Mutex::new(Recent::new(CACHE_ENTRIES_MAX)),
+        }
     }
 }
 
 impl MinCommitTsCache {
     /// Records that the primary key of the transaction `start_ts` rejects a commit below `min_commit_ts`.
     pub fn raise(&self, start_ts: Ts, min_commit_ts: Ts) {
-        self.0.lock().raise(start_ts, min_commit_ts);
+        self.broadcast.lock().raise(start_ts, min_commit_ts);
+    }
+
+    /// Like [`MinCommitTsCache::raise`], but only for the locks that name this primary key.
+    pub fn raise_with_primary(&self, start_ts: Ts, primary: Bytes, min_commit_ts: Ts) {
+        self.pushed.lock().raise((start_ts, primary), min_commit_ts);
     }
 
     /// Returns the lowest commit timestamp that is known for the transaction, or zero.
-    pub fn get(&self, start_ts: Ts) -> Ts {
-        self.0.lock().get(&start_ts).unwrap_or_default()
+    pub fn get(&self, start_ts: Ts, primary: &Bytes) -> Ts {
+        let broadcast = self.broadcast.lock().get(&start_ts);
+        let pushed = self.pushed.lock().get(&(start_ts, primary.clone()));
+        broadcast.max(pushed).unwrap_or_default()
     }
 }
 
@@ -101,7 +115,7 @@ impl ResolvedTs {
         }
         let earliest_commits = txns
             .into_iter()
-            .map(|((start_ts, _), (lowest, primary_min_commit_ts))| lowest.max(primary_min_commit_ts).max(cache.get(start_ts)));
+            .map(|((start_ts, primary), (lowest, of_primary))| lowest.max(of_primary).max(cache.get(start_ts, &primary)));
         let now = now.min(crate::flashback::resolved_ts_max(view.region()));
         let safe_ts = earliest_commits.fold(now, |safe_ts, commit_ts| safe_ts.min(Ts(commit_ts.0.saturating_sub(1))));
         Ok(ResolvedTs {

@@ -143,12 +143,13 @@ impl Feeds {
         if pushing.len() >= PUSHES_MAX || !pushing.insert(id.clone()) {
             return;
         }
-        let feeds = self.clone();
+        let (feeds, primary) = (self.clone(), lock.primary_lock.clone());
         runtime::spawn(async move {
             if let Some(now) = feeds.stamper.timestamp(runtime::now() + CHECK_TIMEOUT).await
                 && feeds.parts.replicas.push_lock(lock, now).await
             {
-                feeds.parts.txn.min_commit_ts_cache().raise(Ts(id.0), Ts(now.0 + 1));
+                let cache = feeds.parts.txn.min_commit_ts_cache();
+                cache.raise_with_primary(Ts(id.0), primary, Ts(now.0 + 1));
             }
             runtime::sleep(PUSH_PAUSE).await;
             feeds.pushing.lock().remove(&id);
