@@ -391,7 +391,7 @@ impl Applier {
             } else if let Some(flashback) = command.set_flashback {
                 result = self.apply_flashback(epoch, Ts(flashback.start_ts), applied);
             } else if let Some(change) = &command.set_journal {
-                result = self.apply_set_journal(epoch, change);
+                result = self.apply_set_journal(epoch, change)?;
             } else if is_merge(&command) {
                 admin_result = self.apply_merge(position, command, applied, outcome)?;
             } else {
@@ -462,6 +462,7 @@ impl Applier {
             self.replay.extend(changes.iter().cloned());
             self.replay.drain(..self.replay.len().saturating_sub(8));
         }
+        self.announce_deletions(&feed_records)?;
         // One more for the apply state.
         self.batch.reserve(changes.len() + 1);
         for change in changes {

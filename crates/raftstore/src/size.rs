@@ -1,12 +1,13 @@
 //! Measures a region's size and chooses its split keys.
 //!
-//! A scan of each column family takes samples of about equal size. Merged in key order, they show where each part reaches the
+//! A scan of each column family, and of the raw journal, takes samples of about equal size. Merged in key order, they show where each part reaches the
 //! target size. A split key never separates the versions of one user key.
 
 use std::collections::BTreeMap;
 
 use base::codec;
 use bytes::Bytes;
+use engine::kv::{Range, journal};
 use engine::{Cf, Engine, keys};
 use proto::metapb::Region;
 
@@ -72,17 +73,18 @@ impl Weight {
 
 /// Scans a region. This is slow, so call it from a background thread.
 pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine::Result<Measured> {
-    let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
+    let data = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
+    let journal = (journal::CF, journal::engine_range(&Range::of_region(region)));
     let snapshot = engine.snapshot();
     let mut samples: BTreeMap<Bytes, Weight> = BTreeMap::new();
     let mut total = Weight::default();
-    for cf in Cf::DATA {
+    for (cf, (start, end)) in Cf::DATA.map(|cf| (cf, data.clone())).into_iter().chain([journal]) {
         let mut cursor = snapshot.cursor(cf, &start, &end)?;
         cursor.bypass_cache();
         let mut since = Weight::default();
         let mut last = Vec::new();
         let mut sample = |key: &[u8], weight| {
-            let key = keys::region_key(&Bytes::copy_from_slice(key));
+            let key = journal::region_key(key).unwrap_or_else(|| keys::region_key(&Bytes::copy_from_slice(key)));
             samples.entry(safe_boundary(key)).or_default().add(weight);
         };
         cursor.walk(true, &mut |key, value| {

@@ -61,6 +61,11 @@ pub fn is_entry(key: &[u8]) -> bool {
     key.first() == Some(&PREFIX)
 }
 
+/// Returns the region key of an entry, or `None` if the engine key does not belong to the journal.
+pub fn region_key(key: &[u8]) -> Option<Bytes> {
+    Some(codec::decode_bytes(key.strip_prefix(&[PREFIX])?).ok()?.0.into())
+}
+
 /// Returns the engine keys that hold the entries of `range`.
 pub fn engine_range(range: &Range) -> (Bytes, Bytes) {
     let end = if range.end.is_empty() {

@@ -3,24 +3,27 @@
 //! A write to a journaled range must carry a timestamp. A leader that did not know of the range has proposed it without one.
 //! Every replica then rejects the entry, and the writer retries.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base::{RegionId, Ts};
 use bytes::Bytes;
-use engine::Cf;
 use engine::kv::{AppliedBatch, Error as KvError, FeedState, Modify, Range, feed_state, journal};
 use engine::staging::Loaded;
+use engine::{Batch, Cf};
 use proto::ferrite_raft::range_event::Kind;
 use proto::ferrite_raft::{RangeEvent, SetJournal, Stamp};
 use proto::metapb::RegionEpoch;
 
 use super::Applier;
+use crate::space::Need;
 use crate::{Error, Result, region};
 
 /// What one entry adds to the journal and to the region's events.
 #[derive(Default)]
 pub(super) struct FeedRecords {
-    entries: Vec<journal::Entry>,
+    /// By key and timestamp. If a request repeats a key, only its last value is a change.
+    entries: BTreeMap<(Bytes, Ts), Option<Bytes>>,
     events: Vec<RangeEvent>,
 }
 
@@ -82,14 +85,34 @@ impl Applier {
             is_needed.then(|| feed_state::event(Kind::Ingest, raw, &range, ts))
         };
         FeedRecords {
-            entries: Vec::new(),
+            entries: BTreeMap::new(),
             events: [false, true].into_iter().filter_map(event).collect(),
         }
     }
 
+    /// Stores the events of an entry before it deletes their ranges. A scan whose snapshot lacks the deleted versions must find
+    /// the reason there.
+    pub(super) fn announce_deletions(&mut self, records: &FeedRecords) -> Result<()> {
+        if records.events.is_empty() {
+            return Ok(());
+        }
+        if !self.batch.is_empty() {
+            self.write_batch()?;
+        }
+        let (mut state, mut batch) = (FeedState::clone(&self.feed_state), Batch::new());
+        records.events.iter().for_each(|event| state.record(event.clone()));
+        state.write(self.region_id(), &mut batch);
+        // On a full disk, the deletion may be what frees space.
+        let written = self.space.retry(Need::Urgent, || self.engine.write(batch.clone()));
+        written.map_err(|source| Error::Engine { act: "write", source })
+    }
+
     /// Adds records to the batch. It must next be written with the index of their entry.
     pub(super) fn put_feed_records(&mut self, records: FeedRecords) {
-        for (key, value) in records.entries.iter().map(journal::Entry::encode) {
+        for ((key, ts), value) in records.entries {
+            let (key, value) = journal::Entry { key, ts, value }.encode();
+            self.put_bytes += (key.len() + value.len()) as u64;
+            self.put_keys += 1;
             self.batch.put(journal::CF, key, value);
         }
         if !records.events.is_empty() {
@@ -98,23 +121,34 @@ impl Applier {
         }
     }
 
-    pub(super) fn apply_set_journal(&mut self, epoch: RegionEpoch, change: &SetJournal) -> std::result::Result<(), KvError> {
+    pub(super) fn apply_set_journal(
+        &mut self,
+        epoch: RegionEpoch,
+        change: &SetJournal,
+    ) -> Result<std::result::Result<(), KvError>> {
         let region = self.region_id();
         if epoch.version != region::epoch(&self.region).version {
-            return Err(self.epoch_not_match());
+            return Ok(Err(self.epoch_not_match()));
         }
         if self.merging.is_some() {
-            return Err(KvError::Merging { region });
+            return Ok(Err(KvError::Merging { region }));
         }
         match self.clip(&change.start, &change.end) {
             Some(range) if change.enable => self.change_feed_state(|state| state.enable_journal(&range, Ts(change.ts))),
             Some(range) => {
                 self.change_feed_state(|state| state.disable_journal(&range));
                 self.is_feed_reset = true;
+                // No scan may find the range journaled once its entries are gone. A crash repeats the entry.
+                self.write_batch()?;
+                let cleared = self.space.retry(Need::Urgent, || journal::clear(&*self.engine, &range));
+                cleared.map_err(|source| Error::Engine {
+                    act: "clear a range of",
+                    source,
+                })?;
             }
             None => {}
         }
-        Ok(())
+        Ok(Ok(()))
     }
 
     /// Adds the states of a split's new regions, and the remaining state of this one, to the batch.
@@ -145,7 +179,7 @@ impl Applier {
     }
 
     /// Passes a batch that has just been written to the region's observer, if it has one.
-    pub(super) fn notify_observer(&mut self, batch: engine::Batch) {
+    pub(super) fn notify_observer(&mut self, batch: Batch) {
         let (region, events) = (self.region_id(), std::mem::take(&mut self.range_events));
         let is_reset = std::mem::take(&mut self.is_feed_reset);
         match self.registry.tap().observer_of(region) {
@@ -178,7 +212,9 @@ impl Applier {
 
 impl FeedRecords {
     fn add_entry(&mut self, key: &Bytes, ts: Ts, value: Option<&Bytes>) {
-        let (key, value) = (key.clone(), value.cloned());
-        self.entries.push(journal::Entry { key, ts, value });
+        self.entries.insert((key.clone(), ts), value.cloned());
     }
 }
+
+#[cfg(test)]
+mod tests;
