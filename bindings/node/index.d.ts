@@ -106,6 +106,8 @@ export interface WatchOptions extends CallOptions {
   bufferBytesMax?: number
   /** Delivers a transaction that exceeds the buffer in several batches, instead of failing. */
   splitTransactions?: boolean
+  /** Continues if a range deletion has erased changes that the watch had not received, instead of failing. */
+  skipErased?: boolean
   /** Identifies the watch on the dashboard. */
   name?: string
 }

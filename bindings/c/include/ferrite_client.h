@@ -777,8 +777,8 @@ void ferrite_txn_rollback(const struct ferrite_txn *txn,
 
 // Watches the keys from `start` inclusive to `end` exclusive (empty: no bound): `ferrite_result_take_watch`. `options` is NULL
 // or a comma-separated list of `name=value`: `after` (a checkpoint; default now), `snapshot`, `old-values`, `progress-interval`
-// (default 5s), `buffer-bytes-max` (default 64 MiB), `split-transactions`, `name`. With `match=prefix` or `match=key`, `start` is
-// a prefix or the only key, and `end` must be empty.
+// (default 5s), `buffer-bytes-max` (default 64 MiB), `split-transactions`, `skip-erased`, `name`. With `match=prefix` or
+// `match=key`, `start` is a prefix or the only key, and `end` must be empty.
 //
 // # Safety
 // The rules at the top of this header apply.

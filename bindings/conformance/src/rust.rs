@@ -113,7 +113,7 @@ fn error_line(id: u64, failure: Failure) -> Line {
             .with("message", hex(base::log::chain(&error).to_string().as_bytes())),
         Failure::Watch(error) => {
             let class = match error {
-                WatchError::CheckpointTooOld { .. } => "too_old",
+                WatchError::CheckpointTooOld { .. } | WatchError::HistoryErased { .. } => "too_old",
                 WatchError::FeedDisabled => "configuration",
                 _ => "refused",
             };

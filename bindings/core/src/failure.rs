@@ -197,7 +197,9 @@ impl From<WatchError> for Failure {
     fn from(error: WatchError) -> Failure {
         let (class, hint) = match error {
             WatchError::Client(error) => return error.into(),
-            WatchError::CheckpointTooOld { .. } => (Class::TooOld, "discard the copy, and start a new watch with a snapshot"),
+            WatchError::CheckpointTooOld { .. } | WatchError::HistoryErased { .. } => {
+                (Class::TooOld, "discard the copy, and start a new watch with a snapshot")
+            }
             WatchError::FeedDisabled => (Class::Configuration, "enable feeds for the range: retrying does not help"),
             _ => (Class::Refused, error.hint().advice()),
         };

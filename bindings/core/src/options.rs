@@ -78,6 +78,7 @@ pub fn watch(mut range: KeyRange, text: &str) -> Result<(KeyRange, WatchOptions)
             "progress-interval" => options.progress_interval = time(name, value)?,
             "buffer-bytes-max" => options.buffer_bytes_max = parse(name, value, "a number of bytes")?,
             "split-transactions" => options.split_transactions = flag(name, value)?,
+            "skip-erased" => options.skip_erased = flag(name, value)?,
             "name" => options.name = value.to_owned(),
             "match" => {
                 range = match value {
@@ -93,7 +94,7 @@ pub fn watch(mut range: KeyRange, text: &str) -> Result<(KeyRange, WatchOptions)
             _ => {
                 return Err(unknown(
                     name,
-                    "after, snapshot, old-values, progress-interval, buffer-bytes-max, split-transactions, name, match",
+                    "after, snapshot, old-values, progress-interval, buffer-bytes-max, split-transactions, skip-erased, name, match",
                 ));
             }
         }

@@ -129,13 +129,15 @@ class _Watchable:
         progress_interval: float | None = None,
         buffer_bytes_max: int | None = None,
         split_transactions: bool = False,
+        skip_erased: bool = False,
         name: str | None = None,
     ) -> Call[Watch]:
         """Watches a ``key``, a ``prefix``, or the keys from ``start`` inclusive to ``end`` exclusive (empty: no bound).
 
         It delivers the changes ``after`` a checkpoint, or from now on. ``snapshot`` first delivers the values at that time.
         After ``progress_interval`` seconds without a change (default 5), an empty batch reports a newer checkpoint. A transaction
-        that exceeds ``buffer_bytes_max`` (default 64 MiB) is an error, unless ``split_transactions`` is set. ``name`` appears on
+        that exceeds ``buffer_bytes_max`` (default 64 MiB) is an error, unless ``split_transactions`` is set. So is a range
+        deletion that has erased changes which the watch had not received, unless ``skip_erased`` is set. ``name`` appears on
         the dashboard. Raw keys need ``ferrite ctl feed enable`` first."""
         if (prefix is not None) + (key is not None) + bool(start or end) > 1:
             raise TypeError("watch() takes only one of a range, a prefix and a key")
@@ -147,6 +149,7 @@ class _Watchable:
             "progress_interval": None if progress_interval is None else float(progress_interval),
             "buffer_bytes_max": buffer_bytes_max,
             "split_transactions": split_transactions,
+            "skip_erased": skip_erased,
             "name": name,
         }
         return Call(self._native.watch(key or prefix or start, end, _options(options)), Watch)

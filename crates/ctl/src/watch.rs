@@ -43,6 +43,9 @@ pub struct WatchArgs {
     /// Print the previous value with each change.
     #[arg(long, requires = "txn")]
     old_values: bool,
+    /// Continue if a range deletion has erased changes that were not printed yet, instead of failing.
+    #[arg(long, requires = "txn")]
+    skip_erased: bool,
     /// Print a checkpoint after this time without a change, such as 5s.
     #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
     progress: Option<Span>,
@@ -70,6 +73,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
         progress_interval,
         // Each line has its own checkpoint, so batches are not visible.
         split_transactions: true,
+        skip_erased: watch_args.skip_erased,
         name: watch_args.name.clone(),
         ..defaults
     };

@@ -4,7 +4,7 @@
 //!   For raw V1 that is the user key. Otherwise it is the memcomparable encoding, followed by a timestamp if the key is
 //!   versioned.
 //! - In the local column family, `s` holds the store identity. `r`, a big-endian region ID, and `m` or `a` hold the region state
-//!   or the apply state. `f` and a region ID hold the [feed state](crate::kv::FeedState).
+//!   or the apply state. `f` and a region ID hold the [feed state](crate::kv::FeedState), and `u` is [`FEED_UPGRADE`].
 //! - The [raw journal](crate::kv::journal) has the prefix `j`.
 
 use base::RegionId;
@@ -55,6 +55,9 @@ pub fn region_key(data_key: &Bytes) -> Bytes {
 
 /// Key of the store's identity in the local family.
 pub const STORE_IDENT: &[u8] = b"s";
+
+/// Key in the local family that exists while the cluster may have a store that records no range events. Its value is empty.
+pub const FEED_UPGRADE: &[u8] = b"u";
 
 fn region_local(region: RegionId, what: u8) -> Bytes {
     let mut key = [0u8; 10];

@@ -80,7 +80,15 @@ pub fn of_journal(format: &RawFormat, entry: journal::Entry) -> Result<Row, Erro
 }
 
 /// Returns the row of a range event if it concerns the subscription. Fails if it stands for events that were dropped.
-pub fn of_range_event(format: &RawFormat, event: &RangeEvent, subscribed: &Registration) -> Result<Option<Row>, Error> {
+///
+/// `is_caught_up` says that the subscription has sent every earlier change of the range. Otherwise a transactional deletion may
+/// have erased some. Its row then has the checkpoint as its `start_ts`, and is sent even if it is above `end_ts`.
+pub fn of_range_event(
+    format: &RawFormat,
+    event: &RangeEvent,
+    subscribed: &Registration,
+    is_caught_up: bool,
+) -> Result<Option<Row>, Error> {
     let (ts, checkpoint) = (Ts(event.ts), subscribed.checkpoint);
     let range = feed_state::range_of(event).intersection(&subscribed.range);
     let Some(range) = range.filter(|_| event.raw == subscribed.is_raw && ts > checkpoint) else {
@@ -96,11 +104,18 @@ pub fn of_range_event(format: &RawFormat, event: &RangeEvent, subscribed: &Regis
     } else {
         user_range(&range)
     };
-    Ok(range.filter(|_| subscribed.covers(ts)).map(|range| Row {
+    let has_gap = erases_history(event) && !is_caught_up;
+    Ok(range.filter(|_| has_gap || subscribed.covers(ts)).map(|range| Row {
+        start_ts: if has_gap { checkpoint.0 } else { ts.0 },
         key: range.start,
         end_key: range.end,
         ..committed(op, ts)
     }))
+}
+
+/// Returns true if the event removes versions and locks. A raw deletion leaves the journal as it is.
+pub fn erases_history(event: &RangeEvent) -> bool {
+    event.kind() == Kind::Delete && !event.raw
 }
 
 pub fn initialized() -> Row {

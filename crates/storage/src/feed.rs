@@ -2,7 +2,7 @@
 //!
 //! Appliers, sessions and tasks post events to the `inbox`, which never makes them wait. One task steps the hub, on a thread that
 //! may block. `check` confirms leaders for resolved timestamps, `scans` runs incremental scans, `stamps` gives timestamps to the
-//! writes that have none, and `journal` maintains the raw journal.
+//! writes that have none, `journal` maintains the raw journal, and [`upgrade`] waits for the stores of older releases.
 
 mod check;
 mod inbox;
@@ -10,6 +10,7 @@ mod journal;
 mod scans;
 mod session;
 mod stamps;
+pub mod upgrade;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -49,6 +49,10 @@ pub struct WatchOptions {
     /// Delivers a transaction that exceeds the buffer in several batches, instead of failing. All but the last have a
     /// checkpoint below its commit timestamp. Default false.
     pub split_transactions: bool,
+    /// Continues when a deletion of a transactional range has erased changes that the watch had not received, instead of
+    /// failing with [`WatchError::HistoryErased`]. Transactions before that deletion may then lack their keys in its range. A
+    /// copy is correct again once it has applied the deletion. Default false.
+    pub skip_erased: bool,
     /// With API V2, watches all keyspaces. The range and the delivered keys then include the four-byte prefix. It cannot be
     /// combined with `snapshot`. Default false.
     pub all_keyspaces: bool,
@@ -65,6 +69,7 @@ impl Default for WatchOptions {
             progress_interval: Duration::from_secs(5),
             buffer_bytes_max: 64 << 20,
             split_transactions: false,
+            skip_erased: false,
             all_keyspaces: false,
             name: String::new(),
         }
@@ -75,9 +80,16 @@ impl Default for WatchOptions {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// GC has removed changes after the checkpoint, or feeds were enabled for the raw range after it.
+    /// GC has removed changes after the checkpoint, or the checkpoint is from before the range could be watched.
     #[error("checkpoint {checkpoint} is too old, because changes are kept only from {oldest}: start again with a snapshot")]
     CheckpointTooOld { checkpoint: Ts, oldest: Ts },
+    /// A deletion of a transactional range removed versions that the watch may not have received. See
+    /// [`WatchOptions::skip_erased`].
+    #[error(
+        "the range deletion at {commit_ts} may have erased changes that the watch had not received: \
+         start again with a snapshot, or resume with the option skip-erased"
+    )]
+    HistoryErased { commit_ts: Ts },
     /// A transaction does not fit in [`WatchOptions::buffer_bytes_max`]. All earlier changes were delivered.
     #[error(
         "the transaction committed at {commit_ts} exceeds the watch's buffer of {bytes_max} bytes: \
@@ -99,9 +111,10 @@ impl WatchError {
     /// Returns how the caller should handle this error.
     pub fn hint(&self) -> Hint {
         match self {
-            WatchError::CheckpointTooOld { .. } | WatchError::TransactionTooLarge { .. } | WatchError::Invalid { .. } => {
-                Hint::Refused
-            }
+            WatchError::CheckpointTooOld { .. }
+            | WatchError::HistoryErased { .. }
+            | WatchError::TransactionTooLarge { .. }
+            | WatchError::Invalid { .. } => Hint::Refused,
             WatchError::FeedDisabled => Hint::Configuration,
             WatchError::Client(error) => error.hint(),
         }

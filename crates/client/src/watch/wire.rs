@@ -81,6 +81,7 @@ pub(super) fn row(row: &cdcpb::event::Row) -> Result<Row, String> {
         commit_ts,
     };
     Ok(match row.r#type() {
+        LogType::Committed if row.op_type() == OpType::DeleteRange && row.start_ts < row.commit_ts => Row::Erasure(change(row)?),
         LogType::Committed => Row::Committed(change(row)?),
         LogType::Prewrite => Row::Prewrite {
             change: change(row)?,

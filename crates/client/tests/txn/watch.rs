@@ -193,6 +193,7 @@ async fn watches_share_a_stream_and_survive_its_end() {
     let deletion = Row {
         op_type: OpType::DeleteRange.into(),
         value: Bytes::new(),
+        start_ts: 105,
         ..row(LogType::Committed, b"", 105)
     };
     feed.rows(&request, vec![deletion, initialized()]).await;

@@ -79,6 +79,8 @@ async fn watch(cluster: &Cluster, range: &KeyRange, after: Option<Ts>, progress_
         after,
         progress_interval,
         split_transactions: true,
+        // No point before a range deletion is confirmed unless it was read before that deletion.
+        skip_erased: true,
         name: "standby".to_owned(),
         ..WatchOptions::default()
     };

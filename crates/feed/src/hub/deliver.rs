@@ -8,7 +8,6 @@ use engine::kv::{AppliedBatch, RegionView, feed_state, journal};
 use engine::{Cf, Op, keys};
 use proto::cdcpb::event::Row;
 use proto::ferrite_raft::RangeEvent;
-use proto::ferrite_raft::range_event::Kind;
 use txn::{Key, Write};
 
 use super::{Hub, Observed, Parts, Stream, StreamId, Subscription, SubscriptionId};
@@ -44,9 +43,9 @@ impl Hub {
                 delivery.observed.target.leadership.region.clone(),
                 0,
             );
-            applied.batch.ops().iter().try_for_each(|op| delivery.on_op(&view, op))?;
+            // The applier writes its batch before it changes a range, so this one holds only later entries.
             applied.events.iter().for_each(|event| delivery.on_range_event(event));
-            Ok(())
+            applied.batch.ops().iter().try_for_each(|op| delivery.on_op(&view, op))
         });
     }
 
@@ -142,19 +141,24 @@ impl Delivery<'_> {
     }
 
     fn on_range_event(&mut self, event: &RangeEvent) {
-        if event.kind() == Kind::Delete && !event.raw {
-            self.observed.locks.remove_range(&feed_state::range_of(event));
-        }
+        let range = feed_state::range_of(event);
         for id in self.observed.subscriptions.clone() {
             let subscription = &self.subscriptions[&id];
             if self.index <= subscription.scanned_index || !self.streams[&subscription.stream].dialect.has_extensions {
                 continue;
             }
-            match rows::of_range_event(&self.parts.raw_format, event, &subscription.subscribed) {
+            // A lock is a change that was not sent yet, if its transaction has committed at the primary key.
+            let is_locked = |part| self.observed.locks.has_any_in(&part);
+            let is_caught_up =
+                subscription.scanning.is_none() && !range.intersection(&subscription.subscribed.range).is_some_and(is_locked);
+            match rows::of_range_event(&self.parts.raw_format, event, &subscription.subscribed, is_caught_up) {
                 Ok(Some(row)) => self.send(&[id], &row),
                 Ok(None) => {}
                 Err(error) => _ = self.failed.insert(id, error),
             }
+        }
+        if rows::erases_history(event) {
+            self.observed.locks.remove_range(&range);
         }
     }
 

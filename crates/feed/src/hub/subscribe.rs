@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use base::{MonoTime, RegionId, Ts};
 use engine::kv::{self, FeedState, Range, RegionSnapshot, RegionView};
-use engine::{Snapshot, staging};
+use engine::{Cf, Snapshot, keys, staging};
 use proto::cdcpb::event::{Event as Payload, Row};
 use tracing::{debug, warn};
 
@@ -211,6 +211,10 @@ impl Hub {
 
     /// Checks that `snapshot` has every change above the checkpoint, and returns the range events among them.
     fn read_history(&self, snapshot: &dyn Snapshot, subscribed: &Registration, dialect: Dialect) -> Result<Vec<Row>, Error> {
+        if dialect.has_extensions && !subscribed.is_raw && snapshot.get(Cf::Local, keys::FEED_UPGRADE)?.is_some() {
+            let reason = "change feeds start once all stores run release 0.3.0 or later; upgrade or remove the others";
+            return Err(kv::Error::Busy { reason }.into());
+        }
         let (range, checkpoint) = (&subscribed.range, subscribed.checkpoint);
         let state = FeedState::read_with_store_events(snapshot, subscribed.region, range)?;
         // A store raises its safe point before it removes anything, so this covers what the snapshot lacks.
@@ -222,7 +226,7 @@ impl Hub {
             return Err(Error::CheckpointTooOld { checkpoint, oldest });
         }
         let events = state.events().iter().filter(|_| dialect.has_extensions);
-        let row_of = |event| rows::of_range_event(&self.parts.raw_format, event, subscribed).transpose();
+        let row_of = |event| rows::of_range_event(&self.parts.raw_format, event, subscribed, false).transpose();
         events.filter_map(row_of).collect()
     }
 

@@ -181,7 +181,10 @@ fn describe(payload: Payload) -> Vec<String> {
             (LogType::Initialized, _) => "initialized".to_owned(),
             (_, OpType::Put) => format!("{}={}@{}{old}", text(&row.key), text(&row.value), row.commit_ts),
             (_, OpType::Delete) => format!("delete {}@{}{old}", text(&row.key), row.commit_ts),
-            (_, op) => format!("{op:?} {}..{}@{}", text(&row.key), text(&row.end_key), row.commit_ts),
+            (_, op) => {
+                let erased = if row.start_ts < row.commit_ts { " with a gap" } else { "" };
+                format!("{op:?} {}..{}@{}{erased}", text(&row.key), text(&row.end_key), row.commit_ts)
+            }
         }
     };
     match payload {
@@ -193,6 +196,7 @@ fn describe(payload: Payload) -> Vec<String> {
                     .checkpoint_too_old
                     .map(|old| format!("too old, oldest {}", old.oldest_ts)),
                 error.congested.map(|_| "congested".to_owned()),
+                error.server_is_busy.map(|_| "busy".to_owned()),
                 error.raw_feed_disabled.map(|_| "disabled".to_owned()),
                 error.epoch_not_match.map(|_| "epoch".to_owned()),
                 error.duplicate_request.map(|_| "duplicate".to_owned()),
@@ -220,7 +224,10 @@ fn encoded(start: &str, end: &str) -> Range {
 }
 
 fn lock(key: &'static str, start_ts: Ts) -> impl FnOnce(&mut Batch) {
-    let lock = Lock::new(LockKind::Put, "primary".into(), start_ts, 3000);
+    put_lock(key, Lock::new(LockKind::Put, "primary".into(), start_ts, 3000))
+}
+
+fn put_lock(key: &'static str, lock: Lock) -> impl FnOnce(&mut Batch) {
     move |batch| {
         batch.put(
             Cf::Lock,
@@ -317,6 +324,23 @@ fn locks_hold_the_resolved_ts_until_they_are_released_or_pushed() {
     assert_eq!(fixture.resolve(at(800).0), [format!("0 resolved {}", at(700).0 - 1)]);
     fixture.apply(lock("c", Ts(15)));
     assert!(fixture.resolve(at(900).0).is_empty(), "a late prewrite does not lower it");
+}
+
+#[test]
+fn a_transaction_does_not_advance_another_with_the_same_start_ts() {
+    let mut fixture = Fixture::new(FERRITE);
+    fixture.subscribe(from(1, 5));
+    let mut pushed = Lock::new(LockKind::Put, "b".into(), Ts(10), 3000);
+    pushed.min_commit_ts = Ts(50);
+    fixture.apply(lock("a", Ts(10)));
+    fixture.apply(put_lock("b", pushed));
+    (fixture.hub.parts.min_commit_ts).raise_with_primary(Ts(10), "b".into(), Ts(60));
+    assert_eq!(fixture.resolve(100), ["0 resolved 9"]);
+    fixture.resolve(Ts::compose(600, 0).0);
+    let stalled = Vec::from_iter(fixture.stalled.iter().map(|lock| &lock.primary_lock[..]));
+    assert_eq!(stalled, [&b"b"[..], b"primary"]);
+    fixture.apply(commit("a", None, 11));
+    assert_eq!(fixture.resolve(Ts::compose(700, 0).0), ["1 delete a@11", "0 resolved 59"]);
 }
 
 #[test]
@@ -419,7 +443,7 @@ fn range_events_are_sent_live_and_to_later_subscriptions() {
         range: encoded("c", "x"),
         ..from(request_id, checkpoint)
     };
-    fixture.apply(lock("d", Ts(6)));
+    fixture.apply(lock("b", Ts(6)));
     fixture.subscribe(narrow(1, 5));
     fixture.change_state(
         vec![feed_state::event(Kind::Delete, false, &encoded("a", "e"), Ts(10))],
@@ -434,6 +458,50 @@ fn range_events_are_sent_live_and_to_later_subscriptions() {
         ["1 DeleteRange c..e@10", "1 Ingest f..x@20", "0 resolved 30"]
     );
     assert_eq!(fixture.subscribe(narrow(2, 10)), ["2 Ingest f..x@20", "2 initialized"]);
+}
+
+#[test]
+fn a_range_deletion_reports_that_it_may_have_erased_changes() {
+    let mut fixture = Fixture::new(FERRITE);
+    let narrow = |request_id, start, end| Registration {
+        range: encoded(start, end),
+        ..from(request_id, 5)
+    };
+    fixture.subscribe(narrow(1, "a", "c"));
+    fixture.subscribe(narrow(2, "c", "e"));
+    // Its transaction may have committed at the primary key.
+    fixture.apply(lock("d", Ts(6)));
+    let deletion = feed_state::event(Kind::Delete, false, &encoded("a", "e"), Ts(10));
+    fixture.change_state(vec![deletion], |_| {});
+    assert_eq!(
+        fixture.received(),
+        ["1 DeleteRange a..c@10", "2 DeleteRange c..e@10 with a gap"]
+    );
+    let ends_earlier = Registration {
+        end_ts: Ts(8),
+        ..narrow(3, "a", "c")
+    };
+    assert_eq!(
+        fixture.subscribe(ends_earlier),
+        ["3 DeleteRange a..c@10 with a gap", "3 initialized"]
+    );
+}
+
+#[test]
+fn a_lock_that_follows_a_range_deletion_in_its_batch_holds_the_resolved_ts() {
+    let mut fixture = Fixture::new(FERRITE);
+    fixture.subscribe(from(1, 5));
+    let deletion = feed_state::event(Kind::Delete, false, &encoded("a", "e"), Ts(10));
+    let applied = fixture.write(vec![deletion], lock("b", Ts(20)));
+    fixture.step(applied);
+    assert_eq!(fixture.resolve(30), ["1 DeleteRange a..e@10", "0 resolved 19"]);
+}
+
+#[test]
+fn subscriptions_wait_for_the_end_of_an_upgrade() {
+    let mut fixture = Fixture::new(FERRITE);
+    fixture.apply(|batch| batch.put(Cf::Local, keys::FEED_UPGRADE, ""));
+    assert_eq!(fixture.subscribe(from(1, 5)), ["1 busy"]);
 }
 
 #[test]

@@ -120,6 +120,7 @@ impl StoreNode {
         check_cluster_api(&*link, id, config.server.api_version).await?;
         record_api_version(&disk.dir, config.server.api_version)?;
         disk.maybe_bootstrap(config, &*link, &meta).await?;
+        let is_upgrading = kv_server::feed::upgrade::check(&*link, disk.engine.clone()).await?;
         link.put_store(meta, deadline())
             .await
             .context("register the store with the placement driver")?;
@@ -227,6 +228,7 @@ impl StoreNode {
             raw: raw.clone(),
             txn: txn.clone(),
         });
+        let feed_upgrade = is_upgrading.then(|| tokio::spawn(kv_server::feed::upgrade::wait(link.clone(), feeds.clone())));
         let feed_service = FeedService::new(feeds.clone(), link.clone(), Identity { cluster, store: id });
         Throttle::connect(&[&raw.throttle, &txn.throttle], RaftWriteLimits(raft.clone()));
         let importer = Arc::new(Importer::new(import::Parts {
@@ -329,7 +331,7 @@ impl StoreNode {
         };
         let space_watcher = tokio::spawn(watcher.run());
         info!(store_id = id.0, %address, cluster_id = cluster.0, regions = raft.counts().0, "store started");
-        let node = StoreNode {
+        let mut node = StoreNode {
             id,
             address,
             running,
@@ -353,6 +355,7 @@ impl StoreNode {
             ],
             _metrics: metrics,
         };
+        node.tasks.extend(feed_upgrade);
         node.register_status(status, config.server.api_version, disk.dir);
         status.part_ready(STORE);
         Ok(node)

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use base::Ts;
 use bytes::Bytes;
-use client::{Keyspace, ScanOptions, Ttl, TxnOptions};
+use client::{Keyspace, ScanOptions, Ttl, TxnOptions, WatchError, WatchOptions};
 use futures::TryStreamExt;
 
 use super::*;
@@ -136,9 +137,30 @@ async fn check_fixture(release: &str, version: &str) {
             let ttl = raw.ttl("key-001").await.unwrap();
             assert!(matches!(ttl, Some(Ttl::Left(left)) if left > CENTURY / 2), "{ttl:?}");
         }
+        if version != "v1ttl" {
+            check_watches(&txn).await;
+        }
         assert_eq!(cluster.nodes[0].regions(), 2);
         cluster.nodes[0].kill();
     }
+}
+
+/// The releases record no range deletions, so a watch can start only after the upgrade.
+async fn check_watches(client: &TxnClient) {
+    let first_batch = async |after| {
+        let options = WatchOptions {
+            after: Some(after),
+            progress_interval: Duration::ZERO,
+            ..WatchOptions::default()
+        };
+        let mut watch = client.watch("k".."l", options).await.unwrap();
+        tokio::time::timeout(TIMEOUT, watch.try_next()).await.unwrap()
+    };
+    let too_old = first_batch(Ts(1)).await;
+    let Err(WatchError::CheckpointTooOld { oldest, .. }) = too_old else {
+        panic!("{too_old:?}");
+    };
+    assert_eq!(first_batch(oldest).await.unwrap().unwrap().changes, []);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -229,7 +229,11 @@ async fn a_destroyed_range_is_reported_after_a_restart() {
     let mut setup = Setup::v1();
     let client = setup.own().await;
     let start = put(&client, "b", "gone", TxnOptions::default()).await;
-    let mut live = client.watch("a".."c", after(start)).await.expect("watch");
+    let skip_erased = WatchOptions {
+        skip_erased: true,
+        ..after(start)
+    };
+    let mut live = client.watch("a".."c", skip_erased.clone()).await.expect("watch");
     for (_, store) in &mut Replicas::of(&setup, "a").await.peers {
         let request = UnsafeDestroyRangeRequest {
             start_key: "b".into(),
@@ -256,7 +260,29 @@ async fn a_destroyed_range_is_reported_after_a_restart() {
     must_report(&mut live).await;
     setup.cluster.nodes.iter_mut().for_each(|node| node.kill());
     setup.cluster.start_all();
-    must_report(&mut client.watch("a".."c", after(start)).await.expect("watch")).await;
+    must_report(&mut client.watch("a".."c", skip_erased).await.expect("watch")).await;
+    let resumed = changes_until(&mut client.watch("a".."c", after(start)).await.expect("watch"), end).await;
+    assert!(matches!(resumed, Err(WatchError::HistoryErased { .. })), "{resumed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flashback_arrives_as_one_transaction() {
+    let setup = Setup::v1();
+    let client = setup.own().await;
+    let target = put(&client, "a", "kept", TxnOptions::default()).await;
+    put(&client, "a", "mistake", TxnOptions::default()).await;
+    let start = put(&client, "z", "mistake", TxnOptions::default()).await;
+    let mut watch = client.watch(.., after(start)).await.expect("watch");
+    changes_until(&mut watch, Ts(start.0 + 1)).await.expect("progress");
+    must_run(&setup, &["flashback", "--to-time", &target.to_string(), "--yes"]);
+    let end = client.timestamp().await.expect("a timestamp");
+    let mut batches = Vec::new();
+    while watch.checkpoint() < end {
+        let next = Ts(watch.checkpoint().0 + 1);
+        batches.push(changes_until(&mut watch, next).await.expect("changes"));
+    }
+    batches.retain(|changes| !changes.is_empty());
+    assert_eq!(batches, [["a=kept", "delete z"]]);
 }
 
 /// Writes to a journaled range, moves it to a new store by a Raft snapshot, and watches it there from the beginning.

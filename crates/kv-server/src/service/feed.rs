@@ -24,7 +24,8 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::envelope::Envelope;
 use super::{Arrival, Identity};
-use crate::pd_client::{PdLink, deadline};
+use crate::feed::upgrade::find_old_store;
+use crate::pd_client::PdLink;
 
 /// A request has two keys and a name.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -100,10 +101,9 @@ impl FeedService {
 
     /// Returns why the cluster cannot journal raw writes. An older store would neither write nor receive the journal.
     async fn find_obstacle(&self) -> Result<Option<String>, Status> {
-        let stores = self.link.stores(deadline()).await;
-        let stores = stores.map_err(|error| Status::unavailable(base::log::chain(&error).to_string()))?;
-        let outdated = (stores.iter()).find(|store| pd::upgrade::store_level(store) < pd::upgrade::STORE_LEVEL_JOURNAL);
-        Ok(outdated.map(|store| format!("store {} does not support raw feeds; upgrade or remove it first", store.id)))
+        let old = find_old_store(&*self.link).await;
+        let old = old.map_err(|error| Status::unavailable(base::log::chain(&error).to_string()))?;
+        Ok(old.map(|store| format!("store {store} does not support raw feeds; upgrade or remove it first")))
     }
 }
 

@@ -20,6 +20,7 @@ use engine::kv::{self, FeedState, Kv, Range, Tap, feed_state};
 use engine::{Batch, Engine};
 use feed::Event;
 use parking_lot::Mutex;
+use proto::ferrite_raft::RangeEvent;
 use proto::ferrite_raft::range_event::Kind;
 use txn::concurrency::ConcurrencyManager;
 
@@ -124,6 +125,15 @@ impl Stamper {
         self.in_flight.lock().writes.values().copied().collect()
     }
 
+    /// Adds events to the store's own [`FeedState`], atomically with `batch`, and syncs. May block.
+    pub(super) fn record_store_events(&self, engine: &dyn Engine, events: &[RangeEvent], mut batch: Batch) -> engine::Result<()> {
+        let _exclusive = self.store_state.lock();
+        let mut state = FeedState::read(&*engine.snapshot(), feed_state::STORE)?;
+        events.iter().for_each(|event| state.record(event.clone()));
+        state.write(feed_state::STORE, &mut batch);
+        engine.write(batch).and_then(|()| engine.sync())
+    }
+
     async fn begin(self: &Arc<Self>, region: RegionId, deadline: MonoTime) -> Result<Stamp, kv::Error> {
         let mut stamp = {
             let mut in_flight = self.in_flight.lock();
@@ -153,13 +163,7 @@ impl Stamp {
         let events: Vec<_> = kinds
             .map(|raw| feed_state::event(Kind::Delete, raw, range, self.ts))
             .collect();
-        let record = || {
-            let _exclusive = self.stamper.store_state.lock();
-            let (mut state, mut batch) = (FeedState::read(&*engine.snapshot(), feed_state::STORE)?, Batch::new());
-            events.iter().for_each(|event| state.record(event.clone()));
-            state.write(feed_state::STORE, &mut batch);
-            engine.write(batch).and_then(|()| engine.sync())
-        };
+        let record = || self.stamper.record_store_events(engine, &events, Batch::new());
         let result = match record() {
             Ok(()) => destroy(),
             // The disk is full, and the deletion may free the space for the record.

@@ -46,6 +46,8 @@ impl Feeds {
             after,
             progress_interval: PROGRESS_INTERVAL,
             split_transactions: true,
+            // The log records a gap before each range deletion.
+            skip_erased: true,
             all_keyspaces: !is_txn && self.api == ApiVersion::V2,
             name: FEED_NAME.to_owned(),
             ..WatchOptions::default()

@@ -18,6 +18,8 @@ pub(in crate::watch) enum Row {
     Outcome(Outcome),
     /// A complete change.
     Committed(Change),
+    /// A range deletion that may have removed changes before the registration could send them.
+    Erasure(Change),
     /// The incremental scan has ended.
     Initialized,
 }
@@ -70,7 +72,7 @@ impl Matcher {
                 self.bytes += outcome.size();
                 self.early.push(outcome);
             }
-            Row::Committed(change) => sorter.insert(change)?,
+            Row::Committed(change) | Row::Erasure(change) => sorter.insert(change)?,
             Row::Initialized => {
                 self.is_initialized = true;
                 self.flush_early(sorter)?;

@@ -222,6 +222,10 @@ impl Machine {
         };
         let watch_id = span.watch;
         let watch = self.watches.get_mut(&watch_id).expect("a span has a watch");
+        let rows = Vec::from_iter(rows.into_iter().filter_map(|row| spans::clip(row, &span.range)));
+        if let Some(commit_ts) = rows.iter().find_map(|row| watch.gap_before(row)) {
+            return self.fail(watch_id, WatchError::HistoryErased { commit_ts });
+        }
         if registration.initialized_at.is_none() && rows.iter().any(|row| matches!(row, Row::Initialized)) {
             if registration.checkpoint < oldest {
                 return self.on_too_old(id, oldest);
@@ -233,8 +237,7 @@ impl Machine {
             }
         }
         watch.pending_bytes -= registration.matcher.bytes();
-        let mut rows = rows.into_iter().filter_map(|row| spans::clip(row, &span.range));
-        let result = rows.try_for_each(|row| registration.matcher.on_row(row, &mut watch.sorter));
+        let result = (rows.into_iter()).try_for_each(|row| registration.matcher.on_row(row, &mut watch.sorter));
         watch.pending_bytes += registration.matcher.bytes();
         match result.and_then(|()| self.limit_pending(watch_id)) {
             Ok(()) => self.update(watch_id),
@@ -414,6 +417,13 @@ impl Machine {
 }
 
 impl WatchState {
+    /// Returns the timestamp of a range deletion that must end the watch. One that is buffered came from an earlier registration,
+    /// after all changes that it erased.
+    fn gap_before(&self, row: &Row) -> Option<Ts> {
+        let Row::Erasure(deletion) = row else { return None };
+        (!self.options.skip_erased && !self.sorter.covers(deletion)).then_some(deletion.commit_ts)
+    }
+
     fn has_batch(&self) -> bool {
         self.sorter.has_ready() || (self.progress_at.is_none() && self.sorter.ready_checkpoint() > self.reported)
     }

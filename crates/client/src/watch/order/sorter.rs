@@ -128,6 +128,25 @@ impl Sorter {
         self.resolved = self.resolved.max(ts);
     }
 
+    /// Returns true if the buffered parts of a range event cover all of `part`.
+    pub fn covers(&self, part: &Change) -> bool {
+        let first = Position {
+            commit_ts: part.commit_ts,
+            place: Place::Range(part.kind, Bytes::new()),
+        };
+        let mut covered_to = &part.key;
+        for known in self.changes.range(first..).map(|(_, known)| known) {
+            if (known.kind, known.commit_ts) != (part.kind, part.commit_ts) || known.key > covered_to {
+                break;
+            }
+            if !ends_later(&part.end_key, &known.end_key) {
+                return true;
+            }
+            covered_to = covered_to.max(&known.end_key);
+        }
+        false
+    }
+
     /// Returns true if no change is buffered.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()

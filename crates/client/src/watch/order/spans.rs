@@ -207,7 +207,7 @@ impl Span {
 pub(super) fn clip(mut row: Row, range: &KeyRange) -> Option<Row> {
     let contains = |key: &Bytes| range.start <= key && (range.end.is_empty() || *key < range.end);
     let is_inside = match &mut row {
-        Row::Committed(change) if change.kind.is_range() => {
+        Row::Committed(change) | Row::Erasure(change) if change.kind.is_range() => {
             let part = KeyRange {
                 start: change.key.clone().max(range.start.clone()),
                 end: min_end(&change.end_key, &range.end),
@@ -216,7 +216,7 @@ pub(super) fn clip(mut row: Row, range: &KeyRange) -> Option<Row> {
             (change.key, change.end_key) = (part.start, part.end);
             is_inside
         }
-        Row::Prewrite { change, .. } | Row::Committed(change) => contains(&change.key),
+        Row::Prewrite { change, .. } | Row::Committed(change) | Row::Erasure(change) => contains(&change.key),
         Row::Outcome(outcome) => contains(&outcome.key),
         Row::Initialized => true,
     };

@@ -203,6 +203,49 @@ fn range_event_is_clipped_joined_and_follows_the_keys() {
 }
 
 #[test]
+fn erased_changes_are_an_error_unless_they_may_be_skipped() {
+    let deletion = delete_range("b", "x", 20);
+    for skip_erased in [false, true] {
+        let mut script = Script::new(WatchOptions {
+            skip_erased,
+            ..Default::default()
+        });
+        let span = script.locate(1, "").span;
+        script.rows(
+            span,
+            [Row::Erasure(deletion.clone()), Row::Committed(put("a", 15)), Row::Initialized],
+        );
+        script.resolve(&[1], 30);
+        match script.take().expect("a batch or an error") {
+            Ok(batch) => assert!(skip_erased && batch.changes == [put("a", 15), deletion.clone()], "{batch:?}"),
+            Err(error) => assert!(!skip_erased && matches!(error, WatchError::HistoryErased { commit_ts: Ts(20) })),
+        }
+    }
+}
+
+#[test]
+fn a_deletion_that_arrived_live_may_be_replayed_after_a_merge() {
+    for (right_start, has_gap) in [("m", false), ("n", true)] {
+        let mut script = Script::new(WatchOptions::default());
+        let (left, right) = (script.register(1, "m"), script.register(2, ""));
+        let (erased, whole) = (put("c", 15), delete_range("b", "x", 20));
+        script.commit(left, &[&erased, &delete_range("b", "m", 20)]);
+        script.commit(right, &[&delete_range(right_start, "x", 20)]);
+        script.machine.retry(left);
+        script.machine.retry(right);
+        script.locate(3, "");
+        let joined = script.locate(3, "").span;
+        script.rows(joined, [Row::Erasure(whole.clone()), Row::Initialized]);
+        script.resolve(&[3], 30);
+        if has_gap {
+            assert!(matches!(script.take(), Some(Err(WatchError::HistoryErased { .. }))));
+        } else {
+            script.must_deliver(&[&erased, &whole], 30);
+        }
+    }
+}
+
+#[test]
 fn prewrites_are_matched_as_tikv_sends_them() {
     let mut script = Script::new(WatchOptions::default());
     let span = script.locate(1, "").span;

@@ -47,7 +47,7 @@ public final class WatchOptions {
         return with("progress-interval", interval);
     }
 
-    /** Sets an option by name: also {@code buffer-bytes-max}, {@code split-transactions} and {@code name}. */
+    /** Sets an option by name: also {@code buffer-bytes-max}, {@code split-transactions}, {@code skip-erased} and {@code name}. */
     public WatchOptions with(String name, Object value) {
         options.with(name, value);
         return this;
