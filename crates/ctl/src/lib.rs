@@ -249,7 +249,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         _ => {}
     }
     if let Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) = args.command {
-        let client = connect_txn(&args).await?;
+        let client = connect_txn(&args).await.map_err(advise)?;
         let done = match &args.command {
             Command::Mvcc { key } => locks::mvcc(&client, &mut out, key).await,
             Command::Locks(locks) => locks::locks(&client, &mut out, locks).await,
@@ -257,9 +257,9 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         };
         return finish(done, out);
     }
-    let (client, time) = (connect(&args).await?, args.timeout.0);
+    let (client, time) = (connect(&args).await.map_err(advise)?, args.timeout.0);
     let txn = if args.command.names_txn_keys() {
-        Some(connect_txn(&args).await?)
+        Some(connect_txn(&args).await.map_err(advise)?)
     } else {
         None
     };
@@ -372,15 +372,11 @@ fn options(args: &Args) -> ClientOptions {
 }
 
 async fn connect(args: &Args) -> anyhow::Result<RawClient> {
-    RawClient::connect(&endpoints(args), options(args))
-        .await
-        .map_err(|error| advise(error.into()))
+    Ok(RawClient::connect(&endpoints(args), options(args)).await?)
 }
 
 async fn connect_txn(args: &Args) -> anyhow::Result<TxnClient> {
-    TxnClient::connect(&endpoints(args), options(args))
-        .await
-        .map_err(|error| advise(error.into()))
+    Ok(TxnClient::connect(&endpoints(args), options(args)).await?)
 }
 
 /// Adds advice to an error that does not include any.

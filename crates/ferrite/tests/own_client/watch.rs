@@ -119,6 +119,10 @@ fn ctl_prints_changes_and_resumes() {
         "{rejected:?}"
     );
 
+    let tls = ["--ca-path", "missing", "--cert-path", "missing", "--key-path", "missing"];
+    let message = String::from_utf8(cluster.ctl(&[&tls[..], &["watch"]].concat()).stderr).expect("UTF-8");
+    assert_eq!(message.matches("check --ca-path").count(), 1, "{message}");
+
     run("feed enable --prefix a");
     run("put a1 first");
     let snapshot = run("watch --prefix a --snapshot --limit 1");
