@@ -79,38 +79,36 @@ pub fn of_journal(format: &RawFormat, entry: journal::Entry) -> Result<Row, Erro
     })
 }
 
-/// Returns the row of a range event if it concerns the subscription. Fails if it stands for events that were dropped.
+/// Returns the row of a range event if it concerns the subscription.
 ///
 /// `is_caught_up` says that the subscription has sent every earlier change of the range. Otherwise a transactional deletion may
 /// have erased some. Its row then has the checkpoint as its `start_ts`, and is sent even if it is above `end_ts`.
-pub fn of_range_event(
-    format: &RawFormat,
-    event: &RangeEvent,
-    subscribed: &Registration,
-    is_caught_up: bool,
-) -> Result<Option<Row>, Error> {
+pub fn of_range_event(format: &RawFormat, event: &RangeEvent, subscribed: &Registration, is_caught_up: bool) -> Option<Row> {
     let (ts, checkpoint) = (Ts(event.ts), subscribed.checkpoint);
-    let range = feed_state::range_of(event).intersection(&subscribed.range);
-    let Some(range) = range.filter(|_| event.raw == subscribed.is_raw && ts > checkpoint) else {
-        return Ok(None);
-    };
+    let range = overlap(event, subscribed).filter(|_| ts > checkpoint)?;
     let op = match event.kind() {
         Kind::Delete => OpType::DeleteRange,
         Kind::Ingest => OpType::Ingest,
-        Kind::Forgotten => return Err(Error::CheckpointTooOld { checkpoint, oldest: ts }),
+        Kind::Forgotten => return None,
     };
     let range = if event.raw && !format.encodes_keys {
-        Some(range)
+        range
     } else {
-        user_range(&range)
+        user_range(&range)?
     };
     let has_gap = erases_history(event) && !is_caught_up;
-    Ok(range.filter(|_| has_gap || subscribed.covers(ts)).map(|range| Row {
+    (has_gap || subscribed.covers(ts)).then(|| Row {
         start_ts: if has_gap { checkpoint.0 } else { ts.0 },
         key: range.start,
         end_key: range.end,
         ..committed(op, ts)
-    }))
+    })
+}
+
+/// Returns the region keys of a subscription that an event concerns.
+pub fn overlap(event: &RangeEvent, subscribed: &Registration) -> Option<Range> {
+    let range = feed_state::range_of(event).intersection(&subscribed.range);
+    range.filter(|_| event.raw == subscribed.is_raw)
 }
 
 /// Returns true if the event removes versions and locks. A raw deletion leaves the journal as it is.

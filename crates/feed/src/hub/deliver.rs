@@ -151,10 +151,8 @@ impl Delivery<'_> {
             let is_locked = |part| self.observed.locks.has_any_in(&part);
             let is_caught_up =
                 subscription.scanning.is_none() && !range.intersection(&subscription.subscribed.range).is_some_and(is_locked);
-            match rows::of_range_event(&self.parts.raw_format, event, &subscription.subscribed, is_caught_up) {
-                Ok(Some(row)) => self.send(&[id], &row),
-                Ok(None) => {}
-                Err(error) => _ = self.failed.insert(id, error),
+            if let Some(row) = rows::of_range_event(&self.parts.raw_format, event, &subscription.subscribed, is_caught_up) {
+                self.send(&[id], &row);
             }
         }
         if rows::erases_history(event) {

@@ -7,6 +7,8 @@ use base::{MonoTime, RegionId, Ts};
 use engine::kv::{self, FeedState, Range, RegionSnapshot, RegionView};
 use engine::{Cf, Snapshot, keys, staging};
 use proto::cdcpb::event::{Event as Payload, Row};
+use proto::ferrite_raft::RangeEvent;
+use proto::ferrite_raft::range_event::Kind;
 use tracing::{debug, warn};
 
 use super::{
@@ -222,12 +224,18 @@ impl Hub {
         if subscribed.is_raw {
             oldest = oldest.max(state.journaled_since(range).ok_or(Error::RawFeedDisabled)?);
         }
+        let events = if dialect.has_extensions { state.events() } else { &[] };
+        let is_forgotten = |event: &&RangeEvent| event.kind() == Kind::Forgotten && rows::overlap(event, subscribed).is_some();
+        oldest = events
+            .iter()
+            .filter(is_forgotten)
+            .map(|event| Ts(event.ts))
+            .fold(oldest, Ts::max);
         if checkpoint < oldest {
             return Err(Error::CheckpointTooOld { checkpoint, oldest });
         }
-        let events = state.events().iter().filter(|_| dialect.has_extensions);
-        let row_of = |event| rows::of_range_event(&self.parts.raw_format, event, subscribed, false).transpose();
-        events.filter_map(row_of).collect()
+        let row_of = |event| rows::of_range_event(&self.parts.raw_format, event, subscribed, false);
+        Ok(events.iter().filter_map(row_of).collect())
     }
 
     fn remove(&mut self, id: SubscriptionId) -> Option<Subscription> {

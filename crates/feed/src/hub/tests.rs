@@ -423,6 +423,7 @@ fn missing_history_is_an_error() {
         vec![feed_state::event(Kind::Forgotten, false, &encoded("a", "b"), Ts(20))],
         |_| {},
     );
+    assert_eq!(fixture.subscribe(from(1, 9)), ["1 too old, oldest 20"]);
     assert_eq!(fixture.subscribe(from(1, 19)), ["1 too old, oldest 20"]);
     assert_eq!(fixture.subscribe(from(1, 20)), ["1 initialized"]);
     assert_eq!(fixture.resolve(50), ["0 resolved 50"]);

@@ -156,7 +156,9 @@ async fn check_watches(client: &TxnClient) {
         let mut watch = client.watch("k".."l", options).await.unwrap();
         tokio::time::timeout(TIMEOUT, watch.try_next()).await.unwrap()
     };
-    let too_old = first_batch(Ts(1)).await;
+    // GC keeps a day.
+    let an_hour_ago = Ts::compose(client.timestamp().await.unwrap().physical_ms() - 3_600_000, 0);
+    let too_old = first_batch(an_hour_ago).await;
     let Err(WatchError::CheckpointTooOld { oldest, .. }) = too_old else {
         panic!("{too_old:?}");
     };
