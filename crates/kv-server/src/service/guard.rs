@@ -18,6 +18,7 @@ use net::limits;
 use net::tenants::{Caller, Registry, Rights, Rules, Tenant, keyspace_of};
 use proto::errorpb;
 use proto::ferrite_tenant::Access;
+use proto::kvrpcpb::Context;
 use storage::ApiVersion;
 use storage::call::OpKind;
 use storage::error::{self, WireError};
@@ -48,6 +49,8 @@ pub(super) trait Guarded: Sized + Send {
     type Response: GuardedResponse;
     /// For the audit log.
     const ACTION: &str;
+
+    fn context(&self) -> Option<&Context>;
 
     /// Passes all keys and ranges of the request to `check`.
     fn check(&self, check: &mut Check<'_>) -> Verdict;
@@ -121,12 +124,14 @@ impl Handlers {
     ) -> Result<Q::Response, Status> {
         let tenant = caller.tenant();
         if tenant.is_some() || self.guard.is_active() {
-            let time_allowed = limits::time_allowed(arrival.timeout, 0);
+            // A request that expires while it waits would waste its part of the quota.
+            let max_execution_ms = request.context().map_or(0, |context| context.max_execution_duration_ms);
+            let time_allowed = limits::time_allowed(arrival.timeout, max_execution_ms);
             match self.check(tenant.as_ref(), &request, arrival.now, Some(DELAY_MAX.min(time_allowed / 2))) {
                 Ok(Duration::ZERO) => {}
                 Ok(delay) => {
                     Box::pin(tokio::time::sleep(delay)).await;
-                    arrival = arrival.after_delay();
+                    arrival = arrival.after_delay(time_allowed);
                 }
                 Err(rejection) => {
                     let error = rejection.into_wire(tenant.as_ref(), Q::ACTION, request.needs_region_error());

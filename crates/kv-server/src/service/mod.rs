@@ -97,9 +97,9 @@ impl Arrival {
     }
 
     /// Returns the arrival of a request that has waited for a quota. Its deadline stays the same.
-    fn after_delay(self) -> Arrival {
+    fn after_delay(self, time_allowed: Duration) -> Arrival {
         let read = Arrival::read(None);
-        let timeout = self.timeout.map(|timeout| timeout.saturating_sub(read.now.since(self.now)));
+        let timeout = Some(time_allowed.saturating_sub(read.now.since(self.now)));
         Arrival {
             timeout,
             batched: self.batched,

@@ -117,6 +117,7 @@ async fn a_keyspace_is_disabled_enabled_and_deleted() {
 async fn a_full_keyspace_accepts_deletes_and_then_writes_again() {
     let (cluster, shop, txn, other) = start().await;
     fill(&shop, 3).await;
+    assert!(stderr(&cluster.ctl(&["keyspace", "quota", "shop", "--space", "2"])).contains("add a unit"));
     ctl(&cluster, "keyspace quota shop --space 2MiB");
     wait_until("the quota applies", async || shop.put("k", "v").await.is_err()).await;
     assert_refused(shop.put("k", "v").await, "space quota");
@@ -156,6 +157,14 @@ async fn a_rate_quota_paces_only_its_keyspace() {
     let start = MonoTime::now();
     send(&shop, 50).await;
     assert!(MonoTime::now().since(start) >= Duration::from_secs(2));
+    // Requests that would expire in the queue must not take the places of others. The burst accounts for fewer than 20.
+    let (impatient, mut served) = (shop.with_deadline(Duration::from_millis(400)), 0);
+    wait_until("an overloading client is served", async || {
+        let outcomes = futures::future::join_all((0..50).map(|_| impatient.get("k"))).await;
+        served += outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+        served >= 30
+    })
+    .await;
     // At 20 per second, these would exceed their deadline.
     send(&other, 1000).await;
     ctl(&cluster, "keyspace quota shop --rate 0");

@@ -21,6 +21,10 @@ macro_rules! guarded {
             type Response = $response;
             const ACTION: &str = concat!("tikvpb.Tikv/", $rpc);
 
+            fn context(&self) -> Option<&Context> {
+                self.context.as_deref()
+            }
+
             fn check(&self, $check: &mut Check<'_>) -> Verdict {
                 let $request = self;
                 $verdict
@@ -116,11 +120,24 @@ guarded! {
         |_, _| Ok(()), confined: |_| true => ignore_txn_status;
 
     "GetHealthFeedback" GetHealthFeedbackRequest => GetHealthFeedbackResponse: |_, _| Ok(());
-    "GetStoreSafeTS" StoreSafeTsRequest => StoreSafeTsResponse: |_, _| Ok(());
     "PhysicalScanLock" PhysicalScanLockRequest => PhysicalScanLockResponse: |_, check| check.deny_tenants();
     "ReadIndex" ReadIndexRequest => ReadIndexResponse: |_, check| check.deny_tenants();
     "KvPrepareFlashbackToVersion" PrepareFlashbackToVersionRequest => PrepareFlashbackToVersionResponse: |_, check| check.deny_tenants();
     "KvFlashbackToVersion" FlashbackToVersionRequest => FlashbackToVersionResponse: |_, check| check.deny_tenants();
+}
+
+/// The only request without a context.
+impl Guarded for StoreSafeTsRequest {
+    type Response = StoreSafeTsResponse;
+    const ACTION: &str = "tikvpb.Tikv/GetStoreSafeTS";
+
+    fn context(&self) -> Option<&Context> {
+        None
+    }
+
+    fn check(&self, _: &mut Check<'_>) -> Verdict {
+        Ok(())
+    }
 }
 
 /// A reverse scan starts at its upper bound.
