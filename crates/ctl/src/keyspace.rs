@@ -178,6 +178,11 @@ fn fields(keyspace: &KeyspaceMeta) -> Vec<Field> {
     ]
 }
 
+/// Requires a unit, because a forgotten one would set a quota that rejects every put.
 fn parse_space(text: &str) -> Result<ByteSize, String> {
-    if text == "0" { Ok(ByteSize(0)) } else { text.parse() }
+    match text.parse::<u64>() {
+        Ok(0) => Ok(ByteSize(0)),
+        Ok(_) => Err(format!("add a unit, such as {text}GiB")),
+        Err(_) => text.parse(),
+    }
 }

@@ -257,6 +257,10 @@ async fn call<A>(timeout: Duration, call: impl Future<Output = Result<Response<A
         Ok(Err(status)) if status.code() == Code::Unimplemented => Err(anyhow!(
             "PD does not support grants, quotas and the states of keyspaces: upgrade all nodes"
         )),
+        Ok(Err(status)) if std::error::Error::source(&status).is_some() => Err(anyhow!(
+            "lost the connection to the PD leader ({}): a change may have been applied; run the command again",
+            status.message()
+        )),
         Ok(Err(status)) => Err(anyhow!("{}", status.message())),
         Err(_) => Err(anyhow!(
             "the PD leader did not respond within {timeout:?}: a change may still be applied"

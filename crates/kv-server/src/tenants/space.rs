@@ -19,6 +19,8 @@ use super::{INTERVAL, Quotas};
 
 /// How often deleted keyspaces are checked again. A Raft snapshot or a replayed log can bring some of their data back.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause after a failure, which a full disk or an unreachable PD causes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after compacting full keyspaces is this multiple of its duration, and at least [`PAUSE_MIN`].
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_secs(5);
@@ -62,6 +64,7 @@ async fn destroy_deleted(engine: &Arc<dyn Engine>, txn: &Txn, registry: &Registr
                 Ok(true) => info!(keyspace, "destroyed the data of a deleted keyspace"),
                 Ok(false) => {}
                 Err(error) => {
+                    recheck_at = now + RETRY_INTERVAL;
                     let error = format!("{error:#}");
                     warn!(keyspace, error, "failed to destroy a deleted keyspace; will retry");
                 }
