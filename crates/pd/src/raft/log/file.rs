@@ -37,6 +37,8 @@ use super::{Error, HardState, Identity, Snapshot, Stored, Write, old};
 use crate::MemberId;
 
 const FORMAT: u32 = 2;
+/// Format 2, for a snapshot that holds a tenant policy. Older releases would ignore the policy, so they must reject the file.
+const POLICY_FORMAT: u32 = 4;
 /// Enough for several hours of timestamp bounds, which reads depend on.
 const BALLAST_BYTES: u64 = 1 << 20;
 
@@ -232,7 +234,11 @@ fn write_whole(dir: &Path, stored: &Stored, key: &Key) -> Result<(), Error> {
         conf_state: Some(stored.snapshot.conf_state.clone()),
         state: Some(stored.snapshot.state.clone()),
     };
-    let mut bytes = frame::head(SNAPSHOT_MAGIC, seal::format(key));
+    let format = match seal::format(key) {
+        FORMAT if stored.snapshot.state.tenants.is_some() => POLICY_FORMAT,
+        format => format,
+    };
+    let mut bytes = frame::head(SNAPSHOT_MAGIC, format);
     bytes.extend(seal::frame(
         key,
         Purpose::PdSnapshot,
@@ -409,12 +415,17 @@ fn read_file(path: &Path) -> Result<Option<Vec<u8>>, Error> {
 
 fn format(path: &Path, bytes: Option<&[u8]>, magic: &[u8; 8]) -> Result<Option<u32>, Error> {
     let Some(bytes) = bytes else { return Ok(None) };
+    let wanted = if magic == SNAPSHOT_MAGIC {
+        POLICY_FORMAT
+    } else {
+        SEALED_FORMAT
+    };
     match frame::format_of(path, bytes, magic)? {
-        found @ (old::FORMAT | FORMAT | SEALED_FORMAT) => Ok(Some(found)),
+        found if (old::FORMAT..=wanted).contains(&found) => Ok(Some(found)),
         found => Err(Error::Format {
             path: path.display().to_string(),
             found,
-            wanted: SEALED_FORMAT,
+            wanted,
         }),
     }
 }

@@ -224,6 +224,20 @@ fn a_newer_format_is_named() {
     assert!(error.ends_with("has format 4, this version reads up to 3"), "{error}");
 }
 
+/// Release 0.2.0 would skip the policy, and serve every tenant's data to all.
+#[test]
+fn a_snapshot_with_a_tenant_policy_has_a_format_that_older_releases_reject() {
+    let dir = tempfile::tempdir().unwrap();
+    let format = || fs::read(dir.path().join("snapshot")).unwrap()[8];
+    let (mut log, mut write) = (must_begin(dir.path()), snapshot(5, 2, true));
+    assert_eq!(format(), 2);
+    write.snapshot.as_mut().unwrap().state.tenants = Some(Default::default());
+    log.write(&write).unwrap();
+    drop(log);
+    assert_eq!(format(), 4);
+    assert!(must_open(dir.path()).stored().snapshot.state.tenants.is_some());
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
