@@ -4,9 +4,10 @@ use std::fmt;
 
 use bytes::Bytes;
 use client::KeyRange;
-use proto::ferrite_backup::Span;
+use proto::ferrite_backup::{Family, Span};
 use storage::ApiVersion;
 
+use crate::job::Selection;
 use crate::span;
 
 /// The mode byte and the keyspace id, which start every key in API v2.
@@ -42,6 +43,20 @@ impl Coverage {
             },
         }
     }
+
+    /// Describes a span that no user has selected. Unless it is within one keyspace, its keys keep their prefix.
+    pub(crate) fn of_any(api: ApiVersion, span: &Span) -> Coverage {
+        let coverage = Coverage::of(api, std::slice::from_ref(span));
+        let whole = Selection::client_span(coverage.keyspace_id, &KeyRange::default(), span.family() == Family::Txn);
+        if span::select(span, &[whole]).as_ref() == Some(span) {
+            return coverage;
+        }
+        let [start, end] = span::user_bounds(api, span);
+        Coverage {
+            keyspace_id: None,
+            range: KeyRange { start, end },
+        }
+    }
 }
 
 impl fmt::Display for Coverage {
@@ -64,7 +79,18 @@ mod tests {
     use client::Keyspace;
 
     use super::*;
-    use crate::job::Selection;
+
+    #[test]
+    fn only_a_span_within_a_keyspace_is_attributed_to_it() {
+        for (start, end, text) in [
+            (&b"x\0\0\x01a"[..], &b"x\0\0\x02"[..], r#"keys from "a" of keyspace 1"#),
+            (b"x\0\0\x01", b"", r#"keys from "x\x00\x00\x01""#),
+            (b"t\x80\0\0a", b"t\x80\0\0b", r#"keys with prefix "t\x80\x00\x00a""#),
+        ] {
+            let span = Selection::client_span(None, &(start.to_vec()..end.to_vec()).into(), true);
+            assert_eq!(Coverage::of_any(ApiVersion::V2, &span).to_string(), text);
+        }
+    }
 
     #[test]
     fn spans_are_described_as_they_were_selected() {

@@ -11,6 +11,7 @@ use base::Ts;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::{LogSegment, Replacement, Span};
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 use super::sorter::{MEMORY_BYTES, Sorter};
 use super::source::{Part, Source};
@@ -57,20 +58,11 @@ pub async fn open(location: &Location, ts: Ts) -> Result<Source> {
         let names = track.segments.iter().filter(|name| name.to > reach.start && name.from < ts);
         segments.push((reach.start, track.read_all(names).await?));
     }
-    let keyspaces = &mut source.metadata.keyspaces;
-    for keyspace in segments
+    let logged = segments
         .iter()
         .flat_map(|(_, read)| read)
-        .rev()
-        .flat_map(|segment| &segment.keyspaces)
-    {
-        if keyspaces
-            .iter()
-            .all(|known| known.id != keyspace.id && known.name != keyspace.name)
-        {
-            keyspaces.push(keyspace.clone());
-        }
-    }
+        .flat_map(|segment| &segment.keyspaces);
+    source.metadata.keyspaces = keyspaces_at(ts, manifest.keyspaces.iter().chain(logged));
     let is_followed = |part: &Part| log.header.spans.iter().any(|span| span.family == part.span.family);
     if !source.parts.iter().all(is_followed) {
         let base = &base.location;
@@ -111,6 +103,25 @@ fn choose_base<'a>(log: &Log, backups: &'a [Entry], requested: Ts) -> Result<(&'
     })
 }
 
+/// Returns the keyspaces as they were at `ts`, from their recorded `versions`, oldest first.
+///
+/// A segment has the keyspaces of the moment when it was written. That is later than its changes, by hours if the follower was
+/// catching up, so a version may show a deletion that had not happened yet.
+fn keyspaces_at<'a>(ts: Ts, versions: impl Iterator<Item = &'a KeyspaceMeta>) -> Vec<KeyspaceMeta> {
+    let (seconds, mut keyspaces) = ((ts.physical_ms() / 1000) as i64, BTreeMap::<u32, KeyspaceMeta>::new());
+    for version in versions {
+        let known = keyspaces.entry(version.id).or_insert_with(|| KeyspaceMeta {
+            state: KeyspaceState::Enabled.into(),
+            state_changed_at: version.created_at,
+            ..version.clone()
+        });
+        if (known.state_changed_at..seconds).contains(&version.state_changed_at) {
+            known.clone_from(version);
+        }
+    }
+    keyspaces.into_values().collect()
+}
+
 impl Replay {
     /// Returns an error if the log does not determine all of the `selected` keys.
     pub async fn find_gap(&self, selected: &[Span]) -> Result<Option<Error>> {
@@ -123,7 +134,7 @@ impl Replay {
         let around = merged.into_iter().find(|times| times.contains(self.ts));
         let around = around.expect("a union contains its parts");
         Ok(Some(Error::Gap {
-            keys: Coverage::of(self.log.api(), gap.span.as_slice()),
+            keys: Coverage::of_any(self.log.api(), &gap.span.clone().unwrap_or_default()),
             before: log::time(Ts(around.from.0 - 1)),
             after: log::time(Ts(around.to.0.saturating_add(Ts::compose(1, 0).0))),
         }))
@@ -180,7 +191,8 @@ impl Replay {
         replaced: Replaced,
         report: Report<'_>,
     ) -> Result<Sorter> {
-        let mut sorter = Sorter::new(selected.family(), MEMORY_BYTES).map_err(Error::TemporaryFile)?;
+        let key = track.directory.location.key().cloned();
+        let mut sorter = Sorter::new(selected.family(), MEMORY_BYTES, key).map_err(Error::TemporaryFile)?;
         let (files, end) = (segments.iter().flat_map(|segment| &segment.changes), self.ts);
         let phase = if log::track_name(&selected) == "txn" {
             "sort"
@@ -283,6 +295,26 @@ mod tests {
             family: 0,
             start: start.into(),
             end: end.into(),
+        }
+    }
+
+    #[test]
+    fn a_keyspace_has_its_state_of_the_restored_time() {
+        use KeyspaceState::{Disabled, Enabled, Tombstone};
+        let versions = [(1, Enabled, 0), (1, Disabled, 10), (1, Tombstone, 20), (2, Tombstone, 20)];
+        let versions = versions.map(|(id, state, state_changed_at)| KeyspaceMeta {
+            id,
+            state: state.into(),
+            state_changed_at,
+            ..KeyspaceMeta::default()
+        });
+        for (seconds, expected) in [(10, [Enabled; 2]), (11, [Disabled, Enabled]), (21, [Tombstone; 2])] {
+            let keyspaces = keyspaces_at(Ts::compose(seconds * 1000, 0), versions.iter());
+            assert_eq!(
+                Vec::from_iter(keyspaces.iter().map(KeyspaceMeta::state)),
+                expected,
+                "{seconds}"
+            );
         }
     }
 

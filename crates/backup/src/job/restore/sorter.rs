@@ -1,6 +1,7 @@
 //! [`Sorter`]: reduces the changes of a log to the latest one of each key, in key order, with bounded memory.
 //!
-//! It is an external merge sort. The sorted runs and the result are in one temporary file, which has no name.
+//! It is an external merge sort. The sorted runs and the result are in one temporary file, which has no name. If the backup has a
+//! key, that file is encrypted with it.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,10 +11,12 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use crypto::MasterKey;
 use proto::ferrite_backup::{DataFile, Family, Span};
 
 use crate::data_file::Encoder;
 use crate::envelope;
+use crate::error::Defect;
 use crate::log::changes::{self, Change};
 
 /// The changes in memory become a run at this size.
@@ -29,8 +32,15 @@ const NAME: &str = "sorted-changes";
 #[derive(Clone)]
 pub struct Chunk {
     pub file: DataFile,
-    spill: Arc<File>,
+    spill: Arc<Spill>,
     offset: u64,
+    stored_bytes: usize,
+}
+
+/// The temporary file.
+struct Spill {
+    file: File,
+    key: Option<MasterKey>,
 }
 
 pub struct Sorter {
@@ -39,27 +49,29 @@ pub struct Sorter {
     memory_bytes: usize,
     memory_bytes_max: usize,
     runs: Vec<Vec<Chunk>>,
-    spill: Arc<File>,
+    spill: Arc<Spill>,
     spill_bytes: u64,
 }
 
 impl Chunk {
     pub fn read(&self) -> io::Result<Bytes> {
-        let mut content = vec![0; self.file.size as usize];
-        self.spill.read_exact_at(&mut content, self.offset)?;
-        Ok(content.into())
+        let mut stored = vec![0; self.stored_bytes];
+        self.spill.file.read_exact_at(&mut stored, self.offset)?;
+        let decrypted = envelope::decrypt(self.spill.key.as_ref(), NAME, &stored).map_err(corrupt)?;
+        Ok(decrypted.unwrap_or(stored).into())
     }
 }
 
 impl Sorter {
-    pub fn new(family: Family, memory_bytes_max: usize) -> io::Result<Sorter> {
+    pub fn new(family: Family, memory_bytes_max: usize, key: Option<MasterKey>) -> io::Result<Sorter> {
+        let file = tempfile::tempfile()?;
         Ok(Sorter {
             family,
             memory: Vec::new(),
             memory_bytes: 0,
             memory_bytes_max,
             runs: Vec::new(),
-            spill: Arc::new(tempfile::tempfile()?),
+            spill: Arc::new(Spill { file, key }),
             spill_bytes: 0,
         })
     }
@@ -115,17 +127,27 @@ impl Sorter {
                 encoder.push(last.version());
             }
             let (file, content) = encoder.finish(NAME.to_owned()).expect("it has a change");
-            self.spill.write_all_at(&content, self.spill_bytes)?;
             let span = Span {
                 family: self.family.into(),
                 start,
                 end: [&last.key[..], &[0]].concat().into(),
             };
-            let (spill, offset) = (self.spill.clone(), self.spill_bytes);
-            chunks.push((span, Chunk { file, spill, offset }));
-            self.spill_bytes += content.len() as u64;
+            chunks.push((span, self.append(file, &content)?));
         }
         Ok(chunks)
+    }
+
+    fn append(&mut self, file: DataFile, content: &[u8]) -> io::Result<Chunk> {
+        let encrypted = self.spill.key.as_ref().map(|key| envelope::encrypt(key, NAME, content));
+        let (stored, offset) = (encrypted.as_deref().unwrap_or(content), self.spill_bytes);
+        self.spill.file.write_all_at(stored, offset)?;
+        self.spill_bytes += stored.len() as u64;
+        Ok(Chunk {
+            file,
+            spill: self.spill.clone(),
+            offset,
+            stored_bytes: stored.len(),
+        })
     }
 }
 
@@ -136,12 +158,16 @@ fn read_run(chunks: Vec<Chunk>) -> Run {
     let read = |chunk: Chunk| {
         let content = chunk.read()?;
         let decoded = envelope::open(&content).and_then(|(body, _)| changes::decode(body, |_| true));
-        decoded.map_err(|defect| io::Error::other(format!("it {defect}")))
+        decoded.map_err(corrupt)
     };
     Box::new(chunks.into_iter().flat_map(move |chunk| match read(chunk) {
         Ok(changes) => Vec::from_iter(changes.into_iter().map(Ok)),
         Err(error) => vec![Err(error)],
     }))
+}
+
+fn corrupt(defect: Defect) -> io::Error {
+    io::Error::other(format!("it {defect}"))
 }
 
 /// Yields the latest change of each key. A later run wins a tie.
@@ -202,6 +228,22 @@ mod tests {
     use crate::span;
 
     #[test]
+    fn with_a_key_the_temporary_file_has_no_plain_text() {
+        // Compression leaves text without repetitions as it is.
+        const VALUE: &str = "qZ3k8VwLr5TnB0xHf7GdYs2M";
+        for key in [None, MasterKey::from_bytes(&[7; 32])] {
+            let changes = Vec::from(["a", "b"].map(|key| Change::for_test(key, Some(VALUE), 2)));
+            let mut sorter = Sorter::new(Family::Txn, 1, key.clone()).unwrap();
+            sorter.extend(changes.clone()).unwrap();
+            let (_, chunk) = sorter.finish(&[]).unwrap().remove(0);
+            let stored = io::Read::bytes(io::BufReader::new(&chunk.spill.file));
+            let text = String::from_iter(stored.map(|byte| char::from(byte.unwrap())));
+            assert_eq!(text.contains(VALUE), key.is_none());
+            assert_eq!(Vec::from_iter(read_run(vec![chunk]).map(Result::unwrap)), changes);
+        }
+    }
+
+    #[test]
     fn the_result_is_the_same_with_any_amount_of_memory() {
         let mut random = StdRng::seed_from_u64(1);
         let changes = Vec::from_iter((0..2000).map(|n| {
@@ -216,7 +258,7 @@ mod tests {
             }
         }
         for memory_bytes in [1000, 20_000, MEMORY_BYTES] {
-            let mut sorter = Sorter::new(Family::Txn, memory_bytes).unwrap();
+            let mut sorter = Sorter::new(Family::Txn, memory_bytes, None).unwrap();
             sorter.extend(changes.clone()).unwrap();
             let chunks = sorter
                 .finish(&["k100".into(), "k1000".into(), "k200".into(), "z".into()])
