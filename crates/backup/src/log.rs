@@ -6,12 +6,13 @@
 //! Range deletions and ingestions create no versions, so a segment records them as *replacements* of their range. For an
 //! ingestion, the stores export the range again. Two cases leave a *gap*, an interval in which the log does not determine a range:
 //!
-//! - A range deletion also destroys the versions that the follower has not read yet.
+//! - A transactional range deletion also destroys the versions that the follower has not read yet.
 //! - Raw data has no snapshots, so an exported range is exact only once the changes made during the export are applied.
 //!
 //! `window` computes what can be restored from the names of the files alone. `docs/reference/formats.md` describes them.
 
 pub(crate) mod changes;
+mod gaps;
 pub(crate) mod name;
 mod verify;
 pub(crate) mod window;
@@ -88,11 +89,11 @@ pub async fn windows(location: &Location, backups: &[Entry]) -> Result<Option<Wi
     };
     let windows = log.windows(backups);
     let mut gaps = Vec::<Gap>::new();
-    for gap in log.gaps(windows.first().map_or(Ts::MAX, |window| window.from)).await? {
-        let (times, span) = (Interval::of_gap(&gap), gap.span.unwrap_or_default());
+    let recorded = log.gaps(windows.first().map_or(Ts::MAX, |window| window.from)).await?;
+    for (times, span) in gaps::merge(recorded) {
         gaps.extend(windows.iter().filter_map(|window| window.intersect(times)).map(|times| Gap {
             times,
-            keys: Coverage::of(log.api(), std::slice::from_ref(&span)),
+            keys: Coverage::of_any(log.api(), &span),
             data: track_name(&span),
         }));
     }

@@ -1,0 +1,62 @@
+//! Merges gaps for display. The log has one for each region that a range deletion or an ingestion has covered.
+
+use proto::ferrite_backup::{Gap, Span};
+
+use super::{Interval, window};
+use crate::span;
+
+/// Joins the gaps that overlap in time and whose keys overlap or touch. The result covers them, and may cover slightly more.
+pub fn merge(gaps: Vec<Gap>) -> Vec<(Interval, Span)> {
+    let with_times = |gap: Gap| (Interval::of_gap(&gap), gap.span.unwrap_or_default());
+    let mut gaps = Vec::from_iter(gaps.into_iter().map(with_times).filter(|(times, _)| times.from <= times.to));
+    let periods = window::union(gaps.iter().map(|(times, _)| *times).collect());
+    let period = |times: &Interval| periods.partition_point(|period| period.to < times.from);
+    gaps.sort_by_cached_key(|(times, span)| (period(times), span.family, span.start.clone()));
+    gaps.dedup_by(|(times, span), (merged_times, merged)| {
+        let touches = span.family == merged.family && (merged.end.is_empty() || span.start <= merged.end);
+        let joins = touches && period(times) == period(merged_times);
+        if joins {
+            (merged_times.from, merged_times.to) = (merged_times.from.min(times.from), merged_times.to.max(times.to));
+            if !merged.end.is_empty() && span::is_before(&merged.end, &span.end) {
+                merged.end.clone_from(&span.end);
+            }
+        }
+        joins
+    });
+    gaps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn gap((keys, after_ts, before_ts): (&'static str, u64, u64)) -> Gap {
+        let (start, end) = keys.split_once('-').unwrap();
+        let span = Some(Span {
+            family: 0,
+            start: start.into(),
+            end: end.into(),
+        });
+        Gap {
+            span,
+            after_ts,
+            before_ts,
+        }
+    }
+
+    #[test]
+    fn the_regions_of_one_deletion_merge_and_other_deletions_stay_apart() {
+        let recorded = [
+            ("c-e", 10, 21),
+            ("a-c", 10, 20),
+            ("x-", 12, 22),
+            ("y-z", 10, 20),
+            ("b-d", 30, 40),
+        ];
+        let expected = [("a-e", 10, 21), ("x-", 10, 22), ("b-d", 30, 40)].map(gap);
+        assert_eq!(
+            merge(recorded.map(gap).into()),
+            expected.map(|gap| (Interval::of_gap(&gap), gap.span.unwrap()))
+        );
+    }
+}
