@@ -165,7 +165,9 @@ impl Cluster {
     /// Checks that every reachable store can read `file`.
     pub(super) async fn check_access(&self, location: &Location, file: &DataFile) -> Result<()> {
         retry(async || {
-            let stores = self.responsive(&self.stores).await;
+            // A continuous backup may outlive the stores that it has started with.
+            let current = Vec::from_iter(self.pd().stores(true).await?.iter().map(|store| store.id));
+            let stores = self.responsive(&current).await;
             let mut outcomes = join_all(stores.iter().map(|store| self.check_file(*store, location, file))).await;
             if outcomes.iter().any(Result::is_ok) {
                 outcomes.retain(|outcome| !outcome.as_ref().is_err_and(Error::is_transient));

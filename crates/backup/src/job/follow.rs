@@ -86,6 +86,7 @@ struct Session<'a> {
     follower: &'a Follower<'a>,
     lease: &'a Lease<'a>,
     parent: &'a Directory,
+    header: &'a LogHeader,
     barrier: String,
     /// One for each track.
     positions: Vec<Cell<Position>>,
@@ -108,12 +109,13 @@ impl Follower<'_> {
                     follower: self,
                     lease,
                     parent: &parent,
+                    header: &header,
                     barrier: format!("backup-log-{:016x}", xxh3_64(self.options.to.to_string().as_bytes())),
                     positions: vec![Cell::default(); header.spans.len()],
                     base_ts: Cell::new(None),
                     recoverable_ts: &recoverable_ts,
                 };
-                self.stop.drain(self.cluster.pd(), session.run(&header, &has_started)).await
+                self.stop.drain(self.cluster.pd(), session.run(&has_started)).await
             });
             match attempt.await {
                 Ok(is_caught_up) => break is_caught_up,
@@ -151,52 +153,56 @@ impl Follower<'_> {
     }
 
     async fn check_location(&self, parent: &Directory, header: &LogHeader) -> Result<()> {
-        let unusable = |reason: String| Error::CannotFollow {
-            location: parent.location.to_string(),
-            reason,
-        };
         let files = parent.list().await?.files;
         if [MANIFEST, STARTED, BR_INDEX, log::HEADER]
             .iter()
             .any(|name| files.contains_key(*name))
         {
-            return Err(unusable(
-                "it is a backup or a log; pass the directory that contains it".into(),
-            ));
+            return Err(self.unusable("it is a backup or a log; pass the directory that contains it".into()));
         }
-        let existing: LogHeader = match parent.join(log::DIRECTORY)?.read_message(log::HEADER).await {
-            Err(Error::Missing { .. }) => return Ok(()),
-            read => read?.0,
-        };
+        match self.check_header(parent, header).await {
+            Err(Error::Missing { .. }) => Ok(()),
+            checked => checked,
+        }
+    }
+
+    /// Fails unless the location has a log with this header.
+    async fn check_header(&self, parent: &Directory, header: &LogHeader) -> Result<()> {
+        let (existing, _) = parent.join(log::DIRECTORY)?.read_message::<LogHeader>(log::HEADER).await?;
         if existing.cluster_id != header.cluster_id {
             let id = existing.cluster_id;
-            return Err(unusable(format!("its log follows cluster {id}; choose a new location")));
+            return Err(self.unusable(format!("its log follows cluster {id}; choose a new location")));
         }
         if existing != *header {
             let data = Vec::from_iter(existing.spans.iter().map(log::track_name)).join(" and ");
             let keys = Coverage::of(self.cluster.api, &existing.spans);
-            return Err(unusable(format!(
+            return Err(self.unusable(format!(
                 "its log follows the {data} data of {keys}; select the same, or choose a new location"
             )));
         }
         Ok(())
     }
+
+    fn unusable(&self, reason: String) -> Error {
+        let location = self.options.to.to_string();
+        Error::CannotFollow { location, reason }
+    }
 }
 
 impl Session<'_> {
-    async fn run(&self, header: &LogHeader, has_started: &Cell<bool>) -> Result<()> {
+    async fn run(&self, has_started: &Cell<bool>) -> Result<()> {
         let (Follower { cluster, notify, .. }, lease) = (self.follower, self.lease);
         let directory = self.parent.join(log::DIRECTORY)?;
         if !directory.exists(log::HEADER).await? {
-            directory.create_message(log::HEADER, header).await?;
+            directory.create_message(log::HEADER, self.header).await?;
         }
+        self.check_log().await?;
         let (_, marker) = directory.read(log::HEADER).await?;
         cluster.check_access(&directory.location, &marker).await?;
 
         let earlier = lease.predecessors().await?;
-        let earlier = earlier.iter().filter(|job| job.gc_barrier == self.barrier);
-        self.recoverable_ts
-            .set(Ts(earlier.map(|job| job.recoverable_ts).max().unwrap_or(0)));
+        let recoverable_ts = earlier.iter().map(|job| Ts(job.recoverable_ts)).max();
+        self.recoverable_ts.set(recoverable_ts.unwrap_or_default());
         lease.set_recoverable_ts(self.recoverable_ts.get());
         lease.set_gc_barrier(self.barrier.clone());
 
@@ -243,6 +249,12 @@ impl Session<'_> {
             is_resumed: oldest.is_some(),
         });
         Ok(recorders)
+    }
+
+    /// The directory may have been deleted or unmounted, or another follower may have created its own log there. Writes would
+    /// still succeed, and the lag would look healthy.
+    async fn check_log(&self) -> Result<()> {
+        self.follower.check_header(self.parent, self.header).await
     }
 
     async fn open_log(&self) -> Result<Log> {

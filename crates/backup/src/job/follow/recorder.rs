@@ -152,11 +152,14 @@ impl<'a> Recorder<'a> {
     }
 
     fn on_deletion(&mut self, span: Span, ts: Ts) {
-        self.segment.gaps.push(Gap {
-            span: Some(span.clone()),
-            after_ts: self.confirmed.0,
-            before_ts: ts.0,
-        });
+        // Raw changes come from the journal, which a deletion leaves alone.
+        if span.family() == Family::Txn {
+            self.segment.gaps.push(Gap {
+                span: Some(span.clone()),
+                after_ts: self.confirmed.0,
+                before_ts: ts.0,
+            });
+        }
         self.segment.replacements.push(Replacement {
             span: Some(span),
             ts: ts.0,
@@ -221,6 +224,7 @@ impl<'a> Recorder<'a> {
 
     /// Ends the segment at the checkpoint. Its own file is written last, so a crash leaves only unused data.
     async fn write_segment(&mut self) -> Result<()> {
+        self.session.check_log().await?;
         self.write_changes().await?;
         self.note_keyspaces().await;
         let (segment, position) = (std::mem::take(&mut self.segment), self.position.get());
