@@ -6,8 +6,8 @@ use anyhow::{Result, ensure};
 use backup::Coverage;
 use backup::job::{Cluster, lease};
 use base::{Ts, WallTime};
-use proto::ferrite_backup::Job;
-use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE};
+use proto::ferrite_backup::{Family, Job};
+use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, STANDBY};
 
 use super::output::{Field, Output, time};
 use super::{Args, endpoints, options};
@@ -56,6 +56,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
     let keys = Coverage::of(cluster.api(), &job.spans);
     let consequence = match job.kind.as_str() {
         CONTINUOUS_BACKUP => "GC may then remove the changes that the continuous backup has not written".to_owned(),
+        STANDBY => format!("the standby of {keys} can then no longer be promoted, and may keep parts of transactions"),
         PROMOTE if jobs.succeeded.contains(job) => format!("`migrate --follow --yes` may then overwrite {keys}"),
         kind => format!("the {kind} job may have written {keys} only in part"),
     };
@@ -64,6 +65,12 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
         lease::forget(&cluster, job).await?,
         "job {id} is running: stop its command first"
     );
+    if job.kind == CONTINUOUS_BACKUP && job.spans.iter().any(|span| span.family() != Family::Txn) {
+        eprintln!(
+            "raw writes to {keys} are still journaled; unless something else watches them, run `ferrite ctl feed disable` for \
+             these keys"
+        );
+    }
     Ok(true)
 }
 

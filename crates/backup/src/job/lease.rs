@@ -99,10 +99,15 @@ impl<'a> Lease<'a> {
     }
 
     /// Returns the jobs that have left some of this job's keys partly written. For a continuous backup, which writes no keys,
-    /// returns the stopped ones of its kind.
+    /// returns the stopped followers of its log.
     pub async fn predecessors(&self) -> Result<Vec<Job>> {
         let job = self.state.lock().job.clone();
-        stopped(self.connections, &job.spans, job.kind == CONTINUOUS_BACKUP).await
+        if job.kind != CONTINUOUS_BACKUP {
+            return unfinished(self.connections, &job.spans).await;
+        }
+        let mut jobs = list(self.connections).await?.unfinished;
+        jobs.retain(|other| other.kind == job.kind && other.subject == job.subject && span::overlap(&other.spans, &job.spans));
+        Ok(jobs)
     }
 
     /// Records the job as unfinished. Call this before the first change to the data.
@@ -117,6 +122,9 @@ impl<'a> Lease<'a> {
         {
             let reason = format!("flashback job {id} on the same keys is unfinished; repeat or cancel it first");
             return Err(Error::Unfinished(reason));
+        }
+        if job.kind != STANDBY && job.kind != PROMOTE {
+            check_no_recovery_point(&predecessors)?;
         }
         self.write(|job| vec![put(UNFINISHED, &job.id, job, 0)]).await?;
         self.state.lock().has_begun = true;
@@ -332,7 +340,22 @@ pub async fn list(connections: &Connections) -> Result<Jobs> {
 
 /// Returns the jobs that have left some keys of `spans` partly written.
 pub async fn unfinished(connections: &Connections, spans: &[Span]) -> Result<Vec<Job>> {
-    stopped(connections, spans, false).await
+    let mut jobs = list(connections).await?.unfinished;
+    jobs.retain(|job| job.kind != CONTINUOUS_BACKUP && span::overlap(&job.spans, spans));
+    Ok(jobs)
+}
+
+/// Fails if replacing one of the unfinished `jobs` would drop the recovery point of a standby, which may be the only consistent
+/// copy of its source.
+pub fn check_no_recovery_point(jobs: &[Job]) -> Result<()> {
+    let has_point = |job: &&Job| job.kind == PROMOTE || (job.kind == STANDBY && job.recoverable_ts > 0);
+    match jobs.iter().find(has_point) {
+        None => Ok(()),
+        Some(Job { kind, id, .. }) => Err(Error::Unfinished(format!(
+            "{kind} job {id} has a recovery point for these keys; run `ferrite ctl promote`, or give it up with \
+             `ferrite ctl job forget {id} --yes`"
+        ))),
+    }
 }
 
 /// Returns the promotions of some keys of `spans`, finished or not.
@@ -353,12 +376,6 @@ pub async fn forget(connections: &Connections, job: &Job) -> Result<bool> {
         barrier::release(connections, &job.gc_barrier).await;
     }
     Ok(is_forgotten)
-}
-
-async fn stopped(connections: &Connections, spans: &[Span], are_continuous_backups: bool) -> Result<Vec<Job>> {
-    let mut jobs = list(connections).await?.unfinished;
-    jobs.retain(|job| (job.kind == CONTINUOUS_BACKUP) == are_continuous_backups && span::overlap(&job.spans, spans));
-    Ok(jobs)
 }
 
 fn conflict(job: &Job, other: &Job) -> bool {

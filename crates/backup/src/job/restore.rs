@@ -62,8 +62,7 @@ pub struct Destination {
 /// Runs all checks of [`restore`], and returns what it would do.
 pub async fn plan_restore(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<Plan> {
     let work = Box::pin(Work::select(cluster, options, report)).await?;
-    let earlier = lease::unfinished(cluster, &work.spans).await?;
-    let resumed_files = files_done(&work, &earlier).filter(|_| !options.restart);
+    let resumed_files = check_earlier(options, &work, &lease::unfinished(cluster, &work.spans).await?)?;
     let (plan, _) = plan::make(cluster, options, &work, resumed_files).await?;
     plan::check_files(cluster, &work, resumed_files, report).await?;
     Ok(plan)
@@ -90,7 +89,7 @@ pub async fn restore(
                 report(progress);
             },
         };
-        let resumed_files = files_done(&work, &lease.predecessors().await?).filter(|_| !options.restart);
+        let resumed_files = check_earlier(options, &work, &lease.predecessors().await?)?;
         match run.attempt(resumed_files, announce).await {
             // The range has changed since the interruption.
             Err(Error::Mismatch { .. }) if resumed_files.is_some() && options.replace => run.attempt(None, announce).await,
@@ -161,6 +160,26 @@ impl Run<'_> {
         let encoded = files_done.map(|done| self.work.checkpoint(done as u64).encode_to_vec());
         self.lease.set_checkpoint(encoded.unwrap_or_default().into());
     }
+}
+
+/// Checks that the restore may replace the unfinished jobs on its keys. Returns the number of files to skip if it resumes one.
+fn check_earlier(options: &RestoreOptions, work: &Work, earlier: &[Job]) -> Result<Option<usize>> {
+    lease::check_no_recovery_point(earlier)?;
+    if options.restart {
+        return Ok(None);
+    }
+    // If the log follows this cluster, its latest time now shows the half restored keys.
+    let (subject, ts) = (options.from.to_string(), work.summary.snapshot_ts.0);
+    let has_moved = |job: &&Job| job.kind == proto::jobs::RESTORE && job.subject == subject && job.snapshot_ts != ts;
+    if options.to_time == Some(Ts::MAX)
+        && let Some(Job { id, snapshot_ts, .. }) = earlier.iter().find(has_moved)
+    {
+        return Err(Error::Unfinished(format!(
+            "restore job {id} of an earlier time is unfinished; resume it with --to-time {snapshot_ts}, or pass --restart to \
+             restore the latest time"
+        )));
+    }
+    Ok(files_done(work, earlier))
 }
 
 /// The number of files that an interrupted run of the same restore has ingested.

@@ -114,7 +114,8 @@ impl<'a> Follower<'a> {
                 promotion.id
             );
         }
-        let resumed = route.find_checkpoint(&lease.predecessors().await?);
+        let predecessors = lease.predecessors().await?;
+        let resumed = route.find_checkpoint(&predecessors);
         let follower = Follower {
             route,
             connections,
@@ -125,6 +126,8 @@ impl<'a> Follower<'a> {
         if let Some(state) = resumed {
             eprintln!("resuming at {}", time(Ts(state.applied_ts)));
         } else {
+            // Nor may it overwrite the standby with an empty cluster that has taken the address of the lost source.
+            lease::check_no_recovery_point(&predecessors).context("the standby follows another source or key range")?;
             let source = Source::new(route.from, args.ttl_policy()).await?;
             args.check_ranges(&source, route.to, route.range).await?;
             let now = route.to.pd().timestamp().await?;
@@ -163,7 +166,15 @@ impl<'a> Follower<'a> {
     }
 
     async fn attempt(&self) -> Result<()> {
-        self.hold_target(Some(self.route.to.pd().timestamp().await?)).await?;
+        match self.hold_target(Some(self.route.to.pd().timestamp().await?)).await {
+            // The barrier was released by hand. Following leads to a new point.
+            Err(error) if matches!(error.downcast_ref(), Some(backup::Error::Collected(_))) => {
+                eprintln!(
+                    "warning: GC in the target has passed the recovery point; do not promote before the follower has caught up"
+                );
+            }
+            held => held?,
+        }
         self.hold_source().await?;
         let work = async {
             let mut writes = Writes::new(self.route.to, self.lease);
