@@ -10,6 +10,7 @@ use storage::ApiVersion;
 use crate::data_file::Decoder;
 use crate::directory::{Directory, unblock};
 use crate::error::Defect;
+use crate::log::Log;
 use crate::tikv::TikvBackup;
 use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, span};
 
@@ -106,6 +107,10 @@ pub async fn verify(location: &Location, options: &ReadOptions, report: Report<'
             let backup = TikvBackup::read(Directory::open(location.clone())?, options).await?;
             let checks = backup.files().map(|(_, file)| (file.bytes, backup.verify_file(file)));
             return run_checks(backup.summary(), checks, report).await;
+        }
+        Err(Error::Missing { .. }) if Log::open(&Directory::open(location.clone())?).await?.is_some() => {
+            let location = location.to_string();
+            return Err(Error::NotOneBackup { location });
         }
         chain => chain?,
     };

@@ -88,6 +88,8 @@ pub enum Error {
     NoLog { location: String },
     #[error("{location} holds a continuous backup; pass --to-time with a time or `latest`, or name one of its backups")]
     NoTime { location: String },
+    #[error("{location} holds a continuous backup; verify {location}/log and each of its backups separately")]
+    NotOneBackup { location: String },
     #[error("{location} restores no time, because it continues no complete backup; see `ferrite ctl backup list`")]
     NoWindow { location: String },
     #[error("{time} is outside the window that can be restored: {windows}")]

@@ -132,7 +132,9 @@ impl<'a> Target<'a> {
             return Ok(Some(saved));
         }
         self.check_time(to_ts).await?;
-        self.regions(&|_| {}).check_open().await.map(|()| None)
+        let regions = self.regions(&|_| {});
+        regions.check_open().await?;
+        regions.check_role().await.map(|()| None)
     }
 
     async fn check_time(&self, to_ts: Ts) -> Result<()> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::Ts;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use proto::errorpb;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -34,6 +35,16 @@ impl Regions<'_> {
             _ => Ok(()),
         };
         self.cluster.scan_regions(self.span, check).await
+    }
+
+    /// Fails unless the caller has the admin role, by sending the first region a read that requires it.
+    pub async fn check_role(&self) -> Result<()> {
+        let probe_first = async |route: Route| {
+            let probe = async |channel| BackupStoreClient::new(channel).probe(self.cluster.region_span(&route)).await;
+            self.cluster.call_store(route.leader.store_id, probe).await?;
+            Ok(Bytes::new())
+        };
+        self.cluster.walk(self.span.clone(), probe_first).await
     }
 
     pub async fn prepare(&self, lease: &Lease<'_>, to_ts: Ts, start_ts: Ts) -> Result<()> {

@@ -73,6 +73,9 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
         let (state, undone) = promote(global, &cluster, span).await?;
         let name = safe_point_name(&state);
         eprintln!("if the source stays in use, let its GC continue: `ferrite ctl gc release {name} --yes` there");
+        if span.family() != Family::Txn {
+            eprintln!("unless something else watches these raw keys, also run `ferrite ctl feed disable` for them there");
+        }
         rows.push([fields(&cluster, span, &state), vec![("undone_keys", undone.into())]].concat());
     }
     out.table(rows)?;
@@ -95,6 +98,8 @@ async fn promote(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> 
         async |lease| {
             let state = latest_checkpoint(&lease.predecessors().await?, span).unwrap_or_default();
             check_point(cluster, span, &state)?;
+            // Applications may have stored the source's timestamps. This comes first, because it requires the admin role.
+            raise_tso(cluster, state.applied_ts).await?;
             // This replaces the follower's record, so that it cannot resume, while this command can be repeated.
             lease.set_checkpoint(state.encode_to_vec().into());
             lease.set_snapshot_ts(Ts(state.source_ts));
@@ -104,8 +109,6 @@ async fn promote(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> 
                 return Ok((state, 0));
             };
             let undone = undo(client, &target, &keys.range, Ts(state.target_ts), lease).await?;
-            // Applications may have stored the source's timestamps.
-            raise_tso(cluster, state.applied_ts).await?;
             Ok((state, undone))
         },
     );
