@@ -77,7 +77,7 @@ async fn random_times_and_a_promoted_standby_have_the_exact_total() {
     drop(followers);
     tellers.iter().for_each(|teller| teller.abort());
     let promotion = Background::ctl(&target, &["promote", "--yes"]);
-    let [(from, to)] = intervals(&target, &url, "window")[..] else {
+    let [(from, to)] = intervals(&target, &[&url], "window")[..] else {
         panic!("expected one window")
     };
     let (spare, mut copies) = (Cluster::one(&[]), Vec::new());

@@ -44,8 +44,8 @@ pub async fn must_catch_up(kind: &str, host: &Clients, source: &Clients) -> Ts {
 }
 
 /// The first and the last timestamp of each row of `backup list` with this state.
-pub fn intervals(cluster: &Cluster, location: &str, state: &str) -> Vec<(u64, u64)> {
-    let rows = common::rows(&run(cluster, &["backup", "list", location], 0));
+pub fn intervals(cluster: &Cluster, args: &[&str], state: &str) -> Vec<(u64, u64)> {
+    let rows = common::rows(&run(cluster, &[&["backup", "list"], args].concat(), 0));
     let bounds = |row: &Value| (row["from_ts"].as_u64().unwrap(), row["to_ts"].as_u64().unwrap());
     rows.iter().filter(|row| row["state"] == state).map(bounds).collect()
 }
@@ -60,8 +60,22 @@ pub async fn must_report(cluster: &Cluster, code: &str, text: &str) {
     wait_until(text, is_reported).await;
 }
 
-pub fn job_id(cluster: &Cluster, kind: &str) -> String {
+/// Forgets the job with this kind or subject, and returns what the command has printed to stderr.
+pub fn forget(cluster: &Cluster, name: &str) -> String {
     let jobs = cluster.ctl_json(&["job"]);
-    let job = jobs.iter().find(|job| job["kind"] == kind).unwrap();
-    job["id"].as_str().unwrap().to_owned()
+    let job = jobs.iter().find(|job| job["kind"] == name || job["subject"] == name);
+    let id = job.unwrap_or_else(|| panic!("no job {name} in {jobs:?}"))["id"]
+        .as_str()
+        .unwrap();
+    String::from_utf8(run(cluster, &["job", "forget", id, "--yes"], 0).stderr).unwrap()
+}
+
+/// Releases the GC barrier or service safe point of a standby, and collects everything.
+pub async fn collect_past_standby(cluster: &Cluster, clients: &Clients) {
+    let barriers = cluster.ctl_json(&["gc"]);
+    let mut names = barriers.iter().filter_map(|barrier| barrier["name"].as_str());
+    let name = names.find(|name| name.contains(STANDBY)).unwrap();
+    must_succeed(cluster, &["gc", "release", name, "--yes"]);
+    let now = clients.txn.timestamp().await.unwrap();
+    assert_eq!(clients.txn.gc(now).await.unwrap(), now);
 }

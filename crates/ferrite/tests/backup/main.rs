@@ -17,6 +17,7 @@ mod oracle;
 mod plan;
 mod point_in_time;
 mod rejections;
+mod roles;
 mod s3;
 mod standby;
 mod tikv;

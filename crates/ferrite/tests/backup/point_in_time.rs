@@ -2,22 +2,25 @@
 
 use backup::prune::Verdict;
 
+use super::common::Part;
 use super::follower::*;
 use super::*;
 
 const V2: [&str; 2] = ["--api-version", "v2"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn every_time_is_restored_across_range_deletions_and_ingestions() {
+async fn an_encrypted_log_restores_every_time_across_flashbacks_range_deletions_and_ingestions() {
     let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
     let (clients, restored) = (Clients::of(&source).await, Clients::of(&target).await);
-    let (url, old) = (backups.at("all"), backups.at("old"));
+    let (url, old, key_file) = (backups.at("all"), backups.at("old"), backups.at("key"));
+    std::fs::write(&key_file, "17".repeat(32)).unwrap();
+    let key = ["--encryption-key-file", &key_file];
     for key in ["a", "m1", "m2", "z"] {
         clients.put_both(key, "old").await;
     }
     must_succeed(&source, &["backup", "create", "--to", &old, "--prefix", "m"]);
-    let follower = follow_log(&source, &url, &[]);
-    must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+    let follower = follow_log(&source, &url, &key);
+    let first = must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await.to_string();
 
     let mut states = Vec::new();
     let mut record = async || {
@@ -33,6 +36,7 @@ async fn every_time_is_restored_across_range_deletions_and_ingestions() {
     clients.commit(&[("a", None), ("b", Some(&"long".repeat(1000)))]).await;
     clients.raw.delete("z").await.unwrap();
     record().await;
+    must_succeed(&source, &["flashback", "--end", "m2", "--to-time", &first, "--yes"]);
     clients.raw.delete_range("a".."m2").await.unwrap();
     clients.raw.put("b", "after").await.unwrap();
     record().await;
@@ -47,30 +51,93 @@ async fn every_time_is_restored_across_range_deletions_and_ingestions() {
     clients.put_both("z", "kept").await;
     let in_gap = clients.txn.timestamp().await.unwrap().0.to_string();
     must_succeed(&source, &["restore", "--from", &old, "--yes"]);
-    let follower = follow_log(&source, &url, &[]);
+    // Raw changes are in the journal, which a deletion leaves alone.
+    clients.raw.delete_range("z"..).await.unwrap();
+    must_fail(&source, &["backup", "follow", "--to", &url], 2, "is encrypted");
+    let follower = follow_log(&source, &url, &key);
     record().await;
     must_stop(follower);
 
+    must_fail(&target, &restore(&url, "latest", &[]), 2, "is encrypted");
+    let restore_to = |time: &str, args: &[&str], code| run(&target, &restore(&url, time, &[&key, args].concat()), code);
     for (ts, txn, raw) in states {
-        let summary = must_succeed(&target, &restore(&url, &ts.0.to_string(), &["--yes"]));
+        let summary = common::rows(&restore_to(&ts.to_string(), &["--yes"], 0)).remove(0);
         assert_eq!(summary["verified_pairs"], txn.len() + raw.len());
         assert_eq!((restored.txn_pairs().await, restored.raw_pairs().await), (txn, raw));
     }
-    let is_listed = |(from, to): &(u64, u64)| (*from..=*to).contains(&in_gap.parse().unwrap());
-    assert!(intervals(&source, &url, "gap").iter().any(is_listed));
-    must_fail(&target, &restore(&url, &in_gap, &["--yes"]), 2, "has a gap");
-    must_succeed(&target, &restore(&url, &in_gap, &["--prefix", "z", "--into-prefix", "zz"]));
-    assert_eq!(restored.txn_pairs().await.last(), pairs(&[("zz", "kept")]).last());
+    restore_to(&in_gap, &["--prefix", "z", "--into-prefix", "zz"], 0);
+    for found in [restored.txn_pairs().await, restored.raw_pairs().await] {
+        assert_eq!(found.last(), pairs(&[("zz", "kept")]).last());
+    }
+    // The deletion has covered two regions.
+    let gaps = intervals(&source, &[&url, key[0], key[1]], "gap");
+    let is_listed = |(from, to): &&(u64, u64)| (*from..=*to).contains(&in_gap.parse().unwrap());
+    assert_eq!(gaps.iter().filter(is_listed).count(), 1, "{gaps:?}");
+    let stderr = |output: Output| String::from_utf8(output.stderr).unwrap();
+    assert!(stderr(restore_to(&in_gap, &["--yes"], 2)).contains("has a gap"));
+    assert!(stderr(restore_to(&in_gap, &["--yes", "--allow-gaps"], 0)).contains("may be incomplete"));
+
+    // With a key, these commands fail for a file that is not encrypted.
+    let (later, log) = (format!("{url}/later"), format!("{url}/log"));
+    let with_key = |args: &[&str]| must_succeed(&source, &[args, &key].concat());
+    assert_eq!(with_key(&["backup", "verify", &log])["valid"], true);
+    with_key(&["backup", "create", "--to", &later]);
     must_fail(
-        &target,
-        &restore(&url, &in_gap, &["--yes", "--allow-gaps"]),
-        0,
-        "may be incomplete",
+        &source,
+        &["backup", "prune", &url, "--keep", "1ms", "--yes"],
+        2,
+        "is encrypted",
     );
     assert_eq!(
-        must_succeed(&source, &["backup", "verify", &format!("{url}/log")])["valid"],
-        true
+        with_key(&["backup", "prune", &url, "--keep", "1ms", "--yes"])["action"],
+        "trim"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_follower_outlives_its_stores_and_notices_a_lost_or_foreign_log() {
+    let (config, backups) = (tempfile::NamedTempFile::new().unwrap(), Backups::new());
+    std::fs::write(&config, "[pd]\nreplicas = 1\n").unwrap();
+    let mut cluster = Cluster::start(&[Part::Pd, Part::Store], &["--config", config.path().to_str().unwrap()]);
+    let (clients, url, other) = (Clients::of(&cluster).await, backups.at("all"), backups.at("other"));
+    let _follower = follow_log(&cluster, &url, &["--txn"]);
+    must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+
+    cluster.add_store().must_be_ready();
+    let old = cluster.nodes[1].store_id();
+    wait_until("the first store to be removed", async || {
+        let _may_be_rejected = cluster.ctl(&["store", "drain", &old.to_string()]);
+        clients
+            .txn
+            .pd()
+            .stores(true)
+            .await
+            .unwrap()
+            .iter()
+            .all(|store| store.id != old)
+    })
+    .await;
+    cluster.nodes[1].kill();
+
+    std::fs::rename(&url, backups.at("lost")).unwrap();
+    clients.commit(&[("key", Some("1"))]).await;
+    // The first time may precede the new base.
+    must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+    let recoverable = must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await.to_string();
+    must_succeed(&cluster, &restore(&url, &recoverable, &["--into-prefix", "other-"]));
+    assert_eq!(clients.txn_pairs().await, pairs(&[("key", "1"), ("other-key", "1")]));
+
+    // As if two followers had started at the same moment in one directory.
+    let _rival = follow_log(&cluster, &other, &["--raw"]);
+    let header = format!("{other}/log/LOG");
+    wait_until("another log", async || Path::new(&header).exists()).await;
+    std::fs::copy(&header, backups.at("header")).unwrap();
+    std::fs::rename(backups.at("header"), format!("{url}/log/LOG")).unwrap();
+    let is_rejected = |error: &Value| error.as_str().is_some_and(|error| error.contains("follows the raw data"));
+    wait_until("an error", async || {
+        column(&cluster, &["job"], "error").iter().any(is_rejected)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -101,7 +168,8 @@ async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
     must_stop(follower);
 
     must_fail(&cluster, &["restore", "--from", &url, "--yes"], 2, "pass --to-time");
-    let [(from, to)] = intervals(&cluster, &url, "window")[..] else {
+    must_fail(&cluster, &["backup", "verify", &url], 2, &log);
+    let [(from, to)] = intervals(&cluster, &[&url], "window")[..] else {
         panic!("expected one window")
     };
     for outside in [from - 1, to + 1] {
@@ -147,7 +215,12 @@ async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
     must_fail(&cluster, &restore(&url, &last, &["--yes"]), 2, "corrupt");
     std::fs::remove_file(&newest).unwrap();
     must_fail(&cluster, &["backup", "verify", &log], 1, "is missing");
-    must_fail(&cluster, &restore(&url, &last, &["--yes"]), 2, "");
+    // The window ends before the file, which may leave none.
+    let message = must_fail(&cluster, &restore(&url, &last, &["--yes"]), 2, "");
+    assert!(
+        message.contains("outside the window") || message.contains("restores no time"),
+        "{message}"
+    );
     assert_eq!(clients.txn_pairs().await.len(), 2);
 }
 
@@ -162,7 +235,8 @@ async fn a_stopped_follower_holds_gc_and_is_reported_until_it_is_forgotten() {
     shop.put_both("gone", "1").await;
     shop.raw.delete("gone").await.unwrap();
     shop.raw.put_with_ttl("key", "1", Duration::from_secs(3600)).await.unwrap();
-    let stopped = Ts(must_stop(follower)["recoverable_ts"].as_u64().unwrap());
+    must_stop(follower);
+    let stopped = default.txn.timestamp().await.unwrap();
 
     must_succeed(&target, &restore(&url, "latest", &[]));
     let restored = Clients::of_keyspace(&target, "shop").await;
@@ -173,9 +247,14 @@ async fn a_stopped_follower_holds_gc_and_is_reported_until_it_is_forgotten() {
     must_report(&source, "job_lagging", "has stopped").await;
     let lag = r#"ferrite_pd_job_lag_seconds{kind="continuous-backup"}"#;
     wait_until("the lag to grow", async || source.nodes[0].metric(lag) >= 2.0).await;
+    // A follower of the same keys does not replace this one unless it continues its log.
+    let other = follow_log(&source, &backups.at("other"), &["--txn"]);
+    must_catch_up(CONTINUOUS_BACKUP, &default, &default).await;
+    must_stop(other);
+    forget(&source, &backups.at("other"));
     let collect = async || default.txn.gc(default.txn.timestamp().await.unwrap()).await.unwrap();
     assert!(collect().await < stopped);
-    must_succeed(&source, &["job", "forget", &job_id(&source, CONTINUOUS_BACKUP), "--yes"]);
+    assert!(forget(&source, &url).contains("feed disable"));
     wait_until("the lag to end", async || source.nodes[0].metric(lag) == 0.0).await;
     let missed = default.txn.timestamp().await.unwrap();
     assert!(collect().await > missed);
@@ -186,7 +265,7 @@ async fn a_stopped_follower_holds_gc_and_is_reported_until_it_is_forgotten() {
     shop.put_both("key", "2").await;
     must_catch_up(CONTINUOUS_BACKUP, &default, &default).await;
     must_stop(follower);
-    assert_eq!(intervals(&source, &url, "window").len(), 2);
+    assert_eq!(intervals(&source, &[&url], "window").len(), 2);
     must_fail(
         &target,
         &restore(&url, &missed.0.to_string(), &["--yes"]),
@@ -196,6 +275,11 @@ async fn a_stopped_follower_holds_gc_and_is_reported_until_it_is_forgotten() {
     must_succeed(&target, &restore(&url, "latest", &["--keyspace", "shop", "--yes"]));
     assert_eq!(restored.raw_pairs().await, pairs(&[("key", "2")]));
     must_succeed(&source, &["backup", "verify", &format!("{url}/log")]);
+
+    let journaled = || column(&source, &["feed", "ranges", "--keyspace", "shop"], "since").len();
+    assert_eq!(journaled(), 1);
+    must_succeed(&source, &["feed", "disable", "--prefix", "", "--yes"]);
+    assert_eq!(journaled(), 0);
 }
 
 pub fn restore<'a>(from: &'a str, time: &'a str, args: &[&'a str]) -> Vec<&'a str> {

@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
+use super::follower::{CONTINUOUS_BACKUP, follow_log, must_catch_up, must_stop};
+use super::point_in_time::restore;
 use super::*;
 
 const ACCESS_KEY: &str = "test-access-key";
@@ -104,6 +106,29 @@ async fn interrupted_backups_and_restores_resume() {
     assert!(must_succeed(&target, &restore)["resumed_files"].is_u64());
     must_be_equal(&source, &target).await;
     must_fail(&target, &restore, 2, "--yes");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_restore_of_the_latest_time_does_not_restore_its_own_changes() {
+    let Some(s3) = S3::start().await else { return };
+    let (cluster, url) = (Cluster::one(&[]), s3.url(SECRET));
+    let clients = Clients::of(&cluster).await;
+    clients.commit(&[("base", Some("1"))]).await;
+    let follower = follow_log(&cluster, &url, &["--txn"]);
+    must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+    clients.commit(&[("log", Some("2"))]).await;
+    must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+
+    // The base is read to check it, and again after the range is cleared. The follower records that.
+    s3.fail_data_requests_after(1, Fault::Forbidden);
+    let latest = restore(&url, "latest", &["--yes", "--allow-empty"]);
+    must_fail(&cluster, &latest, 2, "the restore is incomplete");
+    s3.set_policy(|_| None);
+    must_stop(follower);
+    let message = must_fail(&cluster, &latest, 2, "resume it with --to-time");
+    let time = message.split([' ', ',']).skip_while(|word| *word != "--to-time").nth(1);
+    assert_eq!(must_succeed(&cluster, &restore(&url, time.unwrap(), &[]))["resumed_files"], 0);
+    assert_eq!(clients.txn_pairs().await, pairs(&[("base", "1"), ("log", "2")]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

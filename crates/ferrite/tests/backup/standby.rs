@@ -4,7 +4,7 @@ use super::follower::*;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_standby_follows_a_restore_and_is_promoted_once() {
+async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
     let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
     let (from, old) = (source.endpoints().join(","), backups.at("old"));
@@ -17,10 +17,11 @@ async fn a_standby_follows_a_restore_and_is_promoted_once() {
     must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "overwrite or delete");
 
     let follower = follow_source(&target, &source, &["--txn", "--yes"]);
-    must_catch_up(STANDBY, &standby, &primary).await;
+    let copied = must_catch_up(STANDBY, &standby, &primary).await.to_string();
     primary
-        .commit(&[("m1", None), ("m2", Some("new")), ("m3", Some("new"))])
+        .commit(&[("a", None), ("m1", None), ("m2", Some("new")), ("m3", Some("new"))])
         .await;
+    must_succeed(&source, &["flashback", "--prefix", "a", "--to-time", &copied, "--yes"]);
     must_catch_up(STANDBY, &standby, &primary).await;
     assert_eq!(standby.txn_pairs().await, primary.txn_pairs().await);
     must_report(&target, "job_running", STANDBY).await;
@@ -29,6 +30,20 @@ async fn a_standby_follows_a_restore_and_is_promoted_once() {
     must_succeed(&target, &migrate(&from, &["--txn", "--compare"]));
     must_stop(follower);
 
+    // The lost source may be replaced by a new cluster, while a supervisor restarts the follower.
+    let replacement = Cluster::one(&[]);
+    let mut overwrite = follow_source(&target, &replacement, &["--txn", "--yes", "--allow-empty"]);
+    wait_until("the rejection", async || overwrite.0.try_wait().unwrap().is_some()).await;
+    assert_eq!(overwrite.0.wait().unwrap().code(), Some(2));
+    for command in [
+        &["restore", "--from", &old, "--into-prefix", "copy-"][..],
+        &migrate(&from, &["--txn", "--prefix", "m", "--yes"]),
+    ] {
+        must_fail(&target, command, 2, "has a recovery point");
+    }
+
+    // Without its recovery point, the follower continues to a new one.
+    collect_past_standby(&target, &standby).await;
     must_succeed(&source, &["restore", "--from", &old, "--yes"]);
     primary.commit(&[("m2", Some("after"))]).await;
     let follower = follow_source(&target, &source, &["--txn"]);
@@ -52,7 +67,7 @@ async fn a_standby_follows_a_restore_and_is_promoted_once() {
     assert_eq!(standby.txn.gc(now).await.unwrap(), now);
 
     must_fail(&target, &migrate(&from, &["--txn", "--follow", "--yes"]), 2, "were promoted");
-    must_succeed(&target, &["job", "forget", &job_id(&target, "promote"), "--yes"]);
+    forget(&target, "promote");
     must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "overwrite or delete");
 }
 
@@ -81,14 +96,7 @@ async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collecte
 
     primary.raw.delete("c").await.unwrap();
     primary.raw.put("f", "3").await.unwrap();
-    let barriers = source.ctl_json(&["gc"]);
-    let mut names = barriers.iter().filter_map(|barrier| barrier["name"].as_str());
-    must_succeed(
-        &source,
-        &["gc", "release", names.find(|name| name.contains(STANDBY)).unwrap(), "--yes"],
-    );
-    let now = primary.txn.timestamp().await.unwrap();
-    assert_eq!(primary.txn.gc(now).await.unwrap(), now);
+    collect_past_standby(&source, &primary).await;
     let follower = follow_source(&target, &source, &args);
     must_catch_up(STANDBY, &standby, &primary).await;
     must_stop(follower);

@@ -1,0 +1,37 @@
+//! A command that lacks the admin role fails before it changes anything.
+
+use tls::authority::{Authority, Files};
+
+use super::follower::{migrate, must_stop};
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_client_runs_a_standby_but_cannot_promote_flash_back_or_back_up() {
+    let (dir, authority) = (Backups::new(), Authority::new("roles"));
+    let [db, app] = ["db", "app"].map(|name| {
+        let files = Files::new(dir.0.path(), name);
+        files.write(&[&authority], &authority.issue(name)).unwrap();
+        [files.ca, files.cert, files.key].map(|path| path.display().to_string())
+    });
+    let [db, app] = [&db, &app].map(|[ca, cert, key]| ["--ca-path", ca, "--cert-path", cert, "--key-path", key]);
+    let config = dir.at("ferrite.toml");
+    std::fs::write(&config, "[security]\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['db']\n").unwrap();
+    let (source, target) = (Cluster::one(&[]), Cluster::one(&[&db[..], &["--config", &config]].concat()));
+    let must_be_denied = |args: &[&str]| must_fail(&target, &[args, &app].concat(), 2, "admin-allowed-cn");
+    let jobs = || target.ctl_json(&["job"]);
+
+    let now = target.ctl_json(&["tso"])[0]["ts"].to_string();
+    must_be_denied(&["flashback", "--to-time", &now, "--yes"]);
+    must_be_denied(&["backup", "follow", "--to", &dir.at("log")]);
+    assert_eq!(jobs(), [] as [Value; 0]);
+    assert!(target.ctl_json(&["gc"]).iter().all(|row| row["name"].is_null()));
+
+    let from = source.endpoints().join(",");
+    let args = [&["--txn", "--follow", "--allow-empty"][..], &app].concat();
+    let follower = Background::ctl(&target, &migrate(&from, &args));
+    wait_until("the standby", async || jobs().iter().any(|job| job["phase"] == "follow")).await;
+    must_stop(follower);
+    must_be_denied(&["promote", "--yes"]);
+    assert_eq!(jobs()[0]["kind"], "standby");
+    must_succeed(&target, &[&["promote", "--yes"][..], &db].concat());
+}
