@@ -7,6 +7,7 @@
 //!
 //! To cover a new feature, implement [`Workload`] for it on a key prefix of its own, and start it in [`start_workloads`].
 
+mod continuous_backup;
 mod faults;
 mod model;
 mod table;
@@ -30,6 +31,7 @@ use crate::bank::Bank;
 use crate::common::{Cluster, Host, Part};
 use crate::watch::Mirrors;
 use crate::{count, runtime};
+use continuous_backup::ContinuousBackup;
 use faults::Faults;
 use table::{Kind, Table};
 use workloads::{Expiry, Imports, Maintenance, Restores, Writes};
@@ -247,11 +249,12 @@ fn start_workloads(run: &Arc<Run>, seed: u64) -> JoinSet<Result<()>> {
     }
     start(&mut tasks, run, seed, Imports::new("import-"));
     start(&mut tasks, run, seed, Restores::new("restore-"));
+    start(&mut tasks, run, seed, ContinuousBackup::new("follow-"));
     start(
         &mut tasks,
         run,
         seed,
-        Maintenance(["account-", "import-", "restore-", "write-"]),
+        Maintenance(["account-", "follow-", "import-", "restore-", "write-"]),
     );
     if run.api != Api::V1 {
         start(&mut tasks, run, seed, Expiry::new("ttl-"));
