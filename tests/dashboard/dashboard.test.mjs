@@ -254,7 +254,8 @@ describe('a cluster with TLS', () => {
       [security]
       peer-allowed-cn = ["node"]
       admin-allowed-cn = ["admin"]`;
-    await cluster.start('strict', { config });
+    const masterKey = 'encryption.master-key = { type = "command", command = ["printf", "%064d", "7"] }';
+    await cluster.start('strict', { config: `${config}\n${masterKey}` });
     await cluster.start('open', { role: 'store', config: `${config}\nstatus-client-cert = false` });
     browser = await launchBrowser();
   });
@@ -265,6 +266,15 @@ describe('a cluster with TLS', () => {
     await tab.find('Health', 'Certificate expires soon', ...cluster.nodes.map(node => node.address));
     await until('ctl to agree', async () => /Certificate expires soon/.test((await cluster.ctl('status')).stdout));
     assert.deepEqual(await adminStatuses(tab), [200, 200]);
+  });
+
+  it('shows which nodes are encrypted', async () => {
+    const tab = await openAs('viewer', cluster.nodes[0], '#nodes');
+    const [row] = (await cluster.ctl('--json', 'encryption', '--node', cluster.nodes[0].address)).stdout.split('\n');
+    const { node, master_key: masterKey } = JSON.parse(row);
+    await tab.find('Encryption at rest', node, masterKey);
+    await tab.find('Encryption at rest', cluster.nodes[1].address, 'none', 'plain text');
+    assert.deepEqual(tab.problems, []);
   });
 
   it('lets other certificates read, but not profile or change anything', async () => {
