@@ -138,3 +138,22 @@ fn without_keys(error: &str) -> String {
     let after = rest.rsplit_once('"').map_or("", |(_, after)| after);
     format!("{before}<hidden>{after}")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logged_errors_have_no_keys() {
+        for (error, logged) in [
+            ("store 1 is down", "store 1 is down"),
+            (
+                r#"job 7 on keys from "a\"b" to "c" is unfinished"#,
+                "job 7 on keys from <hidden> is unfinished",
+            ),
+            (r#"truncated in "a key"#, "truncated in <hidden>"),
+        ] {
+            assert_eq!(without_keys(error), logged);
+        }
+    }
+}

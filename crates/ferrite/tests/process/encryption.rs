@@ -252,6 +252,50 @@ fn a_change_of_the_master_key_that_cannot_be_written_is_repeated() {
 }
 
 #[test]
+fn a_rotation_does_not_undo_a_concurrent_change_of_the_master_key() {
+    let keys = Keys::new();
+    let gate = keys.path("gate");
+    let configure = |name, threshold: &str| {
+        let (script, key) = (
+            "while [ -e $0 ]; do touch $0.reached; sleep 0.05; done; cat $1",
+            keys.path(name),
+        );
+        keys.configure(&format!(
+            "master-key = {{ type = 'command', command = ['sh', '-c', '{script}', '{gate}', '{key}'] }}\n[log]\nslow-threshold = '{threshold}'"
+        ));
+    };
+    configure("a", "1s");
+    let cluster = keys.start(&[Part::Both]);
+    let (node, reached) = (&cluster.nodes[0], keys.path("gate.reached"));
+    let mut before = wait_for_keys(&cluster, |row| row["data_key"] != "plaintext");
+    for (round, name) in ["b", "a"].into_iter().cycle().take(8).enumerate() {
+        // A setting that shows in `/config` when this round's reload is done.
+        let threshold = format!("{}ms", 1231 + round);
+        fs::write(&gate, "").unwrap();
+        std::thread::scope(|scope| {
+            // The store and the PD member each get a request, so one waits for the other.
+            scope.spawn(|| ctl(&cluster, "encryption rotate"));
+            wait_until("the command runs", || Path::new(&reached).exists());
+            configure(name, &threshold);
+            kill_process(node.pid(), Signal::HUP).unwrap();
+            // This only makes the race more likely.
+            std::thread::park_timeout(Duration::from_millis(100));
+            fs::remove_file(&gate).unwrap();
+        });
+        wait_until("the configuration is reloaded", || {
+            get(node.status, "/config", &[]).unwrap().1.contains(&threshold)
+        });
+        fs::remove_file(&reached).unwrap();
+        let after = cluster.ctl_json(&["encryption"]);
+        assert!(
+            after.iter().all(|row| row["master_key"] != before[0]["master_key"]),
+            "{after:?}"
+        );
+        before = after;
+    }
+}
+
+#[test]
 fn a_node_that_waits_for_its_key_can_be_stopped() {
     let keys = Keys::new();
     // The command runs until the test deletes its directory.
