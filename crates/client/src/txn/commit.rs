@@ -193,6 +193,12 @@ impl Core {
         let mut commit_ts = self.router.pd.timestamp_within(call).await?;
         let boundary = self.router.form.boundary(&plan.primary);
         loop {
+            if commit_ts > plan.commit_ts_limit {
+                return Err(Error::Aborted {
+                    start_ts: plan.start_ts,
+                    message: format!("commit timestamp {commit_ts} is above the limit {}", plan.commit_ts_limit),
+                });
+            }
             let region = self.router.region(call, &boundary).await?;
             let is_near = |key: &Bytes| *key == plan.primary || region.contains(&self.router.form.boundary(key));
             let (mut near, mut rest): (Vec<_>, Vec<_>) = plan.keys().cloned().partition(is_near);

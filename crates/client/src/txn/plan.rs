@@ -28,7 +28,10 @@ pub(crate) struct Plan {
     pub steps: Vec<Step>,
     pub async_commit: bool,
     pub one_phase: bool,
+    /// Async commit and 1PC fall back to 2PC above this.
     pub commit_ts_max: Ts,
+    /// 2PC aborts above this.
+    pub commit_ts_limit: Ts,
     /// The minimum commit timestamp.
     pub commit_ts_min: Ts,
     /// The `for_update_ts` that each fair lock must still have.
@@ -102,6 +105,7 @@ impl Plan {
             async_commit: false,
             one_phase: false,
             commit_ts_max: Ts(0),
+            commit_ts_limit: Ts::MAX,
             commit_ts_min: Ts(start_ts.max(for_update_ts).0 + 1),
             fair_locks: BTreeMap::new(),
             allow_almost_full: false,
@@ -113,6 +117,14 @@ impl Plan {
     pub fn default_commit_ts_max(&self, age: Duration) -> Ts {
         let now_ms = self.start_ts.physical_ms() + age.as_millis() as u64;
         Ts::compose(now_ms.max(self.commit_ts_min.physical_ms()) + COMMIT_WINDOW_MS, 0)
+    }
+
+    /// Sets the bound of async commit and 1PC, where zero is none, and the limit of all protocols.
+    pub fn limit_commit_ts(&mut self, bound: Ts, limit: Ts) {
+        (self.commit_ts_max, self.commit_ts_limit) = (bound, limit);
+        if limit < Ts::MAX && (bound == Ts(0) || bound > limit) {
+            self.commit_ts_max = limit.max(Ts(1));
+        }
     }
 
     /// Panics if a resolver could not determine the transaction's outcome from the plan's locks.

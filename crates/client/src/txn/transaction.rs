@@ -42,6 +42,7 @@ pub struct Transaction {
     buffer: Buffer,
     locks: Locks,
     allow_almost_full: bool,
+    commit_ts_limit: Ts,
 }
 
 impl Transaction {
@@ -55,6 +56,7 @@ impl Transaction {
             buffer: Buffer::default(),
             locks: Locks::default(),
             allow_almost_full: false,
+            commit_ts_limit: Ts::MAX,
         }
     }
 
@@ -276,6 +278,12 @@ impl Transaction {
         self.allow_almost_full = true;
     }
 
+    /// Makes the commit fail with [`Error::Aborted`] rather than take a timestamp above `limit`. This fences a writer that holds a
+    /// lease: however late its requests arrive, they change no key that was already read above `limit`.
+    pub fn limit_commit_ts(&mut self, limit: Ts) {
+        self.commit_ts_limit = limit;
+    }
+
     /// Commits and returns the commit timestamp, or `None` if there was nothing to commit. The commit continues if the
     /// future is dropped.
     ///
@@ -328,10 +336,9 @@ impl Transaction {
                 }
             }
         }
-        plan.commit_ts_max = match self.options.commit_ts_max {
-            Some(bound) => bound,
-            None => plan.default_commit_ts_max(MonoTime::now().since(begun)),
-        };
+        let age = MonoTime::now().since(begun);
+        let bound = self.options.commit_ts_max.unwrap_or_else(|| plan.default_commit_ts_max(age));
+        plan.limit_commit_ts(bound, self.commit_ts_limit);
         // `locks` stays alive, so its heartbeats overlap with those of the commit.
         commit(self.core.clone(), plan, begun, call).await.map(Some)
     }

@@ -4,6 +4,7 @@ mod api;
 #[path = "../common/mod.rs"]
 mod common;
 mod ctl_basics;
+mod fence;
 mod hot_keys;
 mod transfer;
 mod watch;
