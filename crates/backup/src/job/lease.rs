@@ -155,6 +155,12 @@ impl<'a> Lease<'a> {
         if is_valid { Ok(()) } else { self.renew().await }
     }
 
+    /// Like [`Lease::check`], and returns for how long no other job can take the keys over.
+    pub async fn time_left(&self) -> Result<Duration> {
+        self.check().await?;
+        Ok(self.state.lock().valid_until.since(MonoTime::now()))
+    }
+
     /// Like the other setters, this takes effect in PD within seconds, or at [`Lease::save`].
     pub fn set_progress(&self, progress: Progress) {
         self.update(|job| (job.phase, job.done, job.total) = (progress.phase.to_owned(), progress.done, progress.total));

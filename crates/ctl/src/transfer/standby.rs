@@ -13,6 +13,10 @@
 //!
 //! The job's record in the target's PD has the latest point, and a GC barrier keeps its snapshot. The follower deletes ranges key
 //! by key, so that everything it does can be undone. Raw data has no snapshots and no transactions, and nothing is undone.
+//!
+//! A follower that is paused or cut off may outlive its lease. Its transactions commit at timestamps within the lease or not at
+//! all. The promotion starts after the lease, and its feed raises `max_ts` and resolves the locks in the range. So each such
+//! transaction is either undone or can no longer commit.
 
 pub mod compare;
 pub mod follow;

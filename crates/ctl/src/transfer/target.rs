@@ -1,9 +1,12 @@
 //! Writes chunks to a cluster in concurrent batches.
 
 use anyhow::Context;
+use backup::job::lease::Lease;
+use base::Ts;
 use bytes::Bytes;
-use client::{Hint, TxnOptions};
+use client::{Hint, RawClient, TxnOptions};
 use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::timeout;
 
 use super::{Client, Cluster, Record};
 use crate::output::size;
@@ -12,8 +15,8 @@ use crate::text::excerpt;
 const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_RECORDS_MAX: usize = 1024;
 const BATCHES_IN_FLIGHT: usize = 16;
-/// How often a transaction with an unknown outcome is repeated. That is safe because it reads nothing.
-const UNDETERMINED_RETRIES: usize = 3;
+/// How often a write with an unknown outcome is repeated. That is safe because it reads nothing.
+const RETRIES_MAX: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
@@ -23,22 +26,39 @@ enum Operation {
 
 /// Writes all records, but not atomically. If a key repeats, its last record wins.
 pub(super) async fn write(cluster: &Cluster, records: &[Record]) -> anyhow::Result<()> {
-    apply(cluster, Operation::Put, records).await
+    apply(cluster, records, async |batch| Ok(put_batch(&cluster.client, batch).await?)).await
 }
 
-/// Deletes all keys, but not atomically.
-pub(super) async fn delete(cluster: &Cluster, keys: Vec<Bytes>) -> anyhow::Result<()> {
+/// Like [`write()`], and also deletes keys. No write is sent, and no transaction commits, after the lease has expired.
+pub(super) async fn write_fenced(
+    cluster: &Cluster,
+    lease: &Lease<'_>,
+    puts: &[Record],
+    deletes: Vec<Bytes>,
+) -> anyhow::Result<()> {
     let record = |key| Record {
         key,
         value: Bytes::new(),
         ttl: None,
     };
-    apply(cluster, Operation::Delete, &Vec::from_iter(keys.into_iter().map(record))).await
+    let deletes = Vec::from_iter(deletes.into_iter().map(record));
+    let put = apply(cluster, puts, async |batch| {
+        write_fenced_batch(&cluster.client, lease, Operation::Put, batch).await
+    });
+    let delete = apply(cluster, &deletes, async |batch| {
+        write_fenced_batch(&cluster.client, lease, Operation::Delete, batch).await
+    });
+    futures::try_join!(put, delete).map(drop)
 }
 
-async fn apply(cluster: &Cluster, operation: Operation, records: &[Record]) -> anyhow::Result<()> {
+async fn apply(
+    cluster: &Cluster,
+    records: &[Record],
+    write_batch: impl AsyncFn(&[&Record]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let write_batch = &write_batch;
     let writes = stream::iter(batches(records)).map(|batch| async move {
-        write_batch(&cluster.client, operation, &batch).await.with_context(|| {
+        write_batch(&batch).await.with_context(|| {
             let bytes = batch.iter().map(|record| record.size() as u64).sum();
             format!(
                 "write a batch of {} that starts at key {}",
@@ -74,26 +94,61 @@ fn batches(records: &[Record]) -> Vec<Vec<&Record>> {
     batches
 }
 
-async fn write_batch(client: &Client, operation: Operation, batch: &[&Record]) -> Result<(), client::Error> {
-    let entries = batch
-        .iter()
-        .map(|record| (record.key.clone(), record.value.clone(), record.ttl));
-    let is_put = operation == Operation::Put;
+async fn put_batch(client: &Client, batch: &[&Record]) -> Result<(), client::Error> {
     let client = match client {
-        Client::Raw(client) if is_put => return client.batch_put_with_ttls(entries).await,
-        Client::Raw(client) => return client.batch_delete(entries.map(|(key, ..)| key)).await,
+        Client::Raw(client) => return write_raw(client, Operation::Put, batch).await,
         Client::Txn(client) => client,
     };
     let mut retries = 0;
     loop {
-        let changes = entries
-            .clone()
-            .map(|(key, value, _)| (key, is_put.then_some(value)))
-            .collect();
-        match client.write(changes, TxnOptions::default()).await {
-            Err(error) if error.hint() == Hint::Undetermined && retries < UNDETERMINED_RETRIES => retries += 1,
+        let changes = batch.iter().map(|record| (record.key.clone(), Some(record.value.clone())));
+        match client.write(changes.collect(), TxnOptions::default()).await {
+            Err(error) if error.hint() == Hint::Undetermined && retries < RETRIES_MAX => retries += 1,
             outcome => return outcome.map(drop),
         }
+    }
+}
+
+/// Limits each attempt to the time for which the lease is known to be valid.
+async fn write_fenced_batch(client: &Client, lease: &Lease<'_>, operation: Operation, batch: &[&Record]) -> anyhow::Result<()> {
+    let mut retries = 0;
+    loop {
+        let error = match client {
+            Client::Raw(client) => match timeout(lease.time_left().await?, write_raw(client, operation, batch)).await {
+                Ok(outcome) => return Ok(outcome?),
+                Err(elapsed) => anyhow::Error::new(elapsed),
+            },
+            Client::Txn(client) => {
+                let mut txn = client.begin(TxnOptions::default());
+                // In this order, a pause between the two calls only lowers the limit.
+                let (start_ts, left) = (txn.start_ts().await?, lease.time_left().await?);
+                txn.limit_commit_ts(Ts::compose(start_ts.physical_ms() + left.as_millis() as u64, 0));
+                for Record { key, value, .. } in batch {
+                    match operation {
+                        Operation::Put => txn.put(key.clone(), value.clone()).await?,
+                        Operation::Delete => txn.delete(key.clone()).await?,
+                    }
+                }
+                match txn.commit().await {
+                    Err(error) if matches!(error.hint(), Hint::Undetermined | Hint::RetryTransaction) => error.into(),
+                    outcome => return Ok(outcome.map(drop)?),
+                }
+            }
+        };
+        if retries == RETRIES_MAX {
+            return Err(error);
+        }
+        retries += 1;
+    }
+}
+
+async fn write_raw(client: &RawClient, operation: Operation, batch: &[&Record]) -> Result<(), client::Error> {
+    let entries = batch
+        .iter()
+        .map(|record| (record.key.clone(), record.value.clone(), record.ttl));
+    match operation {
+        Operation::Put => client.batch_put_with_ttls(entries).await,
+        Operation::Delete => client.batch_delete(entries.map(|(key, ..)| key)).await,
     }
 }
 

@@ -57,16 +57,14 @@ impl<'a> Writes<'a> {
             }
         }
         self.bytes = 0;
-        self.lease.check().await?;
-        futures::try_join!(target::write(self.to, &puts), target::delete(self.to, deletes)).map(drop)
+        target::write_fenced(self.to, self.lease, &puts, deletes).await
     }
 
     /// Deletes a range. Transactional keys are deleted one by one, which keeps their history.
     pub async fn clear(&mut self, range: KeyRange) -> Result<()> {
         self.flush().await?;
         if let Client::Raw(client) = &self.to.client {
-            self.lease.check().await?;
-            return Ok(client.delete_range(range).await?);
+            return Ok(tokio::time::timeout(self.lease.time_left().await?, client.delete_range(range)).await??);
         }
         let mut existing = Existing::scan(self.to, range).await?;
         self.delete_before(&mut existing, None).await?;
