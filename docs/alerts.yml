@@ -172,6 +172,13 @@ groups:
           severity: warning
         annotations:
           summary: "The CA certificate of {{ $labels.instance }} expires within 30 days"
+      - alert: FerriteNodeUnencrypted
+        expr: ferrite_health_condition{code="node_unencrypted", severity="warning"} == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} writes plain text, while other nodes encrypt: see `ferrite ctl encryption`"
       - alert: FerriteJobUnfinished
         expr: avg by (job) (ferrite_health_condition{code="job_unfinished", severity="warning"}) >= 0.5
         for: 5m

@@ -274,6 +274,7 @@ describe('a cluster with TLS', () => {
     const { node, master_key: masterKey } = JSON.parse(row);
     await tab.find('Encryption at rest', node, masterKey);
     await tab.find('Encryption at rest', cluster.nodes[1].address, 'none', 'plain text');
+    await until('a warning', async () => /Writes plain text/.test((await cluster.ctl('status')).stdout));
     assert.deepEqual(tab.problems, []);
   });
 

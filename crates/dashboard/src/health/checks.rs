@@ -29,6 +29,7 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
         check_processes,
         check_clocks,
         check_certificates,
+        check_encryption,
     ] {
         check(cluster, &mut found);
     }
@@ -159,6 +160,16 @@ fn check_processes(cluster: &Cluster, found: &mut Vec<Finding>) {
     }
     if versions.len() > 1 {
         found.push(Finding::with_detail(MixedVersions, Vec::from_iter(versions).join(", ")));
+    }
+}
+
+/// Each node decides for itself, so one that joins without a master key would expose its replicas unnoticed.
+fn check_encryption(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let current_key = |address: &String| cluster.report(address)?.encryption.get(address)?.keys.last();
+    let encrypts = |address| current_key(address).map(|key| key.id.is_some());
+    if cluster.labels().any(|(address, _)| encrypts(address) == Some(true)) {
+        let plain = cluster.labels().filter(|(address, _)| encrypts(address) == Some(false));
+        found.extend(plain.map(|(address, label)| Finding::on_node(NodeUnencrypted, address, label)));
     }
 }
 

@@ -99,6 +99,8 @@ conditions! {
         "Replace the files. The process reloads them.";
     CaExpiring: "ca_expiring", Warning, Node, "CA certificate expires soon",
         "Add a new CA to the CA file of every node and client, and then issue new certificates with it.";
+    NodeUnencrypted: "node_unencrypted", Warning, Node, "Writes plain text, while other nodes encrypt",
+        "Give it a master key in `[security.encryption]`. See `ferrite ctl encryption`.";
     JobUnfinished: "job_unfinished", Warning, Cluster, "A job is unfinished",
         "Repeat its command, or run `ferrite ctl job forget`. See `ferrite ctl job`.";
     JobLagging: "job_lagging", Warning, Cluster, "A continuous backup or a standby is behind",

@@ -75,6 +75,11 @@ fn add_job(cluster: &mut Cluster, list: &str, kind: &str) {
     cluster.topology.jobs = serde_json::from_value(serde_json::json!({ list: [{ "id": "1", "kind": kind }] })).unwrap();
 }
 
+fn set_data_key(cluster: &mut Cluster, store: u64, id: Option<&str>) {
+    let keys = serde_json::json!({ format!("db-{store}"): { "keys": [{ "id": id, "bytes": 1 }] } });
+    node(cluster, store).report.as_mut().unwrap().encryption = serde_json::from_value(keys).unwrap();
+}
+
 /// Causes `condition` and nothing else. It affects store 1 if it concerns a node.
 fn health_with(condition: Condition) -> Health {
     use Condition::*;
@@ -108,6 +113,7 @@ fn health_with(condition: Condition) -> Health {
         ClockSkew => node(c, 1).clock_offset_ms = -1500,
         CertificateExpiring => report(c).gauges.certificate_expiry = Some(2000),
         CaExpiring => report(c).gauges.ca_expiry = Some(2000),
+        NodeUnencrypted => (1..=3).for_each(|id| set_data_key(c, id, (id > 1).then_some("key"))),
         JobUnfinished => add_job(c, "unfinished", "restore"),
         JobLagging => add_job(c, "unfinished", "continuous-backup"),
         CorruptionRepaired => report(c).gauges.corrupt_blocks = 1,
