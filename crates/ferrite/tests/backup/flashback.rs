@@ -262,11 +262,7 @@ async fn a_flashback_survives_a_crash_of_every_process_at_every_step() {
     crash(&cluster, command).await;
     restart(&mut cluster, a);
     must_fail(&cluster, &cancel, 2, "has begun to change keys");
-    let options = ClientOptions {
-        deadline: Duration::from_millis(500),
-        ..ClientOptions::default()
-    };
-    let impatient = TxnClient::connect(&cluster.endpoints(), options).await.unwrap();
+    let impatient = clients.txn.with_deadline(Duration::from_millis(500));
     let is_rejected = async || {
         let error = impatient.snapshot(clients.now().await).get("a").await.unwrap_err();
         base::log::chain(&error).to_string().contains("closed for a flashback")
