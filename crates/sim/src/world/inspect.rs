@@ -95,7 +95,8 @@ impl World {
     fn check_region(&self, region: RegionId) -> Result<(), Failure> {
         let mut replicas = self.replicas(region);
         // A crash can keep the effect of a range deletion or an ingestion, and lose the applied index that covers it.
-        replicas.retain(|replica| self.table_clients.is_empty() || replica.applied == replica.last_index);
+        let applies_atomically = !self.options.ingests && self.table_clients.is_empty();
+        replicas.retain(|replica| applies_atomically || replica.applied == replica.last_index);
         for (at, one) in replicas.iter().enumerate() {
             for other in replicas[..at].iter().filter(|other| other.applied == one.applied) {
                 if let Some(what) = difference(one, other) {

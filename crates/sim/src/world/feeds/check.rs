@@ -73,8 +73,12 @@ impl Replay {
         if !span.range.contains(&key) {
             return Err(format!("{row:?} is outside {:?}", span.range));
         }
+        // After a range deletion, an ingestion can create the same version with another value. No transaction commits at its start.
+        let is_ingested = !self.is_raw && row.start_ts == row.commit_ts;
         match self.versions.entry(key).or_default().insert(ts, row.clone()) {
-            Some(first) if (first.op_type, &first.value) != (row.op_type, &row.value) => Err(format!("{first:?} is now {row:?}")),
+            Some(first) if !is_ingested && (first.op_type, &first.value) != (row.op_type, &row.value) => {
+                Err(format!("{first:?} is now {row:?}"))
+            }
             _ => Ok(()),
         }
     }
