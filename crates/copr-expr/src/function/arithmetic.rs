@@ -72,17 +72,13 @@ fn decimal_product(call: Call, a: &Decimal, b: &Decimal) -> Result<Decimal> {
     product.ok_or_else(|| overflow("DECIMAL", a, "*", b))
 }
 
-/// The integer digits that TiDB holds for a value, including leading zeros. It decodes and computes in whole words.
+/// The integer digits that TiDB holds for a value, including leading zeros. It takes those of a column from the store's chunk
+/// ([`Decimal::to_chunk`]), and computes in whole words.
 fn reserved_digits(source: &Expression, value: &Decimal) -> usize {
-    let (digits, field_type) = (value.integer_digits(), source.field_type());
-    let padded = digits.next_multiple_of(Decimal::WORD_DIGITS);
-    if source.as_constant().is_some() {
-        digits.max(1)
-    } else if source.as_column().is_some() {
-        let declared = usize::try_from(field_type.flen.saturating_sub(field_type.decimal));
-        declared.map_or(padded, |declared| declared.clamp(digits, padded))
+    if source.as_constant().is_some() || source.as_column().is_some() {
+        value.integer_digits().max(1)
     } else {
-        padded
+        value.integer_digits().next_multiple_of(Decimal::WORD_DIGITS)
     }
 }
 
