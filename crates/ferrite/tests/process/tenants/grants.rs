@@ -87,6 +87,7 @@ async fn prefix_grants_confine_raw_and_transactional_clients() {
             .0
     };
     for (path, for_tenant) in [("/metrics", "200"), ("/config", "403"), ("/dashboard/api/keyspaces", "403")] {
+        wait_until("the first collection", async || status("ops", path) != "503").await;
         assert_eq!([status("a", path), status("ops", path)], [for_tenant, "200"], "{path}");
     }
     assert!(stderr(&secure.ctl("a", "grant a write --prefix customers/")).contains("admin-allowed-cn"));
