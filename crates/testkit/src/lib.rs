@@ -1,11 +1,14 @@
-//! Test support: allocates ports, and reports tests that cannot run so that a skip is never mistaken for a pass.
+//! Test support: allocates ports, checks the order of modules, and reports tests that cannot run so that a skip is never mistaken
+//! for a pass.
 //!
 //! Each skip is printed and appended to the file that [`SKIP_LOG`] names. `cargo xtask test` lists that file in its summary.
 
+mod layers;
 mod ports;
 
 use std::io::Write;
 
+pub use layers::assert_layers;
 pub use ports::free_port;
 
 /// The environment variable that names the file in which skips are recorded, one per line.
