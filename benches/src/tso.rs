@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base::MonoTime;
 use client::{ClientOptions, RawClient};
-use conformance::playground::Playground;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{RequestHeader, TsoRequest};
+use test_cluster::Playground;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 

@@ -1,18 +1,14 @@
 //! A cluster of PD and three stores in separate processes, with fault injection.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use base::MonoTime;
 use bytes::Bytes;
 use client::{Api, ClientOptions, Keyspace, RawClient, TxnClient};
 use proto::pdpb::Region;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tempfile::TempDir;
+use test_cluster::{Launch, Node, Part};
 use tokio::runtime::Runtime;
 
 /// Allows for a busy machine. A healthy cluster is much faster.
@@ -22,7 +18,7 @@ const STORES: usize = 3;
 /// The processes of a cluster. They are killed on drop.
 pub struct Cluster {
     /// PD, followed by the stores.
-    nodes: Vec<Node>,
+    processes: test_cluster::Cluster,
     pub endpoint: String,
     runtime: Runtime,
     client: RawClient,
@@ -30,21 +26,10 @@ pub struct Cluster {
     _dir: TempDir,
 }
 
-struct Node {
-    args: Vec<String>,
-    binary: PathBuf,
-    address: String,
-    status: SocketAddr,
-    log: PathBuf,
-    child: Option<Child>,
-    frozen: bool,
-}
-
 impl Cluster {
     /// Starts a cluster whose regions are split at `split_keys`, and waits until every store has every region.
     pub fn start(binary: &Path, split_keys: &[String]) -> Result<Cluster> {
         let dir = tempfile::Builder::new().prefix("ferrite-conformance").tempdir()?;
-        let ports = free_ports(2 * (STORES + 1))?;
         let config = dir.path().join("ferrite.toml");
         // API V2 encodes all region boundaries like transactional ones. Raw keys start with `r`, and transactional keys with `x`.
         let boundary = |mode: char, key: &String| format!("{mode}\0\0\0{key}");
@@ -56,37 +41,18 @@ impl Cluster {
             &config,
             format!("[pd]\nsplit-txn-keys = {}\n", serde_json::to_string(&boundaries)?),
         )?;
-        let endpoint = ports[0].to_string();
-        let mut nodes: Vec<Node> = (0..=STORES)
-            .map(|number| {
-                let [address, status] = [ports[2 * number], ports[2 * number + 1]];
-                let mut args = vec!["server".to_owned(), "--config".into(), config.display().to_string()];
-                let data = dir.path().join(number.to_string()).display().to_string();
-                args.extend(["--data-dir".into(), data, "--status-addr".into(), status.to_string()]);
-                args.extend(["--log-level".into(), "warn".into()]);
-                match number {
-                    0 => args.extend(["--role", "pd", "--pd-addr", &endpoint].map(str::to_owned)),
-                    _ => args.extend(["--addr", &address.to_string(), "--join", &endpoint].map(str::to_owned)),
-                }
-                // Only API V2 supports both TTLs and transactions.
-                args.extend(["--api-version".into(), "v2".into()]);
-                Node {
-                    args,
-                    binary: binary.to_owned(),
-                    address: address.to_string(),
-                    status,
-                    log: dir.path().join(format!("{number}.log")),
-                    child: None,
-                    frozen: false,
-                }
-            })
-            .collect();
-        for node in &mut nodes {
-            node.start()?;
-        }
-        for node in &mut nodes {
-            node.wait_ready()?;
-        }
+        let config = config.display().to_string();
+        // Only API V2 supports both TTLs and transactions.
+        let args = ["--config", &config, "--log-level", "warn", "--api-version", "v2"];
+        let launch = Launch {
+            args: args.map(str::to_owned).into(),
+            dir: Some(dir.path().to_owned()),
+            timeout: TIMEOUT,
+            ..Launch::new(binary)
+        };
+        let mut processes = launch.spawn(&[&[Part::Pd][..], &[Part::Store; STORES]].concat())?;
+        processes.wait_until_ready()?;
+        let endpoint = processes.endpoints().remove(0);
         let runtime = Runtime::new()?;
         let options = ClientOptions {
             api: Api::V2(Keyspace::Id(0)),
@@ -97,7 +63,7 @@ impl Cluster {
         let client = runtime.block_on(RawClient::connect(endpoints, options.clone()))?;
         let txns = runtime.block_on(TxnClient::connect(endpoints, options))?;
         let cluster = Cluster {
-            nodes,
+            processes,
             endpoint,
             runtime,
             client,
@@ -121,9 +87,7 @@ impl Cluster {
     }
 
     fn ctl(&self, args: &[&str]) -> Result<()> {
-        let mut ctl = Command::new(&self.nodes[0].binary);
-        ctl.args(["ctl", "--pd-addr", self.endpoint.as_str(), "--timeout", "30s"]);
-        let output = ctl.args(args).output().context("start ferrite ctl")?;
+        let output = self.processes.ctl(&[&["--timeout", "30s"], args].concat());
         let message = String::from_utf8_lossy(&output.stderr);
         anyhow::ensure!(output.status.success(), "ctl {}: {message}", args.join(" "));
         Ok(())
@@ -134,19 +98,25 @@ impl Cluster {
         match fault {
             "kill-leader" => {
                 let leader = self.leader(key)?;
-                self.nodes[leader].kill();
+                self.processes.nodes[leader].kill();
                 Ok(())
             }
             "move-leader" => self.move_leader(key),
-            "freeze-stores" => self.nodes[1..].iter_mut().try_for_each(|node| node.signal("STOP")),
-            "thaw-stores" => self.nodes[1..].iter_mut().try_for_each(|node| node.signal("CONT")),
+            "freeze-stores" => self.processes.nodes[1..]
+                .iter()
+                .flat_map(Node::process)
+                .try_for_each(|store| store.pause()),
+            "thaw-stores" => self.processes.nodes[1..]
+                .iter()
+                .flat_map(Node::process)
+                .try_for_each(|store| store.resume()),
             "kill-pd" => {
-                self.nodes[0].kill();
+                self.processes.nodes[0].kill();
                 Ok(())
             }
             "start-pd" => {
-                self.nodes[0].start()?;
-                self.nodes[0].wait_ready()
+                self.processes.nodes[0].try_start()?;
+                self.processes.nodes[0].wait_until_ready()
             }
             "heal" => self.heal(),
             other => bail!("there is no fault `{other}`"),
@@ -175,22 +145,18 @@ impl Cluster {
     /// Heals all faults, and waits until every region serves reads.
     pub fn heal(&mut self) -> Result<()> {
         let mut healed = false;
-        for node in &mut self.nodes {
-            if node.frozen {
-                node.signal("CONT")?;
-                healed = true;
+        for node in &mut self.processes.nodes {
+            match node.process() {
+                Ok(process) if process.is_paused() => process.resume()?,
+                Ok(_) => continue,
+                Err(_) => node.try_start()?,
             }
-            if node.child.is_none() {
-                node.start()?;
-                healed = true;
-            }
+            healed = true;
         }
         if !healed {
             return Ok(());
         }
-        for node in &mut self.nodes {
-            node.wait_ready()?;
-        }
+        self.processes.wait_until_ready()?;
         self.wait_until("all keys can be read", || {
             self.runtime.block_on(self.client.checksum(..)).is_ok()
         })
@@ -198,20 +164,14 @@ impl Cluster {
 
     /// Kills a store, restarts it after `downtime`, and waits until every region serves reads.
     pub fn restart_store(&mut self, number: usize, downtime: Duration) -> Result<()> {
-        self.nodes[1 + number % STORES].kill();
+        self.processes.nodes[1 + number % STORES].kill();
         std::thread::park_timeout(downtime);
         self.heal()
     }
 
     /// Returns the last lines of each process's log.
     pub fn logs(&self) -> String {
-        let tails = self.nodes.iter().map(|node| {
-            let log = std::fs::read_to_string(&node.log).unwrap_or_default();
-            let lines: Vec<&str> = log.lines().collect();
-            let tail = lines[lines.len().saturating_sub(10)..].join("\n");
-            format!("---- {}\n{tail}", node.args.join(" "))
-        });
-        tails.collect::<Vec<_>>().join("\n")
+        self.processes.logs()
     }
 
     /// Returns the index of the process that leads the region of `key`.
@@ -222,20 +182,20 @@ impl Cluster {
             let leader = region.leader.unwrap_or_default().store_id;
             Ok::<_, client::Error>(pd.store(base::StoreId(leader)).await?.0.address)
         })?;
-        let at = self.nodes.iter().position(|node| node.address == address);
+        let at = self.processes.nodes.iter().position(|node| node.addr.to_string() == address);
         at.with_context(|| format!("no process serves {address}"))
     }
 
     /// Pauses the leader until another one is elected.
     fn move_leader(&mut self, key: &[u8]) -> Result<()> {
         let old = self.leader(key)?;
-        self.nodes[old].signal("STOP")?;
+        self.processes.nodes[old].process()?.pause()?;
         let moved = self.wait_until("another leader is elected", || {
             // A request wakes the region if it hibernates.
             drop(self.runtime.block_on(self.client.get(key.to_vec())));
             self.leader(key).is_ok_and(|leader| leader != old)
         });
-        self.nodes[old].signal("CONT")?;
+        self.processes.nodes[old].process()?.resume()?;
         moved
     }
 
@@ -248,135 +208,7 @@ impl Cluster {
         regions.is_ok_and(|regions| !regions.is_empty() && regions.iter().all(|region| voters(region) == STORES))
     }
 
-    fn wait_until(&self, what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
-        let mut timeout = Timeout::new();
-        while !condition() {
-            if !timeout.wait(Duration::from_millis(50)) {
-                bail!("waited {TIMEOUT:?} until {what}:\n{}", self.logs());
-            }
-        }
-        Ok(())
+    fn wait_until(&self, what: &str, condition: impl FnMut() -> bool) -> Result<()> {
+        self.processes.wait_until(what, condition)
     }
-}
-
-impl Node {
-    fn start(&mut self) -> Result<()> {
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(&self.log)?;
-        let mut command = Command::new(&self.binary);
-        command
-            .args(&self.args)
-            .env_remove("FERRITE_CONFIG")
-            .stdin(Stdio::null())
-            .stdout(Stdio::null());
-        let child = command.stderr(log).spawn();
-        self.child = Some(child.with_context(|| format!("start {}", self.binary.display()))?);
-        Ok(())
-    }
-
-    fn wait_ready(&mut self) -> Result<()> {
-        let mut timeout = Timeout::new();
-        while !is_ready(self.status) {
-            let child = self.child.as_mut().context("the process was started")?;
-            let log = || std::fs::read_to_string(&self.log).unwrap_or_default();
-            if let Some(ended) = child.try_wait()? {
-                bail!(
-                    "ended with {ended} instead of being ready: {}\n{}",
-                    self.args.join(" "),
-                    log()
-                );
-            }
-            if !timeout.wait(Duration::from_millis(10)) {
-                bail!("is not ready: {}\n{}", self.args.join(" "), log());
-            }
-        }
-        Ok(())
-    }
-
-    fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            drop(child.kill());
-            drop(child.wait());
-        }
-        self.frozen = false;
-    }
-
-    fn signal(&mut self, name: &str) -> Result<()> {
-        let Some(child) = &self.child else { return Ok(()) };
-        let pid = child.id().to_string();
-        let status = Command::new("kill").args(["-s", name, &pid]).status().context("start kill")?;
-        self.frozen = name == "STOP";
-        anyhow::ensure!(status.success(), "signal {name} to process {pid} failed");
-        // Threads that were running when the signal arrived may still serve a request.
-        let mut timeout = Timeout::new();
-        while self.frozen && !is_stopped(&pid)? {
-            anyhow::ensure!(timeout.wait(Duration::from_millis(1)), "process {pid} does not stop");
-        }
-        Ok(())
-    }
-}
-
-/// Returns whether SIGSTOP has stopped every thread of a process.
-fn is_stopped(pid: &str) -> Result<bool> {
-    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
-        let stat = std::fs::read_to_string(thread?.path().join("stat"))?;
-        if !stat.rsplit(')').next().is_some_and(|rest| rest.starts_with(" T")) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-/// Expires after [`TIMEOUT`]. Time during which the whole machine is suspended does not count.
-struct Timeout {
-    left: Duration,
-    seen: MonoTime,
-}
-
-impl Timeout {
-    fn new() -> Timeout {
-        Timeout {
-            left: TIMEOUT,
-            seen: MonoTime::now(),
-        }
-    }
-
-    /// Sleeps for `pause`, and returns false once the timeout has expired.
-    fn wait(&mut self, pause: Duration) -> bool {
-        /// A longer interval between two calls means that the machine was suspended.
-        const STEP_MAX: Duration = Duration::from_secs(5);
-        std::thread::park_timeout(pause);
-        let now = MonoTime::now();
-        self.left = self.left.saturating_sub(now.since(self.seen).min(STEP_MAX));
-        self.seen = now;
-        !self.left.is_zero()
-    }
-}
-
-/// Returns free loopback addresses. They are below the ephemeral port range, so that a restarted process can bind them again.
-fn free_ports(count: usize) -> Result<Vec<SocketAddr>> {
-    let mut random = SmallRng::from_os_rng();
-    let free = std::iter::repeat_with(|| TcpListener::bind(("127.0.0.1", random.random_range(10_000..32_000))).ok());
-    let held: Vec<TcpListener> = free.take(10_000).flatten().take(count).collect();
-    if held.len() < count {
-        bail!("no free ports");
-    }
-    held.iter().map(|listener| Ok(listener.local_addr()?)).collect()
-}
-
-fn is_ready(status: SocketAddr) -> bool {
-    let request = || -> std::io::Result<String> {
-        let mut socket = TcpStream::connect_timeout(&status, Duration::from_millis(200))?;
-        socket.set_read_timeout(Some(Duration::from_secs(2)))?;
-        write!(socket, "GET /ready HTTP/1.1\r\nHost: {status}\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer)?;
-        Ok(answer)
-    };
-    request().is_ok_and(|answer| answer.split(' ').nth(1) == Some("200"))
 }

@@ -12,9 +12,9 @@ use anyhow::{Context, Result, bail, ensure};
 use base::{MonoTime, Ts};
 use client::{ClientOptions, KeyRange, RawClient, TlsOptions, TxnClient};
 use futures::TryStreamExt;
+use test_cluster::Playground;
 use tokio::runtime::Runtime;
 
-use crate::playground::Playground;
 use crate::table::Table;
 
 /// How long an example may run. It allows for a busy machine.

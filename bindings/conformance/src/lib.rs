@@ -12,7 +12,6 @@ mod changes;
 mod cluster;
 pub mod examples;
 pub mod load;
-pub mod playground;
 pub mod protocol;
 mod run;
 mod runner;

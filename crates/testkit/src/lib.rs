@@ -1,15 +1,21 @@
-//! Test support: allocates ports, checks the order of modules, and reports tests that cannot run so that a skip is never mistaken
-//! for a pass.
+//! Test support: allocates ports, runs child processes, checks the order of modules, and reports tests that cannot run so that a
+//! skip is never mistaken for a pass.
 //!
 //! Each skip is printed and appended to the file that [`SKIP_LOG`] names. `cargo xtask test` lists that file in its summary.
 
 mod layers;
+mod playground;
 mod ports;
+pub mod process;
+mod wait;
 
 use std::io::Write;
 
 pub use layers::assert_layers;
+pub use playground::Playground;
 pub use ports::free_port;
+pub use process::Process;
+pub use wait::wait_until;
 
 /// The environment variable that names the file in which skips are recorded, one per line.
 pub const SKIP_LOG: &str = "FERRITE_SKIP_LOG";

@@ -3,9 +3,8 @@
 
 mod common;
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use base::MonoTime;
@@ -18,6 +17,7 @@ use build_cache::proto::reapi::{
 
 use futures::StreamExt as _;
 use prost::Message as _;
+use test_cluster::Cluster;
 
 use common::{Server, digest, noise, start_with, wait_until};
 
@@ -329,98 +329,17 @@ async fn result_is_a_hit_if_a_tier_has_its_outputs() {
     assert_eq!(miss.code(), tonic::Code::NotFound);
 }
 
-/// A single-process cluster that runs in a copy of this test binary. See [`node_process_main`].
-struct Node {
-    config: PathBuf,
-    pd: SocketAddr,
-    child: Option<Child>,
-}
-
-const NODE: &str = "FERRITE_NODE_CONFIG";
-
-impl Node {
-    /// Returns once the node listens. Retries with other ports if another test takes one first.
-    fn new(dir: &Path, api: &str) -> Node {
-        let mut nodes = (0..5).map(|attempt| Node::on_free_ports(&dir.join(format!("node-{attempt}")), api));
-        nodes
-            .find_map(|mut node| node.wait_until_listening().then_some(node))
-            .expect("a node that starts")
-    }
-
-    fn on_free_ports(dir: &Path, api: &str) -> Node {
-        std::fs::create_dir(dir).expect("a folder");
-        let held: Vec<TcpListener> = (0..2)
-            .map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port"))
-            .collect();
-        let [pd, store] = [0, 1].map(|at: usize| held[at].local_addr().expect("bound"));
-        let text = format!(
-            "[server]\naddr = \"{store}\"\nstatus-addr = \"\"\napi-version = \"{api}\"\ndata-dir = \"{}\"\n[pd]\naddr = \"{pd}\"\n",
-            dir.join("node").display()
-        );
-        let config = dir.join("node.toml");
-        std::fs::write(&config, text).expect("writes");
-        let mut node = Node { config, pd, child: None };
-        drop(held);
-        node.start();
-        node
-    }
-
-    /// Waits until the node listens. Returns false if it exits instead.
-    fn wait_until_listening(&mut self) -> bool {
-        let child = self.child.as_mut().expect("was started");
-        let mut has_ended = false;
-        wait_until("a node listens", || {
-            has_ended = child.try_wait().expect("a child").is_some();
-            has_ended || TcpStream::connect(self.pd).is_ok()
-        });
-        !has_ended
-    }
-
-    fn start(&mut self) {
-        let mut command = Command::new(std::env::current_exe().expect("this binary"));
-        command.args(["--exact", "node_process_main"]).env(NODE, &self.config);
-        self.child = Some(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("starts"));
-    }
-
-    fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            child.kill().expect("is killed");
-            child.wait().expect("is reaped");
-        }
-    }
-
-    fn signal(&self, signal: &str) {
-        let id = self.child.as_ref().expect("runs").id().to_string();
-        let status = Command::new("kill").args([signal, &id]).status().expect("runs");
-        assert!(status.success());
-    }
-
-    fn tiers(&self, more: &str) -> String {
-        format!("[ferrite]\nendpoints = [\"{}\"]\n{more}", self.pd)
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-/// The entry point of a [`Node`] process. As a test, without the variable, it does nothing.
-#[test]
-fn node_process_main() {
-    let Some(config) = std::env::var_os(NODE) else { return };
-    let text = std::fs::read_to_string(config).expect("reads");
-    server::node::run(toml::from_str(&text).expect("a configuration")).expect("runs");
+/// Returns the configuration of a tier in `cluster`, with further options.
+fn cluster_tier(cluster: &Cluster, options: &str) -> String {
+    format!("[ferrite]\nendpoints = {:?}\n{options}", cluster.endpoints())
 }
 
 #[test]
 fn cluster_is_shared_and_its_restart_is_tolerated() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let mut node = Node::new(dir.path(), "v1");
-    let site = Site::new(|_| node.tiers("prefix = \"cache/\"\n"));
+    let mut cluster = Cluster::one(&[]);
+    let site = Site::new(|_| cluster_tier(&cluster, "prefix = \"cache/\"\n"));
     let first = site.server("first");
-    // The cluster takes a moment to start, and everything is a miss until then.
+    // The server takes a moment to connect, and everything is a miss until then.
     wait_until("the cluster is there", || {
         assert_eq!(first.status("PUT", "/probe/gradle/00", b"x"), 200);
         tier_stat(&first, "sent") > 0
@@ -429,7 +348,7 @@ fn cluster_is_shared_and_its_restart_is_tolerated() {
     assert_tier_is_shared(&site);
 
     let b = site.server("b");
-    node.kill();
+    cluster.nodes[0].kill();
     let begin = MonoTime::now();
     assert_eq!(b.status("GET", "/gradle/00ff", b""), 404, "a miss, not an error");
     let late = noise(11, 1_500_000);
@@ -440,7 +359,7 @@ fn cluster_is_shared_and_its_restart_is_tolerated() {
         assert!(b.call("GET", &path, &[], b"").2 == body, "{path}");
     }
     assert!(MonoTime::now().since(begin) < Duration::from_secs(30), "nothing waits for it");
-    node.start();
+    cluster.nodes[0].start();
     wait_until("what was stored meanwhile is sent", || tier_stat(&b, "queued") == 0);
     let d = site.server("d");
     wait_until("another server gets it", || d.call("GET", &path, &[], b"").2 == late);
@@ -459,9 +378,8 @@ async fn keys(client: &client::RawClient, prefix: &str) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queue_survives_a_kill_and_orphaned_chunks_are_swept() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let mut node = Node::new(dir.path(), "v1");
-    let site = Site::new(|_| node.tiers("prefix = \"cache/\"\nparallel = 1\n"));
+    let mut cluster = Cluster::one(&[]);
+    let site = Site::new(|_| cluster_tier(&cluster, "prefix = \"cache/\"\nparallel = 1\n"));
     let first = site.server("first");
     wait_until("the cluster is there", || {
         assert_eq!(first.status("PUT", "/probe/gradle/00", b"x"), 200);
@@ -469,7 +387,7 @@ async fn queue_survives_a_kill_and_orphaned_chunks_are_swept() {
     });
     put_all(&first);
     wait_until("everything is sent", || tier_stat(&first, "queued") == 0);
-    let client = client::RawClient::connect(&[node.pd.to_string()], client::ClientOptions::default()).await;
+    let client = client::RawClient::connect(&cluster.endpoints(), client::ClientOptions::default()).await;
     let client = client.expect("connects");
     let whole = keys(&client, "cache/cas/d/").await;
     // Kill the server while it sends a large blob. Its chunks have no record, and other blobs are queued behind it.
@@ -477,18 +395,18 @@ async fn queue_survives_a_kill_and_orphaned_chunks_are_swept() {
     let path = format!("/cas/{}", Key::sha256(&large));
     assert_eq!(first.status("PUT", &path, &large), 200);
     while keys(&client, "cache/cas/d/").await < whole + 3 {}
-    node.signal("-STOP");
+    cluster.nodes[0].pause();
     for number in 0..50 {
         let status = first.status("PUT", &format!("/late/gradle/{number:032x}"), &noise(number, 20_000));
         assert_eq!(status, 200);
     }
     drop(first);
-    node.signal("-CONT");
+    cluster.nodes[0].resume();
     let left = keys(&client, "cache/cas/d/").await;
     assert!(left > whole && left < whole + 58, "{left} of {whole} and 58");
     // The server sweeps only uploads that are a day old, so sweep directly with a smaller age.
     let config = build_cache::config::FerriteConfig {
-        endpoints: vec![node.pd.to_string()],
+        endpoints: cluster.endpoints(),
         prefix: "cache/".into(),
         ..Default::default()
     };
@@ -506,8 +424,8 @@ async fn queue_survives_a_kill_and_orphaned_chunks_are_swept() {
     assert_eq!(tier.sweep_older(Duration::ZERO).await.expect("sweeps"), 0);
     assert_all_served(&site.server("second"));
     // After both restart, the queued blobs are sent, including the large one.
-    node.kill();
-    node.start();
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
     let first = site.server("first");
     wait_until("what waited is sent", || tier_stat(&first, "queued") == 0);
     assert_eq!(tier_stat(&first, "dropped"), 0);
@@ -522,9 +440,8 @@ async fn queue_survives_a_kill_and_orphaned_chunks_are_swept() {
 
 #[test]
 fn blobs_in_a_cluster_with_time_to_live_are_shared() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let node = Node::new(dir.path(), "v2");
-    let site = Site::new(|_| node.tiers("api = \"v2\"\nttl = \"24h\"\nmode = \"write-through\"\n"));
+    let cluster = Cluster::one(&["--api-version", "v2"]);
+    let site = Site::new(|_| cluster_tier(&cluster, "api = \"v2\"\nttl = \"24h\"\nmode = \"write-through\"\n"));
     let first = site.server("first");
     wait_until("the cluster is there", || {
         assert_eq!(first.status("PUT", "/probe/gradle/00", b"x"), 200);

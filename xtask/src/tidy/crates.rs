@@ -9,6 +9,7 @@ const EDGES: &[(&str, &str)] = &[
     ("proto", ""),
     ("http-guard", ""),
     ("testkit", ""),
+    ("test-cluster", "testkit"),
     ("config-file", "base"),
     ("tls", "base"),
     ("crypto", "base"),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use conformance::playground::{self, Playground};
+use test_cluster::Playground;
 
 /// Returns the package's directory. It is read at run time, because checkouts may share a target directory.
 fn package_dir() -> &'static Path {
@@ -38,7 +38,7 @@ fn compile(dir: &Path, libraries: &[&str]) -> PathBuf {
 #[test]
 fn a_c_program_uses_the_whole_interface() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let ferrite = playground::ferrite().expect("is built");
+    let ferrite = test_cluster::binary().expect("is built");
     // Cargo puts a test's dependencies here.
     let built = built().join("deps");
     let dynamic = built.join("libferrite_client.so").display().to_string();

@@ -68,7 +68,8 @@ impl Fault for Kill9 {
     }
 
     fn inject(&mut self, mut store: Store) -> Result<()> {
-        store.kill()
+        store.kill();
+        Ok(())
     }
 }
 
@@ -94,7 +95,7 @@ impl Fault for PowerCut {
             File::open(self.data_dir().join("store/raft-log/SYNCED"))?.sync_data()?;
         }
         self.disk.cut()?;
-        store.kill()?;
+        store.kill();
         drop(store);
         self.disk.unmount()?;
         self.disk.mount()
@@ -119,7 +120,7 @@ impl Fault for DiskFull {
         fill(&filler, FREE_BYTES_LEFT).context("fill the disk")?;
         // Also take the space that compaction frees, because the load alone might not use it up.
         store.keeps_running(FULL_FOR, || fill(&filler, 0).context("keep the disk full"))?;
-        store.kill()?;
+        store.kill();
         std::fs::remove_file(&path).context("free the disk space")
     }
 }
@@ -209,7 +210,7 @@ async fn survive(fault: &mut impl Fault, rounds: u64, random: &mut StdRng) -> Re
         );
     }
     load.check(&store.client_with_long_deadline().await?).await?;
-    store.kill()?;
+    store.kill();
     report_goals(fault.name(), &load, restarts)
 }
 

@@ -20,14 +20,15 @@ mod support_bundle;
 mod tenants;
 mod tls;
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::fs::File;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::process::{Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
 use base::MonoTime;
+use testkit::Process;
 
 /// The default timeout. It is generous because the machine may be busy, and a passing test never waits this long.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -79,12 +80,15 @@ fn assert_rejected(output: &Output, wanted: &str) {
     assert!(output.stdout.is_empty(), "messages went to standard output");
 }
 
-/// A server process on free ports, killed when dropped.
+/// A server process that picks its own ports and logs JSON, killed when dropped.
 struct Server {
-    child: Child,
-    /// Log events as JSON objects, and other standard error lines as strings.
-    log: Receiver<serde_json::Value>,
+    child: Process,
+    log: File,
+    /// The start of a line that the process is still writing.
+    unfinished: Vec<u8>,
+    /// Log events as JSON objects, and other lines as strings.
     seen: Vec<serde_json::Value>,
+    _log_dir: tempfile::TempDir,
 }
 
 impl Server {
@@ -96,48 +100,51 @@ impl Server {
             .arg(data_dir)
             .args(["--log-format", "json"])
             .args(args);
-        let mut child = command.stderr(Stdio::piped()).spawn().expect("the binary runs");
-        let lines = BufReader::new(child.stderr.take().expect("standard error is a pipe")).lines();
-        let (sender, log) = channel();
-        base::thread::spawn("test-log", move || {
-            for line in lines.map_while(Result::ok) {
-                drop(sender.send(serde_json::from_str(&line).unwrap_or(serde_json::Value::String(line))));
-            }
-        });
+        let log_dir = tempfile::tempdir().expect("a temporary directory");
         Server {
-            child,
-            log,
+            child: Process::start("ferrite", &mut command, log_dir.path()).expect("the binary runs"),
+            log: File::open(Process::log_path("ferrite", log_dir.path())).expect("open the log"),
+            unfinished: Vec::new(),
             seen: Vec::new(),
+            _log_dir: log_dir,
         }
+    }
+
+    /// Adds the new lines of the log to `seen`.
+    fn read_log(&mut self) {
+        self.log.read_to_end(&mut self.unfinished).expect("read the log");
+        let end = self.unfinished.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        let lines: Vec<u8> = self.unfinished.drain(..end).collect();
+        let event = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| serde_json::Value::from(line));
+        self.seen.extend(String::from_utf8_lossy(&lines).lines().map(event));
     }
 
     /// Waits for the log line `message` and returns its field `field`.
     fn logged(&mut self, message: &str, field: &str) -> String {
-        let deadline = MonoTime::now() + TIMEOUT;
         let of = |event: &serde_json::Value| {
             let fields = &event["fields"];
             (fields["message"] == message).then(|| fields[field].as_str().unwrap_or_default().to_owned())
         };
-        loop {
-            if let Some(value) = self.seen.iter().find_map(of) {
-                return value;
+        let found = testkit::wait_until(&format!("{message:?} is logged"), TIMEOUT, || {
+            let alive = self.child.check_alive();
+            self.read_log();
+            match self.seen.iter().find_map(of) {
+                None => alive.map(|()| None),
+                found => Ok(found),
             }
-            let left = deadline.since(MonoTime::now());
-            match self.log.recv_timeout(left) {
-                Ok(event) => self.seen.push(event),
-                Err(error) => panic!("no log line {message:?} ({error}); the log was {:#?}", self.seen),
-            }
-        }
+        });
+        found.unwrap_or_else(|error| panic!("no log line {message:?} ({error}); the log was {:#?}", self.seen))
     }
 
-    /// Returns the standard error lines that are not log events.
+    /// Waits until the process ends, and returns the lines that are not log events.
     fn messages(&mut self) -> Vec<String> {
-        self.seen.extend(self.log.iter());
+        self.wait();
+        self.read_log();
         self.seen.iter().filter_map(|line| line.as_str().map(str::to_owned)).collect()
     }
 
     fn has_logged(&mut self, message: &str) -> bool {
-        self.seen.extend(self.log.try_iter());
+        self.read_log();
         self.seen.iter().any(|event| event["fields"]["message"] == message)
     }
 
@@ -146,22 +153,12 @@ impl Server {
     }
 
     fn signal(&self, signal: rustix::process::Signal) {
-        let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, signal).expect("the process is there");
+        self.child.signal(signal).expect("the process is running");
     }
 
     /// Waits until the process ends.
     fn wait(&mut self) -> ExitStatus {
-        must("the process ends", || {
-            self.child.try_wait().expect("a child can be waited for")
-        })
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        drop(self.child.kill());
-        drop(self.child.wait());
+        self.child.wait(TIMEOUT).expect("the process ends")
     }
 }
 

@@ -13,12 +13,11 @@ fn systemd_is_notified_once_the_node_serves() {
     let pd_addr = format!("127.0.0.1:{}", testkit::free_port());
     let mut command = ferrite(&["server", "--addr", "127.0.0.1:0", "--status-addr", "", "--pd-addr", &pd_addr]);
     command.arg("--data-dir").arg(dir.path().join("data"));
-    let mut child = command.env("NOTIFY_SOCKET", dir.path().join("notify")).spawn().unwrap();
+    command.env("NOTIFY_SOCKET", dir.path().join("notify"));
+    let _server = testkit::Process::spawn("ferrite", &mut command).unwrap();
     let mut message = [0; 64];
     let received = socket.recv(&mut message);
     let ready = common::get(pd_addr.parse().unwrap(), "/pd/api/v2/ready", &[]);
-    child.kill().unwrap();
-    child.wait().unwrap();
     assert_eq!(&message[..received.unwrap()], b"READY=1\n");
     assert_eq!(ready.unwrap().1, "ready\n");
 }

@@ -1,7 +1,7 @@
 //! memcached commands on a Ferrite pool, compared with the replies of a real memcached.
 
 use base::MonoTime;
-use conformance::playground::{self, Playground};
+use test_cluster::Playground;
 
 use crate::clients::python;
 use crate::harness::*;
@@ -18,7 +18,7 @@ fn proxy(cluster: &Playground) -> Proxy {
 
 #[test]
 fn items_answer_as_memcached_answers() {
-    let cluster = Playground::start(&playground::ferrite().expect("is built"), &[]).expect("starts");
+    let cluster = Playground::start(&test_cluster::binary().expect("is built"), &[]).expect("starts");
     let (proxy, server) = (proxy(&cluster), memcached());
     let mut pair = [proxy.client(), Client::connect(&server.addr)];
     let mut given = MonoTime::now();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 use client::{ClientOptions, RawClient};
-use conformance::playground::{self, Playground};
+use test_cluster::Playground;
 
 use crate::common::{Server, call, quarters, to_png};
 
@@ -35,7 +35,7 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
 #[test]
 fn a_cluster_has_sources_and_shares_results() {
     let dir = tempfile::tempdir().expect("a directory");
-    let cluster = Playground::start(&playground::ferrite().expect("is built"), &[]).expect("starts");
+    let cluster = Playground::start(&test_cluster::binary().expect("is built"), &[]).expect("starts");
     put(&cluster, "photos/a b.png", to_png(&quarters(80, 40)));
     put(&cluster, "secrets/a.png", to_png(&quarters(80, 40)));
     let toml = format!(

@@ -2,24 +2,18 @@
 
 use std::process::Command;
 
+use test_cluster::Cluster;
+
 use super::rig::{self, Rig, pipeline};
 use crate::harness::*;
 
 const UNSUPPORTED: &str = "is not supported on a Ferrite pool that stores raw records";
 
-/// Starts a cluster of one process with an API version. Its address is that of PD.
-fn cluster(api: &str) -> Server {
-    let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
-    let mut command = Command::new(conformance::playground::ferrite().expect("is built"));
-    command.args(["server", "--api-version", api, "--status-addr", "", "--data-dir"]);
-    command.arg(dir.path().join("data")).env_remove("FERRITE_CONFIG");
-    command.args([
-        "--pd-addr",
-        &format!("127.0.0.1:{port}"),
-        "--addr",
-        &format!("127.0.0.1:{}", free_port()),
-    ]);
-    serve(&mut command, port, dir)
+/// Starts a cluster of one process with an API version, and returns it with its PD address.
+fn cluster(api: &str) -> (Cluster, String) {
+    let cluster = Cluster::one(&["--api-version", api]);
+    let pd = cluster.endpoints().remove(0);
+    (cluster, pd)
 }
 
 fn ready_client(proxy: &Proxy) -> Client {
@@ -30,36 +24,24 @@ fn ready_client(proxy: &Proxy) -> Client {
 
 #[test]
 fn keyspaces_of_api_v2_are_separate() {
-    let cluster = cluster("v2");
-    let default = Proxy::start(&rig::pool(&cluster.addr, ""));
+    let (cluster, pd) = cluster("v2");
+    let default = Proxy::start(&rig::pool(&pd, ""));
     let mut client = ready_client(&default);
     assert_eq!(pipeline(&mut client, &["SET k default", "RPUSH l a"]), ["OK", "1"]);
 
-    let named = Proxy::start(&rig::pool(&cluster.addr, "ferrite-keyspace = \"queues\""));
+    let named = Proxy::start(&rig::pool(&pd, "ferrite-keyspace = \"queues\""));
     let missing = named.client().ask("GET k");
     assert!(missing.starts_with("!ERR") && missing.contains("queues"), "{missing}");
-    let mut ctl = Command::new(conformance::playground::ferrite().expect("is built"));
-    let created = ctl
-        .args([
-            "ctl",
-            "--pd-addr",
-            &cluster.addr,
-            "--timeout",
-            "30s",
-            "keyspace",
-            "create",
-            "queues",
-        ])
-        .output();
-    assert!(created.as_ref().expect("runs").status.success(), "{created:?}");
+    let created = cluster.ctl(&["--timeout", "30s", "keyspace", "create", "queues"]);
+    assert!(created.status.success(), "{created:?}");
     assert_eq!(pipeline(&mut ready_client(&named), &["GET k", "RPUSH l b"]), ["(nil)", "1"]);
     assert_eq!(client.ask("LRANGE l 0 -1"), "[a]");
 }
 
 #[test]
 fn a_cluster_without_transactions_serves_strings() {
-    let cluster = cluster("v1ttl");
-    let proxy = Proxy::start(&rig::pool(&cluster.addr, ""));
+    let (_cluster, pd) = cluster("v1ttl");
+    let proxy = Proxy::start(&rig::pool(&pd, ""));
     let mut client = ready_client(&proxy);
     assert_eq!(
         pipeline(&mut client, &["SET a 1", "INCR a", "GET a", "MGET a b"]),
@@ -72,7 +54,7 @@ fn a_cluster_without_transactions_serves_strings() {
     assert!(replies[2].contains(UNSUPPORTED), "{replies:?}");
     assert_eq!(replies[3..], ["2", "!ERR DB index is out of range"]);
 
-    let keyspace = Proxy::start(&rig::pool(&cluster.addr, "ferrite-keyspace = \"queues\""));
+    let keyspace = Proxy::start(&rig::pool(&pd, "ferrite-keyspace = \"queues\""));
     assert!(
         keyspace
             .client()

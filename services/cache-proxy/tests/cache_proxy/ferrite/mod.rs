@@ -14,7 +14,7 @@ mod sessions;
 use std::time::Duration;
 
 use base::MonoTime;
-use conformance::playground::{self, Playground};
+use test_cluster::Playground;
 
 use crate::harness::*;
 
@@ -38,7 +38,7 @@ fn assert_replies(client: &mut Client, cases: &[(&str, &str)]) {
 #[test]
 fn strings_and_items_survive_a_kill() {
     let dir = tempfile::tempdir().expect("a directory");
-    let ferrite = playground::ferrite().expect("is built");
+    let ferrite = test_cluster::binary().expect("is built");
     let start = || Playground::start_in(dir.path(), &ferrite, &[]).expect("starts");
     let mut cluster = start();
     let proxy = Proxy::start(&pools(cluster.pd()));

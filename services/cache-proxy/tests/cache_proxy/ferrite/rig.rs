@@ -1,7 +1,7 @@
 //! A cluster with several regions, and proxies in front of it.
 
 use client::{ClientOptions, RawClient};
-use conformance::playground::{self, Playground};
+use test_cluster::Playground;
 
 use crate::harness::*;
 
@@ -22,7 +22,7 @@ pub struct Rig {
 impl Rig {
     /// Starts a cluster in which keys below `m` and the other keys are in different regions.
     pub fn start() -> Rig {
-        let cluster = Playground::start(&playground::ferrite().expect("is built"), &[]).expect("starts");
+        let cluster = Playground::start(&test_cluster::binary().expect("is built"), &[]).expect("starts");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("creates a runtime");
         let options = ClientOptions {

@@ -1,15 +1,17 @@
 //! A database for client tests and benchmarks: a `ferrite playground` process with one store.
 
 use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
 
+use crate::Process;
+
 /// Killed when dropped.
 pub struct Playground {
-    process: Child,
+    process: Process,
     /// The PD addresses, as `HOST:PORT`. There is one unless the flags ask for more.
     pub pds: Vec<String>,
     /// With `--tls`, the paths of the CA certificate, a client certificate and its key.
@@ -40,12 +42,11 @@ impl Playground {
             "error",
         ]);
         command.arg("--data-dir").arg(dir).args(flags);
-        command
-            .env_remove("FERRITE_CONFIG")
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped());
-        let mut process = command.spawn().with_context(|| format!("start {}", ferrite.display()))?;
-        let out = process.stdout.take().context("standard output is a pipe")?;
+        let (out, input) = std::io::pipe()?;
+        command.env_remove("FERRITE_CONFIG").stdin(Stdio::null()).stdout(input);
+        let process = Process::spawn("the playground", &mut command)?;
+        // The command holds the pipe open, which would hide an early exit.
+        drop(command);
         let mut playground = Playground {
             process,
             pds: Vec::new(),
@@ -63,7 +64,7 @@ impl Playground {
             .iter()
             .map(text)
             .collect::<Result<_>>()?;
-        ensure!(!playground.pds.is_empty(), "it has no placement driver");
+        ensure!(!playground.pds.is_empty(), "the playground reported no PD address");
         if let Some(files) = addresses.get("tls") {
             playground.tls = Some([text(&files["ca"])?, text(&files["cert"])?, text(&files["key"])?]);
         }
@@ -77,27 +78,6 @@ impl Playground {
 
     /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
-        // It may have exited already.
-        drop(self.process.kill());
-        drop(self.process.wait());
+        self.process.kill();
     }
-}
-
-impl Drop for Playground {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-/// Returns the `ferrite` binary for tests: `FERRITE_BIN` if set, or else that of the same build.
-pub fn ferrite() -> Result<PathBuf> {
-    let test = std::env::current_exe()?;
-    let build = test.ancestors().nth(2).context("tests are in <target>/<profile>/deps")?;
-    let binary = std::env::var_os("FERRITE_BIN").map_or_else(|| build.join("ferrite"), PathBuf::from);
-    ensure!(
-        binary.is_file(),
-        "no {}: run `cargo build -p ferrite-server`, or name one by FERRITE_BIN",
-        binary.display()
-    );
-    Ok(binary)
 }

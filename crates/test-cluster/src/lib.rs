@@ -1,0 +1,34 @@
+//! The launcher of real `ferrite` processes, for tests, the conformance suite and benchmarks.
+//!
+//! A [`Cluster`] is a list of [`Node`]s, which can be started, paused, killed, and restarted with another binary. Nodes keep their
+//! addresses across restarts, as stores require. Errors and panics include the end of their logs, and no process outlives its
+//! owner ([`testkit::Process`]).
+//!
+//! Tests use the constructors of [`Cluster`], which start the binary of the same build and panic on failure. Programs describe
+//! their cluster with a [`Launch`], and use the methods that return a `Result`. A test that needs only a database can use a
+//! [`Playground`].
+
+mod cluster;
+mod http;
+mod launch;
+mod node;
+
+use std::time::Duration;
+
+pub use cluster::{Cluster, rows};
+pub use http::get;
+pub use launch::{Host, Launch, Part, binary, free_ports};
+pub use node::Node;
+pub use testkit::Playground;
+
+/// The default timeout. It is generous because the machine may be busy, and a passing test never waits this long.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Panics with the whole chain of an error.
+#[track_caller]
+fn must<T>(result: anyhow::Result<T>) -> T {
+    match result {
+        Ok(value) => value,
+        Err(error) => panic!("{error:#}"),
+    }
+}
