@@ -18,8 +18,8 @@ use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
-use crate::kv::ferrite::start_single;
-use crate::kv::process::{Server, disk_bytes, wait_for};
+use crate::cluster::start_single;
+use crate::process::{Server, disk_bytes, wait_for};
 use crate::report::{Goal, Origin, Table};
 use crate::spread::{self, Spread};
 

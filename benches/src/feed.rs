@@ -11,8 +11,8 @@ use client::{ClientOptions, KeyRange, ScanOptions, TxnClient, TxnOptions, Watch,
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::task::JoinSet;
 
-use crate::kv::ferrite::Cluster;
-use crate::kv::process::{cpu, wait_for};
+use crate::cluster::Cluster;
+use crate::process::{cpu, wait_for};
 use crate::report::{Goal, Origin};
 use crate::spread::{self, Spread};
 

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use base::MonoTime;
 use client::{ClientOptions, RawClient};
 
-use crate::kv::process::{Server, free_ports, wait_for};
+use crate::process::{Server, free_ports, wait_for};
 use crate::report::{Goal, Origin};
 
 /// The number of regions to which the goals apply.

@@ -5,6 +5,7 @@
 mod backup;
 mod cache_proxy;
 mod clients;
+mod cluster;
 mod compare;
 mod copr;
 mod cost;
@@ -12,7 +13,8 @@ mod demo;
 mod engine;
 mod feed;
 mod idle;
-mod kv;
+mod load;
+mod process;
 mod record;
 mod report;
 mod spread;
@@ -20,12 +22,13 @@ mod sql;
 mod sustained;
 mod tenants;
 mod tso;
-mod txn;
 mod ycsb;
 
 use std::process::ExitCode;
 
 use clap::Parser;
+
+use crate::ycsb::{kv, txn};
 
 #[derive(Parser)]
 #[command(name = "ferrite-bench", version, about = "Whole-system benchmarks of Ferrite")]

@@ -4,6 +4,9 @@
 //! Only one cluster runs at a time, so that one system's compactions do not slow down another.
 
 mod case;
+mod etcd;
+pub mod kv;
+pub mod txn;
 
 use std::time::Duration;
 

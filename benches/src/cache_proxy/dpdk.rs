@@ -15,8 +15,8 @@ use tokio::runtime::Runtime;
 use super::Cell;
 use super::load::{self, Load, call, connect};
 use super::request::{Exchange, KEYS, Protocol, Request, VALUE_BYTES};
-use crate::kv::load::{Plan, Sample};
-use crate::kv::process::{Server, wait_for};
+use crate::load::{Plan, Sample};
+use crate::process::{Server, wait_for};
 use crate::report::{Goal, Origin, Table};
 use crate::spread::{self, Spread};
 
@@ -122,7 +122,7 @@ pub fn run(args: &Args) -> Result<()> {
     );
     std::fs::create_dir_all(&args.out).context("create --out")?;
     let dir = tempfile::tempdir()?;
-    let (origin, runtime) = (Origin::of(dir.path()), crate::kv::load::runtime()?);
+    let (origin, runtime) = (Origin::of(dir.path()), crate::load::runtime()?);
     let _redis = runtime.block_on(start_redis(dir.path()))?;
     let mut rows = Vec::new();
     for load in LOADS {

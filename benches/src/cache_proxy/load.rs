@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 
 use super::Cell;
 use super::request::Exchange;
-use crate::kv::load::{Plan, Sample, Window, Worker, measure_workers};
+use crate::load::{Plan, Sample, Window, Worker, measure_workers};
 
 const PACED_CONNECTIONS: usize = 16;
 const SATURATING_CONNECTIONS: usize = 50;

@@ -19,7 +19,7 @@ use self::load::Load;
 use self::request::{KEYS, Request, VALUE_BYTES};
 use self::servers::{SERVERS, Servers, Target};
 use self::table::Row;
-use crate::kv::load::Plan;
+use crate::load::Plan;
 use crate::report::Origin;
 
 #[derive(clap::Args)]
@@ -156,7 +156,7 @@ pub fn run(args: &Args) -> Result<()> {
 
 /// Measures the cells that run on Redis and memcached servers.
 fn measure(args: &Args, proxy: &Path, cells: Vec<Cell>, plan: Plan, dir: &Path) -> Result<Vec<Row>> {
-    let runtime = crate::kv::load::runtime()?;
+    let runtime = crate::load::runtime()?;
     let servers = runtime.block_on(Servers::start(proxy, args.threads, dir))?;
     let mut rows: Vec<_> = cells.into_iter().map(Row::new).collect();
     for round in 1..=args.rounds {

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use super::load::{call, connect};
 use super::request::{Exchange, KEYS, LARGE_KEYS, Protocol};
-use crate::kv::process::{Server, free_ports, wait_for};
+use crate::process::{Server, free_ports, wait_for};
 
 /// Servers in each pool.
 pub const SERVERS: usize = 4;

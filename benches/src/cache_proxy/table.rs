@@ -3,7 +3,7 @@
 use super::Cell;
 use super::load::Load;
 use super::servers::Target;
-use crate::kv::load::Sample;
+use crate::load::Sample;
 use crate::report::{Goal, Table};
 
 /// The samples of one cell.

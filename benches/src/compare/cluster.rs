@@ -16,7 +16,7 @@ use rustix::fs::{Advice, fadvise};
 use tempfile::TempDir;
 
 use super::security::{ADMIN, Access, CLIENT, Certificates};
-use crate::kv::process::{self, Server, free_ports, wait_for};
+use crate::process::{self, Server, free_ports, wait_for};
 
 pub const ENGINE_DIR: &str = "store/engine";
 pub const TIMEOUT: Duration = Duration::from_secs(120);

@@ -21,7 +21,7 @@ use proto::tikvpb::tikv_client::TikvClient;
 use tonic::transport::Channel;
 
 use super::orders;
-use crate::kv::process::{Server, free_ports, wait_for};
+use crate::process::{Server, free_ports, wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ROWS_PER_TRANSACTION: u64 = 128;

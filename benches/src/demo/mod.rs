@@ -11,8 +11,8 @@ use base::MonoTime;
 use client::{ClientOptions, RawClient};
 use futures::StreamExt;
 
-use crate::kv::ferrite::{Cluster, STORES};
-use crate::kv::process::disk_bytes;
+use crate::cluster::{Cluster, STORES};
+use crate::process::disk_bytes;
 use records::Record;
 
 /// Records written by one request.

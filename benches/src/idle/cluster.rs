@@ -15,8 +15,8 @@ use proto::kvrpcpb::StoreSafeTsRequest;
 use proto::tikvpb::tikv_client::TikvClient;
 
 use super::{Args, Counts, counts, key, millis_since};
-use crate::kv::ferrite::{Cluster, STORES};
-use crate::kv::process::wait_for;
+use crate::cluster::{Cluster, STORES};
+use crate::process::wait_for;
 use crate::report::Goal;
 
 /// In percent of one core, for each remaining store.

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::compare;
-use crate::kv::process::{Server, free_ports, wait_for};
+use crate::process::{Server, free_ports, wait_for};
 
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// With the coprocessor cache, a repeated query would not reach the stores.

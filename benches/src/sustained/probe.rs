@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 
+use crate::cluster::metrics;
 use crate::compare::cluster::Cluster;
-use crate::kv::ferrite::metrics;
 use crate::spread;
 
 /// How often a second is printed.

@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
 use crate::cache_proxy::request::{KEYS, VALUE_BYTES, array};
-use crate::kv::load::{Plan, Sample, Worker, measure_workers};
+use crate::load::{Plan, Sample, Worker, measure_workers};
 
 pub const CONNECTIONS: usize = 50;
 pub const PIPELINE: usize = 16;

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result};
 use self::load::{CONNECTIONS, Cell, PIPELINE, Workload};
 use self::servers::{Servers, Target};
 use super::request::{KEYS, VALUE_BYTES};
-use crate::kv::load::{Plan, Sample};
+use crate::load::{Plan, Sample};
 use crate::report::{Goal, Table};
 
 const WRITES: [Workload; 3] = [Workload::Set, Workload::Hset, Workload::Zadd];
@@ -45,7 +45,7 @@ pub fn cells(is_selected: impl Fn(&str) -> bool) -> Vec<Cell> {
 
 /// Measures `cells`. All servers keep their data in `dir`.
 pub fn measure(args: &super::Args, proxy: &Path, cells: &[Cell], plan: Plan, dir: &Path) -> Result<Results> {
-    let runtime = crate::kv::load::runtime()?;
+    let runtime = crate::load::runtime()?;
     let servers = runtime.block_on(Servers::start(&args.durable, proxy, args.threads, dir))?;
     let mut results = Results::default();
     for round in 1..=args.rounds {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::{Args, load};
-use crate::kv::ferrite::start_single;
-use crate::kv::process::{Server, free_ports, wait_for};
+use crate::cluster::start_single;
+use crate::process::{Server, free_ports, wait_for};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {

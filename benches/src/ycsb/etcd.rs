@@ -10,9 +10,9 @@ use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 
-use super::caller::{Caller, connect};
-use super::process::{Server, free_ports, wait_for};
-use super::unary::Unary;
+use crate::process::{Server, free_ports, wait_for};
+use crate::ycsb::kv::caller::{Caller, connect};
+use crate::ycsb::kv::unary::Unary;
 
 pub struct Etcd {
     members: Vec<Server>,

@@ -11,10 +11,10 @@ use proto::metapb::{Peer, Region};
 use tokio::sync::Mutex;
 
 use super::caller::{Caller, RegionError};
-use super::ferrite::{Cluster, context_of, store_address};
-use super::load::{Keys, Op};
-use super::process::wait_for;
 use super::unary::Unary;
+use crate::cluster::{Cluster, context_of, store_address};
+use crate::load::{Keys, Op};
+use crate::process::wait_for;
 
 const WRITERS: u64 = 16;
 /// A slower write is retried.

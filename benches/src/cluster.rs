@@ -13,8 +13,8 @@ use proto::metapb;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{GetMembersRequest, GetRegionRequest, GetRegionResponse, GetStoreRequest, RequestHeader, SplitRegionsRequest};
 
-use super::caller::connect;
-use super::process::{Server, free_ports, wait_for};
+use crate::process::{Server, free_ports, wait_for};
+use crate::ycsb::kv::caller::connect;
 
 pub const STORES: usize = 3;
 

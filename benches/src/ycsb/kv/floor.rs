@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use base::MonoTime;
 
-use super::load::{Sample, Window};
+use crate::load::{Sample, Window};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Floor {

@@ -7,15 +7,11 @@
 
 pub mod caller;
 pub mod echo;
-pub mod etcd;
 mod failover;
-pub mod ferrite;
 mod floor;
-pub mod load;
-pub mod process;
 mod single;
 pub mod table;
-mod unary;
+pub mod unary;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -27,10 +23,11 @@ use bytes::Bytes;
 use clap::ValueEnum;
 
 use self::caller::{Caller, Connections, Form};
-use self::ferrite::{Cluster, Route};
-use self::load::{Keys, Op, Plan, Sample};
-use self::process::{Server, free_ports, wait_for};
 use self::table::{Cell, Results, System};
+use super::etcd;
+use crate::cluster::{Cluster, Route};
+use crate::load::{self, Keys, Op, Plan, Sample};
+use crate::process::{Server, free_ports, wait_for};
 use crate::report::Origin;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -277,7 +274,7 @@ impl Systems {
             System::Echo => {
                 let (server, connections) = self.echo.as_ref().expect("its cells are only made if it runs");
                 (
-                    connections.callers(cell.clients, cell.form, &ferrite::some_context()),
+                    connections.callers(cell.clients, cell.form, &crate::cluster::some_context()),
                     Box::new(|| server.cpu()),
                 )
             }

@@ -19,12 +19,12 @@ use rand::rngs::SmallRng;
 
 use self::table::{Alternating, Cell, Results};
 use self::worker::{Method, Target, TxnWorker, Work};
-use crate::kv::etcd::Etcd;
-use crate::kv::ferrite::{Cluster, STORES};
-use crate::kv::load::{self, Plan, Sample, Worker as _};
-use crate::kv::process::{stolen, wait_for};
-use crate::kv::sub_dir;
+use crate::cluster::{Cluster, STORES};
+use crate::load::{self, Plan, Sample, Worker as _};
+use crate::process::{stolen, wait_for};
 use crate::report::{Goal, Origin};
+use crate::ycsb::etcd::Etcd;
+use crate::ycsb::kv::sub_dir;
 
 /// How often a disturbed measurement is repeated.
 const RETAKES_MAX: usize = 4;

@@ -8,9 +8,9 @@ use base::MonoTime;
 use bytes::Bytes;
 
 use super::caller::{Connections, Form};
-use super::ferrite::{Route, start_single};
-use super::load::Op;
-use super::process::{disk_bytes, wait_for};
+use crate::cluster::{Route, start_single};
+use crate::load::Op;
+use crate::process::{disk_bytes, wait_for};
 
 pub struct Single {
     /// The time from starting the process until a put and a get of the same key have succeeded.

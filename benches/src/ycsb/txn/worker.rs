@@ -11,7 +11,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use tonic::transport::Channel;
 
-use crate::kv::load::Worker;
+use crate::load::Worker;
 
 /// The start of the second region.
 pub const SPLIT_KEY: &str = "txn/b";

@@ -6,7 +6,7 @@ use std::fmt;
 use serde_json::{Value, json};
 
 use super::worker::{Method, Work};
-use crate::kv::load::Sample;
+use crate::load::Sample;
 use crate::report::{Bound, Goal, Table};
 
 /// Identifies one measurement. Cells sort in the order of the table.
@@ -205,7 +205,7 @@ impl Results {
     }
 }
 
-pub use crate::kv::table::{one_line, spread};
+pub use crate::ycsb::kv::table::{one_line, spread};
 
 #[cfg(test)]
 mod tests {

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::caller::Form;
 use super::floor::Floor;
-use super::load::{Op, Sample};
 use super::single::Single;
+use crate::load::{Op, Sample};
 use crate::report::{Bound, Goal, Table};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -101,7 +101,7 @@ mod tests {
     use tonic::transport::server::TcpIncoming;
 
     use super::*;
-    use crate::kv::echo;
+    use crate::ycsb::kv::echo;
 
     async fn connect_to_echo(value_bytes: usize) -> Unary {
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
