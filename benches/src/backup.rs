@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use crate::cluster::start_single;
-use crate::process::{Server, disk_bytes, wait_for};
+use crate::process::{disk_bytes, wait_for};
 use crate::report::{Goal, Origin, Table};
 use crate::spread::{self, Spread};
 
@@ -54,7 +54,7 @@ pub struct Args {
 
 struct Node<'a> {
     binary: &'a Path,
-    server: Server,
+    server: test_cluster::Cluster,
     pd: String,
     client: RawClient,
     _data: TempDir,

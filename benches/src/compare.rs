@@ -10,6 +10,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use tokio::process::Command;
+use tokio::runtime::Runtime;
 
 use self::cluster::{Cluster, Setup};
 use self::security::Access;
@@ -68,16 +69,7 @@ enum Source {
 impl Args {
     /// Creates the directories, and describes the machine.
     pub fn prepare(&self) -> Result<String> {
-        for dir in [&self.dir, &self.out] {
-            std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
-        }
-        let origin = Origin::of(&self.dir);
-        ensure!(
-            origin.file_system != "tmpfs",
-            "{} is in memory: pass a directory on a disk to --dir",
-            self.dir.display()
-        );
-        Ok(origin.machine())
+        Ok(prepare(&self.dir, &self.out)?.machine())
     }
 
     /// Returns the systems to measure. Ratios divide the first by each of the others.
@@ -160,6 +152,29 @@ impl System {
     }
 }
 
+/// Creates the directories for the data and the results, and checks that a sync of the data reaches a disk.
+pub fn prepare(data: &Path, out: &Path) -> Result<Origin> {
+    for dir in [data, out] {
+        std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+    }
+    let origin = Origin::of(data);
+    ensure!(
+        origin.file_system != "tmpfs",
+        "{} is in memory: pass a directory on a disk to --dir",
+        data.display()
+    );
+    Ok(origin)
+}
+
+/// Writes the result files `NAME.json` and `NAME.md`.
+pub fn save(out: &Path, name: &str, json: &str, markdown: &str) -> Result<()> {
+    for (extension, contents) in [("json", json), ("md", markdown)] {
+        let path = out.join(name).with_extension(extension);
+        std::fs::write(&path, contents).with_context(|| format!("write {}", path.display()))?;
+    }
+    Ok(())
+}
+
 /// Names a build by its commit, which `--version` prints in parentheses. Builds between releases share a version number.
 async fn version(binary: &Path) -> Result<String> {
     let line = output(Command::new(binary).arg("--version")).await?;
@@ -181,8 +196,15 @@ pub async fn output(command: &mut Command) -> Result<String> {
 
 /// Runs a benchmark until it ends or is interrupted. Dropping it stops its processes and removes their data.
 pub fn run<T>(benchmark: impl Future<Output = Result<T>>) -> Result<T> {
+    run_on(
+        &tokio::runtime::Builder::new_current_thread().enable_all().build()?,
+        benchmark,
+    )
+}
+
+/// Like [`run`], on a given runtime.
+pub fn run_on<T>(runtime: &Runtime, benchmark: impl Future<Output = Result<T>>) -> Result<T> {
     use tokio::signal::unix::{SignalKind, signal};
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         tokio::select! {

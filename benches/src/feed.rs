@@ -9,10 +9,11 @@ use base::MonoTime;
 use bytes::Bytes;
 use client::{ClientOptions, KeyRange, ScanOptions, TxnClient, TxnOptions, Watch, WatchOptions};
 use futures::{StreamExt, TryStreamExt, stream};
+use testkit::process::cpu;
 use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
-use crate::process::{cpu, wait_for};
+use crate::process::wait_for;
 use crate::report::{Goal, Origin};
 use crate::spread::{self, Spread};
 

@@ -2,17 +2,16 @@
 
 mod cluster;
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base::MonoTime;
 use client::{ClientOptions, RawClient};
+use test_cluster::{Cluster, Node};
 
-use crate::process::{Server, free_ports, wait_for};
+use crate::cluster::launch;
+use crate::process::wait_for;
 use crate::report::{Goal, Origin};
 
 /// The number of regions to which the goals apply.
@@ -131,19 +130,19 @@ async fn measure(args: &Args, dir: &Path, regions: usize) -> Result<Cost> {
     let start_ms = millis_since(begin);
     let begin = MonoTime::now();
     wait_for("all regions to hibernate", TIMEOUT, async || {
-        server.process.check_alive()?;
+        server.check_alive()?;
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let Counts { peers, hibernating, .. } = counts(&server.status)?;
+        let Counts { peers, hibernating, .. } = counts(&server.nodes[0])?;
         ensure!(peers == regions && hibernating == peers, "{hibernating} of {peers} do");
         Ok(())
     })
     .await?;
     let hibernate_s = millis_since(begin) / 1e3;
-    let before = server.process.cpu();
+    let before = server.cpu();
     tokio::time::sleep(Duration::from_secs(args.seconds)).await;
-    let used = server.process.cpu() - before;
-    let rss_bytes = server.process.rss_bytes()?;
-    server.process.kill();
+    let used = server.cpu() - before;
+    let rss_bytes = server.rss_bytes()?;
+    drop(server);
     let begin = MonoTime::now();
     let mut server = start(args, dir, &config)?;
     wait_until_serving(&mut server, regions, false).await?;
@@ -166,34 +165,16 @@ fn key(region: usize) -> String {
     format!("idle/{region:08}")
 }
 
-struct Started {
-    process: Server,
-    pd: String,
-    status: String,
-}
-
-fn start(args: &Args, dir: &Path, config: &Path) -> Result<Started> {
-    let [pd, store, status] = free_ports(3)?[..] else {
-        unreachable!("asked for three")
-    };
-    let at = |port| format!("127.0.0.1:{port}");
-    let mut command = Command::new(&args.ferrite);
-    command.args(["server", "--log-level", "warn", "--config"]).arg(config);
-    command.arg("--data-dir").arg(dir.join("data"));
-    command.args(["--pd-addr", &at(pd), "--addr", &at(store), "--status-addr", &at(status)]);
-    Ok(Started {
-        process: Server::start("ferrite", &mut command, dir)?,
-        pd: at(pd),
-        status: at(status),
-    })
+/// Starts a server on new ports, with the data that `dir` already has.
+fn start(args: &Args, dir: &Path, config: &Path) -> Result<Cluster> {
+    launch(&args.ferrite, dir, &[format!("--config={}", config.display())]).spawn(&[test_cluster::Part::Both])
 }
 
 /// Waits until the first, middle and last region accept a write, or return what was written.
-async fn wait_until_serving(server: &mut Started, regions: usize, write: bool) -> Result<()> {
-    let Started { process, pd, .. } = server;
+async fn wait_until_serving(server: &mut Cluster, regions: usize, write: bool) -> Result<()> {
     wait_for("the first answer", TIMEOUT, async || {
-        process.check_alive()?;
-        let client = RawClient::connect(&[pd.as_str()], ClientOptions::default()).await?;
+        server.check_alive()?;
+        let client = RawClient::connect(&server.endpoints(), ClientOptions::default()).await?;
         for region in [0, regions / 2, regions - 1] {
             let key = key(region);
             if write {
@@ -214,13 +195,8 @@ struct Counts {
     hibernating: usize,
 }
 
-fn counts(status: &str) -> Result<Counts> {
-    let mut stream = TcpStream::connect(status)?;
-    stream.write_all(b"GET /status HTTP/1.0\r\nHost: localhost\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (_, body) = answer.split_once("\r\n\r\n").context("an HTTP answer")?;
-    let report: serde_json::Value = serde_json::from_str(body)?;
+fn counts(store: &Node) -> Result<Counts> {
+    let report: serde_json::Value = serde_json::from_str(&store.page("/status")?)?;
     let count = |name: &str| report["stores"][0][name].as_u64().with_context(|| format!("its {name}"));
     Ok(Counts {
         peers: count("regions")? as usize,

@@ -1,49 +1,13 @@
 //! The load generator: closed-loop clients with one operation in flight each.
 
 use std::future::Future;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use base::MonoTime;
-use bytes::Bytes;
+use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 use tokio::runtime::{Builder, Runtime};
-
-use crate::ycsb::kv::caller::Caller;
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
-pub enum Op {
-    Put,
-    Get,
-}
-
-impl Op {
-    pub fn name(self) -> &'static str {
-        match self {
-            Op::Put => "put",
-            Op::Get => "get",
-        }
-    }
-}
-
-/// The keys `0..count` as text of `key_bytes` bytes, and their common value.
-pub struct Keys {
-    pub count: u64,
-    pub key_bytes: usize,
-    pub value: Bytes,
-}
-
-impl Keys {
-    /// Returns `bench/00…0n`, which exceeds `key_bytes` if the number needs more digits.
-    pub fn key(&self, n: u64) -> Bytes {
-        let width = self.key_bytes.saturating_sub(PREFIX.len());
-        Bytes::from(format!("{PREFIX}{n:0width$}"))
-    }
-}
-
-const PREFIX: &str = "bench/";
 
 /// The durations of one measurement.
 #[derive(Clone, Copy)]
@@ -119,30 +83,7 @@ pub trait Worker: Send + 'static {
     fn work(&mut self, rng: &mut SmallRng) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// Runs every caller in a loop, and measures the operations that complete within the span. `cpu` returns the servers' CPU time.
-pub async fn measure(callers: Vec<Caller>, op: Op, keys: &Arc<Keys>, plan: Plan, cpu: impl Fn() -> Duration) -> Result<Sample> {
-    let worker = |caller| KvWorker {
-        caller,
-        op,
-        keys: keys.clone(),
-    };
-    measure_workers(callers.into_iter().map(worker).collect(), plan, cpu).await
-}
-
-struct KvWorker {
-    caller: Caller,
-    op: Op,
-    keys: Arc<Keys>,
-}
-
-impl Worker for KvWorker {
-    async fn work(&mut self, rng: &mut SmallRng) -> Result<()> {
-        let key = self.keys.key(rng.random_range(0..self.keys.count));
-        self.caller.call(self.op, key, &self.keys.value).await
-    }
-}
-
-/// Like [`measure`], for any kind of worker.
+/// Runs every worker in a loop, and measures the operations that complete within the span. `cpu` returns the servers' CPU time.
 pub async fn measure_workers(workers: Vec<impl Worker>, plan: Plan, cpu: impl Fn() -> Duration) -> Result<Sample> {
     let begin = MonoTime::now() + plan.warm_up;
     let end = begin + plan.span;
@@ -210,24 +151,6 @@ async fn client(mut worker: impl Worker, seed: u64, begin: MonoTime, end: MonoTi
     }
 }
 
-/// Writes every key once, so that gets find them.
-pub async fn fill(callers: Vec<Caller>, keys: &Arc<Keys>) -> Result<()> {
-    let count = callers.len() as u64;
-    let writers = callers.into_iter().zip(0..).map(|(mut caller, first)| {
-        let keys = keys.clone();
-        tokio::spawn(async move {
-            for n in (first..keys.count).step_by(count as usize) {
-                caller.call(Op::Put, keys.key(n), &keys.value).await?;
-            }
-            Ok::<_, anyhow::Error>(())
-        })
-    });
-    for writer in writers.collect::<Vec<_>>() {
-        writer.await??;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -254,15 +177,5 @@ mod tests {
         };
         let median = Sample::median(&[sample(1.0, 30), sample(3.0, 10), sample(2.0, 20)]);
         assert_eq!((median.per_second, median.p99_us, median.errors), (2.0, 20, 3));
-    }
-
-    #[test]
-    fn keys_are_of_one_length() {
-        let keys = Keys {
-            count: 10,
-            key_bytes: 16,
-            value: Bytes::new(),
-        };
-        assert_eq!((&keys.key(7)[..], keys.key(1_000_000).len()), (&b"bench/0000000007"[..], 16));
     }
 }

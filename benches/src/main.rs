@@ -17,6 +17,7 @@ mod load;
 mod process;
 mod record;
 mod report;
+mod route;
 mod spread;
 mod sql;
 mod sustained;
@@ -27,8 +28,6 @@ mod ycsb;
 use std::process::ExitCode;
 
 use clap::Parser;
-
-use crate::ycsb::{kv, txn};
 
 #[derive(Parser)]
 #[command(name = "ferrite-bench", version, about = "Whole-system benchmarks of Ferrite")]
@@ -47,10 +46,9 @@ enum Bench {
     Record(record::Args),
     /// Measure the storage engines: loads, synced batches, gets, seeks, scans, memory and disk use.
     Engine(engine::Args),
-    /// Measure puts, gets, startup and failover, compared with etcd, a gRPC echo server and the disk's fsync rate.
-    Kv(kv::Args),
-    /// Measure transactions of one and two keys with 1PC, async commit and 2PC, compared with etcd.
-    Txn(txn::Args),
+    // `kv` and `txn` are aliases of `ycsb kv` and `ycsb txn`.
+    #[command(flatten)]
+    YcsbSuite(ycsb::Suite),
     /// Measure the CPU time per row of pushed-down queries, compared with a bare scan, unistore and DuckDB.
     Copr(copr::Args),
     /// Measure timestamp throughput with one and three PD members.
@@ -68,9 +66,9 @@ enum Bench {
     /// Measure backup and restore, compared with zstd and batch puts.
     Backup(backup::Args),
     Demo(demo::Args),
-    /// Serve raw gets and puts without doing any work, as a baseline for `kv`.
+    /// Serve raw gets and puts without doing any work, as a baseline for `ycsb kv`.
     #[command(hide = true)]
-    Echo(kv::echo::Args),
+    Echo(ycsb::echo::Args),
     /// Generate the load of `tikv-client` for `clients`.
     #[command(hide = true)]
     TikvClientLoad(conformance::load::Args),
@@ -78,15 +76,14 @@ enum Bench {
 
 fn main() -> ExitCode {
     let done = match Bench::parse() {
-        Bench::Ycsb(args) => compare::run(ycsb::run(&args)).map(|()| true),
+        Bench::Ycsb(args) => ycsb::run(&args),
         Bench::Sql(args) => compare::run(sql::run(&args)).map(|()| true),
         Bench::Cost(args) => compare::run(cost::run(&args)).map(|()| true),
         Bench::Sustained(args) => compare::run(sustained::run(&args)).map(|()| true),
         Bench::Tenants(args) => compare::run(tenants::run(&args)),
         Bench::Record(args) => record::run(&args).map(|()| true),
         Bench::Engine(args) => engine::run(&args),
-        Bench::Kv(args) => kv::run(&args),
-        Bench::Txn(args) => txn::run(&args),
+        Bench::YcsbSuite(suite) => suite.run(),
         Bench::Copr(args) => copr::run(&args).map(|()| true),
         Bench::Tso(args) => tso::run(&args),
         Bench::Idle(args) => idle::run(&args),
@@ -97,7 +94,7 @@ fn main() -> ExitCode {
         Bench::Backup(args) => backup::run(&args).map(|()| true),
         Bench::Demo(args) => demo::run(&args).map(|()| true),
         Bench::TikvClientLoad(args) => clients::tikv_client_load(&args).map(|()| true),
-        Bench::Echo(args) => kv::echo::serve(&args).map(|()| true),
+        Bench::Echo(args) => ycsb::echo::serve(&args).map(|()| true),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,
@@ -113,8 +110,23 @@ fn main() -> ExitCode {
 mod tests {
     use clap::CommandFactory;
 
+    use super::*;
+
     #[test]
     fn options_do_not_conflict() {
-        super::Bench::command().debug_assert();
+        Bench::command().debug_assert();
+    }
+
+    #[test]
+    fn released_command_lines_of_kv_and_txn_are_accepted() {
+        let shared = "--quick --clients 1,2 --rounds 1 --seconds 0.5 --warm-up-seconds 0.1 --value-bytes 1 --connections 1 \
+                      --dir a --out b --ferrite c";
+        let kv = "kv --only floor,echo,etcd,ferrite,single,failover --ops get --forms batch --keys 1 --key-bytes 8 \
+                  --idle-seconds 1 --kills 1";
+        for own in [kv, "txn --no-etcd --only pessimistic"] {
+            let parse = |program| Bench::try_parse_from(format!("{program} {own} {shared}").split(' ')).unwrap();
+            assert!(matches!(parse("ferrite-bench"), Bench::YcsbSuite(_)));
+            assert!(matches!(parse("ferrite-bench ycsb"), Bench::Ycsb(_)));
+        }
     }
 }

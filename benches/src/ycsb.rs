@@ -2,11 +2,14 @@
 //!
 //! A *case* loads one data set and runs a list of steps on it. In each round, every system runs the case on a new cluster.
 //! Only one cluster runs at a time, so that one system's compactions do not slow down another.
+//!
+//! Two [`Suite`]s measure what client-go cannot: bare RPCs, our own client, and systems with other protocols.
 
 mod case;
 mod etcd;
-pub mod kv;
-pub mod txn;
+mod kv;
+mod suite;
+mod txn;
 
 use std::time::Duration;
 
@@ -15,6 +18,7 @@ use base::MonoTime;
 use client::{ClientOptions, RawClient};
 
 use self::case::{Case, Step};
+pub use self::kv::echo;
 use crate::compare::cluster::{self, Cluster, Setup};
 use crate::compare::generator::{self, Generator, Reply, Request};
 use crate::compare::results::{Figure, Method, Results, Row, Sample, Targets};
@@ -32,7 +36,15 @@ const ENCRYPTION_CASE: &str = "size=2560MiB,keys=uniform,run=c+b+a+e+put";
 const ENCRYPTION_TARGETS: Targets = &[(Figure::Throughput, Target::AtLeast(0.93))];
 
 #[derive(clap::Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(
+    subcommand_value_name = "SUITE",
+    subcommand_help_heading = "Suites",
+    disable_help_subcommand = true
+)]
 pub struct Args {
+    #[command(subcommand)]
+    suite: Option<Suite>,
     /// A data set and its steps, such as `api=txn,value=100B,size=1GiB,run=c+f/fair+footprint`. Repeatable.
     ///
     ///   api     raw (default) or txn
@@ -80,7 +92,34 @@ pub struct Args {
     external: External,
 }
 
-pub async fn run(args: &Args) -> Result<()> {
+/// Runs instead of the core workloads. `ferrite-bench` also accepts each name without `ycsb`.
+#[derive(clap::Subcommand)]
+pub enum Suite {
+    /// Measure puts, gets, startup and failover, compared with etcd, a gRPC echo server and the disk's fsync rate.
+    Kv(kv::Args),
+    /// Measure transactions of one and two keys with 1PC, async commit and 2PC, compared with etcd.
+    Txn(txn::Args),
+}
+
+impl Suite {
+    /// Returns whether every goal was met.
+    pub fn run(&self) -> Result<bool> {
+        match self {
+            Suite::Kv(args) => kv::run(args),
+            Suite::Txn(args) => txn::run(args),
+        }
+    }
+}
+
+/// Returns false if a suite missed a goal. The goals of the core workloads are informational.
+pub fn run(args: &Args) -> Result<bool> {
+    match &args.suite {
+        Some(suite) => suite.run(),
+        None => compare::run(run_cases(args)).map(|()| true),
+    }
+}
+
+async fn run_cases(args: &Args) -> Result<()> {
     let (name, systems) = if args.grants {
         ("ycsb-grants", args.common.systems_with_and_without_grants().await?)
     } else if args.encryption {
@@ -207,6 +246,19 @@ mod tests {
     struct Command {
         #[command(flatten)]
         args: Args,
+    }
+
+    #[test]
+    fn suites_have_their_own_options_and_need_no_client_go() {
+        let suite = |line: &str| Command::try_parse_from(line.split(' ')).map(|command| command.args.suite);
+        assert!(matches!(
+            suite("ycsb kv --only floor,echo --clients 1,2"),
+            Ok(Some(Suite::Kv(_)))
+        ));
+        assert!(matches!(suite("ycsb txn --only 2PC --no-etcd"), Ok(Some(Suite::Txn(_)))));
+        for invalid in ["ycsb --rounds 1 kv", "ycsb kv --case run=a", "ycsb txn --kills 1"] {
+            assert!(suite(invalid).is_err(), "{invalid}");
+        }
     }
 
     #[test]

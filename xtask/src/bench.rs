@@ -13,12 +13,12 @@ use crate::{dpdk, needs, system, tools};
 /// Build in release mode and run a benchmark.
 ///
 ///   ycsb         YCSB on client-go, compared with an older build (--baseline) or another cluster (--pd)
+///   ycsb kv      puts, gets, startup and failover, compared with etcd and a gRPC echo server (alias: kv)
+///   ycsb txn     1PC, async commit and 2PC, compared with etcd (alias: txn)
 ///   sql          sysbench, TPC-C and scans through the TiDB that TIDB_SERVER names, compared likewise
 ///   cost         instructions, allocations, system calls and syncs per operation, compared with an older build
 ///   sustained    each second of ten minutes of writes; --db-bench includes RocksDB
 ///   tenants      one tenant's p99 while another sends ten times its rate quota
-///   kv           puts, gets, startup and failover, compared with etcd and a gRPC echo server
-///   txn          1PC, async commit and 2PC, compared with etcd
 ///   engine       the storage engines; --rocksdb includes RocksDB
 ///   copr         pushed-down queries, compared with DuckDB, and with unistore if TIDB_SERVER is set
 ///   tso          timestamp throughput
@@ -33,7 +33,7 @@ use crate::{dpdk, needs, system, tools};
 ///   thumbnails   compared with sharp, vipsthumbnail and oximg
 ///   record       writes the results in target/bench to docs/reference/benchmarks.md
 ///
-/// Further arguments go to the benchmark: try `cargo xtask bench kv --help`. Use an idle machine.
+/// Further arguments go to the benchmark: try `cargo xtask bench ycsb --help`. Use an idle machine.
 /// A benchmark prints one `goal` line per threshold. Missing an absolute limit, such as failover
 /// time, gives exit code 1. Comparisons with other systems are informational.
 #[derive(clap::Args)]
@@ -132,6 +132,8 @@ fn bench(arguments: &[String]) -> Result<Outcome> {
     let mut command = Command::new(workspace::binary(Profile::Release, "ferrite-bench"));
     command.args(arguments).current_dir(workspace::root());
     match arguments[0].as_str() {
+        // These suites have their own clients.
+        "ycsb" if matches!(arguments.get(1).map(String::as_str), Some("kv" | "txn")) => &mut command,
         "ycsb" | "cost" | "sustained" | "tenants" => command.env("CLIENT_GO", client_go()?),
         "sql" => command.env("GO_TPC", tools::go_tpc()?),
         "copr" => {

@@ -10,13 +10,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testkit::Process;
 use tokio::runtime::Runtime;
 
 use super::Cell;
 use super::load::{self, Load, call, connect};
 use super::request::{Exchange, KEYS, Protocol, Request, VALUE_BYTES};
 use crate::load::{Plan, Sample};
-use crate::process::{Server, wait_for};
+use crate::process::wait_for;
 use crate::report::{Goal, Origin, Table};
 use crate::spread::{self, Spread};
 
@@ -77,7 +78,7 @@ impl Stack {
     }
 
     /// Starts the proxy. The kernel has the proxy's address only while it is the stack.
-    async fn start(self, program: &Path, dir: &Path) -> Result<Server> {
+    async fn start(self, program: &Path, dir: &Path) -> Result<Process> {
         let address = format!("{}/24", PROXY.ip());
         let mut config = format!(
             "[server]\nthreads = 1\nallow-insecure = true\n[[pools]]\nname = 'redis'\nlisten = '{PROXY}'\nservers = ['{REDIS}']\n"
@@ -91,7 +92,7 @@ impl Stack {
         std::fs::write(&file, config)?;
         let mut command = Command::new("nsenter");
         command.arg("--net=/run/netns/proxy").arg(program);
-        let mut proxy = Server::start("proxy", command.args(["serve", "--config"]).arg(file), dir)?;
+        let mut proxy = Process::start("proxy", command.args(["serve", "--config"]).arg(file), dir)?;
         let probe = Exchange::fill(Protocol::Redis, 0..1);
         let answered = wait_for("start the proxy", TIMEOUT, async || call(&connect(PROXY)?, &probe)).await;
         proxy.check_alive()?;
@@ -100,14 +101,14 @@ impl Stack {
 }
 
 impl Row {
-    fn measure(&mut self, runtime: &Runtime, proxy: &Server, span: Duration) -> Result<()> {
+    fn measure(&mut self, runtime: &Runtime, proxy: &Process, span: Duration) -> Result<()> {
         let cell = Cell {
             request: Request::Get,
             load: self.load,
         };
         let measure = |warm_up| load::measure(runtime, PROXY, cell, Plan { warm_up, span }, || proxy.cpu());
         self.samples.push(measure(span / 5)?);
-        let (sample, count) = count_system_calls(proxy.pid(), || measure(Duration::ZERO))?;
+        let (sample, count) = count_system_calls(proxy.id(), || measure(Duration::ZERO))?;
         self.system_calls
             .push(count as f64 / (sample.per_second * span.as_secs_f64()));
         Ok(())
@@ -141,7 +142,9 @@ pub fn run(args: &Args) -> Result<()> {
                 row.measure(&runtime, &proxy, Duration::from_millis(args.millis))
                     .context(stack.name())?;
             }
-            runtime.block_on(proxy.terminate(TIMEOUT))?;
+            proxy.signal(rustix::process::Signal::TERM)?;
+            let status = proxy.wait(TIMEOUT)?;
+            ensure!(status.success(), "the proxy exited ({status})");
         }
     }
 
@@ -190,10 +193,10 @@ fn table(rows: &[Row]) -> String {
     table.markdown()
 }
 
-async fn start_redis(dir: &Path) -> Result<Server> {
+async fn start_redis(dir: &Path) -> Result<Process> {
     let mut command = Command::new("redis-server");
     command.args(["--bind", &REDIS.ip().to_string(), "--protected-mode", "no", "--save", ""]);
-    let mut server = Server::start("redis-server", command.current_dir(dir), dir)?;
+    let mut server = Process::start("redis-server", command.current_dir(dir), dir)?;
     let stream = wait_for("start redis-server", TIMEOUT, async || connect(REDIS)).await;
     server.check_alive()?;
     let stream = stream?;

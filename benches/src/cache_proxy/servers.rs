@@ -7,10 +7,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use testkit::{Process, free_port};
 
 use super::load::{call, connect};
 use super::request::{Exchange, KEYS, LARGE_KEYS, Protocol};
-use crate::process::{Server, free_ports, wait_for};
+use crate::process::wait_for;
 
 /// Servers in each pool.
 pub const SERVERS: usize = 4;
@@ -46,16 +47,15 @@ struct Pool {
 /// Dropping this kills all processes.
 pub struct Servers {
     pools: [Pool; 2],
-    ferrite: Server,
-    nutcracker: Server,
-    _backends: Vec<Server>,
+    ferrite: Process,
+    nutcracker: Process,
+    _backends: Vec<Process>,
 }
 
 impl Servers {
     /// Starts everything on loopback. Each server gets all keys, so every read hits, however it is routed.
     pub async fn start(proxy: &Path, threads: usize, dir: &Path) -> Result<Self> {
-        let mut ports = free_ports(2 * (SERVERS + 2) + 1)?;
-        let mut next_addr = || SocketAddr::from((Ipv4Addr::LOCALHOST, ports.pop().expect("enough ports were reserved")));
+        let next_addr = || SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
         let pools = [Protocol::Redis, Protocol::Memcached].map(|protocol| Pool {
             protocol,
             ferrite: next_addr(),
@@ -72,12 +72,12 @@ impl Servers {
         let (toml, yaml) = (dir.join("proxy.toml"), dir.join("nutcracker.yml"));
         std::fs::write(&toml, ferrite_config(&pools, threads))?;
         std::fs::write(&yaml, nutcracker_config(&pools))?;
-        let mut ferrite = Server::start("ferrite", Command::new(proxy).args(["serve", "--config"]).arg(toml), dir)?;
+        let mut ferrite = Process::start("ferrite", Command::new(proxy).args(["serve", "--config"]).arg(toml), dir)?;
         // Debian installs it outside an ordinary user's PATH.
         let installed = Some("/usr/sbin/nutcracker").filter(|path| Path::new(path).exists());
         let mut command = Command::new(installed.unwrap_or("nutcracker"));
         command.args(["-a", "127.0.0.1", "-s", &next_addr().port().to_string(), "-c"]);
-        let mut nutcracker = Server::start("nutcracker", command.arg(yaml), dir)?;
+        let mut nutcracker = Process::start("nutcracker", command.arg(yaml), dir)?;
         for pool in &pools {
             wait_for_listener(&mut ferrite, pool.ferrite).await?;
             wait_for_listener(&mut nutcracker, pool.nutcracker).await?;
@@ -110,14 +110,14 @@ impl Servers {
     }
 }
 
-async fn start_backend(protocol: Protocol, addr: SocketAddr, dir: &Path) -> Result<Server> {
+async fn start_backend(protocol: Protocol, addr: SocketAddr, dir: &Path) -> Result<Process> {
     let (program, flags): (_, &[&str]) = match protocol {
         Protocol::Redis => ("redis-server", &["--bind", "127.0.0.1", "--save", "", "--port"]),
         Protocol::Memcached => ("memcached", &["-u", "nobody", "-t", "1", "-l", "127.0.0.1", "-p"]),
     };
     let mut command = Command::new(program);
     command.args(flags).arg(addr.port().to_string()).current_dir(dir);
-    let mut server = Server::start(&format!("{program}-{}", addr.port()), &mut command, dir)?;
+    let mut server = Process::start(&format!("{program}-{}", addr.port()), &mut command, dir)?;
     wait_for_listener(&mut server, addr).await?;
     let stream = connect(addr)?;
     for first in (0..KEYS).step_by(100) {
@@ -129,7 +129,7 @@ async fn start_backend(protocol: Protocol, addr: SocketAddr, dir: &Path) -> Resu
     Ok(server)
 }
 
-async fn wait_for_listener(server: &mut Server, addr: SocketAddr) -> Result<()> {
+async fn wait_for_listener(server: &mut Process, addr: SocketAddr) -> Result<()> {
     let connected = wait_for("start a server", Duration::from_secs(10), async || connect(addr)).await;
     server.check_alive()?;
     connected.map(drop)

@@ -18,9 +18,9 @@ use client::{ClientOptions, RawClient};
 
 pub use self::peer::load as tikv_client_load;
 use crate::cluster::Cluster;
+use crate::process::sub_dir;
 use crate::report::{Goal, Origin, Table};
 use crate::spread;
-use crate::ycsb::kv::sub_dir;
 
 const MODES: [&str; 3] = ["get", "put", "txn"];
 /// The Rust client, and the crate that it is compared with.

@@ -1,10 +1,9 @@
 //! The servers under test, and the resources that they use.
 
-use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
@@ -14,9 +13,12 @@ use bytes::Bytes;
 use proto::metapb::PeerRole;
 use rustix::fs::{Advice, fadvise};
 use tempfile::TempDir;
+use test_cluster::{Launch, Node, Part};
+use testkit::{Process, process};
 
 use super::security::{ADMIN, Access, CLIENT, Certificates};
-use crate::process::{self, Server, free_ports, wait_for};
+use crate::cluster::launch;
+use crate::process::wait_for;
 
 pub const ENGINE_DIR: &str = "store/engine";
 pub const TIMEOUT: Duration = Duration::from_secs(120);
@@ -43,23 +45,16 @@ pub struct Setup {
 #[derive(Default)]
 pub struct Cluster {
     pub pd: String,
-    /// The status address of the first server, or an empty string.
-    pub status: String,
+    /// The status address of the first server, if it has one.
+    pub status: Option<SocketAddr>,
     external_pids: Vec<u32>,
     /// Dropping it ends the eviction thread.
     eviction: Option<SyncSender<()>>,
-    /// Dropped before their directories.
-    servers: Vec<Server>,
-    nodes: Vec<Node>,
+    /// The servers and their directory, unless the cluster is external.
+    local: Option<(test_cluster::Cluster, TempDir)>,
     binary: PathBuf,
     certificates: Option<Certificates>,
     written_before_restart: u64,
-}
-
-struct Node {
-    command: Command,
-    address: String,
-    dir: TempDir,
 }
 
 impl Setup {
@@ -93,10 +88,7 @@ impl Cluster {
     /// Starts servers with default settings except for the cache, and waits until each has a replica.
     pub async fn start(binary: &Path, engine: &str, setup: &Setup, parent: &Path) -> Result<Cluster> {
         let stores = setup.stores;
-        let ports = free_ports(1 + 2 * stores as usize)?;
-        let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let mut cluster = Cluster {
-            pd: addresses[0].clone(),
             binary: binary.to_owned(),
             ..Cluster::default()
         };
@@ -109,30 +101,25 @@ impl Cluster {
             let key = "5".repeat(64);
             security += &format!("[security.encryption]\nmaster-key = {{ type = 'command', command = ['echo', '{key}'] }}\n");
         }
-        for pair in addresses[1..].chunks(2) {
-            let (dir, address) = (tempfile::tempdir_in(parent)?, pair[0].clone());
-            let status = if setup.has_status_port { pair[1].as_str() } else { "" };
-            let config = dir.path().join("config.toml");
-            let cache = ByteSize(CACHE_BYTES);
-            fs::write(
-                &config,
-                format!("[engine]\nkind = \"{engine}\"\ncache-size = \"{cache}\"\n{security}"),
-            )?;
-            let mut words = setup.wrapper.iter().map(OsStr::new).chain([binary.as_os_str()]);
-            let mut command = Command::new(words.next().expect("the binary is a word"));
-            command.args(words);
-            command.args(["server", "--log-level", "warn", "--status-addr", status, "--addr", &address]);
-            command.arg("--config").arg(config);
-            command.args(setup.has_keyspaces.then_some("--api-version=v2"));
-            command.arg("--data-dir").arg(dir.path().join("data"));
-            if cluster.nodes.is_empty() {
-                cluster.status = status.to_owned();
-                command.args(["--pd-addr", &cluster.pd])
-            } else {
-                command.args(["--role", "store", "--join", &cluster.pd])
-            };
-            cluster.nodes.push(Node { command, address, dir });
-        }
+        let dir = tempfile::tempdir_in(parent)?;
+        let (config, cache) = (dir.path().join("config.toml"), ByteSize(CACHE_BYTES));
+        fs::write(
+            &config,
+            format!("[engine]\nkind = \"{engine}\"\ncache-size = \"{cache}\"\n{security}"),
+        )?;
+        let mut args = vec![format!("--config={}", config.display())];
+        args.extend(setup.has_keyspaces.then(|| "--api-version=v2".to_owned()));
+        let launch = Launch {
+            wrapper: setup.wrapper.clone(),
+            has_status_port: if setup.has_status_port { |_| true } else { |_| false },
+            ..launch(binary, dir.path(), &args)
+        };
+        let mut parts = vec![Part::Store; stores as usize];
+        parts[0] = Part::Both;
+        let servers = launch.stopped(&parts)?;
+        cluster.pd = servers.endpoints().remove(0);
+        cluster.status = setup.has_status_port.then_some(servers.nodes[0].status);
+        cluster.local = Some((servers, dir));
         cluster.spawn().await?;
         let pd = match cluster.tls_options(ADMIN) {
             Some(tls) => client::Pd::connect_secure(&[&cluster.pd], TIMEOUT, &tls).await?,
@@ -179,38 +166,35 @@ impl Cluster {
 
     /// Starts the processes, and waits until they listen.
     pub async fn spawn(&mut self) -> Result<()> {
-        for node in &mut self.nodes {
-            let mut server = Server::start("ferrite", &mut node.command, node.dir.path())?;
+        for node in self.nodes_mut() {
+            node.try_start()?;
             wait_for("the store's port", TIMEOUT, async || {
-                let alive = server.check_alive();
-                if alive.is_ok() {
-                    std::net::TcpStream::connect(&node.address)?;
-                }
+                let alive = node.check_alive();
+                ensure!(alive.is_err() || node.is_listening(), "{} rejects connections", node.addr);
                 Ok(alive)
             })
             .await??;
-            self.servers.push(server);
         }
         Ok(())
     }
 
     pub fn kill(&mut self) -> Result<()> {
         self.written_before_restart = self.written_bytes()?;
-        self.servers.clear();
+        self.nodes_mut().for_each(Node::kill);
         Ok(())
     }
 
     /// Fails with the end of the log of a server that has exited.
     pub fn check_alive(&mut self) -> Result<()> {
-        self.servers.iter_mut().try_for_each(Server::check_alive)
+        self.nodes_mut().try_for_each(Node::check_alive)
     }
 
     pub fn pids(&self) -> impl Iterator<Item = u32> {
-        self.servers.iter().map(Server::pid).chain(self.external_pids.iter().copied())
+        self.processes().map(Process::id).chain(self.external_pids.iter().copied())
     }
 
     pub fn is_local(&self) -> bool {
-        !self.nodes.is_empty()
+        self.local.is_some()
     }
 
     pub fn is_uncached(&self) -> bool {
@@ -265,7 +249,7 @@ impl Cluster {
     }
 
     pub fn memory_mib(&self) -> Result<f64> {
-        let bytes: u64 = self.servers.iter().map(Server::rss_bytes).sum::<Result<_>>()?;
+        let bytes: u64 = self.processes().map(Process::rss_bytes).sum::<Result<_>>()?;
         Ok(bytes as f64 / f64::from(1 << 20))
     }
 
@@ -278,8 +262,8 @@ impl Cluster {
     /// What the servers have written to all their files, as the kernel counts it.
     pub fn written_bytes(&self) -> Result<u64> {
         let mut bytes = self.written_before_restart;
-        for server in &self.servers {
-            let io = fs::read_to_string(format!("/proc/{}/io", server.pid())).context("read I/O counters")?;
+        for server in self.processes() {
+            let io = fs::read_to_string(format!("/proc/{}/io", server.id())).context("read I/O counters")?;
             let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
             bytes += written.context("no write_bytes counter")?.parse::<u64>()?;
         }
@@ -287,10 +271,19 @@ impl Cluster {
     }
 
     fn dirs(&self, part: &str) -> Vec<PathBuf> {
-        self.nodes
-            .iter()
-            .map(|node| node.dir.path().join("data").join(part))
-            .collect()
+        self.nodes().map(|node| node.data_dir().join(part)).collect()
+    }
+
+    fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.local.iter().flat_map(|(servers, _)| &servers.nodes)
+    }
+
+    fn nodes_mut(&mut self) -> impl Iterator<Item = &mut Node> {
+        self.local.iter_mut().flat_map(|(servers, _)| &mut servers.nodes)
+    }
+
+    fn processes(&self) -> impl Iterator<Item = &Process> {
+        self.nodes().flat_map(Node::process)
     }
 }
 

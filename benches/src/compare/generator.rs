@@ -16,8 +16,9 @@ const KEY_BYTES: u64 = 24;
 #[group(id = "generator")]
 pub struct Args {
     /// The load generator, built from benches/client-go.
-    #[arg(long, env = "CLIENT_GO")]
-    client_go: PathBuf,
+    // The type is optional because the suites of `ycsb` lift the requirement.
+    #[arg(long, env = "CLIENT_GO", required = true)]
+    client_go: Option<PathBuf>,
 }
 
 /// Records with incompressible values.
@@ -112,7 +113,8 @@ impl Generator {
 
     /// Like [`Generator::start`], with further flags.
     pub async fn start_with(args: &Args, pd: &str, flags: &[String], data: &DataSet, number: usize) -> Result<Generator> {
-        let mut command = Command::new(&args.client_go);
+        let program = args.client_go.as_ref().expect("--client-go is required");
+        let mut command = Command::new(program);
         command.args(flags).args([
             format!("-pd={pd}"),
             format!("-prefix={PREFIX}{}{number:02}", if data.is_txn { 't' } else { 'r' }),
@@ -122,9 +124,7 @@ impl Generator {
             format!("-uniform={}", data.is_uniform),
         ]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
-        let mut child = command
-            .spawn()
-            .with_context(|| format!("start {}", args.client_go.display()))?;
+        let mut child = command.spawn().with_context(|| format!("start {}", program.display()))?;
         let mut generator = Generator {
             input: child.stdin.take().expect("it is a pipe"),
             output: BufReader::new(child.stdout.take().expect("it is a pipe")).lines(),

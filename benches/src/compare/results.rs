@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use super::{BASELINE, System};
@@ -165,10 +165,7 @@ impl Results {
     pub fn save(&self, out: &Path, name: &str) -> Result<String> {
         let goals: Vec<_> = self.goals().iter().map(Goal::line).collect();
         let text = format!("{}\n\n{}{}\n", self.origin(), self.tables(), goals.join("\n"));
-        for (extension, contents) in [("json", &serde_json::to_string(self)?), ("md", &text)] {
-            let path = out.join(name).with_extension(extension);
-            std::fs::write(&path, contents).with_context(|| format!("write {}", path.display()))?;
-        }
+        super::save(out, name, &serde_json::to_string(self)?, &text)?;
         Ok(text)
     }
 

@@ -134,7 +134,7 @@ async fn point_read_micros(store: &Store, plan: &DagRequest, rows: u64) -> Resul
 
 /// Visits each visible pair without decoding it.
 fn bare_scan_cost(snapshot: &SnapshotRef, rows: u64) -> Result<Spread> {
-    let own_cpu = || crate::process::cpu(std::process::id()).context("read this process's CPU time");
+    let own_cpu = || testkit::process::cpu(std::process::id()).context("read this process's CPU time");
     let mut times = Vec::new();
     for _ in 0..ROUNDS {
         let (before, mut read) = (own_cpu()?, 0);

@@ -1,7 +1,6 @@
 //! One server with default settings that holds the table.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,15 +20,15 @@ use proto::tikvpb::tikv_client::TikvClient;
 use tonic::transport::Channel;
 
 use super::orders;
-use crate::process::{Server, free_ports, wait_for};
+use crate::cluster::start_single;
+use crate::process::wait_for;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ROWS_PER_TRANSACTION: u64 = 128;
 const LOADERS: usize = 16;
 
 pub struct Store {
-    pub server: Server,
-    data: PathBuf,
+    pub server: test_cluster::Cluster,
     client: TxnClient,
     channel: Channel,
     rows: u64,
@@ -40,21 +39,10 @@ pub struct Store {
 impl Store {
     /// Writes the rows with transactions, and then compacts them.
     pub async fn load(binary: &Path, dir: &Path, rows: u64) -> Result<Store> {
-        let addresses: Vec<_> = free_ports(2)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let (mut command, data) = (Command::new(binary), dir.join("ferrite"));
-        command.args([
-            "server",
-            "--pd-addr",
-            &addresses[0],
-            "--addr",
-            &addresses[1],
-            "--status-addr",
-            "",
-        ]);
-        let mut server = Server::start("ferrite", command.arg("--data-dir").arg(&data), dir)?;
+        let (mut server, pd) = start_single(binary, dir)?;
         let connect = async || {
             server.check_alive()?;
-            Ok(TxnClient::connect(&addresses[..1], Default::default()).await?)
+            Ok(TxnClient::connect(&[&pd], Default::default()).await?)
         };
         let client = wait_for("the server to start", TIMEOUT, connect)
             .await?
@@ -67,7 +55,9 @@ impl Store {
         let writes = stream::iter((0..rows).step_by(ROWS_PER_TRANSACTION as usize)).map(write);
         writes.buffer_unordered(LOADERS).map_ok(drop).try_collect::<()>().await?;
         client.settled().await;
-        let channel = Channel::from_shared(format!("http://{}", addresses[1]))?.connect().await?;
+        let channel = Channel::from_shared(format!("http://{}", server.nodes[0].addr))?
+            .connect()
+            .await?;
         let compact = CompactRequest {
             db: Db::Kv.into(),
             ..Default::default()
@@ -76,7 +66,6 @@ impl Store {
         let ts = client.timestamp().await?;
         Ok(Store {
             server,
-            data,
             client,
             channel,
             rows,
@@ -150,8 +139,9 @@ impl Store {
 
     /// Stops the server, and passes its data to `read`.
     pub fn read_offline<T>(mut self, read: impl FnOnce(SnapshotRef) -> Result<T>) -> Result<T> {
-        self.server.kill();
-        let engine = engine::open(&self.data.join("store/engine"), &Default::default())?;
+        let node = &mut self.server.nodes[0];
+        node.kill();
+        let engine = engine::open(&node.data_dir().join("store/engine"), &Default::default())?;
         read(Arc::new(RegionView::new(engine.snapshot(), Arc::default(), 0)))
     }
 }

@@ -100,7 +100,7 @@ async fn drive(cluster: &mut Cluster, dir: &Path, records: &Arc<Vec<Record>>) ->
     println!("read   {}; all values verified", read.line(fresh.len(), 1));
 
     // The next kill leaves no majority without the restarted store, so it must have caught up.
-    cluster.restart(&victim)?;
+    cluster.store_at(&victim)?.try_start()?;
     println!("restarted the killed store with its existing data");
     let other = leader(cluster).await?;
     ensure!(other != victim, "PD still reports the killed store as the leader");
@@ -110,7 +110,7 @@ async fn drive(cluster: &mut Cluster, dir: &Path, records: &Arc<Vec<Record>>) ->
 /// Reads and compares every record while the store on `victim` is killed.
 async fn read_while_one_dies(cluster: &mut Cluster, client: &RawClient, records: &Arc<Vec<Record>>, victim: &str) -> Result<()> {
     let read = read_all(client, records, || {
-        cluster.store_at(victim)?.server.kill();
+        cluster.store_at(victim)?.kill();
         println!("killed the leader's store, {victim}, with SIGKILL during reads");
         Ok(())
     });

@@ -13,6 +13,8 @@ use client::{ClientOptions, RawClient};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::kvrpcpb::StoreSafeTsRequest;
 use proto::tikvpb::tikv_client::TikvClient;
+use rustix::process::Signal;
+use test_cluster::Node;
 
 use super::{Args, Counts, counts, key, millis_since};
 use crate::cluster::{Cluster, STORES};
@@ -58,7 +60,7 @@ pub async fn measure(args: &Args, dir: &Path) -> Result<Vec<Goal>> {
     let victim = (0..STORES).max_by_key(|store| leaders[*store]).context("no store")?;
     up.retain(|store| *store != victim);
     let killed = MonoTime::now();
-    cluster.stores[victim].server.kill();
+    cluster.stores_mut()[victim].kill();
     wait_until_led(&mut cluster, &up, regions).await?;
     let failover_s = millis_since(killed) / 1e3;
     println!(
@@ -76,8 +78,7 @@ pub async fn measure(args: &Args, dir: &Path) -> Result<Vec<Goal>> {
     lag_s = lag_s.max(resolved_lag_seconds(&cluster, &up).await?);
 
     let begin = MonoTime::now();
-    let address = cluster.stores[victim].address.clone();
-    cluster.restart(&address)?;
+    cluster.stores_mut()[victim].try_start()?;
     up.push(victim);
     wait_until_hibernated(&mut cluster, &up, regions).await?;
     println!(
@@ -118,9 +119,9 @@ async fn start(args: &Args, dir: &Path) -> Result<Cluster> {
 
 fn counts_of(cluster: &mut Cluster, stores: &[usize]) -> Result<Vec<Counts>> {
     let of_store = |store: &usize| {
-        let store = &mut cluster.stores[*store];
-        store.server.check_alive()?;
-        counts(&store.status)
+        let store = &mut cluster.stores_mut()[*store];
+        store.check_alive()?;
+        counts(store)
     };
     stores.iter().map(of_store).collect()
 }
@@ -149,7 +150,7 @@ async fn wait_until_hibernated(cluster: &mut Cluster, stores: &[usize], regions:
 
 /// Returns the CPU use of the busiest of `stores` over the next seconds, in percent of one core.
 async fn busiest_cpu_percent(cluster: &Cluster, stores: &[usize], seconds: u64) -> f64 {
-    let used = || stores.iter().map(|store| cluster.stores[*store].server.cpu());
+    let used = || stores.iter().map(|store| cluster.stores()[*store].cpu());
     let before: Vec<Duration> = used().collect();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let most = used().zip(before).map(|(after, before)| after.saturating_sub(before)).max();
@@ -159,7 +160,7 @@ async fn busiest_cpu_percent(cluster: &Cluster, stores: &[usize], seconds: u64) 
 /// Polls the resolved timestamps of `stores`, and prints and returns their largest lag after the first result.
 async fn resolved_lag_seconds(cluster: &Cluster, stores: &[usize]) -> Result<f64> {
     let poll = async |store: &usize| {
-        let mut client = TikvClient::connect(format!("http://{}", cluster.stores[*store].address)).await?;
+        let mut client = TikvClient::connect(format!("http://{}", cluster.stores()[*store].addr)).await?;
         let mut lag_ms = async || {
             tokio::time::sleep(POLL_PAUSE).await;
             let resolved = Ts(client
@@ -200,9 +201,7 @@ async fn restart_under_load(cluster: &mut Cluster, client: &RawClient, regions: 
     let writers: Vec<_> = (0..STEADY_WRITERS).map(|at| writer(at * regions / STEADY_WRITERS)).collect();
     let all: Vec<usize> = (0..STORES).collect();
     for store in 0..STORES {
-        let address = cluster.stores[store].address.clone();
-        cluster.stores[store].server.terminate(TIMEOUT).await?;
-        cluster.restart(&address)?;
+        restart_gracefully(&mut cluster.stores_mut()[store]).await?;
         wait_until_led(cluster, &all, regions).await?;
     }
     stop.store(true, Ordering::Relaxed);
@@ -214,6 +213,14 @@ async fn restart_under_load(cluster: &mut Cluster, client: &RawClient, regions: 
         total.slowest_ms = total.slowest_ms.max(requests.slowest_ms);
     }
     Ok(total)
+}
+
+async fn restart_gracefully(store: &mut Node) -> Result<()> {
+    store.process()?.signal(Signal::TERM)?;
+    let exit = async || store.try_wait()?.context("it is still running");
+    let status = wait_for("a graceful shutdown", TIMEOUT, exit).await?;
+    ensure!(status.success(), "a store exited ({status}):\n{}", store.log());
+    store.try_start()
 }
 
 async fn write_steadily(client: RawClient, first: usize, regions: usize, stop: Arc<AtomicBool>) -> Requests {

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tempfile::TempDir;
+use testkit::{Process, free_port};
 use tokio::process::Command;
 
 use crate::compare;
-use crate::process::{Server, free_ports, wait_for};
+use crate::process::wait_for;
 
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// With the coprocessor cache, a repeated query would not reach the stores.
@@ -18,13 +19,13 @@ const CONFIG: &str = "enable-telemetry = false\n[log]\nlevel = \"warn\"\nenable-
 /// Killed when dropped.
 pub struct Tidb {
     pub port: u16,
-    _server: Server,
+    _server: Process,
     _dir: TempDir,
 }
 
 impl Tidb {
     pub async fn start(binary: &Path, pd: &str, parent: &Path) -> Result<Tidb> {
-        let (dir, ports) = (tempfile::tempdir_in(parent)?, free_ports(2)?);
+        let (dir, ports) = (tempfile::tempdir_in(parent)?, [free_port(), free_port()]);
         std::fs::write(dir.path().join("tidb.toml"), CONFIG)?;
         let binary = binary.canonicalize().with_context(|| format!("find {}", binary.display()))?;
         let mut command = std::process::Command::new(binary);
@@ -35,7 +36,7 @@ impl Tidb {
             format!("-P={}", ports[0]),
             format!("-status={}", ports[1]),
         ]);
-        let mut server = Server::start("tidb", command.current_dir(dir.path()), dir.path())?;
+        let mut server = Process::start("tidb", command.current_dir(dir.path()), dir.path())?;
         wait_for("TiDB's port", START_TIMEOUT, async || {
             let alive = server.check_alive();
             if alive.is_ok() {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::cluster::metrics;
 use crate::compare::cluster::Cluster;
 use crate::spread;
 
@@ -104,9 +103,9 @@ impl Snapshot {
             io_pressure: number(pressure.split_whitespace().find_map(|word| word.strip_prefix("total="))) / 1e6,
             disk_write_bytes: number(read("/proc/vmstat").lines().find_map(|line| line.strip_prefix("pgpgout "))) * 1024.0,
         };
-        if let Some(status) = cluster.map(|cluster| cluster.status.clone()) {
-            let page = tokio::task::spawn_blocking(move || metrics(&status)).await?;
-            snapshot.metrics = page.ok().map(|page| parse_metrics(&page));
+        if let Some(status) = cluster.and_then(|cluster| cluster.status) {
+            let page = tokio::task::spawn_blocking(move || test_cluster::get(status, "/metrics", &[])).await?;
+            snapshot.metrics = page.map(|(_, page)| parse_metrics(&page));
         }
         Ok(snapshot)
     }

@@ -8,14 +8,16 @@ use anyhow::{Context, Result, ensure};
 use proto::etcdserverpb::StatusRequest;
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use testkit::{Process, free_port};
 use tonic::transport::Channel;
 
-use crate::process::{Server, free_ports, wait_for};
-use crate::ycsb::kv::caller::{Caller, connect};
-use crate::ycsb::kv::unary::Unary;
+use super::kv::caller::Caller;
+use super::kv::unary::Unary;
+use crate::process::wait_for;
+use crate::route::connect;
 
 pub struct Etcd {
-    members: Vec<Server>,
+    members: Vec<Process>,
     /// Connections to the leader, because Ferrite's clients also connect to a region's leader.
     channels: Vec<Channel>,
     unaries: Vec<Unary>,
@@ -24,7 +26,7 @@ pub struct Etcd {
 
 impl Etcd {
     pub async fn start(dir: &Path, connections: usize) -> Result<Self> {
-        let ports = free_ports(6)?;
+        let ports = [(); 6].map(|()| free_port());
         let (clients, peers) = ports.split_at(3);
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let cluster: Vec<_> = peers
@@ -51,13 +53,13 @@ impl Etcd {
                 &url(peers[n]),
             ]);
             command.args(["--quota-backend-bytes", "8589934592"]);
-            Server::start(&format!("etcd-{name}"), &mut command, dir)
+            Process::start(&format!("etcd-{name}"), &mut command, dir)
         };
         let hint = "is etcd installed? Debian: apt-get install etcd-server";
         let mut members = (0..3).map(start).collect::<Result<Vec<_>>>().context(hint)?;
 
         let (leader, version) = wait_for("a leader of etcd", Duration::from_secs(20), async || {
-            members.iter_mut().try_for_each(Server::check_alive)?;
+            members.iter_mut().try_for_each(Process::check_alive)?;
             find_leader(clients).await
         })
         .await?;
@@ -87,7 +89,7 @@ impl Etcd {
     }
 
     pub fn cpu(&self) -> Duration {
-        self.members.iter().map(Server::cpu).sum()
+        self.members.iter().map(Process::cpu).sum()
     }
 }
 

@@ -1,4 +1,4 @@
-//! `ferrite-bench txn`: transactions of one or two keys with each commit protocol, compared with raw puts and etcd's `Txn`.
+//! `ferrite-bench ycsb txn`: transactions of one or two keys with each commit protocol, compared with raw puts and etcd's `Txn`.
 //!
 //! A transaction either writes its keys blindly in one call, as etcd's does (`TxnClient::write`), or locks them first. After a
 //! conflict it is retried until it commits, and its latency includes all attempts. The load generator uses our own client, whose
@@ -7,10 +7,10 @@
 mod table;
 mod worker;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use base::MonoTime;
 use bytes::Bytes;
 use client::{ClientOptions, RawClient, TxnClient};
@@ -19,124 +19,45 @@ use rand::rngs::SmallRng;
 
 use self::table::{Alternating, Cell, Results};
 use self::worker::{Method, Target, TxnWorker, Work};
+use super::etcd::Etcd;
+use super::suite::{Options, Report};
 use crate::cluster::{Cluster, STORES};
-use crate::load::{self, Plan, Sample, Worker as _};
-use crate::process::{stolen, wait_for};
-use crate::report::{Goal, Origin};
-use crate::ycsb::etcd::Etcd;
-use crate::ycsb::kv::sub_dir;
+use crate::load::{self, Sample, Worker as _};
+use crate::process::{stolen, sub_dir, wait_for};
 
 /// How often a disturbed measurement is repeated.
 const RETAKES_MAX: usize = 4;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Run a smoke test of a few seconds. Its results are not meaningful.
-    #[arg(long)]
-    quick: bool,
-    /// Numbers of closed-loop clients.
-    #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
-    clients: Vec<usize>,
-    /// Number of times that each cell is measured. Results are medians.
-    #[arg(long, default_value_t = crate::spread::ROUNDS)]
-    rounds: usize,
-    /// Duration of each measurement in seconds, after its warm-up.
-    #[arg(long, default_value_t = 2.0)]
-    seconds: f64,
-    #[arg(long, default_value_t = 0.5)]
-    warm_up_seconds: f64,
-    #[arg(long, default_value_t = 128)]
-    value_bytes: usize,
-    /// Connections to each store, and to etcd.
-    #[arg(long, default_value_t = 4)]
-    connections: usize,
     /// Do not measure etcd.
     #[arg(long)]
     no_etcd: bool,
     /// Measure only the cells whose printed name contains this text, such as `2 keys, 2 regions × 64` or `pessimistic`.
     #[arg(long)]
     only: Option<String>,
-    /// Directory for all data, on a real disk; removed at the end.
-    #[arg(long, default_value = "target")]
-    dir: PathBuf,
-    /// Directory for the result files `txn.json` and `txn.md`.
-    #[arg(long, default_value = "target/bench")]
-    out: PathBuf,
-    /// The `ferrite` binary [default: in this program's directory].
-    #[arg(long, env = "FERRITE_BIN")]
-    ferrite: Option<PathBuf>,
+    #[command(flatten)]
+    options: Options,
 }
 
-impl Args {
-    fn plan(&self) -> Plan {
-        let (warm_up, span) = if self.quick {
-            (0.1, 0.3)
-        } else {
-            (self.warm_up_seconds, self.seconds)
-        };
-        Plan {
-            warm_up: Duration::from_secs_f64(warm_up),
-            span: Duration::from_secs_f64(span),
-        }
-    }
-}
-
-/// Runs the benchmark, and returns whether every goal was met.
+/// Runs the suite, and returns whether every goal was met.
 pub fn run(args: &Args) -> Result<bool> {
-    ensure!(
-        !args.clients.contains(&0) && args.rounds > 0,
-        "--clients and --rounds must be at least 1"
-    );
-    std::fs::create_dir_all(&args.dir).context("create --dir")?;
-    std::fs::create_dir_all(&args.out).context("create --out")?;
-    let dir = tempfile::tempdir_in(&args.dir)?;
-    let origin = Origin::of(dir.path());
-    ensure!(
-        origin.file_system != "tmpfs",
-        "{} is in memory: pass a directory on a disk to --dir",
-        args.dir.display()
-    );
-    eprintln!("{}", origin.line());
-    let results = load::runtime()?.block_on(measure(args, dir.path()))?;
-    let goals = results.goals();
-    let markdown = format!("{}\n\n{}", origin.line(), results.markdown());
-    println!("{markdown}");
-    std::fs::write(args.out.join("txn.md"), &markdown)?;
-    let json = serde_json::json!({
-        "bench": "txn", "quick": args.quick, "origin": origin.json(), "results": results.json(),
-        "goals": goals.iter().map(Goal::json).collect::<Vec<_>>(),
-    });
-    std::fs::write(args.out.join("txn.json"), serde_json::to_string_pretty(&json)?)?;
-    goals.iter().for_each(|goal| println!("{}", goal.line()));
-    results.bounds().iter().for_each(|bound| println!("{}", bound.line()));
-    for name in results.unmeasured() {
-        println!("goal {name}: not measured with these options");
-    }
-    Ok(goals.iter().all(Goal::is_met))
+    args.options.run("txn", async |dir| measure(args, dir).await)
 }
 
-async fn measure(args: &Args, dir: &Path) -> Result<Results> {
+async fn measure(args: &Args, dir: &Path) -> Result<Report> {
     let systems = Systems::start(args, dir).await?;
-    let (rounds, clients) = if args.quick {
-        (1, &[1, 16][..])
-    } else {
-        (args.rounds, &args.clients[..])
-    };
+    let mut cells = table::cells(args.options.clients(), systems.etcd.is_some());
+    cells.retain(|cell| args.only.as_ref().is_none_or(|only| cell.to_string().contains(only)));
     let mut results = Results::default();
-    for round in 0..rounds {
-        for cell in table::cells(clients, systems.etcd.is_some()) {
-            if args.only.as_ref().is_some_and(|only| !cell.to_string().contains(only)) {
-                continue;
-            }
-            let sample = systems.undisturbed(cell, args).await.with_context(|| cell.to_string())?;
-            eprintln!("round {} of {rounds}: {cell}: {}", round + 1, table::one_line(&sample));
-            results.cells.entry(cell).or_default().push(sample);
-        }
+    for round in 0..args.options.rounds() {
+        let measure = async |cell| systems.undisturbed(cell, args).await;
+        args.options.measure_round(round, &cells, &mut results.cells, measure).await?;
     }
     if results.cells.contains_key(&Cell::LONE_ONE_PHASE) {
-        results.alternating = Some(systems.alternating(args, rounds as u32).await?);
+        results.alternating = Some(systems.alternating(args, args.options.rounds() as u32).await?);
     }
-    Ok(results)
+    Ok(results.report())
 }
 
 /// The systems under test, which all run for the whole benchmark.
@@ -149,20 +70,14 @@ struct Systems {
 
 impl Systems {
     async fn start(args: &Args, dir: &Path) -> Result<Systems> {
-        let sibling_binary = || Ok::<_, anyhow::Error>(std::env::current_exe()?.with_file_name("ferrite"));
-        let binary = args.ferrite.clone().map_or_else(sibling_binary, Ok)?;
-        ensure!(
-            binary.exists(),
-            "{} does not exist: run `cargo build --release`, or pass --ferrite",
-            binary.display()
-        );
+        let binary = args.options.ferrite()?;
         let dir_of = |name| sub_dir(dir, name);
         let config = dir.join("config.toml");
         std::fs::write(&config, format!("[pd]\nsplit-txn-keys = [\"{}\"]\n", worker::SPLIT_KEY))?;
         let config = ["--config".to_owned(), config.display().to_string()];
         let cluster = Cluster::start_with(&binary, &dir_of("ferrite")?, &config).await?;
         let options = ClientOptions {
-            connections: args.connections,
+            connections: args.options.connections,
             ..ClientOptions::default()
         };
         let endpoint = [&cluster.pd_address];
@@ -188,7 +103,7 @@ impl Systems {
         let etcd = if args.no_etcd {
             None
         } else {
-            Some(Etcd::start(&dir_of("etcd")?, args.connections).await?)
+            Some(Etcd::start(&dir_of("etcd")?, args.options.connections).await?)
         };
         Ok(Systems { cluster, txn, raw, etcd })
     }
@@ -205,9 +120,9 @@ impl Systems {
         let mut workers = targets.map(|target| TxnWorker {
             target,
             work: Work::OneKey,
-            value: Bytes::from(vec![b'v'; args.value_bytes]),
+            value: args.options.value(),
         });
-        let end = MonoTime::now() + args.plan().span * rounds * workers.len() as u32;
+        let end = MonoTime::now() + args.options.plan().span * rounds * workers.len() as u32;
         // Run as a task, like the clients of the other cells.
         let measured = tokio::spawn(async move {
             let mut rng = SmallRng::seed_from_u64(end.0);
@@ -236,7 +151,11 @@ impl Systems {
 
     /// Measures a cell. If a goal depends on it and CPU steal time exceeded 5%, the measurement is repeated, whatever its result.
     async fn undisturbed(&self, cell: Cell, args: &Args) -> Result<Sample> {
-        for _ in 0..if cell.is_judged() && !args.quick { RETAKES_MAX } else { 0 } {
+        for _ in 0..if cell.is_judged() && !args.options.quick {
+            RETAKES_MAX
+        } else {
+            0
+        } {
             let (begun, before) = (MonoTime::now(), stolen());
             let sample = self.measure(cell, args).await?;
             let share = (stolen() - before).div_duration_f64(MonoTime::now().since(begun));
@@ -249,7 +168,7 @@ impl Systems {
     }
 
     async fn measure(&self, cell: Cell, args: &Args) -> Result<Sample> {
-        let value = Bytes::from(vec![b'v'; args.value_bytes]);
+        let value = args.options.value();
         let worker = |target| TxnWorker {
             target,
             work: cell.work,
@@ -271,7 +190,7 @@ impl Systems {
             Some(etcd) if cell.method == Method::Etcd => etcd.cpu(),
             _ => self.cluster.cpu(),
         };
-        let sample = load::measure_workers(workers, args.plan(), cpu).await;
+        let sample = load::measure_workers(workers, args.options.plan(), cpu).await;
         // Wait for background commits, so that they do not slow down the next cell.
         self.txn.settled().await;
         sample

@@ -7,10 +7,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
+use testkit::{Process, free_port};
 
 use super::{Args, load};
 use crate::cluster::start_single;
-use crate::process::{Server, free_ports, wait_for};
+use crate::process::wait_for;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
@@ -33,9 +34,9 @@ impl Target {
 
 /// Dropping this kills all processes.
 pub struct Servers {
-    targets: BTreeMap<Target, (Server, SocketAddr)>,
+    targets: BTreeMap<Target, (Process, SocketAddr)>,
     /// PD and the store behind both proxies.
-    cluster: Server,
+    cluster: test_cluster::Cluster,
 }
 
 impl Servers {
@@ -51,7 +52,7 @@ impl Servers {
             .into_iter()
             .enumerate()
         {
-            let port = free_ports(1)?[0];
+            let port = free_port();
             let (name, addr) = (format!("durable-{index}"), SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
             let (data, config) = (dir.join(&name), dir.join(format!("{name}.conf")));
             std::fs::create_dir(&data)?;
@@ -73,7 +74,7 @@ impl Servers {
                 ),
             };
             std::fs::write(&config, text)?;
-            let mut server = Server::start(&name, Command::new(program).args(flags).arg(config), dir)?;
+            let mut server = Process::start(&name, Command::new(program).args(flags).arg(config), dir)?;
             let fill = async || load::fill(addr, target != Target::Baseline).await;
             let filled = wait_for(&format!("fill {}", target.name()), Duration::from_secs(30), fill).await;
             server.check_alive()?;

@@ -4,7 +4,6 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
@@ -18,10 +17,11 @@ use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use super::unary::Unary;
-use crate::load::Op;
+use super::workload::Op;
+use crate::route::connect;
 
 /// How requests are sent to a store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
@@ -132,13 +132,6 @@ impl std::fmt::Display for RegionError {
 }
 
 impl std::error::Error for RegionError {}
-
-/// Connects to `host:port`.
-pub async fn connect(address: &str) -> Result<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    let endpoint = endpoint.tcp_nodelay(true).connect_timeout(Duration::from_secs(1));
-    endpoint.connect().await.with_context(|| format!("connect to {address}"))
-}
 
 /// Several connections to one store, shared evenly by any number of clients.
 pub struct Connections {

@@ -12,9 +12,10 @@ use tokio::sync::Mutex;
 
 use super::caller::{Caller, RegionError};
 use super::unary::Unary;
-use crate::cluster::{Cluster, context_of, store_address};
-use crate::load::{Keys, Op};
+use super::workload::{Keys, Op};
+use crate::cluster::Cluster;
 use crate::process::wait_for;
+use crate::route::{context_of, store_address};
 
 const WRITERS: u64 = 16;
 /// A slower write is retried.
@@ -58,7 +59,7 @@ async fn kill_once(cluster: &mut Cluster, keys: &Arc<Keys>) -> Result<Duration> 
     })
     .await?;
     let killed = MonoTime::now();
-    cluster.store_at(&route.address)?.server.kill();
+    cluster.store_at(&route.address)?.kill();
     let resumed = wait_for("writes after the kill", TIMEOUT, async || {
         // Writes that were in flight at the kill may still be acknowledged, so require one that is a second later.
         ensure!(load.last().since(killed) > Duration::from_secs(1), "nothing acknowledged");
@@ -74,7 +75,7 @@ async fn kill_once(cluster: &mut Cluster, keys: &Arc<Keys>) -> Result<Duration> 
     }
     resumed?;
 
-    cluster.restart(&route.address)?;
+    cluster.store_at(&route.address)?.try_start()?;
     cluster.wait_for_replicas(TIMEOUT).await?;
     acknowledged.sort_unstable();
     let around = acknowledged.windows(2).filter(|pair| pair[1] > killed);

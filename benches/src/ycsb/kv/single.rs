@@ -8,9 +8,10 @@ use base::MonoTime;
 use bytes::Bytes;
 
 use super::caller::{Connections, Form};
-use crate::cluster::{Route, start_single};
-use crate::load::Op;
+use super::workload::Op;
+use crate::cluster::start_single;
 use crate::process::{disk_bytes, wait_for};
+use crate::route::Route;
 
 pub struct Single {
     /// The time from starting the process until a put and a get of the same key have succeeded.
@@ -34,11 +35,11 @@ pub async fn measure(binary: &Path, dir: &Path, idle: Duration) -> Result<Single
     })
     .await?;
     let start_ms = MonoTime::now().since(begin).as_secs_f64() * 1e3;
-    let disk = disk_bytes(&dir.join("data"))?;
+    let disk = disk_bytes(server.nodes[0].data_dir())?;
     tokio::time::sleep(idle).await;
     Ok(Single {
         start_ms,
         idle_rss_bytes: server.rss_bytes()?,
-        disk_bytes: disk.max(disk_bytes(&dir.join("data"))?),
+        disk_bytes: disk.max(disk_bytes(server.nodes[0].data_dir())?),
     })
 }

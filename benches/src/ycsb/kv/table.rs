@@ -1,6 +1,5 @@
 //! The results as tables and goals.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -9,8 +8,10 @@ use serde_json::{Value, json};
 use super::caller::Form;
 use super::floor::Floor;
 use super::single::Single;
-use crate::load::{Op, Sample};
+use super::workload::Op;
+use crate::load::Sample;
 use crate::report::{Bound, Goal, Table};
+use crate::ycsb::suite::{self, Cells, Report, figures};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum System {
@@ -54,8 +55,8 @@ impl fmt::Display for Cell {
 #[derive(Default)]
 pub struct Results {
     pub single: Option<Single>,
-    pub floor: BTreeMap<Floor, Vec<Sample>>,
-    pub load: BTreeMap<Cell, Vec<Sample>>,
+    pub floor: Cells<Floor>,
+    pub load: Cells<Cell>,
     /// Longest time without an acknowledged write, for each kill.
     pub gaps: Vec<Duration>,
 }
@@ -63,8 +64,18 @@ pub struct Results {
 const MIB: f64 = (1 << 20) as f64;
 
 impl Results {
+    pub fn report(&self) -> Report {
+        Report {
+            markdown: self.markdown(),
+            json: self.json(),
+            goals: self.goals(),
+            bounds: self.bound().into_iter().collect(),
+            unmeasured: Vec::new(),
+        }
+    }
+
     /// Returns the goals for which there are measurements.
-    pub fn goals(&self) -> Vec<Goal> {
+    fn goals(&self) -> Vec<Goal> {
         let mut goals = Vec::new();
         if let Some(single) = &self.single {
             goals.push(Goal::at_most("start_to_first_answer_ms", single.start_ms, 1000.0));
@@ -96,7 +107,7 @@ impl Results {
     }
 
     /// Estimates the best ratio of unary puts to etcd's, from the cost of a unary echo plus the replication cost of batched puts.
-    pub fn bound(&self) -> Option<Bound> {
+    fn bound(&self) -> Option<Bound> {
         let seconds = |op, form, system| {
             let clients = 64;
             let samples = self.load.get(&Cell {
@@ -120,7 +131,7 @@ impl Results {
         self.load.iter().map(|(cell, samples)| (cell, Sample::median(samples)))
     }
 
-    pub fn markdown(&self) -> String {
+    fn markdown(&self) -> String {
         let mut parts = Vec::new();
         if let Some(single) = &self.single {
             let mut table = Table::new(&["one fresh server", "figure"]);
@@ -152,30 +163,10 @@ impl Results {
             parts.push(table.markdown());
         }
         if !self.load.is_empty() {
-            let mut table = Table::new(&[
-                "load",
-                "clients",
-                "server",
-                "per second",
-                "p50 µs",
-                "p99 µs",
-                "server CPU µs/op",
-                "spread",
-            ]);
-            for (cell, samples) in &self.load {
-                let sample = Sample::median(samples);
-                table.row(vec![
-                    format!("{} {}", cell.op.name(), cell.form.name()),
-                    cell.clients.to_string(),
-                    cell.system.name().to_owned(),
-                    format!("{:.0}", sample.per_second),
-                    sample.p50_us.to_string(),
-                    sample.p99_us.to_string(),
-                    format!("{:.1}", sample.cpu_us),
-                    format!("±{:.0} %", spread(samples) * 100.0),
-                ]);
-            }
-            parts.push(table.markdown());
+            parts.push(suite::table(&self.load, ["load", "clients", "server"], |cell| {
+                let load = format!("{} {}", cell.op.name(), cell.form.name());
+                [load, cell.clients.to_string(), cell.system.name().to_owned()]
+            }));
         }
         if !self.gaps.is_empty() {
             let mut gaps = self.gaps.clone();
@@ -193,14 +184,7 @@ impl Results {
         parts.join("\n")
     }
 
-    pub fn json(&self) -> Value {
-        let figures = |samples: &[Sample]| {
-            let sample = Sample::median(samples);
-            json!({
-                "per_second": sample.per_second, "p50_us": sample.p50_us, "p99_us": sample.p99_us, "cpu_us": sample.cpu_us,
-                "errors": sample.errors, "rounds": samples.len(), "spread": spread(samples),
-            })
-        };
+    fn json(&self) -> Value {
         let load = self.load.iter().map(|(cell, samples)| {
             json!({
                 "op": cell.op.name(), "form": cell.form.name(), "clients": cell.clients, "server": cell.system.name(),
@@ -222,24 +206,6 @@ impl Results {
             "failover_gaps_ms": self.gaps.iter().map(|gap| gap.as_secs_f64() * 1e3).collect::<Vec<_>>(),
         })
     }
-}
-
-/// Returns half the difference between the fastest and the slowest round, as a fraction of the median.
-pub fn spread(samples: &[Sample]) -> f64 {
-    let rates = || samples.iter().map(|sample| sample.per_second);
-    let (least, most) = (rates().fold(f64::INFINITY, f64::min), rates().fold(0.0, f64::max));
-    (most - least) / 2.0 / Sample::median(samples).per_second
-}
-
-pub fn one_line(sample: &Sample) -> String {
-    let Sample {
-        per_second,
-        p50_us,
-        p99_us,
-        cpu_us,
-        ..
-    } = sample;
-    format!("{per_second:.0}/s, p50 {p50_us} µs, p99 {p99_us} µs, {cpu_us:.1} µs of server CPU each")
 }
 
 #[cfg(test)]

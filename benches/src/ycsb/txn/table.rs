@@ -1,13 +1,13 @@
 //! The results as a table and goals.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::worker::{Method, Work};
 use crate::load::Sample;
-use crate::report::{Bound, Goal, Table};
+use crate::report::{Bound, Goal};
+use crate::ycsb::suite::{self, Cells, Report};
 
 /// Identifies one measurement. Cells sort in the order of the table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -104,11 +104,21 @@ impl Alternating {
 
 #[derive(Default)]
 pub struct Results {
-    pub cells: BTreeMap<Cell, Vec<Sample>>,
+    pub cells: Cells<Cell>,
     pub alternating: Option<Alternating>,
 }
 
 impl Results {
+    pub fn report(&self) -> Report {
+        Report {
+            markdown: self.markdown(),
+            json: self.json(),
+            goals: self.goals(),
+            bounds: self.bounds(),
+            unmeasured: self.unmeasured(),
+        }
+    }
+
     fn median(&self, work: Work, clients: usize, method: Method) -> Option<Sample> {
         self.cells
             .get(&Cell { work, clients, method })
@@ -116,7 +126,7 @@ impl Results {
     }
 
     /// Returns the goals for which there are measurements. [`Results::unmeasured`] lists the others.
-    pub fn goals(&self) -> Vec<Goal> {
+    fn goals(&self) -> Vec<Goal> {
         let mut goals = Vec::new();
         for (name, work, method) in ETCD_GOALS {
             if let (Some(ours), Some(etcd)) = (self.median(work, 64, method), self.median(work, 64, Method::Etcd)) {
@@ -130,7 +140,7 @@ impl Results {
     }
 
     /// Estimates the best values for the goals, if only replication and timestamps had a cost.
-    pub fn bounds(&self) -> Vec<Bound> {
+    fn bounds(&self) -> Vec<Bound> {
         let bound = |name, value| Bound {
             name,
             value,
@@ -152,60 +162,40 @@ impl Results {
     }
 
     /// Returns the goals that this run did not measure.
-    pub fn unmeasured(&self) -> Vec<&'static str> {
+    fn unmeasured(&self) -> Vec<&'static str> {
         let measured = self.goals();
         let is_missing = |name: &&str| !measured.iter().any(|goal| goal.name == *name);
         GOALS.into_iter().filter(is_missing).collect()
     }
 
-    pub fn markdown(&self) -> String {
-        let columns = [
-            "transaction",
-            "clients",
-            "way",
-            "per second",
-            "p50 µs",
-            "p99 µs",
-            "server CPU µs/op",
-            "spread",
-        ];
-        let mut table = Table::new(&columns);
-        for (cell, samples) in &self.cells {
-            let sample = Sample::median(samples);
-            table.row(vec![
+    fn markdown(&self) -> String {
+        let table = suite::table(&self.cells, ["transaction", "clients", "way"], |cell| {
+            [
                 cell.work.name().to_owned(),
                 cell.clients.to_string(),
                 cell.method.name().to_owned(),
-                format!("{:.0}", sample.per_second),
-                sample.p50_us.to_string(),
-                sample.p99_us.to_string(),
-                format!("{:.1}", sample.cpu_us),
-                format!("±{:.0} %", spread(samples) * 100.0),
-            ]);
-        }
+            ]
+        });
         let alternating = self.alternating.map(|turns| {
             format!(
                 "\np50 µs of one client that alternates between them: raw put {}; timestamp and raw put {}; 1PC {}.\n",
                 turns.raw_put, turns.stamped_put, turns.one_phase
             )
         });
-        table.markdown() + &alternating.unwrap_or_default()
+        table + &alternating.unwrap_or_default()
     }
 
-    pub fn json(&self) -> Value {
+    fn json(&self) -> Value {
         let cells = self.cells.iter().map(|(cell, samples)| {
-            let sample = Sample::median(samples);
-            json!({
-                "work": cell.work.name(), "way": cell.method.name(), "clients": cell.clients, "per_second": sample.per_second,
-                "p50_us": sample.p50_us, "p99_us": sample.p99_us, "cpu_us": sample.cpu_us, "errors": sample.errors,
-                "rounds": samples.len(), "spread": spread(samples),
-            })
+            let mut row = suite::figures(samples);
+            row["work"] = cell.work.name().into();
+            row["way"] = cell.method.name().into();
+            row["clients"] = cell.clients.into();
+            row
         });
         cells.collect()
     }
 }
-
-pub use crate::ycsb::kv::table::{one_line, spread};
 
 #[cfg(test)]
 mod tests {
