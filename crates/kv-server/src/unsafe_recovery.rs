@@ -19,10 +19,10 @@ use proto::ferrite_rescue::{
 };
 use proto::metapb::StoreState;
 use raftstore::digest;
+use raftstore::log::LogPosition;
 use raftstore::merge::Merging;
 use raftstore::offline::{self, Facts, LogFacts, State};
 use raftstore::shell::RaftStore;
-use raftstore::storage::LogPosition;
 use raftstore::unsafe_recovery::{RecoveryStep, lost_voters};
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, async_trait};

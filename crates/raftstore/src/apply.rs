@@ -21,17 +21,15 @@ use proto::metapb::{Peer, Region, RegionEpoch};
 use raft::eraftpb::ConfChangeV2;
 
 use self::merge::is_merge;
-use crate::command::{self, AdminError};
 use crate::injected_bugs::{self, Bug};
+use crate::log::{INITIAL, LogPosition};
 use crate::merge::Merging;
-use crate::peer::AdminReply;
+use crate::region::{self, AdminError, AdminReply};
 use crate::registry::{NewSplitPeer, Registry};
 use crate::snapshot::{Generate, Key, Snapshots};
 use crate::space::{Need, Space};
 use crate::split::{self, Parts};
-use crate::storage::LogPosition;
-use crate::store::INITIAL;
-use crate::{Error, Result, digest, region};
+use crate::{Error, Result, command, digest};
 
 /// A committed entry and the callbacks that wait for it.
 #[derive(Default)]

@@ -3,6 +3,8 @@
 //! A membership change is stored in the entry's context, in our own encoding. The `raft` crate writes its own form to the entry's
 //! data, which we never parse.
 
+pub(crate) mod membership;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -13,18 +15,10 @@ use proto::ferrite_raft::{Change, Command, ConfChange, Ingest, SetJournal, Stamp
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
+use crate::region::AdminError;
 use crate::{digest, legacy};
 
 pub use conf_change::{Kind as ConfKind, One as ConfOne};
-
-/// The reason why an administrative request failed.
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub enum AdminError {
-    #[error(transparent)]
-    Region(#[from] engine::kv::Error),
-    #[error("change of region {region} is rejected: {reason}")]
-    Rejected { region: base::RegionId, reason: &'static str },
-}
 
 /// Returns a slight overestimate of a change's encoded size.
 pub fn weight(change: &Modify) -> usize {

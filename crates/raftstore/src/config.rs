@@ -5,6 +5,9 @@ use std::time::Duration;
 use base::{ByteSize, Span, section};
 use engine::Resources;
 
+/// A leader reports a peer as down after this many election timeouts without a message.
+pub(crate) const DOWN_ELECTIONS: u32 = 20;
+
 section! { "raft",
     /// Replication of regions.
     pub struct Config {

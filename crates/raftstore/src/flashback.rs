@@ -62,7 +62,7 @@ mod tests {
     use engine::kv::memory;
 
     use super::*;
-    use crate::command::AdminError;
+    use crate::region::AdminError;
     use crate::{merge, split};
 
     fn change(region: &Region, start_ts: u64) -> Result<Region, Error> {

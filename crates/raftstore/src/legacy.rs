@@ -20,7 +20,7 @@ use engine::{Batch, Cf, Engine, Snapshot, keys};
 use prost::Message;
 use proto::ferrite_raft::StoreIdent;
 
-use crate::{Error, Result, store};
+use crate::{Error, Result, records};
 
 /// The store format that this module reads.
 const FORMAT: u32 = 1;
@@ -56,7 +56,7 @@ pub fn migrate(engine: &dyn Engine) -> Result<u64> {
         return Ok(0);
     };
     let moved = separate_range(engine, &keys::data_key(b""), &keys::data_end_key(b""))?;
-    let format = store::FORMAT;
+    let format = records::FORMAT;
     let mut batch = Batch::new();
     batch.put(Cf::Local, keys::STORE_IDENT, StoreIdent { format, ..ident }.encode_to_vec());
     engine.write(batch).and_then(|()| engine.sync()).map_err(failed)?;
@@ -64,7 +64,7 @@ pub fn migrate(engine: &dyn Engine) -> Result<u64> {
 }
 
 fn read_ident(engine: &dyn Engine) -> Result<Option<StoreIdent>> {
-    let ident: Option<StoreIdent> = store::read(engine, keys::STORE_IDENT, "store identity")?;
+    let ident: Option<StoreIdent> = records::read(engine, keys::STORE_IDENT, "store identity")?;
     Ok(ident.filter(|ident| ident.format == FORMAT))
 }
 

@@ -24,6 +24,7 @@ pub mod command;
 pub mod config;
 pub mod delegate;
 pub mod digest;
+mod error;
 pub mod flashback;
 pub mod injected_bugs;
 pub mod lease;
@@ -36,6 +37,7 @@ mod metrics;
 pub mod offline;
 pub mod pacer;
 pub mod peer;
+mod records;
 pub mod region;
 mod region_map;
 pub mod registry;
@@ -49,63 +51,8 @@ pub mod storage;
 pub mod store;
 pub mod unsafe_recovery;
 
-use base::{RegionId, StoreId};
-
 pub use config::Config;
+pub use error::{Error, Result};
 pub use metrics::log_writes;
 pub use proto::ferrite_raft::RaftMessage;
-
-/// A fatal error, which ends the process or prevents the store from starting.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error("{act} the engine")]
-    Engine { act: &'static str, source: engine::Error },
-    #[error("{act} the raft log")]
-    Log { act: &'static str, source: log::Error },
-    #[error("{act} raft snapshot of region {region}")]
-    Snapshot {
-        act: &'static str,
-        region: RegionId,
-        source: std::io::Error,
-    },
-    /// Stored records contradict each other, so none of them can be trusted.
-    #[error("region {region}: {what}")]
-    Inconsistent { region: RegionId, what: String },
-    #[error(
-        "this store has lost Raft entries that it had acknowledged (region {region}, index {index}), so its disk was probably \
-         rolled back; remove it with `ferrite ctl store remove`, move DATA_DIR/store aside, and start it as a new store"
-    )]
-    LostEntries { region: RegionId, index: u64 },
-    #[error("stored {what} cannot be read")]
-    Decode { what: &'static str, source: prost::DecodeError },
-    #[error("data directory belongs to {found}, not to {wanted}")]
-    WrongIdentity { found: String, wanted: String },
-    #[error("data directory has format {found}, this version reads {wanted}")]
-    Format { found: u32, wanted: u32 },
-}
-
-impl Error {
-    /// Whether the call can succeed later, when the disk has space or the process has file descriptors.
-    pub fn is_transient(&self) -> bool {
-        match self {
-            Error::Engine { source, .. } => source.is_transient(),
-            Error::Snapshot { source, .. } => engine::disk::is_transient(source),
-            _ => false,
-        }
-    }
-}
-
-pub type Result<T> = std::result::Result<T, Error>;
-
-/// Sends messages to other stores. It never blocks, and may lose or reorder messages, which Raft tolerates.
-pub trait Transport: Send + Sync {
-    /// Sends each Raft message to the store in its `to.store_id`.
-    fn send(&self, messages: Vec<RaftMessage>);
-
-    /// Streams a Raft snapshot: first `message`, then the parts from [`snapshot::Snapshots`]. Calls `done` once, with whether the
-    /// receiver has the complete snapshot.
-    fn send_snapshot(&self, message: RaftMessage, key: snapshot::Key, done: Box<dyn FnOnce(bool) + Send>);
-
-    /// Hints that the connection to `store` has failed or recovered. The default does nothing.
-    fn forget(&self, _store: StoreId) {}
-}
+pub use shell::transport::Transport;

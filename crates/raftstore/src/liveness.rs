@@ -19,13 +19,11 @@ use engine::limiter::Limit;
 use proto::metapb::{Peer, PeerRole, Region};
 
 use crate::RaftMessage;
-use crate::config::Config;
+use crate::config::{Config, DOWN_ELECTIONS};
 use crate::space::DiskSpace;
 
 /// The ticks between refreshes of the set of stores.
 const REFRESH_TICKS: u64 = 10;
-/// A leader reports a peer as down after this many election timeouts without a message.
-pub(crate) const DOWN_ELECTIONS: u32 = 20;
 
 /// The work that the shell must do after a tick.
 #[derive(Debug, Default)]

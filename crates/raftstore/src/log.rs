@@ -12,14 +12,12 @@ use std::path::PathBuf;
 
 use base::RegionId;
 use proto::ferrite_raft::RaftState;
-use raft::eraftpb::Entry;
+pub use raft::eraftpb::Entry;
 
 pub use self::engine::{EngineLog, LogConfig};
 pub use self::files::OnFailedSync;
 pub use self::memory::MemLog;
-
-use crate::peer::RaftWrite;
-use crate::storage::LogPosition;
+use crate::RaftMessage;
 
 /// An error of the Raft log.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +44,34 @@ pub enum Error {
 }
 
 pub type Result<T> = std::result::Result<T, Error>;
+
+/// The index and term of a log entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogPosition {
+    pub index: u64,
+    pub term: u64,
+}
+
+/// The log position of a new region. It is above zero, so that an uninitialized peer always needs a Raft snapshot.
+pub const INITIAL: LogPosition = LogPosition { index: 5, term: 5 };
+
+/// A write to the Raft log. The writes of all regions on a store can share one sync.
+#[derive(Debug, Default)]
+pub struct RaftWrite {
+    pub region: RegionId,
+    /// The number for [`Event::Persisted`](crate::peer::Event::Persisted), or zero if the peer does not wait for this write.
+    pub ready: u64,
+    /// Delete the log first, because a Raft snapshot replaces it.
+    pub reset: bool,
+    /// These replace any entries at the same or a higher index.
+    pub entries: Vec<Entry>,
+    pub state: Option<RaftState>,
+    /// Delete the entries up to and including this index.
+    pub compact_to: Option<u64>,
+    /// The write must be durable before `send_after` is sent and `Persisted` is delivered.
+    pub sync: bool,
+    pub send_after: Vec<RaftMessage>,
+}
 
 /// The state of a region's log at startup.
 #[derive(Debug, Default)]
@@ -90,6 +116,22 @@ pub trait RaftLog: Send + Sync {
 
     /// Returns the size on disk, for reports.
     fn disk_bytes(&self) -> u64;
+}
+
+/// Returns the initial log of a region that a split created. It keeps any vote that the uninitialized peer has cast.
+pub(crate) fn initial_log(state: &RaftState) -> Found {
+    let state = RaftState {
+        term: state.term.max(INITIAL.term),
+        vote: if state.term >= INITIAL.term { state.vote } else { 0 },
+        commit: INITIAL.index,
+        truncated_index: INITIAL.index,
+        truncated_term: INITIAL.term,
+    };
+    Found {
+        state,
+        last_index: INITIAL.index,
+        term_runs: Vec::new(),
+    }
 }
 
 #[cfg(test)]

@@ -30,13 +30,12 @@ use std::collections::BTreeSet;
 
 use engine::kv::Error;
 use prost::Message;
-use proto::ferrite_raft::{Command, MergeSource};
+use proto::ferrite_raft::{Command, MergeSource, RegionState, region_state};
 use proto::metapb::{PeerRole, Region, RegionEpoch};
 
-use crate::command::AdminError;
 use crate::injected_bugs::{self, Bug};
-use crate::region;
-use crate::storage::LogPosition;
+use crate::log::LogPosition;
+use crate::region::{self, AdminError};
 
 /// The state of a source region that has prepared a merge.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -45,6 +44,19 @@ pub struct Merging {
     pub target: Region,
     /// The position of the prepare entry.
     pub at: LogPosition,
+}
+
+/// Returns the prepared merge that a region's state records, if any.
+pub(crate) fn merging_of(state: &RegionState) -> Option<Merging> {
+    let target = state
+        .target
+        .clone()
+        .filter(|_| state.state() == region_state::State::Merging)?;
+    let (index, term) = (state.merge_index, state.merge_term);
+    Some(Merging {
+        target,
+        at: LogPosition { index, term },
+    })
 }
 
 /// Encodes the command that prepares a region with this epoch to merge into `target`.

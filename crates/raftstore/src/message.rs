@@ -8,7 +8,7 @@ use proto::ferrite_raft as wire;
 use protobuf::ProtobufEnum;
 use raft::eraftpb;
 
-use crate::storage::LogPosition;
+use crate::log::LogPosition;
 
 /// Converts a Raft membership to its stored and wire form.
 pub fn conf_state_to_wire(state: &eraftpb::ConfState) -> wire::ConfState {

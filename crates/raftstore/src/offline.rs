@@ -8,12 +8,11 @@ use engine::{Engine, keys};
 use proto::ferrite_raft::{ApplyState, region_state};
 use proto::metapb::{Peer, Region, RegionEpoch};
 
-use crate::log::{Found, RaftLog};
-use crate::merge::Merging;
+use crate::command::membership;
+use crate::log::{Found, INITIAL, LogPosition, RaftLog, initial_log};
+use crate::merge::{Merging, merging_of};
 use crate::snapshot::{Key, Snapshots};
-use crate::storage::LogPosition;
-use crate::store::{self, INITIAL};
-use crate::{Error, Result, region, unsafe_recovery};
+use crate::{Error, Result, records, region};
 
 /// The state of this store's peer of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,11 +103,11 @@ impl Facts {
 pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Vec<Facts>> {
     let mut all = Vec::new();
     let mut seen = BTreeSet::new();
-    for record in store::read_region_states(engine)? {
+    for record in records::read_region_states(engine)? {
         let region = record.region.clone().unwrap_or_default();
         let id = RegionId(region.id);
         seen.insert(id);
-        let apply: ApplyState = store::read(engine, &keys::apply_state(id), "apply state")?.unwrap_or_default();
+        let apply: ApplyState = records::read(engine, &keys::apply_state(id), "apply state")?.unwrap_or_default();
         let applied = LogPosition {
             index: apply.applied_index,
             term: apply.applied_term,
@@ -132,7 +131,7 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
             known,
             peer: PeerId(record.peer_id),
             state,
-            merging: store::merging_of(&record),
+            merging: merging_of(&record),
             merged_into: RegionId(record.merged_into),
             since: record.since.unwrap_or_default(),
             applied,
@@ -172,7 +171,7 @@ fn with_members(mut region: Region, applied: u64, commit: u64, log: &dyn RaftLog
         }
         done += entries.len() as u64;
         for entry in entries {
-            if let Some(next) = unsafe_recovery::members_after(&region, &entry)? {
+            if let Some(next) = membership::members_after(&region, &entry)? {
                 region = next;
             }
         }
@@ -196,7 +195,7 @@ pub(crate) fn find(log: &dyn RaftLog, id: RegionId, applied: LogPosition) -> Res
         .map_err(|source| Error::Log { act: "read", source })?
         .unwrap_or_default();
     if applied == INITIAL && found.last_index < INITIAL.index {
-        Ok(store::initial_log(&found.state))
+        Ok(initial_log(&found.state))
     } else {
         Ok(found)
     }

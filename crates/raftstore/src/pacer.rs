@@ -24,20 +24,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::RegionId;
 
 use crate::injected_bugs::{self, Bug};
-use crate::peer::{Effects, Event};
+use crate::peer::{Activity, Effects, Event};
 
 /// The concurrent turns of a server's store. This many awake regions take about a tenth of a core.
 pub const TURNS_MAX: usize = 1024;
-
-/// Whether a peer needs ticks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Activity {
-    Awake,
-    /// It needs no ticks until it gets [`Event::Turn`] or something else wakes it.
-    Queued,
-    /// It needs no ticks, and has applied its whole log.
-    Hibernating,
-}
 
 /// A store's queue of peers that wait for a turn. It holds each region at most once.
 pub struct Pacer {

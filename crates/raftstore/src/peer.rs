@@ -29,7 +29,8 @@
 //!
 //! # Contract with the shell
 //!
-//! - A [`RaftWrite`]'s `send_after` is sent only once the write is durable. [`Event::Persisted`] follows, in write order.
+//! - A [`RaftWrite`](crate::log::RaftWrite)'s `send_after` is sent only once the write is durable. [`Event::Persisted`] follows, in
+//!   write order.
 //! - The apply tasks of a region run in order, and each is answered with [`Event::Applied`].
 //! - A [`ServeRead`] takes its engine snapshot after the step that returned it.
 
@@ -68,9 +69,10 @@ use crate::RaftMessage;
 use crate::config::Config;
 use crate::injected_bugs::{self, Bug};
 use crate::lease::Lease;
-use crate::storage::{LogCache, LogPosition};
+use crate::log::LogPosition;
+use crate::storage::LogCache;
 
-pub use event::{AdminReply, Effects, Event, RaftWrite, ServeRead, Transition};
+pub use event::{Activity, Effects, Event, ServeRead, Transition};
 pub use report::Report;
 pub use size::SplitWanted;
 

@@ -1,11 +1,25 @@
 //! Helpers for region metadata, and checks of requests against it.
 
+pub(crate) mod recovery;
+
 use std::collections::BTreeSet;
 
-use base::{PeerId, StoreId};
+use base::{PeerId, RegionId, StoreId};
 use engine::kv::{Context, Error, Modify};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::ConfState;
+
+/// The reason why an administrative request failed.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum AdminError {
+    #[error(transparent)]
+    Region(#[from] Error),
+    #[error("change of region {region} is rejected: {reason}")]
+    Rejected { region: RegionId, reason: &'static str },
+}
+
+/// Receives the result of an administrative request.
+pub type AdminReply = Box<dyn FnOnce(Result<(), AdminError>) + Send>;
 
 /// Returns the region's epoch, or the zero epoch if it has none.
 pub fn epoch(region: &Region) -> RegionEpoch {

@@ -14,10 +14,10 @@ use engine::kv::{Range, Tap, journal};
 use parking_lot::{Mutex, MutexGuard};
 use proto::metapb::{Peer, Region, RegionEpoch};
 
+use crate::log::LogPosition;
 use crate::merge::{self, Merging};
 use crate::region_map::RegionMap;
 use crate::split::Parts;
-use crate::storage::LogPosition;
 use crate::{RaftMessage, region};
 
 /// The limit on messages buffered for peers that a split will create. The oldest are dropped. Each is a vote request or an empty

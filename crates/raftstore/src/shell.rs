@@ -27,6 +27,7 @@ mod repair;
 mod stall;
 mod timed;
 mod transitions;
+pub(crate) mod transport;
 mod wakes;
 mod write_limit;
 
@@ -58,14 +59,15 @@ use crate::digest::{self, Digests};
 use crate::liveness::StoreLiveness;
 use crate::log::{self, RaftLog};
 use crate::pacer::{self, Pacer};
-use crate::peer::{AdminReply, Effects, Event, Peer, Report, SplitWanted};
+use crate::peer::{Effects, Event, Peer, Report, SplitWanted};
+use crate::region::AdminReply;
+use crate::region::recovery::RecoveryStep;
 use crate::region_map::RegionMap;
 use crate::registry::{NewSplitPeer, Registry};
 use crate::snapshot::{FileSnapshots, Receiving};
 use crate::space::{DiskSpace, Space};
 use crate::split::SplitOne;
 use crate::store::{Decision, Store};
-use crate::unsafe_recovery::RecoveryStep;
 use crate::{Error, RaftMessage, Result, Transport};
 
 /// Reports regions to PD. Its methods never block.

@@ -47,7 +47,7 @@ use proto::metapb::Region;
 pub use file::{FileSnapshots, OutgoingSnapshot, Receiving};
 pub use memory::MemSnapshots;
 
-use crate::storage::LogPosition;
+use crate::log::LogPosition;
 use crate::{Error, Result, command, legacy};
 
 /// Identifies a Raft snapshot. At most one exists per region and log position.

@@ -31,9 +31,8 @@ use proto::metapb::{Peer, Region, RegionEpoch};
 
 pub use split::One as SplitOne;
 
-use crate::command::AdminError;
 use crate::injected_bugs::{self, Bug};
-use crate::region;
+use crate::region::{self, AdminError};
 
 /// The maximum number of new regions per split. Each immediately needs a peer, a mailbox and an election.
 pub const SPLIT_MAX: usize = 128;

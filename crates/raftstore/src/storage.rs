@@ -8,18 +8,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use proto::ferrite_raft::RaftState;
 use proto::metapb::Region;
-pub use raft::eraftpb::Entry;
-use raft::eraftpb::{ConfState, HardState, Snapshot};
+use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, StorageError};
 
-use crate::log::Found;
-
-/// The index and term of a log entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogPosition {
-    pub index: u64,
-    pub term: u64,
-}
+use crate::log::{Found, LogPosition};
 
 /// A request to read entries of `[low, high)` from disk: at least one, and up to about `bytes_max`.
 #[derive(Debug)]

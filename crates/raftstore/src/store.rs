@@ -2,8 +2,6 @@
 //!
 //! [`Store`] makes the decisions and a shell executes them. It owns no peers, so a shell can distribute them over threads.
 
-mod records;
-
 use std::sync::Arc;
 
 use base::{MonoTime, PeerId, RegionId, StoreId};
@@ -14,24 +12,18 @@ use prost::Message;
 use proto::ferrite_raft::{ApplyState, RaftState, RegionState, region_state};
 use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
-pub(crate) use self::records::{read, read_region_states};
-pub use self::records::{read_ident, write_ident, write_regions};
 use crate::apply::Applier;
 use crate::config::Config;
-use crate::log::{Found, RaftLog};
-use crate::merge::Merging;
+use crate::log::{Found, INITIAL, LogPosition, RaftLog, initial_log};
+use crate::merge::{Merging, merging_of};
 use crate::peer::{Peer, Start};
+use crate::records::{read, read_region_states};
+pub use crate::records::{read_ident, write_ident, write_regions};
 use crate::registry::{NewSplitPeer, Registry, Tombstone};
 use crate::snapshot::{Key, Snapshots};
 use crate::space::{Need, Space};
-use crate::storage::{LogCache, LogPosition};
+use crate::storage::LogCache;
 use crate::{Error, RaftMessage, Result, message, region};
-
-/// The log position of a new region. It is above zero, so that an uninitialized peer always needs a Raft snapshot.
-pub const INITIAL: LogPosition = LogPosition { index: 5, term: 5 };
-
-/// Version of the data directory's layout. [`crate::legacy`] upgrades version 1.
-pub const FORMAT: u32 = 2;
 
 /// What to do with a message from another store.
 pub enum Decision {
@@ -644,19 +636,6 @@ impl Store {
     }
 }
 
-/// Returns the prepared merge that a region's state records, if any.
-pub(crate) fn merging_of(state: &RegionState) -> Option<Merging> {
-    let target = state
-        .target
-        .clone()
-        .filter(|_| state.state() == region_state::State::Merging)?;
-    let (index, term) = (state.merge_index, state.merge_term);
-    Some(Merging {
-        target,
-        at: LogPosition { index, term },
-    })
-}
-
 /// Addresses a membership query ([`crate::peer::Effects::membership_query`]) to every other store that now holds the region.
 pub fn membership_queries(question: &RaftMessage, region: Option<&Region>) -> Vec<RaftMessage> {
     let asker = question.from.map_or(0, |peer| peer.store_id);
@@ -703,22 +682,6 @@ fn lacks_leader(message: &RaftMessage) -> bool {
 fn snapshot_range(message: &RaftMessage) -> Option<Region> {
     let meta = message.snapshot.as_ref().filter(|_| message::is_snapshot(message))?;
     meta.region.clone().filter(|region| region.id == message.region_id)
-}
-
-/// Returns the initial log of a region that a split created. It keeps any vote that the uninitialized peer has cast.
-pub(crate) fn initial_log(state: &RaftState) -> Found {
-    let state = RaftState {
-        term: state.term.max(INITIAL.term),
-        vote: if state.term >= INITIAL.term { state.vote } else { 0 },
-        commit: INITIAL.index,
-        truncated_index: INITIAL.index,
-        truncated_term: INITIAL.term,
-    };
-    Found {
-        state,
-        last_index: INITIAL.index,
-        term_runs: Vec::new(),
-    }
 }
 
 /// Returns the region that a tombstone records once the peer's data is deleted.

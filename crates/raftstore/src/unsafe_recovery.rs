@@ -26,29 +26,15 @@ use raft::eraftpb::{Entry, EntryType};
 
 pub use self::plan::{Choice, Plan, PlanError, Step, lost_voters, plan};
 use crate::apply::{Applier, ApplyTask, Committed, Outcome, Wait};
-use crate::command::{self, ConfKind};
+use crate::command::membership::{changes_conf, removed_by};
 use crate::config::Config;
-use crate::log::RaftLog;
+use crate::log::{INITIAL, LogPosition, RaftLog, RaftWrite};
 use crate::offline::{Facts, find, last_position};
-use crate::peer::RaftWrite;
+pub use crate::region::recovery::RecoveryStep;
+use crate::region::recovery::{RAISE, only_voter};
 use crate::snapshot::Snapshots;
-use crate::storage::LogPosition;
-use crate::store::{self, INITIAL, Store};
+use crate::store::{self, Store};
 use crate::{Error, region};
-
-/// The amount by which recovery raises the epoch and the term. The lost peers may have changed the membership, range or leader
-/// without this replica, and PD rejects a region with a lower epoch or term than it has seen. Regions change at most a few times
-/// per hour, and the counters have 64 bits.
-pub const RAISE: u64 = 1 << 16;
-
-/// A recovery step for a replica on a running store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecoveryStep {
-    /// Treat the whole log as committed and apply it.
-    ApplyLog,
-    /// Become the only voter, with an epoch higher than `above`. If `rolls_back` is set, roll back a prepared merge.
-    OnlyVoter { above: RegionEpoch, rolls_back: bool },
-}
 
 /// The size of the entries that are applied at once.
 const APPLY_BYTES: u64 = 8 << 20;
@@ -369,25 +355,6 @@ impl UnsafeRecovery {
     }
 }
 
-/// Returns the region with `me` as its only voter, and an epoch above both its own and `above`.
-pub fn only_voter(region: &Region, me: &Peer, above: RegionEpoch) -> Region {
-    let known = region::epoch(region);
-    let mut me = *me;
-    me.set_role(PeerRole::Voter);
-    Region {
-        peers: vec![me],
-        region_epoch: Some(RegionEpoch {
-            conf_ver: known.conf_ver.max(above.conf_ver) + RAISE,
-            version: known.version.max(above.version) + RAISE,
-        }),
-        ..region.clone()
-    }
-}
-
-fn changes_conf(entry: &Entry) -> bool {
-    entry.entry_type != EntryType::EntryNormal
-}
-
 fn committed(entry: Entry) -> Committed {
     Committed {
         index: entry.index,
@@ -397,38 +364,6 @@ fn committed(entry: Entry) -> Committed {
         context: entry.context,
         ..Committed::default()
     }
-}
-
-/// Returns the IDs of the peers that a membership change removes.
-fn removed_by(entry: &Entry) -> Result<Vec<u64>> {
-    let command = Command::decode(Bytes::clone(&entry.context)).map_err(|source| Error::Decode {
-        what: "raft entry",
-        source,
-    })?;
-    let changes = command.conf_change.unwrap_or_default().changes;
-    let removals = changes.into_iter().filter(|one| one.kind() == ConfKind::Remove);
-    Ok(removals.filter_map(|one| Some(one.peer?.id)).collect())
-}
-
-/// Returns the region after `entry`, if the entry changes its membership.
-pub(crate) fn members_after(region: &Region, entry: &Entry) -> std::result::Result<Option<Region>, Error> {
-    if !changes_conf(entry) {
-        return Ok(None);
-    }
-    if entry.context.is_empty() {
-        return Ok(Some(command::leave_joint(region)));
-    }
-    let command = Command::decode(Bytes::clone(&entry.context)).map_err(|source| Error::Decode {
-        what: "raft entry",
-        source,
-    })?;
-    let changes = command.conf_change.unwrap_or_default().changes;
-    Ok(command::apply_conf_change(region, command.epoch.unwrap_or_default(), &changes).ok())
-}
-
-/// Returns true if the entry removes `peer`, or is a membership change that cannot be decoded.
-pub(crate) fn removes(entry: &Entry, peer: u64) -> bool {
-    changes_conf(entry) && removed_by(entry).map_or(true, |peers| peers.contains(&peer))
 }
 
 /// Returns a key that orders logs by Raft's up-to-date rule.

@@ -13,10 +13,8 @@ use bytes::Bytes;
 use engine::{Batch, Cf, Engine, Filter, Snapshot, keys};
 use parking_lot::Mutex;
 use proto::metapb::Region;
-use raftstore::log::{self, Found, RaftLog};
-use raftstore::peer::RaftWrite;
+use raftstore::log::{self, Entry, Found, RaftLog, RaftWrite};
 use raftstore::snapshot::{Generate, Generated, Key, Snapshots};
-use raftstore::storage::Entry;
 
 use crate::rng::Rng;
 

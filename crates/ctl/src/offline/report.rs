@@ -6,9 +6,9 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use base::{PeerId, RegionId, StoreId};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
+use raftstore::log::LogPosition;
 use raftstore::merge::Merging;
 use raftstore::offline::{Facts, LogFacts, State};
-use raftstore::storage::LogPosition;
 use serde::{Deserialize, Serialize};
 
 use super::Disk;

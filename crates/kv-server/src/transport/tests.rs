@@ -14,8 +14,8 @@ use proto::ferrite_raft::store_transport_client::StoreTransportClient;
 use proto::ferrite_raft::{ConfState, Entry, SnapshotHead, SnapshotMeta, SnapshotPart};
 use proto::metapb::{Peer, Region};
 use raftstore::Transport;
+use raftstore::log::LogPosition;
 use raftstore::snapshot::{Generate, Generated, Snapshots};
-use raftstore::storage::LogPosition;
 use tokio::io::AsyncReadExt;
 
 use super::*;

@@ -46,8 +46,8 @@ use proto::ferrite_raft::ConfState;
 use proto::metapb::Peer;
 use raft::eraftpb::{self, ConfChangeSingle, ConfChangeType, ConfChangeV2, MessageType};
 use raft::{INVALID_ID, Progress, RawNode, StateRole};
+use raftstore::log::LogPosition;
 use raftstore::message::{self, conf_state_to_wire, entry_to_wire};
-use raftstore::storage::LogPosition;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

@@ -8,7 +8,7 @@ use prost::Message;
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_raft::{ConfState, Entry};
-use raftstore::storage::LogPosition;
+use raftstore::log::LogPosition;
 
 use crate::MemberId;
 pub use crate::machine::{LogEvent, Proposal, ProposalId};

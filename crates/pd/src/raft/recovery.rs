@@ -3,7 +3,7 @@
 use base::{ClusterId, Ts, WallTime};
 use proto::ferrite_pd as record;
 use proto::metapb::Region;
-use raftstore::storage::LogPosition;
+use raftstore::log::LogPosition;
 
 use crate::MemberId;
 use crate::cluster::keyspaces::Keyspaces;

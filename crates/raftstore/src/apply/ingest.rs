@@ -10,7 +10,7 @@ use tracing::warn;
 
 use super::Applier;
 use crate::injected_bugs::{self, Bug};
-use crate::storage::LogPosition;
+use crate::log::LogPosition;
 use crate::{Error, Result, region};
 
 impl Applier {

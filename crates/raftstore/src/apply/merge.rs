@@ -8,11 +8,11 @@ use proto::ferrite_raft::{Command, MergeSource, RegionState, region_state};
 use proto::metapb::Region;
 
 use super::{Applied, Applier, ApplyTask, Change, Committed, MergeApplied, MergeStep, Outcome, Wait};
-use crate::command::AdminError;
+use crate::log::LogPosition;
 use crate::merge::{self, Merging};
+use crate::region::{self, AdminError};
 use crate::registry::Source;
-use crate::storage::LogPosition;
-use crate::{Error, Result, region};
+use crate::{Error, Result};
 
 /// Returns true if the command is a merge step.
 pub(super) fn is_merge(command: &Command) -> bool {

@@ -5,8 +5,8 @@ use engine::MemEngine;
 use proto::metapb::Region;
 
 use super::*;
+use crate::log::LogPosition;
 use crate::snapshot::{self, Part};
-use crate::storage::LogPosition;
 
 type Pair = (Cf, Bytes, Bytes);
 

@@ -18,10 +18,8 @@ use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize, RecoveryM
 
 use super::files::{Fd, Files, OnFailedSync};
 use super::synced_marker::SyncedMarker;
-use super::{Error, Found, RaftLog, Result};
-use crate::peer::RaftWrite;
+use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result};
 use crate::space::Space;
-use crate::storage::LogPosition;
 
 section! { "raft-log",
     /// The Raft log, which keeps entries until the storage engine has synced their effects.

@@ -7,9 +7,7 @@ use parking_lot::Mutex;
 use proto::ferrite_raft::RaftState;
 use raft::eraftpb::Entry;
 
-use super::{Error, Found, RaftLog, Result};
-use crate::peer::RaftWrite;
-use crate::storage::LogPosition;
+use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result};
 
 #[derive(Clone, Debug, Default)]
 struct RegionLog {

@@ -24,7 +24,8 @@
 use base::MonoTime;
 use raft::ProgressState;
 
-use super::{Effects, Peer, RaftWrite};
+use super::{Effects, Peer};
+use crate::log::RaftWrite;
 
 /// The limit on the size of committed entries that wait in memory to be applied.
 const UNAPPLIED_MAX: u64 = 64 << 20;

@@ -5,24 +5,21 @@ use std::sync::Arc;
 
 use base::{MonoTime, PeerId, RegionId, StoreId};
 use engine::kv::{Context, Error, Modify, Reply, SnapshotRef};
-use proto::ferrite_raft::RaftState;
 use proto::metapb;
 use raft::eraftpb::Entry;
 
 use super::{Report, SplitWanted};
 use crate::RaftMessage;
 use crate::apply::{Applied, ApplyTask};
-use crate::command::{AdminError, ConfOne};
+use crate::command::ConfOne;
 use crate::delegate::Delegate;
-use crate::pacer::Activity;
+use crate::log::{LogPosition, RaftWrite};
+use crate::region::recovery::RecoveryStep;
+use crate::region::{AdminError, AdminReply};
 use crate::size::Measured;
 use crate::snapshot::Generated;
 use crate::split::SplitOne;
-use crate::storage::{Fetch, LogPosition};
-use crate::unsafe_recovery::RecoveryStep;
-
-/// Receives the result of an administrative request.
-pub type AdminReply = Box<dyn FnOnce(Result<(), AdminError>) + Send>;
+use crate::storage::Fetch;
 
 /// An input of a peer. A request that carries an epoch is rejected if the region's epoch differs.
 pub enum Event {
@@ -145,22 +142,14 @@ pub enum Event {
     },
 }
 
-/// A write to the Raft log. The writes of all regions on a store can share one sync.
-#[derive(Debug, Default)]
-pub struct RaftWrite {
-    pub region: RegionId,
-    /// The number for [`Event::Persisted`], or zero if the peer does not wait for this write.
-    pub ready: u64,
-    /// Delete the log first, because a Raft snapshot replaces it.
-    pub reset: bool,
-    /// These replace any entries at the same or a higher index.
-    pub entries: Vec<Entry>,
-    pub state: Option<RaftState>,
-    /// Delete the entries up to and including this index.
-    pub compact_to: Option<u64>,
-    /// The write must be durable before `send_after` is sent and `Persisted` is delivered.
-    pub sync: bool,
-    pub send_after: Vec<RaftMessage>,
+/// Whether a peer needs ticks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Activity {
+    Awake,
+    /// It needs no ticks until it gets [`Event::Turn`] or something else wakes it.
+    Queued,
+    /// It needs no ticks, and has applied its whole log.
+    Hibernating,
 }
 
 /// A read that the engine's current state can serve.

@@ -64,7 +64,7 @@ use raft::{ProgressState, StateRole};
 
 use super::{Effects, Event, Peer};
 use crate::injected_bugs::{self, Bug};
-use crate::pacer::Activity;
+use crate::peer::Activity;
 use crate::size::Limits;
 use crate::{RaftMessage, message, region};
 

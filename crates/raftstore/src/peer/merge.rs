@@ -10,14 +10,13 @@ use proto::ferrite_raft::{MergeMessage, MergeSource, merge_message::Kind};
 use proto::metapb::{self, Region, RegionEpoch};
 use raft::ProgressState;
 
-use super::{AdminReply, Effects, Peer, Transition};
+use super::{Effects, Peer, Transition};
 use crate::RaftMessage;
 use crate::apply::{MergeApplied, MergeStep};
-use crate::command::AdminError;
 use crate::injected_bugs::{self, Bug};
+use crate::log::LogPosition;
 use crate::merge::{self, Merging};
-use crate::region;
-use crate::storage::LogPosition;
+use crate::region::{self, AdminError, AdminReply};
 
 /// The maximum lag of a follower, in entries, at which a merge may start. The source serves no requests until all have caught up.
 const LAG_MAX: u64 = 64;

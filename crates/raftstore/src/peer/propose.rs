@@ -8,9 +8,9 @@ use engine::kv::{Context, Error, Modify, Reply};
 use proto::ferrite_raft::{Ingest, SetJournal, Stamp};
 use proto::metapb::RegionEpoch;
 
-use super::{AdminReply, Effects, Peer, Transition};
-use crate::command::{self, AdminError, ConfOne};
-use crate::region;
+use super::{Effects, Peer, Transition};
+use crate::command::{self, ConfOne};
+use crate::region::{self, AdminError, AdminReply};
 
 /// The requests that wait for a log entry to commit.
 #[derive(Default)]

@@ -10,13 +10,13 @@ use raft::{Ready, StateRole};
 
 use super::propose::Proposal;
 use super::read::Reads;
-use super::{Effects, Lifecycle, Peer, RaftWrite, Transition};
-use crate::RaftMessage;
+use super::{Effects, Lifecycle, Peer, Transition};
 use crate::apply::{Applied, ApplyTask, Change, Committed};
 use crate::injected_bugs::{self, Bug};
-use crate::region;
+use crate::log::{LogPosition, RaftWrite};
 use crate::snapshot::Key;
-use crate::storage::{Fetch, LogPosition};
+use crate::storage::Fetch;
+use crate::{RaftMessage, region};
 
 /// The Raft log writes that the peer has returned to the shell. Each has a number, derived from the `raft` crate's.
 pub(super) struct Writes {

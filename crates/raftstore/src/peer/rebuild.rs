@@ -29,8 +29,8 @@ use raft::{INVALID_ID, INVALID_INDEX, ProgressState};
 
 use super::{Effects, Peer};
 use crate::apply::ApplyTask;
+use crate::log::LogPosition;
 use crate::region;
-use crate::storage::LogPosition;
 
 /// A leader considers a follower rebuilt when it has sent no request for this many election timeouts.
 const REQUEST_LIFETIME_ELECTIONS: u64 = 3;

@@ -7,7 +7,7 @@ use proto::metapb;
 use raft::ProgressState;
 
 use super::{Effects, Peer};
-use crate::liveness::DOWN_ELECTIONS;
+use crate::config::DOWN_ELECTIONS;
 use crate::region;
 
 /// A peer that the leader considers pending or down.

@@ -8,8 +8,8 @@ use proto::metapb;
 use raft::eraftpb;
 
 use super::{Effects, Peer, Transition};
+use crate::log::LogPosition;
 use crate::snapshot::Generated;
-use crate::storage::LogPosition;
 use crate::{RaftMessage, region};
 
 /// A generated snapshot is dropped if it has not been sent within this many election timeouts.

@@ -9,13 +9,12 @@ use engine::kv::Error;
 use proto::metapb::{Region, RegionEpoch};
 use rand::Rng;
 
-use super::{AdminReply, Effects, Peer, Report, Start, Transition, election};
+use super::{Effects, Peer, Report, Start, Transition, election};
 use crate::apply::ApplyTask;
-use crate::command::AdminError;
-use crate::region;
+use crate::log::{INITIAL, initial_log};
+use crate::region::{self, AdminError, AdminReply};
 use crate::split::{self, Parts, SplitOne};
 use crate::storage::LogCache;
-use crate::store::{INITIAL, initial_log};
 
 impl Peer {
     pub(super) fn on_split(

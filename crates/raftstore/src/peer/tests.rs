@@ -16,12 +16,10 @@ use engine::kv::{Context, Modify, Reply, SnapshotRef};
 
 use super::*;
 use crate::apply::{Applied, ApplyTask};
-use crate::command::AdminError;
-use crate::log::Found;
+use crate::log::{Found, INITIAL, LogPosition};
+use crate::region::AdminError;
 use crate::size::Measured;
 use crate::snapshot::Generated;
-use crate::storage::LogPosition;
-use crate::store::INITIAL;
 use parking_lot::Mutex;
 use proto::ferrite_raft::RaftState;
 use raft::eraftpb::MessageType::{

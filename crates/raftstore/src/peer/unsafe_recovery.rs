@@ -8,13 +8,13 @@ use proto::metapb::{Region, RegionEpoch};
 use raft::eraftpb::HardState;
 use raft::{GetEntriesContext, INVALID_ID};
 
-use super::{AdminReply, Effects, Lifecycle, Peer, RaftWrite, Start};
+use super::{Effects, Lifecycle, Peer, Start};
 use crate::apply::ApplyTask;
-use crate::command::AdminError;
-use crate::log::Found;
-use crate::region;
+use crate::command::membership;
+use crate::log::{Found, RaftWrite};
+use crate::region::recovery::{self, RAISE, RecoveryStep};
+use crate::region::{self, AdminError, AdminReply};
 use crate::storage::LogCache;
-use crate::unsafe_recovery::{self, RAISE, RecoveryStep};
 
 impl Peer {
     pub(super) fn on_unsafe_recovery(&mut self, order: RecoveryStep, reply: AdminReply, fx: &mut Effects) {
@@ -56,7 +56,7 @@ impl Peer {
         let me = self.me.id;
         let log = &mut self.node.raft.raft_log;
         let tail = log.entries(self.applied.index + 1, None, GetEntriesContext::empty(false));
-        if tail.is_ok_and(|tail| tail.iter().any(|entry| unsafe_recovery::removes(entry, me))) {
+        if tail.is_ok_and(|tail| tail.iter().any(|entry| membership::removes(entry, me))) {
             return self.reject_recovery("its log removes this store's peer: use another replica");
         }
         log.commit_to(log.last_index());
@@ -72,7 +72,7 @@ impl Peer {
             return self.reject_recovery("it is merging: recover its target region first");
         }
         match region::peer_of(&self.region, self.peer_id()) {
-            Some(me) => Ok(unsafe_recovery::only_voter(&self.region, me, above)),
+            Some(me) => Ok(recovery::only_voter(&self.region, me, above)),
             None => self.reject_recovery("it does not list this store's peer"),
         }
     }

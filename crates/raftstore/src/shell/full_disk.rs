@@ -10,7 +10,8 @@ use proto::metapb::Region;
 use super::Shared;
 use crate::RaftMessage;
 use crate::pacer::TURNS_MAX;
-use crate::peer::{AdminReply, Event};
+use crate::peer::Event;
+use crate::region::AdminReply;
 use crate::space::DiskSpace;
 
 impl Shared {

@@ -12,7 +12,8 @@ use base::{MonoTime, RegionId};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 
 use super::{Shared, background};
-use crate::peer::{Event, RaftWrite};
+use crate::log::RaftWrite;
+use crate::peer::Event;
 use crate::space::DiskSpace;
 use crate::storage::Fetch;
 use crate::{Error, metrics};

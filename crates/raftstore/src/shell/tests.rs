@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::*;
-use crate::command::{AdminError, ConfKind};
+use crate::command::ConfKind;
 use crate::log::{EngineLog, LogConfig};
+use crate::region::AdminError;
 use crate::store;
 use engine::{Cf, MemEngine};
 use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use proto::metapb::Region;
 
 use super::{Checker, Generate, Generated, Key, Part, Snapshots};
-use crate::storage::LogPosition;
+use crate::log::LogPosition;
 use crate::{Error, Result};
 
 /// The directory of received snapshots, and the outgoing snapshots. A file gets its final name only once it is complete and

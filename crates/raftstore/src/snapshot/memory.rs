@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use proto::metapb::Region;
 
 use super::{Generate, Generated, Key, Snapshots};
-use crate::storage::LogPosition;
+use crate::log::LogPosition;
 use crate::{Error, Result};
 
 type Place = (u64, u64, u64);

@@ -1,6 +1,5 @@
 use super::*;
-use crate::log::MemLog;
-use crate::peer::RaftWrite;
+use crate::log::{MemLog, RaftWrite};
 use crate::snapshot::MemSnapshots;
 use engine::MemEngine;
 

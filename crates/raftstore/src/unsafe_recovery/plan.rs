@@ -7,10 +7,11 @@ use base::{RegionId, StoreId};
 use bytes::Bytes;
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 
-use super::{RAISE, log_order};
+use super::log_order;
 use crate::merge;
 use crate::offline::{Facts, State};
 use crate::region;
+use crate::region::recovery::RAISE;
 
 /// An invalid list of stores, for which there can be no plan.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

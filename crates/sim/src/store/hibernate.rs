@@ -2,8 +2,8 @@
 
 use base::{MonoTime, RegionId, StoreId};
 use proto::metapb::Region;
-use raftstore::pacer::{self, Activity};
-use raftstore::peer::{Effects, Event};
+use raftstore::pacer;
+use raftstore::peer::{Activity, Effects, Event};
 
 use super::{Out, Store};
 

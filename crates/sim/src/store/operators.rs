@@ -9,7 +9,8 @@ use pd::Operator;
 use proto::metapb::{Peer, Region, RegionEpoch};
 use proto::pdpb::StoreStats;
 use raftstore::command::{ConfKind, ConfOne};
-use raftstore::peer::{AdminReply, Event};
+use raftstore::peer::Event;
+use raftstore::region::AdminReply;
 use raftstore::split;
 
 use super::host::Action;

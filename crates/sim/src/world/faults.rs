@@ -491,7 +491,7 @@ impl World {
     fn admin(&mut self, region: RegionId, event: impl FnOnce(peer::AdminReply) -> peer::Event) -> bool {
         let Some((store, _)) = self.leader(region) else { return false };
         let outcomes = self.admin_outcomes.clone();
-        let reply = Box::new(move |result: Result<(), raftstore::command::AdminError>| {
+        let reply = Box::new(move |result: Result<(), raftstore::region::AdminError>| {
             outcomes
                 .lock()
                 .add(if result.is_ok() { "admin_ok" } else { "admin_rejected" });

@@ -6,10 +6,8 @@ use base::RegionId;
 use bytes::Bytes;
 use engine::{Cf, keys};
 use proto::metapb::{Region, RegionEpoch};
-use raftstore::RaftMessage;
-use raftstore::command::AdminError;
-use raftstore::peer;
-use raftstore::split;
+use raftstore::region::AdminError;
+use raftstore::{RaftMessage, peer, split};
 
 use super::{Fault, World};
 use crate::workload::LETTERS;

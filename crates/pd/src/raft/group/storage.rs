@@ -8,8 +8,8 @@ use prost::Message;
 use proto::ferrite_raft::ConfState as WireConfState;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot as RaftSnapshot};
 use raft::{Error, GetEntriesContext, StorageError};
+use raftstore::log::LogPosition;
 use raftstore::message::{conf_state_from_wire, entry_from_wire};
-use raftstore::storage::LogPosition;
 
 use crate::raft::log::{Snapshot, Stored};
 

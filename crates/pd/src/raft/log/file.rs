@@ -27,8 +27,8 @@ use std::path::{Path, PathBuf};
 use crypto::{Key, KeyId, Keyring, Purpose, Usage};
 use prost::Message;
 use proto::ferrite_pd::{self as record, LogWrite, MemberSnapshot};
+use raftstore::log::LogPosition;
 use raftstore::shell::Ballast;
-use raftstore::storage::LogPosition;
 
 use self::seal::{Opener, SEALED_FORMAT};
 pub use self::seal::{is_encrypted, key_usage};

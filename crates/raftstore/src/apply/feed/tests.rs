@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 use super::*;
 use crate::apply::{ApplyTask, Committed};
 use crate::command::{encode_set_journal, encode_stamped_changes, stamp_of};
+use crate::log::INITIAL;
 use crate::registry::Registry;
 use crate::size::{self, Limits};
 use crate::snapshot::MemSnapshots;
-use crate::store::INITIAL;
 
 const REGION: RegionId = RegionId(1);
 

@@ -4,7 +4,7 @@ mod quorum;
 mod turn;
 
 use super::*;
-use crate::pacer::Activity::{Awake, Hibernating, Queued};
+use crate::peer::Activity::{Awake, Hibernating, Queued};
 use proto::ferrite_raft::Hibernate;
 use raft::eraftpb::MessageType::MsgRequestPreVote;
 

@@ -9,8 +9,7 @@ use base::RegionId;
 use parking_lot::Mutex;
 use raft::eraftpb::Entry;
 
-use crate::log::{EngineLog, Found, RaftLog, Result};
-use crate::peer::RaftWrite;
+use crate::log::{EngineLog, Found, RaftLog, RaftWrite, Result};
 
 /// The duration of a write on a slow disk.
 pub const DELAY: Duration = Duration::from_millis(8);

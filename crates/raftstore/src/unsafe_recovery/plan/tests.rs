@@ -1,9 +1,9 @@
 use base::PeerId;
 
 use super::*;
+use crate::log::LogPosition;
 use crate::merge::Merging;
 use crate::offline::LogFacts;
-use crate::storage::LogPosition;
 
 fn peers(stores: &[u64]) -> Vec<Peer> {
     let peer = |&store_id: &u64| Peer {

@@ -6,10 +6,11 @@ use prost::Message;
 use proto::ferrite_raft::{ApplyState, RaftState, RegionState, StoreIdent, region_state};
 use proto::metapb::Region;
 
-use super::{FORMAT, INITIAL};
-use crate::log::RaftLog;
-use crate::peer::RaftWrite;
+use crate::log::{INITIAL, RaftLog, RaftWrite};
 use crate::{Error, Result, region};
+
+/// Version of the data directory's layout. [`crate::legacy`] upgrades version 1.
+pub const FORMAT: u32 = 2;
 
 pub(crate) fn read<M: Message + Default>(engine: &dyn Engine, key: &[u8], what: &'static str) -> Result<Option<M>> {
     let bytes = engine

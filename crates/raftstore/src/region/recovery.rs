@@ -1,0 +1,34 @@
+//! What [unsafe recovery](crate::unsafe_recovery) does to a region, on a running store or a stopped one.
+
+use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
+
+use crate::region;
+
+/// The amount by which recovery raises the epoch and the term. The lost peers may have changed the membership, range or leader
+/// without this replica, and PD rejects a region with a lower epoch or term than it has seen. Regions change at most a few times
+/// per hour, and the counters have 64 bits.
+pub const RAISE: u64 = 1 << 16;
+
+/// A recovery step for a replica on a running store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecoveryStep {
+    /// Treat the whole log as committed and apply it.
+    ApplyLog,
+    /// Become the only voter, with an epoch higher than `above`. If `rolls_back` is set, roll back a prepared merge.
+    OnlyVoter { above: RegionEpoch, rolls_back: bool },
+}
+
+/// Returns the region with `me` as its only voter, and an epoch above both its own and `above`.
+pub fn only_voter(region: &Region, me: &Peer, above: RegionEpoch) -> Region {
+    let known = region::epoch(region);
+    let mut me = *me;
+    me.set_role(PeerRole::Voter);
+    Region {
+        peers: vec![me],
+        region_epoch: Some(RegionEpoch {
+            conf_ver: known.conf_ver.max(above.conf_ver) + RAISE,
+            version: known.version.max(above.version) + RAISE,
+        }),
+        ..region.clone()
+    }
+}
