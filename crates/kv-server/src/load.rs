@@ -21,7 +21,7 @@ use engine::kv::{Context, Kv, Modify, RegionSnapshot, Reply, SnapshotRef};
 use engine::{Cf, Cursor, Result as EngineResult};
 use parking_lot::Mutex;
 use proto::metapb::Region;
-use raftstore::split::safe_boundary;
+use raftstore::region::split::safe_boundary;
 
 pub use self::samples::{Access, Samples};
 

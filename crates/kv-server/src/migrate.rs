@@ -11,7 +11,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use base::ByteSize;
 use engine::{Engine, EngineConfig};
-use raftstore::legacy;
+use raftstore::data::legacy;
 use tracing::info;
 
 use crate::data_dir::free_bytes;

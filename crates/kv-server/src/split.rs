@@ -9,8 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use proto::metapb::Region;
 use raftstore::peer::SplitWanted;
-use raftstore::region::AdminError;
-use raftstore::split;
+use raftstore::region::{AdminError, split};
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
@@ -77,7 +76,7 @@ impl Splitter {
             if !splitter.still_leads(&region) {
                 return;
             }
-            let halve = move || match raftstore::size::middle(&*engine, &region) {
+            let halve = move || match raftstore::data::size::middle(&*engine, &region) {
                 Ok(Some(key)) => splitter.begin(SplitWanted { region, keys: vec![key] }, "placement driver"),
                 Ok(None) => info!(region_id = region.id, "region has too few keys to be split in half"),
                 Err(error) => warn!(region_id = region.id, %error, "failed to find the middle of a region"),

@@ -18,10 +18,10 @@ use proto::ferrite_rescue::{
     DigestAnswer, DigestRequest, FamilyDigest, GoOnAnswer, GoOnRequest, RegionFacts, ReportAnswer, ReportRequest,
 };
 use proto::metapb::StoreState;
-use raftstore::digest;
+use raftstore::data::digest;
 use raftstore::log::LogPosition;
-use raftstore::merge::Merging;
 use raftstore::offline::{self, Facts, LogFacts, State};
+use raftstore::region::merge::Merging;
 use raftstore::shell::RaftStore;
 use raftstore::unsafe_recovery::{RecoveryStep, lost_voters};
 use tokio::sync::oneshot;

@@ -21,15 +21,16 @@ use proto::metapb::{Peer, Region, RegionEpoch};
 use raft::eraftpb::ConfChangeV2;
 
 use self::merge::is_merge;
+use crate::data::digest;
 use crate::injected_bugs::{self, Bug};
 use crate::log::{INITIAL, LogPosition};
-use crate::merge::Merging;
+use crate::region::merge::Merging;
+use crate::region::split::{self, Parts};
 use crate::region::{self, AdminError, AdminReply};
 use crate::registry::{NewSplitPeer, Registry};
 use crate::snapshot::{Generate, Key, Snapshots};
 use crate::space::{Need, Space};
-use crate::split::{self, Parts};
-use crate::{Error, Result, command, digest};
+use crate::{Error, Result, command};
 
 /// A committed entry and the callbacks that wait for it.
 #[derive(Default)]

@@ -15,8 +15,8 @@ use proto::ferrite_raft::{Change, Command, ConfChange, Ingest, SetJournal, Stamp
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
+use crate::data::{digest, legacy};
 use crate::region::AdminError;
-use crate::{digest, legacy};
 
 pub use conf_change::{Kind as ConfKind, One as ConfOne};
 

@@ -6,6 +6,23 @@
 //! runs the peers on threads, and the `sim` crate runs the same objects in virtual time. Transactions, clocks and sockets are in
 //! other crates.
 //!
+//! # Layers
+//!
+//! Each row uses only the rows above it, and a test enforces that.
+//!
+//! | Modules | Contents |
+//! |---|---|
+//! | [`config`], [`space`], `metrics`, [`injected_bugs`] | Self-contained parts, including the wait for disk space |
+//! | [`log`] | The Raft log of all regions: positions, writes, and the files |
+//! | `error`, [`region`] | [`Error`]; region metadata, and how splits, merges and flashbacks change it |
+//! | [`data`], [`registry`] | The store's records and region data in the engine; the ranges that the store holds |
+//! | [`command`] | The payload of Raft entries |
+//! | [`snapshot`] | Raft snapshots and their files |
+//! | [`apply`], [`message`] | Committed entries become engine writes; the wire form of Raft messages |
+//! | [`peer`], [`offline`] | One replica as a state machine, with its lease; the state of replicas as read from disk |
+//! | [`store`] | Decisions about many peers: creation, destruction, liveness, pacing and repair |
+//! | [`shell`], [`unsafe_recovery`] | Threads and the [`Transport`]; recovery from the loss of a majority |
+//!
 //! # Invariants
 //!
 //! - `applied <= committed <= last_index`, and `applied` never decreases, even across a restart.
@@ -16,39 +33,28 @@
 //!
 //! # Safety arguments
 //!
-//! [`lease`], [`split`], [`merge`], [`snapshot`], `peer::compaction`, `peer::hibernate` and `peer::rebuild` each start with their
-//! rules and the reasons why they are safe.
+//! [`region::split`], [`region::merge`], [`snapshot`], [`peer::lease`], `peer::compaction`, `peer::hibernate` and `peer::rebuild`
+//! each start with their rules and the reasons why they are safe.
 
 pub mod apply;
 pub mod command;
 pub mod config;
-pub mod delegate;
-pub mod digest;
+pub mod data;
 mod error;
-pub mod flashback;
 pub mod injected_bugs;
-pub mod lease;
-pub mod legacy;
-pub mod liveness;
 pub mod log;
-pub mod merge;
 pub mod message;
 mod metrics;
 pub mod offline;
-pub mod pacer;
 pub mod peer;
-mod records;
 pub mod region;
-mod region_map;
 pub mod registry;
-pub mod repair;
 pub mod shell;
-pub mod size;
 pub mod snapshot;
 pub mod space;
-pub mod split;
-pub mod storage;
 pub mod store;
+#[cfg(test)]
+mod tests;
 pub mod unsafe_recovery;
 
 pub use config::Config;

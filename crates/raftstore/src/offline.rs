@@ -9,10 +9,11 @@ use proto::ferrite_raft::{ApplyState, region_state};
 use proto::metapb::{Peer, Region, RegionEpoch};
 
 use crate::command::membership;
+use crate::data::records;
 use crate::log::{Found, INITIAL, LogPosition, RaftLog, initial_log};
-use crate::merge::{Merging, merging_of};
+use crate::region::merge::{Merging, merging_of};
 use crate::snapshot::{Key, Snapshots};
-use crate::{Error, Result, records, region};
+use crate::{Error, Result, region};
 
 /// The state of this store's peer of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

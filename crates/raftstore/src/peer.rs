@@ -29,18 +29,21 @@
 //!
 //! # Contract with the shell
 //!
-//! - A [`RaftWrite`](crate::log::RaftWrite)'s `send_after` is sent only once the write is durable. [`Event::Persisted`] follows, in
-//!   write order.
+//! - A [`RaftWrite`](crate::log::RaftWrite)'s `send_after` is sent only once the write is durable. [`Event::Persisted`] follows,
+//!   in write order.
 //! - The apply tasks of a region run in order, and each is answered with [`Event::Applied`].
 //! - A [`ServeRead`] takes its engine snapshot after the step that returned it.
 
 mod backlog;
 mod compaction;
+pub mod delegate;
 mod election;
 mod event;
 mod flashback;
 mod hibernate;
 mod invariants;
+pub mod lease;
+pub mod log_cache;
 mod merge;
 mod propose;
 mod read;
@@ -68,9 +71,10 @@ use rand::{Rng, SeedableRng};
 use crate::RaftMessage;
 use crate::config::Config;
 use crate::injected_bugs::{self, Bug};
-use crate::lease::Lease;
 use crate::log::LogPosition;
-use crate::storage::LogCache;
+use crate::peer::lease::Lease;
+use crate::peer::log_cache::LogCache;
+use crate::region::AdminReply;
 
 pub use event::{Activity, Effects, Event, ServeRead, Transition};
 pub use report::Report;

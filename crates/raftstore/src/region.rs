@@ -1,6 +1,10 @@
-//! Helpers for region metadata, and checks of requests against it.
+//! Region metadata: helpers, checks of requests against it, and how a [`split`], a [`merge`] or a [`flashback`] changes it.
 
+pub mod flashback;
+pub(crate) mod map;
+pub mod merge;
 pub(crate) mod recovery;
+pub mod split;
 
 use std::collections::BTreeSet;
 

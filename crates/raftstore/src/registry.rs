@@ -14,11 +14,12 @@ use engine::kv::{Range, Tap, journal};
 use parking_lot::{Mutex, MutexGuard};
 use proto::metapb::{Peer, Region, RegionEpoch};
 
+use crate::RaftMessage;
 use crate::log::LogPosition;
-use crate::merge::{self, Merging};
-use crate::region_map::RegionMap;
-use crate::split::Parts;
-use crate::{RaftMessage, region};
+use crate::region::map::RegionMap;
+use crate::region::merge::{self, Merging};
+use crate::region::split::Parts;
+use crate::region::{self};
 
 /// The limit on messages buffered for peers that a split will create. The oldest are dropped. Each is a vote request or an empty
 /// heartbeat.

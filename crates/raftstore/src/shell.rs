@@ -54,19 +54,19 @@ use self::timed::TimedMutex;
 use crate::apply::{Applier, ApplyTask};
 use crate::command::ConfOne;
 use crate::config::Config;
-use crate::delegate::Delegate;
-use crate::digest::{self, Digests};
-use crate::liveness::StoreLiveness;
+use crate::data::digest::{self, Digests};
 use crate::log::{self, RaftLog};
-use crate::pacer::{self, Pacer};
+use crate::peer::delegate::Delegate;
 use crate::peer::{Effects, Event, Peer, Report, SplitWanted};
 use crate::region::AdminReply;
+use crate::region::map::RegionMap;
 use crate::region::recovery::RecoveryStep;
-use crate::region_map::RegionMap;
+use crate::region::split::SplitOne;
 use crate::registry::{NewSplitPeer, Registry};
 use crate::snapshot::{FileSnapshots, Receiving};
 use crate::space::{DiskSpace, Space};
-use crate::split::SplitOne;
+use crate::store::liveness::StoreLiveness;
+use crate::store::pacer::{self, Pacer};
 use crate::store::{Decision, Store};
 use crate::{Error, RaftMessage, Result, Transport};
 
@@ -283,7 +283,7 @@ impl RaftStore {
         self.shared.liveness.lock().is_unreachable(store)
     }
 
-    /// Sets the state of this store's disk. See [`crate::liveness`] for the effect.
+    /// Sets the state of this store's disk. See [`crate::store::liveness`] for the effect.
     pub fn set_disk_space(&self, space: DiskSpace) {
         self.shared.with_liveness(|liveness| liveness.set_space(space));
     }
@@ -385,7 +385,7 @@ impl RaftStore {
         self.shared.send_request(region, Event::ConfChange { epoch, changes, reply });
     }
 
-    /// Splits a region that this store leads, if it has this epoch. See [`split::split`](crate::split::split).
+    /// Splits a region that this store leads, if it has this epoch. See [`split::split`](crate::region::split::split).
     pub fn split(&self, region: RegionId, epoch: metapb::RegionEpoch, parts: Vec<SplitOne>, reply: AdminReply) {
         self.shared.send_change(region, Event::Split { epoch, parts, reply });
     }

@@ -47,8 +47,9 @@ use proto::metapb::Region;
 pub use file::{FileSnapshots, OutgoingSnapshot, Receiving};
 pub use memory::MemSnapshots;
 
+use crate::data::legacy;
 use crate::log::LogPosition;
-use crate::{Error, Result, command, legacy};
+use crate::{Error, Result, command};
 
 /// Identifies a Raft snapshot. At most one exists per region and log position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Full disks: how much space a store has, and how a write that must not be lost waits for more.
 //!
-//! New requests are rejected before they are proposed ([`crate::liveness`]). A write that Raft has already accepted cannot be
-//! rejected, so it is repeated until it succeeds. The same applies while the process is out of file descriptors.
+//! New requests are rejected before they are proposed ([`crate::store::liveness`]). A write that Raft has already accepted cannot
+//! be rejected, so it is repeated until it succeeds. The same applies while the process is out of file descriptors.
 
 use std::fmt;
 use std::io;

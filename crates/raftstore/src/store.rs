@@ -1,6 +1,11 @@
 //! The lifecycle of a store's peers: recovery at startup, creation by bootstrap, split or message, and destruction.
 //!
 //! [`Store`] makes the decisions and a shell executes them. It owns no peers, so a shell can distribute them over threads.
+//! [`liveness`], [`pacer`] and [`repair`] make the other decisions that concern many peers at once.
+
+pub mod liveness;
+pub mod pacer;
+pub mod repair;
 
 use std::sync::Arc;
 
@@ -9,20 +14,20 @@ use engine::kv::{Range, journal};
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
-use proto::ferrite_raft::{ApplyState, RaftState, RegionState, region_state};
+use proto::ferrite_raft::{ApplyState, RegionState, region_state};
 use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
 use crate::apply::Applier;
 use crate::config::Config;
-use crate::log::{Found, INITIAL, LogPosition, RaftLog, initial_log};
-use crate::merge::{Merging, merging_of};
+use crate::data::records::{read, read_region_states};
+pub use crate::data::records::{read_ident, write_ident, write_regions};
+use crate::log::{INITIAL, LogPosition, RaftLog, initial_log};
+use crate::peer::log_cache::LogCache;
 use crate::peer::{Peer, Start};
-use crate::records::{read, read_region_states};
-pub use crate::records::{read_ident, write_ident, write_regions};
+use crate::region::merge::{Merging, merging_of};
 use crate::registry::{NewSplitPeer, Registry, Tombstone};
 use crate::snapshot::{Key, Snapshots};
 use crate::space::{Need, Space};
-use crate::storage::LogCache;
 use crate::{Error, RaftMessage, Result, message, region};
 
 /// What to do with a message from another store.

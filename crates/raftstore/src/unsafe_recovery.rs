@@ -16,17 +16,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base::{MonoTime, PeerId, RegionId, StoreId};
-use bytes::Bytes;
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
-use proto::ferrite_raft::{Command, RaftState, RegionState, region_state};
-use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
-use raft::eraftpb::{Entry, EntryType};
+use proto::ferrite_raft::{RaftState, RegionState, region_state};
+use proto::metapb::{Region, RegionEpoch};
+use raft::eraftpb::Entry;
 
 pub use self::plan::{Choice, Plan, PlanError, Step, lost_voters, plan};
 use crate::apply::{Applier, ApplyTask, Committed, Outcome, Wait};
-use crate::command::membership::{changes_conf, removed_by};
+use crate::command::membership::{changes_conf, removes};
 use crate::config::Config;
 use crate::log::{INITIAL, LogPosition, RaftLog, RaftWrite};
 use crate::offline::{Facts, find, last_position};

@@ -12,7 +12,7 @@ use base::{ByteSize, codec};
 use bytes::Bytes;
 use clap::ValueEnum;
 use engine::EngineConfig;
-use raftstore::pacer::TURNS_MAX;
+use raftstore::store::pacer::TURNS_MAX;
 use storage::ApiVersion;
 
 pub use self::combined::TableOptions;

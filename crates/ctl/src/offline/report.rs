@@ -7,8 +7,8 @@ use anyhow::{Context, bail};
 use base::{PeerId, RegionId, StoreId};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raftstore::log::LogPosition;
-use raftstore::merge::Merging;
 use raftstore::offline::{Facts, LogFacts, State};
+use raftstore::region::merge::Merging;
 use serde::{Deserialize, Serialize};
 
 use super::Disk;

@@ -6,7 +6,7 @@ use base::{RegionId, Ts};
 use bytes::Bytes;
 use engine::{Cf, Engine, keys};
 use proto::metapb::{PeerRole, Region};
-use raftstore::digest;
+use raftstore::data::digest;
 use raftstore::offline::{self, Facts};
 use serde_json::{Value, json};
 use txn::gc;

@@ -1,11 +1,11 @@
-//! Applies the command that closes or reopens a region. [`crate::flashback`] describes the rules.
+//! Applies the command that closes or reopens a region. [`crate::region::flashback`] describes the rules.
 
 use base::Ts;
 use engine::kv::Error;
 use proto::metapb::RegionEpoch;
 
 use super::{Applied, Applier, Change};
-use crate::{flashback, region};
+use crate::region::{self, flashback};
 
 impl Applier {
     pub(super) fn apply_flashback(&mut self, epoch: RegionEpoch, start_ts: Ts, applied: &mut Applied) -> Result<(), Error> {

@@ -1,5 +1,5 @@
 //! Applies the steps of a merge. The target's applier waits until the source's has applied the prepare, then takes its range.
-//! [`crate::merge`] describes the protocol.
+//! [`crate::region::merge`] describes the protocol.
 
 use base::RegionId;
 use engine::{Cf, keys};
@@ -9,7 +9,7 @@ use proto::metapb::Region;
 
 use super::{Applied, Applier, ApplyTask, Change, Committed, MergeApplied, MergeStep, Outcome, Wait};
 use crate::log::LogPosition;
-use crate::merge::{self, Merging};
+use crate::region::merge::{self, Merging};
 use crate::region::{self, AdminError};
 use crate::registry::Source;
 use crate::{Error, Result};

@@ -15,7 +15,7 @@ pub fn changes_conf(entry: &Entry) -> bool {
 }
 
 /// Returns the IDs of the peers that a membership change removes.
-pub fn removed_by(entry: &Entry) -> Result<Vec<u64>> {
+fn removed_by(entry: &Entry) -> Result<Vec<u64>> {
     let command = Command::decode(Bytes::clone(&entry.context)).map_err(|source| Error::Decode {
         what: "raft entry",
         source,

@@ -12,21 +12,21 @@ use super::{Report, SplitWanted};
 use crate::RaftMessage;
 use crate::apply::{Applied, ApplyTask};
 use crate::command::ConfOne;
-use crate::delegate::Delegate;
+use crate::data::size::Measured;
 use crate::log::{LogPosition, RaftWrite};
+use crate::peer::delegate::Delegate;
+use crate::peer::log_cache::Fetch;
 use crate::region::recovery::RecoveryStep;
+use crate::region::split::SplitOne;
 use crate::region::{AdminError, AdminReply};
-use crate::size::Measured;
 use crate::snapshot::Generated;
-use crate::split::SplitOne;
-use crate::storage::Fetch;
 
 /// An input of a peer. A request that carries an epoch is rejected if the region's epoch differs.
 pub enum Event {
     /// One `raft.tick` has passed. A delayed shell sends only one, and a step handles only one, so that the store's own delays do
     /// not count against the leader.
     Tick,
-    /// Replaces `Tick` while the store is busy. See [`crate::pacer`].
+    /// Replaces `Tick` while the store is busy. See [`crate::store::pacer`].
     BusyTick,
     /// A queued peer may wake.
     Turn,
@@ -86,7 +86,7 @@ pub enum Event {
     MergeAborted,
     /// The source of a merge into this region is no longer on this store.
     SourceGone,
-    /// Whether the engine reports corruption in the region's range. See [`crate::repair`].
+    /// Whether the engine reports corruption in the region's range. See [`crate::store::repair`].
     Corrupt(bool),
     /// A split on this store has created the region of this uninitialized peer.
     Begin(Box<metapb::Region>),
@@ -102,7 +102,7 @@ pub enum Event {
     },
     /// Make every replica compute a digest of its data at one log entry. The reply is sent when this peer applies the entry.
     Digest {
-        wanted: crate::digest::Request,
+        wanted: crate::data::digest::Request,
         reply: AdminReply,
     },
     /// Start an election without waiting for the timeout.

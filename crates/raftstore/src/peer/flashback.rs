@@ -1,11 +1,11 @@
-//! A peer's part in closing and reopening its region. [`crate::flashback`] describes the rules.
+//! A peer's part in closing and reopening its region. [`crate::region::flashback`] describes the rules.
 
 use base::{MonoTime, Ts};
 use engine::kv::{Context, Reply};
 use proto::metapb::Region;
 
 use super::{Effects, Peer, Transition};
-use crate::flashback;
+use crate::region::flashback;
 
 impl Peer {
     pub(super) fn on_flashback(&mut self, now: MonoTime, ctx: &Context, start_ts: Ts, reply: Reply<()>, fx: &mut Effects) {

@@ -7,8 +7,8 @@
 //!
 //! # Rule
 //!
-//! A follower is *absent* if its store is unreachable ([`crate::liveness`]) and it sends no messages. A leader that is idle,
-//! whose other followers have its whole log, and that forms a quorum with them, stops ticking and asks them to hibernate. A
+//! A follower is *absent* if its store is unreachable ([`crate::store::liveness`]) and it sends no messages. A leader that is
+//! idle, whose other followers have its whole log, and that forms a quorum with them, stops ticking and asks them to hibernate. A
 //! follower that has applied that log hibernates immediately and agrees. The leader hibernates when all that it asked have
 //! agreed. Otherwise it resumes after a third of an election timeout, and waits twice as long before it asks again.
 //!
@@ -19,7 +19,7 @@
 //! wakes and finds no leader campaigns, which wakes the leader. A learner cannot campaign, so it sends a membership query
 //! instead.
 //!
-//! A change of a store concerns many regions at once, so these peers queue for a turn ([`crate::pacer`]) before they wake:
+//! A change of a store concerns many regions at once, so these peers queue for a turn ([`crate::store::pacer`]) before they wake:
 //!
 //! | Peer | Change | Purpose |
 //! |---|---|---|
@@ -63,9 +63,9 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, StateRole};
 
 use super::{Effects, Event, Peer};
+use crate::data::size::Limits;
 use crate::injected_bugs::{self, Bug};
 use crate::peer::Activity;
-use crate::size::Limits;
 use crate::{RaftMessage, message, region};
 
 #[derive(Default)]

@@ -2,6 +2,7 @@
 //! restarted or replaced, while one that continues could spread the fault to other replicas.
 
 use super::{Effects, Peer};
+use crate::log::RaftWrite;
 use crate::region;
 
 /// The counters that never decrease while a peer exists.
@@ -41,7 +42,7 @@ impl Peer {
                 && after.conf_ver >= before.conf_ver,
             "region {id}: a counter decreased from {before:?} to {after:?}"
         );
-        let is_durable = |write: &super::RaftWrite| write.sync || (write.entries.is_empty() && write.state.is_none());
+        let is_durable = |write: &RaftWrite| write.sync || (write.entries.is_empty() && write.state.is_none());
         assert!(
             fx.writes.iter().all(is_durable),
             "region {id}: entries or a vote would be acknowledged without a sync"

@@ -1,5 +1,5 @@
 //! A peer's part in a merge. The source prepares, waits for all its peers, and asks the target to commit. The target proposes the
-//! commit. [`crate::merge`] describes the protocol and why it is safe.
+//! commit. [`crate::region::merge`] describes the protocol and why it is safe.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::RaftMessage;
 use crate::apply::{MergeApplied, MergeStep};
 use crate::injected_bugs::{self, Bug};
 use crate::log::LogPosition;
-use crate::merge::{self, Merging};
+use crate::region::merge::{self, Merging};
 use crate::region::{self, AdminError, AdminReply};
 
 /// The maximum lag of a follower, in entries, at which a merge may start. The source serves no requests until all have caught up.

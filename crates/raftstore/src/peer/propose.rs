@@ -313,7 +313,7 @@ impl Peer {
             .map_err(|_| self.dropped_proposal_error().into())
     }
 
-    pub(super) fn on_digest(&mut self, now: MonoTime, wanted: crate::digest::Request, reply: AdminReply, fx: &mut Effects) {
+    pub(super) fn on_digest(&mut self, now: MonoTime, wanted: crate::data::digest::Request, reply: AdminReply, fx: &mut Effects) {
         self.flush_writes(now, fx);
         let proposed = self.check_may_change().and_then(|()| {
             let data = command::encode_digest(wanted);

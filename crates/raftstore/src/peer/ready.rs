@@ -14,8 +14,8 @@ use super::{Effects, Lifecycle, Peer, Transition};
 use crate::apply::{Applied, ApplyTask, Change, Committed};
 use crate::injected_bugs::{self, Bug};
 use crate::log::{LogPosition, RaftWrite};
+use crate::peer::log_cache::Fetch;
 use crate::snapshot::Key;
-use crate::storage::Fetch;
 use crate::{RaftMessage, region};
 
 /// The Raft log writes that the peer has returned to the shell. Each has a number, derived from the `raft` crate's.
@@ -298,7 +298,7 @@ impl Peer {
     pub(super) fn publish(&mut self, fx: &mut Effects) {
         if self.is_leader() && self.applied_in_term() && self.merge.prepared.is_none() {
             self.is_published = true;
-            fx.publish = Some(Some(crate::delegate::Delegate {
+            fx.publish = Some(Some(crate::peer::delegate::Delegate {
                 region: self.region.clone(),
                 siblings: self.siblings.clone(),
                 peer: self.peer_id(),

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use proto::metapb::Region;
 
 use super::{Effects, Peer};
+use crate::data::size::{Limits, Measured};
 use crate::region;
-use crate::size::{Limits, Measured};
 
 /// The ticks between size checks, and the minimum between two scans.
 const CHECK_TICKS: u64 = 10;

@@ -1,5 +1,5 @@
 //! A peer's part in a split: proposing it, reacting when it is applied, and initializing a peer that waited for it.
-//! [`crate::split`] describes the rules.
+//! [`crate::region::split`] describes the rules.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use rand::Rng;
 use super::{Effects, Peer, Report, Start, Transition, election};
 use crate::apply::ApplyTask;
 use crate::log::{INITIAL, initial_log};
+use crate::peer::log_cache::LogCache;
+use crate::region::split::{self, Parts, SplitOne};
 use crate::region::{self, AdminError, AdminReply};
-use crate::split::{self, Parts, SplitOne};
-use crate::storage::LogCache;
 
 impl Peer {
     pub(super) fn on_split(

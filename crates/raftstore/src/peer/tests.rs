@@ -16,9 +16,9 @@ use engine::kv::{Context, Modify, Reply, SnapshotRef};
 
 use super::*;
 use crate::apply::{Applied, ApplyTask};
+use crate::data::size::Measured;
 use crate::log::{Found, INITIAL, LogPosition};
 use crate::region::AdminError;
-use crate::size::Measured;
 use crate::snapshot::Generated;
 use parking_lot::Mutex;
 use proto::ferrite_raft::RaftState;

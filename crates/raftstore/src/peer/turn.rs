@@ -1,4 +1,4 @@
-//! A peer's part in [`crate::pacer`]: it waits without ticks for a turn, and gives the turn up.
+//! A peer's part in [`crate::store::pacer`]: it waits without ticks for a turn, and gives the turn up.
 //!
 //! On a busy store, a peer without a leader campaigns only during a turn or after a request. A turn ends when the peer hibernates
 //! or gets a request, and at the latest after two election timeouts. A peer that still has no leader then queues again.

@@ -12,9 +12,9 @@ use super::{Effects, Lifecycle, Peer, Start};
 use crate::apply::ApplyTask;
 use crate::command::membership;
 use crate::log::{Found, RaftWrite};
+use crate::peer::log_cache::LogCache;
 use crate::region::recovery::{self, RAISE, RecoveryStep};
 use crate::region::{self, AdminError, AdminReply};
-use crate::storage::LogCache;
 
 impl Peer {
     pub(super) fn on_unsafe_recovery(&mut self, order: RecoveryStep, reply: AdminReply, fx: &mut Effects) {

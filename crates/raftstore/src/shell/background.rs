@@ -13,10 +13,11 @@ use engine::{Cf, keys};
 use proto::metapb::Region;
 
 use super::Shared;
+use crate::data::digest;
+use crate::data::size::{self, Limits, Measured};
 use crate::peer::Event;
-use crate::size::{self, Limits, Measured};
 use crate::space::DiskSpace;
-use crate::{Error, Result, digest};
+use crate::{Error, Result};
 
 /// Data on disk is compressed. A region below this fraction of the maximum size is certainly within the limit.
 const SMALL_SHARE: u64 = 32;

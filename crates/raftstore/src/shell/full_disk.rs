@@ -1,4 +1,4 @@
-//! Applies the policy of [`crate::liveness`] for full disks to requests and messages.
+//! Applies the policy of [`crate::store::liveness`] for full disks to requests and messages.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,10 +9,10 @@ use proto::metapb::Region;
 
 use super::Shared;
 use crate::RaftMessage;
-use crate::pacer::TURNS_MAX;
 use crate::peer::Event;
 use crate::region::AdminReply;
 use crate::space::DiskSpace;
+use crate::store::pacer::TURNS_MAX;
 
 impl Shared {
     pub(super) fn disk_space(&self) -> DiskSpace {

@@ -14,8 +14,8 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use super::{Shared, background};
 use crate::log::RaftWrite;
 use crate::peer::Event;
+use crate::peer::log_cache::Fetch;
 use crate::space::DiskSpace;
-use crate::storage::Fetch;
 use crate::{Error, metrics};
 
 /// The log I/O that a batch of peers has requested.

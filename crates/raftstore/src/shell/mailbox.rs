@@ -13,7 +13,7 @@ use std::time::Duration;
 use base::RegionId;
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use crate::region_map::RegionMap;
+use crate::region::map::RegionMap;
 
 const IDLE: u8 = 0;
 const NOTIFIED: u8 = 1;

@@ -4,8 +4,8 @@ use base::RegionId;
 
 use super::Shared;
 use crate::metrics;
-use crate::pacer::{self, Pacer};
 use crate::peer::{Activity, Effects, Event};
+use crate::store::pacer::{self, Pacer};
 
 impl Shared {
     /// Starts or stops a peer's ticks, and passes on its turn, as the effects of its step require.

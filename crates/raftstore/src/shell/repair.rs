@@ -10,7 +10,7 @@ use tracing::{error, info};
 
 use super::Shared;
 use crate::metrics;
-use crate::repair::{Repair, Status};
+use crate::store::repair::{Repair, Status};
 
 const INTERVAL: Duration = Duration::from_millis(50);
 /// A log line names at most this many regions.

@@ -715,7 +715,7 @@ fn unsafe_recovery_keeps_one_survivor_and_removes_the_other() {
     let (leader, region) = must("a leader", || cluster.leader_of(RegionId(1)));
     assert_eq!((leader.store_id(), region.peers.len()), (StoreId(2), 1));
     let epoch = region.region_epoch.expect("it has one");
-    assert_eq!(epoch.conf_ver, 5 + crate::unsafe_recovery::RAISE);
+    assert_eq!(epoch.conf_ver, 5 + crate::region::recovery::RAISE);
 }
 
 #[test]

@@ -11,8 +11,8 @@ use proto::metapb::PeerRole;
 use tracing::info;
 
 use super::{RaftStore, Shared};
-use crate::liveness::StoreLiveness;
 use crate::metrics;
+use crate::store::liveness::StoreLiveness;
 
 /// The interval between samples while entries are applied. A memtable can fill in a few times this.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);

@@ -2,6 +2,7 @@ use super::*;
 use crate::log::{MemLog, RaftWrite};
 use crate::snapshot::MemSnapshots;
 use engine::MemEngine;
+use proto::ferrite_raft::RaftState;
 
 const ID: RegionId = RegionId(3);
 

@@ -8,10 +8,9 @@ use bytes::Bytes;
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 
 use super::log_order;
-use crate::merge;
 use crate::offline::{Facts, State};
-use crate::region;
 use crate::region::recovery::RAISE;
+use crate::region::{self, merge};
 
 /// An invalid list of stores, for which there can be no plan.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

@@ -1,15 +1,19 @@
+use bytes::Bytes;
 use engine::MemEngine;
 use engine::kv::Modify;
 use proto::ferrite_raft::{ApplyState, MergeSource};
+use proto::metapb::{Peer, PeerRole};
+use raft::eraftpb::EntryType;
 
 use super::*;
-use crate::command::{ConfOne, encode_changes, encode_conf_change};
-use crate::digest;
+use crate::command::{ConfKind, ConfOne, encode_changes, encode_conf_change};
+use crate::data::digest;
 use crate::log::MemLog;
 use crate::offline::{self, Facts, State};
+use crate::region::merge;
+use crate::region::split::{self, SplitOne};
 use crate::snapshot::MemSnapshots;
-use crate::split::{self, SplitOne};
-use crate::{merge, store};
+use crate::store;
 
 const ID: RegionId = RegionId(1);
 const NOW: RegionEpoch = RegionEpoch { conf_ver: 3, version: 2 };

@@ -2,8 +2,8 @@
 
 use base::{MonoTime, RegionId, StoreId};
 use proto::metapb::Region;
-use raftstore::pacer;
 use raftstore::peer::{Activity, Effects, Event};
+use raftstore::store::pacer;
 
 use super::{Out, Store};
 

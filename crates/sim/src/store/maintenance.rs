@@ -8,8 +8,8 @@ use engine::{Cf, Engine};
 use parking_lot::Mutex;
 use raftstore::RaftMessage;
 use raftstore::peer::Event;
-use raftstore::repair::{Repair, Status};
 use raftstore::space::{DiskSpace, Space};
+use raftstore::store::repair::{Repair, Status};
 
 use super::{Data, Out, Store};
 use crate::fail::FailPoints;

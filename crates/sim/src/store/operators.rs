@@ -10,8 +10,7 @@ use proto::metapb::{Peer, Region, RegionEpoch};
 use proto::pdpb::StoreStats;
 use raftstore::command::{ConfKind, ConfOne};
 use raftstore::peer::Event;
-use raftstore::region::AdminReply;
-use raftstore::split;
+use raftstore::region::{AdminReply, split};
 
 use super::host::Action;
 use super::{Out, Store};

@@ -7,6 +7,7 @@ use proto::metapb::{Peer, PeerRole, Region};
 use raftstore::RaftMessage;
 use raftstore::command::{ConfKind, ConfOne};
 use raftstore::peer;
+use raftstore::region::AdminReply;
 
 use super::{Event, Failure, Input, State, World};
 use crate::counts::Counts;
@@ -488,7 +489,7 @@ impl World {
     }
 
     /// Sends an admin request to the region's leader. Returns false if there is none.
-    fn admin(&mut self, region: RegionId, event: impl FnOnce(peer::AdminReply) -> peer::Event) -> bool {
+    fn admin(&mut self, region: RegionId, event: impl FnOnce(AdminReply) -> peer::Event) -> bool {
         let Some((store, _)) = self.leader(region) else { return false };
         let outcomes = self.admin_outcomes.clone();
         let reply = Box::new(move |result: Result<(), raftstore::region::AdminError>| {

@@ -6,8 +6,8 @@ use base::RegionId;
 use bytes::Bytes;
 use engine::{Cf, keys};
 use proto::metapb::{Region, RegionEpoch};
-use raftstore::region::AdminError;
-use raftstore::{RaftMessage, peer, split};
+use raftstore::region::{AdminError, split};
+use raftstore::{RaftMessage, peer};
 
 use super::{Fault, World};
 use crate::workload::LETTERS;
@@ -104,7 +104,7 @@ impl World {
             .filter_map(|id| self.leader(id).map(|(store, peer)| (store, (**peer.region()).clone())))
             .collect();
         let fits = |source: &Region, target: &Region| {
-            raftstore::merge::prepare(source, raftstore::region::epoch(source), target).is_ok()
+            raftstore::region::merge::prepare(source, raftstore::region::epoch(source), target).is_ok()
         };
         let pairs = led
             .iter()

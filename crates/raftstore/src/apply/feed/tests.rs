@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 use super::*;
 use crate::apply::{ApplyTask, Committed};
 use crate::command::{encode_set_journal, encode_stamped_changes, stamp_of};
+use crate::data::size::{self, Limits};
 use crate::log::INITIAL;
 use crate::registry::Registry;
-use crate::size::{self, Limits};
 use crate::snapshot::MemSnapshots;
 
 const REGION: RegionId = RegionId(1);

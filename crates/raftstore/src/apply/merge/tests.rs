@@ -11,10 +11,10 @@ use proto::metapb::{Peer, RegionEpoch};
 use super::*;
 use crate::command::{ConfKind, ConfOne, encode_changes};
 use crate::log::INITIAL;
+use crate::region::merge::merging_of;
+use crate::region::split::{self, SplitOne};
 use crate::registry::Registry;
 use crate::snapshot::{MemSnapshots, Snapshots};
-use crate::split::{self, SplitOne};
-use crate::store::merging_of;
 
 const TARGET: RegionId = RegionId(1);
 const SOURCE: RegionId = RegionId(2);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::apply::{Change, MergeApplied, MergeStep};
-use crate::merge::{self, Merging};
+use crate::region::merge::{self, Merging};
 use proto::ferrite_raft::{Command, MergeMessage, MergeSource, merge_message::Kind};
 
 const NOW: metapb::RegionEpoch = metapb::RegionEpoch { conf_ver: 1, version: 1 };

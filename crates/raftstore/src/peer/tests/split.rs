@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::apply::Change;
-use crate::split::{self, SplitOne};
+use crate::region::split::{self, SplitOne};
 
 const NOW: metapb::RegionEpoch = metapb::RegionEpoch { conf_ver: 1, version: 1 };
 

@@ -23,7 +23,7 @@ fn vote_request_is_buffered_during_split() {
         ..RaftMessage::default()
     };
     let me = parent.peers[1];
-    let parts = crate::split::Parts {
+    let parts = crate::region::split::Parts {
         region: Region {
             start_key: child.end_key.clone(),
             ..parent

@@ -2,8 +2,8 @@ use base::PeerId;
 
 use super::*;
 use crate::log::LogPosition;
-use crate::merge::Merging;
 use crate::offline::LogFacts;
+use crate::region::merge::Merging;
 
 fn peers(stores: &[u64]) -> Vec<Peer> {
     let peer = |&store_id: &u64| Peer {

@@ -6,7 +6,7 @@ use base::{MonoTime, PeerId};
 use engine::kv::{Context, Error};
 use proto::metapb::Region;
 
-use crate::lease::LeaseEnd;
+use crate::peer::lease::LeaseEnd;
 
 /// The state that a leader publishes to readers once it has applied an entry of its own term.
 #[derive(Clone, Debug)]

@@ -74,11 +74,11 @@ fn contents(engine: &dyn Engine) -> Vec<Pair> {
 #[test]
 fn migration_moves_exactly_the_raw_pairs_once() {
     let engine = format_1_engine();
-    assert!(needs_migration(&engine).unwrap() && store::read_ident(&engine).is_err());
+    assert!(needs_migration(&engine).unwrap() && records::read_ident(&engine).is_err());
     assert!(migration_bytes(&engine).unwrap() > 0);
     assert_eq!(migrate(&engine).unwrap(), 9);
     assert_eq!(contents(&engine), pairs());
-    assert_eq!(store::read_ident(&engine).unwrap().unwrap().store_id, 2);
+    assert_eq!(records::read_ident(&engine).unwrap().unwrap().store_id, 2);
     assert_eq!(migrate(&engine).unwrap(), 0);
 }
 

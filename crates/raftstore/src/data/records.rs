@@ -9,7 +9,7 @@ use proto::metapb::Region;
 use crate::log::{INITIAL, RaftLog, RaftWrite};
 use crate::{Error, Result, region};
 
-/// Version of the data directory's layout. [`crate::legacy`] upgrades version 1.
+/// Version of the data directory's layout. [`crate::data::legacy`] upgrades version 1.
 pub const FORMAT: u32 = 2;
 
 pub(crate) fn read<M: Message + Default>(engine: &dyn Engine, key: &[u8], what: &'static str) -> Result<Option<M>> {

@@ -62,8 +62,7 @@ mod tests {
     use engine::kv::memory;
 
     use super::*;
-    use crate::region::AdminError;
-    use crate::{merge, split};
+    use crate::region::{AdminError, merge, split};
 
     fn change(region: &Region, start_ts: u64) -> Result<Region, Error> {
         set(region, region::epoch(region), Ts(start_ts))

@@ -12,7 +12,7 @@ use engine::{Cf, Engine, keys};
 use proto::metapb::Region;
 
 use crate::config::Config;
-use crate::split::safe_boundary;
+use crate::region::split::safe_boundary;
 
 /// The result of scanning a region.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -131,7 +131,7 @@ fn cuts(region: &Region, limits: &Limits, total: Weight, samples: &BTreeMap<Byte
         };
         let enough_left = left.reaches(limits.bytes / 2, limits.keys / 2);
         let is_inside = *key > region.start_key && (region.end_key.is_empty() || *key < region.end_key);
-        if part.reaches(limits.bytes, limits.keys) && enough_left && is_inside && cuts.len() < crate::split::SPLIT_MAX {
+        if part.reaches(limits.bytes, limits.keys) && enough_left && is_inside && cuts.len() < crate::region::split::SPLIT_MAX {
             cuts.push(prefer_encoded(key, limits, samples));
             part = Weight::default();
         }

@@ -20,7 +20,8 @@ use engine::{Batch, Cf, Engine, Snapshot, keys};
 use prost::Message;
 use proto::ferrite_raft::StoreIdent;
 
-use crate::{Error, Result, records};
+use crate::data::records;
+use crate::{Error, Result};
 
 /// The store format that this module reads.
 const FORMAT: u32 = 1;
