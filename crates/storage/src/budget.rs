@@ -1,9 +1,9 @@
-//! Runs reads under the memory budget of responses, which [`net::limits::ResponseQuota`] accounts for.
+//! Runs reads under the memory budget of responses, which [`limits::ResponseQuota`] accounts for.
 
 use std::pin::pin;
 
 use base::MonoTime;
-use net::limits::{LimitExceeded, ResponseQuota, Turn};
+use limits::{LimitExceeded, ResponseQuota, Turn};
 
 use crate::trace::{self, Stage};
 use crate::{raw, runtime, txn};

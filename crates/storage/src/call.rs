@@ -6,11 +6,15 @@ use std::time::Duration;
 
 use base::{MonoTime, WallTime};
 use engine::kv::{self, Kv, SnapshotRef};
-use net::limits::{BUSY_PAUSE, BUSY_WAIT_MAX};
 use tokio::sync::oneshot;
 
 use crate::runtime;
 use crate::trace::{self, Stage};
+
+/// How long the server retries a request that a full internal queue has rejected.
+const BUSY_WAIT_MAX: Duration = Duration::from_millis(500);
+/// The first backoff of those retries. It doubles each time.
+const BUSY_PAUSE: Duration = Duration::from_millis(2);
 
 /// The kind of operation that failed with a region error. It determines whether the client may retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,7 +18,7 @@
 
 use base::codec;
 use engine::kv;
-use net::limits::{LimitExceeded, RESPONSES_BUSY_REASON};
+use limits::{LimitExceeded, RESPONSES_BUSY_REASON};
 use proto::errorpb;
 use proto::kvrpcpb::KeyError;
 use proto::metapb::Region;

@@ -15,7 +15,7 @@ use base::MonoTime;
 use base::priority::Priority;
 use engine::{kv, nowait};
 use futures::FutureExt;
-use net::limits::ResponseQuota;
+use limits::ResponseQuota;
 
 use crate::budget::{self, BudgetError};
 use crate::call::Call;
@@ -135,7 +135,7 @@ impl Scans {
 fn run_slice<T, E: From<Panicked>>(scan: &mut (impl Future<Output = Result<T, E>> + Unpin)) -> Step<Result<T, E>> {
     match panic::contain(|| scan.poll_unpin(&mut Context::from_waker(Waker::noop()))) {
         Ok(Poll::Ready(output)) => Step::Done(output),
-        // `net::limits::ResponseQuota` accounts for the response.
+        // `limits::ResponseQuota` accounts for the response.
         Ok(Poll::Pending) => Step::Pending { memory_bytes: 0 },
         Err(panicked) => Step::Done(Err(panicked.into())),
     }

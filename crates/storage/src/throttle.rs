@@ -26,7 +26,7 @@ use crate::trace::{self, Stage};
 /// The longest wait. It is below the 3 s for which clients' locks live by default.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The waiting writes per store and priority. This leaves half of a `BatchCommands` stream to reads and commits.
-const WAITING_MAX: usize = net::limits::STREAM_COMMANDS_MAX / 2;
+const WAITING_MAX: usize = limits::STREAM_COMMANDS_MAX / 2;
 /// An idle bucket saves the tokens of this much time.
 const BURST: Duration = Duration::from_millis(50);
 /// The longest pause of a queue, after which it reads the limit again.

@@ -263,6 +263,7 @@ fn print(file: &File) -> Vec<Fault> {
         "pd",
         "client",
         "txn",
+        "limits",
         "net",
         "storage",
         "kv-server",

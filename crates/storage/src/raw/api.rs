@@ -10,7 +10,6 @@
 use base::{WallTime, codec};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::Cf;
-use net::limits;
 use proto::kvrpcpb::ApiVersion as WireVersion;
 
 use super::Error;

@@ -9,7 +9,7 @@
 //! compare-and-swap reads. Writes from a term that has ended are applied or discarded before the next leader reads.
 //!
 //! Keys are hashed into a fixed table of latches. A collision causes an unnecessary wait, but never a wrong result. Waiters are
-//! served in order of arrival, and their number is bounded by the requests in flight ([`net::limits`]). To prevent deadlocks, a
+//! served in order of arrival, and their number is bounded by the requests in flight ([`limits`]). To prevent deadlocks, a
 //! request takes the region latch first, and then the key latches in ascending order of their slots.
 
 use std::sync::Arc;

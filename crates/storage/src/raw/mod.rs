@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use base::MonoTime;
 use engine::kv::{self, Kv, RegionSnapshot, SnapshotRef, view};
-use net::limits::LimitExceeded;
+use limits::LimitExceeded;
 
 use crate::ApiVersion;
 use crate::call::{self, Call, OpKind};

@@ -9,7 +9,7 @@ use engine::kv::{self, RegionSnapshot, SnapshotRef};
 use engine::{Cf, Cursor};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use net::limits::ResponseQuota;
+use limits::ResponseQuota;
 use proto::kvrpcpb::{ChecksumAlgorithm, KeyRange, KvPair};
 
 use super::api::{self, Value};

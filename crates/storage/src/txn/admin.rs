@@ -8,7 +8,7 @@ use std::time::Duration;
 use base::Ts;
 use engine::kv::{self, Range, RegionView};
 use engine::{Cf, Engine, keys as engine_keys};
-use net::limits::ResponseQuota;
+use limits::ResponseQuota;
 use proto::kvrpcpb::LockInfo;
 use proto::metapb::Region;
 use txn::Error as TxnError;

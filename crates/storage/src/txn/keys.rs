@@ -9,7 +9,7 @@
 //! | V2 | V1 | TiDB's keys, which begin with `m` or `t` |
 
 use bytes::Bytes;
-use net::limits::check_key;
+use limits::check_key;
 use proto::kvrpcpb::ApiVersion as WireVersion;
 use txn::Key;
 
@@ -124,7 +124,7 @@ pub fn encode_boundary(key: &[u8]) -> Bytes {
 mod tests {
     use super::*;
     use ApiVersion::{V1, V1Ttl, V2};
-    use net::limits::{KEY_BYTES_MAX, LimitExceeded};
+    use limits::{KEY_BYTES_MAX, LimitExceeded};
 
     #[test]
     fn versions_of_stores_and_requests() {

@@ -30,7 +30,7 @@ use base::{MonoTime, RegionId, Ts};
 use engine::Engine;
 use engine::kv::{self, Kv};
 use futures::future::BoxFuture;
-use net::limits::LimitExceeded;
+use limits::LimitExceeded;
 use proto::deadlock::WaitForEntry;
 use proto::metapb::Region;
 use tokio::sync::oneshot;

@@ -1,7 +1,7 @@
 //! [`PairCollector`]: builds the pairs of a response, with a limit on their size.
 
 use bytes::Bytes;
-use net::limits::ResponseQuota;
+use limits::ResponseQuota;
 use proto::kvrpcpb::{KeyError, KvPair};
 use txn::Error as TxnError;
 use txn::lock::Locked;

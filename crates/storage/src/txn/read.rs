@@ -12,7 +12,7 @@ use std::sync::Arc;
 use base::{Ts, codec};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::kv::{self, RegionSnapshot, SnapshotRef, view};
-use net::limits::{LimitExceeded, RESPONSE_BYTES_MAX, ResponseQuota};
+use limits::{LimitExceeded, RESPONSE_BYTES_MAX, ResponseQuota};
 use proto::kvrpcpb::{KeyRange, KvPair, LockInfo, MvccInfo};
 use txn::lock::Locked;
 use txn::mvcc::{self, Found, Locks, ReadOptions, ReadStats, Scanner};

@@ -1,0 +1,58 @@
+//! The limits on a store's requests and responses, and the memory budget of responses.
+//!
+//! The network layer and the request logic both enforce them. A test in `net` compares the constants with the table in
+//! `docs/reference/limits.md`.
+
+mod responses;
+
+use std::time::Duration;
+
+pub use self::responses::{ResponseQuota, Share, Turn, counted};
+
+/// The maximum length of a key as the client sends it. Range bounds are limited only by the message size.
+pub const KEY_BYTES_MAX: usize = 8 << 10;
+/// Keys and values in one response: several times the default size of a region, and within protobuf's limit of 2 GiB. A larger
+/// response fails, because clients would take a truncated one for the end of the region.
+pub const RESPONSE_BYTES_MAX: usize = 1 << 30;
+/// Memory of all responses in the process that are being built or have not been sent. Beyond it, large responses wait.
+pub const RESPONSE_BUDGET_BYTES: usize = 1 << 30;
+/// Reads that wait for that memory. More are rejected as busy, so that they cannot take all of [`REQUESTS_MAX`].
+pub const RESPONSES_WAITING_MAX: usize = 4096;
+pub const SMALL_RESPONSE_BYTES: usize = 64 << 10;
+/// A `BatchCommands` response message is sent once it reaches this size.
+pub const BATCH_RESPONSE_BYTES: usize = 1 << 20;
+/// The maximum number of pending commands on one `BatchCommands` stream. At the limit, the server stops reading the stream.
+pub const STREAM_COMMANDS_MAX: usize = 1024;
+/// A separate limit for pessimistic lock requests, which may wait for the lock holder's later command on the same stream.
+pub const STREAM_LOCKS_MAX: usize = 8192;
+/// The maximum number of requests in flight in the process. Further ones wait, and are then rejected.
+pub const REQUESTS_MAX: usize = 16_384;
+/// How long a request waits for admission before it is rejected.
+pub const REQUEST_WAIT_MAX: Duration = Duration::from_millis(500);
+/// The default and the maximum request timeout.
+pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
+pub const DEADLINE_MAX: Duration = Duration::from_secs(600);
+
+/// The limit that a request exceeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LimitExceeded {
+    #[error("key of {0} bytes exceeds the limit of {max}", max = KEY_BYTES_MAX)]
+    Key(usize),
+    #[error("response exceeds the limit of {max} bytes: request less data", max = RESPONSE_BYTES_MAX)]
+    Answer,
+    /// Unlike the others, this condition is transient. Clients receive `ServerIsBusy`.
+    #[error("{RESPONSES_BUSY_REASON}")]
+    Answers,
+}
+
+/// The reason in the `ServerIsBusy` error for [`LimitExceeded::Answers`].
+pub const RESPONSES_BUSY_REASON: &str = "too many large responses are in flight";
+
+/// Rejects a key that is too long.
+pub fn check_key(key: &[u8]) -> Result<(), LimitExceeded> {
+    if key.len() <= KEY_BYTES_MAX {
+        Ok(())
+    } else {
+        Err(LimitExceeded::Key(key.len()))
+    }
+}
