@@ -29,4 +29,13 @@ impl ApiVersion {
             ApiVersion::V2 => "v2",
         }
     }
+
+    /// Returns the name that error messages use.
+    pub fn display_name(self) -> &'static str {
+        match self {
+            ApiVersion::V1 => "V1",
+            ApiVersion::V1Ttl => "V1TTL",
+            ApiVersion::V2 => "V2",
+        }
+    }
 }

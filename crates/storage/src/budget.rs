@@ -5,24 +5,12 @@ use std::pin::pin;
 use base::MonoTime;
 use limits::{LimitExceeded, ResponseQuota, Turn};
 
+use crate::runtime;
 use crate::trace::{self, Stage};
-use crate::{raw, runtime, txn};
 
 /// An error that can report an exhausted budget.
 pub trait BudgetError: From<LimitExceeded> {
     fn is_over_budget(&self) -> bool;
-}
-
-impl BudgetError for raw::Error {
-    fn is_over_budget(&self) -> bool {
-        matches!(self, raw::Error::LimitExceeded(LimitExceeded::Answers))
-    }
-}
-
-impl BudgetError for txn::Error {
-    fn is_over_budget(&self) -> bool {
-        matches!(self, txn::Error::LimitExceeded(LimitExceeded::Answers))
-    }
 }
 
 /// Runs `read`, which builds a response within the quota that its argument creates. If the budget is exhausted, waits for a turn

@@ -43,6 +43,18 @@ pub struct Call {
     pub deadline: MonoTime,
 }
 
+/// Returns the call of an internal request.
+pub(crate) fn internal_call(ctx: kv::Context, deadline: MonoTime) -> Call {
+    Call {
+        ctx,
+        version: 0,
+        stale: false,
+        now: runtime::now(),
+        wall: runtime::wall(),
+        deadline,
+    }
+}
+
 /// Returns a snapshot of the call's region that contains every write acknowledged before `now`.
 pub async fn snapshot(kv: &dyn Kv, call: &Call, now: MonoTime) -> Result<SnapshotRef, kv::Error> {
     let mut backoff = Backoff::of(call);

@@ -1,22 +1,20 @@
 //! Runs a store's change feeds: it gives the [`Hub`] its events, and executes its effects.
 //!
-//! Appliers, sessions and tasks post events to the `inbox`, which never makes them wait. One task steps the hub, on a thread that
-//! may block. `check` confirms leaders for resolved timestamps, `scans` runs incremental scans, `stamps` gives timestamps to the
-//! writes that have none, `journal` maintains the raw journal, and [`upgrade`] waits for the stores of older releases.
+//! Appliers, sessions and tasks post events to the `Inbox`, which never makes them wait. One task steps the hub, on a thread that
+//! may block. `check` confirms leaders for resolved timestamps, `scans` runs incremental scans, `journal` maintains the raw
+//! journal, and [`upgrade`] waits for the stores of older releases.
 
 mod check;
-mod inbox;
 mod journal;
 mod scans;
 mod session;
-mod stamps;
 pub mod upgrade;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, RegionId, StoreId, Ts, WallTime};
+use base::{ClusterId, RegionId, StoreId, Ts, WallTime};
 use bytes::Bytes;
 use engine::Engine;
 use engine::kv::{self, Kv, Reply, Tap};
@@ -28,11 +26,10 @@ use proto::ferrite_raft::SetJournal;
 use proto::ferrite_read::{ProgressRequest, ProgressResponse};
 use proto::kvrpcpb::LockInfo;
 
-use self::inbox::Inbox;
 pub use self::session::Session;
-pub(crate) use self::stamps::{Stamp, Stamper};
-use crate::call::Call;
+use crate::inbox::Inbox;
 use crate::raw::{Raw, api};
+use crate::stamps::Stamper;
 use crate::txn::Txn;
 use crate::{ApiVersion, runtime};
 
@@ -96,7 +93,14 @@ impl Feeds {
     pub fn new(parts: Parts) -> Arc<Feeds> {
         let (inbox, quota) = (Arc::new(Inbox::new(parts.memory_bytes)), Quota::new(parts.memory_bytes));
         parts.tap.set_observer(inbox.clone());
-        let stamper = Arc::new(Stamper::new(&parts, inbox.clone()));
+        let (timestamps, concurrency) = (parts.txn.timestamps().clone(), parts.txn.concurrency().clone());
+        let stamper = Arc::new(Stamper::new(
+            parts.tap.clone(),
+            parts.kv.clone(),
+            timestamps,
+            concurrency,
+            inbox.clone(),
+        ));
         parts.raw.set_stamper(stamper.clone());
         parts.txn.set_stamper(stamper.clone());
         let hub = Hub::new(feed::Parts {
@@ -170,18 +174,6 @@ impl Feeds {
 }
 
 const STOPPING: &str = "the store is shutting down";
-
-/// Returns the call of an internal request.
-fn internal_call(ctx: kv::Context, deadline: MonoTime) -> Call {
-    Call {
-        ctx,
-        version: 0,
-        stale: false,
-        now: runtime::now(),
-        wall: runtime::wall(),
-        deadline,
-    }
-}
 
 fn raw_format(api: ApiVersion) -> RawFormat {
     // At time zero no value has expired.

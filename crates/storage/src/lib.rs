@@ -1,4 +1,17 @@
 //! Raw and transactional request logic over [`engine::kv::Kv`]: validation, reads, follower reads, commands and GC.
+//!
+//! # Layers
+//!
+//! Each row uses only the rows above it, and a test enforces that.
+//!
+//! | Modules | Contents |
+//! |---|---|
+//! | [`runtime`], [`trace`], `api_version`, [`injected_bugs`] | Clocks and tasks; where a request spends its time; [`ApiVersion`] |
+//! | [`call`], [`budget`], [`panic`](mod@panic), [`read_pool`], `inbox` | A request's context, memory and threads; events for feeds |
+//! | [`offload`], [`throttle`], `stamps` | The thread of a read; the delay of a write, and its timestamp for feeds |
+//! | [`raw`], [`txn`](self::txn) | Raw and transactional requests |
+//! | [`feed`](self::feed), [`import`] | Change feeds and ingestion, for both kinds of data |
+//! | [`error`] | The conversion of all their errors to wire errors |
 
 mod api_version;
 pub mod budget;
@@ -6,12 +19,16 @@ pub mod call;
 pub mod error;
 pub mod feed;
 pub mod import;
+mod inbox;
 pub mod injected_bugs;
 pub mod offload;
 pub mod panic;
 pub mod raw;
 pub mod read_pool;
 pub mod runtime;
+mod stamps;
+#[cfg(test)]
+mod tests;
 pub mod throttle;
 pub mod trace;
 pub mod txn;

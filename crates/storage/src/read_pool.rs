@@ -18,6 +18,8 @@ use futures::channel::oneshot;
 use parking_lot::{Condvar, Mutex};
 use prometheus::IntGauge;
 
+pub use crate::trace::PoolTimes as Times;
+
 /// How long a task runs before the next one gets its turn. A step is never interrupted.
 const SLICE: Duration = Duration::from_millis(2);
 const THREADS_MAX: usize = 256;
@@ -75,16 +77,6 @@ pub enum Step<T> {
         memory_bytes: usize,
     },
     Done(T),
-}
-
-/// Where the time of a task went.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Times {
-    /// Before the first step.
-    pub queued: Duration,
-    pub running: Duration,
-    /// Between slices.
-    pub suspended: Duration,
 }
 
 /// Lets a long step notice that its result is no longer needed.

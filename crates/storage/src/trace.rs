@@ -18,8 +18,6 @@ use engine::kv::WriteStages;
 use txn::mvcc::ReadStats;
 use txn::scheduler::CommandDetails;
 
-use crate::read_pool;
-
 /// Longer keys are truncated.
 const KEY_BYTES_MAX: usize = 128;
 
@@ -54,6 +52,16 @@ impl Work {
         self.pool_running += other.pool_running;
         self.pool_suspended += other.pool_suspended;
     }
+}
+
+/// Where the time of a task in the read pool went.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PoolTimes {
+    /// Before the first step.
+    pub queued: Duration,
+    pub running: Duration,
+    /// Between slices.
+    pub suspended: Duration,
 }
 
 /// What is known about one request.
@@ -162,7 +170,7 @@ pub(crate) fn record_write(write: WriteStages) {
 }
 
 /// Notes the time that the current request spent on another thread.
-pub fn record_pool(times: read_pool::Times) {
+pub fn record_pool(times: PoolTimes) {
     record(|work| {
         work.pool_running += times.running;
         work.pool_suspended += times.suspended;

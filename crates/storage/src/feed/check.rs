@@ -15,7 +15,7 @@ use proto::kvrpcpb::LockInfo;
 use proto::metapb::Region;
 use txn::Key;
 
-use super::{Feeds, internal_call};
+use super::Feeds;
 use crate::{call, runtime};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,7 +92,7 @@ impl Feeds {
             allows_hibernation: true,
             ..kv::Context::default()
         };
-        let call = internal_call(ctx, runtime::now() + CHECK_TIMEOUT);
+        let call = call::internal_call(ctx, runtime::now() + CHECK_TIMEOUT);
         let check = match call::snapshot(&*self.parts.kv, &call, call.now).await {
             Ok(snapshot) if snapshot.term() == target.leadership.term => in_flight.confirmed(region),
             Ok(_) => Check::Lost(not_leader(&target)),

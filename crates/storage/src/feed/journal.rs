@@ -12,9 +12,9 @@ use tracing::warn;
 use txn::gc::SafePoints;
 
 use super::Feeds;
-use super::stamps::NO_TIMESTAMP;
 use crate::call::{self, Call};
 use crate::runtime;
+use crate::stamps::NO_TIMESTAMP;
 
 /// A trim reads the whole journal, so it runs at most this often.
 const TRIM_INTERVAL: Duration = Duration::from_secs(120);

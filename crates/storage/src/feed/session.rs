@@ -10,7 +10,7 @@ use feed::{Dialect, Error, Event, Leadership, Outbox, Registration, StreamId};
 use proto::cdcpb::ChangeDataRequest;
 use proto::cdcpb::change_data_request::Request;
 
-use super::{Feeds, STOPPING, internal_call};
+use super::{Feeds, STOPPING};
 use crate::{call, runtime};
 
 const STREAMS_MAX: usize = 16_384;
@@ -78,7 +78,7 @@ impl Feeds {
             epoch,
             ..kv::Context::default()
         };
-        let call = internal_call(ctx, runtime::now() + LEADER_TIMEOUT);
+        let call = call::internal_call(ctx, runtime::now() + LEADER_TIMEOUT);
         let snapshot = call::snapshot(&*self.parts.kv, &call, call.now).await?;
         Ok(Leadership {
             region: Arc::new(snapshot.region().clone()),

@@ -24,15 +24,6 @@ const FLAG_EXPIRY: u8 = 1;
 /// V2 value flag: the key is deleted. Ferrite reads this flag but never writes it, because it deletes keys physically.
 const FLAG_DELETED: u8 = 2;
 
-/// Returns the name of a version for error messages.
-pub fn name(version: ApiVersion) -> &'static str {
-    match version {
-        ApiVersion::V1 => "V1",
-        ApiVersion::V1Ttl => "V1TTL",
-        ApiVersion::V2 => "V2",
-    }
-}
-
 /// Checks that a store of version `api` accepts requests of version `request`. V1TTL clients mark their requests as V1.
 pub fn check_version(api: ApiVersion, request: i32) -> Result<(), Error> {
     let fits = match (api, WireVersion::try_from(request)) {
@@ -45,7 +36,7 @@ pub fn check_version(api: ApiVersion, request: i32) -> Result<(), Error> {
         Ok(())
     } else {
         Err(Error::ApiVersion {
-            store: name(api),
+            store: api.display_name(),
             request,
         })
     }

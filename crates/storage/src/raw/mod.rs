@@ -1,8 +1,8 @@
 //! The raw API: non-transactional access to keys and ranges, on top of the trait [`Kv`].
 //!
-//! Requests arrive from `tikv_service` with the client's keys, and [`api`] converts them to the region keys and stored values
-//! that [`Kv`] uses. A read takes one linearizable snapshot. A write is one replicated entry, so it is atomic. Compare-and-swap
-//! is atomic with respect to every write through this leader (see `latch`).
+//! Requests arrive from `kv_server::service` with the client's keys, and [`api`] converts them to the region keys and stored
+//! values that [`Kv`] uses. A read takes one linearizable snapshot. A write is one replicated entry, so it is atomic.
+//! Compare-and-swap is atomic with respect to every write through this leader (see `latch`).
 //!
 //! The service builds the protobuf responses and wire errors, and reads both clocks once per request.
 
@@ -20,9 +20,10 @@ use engine::kv::{self, Kv, RegionSnapshot, SnapshotRef, view};
 use limits::LimitExceeded;
 
 use crate::ApiVersion;
+use crate::budget::BudgetError;
 use crate::call::{self, Call, OpKind};
-use crate::feed::Stamper;
 use crate::offload::Scans;
+use crate::stamps::Stamper;
 use crate::throttle::Throttle;
 use latch::Latches;
 
@@ -59,6 +60,12 @@ pub enum Error {
     TtlCount { ttls: usize, pairs: usize },
     #[error("unknown checksum algorithm {0}")]
     ChecksumAlgorithm(i32),
+}
+
+impl BudgetError for Error {
+    fn is_over_budget(&self) -> bool {
+        matches!(self, Error::LimitExceeded(LimitExceeded::Answers))
+    }
 }
 
 pub type Result<T> = std::result::Result<T, Error>;

@@ -14,9 +14,9 @@ use super::api::{self, Value};
 use super::latch::Held;
 use super::{Error, Raw, Result};
 use crate::call::{Backoff, Call, OpKind, await_reply, with_deadline};
-use crate::feed::Stamper;
 use crate::injected_bugs::{self, Bug};
 use crate::runtime;
+use crate::stamps::Stamper;
 use crate::throttle;
 use crate::trace::{self, Stage};
 

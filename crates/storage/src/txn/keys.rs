@@ -16,7 +16,6 @@ use txn::Key;
 use super::{Error, Result};
 use crate::ApiVersion;
 use crate::injected_bugs::{self, Bug};
-use crate::raw::api;
 
 /// The first byte of every transactional key in V2.
 const TXN_MODE: u8 = b'x';
@@ -40,7 +39,7 @@ impl Keys {
             (ApiVersion::V2, Ok(WireVersion::V2)) => Ok(Keys::Keyspace),
             (ApiVersion::V2, Ok(WireVersion::V1)) => Ok(Keys::Tidb),
             (ApiVersion::V1 | ApiVersion::V2, Ok(_) | Err(_)) => Err(Error::ApiVersion {
-                store: api::name(store),
+                store: store.display_name(),
                 request,
             }),
         }

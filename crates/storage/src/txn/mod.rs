@@ -1,9 +1,9 @@
 //! Serves the transactional requests of one store. It connects the service to the [`txn`] crate.
 //!
-//! Requests arrive from `tikv_service` with the client's keys, which [`keys`] checks and encodes. Commands go through the
-//! [`Scheduler`] of their region, which `shell` drives. Reads bypass it ([`read`]), and [`ConcurrencyManager`] keeps
-//! the two consistent. `contention` lets requests for a hot key wait briefly instead of failing. Lock waits are sent to the deadlock detector, which may be on another store ([`deadlock`]). [`gc`]
-//! collects old versions.
+//! Requests arrive from `kv_server::service` with the client's keys, which [`keys`] checks and encodes. Commands go through the
+//! [`Scheduler`] of their region, which `shell` drives. Reads bypass it ([`read`]), and [`ConcurrencyManager`] keeps the two
+//! consistent. `contention` lets requests for a hot key wait briefly instead of failing. Lock waits are sent to the deadlock
+//! detector, which may be on another store ([`deadlock`]). [`gc`] collects old versions.
 //!
 //! The logic of the commands is in `txn`, and the conversion to wire errors is in [`crate::error`].
 
@@ -29,7 +29,6 @@ use std::sync::Arc;
 use base::{MonoTime, RegionId, Ts};
 use engine::Engine;
 use engine::kv::{self, Kv};
-use futures::future::BoxFuture;
 use limits::LimitExceeded;
 use proto::deadlock::WaitForEntry;
 use proto::metapb::Region;
@@ -42,11 +41,13 @@ use txn::scheduler::{Config, Event, MemoryLockSnapshot, Scheduler};
 use txn::{Command, Error as TxnError, Output};
 
 use crate::ApiVersion;
+use crate::budget::BudgetError;
 use crate::call::Call;
-use crate::feed::Stamper;
 use crate::injected_bugs::{self, Bug};
 use crate::offload::Scans;
 use crate::runtime;
+use crate::stamps::Stamper;
+pub use crate::stamps::Timestamps;
 use crate::throttle::{self, Throttle};
 use crate::trace::{self, Stage};
 use keys::Keys;
@@ -74,10 +75,13 @@ pub enum Error {
     Flashback(String),
 }
 
-pub type Result<T> = std::result::Result<T, Error>;
+impl BudgetError for Error {
+    fn is_over_budget(&self) -> bool {
+        matches!(self, Error::LimitExceeded(LimitExceeded::Answers))
+    }
+}
 
-/// Returns a timestamp that the TSO issued after the call, or `None` if it does not respond by the given deadline.
-pub type Timestamps = Arc<dyn Fn(MonoTime) -> BoxFuture<'static, Option<Ts>> + Send + Sync>;
+pub type Result<T> = std::result::Result<T, Error>;
 
 /// The dependencies of the transaction layer.
 pub struct Parts {
@@ -302,6 +306,7 @@ pub(crate) mod tests {
     use engine::Cf;
     use engine::kv::{MemKv, Modify, memory};
     use futures::FutureExt;
+    use futures::future::BoxFuture;
     use txn::mvcc::{Isolation, ReadOptions};
     use txn::{Key, Lock, LockKind, Write, WriteKind};
 

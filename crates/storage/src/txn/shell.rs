@@ -23,9 +23,9 @@ use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask, stripe_o
 use super::Timestamps;
 use super::contention::Contention;
 use super::deadlock::DetectSender;
-use crate::feed::{Stamp, Stamper};
 use crate::offload;
 use crate::runtime::{self, Spawner};
+use crate::stamps::{Stamp, Stamper};
 
 /// The timeout of a TSO request. After that, the commands that need the timestamp fail, and their clients retry.
 const TIMESTAMP_TIMEOUT: Duration = Duration::from_secs(5);

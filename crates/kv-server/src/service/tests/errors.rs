@@ -143,7 +143,7 @@ async fn requests_of_another_api_version() {
                 must_fail(&store, request, |_, text| {
                     let reported = format!(
                         "store holds data of API {}, but the request uses API version {marked}",
-                        raw::api::name(api)
+                        api.display_name()
                     );
                     assert_eq!(text, reported);
                 })

@@ -19,19 +19,21 @@ use base::{MonoTime, RegionId, Ts};
 use engine::kv::{self, FeedState, Kv, Range, Tap, feed_state};
 use engine::{Batch, Engine};
 use feed::Event;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::ferrite_raft::RangeEvent;
 use proto::ferrite_raft::range_event::Kind;
 use txn::concurrency::ConcurrencyManager;
 
-use super::inbox::Inbox;
-use super::{Parts, internal_call};
-use crate::txn::Timestamps;
+use crate::inbox::Inbox;
 use crate::{call, runtime};
 
-pub(super) const NO_TIMESTAMP: kv::Error = kv::Error::Busy {
+pub(crate) const NO_TIMESTAMP: kv::Error = kv::Error::Busy {
     reason: "failed to get a timestamp from PD",
 };
+
+/// Returns a timestamp that the TSO issued after the call, or `None` if it does not respond by the given deadline.
+pub type Timestamps = Arc<dyn Fn(MonoTime) -> BoxFuture<'static, Option<Ts>> + Send + Sync>;
 
 pub struct Stamper {
     pub tap: Arc<Tap>,
@@ -72,12 +74,18 @@ impl Drop for Stamp {
 }
 
 impl Stamper {
-    pub(super) fn new(parts: &Parts, inbox: Arc<Inbox>) -> Stamper {
+    pub(crate) fn new(
+        tap: Arc<Tap>,
+        kv: Arc<dyn Kv>,
+        timestamps: Timestamps,
+        concurrency: Arc<ConcurrencyManager>,
+        inbox: Arc<Inbox>,
+    ) -> Stamper {
         Stamper {
-            tap: parts.tap.clone(),
-            kv: parts.kv.clone(),
-            timestamps: parts.txn.timestamps().clone(),
-            concurrency: parts.txn.concurrency().clone(),
+            tap,
+            kv,
+            timestamps,
+            concurrency,
             inbox,
             in_flight: Mutex::default(),
             requests: AtomicU64::new(0),
@@ -88,7 +96,7 @@ impl Stamper {
 
     /// Sets the timestamp and the term of a write. After an error, nothing has been proposed.
     pub async fn stamp(self: &Arc<Self>, ctx: &mut kv::Context, deadline: MonoTime) -> Result<Stamp, kv::Error> {
-        let mut call = internal_call(ctx.clone(), deadline);
+        let mut call = call::internal_call(ctx.clone(), deadline);
         call.ctx.replica_read = false;
         let term = match call::snapshot(&*self.kv, &call, call.now).await {
             Ok(snapshot) => snapshot.term(),
@@ -108,7 +116,7 @@ impl Stamper {
     }
 
     /// Returns a timestamp that the TSO issued after the call, and raises `max_ts` to it. Concurrent callers share a request.
-    pub(super) async fn timestamp(&self, deadline: MonoTime) -> Option<Ts> {
+    pub(crate) async fn timestamp(&self, deadline: MonoTime) -> Option<Ts> {
         let sent_before = self.requests.load(SeqCst);
         let mut last = runtime::timeout_at(deadline, self.last.lock()).await?;
         if last.0 <= sent_before {
@@ -121,12 +129,12 @@ impl Stamper {
     }
 
     /// Returns, for each write in flight, its region and a timestamp below its own.
-    pub(super) fn in_flight(&self) -> Vec<(RegionId, Ts)> {
+    pub(crate) fn in_flight(&self) -> Vec<(RegionId, Ts)> {
         self.in_flight.lock().writes.values().copied().collect()
     }
 
     /// Adds events to the store's own [`FeedState`], atomically with `batch`, and syncs. May block.
-    pub(super) fn record_store_events(&self, engine: &dyn Engine, events: &[RangeEvent], mut batch: Batch) -> engine::Result<()> {
+    pub(crate) fn record_store_events(&self, engine: &dyn Engine, events: &[RangeEvent], mut batch: Batch) -> engine::Result<()> {
         let _exclusive = self.store_state.lock();
         let mut state = FeedState::read(&*engine.snapshot(), feed_state::STORE)?;
         events.iter().for_each(|event| state.record(event.clone()));

@@ -1,4 +1,4 @@
-//! [`Inbox`]: the events that wait for the hub.
+//! [`Inbox`]: the events that wait for the hub of the change feeds.
 //!
 //! Posting never waits. Applied batches are dropped beyond a limit, which ends their region's subscriptions. Requests and scanned
 //! rows count against their stream's memory, and the other events are bounded by the work in flight.
