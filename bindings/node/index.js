@@ -4,19 +4,19 @@ const { op, Arguments } = require('./lib/wire')
 const { start, quick, Held } = require('./lib/calls')
 const { FerriteError } = require('./lib/errors')
 
-/** For `snapshot`: reads the latest of each key, which over several keys is no snapshot. */
+/** For `snapshot`: reads the latest version of each key, which is not consistent across keys. */
 const LATEST = 2n ** 64n - 1n
 
 const none = new Arguments()
 const key = (value) => new Arguments().bytes(value)
-/** Time to live; without one the value stays. */
+/** Returns the TTL in milliseconds, or 0 if the value does not expire. */
 function life(options) {
   const ttl = options?.ttl ?? undefined
   return ttl === undefined ? 0 : ttl < 1 ? 1 : ttl
 }
 const keysOf = (values) => new Arguments().keys(values)
 
-/** Options as text: the library knows their names, and tells faults. */
+/** Encodes options as text. The library validates their names and values. */
 function text(options = {}) {
   const dashed = (name) => name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
   const value = (name, given) => (typeof given === 'number' && /[dD]eadline|lockWait|progressInterval/.test(name) ? `${given}ms` : given)
@@ -31,10 +31,10 @@ function connect(operation, endpoints, options) {
   return start(0, operation, new Arguments().bytes(list).bytes(text(options)), options?.signal)
 }
 
-/** What a client has done, as the text that Prometheus reads. */
+/** Returns a client's metrics in the Prometheus text format. */
 const metrics = async (client) => (await quick(client.handle, op.metrics, none)).toString()
 
-/** The pairs of a range, page by page; of a source that may still have to be made. */
+/** Yields the pairs of a range, and reads them page by page. */
 async function* pages(source, options) {
   const { start: from, end, limit = 0, reverse = false, keysOnly = false, signal } = options ?? {}
   const args = new Arguments().range(from, end).u64(limit).byte(reverse ? 1 : 0).byte(keysOnly ? 1 : 0)
@@ -89,7 +89,7 @@ class Watch extends Held {
   }
 }
 
-/** What all that can be read from has. */
+/** Read operations shared by clients, snapshots and transactions. */
 class Reader extends Held {
   get(k, options) {
     return start(this.handle, op.get, key(k), options?.signal)

@@ -1,4 +1,4 @@
-/* Loads many pairs as fast as the cluster takes them, a few batches in flight by callbacks, with a bar of progress.
+/* Loads many pairs with several batches in flight, and shows a progress bar. It uses callbacks.
  *
  *     bulk_load [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--pairs N]
  */
@@ -12,7 +12,7 @@ enum { BATCH = 512, IN_FLIGHT = 8, BAR = 40, KEY_MAX = 32, VALUE_MAX = 32 };
 static long pairs = 20000;
 static ferrite_raw *raw;
 
-/* One batch, used again once it is loaded. */
+/* A batch. It is reused after it has been written. */
 struct batch {
     char keys[BATCH][KEY_MAX], values[BATCH][VALUE_MAX];
     ferrite_pair pairs[BATCH];
@@ -20,7 +20,7 @@ struct batch {
     bool in_flight;
 };
 
-/* What callbacks tell the main thread. */
+/* The state that callbacks share with the main thread. */
 static pthread_mutex_t guard = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t ended = PTHREAD_COND_INITIALIZER;
 static struct batch batches[IN_FLIGHT];
@@ -28,10 +28,10 @@ static long loaded;
 
 static void put(struct batch *batch);
 
-/* The end of a batch, on a thread of the library, which must not block. */
+/* Handles the result of a batch. It runs on a library thread and must not block. */
 static void on_put(void *user, ferrite_result *result) {
     struct batch *batch = user;
-    /* Putting the same again does no harm, so an unknown outcome may be tried again too. */
+    /* A put is idempotent, so an unknown outcome can be retried too. */
     bool is_put = ferrite_result_class(result) == FERRITE_CLASS_UNDETERMINED ? false : is_done(result);
     ferrite_result_free(result);
     if (!is_put) {
@@ -71,7 +71,7 @@ static void show(const struct timespec *begun) {
     fflush(stderr);
 }
 
-/* One that is not in flight; waits for it, and draws the bar meanwhile. The lock is held. */
+/* Waits for a batch that is not in flight, and updates the progress bar. The caller holds the lock. */
 static struct batch *free_batch(const struct timespec *begun) {
     for (;;) {
         for (int at = 0; at < IN_FLIGHT; at++) {

@@ -1,4 +1,4 @@
-/* What the longer examples share: flags, waiting for calls, and the end of the program when a call fails that may not be tried again. */
+/* Helpers for the longer examples: they parse flags, wait for calls, and exit after an error that is not retryable. */
 #ifndef EXAMPLE_H
 #define EXAMPLE_H
 
@@ -7,14 +7,14 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* A flag of a program: where its text goes, or its number. */
+/* A command-line flag, and the variable that receives its text or number. */
 struct flag {
     const char *name;
     const char **text;
     long *number;
 };
 
-/* What all of them are told: where the cluster is, and the files for TLS, if it has that. */
+/* The flags of every example: the cluster's address and the optional TLS files. */
 static const char *pd = "127.0.0.1:2379", *ca, *cert, *key;
 
 static inline _Noreturn void usage(const struct flag *flags) {
@@ -26,7 +26,7 @@ static inline _Noreturn void usage(const struct flag *flags) {
     exit(2);
 }
 
-/* Reads `--name value` pairs: those of every example and those in `own`, which ends with an empty entry. */
+/* Parses `--name value` pairs: the common flags and those in `own`, which ends with an empty entry. */
 static inline void read_flags(int count, char *arguments[], const struct flag *own) {
     const struct flag all[] = {{"--pd", &pd, NULL}, {"--ca", &ca, NULL}, {"--cert", &cert, NULL}, {"--key", &key, NULL}, {0}};
     for (int at = 1; at < count; at += 2) {
@@ -48,7 +48,7 @@ static inline void read_flags(int count, char *arguments[], const struct flag *o
     }
 }
 
-/* Options of a client, for the flags that were read. */
+/* Builds the client options from the parsed flags. */
 static inline const char *client_options(void) {
     static char options[1024] = "deadline=20s";
     if (ca != NULL && cert != NULL && key != NULL) {
@@ -76,7 +76,7 @@ static inline _Noreturn void fail(const ferrite_result *result) {
     exit(1);
 }
 
-/* Whether the call was done. False if all of it may be tried again; any other failure ends the program. */
+/* Returns true if the call succeeded, and false after a retryable error. Any other error ends the program. */
 static inline bool is_done(const ferrite_result *result) {
     if (ferrite_result_class(result) != FERRITE_CLASS_OK && !ferrite_result_retryable(result)) {
         fail(result);
@@ -84,14 +84,14 @@ static inline bool is_done(const ferrite_result *result) {
     return ferrite_result_class(result) == FERRITE_CLASS_OK;
 }
 
-/* The same for a result out of which nothing is read. */
+/* Like is_done, but also frees the result. */
 static inline bool done(ferrite_result *result) {
     bool done = is_done(result);
     ferrite_result_free(result);
     return done;
 }
 
-/* For what may not fail here. */
+/* Returns the result, or ends the program if the call failed. */
 static inline ferrite_result *must(ferrite_result *result) {
     if (ferrite_result_class(result) != FERRITE_CLASS_OK) {
         fail(result);

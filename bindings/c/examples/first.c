@@ -1,4 +1,4 @@
-/* The first program: `first [ENDPOINTS]`. */
+/* A minimal program: `first [ENDPOINTS]`. */
 #include <ferrite_client.h>
 #include <stdio.h>
 #include <string.h>
@@ -7,7 +7,7 @@ static ferrite_bytes text(const char *text) {
     return (ferrite_bytes){(const uint8_t *)text, strlen(text)};
 }
 
-/* Waits for a call; tells why if it failed. */
+/* Waits for a call, and prints the error if it failed. */
 static ferrite_result *wait_for(ferrite_call *call) {
     ferrite_result *result = ferrite_call_wait(call);
     ferrite_call_free(call);

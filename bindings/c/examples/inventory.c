@@ -1,4 +1,4 @@
-/* An inventory with pessimistic locks: many buyers on threads, no item sold twice.
+/* An inventory with pessimistic locks. Concurrent buyers never buy the same item twice.
  *
  *     inventory [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--stock N] [--buyers N]
  */
@@ -17,11 +17,11 @@ static atomic_long next_buyer, served;
 
 enum outcome { BOUGHT, SOLD_OUT, AGAIN };
 
-/* One of each item, or none. */
+/* Buys one of each item, or nothing. */
 static enum outcome try_to_buy(ferrite_txn *txn, long buyer) {
     long left[ITEMS];
     char value[24], record[64];
-    /* In one order, so that buyers do not wait for each other in a circle. */
+    /* All buyers lock the items in the same order, which prevents deadlocks. */
     for (int at = 0; at < ITEMS; at++) {
         ferrite_result *result = CALL(ferrite_txn_get_for_update, txn, text(items[at]));
         bool is_read = is_done(result);
@@ -45,7 +45,7 @@ static enum outcome try_to_buy(ferrite_txn *txn, long buyer) {
     return done(CALL(ferrite_txn_insert, txn, text(record), text("one of each"))) ? BOUGHT : AGAIN;
 }
 
-/* Tried again while others are in the way. */
+/* Retries a purchase after conflicts with other buyers. */
 static bool buy(long buyer) {
     for (;;) {
         ferrite_txn *txn = begin(txns, "pessimistic");
@@ -56,7 +56,7 @@ static bool buy(long buyer) {
             }
             continue;
         }
-        /* Freed before its end it is rolled back. */
+        /* Freeing an unfinished transaction rolls it back. */
         ferrite_txn_free(txn);
         if (outcome == SOLD_OUT) {
             return false;
@@ -71,7 +71,7 @@ static void *serve(void *unused) {
     return unused;
 }
 
-/* What an earlier run sold is forgotten. */
+/* Resets the stock, and deletes the sales of an earlier run. */
 static void fill(void) {
     char value[24];
     ferrite_txn *txn = begin(txns, NULL);

@@ -1,14 +1,15 @@
-/* A queue of tasks for many workers, in transactions: each task is done once, also if a worker dies in the middle.
+/* A transactional task queue for many workers. Each task completes exactly once, even if a worker crashes.
  *
  *     task_queue [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--tasks N] [--workers N]
  *
- * Tasks lie under `queue/todo/`; who takes one moves it to `queue/done/` in the transaction in which its result is written, so that nobody else can.
+ * Tasks are stored under `queue/todo/`. A worker locks one, and moves it to `queue/done/` in the transaction that writes
+ * its result. No other worker can therefore complete it.
  */
 #include <pthread.h>
 
 #include "txns.h"
 
-/* Tasks that a worker looks at for one that nobody holds. */
+/* The number of tasks that a worker scans to find an unlocked one. */
 enum { LOOK_AT = 32, WORKERS_MAX = 64 };
 static const char *todo = "queue/todo/", *after_todo = "queue/todo0";
 static const char *finished = "queue/done/", *after_finished = "queue/done0";
@@ -23,7 +24,7 @@ struct worker {
     long number, done;
 };
 
-/* Does the task under a key, which is locked, in its transaction. */
+/* Runs a task whose key the transaction has locked. */
 static enum outcome do_task(ferrite_txn *txn, ferrite_bytes task, long input, long worker) {
     char record[64], value[64];
     size_t prefix = strlen(todo);
@@ -33,7 +34,7 @@ static enum outcome do_task(ferrite_txn *txn, ferrite_bytes task, long input, lo
     return is_moved ? TOOK_ONE : AGAIN;
 }
 
-/* Does the first task that nobody else holds. */
+/* Runs the first task that no other worker has locked. */
 static enum outcome take_one(ferrite_txn *txn, const ferrite_pair *pairs, size_t count, long worker) {
     for (size_t at = 0; at < count; at++) {
         ferrite_result *result = CALL(ferrite_txn_get_for_update, txn, pairs[at].key);
@@ -47,7 +48,7 @@ static enum outcome take_one(ferrite_txn *txn, const ferrite_pair *pairs, size_t
         if (!is_read) {
             return AGAIN;
         }
-        /* Somebody else is at it, or was. */
+        /* Skip a task that another worker has locked or completed. */
         if (is_there && !is_taken) {
             return do_task(txn, pairs[at].key, input, worker);
         }
@@ -71,7 +72,7 @@ static void *work(void *user) {
         if (outcome == TOOK_ONE) {
             worker->done += commit(txn);
         } else {
-            /* Freed before its end it is rolled back. */
+            /* Freeing an unfinished transaction rolls it back. */
             ferrite_txn_free(txn);
         }
         if (outcome == NONE_LEFT) {
@@ -80,7 +81,7 @@ static void *work(void *user) {
     }
 }
 
-/* Tasks are added all at once; what an earlier run left is forgotten. */
+/* Adds all tasks in one transaction, and deletes those of an earlier run. */
 static void add(void) {
     char name[64], input[24];
     ferrite_txn *txn = begin(txns, NULL);

@@ -1,4 +1,4 @@
-/* What the examples with transactions share. */
+/* Helpers for the examples that use transactions. */
 #ifndef TXNS_H
 #define TXNS_H
 
@@ -18,7 +18,7 @@ static inline ferrite_txn *begin(const ferrite_txns *txns, const char *options) 
     return txn;
 }
 
-/* Commits and frees a transaction. False if all of it may be tried again. */
+/* Commits and frees a transaction. Returns false if it must be retried from its start. */
 static inline bool commit(ferrite_txn *txn) {
     bool committed = done(CALL(ferrite_txn_commit, txn));
     ferrite_txn_free(txn);
@@ -43,7 +43,7 @@ static inline ferrite_range range(const char *start, const char *end) {
     return (ferrite_range){.start = text(start), .end = text(end)};
 }
 
-/* A number in decimal digits; 0 if there is none. */
+/* Parses a decimal number. Returns 0 if the text is not a number. */
 static inline long number(ferrite_bytes value) {
     char digits[24] = "";
     memcpy(digits, value.data, value.len < sizeof digits - 1 ? value.len : sizeof digits - 1);
@@ -59,7 +59,7 @@ static inline void count_pair(void *count, const ferrite_pair *pair) {
     ++*(long *)count;
 }
 
-/* How many keys a snapshot has in a range. */
+/* Counts the keys of a snapshot in a range. */
 static inline long count_of(const ferrite_snapshot *snapshot, ferrite_range range) {
     long count = 0;
     for_each(ferrite_snapshot_scan(snapshot, &range), count_pair, &count);

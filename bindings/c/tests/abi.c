@@ -1,4 +1,4 @@
-/* Uses every function of the header against a database whose placement driver is at argv[1]. Stops at the first answer that is not as it should be. */
+/* Tests every function of the header against the PD at argv[1]. Exits at the first unexpected result. */
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -23,7 +23,7 @@ static bool equal(ferrite_bytes a, const char *b) {
     return a.len == strlen(b) && memcmp(a.data, b, a.len) == 0;
 }
 
-/* The result of a call, which must have been started without callback. */
+/* Waits for the result of a call that has no callback. */
 static ferrite_result *wait_for(ferrite_call *call) {
     ferrite_result *result = ferrite_call_wait(call);
     CHECK(result != NULL);
@@ -39,7 +39,7 @@ static ferrite_result *wait_for(ferrite_call *call) {
         wait_for(call_);                         \
     })
 
-/* The call is done without failure; its result is not wanted. */
+/* Checks that the call succeeded, and frees its result. */
 static void done(ferrite_result *result) {
     if (ferrite_result_class(result) != FERRITE_CLASS_OK) {
         fprintf(stderr, "%s (%s)\n", ferrite_result_message(result), ferrite_result_hint(result));
@@ -70,7 +70,7 @@ static void value_is(ferrite_result *result, const char *wanted) {
     ferrite_result_free(result);
 }
 
-/* The text begins one of its lines so. */
+/* Checks that the result's text has a line with this prefix. */
 static void told(ferrite_result *result, const char *line) {
     ferrite_bytes value;
     CHECK(ferrite_result_value(result, &value));
@@ -285,7 +285,7 @@ static void faults(const char *endpoint) {
     fails(RUN(ferrite_raw_connect, NULL, NULL), FERRITE_CLASS_CONFIGURATION);
     fails(RUN(ferrite_raw_connect, endpoint, "speed=high"), FERRITE_CLASS_CONFIGURATION);
     fails(RUN(ferrite_txns_connect, endpoint, "deadline=\xff"), FERRITE_CLASS_CONFIGURATION);
-    /* NULL where a handle is wanted is told, not a crash. */
+    /* A NULL handle causes an error, not a crash. */
     fails(RUN(ferrite_raw_get, NULL, text("k")), FERRITE_CLASS_INTERNAL);
     CHECK(ferrite_raw_scan(NULL, NULL) == NULL && ferrite_txns_snapshot(NULL, 1) == NULL);
     fails(RUN(ferrite_txn_start, NULL), FERRITE_CLASS_INTERNAL);
@@ -302,7 +302,7 @@ static void faults(const char *endpoint) {
 
 int main(int argc, char **argv) {
     CHECK(argc == 2);
-    /* A panic's text would go to standard error; only the one for NULL is expected. */
+    /* Panic messages go to standard error. Only the one about NULL is expected. */
     ferrite_result *connected = RUN(ferrite_raw_connect, argv[1], "deadline=10s,keyspace=DEFAULT");
     ferrite_raw *raw = ferrite_result_take_raw(connected);
     CHECK(raw != NULL);

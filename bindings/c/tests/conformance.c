@@ -1,4 +1,5 @@
-/* The runner of the conformance suite: operations come on standard input, see bindings/conformance/src/protocol.rs. Calls end by callbacks. */
+/* The conformance runner. It reads operations from standard input; see bindings/conformance/src/protocol.rs.
+ * Calls complete through callbacks. */
 #define _POSIX_C_SOURCE 200809L
 #include <pthread.h>
 #include <stdarg.h>
@@ -10,14 +11,14 @@
 
 enum { PARTS_MAX = 32 };
 
-/* A line in parts. */
+/* A parsed request. */
 struct line {
     char *id, *operation;
     char *names[PARTS_MAX], *values[PARTS_MAX];
     size_t count;
 };
 
-/* What a name of the case stands for; one of the pointers is set. */
+/* A handle and its name in the case. One of the pointers is set. */
 struct held {
     struct held *next;
     char *name;
@@ -28,22 +29,23 @@ struct held {
     ferrite_watch *watch;
 };
 
-/* An operation under way. */
+/* An operation in flight. */
 struct operation {
     struct operation *next;
     char *id;
     ferrite_call *call;
-    /* The name under which what it opens is kept. */
+    /* The name for the handle that it returns. */
     char *as;
     bool is_swap, is_ttl, is_batch;
-    /* A scan: pairs so far, and after how many it is given up. */
+    /* For a scan: the number of pairs after which it stops, and the pairs read so far. */
     ferrite_scan *scan;
     size_t stop, found;
     char *pairs;
     size_t pairs_len;
 };
 
-/* All that callbacks and the reader of lines share. Held while a call is started, so that no end can come before the call is listed. */
+/* Protects the state that callbacks share with the main thread. It is held while a call starts, so that the call cannot complete
+ * before it is listed. */
 static pthread_mutex_t guard = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t idle = PTHREAD_COND_INITIALIZER;
 static struct held *handles;
@@ -79,7 +81,7 @@ static uint8_t digit(char digit) {
     return (uint8_t)(digit <= '9' ? digit - '0' : digit - 'a' + 10);
 }
 
-/* Bytes of the first `len` digits; the caller frees them. */
+/* Decodes the first `len` hexadecimal digits. The caller frees the bytes. */
 static ferrite_bytes unhex(const char *text, size_t len) {
     uint8_t *data = must(malloc(len / 2 + 1));
     for (size_t at = 0; at + 1 < len; at += 2) {
@@ -103,7 +105,7 @@ static void hex(FILE *to, ferrite_bytes bytes) {
     }
 }
 
-/* Items of a list parted by commas. */
+/* Counts the items of a comma-separated list. */
 static size_t items(const char *text) {
     size_t count = text != NULL && *text != '\0';
     for (; text != NULL && *text != '\0'; text++) {
@@ -137,7 +139,7 @@ static ferrite_pair *pairs(const struct line *line, size_t *count) {
     return pairs;
 }
 
-/* One answer; the lock is held. */
+/* Prints one response. The caller holds the lock. */
 static void say(const char *id, const char *format, ...) {
     va_list arguments;
     printf("%s ", id);
@@ -177,7 +179,7 @@ static void forget(const char *name) {
     }
 }
 
-/* A new thing under a name, in the place of the old. */
+/* Adds an entry for a handle, and frees any earlier handle of that name. */
 static struct held *keep(const char *name) {
     forget(name);
     struct held *held = must(calloc(1, sizeof *held));
@@ -213,7 +215,7 @@ static void tell_failure(struct operation *operation, ferrite_result *result) {
     fflush(stdout);
 }
 
-/* `before` is how many were told before. */
+/* Prints pairs. `before` is the number of pairs that were already printed. */
 static void tell_pairs(FILE *to, const ferrite_pair *pairs, size_t count, size_t before) {
     for (size_t at = 0; at < count; at++) {
         fputs(before + at == 0 ? "" : ",", to);
@@ -278,7 +280,7 @@ static void tell(struct operation *operation, ferrite_result *result) {
 
 static void done(void *user, ferrite_result *result);
 
-/* Remembers a page as text. */
+/* Appends a page to the scan's text. Returns true if the scan has ended. */
 static bool add_page(struct operation *operation, ferrite_result *result) {
     size_t count, len;
     char *text;
@@ -299,7 +301,7 @@ static bool add_page(struct operation *operation, ferrite_result *result) {
     return is_end;
 }
 
-/* The end of every call. */
+/* The callback of every call. */
 static void done(void *user, ferrite_result *result) {
     struct operation *operation = user;
     pthread_mutex_lock(&guard);
@@ -331,7 +333,7 @@ static void done(void *user, ferrite_result *result) {
     ferrite_result_free(result);
 }
 
-/* The parts of a line that operations take. */
+/* The decoded arguments of a request. */
 struct arguments {
     ferrite_bytes key, value, start, end, expected, wanted;
     ferrite_bytes *keys;
@@ -358,7 +360,7 @@ static void drop_all(struct arguments *with) {
     free(with->keys), free(with->pairs);
 }
 
-/* Starts a call of a raw client; false if there is none of that name. */
+/* Starts a call on a raw client. Returns false if the verb is unknown. */
 static bool start_raw(struct operation *o, const ferrite_raw *raw, const char *verb, const struct line *line, const struct arguments *with) {
     uint64_t ttl = number(line, "ttl_ms");
     if (strcmp(verb, "get") == 0) {
@@ -436,7 +438,7 @@ static bool start_txn(struct operation *o, const ferrite_txn *txn, const char *v
     return true;
 }
 
-/* Starts a call of what the name of the case stands for. */
+/* Starts a call on a raw client, snapshot or transaction. */
 static bool start_on(struct operation *operation, const struct held *on, const char *verb, const struct line *line) {
     struct arguments with = arguments_of(line);
     bool known = on->raw        ? start_raw(operation, on->raw, verb, line, &with)
@@ -469,7 +471,7 @@ static void start_watch(struct operation *operation, const struct held *on, cons
     drop(start), drop(end);
 }
 
-/* Starts what the line wants; false if the runner does not know it. The lock is held. */
+/* Starts the requested operation. Returns false if it is unknown. The caller holds the lock. */
 static bool start(struct operation *operation, const struct line *line) {
     const char *as = get(line, "as"), *dot = strchr(line->operation, '.');
     const struct held *on = find(get(line, "on"));
@@ -510,7 +512,7 @@ static bool start(struct operation *operation, const struct line *line) {
     return true;
 }
 
-/* The text is there at once. */
+/* Prints the metrics, which are available immediately. */
 static void tell_metrics(const char *id, const struct held *on) {
     ferrite_bytes text;
     ferrite_result *result = on->raw != NULL ? ferrite_raw_metrics(on->raw) : ferrite_txns_metrics(on->txns);

@@ -1,5 +1,5 @@
-/* Load for `cargo xtask bench clients` and `cargo xtask bindings soak`; what it does is said in bindings/conformance/src/load.rs. Callbacks carry the
- * bench, waiting threads the soak.
+/* The load generator for `cargo xtask bench clients` and `cargo xtask bindings soak`.
+ * bindings/conformance/src/load.rs describes it. The benchmark uses callbacks, and the soak test uses blocking threads.
  *
  *   load ENDPOINTS KEYSPACE MODE IN_FLIGHT AMOUNT PREFIX
  */
@@ -14,7 +14,7 @@
 #include "ferrite_client.h"
 
 enum { KEYS = 10000, PAIRS = 100, SLOTS = 8, VALUE_BYTES = 100, KEY_MAX = 128, VALUE_MAX = 192 };
-/* Of each round of the soak's operations. */
+/* The mix of operations in each round of the soak test. */
 enum { ROUND = 50, GETS = 45, PUTS_END = GETS + 4 };
 
 static ferrite_raw *raw;
@@ -48,7 +48,7 @@ static ferrite_result *wait_for(ferrite_call *call) {
     return result;
 }
 
-/* ---- The bench: calls as fast as they come, measured after a warm-up of half the time. */
+/* ---- The benchmark makes calls as fast as possible. It measures after a warm-up of half the duration. */
 
 static atomic_bool is_over;
 static atomic_int epoch;
@@ -56,7 +56,7 @@ static pthread_mutex_t guard = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t ended = PTHREAD_COND_INITIALIZER;
 static int working;
 
-/* One call after the other. */
+/* A worker makes one call at a time. */
 struct worker {
     int number, worker, seen, step;
     char mode;
@@ -66,7 +66,7 @@ struct worker {
     size_t count, room, failures;
 };
 
-/* Keys, made before: what the loop itself takes is no call's. */
+/* The keys are generated in advance, so that their cost is not measured. */
 static char keys_of_all[KEYS][KEY_MAX];
 static char (*pairs_of_workers)[PAIRS][2][KEY_MAX];
 
@@ -104,7 +104,7 @@ static void next(struct worker *worker) {
     }
 }
 
-/* The rest of a transaction, call by call; false if it is over. */
+/* Starts the next call of a transaction. Returns false if the transaction has ended. */
 static bool transact(struct worker *worker, ferrite_result *result) {
     if (ferrite_result_class(result) != FERRITE_CLASS_OK) {
         return false;
@@ -189,7 +189,7 @@ static void bench(char mode, int in_flight, double seconds) {
     free(all);
 }
 
-/* ---- The soak: operations whose every answer is checked against what the thread did before. */
+/* ---- The soak test checks every result against the worker's earlier writes. */
 
 static atomic_ulong begun_operations, undetermined, failed_operations;
 static unsigned long operations;
@@ -204,7 +204,7 @@ static void must_be(const char *key, ferrite_result *result, const char *wanted)
     }
 }
 
-/* Adds one to both keys of a pair in a transaction; gives its class. */
+/* Increments both keys of a pair in a transaction, and returns the result's class. */
 static ferrite_class count_up(const char *pair, unsigned long count) {
     ferrite_call *call;
     ferrite_txns_begin(txns, NULL, NULL, NULL, &call);
@@ -282,7 +282,7 @@ static void *soak_worker(void *argument) {
             count += class == FERRITE_CLASS_OK;
         }
         if (class == FERRITE_CLASS_UNDETERMINED) {
-            /* A write that may still come: its keys are not looked at again. */
+            /* The write may still be applied, so its keys are not used again. */
             atomic_fetch_add(&undetermined, 1);
             if (kind < PUTS_END) {
                 generations[slot]++;

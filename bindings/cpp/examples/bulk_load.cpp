@@ -1,4 +1,4 @@
-// Loads many pairs as fast as the cluster takes them, a few batches in flight, with a bar of progress.
+// Loads many pairs with several batches in flight, and shows a progress bar.
 //
 //     bulk_load [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--pairs N]
 #include <algorithm>
@@ -13,7 +13,7 @@ namespace {
 constexpr long batch_size = 512;
 constexpr std::size_t in_flight = 8;
 
-/// Pairs and the call that puts them.
+/// A batch of pairs, and the call that writes them.
 class batch {
 public:
     batch(ferrite::raw_client& client, long first, long end) : client_(client) {
@@ -26,14 +26,14 @@ public:
         call_.emplace(client_.batch_put(pairs_));
     }
 
-    /// Waits until it is put; gives how many pairs that are.
+    /// Waits until the batch is written, and returns its number of pairs.
     long finish() {
         for (;;) {
             ferrite::result<ferrite::done> put = call_->get();
             if (put) {
                 return static_cast<long>(pairs_.size());
             }
-            // Putting the same again does no harm, so an unknown outcome may be tried again too.
+            // A put is idempotent, so an unknown outcome can be retried too.
             if (!put.error().retryable && put.error().kind != ferrite::kind::undetermined) {
                 throw ferrite::failed(put.error());
             }

@@ -1,4 +1,4 @@
-// What the longer examples share: flags, and trying again what may be tried again.
+// Helpers for the longer examples: flags, number formats and checks.
 #pragma once
 
 #include <ferrite/client.hpp>
@@ -12,7 +12,7 @@
 
 namespace example {
 
-/// Flags as `--name value`: where the cluster is, the files for TLS if it has that, and the numbers of the program.
+/// Parses `--name value` flags: the cluster's address, the optional TLS files, and the program's numeric parameters.
 class flags {
 public:
     flags(int count, char* arguments[], std::map<std::string, long> numbers) : numbers_(std::move(numbers)) {
@@ -35,7 +35,7 @@ public:
     const std::string& pd() const { return texts_.at("--pd"); }
     long number(const std::string& name) const { return numbers_.at(name); }
 
-    /// Options of a client.
+    /// Returns the client options.
     std::string options() const {
         std::string options = "deadline=20s";
         for (const char* file : {"ca", "cert", "key"}) {
@@ -60,20 +60,20 @@ private:
     std::map<std::string, long> numbers_;
 };
 
-/// A number in decimal digits; 0 if there is none.
+/// Parses a decimal number. Returns 0 if the text is not a number.
 inline long number(std::string_view digits) {
     long number = 0;
     std::from_chars(digits.data(), digits.data() + digits.size(), number);
     return number;
 }
 
-/// A number with zeros before it, so that keys lie in the order of their numbers.
+/// Pads a number with leading zeros, so that keys sort in numeric order.
 inline std::string digits(long number, std::size_t width) {
     std::string digits = std::to_string(number);
     return std::string(width - std::min(width, digits.size()), '0') + digits;
 }
 
-/// Removes a range in a transaction.
+/// Deletes the keys of a range in a transaction.
 inline void remove_all(ferrite::transaction& txn, const ferrite::range& range) {
     txn.scan(range)
         .for_each([&](ferrite::pair_view pair) {

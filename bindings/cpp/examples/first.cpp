@@ -1,4 +1,4 @@
-// The first program: `first [ENDPOINTS]`.
+// A minimal program: `first [ENDPOINTS]`.
 #include <ferrite/client.hpp>
 #include <iostream>
 

@@ -1,4 +1,4 @@
-// An inventory with pessimistic locks: many buyers on threads, no item sold twice.
+// An inventory with pessimistic locks. Concurrent buyers never buy the same item twice.
 //
 //     inventory [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--stock N] [--buyers N]
 #include <algorithm>
@@ -14,17 +14,17 @@ namespace {
 constexpr std::array<const char*, 2> items = {"inventory/apples", "inventory/pears"};
 const ferrite::range sold = {.start = "inventory/sold/", .end = "inventory/sold0"};
 
-/// One of each item, or none.
+/// Buys one of each item, or nothing.
 bool try_to_buy(ferrite::txn_client& txns, long buyer) {
     ferrite::transaction txn = txns.begin("pessimistic").get().value();
     std::array<long, items.size()> stock{};
-    // In one order, so that buyers do not wait for each other in a circle.
+    // All buyers lock the items in the same order, which prevents deadlocks.
     for (std::size_t at = 0; at < items.size(); at++) {
         auto found = txn.get_for_update(items[at]).get().value();
         stock[at] = found ? example::number(*found) : 0;
     }
     if (*std::min_element(stock.begin(), stock.end()) == 0) {
-        // Destroyed before its end it is rolled back.
+        // Destroying an unfinished transaction rolls it back.
         return false;
     }
     for (std::size_t at = 0; at < items.size(); at++) {
@@ -35,7 +35,7 @@ bool try_to_buy(ferrite::txn_client& txns, long buyer) {
     return true;
 }
 
-/// Tried again while others are in the way.
+/// Retries a purchase after conflicts with other buyers.
 bool buy(ferrite::txn_client& txns, long buyer) {
     for (;;) {
         try {
@@ -48,7 +48,7 @@ bool buy(ferrite::txn_client& txns, long buyer) {
     }
 }
 
-/// What an earlier run sold is forgotten.
+/// Resets the stock, and deletes the sales of an earlier run.
 void fill(ferrite::txn_client& txns, long stock) {
     ferrite::transaction txn = txns.begin().get().value();
     example::remove_all(txn, sold);

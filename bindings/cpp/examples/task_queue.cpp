@@ -1,8 +1,10 @@
-// A queue of tasks for many workers, in transactions: each task is done once, also if a worker dies in the middle. Workers are coroutines.
+// A transactional task queue for many workers. Each task completes exactly once, even if a worker crashes.
+// The workers are coroutines.
 //
 //     task_queue [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--tasks N] [--workers N]
 //
-// Tasks lie under `queue/todo/`; who takes one moves it to `queue/done/` in the transaction in which its result is written, so that nobody else can.
+// Tasks are stored under `queue/todo/`. A worker locks one, and moves it to `queue/done/` in the transaction that writes
+// its result. No other worker can therefore complete it.
 #include <set>
 #include <vector>
 
@@ -13,7 +15,7 @@ namespace {
 const ferrite::range todo = {.start = "queue/todo/", .end = "queue/todo0"};
 const ferrite::range finished = {.start = "queue/done/", .end = "queue/done0"};
 
-/// Does the first task that nobody else holds; false if none is left.
+/// Runs the first task that no other worker has locked. Returns false if the queue is empty.
 ferrite::task<bool> take_one(ferrite::txn_client& txns, long worker) {
     auto txn = (co_await txns.begin("pessimistic,lock-wait=no")).value();
     auto scan = txn.scan({.start = todo.start, .end = todo.end, .limit = 32});
@@ -21,7 +23,7 @@ ferrite::task<bool> take_one(ferrite::txn_client& txns, long worker) {
     for (ferrite::pair_view pair : page) {
         auto locked = co_await txn.get_for_update(pair.key);
         if (!locked && (locked.error().kind == ferrite::kind::locked || locked.error().kind == ferrite::kind::conflict)) {
-            // Somebody else is at it.
+            // Another worker has locked this task.
             continue;
         }
         auto task = std::move(locked).value();
@@ -51,7 +53,7 @@ ferrite::task<ferrite::done> work(ferrite::txn_client& txns, long worker) {
     co_return {};
 }
 
-/// Tasks are added all at once; what an earlier run left is forgotten.
+/// Adds all tasks in one transaction, and deletes those of an earlier run.
 void add(ferrite::txn_client& txns, long tasks) {
     auto txn = txns.begin().get().value();
     example::remove_all(txn, todo);

@@ -1,4 +1,5 @@
-// The runner of the conformance suite: operations come on standard input, see bindings/conformance/src/protocol.rs. Each is a coroutine.
+// The conformance runner. It reads operations from standard input; see bindings/conformance/src/protocol.rs.
+// Each operation runs as a coroutine.
 #include <ferrite/client.hpp>
 
 #include <condition_variable>
@@ -15,13 +16,13 @@ using handle = std::variant<std::shared_ptr<ferrite::raw_client>, std::shared_pt
                             std::shared_ptr<ferrite::snapshot>, std::shared_ptr<ferrite::transaction>,
                             std::shared_ptr<ferrite::watch>>;
 
-// `for (auto pair : client.batch_get(keys).get().value())` must not look into a result that is gone.
+// `for (auto pair : client.batch_get(keys).get().value())` must not refer to a destroyed result.
 using fleeting = ferrite::result<ferrite::pairs>;
 static_assert(std::is_same_v<decltype(std::declval<fleeting>().value()), ferrite::pairs>);
 static_assert(std::is_same_v<decltype(*std::declval<fleeting>()), ferrite::pairs>);
 static_assert(std::is_same_v<decltype(std::declval<fleeting>().error()), ferrite::error>);
 
-// What has run out must not live for ever.
+// A negative TTL must not disable expiry.
 static_assert(ferrite::detail::life(std::chrono::seconds(-1)) == 1 && ferrite::detail::life({}) == 0);
 
 std::mutex guard;
@@ -67,7 +68,7 @@ std::string get(const line& line, const std::string& name) {
     return found == line.end() ? "" : found->second;
 }
 
-// The parts of a line that operations take.
+// The decoded arguments of a request.
 struct arguments {
     std::string key, value, start, end, expected, wanted;
     bool has_expected, has_wanted;
@@ -148,7 +149,7 @@ std::string told(const ferrite::error& error) {
            hex(error.hint) + " message=" + hex(error.message);
 }
 
-// A coroutine that nobody waits for.
+// A detached coroutine, whose result is not awaited.
 struct detached {
     struct promise_type {
         detached get_return_object() { return {}; }
@@ -159,7 +160,7 @@ struct detached {
     };
 };
 
-// Whether the operation may be answered now; counts it.
+// Counts an operation as in flight.
 void begun() {
     std::lock_guard lock(guard);
     under_way++;
@@ -176,7 +177,7 @@ void ended(const std::string& id, const std::string& text) {
     idle.notify_all();
 }
 
-// Answers when the call ends; `keep` is what is done with its value before.
+// Responds when the call completes. `keep` consumes its value, and returns the text of the response.
 template <class T, class F>
 detached answer(std::string id, ferrite::call<T> call, F keep) {
     begun();
@@ -230,7 +231,7 @@ detached answer_scan(std::string id, ferrite::scan scan, std::size_t stop) {
     ended(id, " ok pairs=" + text);
 }
 
-// Blocks. Leaves the scan after so many pairs, and reads on.
+// Blocks while it reads a scan in two loops. The first one stops after `leave` pairs.
 std::string left(ferrite::scan scan, std::size_t leave) {
     std::string text;
     std::size_t count = 0;
@@ -254,7 +255,7 @@ struct destroyed {
         std::suspend_always final_suspend() noexcept { return {}; }
         void return_void() {}
         void unhandled_exception() { std::terminate(); }
-        // Its memory stays, and begins with the function that resumes it.
+        // The frame is not freed. It starts with the pointer to its resume function, which is replaced with one that aborts.
         void operator delete(void* frame) { *static_cast<void (**)(void*)>(frame) = [](void*) { std::abort(); }; }
     };
     std::coroutine_handle<> coroutine;

@@ -1,4 +1,5 @@
-// Load for `cargo xtask bench clients` and `cargo xtask bindings soak`; what it does is said in bindings/conformance/src/load.rs. Coroutines carry both.
+// The load generator for `cargo xtask bench clients` and `cargo xtask bindings soak`.
+// bindings/conformance/src/load.rs describes it. Both modes use coroutines.
 //
 //   load ENDPOINTS KEYSPACE MODE IN_FLIGHT AMOUNT PREFIX
 #include <ferrite/client.hpp>
@@ -16,7 +17,7 @@ namespace {
 
 constexpr int keys = 10'000;
 constexpr std::size_t slots = 8;
-// Of each round of the soak's operations.
+// The mix of operations in each round of the soak test.
 constexpr unsigned long operations_a_round = 50, gets = 45, puts_end = gets + 4;
 const std::string filling(100, 'v');
 
@@ -28,7 +29,7 @@ double now(clockid_t clock) {
 
 void nap(double seconds) { std::this_thread::sleep_for(std::chrono::duration<double>(seconds)); }
 
-// A coroutine that nobody waits for.
+// A detached coroutine, whose result is not awaited.
 struct detached {
     struct promise_type {
         detached get_return_object() { return {}; }
@@ -45,7 +46,7 @@ struct clients {
     std::string prefix;
 };
 
-// The bench: calls as fast as they come, measured after a warm-up of half the time.
+// The benchmark makes calls as fast as possible. It measures after a warm-up of half the duration.
 
 struct bench_state {
     std::atomic<bool> is_over{false};
@@ -59,7 +60,7 @@ struct samples {
     int seen = 0;
 };
 
-// All keys, made before: what the loop itself takes is no call's.
+// The keys are generated in advance, so that their cost is not measured.
 std::vector<std::string> all_keys(const std::string& prefix) {
     std::vector<std::string> all;
     for (int number = 0; number < keys; number++) {
@@ -126,7 +127,7 @@ void bench(const clients& with, char mode, int in_flight, double seconds) {
                 used, all.empty() ? 0 : all[all.size() / 2], all.empty() ? 0 : all[all.size() * 99 / 100], failures);
 }
 
-// The soak: operations whose every answer is checked against what the coroutine did before.
+// The soak test checks every result against the worker's earlier writes.
 
 struct soak_state {
     unsigned long operations;
@@ -141,7 +142,7 @@ void must_be(const std::string& key, const std::optional<ferrite::value>& found,
     }
 }
 
-// Adds one to both keys of a pair in a transaction.
+// Increments both keys of a pair in a transaction.
 ferrite::task<std::optional<ferrite::error>> count_up(const clients& with, std::string pair, unsigned long count) {
     auto txn = co_await with.txns.begin();
     if (!txn) {
@@ -192,7 +193,7 @@ detached soak_worker(const clients& with, soak_state& state, int worker) {
             count += !error;
         }
         if (error && error->kind == ferrite::kind::undetermined) {
-            // A write that may still come: its keys are not looked at again.
+            // The write may still be applied, so its keys are not used again.
             state.undetermined++;
             if (kind < puts_end) {
                 generations[slot]++;

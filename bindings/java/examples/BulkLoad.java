@@ -13,7 +13,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Semaphore;
 
 /**
- * Loads many pairs as fast as the cluster takes them, a few batches in flight with futures, with a bar of progress.
+ * Loads many pairs with several batches in flight, and shows a progress bar. It uses futures.
  *
  * <pre>java -cp ferrite-client.jar BulkLoad.java [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--pairs N]</pre>
  */
@@ -44,10 +44,10 @@ public final class BulkLoad {
         return batch;
     }
 
-    /** Puts a batch, again and again while that may help. */
+    /** Writes a batch, and retries after transient errors. */
     private CompletableFuture<Void> put(List<Pair> batch) {
         return client.batchPutAsync(batch).exceptionallyCompose(error -> {
-            // Putting the same again does no harm, so an unknown outcome may be tried again too.
+            // A put is idempotent, so an unknown outcome can be retried too.
             boolean again = error instanceof FerriteException failed && (failed.isRetryable() || failed.kind() == Kind.UNDETERMINED);
             return again ? put(batch) : CompletableFuture.failedFuture(error);
         });
@@ -61,7 +61,7 @@ public final class BulkLoad {
             room.acquire();
             puts.add(put(batch).whenComplete((put, error) -> room.release()).thenRun(() -> show(batch.size())));
         }
-        // Fails as the first of them that failed.
+        // This throws if any batch has failed.
         CompletableFuture.allOf(puts.toArray(CompletableFuture[]::new)).join();
         System.err.println();
     }

@@ -17,7 +17,7 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 
 /**
- * An inventory with pessimistic locks: many buyers, no item sold twice.
+ * An inventory with pessimistic locks. Concurrent buyers never buy the same item twice.
  *
  * <pre>java -cp ferrite-client.jar Inventory.java [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--stock N] [--buyers N]</pre>
  */
@@ -33,7 +33,7 @@ public final class Inventory {
         return value == null ? 0 : Integer.parseInt(new String(value, StandardCharsets.UTF_8));
     }
 
-    /** What an earlier run sold is forgotten. */
+    /** Resets the stock, and deletes the sales of an earlier run. */
     private static void fill(TxnClient txns, int stock) throws Exception {
         txns.transaction(Options.none(), txn -> {
             try (Scan sold = txn.scan(SOLD)) {
@@ -48,7 +48,7 @@ public final class Inventory {
         });
     }
 
-    /** One of each item, or none; tried again when others were in the way. */
+    /** Buys one of each item, or nothing. Retries after conflicts with other buyers. */
     private static boolean buy(TxnClient txns, int buyer) throws Exception {
         while (true) {
             try {
@@ -63,7 +63,7 @@ public final class Inventory {
 
     private static boolean buy(Transaction txn, int buyer) throws FerriteException {
         List<Integer> stock = new ArrayList<>();
-        // In one order, so that buyers do not wait for each other in a circle.
+        // All buyers lock the items in the same order, which prevents deadlocks.
         for (byte[] item : ITEMS) {
             stock.add(number(txn.getForUpdate(item)));
         }
@@ -77,7 +77,7 @@ public final class Inventory {
         return true;
     }
 
-    /** How many are sold, after a look at what is left. */
+    /** Returns the number of sales, and checks it against the remaining stock. */
     private static int check(TxnClient txns, int stock) throws FerriteException {
         int sold = 0;
         try (Snapshot snapshot = txns.snapshot(); Scan scan = snapshot.scan(SOLD)) {

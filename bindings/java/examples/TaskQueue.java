@@ -20,12 +20,12 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 
 /**
- * A queue of tasks for many workers, in transactions: each task is done once, also if a worker dies in the middle.
+ * A transactional task queue for many workers. Each task completes exactly once, even if a worker crashes.
  *
  * <pre>java -cp ferrite-client.jar TaskQueue.java [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--tasks N] [--workers N]</pre>
  *
- * Tasks lie under {@code queue/todo/}; who takes one moves it to {@code queue/done/} in the transaction in which its result is written, so that nobody
- * else can.
+ * Tasks are stored under {@code queue/todo/}. A worker locks one, and moves it to {@code queue/done/} in the transaction
+ * that writes its result. No other worker can therefore complete it.
  */
 public final class TaskQueue {
     private static final String TODO = "queue/todo/";
@@ -40,13 +40,13 @@ public final class TaskQueue {
         return new String(bytes, StandardCharsets.UTF_8);
     }
 
-    /** All keys that begin so. */
+    /** Selects the keys that start with a prefix. */
     private static ScanOptions under(String prefix) {
         int last = prefix.length() - 1;
         return ScanOptions.range(bytes(prefix), bytes(prefix.substring(0, last) + (char) (prefix.charAt(last) + 1)));
     }
 
-    /** Tasks are added all at once; what an earlier run left is forgotten. */
+    /** Adds all tasks in one transaction, and deletes those of an earlier run. */
     private static void add(TxnClient txns, int tasks) throws Exception {
         txns.transaction(Options.none(), txn -> {
             for (String prefix : List.of(TODO, DONE)) {
@@ -65,7 +65,7 @@ public final class TaskQueue {
         });
     }
 
-    /** Does the first task that nobody else holds; false if none is left. */
+    /** Runs the first task that no other worker has locked. Returns false if the queue is empty. */
     private static boolean takeOne(Transaction txn, int worker) throws FerriteException {
         boolean isEmpty = true;
         try (Scan scan = txn.scan(under(TODO).withLimit(32))) {
@@ -84,7 +84,7 @@ public final class TaskQueue {
         return !isEmpty;
     }
 
-    /** A task that is now ours; null if somebody else is at it, or was. */
+    /** Locks and reads a task. Returns null if another worker has locked or completed it. */
     private static byte[] lock(Transaction txn, byte[] key) throws FerriteException {
         try {
             return txn.getForUpdate(key);

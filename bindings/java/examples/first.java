@@ -4,7 +4,7 @@ import io.ferrite.client.Scan;
 import io.ferrite.client.ScanOptions;
 import java.time.Duration;
 
-/** The first program: {@code java -cp ferrite-client.jar first.java [ENDPOINTS]}. */
+/** A minimal program: {@code java -cp ferrite-client.jar first.java [ENDPOINTS]}. */
 public final class first {
     public static void main(String[] args) throws Exception {
         String endpoints = args.length > 0 ? args[0] : "127.0.0.1:2379";

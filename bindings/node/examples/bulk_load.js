@@ -1,5 +1,5 @@
 'use strict'
-// Loads many pairs as fast as the cluster takes them, a few batches in flight, with a bar of progress.
+// Loads many pairs with several batches in flight, and shows a progress bar.
 //
 //   bulk_load.js [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--pairs N]
 const { parseArgs } = require('node:util')
@@ -15,13 +15,13 @@ function* batches(pairs) {
   }
 }
 
-/** Puts a batch, again and again while that may help. */
+/** Writes a batch, and retries after transient errors. */
 async function put(client, batch) {
   for (;;) {
     try {
       return await client.batchPut(batch)
     } catch (error) {
-      // Putting the same again does no harm, so an unknown outcome may be tried again too.
+      // A put is idempotent, so an unknown outcome can be retried too.
       if (!error.retryable && error.kind !== 'undetermined') throw error
     }
   }
@@ -33,7 +33,7 @@ async function main({ pd = '127.0.0.1:2379', ca, cert, key, pairs: wanted = '200
   await client.deleteRange('bulk/', 'bulk0')
   const begun = performance.now()
   let done = 0
-  // All loaders take from one source: as many batches are in flight as there are loaders.
+  // All loaders share one iterator, and each has one batch in flight.
   const source = batches(pairs)
   const load = async () => {
     for (const batch of source) {

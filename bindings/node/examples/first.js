@@ -1,5 +1,5 @@
 'use strict'
-// The first program: `first.js [ENDPOINTS]`.
+// A minimal program: `first.js [ENDPOINTS]`.
 const { RawClient } = require('ferrite-client')
 
 async function main(endpoints = '127.0.0.1:2379') {

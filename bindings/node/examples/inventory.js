@@ -1,5 +1,5 @@
 'use strict'
-// An inventory with pessimistic locks: many buyers, no item sold twice.
+// An inventory with pessimistic locks. Concurrent buyers never buy the same item twice.
 //
 //   inventory.js [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--stock N] [--buyers N]
 const { parseArgs } = require('node:util')
@@ -8,7 +8,7 @@ const { TxnClient } = require('ferrite-client')
 const ITEMS = ['inventory/apples', 'inventory/pears']
 const SOLD = { start: 'inventory/sold/', end: 'inventory/sold0' }
 
-/** What an earlier run sold is forgotten. */
+/** Resets the stock, and deletes the sales of an earlier run. */
 function fill(txns, stock) {
   return txns.transaction(async (txn) => {
     for await (const [key] of txn.scan({ ...SOLD, keysOnly: true })) await txn.delete(key)
@@ -16,13 +16,13 @@ function fill(txns, stock) {
   })
 }
 
-/** One of each item, or none; tried again when others were in the way. */
+/** Buys one of each item, or nothing. Retries after conflicts with other buyers. */
 async function buy(txns, buyer) {
   for (;;) {
     try {
       return await txns.transaction(async (txn) => {
         const stock = []
-        // In one order, so that buyers do not wait for each other in a circle.
+        // All buyers lock the items in the same order, which prevents deadlocks.
         for (const item of ITEMS) stock.push(Number((await txn.getForUpdate(item)) ?? 0))
         if (Math.min(...stock) === 0) return false
         for (const [at, item] of ITEMS.entries()) await txn.put(item, String(stock[at] - 1))

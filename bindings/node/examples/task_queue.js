@@ -1,16 +1,17 @@
 'use strict'
-// A queue of tasks for many workers, in transactions: each task is done once, also if a worker dies in the middle.
+// A transactional task queue for many workers. Each task completes exactly once, even if a worker crashes.
 //
 //   task_queue.js [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--tasks N] [--workers N]
 //
-// Tasks lie under `queue/todo/`; who takes one moves it to `queue/done/` in the transaction in which its result is written, so that nobody else can.
+// Tasks are stored under `queue/todo/`. A worker locks one, and moves it to `queue/done/` in the transaction that writes
+// its result. No other worker can therefore complete it.
 const { parseArgs } = require('node:util')
 const { TxnClient } = require('ferrite-client')
 
 const TODO = { start: 'queue/todo/', end: 'queue/todo0' }
 const DONE = { start: 'queue/done/', end: 'queue/done0' }
 
-/** Tasks are added all at once; what an earlier run left is forgotten. */
+/** Adds all tasks in one transaction, and deletes those of an earlier run. */
 function add(txns, tasks) {
   return txns.transaction(async (txn) => {
     for (const range of [TODO, DONE]) for await (const [key] of txn.scan({ ...range, keysOnly: true })) await txn.delete(key)
@@ -18,7 +19,7 @@ function add(txns, tasks) {
   })
 }
 
-/** A task that is now ours; undefined if somebody else is at it, or was. */
+/** Locks and reads a task. Returns undefined if another worker has locked or completed it. */
 async function lock(txn, key) {
   try {
     return await txn.getForUpdate(key)
@@ -27,7 +28,7 @@ async function lock(txn, key) {
   }
 }
 
-/** Does the first task that nobody else holds; false if none is left. */
+/** Runs the first task that no other worker has locked. Returns false if the queue is empty. */
 async function takeOne(txn, worker) {
   let isEmpty = true
   for await (const [key] of txn.scan({ ...TODO, limit: 32, keysOnly: true })) {

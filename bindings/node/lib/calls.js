@@ -1,18 +1,18 @@
 'use strict'
-// Starts calls, and hands their ends to promises. All ends that wait are fetched at once, and calls that are started in one turn of the event loop, one at
-// the end of another, are handed to the library together.
+// Starts calls and settles their promises. All queued results are fetched at once. Calls that are started in the same turn of the
+// event loop are submitted together.
 
 const native = require('../ferrite.node')
 const { Frame, readNumber, writeNumber } = require('./wire')
 const { failure } = require('./errors')
 
-/** Calls under way, by id. */
+/** The calls in flight, by ID. */
 const calls = new Map()
 let last = 0
-/** Keeps the process alive while there are calls: the extension alone does not. */
+/** Keeps the process alive while calls are in flight, which the extension does not do. */
 const alive = setInterval(() => {}, 1 << 30).unref()
 
-/** Where ends are read, unless they are larger. */
+/** The reusable buffer for results. Larger results get a buffer of their own. */
 const page = Buffer.allocUnsafeSlow(1 << 16)
 
 function settle() {
@@ -21,7 +21,7 @@ function settle() {
   else finish(native.take())
 }
 
-/** Hands the ends of calls to their promises. */
+/** Settles the promise of each call in a buffer of frames. */
 function finish(ends, end = ends.length) {
   let at = 0
   while (at < end) {
@@ -41,18 +41,18 @@ function finish(ends, end = ends.length) {
 
 native.open(settle)
 
-/** Operations of this turn, as bindings/core/src/packed reads them; larger ones go alone. */
+/** The operations of this turn, encoded for bindings/core/src/packed. One that does not fit is submitted alone. */
 const together = Buffer.allocUnsafe(1 << 16)
 let length = 0
 
-/** Lets the library begin what was started. */
+/** Submits the batched operations. */
 function handOver() {
   if (length === 0) return
   native.submitAll(together, length)
   length = 0
 }
 
-/** Starts an operation with others, behind all that this turn sets off. */
+/** Adds an operation to the batch that is submitted at the end of this turn. */
 function gather(handle, operation, id, args) {
   const size = 21 + args.size
   if (size > together.length - length) handOver()
@@ -66,13 +66,14 @@ function gather(handle, operation, id, args) {
 }
 
 /**
- * Starts an operation and gives the promise of its answer. An aborted signal cancels the request and rejects with the signal's reason.
+ * Starts an operation and returns a promise of its result. Aborting the signal cancels the request, and rejects the promise with
+ * the signal's reason.
  */
 function start(handle, operation, args, signal) {
   return promise(gather, handle, operation, args, signal)
 }
 
-/** The same for one that has mostly nothing to wait for, and then ends at once. */
+/** Like `start`, but submits the operation now. Use it for operations that usually complete without waiting. */
 function quick(handle, operation, args, signal) {
   return promise(submit, handle, operation, args, signal)
 }
@@ -113,10 +114,10 @@ function promise(begin, handle, operation, args, signal) {
   })
 }
 
-/** Lets handles go with the objects that hold them, for those who do not close them. */
+/** Frees the handle of an object that is garbage collected without having been closed. */
 const handles = new FinalizationRegistry((handle) => native.free(handle))
 
-/** What holds a handle. */
+/** The owner of a native handle. */
 class Held {
   #handle
 
@@ -129,18 +130,18 @@ class Held {
     return this.#handle
   }
 
-  /** Lets the handle go; later calls fail with the kind `closed`. A transaction that has not ended is rolled back. */
+  /** Frees the handle. Later calls fail with the kind `closed`. An unfinished transaction is rolled back. */
   close() {
     if (this.#handle === 0) return
     handles.unregister(this)
-    // Calls that were started before go on.
+    // Calls that were already started must continue.
     handOver()
     native.free(this.#handle)
     this.#handle = 0
   }
 }
 
-/** Handles that are held, for tests of leaks. */
+/** Returns the number of live handles, for leak tests. */
 const held = () => Number(native.handles())
 
 module.exports = { start, quick, Held, held }

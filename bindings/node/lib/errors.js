@@ -1,6 +1,6 @@
 'use strict'
 
-/** A call failed. `kind` is one word, the same in every language; `hint` says what to do about it. */
+/** A call failed. `kind` is the same in every language, and `hint` is advice on how to handle the error. */
 class FerriteError extends Error {
   constructor(kind, message, hint, retryable, key) {
     super(`${message} (hint: ${hint})`)
@@ -13,13 +13,13 @@ class FerriteError extends Error {
   }
 }
 
-/** Kinds by their numbers. */
+/** The error kinds, indexed by status. */
 const kinds = [
   'ok', 'retryable', 'deadline', 'conflict', 'locked', 'deadlock', 'aborted', 'exists', 'undetermined', 'not_found', 'configuration', 'refused',
   'cancelled', 'closed', 'internal', 'too_old',
 ]
 
-/** The error in a frame that says that a call failed. */
+/** Decodes the error in the frame of a failed call. */
 function failure(status, frame) {
   const message = frame.text()
   const hint = frame.text()

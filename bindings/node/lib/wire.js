@@ -1,5 +1,5 @@
 'use strict'
-// Arguments and answers as bytes, as bindings/core/src/packed/codec.rs reads and writes them. Numbers are little-endian.
+// Encodes arguments and decodes results in the format of bindings/core/src/packed/codec.rs. Numbers are little-endian.
 
 const op = {
   rawConnect: 1, txnsConnect: 2, withDeadline: 3, get: 4, put: 5, delete: 6, batchGet: 7, batchPut: 8, batchDelete: 9, deleteRange: 10,
@@ -12,7 +12,7 @@ const changeKinds = ['put', 'delete', 'delete_range', 'ingest']
 
 const HIGH = 2 ** 32
 
-/** Writes a whole number below 2^53 as one of 64 bits: without a BigInt, which costs more than the rest of a call. */
+/** Writes an integer below 2^53 as 64 bits. It avoids a BigInt, which would cost more than the rest of the call. */
 function writeNumber(buffer, value, at) {
   at = buffer.writeUInt32LE(value % HIGH, at)
   return buffer.writeUInt32LE(Math.floor(value / HIGH), at)
@@ -20,14 +20,14 @@ function writeNumber(buffer, value, at) {
 
 const readNumber = (buffer, at) => buffer.readUInt32LE(at) + HIGH * buffer.readUInt32LE(at + 4)
 
-/** What may be given for bytes: a Uint8Array (a Buffer is one) or a string, which stands for its UTF-8. */
+/** Accepts a Uint8Array, which includes a Buffer, or a string, which is encoded as UTF-8. */
 function bytes(value) {
   if (value instanceof Uint8Array) return value
   if (typeof value === 'string') return Buffer.from(value)
   throw new TypeError(`expected a Buffer, a Uint8Array or a string, not ${typeof value}`)
 }
 
-/** The items of what may be given for several. A string or a Buffer is iterable too, and would be taken apart. */
+/** Returns the items of an iterable. Rejects a string or a Buffer, which would be split into characters or bytes. */
 function several(items, what) {
   if (typeof items !== 'object' || items?.[Symbol.iterator] === undefined || items instanceof Uint8Array) {
     throw new TypeError(`expected ${what} in an array or another iterable, not ${items instanceof Uint8Array ? 'bytes' : typeof items}`)
@@ -35,7 +35,7 @@ function several(items, what) {
   return Array.from(items)
 }
 
-/** Collects arguments; sizes are known before a byte is copied. */
+/** Collects arguments, so that their total size is known before they are copied. */
 class Arguments {
   constructor() {
     this.parts = []
@@ -67,7 +67,7 @@ class Arguments {
     throw new RangeError(`expected a whole number, not ${value}`)
   }
 
-  /** A count of items, or any number of 32 bits. */
+  /** Adds a 32-bit number, such as a count of items. */
   u32(value) {
     return this.add({ u32: value }, 4)
   }
@@ -99,7 +99,7 @@ class Arguments {
     return packed
   }
 
-  /** Writes them from `at` on; gives where they end. */
+  /** Writes the arguments at offset `at`, and returns the offset after them. */
   write(to, at) {
     for (const part of this.parts) {
       if (part instanceof Uint8Array) {
@@ -120,7 +120,7 @@ class Arguments {
   }
 }
 
-/** Reads one frame, whose length and id have been read. */
+/** Reads one frame, whose length and ID have already been read. */
 class Frame {
   constructor(buffer, at) {
     this.buffer = buffer
@@ -141,7 +141,7 @@ class Frame {
     return this.buffer.readBigUInt64LE(this.at - 8)
   }
 
-  /** A copy: what is handed out must not keep a whole page alive, nor be changed with it. */
+  /** Returns a copy, because a view would keep the whole buffer alive and change when the buffer is reused. */
   bytes() {
     const length = this.u32()
     this.at += length
@@ -163,7 +163,7 @@ class Frame {
     return { ...change, commitTs: this.u64(), startTs: this.u64(), expiresAt: Number(this.u64()) || undefined }
   }
 
-  /** The answer of a call that did not fail. */
+  /** Decodes the result of a successful call. */
   reply() {
     switch (this.byte()) {
       case 0:

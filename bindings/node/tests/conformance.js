@@ -1,5 +1,5 @@
 'use strict'
-// The runner of the conformance suite: operations come on standard input, see bindings/conformance/src/protocol.rs.
+// The conformance runner. It reads operations from standard input; see bindings/conformance/src/protocol.rs.
 
 const readline = require('node:readline')
 const { RawClient, TxnClient, FerriteError } = require('..')
@@ -20,7 +20,7 @@ function batchText({ changes, checkpoint, snapshot }) {
   return `number=${checkpoint} snapshot=${snapshot} changes=${changes.map(text).join(',')}`
 }
 
-/** The options of a case as an object. */
+/** Converts the options of a case to an object. */
 function options(text, signal) {
   const found = { signal }
   for (const option of list(text)) {

@@ -1,7 +1,8 @@
 'use strict'
 
-// The least that a call out of Node's event loop costs when somebody else does the work: a byte to another thread, which waits as long as a store would, and
-// back, nothing more. `bench clients` says what a call costs; this, what no client could save that leaves the work to another thread.
+// Measures the minimum cost of a call that leaves Node's event loop. It sends one byte to another process, which waits as long
+// as a store would and sends it back. `bench clients` measures the cost of a real call. This program measures the part that no
+// client can avoid if another thread does its work.
 //
 //   node floor.js [MICROSECONDS]
 

@@ -1,5 +1,6 @@
 'use strict'
-// What Node alone has: arguments that are not what they should be, calls that are not awaited, and worker threads. Its argument is the endpoint of a cluster.
+// Tests behavior that is specific to Node: invalid arguments, calls that are not awaited, and worker threads. The argument is the
+// endpoint of a cluster.
 
 const assert = require('node:assert/strict')
 const { once } = require('node:events')
@@ -23,7 +24,7 @@ async function mistaken(endpoint) {
   assert.equal(await client.get('a'), undefined)
 }
 
-/** Calls of one transaction wait for each other, and still end at their deadlines, not one deadline after the other. */
+/** The calls of a transaction wait for each other, but their deadlines do not add up. */
 async function inLine(endpoint) {
   const txns = await TxnClient.connect(endpoint)
   const [holder, waiter] = [await txns.begin({ pessimistic: true }), await txns.begin({ pessimistic: true, deadline: 500 })]
@@ -35,7 +36,7 @@ async function inLine(endpoint) {
   await Promise.all([holder.rollback(), waiter.rollback()])
 }
 
-/** Takes a lock, and stays with calls under way until it is ended. */
+/** Takes a lock, and keeps calls in flight until the worker is terminated. */
 async function hold(endpoint) {
   const txns = await TxnClient.connect(endpoint)
   const txn = await txns.begin({ pessimistic: true })
@@ -44,7 +45,7 @@ async function hold(endpoint) {
   for (;;) await txn.get('idiom/other')
 }
 
-/** Each worker has the package for itself, and what it holds goes with it. */
+/** Each worker loads its own copy of the package, and its locks are released when it ends. */
 async function workers(endpoint) {
   const txns = await TxnClient.connect(endpoint, { deadline: 20_000 })
   const put = (options) => txns.transaction((txn) => txn.put('idiom/held', 'of the main thread'), { pessimistic: true, ...options })

@@ -1,5 +1,6 @@
 'use strict'
-// Load for `cargo xtask bench clients` and `cargo xtask bindings soak`; what it does is said in bindings/conformance/src/load.rs.
+// The load generator for `cargo xtask bench clients` and `cargo xtask bindings soak`.
+// bindings/conformance/src/load.rs describes it.
 //
 //   load.js ENDPOINTS KEYSPACE MODE IN_FLIGHT AMOUNT PREFIX
 
@@ -9,17 +10,17 @@ const { RawClient, TxnClient, FerriteError } = require('..')
 
 const KEYS = 10_000
 const SLOTS = 8
-// Of each round of the soak's operations.
+// The mix of operations in each round of the soak test.
 const ROUND = 50
 const GETS = 45
 const PUTS_END = GETS + 4
 const VALUE = Buffer.alloc(100, 'v')
 
-// The machine compiles what is called often, on processor time that is no call's: so many loops warm up, and for so long at least.
+// The number of workers and the minimum duration of the warm-up, which keeps JIT compilation out of the measurement.
 const WARM_UP_LOOPS = 64
 const WARM_UP_MS = 3000
 
-/** Calls as fast as they come, measured after a warm-up of half the time, or longer. */
+/** The benchmark makes calls as fast as possible. It measures after a warm-up of at least half the duration. */
 async function bench(raw, txns, mode, inFlight, milliseconds, prefix) {
   let latencies = []
   let failures = 0
@@ -71,7 +72,7 @@ async function bench(raw, txns, mode, inFlight, milliseconds, prefix) {
   return { operations: found.length, seconds, cpu_seconds: (used.user + used.system) / 1e6, p50_us: at(0.5), p99_us: at(0.99), failures: failed }
 }
 
-/** Operations whose every answer is checked against what the worker did before. */
+/** The soak test checks every result against the worker's earlier writes. */
 async function soak(raw, txns, inFlight, operations, prefix) {
   let begun = 0
   let undetermined = 0
@@ -117,7 +118,7 @@ async function soak(raw, txns, inFlight, operations, prefix) {
       } catch (error) {
         if (!(error instanceof FerriteError)) throw error
         if (error.kind === 'undetermined') {
-          // A write that may still come: its keys are not looked at again.
+          // The write may still be applied, so its keys are not used again.
           undetermined++
           if (kind < PUTS_END) {
             generations[slot]++

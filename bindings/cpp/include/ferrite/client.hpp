@@ -87,7 +87,7 @@ struct error {
     std::string_view name() const { return ferrite_class_name(static_cast<std::uint32_t>(kind)); }
 };
 
-/// What result<T>::value() throws.
+/// The exception that result<T>::value() throws.
 class failed : public std::runtime_error {
 public:
     explicit failed(ferrite::error error)
@@ -98,7 +98,7 @@ private:
     ferrite::error error_;
 };
 
-/// A value or an error, as std::expected of C++23.
+/// A value or an error, like C++23's std::expected.
 template <class T>
 class [[nodiscard]] result {
 public:
@@ -141,7 +141,7 @@ struct free_result {
 };
 using result_ptr = std::unique_ptr<ferrite_result, free_result>;
 
-/// A unique_ptr that frees by a function of the library.
+/// A deleter that calls a function of the library.
 template <class H, void (*F)(H*)>
 struct freed {
     void operator()(H* handle) const { F(handle); }
@@ -149,7 +149,7 @@ struct freed {
 template <class H, void (*F)(H*)>
 using unique = std::unique_ptr<H, freed<H, F>>;
 
-/// A time that is over is none.
+/// Converts a duration to milliseconds. A negative one becomes 0.
 inline std::uint64_t millis(std::chrono::milliseconds time) { return time.count() < 0 ? 0 : static_cast<std::uint64_t>(time.count()); }
 
 inline ferrite::error error_of(const ferrite_result* result) {
@@ -164,8 +164,8 @@ inline ferrite::error error_of(const ferrite_result* result) {
     return error;
 }
 
-/// What the library's callback and the caller share. `word` is null while the call is under way, then `this`, or before that the coroutine that waits;
-/// `this` also once the caller has gone.
+/// The state that the library's callback shares with the caller. While the call is in flight, `word` is null or the address of
+/// the waiting coroutine. It is `this` after the call has completed or the caller has destroyed it.
 struct state {
     std::atomic<void*> word{nullptr};
     std::atomic<int> owners{2};
@@ -230,7 +230,7 @@ public:
     }
     result<T> await_resume() { return take(); }
 
-    /// Begins; `start(done, user, call)` hands them to a function of the C interface.
+    /// Starts a call. `start(done, user, call)` must pass its arguments to a function of the C interface.
     template <class F>
     static call begin(shape shape, F&& start) {
         auto* state = new detail::state;
@@ -274,7 +274,7 @@ private:
     bytes_view bytes_;
 };
 
-/// A key and its value, within pairs.
+/// One key and its value in a `pairs` object.
 struct pair_view {
     bytes_view key;
     bytes_view value;
@@ -315,7 +315,7 @@ private:
     std::span<const ferrite_pair> pairs_;
 };
 
-/// Outcome of a compare-and-swap.
+/// The outcome of a compare-and-swap.
 struct swapped {
     bool done;
     /// The previous value, whether or not the swap succeeded.
@@ -361,7 +361,7 @@ inline lifetime ttl(result_ptr result) {
     }
 }
 
-/// As C wants it: 0 lives for ever, so what has run out gets the shortest life.
+/// Converts a TTL for the C interface. There, 0 disables expiry, so a TTL that is not positive becomes 1 ms.
 constexpr std::uint64_t life(std::optional<std::chrono::milliseconds> ttl) {
     return ttl ? static_cast<std::uint64_t>(std::max<std::chrono::milliseconds::rep>(1, ttl->count())) : 0;
 }
@@ -449,7 +449,7 @@ public:
 
 private:
     detail::unique<ferrite_scan, ferrite_scan_free> handle_;
-    /// What for_each() read last, and how many pairs of it were handed over.
+    /// The last page that for_each() read, and the number of its pairs that were delivered.
     pairs page_{nullptr};
     std::size_t taken_ = 0;
 };
@@ -597,7 +597,7 @@ public:
     /// Returns the client's metrics in the Prometheus text format.
     std::string metrics() const { return detail::text(ferrite_raw_metrics(handle_.get())); }
 
-    /// Value of a key, if there is one.
+    /// Returns the value of a key, if it exists.
     call<std::optional<value>> get(bytes_view key) const {
         return begin<std::optional<value>>(detail::optional_value, ferrite_raw_get, key.raw());
     }
@@ -632,7 +632,7 @@ public:
                               wanted ? &after : nullptr);
     }
     call<lifetime> ttl(bytes_view key) const { return begin<lifetime>(detail::ttl, ferrite_raw_ttl, key.raw()); }
-    /// The checksum of the pairs in a range.
+    /// Computes the checksum of the pairs in a range.
     call<ferrite_checksum> checksum(bytes_view start, bytes_view end) const {
         return begin<ferrite_checksum>(detail::checksum, ferrite_raw_checksum, start.raw(), end.raw());
     }
@@ -821,7 +821,7 @@ public:
     struct promise_type {
         std::optional<T> value;
         std::exception_ptr thrown;
-        /// As that of a call.
+        /// Has the same meaning as detail::state::word.
         std::atomic<void*> word{nullptr};
         std::atomic<int> owners{2};
 

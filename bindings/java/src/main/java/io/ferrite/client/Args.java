@@ -6,8 +6,8 @@ import java.nio.charset.StandardCharsets;
 import java.util.Collection;
 
 /**
- * Arguments of a call as bytes, in a direct buffer of the thread's own: they are handed to the library without another copy on the heap. Must be used up
- * before the next ones are begun.
+ * The encoded arguments of a call. Each thread has one direct buffer, which the library reads without a copy on the heap. A
+ * thread must submit its arguments before it begins the next ones.
  */
 final class Args {
     private static final int KEPT_BYTES = 1 << 20;
@@ -19,12 +19,12 @@ final class Args {
         return ByteBuffer.allocateDirect(bytes).order(ByteOrder.LITTLE_ENDIAN);
     }
 
-    /** Empty ones of this thread. */
+    /** Clears and returns this thread's arguments. */
     static Args begin() {
         return OWN.get().clear();
     }
 
-    /** Empties these, also if there is no memory for a smaller buffer in place of a large one. */
+    /** Clears the arguments, even if there is no memory to replace a large buffer with a small one. */
     Args clear() {
         buffer.clear();
         if (buffer.capacity() > KEPT_BYTES) {
@@ -73,7 +73,7 @@ final class Args {
         return this;
     }
 
-    /** The first arguments. A collection may make its elements by calls of its own, so these are begun once all are there. */
+    /** Encodes keys as the first argument. The collection may use the client to produce them, so they are copied first. */
     Args keys(Collection<byte[]> keys) {
         byte[][] all = keys.toArray(new byte[0][]);
         clear().u32(all.length);
@@ -83,7 +83,7 @@ final class Args {
         return this;
     }
 
-    /** The first arguments, as {@link #keys}. */
+    /** Encodes pairs as the first argument, like {@link #keys}. */
     Args pairs(Collection<Pair> pairs) {
         Pair[] all = pairs.toArray(new Pair[0]);
         clear().u32(all.length);
@@ -93,14 +93,14 @@ final class Args {
         return this;
     }
 
-    /** An end of null has no bound. */
+    /** Encodes a range. A null start or end is unbounded. */
     Args range(byte[] start, byte[] end) {
         return bytes(start == null ? new byte[0] : start).bytes(end == null ? new byte[0] : end);
     }
 
-    /** An operation among others, with its arguments. */
+    /** Appends an operation and its arguments to a batch. */
     Args operation(long handle, int operation, long id, Args args) {
-        // All at once: what is half there when memory runs out would spoil what follows.
+        // Reserve all the space first. If memory ran out midway, the partial operation would corrupt the following ones.
         room(21 + args.length());
         u64(handle);
         buffer.put((byte) operation);

@@ -11,9 +11,9 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Function;
 
 /**
- * Starts calls and completes their futures. One daemon thread carries the calls out and fetches all ends that have come at once, so no thread of the
- * library enters Java and no reference to a Java object is held outside of it. Calls that futures start on that thread, one at the end of another, are
- * handed to the library together.
+ * Starts calls and completes their futures. One daemon thread, the completion thread, drives the calls and fetches their results
+ * in batches. No native thread therefore enters the JVM, and the library holds no reference to a Java object. Calls that
+ * callbacks start on the completion thread are submitted together.
  */
 final class Calls {
     private static final ConcurrentHashMap<Long, Call<?>> UNDER_WAY = new ConcurrentHashMap<>();
@@ -27,12 +27,12 @@ final class Calls {
 
     private Calls() {}
 
-    /** Starts an operation without handle; {@code shape} makes its answer what users see. */
+    /** Starts an operation that needs no handle. {@code shape} converts its reply to the public type. */
     static <T> CompletableFuture<T> start(int operation, Args args, Function<Object, T> shape) {
         return start(null, 0, operation, false, args, shape);
     }
 
-    /** Starts an operation on the handle that {@code owner} holds. A quick one has mostly nothing to wait for. */
+    /** Starts an operation on the handle that {@code owner} holds. A quick operation usually completes without waiting. */
     static <T> CompletableFuture<T> start(Held owner, long handle, int operation, boolean isQuick, Args args, Function<Object, T> shape) {
         long id = LAST.incrementAndGet();
         Call<T> call = new Call<>(id, owner, shape);
@@ -48,9 +48,9 @@ final class Calls {
         return call;
     }
 
-    /** Runs an operation to its end on this thread. */
+    /** Runs an operation to completion on this thread. */
     static <T> T run(long handle, int operation, Args args, Function<Object, T> shape) throws FerriteException {
-        // What was started before may be what this one waits for.
+        // This call may depend on calls that are not submitted yet.
         handOver();
         Frame frame = new Frame(Native.call(handle, (byte) operation, args.buffer(), args.length()));
         frame.enter();
@@ -58,20 +58,20 @@ final class Calls {
     }
 
     private static void complete() {
-        // Without the library this thread ends here.
+        // If the library cannot be loaded, this throws and ends the thread.
         Native.handles();
         while (true) {
             try {
                 finish(new Frame(Native.poll()));
                 Together.submit();
             } catch (Throwable error) {
-                // Short of memory, as a rule. Without this thread no call would end any more.
+                // This is usually an OutOfMemoryError. The thread must continue, or no call would complete again.
                 Thread.currentThread().getUncaughtExceptionHandler().uncaughtException(Thread.currentThread(), error);
             }
         }
     }
 
-    /** Completes the futures of calls that ended. */
+    /** Completes the future of each call in the frames. */
     private static void finish(Frame frame) {
         while (frame.hasMore()) {
             Call<?> call = UNDER_WAY.remove(frame.enter());
@@ -85,17 +85,17 @@ final class Calls {
         }
     }
 
-    /** Lets calls that futures have started begin now: whoever those futures woke may count on it. */
+    /** Submits the calls that callbacks have started. A thread that those callbacks woke may depend on them. */
     static void handOver() {
         Together.submit();
     }
 
-    /** Calls that have not ended. */
+    /** Returns the number of calls in flight. */
     static int underWay() {
         return UNDER_WAY.size();
     }
 
-    /** Calls of the thread of ends that wait to be handed over. */
+    /** The calls that were started on the completion thread and are not submitted yet. */
     private static final class Together {
         private static final int MOST = 256;
         private static final Args OPERATIONS = new Args();
@@ -114,15 +114,15 @@ final class Calls {
                 return;
             }
             Native.submitAll(OPERATIONS.buffer(), OPERATIONS.length());
-            // First of all: what follows may be short of memory, and nothing must be sent twice.
+            // Clear first: the following code may run out of memory, and no operation may be submitted twice.
             OPERATIONS.clear();
-            // The library did not know of those that were cancelled before.
+            // The library ignored cancellations that came before the submission.
             CALLS.stream().filter(Call::isCancelled).forEach(call -> Native.cancel(call.id));
             CALLS.clear();
         }
     }
 
-    /** A future, or one made of it, for which the thread of ends refuses to wait: it would wait for itself, and all calls with it. */
+    /** A future that throws if the completion thread waits for it or for a dependent stage. That would block all calls permanently. */
     private static class Guarded<T> extends CompletableFuture<T> {
         private void checkThread() {
             if (Thread.currentThread() == ENDS && !isDone()) {
@@ -157,7 +157,7 @@ final class Calls {
     /** A future whose cancellation reaches the request. */
     private static final class Call<T> extends Guarded<T> {
         private final long id;
-        /** Kept, so that its handle is not freed with it before the call has begun. */
+        /** Keeps the garbage collector from freeing the handle before the call is submitted. */
         private final Held owner;
         private final Function<Object, T> shape;
 

@@ -8,7 +8,7 @@ import java.time.Instant;
  * @param key the key, or the start of the range
  * @param endKey the first key after the range; empty for no bound, and for a single key
  * @param value the new value of a put
- * @param oldValue the previous value if the watch asked for it and the key existed, or else null
+ * @param oldValue the previous value if the watch requested it and the key existed, or else null
  * @param startTs identifies the transaction
  * @param expiresAt when a raw value expires, or null
  */

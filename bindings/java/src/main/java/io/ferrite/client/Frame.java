@@ -8,7 +8,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.OptionalLong;
 
-/** Reads the ends of calls; see bindings/core/src/packed/codec.rs. */
+/** Decodes the results of calls; see bindings/core/src/packed/codec.rs. */
 final class Frame {
     private final ByteBuffer bytes;
     private int end;
@@ -21,19 +21,19 @@ final class Frame {
         return bytes.hasRemaining();
     }
 
-    /** Enters the next frame; gives its id. */
+    /** Enters the next frame, and returns its call ID. */
     long enter() {
         int length = bytes.getInt();
         end = bytes.position() + length;
         return bytes.getLong();
     }
 
-    /** Goes to the end of the frame, wherever its reading stopped. */
+    /** Skips the rest of the current frame. */
     void leave() {
         bytes.position(end);
     }
 
-    /** The answer of the frame that was entered: one of the records of this package, or a value, a list of pairs, a number or null. */
+    /** Decodes the current frame as a record of this package, a value, a list of pairs, a number or null. */
     Object reply() throws FerriteException {
         int status = bytes.get();
         if (status != 0) {
@@ -114,7 +114,7 @@ final class Frame {
         return new String(take(), StandardCharsets.UTF_8);
     }
 
-    /** A handle, and when a transaction reads. */
+    /** The handle of a client or transaction. */
     record Opened(long handle) {}
 
     /** The handle of a watch, and its first checkpoint. */

@@ -4,7 +4,7 @@ import java.lang.ref.Cleaner;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
 
-/** What holds a handle of the library; let go by {@link #close}, or with the object. */
+/** The owner of a native handle. {@link #close} or the garbage collector frees the handle. */
 abstract class Held implements AutoCloseable {
     private static final Cleaner CLEANER = Cleaner.create();
 
@@ -32,15 +32,15 @@ abstract class Held implements AutoCloseable {
         }
     }
 
-    /** Whether an operation has mostly nothing to wait for. */
+    /** Returns whether an operation usually completes without waiting. */
     boolean isQuick(int operation) {
         return false;
     }
 
-    /** Lets it go; later calls fail with {@link Kind#CLOSED}. */
+    /** Frees the handle. Later calls fail with {@link Kind#CLOSED}. */
     @Override
     public void close() {
-        // Calls that were started before go on.
+        // Calls that were already started must continue.
         Calls.handOver();
         cleanable.clean();
     }

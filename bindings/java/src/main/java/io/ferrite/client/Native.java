@@ -15,7 +15,7 @@ final class Native {
 
     private Native() {}
 
-    /** From the path in the property {@code ferrite.client.library}, else out of the jar. */
+    /** Loads the library from the path in the property {@code ferrite.client.library}, or else from the jar. */
     private static void load() {
         String given = System.getProperty("ferrite.client.library");
         if (given != null) {

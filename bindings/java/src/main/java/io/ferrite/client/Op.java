@@ -1,6 +1,6 @@
 package io.ferrite.client;
 
-/** Numbers of operations; see bindings/core/src/packed/op.rs. */
+/** The operation numbers; see bindings/core/src/packed/op.rs. */
 final class Op {
     static final int RAW_CONNECT = 1;
     static final int TXNS_CONNECT = 2;

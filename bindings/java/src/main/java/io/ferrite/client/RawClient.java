@@ -10,7 +10,7 @@ import java.util.concurrent.CompletableFuture;
  * Cancelling the future cancels the request.
  */
 public final class RawClient extends Reader {
-    /** What {@link #ttl} returns for a key that does not expire. */
+    /** The result of {@link #ttl} for a key that does not expire. */
     public static final long FOREVER = Long.MAX_VALUE;
 
     private RawClient(long handle) {
@@ -151,12 +151,12 @@ public final class RawClient extends Reader {
         return start(Op.TTL, Args.begin().bytes(key), Shape.OPTIONAL);
     }
 
-    /** The checksum of the pairs in a range. */
+    /** Computes the checksum of the pairs in a range. */
     public Checksum checksum(byte[] start, byte[] end) throws FerriteException {
         return run(Op.CHECKSUM, Args.begin().range(start, end), Shape.CHECKSUM);
     }
 
-    /** The checksum of the pairs in a range. */
+    /** Computes the checksum of the pairs in a range. */
     public CompletableFuture<Checksum> checksumAsync(byte[] start, byte[] end) {
         return start(Op.CHECKSUM, Args.begin().range(start, end), Shape.CHECKSUM);
     }

@@ -13,12 +13,12 @@ public abstract sealed class Reader extends Held permits RawClient, Snapshot, Tr
         super(handle);
     }
 
-    /** Value of a key; null if there is none. */
+    /** Returns the value of a key, or null if it does not exist. */
     public byte[] get(byte[] key) throws FerriteException {
         return run(Op.GET, Args.begin().bytes(key), Shape.VALUE);
     }
 
-    /** Value of a key; null if there is none. */
+    /** Returns the value of a key, or null if it does not exist. */
     public CompletableFuture<byte[]> getAsync(byte[] key) {
         return start(Op.GET, Args.begin().bytes(key), Shape.VALUE);
     }
@@ -33,7 +33,7 @@ public abstract sealed class Reader extends Held permits RawClient, Snapshot, Tr
         return start(Op.BATCH_GET, Args.begin().keys(keys), Shape.PAIRS);
     }
 
-    /** Pairs of a range, page by page. Begins with its first page. */
+    /** Creates a scan of a range. It starts when its first page is read. */
     public Scan scan(ScanOptions options) throws FerriteException {
         return new Scan(run(Op.SCAN, options.args(), Shape.NUMBER), this);
     }

@@ -10,7 +10,7 @@ import java.util.concurrent.CompletableFuture;
  * position. Close it unless it was read to the end.
  */
 public final class Scan extends Held implements Iterator<Pair> {
-    /** Kept, as a transaction that is forgotten ends. */
+    /** Keeps the source reachable, because the garbage collector rolls back an unreachable transaction. */
     private final Held source;
     private Iterator<Pair> page = List.<Pair>of().iterator();
     private boolean ended;

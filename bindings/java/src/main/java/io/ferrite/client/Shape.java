@@ -5,7 +5,7 @@ import java.util.List;
 import java.util.OptionalLong;
 import java.util.function.Function;
 
-/** Makes answers what users see. */
+/** Converts replies to the public types. */
 final class Shape {
     static final Function<Object, Void> NOTHING = reply -> null;
     static final Function<Object, byte[]> VALUE = reply -> (byte[]) reply;
@@ -15,7 +15,7 @@ final class Shape {
     static final Function<Object, Swap> SWAP = reply -> (Swap) reply;
     static final Function<Object, Checksum> CHECKSUM = reply -> (Checksum) reply;
 
-    @SuppressWarnings("unchecked") // a frame holds no list of anything else
+    @SuppressWarnings("unchecked") // frames contain only lists of pairs
     static final Function<Object, List<Pair>> PAIRS = reply -> (List<Pair>) reply;
 
     private Shape() {}

@@ -1,4 +1,4 @@
 package io.ferrite.client;
 
-/** Outcome of a compare-and-swap: whether it succeeded, and the previous value (null if there was none). */
+/** The outcome of a compare-and-swap: whether it succeeded, and the previous value (null if there was none). */
 public record Swap(boolean done, byte[] previous) {}

@@ -154,7 +154,7 @@ public final class Transaction extends Reader {
         return start(Op.ROLLBACK, Args.begin(), Shape.NOTHING);
     }
 
-    /** Whether a commit or rollback was asked for. */
+    /** Returns whether a commit or rollback was started. */
     boolean isEnded() {
         return isEnded;
     }

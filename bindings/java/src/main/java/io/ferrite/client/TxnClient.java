@@ -66,7 +66,7 @@ public final class TxnClient extends Held {
         return run(Op.SNAPSHOT, args, reply -> new Snapshot(Shape.NUMBER.apply(reply)));
     }
 
-    /** Runs {@code work} in a transaction, which is committed when it is done, unless {@code work} ended it itself, and rolled back if it throws. */
+    /** Runs {@code work} in a transaction. Commits if it returns without having ended the transaction, and rolls back if it throws. */
     public <T> T transaction(Options options, Work<T> work) throws Exception {
         try (Transaction txn = begin(options)) {
             T done = work.apply(txn);
@@ -82,12 +82,12 @@ public final class TxnClient extends Held {
         T apply(Transaction txn) throws Exception;
     }
 
-    /** A transaction; it begins with its first read, lock or commit. */
+    /** Creates a transaction. It begins with its first read, lock or commit. */
     public Transaction begin(Options options) throws FerriteException {
         return run(Op.BEGIN, Args.begin().text(options.text()), reply -> new Transaction((Frame.Opened) reply));
     }
 
-    /** A transaction; it begins with its first read, lock or commit. */
+    /** Creates a transaction. It begins with its first read, lock or commit. */
     public CompletableFuture<Transaction> beginAsync(Options options) {
         return start(Op.BEGIN, Args.begin().text(options.text()), reply -> new Transaction((Frame.Opened) reply));
     }

@@ -20,7 +20,7 @@ import java.util.concurrent.Executors;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
-/** The runner of the conformance suite: operations come on standard input, see bindings/conformance/src/protocol.rs. */
+/** The conformance runner. It reads operations from standard input; see bindings/conformance/src/protocol.rs. */
 public final class Conformance {
     private static final HexFormat HEX = HexFormat.of();
     private static final Map<String, Held> HANDLES = new ConcurrentHashMap<>();

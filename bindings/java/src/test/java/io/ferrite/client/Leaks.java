@@ -11,13 +11,13 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Supplier;
 
 /**
- * Many calls, 64 in flight, and transactions that are forgotten: nothing may be held afterwards, neither on the heap nor by the library.
+ * Checks that neither the heap nor the native library retains memory after many calls and abandoned transactions.
  *
  * <pre>Leaks ENDPOINTS [CALLS]</pre>
  */
 public final class Leaks {
     private static final int IN_FLIGHT = 64;
-    /** What the heap may hold more at the end than after a tenth of the calls. */
+    /** The allowed growth of the heap after the first tenth of the calls. */
     private static final long GROWTH_BYTES_MAX = 2 << 20;
     private static final Options PESSIMISTIC = Options.pessimistic();
 
@@ -43,7 +43,7 @@ public final class Leaks {
             for (int at = 0; at < 1000; at++) {
                 txns.begin(Options.none());
             }
-            // The two clients; what was forgotten is let go when the collector finds it.
+            // Only the two clients must remain. The garbage collector frees the abandoned transactions.
             for (int tries = 0; Native.handles() > 2; tries++) {
                 if (tries == 100) {
                     throw new AssertionError(Native.handles() + " handles are held, wanted 2");
@@ -58,7 +58,7 @@ public final class Leaks {
         }
     }
 
-    /** Runs {@code work} on the thread of ends, at the end of a call that is certain to be still under way. */
+    /** Runs {@code work} on the completion thread, as the callback of a call that is certainly still in flight. */
     private static <T> CompletableFuture<T> inCallback(TxnClient txns, Supplier<T> work) throws FerriteException {
         byte[] key = "leaks/gate".getBytes(StandardCharsets.US_ASCII);
         try (Transaction holder = txns.begin(PESSIMISTIC); Transaction waiter = txns.begin(PESSIMISTIC)) {
@@ -69,7 +69,7 @@ public final class Leaks {
         }
     }
 
-    /** Calls that a future started go on when what they were started on is closed right after, by any thread. */
+    /** A call that a callback has started continues if any thread then closes its handle. */
     private static void closedAtOnce(TxnClient txns) throws Exception {
         Transaction txn = txns.begin(Options.none());
         txn.put("leaks/closed".getBytes(StandardCharsets.US_ASCII), new byte[1]);
@@ -84,7 +84,7 @@ public final class Leaks {
         }
     }
 
-    /** A callback that waits for a call is told so, and other calls go on. */
+    /** A callback that waits for a call gets an exception, and other calls continue. */
     private static void waitsForItself(TxnClient txns) throws Exception {
         CompletableFuture<Long> waited = inCallback(txns, () -> txns.timestampAsync().thenApply(ts -> ts).join());
         Throwable error = waited.handle((ts, failure) -> failure).get(20, TimeUnit.SECONDS);
@@ -94,7 +94,7 @@ public final class Leaks {
         txns.timestampAsync().get();
     }
 
-    /** A scan that nobody read does not keep the locks of its transaction. */
+    /** An unread scan does not keep the locks of its closed transaction. */
     private static void scanOfClosed(TxnClient txns) throws Exception {
         byte[] key = "leaks/scanned".getBytes(StandardCharsets.US_ASCII);
         Transaction txn = txns.begin(PESSIMISTIC);
@@ -108,7 +108,7 @@ public final class Leaks {
         }
     }
 
-    /** A collection may call the client for each of its elements, in the middle of a call that wants them. */
+    /** A collection may use the client to produce its elements while another call is encoding them. */
     private static void madeByCalls(RawClient raw, byte[] key) throws FerriteException {
         Collection<byte[]> keys = new AbstractList<>() {
             @Override

@@ -10,21 +10,22 @@ import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.atomic.AtomicLong;
 
 /**
- * Load for {@code cargo xtask bench clients} and {@code cargo xtask bindings soak}; what it does is said in bindings/conformance/src/load.rs. Futures carry
- * the bench of many calls, blocking calls on threads the soak and the bench of one call after the other.
+ * The load generator for {@code cargo xtask bench clients} and {@code cargo xtask bindings soak}.
+ * bindings/conformance/src/load.rs describes it. The concurrent benchmark uses futures. The sequential benchmark and the
+ * soak test use blocking calls.
  *
  * <pre>Load ENDPOINTS KEYSPACE MODE IN_FLIGHT AMOUNT PREFIX</pre>
  */
 public final class Load {
     private static final int KEYS = 10_000;
     private static final int SLOTS = 8;
-    /** Of each round of the soak's operations. */
+    /** The mix of operations in each round of the soak test. */
     private static final int ROUND = 50;
     private static final int GETS = 45;
     private static final int PUTS_END = GETS + 4;
     /**
-     * The machine compiles what is called often, on processor time that is no call's: so many loops warm up, and for so long at least. It compiles anew when
-     * there are fewer.
+     * The number of workers and the minimum duration of the warm-up, which keeps JIT compilation out of the measurement. The JVM
+     * compiles again when the number of workers drops.
      */
     private static final int WARM_UP_LOOPS = 64;
     private static final long WARM_UP_MS = 6000;
@@ -58,17 +59,17 @@ public final class Load {
         return text.getBytes(StandardCharsets.US_ASCII);
     }
 
-    // The bench: calls as fast as they come, measured after a warm-up of half the time, or longer.
+    // The benchmark makes calls as fast as possible. It measures after a warm-up of at least half the duration.
 
     private volatile boolean isWarm;
     private volatile boolean isOver;
     private volatile int epoch;
 
-    /** One call after the other. */
+    /** A worker makes one call at a time. */
     private final class Worker {
         final int worker;
         final String mode;
-        /** Only warms up. */
+        /** Whether this worker runs only during the warm-up. */
         final boolean isExtra;
         final CompletableFuture<Void> end = new CompletableFuture<>();
         double[] latencies = new double[1024];
@@ -106,7 +107,7 @@ public final class Load {
             return ascii(prefix + "/k/" + "0".repeat(6 - digits.length()) + digits);
         }
 
-        /** One call on this thread after the other. */
+        /** Makes blocking calls on this thread. */
         void block() {
             while (!isOver && !(isWarm && isExtra)) {
                 long begun = System.nanoTime();
@@ -204,7 +205,7 @@ public final class Load {
                 all.length == 0 ? 0.0 : all[all.length / 2], all.length == 0 ? 0.0 : all[(int) (all.length * 99L / 100)], failures);
     }
 
-    // The soak: operations whose every answer is checked against what the thread did before.
+    // The soak test checks every result against the worker's earlier writes.
 
     private final AtomicLong begun = new AtomicLong();
     private final AtomicLong undetermined = new AtomicLong();
@@ -264,7 +265,7 @@ public final class Load {
                 }
             } catch (FerriteException error) {
                 if (error.kind() == Kind.UNDETERMINED) {
-                    // A write that may still come: its keys are not looked at again.
+                    // The write may still be applied, so its keys are not used again.
                     undetermined.incrementAndGet();
                     if (kind < PUTS_END) {
                         generations[slot]++;
