@@ -5,10 +5,12 @@ use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::Uri;
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use rustls::pki_types::ServerName;
@@ -17,10 +19,14 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::socket::Socket;
 use crate::{ClientOptions, Connector, Error};
 
 /// The user agent by which a listener recognizes the connections of stores and PD members.
 pub const PEER_USER_AGENT: &str = "ferrite-peer";
+
+/// Longer than the system's own limits for resolving a name and connecting.
+const RESOLVE_AND_CONNECT_MAX: Duration = Duration::from_secs(600);
 
 /// The bound address of each of this process's listeners, by its advertised address.
 static OWN_LISTENERS: RwLock<BTreeMap<String, SocketAddr>> = RwLock::new(BTreeMap::new());
@@ -112,7 +118,10 @@ impl Dialer {
     pub fn connect(&self, endpoint: Endpoint) -> BoxFuture<'_, Result<Channel, tonic::transport::Error>> {
         Box::pin(async move {
             match &self.connector {
-                None => endpoint.connect().await,
+                None => {
+                    let (endpoint, connector) = PlainConnector::of(endpoint);
+                    endpoint.connect_with_connector(connector).await
+                }
                 Some(connector) => endpoint.connect_with_connector(ChannelConnector(connector.clone())).await,
             }
         })
@@ -125,7 +134,7 @@ impl Dialer {
         let tcp = dial(&uri).await?;
         prepare(&tcp)?;
         Ok(match &self.connector {
-            None => Box::new(tcp),
+            None => Box::new(Socket(tcp)),
             Some(connector) => Box::new(handshake(connector, &uri, tcp).await?),
         })
     }
@@ -133,7 +142,10 @@ impl Dialer {
     /// Connects on first use, and reconnects after a failure.
     pub fn connect_lazy(&self, endpoint: Endpoint) -> Channel {
         match &self.connector {
-            None => endpoint.connect_lazy(),
+            None => {
+                let (endpoint, connector) = PlainConnector::of(endpoint);
+                endpoint.connect_with_connector_lazy(connector)
+            }
             Some(connector) => endpoint.connect_with_connector_lazy(ChannelConnector(connector.clone())),
         }
     }
@@ -177,16 +189,50 @@ async fn dial(uri: &Uri) -> io::Result<TcpStream> {
 }
 
 /// Performs the handshake. The server's certificate must cover the host of `uri`.
-async fn handshake(connector: &Connector, uri: &Uri, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+async fn handshake(connector: &Connector, uri: &Uri, tcp: TcpStream) -> io::Result<TlsStream<Socket>> {
     let name = ServerName::try_from(host(uri)?.to_owned()).map_err(|_| bad_address())?;
-    connector.connect(name, tcp).await
+    connector.connect(name, Socket(tcp)).await
+}
+
+/// Opens the plaintext connections of a gRPC channel, as tonic would, but as [`Socket`]s.
+struct PlainConnector(HttpConnector);
+
+impl PlainConnector {
+    /// Returns the connector for an endpoint's TCP options, and the endpoint to use it with.
+    fn of(endpoint: Endpoint) -> (Endpoint, PlainConnector) {
+        let mut http = HttpConnector::new();
+        http.enforce_http(false);
+        http.set_nodelay(endpoint.get_tcp_nodelay());
+        http.set_keepalive(endpoint.get_tcp_keepalive());
+        http.set_keepalive_interval(endpoint.get_tcp_keepalive_interval());
+        http.set_keepalive_retries(endpoint.get_tcp_keepalive_retries());
+        http.set_connect_timeout(endpoint.get_connect_timeout());
+        // tonic also applies the timeout around the connector, where it would include name resolution. Its error would not be a
+        // `ConnectError` either, which shows that a request was not sent.
+        (endpoint.connect_timeout(RESOLVE_AND_CONNECT_MAX), PlainConnector(http))
+    }
+}
+
+impl tower::Service<Uri> for PlainConnector {
+    type Response = TokioIo<Socket>;
+    type Error = <HttpConnector as tower::Service<Uri>>::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connected = self.0.call(uri);
+        async move { Ok(TokioIo::new(Socket(connected.await?.into_inner()))) }.boxed()
+    }
 }
 
 /// Opens the TLS connections of a gRPC channel.
 struct ChannelConnector(Connector);
 
 impl tower::Service<Uri> for ChannelConnector {
-    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Response = TokioIo<TlsStream<Socket>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 

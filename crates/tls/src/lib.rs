@@ -24,6 +24,7 @@ mod names;
 mod pem;
 mod released;
 mod reload;
+mod socket;
 
 pub use accept::{Acceptor, ClientAuth, ServerOptions};
 pub use connect::{ClientOptions, Connector, Identity};
