@@ -5,6 +5,9 @@ use std::time::Duration;
 use base::Ts;
 use bytes::Bytes;
 
+const NOT_PD: &str = "the server is not a placement driver (PD): this may be a store's port or a status port; \
+                      use PD's client address, which has port 2379 by default";
+
 /// What to do after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hint {
@@ -101,7 +104,7 @@ pub enum Error {
     /// [`Error::DeadlineExceeded`].
     #[error("key is locked by transaction {holder}")]
     Locked { key: Bytes, holder: Ts },
-    /// Waiting for a lock would deadlock. The transaction keeps its other locks until it is rolled back.
+    /// Waiting for a lock would deadlock. The transaction cannot commit, and keeps its other locks until it is rolled back.
     #[error("deadlock: transaction {start_ts} would wait for {holder} in a cycle of {} locks", .chain.len())]
     Deadlock {
         start_ts: Ts,
@@ -113,7 +116,8 @@ pub enum Error {
     /// The transaction was already rolled back, usually by another client after its locks expired.
     #[error("transaction {start_ts} was rolled back")]
     RolledBack { start_ts: Ts },
-    /// The store aborted the transaction for another reason.
+    /// The store aborted the transaction for another reason, or the commit failed because a write was lost. `start_ts` is 0 if
+    /// the transaction had none yet.
     #[error("transaction {start_ts} was aborted: {message}")]
     Aborted { start_ts: Ts, message: String },
     /// A keyspace id that does not fit three bytes.
@@ -173,6 +177,7 @@ impl Error {
                 kind: PdError::NotBootstrapped | PdError::RegionNotFound,
                 ..
             } => Hint::Retry,
+            Error::Rpc { .. } if self.is_not_pd() => Hint::Configuration,
             Error::Rpc { status, .. } if is_rejection(status) => Hint::Refused,
             Error::Rpc { .. } => Hint::Retry,
             Error::Undetermined { .. } => Hint::Undetermined,
@@ -191,6 +196,25 @@ impl Error {
             | Error::AlreadyExists { .. }
             | Error::Protocol { .. } => Hint::Refused,
         }
+    }
+
+    /// Returns true if a transaction's write or lock was definitely rejected and changed nothing: its key exists, its lock was
+    /// not free within [`crate::LockWait`], or the store does not accept it. The transaction can continue without that write.
+    pub fn is_rejection(&self) -> bool {
+        match self {
+            Error::AlreadyExists { .. } | Error::Locked { .. } | Error::Refused { .. } => true,
+            Error::Rpc { status, .. } => is_rejection(status),
+            _ => false,
+        }
+    }
+
+    /// Reports that the server at an endpoint does not have PD's service.
+    pub(crate) fn not_pd(address: &str) -> Error {
+        Error::rpc(address, tonic::Status::unimplemented(NOT_PD))
+    }
+
+    pub(crate) fn is_not_pd(&self) -> bool {
+        matches!(self, Error::Rpc { status, .. } if status.message() == NOT_PD)
     }
 
     /// Wraps a failed remote call.

@@ -7,6 +7,7 @@
 //!
 //! - Every call returns within its deadline.
 //! - A write with an unknown outcome is never reported as failed or successful.
+//! - A commit has all the writes of its transaction, or fails.
 //! - A write that is unsafe to repeat is never sent twice.
 //! - All queues are bounded.
 //!

@@ -14,7 +14,7 @@ use crate::pd::Pd;
 use crate::request::{Effect, Request};
 use crate::route::Router;
 use crate::scan::{self, Cursor, Page, Pages, Pair, ScanOptions, is_empty};
-use crate::watch::Source;
+use crate::watch::{Closer, Source};
 use crate::{ClientOptions, Error, Metrics, ReadFrom, Watch, WatchError, WatchOptions};
 
 /// A client of the raw key-value API. Clones share connections and the region cache.
@@ -28,6 +28,7 @@ pub struct RawClient {
     deadline: Duration,
     /// The replicas that serve gets and scans.
     from: ReadFrom,
+    pub(crate) closer: Closer,
 }
 
 /// Outcome of [`RawClient::compare_and_swap`].
@@ -63,6 +64,7 @@ impl RawClient {
         Ok(RawClient {
             deadline: options.deadline,
             from: ReadFrom::Leader,
+            closer: Closer::default(),
             router: Arc::new(Router::connect(endpoints, options, Mode::Raw).await?),
         })
     }
@@ -71,6 +73,7 @@ impl RawClient {
     pub fn with_deadline(&self, deadline: Duration) -> RawClient {
         RawClient {
             deadline,
+            closer: self.closer.derive(),
             ..self.clone()
         }
     }
@@ -80,6 +83,7 @@ impl RawClient {
     pub fn with_replica_reads(&self) -> RawClient {
         RawClient {
             from: ReadFrom::Replica,
+            closer: self.closer.derive(),
             ..self.clone()
         }
     }
@@ -348,6 +352,12 @@ impl RawClient {
     /// Watches a range for changes. `ferrite ctl feed enable` must have been run for it. See [`Watch`] for the guarantees.
     pub async fn watch(&self, range: impl Into<KeyRange>, options: WatchOptions) -> Result<Watch, WatchError> {
         Watch::open(Source::Raw(self.clone()), self.deadline, range.into(), options).await
+    }
+
+    /// Ends the watches of this client, and drops it. Other clones stay usable, and the connections close with the last of them.
+    /// On a handle from a `with_` method, this ends only that handle's watches.
+    pub fn close(self) {
+        self.closer.close();
     }
 
     pub(crate) fn router(&self) -> &Router {

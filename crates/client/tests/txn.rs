@@ -2,6 +2,8 @@
 
 #[path = "txn/batched_commit.rs"]
 mod batched_commit;
+#[path = "txn/connect.rs"]
+mod connect;
 mod fake;
 #[path = "txn/gc.rs"]
 mod gc;
@@ -9,6 +11,8 @@ mod gc;
 mod heartbeat;
 #[path = "txn/locked.rs"]
 mod locked;
+#[path = "txn/lost_writes.rs"]
+mod lost_writes;
 #[path = "txn/watch.rs"]
 mod watch;
 

@@ -70,6 +70,7 @@ impl Shared {
             match find_leader(&dialer, seeds.iter(), 0, call.left()).await {
                 Ok(found) => break found,
                 Err(error @ (Error::BadAddress { .. } | Error::WrongCluster { .. } | Error::Tls { .. })) => return Err(error),
+                Err(error) if error.is_not_pd() => return Err(error),
                 Err(Error::Rpc { address, status }) if status.code() == Code::PermissionDenied && is_rejection(&status) => {
                     return Err(Error::Rpc { address, status });
                 }
@@ -266,19 +267,19 @@ async fn find_leader<'a>(
             connect_to_leader(dialer, address, members).await
         })
         .collect();
-    let mut last = Error::Pd {
-        kind: PdError::Other,
-        message: "no endpoint was given".into(),
-    };
+    // Prefer a permanent error as the cause. Another server's port ranks lowest, because the other endpoints may recover.
+    let rank = |error: &Error| (!error.is_not_pd(), error.hint() == Hint::Configuration);
+    let mut last = None;
     while let Some(response) = asked.next().await {
         match response {
             Ok(found) => return Ok(found),
-            // Prefer a permanent error as the cause.
-            Err(error) if last.hint() != Hint::Configuration => last = error,
-            Err(_) => {}
+            Err(error) => last = last.into_iter().chain([error]).max_by_key(rank),
         }
     }
-    Err(last)
+    Err(last.unwrap_or_else(|| Error::Pd {
+        kind: PdError::Other,
+        message: "no endpoint was given".into(),
+    }))
 }
 
 /// Fetches the member list from one member.
@@ -289,7 +290,11 @@ async fn fetch_members(dialer: &Dialer, address: &str, expected: u64, time: Dura
     });
     let response = tokio::time::timeout(time, asked).await;
     let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out while asking for the PD leader")));
-    let response = response.map_err(|status| Error::rpc(address, status))?.into_inner();
+    let explain = |status: Status| match status.code() {
+        Code::Unimplemented => Error::not_pd(address),
+        _ => Error::rpc(address, status),
+    };
+    let response = response.map_err(explain)?.into_inner();
     let cluster_id = response.header.as_ref().map_or(0, |header| header.cluster_id);
     check_header(
         response.header.as_ref(),

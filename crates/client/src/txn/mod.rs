@@ -2,10 +2,11 @@
 //!
 //! A [`Transaction`] reads through its [`Snapshot`], keeps writes in `buffer` and, if pessimistic, takes `locks`. At commit it
 //! becomes a `plan`, which `commit` executes. `resolve` handles other transactions' locks according to their `txn_status`.
-//! `buffer`, `plan`, `key_error` and `txn_status` perform no I/O.
+//! `losses` prevents the commit after a lost write. `buffer`, `losses`, `plan`, `key_error` and `txn_status` perform no I/O.
 //!
 //! Invariants:
 //!
+//! - A commit has every write that was started, unless it was rejected or undone.
 //! - In 2PC, no key is committed before the primary.
 //! - A transaction is rolled back only if it is certainly not committed.
 //! - Secondary commits and rollbacks continue after the caller stops waiting.
@@ -18,6 +19,7 @@ mod gc;
 mod heartbeat;
 mod key_error;
 mod locks;
+mod losses;
 mod merge;
 mod options;
 mod outbox;
@@ -44,7 +46,7 @@ use crate::keys::{KeyRange, Mode};
 use crate::pd::Pd;
 use crate::retry::Cause;
 use crate::route::Router;
-use crate::watch::Source;
+use crate::watch::{Closer, Source};
 use crate::{ClientOptions, Error, Hint, Metrics, Watch, WatchError, WatchOptions};
 
 /// A transactional client. Clones share connections, the region cache and the transaction status cache.
@@ -56,6 +58,7 @@ pub struct TxnClient {
     core: Arc<Core>,
     /// The time limit for each call.
     deadline: Duration,
+    pub(crate) closer: Closer,
 }
 
 /// The state shared by all transactions of a client.
@@ -72,6 +75,7 @@ impl TxnClient {
     pub async fn connect(endpoints: &[impl AsRef<str>], options: ClientOptions) -> Result<TxnClient, Error> {
         Ok(TxnClient {
             deadline: options.deadline,
+            closer: Closer::default(),
             core: Arc::new(Core {
                 router: Router::connect(endpoints, options, Mode::Txn).await?,
                 statuses: Default::default(),
@@ -87,6 +91,7 @@ impl TxnClient {
         TxnClient {
             core: self.core.clone(),
             deadline,
+            closer: self.closer.derive(),
         }
     }
 
@@ -152,6 +157,12 @@ impl TxnClient {
     /// Watches a range for changes. See [`Watch`] for the guarantees.
     pub async fn watch(&self, range: impl Into<KeyRange>, options: WatchOptions) -> Result<Watch, WatchError> {
         Watch::open(Source::Txn(self.clone()), self.deadline, range.into(), options).await
+    }
+
+    /// Ends the watches of this client, and drops it. Other clones stay usable, and the connections close with the last of them.
+    /// On a handle from a `with_` method, this ends only that handle's watches.
+    pub fn close(self) {
+        self.closer.close();
     }
 
     pub(crate) fn router(&self) -> &Router {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use base::{MonoTime, Ts};
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use proto::kvrpcpb::KvPair;
 
 use super::background::SpawnOnDrop;
@@ -15,6 +15,7 @@ use super::buffer::Buffer;
 use super::commit::commit;
 use super::heartbeat::LockTtl;
 use super::locks::{Attempt, FAIR_KEYS_MAX, LockOptions, Locks, Values};
+use super::losses::{Losses, Write};
 use super::merge::{Merge, Own};
 use super::plan::Plan;
 use super::start::Start;
@@ -26,7 +27,10 @@ use crate::scan::{self, Cursor, Pair, ScanOptions};
 
 /// A saved state of a transaction's writes; see [`Transaction::savepoint`].
 #[derive(Clone)]
-pub struct Savepoint(Buffer);
+pub struct Savepoint {
+    buffer: Buffer,
+    losses: Losses,
+}
 
 /// A transaction with snapshot isolation. Reads see the data committed before its start timestamp, plus its own writes.
 /// Dropping it without a commit rolls it back.
@@ -34,6 +38,12 @@ pub struct Savepoint(Buffer);
 /// An optimistic transaction detects write conflicts at commit. A pessimistic one locks keys as it writes them. To avoid
 /// lost updates, it must read those keys with [`Transaction::get_for_update`] or after locking them; both return the latest
 /// value.
+///
+/// # Lost writes
+///
+/// The commit fails if a write or a lock timed out, failed, or was dropped before it completed. To continue instead, repeat that
+/// call, or roll back to an earlier savepoint. A rejection ([`Error::is_rejection`]) needs neither. After an error with
+/// [`crate::Hint::RetryTransaction`], the commit always fails.
 pub struct Transaction {
     core: Arc<Core>,
     start: Start,
@@ -41,6 +51,7 @@ pub struct Transaction {
     deadline: Duration,
     buffer: Buffer,
     locks: Locks,
+    losses: Losses,
     allow_almost_full: bool,
     commit_ts_limit: Ts,
 }
@@ -55,6 +66,7 @@ impl Transaction {
             deadline,
             buffer: Buffer::default(),
             locks: Locks::default(),
+            losses: Losses::default(),
             allow_almost_full: false,
             commit_ts_limit: Ts::MAX,
         }
@@ -87,11 +99,12 @@ impl Transaction {
             None => {
                 let mut call = self.begin();
                 let begun = self.start.take(&mut call).await?;
-                if self.locks.keys.contains(&key) {
+                let value = if self.locks.keys.contains(&key) {
                     self.under_locks().get_wire(&mut call, key).await
                 } else {
                     begun.snapshot.get_wire(&mut call, key).await
-                }
+                };
+                value.inspect_err(|error| self.losses.end.on_error(error))
             }
         }
     }
@@ -117,7 +130,8 @@ impl Transaction {
                 None => drop(others.insert(key)),
             }
         }
-        let stored = self.stored(others).await?;
+        let stored = self.stored(others).await;
+        let stored = stored.inspect_err(|error| self.losses.end.on_error(error))?;
         own.extend(stored.into_iter().map(|pair| (pair.key, pair.value)));
         own.sort();
         own.dedup();
@@ -158,118 +172,114 @@ impl Transaction {
         let stored = scan::pairs(self.start.clone(), Cursor::new(wire_range, ScanOptions { limit, ..options }));
         let locked = (!locked.is_empty()).then(|| (locked, self.under_locks()));
         let merge = Merge::new(own, locked, stored, options);
+        let end = self.losses.end.clone();
         // An error does not count towards the limit, because the scan can resume.
         stream::unfold((merge, options.limit), |(mut merge, left)| async move {
             let pair = if left > 0 { merge.next().await? } else { return None };
             let left = left - usize::from(pair.is_ok());
             Some((pair, (merge, left)))
         })
+        .inspect_err(move |error| end.on_error(error))
         .boxed()
     }
 
     /// Sets `key` to `value`. A pessimistic transaction locks it now.
-    pub async fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), Error> {
-        let key = self.wire(key);
-        self.lock_to_write([key.clone()].into(), false).await?;
-        self.buffer.put(key, value.into());
-        Ok(())
+    pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> impl Future<Output = Result<(), Error>> {
+        let (key, value) = (self.wire(key), value.into());
+        self.losses.on_start(Write::Put(key.clone(), value.clone()));
+        async move {
+            let locked = self.lock_to_write([key.clone()].into(), false).await;
+            self.losses.on_outcome(locked).map(|()| self.buffer.put(key, value))
+        }
     }
 
     /// Sets all `pairs`. A pessimistic transaction locks them now, all at once.
-    pub async fn batch_put(
+    pub fn batch_put(
         &mut self,
         pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
-    ) -> Result<(), Error> {
-        let pairs: Vec<(Bytes, Bytes)> = pairs.into_iter().map(|(key, value)| (self.wire(key), value.into())).collect();
-        if self.options.pessimistic {
-            let keys = pairs.iter().map(|(key, _)| key.clone()).collect();
-            self.lock_to_write(keys, false).await?;
+    ) -> impl Future<Output = Result<(), Error>> {
+        let pairs: Vec<Pair> = pairs.into_iter().map(|(key, value)| (self.wire(key), value.into())).collect();
+        self.losses.on_start(Write::BatchPut(pairs.clone()));
+        async move {
+            let to_lock = if self.options.pessimistic { &pairs[..] } else { &[] };
+            let keys = to_lock.iter().map(|(key, _)| key.clone()).collect();
+            let locked = self.lock_to_write(keys, false).await;
+            self.losses.on_outcome(locked)?;
+            pairs.into_iter().for_each(|(key, value)| self.buffer.put(key, value));
+            Ok(())
         }
-        pairs.into_iter().for_each(|(key, value)| self.buffer.put(key, value));
-        Ok(())
     }
 
     /// Inserts a new key. If it exists, [`Error::AlreadyExists`] is returned now, or by the commit of an optimistic
     /// transaction.
-    pub async fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), Error> {
-        let key = self.wire(key);
-        let must_not_exist = self.buffer.get(&key).is_none();
-        let is_there = if must_not_exist && self.locks.keys.contains(&key) {
-            !self.stored([key.clone()].into()).await?.is_empty()
-        } else {
-            self.lock_to_write([key.clone()].into(), must_not_exist).await?;
-            false
-        };
-        let inserted = if is_there {
-            Err(Error::AlreadyExists { key })
-        } else {
-            self.buffer.insert(key, value.into())
-        };
-        inserted.map_err(|error| match error {
-            Error::AlreadyExists { key } => Error::AlreadyExists {
-                key: self.form().user(&key).unwrap_or(key),
-            },
-            other => other,
-        })
+    pub fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> impl Future<Output = Result<(), Error>> {
+        let (key, value) = (self.wire(key), value.into());
+        self.losses.on_start(Write::Insert(key.clone(), value.clone()));
+        async move {
+            let inserted = self.run_insert(key, value).await;
+            self.losses.on_outcome(inserted)
+        }
     }
 
     /// Deletes `key` if it exists. A pessimistic transaction locks it now.
-    pub async fn delete(&mut self, key: impl Into<Bytes>) -> Result<(), Error> {
+    pub fn delete(&mut self, key: impl Into<Bytes>) -> impl Future<Output = Result<(), Error>> {
         let key = self.wire(key);
-        self.lock_to_write([key.clone()].into(), false).await?;
-        self.buffer.delete(key);
-        Ok(())
+        self.losses.on_start(Write::Delete(key.clone()));
+        async move {
+            let locked = self.lock_to_write([key.clone()].into(), false).await;
+            self.losses.on_outcome(locked).map(|()| self.buffer.delete(key))
+        }
     }
 
     /// Protects `keys` from concurrent writes. A pessimistic transaction locks them now. An optimistic one fails at commit
     /// if another transaction wrote them.
-    pub async fn lock_keys(&mut self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Result<(), Error> {
+    pub fn lock_keys(&mut self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> impl Future<Output = Result<(), Error>> {
         let keys: BTreeSet<Bytes> = keys.into_iter().map(|key| self.wire(key)).collect();
-        if !self.options.pessimistic {
-            self.start_ts().await?;
+        self.losses.on_start(Write::Lock(keys.clone()));
+        async move {
+            let locked = if self.options.pessimistic {
+                self.lock_to_write(keys.clone(), false).await
+            } else {
+                self.start_ts().await.map(drop)
+            };
+            self.losses.on_outcome(locked)?;
+            keys.into_iter().for_each(|key| self.buffer.lock(key));
+            Ok(())
         }
-        self.lock_to_write(keys.clone(), false).await?;
-        keys.into_iter().for_each(|key| self.buffer.lock(key));
-        Ok(())
     }
 
     /// Locks and reads `key`. A pessimistic transaction gets the latest value, and an optimistic one the value in its
     /// snapshot.
-    pub async fn get_for_update(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
-        let pairs = self.batch_get_for_update([key]).await?;
-        Ok(pairs.into_iter().next().map(|(_, value)| value))
+    pub fn get_for_update(&mut self, key: impl Into<Bytes>) -> impl Future<Output = Result<Option<Bytes>, Error>> {
+        let pairs = self.batch_get_for_update([key]);
+        pairs.map_ok(|pairs| pairs.into_iter().next().map(|(_, value)| value))
     }
 
     /// Like [`Transaction::get_for_update`] for several keys. Returns the pairs that exist, in key order.
-    pub async fn batch_get_for_update(&mut self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Result<Vec<Pair>, Error> {
+    pub fn batch_get_for_update(
+        &mut self,
+        keys: impl IntoIterator<Item = impl Into<Bytes>>,
+    ) -> impl Future<Output = Result<Vec<Pair>, Error>> {
         let keys: BTreeSet<Bytes> = keys.into_iter().map(|key| self.wire(key)).collect();
-        let mut values = Values::new();
-        let mut read = keys.clone();
-        if self.options.pessimistic {
-            // Do not lock a key twice. That would silently replace a lost lock, and hide other transactions' writes in between.
-            let free: BTreeSet<Bytes> = keys.difference(&self.locks.keys).cloned().collect();
-            read.retain(|key| !free.contains(key));
-            values = self.lock(free, true, false).await?;
+        self.losses.on_start(Write::Lock(keys.clone()));
+        async move {
+            let pairs = self.lock_and_read(keys).await;
+            self.losses.on_outcome(pairs)
         }
-        let stored = self.stored(read).await?;
-        values.extend(stored.into_iter().map(|pair| (pair.key, Some(pair.value))));
-        let mut pairs = Vec::new();
-        for key in keys {
-            let value = self.buffer.get(&key).unwrap_or_else(|| values.get(&key).cloned().flatten());
-            pairs.extend(value.and_then(|value| Some((self.form().user(&key)?, value))));
-            self.buffer.lock(key);
-        }
-        Ok(pairs)
     }
 
     /// Saves the writes so far for [`Transaction::rollback_to`]. Copies the write buffer but shares its values.
     pub fn savepoint(&self) -> Savepoint {
-        Savepoint(self.buffer.clone())
+        Savepoint {
+            buffer: self.buffer.clone(),
+            losses: self.losses.clone(),
+        }
     }
 
-    /// Undoes the writes since `savepoint`, which must be this transaction's. Locks that were taken since stay.
+    /// Undoes the writes since `savepoint`, including lost ones. It must be this transaction's. Locks that were taken since stay.
     pub fn rollback_to(&mut self, savepoint: &Savepoint) {
-        self.buffer.return_to(&savepoint.0);
+        self.buffer.return_to(&savepoint.buffer);
+        self.losses.return_to(&savepoint.losses);
     }
 
     /// Lets the commit put values while a store's disk is almost full, when it otherwise accepts only deletes. This is meant for
@@ -289,7 +299,12 @@ impl Transaction {
     ///
     /// # Errors
     /// After [`Error::Undetermined`], the transaction may or may not be committed. After any other error, it never commits.
+    /// If a write was lost, the transaction is rolled back with [`Error::Aborted`].
     pub async fn commit(self) -> Result<Option<Ts>, Error> {
+        if let Some(message) = self.losses.obstacle() {
+            let start_ts = self.start.begun().map_or(Ts(0), |begun| begun.snapshot.ts());
+            return Err(Error::Aborted { start_ts, message });
+        }
         if self.buffer.len() == 0 && self.start.begun().is_none() {
             return Ok(None);
         }
@@ -380,6 +395,47 @@ impl Transaction {
         let keys = locks.keys.into_iter().chain(locks.asked).collect();
         let release = async move { core.pessimistic_rollback(&mut call, keys, start_ts, Ts::MAX).await };
         SpawnOnDrop::new(release).await
+    }
+
+    async fn run_insert(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
+        let must_not_exist = self.buffer.get(&key).is_none();
+        let is_there = if must_not_exist && self.locks.keys.contains(&key) {
+            !self.stored([key.clone()].into()).await?.is_empty()
+        } else {
+            self.lock_to_write([key.clone()].into(), must_not_exist).await?;
+            false
+        };
+        let inserted = if is_there {
+            Err(Error::AlreadyExists { key })
+        } else {
+            self.buffer.insert(key, value)
+        };
+        inserted.map_err(|error| match error {
+            Error::AlreadyExists { key } => Error::AlreadyExists {
+                key: self.form().user(&key).unwrap_or(key),
+            },
+            other => other,
+        })
+    }
+
+    async fn lock_and_read(&mut self, keys: BTreeSet<Bytes>) -> Result<Vec<Pair>, Error> {
+        let mut values = Values::new();
+        let mut read = keys.clone();
+        if self.options.pessimistic {
+            // Do not lock a key twice. That would silently replace a lost lock, and hide other transactions' writes in between.
+            let free: BTreeSet<Bytes> = keys.difference(&self.locks.keys).cloned().collect();
+            read.retain(|key| !free.contains(key));
+            values = self.lock(free, true, false).await?;
+        }
+        let stored = self.stored(read).await?;
+        values.extend(stored.into_iter().map(|pair| (pair.key, Some(pair.value))));
+        let mut pairs = Vec::new();
+        for key in keys {
+            let value = self.buffer.get(&key).unwrap_or_else(|| values.get(&key).cloned().flatten());
+            pairs.extend(value.and_then(|value| Some((self.form().user(&key)?, value))));
+            self.buffer.lock(key);
+        }
+        Ok(pairs)
     }
 
     async fn lock_to_write(&mut self, mut keys: BTreeSet<Bytes>, must_not_exist: bool) -> Result<(), Error> {

@@ -4,6 +4,7 @@
 //! pure state machine in `order` decides what to register and what to deliver. `snapshot` reads the initial values.
 
 mod change;
+mod closer;
 mod hub;
 mod order;
 mod snapshot;
@@ -18,6 +19,7 @@ use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
 
 pub use change::{Change, ChangeBatch, ChangeKind};
+pub(crate) use closer::Closer;
 pub(crate) use hub::HubSlot;
 use hub::Subscription;
 
@@ -121,7 +123,8 @@ impl WatchError {
     }
 }
 
-/// A stream of the changes in a range. Dropping it ends the watch.
+/// A stream of the changes in a range. Dropping it ends the watch. So does closing its client, and the stream
+/// then ends without an error.
 ///
 /// - Changes arrive in commit order, without gaps or duplicates. A batch has whole transactions.
 /// - Splits, merges, elections and restarts only delay it. It retries for as long as the cluster is unavailable.
@@ -156,7 +159,7 @@ impl Watch {
         range: KeyRange,
         options: WatchOptions,
     ) -> Result<Watch, WatchError> {
-        let router = source.router();
+        let (router, closed) = (source.router(), source.closer().closed());
         let wire_range = wire_range(&router.form, range.clone(), &options)?;
         let now = router.pd.timestamp_within(&mut Call::begin(deadline, &router.jitter)).await?;
         let start = options.after.unwrap_or(now);
@@ -182,7 +185,7 @@ impl Watch {
         });
         Ok(Watch {
             checkpoint: if snapshot.is_some() { Ts(0) } else { start },
-            batches: Some(stream::iter(snapshot).flatten().chain(changes).boxed()),
+            batches: Some(stream::iter(snapshot).flatten().chain(changes).take_until(closed).boxed()),
         })
     }
 }
@@ -214,6 +217,13 @@ impl Source {
         match self {
             Source::Raw(client) => client.router(),
             Source::Txn(client) => client.router(),
+        }
+    }
+
+    fn closer(&self) -> &Closer {
+        match self {
+            Source::Raw(client) => &client.closer,
+            Source::Txn(client) => &client.closer,
         }
     }
 

@@ -1,0 +1,149 @@
+//! Decides whether a transaction may still commit. A commit must never contain only some of the writes that were started.
+//!
+//! Locks count as writes here. A write ends in one of four ways:
+//!
+//! | Outcome | Effect on the transaction |
+//! |---|---|
+//! | It succeeds | None |
+//! | It is rejected, and changes nothing ([`Error::is_rejection`]) | None, because the caller can handle that |
+//! | It times out, fails for another reason, or is dropped | It is *lost*: the commit fails |
+//! | Its error has [`Hint::RetryTransaction`] | The transaction has *ended*: the commit always fails |
+//!
+//! A lost write is forgotten when the same write is repeated with a definite outcome, or when a rollback to a savepoint undoes
+//! it. Nothing revives an ended transaction, because its error has told the caller to run it again.
+//!
+//! A write is recorded as lost when it starts, and the record is removed when it completes. A dropped future therefore needs no
+//! destructor, even if it was never polled.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+
+use crate::{Error, Hint, Pair};
+
+/// Identifies a write by its effect. Keys are in wire form.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Write {
+    Put(Bytes, Bytes),
+    BatchPut(Vec<Pair>),
+    Insert(Bytes, Bytes),
+    Delete(Bytes),
+    Lock(BTreeSet<Bytes>),
+}
+
+/// The lost writes of a transaction, and whether it has ended. A clone is a savepoint: it has its own list of lost writes, and
+/// shares the end.
+#[derive(Clone, Default)]
+pub(super) struct Losses {
+    /// Each lost write and its error. It has none if it was dropped or is still running.
+    lost: Vec<(Write, Option<String>)>,
+    pub end: End,
+}
+
+/// The error that ended a transaction. Clones share it, because reads and scans can end a transaction too.
+#[derive(Clone, Default)]
+pub(super) struct End(Arc<OnceLock<String>>);
+
+impl End {
+    /// Ends the transaction if `error` tells the caller to run it again.
+    pub fn on_error(&self, error: &Error) {
+        if error.hint() == Hint::RetryTransaction {
+            self.0.get_or_init(|| base::log::chain(error).to_string());
+        }
+    }
+}
+
+impl Losses {
+    /// Records the start of a write. Only one can run at a time.
+    pub fn on_start(&mut self, write: Write) {
+        self.lost.push((write, None));
+    }
+
+    /// Records the outcome of the write that was started last, and returns it.
+    pub fn on_outcome<T>(&mut self, outcome: Result<T, Error>) -> Result<T, Error> {
+        let (write, _) = self.lost.pop().expect("a write was started");
+        self.lost.retain(|(earlier, _)| *earlier != write);
+        if let Err(error) = &outcome
+            && !error.is_rejection()
+        {
+            self.end.on_error(error);
+            self.lost.push((write, Some(base::log::chain(error).to_string())));
+        }
+        outcome
+    }
+
+    /// Forgets what was lost since `savepoint`, and what was repeated since.
+    pub fn return_to(&mut self, savepoint: &Losses) {
+        self.lost.clone_from(&savepoint.lost);
+    }
+
+    /// Returns the reason that the transaction must not commit, if there is one.
+    pub fn obstacle(&self) -> Option<String> {
+        if let Some(error) = self.end.0.get() {
+            return Some(format!("an earlier error ended it: {error}"));
+        }
+        self.lost.first().map(|(_, error)| match error {
+            Some(error) => format!("one of its writes or locks failed: {error}"),
+            None => "one of its writes or locks was cancelled or timed out".to_owned(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use base::Ts;
+
+    use super::*;
+
+    fn put(losses: &mut Losses, value: &'static str, outcome: Result<(), Error>) {
+        losses.on_start(Write::Put("key".into(), value.into()));
+        drop(losses.on_outcome(outcome));
+    }
+
+    fn timed_out() -> Result<(), Error> {
+        Err(Error::DeadlineExceeded {
+            deadline: Duration::from_secs(1),
+            attempts: 1,
+            last: None,
+        })
+    }
+
+    #[test]
+    fn rejections_leave_the_transaction_usable() {
+        let mut losses = Losses::default();
+        let (key, holder) = (Bytes::from("key"), Ts(1));
+        put(&mut losses, "1", Err(Error::AlreadyExists { key: key.clone() }));
+        put(&mut losses, "2", Err(Error::Locked { key, holder }));
+        assert_eq!(losses.obstacle(), None);
+    }
+
+    #[test]
+    fn only_the_same_write_replaces_a_lost_one() {
+        let mut losses = Losses::default();
+        put(&mut losses, "1", timed_out());
+        put(&mut losses, "2", Ok(()));
+        assert!(losses.obstacle().is_some_and(|reason| reason.contains("timed out after 1s")));
+        let savepoint = losses.clone();
+        put(&mut losses, "1", Ok(()));
+        assert_eq!(losses.obstacle(), None);
+        losses.return_to(&savepoint);
+        assert!(losses.obstacle().is_some(), "the repetition was undone");
+    }
+
+    #[test]
+    fn savepoint_undoes_a_loss_but_not_the_end() {
+        let mut losses = Losses::default();
+        let savepoint = losses.clone();
+        losses.on_start(Write::Delete("key".into()));
+        assert!(losses.obstacle().is_some());
+        losses.return_to(&savepoint);
+        assert_eq!(losses.obstacle(), None);
+        put(&mut losses, "1", Err(Error::RolledBack { start_ts: Ts(1) }));
+        put(&mut losses, "1", Ok(()));
+        losses.return_to(&savepoint);
+        assert!(losses.obstacle().is_some_and(|reason| reason.contains("rolled back")));
+    }
+}
