@@ -3,7 +3,7 @@
 #   cargo build --release -p ferrite-client-c
 #   cmake -S bindings/cpp -B build -DFERRITE_LIBRARY_DIR=$PWD/target/release && cmake --build build && cmake --install build --prefix /usr/local
 #
-# Users then say: find_package(ferrite-client REQUIRED); target_link_libraries(app ferrite::client)
+# To use it: find_package(ferrite-client REQUIRED); target_link_libraries(app ferrite::client)
 cmake_minimum_required(VERSION 3.20)
 project(ferrite-client VERSION 0.4.0 LANGUAGES CXX)
 include(GNUInstallDirs)

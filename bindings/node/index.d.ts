@@ -49,7 +49,9 @@ export interface ClientOptions extends CallOptions {
   key?: string
 }
 
+/** Give either `prefix`, or `start` and `end`. */
 export interface ScanOptions extends CallOptions {
+  prefix?: Bytes
   /** The first key. */
   start?: Bytes
   /** The first key after the range; no bound if not given. */
@@ -78,7 +80,7 @@ export interface TransactionOptions extends CallOptions {
   deadline?: number
 }
 
-export interface SnapshotOptions {
+export interface SnapshotOptions extends CallOptions {
   /**
    * Selects the replicas that serve reads. `leader` is the default. `replica` (follower read) is as fresh, but adds a round trip
    * to the leader. `stale` reads any replica up to its resolved timestamp, for snapshots a few seconds old.
@@ -151,7 +153,7 @@ export interface Checksum {
 }
 
 declare class Held {
-  /** Releases the handle, as garbage collection also does. Later calls fail with the kind `closed`. */
+  /** Releases the handle, and ends the watches of a client. Later calls fail with the kind `closed`. */
   close(): void
 }
 
@@ -160,7 +162,7 @@ declare class Reader extends Held {
   get(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
   /** Returns the pairs of those keys that exist, in key order. */
   batchGet(keys: Iterable<Bytes>, options?: CallOptions): Promise<Pair[]>
-  /** Pairs of a range, page by page: `for await (const [key, value] of client.scan())`. Leaving the loop ends the scan. */
+  /** Pairs of a range, page by page: `for await (const [key, value] of client.scan())`. Leaving the loop ends the scan, and an error does not. */
   scan(options?: ScanOptions): AsyncGenerator<Pair, void, void>
 }
 
@@ -238,11 +240,11 @@ export class Transaction extends Reader {
   lockKeys(keys: Iterable<Bytes>, options?: CallOptions): Promise<void>
   /** Creates a savepoint. */
   savepoint(options?: CallOptions): Promise<bigint>
-  /** Undoes the writes since a savepoint. Locks are kept. */
+  /** Undoes the writes since a savepoint, including those that failed. Locks are kept. */
   rollbackTo(savepoint: bigint, options?: CallOptions): Promise<void>
   /**
    * Commits and returns the commit timestamp, or undefined if there were no writes. A started commit continues if the call is
-   * cancelled.
+   * cancelled. It fails if a write or lock was aborted or timed out, or if its rejection has not reached a handler.
    */
   commit(options?: CallOptions): Promise<bigint | undefined>
   rollback(options?: CallOptions): Promise<void>

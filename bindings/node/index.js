@@ -1,53 +1,38 @@
 'use strict'
 
 const { op, Arguments } = require('./lib/wire')
-const { start, quick, Held } = require('./lib/calls')
+const { start, quick, now, Held } = require('./lib/calls')
 const { FerriteError } = require('./lib/errors')
+const { optionsOf, known, signalOf, text } = require('./lib/options')
+const { Scan } = require('./lib/scan')
+const { write } = require('./lib/writes')
 
 /** For `snapshot`: reads the latest version of each key, which is not consistent across keys. */
 const LATEST = 2n ** 64n - 1n
 
+const TTL = ['ttl']
 const none = new Arguments()
 const key = (value) => new Arguments().bytes(value)
-/** Returns the TTL in milliseconds, or 0 if the value does not expire. */
-function life(options) {
-  const ttl = options?.ttl ?? undefined
-  return ttl === undefined ? 0 : ttl < 1 ? 1 : ttl
-}
 const keysOf = (values) => new Arguments().keys(values)
 
-/** Encodes options as text. The library validates their names and values. */
-function text(options = {}) {
-  const dashed = (name) => name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
-  const value = (name, given) => (typeof given === 'number' && /[dD]eadline|lockWait|progressInterval/.test(name) ? `${given}ms` : given)
-  return Object.entries(options)
-    .filter(([name, given]) => given !== undefined && name !== 'signal')
-    .map(([name, given]) => `${dashed(name)}=${value(name, given)}`)
-    .join(',')
+/** Returns the TTL in milliseconds, or 0 if the value does not expire. */
+function life(options) {
+  const ttl = options.ttl ?? undefined
+  return ttl === undefined ? 0 : ttl < 1 ? 1 : ttl
 }
 
-function connect(operation, endpoints, options) {
+function connect(operation, endpoints, rest) {
+  const options = optionsOf(rest)
   const list = typeof endpoints === 'string' ? endpoints : Array.from(endpoints).join(',')
-  return start(0, operation, new Arguments().bytes(list).bytes(text(options)), options?.signal)
+  return start(0, operation, new Arguments().bytes(list).bytes(text(options)), options.signal)
 }
 
 /** Returns a client's metrics in the Prometheus text format. */
-const metrics = async (client) => (await quick(client.handle, op.metrics, none)).toString()
+const metrics = async (client, rest) => (await quick(client.handle, op.metrics, none, signalOf(rest))).toString()
 
-/** Yields the pairs of a range, and reads them page by page. */
-async function* pages(source, options) {
-  const { start: from, end, limit = 0, reverse = false, keysOnly = false, signal } = options ?? {}
-  const args = new Arguments().range(from, end).u64(limit).byte(reverse ? 1 : 0).byte(keysOnly ? 1 : 0)
-  const scan = new Held(Number(await quick(source.handle, op.scan, args, signal)))
-  try {
-    for (;;) {
-      const page = await start(scan.handle, op.next, new Arguments().u32(0), signal)
-      if (page.length === 0) return
-      yield* page
-    }
-  } finally {
-    scan.close()
-  }
+/** Ends the watches of a client, unless it is already closed. */
+function endWatches(client) {
+  if (client.handle !== 0) now(client.handle, op.close, none)
 }
 
 /** The changes of a range, batch by batch. */
@@ -61,19 +46,22 @@ class Watch extends Held {
     this.#signal = signal
   }
 
-  static async open(client, options) {
-    const { start: from, end, prefix, key: only, ...rest } = options ?? {}
+  static async open(client, rest) {
+    const { start: from, end, prefix, key: only, ...options } = optionsOf(rest)
+    if (options.match !== undefined) throw new TypeError('unknown option `match`: use key, prefix, or start and end')
     if ([from ?? end, prefix, only].filter((given) => given !== undefined).length > 1) {
       throw new TypeError('expected only one of a range, a prefix and a key')
     }
     const match = only !== undefined ? 'key' : prefix !== undefined ? 'prefix' : 'range'
-    const args = new Arguments().range(only ?? prefix ?? from, end).bytes(text({ ...rest, match }))
-    return new Watch(await start(client.handle, op.watch, args, rest.signal), rest.signal)
+    const args = new Arguments().range(only ?? prefix ?? from, end).bytes(text({ ...options, match }))
+    return new Watch(await start(client.handle, op.watch, args, options.signal), options.signal)
   }
 
-  async next(options) {
-    const batch = await start(this.handle, op.nextBatch, new Arguments().u64(this.#received), options?.signal ?? this.#signal)
-    this.#received++
+  async next(...rest) {
+    const received = this.#received
+    const batch = await start(this.handle, op.nextBatch, new Arguments().u64(received), signalOf(rest) ?? this.#signal)
+    // A read that starts while another is pending gets the same batch, which must count once.
+    this.#received = Math.max(this.#received, received + 1)
     this.checkpoint = batch.checkpoint
     return batch
   }
@@ -91,71 +79,78 @@ class Watch extends Held {
 
 /** Read operations shared by clients, snapshots and transactions. */
 class Reader extends Held {
-  get(k, options) {
-    return start(this.handle, op.get, key(k), options?.signal)
+  get(k, ...rest) {
+    return start(this.handle, op.get, key(k), signalOf(rest))
   }
 
-  batchGet(keys, options) {
-    return start(this.handle, op.batchGet, keysOf(keys), options?.signal)
+  batchGet(keys, ...rest) {
+    return start(this.handle, op.batchGet, keysOf(keys), signalOf(rest))
   }
 
-  scan(options) {
-    return pages(this, options)
+  scan(...rest) {
+    return new Scan(this, rest)
   }
 }
 
 class RawClient extends Reader {
-  static async connect(endpoints, options) {
-    return new RawClient((await connect(op.rawConnect, endpoints, options)).handle)
+  static async connect(endpoints, ...rest) {
+    return new RawClient((await connect(op.rawConnect, endpoints, rest)).handle)
   }
 
-  async withDeadline(milliseconds) {
-    return new RawClient((await quick(this.handle, op.withDeadline, new Arguments().u64(milliseconds))).handle)
+  async withDeadline(milliseconds, ...rest) {
+    return new RawClient((await quick(this.handle, op.withDeadline, new Arguments().u64(milliseconds), signalOf(rest))).handle)
   }
 
-  async withReplicaReads() {
-    return new RawClient((await quick(this.handle, op.withReplicaReads, none)).handle)
+  async withReplicaReads(...rest) {
+    return new RawClient((await quick(this.handle, op.withReplicaReads, none, signalOf(rest))).handle)
   }
 
-  metrics() {
-    return metrics(this)
+  metrics(...rest) {
+    return metrics(this, rest)
   }
 
-  put(k, value, options) {
-    return start(this.handle, op.put, key(k).bytes(value).u64(life(options)), options?.signal)
+  close() {
+    endWatches(this)
+    super.close()
   }
 
-  delete(k, options) {
-    return start(this.handle, op.delete, key(k), options?.signal)
+  put(k, value, ...rest) {
+    const options = known(rest, TTL)
+    return start(this.handle, op.put, key(k).bytes(value).u64(life(options)), options.signal)
   }
 
-  batchPut(pairs, options) {
-    return start(this.handle, op.batchPut, new Arguments().pairs(pairs).u64(life(options)), options?.signal)
+  delete(k, ...rest) {
+    return start(this.handle, op.delete, key(k), signalOf(rest))
   }
 
-  batchDelete(keys, options) {
-    return start(this.handle, op.batchDelete, keysOf(keys), options?.signal)
+  batchPut(pairs, ...rest) {
+    const options = known(rest, TTL)
+    return start(this.handle, op.batchPut, new Arguments().pairs(pairs).u64(life(options)), options.signal)
   }
 
-  deleteRange(from, end, options) {
+  batchDelete(keys, ...rest) {
+    return start(this.handle, op.batchDelete, keysOf(keys), signalOf(rest))
+  }
+
+  deleteRange(from, end, ...rest) {
     // A bound that is missing by mistake must not stand for all keys.
-    return start(this.handle, op.deleteRange, key(from).bytes(end), options?.signal)
+    return start(this.handle, op.deleteRange, key(from).bytes(end), signalOf(rest))
   }
 
-  compareAndSwap(k, expected, value, options) {
-    return start(this.handle, op.compareAndSwap, key(k).optional(expected).optional(value), options?.signal)
+  compareAndSwap(k, expected, value, ...rest) {
+    return start(this.handle, op.compareAndSwap, key(k).optional(expected).optional(value), signalOf(rest))
   }
 
-  watch(options) {
-    return Watch.open(this, options)
+  watch(...rest) {
+    return Watch.open(this, rest)
   }
 
-  ttl(k, options) {
-    return start(this.handle, op.ttl, key(k), options?.signal)
+  ttl(k, ...rest) {
+    return start(this.handle, op.ttl, key(k), signalOf(rest))
   }
 
-  checksum(from, end, options) {
-    return start(this.handle, op.checksum, new Arguments().range(from, end), options?.signal)
+  checksum(from, end, ...rest) {
+    return start(this.handle, op.checksum, new Arguments().range(from, end), signalOf(rest))
   }
 }
 
@@ -167,80 +162,88 @@ class Transaction extends Reader {
     this.ended = false
   }
 
-  startTs(options) {
-    return start(this.handle, op.startTs, none, options?.signal)
+  startTs(...rest) {
+    return start(this.handle, op.startTs, none, signalOf(rest))
   }
 
-  getForUpdate(k, options) {
-    return start(this.handle, op.getForUpdate, key(k), options?.signal)
+  getForUpdate(k, ...rest) {
+    return write(start, this.handle, op.getForUpdate, key(k), signalOf(rest))
   }
 
-  batchGetForUpdate(keys, options) {
-    return start(this.handle, op.batchGetForUpdate, keysOf(keys), options?.signal)
+  batchGetForUpdate(keys, ...rest) {
+    return write(start, this.handle, op.batchGetForUpdate, keysOf(keys), signalOf(rest))
   }
 
-  put(k, value, options) {
-    return quick(this.handle, op.put, key(k).bytes(value), options?.signal)
+  put(k, value, ...rest) {
+    return write(quick, this.handle, op.put, key(k).bytes(value), signalOf(rest))
   }
 
-  batchPut(pairs, options) {
-    return quick(this.handle, op.batchPut, new Arguments().pairs(pairs), options?.signal)
+  batchPut(pairs, ...rest) {
+    return write(quick, this.handle, op.batchPut, new Arguments().pairs(pairs), signalOf(rest))
   }
 
-  insert(k, value, options) {
-    return quick(this.handle, op.insert, key(k).bytes(value), options?.signal)
+  insert(k, value, ...rest) {
+    return write(quick, this.handle, op.insert, key(k).bytes(value), signalOf(rest))
   }
 
-  delete(k, options) {
-    return quick(this.handle, op.delete, key(k), options?.signal)
+  delete(k, ...rest) {
+    return write(quick, this.handle, op.delete, key(k), signalOf(rest))
   }
 
-  lockKeys(keys, options) {
-    return quick(this.handle, op.lockKeys, keysOf(keys), options?.signal)
+  lockKeys(keys, ...rest) {
+    return write(quick, this.handle, op.lockKeys, keysOf(keys), signalOf(rest))
   }
 
-  savepoint(options) {
-    return quick(this.handle, op.savepoint, none, options?.signal)
+  savepoint(...rest) {
+    return quick(this.handle, op.savepoint, none, signalOf(rest))
   }
 
-  rollbackTo(savepoint, options) {
-    return quick(this.handle, op.rollbackTo, new Arguments().u64(savepoint), options?.signal)
+  rollbackTo(savepoint, ...rest) {
+    return write(quick, this.handle, op.rollbackTo, new Arguments().u64(savepoint), signalOf(rest))
   }
 
-  commit(options) {
+  commit(...rest) {
+    const signal = signalOf(rest)
     this.ended = true
-    return start(this.handle, op.commit, none, options?.signal)
+    return start(this.handle, op.commit, none, signal)
   }
 
-  rollback(options) {
+  rollback(...rest) {
     this.ended = true
-    return start(this.handle, op.rollback, none, options?.signal)
+    return start(this.handle, op.rollback, none, signalOf(rest))
   }
 }
 
 class TxnClient extends Held {
-  static async connect(endpoints, options) {
-    return new TxnClient((await connect(op.txnsConnect, endpoints, options)).handle)
+  static async connect(endpoints, ...rest) {
+    return new TxnClient((await connect(op.txnsConnect, endpoints, rest)).handle)
   }
 
-  async withDeadline(milliseconds) {
-    return new TxnClient((await quick(this.handle, op.withDeadline, new Arguments().u64(milliseconds))).handle)
+  async withDeadline(milliseconds, ...rest) {
+    return new TxnClient((await quick(this.handle, op.withDeadline, new Arguments().u64(milliseconds), signalOf(rest))).handle)
   }
 
-  metrics() {
-    return metrics(this)
+  metrics(...rest) {
+    return metrics(this, rest)
   }
 
-  async begin(options) {
-    const given = options?.lockWait === 0 ? { ...options, lockWait: 'no' } : options
-    return new Transaction(await quick(this.handle, op.begin, new Arguments().bytes(text(given)), options?.signal))
+  close() {
+    endWatches(this)
+    super.close()
   }
 
-  async transaction(work, options) {
+  async begin(...rest) {
+    const options = optionsOf(rest)
+    const given = options.lockWait === 0 ? { ...options, lockWait: 'no' } : options
+    return new Transaction(await quick(this.handle, op.begin, new Arguments().bytes(text(given)), options.signal))
+  }
+
+  async transaction(work, ...rest) {
+    const options = optionsOf(rest)
     const txn = await this.begin(options)
     try {
       const answer = await work(txn)
-      if (!txn.ended) await txn.commit({ signal: options?.signal })
+      if (!txn.ended) await txn.commit({ signal: options.signal })
       return answer
     } catch (error) {
       if (!txn.ended) await txn.rollback().catch(() => {})
@@ -250,25 +253,26 @@ class TxnClient extends Held {
     }
   }
 
-  timestamp(options) {
-    return start(this.handle, op.timestamp, none, options?.signal)
+  timestamp(...rest) {
+    return start(this.handle, op.timestamp, none, signalOf(rest))
   }
 
-  async snapshot(ts = 0n, options) {
-    const args = new Arguments().u64(ts).bytes(options?.readFrom ?? 'leader')
-    return new Snapshot(Number(await quick(this.handle, op.snapshot, args)))
+  async snapshot(ts = 0n, ...rest) {
+    const { readFrom, signal } = known(rest, ['readFrom'])
+    const args = new Arguments().u64(ts).bytes(readFrom ?? 'leader')
+    return new Snapshot(Number(await quick(this.handle, op.snapshot, args, signal)))
   }
 
-  watch(options) {
-    return Watch.open(this, options)
+  watch(...rest) {
+    return Watch.open(this, rest)
   }
 
-  gc(safePoint, options) {
-    return start(this.handle, op.gc, new Arguments().u64(safePoint), options?.signal)
+  gc(safePoint, ...rest) {
+    return start(this.handle, op.gc, new Arguments().u64(safePoint), signalOf(rest))
   }
 
-  resolveLocks(from, end, ts, options) {
-    return start(this.handle, op.resolveLocks, new Arguments().range(from, end).u64(ts), options?.signal)
+  resolveLocks(from, end, ts, ...rest) {
+    return start(this.handle, op.resolveLocks, new Arguments().range(from, end).u64(ts), signalOf(rest))
   }
 }
 

@@ -9,7 +9,8 @@
  * - Unless `call` is NULL, it receives a handle for `ferrite_call_cancel` and `ferrite_call_wait`, which the caller must free.
  * - A description that ends in the name of a `ferrite_result_*` function means that this function reads the call's result.
  * - A call completes within its deadline, whatever happens to the cluster. Only `ferrite_watch_next` has no deadline.
- * - A process that forks must connect after the fork.
+ * - A forked process must connect again. Calls on the handles that it inherited fail with `FERRITE_CLASS_CONFIGURATION`.
+ * - The library never raises SIGPIPE.
  */
 
 #ifndef FERRITE_CLIENT_H
@@ -32,7 +33,7 @@ typedef enum ferrite_class {
   FERRITE_CLASS_LOCKED = 4,
   // Waiting for a lock would have caused a deadlock.
   FERRITE_CLASS_DEADLOCK = 5,
-  // The transaction was rolled back by another client.
+  // The transaction was rolled back, by another client or because one of its writes was lost.
   FERRITE_CLASS_ABORTED = 6,
   // An inserted key already exists.
   FERRITE_CLASS_EXISTS = 7,
@@ -46,9 +47,9 @@ typedef enum ferrite_class {
   FERRITE_CLASS_REFUSED = 11,
   // The caller cancelled the call.
   FERRITE_CLASS_CANCELLED = 12,
-  // The transaction was used after commit or rollback.
+  // The transaction, watch or client was used after its end.
   FERRITE_CLASS_CLOSED = 13,
-  // A bug in the library.
+  // A bug in the library, or a blocking call on a library thread.
   FERRITE_CLASS_INTERNAL = 14,
   // The changes after a watch's checkpoint are no longer kept.
   FERRITE_CLASS_TOO_OLD = 15,
@@ -98,7 +99,8 @@ typedef struct ferrite_scan ferrite_scan;
 // A read-only snapshot at one timestamp; may be used from any thread.
 typedef struct ferrite_snapshot ferrite_snapshot;
 
-// A transaction; may be used from any thread. Freeing an unfinished transaction rolls it back.
+// A transaction; may be used from any thread. Its calls take effect in the order in which they were started.
+// Freeing an unfinished transaction rolls it back.
 typedef struct ferrite_txn ferrite_txn;
 
 // A client for transactions; may be used from any thread.
@@ -172,19 +174,22 @@ extern "C" {
 // Returns the ABI version, which increases with each addition.
 uint32_t ferrite_abi_version(void);
 
-// Cancels the call with `FERRITE_CLASS_CANCELLED`, unless it has completed. Its callback still runs. A cancelled write may or
-// may not be applied.
+// Cancels the call with `FERRITE_CLASS_CANCELLED`, unless it has completed. Its callback still runs. A cancelled raw write
+// or commit may or may not be applied. A cancelled write or lock of a transaction fails its commit.
 //
 // # Safety
 // `call` must be NULL or not freed yet.
 void ferrite_call_cancel(const struct ferrite_call *call);
 
 // Waits for a call that was started without a callback, and returns its result. Returns NULL if the result was already taken or
-// the call has a callback. Do not call this on a library thread.
+// the call has a callback. On a library thread, it returns `FERRITE_CLASS_INTERNAL` instead of blocking, and the call continues.
 //
 // # Safety
 // `call` must be NULL or not freed yet.
 struct ferrite_result *ferrite_call_wait(struct ferrite_call *call);
+
+// Returns true on a library thread, where callbacks run. Such a thread must not wait for a call.
+bool ferrite_is_library_thread(void);
 
 // Frees the handle without cancelling the call.
 //
@@ -197,6 +202,13 @@ void ferrite_call_free(struct ferrite_call *call);
 // # Safety
 // `raw` must be NULL or not freed yet.
 void ferrite_raw_free(struct ferrite_raw *raw);
+
+// Ends the client's watches, and fails later calls on this handle with `FERRITE_CLASS_CLOSED`. Calls in flight continue. The handle
+// must still be freed. On a handle from a `ferrite_raw_with_*` function, it ends only that handle's watches.
+//
+// # Safety
+// `raw` must be NULL or not freed yet.
+void ferrite_raw_close(const struct ferrite_raw *raw);
 
 // Connects to a cluster. `endpoints` are comma-separated PD addresses. `options` is NULL or a comma-separated list of
 // `name=value`: `deadline` (per call, such as `500ms`; default 5s), `keyspace`, `keyspace-id`, `batch-commands`, `connections`,
@@ -350,7 +362,8 @@ void ferrite_raw_checksum(const struct ferrite_raw *raw,
 struct ferrite_scan *ferrite_raw_scan(const struct ferrite_raw *raw,
                                       const struct ferrite_range *range);
 
-// `FERRITE_CLASS_OK`, or the kind of the failure.
+// Returns `FERRITE_CLASS_OK`, or the kind of the failure. A transaction can commit without a rejected write only if this or
+// another accessor of the error was called first.
 //
 // # Safety
 // `result` must be NULL or not freed yet.
@@ -472,7 +485,8 @@ void ferrite_result_free(struct ferrite_result *result);
 const char *ferrite_class_name(uint32_t class_);
 
 // Reads up to `pairs_max` pairs, or about 1 MiB if it is 0: `ferrite_result_pairs`. The page is empty at the end. After an error
-// or cancellation, the next call resumes at the same position.
+// or cancellation, the next call resumes at the same position. Check the result of a cancelled call, because it may have
+// completed with a page first.
 //
 // # Safety
 // The rules at the top of this header apply.
@@ -505,6 +519,13 @@ void ferrite_snapshot_free(struct ferrite_snapshot *snapshot);
 // # Safety
 // `txn` must be NULL or not freed yet.
 void ferrite_txn_free(struct ferrite_txn *txn);
+
+// Ends the client's watches, and fails later calls on this handle with `FERRITE_CLASS_CLOSED`. Calls in flight continue. The handle
+// must still be freed. On a handle from a `ferrite_txns_with_*` function, it ends only that handle's watches.
+//
+// # Safety
+// `txns` must be NULL or not freed yet.
+void ferrite_txns_close(const struct ferrite_txns *txns);
 
 // Connects to a cluster. `endpoints` are comma-separated PD addresses. `options` is NULL or a comma-separated list of
 // `name=value`: `deadline` (per call, such as `500ms`; default 5s), `keyspace`, `keyspace-id`, `batch-commands`, `connections`,
@@ -745,7 +766,7 @@ void ferrite_txn_savepoint(const struct ferrite_txn *txn,
                            void *user,
                            struct ferrite_call **call);
 
-// Undoes the writes since a savepoint. Locks are kept.
+// Undoes the writes since a savepoint, including those that failed. Locks are kept.
 //
 // # Safety
 // The rules at the top of this header apply.
@@ -757,7 +778,8 @@ void ferrite_txn_rollback_to(const struct ferrite_txn *txn,
 
 // Commits. `ferrite_result_number` returns the commit timestamp, unless there were no writes. A started commit continues if the
 // call is cancelled. After `FERRITE_CLASS_UNDETERMINED` the outcome is unknown. After any other error, the transaction is not
-// committed.
+// committed. The commit waits for the earlier calls. It fails if one of their writes or locks was cancelled or failed, unless that
+// was a rejection which the program had already seen with `ferrite_result_class`.
 //
 // # Safety
 // The rules at the top of this header apply.
@@ -774,6 +796,14 @@ void ferrite_txn_rollback(const struct ferrite_txn *txn,
                           ferrite_done done,
                           void *user,
                           struct ferrite_call **call);
+
+// Returns the range of all keys that start with `prefix`. Its other fields are zero. It points to `prefix` and to `end`, a buffer
+// of `prefix.len` bytes, which must both stay valid until the scan is created.
+//
+// # Safety
+// `prefix` must be readable, and `end` must be writable for `prefix.len` bytes.
+struct ferrite_range ferrite_prefix_range(struct ferrite_bytes prefix,
+                                          uint8_t *end);
 
 // Watches the keys from `start` inclusive to `end` exclusive (empty: no bound): `ferrite_result_take_watch`. `options` is NULL
 // or a comma-separated list of `name=value`: `after` (a checkpoint; default now), `snapshot`, `old-values`, `progress-interval`

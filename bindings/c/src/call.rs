@@ -77,8 +77,8 @@ fn begin(
     binding::spawn(run);
 }
 
-/// Cancels the call with `FERRITE_CLASS_CANCELLED`, unless it has completed. Its callback still runs. A cancelled write may or
-/// may not be applied.
+/// Cancels the call with `FERRITE_CLASS_CANCELLED`, unless it has completed. Its callback still runs. A cancelled raw write
+/// or commit may or may not be applied. A cancelled write or lock of a transaction fails its commit.
 ///
 /// # Safety
 /// `call` must be NULL or not freed yet.
@@ -91,7 +91,7 @@ pub unsafe extern "C" fn ferrite_call_cancel(call: *const CallHandle) {
 }
 
 /// Waits for a call that was started without a callback, and returns its result. Returns NULL if the result was already taken or
-/// the call has a callback. Do not call this on a library thread.
+/// the call has a callback. On a library thread, it returns `FERRITE_CLASS_INTERNAL` instead of blocking, and the call continues.
 ///
 /// # Safety
 /// `call` must be NULL or not freed yet.
@@ -101,6 +101,12 @@ pub unsafe extern "C" fn ferrite_call_wait(call: *mut CallHandle) -> *mut Result
     let result = unsafe { call.as_mut() }.and_then(|call| call.result.take());
     let Some(result) = result else { return std::ptr::null_mut() };
     ResultHandle::boxed(result.wait())
+}
+
+/// Returns true on a library thread, where callbacks run. Such a thread must not wait for a call.
+#[unsafe(no_mangle)]
+pub extern "C" fn ferrite_is_library_thread() -> bool {
+    binding::is_library_thread()
 }
 
 /// Frees the handle without cancelling the call.

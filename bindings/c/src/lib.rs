@@ -23,5 +23,5 @@ mod watch;
 /// Returns the ABI version, which increases with each addition.
 #[unsafe(no_mangle)]
 pub extern "C" fn ferrite_abi_version() -> u32 {
-    5
+    6
 }

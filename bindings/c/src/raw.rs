@@ -24,6 +24,19 @@ pub unsafe extern "C" fn ferrite_raw_free(raw: *mut RawHandle) {
     unsafe { free(raw) }
 }
 
+/// Ends the client's watches, and fails later calls on this handle with `FERRITE_CLASS_CLOSED`. Calls in flight continue. The handle
+/// must still be freed. On a handle from a `ferrite_raw_with_*` function, it ends only that handle's watches.
+///
+/// # Safety
+/// `raw` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_raw_close(raw: *const RawHandle) {
+    // SAFETY: guaranteed by the caller.
+    if let Some(raw) = unsafe { raw.as_ref() } {
+        raw.0.close();
+    }
+}
+
 /// Connects to a cluster. `endpoints` are comma-separated PD addresses. `options` is NULL or a comma-separated list of
 /// `name=value`: `deadline` (per call, such as `500ms`; default 5s), `keyspace`, `keyspace-id`, `batch-commands`, `connections`,
 /// `retry-undetermined`, `answer-bytes-max`; for TLS `ca`, `cert` and `key`, each the path of a PEM file or PEM text. Get the
@@ -81,7 +94,11 @@ pub unsafe extern "C" fn ferrite_raw_with_replica_reads(raw: *const RawHandle) -
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_metrics(raw: *const RawHandle) -> *mut ResultHandle {
     // SAFETY: guaranteed by the caller.
-    unsafe { derive(raw, |raw| ResultHandle::boxed(Ok(Reply::Value(Some(raw.0.metrics().into()))))) }
+    unsafe {
+        derive(raw, |raw| {
+            ResultHandle::boxed(raw.0.metrics().map(|text| Reply::Value(Some(text.into()))))
+        })
+    }
 }
 
 /// Reads a key: `ferrite_result_value`.

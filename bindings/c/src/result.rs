@@ -3,7 +3,7 @@
 use std::ffi::{CString, c_char};
 use std::ptr::{null, null_mut};
 
-use binding::{Class, Outcome, Reply};
+use binding::{Class, Failure, Outcome, Reply};
 
 use crate::handle::{boxed, free};
 use crate::raw::RawHandle;
@@ -36,7 +36,7 @@ pub enum ClassCode {
     Locked = 4,
     /// Waiting for a lock would have caused a deadlock.
     Deadlock = 5,
-    /// The transaction was rolled back by another client.
+    /// The transaction was rolled back, by another client or because one of its writes was lost.
     Aborted = 6,
     /// An inserted key already exists.
     Exists = 7,
@@ -50,9 +50,9 @@ pub enum ClassCode {
     Refused = 11,
     /// The caller cancelled the call.
     Cancelled = 12,
-    /// The transaction was used after commit or rollback.
+    /// The transaction, watch or client was used after its end.
     Closed = 13,
-    /// A bug in the library.
+    /// A bug in the library, or a blocking call on a library thread.
     Internal = 14,
     /// The changes after a watch's checkpoint are no longer kept.
     TooOld = 15,
@@ -156,6 +156,16 @@ unsafe fn reply<'a>(result: *const ResultHandle) -> Option<&'a Reply> {
     unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().ok())
 }
 
+/// Returns the failure, if `result` is one, and records that the program has seen it.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet.
+unsafe fn seen_failure<'a>(result: *const ResultHandle) -> Option<&'a Failure> {
+    // SAFETY: guaranteed by the caller.
+    let failure = unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().err());
+    failure.inspect(|failure| failure.acknowledge())
+}
+
 /// Writes `value` to an output parameter. Returns false if there is no value.
 ///
 /// # Safety
@@ -169,17 +179,18 @@ unsafe fn write_output<T>(to: *mut T, value: Option<T>) -> bool {
     true
 }
 
-/// `FERRITE_CLASS_OK`, or the kind of the failure.
+/// Returns `FERRITE_CLASS_OK`, or the kind of the failure. A transaction can commit without a rejected write only if this or
+/// another accessor of the error was called first.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_class(result: *const ResultHandle) -> ClassCode {
     // SAFETY: guaranteed by the caller.
-    match unsafe { result.as_ref() }.map(|result| &result.outcome) {
-        Some(Ok(_)) => ClassCode::Ok,
-        Some(Err(failure)) => ClassCode::of(failure.class),
-        None => ClassCode::Internal,
+    match unsafe { seen_failure(result) } {
+        Some(failure) => ClassCode::of(failure.class),
+        None if result.is_null() => ClassCode::Internal,
+        None => ClassCode::Ok,
     }
 }
 
@@ -190,7 +201,7 @@ pub unsafe extern "C" fn ferrite_result_class(result: *const ResultHandle) -> Cl
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_message(result: *const ResultHandle) -> *const c_char {
     // SAFETY: guaranteed by the caller.
-    let message = unsafe { result.as_ref() }.and_then(|result| result.message.as_ref());
+    let message = unsafe { seen_failure(result).and(result.as_ref()) }.and_then(|result| result.message.as_ref());
     message.map_or(null(), |message| message.as_ptr())
 }
 
@@ -201,7 +212,7 @@ pub unsafe extern "C" fn ferrite_result_message(result: *const ResultHandle) -> 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_hint(result: *const ResultHandle) -> *const c_char {
     // SAFETY: guaranteed by the caller.
-    let hint = unsafe { result.as_ref() }.and_then(|result| result.hint.as_ref());
+    let hint = unsafe { seen_failure(result).and(result.as_ref()) }.and_then(|result| result.hint.as_ref());
     hint.map_or(null(), |hint| hint.as_ptr())
 }
 
@@ -212,8 +223,7 @@ pub unsafe extern "C" fn ferrite_result_hint(result: *const ResultHandle) -> *co
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_retryable(result: *const ResultHandle) -> bool {
     // SAFETY: guaranteed by the caller.
-    let failure = unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().err());
-    failure.is_some_and(|failure| failure.retryable)
+    unsafe { seen_failure(result) }.is_some_and(|failure| failure.retryable)
 }
 
 /// Gets the key that caused the error. Returns false if there is none.
@@ -223,7 +233,7 @@ pub unsafe extern "C" fn ferrite_result_retryable(result: *const ResultHandle) -
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_key(result: *const ResultHandle, key: *mut Slice) -> bool {
     // SAFETY: guaranteed by the caller.
-    let failure = unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().err());
+    let failure = unsafe { seen_failure(result) };
     let found = failure.and_then(|failure| failure.key.as_deref()).map(Slice::of);
     // SAFETY: guaranteed by the caller.
     unsafe { write_output(key, found) }

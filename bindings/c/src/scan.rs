@@ -23,7 +23,8 @@ impl ScanHandle {
 }
 
 /// Reads up to `pairs_max` pairs, or about 1 MiB if it is 0: `ferrite_result_pairs`. The page is empty at the end. After an error
-/// or cancellation, the next call resumes at the same position.
+/// or cancellation, the next call resumes at the same position. Check the result of a cancelled call, because it may have
+/// completed with a page first.
 ///
 /// # Safety
 /// The rules at the top of this header apply.

@@ -4,7 +4,7 @@ use std::ffi::{c_char, c_void};
 use std::ptr::null_mut;
 use std::time::Duration;
 
-use binding::{ReadFrom, Reply, Snap, Txn, Txns, range};
+use binding::{ReadFrom, Receipt, Reply, Snap, Txn, Txns, range};
 
 use crate::call::{CallHandle, Done, launch};
 use crate::handle::{boxed, derive, free, get};
@@ -38,7 +38,8 @@ pub unsafe extern "C" fn ferrite_snapshot_free(snapshot: *mut SnapHandle) {
     unsafe { free(snapshot) }
 }
 
-/// A transaction; may be used from any thread. Freeing an unfinished transaction rolls it back.
+/// A transaction; may be used from any thread. Its calls take effect in the order in which they were started.
+/// Freeing an unfinished transaction rolls it back.
 pub struct TxnHandle(pub(crate) Txn);
 
 /// Frees the handle; calls in flight continue.
@@ -49,6 +50,19 @@ pub struct TxnHandle(pub(crate) Txn);
 pub unsafe extern "C" fn ferrite_txn_free(txn: *mut TxnHandle) {
     // SAFETY: guaranteed by the caller.
     unsafe { free(txn) }
+}
+
+/// Ends the client's watches, and fails later calls on this handle with `FERRITE_CLASS_CLOSED`. Calls in flight continue. The handle
+/// must still be freed. On a handle from a `ferrite_txns_with_*` function, it ends only that handle's watches.
+///
+/// # Safety
+/// `txns` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_txns_close(txns: *const TxnsHandle) {
+    // SAFETY: guaranteed by the caller.
+    if let Some(txns) = unsafe { txns.as_ref() } {
+        txns.0.close();
+    }
 }
 
 /// Connects to a cluster. `endpoints` are comma-separated PD addresses. `options` is NULL or a comma-separated list of
@@ -178,7 +192,7 @@ pub unsafe extern "C" fn ferrite_txns_metrics(txns: *const TxnsHandle) -> *mut R
     // SAFETY: guaranteed by the caller.
     unsafe {
         derive(txns, |txns| {
-            ResultHandle::boxed(Ok(Reply::Value(Some(txns.0.metrics().into()))))
+            ResultHandle::boxed(txns.0.metrics().map(|text| Reply::Value(Some(text.into()))))
         })
     }
 }
@@ -327,7 +341,7 @@ pub unsafe extern "C" fn ferrite_txn_get_for_update(
     call: *mut *mut CallHandle,
 ) {
     // SAFETY: the caller follows the rules at the top of the header.
-    unsafe { launch(done, user, call, || get(txn).0.get_for_update(key.copy())) }
+    unsafe { launch(done, user, call, || write(get(txn), |txn| txn.get_for_update(key.copy()))) }
 }
 
 /// Locks keys and reads them.
@@ -344,7 +358,11 @@ pub unsafe extern "C" fn ferrite_txn_batch_get_for_update(
     call: *mut *mut CallHandle,
 ) {
     // SAFETY: the caller follows the rules at the top of the header.
-    unsafe { launch(done, user, call, || get(txn).0.batch_get_for_update(copy_keys(keys, count))) }
+    unsafe {
+        launch(done, user, call, || {
+            write(get(txn), |txn| txn.batch_get_for_update(copy_keys(keys, count)))
+        })
+    }
 }
 
 /// Sets a key. A pessimistic transaction locks it now, as with all writes.
@@ -361,7 +379,7 @@ pub unsafe extern "C" fn ferrite_txn_put(
     call: *mut *mut CallHandle,
 ) {
     // SAFETY: the caller follows the rules at the top of the header.
-    unsafe { launch(done, user, call, || get(txn).0.put(key.copy(), value.copy())) }
+    unsafe { launch(done, user, call, || write(get(txn), |txn| txn.put(key.copy(), value.copy()))) }
 }
 
 /// Sets many keys.
@@ -378,7 +396,11 @@ pub unsafe extern "C" fn ferrite_txn_batch_put(
     call: *mut *mut CallHandle,
 ) {
     // SAFETY: the caller follows the rules at the top of the header.
-    unsafe { launch(done, user, call, || get(txn).0.batch_put(copy_pairs(pairs, count))) }
+    unsafe {
+        launch(done, user, call, || {
+            write(get(txn), |txn| txn.batch_put(copy_pairs(pairs, count)))
+        })
+    }
 }
 
 /// Sets a key that must not exist. Otherwise this call or the commit fails with `FERRITE_CLASS_EXISTS`.
@@ -395,7 +417,11 @@ pub unsafe extern "C" fn ferrite_txn_insert(
     call: *mut *mut CallHandle,
 ) {
     // SAFETY: the caller follows the rules at the top of the header.
-    unsafe { launch(done, user, call, || get(txn).0.insert(key.copy(), value.copy())) }
+    unsafe {
+        launch(done, user, call, || {
+            write(get(txn), |txn| txn.insert(key.copy(), value.copy()))
+        })
+    }
 }
 
 /// Deletes a key if it exists.
@@ -411,7 +437,7 @@ pub unsafe extern "C" fn ferrite_txn_delete(
     call: *mut *mut CallHandle,
 ) {
     // SAFETY: the caller follows the rules at the top of the header.
-    unsafe { launch(done, user, call, || get(txn).0.delete(key.copy())) }
+    unsafe { launch(done, user, call, || write(get(txn), |txn| txn.delete(key.copy()))) }
 }
 
 /// Locks keys against writes by other transactions, without changing them.
@@ -428,7 +454,11 @@ pub unsafe extern "C" fn ferrite_txn_lock_keys(
     call: *mut *mut CallHandle,
 ) {
     // SAFETY: the caller follows the rules at the top of the header.
-    unsafe { launch(done, user, call, || get(txn).0.lock_keys(copy_keys(keys, count))) }
+    unsafe {
+        launch(done, user, call, || {
+            write(get(txn), |txn| txn.lock_keys(copy_keys(keys, count)))
+        })
+    }
 }
 
 /// A scan over the pairs of a range, including the transaction's writes up to the first page read. Returns NULL only if an
@@ -452,7 +482,7 @@ pub unsafe extern "C" fn ferrite_txn_savepoint(txn: *const TxnHandle, done: Done
     unsafe { launch(done, user, call, || get(txn).0.savepoint()) }
 }
 
-/// Undoes the writes since a savepoint. Locks are kept.
+/// Undoes the writes since a savepoint, including those that failed. Locks are kept.
 ///
 /// # Safety
 /// The rules at the top of this header apply.
@@ -470,7 +500,8 @@ pub unsafe extern "C" fn ferrite_txn_rollback_to(
 
 /// Commits. `ferrite_result_number` returns the commit timestamp, unless there were no writes. A started commit continues if the
 /// call is cancelled. After `FERRITE_CLASS_UNDETERMINED` the outcome is unknown. After any other error, the transaction is not
-/// committed.
+/// committed. The commit waits for the earlier calls. It fails if one of their writes or locks was cancelled or failed, unless that
+/// was a rejection which the program had already seen with `ferrite_result_class`.
 ///
 /// # Safety
 /// The rules at the top of this header apply.
@@ -488,4 +519,12 @@ pub unsafe extern "C" fn ferrite_txn_commit(txn: *const TxnHandle, done: Done, u
 pub unsafe extern "C" fn ferrite_txn_rollback(txn: *const TxnHandle, done: Done, user: *mut c_void, call: *mut *mut CallHandle) {
     // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.rollback()) }
+}
+
+/// Starts a write. If `start` unwinds because an argument is NULL, the write is lost and the commit fails.
+fn write<F>(txn: &TxnHandle, start: impl FnOnce(&Txn) -> F) -> F {
+    let announced = txn.0.announce();
+    let work = start(&txn.0);
+    announced.inspect(Receipt::acknowledge);
+    work
 }

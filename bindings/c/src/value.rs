@@ -36,6 +36,31 @@ pub struct ScanRange {
     pub keys_only: bool,
 }
 
+/// Returns the range of all keys that start with `prefix`. Its other fields are zero. It points to `prefix` and to `end`, a buffer
+/// of `prefix.len` bytes, which must both stay valid until the scan is created.
+///
+/// # Safety
+/// `prefix` must be readable, and `end` must be writable for `prefix.len` bytes.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_prefix_range(prefix: Slice, end: *mut u8) -> ScanRange {
+    // SAFETY: guaranteed by the caller.
+    let bound = binding::prefix_range(unsafe { prefix.copy() }).end;
+    if !bound.is_empty() {
+        // SAFETY: the bound is not longer than the prefix, so it fits in the caller's buffer.
+        unsafe { end.copy_from_nonoverlapping(bound.as_ptr(), bound.len()) };
+    }
+    ScanRange {
+        start: prefix,
+        end: Slice {
+            data: end,
+            len: bound.len(),
+        },
+        limit: 0,
+        reverse: false,
+        keys_only: false,
+    }
+}
+
 impl Slice {
     pub(crate) fn of(bytes: &[u8]) -> Slice {
         Slice {

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::{AbortHandle, Abortable};
 use tokio::sync::oneshot;
 
-use crate::executor::Executor;
+use crate::executor::{Executor, IS_LIBRARY_THREAD};
 use crate::{Failure, Outcome};
 
 /// Sets the number of threads that all clients of the process share. One thread handles over 100,000 calls per second, at half
@@ -38,6 +38,7 @@ fn executor() -> &'static Executor {
     static FIRST: OnceLock<&Executor> = OnceLock::new();
     static CURRENT: AtomicPtr<OnceLock<&Executor>> = AtomicPtr::new((&raw const FIRST).cast_mut());
     extern "C" fn renew() {
+        crate::local::on_fork();
         CURRENT.store(Box::leak(Box::default()), Ordering::Release);
     }
     // SAFETY: the target is never freed, and is only accessed through shared references.
@@ -87,7 +88,7 @@ pub fn start_attended(work: impl Future<Output = Outcome> + Send + 'static) -> (
 pub struct Attended(oneshot::Receiver<Outcome>);
 
 impl Attended {
-    /// Blocks until the call completes. Must not be called on a library thread.
+    /// Blocks until the call completes. Fails on a library thread.
     pub fn wait(self) -> Outcome {
         wait(async { self.0.await.expect("every call ends") })
     }
@@ -167,8 +168,16 @@ pub fn wake_for_completions(in_flight: usize, wake: impl FnOnce() + Send + 'stat
     });
 }
 
-/// Runs `work` to completion on the caller's thread, which must not be a library thread.
+/// Returns whether this thread runs calls and callbacks. It must not wait for a call, because no other thread may complete it.
+pub fn is_library_thread() -> bool {
+    IS_LIBRARY_THREAD.get()
+}
+
+/// Runs `work` to completion on the caller's thread. Fails on a library thread.
 pub fn wait(work: impl Future<Output = Outcome>) -> Outcome {
+    if is_library_thread() {
+        return Err(Failure::blocked_library_thread());
+    }
     match std::panic::catch_unwind(AssertUnwindSafe(|| executor().wait(work))) {
         Ok(outcome) => outcome,
         Err(panic) => Err(Failure::panicked(&*panic)),
@@ -248,7 +257,7 @@ mod tests {
             .expect("called once")
             .err()
             .expect("it cannot wait for itself");
-        assert_eq!(failure.class, Class::Internal);
+        assert!(failure.message.contains("library's own thread"), "{failure}");
     }
 
     #[test]

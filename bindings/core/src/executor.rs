@@ -6,6 +6,7 @@
 //!
 //! At most one thread drives the runtime at a time. Calls with a callback complete only on the library thread.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,6 +24,11 @@ use tokio::sync::Notify;
 const SEQUENTIAL_CALLS_MIN: u32 = 16;
 /// How often the library thread checks that callers still drive the runtime. Background tasks are delayed by at most this.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+thread_local! {
+    /// Whether this is a thread of the library, on which callbacks run.
+    pub(crate) static IS_LIBRARY_THREAD: Cell<bool> = const { Cell::new(false) };
+}
 
 pub(crate) struct Executor {
     runtime: Runtime,
@@ -75,6 +81,7 @@ impl Executor {
         let runtime = builder
             .worker_threads(threads)
             .thread_name("ferrite-client")
+            .on_thread_start(|| IS_LIBRARY_THREAD.set(true))
             .enable_all()
             .build();
         let executor: &'static Executor = Box::leak(Box::new(Executor {
@@ -191,6 +198,7 @@ impl Executor {
 
     /// The main loop of the library thread.
     fn serve(&self) {
+        IS_LIBRARY_THREAD.set(true);
         let mut state = self.state();
         loop {
             // Sleep as long as callers drive.

@@ -6,6 +6,8 @@ use std::fmt;
 use bytes::Bytes;
 use client::{Error, Hint, PdError, WatchError};
 
+use crate::Receipt;
+
 /// The kind of a failure. Numbers and names are the same in every language, and never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -20,7 +22,7 @@ pub enum Class {
     Locked = 4,
     /// Waiting for a lock would have caused a deadlock.
     Deadlock = 5,
-    /// Another client rolled the transaction back.
+    /// The transaction was rolled back, by another client or because one of its writes was lost.
     Aborted = 6,
     /// An inserted key already exists.
     Exists = 7,
@@ -34,9 +36,9 @@ pub enum Class {
     Refused = 11,
     /// The caller cancelled the call.
     Cancelled = 12,
-    /// The transaction was used after commit or rollback.
+    /// The transaction, watch or client was used after its end.
     Closed = 13,
-    /// A bug in the library.
+    /// A bug in the library, or a blocking call on a library thread.
     Internal = 14,
     /// The changes after a watch's checkpoint are no longer kept.
     TooOld = 15,
@@ -54,6 +56,8 @@ pub struct Failure {
     pub retryable: bool,
     /// The key that caused the failure, if any.
     pub key: Option<Bytes>,
+    /// Set if a transaction's write was rejected; see [`Failure::acknowledge`].
+    pub receipt: Option<Receipt>,
 }
 
 impl Class {
@@ -99,77 +103,124 @@ impl Class {
 }
 
 impl Failure {
-    /// Reports an invalid option or argument.
-    pub fn configuration(message: String) -> Failure {
+    /// Creates a failure that is not retryable.
+    fn new(class: Class, message: impl Into<String>, hint: &'static str) -> Failure {
         Failure {
-            class: Class::Configuration,
-            message,
-            hint: Hint::Configuration.advice(),
+            class,
+            message: message.into(),
+            hint,
             retryable: false,
             key: None,
+            receipt: None,
+        }
+    }
+
+    /// Reports an invalid option or argument.
+    pub fn configuration(message: String) -> Failure {
+        Failure::new(Class::Configuration, message, Hint::Configuration.advice())
+    }
+
+    /// Records that the program has seen this failure. If it is a rejected write, its transaction can then commit without it.
+    pub fn acknowledge(&self) {
+        if let Some(receipt) = &self.receipt {
+            receipt.acknowledge();
+        }
+    }
+
+    /// Converts a write's rejection to the failure of a commit that was started before the program had seen it.
+    pub(crate) fn unhandled(&self) -> Failure {
+        let hint = if self.retryable {
+            Hint::RetryTransaction.advice()
+        } else {
+            self.hint
+        };
+        let message = format!(
+            "the transaction was rolled back, because the error of one of its calls was not handled before the commit: {}",
+            self.message
+        );
+        Failure {
+            message,
+            hint,
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn unstarted_write() -> Failure {
+        let message = "the transaction was rolled back, because one of its writes or locks was never started";
+        Failure::new(
+            Class::Aborted,
+            message,
+            "wait for every write of a transaction before its commit",
+        )
+    }
+
+    pub(crate) fn unfinished_rollback() -> Failure {
+        let message = "the transaction was rolled back, because a rollback to a savepoint was cancelled";
+        Failure {
+            retryable: true,
+            ..Failure::new(Class::Aborted, message, Hint::RetryTransaction.advice())
         }
     }
 
     pub(crate) fn cancelled() -> Failure {
+        let hint = "an in-flight write may or may not have been applied: read before writing again";
+        Failure::new(Class::Cancelled, "the call was cancelled", hint)
+    }
+
+    pub(crate) fn interrupted() -> Failure {
         Failure {
-            class: Class::Cancelled,
-            message: "the call was cancelled".into(),
-            hint: "an in-flight write may or may not have been applied: read before writing again",
-            retryable: false,
-            key: None,
+            message: "the thread was interrupted".into(),
+            ..Failure::cancelled()
         }
     }
 
     pub(crate) fn closed() -> Failure {
-        Failure {
-            class: Class::Closed,
-            message: "the transaction has ended".into(),
-            hint: "begin a new transaction: this one was committed or rolled back",
-            retryable: false,
-            key: None,
-        }
+        let hint = "begin a new transaction: this one was committed or rolled back";
+        Failure::new(Class::Closed, "the transaction has ended", hint)
+    }
+
+    pub(crate) fn client_closed() -> Failure {
+        let hint = "connect again, and close a client only after its last use";
+        Failure::new(Class::Closed, "the client has been closed", hint)
     }
 
     pub(crate) fn freed() -> Failure {
-        Failure {
-            class: Class::Closed,
-            message: "the client, transaction, scan or watch has been closed".into(),
-            hint: "reconnect or begin a new transaction, and close a handle only after its last use",
-            retryable: false,
-            key: None,
-        }
+        let hint = "reconnect or begin a new transaction, and close a handle only after its last use";
+        Failure::new(Class::Closed, "the client, transaction, scan or watch has been closed", hint)
     }
 
     pub(crate) fn watch_closed() -> Failure {
-        Failure {
-            class: Class::Closed,
-            message: "the watch has been closed".into(),
-            hint: "start a new watch after the last checkpoint",
-            retryable: false,
-            key: None,
-        }
+        let hint = "start a new watch after the last checkpoint";
+        Failure::new(Class::Closed, "the watch has been closed", hint)
+    }
+
+    /// Its class is not `Closed`, which bindings treat as the normal end of a watch or transaction.
+    pub(crate) fn inherited() -> Failure {
+        let message = "the client was inherited through fork, and works only in the process that connected it";
+        Failure::new(Class::Configuration, message, "connect again in the forked process")
+    }
+
+    pub(crate) fn blocked_library_thread() -> Failure {
+        let message = "a callback or coroutine tried to block the library's own thread, which would stop all calls";
+        let hint = "use a callback or co_await, or block on another thread; the call continues, and a write may be applied";
+        Failure::new(Class::Internal, message, hint)
     }
 
     pub(crate) fn no_memory(bytes: usize) -> Failure {
-        Failure {
-            class: Class::Internal,
-            message: format!("out of memory for a response of {bytes} bytes"),
-            hint: "increase the memory limit, or request less data at once; a scan has advanced and must be restarted, and a write may have been applied",
-            retryable: false,
-            key: None,
-        }
+        let hint = "increase the memory limit, or request less data at once; a scan has advanced and must be restarted, and a write may have been applied";
+        Failure::new(
+            Class::Internal,
+            format!("out of memory for a response of {bytes} bytes"),
+            hint,
+        )
     }
 
     pub(crate) fn panicked(panic: &(dyn Any + Send)) -> Failure {
         let text = panic.downcast_ref::<&str>().copied();
         let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-        Failure {
-            class: Class::Internal,
-            message: format!("the library panicked: {}", text.unwrap_or("no message")),
-            hint: "this is a bug in the library, please report it; a write may or may not have been applied",
-            retryable: false,
-            key: None,
-        }
+        let message = format!("the library panicked: {}", text.unwrap_or("no message"));
+        let hint = "this is a bug in the library, please report it; a write may or may not have been applied";
+        Failure::new(Class::Internal, message, hint)
     }
 }
 
@@ -189,6 +240,7 @@ impl From<Error> for Failure {
                 | Error::Deadlock { key, .. } => Some(key),
                 _ => None,
             },
+            receipt: None,
         }
     }
 }
@@ -203,13 +255,7 @@ impl From<WatchError> for Failure {
             WatchError::FeedDisabled => (Class::Configuration, "enable feeds for the range: retrying does not help"),
             _ => (Class::Refused, error.hint().advice()),
         };
-        Failure {
-            class,
-            message: error.to_string(),
-            hint,
-            retryable: false,
-            key: None,
-        }
+        Failure::new(class, error.to_string(), hint)
     }
 }
 
@@ -231,6 +277,7 @@ fn class(error: &Error) -> Class {
         },
         Error::Rpc { .. } => match error.hint() {
             Hint::Refused => Class::Refused,
+            Hint::Configuration => Class::Configuration,
             _ => Class::Retryable,
         },
         Error::BadAddress { .. }

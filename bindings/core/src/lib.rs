@@ -5,11 +5,12 @@
 //! changes no signature. Semantics, retries and deadlines belong to `client`.
 //!
 //! A call's callback runs exactly once, even if the call is cancelled or panics. No panic escapes [`start`]. A handle may be used
-//! from any thread, and may be freed while its calls are in flight.
+//! from any thread, and may be freed while its calls are in flight. In a forked process, inherited handles fail at once.
 
 mod call;
 mod executor;
 mod failure;
+mod local;
 pub mod options;
 pub mod packed;
 mod raw;
@@ -20,15 +21,21 @@ mod watch;
 
 pub use bytes::Bytes;
 pub use call::{
-    Attended, Call, poll_once, prepare, spawn, start, start_attended, start_together, wait, wait_for, wake_for_completions,
+    Attended, Call, is_library_thread, poll_once, prepare, spawn, start, start_attended, start_together, wait, wait_for,
+    wake_for_completions,
 };
 pub use client::{Change, ChangeBatch, ChangeKind, ReadFrom};
 pub use failure::{Class, Failure};
 pub use raw::Raw;
 pub use reply::{Outcome, Reply, ttl_seconds};
 pub use scan::{Scan, ScanRequest};
-pub use txn::{Snap, Txn, Txns};
+pub use txn::{Receipt, Snap, Txn, Txns};
 pub use watch::Watch;
+
+/// Returns the keys that start with `prefix`.
+pub fn prefix_range(prefix: Bytes) -> client::KeyRange {
+    client::KeyRange::prefix(prefix)
+}
 
 /// The half-open range from `start` to `end` (empty: no bound).
 pub fn range(start: Bytes, end: Bytes) -> client::KeyRange {

@@ -1,13 +1,14 @@
 //! Scans, page by page.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
-use client::{Error, KeyRange, Pair, ScanOptions};
+use client::{Error, Hint, KeyRange, Pair, ScanOptions};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::Mutex;
 
+use crate::local::Local;
 use crate::{Failure, Outcome, Reply, options};
 
 type Pairs = BoxStream<'static, Result<Pair, Error>>;
@@ -35,36 +36,47 @@ impl ScanRequest {
 /// A scan in progress. Concurrent calls read their pages one after another.
 #[derive(Clone)]
 pub struct Scan {
-    state: Arc<Mutex<State>>,
+    shared: Arc<Local<Shared>>,
     /// The transaction that it reads from, which may be freed first. A call for a page keeps it alive, like any other call.
     owner: Option<Weak<dyn Send + Sync>>,
 }
 
-struct State {
-    source: Source,
-    /// Pairs that were read but not returned, for example because the call was cancelled.
-    kept: Vec<Pair>,
-    /// A failure that followed `kept`, and is reported after it. The scan then resumes at that position.
-    failed: Option<Failure>,
+struct Shared {
+    /// Opens the stream at the first read, because the transaction may be busy when the scan is created. Each read tries until
+    /// one succeeds, so that a cancelled read does not keep its place among the transaction's calls.
+    open: Option<Open>,
+    state: OnceLock<Mutex<State>>,
 }
 
 type Open = Box<dyn Fn() -> BoxFuture<'static, Result<Pairs, Failure>> + Send + Sync>;
 
-enum Source {
-    /// Opens the stream at the first read, because the transaction may be busy when the scan is created. Each call opens it
-    /// again, so that a cancelled call does not stay queued for the transaction's lock.
-    Unopened(Open),
-    Open(Pairs),
-    Ended,
+struct State {
+    /// `None` after the end.
+    pairs: Option<Pairs>,
+    /// Pairs that were read but not returned, for example because the call was cancelled.
+    kept: Vec<Pair>,
+    /// A failure that followed `kept`, and is reported after it. The scan then resumes at that position.
+    failed: Option<Failure>,
+    /// The last item, if it was a permanent failure. If the stream ends there, every later read fails instead of ending normally.
+    fatal: Option<Failure>,
 }
 
 impl Scan {
     pub(crate) fn ready(pairs: Pairs) -> Scan {
-        Scan::of(Source::Open(pairs))
+        let state = State::new(pairs).into();
+        Scan::of(Ok(Shared { open: None, state }))
     }
 
     pub(crate) fn unopened(open: impl Fn() -> BoxFuture<'static, Result<Pairs, Failure>> + Send + Sync + 'static) -> Scan {
-        Scan::of(Source::Unopened(Box::new(open)))
+        Scan::of(Ok(Shared {
+            open: Some(Box::new(open)),
+            state: OnceLock::new(),
+        }))
+    }
+
+    /// Creates a scan whose reads fail.
+    pub(crate) fn failed(failure: Failure) -> Scan {
+        Scan::of(Err(failure))
     }
 
     pub(crate) fn owned_by(self, owner: Weak<dyn Send + Sync>) -> Scan {
@@ -72,35 +84,41 @@ impl Scan {
         Scan { owner, ..self }
     }
 
-    fn of(source: Source) -> Scan {
-        let state = Arc::new(Mutex::new(State {
-            source,
-            kept: Vec::new(),
-            failed: None,
-        }));
-        Scan { state, owner: None }
+    fn of(shared: Result<Shared, Failure>) -> Scan {
+        let shared = Local::new(shared);
+        Scan { shared, owner: None }
     }
 
     /// Returns a [`Reply::Page`] of up to `pairs_max` pairs, or about 1 MiB if that is 0. The page is empty at the end. After a
     /// failure or cancellation, the next call resumes at the same position.
     pub fn next(&self, pairs_max: usize) -> impl Future<Output = Outcome> + Send + use<> {
-        let (state, owner) = (self.state.clone(), self.owner.as_ref().and_then(Weak::upgrade));
+        let (shared, owner) = (self.shared.clone(), self.owner.as_ref().and_then(Weak::upgrade));
+        // Call `open` now, so that the read is ordered with the transaction's other calls.
+        let unopened = shared.get().ok().filter(|shared| shared.state.get().is_none());
+        let opening = unopened.and_then(|shared| shared.open.as_ref()).map(|open| open());
         async move {
-            let _owner = owner;
-            state
-                .lock()
-                .await
-                .next(if pairs_max == 0 { usize::MAX } else { pairs_max })
-                .await
+            let (shared, _owner) = (shared.get()?, owner);
+            if let Some(opening) = opening {
+                let pairs = opening.await?;
+                shared.state.get_or_init(|| State::new(pairs));
+            }
+            let mut state = shared.state.get().expect("the scan is open").lock().await;
+            state.next(if pairs_max == 0 { usize::MAX } else { pairs_max }).await
         }
     }
 }
 
 impl State {
+    fn new(pairs: Pairs) -> Mutex<State> {
+        Mutex::new(State {
+            pairs: Some(pairs),
+            kept: Vec::new(),
+            failed: None,
+            fatal: None,
+        })
+    }
+
     async fn next(&mut self, pairs_max: usize) -> Outcome {
-        if let Source::Unopened(open) = &self.source {
-            self.source = Source::Open(open().await?);
-        }
         if self.kept.is_empty() && self.failed.is_none() {
             self.fill(pairs_max).await;
         }
@@ -115,7 +133,9 @@ impl State {
 
     /// Waits for one pair, and adds those that are available without waiting.
     async fn fill(&mut self, pairs_max: usize) {
-        let Source::Open(pairs) = &mut self.source else { return };
+        let Some(pairs) = &mut self.pairs else {
+            return self.failed.clone_from(&self.fatal);
+        };
         let mut bytes = 0;
         let mut next = pairs.next().await;
         loop {
@@ -123,14 +143,17 @@ impl State {
                 Some(Ok(pair)) => {
                     bytes += pair.0.len() + pair.1.len();
                     self.kept.push(pair);
+                    self.fatal = None;
                 }
                 Some(Err(error)) => {
+                    let is_fatal = error.hint() != Hint::Retry;
                     self.failed = Some(error.into());
+                    self.fatal = self.failed.clone().filter(|_| is_fatal);
                     return;
                 }
                 None => {
-                    self.source = Source::Ended;
-                    return;
+                    self.pairs = None;
+                    return self.failed.clone_from(&self.fatal);
                 }
             }
             if self.kept.len() >= pairs_max || bytes >= PAGE_BYTES {
@@ -171,6 +194,13 @@ mod tests {
         assert_eq!(page(&scan, 0).expect("read"), ["c"]);
         assert!(page(&scan, 2).expect("read").is_empty());
         assert!(page(&scan, 2).expect("read").is_empty());
+    }
+
+    #[test]
+    fn scan_that_failed_permanently_never_ends_normally() {
+        let scan = Scan::ready(stream::iter([pair("a"), Err(Error::Refused { message: "no".into() })]).boxed());
+        assert_eq!(page(&scan, 0).expect("read"), ["a"]);
+        assert!((0..3).all(|_| page(&scan, 0).is_err()));
     }
 
     #[test]

@@ -7,14 +7,19 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::sync::{Mutex, watch};
 
+use crate::local::{Client, Local};
 use crate::{Failure, Outcome, Reply, options};
 
 /// A watch. Freeing its last handle closes it.
 #[derive(Clone)]
 pub struct Watch {
+    handle: Arc<Local<Handle>>,
+    start: u64,
+}
+
+struct Handle {
     state: Arc<Mutex<State>>,
     is_closed: watch::Sender<bool>,
-    start: u64,
 }
 
 struct State {
@@ -26,13 +31,17 @@ struct State {
 }
 
 impl Watch {
-    /// Parses the options, and passes them and the range to `open`. Returns [`Reply::Watch`].
-    pub(crate) async fn open<F>(range: KeyRange, options: String, open: impl FnOnce(KeyRange, WatchOptions) -> F) -> Outcome
+    /// Parses the options, and passes them, the client and the range to `open`. Returns [`Reply::Watch`].
+    pub(crate) async fn open<C, O, F>(handle: Client<C>, range: KeyRange, options: String, open: O) -> Outcome
     where
+        C: Clone,
+        O: FnOnce(C, KeyRange, WatchOptions) -> F,
         F: Future<Output = Result<client::Watch, WatchError>>,
     {
         let (range, options) = options::watch(range, &options)?;
-        let watch = open(range, options).await?;
+        let watch = open(handle.get()?, range, options).await?;
+        // The client may have been closed just before it knew of this watch.
+        handle.get()?;
         Ok(Reply::Watch(Watch::of(watch.checkpoint().0, watch.boxed())))
     }
 
@@ -42,11 +51,11 @@ impl Watch {
             last: None,
             count: 0,
         };
-        Watch {
+        let handle = Local::new(Ok(Handle {
             state: Arc::new(Mutex::new(state)),
             is_closed: watch::Sender::new(false),
-            start,
-        }
+        }));
+        Watch { handle, start }
     }
 
     /// Returns the checkpoint before the first batch.
@@ -59,8 +68,10 @@ impl Watch {
     /// A language whose cancellation can discard a finished call passes the number of batches that it has `received`. If it
     /// missed the last one, it gets that one again.
     pub fn next(&self, received: Option<u64>) -> impl Future<Output = Outcome> + Send + use<> {
-        let (state, mut is_closed) = (self.state.clone(), self.is_closed.subscribe());
+        let handle = self.handle.get();
+        let parts = handle.map(|handle| (handle.state.clone(), handle.is_closed.subscribe()));
         async move {
+            let (state, mut is_closed) = parts?;
             let mut state = state.lock().await;
             // The wait also ends when the last handle is dropped.
             let closed = async { drop(is_closed.wait_for(|is_closed| *is_closed).await) };
@@ -78,9 +89,10 @@ impl Watch {
 
     /// Ends the watch. Pending and later reads fail with [`crate::Class::Closed`].
     pub fn close(&self) {
-        self.is_closed.send_replace(true);
+        let Ok(handle) = self.handle.get() else { return };
+        handle.is_closed.send_replace(true);
         // If a read holds the lock, it ends the stream.
-        if let Ok(mut state) = self.state.try_lock() {
+        if let Ok(mut state) = handle.state.try_lock() {
             state.batches = Err(Failure::watch_closed());
         }
     }

@@ -34,7 +34,7 @@ function finish(ends, end = ends.length) {
     calls.delete(id)
     const status = frame.byte()
     if (status === 0) call.resolve(frame.reply())
-    else call.reject(failure(status, frame))
+    else call.reject(failure(status, frame, call.handle))
   }
   if (calls.size === 0) alive.unref()
 }
@@ -44,12 +44,15 @@ native.open(settle)
 /** The operations of this turn, encoded for bindings/core/src/packed. One that does not fit is submitted alone. */
 const together = Buffer.allocUnsafe(1 << 16)
 let length = 0
+/** The handles of those operations. */
+const batched = new Set()
 
 /** Submits the batched operations. */
 function handOver() {
   if (length === 0) return
   native.submitAll(together, length)
   length = 0
+  batched.clear()
 }
 
 /** Adds an operation to the batch that is submitted at the end of this turn. */
@@ -63,29 +66,42 @@ function gather(handle, operation, id, args) {
   at = writeNumber(together, id, at)
   at = together.writeUInt32LE(args.size, at)
   length = args.write(together, at)
+  batched.add(handle)
 }
 
 /**
  * Starts an operation and returns a promise of its result. Aborting the signal cancels the request, and rejects the promise with
  * the signal's reason.
  */
-function start(handle, operation, args, signal) {
-  return promise(gather, handle, operation, args, signal)
+function start(handle, operation, args, signal, Type = Promise) {
+  return promise(gather, handle, operation, args, signal, Type)
 }
 
 /** Like `start`, but submits the operation now. Use it for operations that usually complete without waiting. */
-function quick(handle, operation, args, signal) {
-  return promise(submit, handle, operation, args, signal)
+function quick(handle, operation, args, signal, Type = Promise) {
+  return promise(submit, handle, operation, args, signal, Type)
 }
 
-const submit = (handle, operation, id, args) => native.submit(handle, operation, id, args.pack())
+/** Runs an operation that never waits, and returns its result or throws its error. */
+function now(handle, operation, args) {
+  const frame = new Frame(submit(handle, operation, 0, args), 12)
+  const status = frame.byte()
+  if (status !== 0) throw failure(status, frame, handle)
+  return frame.reply()
+}
 
-function promise(begin, handle, operation, args, signal) {
+function submit(handle, operation, id, args) {
+  // A transaction's calls must reach the library in the order in which they were started.
+  if (batched.has(handle)) handOver()
+  return native.submit(handle, operation, id, args.pack())
+}
+
+function promise(begin, handle, operation, args, signal, Type) {
   if (signal?.aborted) return Promise.reject(signal.reason)
   const id = ++last
-  return new Promise((resolve, reject) => {
+  return new Type((resolve, reject) => {
     if (signal === undefined || signal === null) {
-      calls.set(id, { resolve, reject })
+      calls.set(id, { handle, resolve, reject })
     } else {
       const abort = () => {
         handOver()
@@ -93,6 +109,7 @@ function promise(begin, handle, operation, args, signal) {
       }
       signal.addEventListener('abort', abort, { once: true })
       calls.set(id, {
+        handle,
         resolve: (answer) => {
           signal.removeEventListener('abort', abort)
           resolve(answer)
@@ -144,4 +161,4 @@ class Held {
 /** Returns the number of live handles, for leak tests. */
 const held = () => Number(native.handles())
 
-module.exports = { start, quick, Held, held }
+module.exports = { start, quick, now, Held, held }

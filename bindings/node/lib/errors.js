@@ -19,12 +19,18 @@ const kinds = [
   'cancelled', 'closed', 'internal', 'too_old',
 ]
 
-/** Decodes the error in the frame of a failed call. */
-function failure(status, frame) {
+/** For the error of each rejected write that the program has not seen: its transaction's handle, and its number there. */
+const receipts = new WeakMap()
+
+/** Decodes the error in the frame of a failed call on `handle`. */
+function failure(status, frame, handle) {
   const message = frame.text()
   const hint = frame.text()
   const retryable = frame.byte() === 1
-  return new FerriteError(kinds[status] ?? 'internal', message, hint, retryable, frame.optional())
+  const error = new FerriteError(kinds[status] ?? 'internal', message, hint, retryable, frame.optional())
+  const number = frame.u64()
+  if (number !== 0n) receipts.set(error, { handle, number })
+  return error
 }
 
-module.exports = { FerriteError, failure }
+module.exports = { FerriteError, failure, receipts }

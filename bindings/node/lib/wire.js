@@ -5,7 +5,7 @@ const op = {
   rawConnect: 1, txnsConnect: 2, withDeadline: 3, get: 4, put: 5, delete: 6, batchGet: 7, batchPut: 8, batchDelete: 9, deleteRange: 10,
   compareAndSwap: 11, ttl: 12, checksum: 13, scan: 14, next: 15, begin: 16, timestamp: 17, snapshot: 18, gc: 19, resolveLocks: 20,
   getForUpdate: 21, batchGetForUpdate: 22, insert: 23, lockKeys: 24, savepoint: 25, rollbackTo: 26, commit: 27, rollback: 28, metrics: 29,
-  withReplicaReads: 30, startTs: 31, watch: 32, nextBatch: 33,
+  withReplicaReads: 30, startTs: 31, watch: 32, nextBatch: 33, close: 34, acknowledge: 35, abandon: 36,
 }
 
 const changeKinds = ['put', 'delete', 'delete_range', 'ingest']
@@ -48,6 +48,12 @@ class Arguments {
     return this
   }
 
+  append(other) {
+    this.parts = this.parts.concat(other.parts)
+    this.size += other.size
+    return this
+  }
+
   bytes(value) {
     const part = bytes(value)
     return this.add(part, 4 + part.length)
@@ -62,9 +68,9 @@ class Arguments {
   }
 
   u64(value) {
-    if (typeof value === 'bigint') return this.add(value, 8)
+    if (typeof value === 'bigint' && BigInt.asUintN(64, value) === value) return this.add(value, 8)
     if (Number.isSafeInteger(value) && value >= 0) return this.add({ u64: value }, 8)
-    throw new RangeError(`expected a whole number, not ${value}`)
+    throw new RangeError(`expected an exact integer from 0 to 2^53 - 1, or a BigInt below 2^64, not ${value}`)
   }
 
   /** Adds a 32-bit number, such as a count of items. */
@@ -201,4 +207,4 @@ class Frame {
   }
 }
 
-module.exports = { op, Arguments, Frame, readNumber, writeNumber }
+module.exports = { op, bytes, Arguments, Frame, readNumber, writeNumber }

@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Any, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
+from . import greenlets
 from ._native import Hub, Operation, Started
 from ._native import Scan as NativeScan
 
@@ -64,12 +65,13 @@ class Call(Generic[T]):
         return answer if self._shape is None else self._shape(answer)
 
     def wait(self) -> T:
-        """Blocks until the call has ended; other threads of Python run on."""
+        """Blocks until the call has ended; other threads and gevent's greenlets continue."""
         loop = asyncio._get_running_loop()
         if loop is not None and loop in _hubs:
             # What tasks of this thread began before may be what this call waits for.
             _hubs[loop].hand_over()
-        answer = self._operation.wait()
+        waiters = greenlets.current()
+        answer = self._operation.wait() if waiters is None else waiters.wait(self._operation)
         return answer if self._shape is None else self._shape(answer)
 
 

@@ -12,9 +12,10 @@ from . import _native as extension
 from .calls import Call, Scan
 from .errors import ClosedError, FerriteError
 from .watch import Watch
+from .writes import Commit, Rejections, Write
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
+    from typing_extensions import Self, Unpack
 
 Pair = tuple[bytes, bytes]
 
@@ -105,16 +106,45 @@ class _Reader:
         return Call(self._native.batch_get(list(keys)))
 
     def scan(
-        self, start: bytes = b"", end: bytes = b"", *, limit: int = 0, reverse: bool = False, keys_only: bool = False
+        self,
+        start: bytes = b"",
+        end: bytes = b"",
+        *,
+        prefix: bytes | None = None,
+        limit: int = 0,
+        reverse: bool = False,
+        keys_only: bool = False,
     ) -> Scan:
-        """Scans the pairs from ``start`` inclusive to ``end`` exclusive (empty: no bound), at most ``limit`` (0: all)."""
+        """Scans the pairs with a ``prefix``, or from ``start`` inclusive to ``end`` exclusive (empty: no bound). It returns at
+        most ``limit`` pairs (0: all)."""
+        if prefix is not None:
+            if start or end:
+                raise TypeError("scan() takes either a range or a prefix")
+            start, end = prefix, extension.prefix_end(prefix)
         return Scan(self._native.scan(start, end, limit, reverse, keys_only), self)
 
 
 class _Watchable:
-    """The watch operation, which both clients have."""
+    """The operations that both clients have: watching and closing."""
 
     _native: extension.Raw | extension.Txns
+
+    def close(self) -> None:
+        """Ends the client's watches and the loops over them. Later calls on this object raise ClosedError. Calls in flight,
+        transactions and snapshots continue. The end of a ``with`` or ``async with`` block also closes the client."""
+        self._native.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
 
     def watch(
         self,
@@ -176,6 +206,7 @@ class Transaction(_Reader):
     def __init__(self, native: extension.Txn) -> None:
         self._native = native
         self._given_up = False
+        self._rejections: Rejections = []
 
     def start_ts(self) -> Call[int]:
         """Returns the start timestamp. Gets it from PD if nothing was read or locked yet."""
@@ -183,49 +214,53 @@ class Transaction(_Reader):
 
     def get_for_update(self, key: bytes) -> Call[bytes | None]:
         """Locks ``key`` and reads it. A pessimistic transaction reads the latest value."""
-        return Call(self._native.get_for_update(key))
+        return Write(self._native.get_for_update(key), self._rejections)
 
     def batch_get_for_update(self, keys: Iterable[bytes]) -> Call[list[Pair]]:
         """Locks keys and returns the pairs that exist."""
-        return Call(self._native.batch_get_for_update(list(keys)))
+        return Write(self._native.batch_get_for_update(list(keys)), self._rejections)
 
     def put(self, key: bytes, value: bytes) -> Call[None]:
         """Sets ``key``. A pessimistic transaction locks it now, as with all writes."""
-        return Call(self._native.put(key, value))
+        return Write(self._native.put(key, value), self._rejections)
 
     def batch_put(self, pairs: Iterable[Pair]) -> Call[None]:
         """Sets all pairs."""
-        return Call(self._native.batch_put(list(pairs)))
+        return Write(self._native.batch_put(list(pairs)), self._rejections)
 
     def insert(self, key: bytes, value: bytes) -> Call[None]:
         """Sets ``key``, which must not exist. Otherwise this call, or an optimistic transaction's commit, raises ExistsError."""
-        return Call(self._native.insert(key, value))
+        return Write(self._native.insert(key, value), self._rejections)
 
     def delete(self, key: bytes) -> Call[None]:
         """Deletes ``key`` if it exists."""
-        return Call(self._native.delete(key))
+        return Write(self._native.delete(key), self._rejections)
 
     def lock_keys(self, keys: Iterable[bytes]) -> Call[None]:
         """Locks ``keys`` against writes by other transactions, without changing them."""
-        return Call(self._native.lock_keys(list(keys)))
+        return Write(self._native.lock_keys(list(keys)), self._rejections)
 
     def savepoint(self) -> Call[int]:
         """Creates a savepoint."""
         return Call(self._native.savepoint())
 
     def rollback_to(self, savepoint: int) -> Call[None]:
-        """Undoes the writes since a savepoint. Locks are kept."""
-        return Call(self._native.rollback_to(savepoint))
+        """Undoes the writes since a savepoint, including those that failed. Locks are kept."""
+        return Write(self._native.rollback_to(savepoint), self._rejections)
 
     def commit(self) -> Call[int | None]:
         """Commits and returns the commit timestamp, or None if there were no writes. A started commit continues if the call
-        is cancelled, for example by ``asyncio.timeout``, and its outcome is then unknown."""
-        return Call(self._native.commit())
+        is cancelled, for example by ``asyncio.timeout``, and its outcome is then unknown.
+
+        It fails if a write or lock was cancelled, timed out, was never awaited, or failed in a task whose exception was not
+        retrieved."""
+        return Commit(self._native, self._rejections)
 
     def rollback(self) -> Call[None]:
         """Discards the writes and releases the locks."""
         # A block whose rollback was forgotten must not commit at its end.
         self._given_up = True
+        self._rejections.clear()
         return Call(self._native.rollback())
 
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from ._native import Receipt
+
 
 class FerriteError(Exception):
     """A call failed. ``kind`` is one word, the same in every language."""
 
     kind: str = "internal"
+    #: Set if a write of a transaction was rejected.
+    _receipt: Receipt | None = None
 
     def __init__(self, message: str, hint: str, retryable: bool, key: bytes | None) -> None:
         super().__init__(message)
@@ -55,7 +59,7 @@ class DeadlockError(FerriteError):
 
 
 class AbortedError(FerriteError):
-    """The transaction was rolled back by another client."""
+    """The transaction was rolled back, by another client or because one of its writes was lost."""
 
     kind = "aborted"
 
@@ -97,7 +101,7 @@ class CancelledError(FerriteError):
 
 
 class ClosedError(FerriteError):
-    """The transaction was used after commit or rollback."""
+    """The transaction, watch or client was used after its end."""
 
     kind = "closed"
 
@@ -129,6 +133,8 @@ _KINDS: dict[str, type[FerriteError]] = {
 }
 
 
-def _make(kind: str, message: str, hint: str, retryable: bool, key: bytes | None) -> FerriteError:
+def _make(kind: str, message: str, hint: str, retryable: bool, key: bytes | None, receipt: Receipt | None) -> FerriteError:
     """The error of a kind; called by the extension."""
-    return _KINDS.get(kind, FerriteError)(message, hint, retryable, key)
+    error = _KINDS.get(kind, FerriteError)(message, hint, retryable, key)
+    error._receipt = receipt
+    return error

@@ -18,7 +18,6 @@ use crate::values;
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Hub {
     completions: Arc<Completions>,
-    reader: UnixStream,
     /// Calls that were started between `drain` and `hand_over`. It is `None` at other times, when calls start immediately.
     batch: Mutex<Option<Vec<BoxFuture<'static, ()>>>>,
 }
@@ -29,6 +28,8 @@ struct Completions {
     /// Calls that were started and have not completed.
     in_flight: AtomicUsize,
     writer: UnixStream,
+    /// It lives as long as `writer`, because a write to a socket without a reader could raise SIGPIPE.
+    reader: UnixStream,
 }
 
 impl Completions {
@@ -40,7 +41,7 @@ impl Completions {
         let is_first = waiting.len() == 1;
         drop(waiting);
         if is_first {
-            // The socket is non-blocking. If it is full, a wake-up is already pending; if it is closed, the loop is gone.
+            // The socket is non-blocking. If it is full, a wake-up is already pending.
             binding::wake_for_completions(in_flight, move || drop((&self.writer).write(&[1])));
         }
     }
@@ -76,15 +77,15 @@ impl Hub {
                 waiting,
                 in_flight: AtomicUsize::new(0),
                 writer,
+                reader,
             }),
-            reader,
             batch: Mutex::default(),
         })
     }
 
     /// Returns the descriptor that the event loop must watch.
     fn fileno(&self) -> i32 {
-        self.reader.as_raw_fd()
+        self.completions.reader.as_raw_fd()
     }
 
     /// Starts the calls that were batched since `drain`.
@@ -99,7 +100,7 @@ impl Hub {
     fn drain(&self, py: Python<'_>) -> PyResult<()> {
         self.batch.lock().expect("the lock is not poisoned").get_or_insert_default();
         let mut bytes = [0; 64];
-        while let Err(error) = (&self.reader).read(&mut bytes) {
+        while let Err(error) = (&self.completions.reader).read(&mut bytes) {
             if error.kind() != ErrorKind::Interrupted {
                 break;
             }

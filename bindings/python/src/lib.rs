@@ -16,12 +16,14 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<hub::Hub>()?;
     module.add_class::<operation::Operation>()?;
     module.add_class::<operation::Started>()?;
+    module.add_class::<values::Receipt>()?;
     module.add_class::<objects::Raw>()?;
     module.add_class::<objects::Txns>()?;
     module.add_class::<objects::Txn>()?;
     module.add_class::<objects::Snapshot>()?;
     module.add_class::<objects::Scan>()?;
     module.add_class::<objects::Watch>()?;
+    module.add_function(wrap_pyfunction!(objects::prefix_end, module)?)?;
     module.add_function(wrap_pyfunction!(objects::connect_raw, module)?)?;
     module.add_function(wrap_pyfunction!(objects::connect_txns, module)?)?;
     Ok(())

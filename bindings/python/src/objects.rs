@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use binding::{Bytes, ScanRequest};
+use binding::{Bytes, Outcome, Receipt, ScanRequest};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use pyo3::types::PyBytes;
 
 use crate::operation::Operation;
 use crate::values::{self, Blob};
@@ -17,6 +18,12 @@ pub fn connect_raw(endpoints: String, options: String) -> Operation {
 #[pyfunction]
 pub fn connect_txns(endpoints: String, options: String) -> Operation {
     Operation::new(binding::Txns::connect(endpoints, options))
+}
+
+/// Returns the first key after those that start with `prefix`, which is empty if there is none.
+#[pyfunction]
+pub fn prefix_end(py: Python<'_>, prefix: Blob) -> Bound<'_, PyBytes> {
+    PyBytes::new(py, &binding::prefix_range(prefix.0).end)
 }
 
 /// A raw (non-transactional) client.
@@ -33,8 +40,12 @@ impl Raw {
         Raw(self.0.with_replica_reads())
     }
 
-    fn metrics(&self) -> String {
-        self.0.metrics()
+    fn metrics(&self, py: Python<'_>) -> PyResult<String> {
+        self.0.metrics().map_err(|failure| values::error(py, failure))
+    }
+
+    fn close(&self) {
+        self.0.close();
     }
 
     fn get(&self, key: Blob) -> Operation {
@@ -102,12 +113,16 @@ impl Txns {
         Ok(Txns(self.0.with_deadline(time(seconds)?)))
     }
 
-    fn metrics(&self) -> String {
-        self.0.metrics()
+    fn metrics(&self, py: Python<'_>) -> PyResult<String> {
+        self.0.metrics().map_err(|failure| values::error(py, failure))
+    }
+
+    fn close(&self) {
+        self.0.close();
     }
 
     fn begin(&self, options: String) -> Operation {
-        Operation::quick(self.0.begin(options))
+        Operation::new(self.0.begin(options)).quick()
     }
 
     fn timestamp(&self) -> Operation {
@@ -136,62 +151,90 @@ impl Txns {
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Txn(pub binding::Txn);
 
+impl Txn {
+    /// Creates a call that takes its place among the transaction's calls when it starts.
+    fn call<F>(&self, start: impl FnOnce(&binding::Txn) -> F + Send + 'static) -> Operation
+    where
+        F: Future<Output = Outcome> + Send + 'static,
+    {
+        let txn = self.0.clone();
+        Operation::deferred(move || start(&txn))
+    }
+
+    /// Like [`Txn::call`], but the commit fails if this call has not started by then.
+    fn write<F>(&self, start: impl FnOnce(&binding::Txn) -> F + Send + 'static) -> Operation
+    where
+        F: Future<Output = Outcome> + Send + 'static,
+    {
+        let announced = self.0.announce();
+        self.call(move |txn| {
+            let work = start(txn);
+            announced.inspect(Receipt::acknowledge);
+            work
+        })
+    }
+}
+
 #[pymethods]
 impl Txn {
     fn start_ts(&self) -> Operation {
-        Operation::new(self.0.start_ts())
+        self.call(|txn| txn.start_ts())
     }
 
     fn get(&self, key: Blob) -> Operation {
-        Operation::new(self.0.get(key.0))
+        self.call(|txn| txn.get(key.0))
     }
 
     fn batch_get(&self, keys: Vec<Blob>) -> Operation {
-        Operation::new(self.0.batch_get(bytes(keys)))
+        self.call(|txn| txn.batch_get(bytes(keys)))
     }
 
     fn get_for_update(&self, key: Blob) -> Operation {
-        Operation::new(self.0.get_for_update(key.0))
+        self.write(|txn| txn.get_for_update(key.0))
     }
 
     fn batch_get_for_update(&self, keys: Vec<Blob>) -> Operation {
-        Operation::new(self.0.batch_get_for_update(bytes(keys)))
+        self.write(|txn| txn.batch_get_for_update(bytes(keys)))
     }
 
     fn put(&self, key: Blob, value: Blob) -> Operation {
-        Operation::quick(self.0.put(key.0, value.0))
+        self.write(|txn| txn.put(key.0, value.0)).quick()
     }
 
     fn batch_put(&self, pairs: Vec<(Blob, Blob)>) -> Operation {
-        Operation::quick(self.0.batch_put(byte_pairs(pairs)))
+        self.write(|txn| txn.batch_put(byte_pairs(pairs))).quick()
     }
 
     fn insert(&self, key: Blob, value: Blob) -> Operation {
-        Operation::quick(self.0.insert(key.0, value.0))
+        self.write(|txn| txn.insert(key.0, value.0)).quick()
     }
 
     fn delete(&self, key: Blob) -> Operation {
-        Operation::quick(self.0.delete(key.0))
+        self.write(|txn| txn.delete(key.0)).quick()
     }
 
     fn lock_keys(&self, keys: Vec<Blob>) -> Operation {
-        Operation::quick(self.0.lock_keys(bytes(keys)))
+        self.write(|txn| txn.lock_keys(bytes(keys))).quick()
     }
 
     fn savepoint(&self) -> Operation {
-        Operation::quick(self.0.savepoint())
+        self.call(|txn| txn.savepoint()).quick()
     }
 
     fn rollback_to(&self, savepoint: u64) -> Operation {
-        Operation::quick(self.0.rollback_to(savepoint))
+        self.write(move |txn| txn.rollback_to(savepoint)).quick()
     }
 
     fn commit(&self) -> Operation {
-        Operation::new(self.0.commit())
+        self.call(|txn| txn.commit())
     }
 
     fn rollback(&self) -> Operation {
-        Operation::new(self.0.rollback())
+        self.call(|txn| txn.rollback())
+    }
+
+    fn has_unstarted(&self) -> bool {
+        self.0.has_unstarted()
     }
 
     fn scan(&self, start: Blob, end: Blob, limit: u64, reverse: bool, keys_only: bool) -> Scan {

@@ -27,6 +27,17 @@ impl<'py> FromPyObject<'_, 'py> for Blob {
     }
 }
 
+/// Belongs to the error of a rejected write, whose transaction can commit only after `acknowledge`.
+#[pyclass(frozen, module = "ferrite_client._native")]
+pub struct Receipt(binding::Receipt);
+
+#[pymethods]
+impl Receipt {
+    fn acknowledge(&self) {
+        self.0.acknowledge();
+    }
+}
+
 /// Converts an outcome to a return value or an exception.
 pub fn from_outcome(py: Python<'_>, outcome: Outcome) -> PyResult<Py<PyAny>> {
     match outcome {
@@ -40,7 +51,15 @@ pub fn error(py: Python<'_>, failure: Failure) -> PyErr {
     static MAKE: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let make = MAKE.get_or_try_init(py, || py.import("ferrite_client.errors")?.getattr("_make").map(Bound::unbind));
     let key = failure.key.map(|key| PyBytes::new(py, &key));
-    let arguments = (failure.class.name(), failure.message, failure.hint, failure.retryable, key);
+    let receipt = failure.receipt.map(Receipt);
+    let arguments = (
+        failure.class.name(),
+        failure.message,
+        failure.hint,
+        failure.retryable,
+        key,
+        receipt,
+    );
     make.and_then(|make| make.bind(py).call1(arguments))
         .map_or_else(|error| error, PyErr::from_value)
 }

@@ -5,14 +5,14 @@
 //!
 //! A frame starts with the `length: u32` of the rest, `id: u64` and `status: u8`. Status 0 is followed by `kind: u8` and the
 //! fields that [`Writer::reply`] lists. Any other status is a failure class, and is followed by `message: text, hint: text,
-//! retryable: u8, key: optional bytes`.
+//! retryable: u8, key: optional bytes, receipt: u64` (0 for none).
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use client::{ChangeBatch, ChangeKind, KeyRange, Pair};
 
-use crate::{Failure, Reply, ScanRequest};
+use crate::{Failure, Receipt, Reply, ScanRequest};
 
 /// Reads arguments.
 pub(crate) struct Reader<'a>(&'a [u8]);
@@ -263,5 +263,6 @@ impl<'a> Writer<'a> {
         self.bytes(failure.hint.as_bytes());
         self.u8(u8::from(failure.retryable));
         self.optional_bytes(failure.key.as_deref());
+        self.u64(failure.receipt.as_ref().map_or(0, Receipt::number));
     }
 }

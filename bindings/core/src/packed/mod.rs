@@ -12,6 +12,7 @@ pub mod op;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, RwLock};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -19,6 +20,9 @@ use tokio::sync::Notify;
 
 use crate::{Call, Failure, Outcome, Raw, Reply, Scan, Snap, Txn, Txns, Watch, options};
 use codec::{Reader, Writer};
+
+/// How often a blocking call checks whether its thread was interrupted.
+const INTERRUPTS_EVERY: Duration = Duration::from_millis(20);
 
 /// The object behind a handle number.
 #[derive(Clone)]
@@ -76,7 +80,9 @@ impl Hub {
     /// Otherwise the frame is queued later, with `id`.
     pub fn submit(&'static self, handle: u64, operation: u8, id: u64, arguments: &[u8]) -> Option<Vec<u8>> {
         let found = self.find(handle);
-        let is_quick = found.as_ref().is_some_and(|handle| is_quick(handle, operation));
+        // An operation on a freed handle fails immediately.
+        let is_connect = matches!(operation, op::RAW_CONNECT | op::TXNS_CONNECT);
+        let is_quick = found.as_ref().map_or(!is_connect, |handle| is_quick(handle, operation));
         let mut work = self.work(found, operation, arguments);
         if is_quick && let Some(outcome) = crate::poll_once(&mut work) {
             let mut frame = Vec::new();
@@ -126,9 +132,28 @@ impl Hub {
         run
     }
 
-    /// Runs an operation to completion on the caller's thread, and returns its frame.
-    pub fn call(&'static self, handle: u64, operation: u8, arguments: &[u8]) -> Vec<u8> {
-        let outcome = crate::wait(self.work(self.find(handle), operation, arguments));
+    /// Runs an operation to completion on the caller's thread, and returns its frame. Cancels it if `is_interrupted` returns
+    /// true, which is checked before it starts and every 20 ms. A rollback is never cancelled, because interrupted threads use it to
+    /// clean up.
+    pub fn call(
+        &'static self,
+        handle: u64,
+        operation: u8,
+        arguments: &[u8],
+        mut is_interrupted: impl FnMut() -> bool,
+    ) -> Vec<u8> {
+        let mut work = self.work(self.find(handle), operation, arguments);
+        let outcome = loop {
+            if operation != op::ROLLBACK && is_interrupted() {
+                break Err(Failure::interrupted());
+            }
+            if let Some(outcome) = crate::wait_for(&mut work, INTERRUPTS_EVERY) {
+                break outcome;
+            }
+        };
+        crate::call::in_runtime(|| drop(work));
+        // The caller receives the failure directly.
+        let outcome = outcome.inspect_err(Failure::acknowledge);
         let mut frames = Vec::new();
         self.write(&mut frames, 0, outcome);
         frames
@@ -339,8 +364,15 @@ impl Hub {
             (op::ROLLBACK_TO, Some(Handle::Txn(txn))) => txn.rollback_to(read.u64()?).boxed(),
             (op::COMMIT, Some(Handle::Txn(txn))) => txn.commit().boxed(),
             (op::ROLLBACK, Some(Handle::Txn(txn))) => txn.rollback().boxed(),
-            (op::METRICS, Some(Handle::Raw(raw))) => text(raw.metrics()),
-            (op::METRICS, Some(Handle::Txns(txns))) => text(txns.metrics()),
+            (op::METRICS, Some(Handle::Raw(raw))) => text(raw.metrics()?),
+            (op::METRICS, Some(Handle::Txns(txns))) => text(txns.metrics()?),
+            (op::CLOSE, Some(Handle::Raw(raw))) => done(|| raw.close()),
+            (op::CLOSE, Some(Handle::Txns(txns))) => done(|| txns.close()),
+            (op::ACKNOWLEDGE, Some(Handle::Txn(txn))) => read.u64().map(|receipt| done(|| txn.acknowledge(receipt)))?,
+            (op::ABANDON, handle @ Some(Handle::Txn(_))) => {
+                let work = self.operate(handle, read.u8()?, read)?;
+                done(|| drop(work))
+            }
             (_, None) => return Err(Failure::freed()),
             (operation, Some(_)) => {
                 return Err(Failure::configuration(format!(
@@ -364,8 +396,15 @@ fn is_quick(handle: &Handle, operation: u8) -> bool {
             matches!(handle, Handle::Txn(_))
         }
         op::BEGIN | op::SCAN | op::SNAPSHOT | op::WITH_DEADLINE | op::WITH_REPLICA_READS | op::METRICS => true,
+        op::CLOSE | op::ACKNOWLEDGE | op::ABANDON => true,
         _ => false,
     }
+}
+
+/// Runs `action` now, and returns an empty reply.
+fn done(action: impl FnOnce()) -> BoxFuture<'static, Outcome> {
+    action();
+    futures::future::ready(Ok(Reply::Done)).boxed()
 }
 
 /// Returns an immediate reply.
@@ -469,7 +508,7 @@ mod tests {
     #[test]
     fn malformed_arguments_fail_the_call() {
         let hub = hub();
-        let status = |handle, operation, arguments: &[u8]| frames(&hub.call(handle, operation, arguments))[0].1;
+        let status = |handle, operation, arguments: &[u8]| frames(&hub.call(handle, operation, arguments, || false))[0].1;
         let cut = &text("127.0.0.1:1")[..7];
         for arguments in [cut, &[0xff; 4][..], &[]] {
             assert_eq!(status(0, op::RAW_CONNECT, arguments), Class::Configuration as u8);

@@ -67,3 +67,10 @@ pub const START_TS: u8 = 31;
 pub const WATCH: u8 = 32;
 /// `received: u64`, the number of batches that the caller has, on a watch.
 pub const NEXT_BATCH: u8 = 33;
+/// No arguments, on either client. Ends its watches; the handle must still be freed.
+pub const CLOSE: u8 = 34;
+/// `receipt: u64`, from a failure, on its transaction. Records that the program has seen that failure.
+pub const ACKNOWLEDGE: u8 = 35;
+/// `operation: u8` and that operation's arguments, on a transaction. Cancels the operation before it starts, so that a write counts
+/// as lost.
+pub const ABANDON: u8 = 36;

@@ -1,8 +1,9 @@
 // The C++20 client for Ferrite and TiKV. It is a header-only wrapper of the C interface (ferrite_client.h).
 //
 // Each request starts immediately and returns a call<T>. get() blocks for its result<T>, and co_await suspends for it. A
-// coroutine is resumed on a thread of the library and must not block there. Arguments are copied before the function returns, so
-// they need not outlive the call. Results stay in the library's memory and are accessed through views, without copying.
+// coroutine is resumed on a thread of the library and must not block there: get() fails instead. Arguments are copied before
+// the function returns, so they need not outlive the call. Results stay in the library's memory and are accessed through views,
+// without copying.
 #ifndef FERRITE_CLIENT_HPP
 #define FERRITE_CLIENT_HPP
 
@@ -14,9 +15,11 @@
 #include <coroutine>
 #include <cstddef>
 #include <cstdint>
+#include <deque>
 #include <exception>
 #include <limits>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <span>
 #include <stdexcept>
@@ -169,6 +172,7 @@ inline ferrite::error error_of(const ferrite_result* result) {
 struct state {
     std::atomic<void*> word{nullptr};
     std::atomic<int> owners{2};
+    std::atomic<bool> is_cancelled{false};
     ferrite_result* result = nullptr;
     ferrite_call* call = nullptr;
 
@@ -192,34 +196,102 @@ struct state {
     }
 };
 
+/// The reads of a scan or watch that were destroyed before their results were retrieved. The next reads adopt them, so that no
+/// page or batch is lost.
+class orphans {
+public:
+    ~orphans() {
+        for (state* read : reads_) {
+            read->release();
+        }
+    }
+
+    void add(state* read) {
+        // A coroutine that is destroyed while it waits must not be resumed.
+        for (void* word = read->word.load(std::memory_order_acquire); word != read;) {
+            if (read->word.compare_exchange_weak(word, nullptr, std::memory_order_acq_rel)) {
+                break;
+            }
+        }
+        std::lock_guard lock(guard_);
+        reads_.push_back(read);
+    }
+
+    /// Returns the oldest read that may have data, or null.
+    state* take() {
+        std::lock_guard lock(guard_);
+        while (!reads_.empty()) {
+            state* read = reads_.front();
+            reads_.pop_front();
+            if (read->is_cancelled && !ferrite_is_library_thread()) {
+                // It completes promptly, either with data or as cancelled.
+                read->word.wait(nullptr, std::memory_order_acquire);
+            }
+            if (read->word.load(std::memory_order_acquire) != read || ferrite_result_class(read->result) == FERRITE_CLASS_OK) {
+                return read;
+            }
+            read->release();
+        }
+        return nullptr;
+    }
+
+private:
+    std::mutex guard_;
+    std::deque<state*> reads_;
+};
+
+/// Blocks until `word` is set. Returns an error instead if that would block a library thread, which may be the only one that can
+/// set it.
+inline std::optional<ferrite::error> wait_for(const std::atomic<void*>& word) {
+    if (word.load(std::memory_order_acquire) == nullptr && ferrite_is_library_thread()) {
+        ferrite::error error;
+        error.message = "get() was called on the library's own thread, where blocking would stop all calls";
+        error.hint = "use co_await in a coroutine; the call continues, and a write may be applied";
+        return error;
+    }
+    word.wait(nullptr, std::memory_order_acquire);
+    return std::nullopt;
+}
+
 }  // namespace detail
 
-/// A call in flight. If it is destroyed, the request continues and its result is discarded.
+/// A call in flight. If it is destroyed, the request continues and its result is discarded. The next read of a scan or watch
+/// then gets that result, and a transaction whose write failed cannot commit.
 template <class T>
 class [[nodiscard]] call {
 public:
     using shape = T (*)(detail::result_ptr);
 
-    call(call&& other) noexcept : state_(std::exchange(other.state_, nullptr)), shape_(other.shape_) {}
+    call(call&& other) noexcept
+        : state_(std::exchange(other.state_, nullptr)), shape_(other.shape_), orphans_(std::move(other.orphans_)) {}
     call& operator=(call&& other) noexcept {
         std::swap(state_, other.state_);
         std::swap(shape_, other.shape_);
+        std::swap(orphans_, other.orphans_);
         return *this;
     }
     ~call() {
-        if (state_ != nullptr) {
+        if (orphans_ != nullptr) {
+            orphans_->add(state_);
+        } else if (state_ != nullptr) {
             // A coroutine that is destroyed while it waits must not be resumed.
             state_->word.store(state_, std::memory_order_release);
             state_->release();
         }
     }
 
-    /// Cancels the call with kind::cancelled, unless it has completed. A cancelled write may or may not be applied.
-    void cancel() const { ferrite_call_cancel(state_->call); }
+    /// Cancels the call with kind::cancelled, unless it has completed. A cancelled raw write or commit may or may not be
+    /// applied. A cancelled write or lock of a transaction fails its commit.
+    void cancel() const {
+        state_->is_cancelled = true;
+        ferrite_call_cancel(state_->call);
+    }
 
-    /// Blocks until the call completes. Call it at most once, and not on a library thread.
+    /// Blocks until the call completes. Call it at most once. On a library thread, it returns an error instead of blocking.
     result<T> get() {
-        state_->word.wait(nullptr, std::memory_order_acquire);
+        if (auto error = detail::wait_for(state_->word)) {
+            return *std::move(error);
+        }
         return take();
     }
 
@@ -238,10 +310,20 @@ public:
         return call(state, shape);
     }
 
+    /// Like begin(), for the read of a scan or watch. It continues an abandoned read if there is one.
+    template <class F>
+    static call resume(const std::shared_ptr<detail::orphans>& orphans, shape shape, F&& start) {
+        detail::state* orphan = orphans == nullptr ? nullptr : orphans->take();
+        call read = orphan == nullptr ? begin(shape, start) : call(orphan, shape);
+        read.orphans_ = orphans;
+        return read;
+    }
+
 private:
     call(detail::state* state, shape shape) : state_(state), shape_(shape) {}
 
     result<T> take() {
+        orphans_.reset();
         detail::result_ptr ended(std::exchange(state_->result, nullptr));
         if (ended == nullptr) {
             ferrite::error taken;
@@ -258,6 +340,8 @@ private:
 
     detail::state* state_;
     shape shape_;
+    /// Set for the read of a scan or watch, until its result is retrieved.
+    std::shared_ptr<detail::orphans> orphans_;
 };
 
 /// A value that was read, in the library's memory.
@@ -340,7 +424,13 @@ inline std::optional<value> optional_value(result_ptr result) {
     return std::nullopt;
 }
 
-inline std::string text(ferrite_result* result) { return optional_value(result_ptr(result)).value().str(); }
+inline std::string text(ferrite_result* result) {
+    result_ptr owned(result);
+    if (result != nullptr && ferrite_result_class(result) != FERRITE_CLASS_OK) {
+        throw failed(error_of(result));
+    }
+    return optional_value(std::move(owned)).value().str();
+}
 
 inline pairs all_pairs(result_ptr result) { return pairs(std::move(result)); }
 
@@ -414,15 +504,24 @@ struct range {
     ferrite_range raw() const { return {start.raw(), end.raw(), limit, reverse, keys_only}; }
 };
 
+/// The options of a prefix scan; see `range`.
+struct scan_options {
+    std::uint64_t limit = 0;
+    bool reverse = false;
+    bool keys_only = false;
+};
+
 /// A scan in progress, read page by page.
 class scan {
 public:
     explicit scan(ferrite_scan* handle) : handle_(handle) {}
 
     /// Reads up to `pairs_max` pairs, or about 1 MiB if it is 0. The page is empty at the end. After an error or cancellation,
-    /// the next call resumes at the same position. After an interrupted for_each(), it skips the rest of that page.
+    /// the next call resumes at the same position. After an interrupted for_each(), it skips the rest of that page. If a call is
+    /// destroyed before its result is retrieved, the next call gets its page, whatever its own `pairs_max`.
     call<pairs> next(std::size_t pairs_max = 0) {
-        return call<pairs>::begin(detail::all_pairs, [&](auto... to) { ferrite_scan_next(handle_.get(), pairs_max, to...); });
+        return call<pairs>::resume(orphans_, detail::all_pairs,
+                                   [&](auto... to) { ferrite_scan_next(handle_.get(), pairs_max, to...); });
     }
 
     /// Blocks and passes each pair to `take` until it returns false. Another call resumes the scan, also after an error or
@@ -449,6 +548,7 @@ public:
 
 private:
     detail::unique<ferrite_scan, ferrite_scan_free> handle_;
+    std::shared_ptr<detail::orphans> orphans_ = std::make_shared<detail::orphans>();
     /// The last page that for_each() read, and the number of its pairs that were delivered.
     pairs page_{nullptr};
     std::size_t taken_ = 0;
@@ -518,7 +618,8 @@ private:
     std::uint64_t checkpoint_ = 0;
 };
 
-/// The changes of a range, without gaps or duplicates. Destroying it ends the watch, and fails a pending read with kind::closed.
+/// The changes of a range, without gaps or duplicates. Destroying it or closing its client ends the watch, and fails a
+/// pending read with kind::closed.
 class watch {
 public:
     explicit watch(ferrite_watch* handle) : handle_(handle) {}
@@ -526,11 +627,11 @@ public:
     /// The checkpoint before the first batch: the start timestamp, or 0 if a snapshot comes first.
     std::uint64_t start() const { return ferrite_watch_start(handle_.get()); }
 
-    /// Waits for the next batch, without a deadline. To stop waiting, cancel the call and then get its result: a call that is
-    /// only destroyed discards a batch. Any error but kind::cancelled ends the watch.
+    /// Waits for the next batch, without a deadline. Cancelling or destroying the call loses nothing.
+    /// Any error but kind::cancelled ends the watch.
     call<change_batch> next() {
-        return call<change_batch>::begin([](detail::result_ptr result) { return change_batch(std::move(result)); },
-                                         [&](auto... to) { ferrite_watch_next(handle_.get(), to...); });
+        return call<change_batch>::resume(orphans_, [](detail::result_ptr result) { return change_batch(std::move(result)); },
+                                          [&](auto... to) { ferrite_watch_next(handle_.get(), to...); });
     }
 
     /// Blocks and passes each batch to `take` until it returns false.
@@ -549,6 +650,7 @@ public:
 
 private:
     detail::unique<ferrite_watch, ferrite_watch_free> handle_;
+    std::shared_ptr<detail::orphans> orphans_ = std::make_shared<detail::orphans>();
 };
 
 namespace detail {
@@ -572,10 +674,22 @@ public:
     }
 };
 
+/// Adds prefix scans to a class that has scan().
+template <class Source>
+class scannable {
+public:
+    /// Creates a scan of the keys that start with `prefix`.
+    ferrite::scan scan_prefix(bytes_view prefix, scan_options options = {}) const {
+        std::vector<std::uint8_t> buffer(prefix.size());
+        bytes_view end(ferrite_prefix_range(prefix.raw(), buffer.data()).end);
+        return static_cast<const Source*>(this)->scan({prefix, end, options.limit, options.reverse, options.keys_only});
+    }
+};
+
 }  // namespace detail
 
 /// A raw (non-transactional) client. May be used from any thread.
-class raw_client : public detail::watchable<raw_client> {
+class raw_client : public detail::watchable<raw_client>, public detail::scannable<raw_client> {
 public:
     /// Connects through any of the comma-separated PD endpoints. Options are a comma-separated list of `name=value`; see
     /// ferrite_client.h.
@@ -596,6 +710,9 @@ public:
 
     /// Returns the client's metrics in the Prometheus text format.
     std::string metrics() const { return detail::text(ferrite_raw_metrics(handle_.get())); }
+
+    /// Ends the client's watches, and fails later calls on this object with kind::closed. Calls in flight continue.
+    void close() { ferrite_raw_close(handle_.get()); }
 
     /// Returns the value of a key, if it exists.
     call<std::optional<value>> get(bytes_view key) const {
@@ -656,7 +773,7 @@ private:
 };
 
 /// A read-only view of the data committed at or before a timestamp. May be used from any thread.
-class snapshot {
+class snapshot : public detail::scannable<snapshot> {
 public:
     explicit snapshot(ferrite_snapshot* handle) : handle_(handle) {}
 
@@ -679,8 +796,8 @@ private:
     detail::unique<ferrite_snapshot, ferrite_snapshot_free> handle_;
 };
 
-/// A transaction. Destroying an unfinished transaction rolls it back.
-class transaction {
+/// A transaction. Destroying an unfinished transaction rolls it back. Its calls take effect in the order in which they were started.
+class transaction : public detail::scannable<transaction> {
 public:
     explicit transaction(ferrite_txn* handle) : handle_(handle) {}
 
@@ -719,10 +836,11 @@ public:
     call<std::uint64_t> savepoint() {
         return call<std::uint64_t>::begin(detail::number, [&](auto... to) { ferrite_txn_savepoint(handle_.get(), to...); });
     }
-    /// Undoes the writes since a savepoint. Locks are kept.
+    /// Undoes the writes since a savepoint, including those that failed. Locks are kept.
     call<done> rollback_to(std::uint64_t savepoint) { return write(ferrite_txn_rollback_to, savepoint); }
     /// Commits and returns the commit timestamp, unless there were no writes. A started commit continues if the call is
-    /// cancelled.
+    /// cancelled. It waits for the earlier calls. It fails if one of their writes or locks was cancelled or failed, unless that was
+    /// a rejection which the program had already retrieved with get() or co_await.
     call<std::optional<std::uint64_t>> commit() {
         return call<std::optional<std::uint64_t>>::begin(detail::optional_number,
                                                          [&](auto... to) { ferrite_txn_commit(handle_.get(), to...); });
@@ -779,6 +897,9 @@ public:
 
     /// Returns the client's metrics in the Prometheus text format.
     std::string metrics() const { return detail::text(ferrite_txns_metrics(handle_.get())); }
+
+    /// Ends the client's watches, and fails later calls on this object with kind::closed. Calls in flight continue.
+    void close() { ferrite_txns_close(handle_.get()); }
 
     /// Begins a transaction. Options are a comma-separated list of `name=value`: `pessimistic`, `lock-wait=50ms`; see
     /// ferrite_client.h. In a pessimistic transaction, use get_for_update() to read keys that you will write.
@@ -862,9 +983,12 @@ public:
         }
     }
 
-    /// Blocks until the coroutine has ended; rethrows its exception. Call it at most once, and not on a library thread.
+    /// Blocks until the coroutine has ended; rethrows its exception. Call it at most once. On a library thread, it throws `failed`
+    /// instead of blocking.
     T get() {
-        self_.promise().word.wait(nullptr, std::memory_order_acquire);
+        if (auto error = detail::wait_for(self_.promise().word)) {
+            throw failed(*std::move(error));
+        }
         return take();
     }
 

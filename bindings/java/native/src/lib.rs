@@ -12,8 +12,8 @@ use std::sync::OnceLock;
 use binding::packed::Hub;
 use jni::errors::ThrowRuntimeExAndDefault;
 use jni::objects::{JByteArray, JByteBuffer, JClass};
-use jni::sys::{jbyte, jint, jlong};
-use jni::{Env, EnvUnowned};
+use jni::sys::{jboolean, jbyte, jint, jlong};
+use jni::{Env, EnvUnowned, jni_sig, jni_str};
 
 /// There is one hub per loaded copy of the library, and so per class loader.
 fn hub() -> &'static Hub {
@@ -21,15 +21,14 @@ fn hub() -> &'static Hub {
     HUB.get_or_init(Hub::awaited)
 }
 
-/// Calls `work` with the first `length` bytes of a direct buffer.
-fn with_bytes<T>(env: &Env<'_>, buffer: &JByteBuffer<'_>, length: jint, work: impl FnOnce(&[u8]) -> T) -> jni::errors::Result<T> {
+/// Returns the first `length` bytes of a direct buffer.
+fn bytes<'b>(env: &Env<'_>, buffer: &'b JByteBuffer<'_>, length: jint) -> jni::errors::Result<&'b [u8]> {
     let length = usize::try_from(length).unwrap_or(0);
     let capacity = env.get_direct_buffer_capacity(buffer)?;
     let address = env.get_direct_buffer_address(buffer)?;
     // SAFETY: the buffer is direct, and the caller's frame keeps it alive. It belongs to the calling thread, so it is not written
-    // before this function returns.
-    let bytes = unsafe { std::slice::from_raw_parts(address, length.min(capacity)) };
-    Ok(work(bytes))
+    // before the native method returns.
+    Ok(unsafe { std::slice::from_raw_parts(address, length.min(capacity)) })
 }
 
 /// `static native byte[] submit(long handle, byte operation, long id, ByteBuffer arguments, int length)`: returns the frame if
@@ -44,15 +43,12 @@ pub extern "system" fn Java_io_ferrite_client_Native_submit<'a>(
     arguments: JByteBuffer<'a>,
     length: jint,
 ) -> JByteArray<'a> {
-    env.with_env(|env| {
-        let ended = with_bytes(env, &arguments, length, |bytes| {
-            hub().submit(handle as u64, operation as u8, id as u64, bytes)
-        })?;
-        match ended {
+    env.with_env(
+        |env| match hub().submit(handle as u64, operation as u8, id as u64, bytes(env, &arguments, length)?) {
             Some(frame) => env.byte_array_from_slice(&frame),
             None => Ok(JByteArray::default()),
-        }
-    })
+        },
+    )
     .resolve::<ThrowRuntimeExAndDefault>()
 }
 
@@ -64,24 +60,33 @@ pub extern "system" fn Java_io_ferrite_client_Native_submitAll<'a>(
     operations: JByteBuffer<'a>,
     length: jint,
 ) {
-    env.with_env(|env| with_bytes(env, &operations, length, |bytes| hub().submit_all(bytes)))
+    env.with_env(|env| bytes(env, &operations, length).map(|bytes| hub().submit_all(bytes)))
         .resolve::<ThrowRuntimeExAndDefault>()
 }
 
-/// `static native byte[] call(long handle, byte operation, ByteBuffer arguments, int length)`: runs it on the caller's thread.
+/// `static native byte[] call(long handle, byte operation, ByteBuffer arguments, int length, boolean isInterrupted)`: runs it
+/// on the caller's thread, until that is interrupted.
 #[unsafe(no_mangle)]
 pub extern "system" fn Java_io_ferrite_client_Native_call<'a>(
     mut env: EnvUnowned<'a>,
-    _class: JClass<'a>,
+    class: JClass<'a>,
     handle: jlong,
     operation: jbyte,
     arguments: JByteBuffer<'a>,
     length: jint,
+    is_interrupted: jboolean,
 ) -> JByteArray<'a> {
     env.with_env(|env| {
-        let frame = with_bytes(env, &arguments, length, |bytes| {
-            hub().call(handle as u64, operation as u8, bytes)
-        })?;
+        let arguments = bytes(env, &arguments, length)?;
+        // The first check needs no call into Java, and most operations complete before the second.
+        let mut at_start = Some(is_interrupted);
+        let frame = hub().call(handle as u64, operation as u8, arguments, || {
+            at_start.take().unwrap_or_else(|| {
+                let answer = env.call_static_method(&class, jni_str!("isInterrupted"), jni_sig!("()Z"), &[]);
+                // If that throws, the call must end for the exception to propagate.
+                answer.and_then(|answer| answer.z()).unwrap_or(true)
+            })
+        });
         env.byte_array_from_slice(&frame)
     })
     .resolve::<ThrowRuntimeExAndDefault>()

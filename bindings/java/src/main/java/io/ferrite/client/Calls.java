@@ -4,9 +4,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.ExecutionException;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
+import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Function;
 
@@ -35,11 +33,15 @@ final class Calls {
     /** Starts an operation on the handle that {@code owner} holds. A quick operation usually completes without waiting. */
     static <T> CompletableFuture<T> start(Held owner, long handle, int operation, boolean isQuick, Args args, Function<Object, T> shape) {
         long id = LAST.incrementAndGet();
-        Call<T> call = new Call<>(id, owner, shape);
+        Call<T> call = new Call<>(id, owner, owner != null && owner.isWrite(operation), shape);
         UNDER_WAY.put(id, call);
         if (Thread.currentThread() == ENDS && !isQuick) {
             Together.add(handle, operation, args, call);
             return call;
+        }
+        if (owner instanceof Transaction && owner.isBatched) {
+            // A transaction's calls must reach the library in the order in which they were started.
+            handOver();
         }
         byte[] ended = Native.submit(handle, (byte) operation, id, args.buffer(), args.length());
         if (ended != null) {
@@ -48,11 +50,24 @@ final class Calls {
         return call;
     }
 
-    /** Runs an operation to completion on this thread. */
+    /** Runs an operation that never waits and whose result is not needed. */
+    static void now(long handle, int operation, Args args) {
+        handOver();
+        Native.submit(handle, (byte) operation, 0, args.buffer(), args.length());
+    }
+
+    /** Throws if this is the completion thread and {@code future} is pending, because only that thread could complete it. */
+    static void checkMayWait(Future<?> future) {
+        if (Thread.currentThread() == ENDS && !future.isDone()) {
+            throw new IllegalStateException("a callback must not block on another call: use thenCompose, or a callback with an executor");
+        }
+    }
+
+    /** Runs an operation to completion on this thread. An interrupt cancels it, and the thread stays interrupted. */
     static <T> T run(long handle, int operation, Args args, Function<Object, T> shape) throws FerriteException {
         // This call may depend on calls that are not submitted yet.
         handOver();
-        Frame frame = new Frame(Native.call(handle, (byte) operation, args.buffer(), args.length()));
+        Frame frame = new Frame(Native.call(handle, (byte) operation, args.buffer(), args.length(), Native.isInterrupted()));
         frame.enter();
         return shape.apply(frame.reply());
     }
@@ -79,7 +94,7 @@ final class Calls {
                 Object reply = frame.reply();
                 call.end(reply);
             } catch (Throwable error) {
-                call.completeExceptionally(error);
+                call.fail(error);
             }
             frame.leave();
         }
@@ -104,6 +119,7 @@ final class Calls {
         static synchronized void add(long handle, int operation, Args args, Call<?> call) {
             OPERATIONS.operation(handle, operation, call.id, args);
             CALLS.add(call);
+            call.setBatched(true);
             if (CALLS.size() >= MOST) {
                 submit();
             }
@@ -117,40 +133,9 @@ final class Calls {
             // Clear first: the following code may run out of memory, and no operation may be submitted twice.
             OPERATIONS.clear();
             // The library ignored cancellations that came before the submission.
-            CALLS.stream().filter(Call::isCancelled).forEach(call -> Native.cancel(call.id));
+            CALLS.forEach(call -> call.setBatched(false));
+            CALLS.stream().filter(call -> call.isStopped).forEach(call -> Native.cancel(call.id));
             CALLS.clear();
-        }
-    }
-
-    /** A future that throws if the completion thread waits for it or for a dependent stage. That would block all calls permanently. */
-    private static class Guarded<T> extends CompletableFuture<T> {
-        private void checkThread() {
-            if (Thread.currentThread() == ENDS && !isDone()) {
-                throw new IllegalStateException("a callback must not block on another call: use thenCompose, or a callback with an executor");
-            }
-        }
-
-        @Override
-        public T join() {
-            checkThread();
-            return super.join();
-        }
-
-        @Override
-        public T get() throws InterruptedException, ExecutionException {
-            checkThread();
-            return super.get();
-        }
-
-        @Override
-        public T get(long timeout, TimeUnit unit) throws InterruptedException, ExecutionException, TimeoutException {
-            checkThread();
-            return super.get(timeout, unit);
-        }
-
-        @Override
-        public <U> CompletableFuture<U> newIncompleteFuture() {
-            return new Guarded<>();
         }
     }
 
@@ -159,11 +144,14 @@ final class Calls {
         private final long id;
         /** Keeps the garbage collector from freeing the handle before the call is submitted. */
         private final Held owner;
+        private final boolean isWrite;
         private final Function<Object, T> shape;
+        private volatile boolean isStopped;
 
-        Call(long id, Held owner, Function<Object, T> shape) {
+        Call(long id, Held owner, boolean isWrite, Function<Object, T> shape) {
             this.id = id;
             this.owner = owner;
+            this.isWrite = isWrite;
             this.shape = shape;
         }
 
@@ -171,13 +159,41 @@ final class Calls {
             complete(shape.apply(reply));
         }
 
+        void fail(Throwable error) {
+            if (error instanceof FerriteException failure && owner != null) {
+                failure.setSource(owner.handle);
+            }
+            super.completeExceptionally(error);
+        }
+
+        void setBatched(boolean isBatched) {
+            if (owner != null) {
+                owner.isBatched = isBatched;
+            }
+        }
+
         @Override
         public boolean cancel(boolean mayInterrupt) {
             boolean cancelled = super.cancel(mayInterrupt);
             if (cancelled) {
-                Native.cancel(id);
+                stop();
             }
             return cancelled;
+        }
+
+        /** A transaction's write is also cancelled by {@code orTimeout}, so that later calls do not wait for it. */
+        @Override
+        public boolean completeExceptionally(Throwable error) {
+            boolean completed = super.completeExceptionally(error);
+            if (completed && isWrite) {
+                stop();
+            }
+            return completed;
+        }
+
+        private void stop() {
+            isStopped = true;
+            Native.cancel(id);
         }
     }
 }

@@ -40,7 +40,7 @@ final class Frame {
             String message = text();
             String hint = text();
             boolean retryable = bytes.get() != 0;
-            throw new FerriteException(Kind.of(status), message, hint, retryable, optional());
+            throw new FerriteException(Kind.of(status), message, hint, retryable, optional(), bytes.getLong());
         }
         int kind = bytes.get();
         switch (kind) {

@@ -10,6 +10,8 @@ abstract class Held implements AutoCloseable {
 
     final long handle;
     private final Cleaner.Cleanable cleanable;
+    /** Whether one of its calls waits in the completion thread's batch. */
+    volatile boolean isBatched;
 
     Held(long handle) {
         this.handle = handle;
@@ -34,6 +36,11 @@ abstract class Held implements AutoCloseable {
 
     /** Returns whether an operation usually completes without waiting. */
     boolean isQuick(int operation) {
+        return false;
+    }
+
+    /** Returns whether an operation is a write or a lock of a transaction. */
+    boolean isWrite(int operation) {
         return false;
     }
 

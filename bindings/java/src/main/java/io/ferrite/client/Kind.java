@@ -12,7 +12,7 @@ public enum Kind {
     LOCKED,
     /** Waiting for a lock would have caused a deadlock. */
     DEADLOCK,
-    /** The transaction was rolled back by another client. */
+    /** The transaction was rolled back, by another client or because one of its writes was lost. */
     ABORTED,
     /** An inserted key already exists. */
     EXISTS,
@@ -24,9 +24,9 @@ public enum Kind {
     CONFIGURATION,
     /** The cluster rejected the request. Repeating it unchanged does not help. */
     REFUSED,
-    /** The caller cancelled the call. */
+    /** The caller cancelled the call, or its thread was interrupted. */
     CANCELLED,
-    /** The transaction was used after commit or rollback. */
+    /** The transaction, watch or client was used after its end. */
     CLOSED,
     /** A bug in the library. */
     INTERNAL,

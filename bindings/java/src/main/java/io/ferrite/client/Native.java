@@ -48,7 +48,12 @@ final class Native {
 
     static native void submitAll(ByteBuffer operations, int length);
 
-    static native byte[] call(long handle, byte operation, ByteBuffer arguments, int length);
+    static native byte[] call(long handle, byte operation, ByteBuffer arguments, int length, boolean isInterrupted);
+
+    /** {@link #call} polls this while it waits. */
+    static boolean isInterrupted() {
+        return Thread.currentThread().isInterrupted();
+    }
 
     static native byte[] poll();
 

@@ -35,6 +35,8 @@ final class Op {
     static final int START_TS = 31;
     static final int WATCH = 32;
     static final int NEXT_BATCH = 33;
+    static final int CLOSE = 34;
+    static final int ACKNOWLEDGE = 35;
 
     private Op() {}
 }

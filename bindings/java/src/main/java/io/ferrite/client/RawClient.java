@@ -50,6 +50,16 @@ public final class RawClient extends Reader {
         return start(Op.WATCH, options.args(), Watch::new);
     }
 
+    /**
+     * Ends the client's watches, and frees this handle. Calls in flight and handles that were created from it continue. On a handle
+     * from a {@code with} method, it ends only that handle's watches.
+     */
+    @Override
+    public void close() {
+        Calls.now(handle, Op.CLOSE, Args.begin());
+        super.close();
+    }
+
     /** Returns the client's metrics in the Prometheus text format. */
     public String metrics() throws FerriteException {
         return run(Op.METRICS, Args.begin(), Shape.TEXT);

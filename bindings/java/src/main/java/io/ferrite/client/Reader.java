@@ -6,7 +6,8 @@ import java.util.concurrent.CompletableFuture;
 
 /**
  * Read operations shared by clients, snapshots and transactions. Each call has a blocking form, and a form that returns a future.
- * Cancelling the future cancels the request.
+ * Cancelling the future cancels the request. An interrupt cancels a blocking call with {@link Kind#CANCELLED}, and the thread stays
+ * interrupted.
  */
 public abstract sealed class Reader extends Held permits RawClient, Snapshot, Transaction {
     Reader(long handle) {

@@ -1,5 +1,7 @@
 package io.ferrite.client;
 
+import java.util.Arrays;
+
 /**
  * The range and options of a scan: from {@code start} inclusive to {@code end} exclusive (null: no bound), at most {@code limit}
  * pairs (0: all).
@@ -8,6 +10,19 @@ public record ScanOptions(byte[] start, byte[] end, long limit, boolean reverse,
     /** All pairs from {@code start} inclusive to {@code end} exclusive, in ascending order. */
     public static ScanOptions range(byte[] start, byte[] end) {
         return new ScanOptions(start, end, 0, false, false);
+    }
+
+    /** All pairs whose keys start with {@code prefix}, in ascending order. */
+    public static ScanOptions prefix(byte[] prefix) {
+        int length = prefix.length;
+        while (length > 0 && prefix[length - 1] == (byte) 0xff) {
+            length--;
+        }
+        byte[] end = Arrays.copyOf(prefix, length);
+        if (length > 0) {
+            end[length - 1]++;
+        }
+        return range(prefix, end);
     }
 
     public ScanOptions withLimit(long limit) {

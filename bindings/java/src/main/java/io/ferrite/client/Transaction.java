@@ -8,6 +8,9 @@ import java.util.concurrent.CompletableFuture;
 /**
  * A transaction; may be used from any thread. Closing an unfinished transaction rolls it back.
  *
+ * <p>Its calls take effect in the order in which they were started, and the commit waits for them. The commit fails if a write or
+ * a lock was cancelled, interrupted or timed out, or if it was rejected and the program has not seen that exception.
+ *
  * <p>In a pessimistic transaction, use {@link #getForUpdate} to read keys that you will write. Until the key is locked,
  * {@link #get} returns its value at the start timestamp, and a newer value causes no conflict.
  */
@@ -22,6 +25,14 @@ public final class Transaction extends Reader {
     boolean isQuick(int operation) {
         return switch (operation) {
             case Op.PUT, Op.DELETE, Op.BATCH_PUT, Op.INSERT, Op.LOCK_KEYS, Op.SAVEPOINT, Op.ROLLBACK_TO -> true;
+            default -> false;
+        };
+    }
+
+    @Override
+    boolean isWrite(int operation) {
+        return switch (operation) {
+            case Op.PUT, Op.DELETE, Op.BATCH_PUT, Op.INSERT, Op.LOCK_KEYS, Op.GET_FOR_UPDATE, Op.BATCH_GET_FOR_UPDATE -> true;
             default -> false;
         };
     }
@@ -116,12 +127,12 @@ public final class Transaction extends Reader {
         return start(Op.SAVEPOINT, Args.begin(), Shape.NUMBER);
     }
 
-    /** Undoes the writes since a savepoint. Locks are kept. */
+    /** Undoes the writes since a savepoint, including those that failed. Locks are kept. */
     public void rollbackTo(long savepoint) throws FerriteException {
         run(Op.ROLLBACK_TO, Args.begin().u64(savepoint), Shape.NOTHING);
     }
 
-    /** Undoes the writes since a savepoint. Locks are kept. */
+    /** Undoes the writes since a savepoint, including those that failed. Locks are kept. */
     public CompletableFuture<Void> rollbackToAsync(long savepoint) {
         return start(Op.ROLLBACK_TO, Args.begin().u64(savepoint), Shape.NOTHING);
     }

@@ -3,6 +3,9 @@ package io.ferrite.client;
 import java.time.Duration;
 import java.util.Locale;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
 
 /** A client for transactions; may be used from any thread. */
 public final class TxnClient extends Held {
@@ -45,6 +48,16 @@ public final class TxnClient extends Held {
         return start(Op.WATCH, options.args(), Watch::new);
     }
 
+    /**
+     * Ends the client's watches, and frees this handle. Calls in flight and handles that were created from it continue. On a handle
+     * from a {@code with} method, it ends only that handle's watches.
+     */
+    @Override
+    public void close() {
+        Calls.now(handle, Op.CLOSE, Args.begin());
+        super.close();
+    }
+
     /** Returns the client's metrics in the Prometheus text format. */
     public String metrics() throws FerriteException {
         return run(Op.METRICS, Args.begin(), Shape.TEXT);
@@ -66,14 +79,33 @@ public final class TxnClient extends Held {
         return run(Op.SNAPSHOT, args, reply -> new Snapshot(Shape.NUMBER.apply(reply)));
     }
 
-    /** Runs {@code work} in a transaction. Commits if it returns without having ended the transaction, and rolls back if it throws. */
+    /**
+     * Runs {@code work} in a transaction. Commits if it returns without having ended the transaction, and rolls back if it throws or
+     * the thread is interrupted. If it returns a {@link Future} or a {@link CompletionStage}, this first waits for that, and rolls back
+     * and throws its exception if it fails.
+     */
     public <T> T transaction(Options options, Work<T> work) throws Exception {
         try (Transaction txn = begin(options)) {
             T done = work.apply(txn);
             if (!txn.isEnded()) {
+                awaitIfFuture(done);
+            }
+            if (!txn.isEnded()) {
                 txn.commit();
             }
             return done;
+        }
+    }
+
+    private static void awaitIfFuture(Object done) throws Exception {
+        Object result = done instanceof CompletionStage<?> stage ? stage.toCompletableFuture() : done;
+        if (result instanceof Future<?> future) {
+            Calls.checkMayWait(future);
+            try {
+                future.get();
+            } catch (ExecutionException error) {
+                throw error.getCause() instanceof Exception cause ? cause : error;
+            }
         }
     }
 

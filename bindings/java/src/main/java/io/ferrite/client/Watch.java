@@ -1,18 +1,17 @@
 package io.ferrite.client;
 
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutionException;
 
 /**
  * The changes of a range, without gaps or duplicates. Read one batch at a time. A read that is cancelled, interrupted or timed out
- * loses nothing, and any other error ends the watch. Closing it fails a pending read with {@link Kind#CLOSED}.
+ * loses nothing, and any other error ends the watch. Closing it or its client fails a pending read with {@link Kind#CLOSED}.
  */
 public final class Watch extends Held {
     /** The number of batches before {@link #last}, and the checkpoint after them. */
     private long received;
     private long checkpoint;
-    /** The last read. Its batch counts as received only if the future has completed with it. */
-    private CompletableFuture<ChangeBatch> last;
+    /** The last read. Its batch counts as received only if the program got it. */
+    private Read<ChangeBatch> last;
 
     Watch(Object reply) {
         super(((Frame.Watching) reply).handle());
@@ -27,32 +26,12 @@ public final class Watch extends Held {
 
     /** Waits for the next batch, without a deadline. */
     public ChangeBatch next() throws FerriteException, InterruptedException {
-        CompletableFuture<ChangeBatch> read = nextAsync();
-        try {
-            return read.get();
-        } catch (InterruptedException interrupted) {
-            if (read.cancel(true) || read.isCompletedExceptionally()) {
-                throw interrupted;
-            }
-            // The batch has just arrived, and counts as received.
-            Thread.currentThread().interrupt();
-            return read.join();
-        } catch (ExecutionException error) {
-            if (error.getCause() instanceof FerriteException failure) {
-                throw failure;
-            }
-            throw new IllegalStateException(error.getCause());
-        }
+        return read().await();
     }
 
     /** Waits for the next batch, without a deadline. An earlier read that is still pending is cancelled. */
-    public synchronized CompletableFuture<ChangeBatch> nextAsync() {
-        if (last != null) {
-            last.cancel(true);
-        }
-        countLast();
-        last = start(Op.NEXT_BATCH, Args.begin().u64(received), reply -> (ChangeBatch) reply);
-        return last;
+    public CompletableFuture<ChangeBatch> nextAsync() {
+        return read();
     }
 
     /** Blocks and passes each batch to {@code listener}, until it returns false or the watch is closed. */
@@ -75,15 +54,41 @@ public final class Watch extends Held {
 
     /** Returns the checkpoint of the last batch. Before the first, it is the start timestamp, or 0 if a snapshot comes first. */
     public synchronized long checkpoint() {
-        countLast();
-        return checkpoint;
+        ChangeBatch batch = lastReceived();
+        return batch == null ? checkpoint : batch.checkpoint();
     }
 
-    private void countLast() {
-        if (last != null && last.isDone() && !last.isCompletedExceptionally()) {
-            checkpoint = last.join().checkpoint();
-            received++;
-            last = null;
+    private synchronized Read<ChangeBatch> read() {
+        if (last != null) {
+            last.cancel(true);
+            ChangeBatch batch = lastReceived();
+            if (batch != null) {
+                checkpoint = batch.checkpoint();
+                received++;
+            } else if (last.data() != null) {
+                last.withdraw();
+            }
         }
+        Read<ChangeBatch> read = new Read<>();
+        last = read;
+        CompletableFuture<ChangeBatch> call = start(Op.NEXT_BATCH, Args.begin().u64(received), reply -> (ChangeBatch) reply);
+        call.whenComplete((batch, error) -> {
+            if (error != null) {
+                read.completeExceptionally(error);
+            } else if (claim(read, batch)) {
+                read.deliver();
+            }
+        });
+        read.cancelAfterwards(call);
+        return read;
+    }
+
+    /** Holds the lock, so that {@link #read} never sees a read that is claimed but has no batch yet. */
+    private synchronized boolean claim(Read<ChangeBatch> read, ChangeBatch batch) {
+        return read.claim(batch);
+    }
+
+    private ChangeBatch lastReceived() {
+        return last == null || last.isAbandoned() ? null : last.data();
     }
 }

@@ -1,0 +1,139 @@
+//! The transactional client and its snapshots as handles. `transaction` has the transactions, and `queue` orders their calls.
+
+mod queue;
+mod transaction;
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use base::Ts;
+use bytes::Bytes;
+use client::{KeyRange, ReadFrom, Snapshot, TxnClient};
+use futures::FutureExt;
+
+pub use self::queue::Receipt;
+pub use self::transaction::Txn;
+use crate::local::{Client, Local};
+use crate::{Failure, Outcome, Reply, Scan, ScanRequest, Watch, options};
+
+/// A client for transactions. Cheap to clone.
+#[derive(Clone)]
+pub struct Txns(Client<TxnClient>);
+
+/// A read-only snapshot. Clones share its timestamp.
+#[derive(Clone)]
+pub struct Snap(Arc<Local<LazySnapshot>>);
+
+struct LazySnapshot {
+    client: TxnClient,
+    from: ReadFrom,
+    /// Unset until the first read if no timestamp was given. The deadline then applies separately to the timestamp and the read.
+    taken: OnceLock<Snapshot>,
+}
+
+impl Txns {
+    /// Connects with the text forms of [`options`]. Returns [`Reply::Txns`].
+    pub async fn connect(endpoints: String, options: String) -> Outcome {
+        let client = TxnClient::connect(&options::endpoints(&endpoints)?, options::client(&options)?).await?;
+        Ok(Reply::Txns(Txns(Client::new(Ok(client)))))
+    }
+
+    /// Returns a clone with a different deadline per call, which its transactions inherit.
+    pub fn with_deadline(&self, deadline: Duration) -> Txns {
+        Txns(Client::new(self.0.get().map(|client| client.with_deadline(deadline))))
+    }
+
+    /// Returns [`Reply::Txn`] immediately. A transaction first contacts the cluster when it reads, locks or commits.
+    pub fn begin(&self, options: String) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.get();
+        async move { Ok(Reply::Txn(Txn::new(client?.begin(options::txn(&options)?)))) }
+    }
+
+    /// Returns a [`Reply::Ts`] that is greater than all earlier ones.
+    pub fn timestamp(&self) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.get();
+        async move { Ok(Reply::Ts(Some(client?.timestamp().await?.0))) }
+    }
+
+    /// Starts a watch with the text form of [`options::watch`]. Returns [`Reply::Watch`].
+    pub fn watch(&self, range: KeyRange, options: String) -> impl Future<Output = Outcome> + Send + use<> {
+        Watch::open(self.0.clone(), range, options, |client, range, options| async move {
+            client.watch(range, options).await
+        })
+    }
+
+    /// Returns the client's metrics in the Prometheus text format.
+    pub fn metrics(&self) -> Result<String, Failure> {
+        Ok(self.0.get()?.metrics().to_string())
+    }
+
+    /// Ends the client's watches, and fails later calls on this handle. Everything else that was started continues.
+    pub fn close(&self) {
+        if let Some(client) = self.0.take() {
+            client.close();
+        }
+    }
+
+    /// Creates a snapshot at a `ts` from [`Txns::timestamp`]. With 0, the first read gets the timestamp. `u64::MAX` reads the
+    /// latest version of each key, which is not consistent across keys.
+    pub fn snapshot(&self, ts: u64, from: ReadFrom) -> Snap {
+        let snapshot = self.0.get().map(|client| {
+            let taken = OnceLock::new();
+            let snapshot = LazySnapshot { client, from, taken };
+            if ts > 0 {
+                snapshot.take(Ts(ts));
+            }
+            snapshot
+        });
+        Snap(Local::new(snapshot))
+    }
+
+    /// Resolves old locks and advances the GC safe point. Returns the resulting safe point as [`Reply::Ts`].
+    pub fn gc(&self, safe_point: u64) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.get();
+        async move { Ok(Reply::Ts(Some(client?.gc(Ts(safe_point)).await?.0))) }
+    }
+
+    /// Resolves the locks in `range` of transactions that started at or before `ts`. Returns their number as [`Reply::Count`].
+    pub fn resolve_locks(&self, range: KeyRange, ts: u64) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.get();
+        async move { Ok(Reply::Count(client?.resolve_locks(range, Ts(ts)).await? as u64)) }
+    }
+}
+
+impl LazySnapshot {
+    /// Fixes the timestamp, unless a concurrent read already has.
+    fn take(&self, ts: Ts) -> &Snapshot {
+        self.taken.get_or_init(|| self.client.snapshot(ts).read_from(self.from))
+    }
+}
+
+impl Snap {
+    async fn taken(&self) -> Result<&Snapshot, Failure> {
+        let lazy = self.0.get()?;
+        match lazy.taken.get() {
+            Some(snapshot) => Ok(snapshot),
+            None => Ok(lazy.take(lazy.client.timestamp().await?)),
+        }
+    }
+
+    /// Returns [`Reply::Value`].
+    pub fn get(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        let snap = self.clone();
+        async move { Ok(Reply::Value(snap.taken().await?.get(key).await?)) }
+    }
+
+    /// Returns [`Reply::Pairs`].
+    pub fn batch_get(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
+        let snap = self.clone();
+        async move { Ok(Reply::Pairs(snap.taken().await?.batch_get(keys).await?)) }
+    }
+
+    pub fn scan(&self, request: ScanRequest) -> Scan {
+        let snap = self.clone();
+        Scan::unopened(move || {
+            let (snap, request) = (snap.clone(), request.clone());
+            async move { Ok(snap.taken().await?.scan(request.range, request.options)) }.boxed()
+        })
+    }
+}

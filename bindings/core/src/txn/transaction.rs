@@ -1,0 +1,275 @@
+//! A transaction as a handle.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use client::{Error, Pair, Savepoint, Transaction};
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
+use tokio::sync::{RwLock, RwLockWriteGuard};
+
+use super::queue::{Access, Obstacle, Queue, Receipt, Turn, Write};
+use crate::local::Local;
+use crate::{Failure, Outcome, Reply, Scan, ScanRequest};
+
+/// A transaction, shared by its clones. Dropping the last one rolls it back if it is unfinished.
+///
+/// Its calls take effect in the order in which their methods were called, so each future must be started or dropped promptly.
+/// Dropping the future of a write fails the commit. So does a rejected write, unless [`Failure::acknowledge`] is called first.
+#[derive(Clone)]
+pub struct Txn(Arc<Local<Shared>>);
+
+struct Shared {
+    queue: Queue,
+    /// The queue decides which calls may run, so this lock is not contended.
+    state: RwLock<State>,
+    deadline: Duration,
+}
+
+struct State {
+    /// `None` after commit or rollback.
+    transaction: Option<Transaction>,
+    /// Each savepoint, and the number of the turn that created it.
+    savepoints: Vec<(Savepoint, u64)>,
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        // The rollback spawns a task, and the last handle may be dropped on any thread.
+        if let Some(transaction) = self.transaction.take() {
+            crate::call::in_runtime(|| drop(transaction));
+        }
+    }
+}
+
+impl Txn {
+    pub(super) fn new(transaction: Transaction) -> Txn {
+        Txn(Local::new(Ok(Shared {
+            queue: Queue::default(),
+            deadline: transaction.deadline(),
+            state: RwLock::new(State {
+                transaction: Some(transaction),
+                savepoints: Vec::new(),
+            }),
+        })))
+    }
+
+    /// Returns the start timestamp as [`Reply::Ts`], and gets one now if nothing was read or locked yet.
+    pub fn start_ts(&self) -> impl Future<Output = Outcome> + Send + use<> {
+        self.read(|txn| txn.start_ts().map_ok(|ts| Reply::Ts(Some(ts.0))).boxed())
+    }
+
+    /// Returns [`Reply::Value`].
+    pub fn get(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.read(|txn| txn.get(key).map_ok(Reply::Value).boxed())
+    }
+
+    /// Returns [`Reply::Pairs`].
+    pub fn batch_get(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
+        self.read(|txn| txn.batch_get(keys).map_ok(Reply::Pairs).boxed())
+    }
+
+    /// Creates a scan that includes the writes that were started before its first page read. It does not keep the transaction or
+    /// its locks alive.
+    pub fn scan(&self, request: ScanRequest) -> Scan {
+        if let Err(failure) = self.0.get() {
+            return Scan::failed(failure);
+        }
+        let shared = Arc::downgrade(&self.0);
+        let owner = shared.clone();
+        let scan = Scan::unopened(move || {
+            let request = request.clone();
+            let txn = shared.upgrade().map(Txn).ok_or_else(Failure::closed);
+            let opened = txn.map(|txn| txn.read(move |txn| async move { Ok(txn.scan(request.range, request.options)) }.boxed()));
+            async move { opened?.await }.boxed()
+        });
+        scan.owned_by(owner)
+    }
+
+    /// Returns [`Reply::Value`].
+    pub fn get_for_update(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(|txn| txn.get_for_update(key).map_ok(Reply::Value).boxed()))
+    }
+
+    /// Returns [`Reply::Pairs`].
+    pub fn batch_get_for_update(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(|txn| txn.batch_get_for_update(keys).map_ok(Reply::Pairs).boxed()))
+    }
+
+    /// Returns [`Reply::Done`].
+    pub fn put(&self, key: Bytes, value: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(|txn| txn.put(key, value).map_ok(|()| Reply::Done).boxed()))
+    }
+
+    /// Returns [`Reply::Done`].
+    pub fn batch_put(&self, pairs: Vec<Pair>) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(|txn| txn.batch_put(pairs).map_ok(|()| Reply::Done).boxed()))
+    }
+
+    /// Returns [`Reply::Done`].
+    pub fn insert(&self, key: Bytes, value: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(|txn| txn.insert(key, value).map_ok(|()| Reply::Done).boxed()))
+    }
+
+    /// Returns [`Reply::Done`].
+    pub fn delete(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(|txn| txn.delete(key).map_ok(|()| Reply::Done).boxed()))
+    }
+
+    /// Returns [`Reply::Done`].
+    pub fn lock_keys(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(|txn| txn.lock_keys(keys).map_ok(|()| Reply::Done).boxed()))
+    }
+
+    /// Creates a savepoint, and returns its zero-based number as [`Reply::Count`].
+    pub fn savepoint(&self) -> impl Future<Output = Outcome> + Send + use<> {
+        let (txn, turn) = (self.clone(), self.join(Access::Exclusive, None));
+        async move {
+            let mut turn = turn?;
+            let mut state = txn.0.get()?.enter(&mut turn).await;
+            let savepoint = state.transaction.as_ref().ok_or_else(Failure::closed)?.savepoint();
+            state.savepoints.push((savepoint, turn.number));
+            Ok(Reply::Count(state.savepoints.len() as u64 - 1))
+        }
+    }
+
+    /// Undoes the writes since a savepoint, including lost and rejected ones, and discards later savepoints. Returns
+    /// [`Reply::Done`].
+    pub fn rollback_to(&self, number: u64) -> impl Future<Output = Outcome> + Send + use<> {
+        let (txn, turn) = (self.clone(), self.join(Access::Exclusive, None));
+        let turn = turn.inspect(|turn| turn.obstruct(Obstacle::UnfinishedRollback));
+        async move {
+            let (shared, mut turn) = (txn.0.get()?, turn?);
+            let mut state = shared.enter(&mut turn).await;
+            let State { transaction, savepoints } = &mut *state;
+            let transaction = transaction.as_mut().ok_or_else(Failure::closed)?;
+            let Some((savepoint, created)) = usize::try_from(number).ok().and_then(|number| savepoints.get(number)) else {
+                return Err(turn.reject(Failure::configuration(format!("savepoint {number} does not exist"))));
+            };
+            transaction.rollback_to(savepoint);
+            shared.queue.undo(*created..=turn.number);
+            savepoints.truncate(number as usize + 1);
+            Ok(Reply::Done)
+        }
+    }
+
+    /// Waits for the earlier calls and commits, unless one of their writes was lost. Returns [`Reply::Ts`].
+    pub fn commit(&self) -> impl Future<Output = Outcome> + Send + use<> {
+        let ended = self.end(Access::Commit);
+        async move {
+            let committed = ended.await?.commit().await?;
+            // Let the background commit start, because no thread may drive the runtime for a while after this call.
+            tokio::task::yield_now().await;
+            Ok(Reply::Ts(committed.map(|ts| ts.0)))
+        }
+    }
+
+    /// Returns [`Reply::Done`].
+    pub fn rollback(&self) -> impl Future<Output = Outcome> + Send + use<> {
+        let ended = self.end(Access::Exclusive);
+        async move { Ok(ended.await?.rollback().await.map(|()| Reply::Done)?) }
+    }
+
+    /// Announces a write that the binding will start later. A commit fails unless the receipt was acknowledged by then. Returns
+    /// `None` if the transaction is unusable anyway.
+    pub fn announce(&self) -> Option<Receipt> {
+        Some(self.0.get().ok()?.queue.announce())
+    }
+
+    /// Returns whether an announced write has not started.
+    pub fn has_unstarted(&self) -> bool {
+        self.0.get().is_ok_and(|shared| shared.queue.has_unstarted())
+    }
+
+    /// Acknowledges a receipt by its number.
+    pub fn acknowledge(&self, number: u64) {
+        if let Ok(shared) = self.0.get() {
+            shared.queue.receipt(number).acknowledge();
+        }
+    }
+
+    fn join(&self, access: Access, write: Option<Write>) -> Result<Turn, Failure> {
+        Ok(self.0.get()?.queue.join(access, write))
+    }
+
+    fn read<T, R>(&self, read: R) -> impl Future<Output = Result<T, Failure>> + Send + use<T, R>
+    where
+        T: Send,
+        R: for<'a> FnOnce(&'a Transaction) -> BoxFuture<'a, Result<T, Error>> + Send,
+    {
+        let (txn, turn) = (self.clone(), self.join(Access::Read, None));
+        async move {
+            let (shared, turn) = (txn.0.get()?, turn?);
+            let (is_ready, ready) = (turn.is_ready(), turn.wait());
+            let call = pin!(async move {
+                ready.await;
+                let state = shared.state.read().await;
+                Ok(read(state.transaction.as_ref().ok_or_else(Failure::closed)?).await?)
+            });
+            shared.limit(is_ready, call).await
+        }
+    }
+
+    fn write(&self, write: Write) -> impl Future<Output = Outcome> + Send + use<> {
+        let (txn, turn) = (self.clone(), self.join(Access::Exclusive, Some(write)));
+        async move {
+            let (shared, mut turn) = (txn.0.get()?, turn?);
+            let is_ready = turn.is_ready();
+            let call = pin!(async move {
+                let mut state = shared.enter(&mut turn).await;
+                let write = turn.write.take().expect("the turn was created with a write");
+                match write(state.transaction.as_mut().ok_or_else(Failure::closed)?).await {
+                    Err(error) if error.is_rejection() => Err(turn.reject(error.into())),
+                    outcome => Ok(outcome?),
+                }
+            });
+            shared.limit(is_ready, call).await
+        }
+    }
+
+    /// Waits for the earlier calls, and takes the transaction. For a commit that meets an obstacle, it rolls back and fails.
+    fn end(&self, access: Access) -> impl Future<Output = Result<Transaction, Failure>> + Send + use<> {
+        let (txn, turn) = (self.clone(), self.join(access, None));
+        async move {
+            let mut turn = turn?;
+            let transaction = txn.0.get()?.enter(&mut turn).await.transaction.take();
+            let transaction = transaction.ok_or_else(Failure::closed)?;
+            if access == Access::Commit {
+                turn.check_obstacles()?;
+            }
+            Ok(transaction)
+        }
+    }
+}
+
+impl Shared {
+    /// Waits for an exclusive turn, and reports the writes that were dropped before it to the client.
+    async fn enter(&self, turn: &mut Turn) -> RwLockWriteGuard<'_, State> {
+        turn.wait().await;
+        let mut state = self.state.write().await;
+        if let Some(transaction) = &mut state.transaction {
+            turn.take_dropped().for_each(|write| drop(write(transaction)));
+        }
+        state
+    }
+
+    /// Applies the deadline to a call that must wait for its turn. The client would start counting only after that.
+    async fn limit<T>(
+        &self,
+        is_ready: bool,
+        call: Pin<&mut (dyn Future<Output = Result<T, Failure>> + Send + '_)>,
+    ) -> Result<T, Failure> {
+        if is_ready {
+            return call.await;
+        }
+        tokio::time::timeout(self.deadline, call).await.unwrap_or_else(|_| {
+            Err(Failure::from(Error::DeadlineExceeded {
+                deadline: self.deadline,
+                attempts: 0,
+                last: None,
+            }))
+        })
+    }
+}

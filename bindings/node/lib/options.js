@@ -1,0 +1,48 @@
+'use strict'
+// Validates the options of calls. An option that is ignored could silently change a call's meaning, as a misspelled bound would.
+
+const NONE = Object.freeze({})
+const DURATIONS = ['deadline', 'lockWait', 'progressInterval']
+
+/** Returns the options among a call's remaining arguments. Throws if they are not an object, or if more arguments follow. */
+function optionsOf(rest) {
+  if (rest.length > 1 && rest.some((argument, at) => at > 0 && argument !== undefined)) {
+    throw new TypeError('too many arguments: only one object with options can follow the required ones')
+  }
+  const options = rest[0] ?? NONE
+  if (options === NONE) return options
+  const type = Object.prototype.toString.call(options).slice(8, -1)
+  if (type !== 'Object' || options instanceof AbortSignal) throw new TypeError(`expected an object with options, not ${type}`)
+  return options
+}
+
+/** Like `optionsOf`, but also throws for any option other than `signal` and `names`. */
+function known(rest, names = []) {
+  const options = optionsOf(rest)
+  for (const name in options) {
+    if (name !== 'signal' && !names.includes(name) && options[name] !== undefined) {
+      throw new TypeError(`unknown option \`${name}\`: expected one of ${[...names, 'signal'].join(', ')}`)
+    }
+  }
+  return options
+}
+
+/** Returns the signal of a call that has no other option. */
+const signalOf = (rest) => (rest.length === 0 ? undefined : known(rest).signal)
+
+/** Encodes options as text. The library validates their names and values. */
+function text(options) {
+  const dashed = (name) => name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
+  const encode = (name, value) => {
+    if (typeof value !== 'number') return value
+    if (DURATIONS.includes(name)) return `${value}ms`
+    if (Number.isSafeInteger(value)) return value
+    throw new RangeError(`option \`${name}\` is ${value}, which is not an exact integer: use a BigInt for a timestamp`)
+  }
+  return Object.entries(options)
+    .filter(([name, value]) => value !== undefined && name !== 'signal')
+    .map(([name, value]) => `${dashed(name)}=${encode(name, value)}`)
+    .join(',')
+}
+
+module.exports = { optionsOf, known, signalOf, text }
