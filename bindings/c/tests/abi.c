@@ -297,7 +297,24 @@ static void faults(const char *endpoint) {
     ferrite_call_cancel(NULL);
     CHECK(strcmp(ferrite_class_name(FERRITE_CLASS_CONFLICT), "conflict") == 0);
     CHECK(strcmp(ferrite_class_name(99), "unknown") == 0);
-    CHECK(ferrite_abi_version() == 5);
+    CHECK(ferrite_abi_version() == 6);
+}
+
+/* A commit succeeds without a rejected write only if the program has looked at its error. */
+static void rejections(ferrite_txns *txns) {
+    for (int is_seen = 0; is_seen < 2; is_seen++) {
+        ferrite_txn *txn = begin(txns, "pessimistic");
+        done(RUN(ferrite_txn_put, txn, text("half"), text("")));
+        ferrite_result *rejected = RUN(ferrite_txn_insert, txn, text("half"), text(""));
+        CHECK(!is_seen || ferrite_result_class(rejected) == FERRITE_CLASS_EXISTS);
+        ferrite_result_free(rejected);
+        ferrite_result *committed = RUN(ferrite_txn_commit, txn);
+        is_seen ? done(committed) : fails(committed, FERRITE_CLASS_EXISTS);
+        ferrite_txn_free(txn);
+    }
+    uint8_t end[2];
+    CHECK(equal(ferrite_prefix_range(text("a\xff"), end).end, "b") && ferrite_prefix_range(text("\xff\xff"), end).end.len == 0);
+    CHECK(!ferrite_is_library_thread());
 }
 
 int main(int argc, char **argv) {
@@ -315,6 +332,8 @@ int main(int argc, char **argv) {
     ferrite_raw_free(spread);
     told(ferrite_raw_metrics(raw), "ferrite_client_requests_total{command=\"raw_put\",outcome=\"ok\"} ");
     callbacks_and_cancellation(raw);
+    ferrite_raw_close(raw);
+    fails(RUN(ferrite_raw_get, raw, text("k")), FERRITE_CLASS_CLOSED);
     ferrite_raw_free(raw);
 
     connected = RUN(ferrite_txns_connect, argv[1], "deadline=10s,keyspace=DEFAULT");
@@ -323,6 +342,9 @@ int main(int argc, char **argv) {
     done(connected);
     ferrite_txns *same = ferrite_txns_with_deadline(txns, 10000);
     transactions(same);
+    rejections(same);
+    ferrite_txns_close(same);
+    fails(RUN(ferrite_txns_timestamp, same), FERRITE_CLASS_CLOSED);
     ferrite_txns_free(same);
     told(ferrite_txns_metrics(txns), "ferrite_client_requests_total{command=\"kv_prewrite\",outcome=\"ok\"} ");
     ferrite_txns_free(txns);

@@ -450,6 +450,11 @@ static bool start_on(struct operation *operation, const struct held *on, const c
 
 static void start_scan(struct operation *operation, const struct held *on, const struct line *line) {
     ferrite_range range = {bytes(line, "start"), bytes(line, "end"), number(line, "limit"), flag(line, "reverse"), flag(line, "keys_only")};
+    if (get(line, "prefix") != NULL) {
+        drop(range.start), drop(range.end);
+        range.start = bytes(line, "prefix");
+        range.end = ferrite_prefix_range(range.start, must(malloc(range.start.len + 1))).end;
+    }
     operation->scan = on->raw        ? ferrite_raw_scan(on->raw, &range)
                       : on->snapshot ? ferrite_snapshot_scan(on->snapshot, &range)
                                      : ferrite_txn_scan(on->txn, &range);
@@ -558,6 +563,10 @@ static void serve(const struct line *line) {
         struct held *held = keep(get(line, "as"));
         held->raw = raw;
         held->txns = txns;
+        say(line->id, "ok");
+    } else if (on != NULL && strstr(line->operation, ".close") != NULL) {
+        ferrite_raw_close(on->raw);
+        ferrite_txns_close(on->txns);
         say(line->id, "ok");
     } else if (on != NULL && strstr(line->operation, ".metrics") != NULL) {
         tell_metrics(line->id, on);

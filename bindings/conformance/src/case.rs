@@ -69,7 +69,7 @@ pub struct Step {
     pub savepoint: Option<String>,
     /// The replicas that serve a snapshot.
     pub read_from: Option<String>,
-    /// Watches this prefix instead of a range.
+    /// Watches or scans this prefix instead of a range.
     pub prefix: Option<String>,
 
     /// The changes that a watch must deliver next, in the form of [`crate::changes`]. The step reads as many batches as needed.

@@ -7,6 +7,7 @@
 //! Only this crate checks expectations, so all languages are held to the same standard. A runner that times out fails its case,
 //! and the others continue. Every process is killed at the end.
 
+pub mod atomicity;
 mod case;
 mod changes;
 mod cluster;

@@ -53,6 +53,24 @@ enum Verb {
         #[arg(long, default_value = "30s")]
         restart_every: base::Span,
     },
+    /// Run random transactions in all languages while stores restart. Exits with 1 if a commit has only some of its writes.
+    Atomicity {
+        /// The server binary.
+        #[arg(long, env = "FERRITE_BIN")]
+        ferrite: PathBuf,
+        /// A language and its program's command. `rust` is built in.
+        #[arg(long = "runner", value_name = "LANGUAGE=COMMAND")]
+        runners: Vec<String>,
+        /// Determines the transactions, but not their timing.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// How long new transactions are started.
+        #[arg(long, default_value = "5s")]
+        duration: base::Span,
+    },
+    /// Act as the Rust program of `atomicity`.
+    #[command(hide = true)]
+    RandomTransactions { endpoint: String },
     /// Run the examples of all languages with and without TLS, and check their results. Exits with 1 if any fails.
     Examples {
         /// The server binary.
@@ -107,6 +125,18 @@ fn run(verb: Verb) -> anyhow::Result<bool> {
             operations,
             restart_every: restart_every.0,
         }),
+        Verb::Atomicity {
+            ferrite,
+            runners,
+            seed,
+            duration,
+        } => conformance::atomicity::run(&conformance::atomicity::Setup {
+            ferrite,
+            runners: commands("random-transactions", &runners)?,
+            seed,
+            duration: duration.0,
+        }),
+        Verb::RandomTransactions { endpoint } => conformance::atomicity::rust::run(&runtime, &endpoint).map(|()| true),
         // These two commands build their own runtimes.
         Verb::Examples { ferrite, programs } => {
             drop(runtime);

@@ -16,7 +16,7 @@
 //! | `raw.batch_put` | `on pairs [ttl_ms]` |
 //! | `raw.delete_range`, `raw.checksum` | `on start end` |
 //! | `raw.compare_and_swap` | `on key [expected] [new]`; an omitted value means an absent key |
-//! | `raw.scan`, `snapshot.scan`, `txn.scan` | `on start end [limit] [reverse] [keys_only] [stop] [leave]` |
+//! | `raw.scan`, `snapshot.scan`, `txn.scan` | `on start end [prefix] [limit] [reverse] [keys_only] [stop] [leave]` |
 //! | `raw.metrics`, `txns.metrics` | `on`; returns the text as a value |
 //! | `txns.begin` | `on as options` |
 //! | `txns.timestamp` | `on` |
@@ -32,11 +32,12 @@
 //! | `txn.commit`, `txn.rollback` | `on` |
 //! | `raw.watch`, `txns.watch` | `on as match start end options`, with `range`, `prefix` or `key`; returns the checkpoint |
 //! | `watch.next` | `on`; returns `changes`, `snapshot`, and the checkpoint as a number |
+//! | `raw.close`, `txns.close` | `on` |
 //! | `drop` | `on`; frees the handle |
 //! | `cancel` | `call`, the ID of an operation in flight; responds immediately |
 //!
-//! A scan reads to the end, or until it has `stop` pairs. Languages that can continue a scan in a second loop, such as C++ and
-//! Python, break out of the first one after `leave` pairs.
+//! A scan with a `prefix` ignores `start` and `end`. It reads to the end, or until it has `stop` pairs. Languages that can continue
+//! a scan in a second loop, such as C++ and Python, break out of the first one after `leave` pairs.
 //!
 //! A response can have `value` (omitted for an absent key), `pairs`, `swapped`, `ttl` (`missing`, `forever` or seconds) and
 //! `number`. A change is `kind:key:end_key:value:old_value:commit_ts:start_ts:expires_at`, with `-` for no old value and 0 for no

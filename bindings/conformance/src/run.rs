@@ -251,6 +251,7 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
     set("options", step.options.clone());
     set("read_from", step.read_from.clone());
     set("key", step.key.as_ref().map(key).transpose()?);
+    set("prefix", step.prefix.as_ref().map(key).transpose()?);
     set("value", step.value_bytes.map(long_value).or(hexed(&step.value)?));
     set("expected", hexed(&step.expected)?);
     set("new", hexed(&step.new)?);

@@ -82,7 +82,7 @@ pub fn run(runtime: &Runtime) -> Result<()> {
         let (abort, registration) = AbortHandle::new_pair();
         state.calls.lock().unwrap().insert(line.id, abort);
         let state = state.clone();
-        runtime.spawn(async move {
+        let mut call = Box::pin(async move {
             let id = line.id;
             let done = Abortable::new(operate(&state, &line), registration).await;
             state.calls.lock().unwrap().remove(&id);
@@ -92,6 +92,10 @@ pub fn run(runtime: &Runtime) -> Result<()> {
                 Err(_aborted) => Line::new(id, "error").with("class", "cancelled").with("retryable", "false"),
             });
         });
+        // The first poll queues for the transaction's lock, so its calls keep their order.
+        if runtime.block_on(async { futures::poll!(&mut call) }).is_pending() {
+            runtime.spawn(call);
+        }
     }
     Ok(())
 }
@@ -131,7 +135,7 @@ fn error_line(id: u64, failure: Failure) -> Line {
 }
 
 /// Maps an error to the bindings' class name, using only the crate's public API.
-fn class(error: &Error) -> &'static str {
+pub(crate) fn class(error: &Error) -> &'static str {
     match error {
         Error::DeadlineExceeded { .. } => "deadline",
         Error::WriteConflict { .. } => "conflict",
@@ -173,6 +177,14 @@ async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
         }
         ("drop", _) => {
             state.handles.lock().unwrap().remove(line.text("on"));
+            Ok(Line::new(line.id, "ok"))
+        }
+        (_, "close") => {
+            match on()? {
+                Handle::Raw(client) => client.close(),
+                Handle::Txns(client) => client.close(),
+                _ => return Err(wrong(line)),
+            }
             Ok(Line::new(line.id, "ok"))
         }
         (_, "watch") => {
@@ -271,7 +283,7 @@ async fn raw(client: &RawClient, verb: &str, line: &Line) -> Result<Line, Failur
             };
             return Ok(Line::new(line.id, "ok").with("ttl", ttl));
         }
-        ("scan", _) => return read(line, client.scan(range(line)?, scan_options(line)?)).await,
+        ("scan", _) => return read(line, client.scan(scanned_range(line)?, scan_options(line)?)).await,
         _ => return Err(wrong(line)),
     }
     Ok(Line::new(line.id, "ok"))
@@ -281,7 +293,7 @@ async fn read_snapshot(snapshot: &Snapshot, verb: &str, line: &Line) -> Result<L
     match verb {
         "get" => Ok(value(line, snapshot.get(line.bytes("key")?).await?)),
         "batch_get" => Ok(pairs(line, snapshot.batch_get(line.keys("keys")?).await?)),
-        "scan" => read(line, snapshot.scan(range(line)?, scan_options(line)?)).await,
+        "scan" => read(line, snapshot.scan(scanned_range(line)?, scan_options(line)?)).await,
         _ => Err(wrong(line)),
     }
 }
@@ -312,7 +324,7 @@ async fn transact(open: &tokio::sync::Mutex<Option<Open>>, verb: &str, line: &Li
         "insert" => transaction.insert(line.bytes("key")?, line.bytes("value")?).await?,
         "delete" => transaction.delete(line.bytes("key")?).await?,
         "lock_keys" => transaction.lock_keys(line.keys("keys")?).await?,
-        "scan" => return read(line, transaction.scan(range(line)?, scan_options(line)?)).await,
+        "scan" => return read(line, transaction.scan(scanned_range(line)?, scan_options(line)?)).await,
         "start_ts" => return Ok(number(line, transaction.start_ts().await?.0)),
         "savepoint" => {
             savepoints.push(transaction.savepoint());
@@ -364,6 +376,11 @@ fn change_text(change: &Change) -> String {
         "{kind}:{key}:{end_key}:{value}:{old_value}:{}:{}:{expires_at}",
         change.commit_ts, change.start_ts
     )
+}
+
+fn scanned_range(line: &Line) -> Result<KeyRange> {
+    let prefix = line.optional_bytes("prefix")?;
+    prefix.map_or_else(|| range(line), |prefix| Ok(KeyRange::prefix(prefix)))
 }
 
 fn watched_range(line: &Line) -> Result<KeyRange> {

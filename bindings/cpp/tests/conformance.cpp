@@ -307,7 +307,10 @@ bool operate(const std::string& id, const std::string& operation, const line& li
         std::visit(
             [&](auto& on) {
                 if constexpr (requires { on->scan(range); }) {
-                    leave > 0 ? say(id + left(on->scan(range), leave)) : void(answer_scan(id, on->scan(range), stop));
+                    ferrite::scan scan = line.contains("prefix")
+                                             ? on->scan_prefix(unhex(get(line, "prefix")), {range.limit, range.reverse, range.keys_only})
+                                             : on->scan(range);
+                    leave > 0 ? say(id + left(std::move(scan), leave)) : void(answer_scan(id, std::move(scan), stop));
                 }
             },
             on);
@@ -348,6 +351,7 @@ bool operate(const std::string& id, const std::string& operation, const line& li
         if (verb == "checksum") return answer(id, client.checksum(with.start, with.end)), true;
         if (verb == "ttl") return answer(id, client.ttl(with.key)), true;
         if (verb == "metrics") return say(id + " ok value=" + hex(client.metrics())), true;
+        if (verb == "close") return client.close(), say(id + " ok"), true;
         if (verb == "with_deadline") {
             ferrite::raw_client hurried = client.with_deadline(with.deadline);
             keeping<ferrite::raw_client>(get(line, "as"))(hurried);
@@ -366,6 +370,7 @@ bool operate(const std::string& id, const std::string& operation, const line& li
     } else if (auto* txns = std::get_if<std::shared_ptr<ferrite::txn_client>>(&on)) {
         auto& client = **txns;
         if (verb == "metrics") return say(id + " ok value=" + hex(client.metrics())), true;
+        if (verb == "close") return client.close(), say(id + " ok"), true;
         if (verb == "timestamp") return answer(id, client.timestamp()), true;
         if (verb == "gc") return answer(id, client.gc(with.ts.value_or(0))), true;
         if (verb == "resolve_locks") return answer(id, client.resolve_locks(with.start, with.end, with.ts.value_or(0))), true;

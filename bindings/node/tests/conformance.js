@@ -43,7 +43,7 @@ async function operate(operation, line, signal) {
     return ''
   }
   const on = handles.get(line.on)
-  if (operation === 'drop') {
+  if (operation === 'drop' || operation.endsWith('.close')) {
     handles.delete(line.on)
     on.close()
     return ''
@@ -94,8 +94,9 @@ async function operate(operation, line, signal) {
       return `ttl=${left === undefined ? 'missing' : left === Infinity ? 'forever' : left}`
     }
     case 'scan': {
+      const range = line.prefix === undefined ? { start: bytes(line.start), end: bytes(line.end) } : { prefix: bytes(line.prefix) }
       const scan = on.scan({
-        start: bytes(line.start), end: bytes(line.end), limit: Number(line.limit ?? 0), reverse: line.reverse === 'true',
+        ...range, limit: Number(line.limit ?? 0), reverse: line.reverse === 'true',
         keysOnly: line.keys_only === 'true', signal,
       })
       const found = []

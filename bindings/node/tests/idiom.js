@@ -17,8 +17,19 @@ async function mistaken(endpoint) {
     () => client.batchPut(['ab']),
     () => client.deleteRange('a'),
     () => client.deleteRange(),
+    () => client.scan('a', 'b'),
+    () => client.scan({ from: 'a' }),
+    () => client.scan({ prefix: 'a', end: 'b' }),
+    () => client.scan({ start: 'a' }, { limit: 1 }),
+    () => client.put('a', 'changed', 1000),
+    () => client.put('a', 'changed', { ttlMs: 1000 }),
+    () => client.delete('a', 'b'),
+    () => client.delete('a', new AbortController().signal),
+    () => client.watch('a'),
   ]
   for (const mistake of mistakes) await assert.rejects(async () => mistake(), TypeError, String(mistake))
+  for (const after of [2 ** 58, 1.5, NaN]) await assert.rejects(client.watch({ after }), RangeError)
+  for (const limit of [2 ** 53, 1.5, -1n, 2n ** 64n]) assert.throws(() => client.scan({ limit }), RangeError)
   assert.equal(String(await client.get('a')), 'stays')
   await client.batchDelete(new Set(['a']))
   assert.equal(await client.get('a'), undefined)
@@ -34,6 +45,42 @@ async function inLine(endpoint) {
   await Promise.all(puts)
   assert.ok(performance.now() - begun < 10_000, 'their deadlines add up')
   await Promise.all([holder.rollback(), waiter.rollback()])
+}
+
+/** Reads are batched and writes are not, but a write must not overtake a read. */
+async function inOrder(endpoint) {
+  const txn = await (await TxnClient.connect(endpoint)).begin()
+  const [, value, , first] = await Promise.all([
+    txn.put('idiom/order', '1'),
+    txn.get('idiom/order'),
+    txn.put('idiom/order', '2'),
+    txn.scan({ prefix: 'idiom/order' }).next(),
+    txn.put('idiom/order', '3'),
+  ])
+  assert.deepEqual([String(value), String(first.value[1])], ['1', '2'])
+}
+
+/** A scan that has failed never reports a normal end, and resumes if it can. */
+async function failedScans(endpoint) {
+  const txns = await TxnClient.connect(endpoint)
+  const [holder, reader] = [await txns.begin({ pessimistic: true }), await txns.begin({ pessimistic: true })]
+  await holder.lockKeys(['idiom/scan'])
+  const controller = new AbortController()
+  const aborted = reader.scan({ signal: controller.signal })
+  const written = reader.put('idiom/scan', 'own')
+  const read = aborted.next()
+  controller.abort()
+  await assert.rejects(read, { name: 'AbortError' })
+  await assert.rejects(aborted.next(), { name: 'AbortError' })
+
+  const late = await txns.begin({ pessimistic: true, deadline: 500 })
+  await late.put('idiom/late', 'own')
+  const scan = late.scan({ prefix: 'idiom/late' })
+  const blocked = [1, 2].map(() => assert.rejects(late.put('idiom/scan', 'late'), { kind: 'deadline' }))
+  // This read waits behind the writes, so its deadline may pass first.
+  const first = await scan.next().catch(() => scan.next())
+  assert.equal(String(first.value[1]), 'own')
+  await Promise.all([...blocked, holder.rollback(), written, reader.rollback(), late.rollback()])
 }
 
 /** Takes a lock, and keeps calls in flight until the worker is terminated. */
@@ -59,7 +106,7 @@ async function workers(endpoint) {
 }
 
 async function main(endpoint) {
-  for (const test of [mistaken, inLine, workers]) await test(endpoint)
+  for (const test of [mistaken, inLine, inOrder, failedScans, workers]) await test(endpoint)
 }
 
 if (isMainThread) main(process.argv[2])

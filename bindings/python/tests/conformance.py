@@ -31,9 +31,9 @@ def value_text(value: bytes | None) -> str:
 
 
 async def scanned(line: dict[str, str], on: Any) -> str:
+    bounds = ["prefix"] if "prefix" in line else ["start", "end"]
     scan = on.scan(
-        bytes.fromhex(line["start"]),
-        bytes.fromhex(line["end"]),
+        **{name: bytes.fromhex(line[name]) for name in bounds},
         limit=int(line.get("limit", "0")),
         reverse=line.get("reverse") == "true",
         keys_only=line.get("keys_only") == "true",
@@ -158,6 +158,8 @@ async def operate(operation: str, line: dict[str, str]) -> str:
         handles[line["as"]] = on.with_deadline(int(line["deadline_ms"]) / 1000)
     elif verb == "with_replica_reads":
         handles[line["as"]] = on.with_replica_reads()
+    elif verb == "close":
+        on.close()
     elif verb == "metrics":
         return value_text(on.metrics().encode())
     elif verb == "start_ts":

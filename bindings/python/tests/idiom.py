@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import sys
 import warnings
 
-from ferrite_client import RawClient, Scan, TxnClient
+from ferrite_client import AbortedError, ClosedError, ConfigurationError, ExistsError, RawClient, Scan, TxnClient
 
 
 def forgotten(endpoint: str) -> None:
@@ -123,6 +124,65 @@ def forked(endpoint: str) -> None:
     assert client.get(b"idiom/forked").wait() == b"child"
 
 
+def inherited(endpoint: str) -> None:
+    """Inherited handles fail at once, and dropping them does not affect the parent."""
+    txns = TxnClient.connect(endpoint).wait()
+    txn = txns.begin(pessimistic=True).wait()
+    txn.put(b"idiom/inherited", b"parent").wait()
+    snapshot, watch = txns.snapshot(), txns.watch(prefix=b"idiom/").wait()
+    scan = snapshot.scan()
+    child = os.fork()
+    if child == 0:
+        signal.alarm(30)
+        try:
+            failures = 0
+            for call in (txns.timestamp(), txns.begin(), snapshot.get(b"a"), scan.page(), watch.next(), txn.commit()):
+                try:
+                    call.wait()
+                except ConfigurationError as error:
+                    failures += "fork" in str(error) and not error.retryable
+            txns.close()
+            del call, txn, txns, snapshot, scan, watch
+            TxnClient.connect(endpoint).wait().timestamp().wait()
+            os._exit(0 if failures == 6 else 1)
+        finally:
+            os._exit(1)
+    assert os.waitpid(child, 0)[1] == 0, "an inherited handle works, hangs or advises a retry"
+    txn.commit().wait()
+
+
+def unseen(endpoint: str) -> None:
+    """A commit includes a write whose task is scheduled, and fails after one that was never awaited or whose error was not seen."""
+
+    async def run() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+        async with await TxnClient.connect(endpoint) as txns:
+            async with txns.begin() as txn:
+                scheduled = asyncio.gather(txn.put(b"idiom/scheduled", b"1"))
+            await scheduled
+            with warnings.catch_warnings(), contextlib.suppress(AbortedError):
+                warnings.simplefilter("ignore")
+                async with txns.begin() as txn:
+                    await txn.put(b"idiom/half", b"")
+                    txn.put(b"idiom/never", b"")
+            for is_retrieved in (False, True):
+                assert await txns.snapshot().get(b"idiom/half") is None
+                with contextlib.suppress(ExistsError):
+                    async with txns.begin(pessimistic=True) as txn:
+                        await txn.put(b"idiom/half", b"")
+                        task = asyncio.ensure_future(txn.insert(b"idiom/scheduled", b"2"))
+                        await asyncio.wait([task])
+                        assert not is_retrieved or isinstance(task.exception(), ExistsError)
+            assert await txns.snapshot().get(b"idiom/half") == b""
+        with contextlib.suppress(ClosedError):
+            await txns.timestamp()
+            raise AssertionError("the block did not close the client")
+
+    asyncio.run(run())
+
+
+unseen(sys.argv[1])
+inherited(sys.argv[1])
 forgotten(sys.argv[1])
 left(sys.argv[1])
 shared(sys.argv[1])

@@ -77,7 +77,7 @@ impl Language {
         system::ensure_with(&needs.collect::<Vec<_>>())
     }
 
-    /// Returns the command for one of its test programs: `conformance` or `load`.
+    /// Returns the command for one of its test programs, such as `conformance` or `load`.
     pub fn command(self, profile: Profile, program: &str) -> String {
         let built = out(profile).join(self.name()).display().to_string();
         match self {
@@ -148,7 +148,8 @@ pub fn library(profile: Profile, name: &str) -> PathBuf {
 fn programs(profile: Profile, language: Language) -> Result<()> {
     let to = fresh(profile, language.name())?;
     let tests = workspace::root().join("bindings").join(language.name()).join("tests");
-    for program in ["conformance", "load"] {
+    let idiom = (language == Language::Cpp).then_some("idiom");
+    for program in ["atomicity", "conformance", "load"].into_iter().chain(idiom) {
         let source = tests.join(program).with_extension(language.name());
         compile(profile, language, &source, &to.join(program))?;
     }

@@ -6,7 +6,7 @@ mod languages;
 mod package;
 mod types;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use self::database::Database;
 pub use self::languages::Language;
@@ -16,6 +16,10 @@ use crate::workspace::{self, Profile};
 
 /// The number of calls after which a leak in the Java client would show.
 const LEAKS_CALLS: u32 = 1_000_000;
+/// The seed and the duration of the random transactions in every test run.
+const ATOMICITY_SEED: u64 = 1;
+const ATOMICITY_SECONDS: u64 = 5;
+const GEVENT: &str = "gevent==26.9.0";
 
 /// Build, test and package the C, C++, Python, Java and Node clients.
 ///
@@ -45,6 +49,17 @@ enum Verb {
         /// Use the release build.
         #[arg(long)]
         release: bool,
+    },
+    /// Run random transactions in each language's concurrent idioms, and check that each has all its writes or none.
+    Atomicity {
+        #[command(flatten)]
+        which: Which,
+        /// Determines the transactions, but not their timing.
+        #[arg(long, default_value_t = ATOMICITY_SEED)]
+        seed: u64,
+        /// How long new transactions are started.
+        #[arg(long, default_value_t = 60)]
+        seconds: u64,
     },
     /// Build the packages in target/bindings/packages, and test each in an empty directory.
     Package {
@@ -114,6 +129,11 @@ pub fn run(args: &Args) -> Result<bool> {
                 types(&mut report, profile, *language);
             }
         }
+        Verb::Atomicity { which, seed, seconds } => {
+            if build(&mut report, Profile::Dev, which.languages())? {
+                report.stage("atomicity", || atomicity(Profile::Dev, which.languages(), *seed, *seconds));
+            }
+        }
         Verb::Package { which, dev } => {
             let profile = if *dev { Profile::Dev } else { Profile::Release };
             Language::require_all(which.languages())?;
@@ -174,14 +194,19 @@ pub fn short_test(report: &mut Report) {
     }
 }
 
-/// Runs the conformance suite, the examples and each language's own tests.
+/// Runs the conformance suite, the examples, random transactions and each language's own tests.
 fn test(report: &mut Report, profile: Profile, languages: &[Language], case: Option<&str>, leaks_calls: u32) {
     report.stage("conformance of the clients", || conformance(profile, languages, case));
     report.stage("examples of the clients", || examples::run(profile, languages));
-    for language in [Language::Python, Language::Node] {
-        if languages.contains(&language) {
-            report.stage(&format!("idiom of {}", language.name()), || idiom(profile, language));
-        }
+    report.stage("atomicity of the clients", || {
+        atomicity(profile, languages, ATOMICITY_SEED, ATOMICITY_SECONDS)
+    });
+    // The C client's own test is in its crate.
+    for language in languages.iter().filter(|language| **language != Language::C) {
+        report.stage(&format!("idiom of {}", language.name()), || idiom(profile, *language));
+    }
+    if languages.contains(&Language::Python) {
+        report.stage("python under gevent", || gevent(profile));
     }
     if languages.contains(&Language::Java) {
         report.stage("leaks of java", || leaks(profile, leaks_calls));
@@ -206,13 +231,34 @@ fn leaks(profile: Profile, calls: u32) -> Result<Outcome> {
 
 /// Tests language-specific behavior, such as Python's forks and Node's workers.
 fn idiom(profile: Profile, language: Language) -> Result<Outcome> {
-    let (interpreter, program) = match language {
-        Language::Node => ("node", "node/tests/idiom.js"),
-        _ => ("python3", "python/idiom.py"),
+    let line = language.command(profile, "idiom");
+    let mut words = line.split(' ');
+    let mut command = std::process::Command::new(words.next().context("a command has a program")?);
+    let database = Database::start(profile)?;
+    stage::run(command.args(words).arg(&database.endpoint))
+}
+
+/// Tests Python's blocking calls under gevent. The stage is skipped if that cannot be installed, except in CI.
+fn gevent(profile: Profile) -> Result<Outcome> {
+    let mut command = match tools::python("gevent", GEVENT) {
+        Ok(bin) => std::process::Command::new(bin.join("python")),
+        Err(error) => return Outcome::missing(error),
     };
     let database = Database::start(profile)?;
-    let mut command = std::process::Command::new(interpreter);
-    stage::run(command.arg(languages::out(profile).join(program)).arg(&database.endpoint))
+    command.arg(languages::out(profile).join("python/under_gevent.py"));
+    stage::run(command.arg(&database.endpoint))
+}
+
+/// Runs random transactions in each language, with one client thread and with several.
+fn atomicity(profile: Profile, languages: &[Language], seed: u64, seconds: u64) -> Result<Outcome> {
+    let mut command = suite(profile, "atomicity");
+    command.args(["--seed", &seed.to_string(), "--duration", &format!("{seconds}s")]);
+    command.args(runners(profile, languages, "atomicity"));
+    for language in languages {
+        let (name, program) = (language.name(), language.command(profile, "atomicity"));
+        command.args(["--runner", &format!("{name}-threads=env FERRITE_CLIENT_THREADS=4 {program}")]);
+    }
+    stage::run(&mut command)
 }
 
 /// Returns the arguments that name each language's `program`: `--runner python=python3 …`.

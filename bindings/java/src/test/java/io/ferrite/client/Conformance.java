@@ -174,7 +174,7 @@ public final class Conformance {
                 return RawClient.connectAsync(line.get("endpoints"), options(line.get("options"))).thenApply(keep(line));
             case "txns.connect":
                 return TxnClient.connectAsync(line.get("endpoints"), options(line.get("options"))).thenApply(keep(line));
-            case "drop":
+            case "drop", "raw.close", "txns.close":
                 HANDLES.remove(line.get("on")).close();
                 return CompletableFuture.completedFuture(null);
             default:
@@ -255,7 +255,8 @@ public final class Conformance {
     }
 
     private static List<Pair> scan(Held on, Map<String, String> line, byte[] start, byte[] end) {
-        ScanOptions options = new ScanOptions(start, end, Long.parseLong(line.getOrDefault("limit", "0")),
+        ScanOptions range = line.containsKey("prefix") ? ScanOptions.prefix(bytes(line.get("prefix"))) : ScanOptions.range(start, end);
+        ScanOptions options = new ScanOptions(range.start(), range.end(), Long.parseLong(line.getOrDefault("limit", "0")),
                 "true".equals(line.get("reverse")), "true".equals(line.get("keys_only")));
         long stop = Long.parseLong(line.getOrDefault("stop", "0"));
         try (Scan scan = ((Reader) on).scan(options)) {

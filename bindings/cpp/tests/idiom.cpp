@@ -1,0 +1,80 @@
+// Tests behavior that is specific to C++: blocking in a coroutine, and reads that are destroyed. The argument is the endpoint of a
+// cluster.
+#include <ferrite/client.hpp>
+
+#include <cstdlib>
+#include <iostream>
+#include <thread>
+
+namespace {
+
+void check(bool condition, const char* expectation) {
+    if (!condition) {
+        std::cerr << "expected: " << expectation << "\n";
+        std::exit(1);
+    }
+}
+
+ferrite::task<ferrite::done> finish(ferrite::call<ferrite::done> call) { co_return (co_await call).value(); }
+
+/// Continues on a library thread after `gate`, and then blocks for a call and a task that cannot complete.
+ferrite::task<bool> block(ferrite::call<ferrite::done> gate, ferrite::transaction& waiter) {
+    (co_await gate).value();
+    auto blocked = waiter.put("idiom/held", "").get();
+    try {
+        finish(waiter.put("idiom/held", "")).get();
+    } catch (const ferrite::failed& failed) {
+        co_return !blocked && blocked.error().message == failed.error().message;
+    }
+    co_return false;
+}
+
+void blocking_on_library_thread_fails(const ferrite::txn_client& txns) {
+    auto begin = [&] { return txns.begin("pessimistic").get().value(); };
+    ferrite::transaction holder = begin(), gatekeeper = begin(), waiter = begin();
+    holder.put("idiom/held", "").get().value();
+    gatekeeper.put("idiom/gate", "").get().value();
+    ferrite::task<bool> task = block(waiter.put("idiom/gate", ""), waiter);
+    gatekeeper.rollback().get().value();
+    check(task.get(), "get() fails in a coroutine");
+}
+
+/// Destroys a read after it has had `attempt` milliseconds to complete, and cancels every second one first.
+template <class T>
+void abandon(ferrite::call<T> read, int attempt) {
+    std::this_thread::sleep_for(std::chrono::milliseconds(attempt));
+    if (attempt % 2 == 0) {
+        read.cancel();
+    }
+}
+
+void destroyed_reads_lose_nothing(const ferrite::txn_client& txns) {
+    ferrite::watch watch = txns.watch_prefix("idiom/read/").get().value();
+    for (int attempt = 0; attempt < 10; attempt++) {
+        std::string key = "idiom/read/" + std::to_string(attempt);
+        ferrite::transaction txn = txns.begin().get().value();
+        txn.put(key, "").get().value();
+        txn.commit().get().value();
+
+        abandon(watch.next(), 10 * attempt + attempt % 2);
+        std::string changed;
+        watch.for_each([&](const ferrite::change_batch& batch) { return batch.empty() || (changed = batch[0].key.str()).empty(); }).value();
+        check(changed == key, "the watch delivers every change");
+
+        ferrite::scan scan = txns.snapshot().scan_prefix("idiom/read/");
+        abandon(scan.next(1), attempt);
+        int count = 0;
+        scan.for_each([&](ferrite::pair_view) { return ++count > 0; }).value();
+        check(count == attempt + 1, "the scan delivers every pair");
+    }
+}
+
+}  // namespace
+
+int main(int count, char* arguments[]) {
+    auto txns = ferrite::txn_client::connect(arguments[count - 1], "deadline=20s").get().value();
+    blocking_on_library_thread_fails(txns);
+    destroyed_reads_lose_nothing(txns);
+    txns.close();
+    check(txns.timestamp().get().error().kind == ferrite::kind::closed, "a closed client rejects calls");
+}
