@@ -1,4 +1,5 @@
-//! Types and utilities that all Ferrite crates share: ids, time, sizes, key encoding, threads, shutdown, logging and metrics.
+//! Types and utilities that all Ferrite crates share: ids, time, sizes, key encoding and ranges, rate limits, threads, shutdown,
+//! logging and metrics.
 //!
 //! Invariants:
 //!
@@ -19,6 +20,7 @@ pub mod size;
 pub mod stage;
 pub mod thread;
 pub mod time;
+pub mod token_bucket;
 
 pub use ids::{ClusterId, PeerId, RegionId, StoreId, Ts};
 pub use size::{ByteSize, Span};

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::MonoTime;
+use base::token_bucket::{Limit, TokenBucket};
 use proto::resource_manager::TokenLimitSettings;
 
 /// The most clients that one bucket tracks. Further ones get only the tokens that the bucket holds.
@@ -41,17 +42,16 @@ pub struct Grant {
     pub trickle: Duration,
 }
 
-/// The bucket of one resource group. The default value is a full bucket.
+/// The bucket of one resource group, and its borrowers. The default value is a full bucket.
 #[derive(Debug, Default)]
-pub struct TokenBucket {
-    /// Negative while tokens are borrowed.
-    balance: f64,
-    refilled: Option<MonoTime>,
+pub struct GroupTokens {
+    /// `None` before the first request. It is in debt while tokens are borrowed.
+    bucket: Option<TokenBucket>,
     /// For each borrower, the time at which its share of the fill rate has repaid its debt.
     borrowers: BTreeMap<u64, MonoTime>,
 }
 
-impl TokenBucket {
+impl GroupTokens {
     /// Grants up to `requested` tokens to `client`. `period` must not be zero.
     ///
     /// The burst limit is the bucket's capacity. Zero means that unused tokens accumulate indefinitely, and -1 disables the
@@ -64,33 +64,31 @@ impl TokenBucket {
         };
         let limit = effective_limit(*limit);
         if limit.burst_limit == UNLIMITED {
-            *self = TokenBucket::default();
+            *self = GroupTokens::default();
             return at_once;
         }
         let rate = limit.fill_rate.max(1) as f64;
         let debt_max = DEBT_PERIODS_MAX * rate * period.as_secs_f64();
-        self.refill(now, rate, limit.burst_limit);
-        // The fill rate may have been lowered.
-        self.balance = self.balance.max(-debt_max);
-        let available = self.balance.max(0.0);
-        if requested <= available {
-            self.balance -= requested;
-            return at_once;
-        }
-        let shortfall = (requested - available).min(debt_max + self.balance.min(0.0));
-        let tokens = available + self.borrow(now, rate, client, shortfall, period);
-        self.balance -= tokens;
-        Grant { tokens, trickle: period }
-    }
-
-    fn refill(&mut self, now: MonoTime, rate: f64, burst_limit: i64) {
-        self.balance = match self.refilled.replace(now) {
-            Some(before) => self.balance + rate * now.since(before).as_secs_f64(),
-            None => rate.max(burst_limit as f64),
+        let burst = limit.burst_limit as f64;
+        let limit = Limit {
+            per_second: rate,
+            capacity: if burst > 0.0 { burst } else { f64::INFINITY },
         };
-        if burst_limit > 0 {
-            self.balance = self.balance.min(burst_limit as f64);
-        }
+        let mut bucket = self.bucket.unwrap_or(TokenBucket::holding(now, rate.max(burst)));
+        // The fill rate may have been lowered.
+        bucket.cap_debt(now, limit, debt_max);
+        let balance = bucket.balance(now, limit);
+        let available = balance.max(0.0);
+        let grant = if requested <= available {
+            at_once
+        } else {
+            let shortfall = (requested - available).min(debt_max + balance.min(0.0));
+            let tokens = available + self.borrow(now, rate, client, shortfall, period);
+            Grant { tokens, trickle: period }
+        };
+        bucket.take(now, limit, grant.tokens);
+        self.bucket = Some(bucket);
+        grant
     }
 
     /// Returns how many of `tokens` the client's share covers by the end of the next period.
@@ -128,7 +126,7 @@ mod tests {
 
     #[test]
     fn stored_tokens_are_granted_at_once_and_borrowed_ones_trickle() {
-        let (mut bucket, limit) = (TokenBucket::default(), limit(100, 100));
+        let (mut bucket, limit) = (GroupTokens::default(), limit(100, 100));
         let mut acquire = |seconds, requested| {
             let grant = bucket.acquire(at(seconds), &limit, 1, requested, PERIOD);
             (grant.tokens, grant.trickle)
@@ -142,7 +140,7 @@ mod tests {
 
     #[test]
     fn clients_share_the_fill_rate_equally() {
-        let (mut bucket, limit) = (TokenBucket::default(), limit(400, 400));
+        let (mut bucket, limit) = (GroupTokens::default(), limit(400, 400));
         let mut totals = [0.0; 4];
         for seconds in (0..1000).step_by(4) {
             for (client, total) in (0..).zip(&mut totals) {
@@ -154,7 +152,7 @@ mod tests {
 
     #[test]
     fn new_clients_cannot_exceed_the_fill_rate() {
-        let (mut bucket, limit) = (TokenBucket::default(), limit(100, 100));
+        let (mut bucket, limit) = (GroupTokens::default(), limit(100, 100));
         let grants = (0..5000).map(|client| bucket.acquire(at(client / 500), &limit, client, 1e9, PERIOD).tokens);
         let total: f64 = grants.sum();
         assert!(
@@ -166,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_moderated_group_exceeds_its_rate_by_a_fixed_amount() {
-        let (mut bucket, moderated) = (TokenBucket::default(), limit(100, -2));
+        let (mut bucket, moderated) = (GroupTokens::default(), limit(100, -2));
         assert_eq!(effective_limit(moderated), limit(10_100, 10_100));
         assert_eq!(bucket.acquire(at(0), &moderated, 1, 1e9, PERIOD).tokens, 6.0 * 10_100.0);
         assert_eq!(bucket.acquire(at(2), &moderated, 1, 1e9, PERIOD).tokens, 2.0 * 10_100.0);
@@ -175,7 +173,7 @@ mod tests {
 
     #[test]
     fn burst_limits_and_invalid_amounts() {
-        let mut bucket = TokenBucket::default();
+        let mut bucket = GroupTokens::default();
         assert_eq!(bucket.acquire(at(0), &limit(1, -1), 1, 1e9, PERIOD).tokens, 1e9);
         for invalid in [f64::NAN, f64::INFINITY, -5.0] {
             assert_eq!(bucket.acquire(at(0), &limit(10, 0), 1, invalid, PERIOD).tokens, 0.0);

@@ -12,6 +12,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use base::priority::{FairQueue, Priority};
+use base::token_bucket::{Limit, TokenBucket};
 use base::{MonoTime, RegionId, StoreId};
 use engine::kv;
 use parking_lot::Mutex;
@@ -29,7 +30,8 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 const WAITING_MAX: usize = limits::STREAM_COMMANDS_MAX / 2;
 /// An idle bucket saves the tokens of this much time.
 const BURST: Duration = Duration::from_millis(50);
-/// The longest pause of a queue, after which it reads the limit again.
+/// The bounds of a queue's pause, after which it reads the limit again.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// What the engine counts for a change, in addition to its key and value.
 const CHANGE_BYTES: usize = 64;
@@ -70,9 +72,8 @@ struct Buckets {
 
 /// A token bucket and the writes that wait for it. A write passes while there is no debt, so its size is not limited.
 struct Bucket<W> {
-    /// In bytes. It is negative after a write that was larger than the balance.
-    balance: f64,
-    refilled: MonoTime,
+    /// In bytes.
+    tokens: TokenBucket,
     waiting: FairQueue<(u64, W)>,
     /// A task is releasing the waiting writes.
     is_draining: bool,
@@ -186,39 +187,29 @@ impl Buckets {
 impl<W> Bucket<W> {
     fn new(now: MonoTime) -> Bucket<W> {
         Bucket {
-            balance: 0.0,
-            refilled: now,
+            tokens: TokenBucket::holding(now, 0.0),
             waiting: FairQueue::default(),
             is_draining: false,
         }
     }
 
-    fn refill(&mut self, now: MonoTime, rate: u64) {
-        let earned = rate as f64 * now.since(self.refilled).as_secs_f64();
-        self.balance = (self.balance + earned).min(rate as f64 * BURST.as_secs_f64());
-        self.refilled = self.refilled.max(now);
-    }
-
     /// Takes `cost` unless the write has to queue.
     fn try_take(&mut self, now: MonoTime, rate: u64, cost: u64) -> bool {
-        self.refill(now, rate);
-        let may_pass = self.waiting.is_empty() && self.balance >= 0.0;
-        if may_pass {
-            self.balance -= cost as f64;
-        }
-        may_pass
+        let limit = Limit::with_burst(rate as f64, BURST);
+        self.tokens.refill(now, limit);
+        self.waiting.is_empty() && self.tokens.reserve(now, limit, cost as f64, Duration::ZERO).is_some()
     }
 
     /// Passes the writes that are due to `wake`. Returns the time until the next call, if writes still wait.
     fn release(&mut self, now: MonoTime, rate: u64, mut wake: impl FnMut(W)) -> Option<Duration> {
-        self.refill(now, rate);
-        while self.balance >= 0.0 {
+        let limit = Limit::with_burst(rate as f64, BURST);
+        self.tokens.refill(now, limit);
+        while self.tokens.balance(now, limit) >= 0.0 {
             let (cost, write) = self.waiting.pop(|(cost, _)| *cost)?;
-            self.balance -= cost as f64;
+            self.tokens.take(now, limit, cost as f64);
             wake(write);
         }
-        let seconds = (-self.balance / rate.max(1) as f64).clamp(0.001, PAUSE_MAX.as_secs_f64());
-        (!self.waiting.is_empty()).then(|| Duration::from_secs_f64(seconds))
+        (!self.waiting.is_empty()).then(|| self.tokens.wait(now, limit, 0.0).clamp(PAUSE_MIN, PAUSE_MAX))
     }
 }
 

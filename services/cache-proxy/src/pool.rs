@@ -8,7 +8,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::time::Duration;
 
+use base::token_bucket::{Limit, TokenBucket};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
@@ -17,7 +19,6 @@ use crate::config::{PoolConfig, Protocol, ReadPolicy};
 use crate::conn::{Conn, ConnSettings, Pending};
 use crate::ferrite::Store;
 use crate::meter::Meter;
-use crate::redis::Bucket;
 use crate::redis::split::Splitter;
 use crate::resp::write::Version;
 use crate::topology::{NO_NODE, PoolPlan, Topology};
@@ -78,7 +79,7 @@ pub struct Pool {
     /// The round-robin counter for choosing a server.
     round_robin: Cell<usize>,
     pub splitter: RefCell<Splitter>,
-    buckets: RefCell<BTreeMap<String, Bucket>>,
+    buckets: RefCell<BTreeMap<String, TokenBucket>>,
     /// By client id.
     trackers: RefCell<BTreeMap<u64, Weak<Tracker>>>,
     is_memcached: bool,
@@ -335,13 +336,16 @@ impl Pool {
         }
     }
 
-    /// Counts a request of `user`. Returns false if it exceeds the user's rate limit on this thread.
+    /// Counts a request of `user`. Returns false if it exceeds the user's rate limit on this thread, which allows a burst of
+    /// one second.
     pub fn take_rate_token(&self, user: &str, rate: u32) -> bool {
+        let limit = Limit::with_burst(rate.into(), Duration::from_secs(1));
+        let take = |bucket: &mut TokenBucket| bucket.try_take(clock::now(), limit, 1.0).is_ok();
         let mut buckets = self.buckets.borrow_mut();
         if let Some(bucket) = buckets.get_mut(user) {
-            return bucket.take(rate);
+            return take(bucket);
         }
-        buckets.entry(user.into()).or_default().take(rate)
+        take(buckets.entry(user.into()).or_default())
     }
 
     /// Asks the control plane to refresh the topology after a server error.

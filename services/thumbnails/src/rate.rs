@@ -1,32 +1,29 @@
-//! Per-client rate limiting with a sustained rate and a burst (the generic cell rate algorithm, ITU-T I.371).
+//! Per-client rate limiting with a sustained rate and a burst.
 //!
-//! A client's only state is a timestamp in a fixed-size array of slots, so memory is bounded and no lock is needed. The slot is
-//! chosen by a randomly keyed hash, so a client cannot deliberately collide with another.
+//! A client's only state is a token bucket in a fixed-size array of slots, so memory is bounded. The slot is chosen by a randomly
+//! keyed hash, so a client cannot deliberately collide with another.
 
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::MonoTime;
+use base::token_bucket::{Limit, TokenBucket};
 use http::{HeaderMap, HeaderName};
+use parking_lot::Mutex;
 
 use crate::config::ClientsConfig;
 
-/// The number of slots, which take 512 KiB. With 1,000 concurrent clients, one in 64 shares its slot.
+/// The number of slots, which take 1.5 MiB. With 1,000 concurrent clients, one in 64 shares its slot.
 const SLOTS: usize = 1 << 16;
 
 /// The per-client rate limiter.
 pub struct RateLimiter {
-    /// The interval between requests at the sustained rate, in nanoseconds.
-    interval: u64,
-    /// The burst tolerance, in nanoseconds.
-    tolerance: u64,
+    /// In requests.
+    limit: Limit,
     header: Option<HeaderName>,
-    start: MonoTime,
     hasher: RandomState,
-    /// For each slot, when its full burst is available again, in nanoseconds since `start`.
-    slots: Box<[AtomicU64]>,
+    slots: Box<[Mutex<TokenBucket>]>,
 }
 
 impl RateLimiter {
@@ -35,14 +32,14 @@ impl RateLimiter {
         if config.rate <= 0.0 {
             return None;
         }
-        let interval = (1e9 / config.rate).max(1.0) as u64;
         Some(RateLimiter {
-            interval,
-            tolerance: interval.saturating_mul(u64::from(config.burst)),
+            limit: Limit {
+                per_second: config.rate,
+                capacity: config.burst.into(),
+            },
             header: config.header.parse().ok().filter(|_| !config.header.is_empty()),
-            start: MonoTime::now(),
             hasher: RandomState::new(),
-            slots: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
+            slots: (0..SLOTS).map(|_| Mutex::default()).collect(),
         })
     }
 
@@ -55,15 +52,8 @@ impl RateLimiter {
     }
 
     fn take(&self, client: &impl Hash, now: MonoTime) -> Result<(), Duration> {
-        let now = now.since(self.start).as_nanos() as u64;
         let slot = &self.slots[self.hasher.hash_one(client) as usize % SLOTS];
-        let mut wait = 0;
-        let taken = slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |arrival| {
-            let next = arrival.max(now) + self.interval;
-            wait = next.saturating_sub(now + self.tolerance);
-            (wait == 0).then_some(next)
-        });
-        taken.map(drop).map_err(|_| Duration::from_nanos(wait))
+        slot.lock().try_take(now, self.limit, 1.0)
     }
 }
 
@@ -97,7 +87,7 @@ mod tests {
     #[test]
     fn burst_is_allowed_and_then_the_rate_applies() {
         let rate = rate(10.0, 3, "");
-        let (none, start) = (HeaderMap::new(), rate.start);
+        let (none, start) = (HeaderMap::new(), MonoTime(0));
         let request = |ms: u64| rate.check(&none, ip("1.2.3.4"), start + Duration::from_millis(ms));
         assert_eq!([request(0), request(0), request(0)], [Ok(()); 3]);
         assert_eq!(request(0), Err(Duration::from_millis(100)));
@@ -119,7 +109,7 @@ mod tests {
     #[test]
     fn clients_are_identified_by_network_or_header() {
         let rate = rate(1.0, 1, "x-client");
-        let now = rate.start;
+        let now = MonoTime(0);
         let token =
             |token: &'static str| HeaderMap::from_iter([(HeaderName::from_static("x-client"), HeaderValue::from_static(token))]);
         let none = HeaderMap::new();

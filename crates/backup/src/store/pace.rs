@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use base::MonoTime;
+use base::token_bucket::{Limit, TokenBucket, nanos};
 use parking_lot::Mutex;
 
 use crate::BackupConfig;
 
 /// Unused budget is kept for this long, so that the time spent working counts towards the wait.
 const BURST: Duration = Duration::from_millis(10);
+/// Each backup has a rate of its own, so they share time instead of bytes.
+const LIMIT: Limit = Limit::of_time(BURST);
 
 #[derive(Default)]
-pub struct Pacer {
-    /// When the bytes so far are paid for, plus [`BURST`].
-    paid_at: Mutex<MonoTime>,
-}
+pub struct Pacer(Mutex<TokenBucket>);
 
 impl Pacer {
     /// Blocks for as long as `bytes` take at `rate` bytes per second. A rate of zero is unlimited.
@@ -26,9 +26,10 @@ impl Pacer {
     }
 
     fn charge(&self, now: MonoTime, bytes: u64, rate: u64) -> Duration {
-        let mut paid_at = self.paid_at.lock();
-        *paid_at = now.max(*paid_at) + Duration::from_secs_f64(bytes as f64 / rate.max(BackupConfig::RATE_MIN.0) as f64);
-        paid_at.since(now + BURST)
+        let cost = Duration::from_secs_f64(bytes as f64 / rate.max(BackupConfig::RATE_MIN.0) as f64);
+        let mut bucket = self.0.lock();
+        bucket.take(now, LIMIT, nanos(cost));
+        bucket.wait(now, LIMIT, 0.0)
     }
 }
 

@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use base::MonoTime;
-use parking_lot::{RwLock, RwLockReadGuard};
+use base::token_bucket::{Limit, TokenBucket, nanos};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Allowance, Policy};
 
 /// An idle keyspace may send this much of its rate at once.
-const BURST_NS: u64 = 250_000_000;
+const LIMIT: Limit = Limit::of_time(Duration::from_millis(250));
 /// A transaction can take several requests to commit or to resolve, and must not hold its locks for lack of quota.
 const COMPLETIONS_PER_REQUEST: u64 = 4;
 
@@ -32,13 +33,12 @@ pub(crate) enum Lane {
     Completions,
 }
 
-/// A rate limiter that uses the generic cell rate algorithm: each request takes the next free time slot.
+/// The counts and the rate limit of one keyspace. Each request takes the next free time slot of its lane.
 #[derive(Default)]
 pub(crate) struct Meter {
     /// The length of a slot. Zero is unlimited.
     interval_ns: AtomicU64,
-    /// The start of the next free slot of each lane.
-    next_ns: [AtomicU64; 2],
+    lanes: [Mutex<TokenBucket>; 2],
     requests: AtomicU64,
     throttled: AtomicU64,
     is_full: AtomicBool,
@@ -124,10 +124,7 @@ impl Meter {
         } else {
             interval_ns / COMPLETIONS_PER_REQUEST
         };
-        let start = |next_ns: u64| next_ns.max(now.0.saturating_sub(BURST_NS));
-        let take = |next_ns| (MonoTime(start(next_ns)).since(now) <= delay_max).then(|| start(next_ns).saturating_add(length));
-        let next_ns = self.next_ns[lane as usize].fetch_update(Relaxed, Relaxed, take).ok()?;
-        Some(MonoTime(start(next_ns)).since(now))
+        self.lanes[lane as usize].lock().reserve(now, LIMIT, length as f64, delay_max)
     }
 
     fn allow(&self, allowance: &Allowance, now: MonoTime) {
@@ -135,9 +132,10 @@ impl Meter {
         let interval_ns = if rate > 0.0 { (1e9 / rate) as u64 } else { 0 };
         let old_ns = self.interval_ns.swap(interval_ns, Relaxed);
         // A slot of a tiny share can last for minutes, and must not outlive that share.
-        let shortened = old_ns.saturating_sub(interval_ns);
-        for next_ns in self.next_ns.iter().filter(|next_ns| next_ns.load(Relaxed) > now.0) {
-            let _always = next_ns.fetch_update(Relaxed, Relaxed, |next| Some(next.saturating_sub(shortened).max(now.0)));
+        let shortened = Duration::from_nanos(old_ns.saturating_sub(interval_ns));
+        for mut bucket in self.lanes.iter().map(Mutex::lock) {
+            let debt = bucket.wait(now, LIMIT, 0.0);
+            bucket.cap_debt(now, LIMIT, nanos(debt.saturating_sub(shortened)));
         }
         allowance.is_full.inspect(|is_full| self.is_full.store(*is_full, Relaxed));
     }

@@ -5,8 +5,12 @@
 
 use std::time::Duration;
 
+use base::token_bucket::{Limit, TokenBucket, nanos};
 use base::{ByteSize, MonoTime};
 use parking_lot::Mutex;
+
+/// Idle time allows no burst, and a part keeps the rate at which it was reserved.
+const LIMIT: Limit = Limit::of_time(Duration::ZERO);
 
 /// The cumulative count and duration of Raft log writes.
 type LogWrites = (u64, Duration);
@@ -16,8 +20,7 @@ pub struct RateLimiter(Mutex<State>);
 
 struct State {
     rate: Rate,
-    /// The earliest time at which more bytes may be transferred.
-    next: MonoTime,
+    bucket: TokenBucket,
 }
 
 impl RateLimiter {
@@ -26,7 +29,7 @@ impl RateLimiter {
         assert!(rate_max.0 > 0, "the snapshot rate must be positive");
         RateLimiter(Mutex::new(State {
             rate: Rate::new(rate_max.0),
-            next: MonoTime::default(),
+            bucket: TokenBucket::default(),
         }))
     }
 
@@ -47,10 +50,9 @@ impl RateLimiter {
     fn wait(&self, now: MonoTime, log_writes: LogWrites, bytes: u64) -> Duration {
         let mut state = self.0.lock();
         state.rate.adjust(now, log_writes);
-        let start = state.next.max(now);
-        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(state.rate.bytes_per_second);
-        state.next = start + Duration::from_nanos(nanos as u64);
-        start.since(now)
+        let cost = Duration::from_secs_f64(bytes as f64 / state.rate.bytes_per_second as f64);
+        let wait = state.bucket.reserve(now, LIMIT, nanos(cost), Duration::MAX);
+        wait.expect("no wait is too long")
     }
 }
 

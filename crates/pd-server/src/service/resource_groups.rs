@@ -14,7 +14,7 @@ use futures::StreamExt;
 use net::tenants::Caller;
 use parking_lot::Mutex;
 use pd::Handle;
-use pd::tokens::{TokenBucket as Bucket, effective_limit};
+use pd::tokens::{GroupTokens, effective_limit};
 use prometheus::Counter;
 use prost::Message;
 use proto::NULL_KEYSPACE;
@@ -68,7 +68,7 @@ pub(super) struct ResourceGroups {
 
 #[derive(Default)]
 struct Usage {
-    bucket: Bucket,
+    bucket: GroupTokens,
     consumed: Consumption,
 }
 

@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
-use crate::clock;
 use crate::command::{Command, Handling};
 use crate::config::ReadPolicy;
 use crate::conn::{Conn, ConnSettings, Pending};
@@ -613,26 +612,4 @@ fn unknown(request: Request<'_>) -> String {
         "ERR unknown command '{}', with args beginning with: {args}",
         truncated(request.arg(0))
     )
-}
-
-/// A token bucket that holds up to one second of requests.
-#[derive(Debug, Default)]
-pub struct Bucket {
-    tokens: f64,
-    at: base::MonoTime,
-}
-
-impl Bucket {
-    /// Takes a token. Returns false if there is none.
-    pub fn take(&mut self, rate: u32) -> bool {
-        let now = clock::now();
-        let rate = f64::from(rate);
-        self.tokens = (self.tokens + now.since(self.at).as_secs_f64() * rate).min(rate);
-        self.at = now;
-        let has = self.tokens >= 1.0;
-        if has {
-            self.tokens -= 1.0;
-        }
-        has
-    }
 }
