@@ -10,6 +10,7 @@
 pub mod codec;
 pub mod ids;
 pub mod injected_bugs;
+mod key_range;
 pub mod log;
 pub mod log_buffer;
 pub mod metrics;
@@ -23,6 +24,7 @@ pub mod time;
 pub mod token_bucket;
 
 pub use ids::{ClusterId, PeerId, RegionId, StoreId, Ts};
+pub use key_range::KeyRange;
 pub use size::{ByteSize, Span};
 pub use time::{MonoTime, WallTime};
 

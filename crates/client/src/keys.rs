@@ -6,69 +6,12 @@
 //! | V1, transactions | Unchanged | Memcomparable encoding |
 //! | V2 | `r` (raw) or `x` (transactions), 3-byte big-endian keyspace ID, user key | Memcomparable encoding of the wire key |
 
-use std::ops;
-
+pub use base::KeyRange;
 use base::codec;
 use bytes::{Bytes, BytesMut};
 use proto::kvrpcpb;
 
 use crate::Error;
-
-/// A half-open key range. An empty end is unbounded. Create one from `"a".."b"`, `"a"..`, `..` or a prefix.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyRange {
-    pub start: Bytes,
-    pub end: Bytes,
-}
-
-impl KeyRange {
-    /// Only `key`.
-    pub fn key(key: impl Into<Bytes>) -> KeyRange {
-        let start = key.into();
-        let end = crate::scan::after(&start);
-        KeyRange { start, end }
-    }
-
-    /// All keys that begin with `prefix`.
-    pub fn prefix(prefix: impl Into<Bytes>) -> KeyRange {
-        let start = prefix.into();
-        let end = codec::prefix_end(&start).unwrap_or_default().into();
-        KeyRange { start, end }
-    }
-}
-
-impl<K: Into<Bytes>> From<ops::Range<K>> for KeyRange {
-    fn from(range: ops::Range<K>) -> KeyRange {
-        KeyRange {
-            start: range.start.into(),
-            end: range.end.into(),
-        }
-    }
-}
-
-impl<K: Into<Bytes>> From<ops::RangeFrom<K>> for KeyRange {
-    fn from(range: ops::RangeFrom<K>) -> KeyRange {
-        KeyRange {
-            start: range.start.into(),
-            end: Bytes::new(),
-        }
-    }
-}
-
-impl<K: Into<Bytes>> From<ops::RangeTo<K>> for KeyRange {
-    fn from(range: ops::RangeTo<K>) -> KeyRange {
-        KeyRange {
-            start: Bytes::new(),
-            end: range.end.into(),
-        }
-    }
-}
-
-impl From<ops::RangeFull> for KeyRange {
-    fn from(_: ops::RangeFull) -> KeyRange {
-        KeyRange::default()
-    }
-}
 
 /// The API that the keys belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -257,26 +200,6 @@ mod tests {
             KeyForm::keyspace(Mode::Raw, 1 << 24),
             Err(Error::BadKeyspace { id: 0x100_0000 })
         ));
-    }
-
-    #[test]
-    fn ranges_are_half_open() {
-        assert_eq!(
-            KeyRange::from(..),
-            KeyRange {
-                start: "".into(),
-                end: "".into()
-            }
-        );
-        assert_eq!(
-            KeyRange::from(.."b"),
-            KeyRange {
-                start: "".into(),
-                end: "b".into()
-            }
-        );
-        assert_eq!(KeyRange::prefix("ab"), ("ab".."ac").into());
-        assert_eq!(KeyRange::prefix(vec![255, 255]), (vec![255, 255]..).into());
     }
 
     #[test]

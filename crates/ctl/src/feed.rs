@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use base::{MonoTime, StoreId, Ts, codec};
 use bytes::Bytes;
 use client::{KeyRange, RawClient};
-use engine::kv::Range;
+use engine::kv::{Range, region_range};
 use proto::ferrite_feed::feeds_client::FeedsClient;
 use proto::ferrite_feed::{GetRawFeedRequest, ListRequest, RawFeedResponse, SetRawFeedRequest};
 use proto::ferrite_raft::JournaledRange;
@@ -187,10 +187,7 @@ async fn walk(
                 Ok(parts) => {
                     journaled.extend(parts.into_iter().filter_map(|part| clip(part, &range)));
                     stores.insert(leader.store_id, store);
-                    (rest, give_up) = (
-                        range.without(&Range::of_region(&region)).pop(),
-                        MonoTime::now() + RETRY_TIMEOUT,
-                    );
+                    (rest, give_up) = (range.without(&region_range(&region)).pop(), MonoTime::now() + RETRY_TIMEOUT);
                     continue;
                 }
                 Err(obstacle) => obstacle,

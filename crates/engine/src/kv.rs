@@ -7,7 +7,6 @@
 pub mod feed_state;
 pub mod journal;
 pub mod memory;
-mod range;
 mod tap;
 mod times;
 pub mod view;
@@ -19,12 +18,14 @@ use proto::metapb::{Peer, Region, RegionEpoch};
 
 pub use feed_state::FeedState;
 pub use memory::MemKv;
-pub use range::Range;
 pub use tap::{AppliedBatch, Observer, Tap};
 pub use times::{WriteStages, WriteTimes};
 pub use view::RegionView;
 
 use crate::{Cf, Cursor, Result as EngineResult};
+
+/// A range of region keys.
+pub type Range = base::KeyRange;
 
 /// The target of a request, according to the client.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -148,4 +149,9 @@ pub trait Kv: Send + Sync + 'static {
     /// Replicates `changes` as one entry, and replies once they are durable on a quorum and applied here. Every key must be in
     /// the region. Fails if the entry has not been proposed by `deadline`. `reply` can read [`WriteTimes::current`].
     fn write(&self, ctx: &Context, changes: Vec<Modify>, deadline: MonoTime, reply: Reply<()>);
+}
+
+/// Returns the keys of a region.
+pub fn region_range(region: &Region) -> Range {
+    Range::new(&region.start_key, &region.end_key)
 }

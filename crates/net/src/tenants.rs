@@ -30,7 +30,7 @@ use tokio::sync::watch;
 pub(crate) use self::caller::Identity;
 pub use self::caller::{Caller, FORWARDED, Tenant};
 pub use self::confirm::confirm_server;
-pub use self::key_set::{KeyRange, KeySet, keyspace_of, keyspace_ranges};
+pub use self::key_set::{KeySet, keyspace_of, keyspace_ranges};
 pub use self::regions::{Owner, RegionMask};
 pub use self::rights::{Rights, tidb_etcd_prefix};
 

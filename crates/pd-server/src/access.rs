@@ -2,7 +2,8 @@
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use net::tenants::{Caller, KeyRange, Rights};
+use base::KeyRange;
+use net::tenants::{Caller, Rights};
 use pd::gc::{GC_WORKER, GcStates, Scope};
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::ferrite_tenant::Access::{self, Read, Write};
@@ -142,7 +143,7 @@ fn has_keys(rights: &Rights, access: Access, key: &[u8], end: &[u8]) -> bool {
 }
 
 fn has_prefix(rights: &Rights, prefix: String) -> bool {
-    let KeyRange { start, end } = KeyRange::of_prefix(prefix);
+    let KeyRange { start, end } = KeyRange::prefix(prefix);
     rights.etcd_keys(Read).covers(&start, &end)
 }
 

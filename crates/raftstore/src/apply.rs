@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use base::{MonoTime, PeerId, RegionId, Ts};
 use bytes::Bytes;
-use engine::kv::{Error as KvError, FeedState, Modify, Range, Reply, WriteTimes, journal};
+use engine::kv::{Error as KvError, FeedState, Modify, Reply, WriteTimes, journal, region_range};
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
@@ -618,7 +618,7 @@ impl Applier {
         for cf in Cf::DATA {
             self.engine.delete_range(cf, &start, &end).map_err(failed)?;
         }
-        journal::clear(&*self.engine, &Range::of_region(region)).map_err(failed)?;
+        journal::clear(&*self.engine, &region_range(region)).map_err(failed)?;
         self.snapshots.load(key, &*self.engine)
     }
 

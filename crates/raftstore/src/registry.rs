@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use base::{PeerId, RegionId, StoreId};
 use bytes::Bytes;
 use engine::keys;
-use engine::kv::{Range, Tap, journal};
+use engine::kv::{Tap, journal, region_range};
 use parking_lot::{Mutex, MutexGuard};
 use proto::metapb::{Peer, Region, RegionEpoch};
 
@@ -133,7 +133,7 @@ fn reaches(epoch: RegionEpoch, wanted: RegionEpoch) -> bool {
 /// The engine keys of a region's journal and of its data.
 fn engine_ranges(region: &Region) -> [(Bytes, Bytes); 2] {
     let data = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
-    [journal::engine_range(&Range::of_region(region)), data]
+    [journal::engine_range(&region_range(region)), data]
 }
 
 fn has_engine_keys(region: &Region, start: &[u8], end: &[u8]) -> bool {

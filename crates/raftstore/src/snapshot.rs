@@ -37,7 +37,7 @@ use std::sync::Arc;
 
 use base::RegionId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use engine::kv::{FeedState, Range, journal};
+use engine::kv::{FeedState, journal, region_range};
 use engine::{Batch, Cf, Engine, Snapshot, keys};
 use prost::Message;
 use proto::ferrite_raft::snapshot_part::Part as WirePart;
@@ -155,7 +155,7 @@ impl Part {
 
 /// Passes the region's contents in `data` to `out`, one part at a time.
 pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Part) -> io::Result<()>) -> io::Result<()> {
-    let range = Range::of_region(region);
+    let range = region_range(region);
     let (mut chunks, mut bytes) = (0, 0);
     let mut give = |cf, pairs: &mut BytesMut| {
         let pairs = pairs.split().freeze();

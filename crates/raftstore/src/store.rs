@@ -10,7 +10,7 @@ pub mod repair;
 use std::sync::Arc;
 
 use base::{MonoTime, PeerId, RegionId, StoreId};
-use engine::kv::{Range, journal};
+use engine::kv::{journal, region_range};
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
@@ -634,7 +634,7 @@ impl Store {
                 let deleted = self.space.retry(Need::Urgent, || self.engine.delete_range(cf, &start, &end));
                 deleted.map_err(failed)?;
             }
-            let clear_journal = || journal::clear(&*self.engine, &Range::of_region(region));
+            let clear_journal = || journal::clear(&*self.engine, &region_range(region));
             self.space.retry(Need::Urgent, clear_journal).map_err(failed)?;
         }
         Ok(())

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base::{MonoTime, RegionId, Ts};
-use engine::kv::{self, FeedState, Range, RegionSnapshot, RegionView};
+use engine::kv::{self, FeedState, RegionSnapshot, RegionView, region_range};
 use engine::{Cf, Snapshot, keys, staging};
 use proto::cdcpb::event::{Event as Payload, Row};
 use proto::ferrite_raft::RangeEvent;
@@ -145,7 +145,7 @@ impl Hub {
             let reason = "the store has too many subscriptions";
             return Err(kv::Error::Busy { reason }.into());
         }
-        let (region, range) = (subscribed.region, Range::of_region(&leadership.region));
+        let (region, range) = (subscribed.region, region_range(&leadership.region));
         subscribed.range = (subscribed.range.intersection(&range)).ok_or(Error::Invalid("the range has no key of the region"))?;
         let (snapshot, scanned_index) = self.observe(&leadership)?;
         let range_rows = self.read_history(&*snapshot, &subscribed, self.streams[&stream].dialect)?;

@@ -1,34 +1,13 @@
 //! Sets of keys, and the keys of a keyspace.
 
+use base::KeyRange;
 use bytes::Bytes;
-
-/// The keys in `[start, end)`. An empty `end` is unbounded.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyRange {
-    pub start: Bytes,
-    pub end: Bytes,
-}
 
 /// A union of ranges. In all methods, an empty `end` is unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeySet {
     /// Ascending, not empty, and neither overlapping nor adjacent.
     ranges: Vec<KeyRange>,
-}
-
-impl KeyRange {
-    pub fn of_prefix(prefix: impl Into<Bytes>) -> KeyRange {
-        let start = prefix.into();
-        let end = base::codec::prefix_end(&start).unwrap_or_default().into();
-        KeyRange { start, end }
-    }
-
-    pub fn of_key(key: &[u8]) -> KeyRange {
-        KeyRange {
-            start: Bytes::copy_from_slice(key),
-            end: [key, &[0]].concat().into(),
-        }
-    }
 }
 
 impl KeySet {
@@ -54,16 +33,13 @@ impl KeySet {
 
     /// Returns the index of the first range that ends after `key`.
     pub(super) fn position(&self, key: &[u8]) -> usize {
-        self.ranges.partition_point(|range| !is_before(key, &range.end))
+        self.ranges.partition_point(|range| !range.ends_after(key))
     }
 }
 
 impl FromIterator<KeyRange> for KeySet {
     fn from_iter<I: IntoIterator<Item = KeyRange>>(given: I) -> KeySet {
-        let mut given: Vec<KeyRange> = given
-            .into_iter()
-            .filter(|range| is_before(&range.start, &range.end))
-            .collect();
+        let mut given: Vec<KeyRange> = given.into_iter().filter(|range| !range.is_empty()).collect();
         given.sort_by(|a, b| a.start.cmp(&b.start));
         let mut ranges: Vec<KeyRange> = Vec::new();
         for range in given {

@@ -11,12 +11,13 @@
 //! A granted key is in the same region in both. A request for any other key reaches a store, which denies it. That is better than
 //! an error from PD, which clients would retry.
 
+use base::KeyRange;
 use bytes::Bytes;
 use proto::errorpb;
 use proto::metapb::Region;
 
+use super::KeySet;
 use super::key_set::is_before;
-use super::{KeyRange, KeySet};
 
 /// Maps the real regions to those that one tenant sees. All keys are in the form of region boundaries.
 #[derive(Debug)]
@@ -36,7 +37,7 @@ impl RegionMask {
     /// A tenant without grants sees the first region in place of all.
     pub(super) fn new(granted: KeySet) -> RegionMask {
         if granted.ranges().is_empty() {
-            return RegionMask::new([KeyRange::of_key(b"")].into_iter().collect());
+            return RegionMask::new([KeyRange::key("")].into_iter().collect());
         }
         RegionMask { granted }
     }
@@ -82,7 +83,7 @@ impl RegionMask {
         (first..ranges.len()).take_while(is_reached).map(move |at| {
             let granted = &ranges[at];
             if !is_before(&granted.start, end) {
-                return KeyRange::of_key(&granted.start);
+                return KeyRange::key(granted.start.clone());
             }
             let ends_earlier = !end.is_empty() && is_before(end, &granted.end);
             KeyRange {

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use base::KeyRange;
 use base::codec::encode_bytes;
 use bytes::Bytes;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Access, Grant, Policy};
 
-use super::{KeyRange, KeySet, RegionMask, grants_of, keyspace_ranges};
+use super::{KeySet, RegionMask, grants_of, keyspace_ranges};
 
 /// The etcd keys that every tenant may read. Go clients poll the GC safe point and look for PD's microservices, and TiDB loads
 /// the costs of its request units.
@@ -106,22 +107,22 @@ impl Granted {
                 Scope::Keyspace(id) => {
                     keys.extend(keyspace_ranges(*id));
                     region_keys.extend(keyspace_ranges(*id).iter().map(encoded));
-                    etcd_keys.push(KeyRange::of_prefix(tidb_etcd_prefix(*id)));
+                    etcd_keys.push(KeyRange::prefix(tidb_etcd_prefix(*id)));
                     if access == Access::Read {
-                        etcd_keys.push(KeyRange::of_prefix(format!("resource_group/keyspace/settings/{id}/")));
+                        etcd_keys.push(KeyRange::prefix(format!("resource_group/keyspace/settings/{id}/")));
                     }
                 }
                 Scope::Prefix(prefix) => {
-                    let range = KeyRange::of_prefix(prefix.clone());
+                    let range = KeyRange::prefix(prefix.clone());
                     // On API V1, region boundaries are raw keys or encoded transactional keys.
                     region_keys.extend([range.clone(), encoded(&range)]);
                     keys.push(range);
                 }
-                Scope::EtcdPrefix(prefix) => etcd_keys.push(KeyRange::of_prefix(prefix.clone())),
+                Scope::EtcdPrefix(prefix) => etcd_keys.push(KeyRange::prefix(prefix.clone())),
             }
         }
         if access == Access::Read && !grants.is_empty() {
-            etcd_keys.extend(COMMON_ETCD_PREFIXES.map(KeyRange::of_prefix));
+            etcd_keys.extend(COMMON_ETCD_PREFIXES.map(KeyRange::prefix));
         }
         Granted {
             keys: keys.into_iter().collect(),

@@ -1,6 +1,7 @@
 //! Key sets and region masks against a model, the registry's states, and what the listener lets tenants do.
 
 use axum::http::{HeaderMap, Request, StatusCode, Version};
+use base::KeyRange;
 use bytes::Bytes;
 use futures::FutureExt;
 use proto::ferrite_tenant::Access;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::{Stream, stream};
-use pd::etcd::{Changes, EtcdRequest, EtcdResponse, KeyRange, Watch};
+use pd::etcd::{Changes, EtcdRange, EtcdRequest, EtcdResponse, Watch};
 use pd::{Error, Handle, Reply, Request};
 use proto::etcdserverpb::*;
 use proto::ferrite_pd::etcd_command::Kind;
@@ -86,7 +86,7 @@ pub async fn watch(
         handle: handle.clone(),
         watch: Watch {
             id: next_watch_id(),
-            range: KeyRange::new(key, range_end),
+            range: EtcdRange::new(key, range_end),
             from,
             puts: true,
             deletes: true,

@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use net::tenants::Caller;
-use pd::etcd::{EtcdRequest, EtcdResponse, KeyRange, Watch as StoreWatch};
+use pd::etcd::{EtcdRange, EtcdRequest, EtcdResponse, Watch as StoreWatch};
 use pd::{Handle, Reply, Request};
 use proto::etcdserverpb::watch_create_request::FilterType;
 use proto::etcdserverpb::watch_request::RequestUnion;
@@ -186,7 +186,7 @@ impl Session {
         } else {
             create.key.clone()
         };
-        let range = KeyRange::new(&key, &create.range_end);
+        let range = EtcdRange::new(&key, &create.range_end);
         let denial = crate::access::check(&self.caller, &create).err();
         let rejected = match create.watch_id {
             _ if denial.is_some() => denial.as_ref().map(Status::message),

@@ -41,15 +41,12 @@ impl Regions {
         };
         let mask = tenant.rights.regions();
         // Merging first bounds the work for overlapping ranges.
-        let requested = ranges
-            .into_iter()
-            .map(|KeyRange { start, end }| net::tenants::KeyRange { start, end });
-        let requested: KeySet = requested.collect();
+        let requested: KeySet = ranges.into_iter().collect();
         let real = requested
             .ranges()
             .iter()
             .flat_map(|range| mask.real_ranges(&range.start, &range.end));
-        let real: Vec<KeyRange> = real.collect::<KeySet>().ranges().iter().map(to_pd_range).collect();
+        let real = real.collect::<KeySet>().ranges().to_vec();
         let found = if real.is_empty() {
             Vec::new()
         } else {
@@ -114,11 +111,4 @@ impl Regions {
 fn masked(mask: &RegionMask, real: &Info) -> Option<Info> {
     let mut info = RegionInfo::clone(real);
     mask.apply(&mut info.region).then(|| Arc::new(info))
-}
-
-fn to_pd_range(range: &net::tenants::KeyRange) -> KeyRange {
-    KeyRange {
-        start: range.start.clone(),
-        end: range.end.clone(),
-    }
 }

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+pub use base::KeyRange;
 use base::{RegionId, StoreId};
 use bytes::Bytes;
 use proto::metapb::{Peer, Region, RegionEpoch};
@@ -73,13 +74,6 @@ pub enum Lookup {
     /// The region before the one that holds the key, if they are adjacent.
     Previous(Bytes),
     Id(RegionId),
-}
-
-/// A key range `[start, end)` in region keys; an empty `end` means no end.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyRange {
-    pub start: Bytes,
-    pub end: Bytes,
 }
 
 impl RegionInfo {

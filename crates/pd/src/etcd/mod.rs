@@ -26,7 +26,7 @@ mod txn;
 mod watchers;
 
 pub use deadlines::Deadlines;
-pub use range::KeyRange;
+pub use range::EtcdRange;
 pub use state::{Etcd, Lease};
 pub use txn::check;
 pub use watchers::{Watch, Watchers};

@@ -10,17 +10,17 @@ use proto::mvccpb::KeyValue;
 
 use super::header;
 
-/// One key, `[start, end)`, or all keys from `start` on.
+/// One key, `[start, end)`, or all keys from `start` on. Unlike in a [`base::KeyRange`], an empty end means one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyRange {
+pub struct EtcdRange {
     start: Bytes,
     end: Bound<Bytes>,
 }
 
-impl KeyRange {
+impl EtcdRange {
     /// Decodes the wire form: an empty `end` means one key, and a single zero byte means all keys from `key` on.
-    pub fn new(key: &Bytes, end: &Bytes) -> KeyRange {
-        KeyRange {
+    pub fn new(key: &Bytes, end: &Bytes) -> EtcdRange {
+        EtcdRange {
             start: key.clone(),
             end: match &end[..] {
                 [] => Bound::Included(key.clone()),
@@ -30,8 +30,8 @@ impl KeyRange {
         }
     }
 
-    pub fn all() -> KeyRange {
-        KeyRange {
+    pub fn all() -> EtcdRange {
+        EtcdRange {
             start: Bytes::new(),
             end: Bound::Unbounded,
         }
@@ -46,7 +46,7 @@ impl KeyRange {
         std::ops::RangeBounds::<[u8]>::contains(&self.bounds(), key)
     }
 
-    /// Returns the bounds. Check [`KeyRange::is_empty`] first: `BTreeMap::range` panics on reversed bounds.
+    /// Returns the bounds. Check [`EtcdRange::is_empty`] first: `BTreeMap::range` panics on reversed bounds.
     pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
         (Bound::Included(&self.start), self.end.as_ref().map(|key| &key[..]))
     }

@@ -12,7 +12,7 @@ use proto::mvccpb::{Event, KeyValue, event::EventType};
 use super::range::answer;
 use super::store::{NEWEST, Store, weight};
 use super::txn::check_key;
-use super::{Changes, Error, EtcdResponse, KeyRange, LIVE_BYTES_MAX, OVERHEAD, TTL_MAX, TTL_MIN, Watch, header};
+use super::{Changes, Error, EtcdRange, EtcdResponse, LIVE_BYTES_MAX, OVERHEAD, TTL_MAX, TTL_MIN, Watch, header};
 
 /// A watch response ends at the first revision boundary after this many bytes of keys and values.
 const EVENT_BYTES: usize = 1 << 20;
@@ -129,7 +129,7 @@ impl Etcd {
     }
 
     pub(super) fn delete_range(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
-        let gone = self.store.delete(&KeyRange::new(&delete.key, &delete.range_end));
+        let gone = self.store.delete(&EtcdRange::new(&delete.key, &delete.range_end));
         gone.iter().for_each(|pair| self.detach(pair));
         let previous = gone.iter().filter(|_| delete.prev_kv);
         DeleteRangeResponse {
@@ -161,7 +161,7 @@ impl Etcd {
     fn revoke(&mut self, id: i64) -> Result<LeaseRevokeResponse, Error> {
         let lease = self.leases.remove(&id).ok_or(Error::LeaseNotFound)?;
         for key in &lease.keys {
-            self.store.delete(&KeyRange::new(key, &Bytes::new()));
+            self.store.delete(&EtcdRange::new(key, &Bytes::new()));
         }
         Ok(LeaseRevokeResponse {
             header: header(self.store.revision_now()),
@@ -182,7 +182,7 @@ impl Etcd {
     /// Returns the pairs in the range, in key order.
     pub(super) fn pairs(&self, request: &RangeRequest) -> impl Iterator<Item = &Arc<KeyValue>> + use<'_> {
         let at = if request.revision > 0 { request.revision } else { NEWEST };
-        self.store.pairs(&KeyRange::new(&request.key, &request.range_end), at)
+        self.store.pairs(&EtcdRange::new(&request.key, &request.range_end), at)
     }
 
     /// Returns the changes to report to a watcher, if there are any.
@@ -234,7 +234,7 @@ impl Etcd {
         let store = Store::new(record.revision, record.compacted, record.versions);
         let lease = |LeaseGrantRequest { id, ttl }| (id, Lease { ttl, ..Lease::default() });
         let mut leases: BTreeMap<i64, Lease> = record.leases.into_iter().map(lease).collect();
-        for pair in store.pairs(&KeyRange::all(), NEWEST) {
+        for pair in store.pairs(&EtcdRange::all(), NEWEST) {
             if let Some(lease) = leases.get_mut(&pair.lease) {
                 lease.keys.insert(pair.key.clone());
             }

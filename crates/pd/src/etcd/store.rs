@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
 
-use super::{Error, KeyRange, OVERHEAD, PAST_BYTES_MAX};
+use super::{Error, EtcdRange, OVERHEAD, PAST_BYTES_MAX};
 
 /// Selects the newest version of each key, including the writes of the current command.
 pub const NEWEST: i64 = i64::MAX;
@@ -121,12 +121,12 @@ impl Store {
     }
 
     /// Returns the pairs of a range, in key order.
-    pub fn pairs(&self, range: &KeyRange, revision: i64) -> impl Iterator<Item = &Arc<KeyValue>> + use<'_> {
+    pub fn pairs(&self, range: &EtcdRange, revision: i64) -> impl Iterator<Item = &Arc<KeyValue>> + use<'_> {
         self.histories(range).filter_map(move |versions| seen_at(versions, revision))
     }
 
     /// Returns the versions of each key in a range, in key order. This includes deleted keys, which a scan must also visit.
-    pub fn histories(&self, range: &KeyRange) -> impl Iterator<Item = &Vec<Arc<KeyValue>>> + use<'_> {
+    pub fn histories(&self, range: &EtcdRange) -> impl Iterator<Item = &Vec<Arc<KeyValue>>> + use<'_> {
         let keys = (!range.is_empty()).then(|| self.keys.range::<[u8], _>(range.bounds()));
         keys.into_iter().flatten().map(|(_, versions)| versions)
     }
@@ -151,7 +151,7 @@ impl Store {
     }
 
     /// Deletes a range, and returns the deleted pairs.
-    pub fn delete(&mut self, range: &KeyRange) -> Vec<Arc<KeyValue>> {
+    pub fn delete(&mut self, range: &EtcdRange) -> Vec<Arc<KeyValue>> {
         let gone: Vec<_> = self.pairs(range, NEWEST).cloned().collect();
         for pair in &gone {
             self.add(KeyValue {

@@ -266,7 +266,7 @@ fn compare_all(etcd: &Etcd, model: &Model) {
 fn watch(from: i64) -> Watch {
     Watch {
         id: 1,
-        range: KeyRange::all(),
+        range: EtcdRange::all(),
         from,
         puts: true,
         deletes: true,
@@ -463,7 +463,7 @@ fn a_transaction_looks_at_a_bounded_number_of_keys() {
 fn a_watch_completes_once_on_a_matching_change() {
     let (mut etcd, mut watchers) = (Etcd::default(), Watchers::default());
     let of_a = Watch {
-        range: KeyRange::new(&name(0), &Bytes::new()),
+        range: EtcdRange::new(&name(0), &Bytes::new()),
         deletes: false,
         ..watch(2)
     };

@@ -18,7 +18,7 @@ use proto::mvccpb::KeyValue;
 
 use super::state::put_weight;
 use super::store::{NEWEST, weight};
-use super::{Error, Etcd, KeyRange, OPS_MAX, OVERHEAD, REQUEST_BYTES_MAX, header};
+use super::{Error, Etcd, EtcdRange, OPS_MAX, OVERHEAD, REQUEST_BYTES_MAX, header};
 
 /// The limit on the bytes that a transaction reads. Its response is one message, and building it blocks other requests.
 const READ_BYTES_MAX: usize = 64 << 20;
@@ -80,7 +80,7 @@ fn check_duplicate_keys(ops: &[RequestOp]) -> Result<(), Error> {
     for op in ops {
         match &op.request {
             Some(Op::RequestPut(put)) if !puts.insert(&put.key) => return Err(Error::DuplicateKey),
-            Some(Op::RequestDeleteRange(delete)) => deletes.push(KeyRange::new(&delete.key, &delete.range_end)),
+            Some(Op::RequestDeleteRange(delete)) => deletes.push(EtcdRange::new(&delete.key, &delete.range_end)),
             _ => {}
         }
     }
@@ -109,7 +109,7 @@ impl Etcd {
 
     /// Rejects ranges that together contain too many keys.
     fn check_ranges<'a>(&self, ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result<(), Error> {
-        let keys = ranges.flat_map(|(key, end)| self.store.histories(&KeyRange::new(key, end)));
+        let keys = ranges.flat_map(|(key, end)| self.store.histories(&EtcdRange::new(key, end)));
         if keys.take(KEYS_MAX + 1).count() > KEYS_MAX {
             Err(Error::TooLarge)
         } else {
@@ -118,7 +118,7 @@ impl Etcd {
     }
 
     fn holds(&self, compare: &Compare) -> bool {
-        let range = KeyRange::new(&compare.key, &compare.range_end);
+        let range = EtcdRange::new(&compare.key, &compare.range_end);
         let mut pairs = self.store.pairs(&range, NEWEST).peekable();
         if pairs.peek().is_none() {
             // A value comparison on a missing key always fails, even for "not equal".

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Changes, Error, Etcd, EtcdResponse, KeyRange};
+use super::{Changes, Error, Etcd, EtcdRange, EtcdResponse};
 
 /// The most pending watches. Each one examines every change.
 pub const WATCHERS_MAX: usize = 10_000;
@@ -15,7 +15,7 @@ pub const WATCHERS_MAX: usize = 10_000;
 pub struct Watch {
     /// The id for [`EtcdRequest::Flush`](super::EtcdRequest::Flush). It must be unique among pending watches.
     pub id: u64,
-    pub range: KeyRange,
+    pub range: EtcdRange,
     /// The first revision to report.
     pub from: i64,
     pub puts: bool,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use base::{RegionId, Ts};
 use bytes::Bytes;
-use engine::kv::{AppliedBatch, Error as KvError, FeedState, Modify, Range, feed_state, journal};
+use engine::kv::{AppliedBatch, Error as KvError, FeedState, Modify, Range, feed_state, journal, region_range};
 use engine::staging::Loaded;
 use engine::{Batch, Cf};
 use proto::ferrite_raft::range_event::Kind;
@@ -161,10 +161,10 @@ impl Applier {
             return;
         }
         for child in created {
-            let state = self.feed_state.clipped(&Range::of_region(child));
+            let state = self.feed_state.clipped(&region_range(child));
             state.write(RegionId(child.id), &mut self.batch);
         }
-        self.change_feed_state(|state| *state = state.clipped(&Range::of_region(kept)));
+        self.change_feed_state(|state| *state = state.clipped(&region_range(kept)));
     }
 
     /// Moves the state of a merge source to this region, in the batch.
@@ -206,7 +206,7 @@ impl Applier {
     }
 
     fn clip(&self, start: &Bytes, end: &Bytes) -> Option<Range> {
-        Range::new(start, end).intersection(&Range::of_region(&self.region))
+        Range::new(start, end).intersection(&region_range(&self.region))
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use base::codec;
 use bytes::Bytes;
-use engine::kv::{Range, journal};
+use engine::kv::{journal, region_range};
 use engine::{Cf, Engine, keys};
 use proto::metapb::Region;
 
@@ -74,7 +74,7 @@ impl Weight {
 /// Scans a region. This is slow, so call it from a background thread.
 pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine::Result<Measured> {
     let data = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
-    let journal = (journal::CF, journal::engine_range(&Range::of_region(region)));
+    let journal = (journal::CF, journal::engine_range(&region_range(region)));
     let snapshot = engine.snapshot();
     let mut samples: BTreeMap<Bytes, Weight> = BTreeMap::new();
     let mut total = Weight::default();

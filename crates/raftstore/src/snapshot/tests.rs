@@ -187,9 +187,14 @@ fn the_journal_and_the_feed_state_move_with_their_region() {
         batch.put(journal::CF, key, value);
     }
     let (mut own, mut of_store) = (FeedState::default(), FeedState::default());
-    own.enable_journal(&Range::of_region(&region()), base::Ts(1));
+    own.enable_journal(&region_range(&region()), base::Ts(1));
     own.write(KEY.region, &mut batch);
-    of_store.record(feed_state::event(Kind::Delete, false, &Range::default(), base::Ts(3)));
+    of_store.record(feed_state::event(
+        Kind::Delete,
+        false,
+        &base::KeyRange::default(),
+        base::Ts(3),
+    ));
     of_store.write(feed_state::STORE, &mut batch);
     source.write(batch).expect("memory takes it");
 
@@ -200,7 +205,7 @@ fn the_journal_and_the_feed_state_move_with_their_region() {
     load_parts(KEY, &region(), &target, &mut || read_part(&mut input)).expect("load");
     let has = |key| target.get(journal::CF, &entry(key).0).expect("memory reads").is_some();
     assert!(has("k1") && !has("outside"));
-    own.absorb(of_store.clipped(&Range::of_region(&region())));
+    own.absorb(of_store.clipped(&region_range(&region())));
     assert_eq!(FeedState::read(&*target.snapshot(), KEY.region).expect("memory reads"), own);
 }
 

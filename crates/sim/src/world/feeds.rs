@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use base::{RegionId, Ts};
-use engine::kv::{self, Range};
+use engine::kv::{self, Range, region_range};
 use proto::cdcpb::change_data_request::{KvApi, Request, Resolve};
 use proto::cdcpb::event::{Event as Payload, LogType};
 use proto::cdcpb::{self, ChangeDataEvent, ChangeDataRequest, Extensions, ResolvedTs};
@@ -235,7 +235,7 @@ impl World {
             let (store, region) = consumer.rng.pick(&leaders).clone();
             let range = span
                 .range
-                .intersection(&Range::of_region(&region))
+                .intersection(&region_range(&region))
                 .expect("the region has the span's start");
             let rest = span.range.without(&range).into_iter();
             consumer.spans.extend(rest.map(|range| Span { range, ..span.clone() }));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{RegionId, Ts};
-use engine::kv::{self, Range};
+use engine::kv::{self, region_range};
 use feed::{Check, Event, Limits, Target, Verdict};
 use futures::StreamExt;
 use futures::future::join_all;
@@ -38,7 +38,7 @@ impl InFlight {
     fn confirmed(&self, region: &Region) -> Check {
         let stamps = self.stamps.iter().filter(|(of, _)| of.0 == region.id || !of.is_some());
         let raw = stamps.map(|(_, below)| *below).fold(self.now, Ts::min);
-        let range = Range::of_region(region);
+        let range = region_range(region);
         let first = self.commits.partition_point(|(key, _)| *key.encoded() < range.start);
         let commits = self.commits[first..]
             .iter()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base::{Ts, codec};
 use bytes::Bytes;
-use engine::kv::{self, FeedState, Range, journal};
+use engine::kv::{self, FeedState, Range, journal, region_range};
 use engine::{Batch, Engine};
 use proto::ferrite_raft::{JournaledRange, SetJournal};
 use tokio::sync::oneshot;
@@ -29,14 +29,14 @@ impl Feeds {
     pub async fn set_raw_feed(&self, call: &Call, range: &Range, enable: bool) -> Result<Vec<JournaledRange>, kv::Error> {
         let _latch = self.parts.raw.latch_region(call).await.ok_or(kv::Error::StaleCommand)?;
         let snapshot = call::snapshot(&*self.parts.kv, call, runtime::now()).await?;
-        if let Some(range) = range.intersection(&Range::of_region(snapshot.region())) {
+        if let Some(range) = range.intersection(&region_range(snapshot.region())) {
             let state = self.parts.tap.journal_of(call.ctx.region).unwrap_or_default();
             let is_done = if enable {
                 state.journaled_since(&range).is_some()
             } else {
                 !state.journals_part_of(&range)
             };
-            if !is_done && state.journaled().len() >= RANGES_MAX && range != Range::of_region(snapshot.region()) {
+            if !is_done && state.journaled().len() >= RANGES_MAX && range != region_range(snapshot.region()) {
                 let reason = "the region has too many raw feed ranges; split it, or change it as a whole";
                 return Err(kv::Error::Busy { reason });
             }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use base::{ClusterId, RegionId, Ts};
-use engine::kv::{self, Range};
+use engine::kv::{self, region_range};
 use feed::{Dialect, Error, Event, Leadership, Outbox, Registration, StreamId};
 use proto::cdcpb::ChangeDataRequest;
 use proto::cdcpb::change_data_request::Request;
@@ -63,7 +63,7 @@ impl Feeds {
         // A deposed leader sends no resolved timestamp, so local knowledge suffices and the region can stay hibernated. But only a
         // confirmed leader may conclude that a raw range has not opted in.
         let is_journaled = |known: &Leadership| {
-            let range = registration.range.intersection(&Range::of_region(&known.region));
+            let range = registration.range.intersection(&region_range(&known.region));
             let journal = self.parts.tap.journal_of(region).zip(range);
             journal.is_some_and(|(state, range)| state.journaled_since(&range).is_some())
         };

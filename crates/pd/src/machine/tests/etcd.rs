@@ -5,7 +5,7 @@ use proto::ferrite_pd::EtcdCommand;
 use proto::ferrite_pd::etcd_command::Kind;
 
 use super::*;
-use crate::etcd::{EtcdRequest, EtcdResponse, KeyRange, Watch};
+use crate::etcd::{EtcdRange, EtcdRequest, EtcdResponse, Watch};
 
 fn ask(bench: &mut Bench, ask: EtcdRequest) -> EtcdResponse {
     match bench.must_ask(Request::Etcd(ask)) {
@@ -137,7 +137,7 @@ fn a_follower_serves_serializable_reads_and_watches() {
     assert!(bench.ask(Request::Etcd(all(true))).is_ok());
     let watch = Watch {
         id: 1,
-        range: KeyRange::all(),
+        range: EtcdRange::all(),
         from: 3,
         puts: true,
         deletes: true,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use base::{RegionId, Ts, WallTime, codec};
 use bytes::Bytes;
-use engine::kv::{FeedState, Range, RegionSnapshot, RegionView, feed_state, journal};
+use engine::kv::{FeedState, Range, RegionSnapshot, RegionView, feed_state, journal, region_range};
 use engine::{Cf, Snapshot};
 use proto::cdcpb::event::Row;
 use proto::cdcpb::event::row::OpType;
@@ -231,7 +231,7 @@ impl World {
             let Some(leader) = self.leader_snapshot(store, peer.region()) else {
                 return Ts(1);
             };
-            let all = [false, true].map(|is_raw| leader.timestamps(&Range::of_region(peer.region()), is_raw));
+            let all = [false, true].map(|is_raw| leader.timestamps(&region_range(peer.region()), is_raw));
             newest = all
                 .iter()
                 .flat_map(Timestamps::values)
