@@ -1,8 +1,10 @@
 //! [`Hub`]: the state machine of a store's feeds. It owns the streams, their subscriptions and the observed regions.
 //!
 //! `subscribe` starts and ends subscriptions, `deliver` sends them the applied batches, and `resolve` their resolved timestamps.
+//! `invariants` checks the state after each step.
 
 mod deliver;
+mod invariants;
 mod resolve;
 mod subscribe;
 #[cfg(test)]
@@ -236,6 +238,7 @@ impl Hub {
             self.on_event(now, event, &mut fx);
         }
         self.maybe_start_round(now, &mut fx);
+        self.check_invariants(&fx);
         metrics::STREAMS.set(self.streams.len() as i64);
         metrics::SUBSCRIPTIONS.set(self.subscriptions.len() as i64);
         metrics::MEMORY.set(self.parts.quota.used() as i64);

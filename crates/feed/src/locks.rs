@@ -100,6 +100,15 @@ impl Locks {
         }
     }
 
+    pub fn count_by_key(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Visits each transaction, as [`Locks::resolve`] does.
+    pub fn count_by_txn(&self) -> usize {
+        self.txns.values().map(|txn| txn.locks).sum()
+    }
+
     pub fn has_any_in(&self, range: &Range) -> bool {
         self.keys_in(range).next().is_some()
     }

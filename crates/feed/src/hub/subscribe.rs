@@ -18,7 +18,7 @@ use super::{
 use crate::locks::Locks;
 use crate::{Chunk, Dialect, Error, Outbox, Registration, Scan, metrics, rows};
 
-const SUBSCRIPTIONS_MAX: usize = 200_000;
+pub(super) const SUBSCRIPTIONS_MAX: usize = 200_000;
 
 impl Hub {
     pub(super) fn on_opened(&mut self, id: StreamId, client: String, dialect: Dialect, outbox: Arc<Outbox>) {
