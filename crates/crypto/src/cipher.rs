@@ -7,6 +7,7 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
 
+use crate::invariants::UnusedPositions;
 use crate::{Error, Result};
 
 /// The authentication tag that follows each sealed unit.
@@ -85,6 +86,7 @@ impl Header {
 pub struct Cipher {
     header: Header,
     key: LessSafeKey,
+    pub(crate) unused: UnusedPositions,
 }
 
 impl Cipher {
@@ -93,7 +95,8 @@ impl Cipher {
         let info: [&[u8]; 2] = [b"ferrite cipher 1", &[purpose as u8]];
         let expanded = extracted.expand(&info, &AES_256_GCM).expect("HKDF yields 32 bytes");
         let key = LessSafeKey::new(UnboundKey::from(expanded));
-        Cipher { header, key }
+        let unused = UnusedPositions::all();
+        Cipher { header, key, unused }
     }
 
     pub fn header(&self) -> Header {
@@ -102,8 +105,15 @@ impl Cipher {
 
     /// Encrypts `buffer[start..]` in place, and appends the tag, which also covers `context`.
     ///
-    /// The `position` is the nonce. Sealing twice at the same one reveals both plain texts.
+    /// The `position` is the nonce. Sealing twice at the same one would reveal both plain texts, so this panics unless the
+    /// cipher is that of a new file and its positions ascend.
     pub fn seal(&self, position: u64, context: &[u8], buffer: &mut Vec<u8>, start: usize) {
+        self.unused.claim(position);
+        self.seal_claimed(position, context, buffer, start);
+    }
+
+    /// As [`Cipher::seal`], for concurrent writers, which claim their positions in order and then seal in any order.
+    pub(crate) fn seal_claimed(&self, position: u64, context: &[u8], buffer: &mut Vec<u8>, start: usize) {
         let tag = (self.key).seal_in_place_separate_tag(nonce(position), Aad::from(context), &mut buffer[start..]);
         buffer.extend_from_slice(tag.expect("a unit is far below GCM's limit of 64 GiB").as_ref());
     }

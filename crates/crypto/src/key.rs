@@ -9,6 +9,7 @@ use base::WallTime;
 use parking_lot::Mutex;
 
 use crate::cipher::{Secret, random, random_secret};
+use crate::invariants::UnusedPositions;
 use crate::{Cipher, Error, Header, KeyId, Purpose, Result, TAG_BYTES};
 
 /// What [`Key::seal`] adds to the plain text.
@@ -47,7 +48,8 @@ impl Key {
 
     /// Returns the cipher for a new file, unless data stays plain. The file must store its [header](Cipher::header).
     pub fn new_file(&self, purpose: Purpose) -> Option<Cipher> {
-        self.0.as_ref()?.cipher(Header::with_new_salt(self.id()), purpose)
+        let secret = self.0.as_ref()?.secret.as_ref()?;
+        Some(Cipher::derive(secret, Header::with_new_salt(self.id()), purpose))
     }
 
     /// Returns a record with the concatenation of `parts`, unless data stays plain.
@@ -65,7 +67,7 @@ impl Key {
         record.extend(position.to_le_bytes());
         let start = record.len();
         parts.iter().for_each(|part| record.extend_from_slice(part));
-        cipher.seal(position.into(), context, &mut record, start);
+        cipher.seal_claimed(position.into(), context, &mut record, start);
         Some(record)
     }
 }
@@ -102,8 +104,11 @@ impl DataKey {
         if self.secret.is_some() { self.id } else { KeyId::PLAIN }
     }
 
-    pub fn cipher(&self, header: Header, purpose: Purpose) -> Option<Cipher> {
-        Some(Cipher::derive(self.secret.as_ref()?, header, purpose))
+    /// Returns the cipher of stored data. It must not seal.
+    pub fn reading_cipher(&self, header: Header, purpose: Purpose) -> Option<Cipher> {
+        let mut cipher = Cipher::derive(self.secret.as_ref()?, header, purpose);
+        cipher.unused = UnusedPositions::none();
+        Some(cipher)
     }
 
     /// `rest` is the record without its `header`.
@@ -113,7 +118,7 @@ impl DataKey {
         let cipher = match cached.filter(|(of, cipher)| (*of, cipher.header()) == (purpose, header)) {
             Some((_, cipher)) => cipher,
             None => {
-                let cipher = Arc::new(self.cipher(header, purpose).ok_or(Error::Forged)?);
+                let cipher = Arc::new(self.reading_cipher(header, purpose).ok_or(Error::Forged)?);
                 *self.reading.lock() = Some((purpose, cipher.clone()));
                 cipher
             }
@@ -130,9 +135,11 @@ impl DataKey {
         if let Some((_, cipher, next)) = writing.iter_mut().find(|(of, ..)| *of == purpose)
             && let Some(end) = next.checked_add(step)
         {
+            cipher.unused.claim((*next).into());
             return Some((cipher.clone(), std::mem::replace(next, end)));
         }
         let cipher = Arc::new(Cipher::derive(secret, Header::with_new_salt(self.id), purpose));
+        cipher.unused.claim(0);
         writing.retain(|(of, ..)| *of != purpose);
         writing.push((purpose, cipher.clone(), step));
         Some((cipher, 0))

@@ -24,7 +24,7 @@ use parking_lot::{Mutex, RwLock};
 
 pub use self::file::KEYS_FILE;
 use crate::key::DataKey;
-use crate::{Cipher, Error, Header, Key, KeyId, KeyReport, MasterKey, MasterKeys, Purpose, Report, Result, Usage};
+use crate::{Cipher, Error, Header, Key, KeyId, KeyReport, MasterKey, MasterKeys, Purpose, Report, Result, Usage, invariants};
 
 /// The data keys of a store or a PD member. Clones share them. The default is a directory without encryption.
 #[derive(Clone, Default)]
@@ -134,7 +134,7 @@ impl Keyring {
     /// Returns the cipher of a file that stores `header`.
     pub fn open_file(&self, header: Header, purpose: Purpose) -> Result<Cipher> {
         let key = self.get(header.key)?.0;
-        key.and_then(|key| key.cipher(header, purpose)).ok_or(Error::Forged)
+        key.and_then(|key| key.reading_cipher(header, purpose)).ok_or(Error::Forged)
     }
 
     /// Returns the plain text of a record from [`Key::seal`].
@@ -206,6 +206,7 @@ impl Keyring {
         sync()?;
         let mut keys = shared.keys.read().clone();
         keys.retain(|key| unused.iter().all(|(id, _)| *id != key.id));
+        invariants::check_keys_retired(&shared.keys.read(), &keys, &usage);
         file::write(&shared.dir, master, &keys)?;
         *shared.keys.write() = keys;
         for (_, key) in unused.into_iter().filter(|(_, id)| *id != current) {
@@ -270,6 +271,7 @@ impl Keyring {
         let mut keys = shared.keys.read().clone();
         let key = DataKey::generate(encrypts, now, &keys);
         keys.push(key.clone());
+        invariants::check_key_added(&shared.keys.read(), &keys);
         file::write(&shared.dir, &master, &keys)?;
         tracing::info!(dir = %shared.dir.display(), key = %key.usage_id(), master_key = %master.id(), "new data key");
         (*held, *shared.keys.write()) = (Some(master), keys);

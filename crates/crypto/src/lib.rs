@@ -22,6 +22,7 @@
 mod cipher;
 mod config;
 mod error;
+mod invariants;
 mod key;
 mod keyring;
 mod master;
