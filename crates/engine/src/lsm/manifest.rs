@@ -208,7 +208,13 @@ pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<(Version, Op
                 level => Position::of_level(level as u8),
             };
             let extent = |record: ExtentRecord| ssts[&record.sst].narrow(&Span::new(&record.start, &record.end));
-            family.insert(position, run.extents.into_iter().map(extent));
+            let mut extents: Vec<_> = run.extents.into_iter().map(extent).collect();
+            extents.sort_by(|a, b| a.span.start.cmp(&b.span.start));
+            if family.run(position).is_some() || !Run::is_ordered(&extents) {
+                let what = format!("lists overlapping SSTs in level {} of {}", position.level, cf.name());
+                return Err(corrupt(&dir.join(FILE), &what));
+            }
+            family.insert(position, extents);
         }
     }
     // After a crash the manifest's rename may be only in the page cache, and the previous manifest needs other files.

@@ -90,6 +90,11 @@ impl Run {
         Run::join(&self.chunks[..first], extents, &self.chunks[end..])
     }
 
+    /// Returns true if the extents are sorted and disjoint.
+    pub fn is_ordered<'a>(extents: impl IntoIterator<Item = &'a Extent>) -> bool {
+        extents.into_iter().is_sorted_by(|a, b| a.span.end <= b.span.start)
+    }
+
     pub fn count(&self) -> usize {
         let last = &self.chunks[self.chunks.len() - 1];
         last.first + last.extents.len()
@@ -160,10 +165,7 @@ impl Run {
     }
 
     fn join(before: &[Chunk], extents: Vec<Extent>, after: &[Chunk]) -> Option<Run> {
-        assert!(
-            extents.windows(2).all(|pair| pair[0].span.end <= pair[1].span.start),
-            "the extents of a run must be sorted and disjoint"
-        );
+        assert!(Run::is_ordered(&extents), "the extents of a run must be sorted and disjoint");
         let (mut chunks, mut rest) = (before.to_vec(), extents.into_iter());
         for parts in (1..=rest.len().div_ceil(CHUNK_EXTENTS_MAX)).rev() {
             let count = rest.len() / parts;

@@ -2,6 +2,8 @@
 //!
 //! Each column family is a stack of sorted runs, newest first: any number in level 0, and at most one in each deeper level.
 
+mod invariants;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
@@ -35,15 +37,6 @@ impl IndexMut<Cf> for Version {
 }
 
 impl Version {
-    /// Panics unless this version may replace `previous`. A lower `flushed` would replay batches twice after a crash, and a
-    /// lower `generation` would make stale rows in the row cache valid again.
-    pub fn assert_follows(&self, previous: &Version) {
-        for (new, old) in self.0.iter().zip(&previous.0) {
-            assert!(new.flushed >= old.flushed, "the flushed sequence number must not decrease");
-            assert!(new.generation >= old.generation, "the generation must not decrease");
-        }
-    }
-
     /// The largest number of level 0 runs in any column family.
     pub fn level0_runs_max(&self) -> usize {
         self.0.iter().map(|family| family.level0().count()).max().unwrap_or(0)

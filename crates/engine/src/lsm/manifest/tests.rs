@@ -1,4 +1,4 @@
-//! Manifests of a store with 16,000 SSTs.
+//! Manifests of a store with 16,000 SSTs, and those that contradict themselves.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -6,6 +6,7 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::lsm::format::{self, FORMAT_FILE};
 use crate::lsm::made_up::{MadeUp, span};
+use crate::{Batch, Engine, EngineConfig, LsmEngine};
 
 const SSTS: u64 = 16_000;
 const CF: Cf = Cf::Write;
@@ -71,6 +72,31 @@ fn a_change_writes_a_small_part_of_a_large_manifest() {
     writer.close(&version).unwrap();
     assert_eq!((format_of(dir), bases(dir)), (format::FORMAT_2.to_owned(), 0));
     assert_stored(dir, &version);
+}
+
+#[test]
+fn overlapping_extents_with_a_valid_checksum_are_an_error() {
+    for repeats_the_run in [false, true] {
+        let (dir, config, mut batch) = (tempfile::tempdir().unwrap(), EngineConfig::default(), Batch::new());
+        let (dir, engine) = (dir.path(), LsmEngine::open(dir.path(), &config).unwrap());
+        batch.put(CF, "key", "value");
+        engine.write(batch).unwrap();
+        engine.compact_range(CF, b"", b"").unwrap();
+        drop(engine);
+
+        let (mut manifest, ..) = Manifest::read(dir, &Keyring::default()).unwrap();
+        let runs = &mut manifest.families[CF as usize].runs;
+        let (level, extents) = (BOTTOM.into(), runs[0].extents.clone());
+        runs[0].level = level;
+        if repeats_the_run {
+            runs.push(RunRecord { level, extents });
+        } else {
+            runs[0].extents.extend(extents);
+        }
+        manifest.write(&Disk::new(dir), &dir.join(FILE), &Key::default()).unwrap();
+        let error = LsmEngine::open(dir, &config).unwrap_err();
+        assert!(matches!(error, Error::Corrupt { .. }), "{error:?}");
+    }
 }
 
 /// `docs/reference/formats.md` describes these fields.
