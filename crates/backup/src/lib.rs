@@ -22,6 +22,7 @@ mod data_file;
 mod directory;
 mod envelope;
 mod error;
+mod invariants;
 pub mod job;
 mod local;
 mod location;

@@ -20,7 +20,7 @@ use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED, Summary};
 use crate::data_file::stored_files;
 use crate::directory::Directory;
 use crate::tikv::{self, TikvBackup};
-use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, random_id, span};
+use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, invariants, random_id, span};
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 const CHECKPOINT_SUFFIX: &str = ".checkpoint";
@@ -303,8 +303,8 @@ impl<'a> Job<'a> {
     /// Writes the manifest if the backup is whole.
     async fn commit(&self) -> Result<()> {
         let mut pieces = self.pieces.lock().clone();
-        let gaps = span::arrange(&self.header.spans, &mut pieces);
-        assert!(gaps.is_empty(), "every gap was exported");
+        span::arrange(&self.header.spans, &mut pieces);
+        invariants::check_manifest(&self.header.spans, &pieces);
         // An increment without changes has no files either, but its snapshot has a digest.
         if !self.options.allow_empty && pieces.iter().all(|piece| piece.file.is_none() && piece.digest == 0) {
             return Err(Error::NoData(Coverage::of(self.cluster.api, &self.header.spans)));

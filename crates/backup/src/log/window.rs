@@ -4,6 +4,7 @@ use base::Ts;
 
 use super::Interval;
 use super::name::{SegmentKind, SegmentName};
+use crate::invariants;
 
 /// How a track continues a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +46,7 @@ pub fn union(mut intervals: Vec<Interval>) -> Vec<Interval> {
         }
         overlaps
     });
+    invariants::check_windows(&intervals);
     intervals
 }
 

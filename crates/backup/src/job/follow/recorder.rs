@@ -18,7 +18,7 @@ use crate::job::metadata::Metadata;
 use crate::log::Track;
 use crate::log::changes::{self, Change};
 use crate::log::name::{self, SegmentKind, SegmentName};
-use crate::{Result, random_id, span};
+use crate::{Result, invariants, random_id, span};
 
 /// Buffered changes are written to a file at this size.
 const FILE_BYTES: usize = 32 << 20;
@@ -244,6 +244,7 @@ impl<'a> Recorder<'a> {
             files: segment.changes.len() as u32,
             kind,
         };
+        invariants::check_segment(&name, &segment, [position.written, position.confirmed], replaced.as_ref());
         self.track.directory.create_message(&name.to_string(), &segment).await?;
         self.position.set(Position {
             written: name.to,

@@ -15,9 +15,9 @@ use crypto::MasterKey;
 use proto::ferrite_backup::{DataFile, Family, Span};
 
 use crate::data_file::Encoder;
-use crate::envelope;
 use crate::error::Defect;
 use crate::log::changes::{self, Change};
+use crate::{envelope, invariants};
 
 /// The changes in memory become a run at this size.
 pub const MEMORY_BYTES: usize = 256 << 20;
@@ -134,6 +134,7 @@ impl Sorter {
             };
             chunks.push((span, self.append(file, &content)?));
         }
+        invariants::check_sorted_changes(chunks.iter().map(|(span, _)| span), boundaries);
         Ok(chunks)
     }
 

@@ -12,7 +12,7 @@ use crate::job::Cluster;
 use crate::job::metadata::Metadata;
 use crate::job::selection::find_keyspace;
 use crate::rewrite::Prefixes;
-use crate::{Coverage, Error, Location, Report, Result, span};
+use crate::{Coverage, Error, Location, Report, Result, invariants, span};
 
 pub struct Work {
     api: ApiVersion,
@@ -81,6 +81,7 @@ impl Work {
             Some(Part { span, ..part })
         });
         let parts: Vec<Part> = parts.collect();
+        invariants::check_layers(parts.iter().map(|part| part.layer));
         if parts.is_empty() && !options.allow_empty {
             return Err(Error::NoData(coverage));
         }
