@@ -10,6 +10,7 @@ use bytes::Bytes;
 use crate::codec::{Decoder, put_bytes};
 use crate::context::Context;
 use crate::error::{Failure, Outcome};
+use crate::invariants::change_gaps;
 use crate::layout::{Direction, FOLD_BYTES, Span, Stamp, fold, successor};
 use crate::storage::Pair;
 use crate::value::{Body, External, Value};
@@ -82,7 +83,8 @@ impl Value {
     /// Inserts or replaces an element.
     pub fn put(&mut self, cx: &mut Context<'_>, subkey: Bytes, value: Bytes) -> Outcome<()> {
         if let Body::External(external) = &mut self.body {
-            external.gaps.on_insert(&fold(&subkey));
+            let folded = fold(&subkey);
+            change_gaps(&mut external.gaps, Some(&folded), |gaps| gaps.on_insert(&folded));
             return put_record(cx, external.id, &subkey, value);
         }
         let pairs = self.inline_mut();
@@ -101,7 +103,7 @@ impl Value {
     pub fn remove(&mut self, cx: &mut Context<'_>, subkey: &[u8]) -> Outcome<()> {
         if let Body::External(external) = &mut self.body {
             external.removed += 1;
-            external.gaps.on_remove(&fold(subkey));
+            change_gaps(&mut external.gaps, None, |gaps| gaps.on_remove(&fold(subkey)));
             if external.removed.is_multiple_of(REMOVALS_PER_GAP) {
                 cx.note_removal(external.id, at(subkey));
             }
@@ -257,9 +259,8 @@ impl Value {
         let above = self.first(cx, &Span::new(removed, end.clone()), Direction::Forward)?;
         if let Body::External(external) = &mut self.body {
             let start = below.map_or(start, |(subkey, _)| after(&subkey));
-            external
-                .gaps
-                .add(Span::new(start, above.map_or(end, |(subkey, _)| at(&subkey))));
+            let gap = Span::new(start, above.map_or(end, |(subkey, _)| at(&subkey)));
+            change_gaps(&mut external.gaps, None, |gaps| gaps.add(gap));
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::layout::{Span, successor};
 
-const GAPS_MAX: usize = 8;
+pub(crate) const GAPS_MAX: usize = 8;
 /// Longer bounds are rounded towards the inside of the gap.
 const BOUND_BYTES_MAX: usize = 64;
 

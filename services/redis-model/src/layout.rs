@@ -155,6 +155,12 @@ impl Layout {
         Span::prefix(self.element(id, &[]))
     }
 
+    /// Returns the collection of an element, or `None` for any other record.
+    pub fn collection_of(&self, key: &[u8]) -> Option<Stamp> {
+        let rest = key.strip_prefix(&self.prefix[..])?.strip_prefix(b"\0e")?;
+        rest.first_chunk().copied().map(Stamp)
+    }
+
     /// Returns the folded subkey of an element.
     pub fn parse_element(&self, key: &Bytes) -> Bytes {
         key.slice(self.root_len() + size_of::<Stamp>()..)

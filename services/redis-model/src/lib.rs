@@ -27,6 +27,7 @@ mod error;
 mod executor;
 mod gaps;
 mod glob;
+mod invariants;
 mod item;
 mod layout;
 pub mod pubsub;

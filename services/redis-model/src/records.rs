@@ -117,6 +117,11 @@ impl Records {
         Ok(page)
     }
 
+    /// Returns the keys that were written or deleted.
+    pub fn written(&self) -> impl Iterator<Item = &Bytes> {
+        self.records.iter().filter(|(_, record)| record.is_dirty).map(|(key, _)| key)
+    }
+
     /// Commits these writes together with `writes`.
     pub fn commit(self, reads: RecordMap, mut writes: RecordMap) -> Result<(), Abort> {
         let dirty = self.records.into_iter().filter(|(_, record)| record.is_dirty);

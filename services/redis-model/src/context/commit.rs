@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{Abort, Context, Failure, JobState};
+use crate::invariants;
 use crate::layout::Stamp;
 use crate::storage::RecordMap;
 use crate::value::Value;
@@ -31,6 +32,11 @@ impl Context<'_> {
                 writes.push((layout.garbage(self.now_ms, id), Some(Bytes::new())));
             }
         }
+        if cfg!(debug_assertions) {
+            let dirty = self.slots.iter().filter(|slot| slot.is_dirty);
+            let owners = dirty.flat_map(|slot| [slot.stored_id, slot.value.as_ref().and_then(Value::external_id)]);
+            invariants::check_written_elements(layout, self.records.written(), &owners.flatten().collect());
+        }
         for slot in self.slots {
             let head = slot.head;
             if slot.is_checked {
@@ -46,6 +52,7 @@ impl Context<'_> {
             } else {
                 slot.indexed.min(expires)
             };
+            invariants::check_written_head(slot.is_checked, slot.raw.is_some(), indexed, expires);
             if indexed != slot.indexed {
                 writes.extend((slot.indexed != 0).then(|| (layout.expiry(slot.indexed, &head), None)));
                 writes.extend((indexed != 0).then(|| (layout.expiry(indexed, &head), Some(Bytes::new()))));

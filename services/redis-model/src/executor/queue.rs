@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::batch::{CONFLICT_TIMEOUT, Report};
 use super::waiters::{Stamps, Waiters};
 use super::{Access, Job, POLL_INTERVAL};
-use crate::Error;
+use crate::{Error, invariants};
 
 /// A batch takes no further job when it has this many keys or bytes. The client sends as much in one request, and a transaction
 /// in one request can commit in one phase.
@@ -61,8 +61,8 @@ pub(super) struct Queue {
     free_keys: usize,
     /// The keys of the running batches.
     busy: KeySet,
-    /// The start of each running batch, in ascending order.
-    running: Vec<MonoTime>,
+    /// The start of each running batch, in ascending order, and the number of its keys.
+    running: Vec<(MonoTime, usize)>,
     /// The keys that recently had a conflict, each with the time at which that is forgotten.
     contended: HashMap<Bytes, MonoTime>,
     /// The last failure to reach the cluster.
@@ -111,7 +111,7 @@ impl Queue {
 
     /// Returns how long the pending jobs must wait because they are few, and enough batches are running.
     pub fn delay(&self, now: MonoTime) -> Option<Duration> {
-        let started_at = self.running[self.running.len().checked_sub(RUNNING_MAX)?];
+        let (started_at, _) = self.running[self.running.len().checked_sub(RUNNING_MAX)?];
         let delay = (started_at + SLOW).since(now);
         (!delay.is_zero() && !self.pending.is_empty() && self.free_keys < LARGE_KEYS && !self.is_closed).then_some(delay)
     }
@@ -151,13 +151,14 @@ impl Queue {
         left.append(&mut self.pending);
         self.pending = left;
         let hashes = jobs.iter().flat_map(|job| &job.exclusive);
-        let hashes = hashes.copied().filter(|hash| self.busy.insert(*hash)).collect();
+        let hashes: Vec<u64> = hashes.copied().filter(|hash| self.busy.insert(*hash)).collect();
         // After a full batch, the count includes jobs that a reservation holds back. The next call corrects it.
         self.free_keys = if left_runnable { self.count_free_keys() } else { 0 };
         if jobs.is_empty() && overdue.is_empty() {
             return None;
         }
-        self.running.push(now);
+        self.running.push((now, hashes.len()));
+        self.check_invariants();
         self.contended.retain(|_, until| *until > now);
         let mut written = jobs
             .iter()
@@ -180,8 +181,12 @@ impl Queue {
         for hash in &batch.hashes {
             self.busy.remove(hash);
         }
-        let at = self.running.iter().position(|started_at| *started_at == batch.started_at);
+        let at = self
+            .running
+            .iter()
+            .position(|running| *running == (batch.started_at, batch.hashes.len()));
         self.running.remove(at.expect("the batch is running"));
+        self.check_invariants();
         self.contended
             .extend(report.conflicts.into_iter().map(|head| (head, now + CONTENDED_FOR)));
         if let Some(error) = report.outage {
@@ -212,6 +217,10 @@ impl Queue {
             self.pending.push_front(job);
         }
         is_any
+    }
+
+    fn check_invariants(&self) {
+        invariants::check_busy_keys(self.busy.len(), self.running.iter().map(|(_, keys)| *keys));
     }
 
     /// Counts the keys of the pending jobs that have no busy key, but stops when they make a large batch.
