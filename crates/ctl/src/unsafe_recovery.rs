@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use base::{MonoTime, RegionId, StoreId};
 use client::RawClient;
-use kv_server::unsafe_recovery::from_wire;
+use kv_server::service::unsafe_recovery::from_wire;
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_rescue::rescue_client::RescueClient;
 use proto::ferrite_rescue::{GoOnRequest, ReportRequest};

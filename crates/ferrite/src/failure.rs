@@ -17,7 +17,7 @@ pub enum Failure {
     #[error("log level")]
     LogLevel(String),
     #[error(transparent)]
-    DataDir(#[from] kv_server::data_dir::Error),
+    DataDir(#[from] kv_server::disk::data_dir::Error),
     #[error("data directory {} belongs to cluster {found}, but PD belongs to cluster {expected}; correct --join, or join with another --data-dir. If the old PD is lost, run `ferrite ctl offline found-pd`", .dir.display())]
     WrongCluster {
         dir: PathBuf,

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::FutureExt;
-use kv_server::data_dir::DataDir;
+use kv_server::disk::data_dir::DataDir;
 use kv_server::pd_client;
 use net::descriptors::{self, Pools};
 use net::listen::{self, Listener};
@@ -52,7 +52,7 @@ pub fn run_reloadable(config: &Config, load: LoadConfig) -> anyhow::Result<()> {
 /// Sets up logging, resource limits and the `grpc` runtime threads, and then runs `work` as the main task of the process.
 pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     base::log::init(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
-    kv_server::slow_log::configure(config.log.slow_threshold.0, config.log.redact_keys);
+    kv_server::stats::slow_log::configure(config.log.slow_threshold.0, config.log.redact_keys);
     pd_server::tikv_version::configure(&config.server.tikv_version);
     storage::panic::install_hook();
     descriptors::raise_limit(config.server.connections_max);
@@ -77,7 +77,7 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
     let hangup = signal(SignalKind::hangup()).context("listen for signals")?;
     let security = Security::open(&config.security)?;
     let store_dir = config.server.data_dir.join("store");
-    kv_server::tenants::recall(&store_dir, &security.tenants);
+    kv_server::tasks::tenants::recall(&store_dir, &security.tenants);
     // A PD member must read its log first.
     if !config.server.role.has_pd() && store_dir.exists() {
         security.tenants.assume_unchanged();

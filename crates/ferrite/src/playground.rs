@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use base::ByteSize;
-use kv_server::data_dir::DataDir;
+use kv_server::disk::data_dir::DataDir;
 use net::listen::{self, Listener};
 use net::security::Security;
 use serde::Serialize;

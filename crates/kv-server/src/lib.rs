@@ -1,28 +1,21 @@
 //! The network side of a store: its gRPC services, the Raft transport, the PD client and the background tasks that use them.
+//!
+//! The modules form layers. Each uses only those above it, which `tests.rs` enforces.
+//!
+//! | Modules | Job |
+//! |---|---|
+//! | [`disk`], [`stats`] | What a store knows without the network: its data directory, its load and its slow requests |
+//! | [`pd_client`] | Calls to PD |
+//! | [`store_client`], [`transport`] | Calls to other stores, and Raft's messages and snapshots |
+//! | [`tasks`] | Work that runs in the background |
+//! | [`adapters`] | The traits through which `storage` reaches Raft and the cluster |
+//! | [`service`] | The gRPC services that clients and tools call |
 
-pub mod addresses;
-pub mod data_dir;
-pub mod debug;
-pub mod disk_space;
-pub mod drain;
-pub mod feed;
-pub mod flashback;
-pub mod forward;
-pub mod heartbeat;
-pub mod leaders;
-pub mod load;
-pub mod lock_resolver;
-pub mod migrate;
-pub mod operators;
+pub mod adapters;
+pub mod disk;
 pub mod pd_client;
-pub mod private_dir;
-mod region_tasks;
-pub mod resolved_ts;
 pub mod service;
-pub mod slow_log;
-pub mod split;
-pub mod stale_peers;
-pub mod tenants;
+pub mod stats;
+pub mod store_client;
+pub mod tasks;
 pub mod transport;
-pub mod unsafe_recovery;
-pub mod write_limits;

@@ -8,6 +8,7 @@
 //! Messages carry the GC safe point. A store that cannot reach PD therefore still rejects reads of versions that its leaders have
 //! collected.
 
+pub mod addresses;
 mod config;
 mod frames;
 mod link;

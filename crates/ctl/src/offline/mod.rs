@@ -17,7 +17,7 @@ use anyhow::{Context, bail};
 use base::{ByteSize, ClusterId, RegionId, StoreId};
 use engine::Engine;
 use engine::staging::DirStaging;
-use kv_server::data_dir::{self, DataDir};
+use kv_server::disk::data_dir::{self, DataDir};
 use raftstore::log::{EngineLog, RaftLog};
 use raftstore::offline::{self, Facts};
 use raftstore::snapshot::FileSnapshots;
@@ -148,9 +148,9 @@ impl Disk {
         }
         let held = hold(dir)?;
         let files = engine::disk::Disk::with_keyring(&data, keys.of_store(&data)?);
-        kv_server::migrate::upgrade(&data, &config.engine)?;
+        kv_server::disk::migrate::upgrade(&data, &config.engine)?;
         let engine = engine::open_on(&files, &data.join("engine"), &config.engine)?;
-        kv_server::migrate::run(&*engine, &data)?;
+        kv_server::disk::migrate::run(&*engine, &data)?;
         let log = EngineLog::open(&data.join("raft-log"), &config.raft_log, Box::new(end_process))?;
         let snapshots = FileSnapshots::open_on(&files, &data.join("snapshots"), ByteSize(0)).context("open raft snapshots")?;
         let staging = DirStaging::open_on(&files, &data, ByteSize(0)).context("open the ingestion directory")?;

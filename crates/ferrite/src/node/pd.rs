@@ -74,7 +74,7 @@ impl PdNode {
             client_urls: vec![dialer.url(&address)],
             ..Member::default()
         };
-        kv_server::private_dir::enforce(dir);
+        kv_server::disk::private_dir::enforce(dir);
         let mut log = relocate::open_at(
             config,
             security,
@@ -97,7 +97,7 @@ impl PdNode {
         } else if !log.stored().is_empty() {
             security.tenants.assume_unchanged();
         }
-        kv_server::tenants::check_can_enforce(&security.tenants)?;
+        kv_server::tasks::tenants::check_can_enforce(&security.tenants)?;
         pd_server::tenants::follow(&handle, security.tenants.clone());
         let (mode, mut identity) = (bootstrap_mode(config), log.stored().identity.clone());
         // A member that has received nothing from its group looks for it again, because recovery may have replaced it.

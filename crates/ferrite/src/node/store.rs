@@ -13,25 +13,28 @@ use anyhow::Context;
 use base::{StoreId, WallTime};
 use bytes::Bytes;
 use engine::{Resources, kv};
-use kv_server::data_dir::free_bytes;
-use kv_server::debug::DebugService;
-use kv_server::feed::StoreReplicas;
-use kv_server::flashback::StoreFlashbackHost;
-use kv_server::heartbeat::StoreHeartbeat;
-use kv_server::leaders::LeaderStores;
-use kv_server::load::{self, LoadStats, LoadTrackingKv};
-use kv_server::lock_resolver::LockResolver;
-use kv_server::operators::{RunningStore, RunningStoreCell, on_pd_event};
+use kv_server::adapters::feed::StoreReplicas;
+use kv_server::adapters::flashback::StoreFlashbackHost;
+use kv_server::adapters::write_limits::RaftWriteLimits;
+use kv_server::disk::data_dir::free_bytes;
+use kv_server::disk::disk_space;
 use kv_server::pd_client::{PdEventHandler, PdLink, StorePd, deadline};
-use kv_server::resolved_ts::StoreResolvedTs;
+use kv_server::service::debug::DebugService;
+use kv_server::service::forward;
+use kv_server::service::unsafe_recovery::UnsafeRecoveryService;
 use kv_server::service::{FeedService, Identity, ImportService, TikvService};
-use kv_server::split::Splitter;
-use kv_server::stale_peers::StalePeers;
-use kv_server::tenants::Enforcer;
+use kv_server::stats::load::{self, LoadStats, LoadTrackingKv};
+use kv_server::store_client::leaders::LeaderStores;
+use kv_server::store_client::lock_resolver::LockResolver;
+use kv_server::tasks::drain;
+use kv_server::tasks::heartbeat::StoreHeartbeat;
+use kv_server::tasks::operators::{RunningStore, RunningStoreCell, on_pd_event};
+use kv_server::tasks::resolved_ts::StoreResolvedTs;
+use kv_server::tasks::split::Splitter;
+use kv_server::tasks::stale_peers::StalePeers;
+use kv_server::tasks::tenants::Enforcer;
+use kv_server::transport::addresses;
 use kv_server::transport::{Network, service};
-use kv_server::unsafe_recovery::UnsafeRecoveryService;
-use kv_server::write_limits::RaftWriteLimits;
-use kv_server::{addresses, disk_space, drain, forward};
 use net::listen::{self, Listener};
 use net::security::Security;
 use proto::API_LABEL;
@@ -94,7 +97,7 @@ impl StoreNode {
         status: &Arc<Status>,
     ) -> anyhow::Result<StoreNode> {
         let address = advertised_address(&config.server.advertise_addr, port.local_addr()?);
-        kv_server::private_dir::enforce(dir);
+        kv_server::disk::private_dir::enforce(dir);
         log_sizes(config);
         let disk = Disk::open(config, dir, &status.encryption).await?;
         let started = RunningStoreCell::default();
@@ -120,7 +123,7 @@ impl StoreNode {
         check_cluster_api(&*link, id, config.server.api_version).await?;
         record_api_version(&disk.dir, config.server.api_version)?;
         disk.maybe_bootstrap(config, &*link, &meta).await?;
-        let is_upgrading = kv_server::feed::upgrade::check(&*link, disk.engine.clone()).await?;
+        let is_upgrading = kv_server::adapters::feed::upgrade::check(&*link, disk.engine.clone()).await?;
         link.put_store(meta, deadline())
             .await
             .context("register the store with the placement driver")?;
@@ -228,7 +231,8 @@ impl StoreNode {
             raw: raw.clone(),
             txn: txn.clone(),
         });
-        let feed_upgrade = is_upgrading.then(|| tokio::spawn(kv_server::feed::upgrade::wait(link.clone(), feeds.clone())));
+        let feed_upgrade =
+            is_upgrading.then(|| tokio::spawn(kv_server::adapters::feed::upgrade::wait(link.clone(), feeds.clone())));
         let feed_service = FeedService::new(feeds.clone(), link.clone(), Identity { cluster, store: id });
         Throttle::connect(&[&raw.throttle, &txn.throttle], RaftWriteLimits(raft.clone()));
         let importer = Arc::new(Importer::new(import::Parts {

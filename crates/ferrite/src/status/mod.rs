@@ -153,7 +153,7 @@ impl Status {
         let old = self.effective_config();
         let new = change(&old)?;
         base::log::set_filter(&new.log.level).map_err(Failure::LogLevel)?;
-        kv_server::slow_log::configure(new.log.slow_threshold.0, new.log.redact_keys);
+        kv_server::stats::slow_log::configure(new.log.slow_threshold.0, new.log.redact_keys);
         let changed = old.changed_options(&new);
         self.config.send_replace(new);
         Ok(changed)

@@ -228,7 +228,7 @@ fn almost_full_disk_rejects_puts_but_accepts_deletes() {
     server.wait();
 
     // A reserve of twice the free space makes the disk count as almost full.
-    let free = kv_server::data_dir::free_bytes(dir.path()).expect("a disk").0;
+    let free = kv_server::disk::data_dir::free_bytes(dir.path()).expect("a disk").0;
     let mut server = start(2 * free, &data);
     server.logged("disk is almost full: rejecting writes that add data", "free");
     // Wait until the server is serving, so that startup does not consume the put's short timeout.

@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::envelope::Envelope;
 use super::{Arrival, Identity};
-use crate::feed::upgrade::find_old_store;
+use crate::adapters::feed::upgrade::find_old_store;
 use crate::pd_client::PdLink;
 
 /// A request has two keys and a name.

@@ -29,8 +29,8 @@ pub(super) use self::responses::mask_raw;
 use super::Arrival;
 use super::handlers::Handlers;
 use super::metrics::REJECTED;
-use crate::lock_resolver::LockResolver;
-use crate::tenants::{Lane, Meter, Meters, Quotas};
+use crate::store_client::lock_resolver::LockResolver;
+use crate::tasks::tenants::{Lane, Meter, Meters, Quotas};
 
 /// The longest wait for a rate quota. A request that would wait longer is rejected as busy.
 const DELAY_MAX: Duration = Duration::from_secs(1);

@@ -37,7 +37,7 @@ pub struct Handlers {
     /// Absent if the server cannot split regions.
     pub(super) splits: Option<Arc<dyn Splits>>,
     /// Absent without Raft.
-    pub(super) resolved_ts: Option<Arc<crate::resolved_ts::StoreResolvedTs>>,
+    pub(super) resolved_ts: Option<Arc<crate::tasks::resolved_ts::StoreResolvedTs>>,
     /// Absent without Raft.
     pub(super) flashback: Option<Box<dyn storage::txn::flashback::FlashbackHost>>,
 }

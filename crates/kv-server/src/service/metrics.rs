@@ -9,7 +9,7 @@ use storage::error::WireError;
 use storage::trace::Trace;
 
 use super::Rpc;
-use crate::slow_log;
+use crate::stats::slow_log;
 
 static SECONDS: LazyLock<[Histogram; Rpc::NAMES.len()]> = LazyLock::new(|| {
     let family = latencies(

@@ -10,11 +10,13 @@
 
 mod batch_commands;
 mod coprocessor;
+pub mod debug;
 mod envelope;
 mod error_response;
 mod exec_details;
 mod feed;
 mod flashback;
+pub mod forward;
 mod guard;
 mod handlers;
 mod import;
@@ -22,14 +24,13 @@ mod metrics;
 #[cfg(test)]
 mod tests;
 mod txn_handlers;
+pub mod unsafe_recovery;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{ClusterId, MonoTime, StoreId, WallTime};
-use bytes::Bytes;
-use engine::kv::{self, Kv};
-use futures::future::BoxFuture;
+use engine::kv::Kv;
 use net::limits::{self, Admission};
 use net::listen;
 use net::tenants::{Caller, Registry};
@@ -38,7 +39,6 @@ use proto::ferrite_read::{
     LockFreeRangesRequest, LockFreeRangesResponse, ProgressRequest, ProgressResponse, SafeTsRequest, SafeTsResponse,
 };
 use proto::kvrpcpb::*;
-use proto::metapb::Region;
 use proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use storage::ApiVersion;
@@ -50,8 +50,9 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 pub use self::feed::FeedService;
-use crate::lock_resolver::LockResolver;
-use crate::tenants::Quotas;
+use crate::store_client::lock_resolver::LockResolver;
+use crate::tasks::split::Splits;
+use crate::tasks::tenants::Quotas;
 use batch_commands::BatchCommands;
 use handlers::Handlers;
 pub use import::ImportService;
@@ -61,12 +62,6 @@ pub use import::ImportService;
 pub struct Identity {
     pub cluster: ClusterId,
     pub store: StoreId,
-}
-
-/// Splits this store's regions, for `SplitRegion`.
-pub trait Splits: Send + Sync {
-    /// Splits the context's region at these region keys. Returns all resulting regions in key order.
-    fn split(&self, ctx: kv::Context, keys: Vec<Bytes>, deadline: MonoTime) -> BoxFuture<'_, Result<Vec<Region>, kv::Error>>;
 }
 
 /// Serves the clients of one store. Cheap to clone.
@@ -129,7 +124,7 @@ impl TikvService {
     }
 
     /// Serves the store's resolved timestamp.
-    pub fn with_resolved_ts(mut self, resolved_ts: Arc<crate::resolved_ts::StoreResolvedTs>) -> TikvService {
+    pub fn with_resolved_ts(mut self, resolved_ts: Arc<crate::tasks::resolved_ts::StoreResolvedTs>) -> TikvService {
         let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
         handlers.resolved_ts = Some(resolved_ts);
         self

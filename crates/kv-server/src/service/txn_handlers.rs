@@ -410,7 +410,7 @@ impl Handlers {
         })
     }
 
-    pub(super) fn resolved_ts(&self) -> Result<&std::sync::Arc<crate::resolved_ts::StoreResolvedTs>, Status> {
+    pub(super) fn resolved_ts(&self) -> Result<&std::sync::Arc<crate::tasks::resolved_ts::StoreResolvedTs>, Status> {
         self.resolved_ts
             .as_ref()
             .ok_or_else(|| Status::unimplemented("this store has no resolved timestamp"))

@@ -108,6 +108,6 @@ fn set_aside(dir: &Path) -> std::io::Result<()> {
         std::fs::remove_dir_all(&aside)?;
     }
     std::fs::rename(&dir, aside)?;
-    kv_server::private_dir::create(&dir)?;
+    kv_server::disk::private_dir::create(&dir)?;
     std::fs::File::open(dir.join(".."))?.sync_all()
 }

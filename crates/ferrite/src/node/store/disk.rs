@@ -7,8 +7,8 @@ use anyhow::Context;
 use base::{ClusterId, StoreId};
 use engine::Engine;
 use engine::staging::DirStaging;
-use kv_server::data_dir::{self};
-use kv_server::disk_space::SpaceGuard;
+use kv_server::disk::data_dir::{self};
+use kv_server::disk::disk_space::SpaceGuard;
 use kv_server::pd_client::{PdLink, deadline};
 use raftstore::log::{EngineLog, RaftLog};
 use raftstore::snapshot::FileSnapshots;
@@ -52,7 +52,7 @@ impl Disk {
             let files = engine::disk::Disk::with_keyring(&dir, keyring.clone());
             let guard = SpaceGuard::open(&dir, reserve).context("open the ballast file")?;
             let engine = engine::open_on(&files, &dir.join("engine"), &config.engine)?;
-            kv_server::migrate::run(&*engine, &dir)?;
+            kv_server::disk::migrate::run(&*engine, &dir)?;
             let log = EngineLog::open_waiting(
                 &dir.join("raft-log"),
                 &config.raft_log,
@@ -139,7 +139,7 @@ pub fn cluster_of(engine: &dyn Engine) -> anyhow::Result<Option<ClusterId>> {
 
 /// Like [`cluster_of`], for a store in `dir` that is not running or may not exist.
 pub fn stored_cluster(config: &Config, dir: &Path, encryption: &Encryption) -> anyhow::Result<Option<ClusterId>> {
-    kv_server::migrate::upgrade(dir, &config.engine)?;
+    kv_server::disk::migrate::upgrade(dir, &config.engine)?;
     if !dir.join("engine").exists() {
         return Ok(None);
     }
@@ -150,7 +150,7 @@ pub fn stored_cluster(config: &Config, dir: &Path, encryption: &Encryption) -> a
 /// Upgrades the store in `dir` if an earlier release wrote it. A failure leaves the directory as it was.
 pub fn upgrade(config: &Config, dir: &Path) -> anyhow::Result<()> {
     check_api_version(dir, config.server.api_version)?;
-    kv_server::migrate::upgrade(dir, &config.engine)
+    kv_server::disk::migrate::upgrade(dir, &config.engine)
 }
 
 pub fn sync_dir(dir: &Path) -> std::io::Result<()> {

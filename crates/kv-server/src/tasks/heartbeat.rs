@@ -10,7 +10,7 @@ use proto::pdpb::StoreStats;
 use raftstore::shell::RaftStore;
 use tracing::warn;
 
-use crate::disk_space::usage;
+use crate::disk::disk_space::usage;
 use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
 

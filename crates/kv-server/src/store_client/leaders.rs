@@ -45,7 +45,7 @@ impl LeaderStores {
         }
     }
 
-    /// Requests the progress of a store's replicas, for [`crate::resolved_ts`].
+    /// Requests the progress of a store's replicas, for [`crate::tasks::resolved_ts`].
     pub async fn progress(&self, request: ProgressRequest, deadline: MonoTime) -> Result<ProgressResponse, Status> {
         let store = StoreId(request.store_id);
         let request = with_timeout(request, deadline);

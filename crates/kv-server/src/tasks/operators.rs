@@ -17,8 +17,8 @@ use tokio::sync::oneshot;
 use tracing::{debug, info};
 
 use crate::pd_client::{PdEvent, PdEventHandler};
-use crate::region_tasks::RegionTasks;
-use crate::split::Splitter;
+use crate::tasks::region_tasks::RegionTasks;
+use crate::tasks::split::Splitter;
 
 /// How long a leader transfer or merge waits for the region's in-memory locks to be persisted.
 const PERSIST_LOCKS_TIMEOUT: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use futures::{StreamExt, stream};
 use proto::metapb::{PeerRole, Region};
 use tracing::info;
 
-use crate::operators::{CONCURRENT_TRANSFERS_MAX, RunningStore};
+use crate::tasks::operators::{CONCURRENT_TRANSFERS_MAX, RunningStore};
 
 /// The drain ends when no transfer has succeeded for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -13,16 +13,21 @@ use raftstore::region::{AdminError, split};
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
-use crate::operators::RunningStoreCell;
 use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
-use crate::region_tasks::RegionTasks;
-use crate::service::Splits;
+use crate::tasks::operators::RunningStoreCell;
+use crate::tasks::region_tasks::RegionTasks;
 
 /// The regions that split at once. Each may create dozens of regions, which all hold an election.
 const CONCURRENT_SPLITS_MAX: usize = 16;
 /// The regions that are scanned for their middle at once.
 const CONCURRENT_SCANS_MAX: usize = 2;
+
+/// Splits this store's regions, for `SplitRegion`.
+pub trait Splits: Send + Sync {
+    /// Splits the context's region at these region keys. Returns all resulting regions in key order.
+    fn split(&self, ctx: kv::Context, keys: Vec<Bytes>, deadline: MonoTime) -> BoxFuture<'_, Result<Vec<Region>, kv::Error>>;
+}
 
 /// Splits regions that a store leads. Cheap to clone.
 #[derive(Clone)]

@@ -14,7 +14,7 @@ use engine::{Engine, EngineConfig};
 use raftstore::data::legacy;
 use tracing::info;
 
-use crate::data_dir::free_bytes;
+use crate::disk::data_dir::free_bytes;
 
 const ENGINE: &str = "engine";
 /// The copy that is being upgraded.

@@ -14,7 +14,7 @@ use raftstore::space::DiskSpace;
 use tracing::{error, info, warn};
 
 pub use self::guard::SpaceGuard;
-use crate::data_dir::free_bytes;
+use crate::disk::data_dir::free_bytes;
 
 /// The bounds of the time between two checks.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);

@@ -47,8 +47,8 @@ use tracing::debug;
 use txn::resolved_ts::{MinCommitTsCache, ResolvedTs};
 
 use self::tracker::{Local, Pass, Tracker};
-use crate::leaders::LeaderStores;
 use crate::pd_client::PdLink;
+use crate::store_client::leaders::LeaderStores;
 
 /// The pause after a round is a multiple of its duration, which limits its share of CPU time.
 const PAUSE_FACTOR: u32 = 3;

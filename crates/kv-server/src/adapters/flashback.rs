@@ -17,7 +17,7 @@ use storage::txn::{Error, Result};
 use tracing::warn;
 
 use crate::pd_client::{PdLink, StorePd};
-use crate::service::Splits;
+use crate::tasks::split::Splits;
 
 pub struct StoreFlashbackHost {
     pub raft: RaftStore,

@@ -52,7 +52,7 @@ impl DataDir {
                 source,
             }
         };
-        crate::private_dir::create(path).map_err(fail("create directory"))?;
+        crate::disk::private_dir::create(path).map_err(fail("create directory"))?;
         let lock_path = path.join(LOCK_FILE);
         let mut lock = OpenOptions::new()
             .create(true)

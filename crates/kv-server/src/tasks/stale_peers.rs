@@ -9,7 +9,7 @@ use tracing::debug;
 
 use crate::pd_client::deadline;
 use crate::pd_client::{Error, PdLink};
-use crate::region_tasks::RegionTasks;
+use crate::tasks::region_tasks::RegionTasks;
 
 /// The regions that are looked up in PD at once.
 const CONCURRENT_LOOKUPS_MAX: usize = 16;

@@ -16,8 +16,8 @@ use raftstore::shell::RaftStore;
 use storage::feed::Replicas;
 use tracing::debug;
 
-use crate::lock_resolver::LockResolver;
-use crate::resolved_ts::StoreResolvedTs;
+use crate::store_client::lock_resolver::LockResolver;
+use crate::tasks::resolved_ts::StoreResolvedTs;
 
 pub struct StoreReplicas {
     pub raft: RaftStore,

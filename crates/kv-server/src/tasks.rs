@@ -1,0 +1,10 @@
+//! A store's background work: what it reports to PD, what PD and Raft ask of it, and the state that it keeps current.
+
+pub mod drain;
+pub mod heartbeat;
+pub mod operators;
+mod region_tasks;
+pub mod resolved_ts;
+pub mod split;
+pub mod stale_peers;
+pub mod tenants;
