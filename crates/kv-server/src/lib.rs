@@ -18,4 +18,6 @@ pub mod service;
 pub mod stats;
 pub mod store_client;
 pub mod tasks;
+#[cfg(test)]
+mod tests;
 pub mod transport;
