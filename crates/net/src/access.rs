@@ -4,12 +4,11 @@
 //!
 //! - An RPC must use HTTP/2 and `application/grpc`, which a web page cannot send without the server's consent.
 //! - An HTTP request must pass [`http_guard`].
-//! - The client certificate must have the [`Role`] that the table in `access/table.rs` assigns to the request.
-//! - A [tenant](crate::tenants) may make only the requests that `access/tenant_table.rs` lists.
+//! - The client certificate must have the [`Role`] of the RPC's [row](crate::rpcs), or of the route in `access/routes.rs`.
+//! - A [tenant](crate::tenants) may make only the requests whose [`TenantRule`] allows it.
 
 mod names;
-mod table;
-mod tenant_table;
+mod routes;
 #[cfg(test)]
 mod tests;
 
@@ -23,8 +22,8 @@ use tonic::Status;
 
 pub use self::names::AllowedNames;
 use self::names::Roles;
-pub use self::table::{route_role, rpc_role};
-pub use self::tenant_table::{TenantRule, route_tenant_rule, rpc_tenant_rule};
+pub use self::routes::{route_role, route_tenant_rule};
+use crate::rpcs::Rpc;
 use crate::tenants::{Caller, Registry};
 
 /// Clients of PD match "not leader", and then try another member.
@@ -54,6 +53,22 @@ impl Role {
         };
         format!("{request} requires a certificate whose common name is listed in security.{setting}")
     }
+}
+
+/// What a tenant may do with an RPC or a route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TenantRule {
+    /// It neither names nor returns keys, and changes nothing that tenants share.
+    Allowed,
+    /// Its handler checks the keys of the request, and filters those of the response.
+    Keys,
+    /// Like `Keys`. The listener also ends the stream when the tenant loses a right.
+    Watch,
+    /// Like `Watch`. The stream also ends when a keyspace is disabled.
+    Feed,
+    Denied,
+    /// Ferrite does not implement it. A tenant gets UNIMPLEMENTED, on which clients fall back, until it has another rule.
+    Unserved,
 }
 
 /// The access rules of one listener. The default grants every role to every connection.
@@ -137,10 +152,11 @@ impl Permissions {
         self.names.borrow().listed_roles(Some(names)).is_admin
     }
 
-    /// Returns the response to send if `request` is rejected. `caller` differs from the connection if a peer has forwarded it.
-    pub fn check<B>(&self, request: &Request<B>, caller: &Caller) -> Result<(), Response> {
+    /// Returns the response to send if `request` is rejected. `rpc` is the row of its path. `caller` differs from the connection
+    /// if a peer has forwarded it.
+    pub fn check<B>(&self, request: &Request<B>, rpc: Option<&Rpc>, caller: &Caller) -> Result<(), Response> {
         if is_rpc_path(request.uri().path()) {
-            self.check_rpc(request, caller)
+            self.check_rpc(request, rpc, caller)
         } else {
             self.check_route(request, caller)
         }
@@ -155,7 +171,7 @@ impl Permissions {
         self.has(Role::Peer) && self.has(Role::Admin)
     }
 
-    fn check_rpc<B>(&self, request: &Request<B>, caller: &Caller) -> Result<(), Response> {
+    fn check_rpc<B>(&self, request: &Request<B>, rpc: Option<&Rpc>, caller: &Caller) -> Result<(), Response> {
         let content_type = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
         let subtype = content_type.and_then(|value| value.strip_prefix(b"application/grpc"));
         let is_grpc = matches!(subtype, Some([] | [b'+' | b';', ..]));
@@ -164,28 +180,25 @@ impl Permissions {
             return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, reason).into_response());
         }
         let path = request.uri().path();
-        let action = &path[1..];
-        if self.awaits_policy(|| rpc_tenant_rule(path)) {
+        let deny = |role: Role| Err(Status::permission_denied(caller.deny(&path[1..], role.denial(path))).into_http());
+        // Clients probe for newer RPCs and fall back on this status.
+        let unimplemented = || Err(Status::unimplemented("").into_http());
+        if self.awaits_policy(|| rpc.map(|rpc| rpc.tenants)) {
             return Err(Status::unavailable(STARTING).into_http());
         }
         if caller.is_tenant() && self.has(Role::Client) {
-            return match (rpc_tenant_rule(path), rpc_role(path)) {
-                (Some(TenantRule::Allowed | TenantRule::Keys | TenantRule::Watch | TenantRule::Feed), _) => Ok(()),
-                (Some(TenantRule::Unserved), _) | (None, None) => Err(Status::unimplemented("").into_http()),
-                (Some(TenantRule::Denied) | None, role) => {
-                    let role = role.filter(|role| *role == Role::Peer).unwrap_or(Role::Admin);
-                    Err(Status::permission_denied(caller.deny(action, role.denial(path))).into_http())
-                }
+            return match rpc.map(|rpc| (rpc.tenants, rpc.role)) {
+                Some((TenantRule::Allowed | TenantRule::Keys | TenantRule::Watch | TenantRule::Feed, _)) => Ok(()),
+                Some((TenantRule::Denied, Role::Peer)) => deny(Role::Peer),
+                Some((TenantRule::Denied, _)) => deny(Role::Admin),
+                Some((TenantRule::Unserved, _)) | None => unimplemented(),
             };
         }
-        if self.has_every_role() {
-            return Ok(());
-        }
-        match rpc_role(path) {
-            Some(role) if self.has(role) => Ok(()),
-            Some(role) => Err(Status::permission_denied(caller.deny(action, role.denial(path))).into_http()),
-            // Clients probe for newer RPCs and fall back on this status.
-            None => Err(Status::unimplemented("").into_http()),
+        match rpc {
+            Some(rpc) if self.has(rpc.role) => Ok(()),
+            Some(rpc) => deny(rpc.role),
+            None if self.has_every_role() => Ok(()),
+            None => unimplemented(),
         }
     }
 

@@ -1,15 +1,14 @@
 //! The audit log: one line for each request that changes the cluster or is denied, with its caller, arguments and outcome.
 //!
-//! The listener records requests here before it routes them, so no handler can omit a line. `audit/table.rs` lists the RPCs, and
-//! every HTTP request with an unsafe method counts as a change. A line is written when the response has been sent or the caller
-//! has gone. Keys, values and credentials are left out (`audit/redact.rs`).
+//! The listener records requests here before it routes them, so no handler can omit a line. An RPC's [row](crate::rpcs) says
+//! whether it is a change, and every HTTP request with an unsafe method is one. A line is written when the response has been sent
+//! or the caller has gone. Keys, values and credentials are left out (`audit/redact.rs`).
 //!
 //! A forwarded request is logged by both nodes. The first one names the caller in `CALLER_HEADER`, and the second logs that as
 //! `caller` and its own connection as `via`. The header is believed only from a connection with the peer role.
 
 mod line;
-mod redact;
-mod table;
+pub(crate) mod redact;
 #[cfg(test)]
 mod tests;
 
@@ -20,7 +19,7 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use base::MonoTime;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
@@ -32,7 +31,9 @@ use tonic::{Code, Status};
 pub use self::line::{Line, Sink, record_settings, set_sink};
 pub use self::redact::hide_json_keys;
 pub(crate) use self::redact::without_key;
-use self::table::{Change, Describe, Frequency};
+use self::redact::{Describe, json};
+use crate::access::is_rpc_path;
+use crate::rpcs::{Audit, Rpc};
 
 /// Names the original caller of a forwarded request.
 const CALLER_HEADER: HeaderName = HeaderName::from_static("ferrite-caller");
@@ -69,6 +70,16 @@ pub(crate) struct Auditor {
 struct Repeats {
     window_start: MonoTime,
     counts: HashMap<(String, String), u32>,
+}
+
+/// How to log one kind of change.
+#[derive(Clone, Copy)]
+struct Change {
+    is_rpc: bool,
+    /// Every success is logged.
+    is_rare: bool,
+    request: Describe,
+    response: Describe,
 }
 
 /// A change in flight. Its line is written when the request and the response have both dropped it.
@@ -114,9 +125,9 @@ impl Auditor {
         })
     }
 
-    /// Starts recording `request` if it is a change.
-    pub fn begin(self: &Arc<Self>, request: &mut Request<Body>) -> Option<Recording> {
-        let change = table::change(request.method(), request.uri().path())?;
+    /// Starts recording `request` if it is a change. `rpc` is the row of its path.
+    pub fn begin(self: &Arc<Self>, request: &mut Request<Body>, rpc: Option<&Rpc>) -> Option<Recording> {
+        let change = Change::of(request.method(), request.uri().path(), rpc)?;
         let action = match request.uri().path_and_query() {
             Some(target) if !change.is_rpc => format!("{} {target}", request.method()),
             _ => request.uri().path().trim_start_matches('/').to_owned(),
@@ -190,6 +201,25 @@ impl Auditor {
             Some(origin) => (origin, Some(&self.connection)),
             None => (&self.connection, None),
         }
+    }
+}
+
+impl Change {
+    /// Returns `None` if the request is not a change.
+    fn of(method: &Method, path: &str, rpc: Option<&Rpc>) -> Option<Change> {
+        let (is_rare, request, response): (_, Describe, Describe) = match rpc.map(|rpc| rpc.audit) {
+            Some(Audit::Unlogged) => return None,
+            Some(Audit::Rare(request, response)) => (true, request, response),
+            Some(Audit::Routine(request, response)) => (false, request, response),
+            None if is_rpc_path(path) || http_guard::is_safe_method(method.as_str()) => return None,
+            None => (true, json, json),
+        };
+        Some(Change {
+            is_rpc: rpc.is_some(),
+            is_rare,
+            request,
+            response,
+        })
     }
 }
 
@@ -297,7 +327,7 @@ impl Drop for Record {
             response: response.as_deref(),
             ..Line::default()
         };
-        let is_always_logged = self.change.frequency == Frequency::Rare && (self.is_success() || self.outcome.is_none());
+        let is_always_logged = self.change.is_rare && (self.is_success() || self.outcome.is_none());
         if is_always_logged || self.auditor.repeats.lock().admit(MonoTime::now(), caller, &self.action) {
             line.write();
         } else {

@@ -3,7 +3,7 @@
 //! PD replicates one [`Policy`]. Each process holds the latest version that it has seen in a [`Registry`]. While the policy
 //! enforces grants, every caller that is neither an admin nor a peer is a [`Tenant`], and is checked in two steps:
 //!
-//! 1. The listener rejects the RPCs and routes that are not for tenants (`access/tenant_table.rs`).
+//! 1. The listener rejects the RPCs and routes that are not for tenants ([`TenantRule`](crate::access::TenantRule)).
 //! 2. The handler takes the [`Caller`] from the request, and compares the request's keys with the tenant's [`Rights`].
 //!
 //! Rights are looked up for each request or message, so a change applies to open connections. A stream that outlives its check,

@@ -102,23 +102,27 @@ fn normalize(name: &str) -> String {
     name.replace('_', "").to_lowercase()
 }
 
-/// Returns the normalized method names in the files that implement the service's trait.
+/// Returns the normalized method names in the files that implement the service's trait, and in its table of RPCs.
 fn handlers(service: &Service, sources: &[&str]) -> BTreeSet<String> {
     let name = normalize(service.name.rsplit('.').next().unwrap_or_default());
     let markers = [format!("impl {name} for "), format!("{name}server::")];
     let mut handlers = BTreeSet::new();
-    let sources = sources.iter().map(|source| normalize(source));
-    for source in sources.filter(|source| markers.iter().all(|marker| source.contains(marker))) {
-        for (head, _) in source.lines().filter_map(|line| line.split_once('(')) {
-            match head.split_whitespace().collect::<Vec<_>>()[..] {
-                ["async", "fn", method] => handlers.insert(method.to_owned()),
-                // A row of the macro that defines the store's unary handlers: `kv_get KvGet(GetRequest) -> GetResponse;`.
-                [method, _] if method != "fn" => handlers.insert(method.to_owned()),
-                _ => continue,
-            };
-        }
+    let normalized = sources.iter().map(|source| normalize(source));
+    for source in normalized.filter(|source| markers.iter().all(|marker| source.contains(marker))) {
+        handlers.extend(names_after("async fn ", &source));
+    }
+    // The store's unary methods are generated from rows of the form `rpc(...) => kv_get(GetRequest) -> GetResponse`.
+    let table = format!("macro_rules! unary_{name}_rpcs");
+    for source in sources.iter().filter(|source| source.contains(&table)) {
+        handlers.extend(names_after("=> ", &normalize(source)));
     }
     handlers
+}
+
+/// Returns the text between each `prefix` and the next opening parenthesis.
+fn names_after(prefix: &str, source: &str) -> Vec<String> {
+    let calls = source.split(prefix).skip(1).filter_map(|rest| rest.split_once('('));
+    calls.map(|(name, _)| name.to_owned()).collect()
 }
 
 fn section(service: &Service, sources: &[&str]) -> String {
@@ -169,5 +173,7 @@ mod tests {
         let page = section(&parse("demo.proto", PROTO)[0], &[server, "async fn watch() {}"]);
         assert!(page.contains("| Get | yes | GetRequest | GetResponse |"));
         assert!(page.contains("| Watch | no | stream W | stream V |"));
+        let table = "macro_rules! unary_demo_rpcs { rpc(\"Get\") => get(GetRequest) -> GetResponse }";
+        assert_eq!(section(&parse("demo.proto", PROTO)[0], &[table]), page);
     }
 }

@@ -14,48 +14,43 @@
 //! control blocks the client. Pessimistic lock requests have a separate limit, [`STREAM_LOCKS_MAX`], because the command that
 //! releases a lock may be behind them in the stream. After the client closes its side, the stream ends with the last response.
 
+mod dispatch;
+
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
-use net::access::Role;
 use net::inline_wake;
 use net::limits::{BATCH_RESPONSE_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
 use net::tenants::Caller;
 use prost::Message;
-use proto::kvrpcpb::{KeyError, RawGetRequest, RawGetResponse};
+use proto::kvrpcpb::{RawGetRequest, RawGetResponse};
 use proto::tikvpb::batch_commands_request::request::Cmd as Request;
 use proto::tikvpb::batch_commands_response::Response as BatchResponse;
 use proto::tikvpb::batch_commands_response::response::Cmd as Response;
-use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest, BatchCommandsResponse};
+use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use storage::raw::{Fetch, Get};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 
+use self::dispatch::{Dispatcher, WaitsIn, Work};
 use super::Arrival;
 use super::envelope::Envelope;
-use super::guard::mask_raw;
+use super::guard::mask;
 use super::handlers::Handlers;
 use super::metrics::{BATCH_COMMANDS, BATCH_MESSAGES, BATCH_WAITING};
 
 /// The maximum number of responses in one message.
 const RESPONSES_MAX: usize = 256;
-/// The longest delay that an empty command may request.
-const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// A command's id and result. `Err` ends the stream.
 type Outcome = (u64, Result<BatchResponse, Status>);
 
 /// A result that waits to be sent, with its share of the response memory. The stream stalls while the client does not read.
 type Waiting = (Outcome, Share);
-
-/// A command in flight.
-type Work = BoxFuture<'static, Result<BatchResponse, Status>>;
 
 /// The response side of one stream.
 pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
@@ -179,18 +174,14 @@ where
             other => other,
         };
         let is_lock = matches!(command, Some(Request::PessimisticLock(_)));
-        let is_batched_write = self.waiting > 0 && command.as_ref().is_some_and(is_plain_write);
-        let is_audited = matches!(
-            command,
-            Some(Request::PrepareFlashbackToVersion(_) | Request::FlashbackToVersion(_))
-        );
-        // This spares other commands a reference count that the whole connection shares.
-        let caller = if is_audited || self.caller.is_tenant() {
-            self.caller.clone()
-        } else {
-            Caller::default()
+        let dispatcher = Dispatcher {
+            handlers: &self.handlers,
+            caller: &self.caller,
+            is_admin: self.is_admin,
+            arrival: self.arrival,
         };
-        let mut work = run(self.handlers.clone(), caller, command, self.arrival, self.is_admin);
+        let (mut work, waits_in) = dispatcher.start(command);
+        let is_batched_write = self.waiting > 0 && waits_in == WaitsIn::SharedTask;
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
             return self.collect((id, done));
         }
@@ -281,7 +272,7 @@ where
             && get.region_error.is_some()
             && let Some(tenant) = self.caller.tenant()
         {
-            mask_raw(&tenant.rights, &mut get.region_error);
+            mask::raw(&tenant.rights, &mut get.region_error);
         }
         if self.ready.responses.is_empty() {
             let expected = (1 + self.receiver.len() + self.read.len()).min(RESPONSES_MAX);
@@ -342,12 +333,6 @@ fn send_when_ready(sender: &mpsc::Sender<Waiting>, fetch: Fetch<Outcome>) {
     }
 }
 
-/// Whether the command usually only waits for a Raft entry after its first poll.
-fn is_plain_write(command: &Request) -> bool {
-    use Request::*;
-    matches!(command, RawPut(_) | RawDelete(_) | Prewrite(_) | Commit(_) | ResolveLock(_))
-}
-
 /// Drives writes until the stream is dropped and all of them have completed.
 fn await_writes(started: mpsc::UnboundedReceiver<(u64, Work)>, sender: mpsc::Sender<Waiting>) -> impl Future<Output = ()> + Send {
     let writes = UnboundedReceiverStream::new(started).map(|(id, work)| work.map(move |done| (id, done)));
@@ -364,113 +349,4 @@ fn with_ids(ids: Vec<u64>, responses: Vec<Fetch<RawGetResponse>>) -> impl Iterat
         Ok(BatchResponse { cmd })
     };
     std::iter::zip(ids, responses).map(move |(id, fetch)| fetch.map(move |response| (id, wrap(response))))
-}
-
-/// Returns the future that runs a command. Each kind has its own future type, because a common one would be as large as the
-/// largest and expensive to move.
-fn run(handlers: Arc<Handlers>, caller: Caller, command: Option<Request>, arrival: Arrival, is_admin: bool) -> Work {
-    macro_rules! handle {
-        ($command:ident, $handler:ident, $request:ident) => {
-            Box::pin(async move {
-                let handler = |request, arrival| handlers.$handler(request, arrival);
-                let response = handlers.guarded(caller, $request, arrival, handler).await?;
-                Ok(BatchResponse {
-                    cmd: Some(Response::$command(response)),
-                })
-            })
-        };
-    }
-    // Reports the error in the response, because a status would end the other commands of the stream.
-    macro_rules! reject {
-        ($command:ident, $field:ident, $error:expr) => {{
-            let mut response = Response::$command(Default::default());
-            if let Response::$command(body) = &mut response {
-                body.$field = $error;
-            }
-            Box::pin(std::future::ready(Ok(BatchResponse { cmd: Some(response) })))
-        }};
-    }
-    // The listener checks and records these only as unary calls.
-    macro_rules! flashback {
-        ($command:ident, $handler:ident, $request:ident) => {{
-            let action = concat!("tikvpb.Tikv/Kv", stringify!($command));
-            if !is_admin {
-                return reject!(
-                    $command,
-                    error,
-                    caller.deny(action, format!("permission denied: {}", Role::Admin.denial("a flashback")))
-                );
-            }
-            Box::pin(async move {
-                let handler = |request, arrival| handlers.$handler(request, arrival);
-                let response = handlers.guarded(caller.clone(), $request, arrival, handler).await?;
-                let is_done = response.error.is_empty() && response.region_error.is_none();
-                caller.record_change(action, is_done.then_some(()).ok_or("failed"));
-                Ok(BatchResponse {
-                    cmd: Some(Response::$command(response)),
-                })
-            })
-        }};
-    }
-    match command {
-        Some(Request::RawGet(request)) => handle!(RawGet, raw_get, request),
-        Some(Request::RawBatchGet(request)) => handle!(RawBatchGet, raw_batch_get, request),
-        Some(Request::RawPut(request)) => handle!(RawPut, raw_put, request),
-        Some(Request::RawBatchPut(request)) => handle!(RawBatchPut, raw_batch_put, request),
-        Some(Request::RawDelete(request)) => handle!(RawDelete, raw_delete, request),
-        Some(Request::RawBatchDelete(request)) => handle!(RawBatchDelete, raw_batch_delete, request),
-        Some(Request::RawScan(request)) => handle!(RawScan, raw_scan, request),
-        Some(Request::RawBatchScan(request)) => handle!(RawBatchScan, raw_batch_scan, request),
-        Some(Request::RawDeleteRange(request)) => handle!(RawDeleteRange, raw_delete_range, request),
-        Some(Request::Get(request)) => handle!(Get, kv_get, request),
-        Some(Request::Scan(request)) => handle!(Scan, kv_scan, request),
-        Some(Request::Prewrite(request)) => handle!(Prewrite, kv_prewrite, request),
-        Some(Request::Commit(request)) => handle!(Commit, kv_commit, request),
-        Some(Request::Cleanup(request)) => handle!(Cleanup, kv_cleanup, request),
-        Some(Request::BatchGet(request)) => handle!(BatchGet, kv_batch_get, request),
-        Some(Request::BatchRollback(request)) => handle!(BatchRollback, kv_batch_rollback, request),
-        Some(Request::ScanLock(request)) => handle!(ScanLock, kv_scan_lock, request),
-        Some(Request::ResolveLock(request)) => handle!(ResolveLock, kv_resolve_lock, request),
-        Some(Request::DeleteRange(request)) => handle!(DeleteRange, kv_delete_range, request),
-        Some(Request::PessimisticLock(request)) => handle!(PessimisticLock, kv_pessimistic_lock, request),
-        Some(Request::PessimisticRollback(request)) => handle!(PessimisticRollback, kv_pessimistic_rollback, request),
-        Some(Request::CheckTxnStatus(request)) => handle!(CheckTxnStatus, kv_check_txn_status, request),
-        Some(Request::TxnHeartBeat(request)) => handle!(TxnHeartBeat, kv_txn_heart_beat, request),
-        Some(Request::CheckSecondaryLocks(request)) => handle!(CheckSecondaryLocks, kv_check_secondary_locks, request),
-        Some(Request::Flush(request)) => handle!(Flush, kv_flush, request),
-        Some(Request::BufferBatchGet(request)) => handle!(BufferBatchGet, kv_buffer_batch_get, request),
-        Some(Request::BroadcastTxnStatus(request)) => handle!(BroadcastTxnStatus, broadcast_txn_status, request),
-        Some(Request::Empty(request)) => Box::pin(empty(request)),
-        Some(Request::GetHealthFeedback(request)) => handle!(GetHealthFeedback, get_health_feedback, request),
-        Some(Request::Coprocessor(request)) => handle!(Coprocessor, coprocessor, request),
-        Some(Request::RawCoprocessor(_)) => reject!(RawCoprocessor, error, unsupported("RawCoprocessor")),
-        Some(Request::Import(_)) => reject!(Import, error, unsupported("KvImport")),
-        Some(Request::PrepareFlashbackToVersion(request)) => {
-            flashback!(PrepareFlashbackToVersion, kv_prepare_flashback_to_version, request)
-        }
-        Some(Request::FlashbackToVersion(request)) => flashback!(FlashbackToVersion, kv_flashback_to_version, request),
-        Some(Request::Gc(_)) => {
-            let error = KeyError {
-                abort: unsupported("KvGC"),
-                ..Default::default()
-            };
-            reject!(Gc, error, Some(error.into()))
-        }
-        // The protocol has no response type for a command that it does not define.
-        None => Box::pin(std::future::ready(Ok(BatchResponse::default()))),
-    }
-}
-
-fn unsupported(what: &str) -> String {
-    format!("{what} is not supported by Ferrite")
-}
-
-async fn empty(request: BatchCommandsEmptyRequest) -> Result<BatchResponse, Status> {
-    if request.delay_time != 0 {
-        tokio::time::sleep(Duration::from_millis(request.delay_time).min(DELAY_MAX)).await;
-    }
-    let test_id = request.test_id;
-    Ok(BatchResponse {
-        cmd: Some(Response::Empty(BatchCommandsEmptyResponse { test_id })),
-    })
 }

@@ -1,198 +1,127 @@
-//! Puts a failure into the field of each response that clients check.
-//!
-//! In some responses, TiKV's Go or Java client checks only `region_error`, and would take any other failure for an empty result.
-//! Those responses repeat the failure as a region error of no kind, which these clients report after some retries.
+//! The ways to put a failure into the fields of a response that clients check. The column `errors` of [`net::rpcs::tikv`] names
+//! one of these functions for each RPC.
 
 use proto::errorpb;
-use proto::ferrite_read::SafeTsResponse;
-use proto::kvrpcpb::*;
+use proto::kvrpcpb::{KeyError, KvPair, LockInfo};
 use storage::error::WireError;
 
-/// A response that can carry an error.
-pub trait ErrorResponse: Default {
-    /// Sets the field that clients check for this kind of error. Called at most once, on an empty response.
-    fn set_error(&mut self, error: WireError);
+type RegionError = Option<Box<errorpb::Error>>;
+
+/// A response's own field for errors, beside `region_error`.
+pub trait ErrorField {
+    fn set(&mut self, error: WireError);
 }
 
-/// Responses whose `error` field is a string.
-macro_rules! with_text {
-    ($($type_name:ty),*) => {$(
-        impl ErrorResponse for $type_name {
-            fn set_error(&mut self, error: WireError) {
-                match error {
-                    WireError::Region(error) => self.region_error = Some(error),
-                    WireError::Text(text) => self.error = text,
-                    WireError::Key(error) => self.error = text_of(*error),
-                }
-            }
-        }
-    )*};
-}
-
-with_text!(
-    RawGetResponse,
-    RawPutResponse,
-    RawBatchPutResponse,
-    RawDeleteResponse,
-    RawBatchDeleteResponse,
-    RawDeleteRangeResponse,
-    RawGetKeyTtlResponse,
-    RawCasResponse,
-    DeleteRangeResponse,
-    UnsafeDestroyRangeResponse,
-    PrepareFlashbackToVersionResponse,
-    FlashbackToVersionResponse,
-    MvccGetByKeyResponse,
-    MvccGetByStartTsResponse,
-    GetLockWaitInfoResponse
-);
-
-/// Responses in which clients check only `region_error`, each with the way to set its own error field.
-macro_rules! with_unchecked_error {
-    ($($type_name:ty: |$this:ident, $error:ident| $set:expr;)*) => {$(
-        impl ErrorResponse for $type_name {
-            fn set_error(&mut self, error: WireError) {
-                self.region_error = Some(match key_error(error) {
-                    Err(error) => error,
-                    Ok($error) => {
-                        let ($this, message) = (&mut *self, text_of((*$error).clone()));
-                        $set;
-                        Box::new(errorpb::Error { message, ..Default::default() })
-                    }
-                });
-            }
-        }
-    )*};
-}
-
-with_unchecked_error! {
-    RawBatchGetResponse: |response, error| response.pairs = error_pair(error);
-    RawScanResponse: |response, error| response.kvs = error_pair(error);
-    RawBatchScanResponse: |response, error| response.kvs = error_pair(error);
-    RawChecksumResponse: |response, error| response.error = text_of(*error);
-    SplitRegionResponse: |response, error| response.errors = vec![*error];
-    // client-go would conclude from the missing locks that the transaction was rolled back.
-    CheckSecondaryLocksResponse: |response, error| response.error = Some(error);
-}
-
-fn error_pair(error: Box<KeyError>) -> Vec<KvPair> {
-    vec![KvPair {
-        error: Some(error),
-        ..Default::default()
-    }]
-}
-
-/// Formats a key error for a response whose error field is a string.
-fn text_of(error: KeyError) -> String {
-    if error.abort.is_empty() {
-        format!("{error:?}")
-    } else {
-        error.abort
+impl ErrorField for String {
+    fn set(&mut self, error: WireError) {
+        *self = into_text(error);
     }
 }
 
-fn key_error(error: WireError) -> Result<Box<KeyError>, Box<errorpb::Error>> {
-    match error {
-        WireError::Region(error) => Err(error),
-        WireError::Key(error) => Ok(error),
-        WireError::Text(abort) => Ok(Box::new(KeyError {
-            abort,
+impl ErrorField for Option<Box<KeyError>> {
+    fn set(&mut self, error: WireError) {
+        *self = Some(into_key_error(error));
+    }
+}
+
+impl ErrorField for Vec<KeyError> {
+    fn set(&mut self, error: WireError) {
+        *self = vec![*into_key_error(error)];
+    }
+}
+
+/// The error becomes a pair without a key.
+impl ErrorField for Vec<KvPair> {
+    fn set(&mut self, error: WireError) {
+        *self = vec![KvPair {
+            error: Some(into_key_error(error)),
             ..Default::default()
-        })),
+        }];
     }
 }
 
-/// Responses to transactional reads of several pairs. Older clients do not know the `error` field, so a pair without a key
-/// repeats the error.
-macro_rules! with_pairs {
-    ($($type_name:ty),*) => {$(
-        impl ErrorResponse for $type_name {
-            fn set_error(&mut self, error: WireError) {
-                match key_error(error) {
-                    Err(error) => self.region_error = Some(error),
-                    Ok(error) => (self.error, self.pairs) = (Some(error.clone()), error_pair(error)),
-                }
-            }
-        }
-    )*};
+/// The usual way: a region error has its field, and any other error goes into the response's own.
+pub fn either(error: WireError, region: &mut RegionError, own: &mut impl ErrorField) {
+    match error {
+        WireError::Region(error) => *region = Some(error),
+        other => own.set(other),
+    }
 }
 
-with_pairs!(BatchGetResponse, ScanResponse);
-
-/// Transactional responses with a single key error.
-macro_rules! with_error {
-    ($($type_name:ty),*) => {$(
-        impl ErrorResponse for $type_name {
-            fn set_error(&mut self, error: WireError) {
-                match key_error(error) {
-                    Err(error) => self.region_error = Some(error),
-                    Ok(error) => self.error = Some(error),
-                }
-            }
-        }
-    )*};
+/// Like [`either`], and repeats any other error as a region error of no kind, which clients report after some retries.
+///
+/// In these responses, TiKV's Go or Java client checks only `region_error`, and would take the failure for an empty result. After
+/// `KvCheckSecondaryLocks`, client-go would conclude from the missing locks that the transaction was rolled back.
+pub fn both(error: WireError, region: &mut RegionError, own: &mut impl ErrorField) {
+    if !matches!(error, WireError::Region(_)) {
+        own.set(error.clone());
+    }
+    region_only(error, region);
 }
 
-with_error!(
-    GetResponse,
-    BufferBatchGetResponse,
-    CommitResponse,
-    CleanupResponse,
-    BatchRollbackResponse,
-    TxnHeartBeatResponse,
-    CheckTxnStatusResponse,
-    ScanLockResponse,
-    ResolveLockResponse
-);
-
-/// Responses to other stores, which retry after any error.
-macro_rules! with_region_error {
-    ($($type_name:ty),*) => {$(
-        impl ErrorResponse for $type_name {
-            fn set_error(&mut self, error: WireError) {
-                self.region_error = Some(key_error(error).map_or_else(
-                    |error| error,
-                    |error| {
-                        Box::new(errorpb::Error {
-                            message: text_of(*error),
-                            ..Default::default()
-                        })
-                    },
-                ));
-            }
-        }
-    )*};
+/// Like [`either`], for transactional reads of several pairs. Older clients do not know the own field, so a pair repeats it.
+pub fn with_pair(error: WireError, region: &mut RegionError, own: &mut impl ErrorField, pairs: &mut Vec<KvPair>) {
+    if !matches!(error, WireError::Region(_)) {
+        pairs.set(error.clone());
+    }
+    either(error, region, own);
 }
 
-with_region_error!(ReadIndexResponse, SafeTsResponse);
-
-/// Responses with a list of key errors.
-macro_rules! with_errors {
-    ($($type_name:ty),*) => {$(
-        impl ErrorResponse for $type_name {
-            fn set_error(&mut self, error: WireError) {
-                match key_error(error) {
-                    Err(error) => self.region_error = Some(error),
-                    Ok(error) => self.errors = vec![*error],
-                }
-            }
-        }
-    )*};
+/// For responses to other stores, which retry after any error.
+pub fn region_only(error: WireError, region: &mut RegionError) {
+    *region = Some(match error {
+        WireError::Region(error) => error,
+        other => Box::new(errorpb::Error {
+            message: into_text(other),
+            ..Default::default()
+        }),
+    });
 }
 
-with_errors!(
-    PrewriteResponse,
-    FlushResponse,
-    PessimisticLockResponse,
-    PessimisticRollbackResponse
-);
+/// For requests that address no region.
+pub fn own_only(error: WireError, own: &mut impl ErrorField) {
+    own.set(error);
+}
 
-impl ErrorResponse for PhysicalScanLockResponse {
-    fn set_error(&mut self, error: WireError) {
-        self.error = match key_error(error) {
-            // This request does not address a region, so the response has no region error field.
-            Err(error) => error.message,
-            Ok(error) => text_of(*error),
-        };
+/// For requests that neither the guard nor their handler rejects.
+pub fn never(_: WireError) {}
+
+pub fn coprocessor(error: WireError, region: &mut RegionError, locked: &mut Option<Box<LockInfo>>, other: &mut String) {
+    match error {
+        WireError::Region(error) => *region = Some(error),
+        WireError::Text(text) => *other = text,
+        WireError::Key(error) => match (error.locked, error.conflict) {
+            (Some(lock), _) => *locked = Some(lock),
+            // TiDB looks for the first two words, and then retries with a new timestamp.
+            (None, Some(conflict)) => {
+                let (ts, newer) = (conflict.start_ts, conflict.conflict_ts);
+                *other = format!("write conflict: the read at {ts} met a newer write of transaction {newer}");
+            }
+            (None, None) if error.abort.is_empty() => *other = format!("read failed: {}", error.retryable),
+            (None, None) => *other = error.abort,
+        },
+    }
+}
+
+pub fn is_set<T: Default + PartialEq>(field: &T) -> bool {
+    *field != T::default()
+}
+
+fn into_text(error: WireError) -> String {
+    match error {
+        WireError::Region(error) => error.message,
+        WireError::Text(text) => text,
+        WireError::Key(error) if error.abort.is_empty() => format!("{error:?}"),
+        WireError::Key(error) => error.abort,
+    }
+}
+
+fn into_key_error(error: WireError) -> Box<KeyError> {
+    match error {
+        WireError::Key(error) => error,
+        other => Box::new(KeyError {
+            abort: into_text(other),
+            ..Default::default()
+        }),
     }
 }

@@ -6,61 +6,17 @@
 use std::time::Duration;
 
 use base::MonoTime;
-use proto::ferrite_read::SafeTsResponse;
 use proto::kvrpcpb::*;
 use storage::trace::{Stage, Trace};
 
-use super::Rpc;
-use super::error_response::ErrorResponse;
-
-/// The response to a transactional request.
-pub trait TxnResponse: ErrorResponse {
-    /// Returns the field for execution details, if the protocol has one.
-    fn details(&mut self) -> Option<&mut Option<Box<ExecDetailsV2>>> {
-        None
-    }
+/// How a request counts in TiDB's second model of request units.
+#[derive(Clone, Copy)]
+pub enum Units {
+    /// Its keys are not counted.
+    Plain,
+    Get,
+    BatchGet,
 }
-
-macro_rules! with_details {
-    ($($type_name:ty),*) => {$(
-        impl TxnResponse for $type_name {
-            fn details(&mut self) -> Option<&mut Option<Box<ExecDetailsV2>>> {
-                Some(&mut self.exec_details_v2)
-            }
-        }
-    )*};
-}
-
-with_details!(
-    GetResponse,
-    BatchGetResponse,
-    BufferBatchGetResponse,
-    ScanLockResponse,
-    PrewriteResponse,
-    FlushResponse,
-    CommitResponse,
-    BatchRollbackResponse,
-    PessimisticLockResponse,
-    PessimisticRollbackResponse,
-    TxnHeartBeatResponse,
-    CheckTxnStatusResponse,
-    CheckSecondaryLocksResponse,
-    ResolveLockResponse,
-    proto::coprocessor::Response
-);
-
-impl TxnResponse for ScanResponse {}
-impl TxnResponse for CleanupResponse {}
-impl TxnResponse for DeleteRangeResponse {}
-impl TxnResponse for PrepareFlashbackToVersionResponse {}
-impl TxnResponse for FlashbackToVersionResponse {}
-impl TxnResponse for UnsafeDestroyRangeResponse {}
-impl TxnResponse for PhysicalScanLockResponse {}
-impl TxnResponse for ReadIndexResponse {}
-impl TxnResponse for SafeTsResponse {}
-impl TxnResponse for GetLockWaitInfoResponse {}
-impl TxnResponse for MvccGetByKeyResponse {}
-impl TxnResponse for MvccGetByStartTsResponse {}
 
 /// The moments in the life of a request.
 #[derive(Clone, Copy)]
@@ -68,12 +24,11 @@ pub struct Timeline {
     pub arrived: MonoTime,
     /// Later than `arrived` by the time of the requests before it in its batch.
     pub started: MonoTime,
-    pub ended: MonoTime,
 }
 
-/// Returns the details of a request that has ended.
-pub fn of(rpc: Rpc, timeline: Timeline, trace: &Trace) -> Box<ExecDetailsV2> {
-    let Timeline { arrived, started, ended } = timeline;
+/// Returns the details of a request that ends now.
+pub fn of(units: Units, timeline: Timeline, trace: &Trace) -> Box<ExecDetailsV2> {
+    let (Timeline { arrived, started }, ended) = (timeline, MonoTime::now());
     let (stages, work) = (trace.times(ended), &trace.work);
     let pool_wait = stages
         .get(Stage::ReadPool)
@@ -125,19 +80,19 @@ pub fn of(rpc: Rpc, timeline: Timeline, trace: &Trace) -> Box<ExecDetailsV2> {
             apply_log_nanos: nanos(work.write.apply),
             ..Default::default()
         }),
-        ru_v2: request_units(rpc, work.read.keys),
+        ru_v2: request_units(units, work.read.keys),
     })
 }
 
 /// Returns the inputs of TiDB's second model of request units.
-fn request_units(rpc: Rpc, keys: u64) -> Option<Ruv2> {
-    let mut units = Ruv2::default();
-    match rpc {
-        Rpc::KvGet => units.storage_processed_keys_get = keys,
-        Rpc::KvBatchGet | Rpc::KvBufferBatchGet => units.storage_processed_keys_batch_get = keys,
-        _ => return None,
+fn request_units(units: Units, keys: u64) -> Option<Ruv2> {
+    let mut inputs = Ruv2::default();
+    match units {
+        Units::Get => inputs.storage_processed_keys_get = keys,
+        Units::BatchGet => inputs.storage_processed_keys_batch_get = keys,
+        Units::Plain => return None,
     }
-    Some(units)
+    Some(inputs)
 }
 
 fn nanos(time: Duration) -> u64 {

@@ -46,7 +46,7 @@ pub fn route(link: Arc<dyn PdLink>, dialer: Dialer) -> MethodRouter {
 }
 
 async fn handle(State(forwarder): State<Arc<Forwarder>>, request: Request) -> Response {
-    let is_stream = request.uri().path().ends_with("/BatchCommands");
+    let is_stream = net::rpcs::find(request.uri().path()).is_some_and(|rpc| rpc.is_endless);
     let response = forwarder.forward(request).await;
     if is_stream && response.is_err() {
         tokio::time::sleep(STREAM_BACKOFF).await;

@@ -1,33 +1,32 @@
 //! Checks the keys of each request against the caller's grants, and against the state and the quotas of their keyspace.
 //!
-//! A request is served only if its type implements [`Guarded`], which names its keys. What its context claims does not matter.
+//! [`Handler::check`] names the keys of a request.
 //! A store without grants, quotas or closed keyspaces skips all of this.
 
 mod confined;
-mod requests;
+pub(super) mod mask;
 mod resolve;
-mod responses;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::MonoTime;
+use bytes::Bytes;
 use engine::kv;
-use futures::future::BoxFuture;
+use net::access::TenantRule;
 use net::limits;
 use net::tenants::{Caller, Registry, Rights, Rules, Tenant, keyspace_of};
 use proto::errorpb;
 use proto::ferrite_tenant::Access;
-use proto::kvrpcpb::Context;
+use proto::kvrpcpb::{Mutation, Op};
 use storage::ApiVersion;
 use storage::call::OpKind;
 use storage::error::{self, WireError};
 use tonic::Status;
 
-use self::responses::GuardedResponse;
-pub(super) use self::responses::mask_raw;
 use super::Arrival;
-use super::handlers::Handlers;
+use super::handlers::{Handler, Handlers};
+use super::methods::Reply;
 use super::metrics::REJECTED;
 use crate::store_client::lock_resolver::LockResolver;
 use crate::tasks::tenants::{Lane, Meter, Meters, Quotas};
@@ -44,30 +43,7 @@ pub(super) struct Guard {
     pub resolver: Option<Arc<LockResolver>>,
 }
 
-/// A request that can be checked.
-pub(super) trait Guarded: Sized + Send {
-    type Response: GuardedResponse;
-    /// For the audit log.
-    const ACTION: &str;
-
-    fn context(&self) -> Option<&Context>;
-
-    /// Passes all keys and ranges of the request to `check`.
-    fn check(&self, check: &mut Check<'_>) -> Verdict;
-
-    /// Returns true if a client would misread an error in the response's own field. See [`final_region_error`].
-    fn needs_region_error(&self) -> bool {
-        false
-    }
-
-    /// Serves a tenant's request whose effect depends on its rights, such as one for a whole region. Returns any other request.
-    fn run_confined<'a>(self, _: &'a Handlers, _: &Arc<Rights>, _: Arrival) -> Result<Confined<'a, Self::Response>, Self> {
-        Err(self)
-    }
-}
-
-type Confined<'a, A> = BoxFuture<'a, Result<A, Status>>;
-type Verdict = Result<(), Rejection>;
+pub(super) type Verdict = Result<(), Rejection>;
 
 /// What a request does with a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,13 +90,12 @@ impl Guard {
 }
 
 impl Handlers {
-    /// Runs `handler` if `caller` may send `request`, after any delay for a rate quota.
-    pub(super) async fn guarded<Q: Guarded, F: Future<Output = Result<Q::Response, Status>>>(
+    /// Handles `request` if `caller` may send it, after any delay for a rate quota.
+    pub(super) async fn guarded<Q: Handler>(
         &self,
         caller: Caller,
         mut request: Q,
         mut arrival: Arrival,
-        handler: impl FnOnce(Q, Arrival) -> F,
     ) -> Result<Q::Response, Status> {
         let tenant = caller.tenant();
         if tenant.is_some() || self.guard.is_active() {
@@ -134,34 +109,37 @@ impl Handlers {
                     arrival = arrival.after_delay(time_allowed);
                 }
                 Err(rejection) => {
-                    let error = rejection.into_wire(tenant.as_ref(), Q::ACTION, request.needs_region_error());
-                    return Ok(Q::Response::rejected(if arrival.batched { error } else { error.for_unary() }));
+                    let error = rejection.into_wire(tenant.as_ref(), Q::action, request.needs_region_error());
+                    return Ok(Q::Response::failed(if arrival.batched { error } else { error.for_unary() }));
                 }
             }
         }
         let mut response = 'served: {
             if let Some(tenant) = &tenant {
-                match request.run_confined(self, &tenant.rights, arrival) {
+                match request.confine(self, &tenant.rights, arrival) {
                     Ok(work) => break 'served work.await?,
                     Err(returned) => request = returned,
                 }
             }
-            handler(request, arrival).await?
+            request.handle(self, arrival).await?
         };
-        tenant.inspect(|tenant| response.redact(&tenant.rights));
+        if let Some(tenant) = &tenant {
+            response.mask_regions(&tenant.rights);
+            Q::redact(&mut response, &tenant.rights);
+        }
         Ok(response)
     }
 
     /// Returns true if `request` may run now, and then charges it. Otherwise [`Handlers::guarded`] must decide.
-    pub(super) fn admit_at_once(&self, tenant: Option<&Tenant>, request: &impl Guarded, now: MonoTime) -> bool {
+    pub(super) fn admit_at_once(&self, tenant: Option<&Tenant>, request: &impl Handler, now: MonoTime) -> bool {
         self.check(tenant, request, now, None).is_ok()
     }
 
     /// Returns how long the request must wait.
-    fn check(
+    fn check<Q: Handler>(
         &self,
         tenant: Option<&Tenant>,
-        request: &impl Guarded,
+        request: &Q,
         now: MonoTime,
         delay_max: Option<Duration>,
     ) -> Result<Duration, Rejection> {
@@ -177,6 +155,10 @@ impl Handlers {
             delay: Duration::ZERO,
             charged: None,
         };
+        // The listener does not see the commands of a batch.
+        if Q::ROW.tenants == TenantRule::Denied {
+            check.deny_tenants()?;
+        }
         request.check(&mut check).map(|()| check.delay)
     }
 }
@@ -198,17 +180,21 @@ impl Use {
 }
 
 impl Check<'_> {
-    fn key(&mut self, usage: Use, key: &[u8]) -> Verdict {
+    pub fn api(&self) -> ApiVersion {
+        self.api
+    }
+
+    pub fn key(&mut self, usage: Use, key: &[u8]) -> Verdict {
         self.granted(usage, key)?;
         keyspace_of(key).map_or(Ok(()), |keyspace| self.charge(usage, keyspace))
     }
 
-    fn keys<K: AsRef<[u8]>>(&mut self, usage: Use, keys: impl IntoIterator<Item = K>) -> Verdict {
+    pub fn keys<K: AsRef<[u8]>>(&mut self, usage: Use, keys: impl IntoIterator<Item = K>) -> Verdict {
         keys.into_iter().try_for_each(|key| self.key(usage, key.as_ref()))
     }
 
     /// Checks only the grant, for a key that the request refers to without accessing it.
-    fn granted(&self, usage: Use, key: &[u8]) -> Verdict {
+    pub fn granted(&self, usage: Use, key: &[u8]) -> Verdict {
         let lacks = if usage.access() == Access::Read {
             "read this key"
         } else {
@@ -218,7 +204,7 @@ impl Check<'_> {
     }
 
     /// An empty `end` is unbounded.
-    fn range(&mut self, usage: Use, start: &[u8], end: &[u8]) -> Verdict {
+    pub fn range(&mut self, usage: Use, start: &[u8], end: &[u8]) -> Verdict {
         if !end.is_empty() && start >= end {
             return self.keyless(usage);
         }
@@ -234,8 +220,32 @@ impl Check<'_> {
         keyspace_of(start).map_or(Ok(()), |keyspace| self.charge(usage, keyspace))
     }
 
+    /// A reverse scan starts at its upper bound.
+    pub fn scan(&mut self, start: &[u8], end: &[u8], is_reverse: bool) -> Verdict {
+        let (lower, upper) = if is_reverse { (end, start) } else { (start, end) };
+        self.range(Use::Read, lower, upper)
+    }
+
+    /// A client that meets one of these locks will act on the primary key, so it must be granted too.
+    pub fn mutations(&mut self, primary: &[u8], mutations: &[Mutation]) -> Verdict {
+        self.granted(Use::Change, primary)?;
+        mutations.iter().try_for_each(|mutation| {
+            let stores_value = matches!(mutation.op(), Op::Put | Op::Insert);
+            self.key(if stores_value { Use::Put } else { Use::Change }, &mutation.key)
+        })
+    }
+
+    /// No keys stand for the whole region.
+    pub fn keys_or_region(&mut self, usage: Use, keys: &[Bytes]) -> Verdict {
+        if keys.is_empty() {
+            self.keyless(usage)
+        } else {
+            self.keys(usage, keys)
+        }
+    }
+
     /// Checks a request that names no key. Its handler confines it to the tenant's keys.
-    fn keyless(&mut self, usage: Use) -> Verdict {
+    pub fn keyless(&mut self, usage: Use) -> Verdict {
         self.require("make this request", |rights| !rights.keys(usage.access()).ranges().is_empty())?;
         match self
             .rights
@@ -248,7 +258,7 @@ impl Check<'_> {
     }
 
     /// Checks a request that may return the value of any key that the tenant can read.
-    fn any_readable_key(&mut self) -> Verdict {
+    pub fn any_readable_key(&mut self) -> Verdict {
         if let (Some(rights), Some(rules)) = (self.rights, self.rules) {
             let mut ranges = rights.keys(Access::Read).ranges().iter();
             ranges
@@ -258,7 +268,7 @@ impl Check<'_> {
         self.keyless(Use::Read)
     }
 
-    fn require(&self, lacks: &'static str, is_allowed: impl FnOnce(&Rights) -> bool) -> Verdict {
+    pub fn require(&self, lacks: &'static str, is_allowed: impl FnOnce(&Rights) -> bool) -> Verdict {
         if self.rights.is_none_or(is_allowed) {
             Ok(())
         } else {
@@ -266,7 +276,7 @@ impl Check<'_> {
         }
     }
 
-    fn deny_tenants(&self) -> Verdict {
+    pub fn deny_tenants(&self) -> Verdict {
         self.require("make this request", |_| false)
     }
 
@@ -306,10 +316,10 @@ impl Check<'_> {
 }
 
 impl Rejection {
-    fn into_wire(self, tenant: Option<&Tenant>, action: &str, needs_region_error: bool) -> WireError {
+    fn into_wire(self, tenant: Option<&Tenant>, action: fn() -> String, needs_region_error: bool) -> WireError {
         let count = |reason| REJECTED.with_label_values(&[reason]).inc();
         let message = match self {
-            Rejection::Denied(lacks) => tenant.expect("only tenants are denied").deny(action, lacks),
+            Rejection::Denied(lacks) => tenant.expect("only tenants are denied").deny(&action(), lacks),
             Rejection::Closed(message) => {
                 count("keyspace_state");
                 message
@@ -330,6 +340,11 @@ impl Rejection {
             WireError::Text(message)
         }
     }
+}
+
+/// Returns true if a response may show `key` to the tenant.
+pub(super) fn may_read(rights: &Rights, key: &[u8]) -> bool {
+    rights.keys(Access::Read).contains(key)
 }
 
 /// Returns the only kind of region error that none of TiKV's clients retries. Its size of zero marks it as a rejection.

@@ -8,16 +8,16 @@ use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 use storage::error::WireError;
 use storage::trace::Trace;
 
-use super::Rpc;
+use super::methods::Method;
 use crate::stats::slow_log;
 
-static SECONDS: LazyLock<[Histogram; Rpc::NAMES.len()]> = LazyLock::new(|| {
+static SECONDS: LazyLock<[Histogram; Method::NAMES.len()]> = LazyLock::new(|| {
     let family = latencies(
         "ferrite_server_request_seconds",
         "Request duration from arrival to response, by RPC.",
         &["rpc"],
     );
-    std::array::from_fn(|rpc| family.with_label_values(&[Rpc::NAMES[rpc]]))
+    std::array::from_fn(|method| family.with_label_values(&[Method::NAMES[method]]))
 });
 
 pub static IN_FLIGHT: LazyLock<IntGauge> = LazyLock::new(|| gauge("ferrite_server_requests_in_flight", "Requests in flight."));
@@ -70,8 +70,8 @@ pub fn count_error(error: &WireError) {
 }
 
 /// Counts requests as in flight until it is dropped, then records how long they took.
-pub struct Timed {
-    rpc: Rpc,
+pub(super) struct Timed {
+    method: Method,
     began: MonoTime,
     requests: usize,
     region: RegionId,
@@ -79,15 +79,15 @@ pub struct Timed {
 }
 
 impl Timed {
-    pub fn new(rpc: Rpc, began: MonoTime) -> Timed {
-        Timed::several(rpc, began, 1)
+    pub fn new(method: Method, began: MonoTime) -> Timed {
+        Timed::several(method, began, 1)
     }
 
     /// Starts timing a batch of requests that run together.
-    pub fn several(rpc: Rpc, began: MonoTime, requests: usize) -> Timed {
+    pub fn several(method: Method, began: MonoTime, requests: usize) -> Timed {
         IN_FLIGHT.add(requests as i64);
         Timed {
-            rpc,
+            method,
             began,
             requests,
             region: RegionId(0),
@@ -111,11 +111,17 @@ impl Drop for Timed {
         IN_FLIGHT.sub(self.requests as i64);
         let took = MonoTime::now().since(self.began);
         if slow_log::is_slow(took) {
-            slow_log::record(Rpc::NAMES[self.rpc as usize], self.region, self.requests, took, &self.trace);
+            slow_log::record(
+                Method::NAMES[self.method as usize],
+                self.region,
+                self.requests,
+                took,
+                &self.trace,
+            );
         }
         let took = took.as_secs_f64();
         for _ in 0..self.requests {
-            SECONDS[self.rpc as usize].observe(took);
+            SECONDS[self.method as usize].observe(took);
         }
     }
 }

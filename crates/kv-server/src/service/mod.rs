@@ -1,29 +1,29 @@
-//! The `tikvpb.Tikv` service, which serves clients' requests as unary calls or through `BatchCommands`.
+//! A store's gRPC services. The main one is `tikvpb.Tikv`, which serves clients' requests as unary calls or through
+//! `BatchCommands`.
 //!
-//! Each request gets a deadline, passes the `guard` and admission control, and goes to [`storage::raw`] or [`storage::txn`]. The result becomes
-//! the fields of the response or a wire error ([`storage::error`]). Unary and batched requests run the same `handlers`. No task
-//! is spawned for a unary request, or for a batched command that completes immediately. Unsupported RPCs return UNIMPLEMENTED,
-//! which makes clients fall back to other RPCs.
+//! Each RPC has a row in [`net::rpcs::tikv`], which `methods` turns into code, and a `Handler` in `handlers`. A request gets a
+//! deadline, passes the `guard` and admission control, and goes to [`storage::raw`] or [`storage::txn`]. The result becomes the
+//! fields of the response or a wire error ([`storage::error`]). Unary and batched requests run the same handlers. No task is
+//! spawned for a unary request, or for a batched command that completes immediately. Unsupported RPCs return UNIMPLEMENTED, which
+//! makes clients fall back to other RPCs.
 //!
-//! Invariant: a response never has both a region error and another error, except where `answer` repeats the other error as a
-//! region error.
+//! Invariant: a response never has both a region error and another error, except where `error_response::both` repeats the other
+//! error as a region error.
 
 mod batch_commands;
-mod coprocessor;
 pub mod debug;
 mod envelope;
 mod error_response;
 mod exec_details;
 mod feed;
-mod flashback;
 pub mod forward;
 mod guard;
 mod handlers;
 mod import;
+mod methods;
 mod metrics;
 #[cfg(test)]
 mod tests;
-mod txn_handlers;
 pub mod unsafe_recovery;
 
 use std::sync::Arc;
@@ -33,27 +33,23 @@ use base::{ClusterId, MonoTime, StoreId, WallTime};
 use engine::kv::Kv;
 use net::limits::{self, Admission};
 use net::listen;
-use net::tenants::{Caller, Registry};
+use net::tenants::Registry;
 use proto::ferrite_read::replica_reads_server::{ReplicaReads, ReplicaReadsServer};
 use proto::ferrite_read::{
     LockFreeRangesRequest, LockFreeRangesResponse, ProgressRequest, ProgressResponse, SafeTsRequest, SafeTsResponse,
 };
-use proto::kvrpcpb::*;
-use proto::tikvpb::tikv_server::{Tikv, TikvServer};
-use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
+use proto::tikvpb::tikv_server::TikvServer;
 use storage::ApiVersion;
 use storage::raw::Raw;
 use storage::read_pool::{ReadPool, ReadPoolConfig};
 use storage::txn::Txn;
 use storage::txn::flashback::FlashbackHost;
-use tonic::codegen::BoxStream;
-use tonic::{Request, Response, Status, Streaming, async_trait};
+use tonic::{Request, Response, Status, async_trait};
 
 pub use self::feed::FeedService;
 use crate::store_client::lock_resolver::LockResolver;
 use crate::tasks::split::Splits;
 use crate::tasks::tenants::Quotas;
-use batch_commands::BatchCommands;
 use handlers::Handlers;
 pub use import::ImportService;
 
@@ -185,43 +181,6 @@ impl TikvService {
     }
 }
 
-/// Generates the service's methods, which each call the handler of the same name, and their labels in the latency metric.
-macro_rules! serve {
-    ($($rpc:ident $variant:ident($request:ty) -> $response:ty;)*) => {
-        /// The supported RPCs. The discriminant indexes the latency histograms, which avoids a lookup by label.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(crate) enum Rpc {
-            $($variant,)*
-            SafeTs,
-        }
-
-        impl Rpc {
-            /// In the order of the variants.
-            const NAMES: &[&str] = &[$(stringify!($rpc),)* "safe_ts"];
-        }
-
-        #[async_trait]
-        impl Tikv for TikvService {
-            $(async fn $rpc(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                let arrival = Arrival::read(limits::grpc_timeout(request.metadata()));
-                let (caller, handlers) = (Caller::of(&request), &self.handlers);
-                let handler = |request, arrival| handlers.$rpc(request, arrival);
-                handlers.guarded(caller, request.into_inner(), arrival, handler).await.map(Response::new)
-            })*
-
-            async fn batch_commands(
-                &self,
-                request: Request<Streaming<BatchCommandsRequest>>,
-            ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
-                let caller = Caller::of(&request);
-                let is_admin = !request.metadata().contains_key(listen::NOT_ADMIN.as_str());
-                let commands = BatchCommands::new(self.handlers.clone(), request.into_inner());
-                Ok(Response::new(Box::pin(commands.with_admin_role(is_admin).of(caller))))
-            }
-        }
-    };
-}
-
 /// The maximum size of an uncompressed `BatchCommands` message.
 const JOINED_MAX: usize = 32 * listen::MESSAGE_MAX;
 
@@ -249,49 +208,4 @@ impl ReplicaReads for TikvService {
 
 fn unavailable(error: anyhow::Error) -> Status {
     Status::unavailable(format!("{error:#}"))
-}
-
-serve! {
-    raw_get RawGet(RawGetRequest) -> RawGetResponse;
-    raw_batch_get RawBatchGet(RawBatchGetRequest) -> RawBatchGetResponse;
-    raw_put RawPut(RawPutRequest) -> RawPutResponse;
-    raw_batch_put RawBatchPut(RawBatchPutRequest) -> RawBatchPutResponse;
-    raw_delete RawDelete(RawDeleteRequest) -> RawDeleteResponse;
-    raw_batch_delete RawBatchDelete(RawBatchDeleteRequest) -> RawBatchDeleteResponse;
-    raw_scan RawScan(RawScanRequest) -> RawScanResponse;
-    raw_batch_scan RawBatchScan(RawBatchScanRequest) -> RawBatchScanResponse;
-    raw_delete_range RawDeleteRange(RawDeleteRangeRequest) -> RawDeleteRangeResponse;
-    raw_get_key_ttl RawGetKeyTtl(RawGetKeyTtlRequest) -> RawGetKeyTtlResponse;
-    raw_compare_and_swap RawCompareAndSwap(RawCasRequest) -> RawCasResponse;
-    raw_checksum RawChecksum(RawChecksumRequest) -> RawChecksumResponse;
-    kv_get KvGet(GetRequest) -> GetResponse;
-    kv_batch_get KvBatchGet(BatchGetRequest) -> BatchGetResponse;
-    kv_scan KvScan(ScanRequest) -> ScanResponse;
-    kv_prewrite KvPrewrite(PrewriteRequest) -> PrewriteResponse;
-    kv_flush KvFlush(FlushRequest) -> FlushResponse;
-    kv_buffer_batch_get KvBufferBatchGet(BufferBatchGetRequest) -> BufferBatchGetResponse;
-    broadcast_txn_status BroadcastTxnStatus(BroadcastTxnStatusRequest) -> BroadcastTxnStatusResponse;
-    kv_commit KvCommit(CommitRequest) -> CommitResponse;
-    kv_cleanup KvCleanup(CleanupRequest) -> CleanupResponse;
-    kv_batch_rollback KvBatchRollback(BatchRollbackRequest) -> BatchRollbackResponse;
-    kv_pessimistic_lock KvPessimisticLock(PessimisticLockRequest) -> PessimisticLockResponse;
-    kv_pessimistic_rollback KvPessimisticRollback(PessimisticRollbackRequest) -> PessimisticRollbackResponse;
-    kv_txn_heart_beat KvTxnHeartBeat(TxnHeartBeatRequest) -> TxnHeartBeatResponse;
-    kv_check_txn_status KvCheckTxnStatus(CheckTxnStatusRequest) -> CheckTxnStatusResponse;
-    kv_check_secondary_locks KvCheckSecondaryLocks(CheckSecondaryLocksRequest) -> CheckSecondaryLocksResponse;
-    kv_scan_lock KvScanLock(ScanLockRequest) -> ScanLockResponse;
-    kv_resolve_lock KvResolveLock(ResolveLockRequest) -> ResolveLockResponse;
-    kv_delete_range KvDeleteRange(DeleteRangeRequest) -> DeleteRangeResponse;
-    kv_prepare_flashback_to_version KvPrepareFlashbackToVersion(PrepareFlashbackToVersionRequest) -> PrepareFlashbackToVersionResponse;
-    kv_flashback_to_version KvFlashbackToVersion(FlashbackToVersionRequest) -> FlashbackToVersionResponse;
-    unsafe_destroy_range UnsafeDestroyRange(UnsafeDestroyRangeRequest) -> UnsafeDestroyRangeResponse;
-    physical_scan_lock PhysicalScanLock(PhysicalScanLockRequest) -> PhysicalScanLockResponse;
-    get_lock_wait_info GetLockWaitInfo(GetLockWaitInfoRequest) -> GetLockWaitInfoResponse;
-    mvcc_get_by_key MvccGetByKey(MvccGetByKeyRequest) -> MvccGetByKeyResponse;
-    mvcc_get_by_start_ts MvccGetByStartTs(MvccGetByStartTsRequest) -> MvccGetByStartTsResponse;
-    coprocessor Coprocessor(proto::coprocessor::Request) -> proto::coprocessor::Response;
-    split_region SplitRegion(SplitRegionRequest) -> SplitRegionResponse;
-    read_index ReadIndex(ReadIndexRequest) -> ReadIndexResponse;
-    get_health_feedback GetHealthFeedback(GetHealthFeedbackRequest) -> GetHealthFeedbackResponse;
-    get_store_safe_ts GetStoreSafeTs(StoreSafeTsRequest) -> StoreSafeTsResponse;
 }

@@ -24,14 +24,18 @@ use engine::{Engine, MemEngine};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use proto::kvrpcpb::*;
 use proto::metapb::{Peer, Region, RegionEpoch};
+use proto::tikvpb::BatchCommandsRequest;
 use proto::tikvpb::batch_commands_request::{self, request::Cmd as Request};
 use proto::tikvpb::batch_commands_response::response::Cmd as Answer;
-use storage::ApiVersion::{V1, V1Ttl, V2};
+use proto::tikvpb::tikv_server::Tikv;
+use storage::ApiVersion::{self, V1, V1Ttl, V2};
 use storage::raw;
 use storage::txn::Parts;
 use storage::txn::deadlock::DetectorLocator;
 
+use super::batch_commands::BatchCommands;
 use super::*;
 
 const CLUSTER: u64 = 42;

@@ -1,40 +1,11 @@
-//! The role table is complete, and requests are checked against it.
+//! Every route has a role, and requests are checked against the roles.
 
 use std::path::Path;
 
-use prost::Message;
-
 use super::*;
+use crate::rpcs;
 
 const LOOPBACK: [u8; 4] = [127, 0, 0, 1];
-
-fn rpc_paths() -> Vec<String> {
-    let files = prost_types::FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap().file;
-    let mut paths = Vec::new();
-    for file in &files {
-        for service in &file.service {
-            let path =
-                |method: &prost_types::MethodDescriptorProto| format!("/{}.{}/{}", file.package(), service.name(), method.name());
-            paths.extend(service.method.iter().map(path));
-        }
-    }
-    assert!(paths.len() > 150);
-    paths
-}
-
-#[test]
-fn every_rpc_for_clients_has_a_rule_for_tenants() {
-    let mut paths = rpc_paths();
-    paths.retain(|path| rpc_role(path) == Some(Role::Client) && rpc_tenant_rule(path).is_none());
-    assert!(paths.is_empty(), "add to access/tenant_table.rs: {paths:?}");
-}
-
-#[test]
-fn every_rpc_has_a_role() {
-    let mut paths = rpc_paths();
-    paths.retain(|path| !is_rpc_path(path) || rpc_role(path).is_none());
-    assert!(paths.is_empty(), "add to access/table.rs: {paths:?}");
-}
 
 /// An axum router cannot list its routes, so they are read from the source.
 fn routes_in(path: &Path, routes: &mut Vec<String>) {
@@ -63,14 +34,20 @@ fn every_route_for_clients_has_a_rule_for_tenants() {
     let mut routes = route_paths();
     let is_for_clients = |path: &str| matches!(route_role("GET", path), Some(Role::Monitor | Role::Client));
     routes.retain(|path| is_for_clients(path) && route_tenant_rule("GET", path).is_none());
-    assert!(routes.is_empty(), "add to access/tenant_table.rs: {routes:?}");
+    assert!(routes.is_empty(), "add to access/routes.rs: {routes:?}");
 }
 
 #[test]
 fn every_route_has_a_role() {
     let mut routes = route_paths();
     routes.retain(|path| !is_rpc_path(path) && route_role("GET", path).is_none());
-    assert!(routes.is_empty(), "add to access/table.rs: {routes:?}");
+    assert!(routes.is_empty(), "add to access/routes.rs: {routes:?}");
+}
+
+fn is_allowed(permissions: &Permissions, request: &Request<()>) -> bool {
+    permissions
+        .check(request, rpcs::find(request.uri().path()), &Caller::default())
+        .is_ok()
 }
 
 fn rpc(path: &str, version: Version, content_type: &str) -> Request<()> {
@@ -91,8 +68,8 @@ fn rpcs_require_http2_and_the_grpc_content_type() {
         (Version::HTTP_2, "text/plain", false),
         (Version::HTTP_11, "application/grpc", false),
     ] {
-        let checked = open.check(&rpc("/tikvpb.Tikv/RawPut", version, content_type), &Caller::default());
-        assert_eq!(checked.is_ok(), is_served, "{version:?} {content_type}");
+        let request = rpc("/tikvpb.Tikv/RawPut", version, content_type);
+        assert_eq!(is_allowed(&open, &request), is_served, "{version:?} {content_type}");
     }
 }
 
@@ -129,7 +106,7 @@ fn certificates_get_only_their_roles() {
         for name in ["app", "ops", "db", "scraper", "unlisted"] {
             let permissions = policy.permissions(LOOPBACK.into(), Some(&[name.into()]));
             assert_eq!(
-                permissions.check(&request, &Caller::default()).is_ok(),
+                is_allowed(&permissions, &request),
                 allowed.contains(name),
                 "{name} {request:?}"
             );
@@ -168,7 +145,7 @@ fn web_pages_cannot_write_or_rebind() {
             .header("sec-fetch-site", site);
         let checked = policy
             .permissions(address.into(), None)
-            .check(&request.body(()).unwrap(), &Caller::default());
+            .check(&request.body(()).unwrap(), None, &Caller::default());
         assert_eq!(checked.is_ok(), is_served, "{method} {host}{path} {site}");
     }
 }

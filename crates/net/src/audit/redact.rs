@@ -8,8 +8,11 @@ const GRPC_PREFIX: usize = 5;
 /// What precedes the `bytes` fields that hold a name or the scope of a grant, instead of a user's key or value.
 const SHOWN: [&str; 2] = ["service_id: ", "Prefix("];
 
+/// Describes a whole body, or returns `None` if only its size may be logged.
+pub(crate) type Describe = fn(&[u8]) -> Option<String>;
+
 /// Describes a gRPC body of one uncompressed message. Every `bytes` field is hidden, and strings are kept.
-pub(super) fn message<M: Message + Default + std::fmt::Debug>(body: &[u8]) -> Option<String> {
+pub(crate) fn message<M: Message + Default + std::fmt::Debug>(body: &[u8]) -> Option<String> {
     let (prefix, encoded) = body.split_at_checked(GRPC_PREFIX)?;
     let message = M::decode(encoded).ok().filter(|_| prefix[0] == 0)?;
     Some(hide_bytes(&format!("{message:?}")))
@@ -23,7 +26,7 @@ pub(super) fn json(body: &[u8]) -> Option<String> {
 }
 
 /// For bodies that are streams, or whose strings may hold values or credentials.
-pub(super) fn opaque(_body: &[u8]) -> Option<String> {
+pub(crate) fn opaque(_body: &[u8]) -> Option<String> {
     None
 }
 

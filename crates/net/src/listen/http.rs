@@ -27,8 +27,9 @@ use tracing::debug;
 
 use super::coalesce::Coalesced;
 use super::{Connection, FORWARDED_HOST, NOT_ADMIN};
-use crate::access::{Permissions, Role, TenantRule, rpc_role, rpc_tenant_rule};
+use crate::access::{Permissions, Role, TenantRule};
 use crate::audit::Auditor;
+use crate::rpcs::{self, Rpc};
 use crate::tenants::revocation::Revocation;
 use crate::tenants::{Caller, FORWARDED};
 use crate::{inline_wake, limits};
@@ -48,20 +49,6 @@ const HEADERS_MAX: u32 = 64 << 10;
 const RESETS_MAX: usize = 1 << 16;
 /// An idle peer is pinged after this time, and disconnected if it does not respond within twice this time.
 const KEEPALIVE: Duration = Duration::from_secs(10);
-
-/// RPCs whose request stream may stay open indefinitely. Shutdown ends that stream on the client's behalf.
-const ENDLESS: [&str; 10] = [
-    "/deadlock.Deadlock/Detect",
-    "/etcdserverpb.Lease/LeaseKeepAlive",
-    "/etcdserverpb.Watch/Watch",
-    "/ferrite_pd.PdPeers/Raft",
-    "/tikvpb.Tikv/BatchCommands",
-    "/pdpb.PD/Tso",
-    "/pdpb.PD/RegionHeartbeat",
-    "/pdpb.PD/QueryRegion",
-    "/pdpb.PD/WatchGlobalConfig",
-    "/tsopb.TSO/Tso",
-];
 
 /// The request handler of one connection.
 pub(super) struct Http {
@@ -159,32 +146,33 @@ impl Http {
         request: Request<Incoming>,
         stop: &CancellationToken,
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        let mut request = if ENDLESS.contains(&request.uri().path()) {
+        let rpc = rpcs::find(request.uri().path());
+        let mut request = if rpc.is_some_and(|rpc| rpc.is_endless) {
             let stop = Box::pin(stop.clone().cancelled_owned());
             request.map(|body| Body::new(EndOnStop { body, stop }))
         } else {
             request.map(Body::new)
         };
-        match self.auditor.begin(&mut request) {
-            Some(recording) => Box::pin(self.admit(request).map_ok(|response| recording.finish(response))),
-            None => self.admit(request),
+        match self.auditor.begin(&mut request, rpc) {
+            Some(recording) => Box::pin(self.admit(request, rpc).map_ok(|response| recording.finish(response))),
+            None => self.admit(request, rpc),
         }
     }
 
     /// Routes a request if the connection may make it, once the connection has a slot.
-    fn admit(&self, request: Request<Body>) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+    fn admit(&self, request: Request<Body>, rpc: Option<&Rpc>) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
         let forwarded = self.forwarded_caller(&request);
         let caller = forwarded.as_ref().unwrap_or(&self.caller);
-        if let Err(rejection) = self.permissions.check(&request, caller) {
+        if let Err(rejection) = self.permissions.check(&request, rpc, caller) {
             return Box::pin(std::future::ready(Ok(rejection.map(Body::new))));
         }
         let Some(gate) = self.gate.as_ref().filter(|gate| !gate.open.is_cancelled()) else {
-            return self.route(request, caller);
+            return self.route(request, rpc, caller);
         };
-        if self.is_from_peer(&request) {
+        if self.is_from_peer(&request, rpc) {
             gate.is_peer.cancel();
         }
-        let (opened, response) = (gate.open.clone().cancelled_owned(), self.route(request, caller));
+        let (opened, response) = (gate.open.clone().cancelled_owned(), self.route(request, rpc, caller));
         Box::pin(async {
             opened.await;
             response.await
@@ -205,16 +193,21 @@ impl Http {
     }
 
     /// Stores and PD members also make calls that any client may make. Their user agent identifies them then.
-    fn is_from_peer(&self, request: &Request<Body>) -> bool {
+    fn is_from_peer(&self, request: &Request<Body>, rpc: Option<&Rpc>) -> bool {
         let agent = request.headers().get(header::USER_AGENT);
         let has_peer_agent = agent.is_some_and(|agent| agent.as_bytes().starts_with(tls::PEER_USER_AGENT.as_bytes()));
-        self.permissions.has(Role::Peer) && (has_peer_agent || rpc_role(request.uri().path()) == Some(Role::Peer))
+        self.permissions.has(Role::Peer) && (has_peer_agent || rpc.is_some_and(|rpc| rpc.role == Role::Peer))
     }
 
     /// The handler starts only when the result is polled.
-    fn route(&self, mut request: Request<Body>, caller: &Caller) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        let is_batch = request.uri().path() == "/tikvpb.Tikv/BatchCommands";
-        if !self.permissions.has(Role::Admin) && (is_batch || request.uri().path().starts_with("/cdcpb.")) {
+    fn route(
+        &self,
+        mut request: Request<Body>,
+        rpc: Option<&Rpc>,
+        caller: &Caller,
+    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        let checks_admin = rpc.is_some_and(|rpc| rpc.checks_admin);
+        if checks_admin && !self.permissions.has(Role::Admin) {
             request
                 .headers_mut()
                 .insert(NOT_ADMIN, axum::http::HeaderValue::from_static("1"));
@@ -223,13 +216,13 @@ impl Http {
         match &self.tikv {
             Some(tikv) if is_for_store => {
                 // This spares a unary call an allocation. A store without TLS does not start while grants are enforced.
-                if self.is_secure || caller.is_tenant() || is_batch {
+                if self.is_secure || caller.is_tenant() || checks_admin {
                     request.extensions_mut().insert(caller.clone());
                 }
                 tikv.clone().call(request)
             }
             _ => {
-                let revocation = match (rpc_tenant_rule(request.uri().path()), &caller.0) {
+                let revocation = match (rpc.map(|rpc| rpc.tenants), &caller.0) {
                     (Some(TenantRule::Watch), Some(identity)) => Some(Revocation::of(identity.clone(), false)),
                     (Some(TenantRule::Feed), Some(identity)) => Some(Revocation::of(identity.clone(), true)),
                     _ => None,

@@ -247,7 +247,7 @@ fn rejection(policy: &AccessPolicy, name: &str, path: &str) -> u16 {
     } else {
         Request::get(path)
     };
-    match permissions.check(&request.body(()).unwrap(), &caller) {
+    match permissions.check(&request.body(()).unwrap(), crate::rpcs::find(path), &caller) {
         Ok(()) => 0,
         Err(response) if response.status() != StatusCode::OK => response.status().as_u16(),
         Err(response) => response.headers()["grpc-status"].to_str().unwrap().parse().unwrap(),

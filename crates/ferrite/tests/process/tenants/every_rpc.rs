@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::codec::encode_bytes;
 use bytes::{Buf, BufMut, Bytes};
 use futures::{StreamExt, stream};
-use net::access::{TenantRule, rpc_tenant_rule};
+use net::access::TenantRule;
 use prost::Message;
 use prost::encoding::bytes::encode as encode_field;
 use prost_types::{FileDescriptorSet, MethodDescriptorProto};
@@ -295,14 +295,14 @@ impl Scene {
     /// Every RPC that is not open to all is either probed above, or closed to tenants.
     async fn check_other_rpcs(&self, probed: &BTreeSet<String>) {
         for path in self.schema.methods.keys() {
-            let expected = match rpc_tenant_rule(path) {
-                Some(TenantRule::Allowed) => continue,
-                Some(TenantRule::Keys | TenantRule::Watch | TenantRule::Feed) => {
+            let expected = match net::rpcs::find(path).expect("every RPC has a row").tenants {
+                TenantRule::Allowed => continue,
+                TenantRule::Keys | TenantRule::Watch | TenantRule::Feed => {
                     assert!(probed.contains(path), "add a request for {path} to probes.rs");
                     continue;
                 }
-                Some(TenantRule::Unserved) => Code::Unimplemented,
-                Some(TenantRule::Denied) | None => Code::PermissionDenied,
+                TenantRule::Unserved => Code::Unimplemented,
+                TenantRule::Denied => Code::PermissionDenied,
             };
             let probe = Probe {
                 path: path.clone(),

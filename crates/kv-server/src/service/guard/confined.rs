@@ -15,13 +15,12 @@ use txn::lock::Locked;
 use txn::{Command, Key};
 
 use super::{Arrival, Handlers};
-use crate::service::Rpc;
 
 /// The number of locks that one command processes.
 const BATCH: usize = 256;
 
 impl Handlers {
-    pub(super) async fn scan_own_locks(
+    pub async fn scan_own_locks(
         &self,
         request: ScanLockRequest,
         rights: Arc<Rights>,
@@ -46,10 +45,10 @@ impl Handlers {
                 ..Default::default()
             })
         };
-        self.run_on_leader(Rpc::KvScanLock, context, arrival, work).await
+        self.run_on_leader(context, arrival, work).await
     }
 
-    pub(super) async fn roll_back_own_pessimistic_locks(
+    pub async fn roll_back_own_pessimistic_locks(
         &self,
         request: PessimisticRollbackRequest,
         rights: Arc<Rights>,
@@ -72,12 +71,11 @@ impl Handlers {
             let swept = self.sweep(&call, is_selected, release).await;
             swept.map(|()| PessimisticRollbackResponse::default())
         };
-        self.run_on_leader(Rpc::KvPessimisticRollback, request.context, arrival, work)
-            .await
+        self.run_on_leader(request.context, arrival, work).await
     }
 
     /// The request names transactions without keys, so they may be another tenant's. It is only a hint for stale reads.
-    pub(super) async fn ignore_txn_status(
+    pub async fn ignore_txn_status(
         &self,
         _: BroadcastTxnStatusRequest,
         _: Arc<Rights>,

@@ -27,8 +27,7 @@ use txn::lock::Locked;
 use txn::{Command, Key, Output};
 
 use super::confined::is_granted;
-use super::{Arrival, Handlers};
-use crate::service::Rpc;
+use super::{Arrival, Handler as _, Handlers};
 
 /// The number of transactions that one request resolves at the same time.
 const AT_ONCE: usize = 32;
@@ -46,7 +45,7 @@ enum Treatment {
 }
 
 impl Handlers {
-    pub(super) async fn resolve_for_tenant(
+    pub async fn resolve_for_tenant(
         &self,
         request: ResolveLockRequest,
         rights: Arc<Rights>,
@@ -56,7 +55,7 @@ impl Handlers {
     }
 
     /// An admin has no `rights`.
-    pub(in crate::service) async fn resolve_verified(
+    pub async fn resolve_verified(
         &self,
         mut request: ResolveLockRequest,
         rights: Option<Arc<Rights>>,
@@ -81,17 +80,17 @@ impl Handlers {
             }
             Ok(ResolveLockResponse::default())
         };
-        self.run_on_leader(Rpc::KvResolveLock, context, arrival, work).await
+        self.run_on_leader(context, arrival, work).await
     }
 
-    pub(super) async fn check_status_for_tenant(
+    pub async fn check_status_for_tenant(
         &self,
         mut request: CheckTxnStatusRequest,
         rights: Arc<Rights>,
         arrival: Arrival,
     ) -> Result<CheckTxnStatusResponse, Status> {
         if rights.keys(Access::Write).contains(&request.primary_key) {
-            return self.kv_check_txn_status(request, arrival).await;
+            return request.handle(self, arrival).await;
         }
         let context = request.context.take();
         let work = |call: Call| async move {
@@ -100,18 +99,18 @@ impl Handlers {
             };
             wire::txn_status(self.check_status_for_reader(&call, check, rights).await?)
         };
-        self.run_on_leader(Rpc::KvCheckTxnStatus, context, arrival, work).await
+        self.run_on_leader(context, arrival, work).await
     }
 
     /// Older clients clean up a primary key instead of checking its status.
-    pub(super) async fn clean_up_for_tenant(
+    pub async fn clean_up_for_tenant(
         &self,
         request: CleanupRequest,
         rights: Arc<Rights>,
         arrival: Arrival,
     ) -> Result<CleanupResponse, Status> {
         if rights.keys(Access::Write).contains(&request.key) {
-            return self.kv_cleanup(request, arrival).await;
+            return request.handle(self, arrival).await;
         }
         let CleanupRequest {
             context,
@@ -139,7 +138,7 @@ impl Handlers {
                 _ => Ok(CleanupResponse::default()),
             }
         };
-        self.run_on_leader(Rpc::KvCleanup, context, arrival, work).await
+        self.run_on_leader(context, arrival, work).await
     }
 
     /// Does not believe what time it is, that the key is the primary, or that an async commit has fallen back to 2PC.

@@ -5,6 +5,7 @@ use copr::{Failure, Job, Kind, Paging};
 use engine::kv;
 use futures::future::{join, join_all};
 use net::limits::ResponseQuota;
+use net::tenants::Rights;
 use proto::coprocessor::{KeyRange, Request, Response, StoreBatchTask, StoreBatchTaskResponse};
 use proto::kvrpcpb::Context;
 use storage::call::{Call, OpKind};
@@ -16,9 +17,10 @@ use storage::txn::{self as transaction, wire};
 use tonic::Status;
 use txn::mvcc::{self, BatchScanner, ReadStats};
 
-use super::error_response::ErrorResponse;
-use super::handlers::Handlers;
-use super::{Arrival, Rpc};
+use super::{Handler, Handlers};
+use crate::service::Arrival;
+use crate::service::guard::Use::Read;
+use crate::service::guard::{Check, Verdict, mask};
 
 /// The maximum number of tasks for other regions that one request runs. TiDB resends the unanswered ones individually.
 const BATCHED_TASKS_MAX: usize = 64;
@@ -31,29 +33,34 @@ struct Payload {
     start_ts: u64,
 }
 
-impl Handlers {
-    pub async fn coprocessor(&self, mut request: Request, arrival: Arrival) -> Result<Response, Status> {
-        let Some(kind) = Kind::from_wire(request.tp) else {
+impl Handler for Request {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        let mut ranges = self.ranges.iter().chain(self.tasks.iter().flat_map(|task| &task.ranges));
+        ranges.try_for_each(|range| check.range(Read, &range.start, &range.end))
+    }
+
+    async fn handle(mut self, handlers: &Handlers, arrival: Arrival) -> Result<Response, Status> {
+        let Some(kind) = Kind::from_wire(self.tp) else {
             return Ok(Response {
-                other_error: format!("coprocessor request type {} is not supported by Ferrite", request.tp),
+                other_error: format!("coprocessor request type {} is not supported by Ferrite", self.tp),
                 ..Default::default()
             });
         };
         let payload = Payload {
             kind,
-            data: request.data,
-            start_ts: request.start_ts,
+            data: self.data,
+            start_ts: self.start_ts,
         };
         let paging = Paging {
-            rows: request.paging_size,
-            read_bytes: request.paging_size_bytes,
-            read_pairs: request.max_keys_read,
+            rows: self.paging_size,
+            read_bytes: self.paging_size_bytes,
+            read_pairs: self.max_keys_read,
         };
-        request.tasks.truncate(BATCHED_TASKS_MAX);
-        let tasks = request.tasks.into_iter();
-        let tasks = join_all(tasks.map(|task| self.batched_task(request.context.clone(), task, &payload, arrival)));
+        self.tasks.truncate(BATCHED_TASKS_MAX);
+        let tasks = self.tasks.into_iter();
+        let tasks = join_all(tasks.map(|task| handlers.batched_task(self.context.clone(), task, &payload, arrival)));
         let (own, tasks) = join(
-            self.region_task(request.context, request.ranges, &payload, paging, arrival),
+            handlers.region_task(self.context, self.ranges, &payload, paging, arrival),
             tasks,
         )
         .await;
@@ -63,6 +70,14 @@ impl Handlers {
         })
     }
 
+    fn redact(response: &mut Response, rights: &Rights) {
+        for task in &mut response.batch_responses {
+            mask::txn(rights, &mut task.region_error);
+        }
+    }
+}
+
+impl Handlers {
     async fn batched_task(
         &self,
         context: Option<Box<Context>>,
@@ -116,7 +131,7 @@ impl Handlers {
             };
             storage::budget::run(call.deadline, respond).await?
         };
-        self.run_txn(Rpc::Coprocessor, context, arrival, work).await
+        self.run_txn(context, arrival, work).await
     }
 }
 
@@ -216,25 +231,6 @@ impl Done {
             range: self.output.last_key.and_then(covered),
             data: self.output.data.into(),
             ..Default::default()
-        }
-    }
-}
-
-impl ErrorResponse for Response {
-    fn set_error(&mut self, error: WireError) {
-        match error {
-            WireError::Region(error) => self.region_error = Some(error),
-            WireError::Text(text) => self.other_error = text,
-            WireError::Key(error) => match (error.locked, error.conflict) {
-                (Some(lock), _) => self.locked = Some(lock),
-                // TiDB looks for the first two words, and then retries with a new timestamp.
-                (None, Some(conflict)) => {
-                    let (ts, other) = (conflict.start_ts, conflict.conflict_ts);
-                    self.other_error = format!("write conflict: the read at {ts} met a newer write of transaction {other}");
-                }
-                (None, None) if error.abort.is_empty() => self.other_error = format!("read failed: {}", error.retryable),
-                (None, None) => self.other_error = error.abort,
-            },
         }
     }
 }

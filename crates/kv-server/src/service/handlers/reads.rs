@@ -1,0 +1,247 @@
+//! Handlers of the RPCs that read transactional keys, their locks or their history.
+
+use std::sync::Arc;
+
+use base::Ts;
+use net::tenants::Rights;
+use proto::ferrite_tenant::Access;
+use proto::kvrpcpb::*;
+use storage::txn::read::Scan;
+use storage::txn::{Error, wire};
+use tonic::Status;
+
+use super::{Confined, Handler, Handlers};
+use crate::service::Arrival;
+use crate::service::guard::Use::{Read, Resolve};
+use crate::service::guard::{Check, Verdict, may_read};
+
+impl Handler for GetRequest {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        check.key(Read, &self.key)
+    }
+
+    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<GetResponse, Status> {
+        let GetRequest {
+            mut context,
+            key,
+            version,
+            need_commit_ts,
+        } = self;
+        let mut options = wire::read_options(context.as_deref_mut(), version);
+        if need_commit_ts {
+            options.require_commit_ts();
+        }
+        let work = |call| async move {
+            let mut response = GetResponse::default();
+            match handlers.txn.get(&call, key, options).await? {
+                Some(found) => {
+                    response.value = found.value;
+                    response.commit_ts = if need_commit_ts { found.commit_ts.0 } else { 0 };
+                }
+                None => response.not_found = true,
+            }
+            Ok::<_, Error>(response)
+        };
+        handlers.run_txn(context, arrival, work).await
+    }
+}
+
+impl Handler for BatchGetRequest {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        check.keys(Read, &self.keys)
+    }
+
+    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<BatchGetResponse, Status> {
+        let BatchGetRequest {
+            mut context,
+            keys,
+            version,
+            need_commit_ts,
+        } = self;
+        let mut options = wire::read_options(context.as_deref_mut(), version);
+        if need_commit_ts {
+            options.require_commit_ts();
+        }
+        let work = |call| async move {
+            let pairs = handlers.txn.batch_get(&call, keys, options, need_commit_ts).await?;
+            Ok::<_, Error>(BatchGetResponse {
+                pairs,
+                ..Default::default()
+            })
+        };
+        handlers.run_txn(context, arrival, work).await
+    }
+}
+
+impl Handler for ScanRequest {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        check.scan(&self.start_key, &self.end_key, self.reverse)
+    }
+
+    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<ScanResponse, Status> {
+        let ScanRequest {
+            mut context,
+            start_key,
+            limit,
+            version,
+            key_only,
+            reverse,
+            end_key,
+            sample_step,
+        } = self;
+        let options = wire::read_options(context.as_deref_mut(), version);
+        let scan = Scan {
+            start: start_key,
+            end: end_key,
+            limit: limit as usize,
+            key_only,
+            reverse,
+            sample_step: sample_step as usize,
+        };
+        let work = |call| async move {
+            let pairs = handlers.txn.scan(&call, scan, options).await?;
+            Ok::<_, Error>(ScanResponse {
+                pairs,
+                ..Default::default()
+            })
+        };
+        handlers.run_txn(context, arrival, work).await
+    }
+}
+
+impl Handler for BufferBatchGetRequest {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        check.keys(Read, &self.keys)
+    }
+
+    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<BufferBatchGetResponse, Status> {
+        let BufferBatchGetRequest { context, keys, version } = self;
+        let work = |call| async move {
+            Ok(BufferBatchGetResponse {
+                pairs: handlers.txn.batch_get_flushed(&call, keys, Ts(version)).await?,
+                ..Default::default()
+            })
+        };
+        handlers.run_on_leader(context, arrival, work).await
+    }
+}
+
+impl Handler for ScanLockRequest {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        // Clients start at a region's boundary, so the range may include other keys.
+        check.require("read any of this range", |rights| {
+            rights.keys(Access::Read).overlaps(&self.start_key, &self.end_key)
+        })?;
+        check.keyless(Resolve)
+    }
+
+    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<ScanLockResponse, Status> {
+        let ScanLockRequest {
+            context,
+            max_version,
+            start_key,
+            limit,
+            end_key,
+        } = self;
+        let work = |call| async move {
+            let (max_ts, limit) = (Ts(max_version), limit as usize);
+            let locks = handlers.txn.scan_locks(&call, &start_key, &end_key, max_ts, limit).await?;
+            Ok(ScanLockResponse {
+                locks,
+                ..Default::default()
+            })
+        };
+        handlers.run_on_leader(context, arrival, work).await
+    }
+
+    fn confine<'a>(self, handlers: &'a Handlers, rights: &Arc<Rights>, arrival: Arrival) -> Confined<'a, Self> {
+        Ok(Box::pin(handlers.scan_own_locks(self, rights.clone(), arrival)))
+    }
+}
+
+impl Handler for PhysicalScanLockRequest {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        check.deny_tenants()
+    }
+
+    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<PhysicalScanLockResponse, Status> {
+        let PhysicalScanLockRequest {
+            context,
+            max_ts,
+            start_key,
+            limit,
+        } = self;
+        let work = |_| async move {
+            let locks = handlers
+                .txn
+                .physical_scan_locks(&start_key, Ts(max_ts), limit as usize)
+                .await?;
+            Ok(PhysicalScanLockResponse {
+                locks,
+                ..Default::default()
+            })
+        };
+        handlers.run_on_leader(context, arrival, work).await
+    }
+}
+
+impl Handler for GetLockWaitInfoRequest {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        check.keyless(Read)
+    }
+
+    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<GetLockWaitInfoResponse, Status> {
+        let work = |_| async move {
+            Ok(GetLockWaitInfoResponse {
+                entries: handlers.txn.waits(),
+                ..Default::default()
+            })
+        };
+        handlers.run_on_leader(self.context, arrival, work).await
+    }
+
+    fn redact(response: &mut GetLockWaitInfoResponse, rights: &Rights) {
+        response.entries.retain(|wait| may_read(rights, &wait.key));
+    }
+}
+
+impl Handler for MvccGetByKeyRequest {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        check.key(Read, &self.key)
+    }
+
+    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<MvccGetByKeyResponse, Status> {
+        let MvccGetByKeyRequest { context, key } = self;
+        let work = |call| async move {
+            Ok(MvccGetByKeyResponse {
+                info: Some(handlers.txn.history(&call, key).await?),
+                ..Default::default()
+            })
+        };
+        handlers.run_on_leader(context, arrival, work).await
+    }
+}
+
+impl Handler for MvccGetByStartTsRequest {
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        check.any_readable_key()
+    }
+
+    async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<MvccGetByStartTsResponse, Status> {
+        let MvccGetByStartTsRequest { context, start_ts } = self;
+        let work = |call| async move {
+            let mut response = MvccGetByStartTsResponse::default();
+            if let Some((key, info)) = handlers.txn.find(&call, Ts(start_ts)).await? {
+                (response.key, response.info) = (key, Some(info));
+            }
+            Ok(response)
+        };
+        handlers.run_on_leader(context, arrival, work).await
+    }
+
+    fn redact(response: &mut MvccGetByStartTsResponse, rights: &Rights) {
+        if !may_read(rights, &response.key) {
+            (response.key, response.info) = Default::default();
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! The table of RPCs: one row for each, with everything that the servers decide about it outside its handler.
+//!
+//! The rows are in [`tikv`], `store` and `pd`. The listener looks a request's row up once. Only a connection with every role may
+//! call a path that has none, and a test compares the table with the protobuf descriptors. `docs/design/rpcs.md` explains how to
+//! add an RPC or a column.
+
+mod pd;
+mod store;
+#[cfg(test)]
+mod tests;
+pub mod tikv;
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use crate::access::{Role, TenantRule};
+use crate::audit::redact::Describe;
+
+/// The row of one RPC.
+#[derive(Clone, Copy, Debug)]
+pub struct Rpc {
+    /// As in the .proto file.
+    pub method: &'static str,
+    /// The role that a caller needs, unless it is a tenant.
+    pub role: Role,
+    pub tenants: TenantRule,
+    pub(crate) audit: Audit,
+    /// The request stream may stay open indefinitely. Shutdown ends it on the client's behalf.
+    pub is_endless: bool,
+    /// Some messages of its stream require the admin role, so the listener marks other callers with
+    /// [`NOT_ADMIN`](crate::listen::NOT_ADMIN).
+    pub checks_admin: bool,
+}
+
+/// How the [audit log](crate::audit) records a call, with the functions that describe its request and its response. Denials are
+/// always recorded.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Audit {
+    /// For reads, data and transactions, timestamps, IDs, tokens, lease renewals and the traffic between nodes.
+    Unlogged,
+    /// An operator's action. Every success is logged.
+    Rare(Describe, Describe),
+    /// A change that programs send periodically, or once per region. Repeats are limited.
+    Routine(Describe, Describe),
+}
+
+/// The name of a service, with its package, and its rows.
+type Service = (&'static str, &'static [Rpc]);
+
+/// Builds a row from the columns that have no default.
+const fn rpc(method: &'static str, role: Role, tenants: TenantRule, audit: Audit) -> Rpc {
+    Rpc {
+        method,
+        role,
+        tenants,
+        audit,
+        is_endless: false,
+        checks_admin: false,
+    }
+}
+
+impl Rpc {
+    pub const fn is_audited(&self) -> bool {
+        !matches!(self.audit, Audit::Unlogged)
+    }
+
+    const fn endless(mut self) -> Rpc {
+        self.is_endless = true;
+        self
+    }
+
+    const fn checks_admin(mut self) -> Rpc {
+        self.checks_admin = true;
+        self
+    }
+}
+
+/// Returns the row of the RPC at `/package.Service/Method`.
+pub fn find(path: &str) -> Option<&'static Rpc> {
+    static BY_PATH: LazyLock<HashMap<String, &Rpc>> = LazyLock::new(|| rows().collect());
+    BY_PATH.get(path).copied()
+}
+
+/// Returns every row with its path.
+fn rows() -> impl Iterator<Item = (String, &'static Rpc)> {
+    const TIKV: &[Service] = &[(tikv::SERVICE, tikv::UNARY), (tikv::SERVICE, tikv::OTHERS)];
+    let services = [TIKV, store::SERVICES, pd::SERVICES].into_iter().flatten();
+    services.flat_map(|(service, rpcs)| rpcs.iter().map(move |rpc| (format!("/{service}/{}", rpc.method), rpc)))
+}

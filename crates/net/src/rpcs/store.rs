@@ -1,0 +1,114 @@
+//! The rows of the services of a store, other than `Tikv`. PD members serve a few of them too.
+
+use proto::{debugpb, ferrite_backup, ferrite_feed, ferrite_rescue, import_sstpb};
+
+use super::Audit::{Rare, Routine, Unlogged};
+use super::{Service, rpc};
+use crate::access::Role::{Admin, Client, Peer};
+use crate::access::TenantRule::{Allowed, Denied, Feed};
+use crate::audit::redact::{message, opaque};
+
+/// Columns: method, role, rule for tenants, audit.
+#[rustfmt::skip]
+pub(super) const SERVICES: &[Service] = &[
+    ("deadlock.Deadlock", &[
+        rpc("GetWaitForEntries", Client, Denied,   Unlogged),
+        rpc("Detect",            Peer,   Denied,   Unlogged).endless(),
+    ]),
+    ("ferrite_raft.Ingestion", &[
+        rpc("Pin", Peer,   Denied,   Unlogged),
+    ]),
+    ("ferrite_raft.StoreTransport", &[
+        rpc("Snapshot",     Peer,   Denied,   Unlogged),
+        rpc("HeldSnapshot", Peer,   Denied,   Unlogged),
+    ]),
+    ("ferrite_read.ReplicaReads", &[
+        rpc("SafeTs",         Peer,   Denied,   Unlogged),
+        rpc("Progress",       Peer,   Denied,   Unlogged),
+        rpc("LockFreeRanges", Peer,   Denied,   Unlogged),
+    ]),
+    ("ferrite_rescue.Rescue", &[
+        rpc("Report", Admin,  Denied,   Unlogged),
+        rpc("GoOn",   Admin,  Denied,   Rare(message::<ferrite_rescue::GoOnRequest>, message::<ferrite_rescue::GoOnAnswer>)),
+        rpc("Digest", Admin,  Denied,   Unlogged),
+    ]),
+    // Backups, downloads and staged files name an object store and its credentials, so their requests are opaque.
+    ("import_sstpb.ImportSST", &[
+        rpc("SwitchMode",                Admin,  Denied,   Routine(message::<import_sstpb::SwitchModeRequest>, opaque)),
+        rpc("GetMode",                   Admin,  Denied,   Unlogged),
+        // Uploaded and written files have no effect until they are ingested.
+        rpc("Upload",                    Admin,  Denied,   Unlogged),
+        rpc("Ingest",                    Admin,  Denied,   Routine(
+            message::<import_sstpb::IngestRequest>, message::<import_sstpb::IngestResponse>,
+        )),
+        rpc("Compact",                   Admin,  Denied,   Routine(opaque, opaque)),
+        rpc("SetDownloadSpeedLimit",     Admin,  Denied,   Routine(
+            message::<import_sstpb::SetDownloadSpeedLimitRequest>, opaque,
+        )),
+        rpc("Write",                     Admin,  Denied,   Unlogged),
+        rpc("RawWrite",                  Admin,  Denied,   Unlogged),
+        rpc("MultiIngest",               Admin,  Denied,   Routine(
+            message::<import_sstpb::MultiIngestRequest>, message::<import_sstpb::IngestResponse>,
+        )),
+        rpc("DuplicateDetect",           Admin,  Denied,   Unlogged),
+        rpc("SuspendImportRPC",          Admin,  Denied,   Routine(message::<import_sstpb::SuspendImportRpcRequest>, opaque)),
+        rpc("AddForcePartitionRange",    Admin,  Denied,   Routine(opaque, opaque)),
+        rpc("RemoveForcePartitionRange", Admin,  Denied,   Routine(opaque, opaque)),
+        rpc("Download",                  Admin,  Denied,   Routine(opaque, opaque)),
+    ]),
+    ("cdcpb.ChangeData", &[
+        rpc("EventFeed",   Client, Feed,     Unlogged).checks_admin(),
+        rpc("EventFeedV2", Client, Feed,     Unlogged).checks_admin(),
+    ]),
+    ("ferrite_feed.Feeds", &[
+        rpc("List",       Client, Denied,   Unlogged),
+        rpc("GetRawFeed", Client, Denied,   Unlogged),
+        rpc("SetRawFeed", Admin,  Denied,   Routine(message::<ferrite_feed::SetRawFeedRequest>, opaque)),
+    ]),
+    ("backup.Backup", &[
+        rpc("backup", Admin,  Denied,   Routine(opaque, opaque)),
+    ]),
+    ("ferrite_backup.BackupStore", &[
+        rpc("CheckFile",      Admin,  Denied,   Unlogged),
+        rpc("Export",         Admin,  Denied,   Routine(opaque, opaque)),
+        rpc("Probe",          Admin,  Denied,   Unlogged),
+        rpc("Clear",          Admin,  Denied,   Routine(message::<ferrite_backup::RegionSpan>, message::<ferrite_backup::Done>)),
+        rpc("Stage",          Admin,  Denied,   Routine(opaque, opaque)),
+        rpc("ChecksumRegion", Admin,  Denied,   Unlogged),
+        rpc("ChecksumFiles",  Admin,  Denied,   Unlogged),
+        rpc("GetLimits",      Client, Allowed,  Unlogged),
+    ]),
+    ("debugpb.Debug", &[
+        rpc("Get",                    Admin,  Denied,   Unlogged),
+        rpc("RegionSize",             Admin,  Denied,   Unlogged),
+        rpc("ScanMvcc",               Admin,  Denied,   Unlogged),
+        rpc("Compact",                Admin,  Denied,   Rare(
+            message::<debugpb::CompactRequest>, message::<debugpb::CompactResponse>,
+        )),
+        rpc("InjectFailPoint",        Admin,  Denied,   Rare(opaque, opaque)),
+        rpc("RecoverFailPoint",       Admin,  Denied,   Rare(opaque, opaque)),
+        rpc("ListFailPoints",         Admin,  Denied,   Unlogged),
+        rpc("GetMetrics",             Admin,  Denied,   Unlogged),
+        rpc("CheckRegionConsistency", Admin,  Denied,   Unlogged),
+        rpc("ModifyTikvConfig",       Admin,  Denied,   Rare(opaque, opaque)),
+        rpc("GetRegionProperties",    Admin,  Denied,   Unlogged),
+        rpc("GetStoreInfo",           Admin,  Denied,   Unlogged),
+        rpc("GetClusterInfo",         Admin,  Denied,   Unlogged),
+        rpc("GetAllRegionsInStore",   Admin,  Denied,   Unlogged),
+        rpc("ResetToVersion",         Admin,  Denied,   Rare(opaque, opaque)),
+        rpc("GetRangeProperties",     Admin,  Denied,   Unlogged),
+        rpc("FlashbackToVersion",     Admin,  Denied,   Rare(opaque, opaque)),
+        rpc("GetRegionReadProgress",  Admin,  Denied,   Unlogged),
+    ]),
+    ("diagnosticspb.Diagnostics", &[
+        rpc("search_log",  Admin,  Denied,   Unlogged),
+        rpc("server_info", Admin,  Denied,   Unlogged),
+    ]),
+    ("grpc.health.v1.Health", &[
+        rpc("Check", Client, Allowed,  Unlogged),
+        rpc("Watch", Client, Allowed,  Unlogged),
+    ]),
+    ("ferrite_tenant.TenantNode", &[
+        rpc("Confirm", Peer,   Denied,   Unlogged),
+    ]),
+];
