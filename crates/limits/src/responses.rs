@@ -62,6 +62,7 @@ impl Budget {
         struct Waiting(&'static IntGauge);
         impl Drop for Waiting {
             fn drop(&mut self) {
+                assert!(self.0.get() > 0, "the budget counts every read that waits");
                 self.0.dec();
             }
         }
@@ -119,6 +120,7 @@ impl Share {
 impl Drop for Share {
     fn drop(&mut self) {
         if self.bytes > 0 {
+            assert!(self.budget.held.get() >= self.bytes as i64, "the budget counts every share");
             self.budget.held.sub(self.bytes as i64);
             self.budget.freed.notify_one();
         }

@@ -240,7 +240,12 @@ impl Repeats {
         }
         let count = self.counts.entry(kind).or_default();
         *count = count.saturating_add(1);
-        *count
+        let count = *count;
+        assert!(
+            self.counts.len() <= COUNTS_MAX + 1,
+            "further callers and actions share one count"
+        );
+        count
     }
 }
 
@@ -342,6 +347,10 @@ impl Captured {
         if self.length <= BODY_BYTES_MAX {
             self.start.extend_from_slice(data);
         }
+        assert!(
+            self.start.len() <= BODY_BYTES_MAX,
+            "a record holds only the start of a large body"
+        );
     }
 
     /// Returns `None` for an empty body.

@@ -30,12 +30,19 @@ struct Shares {
 impl Shares {
     fn of(limit: usize) -> Shares {
         let share = |sixty_fourths: usize| (limit * sixty_fourths / 64).max(1);
-        Shares {
+        let shares = Shares {
             clients: share(24),
             peers: share(4),
             pending: share(4),
             status: share(1),
-        }
+        };
+        // Each of the five pools has one descriptor even under a tiny limit.
+        let total = shares.clients + shares.peers + shares.pending + 2 * shares.status;
+        assert!(
+            total <= limit * 54 / 100 + 5,
+            "connections leave almost half of {limit} descriptors to files"
+        );
+        shares
     }
 }
 

@@ -54,6 +54,7 @@ pub fn at_once<F: Future>(work: F) -> impl Future<Output = F::Output> {
             if slept.is_ok() {
                 return Poll::Pending;
             }
+            assert_eq!(slept, Err(WOKEN), "only a wake changes the state during a poll");
         }
         cx.waker().wake_by_ref();
         Poll::Pending

@@ -70,8 +70,9 @@ impl Registry {
     /// Returns a registry that serves no data to possible tenants until the first [`install`](Registry::install).
     pub fn pending() -> Registry {
         let registry = Registry::default();
-        registry.replace(|_| {
+        registry.replace(|old| {
             Some(Rules {
+                generation: old.generation + 1,
                 is_pending: true,
                 ..Rules::default()
             })
@@ -143,6 +144,7 @@ impl Registry {
         let shared = &*self.0;
         shared.rules.send_if_modified(|rules| {
             let Some(new) = successor(rules) else { return false };
+            new.check_invariants(rules);
             if new.is_enforced != rules.is_enforced {
                 tracing::info!(enforced = new.is_enforced, "the enforcement of grants has changed");
             }
@@ -185,6 +187,31 @@ impl Rules {
     pub fn keyspace(&self, id: u32) -> Option<&KeyspacePolicy> {
         let all = &self.policy.keyspaces;
         all.binary_search_by_key(&id, |keyspace| keyspace.id).ok().map(|at| &all[at])
+    }
+
+    /// Panics if these rules must not replace `old`, whatever policy PD has sent.
+    fn check_invariants(&self, old: &Rules) {
+        // Cached rights and open streams detect a change by its generation.
+        assert_eq!(self.generation, old.generation + 1, "each change has the next generation");
+        let is_in_order = |old_mark, mark| (old_mark..=self.generation).contains(&mark);
+        assert!(
+            is_in_order(old.enforced_at, self.enforced_at) && is_in_order(old.closed_at, self.closed_at),
+            "a stream would miss the start of enforcement or a closed keyspace"
+        );
+        assert!(
+            old.is_pending || self.policy.version >= old.policy.version,
+            "policy version {} replaces the later version {}",
+            self.policy.version,
+            old.policy.version
+        );
+        assert!(
+            self.is_enforced || !old.is_enforced || self.policy.enforcement() == Enforcement::Off,
+            "enforcement ends although the policy does not turn it off"
+        );
+        assert!(
+            !self.is_pending || old.is_pending || old.generation == 0,
+            "a process waits for the policy again"
+        );
     }
 
     fn followed_by(&self, policy: &Policy) -> Rules {

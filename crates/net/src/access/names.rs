@@ -21,24 +21,32 @@ impl AllowedNames {
         let is_listed = |listed: &[String]| names.unwrap_or_default().iter().any(|name| listed.contains(name));
         let is_allowed = |allowed: &[String]| allowed.is_empty() || is_listed(allowed);
         let is_client = !is_listed(&self.monitors) && (names.is_none() || is_allowed(&self.clients));
-        Roles {
+        let roles = Roles {
             is_monitor: is_client || is_listed(&self.monitors),
             is_client,
             // Peers forward admin requests under their own certificate.
             is_admin: is_client && (is_allowed(&self.admins) || is_listed(&self.peers)),
             is_peer: is_client && is_allowed(&self.peers),
-        }
+        };
+        roles.check_invariants();
+        roles
     }
 
     /// Like [`AllowedNames::roles`], while grants are enforced: an empty list of admins or peers then allows none.
     pub(super) fn listed_roles(&self, names: Option<&[String]>) -> Roles {
         let is_listed = |listed: &[String]| names.unwrap_or_default().iter().any(|name| listed.contains(name));
         let roles = self.roles(names);
-        Roles {
+        let listed = Roles {
             is_admin: roles.is_admin && (is_listed(&self.admins) || is_listed(&self.peers)),
             is_peer: roles.is_peer && is_listed(&self.peers),
             ..roles
-        }
+        };
+        listed.check_invariants();
+        assert!(
+            names.is_some() || !listed.is_admin,
+            "grants restrict every connection without a certificate"
+        );
+        listed
     }
 }
 
@@ -52,6 +60,14 @@ pub(super) struct Roles {
 }
 
 impl Roles {
+    fn check_invariants(self) {
+        assert!(self.is_monitor || !self.is_client, "every role includes the monitor role");
+        assert!(
+            self.is_client || !(self.is_admin || self.is_peer),
+            "admins and peers are clients"
+        );
+    }
+
     pub fn has(self, role: Role) -> bool {
         match role {
             Role::Monitor => self.is_monitor,

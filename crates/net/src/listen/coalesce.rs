@@ -44,6 +44,7 @@ impl<T: AsyncWrite + Unpin> Coalesced<T> {
             ready!(Pin::new(&mut state.io).poll_flush(cx))?;
             (state.held, state.is_flush_deferred) = (BytesMut::new(), false);
         }
+        assert!(state.held.is_empty(), "no frame waits for later data");
         Poll::Ready(Ok(()))
     }
 }
@@ -84,6 +85,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Coalesced<T> {
             state.held.reserve(HELD_BYTES_MAX);
         }
         bufs.iter().for_each(|buf| state.held.extend_from_slice(buf));
+        assert!(state.held.len() <= HELD_BYTES_MAX, "the held frames are bounded");
         state.is_flush_deferred = true;
         Poll::Ready(Ok(bytes))
     }
