@@ -20,7 +20,7 @@ pub use cluster::Cluster;
 pub use connections::Connections;
 pub use create::{CreateOptions, create};
 pub use flashback::{FlashbackOutcome, FlashbackPlan, cancel_flashback, flashback, plan_flashback};
-pub use follow::{FEED_NAME, Feeds, FollowOptions, Follower, Notice, Stopped};
+pub use follow::{Feeds, FollowOptions, Follower, Notice, Stopped};
 pub use kind::Kind;
 pub use metadata::raise_tso;
 pub use restore::{Destination, Plan, RestoreOptions, plan_restore, restore};

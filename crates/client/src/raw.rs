@@ -360,6 +360,12 @@ impl RawClient {
         self.closer.close();
     }
 
+    /// For Ferrite's own tools: declares the watches of this client and its clones to be those of `follower`.
+    #[doc(hidden)]
+    pub fn watch_as(&self, follower: proto::cdcpb::Follower) {
+        *self.router().watches.follower.lock() = follower;
+    }
+
     pub(crate) fn router(&self) -> &Router {
         &self.router
     }

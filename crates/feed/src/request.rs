@@ -5,8 +5,8 @@ use std::time::Duration;
 use base::{RegionId, Ts, codec};
 use bytes::Bytes;
 use engine::kv::Range;
-use proto::cdcpb::ChangeDataRequest;
 use proto::cdcpb::change_data_request::KvApi;
+use proto::cdcpb::{ChangeDataRequest, Follower};
 use proto::kvrpcpb::ExtraOp;
 
 use crate::Error;
@@ -56,6 +56,7 @@ pub struct Registration {
     pub end_ts: Ts,
     pub needs_old_values: bool,
     pub name: String,
+    pub follower: Follower,
     pub resolve_interval: Option<Duration>,
 }
 
@@ -78,6 +79,7 @@ impl Registration {
             end_ts: Some(Ts(extensions.end_ts)).filter(|ts| ts.is_some()).unwrap_or(Ts::MAX),
             needs_old_values: !is_raw && request.extra_op() == ExtraOp::ReadOldValue,
             name: extensions.name[..extensions.name.floor_char_boundary(NAME_BYTES_MAX)].to_owned(),
+            follower: extensions.follower(),
             resolve_interval: interval_ms.map(|ms| Duration::from_millis(ms.into())),
         }
     }

@@ -13,7 +13,7 @@ use futures::future::try_join_all;
 use proto::ferrite_backup::{Family, Format, LogHeader};
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::feeds::{FEED_NAME, Feeds};
+pub use self::feeds::Feeds;
 use self::recorder::{Position, Recorder};
 use super::follower::{RESTART_PAUSE, Stop};
 use super::lease::Lease;

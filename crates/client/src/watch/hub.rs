@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use base::{MonoTime, StoreId, Ts};
 use parking_lot::Mutex;
+use proto::cdcpb::Follower;
 use proto::cdcpb::change_data_client::ChangeDataClient;
 use proto::cdcpb::event::{Event, LogType};
 use proto::cdcpb::{ChangeDataEvent, ChangeDataRequest};
@@ -37,7 +38,11 @@ const LOOKUPS_MAX: usize = 16;
 
 /// A client's hub, which exists while the client has watches.
 #[derive(Default)]
-pub(crate) struct HubSlot(Mutex<Weak<Owner>>);
+pub(crate) struct HubSlot {
+    owner: Mutex<Weak<Owner>>,
+    /// Sent with the registrations of all the client's watches.
+    pub follower: Mutex<Follower>,
+}
 
 /// Stops the hub's tasks when the last watch ends.
 struct Owner {
@@ -138,7 +143,7 @@ impl Drop for Subscription {
 
 impl HubSlot {
     fn get_or_start(&self, source: &Source) -> Arc<Owner> {
-        let mut slot = self.0.lock();
+        let mut slot = self.owner.lock();
         if let Some(owner) = slot.upgrade() {
             return owner;
         }

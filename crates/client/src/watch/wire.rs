@@ -54,6 +54,7 @@ pub(super) fn register(source: &Source, request: &Request) -> ChangeDataRequest 
         extra_op: extra_op.into(),
         extensions: Some(cdcpb::Extensions {
             name: options.name.clone(),
+            follower: (*source.router().watches.follower.lock()).into(),
             resolve_interval_ms,
             end_ts: request.end_ts.map_or(0, |ts| ts.0),
         }),

@@ -73,6 +73,21 @@ async fn watch_after_100(client: &TxnClient, range: impl Into<KeyRange>) -> Watc
     client.watch(range, options).await.expect("watch")
 }
 
+/// Stores of release 0.3.0 read only the name.
+#[tokio::test]
+async fn a_follower_sends_its_kind_and_its_name() {
+    let (fake, client) = start_v1().await;
+    client.watch_as(cdcpb::Follower::Backup);
+    let options = WatchOptions {
+        after: Some(Ts(100)),
+        name: "backup follow".to_owned(),
+        ..Default::default()
+    };
+    let _watch = client.watch("a".."c", options).await.expect("watch");
+    let sent = fake.next_feed().await.request().await.extensions.expect("extensions");
+    assert_eq!((sent.follower(), &*sent.name), (cdcpb::Follower::Backup, "backup follow"));
+}
+
 #[tokio::test]
 async fn watch_of_tikv_joins_both_phases_across_a_leader_change() {
     let (fake, client) = start_tikv().await;

@@ -28,6 +28,7 @@ use std::time::Duration;
 use base::Ts;
 use client::{KeyRange, Watch, WatchError, WatchOptions};
 use prost::Message;
+use proto::cdcpb::Follower;
 use proto::ferrite_backup::{Job, Span, StandbyCheckpoint};
 
 use super::{Client, Cluster};
@@ -89,7 +90,13 @@ async fn watch(cluster: &Cluster, range: &KeyRange, after: Option<Ts>, progress_
         ..WatchOptions::default()
     };
     match &cluster.client {
-        Client::Raw(client) => client.watch(range.clone(), options).await,
-        Client::Txn(client) => client.watch(range.clone(), options).await,
+        Client::Raw(client) => {
+            client.watch_as(Follower::Standby);
+            client.watch(range.clone(), options).await
+        }
+        Client::Txn(client) => {
+            client.watch_as(Follower::Standby);
+            client.watch(range.clone(), options).await
+        }
     }
 }

@@ -5,11 +5,12 @@ use std::task::Poll;
 
 use base::StoreId;
 use engine::kv::{self, Range};
+use feed::Registration;
 use futures::{StreamExt, stream};
 use net::tenants::Caller;
 use net::{limits, listen};
 use proto::cdcpb::change_data_server::{ChangeData, ChangeDataServer};
-use proto::cdcpb::{ChangeDataEvent, ChangeDataRequest};
+use proto::cdcpb::{ChangeDataEvent, ChangeDataRequest, Follower};
 use proto::ferrite_feed::feeds_server::{self, FeedsServer};
 use proto::ferrite_feed::{GetRawFeedRequest, ListRequest, ListResponse, RawFeedResponse, SetRawFeedRequest};
 use proto::ferrite_raft::JournaledRange;
@@ -67,7 +68,7 @@ impl FeedService {
         let is_admin = !requests.metadata().contains_key(listen::NOT_ADMIN.as_str());
         session.restrict(move |registration| {
             // A continuous backup covers keyspaces in any state, as a full backup does.
-            if is_admin && registration.name == backup::job::FEED_NAME {
+            if is_admin && follower_of(registration) == Follower::Backup {
                 return Ok(());
             }
             let Range { start, end } = &registration.range;
@@ -104,6 +105,14 @@ impl FeedService {
         let old = find_old_store(&*self.link).await;
         let old = old.map_err(|error| Status::unavailable(base::log::chain(&error).to_string()))?;
         Ok(old.map(|store| format!("store {store} does not support raw feeds; upgrade or remove it first")))
+    }
+}
+
+/// A continuous backup of release 0.3.0 does not set the field, and is known only by its name.
+fn follower_of(registration: &Registration) -> Follower {
+    match registration.follower {
+        Follower::None if registration.name == "backup follow" => Follower::Backup,
+        declared => declared,
     }
 }
 
@@ -156,7 +165,7 @@ impl feeds_server::Feeds for FeedService {
         let call = self.call(&request, request.get_ref().context.as_deref())?;
         let SetRawFeedRequest { start, end, enable, .. } = request.into_inner();
         let range = Range { start, end };
-        if let Err(error) = ::feed::check_bounds(&range) {
+        if let Err(error) = feed::check_bounds(&range) {
             return Ok(rejection(error.to_string()));
         }
         if enable && let Some(obstacle) = self.find_obstacle().await? {

@@ -3,6 +3,7 @@
 use base::Ts;
 use bytes::Bytes;
 use client::{Api, ChangeKind, ClientOptions, KeyRange, Keyspace, RawClient, TxnClient, Watch, WatchOptions};
+use proto::cdcpb::Follower;
 use proto::ferrite_backup::{Family, Span};
 use proto::ferrite_feed::SetRawFeedRequest;
 use proto::ferrite_feed::feeds_client::FeedsClient;
@@ -15,8 +16,8 @@ use crate::job::follower::PROGRESS_INTERVAL;
 use crate::log::changes::Change;
 use crate::{Error, Result, span};
 
-/// The name of a log's feeds. Stores serve them to an admin even in keyspaces that are not enabled.
-pub const FEED_NAME: &str = "backup follow";
+/// The name of a log's feeds. Stores of release 0.3.0 ignore [`Follower::Backup`], and recognize them by it.
+const FEED_NAME: &str = "backup follow";
 
 /// Clients that see keys with their keyspace prefix.
 pub struct Feeds {
@@ -33,31 +34,39 @@ impl Feeds {
             ApiVersion::V1 | ApiVersion::V1Ttl => Api::V1,
             ApiVersion::V2 => Api::V2(Keyspace::Id(0)),
         };
+        let txn = TxnClient::connect(endpoints, with(Api::V1)).await?;
+        let raw = RawClient::connect(endpoints, with(raw_api)).await?;
+        txn.watch_as(Follower::Backup);
+        raw.watch_as(Follower::Backup);
         Ok(Feeds {
             api: cluster.api,
-            txn: TxnClient::connect(endpoints, with(Api::V1)).await?,
-            raw: RawClient::connect(endpoints, with(raw_api)).await?,
+            txn,
+            raw,
         })
     }
 
     pub(super) async fn watch(&self, span: &Span, after: Option<Ts>) -> Result<Watch> {
         let ([start, end], is_txn) = (span::user_bounds(self.api, span), span.family() == Family::Txn);
-        let options = WatchOptions {
-            after,
-            progress_interval: PROGRESS_INTERVAL,
-            split_transactions: true,
-            // The log records a gap before each range deletion.
-            skip_erased: true,
-            all_keyspaces: !is_txn && self.api == ApiVersion::V2,
-            name: FEED_NAME.to_owned(),
-            ..WatchOptions::default()
-        };
+        let options = watch_options(after, !is_txn && self.api == ApiVersion::V2);
         let range = KeyRange { start, end };
         Ok(if is_txn {
             self.txn.watch(range, options).await?
         } else {
             self.raw.watch(range, options).await?
         })
+    }
+}
+
+fn watch_options(after: Option<Ts>, all_keyspaces: bool) -> WatchOptions {
+    WatchOptions {
+        after,
+        progress_interval: PROGRESS_INTERVAL,
+        split_transactions: true,
+        // The log records a gap before each range deletion.
+        skip_erased: true,
+        all_keyspaces,
+        name: FEED_NAME.to_owned(),
+        ..WatchOptions::default()
     }
 }
 
@@ -121,4 +130,14 @@ pub(super) fn changed_span(api: ApiVersion, followed: &Span, change: &client::Ch
         }
     };
     span::clip(followed, &bound(&change.key), &bound(&change.end_key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn feeds_keep_the_name_that_stores_of_0_3_0_recognize() {
+        assert_eq!(watch_options(None, false).name, "backup follow");
+    }
 }

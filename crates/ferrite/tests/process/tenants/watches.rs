@@ -2,6 +2,7 @@
 
 use client::{Api, Hint, TxnClient, TxnOptions, Watch, WatchError, WatchOptions};
 use futures::StreamExt;
+use proto::cdcpb::Follower;
 use proto::kvrpcpb::{ApiVersion, PrewriteRequest};
 
 use super::locks::{LONG_TTL_MS, Steps};
@@ -77,4 +78,33 @@ async fn the_locks_of_a_deleted_keyspace_do_not_stall_other_watches() {
     must_end(ended, "keyspace `shop` is disabled").await;
     secure.admin("keyspace delete shop --yes");
     must_deliver(&other, "k", &mut kept).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_continuous_backup_of_an_admin_watches_a_disabled_keyspace() {
+    let secure = Secure::start(&[Part::Both], "v2", |_| NAMES.to_owned());
+    secure.admin("keyspace create shop");
+    let (admin, other) = (secure.txn("ops", keyspace(1024)).await, secure.txn("a", keyspace(1024)).await);
+    let ended = admin.watch(.., WatchOptions::default()).await.expect("watch");
+    secure.admin("keyspace disable shop");
+    must_end(ended, "keyspace `shop` is disabled").await;
+    for (client, follower, name, is_served) in [
+        (&admin, Follower::Backup, "", true),
+        // What a follower of release 0.3.0 sends.
+        (&admin, Follower::None, "backup follow", true),
+        (&admin, Follower::None, "", false),
+        (&admin, Follower::Standby, "standby", false),
+        (&other, Follower::Backup, "backup follow", false),
+    ] {
+        client.watch_as(follower);
+        let options = WatchOptions {
+            name: name.to_owned(),
+            ..WatchOptions::default()
+        };
+        let watch = client.watch(.., options).await;
+        assert_eq!(watch.is_ok(), is_served, "{follower:?} {name:?}: {watch:?}");
+        if let Err(error) = watch {
+            assert_refused(error, "keyspace `shop` is disabled");
+        }
+    }
 }
