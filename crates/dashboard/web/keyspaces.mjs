@@ -1,4 +1,4 @@
-// What each keyspace uses of its quotas, and who may access it.
+// The usage, quotas and grants of each keyspace.
 
 /** @import { Holder, Keyspace } from './api.mjs' */
 /** @import { Child, Page, Tone } from './dom.mjs' */

@@ -11,7 +11,7 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import org.junit.jupiter.api.*;
 import org.junit.jupiter.api.io.TempDir;
 
-/** The cluster changes under a client, which has to go on within its usual time limits. */
+/** The cluster changes while a client runs. The client must continue within its default timeouts. */
 @TestMethodOrder(MethodOrderer.OrderAnnotation.class)
 class ChangeTest {
   Cluster cluster;
@@ -54,7 +54,7 @@ class ChangeTest {
     load.get();
   }
 
-  /** The client's pauses double, so a part that waits a second for its first leader costs a batch its two seconds. */
+  /** The client's backoff doubles, so a batch exceeds its two seconds if a new region has no leader for one second. */
   @Test
   void thePartsOfASplitHaveLeadersAtOnce() throws Exception {
     cluster.ctl("scheduler balance off");
@@ -80,7 +80,7 @@ class ChangeTest {
     }
   }
 
-  /** The client asks etcd for names of hosts and for the progress of TiFlash. Of the latter there is none. */
+  /** The client reads host mappings and TiFlash's progress from etcd. The latter is empty. */
   @Test
   void thePlacementDriverAnswersAsEtcd() {
     var pd = cluster.txn(conf -> {}).getPDClient();
@@ -88,7 +88,7 @@ class ChangeTest {
     assertEquals(0, pd.getTiFlashReplicaProgress(1));
   }
 
-  /** Comes last, as it leaves a dead store behind. */
+  /** Runs last, because it leaves a dead store behind. */
   @Test
   @Order(Integer.MAX_VALUE)
   void theClientFindsTheSuccessorOfAKilledStore(@TempDir Path data) throws Exception {
@@ -115,7 +115,7 @@ class ChangeTest {
     }
   }
 
-  /** Forwarding is on by default. The client alone loses its way to the leader: it is told a port where nobody listens. */
+  /** Forwarding is enabled by default. The leader's address is mapped to a closed port, so only this client cannot reach it. */
   @Test
   void aFollowerForwardsToALeaderThatIsOutOfReach() {
     var direct = cluster.raw(conf -> {});

@@ -13,7 +13,7 @@ import java.util.stream.Stream;
 import org.tikv.common.*;
 import org.tikv.shade.com.fasterxml.jackson.databind.*;
 
-/** A playground and the sessions with it. Closing ends them all, and fails if the servers logged an error. */
+/** A playground and its client sessions. Closing it stops them all, and fails if a server has logged an error. */
 final class Cluster implements AutoCloseable {
   private static final String FERRITE = Objects.requireNonNull(System.getenv("FERRITE"), "FERRITE names the binary");
   private static final ObjectMapper JSON = new ObjectMapper();
@@ -42,7 +42,7 @@ final class Cluster implements AutoCloseable {
     addresses = JSON.readTree(Objects.requireNonNull(playground.inputReader().readLine(), "no playground, see " + serverLog));
   }
 
-  /** Runs `ferrite` with the words of the command, and then with arguments that may have blanks in them. */
+  /** Runs `ferrite` with the words of the command, followed by arguments that may contain spaces. */
   Process start(String command, String... more) throws Exception {
     var words = Stream.of(new String[] {FERRITE}, command.split(" +"), more).flatMap(Stream::of).toList();
     return new ProcessBuilder(words).redirectError(Redirect.appendTo(serverLog)).start();
@@ -73,7 +73,7 @@ final class Cluster implements AutoCloseable {
     return session;
   }
 
-  /** The lines that `ferrite ctl` prints. It has to succeed. */
+  /** Returns the lines that `ferrite ctl` prints. The command must succeed. */
   List<JsonNode> ctl(String command) throws Exception {
     var ctl = start("ctl --json --pd-addr " + pd() + " " + command);
     var lines = JSON.readerFor(JsonNode.class).<JsonNode>readValues(ctl.getInputStream()).readAll();
@@ -81,7 +81,7 @@ final class Cluster implements AutoCloseable {
     return lines;
   }
 
-  /** Lets another store lead the region that these options of `ctl region` name. */
+  /** Transfers the leadership of the region that these options of `ctl region` select. */
   void moveLeader(String which) throws Exception {
     var region = ctl("region " + which).get(0);
     var voters = region.get("voters");
@@ -89,7 +89,7 @@ final class Cluster implements AutoCloseable {
   }
 
   void moveLeader(JsonNode id, JsonNode store) throws Exception {
-    // Else the placement driver may move it back before anybody has seen it.
+    // Otherwise PD may move the leader back before the test has observed the transfer.
     ctl("scheduler balance off");
     await("region " + id + " is at rest with a copy on " + store, () -> {
       var region = ctl("region " + id).get(0);
@@ -108,7 +108,7 @@ final class Cluster implements AutoCloseable {
     ctl("member transfer-leader " + follower.orElseThrow().get("name").asText());
   }
 
-  /** What the client logged, which tells of failures that it keeps from its caller. */
+  /** Returns the client's log, which reports failures that the client hides from its caller. */
   String clientLog() throws Exception {
     return Files.readString(clientLog);
   }

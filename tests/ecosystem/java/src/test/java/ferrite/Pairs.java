@@ -15,14 +15,14 @@ final class Pairs {
     return Arrays.stream(texts).map(it -> b(it).toByteArray()).toList();
   }
 
-  /** The keys from `prefix` and `from` to before `prefix` and `to`, in five digits, each with its number as its value. */
+  /** Returns `prefix` followed by each five-digit number in [from, to). Each key's value is its number. */
   static Map<ByteString, ByteString> numbered(String prefix, int from, int to) {
     var pairs = new LinkedHashMap<ByteString, ByteString>();
     IntStream.range(from, to).forEach(i -> pairs.put(b(prefix + Integer.toString(100_000 + i).substring(1)), b("" + i)));
     return pairs;
   }
 
-  /** The client sorts the list of keys that it is given, so that has to be one which can be changed. */
+  /** The client sorts the list of keys in place, so the list must be mutable. */
   static List<ByteString> keys(Map<ByteString, ByteString> pairs) {
     return new ArrayList<>(pairs.keySet());
   }

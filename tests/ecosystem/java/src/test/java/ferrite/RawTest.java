@@ -15,7 +15,7 @@ import org.tikv.common.util.*;
 import org.tikv.raw.RawKVClient;
 import org.tikv.shade.com.google.protobuf.ByteString;
 
-/** Raw keys in each version of the API. Every test has a prefix of its own. */
+/** Raw keys in each API version. Each test uses its own prefix. */
 @ParameterizedClass
 @CsvSource({"v1,''", "v1ttl,--tls", "v2,''"})
 class RawTest {
@@ -42,12 +42,12 @@ class RawTest {
     return cluster.raw(change.andThen(conf -> conf.setApiVersion(api.equals("v2") ? V2 : V1)));
   }
 
-  /** Splits by another session, so that the one under test has to find out. */
+  /** Splits through another session, so that the region cache of the tested session becomes stale. */
   void split(String... keys) {
     atomic.getSession().splitRegionAndScatter(bytes(keys), 10_000, 10_000, 0);
   }
 
-  /** It reads, swaps, writes and deletes the empty key, and only logs a failure. Without atomic mode it always fails. */
+  /** The warm-up reads, swaps, writes and deletes the empty key, and only logs a failure. It requires atomic mode. */
   @Test
   void warmingUpSucceeds() throws Exception {
     int before = cluster.clientLog().length();
@@ -160,7 +160,7 @@ class RawTest {
     assertFalse(cluster.clientLog().contains("failed to scatter"));
   }
 
-  /** Not by batches: the client addresses those to a follower but sends them to the leader, which TiKV refuses too. */
+  /** Batches are omitted: the client addresses them to a follower but sends them to the leader, which TiKV rejects too. */
   @Test
   void followersReadWhatWasJustWritten() {
     var follower = session(conf -> conf.setReplicaRead(TiConfiguration.ReplicaRead.FOLLOWER)).createRawClient();

@@ -15,7 +15,7 @@ import org.tikv.common.TiConfiguration.*;
 import org.tikv.common.util.*;
 import org.tikv.txn.TwoPhaseCommitter;
 
-/** Transactions, whose steps this client leaves to its caller. Keys under `a` and under `b` lie in two regions. */
+/** Transactions, whose steps this client leaves to its caller. The prefixes `a` and `b` are in different regions. */
 @ParameterizedClass
 @EnumSource(ApiVersion.class)
 class TxnTest {
@@ -79,13 +79,13 @@ class TxnTest {
     new Txn(name, 20_000).prewrite(value).commit();
   }
 
-  /** The secondary key is read first, so that its lock has to be judged by the primary one. */
+  /** Reads the secondary key first, so that its lock must be resolved through the primary. */
   static void assertReads(String value, Snapshot snapshot, String name) {
     for (var key : List.of("b-" + name, "a-" + name)) assertEquals(value, snapshot.get(b(key)).toStringUtf8(), key);
   }
 
-  /** The client tries again after any refusal until its patience ends, and then has the reason among the causes. */
-  static void assertRefused(String reason, Executable step) {
+  /** The client retries every error until its backoff is exhausted, and then reports the error as a cause. */
+  static void assertRejected(String reason, Executable step) {
     Throwable error = assertThrows(RuntimeException.class, step);
     var causes = Stream.iterate(error, Objects::nonNull, Throwable::getCause).toList().toString();
     assertTrue(causes.contains(reason), causes);
@@ -119,7 +119,7 @@ class TxnTest {
   void theLaterOfTwoWritersLoses() throws Exception {
     var slow = new Txn("conflict", 20_000);
     write("conflict", "quick");
-    assertRefused("conflict {", () -> slow.prewrite("slow"));
+    assertRejected("conflict {", () -> slow.prewrite("slow"));
     assertReads("quick", session.createSnapshot(), "conflict");
   }
 
@@ -135,11 +135,11 @@ class TxnTest {
   void aWriterRollsBackWhatWasAbandoned() throws Exception {
     var abandoned = new Txn("left", 300).prewrite("lost");
     write("left", "kept");
-    assertRefused("KeyException", abandoned::commitPrimary);
+    assertRejected("KeyException", abandoned::commitPrimary);
     assertReads("kept", session.createSnapshot(), "left");
   }
 
-  /** The client prewrites with a `min_commit_ts`, which a reader pushes beyond its own time. */
+  /** The client prewrites with a `min_commit_ts`, which a reader raises above its own timestamp. */
   @Test
   void readersPassALivingLock() throws Exception {
     write("living", "old");
