@@ -1,9 +1,6 @@
 //! Checks dependencies against `deny.toml` with cargo-deny.
 
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
-
-use anyhow::Result;
 
 use crate::stage::{self, Outcome, Report};
 use crate::{tools, workspace};
@@ -11,7 +8,7 @@ use crate::{tools, workspace};
 const VERSION: &str = "0.19.0";
 
 pub fn stages(report: &mut Report) {
-    let tool = match tool() {
+    let tool = match tools::cargo_tool("cargo-deny", VERSION, &[]) {
         Ok(tool) => tool,
         Err(error) => return report.stage("deny", || Outcome::missing(error)),
     };
@@ -33,20 +30,4 @@ pub fn stages(report: &mut Report) {
             Err(_) => Ok(Outcome::Skipped("the advisory database is unreachable".into())),
         }
     });
-}
-
-/// Returns the pinned cargo-deny: the user's, a prebuilt one, or one built from source.
-fn tool() -> Result<PathBuf> {
-    let installed = stage::output(Command::new("cargo-deny").arg("--version"));
-    if installed.is_ok_and(|line| line.trim() == format!("cargo-deny {VERSION}")) {
-        return Ok("cargo-deny".into());
-    }
-    tools::conda("cargo-deny", &format!("cargo-deny={VERSION}")).or_else(|error| {
-        let dir = tools::cached("cargo-deny-built", VERSION, |dir| {
-            eprintln!("{error:#}; building it from source, which takes a few minutes");
-            let mut install = workspace::cargo(&["install", "cargo-deny", "--locked", "--debug", "--version", VERSION]);
-            stage::must(install.arg("--root").arg(dir).env_remove("CARGO_TARGET_DIR"))
-        })?;
-        Ok(dir.join("bin/cargo-deny"))
-    })
 }

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
+use crate::needs::Need;
 use crate::stage::{self, Outcome, Report};
 use crate::test::output;
 use crate::workspace::{self, Profile};
@@ -12,9 +13,9 @@ use crate::{needs, system};
 const PROXY: &str = "ferrite-cache-proxy";
 const FEATURE: &str = "--features=ferrite-cache-proxy/dpdk";
 
-/// Installs DPDK and the tools that create the tests' network.
-pub fn install() -> Result<()> {
-    system::ensure_with(&[needs::DPDK, needs::NETWORK, &needs::of_tests(PROXY)].concat())
+/// Returns DPDK and the tools that create the tests' network.
+pub fn needs() -> Vec<Need> {
+    [needs::DPDK, needs::NETWORK, &needs::of_tests(PROXY)].concat()
 }
 
 /// Runs clippy on the code that only the feature compiles, if DPDK is installed.
@@ -26,15 +27,15 @@ pub fn clippy() -> Result<Outcome> {
     stage::run(clippy.args(["--test=dpdk", "--", "-D", "warnings"]))
 }
 
-/// Runs the tests whose names contain `filter`. It replaces the proxy's binary with one that has the feature.
-pub fn test(report: &mut Report, filter: &str) {
+/// Runs the tests whose names contain `filter`. It replaces the proxy's binary with one that has the feature. `selection` is that
+/// of the preceding build, whose dependencies it then reuses.
+pub fn test(report: &mut Report, selection: &[String], filter: &str) {
     let name = "cache proxy on DPDK";
-    if let Err(error) = install() {
+    if let Err(error) = system::ensure_with(&needs()) {
         return report.stage(name, || Outcome::missing(error));
     }
-    // Selecting the workspace reuses the dependencies of the full build.
-    let mut test = workspace::cargo(&["test", "--locked", "--workspace", FEATURE, "--test=dpdk"]);
-    output::stage(report, name, test.args(["--", filter]));
+    let mut test = workspace::cargo(&["test", "--locked", FEATURE, "--test=dpdk"]);
+    output::stage(report, name, test.args(selection).args(["--", filter]));
 }
 
 /// Builds the proxy with the feature, and runs `ferrite-bench cache-proxy-dpdk` on a private network. `packages` are those of the

@@ -20,8 +20,9 @@ use crate::{system, tools, workspace};
 pub struct Args {}
 
 const EXEMPT: &str = include_str!("../lint/exempt.txt");
+/// eslint 10 does not run on Node 18, which Debian 12 has.
 const TYPESCRIPT_TOOLS: [&str; 4] = [
-    "eslint@10.16.0",
+    "eslint@9.39.1",
     "typescript-eslint@8.75.0",
     "typescript@5.9",
     "@types/node@20",

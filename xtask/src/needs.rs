@@ -3,6 +3,16 @@
 /// A program name or an absolute path, and the Debian package that provides it.
 pub type Need = (&'static str, &'static str);
 
+/// A program, the flag that prints its version, and the oldest version that works. Debian 12 satisfies all of them.
+pub const MINIMUM_VERSIONS: &[(&str, &str, &str)] = &[
+    ("cmake", "--version", "3.16"),
+    ("g++", "-dumpversion", "11"),
+    ("javac", "--version", "17"),
+    ("nasm", "-v", "2.14"),
+    ("node", "--version", "18.18"),
+    ("python3", "--version", "3.10"),
+];
+
 /// Debian ships Python without this module, so the interpreter's presence is not enough.
 pub const VENV: Need = ("python3 -m venv", "python3-venv");
 pub const ETCD: Need = ("etcd", "etcd-server");
@@ -11,20 +21,25 @@ pub const HEIF: Need = ("heif-enc", "libheif-examples");
 /// Newer distributions ship libheif's codecs separately. On older ones, this apt pattern matches nothing.
 pub const HEIF_PLUGINS: &str = "?name(^libheif-plugin-libde265$)|?name(^libheif-plugin-x265$)";
 /// Builds the thumbnail service's codecs.
-pub const CODECS: &[Need] = &[("cmake", "cmake"), ("nasm", "nasm"), ("perl", "perl")];
+pub const CODECS: &[Need] = &[("c++", "g++"), ("cmake", "cmake"), ("nasm", "nasm"), ("perl", "perl")];
 pub const NETWORK: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux")];
 pub const LIBDPDK: Need = ("/usr/include/dpdk/rte_ethdev.h", "libdpdk-dev");
 /// Builds the cache proxy's feature `dpdk`, and prepares a veth for it.
 pub const DPDK: &[Need] = &[LIBDPDK, ("pkg-config", "pkgconf"), ("ethtool", "ethtool")];
+pub const NPM: &[Need] = &[("node", "nodejs"), ("npm", "npm")];
+pub const GO: Need = ("go", "golang-go");
 pub const BROWSER: &[Need] = &[("chromium", "chromium")];
 pub const DISKS: &[Need] = &[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
 
+pub const GIT: Need = ("git", "git");
+const KILL: Need = ("kill", "procps");
 const CURL: Need = ("curl", "curl");
 const OPENSSL: Need = ("openssl", "openssl");
 const CCACHE: Need = ("ccache", "ccache");
 const PYTHON: Need = ("python3", "python3");
+const REDIS: Need = ("redis-server", "redis-server");
 const CACHE_SERVERS: &[Need] = &[
-    ("redis-server", "redis-server"),
+    REDIS,
     ("redis-cli", "redis-tools"),
     ("memcached", "memcached"),
     ("nutcracker", "nutcracker"),
@@ -53,23 +68,34 @@ pub const BUILD_TOOLS: &[Need] = &[
     ("bazel", "bazel-bootstrap"),
     ("mvn", "maven"),
     ("npm", "npm"),
-    ("git", "git"),
+    GIT,
 ];
 
-/// What the tests of a workspace package require.
+/// What compiling a workspace package requires, besides a C compiler and make.
+pub fn of_build(package: &str) -> &'static [Need] {
+    if package == "ferrite-thumbnails" { CODECS } else { &[] }
+}
+
+/// What the tests of a workspace package fail without.
 pub fn of_tests(package: &str) -> Vec<Need> {
+    match package {
+        "ferrite-server" => vec![OPENSSL, KILL],
+        "ferrite-build-cache" => vec![CURL, PYTHON, KILL],
+        "ferrite-cache-proxy" => [CACHE_SERVERS, CACHE_PROXY_TESTS, &[KILL]].concat(),
+        "xtask" => vec![GIT],
+        _ => Vec::new(),
+    }
+}
+
+/// What some tests of a workspace package require. Without it, they report that they were skipped.
+pub fn of_optional_tests(package: &str) -> Vec<Need> {
     match package {
         "ferrite-engine" => DISKS.to_vec(),
         "ferrite-rocksdb-table" => vec![ROCKSDB],
-        "ferrite-server" => [
-            DISKS,
-            NETWORK,
-            &[ETCD, ROCKSDB, OPENSSL, ("etcdctl", "etcd-client"), ("kill", "procps")],
-        ]
-        .concat(),
-        "ferrite-build-cache" => vec![CCACHE, CURL, PYTHON, ("kill", "procps")],
-        "ferrite-cache-proxy" => [CACHE_SERVERS, CACHE_PROXY_TESTS].concat(),
-        "ferrite-thumbnails" => [CODECS, IMAGE_TOOLS].concat(),
+        "ferrite-server" => [DISKS, NETWORK, &[ETCD, ROCKSDB, ("etcdctl", "etcd-client")]].concat(),
+        "ferrite-build-cache" => vec![CCACHE],
+        "ferrite-redis-model" => vec![REDIS],
+        "ferrite-thumbnails" => IMAGE_TOOLS.to_vec(),
         _ => Vec::new(),
     }
 }

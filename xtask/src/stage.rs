@@ -66,6 +66,36 @@ impl Report {
         self.stage(name, || run(command));
     }
 
+    /// Runs `foreground`, and meanwhile runs `commands` as stages, one at a time, with the CPU time that it leaves idle. Their
+    /// output is printed afterwards.
+    pub fn with_background(&mut self, commands: Vec<(&str, Command)>, foreground: impl FnOnce(&mut Report)) {
+        let finished: Vec<_> = std::thread::scope(|scope| {
+            let background = scope.spawn(|| {
+                let timed = |(name, command): &(&str, Command)| {
+                    let begin = now();
+                    (name.to_string(), line_of(command), idle(command).output(), begin.elapsed())
+                };
+                commands.iter().map(timed).collect()
+            });
+            foreground(self);
+            background.join().expect("starting a command does not panic")
+        });
+        for (name, line, output, took) in finished {
+            eprintln!("== {name} (in the background)\n$ {line}");
+            let outcome = match output {
+                Ok(output) => {
+                    eprint!("{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+                    Outcome::of(output.status)
+                }
+                Err(error) => {
+                    eprintln!("error: start nice: {error}");
+                    Outcome::Failed
+                }
+            };
+            self.stages.push((format!("{name} (in the background)"), outcome, took));
+        }
+    }
+
     /// Returns whether a stage has failed, for commands whose later stages depend on it.
     pub fn has_failed(&self) -> bool {
         self.stages.iter().any(|(_, outcome, _)| *outcome == Outcome::Failed)
@@ -118,6 +148,20 @@ pub fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
+/// Returns `command` at the lowest priority.
+fn idle(command: &Command) -> Command {
+    let mut nice = Command::new("nice");
+    nice.args(["-n", "19"]).arg(command.get_program()).args(command.get_args());
+    nice.current_dir(command.get_current_dir().unwrap_or(workspace::root()));
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => nice.env(name, value),
+            None => nice.env_remove(name),
+        };
+    }
+    nice
+}
+
 /// Formats a command line for display.
 pub fn line_of(command: &Command) -> String {
     let program = std::path::Path::new(command.get_program());
@@ -153,6 +197,21 @@ mod tests {
         let mut report = Report::new("check");
         report.command("missing", &mut Command::new("no-such-program-anywhere"));
         assert!(!report.finish());
+    }
+
+    #[test]
+    fn a_background_stage_keeps_its_environment_and_can_fail_the_command() {
+        let passes = |value: &str| {
+            let mut command = Command::new("sh");
+            command.args(["-c", "test \"$ANSWER\" = yes"]).env("ANSWER", value);
+            let mut report = Report::new("check");
+            report.with_background(vec![("answer", command)], |report| {
+                report.command("true", &mut Command::new("true"))
+            });
+            report.finish()
+        };
+        assert!(passes("yes"));
+        assert!(!passes("no"));
     }
 
     #[test]

@@ -1,12 +1,15 @@
 //! Detects and installs system packages. Every build requires a C compiler and make; [`crate::needs`] lists the rest.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Mutex;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::needs::{self, Need};
-use crate::{stage, workspace};
+use crate::stage::{self, Outcome};
+use crate::workspace;
 
 /// For each family of distributions: the program that identifies it, its install command, and its packages for a C compiler and
 /// make.
@@ -26,42 +29,91 @@ pub fn ensure() -> Result<()> {
     ensure_with(&[])
 }
 
-/// Like [`ensure`], plus `needs`. Installs what is missing if it runs as root with apt, and otherwise fails with the command to
-/// run.
+/// Like [`ensure()`], plus `needs` in their [minimum versions](needs::MINIMUM_VERSIONS). Installs what is missing if it runs as
+/// root with apt. Otherwise the error has the command to run.
 pub fn ensure_with(needs: &[Need]) -> Result<()> {
     let installer = INSTALLERS.iter().find(|(program, ..)| has(program));
     let compiler = installer.map_or("gcc make", |(.., packages)| packages);
-    let packages = missing(needs, compiler);
+    let mut packages = missing(needs, compiler);
+    if !packages.is_empty() && has("apt-get") && is_root() {
+        install(&packages)?;
+        packages = missing(needs, compiler);
+        ensure!(packages.is_empty(), "apt could not install {}", packages.join(", "));
+    }
+    if packages.is_empty() {
+        return needs.iter().try_for_each(|(program, _)| check_version(program));
+    }
+    let list = packages.join(" ");
+    match installer {
+        Some(("apt-get", line, _)) => {
+            let mut commands = format!("sudo {line} {list}");
+            commands.extend(plugins(&packages).map(|pattern| format!(" '{pattern}'")));
+            if starts_etcd(&packages) {
+                commands += &format!(" && sudo systemctl {}", DISABLE_ETCD.join(" "));
+            }
+            bail!("system packages are missing; run: {commands}")
+        }
+        Some((_, line, _)) => bail!("system packages are missing; with Debian's names, run: sudo {line} {list}"),
+        None => bail!("install the equivalents of these Debian packages: {list}"),
+    }
+}
+
+/// Installs as many of `packages` as apt can. Each is attempted once per process.
+fn install(packages: &[&'static str]) -> Result<()> {
+    static ATTEMPTED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+    let mut attempted = ATTEMPTED.lock().expect("no installation panics");
+    let packages: Vec<&str> = packages.iter().copied().filter(|package| attempted.insert(package)).collect();
     if packages.is_empty() {
         return Ok(());
     }
-    let list = packages.join(" ");
-    let Some((program, line, _)) = installer else {
-        bail!("install the equivalents of these Debian packages and try again: {list}");
+    // One unreachable source fails the update, although the others may have every package.
+    stage::run(&mut apt(&["update"]))?;
+    let install = |packages: &[&str]| {
+        let mut command = apt(&["install", "-y", "--no-install-recommends"]);
+        stage::run(command.args(packages).args(plugins(packages)))
     };
-    let starts_etcd = *program == "apt-get" && packages.contains(&needs::ETCD.1) && Path::new("/run/systemd/system").exists();
-    let plugins = (*program == "apt-get" && packages.contains(&needs::HEIF.1)).then_some(needs::HEIF_PLUGINS);
-    if *program != "apt-get" || !is_root() {
-        let mut commands = format!("sudo {line} {list}");
-        commands.extend(plugins.map(|pattern| format!(" '{pattern}'")));
-        if starts_etcd {
-            commands += &format!(" && sudo systemctl {}", DISABLE_ETCD.join(" "));
+    // apt installs nothing if this distribution lacks one of the packages.
+    if install(&packages)? == Outcome::Failed && packages.len() > 1 {
+        for package in &packages {
+            install(&[package])?;
         }
-        bail!("system packages are missing (names may differ outside Debian). Run this and try again:\n\n    {commands}\n");
     }
-    stage::must(&mut apt(&["update"]))?;
-    stage::must(
-        apt(&["install", "-y", "--no-install-recommends"])
-            .args(&packages)
-            .args(plugins),
-    )?;
-    if starts_etcd {
+    if starts_etcd(&packages) && has(needs::ETCD.0) {
         stage::must(Command::new("systemctl").args(DISABLE_ETCD))?;
     }
-    match missing(needs, compiler).first() {
-        Some(package) => bail!("{package} is installed but not usable; check PATH"),
-        None => Ok(()),
-    }
+    Ok(())
+}
+
+fn starts_etcd(packages: &[&str]) -> bool {
+    packages.contains(&needs::ETCD.1) && Path::new("/run/systemd/system").exists()
+}
+
+fn plugins(packages: &[&str]) -> Option<&'static str> {
+    packages.contains(&needs::HEIF.1).then_some(needs::HEIF_PLUGINS)
+}
+
+fn check_version(program: &str) -> Result<()> {
+    let Some((_, flag, minimum)) = needs::MINIMUM_VERSIONS.iter().find(|(name, ..)| *name == program) else {
+        return Ok(());
+    };
+    let printed = stage::output(Command::new(program).arg(flag))?;
+    let first_line = printed.lines().next().unwrap_or_default();
+    ensure!(
+        version_in(first_line) >= version_in(minimum),
+        "{program} {minimum} or later is required, but the one on PATH reports \"{first_line}\""
+    );
+    Ok(())
+}
+
+/// Returns the components of the first version number in `text`.
+pub fn version_in(text: &str) -> Vec<u32> {
+    let from_digit = text.trim_start_matches(|c: char| !c.is_ascii_digit());
+    let number = from_digit.split(|c: char| !c.is_ascii_digit() && c != '.').next();
+    number
+        .unwrap_or_default()
+        .split('.')
+        .map_while(|part| part.parse().ok())
+        .collect()
 }
 
 /// Returns the packages to install, including `compiler` if C programs cannot be built.
@@ -138,6 +190,15 @@ mod tests {
     fn programs_are_found_on_the_path_alone() {
         assert!(has("cargo"));
         assert!(!has("no-such-program-anywhere"));
+    }
+
+    #[test]
+    fn versions_are_compared_by_number() {
+        assert_eq!(version_in("NASM version 2.16.01 compiled on Jan 1 2023"), [2, 16, 1]);
+        assert_eq!(version_in("javac 21-ea"), [21]);
+        assert!(version_in("v18.20.4") >= version_in("18.18"));
+        assert!(version_in("v18.9.0") < version_in("18.18"));
+        assert!(version_in("unknown") < version_in("1"));
     }
 
     #[test]

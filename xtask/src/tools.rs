@@ -1,4 +1,4 @@
-//! Installs development tools from conda-forge, PyPI and npm into the cache directory.
+//! Installs development tools from conda-forge, crates.io, PyPI, npm and Go modules into the cache directory.
 //!
 //! Versions are pinned, so that a new release of a tool cannot fail an old commit.
 
@@ -10,6 +10,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{needs, stage, system, workspace};
 
+/// The version that our `go.mod` files require.
+const GO_VERSION: &str = "1.26.8";
 pub const MATURIN: &str = "maturin>=1.9.4,<2";
 pub const MYPY: &str = "mypy==2.4.1";
 pub const RUFF: &str = "ruff==0.17.5";
@@ -72,24 +74,64 @@ pub fn python(name: &str, requirements: &str) -> Result<PathBuf> {
 /// Returns a directory whose `node_modules` contains `packages`.
 pub fn npm(name: &str, packages: &[&str]) -> Result<PathBuf> {
     cached(name, &packages.join(" "), |dir| {
-        system::ensure_with(&[("npm", "npm")])?;
+        system::ensure_with(needs::NPM)?;
         let mut npm = Command::new("npm");
         npm.args(["install", "--no-audit", "--no-fund", "--loglevel", "error", "--prefix"]);
         stage::must(npm.arg(dir).args(packages))
     })
 }
 
-/// Returns a `go` of version 1.21 or later, which downloads the toolchain that a module requires.
-pub fn go() -> Result<PathBuf> {
-    let is_recent = || stage::output(Command::new("go").args(["env", "GOTOOLCHAIN"])).is_ok_and(|value| !value.trim().is_empty());
-    if !is_recent() {
-        if system::has("micromamba") {
-            return conda("go", "go-nocgo>=1.21");
-        }
-        system::ensure_with(&[("go", "golang-go")])?;
-        ensure!(is_recent(), "Go 1.21 or later is required; install it from https://go.dev/dl");
+/// Returns a cargo subcommand's program in exactly `version`: the user's, a prebuilt one, or one built from source with `flags`.
+pub fn cargo_tool(name: &str, version: &str, flags: &[&str]) -> Result<PathBuf> {
+    let installed = stage::output(Command::new(name).arg("--version"));
+    if installed.is_ok_and(|line| line.split_whitespace().nth(1) == Some(version)) {
+        return Ok(name.into());
     }
-    Ok("go".into())
+    conda(name, &format!("{name}={version}")).or_else(|error| {
+        let dir = cached(&format!("{name}-built"), version, |dir| {
+            eprintln!("{error:#}; building it from source, which takes a few minutes");
+            let mut install = workspace::cargo(&["install", name, "--quiet", "--locked", "--debug", "--version", version]);
+            install.env_remove("CARGO_TARGET_DIR").env("CARGO_PROFILE_DEV_DEBUG", "0");
+            stage::must(install.args(flags).arg("--root").arg(dir))
+        })?;
+        Ok(dir.join("bin").join(name))
+    })
+}
+
+/// Returns a `go` that builds our Go modules.
+pub fn go() -> Result<PathBuf> {
+    system::ensure_with(&[needs::GO])?;
+    // From 1.21 on, Go downloads the toolchain that a module requires.
+    if system::version_in(&stage::output(Command::new("go").arg("version"))?) >= vec![1, 21] {
+        return Ok("go".into());
+    }
+    Ok(cached("go", GO_VERSION, download_go)?.join("bin/go"))
+}
+
+/// Downloads a toolchain as newer versions of Go do: as a module, which the checksum database verifies.
+fn download_go(dir: &Path) -> Result<()> {
+    let architecture = stage::output(Command::new("go").args(["env", "GOHOSTARCH"]))?;
+    let module = format!("golang.org/toolchain@v0.0.1-go{GO_VERSION}.linux-{}", architecture.trim());
+    let modules = workspace::empty_dir(dir.with_extension("download"))?;
+    let mut download = Command::new("go");
+    download.args(["mod", "download", "-modcacherw", &module]);
+    stage::must(download.env("GOMODCACHE", &modules).current_dir(&modules))?;
+    fs::rename(modules.join(module), dir)?;
+    fs::remove_dir_all(modules)?;
+    // A module's archive has no file modes.
+    stage::must(Command::new("chmod").args(["-R", "+x", "bin", "pkg/tool"]).current_dir(dir))
+}
+
+/// Builds the S3 server of the backup tests. [`workspace::configure`] passes its path to them.
+pub fn s3_server() -> Result<()> {
+    let source = workspace::root().join("tests/s3-server");
+    let version = fs::read_to_string(source.join("go.mod"))? + &fs::read_to_string(source.join("main.go"))?;
+    let build = |dir: &Path| {
+        let mut go = Command::new(go()?);
+        go.args(["build", "-buildvcs=false", "-o"]).arg(dir.join("rclone"));
+        stage::must(go.current_dir(&source))
+    };
+    cached("s3-server", &version, build).map(drop)
 }
 
 /// Returns go-tpc, which loads and runs TPC-C.

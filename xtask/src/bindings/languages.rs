@@ -43,7 +43,7 @@ impl Language {
     }
 
     /// Returns the system packages for building and running it.
-    fn needs(self) -> &'static [Need] {
+    pub fn needs(self) -> &'static [Need] {
         match self {
             Language::C => &[],
             Language::Cpp => &[("g++", "g++")],

@@ -56,7 +56,7 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     if is_selected(Generator::Cli) || is_selected(Generator::Tests) {
         system::ensure_with(needs::CODECS)?;
-        stage::must(&mut workspace::build_all())?;
+        stage::must(workspace::build_tests().arg("--workspace"))?;
     }
     if is_selected(Generator::Cli) {
         report.stage("command-line reference", || write(cli::PATH, &cli::page()?));

@@ -75,10 +75,24 @@ fn redis_libraries() -> Result<Outcome> {
     stage::run(pytest.env("CACHE_PROXY", workspace::binary(Profile::Dev, "ferrite-cache-proxy")))
 }
 
+/// Installs Go and downloads TiKV's Go client. Returns the path of `go`.
+pub fn install_go() -> Result<PathBuf> {
+    let go = tools::go()?;
+    stage::output(in_suite("ecosystem/go", &go).args(["list", "-deps", "-test"]))?;
+    Ok(go)
+}
+
+/// Returns the command that compiles the Go client's tests into Go's cache, if the client is installed.
+pub fn compile_go() -> Option<Command> {
+    let mut go = in_suite("ecosystem/go", install_go().ok()?);
+    go.args(["test", "-c", "-o", "/dev/null"]);
+    Some(go)
+}
+
 /// Runs TiKV's Go client against the server that was built last.
 pub fn go(report: &mut Report) {
     let name = "TiKV's Go client";
-    match tools::go() {
+    match install_go() {
         Ok(go) => output::stage(
             report,
             name,

@@ -1,27 +1,48 @@
 //! The dashboard's browser test. `CHROMIUM` names a browser to use in place of the system's `chromium`.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Result;
 
-use crate::stage::{self, Report};
+use crate::needs::Need;
+use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
 use crate::{needs, system, tools};
 
+/// The last version that runs on Node 18, which Debian 12 has.
+const PLAYWRIGHT: &str = "playwright-core@1.61.1";
+
 pub fn build_and_run(report: &mut Report) -> Result<()> {
-    system::ensure()?;
+    install()?;
     stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
     run(report);
     Ok(())
 }
 
+/// Returns the system packages of the test.
+pub fn needs() -> Vec<Need> {
+    let browser = if std::env::var_os("CHROMIUM").is_some() {
+        &[]
+    } else {
+        needs::BROWSER
+    };
+    [browser, needs::NPM].concat()
+}
+
+/// Installs the browser and Playwright, and returns the latter's `node_modules`.
+pub fn install() -> Result<PathBuf> {
+    system::ensure_with(&needs())?;
+    Ok(tools::npm("playwright", &[PLAYWRIGHT])?.join("node_modules"))
+}
+
 /// Tests the server that was built last.
 pub fn run(report: &mut Report) {
     report.stage("dashboard in Chromium", || {
-        if std::env::var_os("CHROMIUM").is_none() {
-            system::ensure_with(needs::BROWSER)?;
-        }
-        let modules = tools::npm("playwright", &["playwright-core@1.64.1"])?.join("node_modules");
+        let modules = match install() {
+            Ok(modules) => modules,
+            Err(error) => return Outcome::missing(error),
+        };
         let mut node = Command::new("node");
         node.args(["--test", "--test-reporter=spec", "tests/dashboard/dashboard.test.mjs"]);
         node.env("FERRITE", workspace::binary(Profile::Dev, "ferrite"));

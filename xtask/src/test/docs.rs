@@ -21,10 +21,11 @@ use crate::{Cli, needs, packages, system};
 const NAMESPACES: [&str; 5] = ["--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"];
 const TIMEOUT_SECONDS: &str = "300";
 
+/// A command, and the lines that its output must contain.
 #[derive(Debug, PartialEq)]
-struct Step<'a> {
-    command: String,
-    output: Vec<&'a str>,
+pub struct Step<'a> {
+    pub command: String,
+    pub output: Vec<&'a str>,
 }
 
 /// Builds the programs that `pages` use and runs the pages. An empty list selects all pages.
@@ -46,6 +47,9 @@ pub fn build_and_run(report: &mut Report, pages: &[String]) -> Result<()> {
 
 /// Runs all pages with the binaries that were built last.
 pub fn run(report: &mut Report) {
+    if let Err(error) = system::ensure_with(&needs::of_docs()) {
+        return report.stage("tutorials", || Outcome::missing(error));
+    }
     match all_pages() {
         Ok(pages) => pages.iter().for_each(|page| report.stage(page, || run_page(page))),
         Err(error) => report.stage("tutorials", || Err(error)),
@@ -88,7 +92,7 @@ fn run_page(page: &str) -> Result<Outcome> {
     stage::run(bash.current_dir(&dir).stdin(Stdio::null()))
 }
 
-fn steps(markdown: &str) -> Result<Vec<Step<'_>>> {
+pub fn steps(markdown: &str) -> Result<Vec<Step<'_>>> {
     let mut steps: Vec<Step> = Vec::new();
     let mut language = "";
     let mut lines = markdown.lines();

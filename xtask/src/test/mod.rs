@@ -2,19 +2,20 @@
 
 mod clients;
 mod dashboard;
-mod docs;
+pub mod docs;
 mod helm;
 pub mod output;
+mod prerequisites;
 
-use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
+use self::prerequisites::Available;
 use crate::packages::{self, Package};
 use crate::stage::{self, Report};
 use crate::workspace::{self, Profile};
-use crate::{bindings, codegen, dpdk, needs, sim, system, tools};
+use crate::{bindings, codegen, dpdk, needs, sim, system};
 
 /// Each simulator workload, with enough seeds to reach all of its coverage sites. `feeds` would need 100 for that.
 const SIMULATIONS: [(&str, &[&str], &str); 6] = [
@@ -26,9 +27,6 @@ const SIMULATIONS: [(&str, &[&str], &str); 6] = [
     ("simulation: overload", &["overload"], "16"),
 ];
 const QUICK_SEEDS: &str = "4";
-const NEXTEST: &str = "cargo-nextest=0.9.132";
-/// The S3 server for the backup tests. Debian's version is too old to have one.
-const RCLONE: &str = "rclone=1.73.3";
 
 /// Run the tests.
 ///
@@ -38,8 +36,9 @@ const RCLONE: &str = "rclone=1.73.3";
 ///   cargo xtask test --quick                  changed crates and a few simulator seeds
 ///   cargo xtask test -p ferrite-engine crash  passes the arguments to `cargo test`
 ///
-/// As root on Debian or Ubuntu, missing system packages are installed. Otherwise the install
-/// command is printed. The summary lists skipped tests. A filter that matches no test fails.
+/// Prerequisites are checked before the build. As root on Debian or Ubuntu, missing system packages
+/// are installed. Otherwise the install command is printed, and the tests that require them are
+/// skipped. The summary lists them. A filter that matches no test fails.
 #[derive(clap::Args)]
 #[command(
     verbatim_doc_comment,
@@ -94,7 +93,7 @@ pub fn run(args: &Args) -> Result<bool> {
     let mut report = Report::new("test");
     match args {
         Args { quick: true, .. } => quick(&mut report, args.since.as_deref())?,
-        Args { build: true, .. } => build(&mut report)?,
+        Args { build: true, .. } => drop(build(&mut report)?),
         Args { docs: Some(pages), .. } => docs::build_and_run(&mut report, pages)?,
         Args { dashboard: true, .. } => dashboard::build_and_run(&mut report)?,
         Args { helm: true, .. } => helm::build_and_run(&mut report)?,
@@ -105,67 +104,77 @@ pub fn run(args: &Args) -> Result<bool> {
         Args { tidb: Some(filter), .. } => clients::tidb(&mut report, filter, &args.rounds)?,
         Args { functions: true, .. } => clients::functions(&mut report, &args.rounds),
         Args { rav1e: true, .. } => rav1e(&mut report)?,
-        Args { dpdk: true, .. } => dpdk::test(&mut report, ""),
+        Args { dpdk: true, .. } => dpdk::test(&mut report, &["--workspace".into()], ""),
         _ if args.cargo.is_empty() => everything(&mut report)?,
         _ => selection(&mut report, &args.cargo)?,
     }
     Ok(report.finish())
 }
 
-fn build(report: &mut Report) -> Result<()> {
-    install_prerequisites(&packages::all()?)?;
-    if workspace::in_ci() {
-        // `check` runs next, and lints the feature only if DPDK is installed.
-        dpdk::install()?;
+fn build(report: &mut Report) -> Result<Available> {
+    let available = prerequisites::install_all(report)?;
+    if !report.has_failed() {
+        report.command("build", workspace::build_tests().args(available.workspace()));
     }
-    report.command("build", &mut workspace::build_all());
-    Ok(())
+    Ok(available)
 }
 
 fn everything(report: &mut Report) -> Result<()> {
-    build(report)?;
+    let available = build(report)?;
     if report.has_failed() {
         return Ok(());
     }
-    rust_tests(report, &["--workspace"], "default");
-    report.command(
-        "doctests",
-        &mut workspace::cargo(&["test", "--locked", "--workspace", "--doc", "--quiet"]),
-    );
-    for (name, workload, seeds) in SIMULATIONS {
-        report.command(name, sim::command(Profile::Dev).args(workload).args(["--seeds", seeds]));
-    }
-    bindings::short_test(report);
-    clients::go(report);
-    dashboard::run(report);
-    report.stage("command-line reference", codegen::check_cli);
-    docs::run(report);
-    dpdk::test(report, "af_packet");
+    // These only compute, and the other tests mostly wait for timers and processes.
+    let mut background = Vec::from_iter(clients::compile_go().map(|go| ("compile TiKV's Go client", go)));
+    background.extend(SIMULATIONS.map(|(name, workload, seeds)| (name, simulation(workload, seeds))));
+    report.with_background(background, |report| {
+        rust_tests(report, &available.workspace(), &available, "default");
+        let mut doctests = workspace::cargo(&["test", "--locked", "--doc", "--quiet"]);
+        report.command("doctests", doctests.args(available.workspace()));
+        bindings::short_test(report);
+        clients::go(report);
+        dashboard::run(report);
+        if available.builds_everything() {
+            report.stage("command-line reference", codegen::check_cli);
+        } else {
+            report
+                .notes
+                .push("skipped the command-line reference, because a program was not built".into());
+        }
+        docs::run(report);
+        dpdk::test(report, &available.workspace(), "af_packet");
+    });
     Ok(())
 }
 
+fn simulation(workload: &[&str], seeds: &str) -> Command {
+    let mut command = sim::command(Profile::Dev);
+    command.args(workload).args(["--seeds", seeds]);
+    command
+}
+
 fn quick(report: &mut Report, since: Option<&str>) -> Result<()> {
+    system::ensure_with(&[needs::GIT])?;
     let changed = packages::changed(since)?;
-    prepare(&changed)?;
+    let available = prerequisites::install(report, &changed)?;
+    let tested: Vec<&Package> = changed.iter().filter(|package| available.can_test(package)).collect();
     if changed.is_empty() {
         eprintln!("no crate has changed; use --since to compare with an earlier revision");
-    } else {
-        let names = changed
+    } else if !tested.is_empty() {
+        build_server_for(tested.iter().copied())?;
+        let names = tested
             .iter()
             .map(|package| package.name.as_str())
             .chain([workspace::FEATURES]);
-        rust_tests(
-            report,
-            &names.flat_map(|name| ["--package", name]).collect::<Vec<_>>(),
-            "quick",
-        );
+        let selection: Vec<String> = names.map(|name| format!("--package={name}")).collect();
+        rust_tests(report, &selection, &available, "quick");
     }
     if !report.has_failed() {
         report.command("build the simulator", &mut workspace::build(Profile::Dev, &["ferrite-sim"]));
     }
     if !report.has_failed() {
         for (name, workload, _) in SIMULATIONS {
-            report.command(name, sim::command(Profile::Dev).args(workload).args(["--seeds", QUICK_SEEDS]));
+            report.command(name, &mut simulation(workload, QUICK_SEEDS));
         }
     }
     Ok(())
@@ -173,7 +182,13 @@ fn quick(report: &mut Report, since: Option<&str>) -> Result<()> {
 
 fn selection(report: &mut Report, arguments: &[String]) -> Result<()> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    prepare(&packages::selected(&arguments)?)?;
+    let selected = packages::selected(&arguments)?;
+    let available = prerequisites::install(report, &selected)?;
+    ensure!(
+        selected.iter().all(|package| available.can_test(package)),
+        "the selected tests cannot run without the prerequisites above"
+    );
+    build_server_for(&selected)?;
     let mut test = workspace::cargo(&["test", "--locked"]);
     // Naming a package would deselect the default ones.
     if !packages::named(&arguments).is_empty() {
@@ -188,36 +203,24 @@ fn selection(report: &mut Report, arguments: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn install_prerequisites(packages: &[Package]) -> Result<()> {
-    if packages.iter().any(|package| package.name == "ferrite-server") && system::has("micromamba") {
-        tools::conda("rclone", RCLONE)?;
-    }
-    let needs: Vec<_> = packages.iter().flat_map(|package| needs::of_tests(&package.name)).collect();
-    system::ensure_with(&needs)
-}
-
-/// Installs and builds the programs that the tests of `packages` start.
-fn prepare(packages: &[Package]) -> Result<()> {
-    install_prerequisites(packages)?;
-    if packages.iter().any(|package| package.runs_server) {
+/// Builds the server if the tests of `packages` start it.
+fn build_server_for<'a>(packages: impl IntoIterator<Item = &'a Package>) -> Result<()> {
+    if packages.into_iter().any(|package| package.runs_server) {
         stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
     }
     Ok(())
 }
 
-/// Runs unit and integration tests with a profile of `.config/nextest.toml`. Without nextest, `cargo test` runs all of them.
-fn rust_tests(report: &mut Report, selection: &[&str], profile: &str) {
+/// Runs unit and integration tests with a profile of `.config/nextest.toml`.
+fn rust_tests(report: &mut Report, selection: &[String], available: &Available, profile: &str) {
     let name = "unit and integration tests";
-    let nextest = tools::conda("cargo-nextest", NEXTEST).ok();
-    let Some(nextest) = nextest.or_else(|| system::has("cargo-nextest").then(|| PathBuf::from("cargo-nextest"))) else {
-        eprintln!("using cargo test; install cargo-nextest or micromamba to run test binaries in parallel");
-        let mut test = workspace::cargo(&["test", "--locked", "--no-fail-fast", "--tests"]);
-        return output::stage(report, name, test.args(selection));
+    let mut test = match prerequisites::nextest() {
+        Ok(nextest) => Command::new(nextest),
+        Err(error) => return report.stage(name, || Err(error)),
     };
-    let mut test = Command::new(nextest);
     workspace::configure(&mut test);
-    test.args(["nextest", "run", "--locked", "--profile", profile])
-        .args(selection);
+    test.args(["nextest", "run", "--locked", "--profile", profile]);
+    test.args(selection).args(available.nextest_filter());
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
         // Two slots per core, because most tests wait for other processes. CPU-bound tests take both.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);

@@ -1,0 +1,135 @@
+//! Installs what the tests require before the workspace is compiled, and determines which tests this machine can run.
+//!
+//! Only a C compiler, make and nextest are mandatory. Anything else that cannot be installed is reported at once, and the tests that
+//! require it are skipped. In CI it is a failure.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+
+use super::{clients, dashboard};
+use crate::bindings::Language;
+use crate::needs::{self, Need};
+use crate::packages::{self, Package};
+use crate::stage::{Outcome, Report};
+use crate::{dpdk, system, tools, workspace};
+
+/// The workspace packages that this machine cannot build or test.
+#[derive(Default)]
+pub struct Available {
+    unbuilt: Vec<String>,
+    /// Built, but not tested.
+    untested: Vec<String>,
+}
+
+impl Available {
+    pub fn can_test(&self, package: &Package) -> bool {
+        !self.unbuilt.contains(&package.name) && !self.untested.contains(&package.name)
+    }
+
+    pub fn builds_everything(&self) -> bool {
+        self.unbuilt.is_empty()
+    }
+
+    /// The cargo flags that select every package that can be built.
+    pub fn workspace(&self) -> Vec<String> {
+        let excluded = self.unbuilt.iter().map(|name| format!("--exclude={name}"));
+        std::iter::once("--workspace".to_owned()).chain(excluded).collect()
+    }
+
+    /// The nextest flag that leaves out the packages that cannot be tested.
+    pub fn nextest_filter(&self) -> Option<String> {
+        let terms: Vec<String> = self.untested.iter().map(|name| format!("not package({name})")).collect();
+        (!terms.is_empty()).then(|| format!("--filterset={}", terms.join(" & ")))
+    }
+
+    /// Checks each package with `ensure`, and reports those whose tests are skipped.
+    fn of(report: &mut Report, packages: &[Package], ensure: impl Fn(&[Need]) -> Result<()>) -> Available {
+        let mut available = Available::default();
+        for Package { name, .. } in packages {
+            let ensure = |needs: &[Need]| if needs.is_empty() { Ok(()) } else { ensure(needs) };
+            let (list, error) = match (ensure(needs::of_build(name)), ensure(&needs::of_tests(name))) {
+                (Err(error), _) => (&mut available.unbuilt, error),
+                (_, Err(error)) => (&mut available.untested, error),
+                _ => continue,
+            };
+            eprintln!("the tests of {name} cannot run: {error:#}");
+            list.push(name.clone());
+            report.stage(&format!("tests of {name}"), || Outcome::missing(error));
+        }
+        available
+    }
+}
+
+/// Installs the prerequisites of the whole suite, as a stage.
+pub fn install_all(report: &mut Report) -> Result<Available> {
+    system::ensure()?;
+    let packages = packages::all()?;
+    report.stage("prerequisites", || {
+        let mut all = [needs_of(&packages), needs::of_docs(), dashboard::needs(), dpdk::needs()].concat();
+        all.extend(Language::ALL.iter().flat_map(|language| language.needs()));
+        all.push(needs::GO);
+        optional(system::ensure_with(&all))?;
+        optional(dashboard::install())?;
+        optional(clients::install_go())?;
+        optional(tools::s3_server())?;
+        nextest()?;
+        Ok(Outcome::Passed)
+    });
+    Ok(Available::of(report, &packages, system::ensure_with))
+}
+
+/// Installs the prerequisites of the Rust tests of `packages`.
+pub fn install(report: &mut Report, packages: &[Package]) -> Result<Available> {
+    system::ensure()?;
+    optional(system::ensure_with(&needs_of(packages)))?;
+    if packages.iter().any(|package| package.name == "ferrite-server") {
+        optional(tools::s3_server())?;
+    }
+    Ok(Available::of(report, packages, system::ensure_with))
+}
+
+pub fn nextest() -> Result<PathBuf> {
+    let flags = ["--no-default-features", "--features=default-no-update"];
+    tools::cargo_tool("cargo-nextest", "0.9.132", &flags)
+}
+
+fn needs_of(packages: &[Package]) -> Vec<Need> {
+    let of = |name| [needs::of_build(name), &needs::of_tests(name), &needs::of_optional_tests(name)].concat();
+    packages.iter().flat_map(|package| of(&package.name)).collect()
+}
+
+/// Turns a failed installation into a warning, except in CI.
+fn optional<T>(installed: Result<T>) -> Result<()> {
+    match installed {
+        Ok(_) => {}
+        Err(error) if workspace::in_ci() => return Err(error),
+        Err(error) => eprintln!("warning: some tests will be skipped: {error:#}"),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_program_excludes_only_the_packages_that_require_it() {
+        let packages = packages::all().unwrap();
+        let without = |missing: &str| {
+            Available::of(&mut Report::new("test"), &packages, |needs| {
+                anyhow::ensure!(needs.iter().all(|(program, _)| *program != missing), "{missing} is missing");
+                Ok(())
+            })
+        };
+        assert_eq!(without("c++").workspace(), ["--workspace", "--exclude=ferrite-thumbnails"]);
+        assert_eq!(without("c++").nextest_filter(), None);
+        assert_eq!(without("memcached").workspace(), ["--workspace"]);
+        assert_eq!(
+            without("memcached").nextest_filter().unwrap(),
+            "--filterset=not package(ferrite-cache-proxy)"
+        );
+        let without_etcd = without("etcd");
+        assert!(packages.iter().all(|package| without_etcd.can_test(package)));
+    }
+}
