@@ -16,6 +16,7 @@ mod fuzz;
 mod gallery;
 mod lint;
 mod needs;
+mod new_machine;
 mod packages;
 mod sim;
 mod stage;
@@ -49,6 +50,7 @@ enum Verb {
     Tidy(tidy::Args),
     Lint(lint::Args),
     Test(test::Args),
+    NewMachine(new_machine::Args),
     Sim(sim::Args),
     Bench(bench::Args),
     Bindings(bindings::Args),
@@ -66,6 +68,7 @@ fn main() -> std::process::ExitCode {
         Verb::Tidy(args) => tidy::run(&args),
         Verb::Lint(args) => lint::run(&args),
         Verb::Test(args) => test::run(&args),
+        Verb::NewMachine(args) => new_machine::run(&args),
         Verb::Sim(args) => sim::run(&args),
         Verb::Bench(args) => bench::run(&args),
         Verb::Bindings(args) => bindings::run(&args),

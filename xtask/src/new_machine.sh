@@ -1,0 +1,27 @@
+# shellcheck shell=bash
+# ROOT TOOLCHAIN SCRIPT: runs SCRIPT in the checkout of the system in ROOT.
+# It runs in its own mount and PID namespaces, so no mount or process remains afterwards.
+set -euo pipefail
+root=$1 toolchain=$2 script=$3
+
+# Installed packages must not start their services.
+printf '#!/bin/sh\nexit 101\n' >"$root/usr/sbin/policy-rc.d"
+chmod +x "$root/usr/sbin/policy-rc.d"
+
+mkdir -p "$root/opt/rust" "$root/host"
+mount --bind "$root" "$root"
+mount --bind --read-only "$toolchain" "$root/opt/rust"
+mount --rbind /dev "$root/dev"
+mount --rbind /sys "$root/sys"
+mount --types proc proc "$root/proc"
+
+# Some tests create user namespaces, which the kernel forbids after chroot.
+cd "$root"
+pivot_root . host
+hash -r
+umount --lazy /host
+
+cd /ferrite
+export HOME=/root PATH=/root/.cargo/bin:/opt/rust/bin:$PATH
+# `|| exit` keeps this shell as process 1, which reaps the orphans of the tests.
+bash -e -c "$script" || exit
