@@ -69,12 +69,16 @@ pub fn install_all(report: &mut Report) -> Result<Available> {
         let mut all = [needs_of(&packages), needs::of_docs(), dashboard::needs(), dpdk::needs()].concat();
         all.extend(Language::ALL.iter().flat_map(|language| language.needs()));
         all.push(needs::GO);
-        optional(system::ensure_with(&all))?;
-        optional(dashboard::install())?;
-        optional(clients::install_go())?;
-        optional(tools::s3_server())?;
-        nextest()?;
-        Ok(Outcome::Passed)
+        std::thread::scope(|scope| {
+            // Compiling nextest uses the CPU time that the downloads leave idle.
+            let nextest = scope.spawn(nextest);
+            optional(system::ensure_with(&all))?;
+            optional(dashboard::install())?;
+            optional(clients::install_go())?;
+            optional(tools::s3_server())?;
+            nextest.join().expect("installing does not panic")?;
+            Ok(Outcome::Passed)
+        })
     });
     Ok(Available::of(report, &packages, system::ensure_with))
 }
