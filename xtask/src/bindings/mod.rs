@@ -238,10 +238,15 @@ fn idiom(profile: Profile, language: Language) -> Result<Outcome> {
     stage::run(command.args(words).arg(&database.endpoint))
 }
 
+/// Returns a Python interpreter that has gevent.
+pub fn install_gevent() -> Result<std::path::PathBuf> {
+    Ok(tools::python("gevent", GEVENT)?.join("python"))
+}
+
 /// Tests Python's blocking calls under gevent. The stage is skipped if that cannot be installed, except in CI.
 fn gevent(profile: Profile) -> Result<Outcome> {
-    let mut command = match tools::python("gevent", GEVENT) {
-        Ok(bin) => std::process::Command::new(bin.join("python")),
+    let mut command = match install_gevent() {
+        Ok(python) => std::process::Command::new(python),
         Err(error) => return Outcome::missing(error),
     };
     let database = Database::start(profile)?;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 
 use super::{clients, dashboard};
-use crate::bindings::Language;
+use crate::bindings::{self, Language};
 use crate::needs::{self, Need};
 use crate::packages::{self, Package};
 use crate::stage::{Outcome, Report};
@@ -68,12 +68,13 @@ pub fn install_all(report: &mut Report) -> Result<Available> {
     report.stage("prerequisites", || {
         let mut all = [needs_of(&packages), needs::of_docs(), dashboard::needs(), dpdk::needs()].concat();
         all.extend(Language::ALL.iter().flat_map(|language| language.needs()));
-        all.push(needs::GO);
+        all.extend([needs::GO, needs::VENV]);
         std::thread::scope(|scope| {
             // Compiling nextest uses the CPU time that the downloads leave idle.
             let nextest = scope.spawn(nextest);
             optional(system::ensure_with(&all))?;
             optional(dashboard::install())?;
+            optional(bindings::install_gevent())?;
             optional(clients::install_go())?;
             optional(tools::s3_server())?;
             nextest.join().expect("installing does not panic")?;
