@@ -55,6 +55,12 @@ impl Keyring {
         }
     }
 
+    /// Reads the keys in `dir` to decrypt its data. Changes nothing, so nothing may be written with the result.
+    pub fn peek(dir: &Path, masters: &MasterKeys, is_encrypted: bool) -> Result<Keyring> {
+        let found = file::read(dir, masters, is_encrypted)?;
+        Ok(found.map_or_else(Keyring::default, |found| Keyring::new(dir, found.master, found.keys)))
+    }
+
     /// Opens the keys in `dir` as they are, for tools. The caller must have locked the directory.
     pub fn open_unchanged(dir: &Path, masters: &MasterKeys, is_encrypted: bool) -> Result<Keyring> {
         let Some(found) = file::read(dir, masters, is_encrypted)? else {

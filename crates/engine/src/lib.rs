@@ -3,8 +3,8 @@
 //! [`Engine`] provides column families, atomic batches across them, snapshots, bidirectional cursors, range deletion, sorted bulk
 //! ingestion, compaction filters, size estimates and explicit syncs. `raftstore` writes applied entries and Raft snapshots to it.
 //!
-//! Three implementations pass one conformance suite: memory (the test oracle), `lsm` (the default) and RocksDB (feature
-//! `rocksdb`). The two on disk also pass a crash suite.
+//! Three implementations pass one conformance suite: memory (the test oracle), `lsm` (the default) and the deprecated RocksDB
+//! (feature `rocksdb`). The two on disk also pass a crash suite.
 //!
 //! Invariants:
 //!
@@ -57,12 +57,7 @@ pub fn open(dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
 
 /// As [`open`], on a disk that is shared with other writers. RocksDB does not use `disk`, and cannot encrypt.
 pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
-    // Only RocksDB creates a file named `CURRENT`.
-    let kind = match (dir.join("CURRENT").exists(), dir.join(lsm::FORMAT_FILE).exists()) {
-        (true, false) => Kind::RocksDb,
-        (false, true) => Kind::Lsm,
-        _ => config.kind,
-    };
+    let kind = stored_kind(dir).unwrap_or(config.kind);
     match kind {
         Kind::Lsm | Kind::Fjall => Ok(Arc::new(LsmEngine::open_on(disk, dir, config)?)),
         Kind::RocksDb if disk.keyring().has_secrets() => Err(Error::Backend {
@@ -72,10 +67,39 @@ pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<Arc<dyn
         #[cfg(feature = "rocksdb")]
         Kind::RocksDb => Ok(Arc::new(RocksEngine::open(dir, config)?)),
         #[cfg(not(feature = "rocksdb"))]
-        Kind::RocksDb => Err(Error::Backend {
-            act: "open",
-            message: format!("{} is a RocksDB directory; {}", dir.display(), Kind::NO_ROCKSDB),
-        }),
+        Kind::RocksDb => Err(not_built(dir)),
+    }
+}
+
+/// Returns a snapshot of the column family `cf` of the closed engine in `dir`, or `None` if no engine was created there.
+///
+/// Unlike [`open`], it neither upgrades nor recovers the directory. It reads the whole WAL. Drop the snapshot before opening the
+/// engine.
+pub fn peek(disk: &Disk, dir: &Path, cf: Cf) -> Result<Option<Arc<dyn Snapshot>>> {
+    match stored_kind(dir) {
+        #[cfg(feature = "rocksdb")]
+        Some(Kind::RocksDb) => self::rocksdb::peek(dir, cf),
+        #[cfg(not(feature = "rocksdb"))]
+        Some(Kind::RocksDb) => Err(not_built(dir)),
+        _ => lsm::peek(disk, dir, cf),
+    }
+}
+
+/// Returns the kind of the engine that wrote `dir`, if the directory shows it.
+pub fn stored_kind(dir: &Path) -> Option<Kind> {
+    // Only RocksDB creates a file named `CURRENT`.
+    match (dir.join("CURRENT").exists(), dir.join(lsm::FORMAT_FILE).exists()) {
+        (true, false) => Some(Kind::RocksDb),
+        (false, true) => Some(Kind::Lsm),
+        _ => None,
+    }
+}
+
+#[cfg(not(feature = "rocksdb"))]
+fn not_built(dir: &Path) -> Error {
+    Error::Backend {
+        act: "open",
+        message: format!("{} is a RocksDB directory; {}", dir.display(), Kind::NO_ROCKSDB),
     }
 }
 

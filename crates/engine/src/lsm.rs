@@ -52,6 +52,7 @@ mod memtable;
 mod merge;
 mod pace;
 mod parallel;
+mod peek;
 mod picker;
 mod prefix;
 mod puts;
@@ -108,6 +109,7 @@ use sst::Files;
 
 pub(crate) use format::FORMAT_FILE;
 pub use format::is_encrypted;
+pub(crate) use peek::peek;
 
 /// The row cache gets one in this many bytes of the cache. The block cache gets the rest.
 const ROWS_PART: u64 = 8;

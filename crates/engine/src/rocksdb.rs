@@ -1,4 +1,5 @@
-//! [`RocksEngine`], an optional engine on RocksDB (Cargo feature `rocksdb`).
+//! [`RocksEngine`], the deprecated engine on RocksDB (Cargo feature `rocksdb`). It lacks encryption, repair and write limits, and
+//! gets no new features.
 //!
 //! It uses RocksDB's column families. The WAL is synced only on demand, and RocksDB shares a sync among concurrent callers.
 //!
@@ -79,6 +80,26 @@ impl RocksEngine {
             ingestions: AtomicU64::new(0),
         })
     }
+}
+
+/// See [`crate::peek`]. The snapshot is a copy in memory.
+pub fn peek(dir: &Path, cf: Cf) -> Result<Option<Arc<dyn Snapshot>>> {
+    let (options, failed) = (Options::default(), |e: rocksdb::Error| error("read", dir, e));
+    // A crash during the first start can leave a directory that lacks some column families.
+    let names = DB::list_cf(&options, dir).map_err(failed)?;
+    if !names.iter().any(|name| name == cf.name()) {
+        return Ok(None);
+    }
+    let db = DB::open_cf_for_read_only(&options, dir, &names, false).map_err(failed)?;
+    let family = db.cf_handle(cf.name()).expect("opened with every family");
+    let mut batch = Batch::new();
+    for pair in db.iterator_cf(family, rocksdb::IteratorMode::Start) {
+        let (key, value) = pair.map_err(failed)?;
+        batch.put(cf, Bytes::from(key), Bytes::from(value));
+    }
+    let copy = crate::MemEngine::new();
+    copy.write(batch)?;
+    Ok(Some(copy.snapshot()))
 }
 
 /// Deletes leftover ingestion files. One may be a hard link to a live SST, which reusing the name would overwrite.

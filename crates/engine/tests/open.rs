@@ -30,6 +30,36 @@ fn data_is_opened_by_the_engine_that_wrote_it() {
     must_stay([Kind::RocksDb, Kind::Lsm], "rocksdb");
 }
 
+fn must_peek(kind: Kind) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let peek = || engine::peek(&engine::disk::Disk::new(dir.path()), dir.path(), Cf::Local).expect("reads");
+    assert!(peek().is_none());
+    let engine = engine::open(dir.path(), &config(kind)).expect("opens");
+    let mut batch = Batch::new();
+    for key in ["deleted", "flushed", "replaced"] {
+        batch.put(Cf::Local, key, "old");
+    }
+    engine.write(batch).expect("writes");
+    engine.compact_range(Cf::Local, b"", b"").expect("compacts");
+    let mut batch = Batch::new();
+    batch.delete(Cf::Local, "deleted");
+    batch.put(Cf::Local, "replaced", "new");
+    batch.put(Cf::Default, "flushed", "another family");
+    engine.write(batch).and_then(|()| engine.sync()).expect("writes");
+    drop(engine);
+
+    let mut cursor = peek().expect("an engine").cursor(Cf::Local, b"", b"").expect("reads");
+    let pairs: Vec<_> = std::iter::from_fn(|| cursor.next().expect("reads")).collect();
+    assert_eq!(pairs, [("flushed".into(), "old".into()), ("replaced".into(), "new".into())]);
+}
+
+#[test]
+fn peek_reads_the_ssts_and_the_wal() {
+    must_peek(Kind::Lsm);
+    #[cfg(feature = "rocksdb")]
+    must_peek(Kind::RocksDb);
+}
+
 #[test]
 fn fjall_is_an_alias_of_lsm() {
     assert_eq!(config(Kind::Fjall).validate(), [""; 0]);

@@ -177,11 +177,21 @@ impl StorePd {
         deadline: MonoTime,
     ) -> Result<StorePd, Error> {
         let remote = Remote::connect(endpoints, expected, dialer, on_pd_event, deadline).await?;
-        Ok(StorePd {
+        Ok(StorePd::of_remote(remote))
+    }
+
+    /// Asks the member at `endpoint` once, and connects if it names a leader of the `expected` cluster. The client ignores PD's
+    /// notifications.
+    pub async fn try_connect(expected: Option<ClusterId>, endpoint: &str, dialer: &Dialer) -> Option<StorePd> {
+        Remote::try_connect(endpoint, expected, dialer).await.map(StorePd::of_remote)
+    }
+
+    fn of_remote(remote: Arc<Remote>) -> StorePd {
+        StorePd {
             cluster: remote.cluster(),
             link: Link::Remote(remote),
             stores: Mutex::default(),
-        })
+        }
     }
 
     /// Returns the addresses of the known members.

@@ -244,19 +244,9 @@ impl State {
         if known.is_some_and(is_tombstone) {
             return Err(Error::StoreTombstone { store: id });
         }
-        let mut others = self
-            .stores
-            .values()
-            .filter(|other| other.id != store.id && !is_tombstone(other));
-        let has_address =
-            |other: &&Store| other.address == store.address && !self.unconfirmed_stores.contains(&StoreId(other.id));
-        if let Some(other) = others.clone().find(has_address) {
-            return Err(Error::AddressTaken {
-                address: store.address,
-                store: StoreId(other.id),
-            });
-        }
-        others.try_for_each(|other| leases::check(&store, other))?;
+        check_conflicts(&store, self.stores.values(), |other| {
+            !self.unconfirmed_stores.contains(&other)
+        })?;
         store.state = known.map_or(StoreState::Up as i32, |known| known.state);
         store.node_state = known.map_or(NodeState::Serving as i32, |known| known.node_state);
         self.restore_labels(&mut store);
@@ -369,6 +359,24 @@ impl State {
 /// Returns true if the store was removed permanently.
 pub fn is_tombstone(store: &Store) -> bool {
     store.state == StoreState::Tombstone as i32
+}
+
+/// Fails if `store` cannot register beside `known`, because of its address or its Raft timings. Only a store that `is_confirmed`
+/// reserves its address.
+pub fn check_conflicts<'a>(
+    store: &Store,
+    known: impl Iterator<Item = &'a Store> + Clone,
+    is_confirmed: impl Fn(StoreId) -> bool,
+) -> Result<(), Error> {
+    let mut others = known.filter(|other| other.id != store.id && !is_tombstone(other));
+    let has_address = |other: &&Store| other.address == store.address && is_confirmed(StoreId(other.id));
+    if let Some(other) = others.clone().find(has_address) {
+        return Err(Error::AddressTaken {
+            address: store.address.clone(),
+            store: StoreId(other.id),
+        });
+    }
+    others.try_for_each(|other| leases::check(store, other))
 }
 
 fn check_store(store: &Store) -> Result<(), Error> {

@@ -84,7 +84,7 @@ pub fn is_encrypted(dir: &Path) -> bool {
 }
 
 /// Returns the directory's format and key, or `None` if its creation has not completed.
-fn read_format(dir: &Path) -> Result<Option<(&'static str, u32)>> {
+pub(super) fn read_format(dir: &Path) -> Result<Option<(&'static str, u32)>> {
     let found = match fs::read(dir.join(FORMAT_FILE)) {
         Ok(found) => String::from_utf8_lossy(&found).into_owned(),
         Err(e) if e.kind() != ErrorKind::NotFound => return Err(Error::from_io("read format", dir, e)),

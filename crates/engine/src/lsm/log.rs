@@ -398,7 +398,25 @@ pub struct Found {
 /// The chain of records ends at the first one that is missing or corrupt. A crash can do that to unsynced records. If any valid
 /// header shows that later records were synced, acknowledged data is lost, and the result is [`Error::Corrupt`]. Otherwise the
 /// unreachable tail is truncated, so that it is never read again.
-pub fn replay(dir: &Path, key: u32, keyring: &Keyring, mut apply: impl FnMut(u64, Vec<Op>)) -> Result<Found> {
+pub fn replay(dir: &Path, key: u32, keyring: &Keyring, apply: impl FnMut(u64, Vec<Op>)) -> Result<Found> {
+    let (found, tails) = read_chain(dir, key, keyring, apply)?;
+    for (path, at) in tails {
+        cut(dir, &path, at)?;
+    }
+    // These records now count as durable, but after a crash or a failed sync they may exist only in the page cache.
+    for (_, path) in segments(dir)? {
+        disk::renew(&path).map_err(|e| Error::from_io("rewrite WAL", dir, e))?;
+    }
+    Ok(found)
+}
+
+/// The part of [`replay`] that changes nothing. Also returns the segments with an unreachable tail, and where it starts.
+pub fn read_chain(
+    dir: &Path,
+    key: u32,
+    keyring: &Keyring,
+    mut apply: impl FnMut(u64, Vec<Op>),
+) -> Result<(Found, Vec<(PathBuf, u64)>)> {
     let paths = segments(dir)?;
     let segment = paths
         .last()
@@ -433,7 +451,7 @@ pub fn replay(dir: &Path, key: u32, keyring: &Keyring, mut apply: impl FnMut(u64
             at += record.len;
         }
         if at < bytes.len() {
-            tails.push((path, at as u64));
+            tails.push((path.clone(), at as u64));
         }
     }
     if last < synced {
@@ -444,19 +462,13 @@ pub fn replay(dir: &Path, key: u32, keyring: &Keyring, mut apply: impl FnMut(u64
             what: format!("WAL ends at record {last}, but {synced} records were synced{place}"),
         });
     }
-    for (path, at) in tails {
-        cut(dir, path, at)?;
-    }
-    // These records now count as durable, but after a crash or a failed sync they may exist only in the page cache.
-    for (_, path) in &paths {
-        disk::renew(path).map_err(|e| Error::from_io("rewrite WAL", dir, e))?;
-    }
-    Ok(Found {
+    let found = Found {
         last,
         flushed,
         segment,
         usage,
-    })
+    };
+    Ok((found, tails))
 }
 
 /// Returns the highest `flushed` and `synced` in any valid header. Skips the bodies of valid records.

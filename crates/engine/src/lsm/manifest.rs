@@ -144,7 +144,7 @@ impl Manifest {
     }
 
     /// Returns the current manifest with all its extents, its base, and the keys of their files.
-    fn read(dir: &Path, keyring: &Keyring) -> Result<(Manifest, Option<Base>, Usage)> {
+    pub fn read(dir: &Path, keyring: &Keyring) -> Result<(Manifest, Option<Base>, Usage)> {
         let mut usage = Usage::default();
         let mut manifest = Manifest::read_file(&dir.join(FILE), keyring, &mut usage)?;
         if manifest.base == 0 {
@@ -189,33 +189,7 @@ pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<(Version, Op
     let mut version = Version::default();
     let mut listed: [BTreeSet<u64>; Cf::ALL.len()] = Default::default();
     for (cf, record) in Cf::ALL.into_iter().zip(manifest.families) {
-        let ids = record.runs.iter().flat_map(|run| &run.extents).map(|extent| extent.sst);
-        let ids: Vec<_> = ids.filter(|id| listed[cf as usize].insert(*id)).collect();
-        let threads = ids.len().div_ceil(SSTS_PER_THREAD).min(OPEN_THREADS_MAX);
-        let (mut ssts, mut bytes) = (BTreeMap::new(), 0);
-        for mut sst in parallel::map("engine-open", threads, &ids, |id| open_sst(files, cf, &record, *id))? {
-            if bytes < pinned_bytes {
-                sst.pin();
-            }
-            bytes += sst.bytes;
-            ssts.insert(sst.id, Extent::whole(Arc::new(sst)));
-        }
-        let family = &mut version[cf];
-        family.flushed = record.flushed;
-        for run in record.runs.into_iter().rev() {
-            let position = match run.level {
-                0 => family.new_level0_position(),
-                level => Position::of_level(level as u8),
-            };
-            let extent = |record: ExtentRecord| ssts[&record.sst].narrow(&Span::new(&record.start, &record.end));
-            let mut extents: Vec<_> = run.extents.into_iter().map(extent).collect();
-            extents.sort_by(|a, b| a.span.start.cmp(&b.span.start));
-            if family.run(position).is_some() || !Run::is_ordered(&extents) {
-                let what = format!("lists overlapping SSTs in level {} of {}", position.level, cf.name());
-                return Err(corrupt(&dir.join(FILE), &what));
-            }
-            family.insert(position, extents);
-        }
+        listed[cf as usize] = open_family(&mut version, dir, files, cf, record, pinned_bytes)?;
     }
     // After a crash the manifest's rename may be only in the page cache, and the previous manifest needs other files.
     sync_dir(dir)?;
@@ -228,6 +202,46 @@ pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<(Version, Op
         sync_dir(dir)?;
     }
     Ok((version, base, usage))
+}
+
+/// Opens the SSTs of one column family, adds them to `version`, and returns their IDs. Changes no file.
+pub fn open_family(
+    version: &mut Version,
+    dir: &Path,
+    files: &Files,
+    cf: Cf,
+    record: FamilyRecord,
+    pinned_bytes: u64,
+) -> Result<BTreeSet<u64>> {
+    let mut listed = BTreeSet::new();
+    let ids = record.runs.iter().flat_map(|run| &run.extents).map(|extent| extent.sst);
+    let ids: Vec<_> = ids.filter(|id| listed.insert(*id)).collect();
+    let threads = ids.len().div_ceil(SSTS_PER_THREAD).min(OPEN_THREADS_MAX);
+    let (mut ssts, mut bytes) = (BTreeMap::new(), 0);
+    for mut sst in parallel::map("engine-open", threads, &ids, |id| open_sst(files, cf, &record, *id))? {
+        if bytes < pinned_bytes {
+            sst.pin();
+        }
+        bytes += sst.bytes;
+        ssts.insert(sst.id, Extent::whole(Arc::new(sst)));
+    }
+    let family = &mut version[cf];
+    family.flushed = record.flushed;
+    for run in record.runs.into_iter().rev() {
+        let position = match run.level {
+            0 => family.new_level0_position(),
+            level => Position::of_level(level as u8),
+        };
+        let extent = |record: ExtentRecord| ssts[&record.sst].narrow(&Span::new(&record.start, &record.end));
+        let mut extents: Vec<_> = run.extents.into_iter().map(extent).collect();
+        extents.sort_by(|a, b| a.span.start.cmp(&b.span.start));
+        if family.run(position).is_some() || !Run::is_ordered(&extents) {
+            let what = format!("lists overlapping SSTs in level {} of {}", position.level, cf.name());
+            return Err(corrupt(&dir.join(FILE), &what));
+        }
+        family.insert(position, extents);
+    }
+    Ok(listed)
 }
 
 /// An SST with corrupt metadata does not fail the start if the manifest has its bounds. Its whole range is then corrupt.

@@ -6,13 +6,13 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use base::ByteSize;
 use engine::{Engine, EngineConfig};
 use raftstore::data::legacy;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::disk::data_dir::free_bytes;
 
@@ -24,35 +24,77 @@ const REPLACED: &str = "engine.replaced";
 /// How the engine's `FORMAT` file starts in release 0.1.0.
 const OLD_FORMAT: &[u8] = b"ferrite engine 1 ";
 
+/// An upgraded copy that has not replaced the original yet. Dropping it deletes the copy.
+pub struct Staged {
+    dir: PathBuf,
+}
+
+/// Returns the directory that holds the engine of the store in `dir`, even after an interrupted upgrade.
+pub fn engine_dir(dir: &Path) -> PathBuf {
+    dir.join(if is_between_renames(dir) { REPLACED } else { ENGINE })
+}
+
 /// Upgrades the store in `dir` if release 0.1.0 wrote it. Call it before the engine is opened.
 pub fn upgrade(dir: &Path, config: &EngineConfig) -> anyhow::Result<()> {
-    let [original, copy, replaced] = [ENGINE, COPY, REPLACED].map(|name| dir.join(name));
-    let clean_up = || {
-        // The process stopped between the two renames below.
-        if replaced.exists() && !original.exists() {
-            fs::rename(&replaced, &original)?;
-            File::open(dir)?.sync_all()?;
-        }
-        [&copy, &replaced]
-            .into_iter()
-            .filter(|path| path.exists())
-            .try_for_each(fs::remove_dir_all)
-    };
-    clean_up().with_context(|| format!("clean up an interrupted upgrade of {}", dir.display()))?;
+    stage(dir, config)?.map_or(Ok(()), Staged::commit)
+}
+
+/// Does the part of [`upgrade`] that needs time and space, and leaves the original in place.
+pub fn stage(dir: &Path, config: &EngineConfig) -> anyhow::Result<Option<Staged>> {
+    clean_up(dir).with_context(|| format!("clean up an interrupted upgrade of {}", dir.display()))?;
+    let [original, copy] = [ENGINE, COPY].map(|name| dir.join(name));
     if !fs::read(original.join("FORMAT")).is_ok_and(|format| format.starts_with(OLD_FORMAT)) {
-        return Ok(());
+        return Ok(None);
     }
-    let upgrade_copy = || -> anyhow::Result<()> {
+    let staged = Staged { dir: dir.to_owned() };
+    let upgrade_copy = || {
         copy_engine(&original, &copy).context("copy the engine's directory")?;
-        run(&*engine::open(&copy, config)?, dir)?;
-        fs::rename(&original, &replaced)?;
-        Ok(fs::rename(&copy, &original)?)
+        run(&*engine::open(&copy, config)?, dir)
     };
-    let upgraded = upgrade_copy();
-    // The renames must be durable before the original is deleted.
-    let cleaned = File::open(dir).and_then(|dir| dir.sync_all()).and_then(|()| clean_up());
-    upgraded.with_context(|| format!("failed to upgrade {}, which release 0.1.0 can still open", dir.display()))?;
-    cleaned.with_context(|| format!("delete {}", replaced.display()))
+    upgrade_copy().with_context(|| failed(dir))?;
+    Ok(Some(staged))
+}
+
+impl Staged {
+    /// Replaces the original with the copy.
+    pub fn commit(self) -> anyhow::Result<()> {
+        let [original, copy, replaced] = [ENGINE, COPY, REPLACED].map(|name| self.dir.join(name));
+        let renamed = fs::rename(&original, &replaced).and_then(|()| fs::rename(&copy, &original));
+        renamed.with_context(|| failed(&self.dir))?;
+        clean_up(&self.dir).with_context(|| format!("delete {}", replaced.display()))
+    }
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        if let Err(error) = clean_up(&self.dir) {
+            warn!(data_dir = %self.dir.display(), %error, "cannot clean up after the upgrade before the next start");
+        }
+    }
+}
+
+fn failed(dir: &Path) -> String {
+    format!("failed to upgrade {}, which release 0.1.0 can still open", dir.display())
+}
+
+/// Returns true if [`Staged::commit`] stopped after its first rename.
+fn is_between_renames(dir: &Path) -> bool {
+    dir.join(REPLACED).exists() && !dir.join(ENGINE).exists()
+}
+
+/// Leaves one engine in `dir`: the upgraded one after a complete commit, and otherwise the original.
+fn clean_up(dir: &Path) -> io::Result<()> {
+    if is_between_renames(dir) {
+        fs::rename(dir.join(REPLACED), dir.join(ENGINE))?;
+    }
+    for path in [COPY, REPLACED].map(|name| dir.join(name)) {
+        if path.exists() {
+            // The renames must be durable before either directory is deleted.
+            File::open(dir)?.sync_all()?;
+            fs::remove_dir_all(path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Copies a directory durably. SSTs never change, so they are linked instead.

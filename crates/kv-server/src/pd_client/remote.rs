@@ -89,6 +89,17 @@ impl Remote {
             || find_leader(&endpoints, dialer, expected),
         )
         .await?;
+        Ok(Remote::new(found, endpoints, dialer, on_pd_event))
+    }
+
+    /// Makes one attempt to connect, and ignores PD's notifications.
+    pub async fn try_connect(endpoint: &str, expected: Option<ClusterId>, dialer: &Dialer) -> Option<Arc<Remote>> {
+        let endpoints = vec![dialer.url(endpoint)];
+        let found = find_leader(&endpoints, dialer, expected).await.ok()?;
+        Some(Remote::new(found, endpoints, dialer, Arc::new(|_| {})))
+    }
+
+    fn new(found: Found, endpoints: Vec<String>, dialer: &Dialer, on_pd_event: PdEventHandler) -> Arc<Remote> {
         let leader = Mutex::new(Leader {
             endpoints: found.endpoints,
             client: Some(found.client),
@@ -106,7 +117,7 @@ impl Remote {
         // The task holds a weak reference, so that dropping the client stops it.
         let task = send_heartbeats(Arc::downgrade(&remote), remote.heartbeats.clone(), on_pd_event);
         *remote.sender.lock() = Some(tokio::spawn(task));
-        Ok(remote)
+        remote
     }
 
     pub fn cluster(&self) -> ClusterId {

@@ -121,6 +121,14 @@ impl FileLog {
         Ok(log)
     }
 
+    /// Returns what [`FileLog::open_with`] would find in `dir`, which need not exist. Changes nothing.
+    pub fn peek(dir: &Path, member_if_new: MemberId, keyring: &Keyring) -> Result<Stored, Error> {
+        Ok(match read(dir, member_if_new, keyring)? {
+            Found::Nothing => Stored::joining(member_if_new, 0, Vec::new()),
+            Found::Old(stored) | Found::Log(stored, _) => *stored,
+        })
+    }
+
     /// Returns true if nothing is on disk yet. Call [`FileLog::begin`] before the first write.
     pub fn is_new(&self) -> bool {
         self.file.is_none()
