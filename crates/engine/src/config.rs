@@ -10,8 +10,8 @@ const COMPACTION_THREADS_MAX: usize = 32;
 section! { "engine",
     /// How a store keeps data on disk.
     pub struct EngineConfig {
-        /// `lsm`, or `rocksdb` in a build with `--features rocksdb`. `fjall` is an alias of `lsm`. Applies only to new data
-        /// directories.
+        /// `lsm`, of which `fjall` is an alias. Applies only to new data directories. `rocksdb`, in a build with
+        /// `--features rocksdb`, is deprecated: it lacks encryption, repair and write limits. See `docs/how-to/leave-rocksdb.md`.
         pub kind: Kind = Kind::Lsm,
         /// Size of the block cache, an eighth of which caches single rows. At least 1MiB. `0` chooses 256MiB, or a quarter of
         /// the memory if the process may use more than 4 cores and 8GiB.
@@ -40,6 +40,7 @@ pub enum Kind {
     Lsm,
     /// The former name of `Lsm`. It is a separate variant so that a loaded configuration is printed as it was written.
     Fjall,
+    /// Deprecated. Its directories still open.
     RocksDb,
 }
 

@@ -493,6 +493,9 @@ impl Config {
                 self.ignored.join(", ")
             ));
         }
+        if self.server.role.has_store() {
+            warnings.extend(self.rocksdb_warning());
+        }
         let is_small = raft.region_max_size.0 < merges::WHOLE_BYTES_MAX || raft.region_max_keys < merges::WHOLE_KEYS_MAX;
         if is_small && !pd.merge_after.0.is_zero() {
             warnings.push(format!(
@@ -510,6 +513,21 @@ impl Config {
             warnings.push("security.encryption.data-encryption-method is \"plaintext\": new data is not encrypted".into());
         }
         warnings
+    }
+
+    /// An existing directory keeps its engine, whatever `engine.kind` says.
+    fn rocksdb_warning(&self) -> Option<String> {
+        let dir = self.server.data_dir.join("store");
+        let subject = if engine::stored_kind(&dir.join("engine")) == Some(engine::Kind::RocksDb) {
+            format!("{} uses RocksDB", dir.display())
+        } else if self.engine.kind == engine::Kind::RocksDb {
+            "engine.kind = \"rocksdb\"".to_owned()
+        } else {
+            return None;
+        };
+        Some(format!(
+            "{subject}: this engine is deprecated, and lacks encryption, repair and write limits; see docs/how-to/leave-rocksdb.md"
+        ))
     }
 
     /// The access rules of the store's and PD's ports.
