@@ -81,8 +81,8 @@ impl Encryption {
         };
         if role.has_store() {
             ensure!(
-                !masters.config().is_on() || !store.join("engine/CURRENT").exists(),
-                "{} uses RocksDB, which cannot be encrypted; replace this store by one with the default engine",
+                !masters.config().is_on() || engine::stored_kind(&store.join("engine")) != Some(engine::Kind::RocksDb),
+                "{} uses RocksDB, which cannot be encrypted; see docs/how-to/leave-rocksdb.md",
                 store.display()
             );
             check(&store, engine::is_encrypted(&store.join("engine")))?;
@@ -91,6 +91,11 @@ impl Encryption {
             check(&pd, pd::log::file::is_encrypted(&pd))?;
         }
         Ok(())
+    }
+
+    /// Reads the keys in `dir` to inspect its data. Changes nothing, and `dir` need not exist.
+    pub fn peek(&self, dir: &Path, is_encrypted: bool) -> crypto::Result<Keyring> {
+        Keyring::peek(dir, &self.state.lock().masters, is_encrypted)
     }
 
     /// Opens the keyring of the store in `dir`, which must exist. It replaces the one from an earlier call.

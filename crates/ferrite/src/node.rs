@@ -1,10 +1,13 @@
 //! Starts and stops the parts of a process in order: ports, data directory, status port, PD and store.
 //!
-//! Ports are bound first, because that is the most common failure and nothing has changed yet. The master key is checked next,
-//! and then the data directory is locked. The status port then serves requests while PD and the store start. Shutdown, on SIGTERM or SIGINT, runs in reverse order and
-//! is bounded in time.
+//! Ports are bound first, because that is the most common failure. The master key is checked next, and then the data directory is
+//! locked. The status port then serves requests while PD and the store start. Shutdown, on SIGTERM or SIGINT, runs in reverse order
+//! and is bounded in time.
+//!
+//! A rejected start leaves the data as it was. [`PreparedStore`] and [`PreparedPd`] only read their directories, and every check
+//! runs on what they found. Only [`PdNode::start`] and [`StoreNode::start`] create, upgrade or recover a directory.
 
-mod duplicate_store;
+mod combined;
 mod pd;
 mod reload;
 mod store;
@@ -26,9 +29,9 @@ use net::security::Security;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
-pub use self::pd::PdNode;
+pub use self::pd::{PdNode, PdPorts, PreparedPd};
 pub use self::reload::LoadConfig;
-pub use self::store::{PdLocation, StoreNode};
+pub use self::store::{PdLocation, PreparedStore, StoreNode};
 use crate::config::{Config, Role, listen_addr, strip_scheme};
 use crate::failure::Failure;
 use crate::log_file::{self, AuditFile, LogFile};
@@ -152,19 +155,25 @@ impl Node {
         config: &Config,
         security: &Security,
         data: &DataDir,
-        pd_port: Option<std::net::TcpListener>,
+        pd_ports: Option<PdPorts>,
         store_port: Option<std::net::TcpListener>,
         status: &Arc<Status>,
     ) -> anyhow::Result<Node> {
-        if store_port.is_some() {
-            // Before PD starts and raises its feature level: after a failure, the old release must be able to open both parts.
-            let (config, dir) = (config.clone(), data.path().join("store"));
-            blocking(move || store::upgrade(&config, &dir)).await?;
+        let (encryption, has_pd) = (&status.encryption, pd_ports.is_some());
+        let mut store = None;
+        if let Some(port) = store_port {
+            let prepared = PreparedStore::new(config, &data.path().join("store"), port, encryption).await;
+            store = Some(prepared.map_err(|error| with_advice(error, has_pd))?);
         }
-        let pd = match pd_port {
-            Some(port) => Some(PdNode::start(config, security, &data.path().join("pd"), port, status).await?),
-            None => None,
-        };
+        let mut pd = None;
+        if let Some(ports) = pd_ports {
+            let prepared = PreparedPd::new(config, security, &data.path().join("pd"), ports, encryption).await?;
+            if let Some(store) = &mut store {
+                let checked = combined::prepare_store(config, security, &prepared, store).await;
+                checked.map_err(|error| with_advice(error, true))?;
+            }
+            pd = Some(PdNode::start(config, security, prepared, status).await?);
+        }
         let members = pd.iter().flat_map(|pd| pd.handle().status().members.clone());
         let members = members.flat_map(|member| member.client_urls);
         let given = config.pd.join.iter().map(|addr| strip_scheme(addr).to_owned());
@@ -172,18 +181,14 @@ impl Node {
         // removed.
         let at = PdLocation::Remote(pd.iter().map(|pd| pd.address.clone()).chain(members).chain(given).collect());
         let has_member = pd.as_ref().is_some_and(|pd| !pd.handle().status().removed);
-        let store = match store_port {
-            Some(port) => match StoreNode::start(config, security, &data.path().join("store"), at, port, status).await {
-                Err(error) if has_member && error.downcast_ref() == Some(&pd_client::Error::StoreTombstone) => {
+        let store = match store {
+            Some(store) => match StoreNode::start(config, security, store, at, status).await {
+                Err(error) if has_member && is_tombstone(&error) => {
                     warn!("this store was removed from the cluster; set server.role = \"pd\" to run only PD");
                     status.part_ready(STORE);
                     None
                 }
-                // This error also stops PD, which may be needed to replace the store.
-                Err(error) if has_member && !error.is::<Failure>() => {
-                    return Err(error.context("the store failed to start; use --role pd to start only PD"));
-                }
-                started => Some(started?),
+                started => Some(started.map_err(|error| with_advice(error, has_member))?),
             },
             None => None,
         };
@@ -201,6 +206,19 @@ impl Node {
             pd.stop(drain).await;
         }
         Ok(())
+    }
+}
+
+fn is_tombstone(error: &anyhow::Error) -> bool {
+    error.downcast_ref() == Some(&pd_client::Error::StoreTombstone)
+}
+
+/// Adds advice to a store's error that also stops a PD member, which may be needed to replace the store.
+fn with_advice(error: anyhow::Error, has_member: bool) -> anyhow::Error {
+    if has_member && !error.is::<Failure>() && !is_tombstone(&error) {
+        error.context("the store failed to start; use --role pd to start only PD")
+    } else {
+        error
     }
 }
 
@@ -223,7 +241,7 @@ pub fn serve_status(
 
 /// The sockets of a process, bound but not yet serving.
 struct Ports {
-    pd: Option<std::net::TcpListener>,
+    pd: Option<PdPorts>,
     store: Option<std::net::TcpListener>,
     status: Option<std::net::TcpListener>,
 }
@@ -232,8 +250,9 @@ impl Ports {
     fn bind(config: &Config) -> Result<Ports, listen::BindError> {
         let Config { server, pd, .. } = config;
         let bind = |is_enabled: bool, addr: &str, flag| is_enabled.then(|| listen::bind(checked(addr), flag)).transpose();
+        let pd_port = bind(server.role.has_pd(), &pd.addr, "--pd-addr")?;
         Ok(Ports {
-            pd: bind(server.role.has_pd(), &pd.addr, "--pd-addr")?,
+            pd: pd_port.map(|port| PdPorts::bind(config, port)).transpose()?,
             store: bind(server.role.has_store(), &server.addr, "--addr")?,
             status: bind(!server.status_addr.is_empty(), &server.status_addr, "--status-addr")?,
         })
@@ -242,11 +261,11 @@ impl Ports {
     /// Lets the parts of this process reach each other without a detour through the advertised addresses.
     fn register_advertised(&self, config: &Config) -> std::io::Result<()> {
         for (port, advertised) in [
-            (&self.pd, config.pd.advertise_addr.as_str()),
-            (&self.store, config.server.advertise_addr.as_str()),
-            (&self.status, config.server.advertised_status_addr()),
+            (self.pd.as_ref().map(|ports| &ports.client), config.pd.advertise_addr.as_str()),
+            (self.store.as_ref(), config.server.advertise_addr.as_str()),
+            (self.status.as_ref(), config.server.advertised_status_addr()),
         ] {
-            if let Some(port) = port.as_ref().filter(|_| !advertised.is_empty()) {
+            if let Some(port) = port.filter(|_| !advertised.is_empty()) {
                 tls::register_own_listener(advertised, port.local_addr()?);
             }
         }

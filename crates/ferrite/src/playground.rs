@@ -16,8 +16,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::LogArgs;
 use crate::config::{ApiVersion, Config, SecurityConfig};
+use crate::encryption::Encryption;
 use crate::failure::Failure;
-use crate::node::{self, PD, PdLocation, PdNode, STORE, StopSignal, StoreNode};
+use crate::node::{self, PD, PdLocation, PdNode, PdPorts, PreparedPd, PreparedStore, STORE, StopSignal, StoreNode};
 use crate::status::Status;
 
 const EXAMPLES: &str = "\
@@ -151,12 +152,18 @@ impl Playground {
             .expect("the directory is temporary or configured");
         let data = DataDir::open(&dir, ByteSize(0))?;
         let mut config = config.shared_by(args.stores, &dir);
+        let port = |default_port: u16, flag| bind(default_port, args.free_ports, flag);
+        // This comes before anything is written, because it may reject the directory.
+        let (encryption, mut prepared) = (Arc::new(Encryption::new(&config.security.encryption)), Vec::new());
+        for n in 0..args.stores {
+            let (dir_of_node, port) = (dir.join(format!("store-{}", n + 1)), port(20160 + n as u16, "--addr")?);
+            prepared.push(PreparedStore::new(&config, &dir_of_node, port, &encryption).await?);
+        }
         let made = args.tls.then(|| make_certificates(&dir.join("tls"))).transpose()?;
         let tls = made.map(|(security, files)| {
             config.security = security;
             files
         });
-        let port = |default_port: u16, flag| bind(default_port, args.free_ports, flag);
         let status_listener = port(20180, "--status-addr")?;
         // Stores register this address with PD, and TiDB connects to it.
         config.server.status_addr = status_listener.local_addr()?.to_string();
@@ -166,23 +173,12 @@ impl Playground {
         let pds = start_pds(config, &security, args, &dir, &status).await?;
         let addresses: Vec<String> = pds.iter().map(|pd| pd.address.clone()).collect();
         let mut stores = Vec::new();
-        for n in 0..args.stores {
-            let dir_of_node = dir.join(format!("store-{}", n + 1));
+        for store in prepared {
             let at = match &pds[..] {
                 [alone] => PdLocation::Local(alone.handle().clone()),
                 _ => PdLocation::Remote(addresses.clone()),
             };
-            stores.push(
-                StoreNode::start(
-                    config,
-                    &security,
-                    &dir_of_node,
-                    at,
-                    port(20160 + n as u16, "--addr")?,
-                    &status,
-                )
-                .await?,
-            );
+            stores.push(StoreNode::start(config, &security, store, at, &status).await?);
         }
         let endpoints = Endpoints {
             pd: addresses[0].clone(),
@@ -254,9 +250,7 @@ async fn start_pds(
 ) -> anyhow::Result<Vec<PdNode>> {
     let port = |n: usize| bind(2379 + 1000 * n as u16, args.free_ports, "--pd-addr");
     if args.pds == 1 {
-        return Ok(vec![
-            PdNode::start(config, security, &dir.join("pd"), port(0)?, status).await?,
-        ]);
+        return Ok(vec![start_pd(config, security, &dir.join("pd"), port(0)?, status).await?]);
     }
     let ports = (0..args.pds).map(port).collect::<Result<Vec<TcpListener>, _>>()?;
     let founder = |(n, port): (usize, &TcpListener)| Ok(format!("pd-{}={}", n + 1, port.local_addr()?));
@@ -264,9 +258,20 @@ async fn start_pds(
     config.pd.initial_cluster = ports.iter().enumerate().map(founder).collect::<anyhow::Result<_>>()?;
     let started = ports.into_iter().zip(1..).map(|(port, n)| {
         let (config, dir_of_node) = (&config, dir.join(format!("pd-{n}")));
-        async move { PdNode::start(config, security, &dir_of_node, port, status).await }
+        async move { start_pd(config, security, &dir_of_node, port, status).await }
     });
     futures::future::try_join_all(started).await
+}
+
+async fn start_pd(
+    config: &Config,
+    security: &Security,
+    dir: &Path,
+    port: TcpListener,
+    status: &Arc<Status>,
+) -> anyhow::Result<PdNode> {
+    let prepared = PreparedPd::new(config, security, dir, PdPorts::bind(config, port)?, &status.encryption).await?;
+    PdNode::start(config, security, prepared, status).await
 }
 
 /// Binds the default port on loopback. Uses a free port instead if `free` is set or the default is taken.

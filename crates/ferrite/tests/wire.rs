@@ -44,6 +44,8 @@ fn serve() -> SocketAddr {
     let clock = Arc::new(AtomicU64::new(1000));
     let txn = Txn::new(txn::Parts {
         safe_point: Default::default(),
+        scans: Default::default(),
+        throttle: Default::default(),
         kv: kv.clone(),
         engine: kv.engine().clone(),
         api: ApiVersion::V1,

@@ -7,7 +7,7 @@
 //! A panic in a read fails only its request (`contained`).
 
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -73,13 +73,19 @@ pub(crate) async fn point<T: Send + 'static>(deadline: MonoTime, read: impl Fn()
     }
 }
 
-/// Runs reads of many keys. They use a pool with default settings unless one is set before the first long read.
-#[derive(Default)]
-pub struct Scans(OnceLock<Arc<ReadPool>>);
+/// Runs reads of many keys. The default has a pool of its own, with default settings.
+#[derive(Clone)]
+pub struct Scans(Arc<ReadPool>);
+
+impl Default for Scans {
+    fn default() -> Scans {
+        Scans::new(Arc::new(ReadPool::new(Default::default())))
+    }
+}
 
 impl Scans {
-    pub fn set_pool(&self, pool: Arc<ReadPool>) {
-        assert!(self.0.set(pool).is_ok(), "the read pool is already in use");
+    pub fn new(pool: Arc<ReadPool>) -> Scans {
+        Scans(pool)
     }
 
     /// Runs the future of `read`, which may await only [`SliceTimer::row`], under the memory [`budget`] of responses.
@@ -125,8 +131,7 @@ impl Scans {
         if let Step::Done(output) = first_slice {
             return Ok(output);
         }
-        let pool = self.0.get_or_init(|| Arc::new(ReadPool::new(Default::default())));
-        let (output, times) = pool.run(deadline, priority, move |_| run_slice(&mut scan)).await?;
+        let (output, times) = self.0.run(deadline, priority, move |_| run_slice(&mut scan)).await?;
         trace::record_pool(times);
         Ok(output)
     }

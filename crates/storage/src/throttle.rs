@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base::priority::{FairQueue, Priority};
@@ -61,9 +61,9 @@ pub trait WriteLimits: Send + Sync + 'static {
     fn rate(&self, store: StoreId) -> Option<u64>;
 }
 
-/// The entrance for writes. It delays nothing until it is [connected](Throttle::connect).
-#[derive(Default)]
-pub struct Throttle(OnceLock<Arc<Buckets>>);
+/// The entrance for writes. Clones share their rates. The default delays nothing.
+#[derive(Clone, Default)]
+pub struct Throttle(Option<Arc<Buckets>>);
 
 struct Buckets {
     limits: Box<dyn WriteLimits>,
@@ -80,22 +80,18 @@ struct Bucket<W> {
 }
 
 impl Throttle {
-    /// Makes `throttles` share the rates of `limits`.
-    pub fn connect(throttles: &[&Throttle], limits: impl WriteLimits) {
+    pub fn new(limits: impl WriteLimits) -> Throttle {
         LazyLock::force(&DELAYS);
         LazyLock::force(&REJECTED);
-        let buckets = Arc::new(Buckets {
+        Throttle(Some(Arc::new(Buckets {
             limits: Box::new(limits),
             by_store: Mutex::default(),
-        });
-        for throttle in throttles {
-            assert!(throttle.0.set(buckets.clone()).is_ok(), "a throttle is connected once");
-        }
+        })))
     }
 
     /// Waits until a write may proceed. `cost` is called only while there is a limit, and returns 0 for a write that passes.
     pub(crate) async fn admit(&self, call: &Call, cost: impl FnOnce() -> u64) -> Result<(), kv::Error> {
-        let Some(buckets) = self.0.get() else { return Ok(()) };
+        let Some(buckets) = &self.0 else { return Ok(()) };
         let stores = buckets.limits.limiting_stores(call.ctx.region);
         match (!stores.is_empty()).then(cost) {
             None | Some(0) => Ok(()),

@@ -2,6 +2,7 @@
 
 mod failed_stores;
 mod join_file;
+mod prepared;
 mod relocate;
 
 use std::net::SocketAddr;
@@ -13,8 +14,8 @@ use anyhow::Context;
 use base::{ClusterId, MonoTime};
 use net::listen::{self, Listener, Served};
 use net::security::Security;
-use pd::log::Stored;
 use pd::log::file::FileLog;
+use pd::log::{Identity, Stored};
 use pd::{ClusterRequest, Handle, MemberId, Options, Pd, Reply};
 use pd_server::etcd;
 use pd_server::http_api;
@@ -23,12 +24,12 @@ use pd_server::peers::{Links, Peers};
 use pd_server::service;
 use pd_server::{clock, gc_driver, health};
 use proto::ferrite_pd::Member;
-use proto::ferrite_tenant::Enforcement;
 use tls::Dialer;
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
-use super::{PD, advertised_address, blocking, checked, exit_on_fatal_error, random_id};
+pub use self::prepared::{PdPorts, PreparedPd};
+use super::{PD, blocking, exit_on_fatal_error, random_id};
 use crate::config::{Config, strip_scheme};
 use crate::encryption::{Encryption, Part};
 use crate::failure::Failure;
@@ -49,41 +50,25 @@ pub struct PdNode {
 }
 
 impl PdNode {
-    /// Starts the member from the data in `dir`, or as a new member if there is none, and serves on `port`. Waits until PD has a
-    /// leader.
+    /// Starts the member from its data, or as a new member if there is none. Waits until PD has a leader.
     pub async fn start(
         config: &Config,
         security: &Security,
-        dir: &Path,
-        port: std::net::TcpListener,
+        prepared: PreparedPd,
         status: &Arc<Status>,
     ) -> anyhow::Result<PdNode> {
-        let address = advertised_address(&config.pd.advertise_addr, port.local_addr()?);
-        let dialer = &security.dialer;
-        let peer_port = Some(&config.pd.peer_addr).filter(|addr| !addr.is_empty());
-        let peer_port = peer_port
-            .map(|addr| listen::bind(checked(addr), "--peer-urls or pd.peer-addr"))
-            .transpose()?;
-        let peer_address = match &peer_port {
-            Some(port) => advertised_address(&config.pd.advertise_peer_addr, port.local_addr()?),
-            None => address.clone(),
-        };
-        let mut me = Member {
-            name: config.pd.member_name(&peer_address),
-            peer_urls: vec![dialer.url(&peer_address)],
-            client_urls: vec![dialer.url(&address)],
-            ..Member::default()
-        };
-        kv_server::disk::private_dir::enforce(dir);
-        let mut log = relocate::open_at(
-            config,
-            security,
-            &status.encryption,
+        let PreparedPd {
             dir,
-            peer_port.as_ref().unwrap_or(&port),
-            &me,
-        )
-        .await?;
+            ports,
+            address,
+            peer_address,
+            mut me,
+            plan,
+            ..
+        } = prepared;
+        let (dir, dialer) = (dir.as_path(), &security.dialer);
+        kv_server::disk::private_dir::enforce(dir);
+        let mut log = relocate::open_with_plan(config, &status.encryption, dir, &me, plan).await?;
         me.id = log.stored().identity.member.0;
         if config.pd.name.is_empty()
             && let Some(known) = pd::recovery::state(log.stored())?.members.remove(&MemberId(me.id))
@@ -92,21 +77,14 @@ impl PdNode {
         }
         let handle = Handle::not_started(MemberId(me.id));
         // The member may serve requests before it has replayed its log.
-        if pd::recovery::state(log.stored())?.tenants.enforcement() == Enforcement::On {
-            security.tenants.assume_enforced();
-        } else if !log.stored().is_empty() {
+        if !log.stored().is_empty() {
             security.tenants.assume_unchanged();
         }
-        kv_server::tasks::tenants::check_can_enforce(&security.tenants)?;
         pd_server::tenants::follow(&handle, security.tenants.clone());
-        let (mode, mut identity) = (bootstrap_mode(config), log.stored().identity.clone());
-        // A member that has received nothing from its group looks for it again, because recovery may have replaced it.
-        if log.stored().is_empty() && !matches!(mode, Bootstrap::Single) {
-            identity.group = 0;
-        }
+        let (mode, identity) = (bootstrap_mode(config), initial_identity(config, log.stored()));
         let needs_group = identity.group == 0;
         let cluster = if needs_group {
-            store_cluster(config, dir, &status.encryption).await?
+            store_cluster(dir, &status.encryption).await?
         } else {
             None
         };
@@ -127,10 +105,11 @@ impl PdNode {
             .merge(status.node_routes())
             .merge(encrypted.register(&address, status))
             .merge(failed_stores::routes(endpoint.clone()));
-        let listener = serve(config, security, port, &handle, &peers, pages, status)?;
+        let listener = serve(config, security, ports.client, &handle, &peers, pages, status)?;
         status.gateway.add_pd(&address);
         status.gateway.add_local(&address);
-        let peer_listener = peer_port
+        let peer_listener = ports
+            .peer
             .map(|port| serve_peers(config, security, port, &handle, &peers))
             .transpose()?;
         if needs_group {
@@ -274,12 +253,18 @@ fn bootstrap_mode(config: &Config) -> Bootstrap {
 }
 
 /// Returns the cluster of the store that shares a data directory with the PD directory `dir`, if there is one.
-async fn store_cluster(config: &Config, dir: &Path, encryption: &Arc<Encryption>) -> anyhow::Result<Option<ClusterId>> {
-    let (config, dir, encryption) = (config.clone(), dir.with_file_name("store"), encryption.clone());
-    blocking(move || {
-        super::store::stored_cluster(&config, &dir, &encryption).with_context(|| format!("read the store in {}", dir.display()))
-    })
-    .await
+async fn store_cluster(dir: &Path, encryption: &Arc<Encryption>) -> anyhow::Result<Option<ClusterId>> {
+    super::store::stored_cluster(&dir.with_file_name("store"), encryption).await
+}
+
+/// Returns the identity with which the member starts. Its group is 0 if the member must look for one.
+fn initial_identity(config: &Config, stored: &Stored) -> Identity {
+    let mut identity = stored.identity.clone();
+    // A member that has received nothing from its group looks for it again, because recovery may have replaced it.
+    if stored.is_empty() && !matches!(bootstrap_mode(config), Bootstrap::Single) {
+        identity.group = 0;
+    }
+    identity
 }
 
 /// Adds a member without data to its Raft group. An initial member waits for the other initial members. `cluster` is that of the
@@ -291,22 +276,25 @@ async fn enter_group(
     me: &Member,
     dialer: &Dialer,
 ) -> anyhow::Result<FileLog> {
-    let mode = bootstrap_mode(config);
-    if !matches!(mode, Bootstrap::Single) && log.is_new() {
+    if !matches!(bootstrap_mode(config), Bootstrap::Single) && log.is_new() {
         // Persist the member ID first, because other members will rely on it.
         log = write(log, Stored::joining(MemberId(me.id), 0, Vec::new())).await?;
     }
-    let stored = bootstrap::initial_log(&mode, me, cluster, dialer)
-        .await
-        .ok_or_else(|| Failure::PdLost {
-            data_dir: config.server.data_dir.clone(),
-            cluster: cluster.unwrap_or_default(),
-        })?;
+    let stored = initial_log(config, cluster, me, dialer).await?;
     // Keep the term and the vote if an earlier start joined the same group.
     if stored.identity == log.stored().identity {
         return Ok(log);
     }
     write(log, stored).await
+}
+
+/// Waits until the other members determine the first log of `me`. Fails if none of them belongs to `cluster`.
+async fn initial_log(config: &Config, cluster: Option<ClusterId>, me: &Member, dialer: &Dialer) -> Result<Stored, Failure> {
+    let found = bootstrap::initial_log(&bootstrap_mode(config), me, cluster, dialer).await;
+    found.ok_or_else(|| Failure::PdLost {
+        data_dir: config.server.data_dir.clone(),
+        cluster: cluster.unwrap_or_default(),
+    })
 }
 
 async fn write(mut log: FileLog, stored: Stored) -> anyhow::Result<FileLog> {

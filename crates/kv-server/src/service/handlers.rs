@@ -30,7 +30,7 @@ use super::exec_details::Timeline;
 use super::guard::{Check, Guard, Verdict};
 use super::methods::{Reply, Unary};
 use super::metrics::{REJECTED, Timed, count_error};
-use super::{Arrival, Identity, Splits};
+use super::{Arrival, Identity, Splits, StoreParts};
 
 /// The code of one RPC, implemented for its request. Its row in [`net::rpcs::tikv`] provides everything else.
 pub(super) trait Handler: Unary {
@@ -90,6 +90,25 @@ impl Handlers {
             splits: None,
             resolved_ts: None,
             flashback: None,
+        }
+    }
+
+    pub fn for_store(parts: StoreParts) -> Handlers {
+        Handlers {
+            raw: parts.raw,
+            txn: parts.txn,
+            read_pool: parts.read_pool,
+            identity: parts.identity,
+            admission: Admission::default(),
+            api: parts.api,
+            guard: Guard {
+                registry: parts.tenants,
+                quotas: parts.quotas,
+                resolver: Some(parts.resolver),
+            },
+            splits: Some(parts.splits),
+            resolved_ts: Some(parts.resolved_ts),
+            flashback: Some(parts.flashback),
         }
     }
 

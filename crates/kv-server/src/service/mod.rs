@@ -41,13 +41,14 @@ use proto::ferrite_read::{
 use proto::tikvpb::tikv_server::TikvServer;
 use storage::ApiVersion;
 use storage::raw::Raw;
-use storage::read_pool::{ReadPool, ReadPoolConfig};
+use storage::read_pool::ReadPool;
 use storage::txn::Txn;
 use storage::txn::flashback::FlashbackHost;
 use tonic::{Request, Response, Status, async_trait};
 
 pub use self::feed::FeedService;
 use crate::store_client::lock_resolver::LockResolver;
+use crate::tasks::resolved_ts::StoreResolvedTs;
 use crate::tasks::split::Splits;
 use crate::tasks::tenants::Quotas;
 use handlers::Handlers;
@@ -58,6 +59,24 @@ pub use import::ImportService;
 pub struct Identity {
     pub cluster: ClusterId,
     pub store: StoreId,
+}
+
+/// The dependencies of [`TikvService`] in a cluster.
+pub struct StoreParts {
+    pub identity: Identity,
+    pub api: ApiVersion,
+    pub raw: Arc<Raw>,
+    pub txn: Arc<Txn>,
+    /// Runs coprocessor requests.
+    pub read_pool: Arc<ReadPool>,
+    pub splits: Arc<dyn Splits>,
+    pub resolved_ts: Arc<StoreResolvedTs>,
+    pub flashback: Box<dyn FlashbackHost>,
+    /// The grants and the states of keyspaces.
+    pub tenants: Registry,
+    pub quotas: Arc<Quotas>,
+    /// Verifies the outcomes of transactions under grants.
+    pub resolver: Arc<LockResolver>,
 }
 
 /// Serves the clients of one store. Cheap to clone.
@@ -108,56 +127,17 @@ impl Arrival {
 }
 
 impl TikvService {
-    /// Creates the service. `kv` gives access to the store's regions, `txn` runs transactions on them, and `api` selects the data
-    /// encoding.
+    /// Creates a service without a cluster, and so without splits, flashback, resolved timestamps or tenants. `kv` gives access
+    /// to the regions, `txn` runs transactions on them, and `api` selects the data encoding.
     pub fn new(kv: Arc<dyn Kv>, txn: Arc<Txn>, identity: Identity, api: ApiVersion) -> TikvService {
         TikvService::with_admission(kv, txn, identity, api, Admission::default())
     }
 
-    /// Returns the service's raw API, so that other users share its latches.
-    pub fn raw(&self) -> Arc<Raw> {
-        self.handlers.raw.clone()
-    }
-
-    /// Serves the store's resolved timestamp.
-    pub fn with_resolved_ts(mut self, resolved_ts: Arc<crate::tasks::resolved_ts::StoreResolvedTs>) -> TikvService {
-        let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
-        handlers.resolved_ts = Some(resolved_ts);
-        self
-    }
-
-    /// Enforces the keyspace states of `registry`, and `quotas`. `resolver` verifies the outcomes of transactions under grants.
-    pub fn with_tenants(mut self, registry: Registry, quotas: Arc<Quotas>, resolver: Arc<LockResolver>) -> TikvService {
-        let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
-        handlers.guard = guard::Guard {
-            registry,
-            quotas,
-            resolver: Some(resolver),
-        };
-        self
-    }
-
-    /// Enables the `SplitRegion` RPC.
-    pub fn with_splits(mut self, splits: Arc<dyn Splits>) -> TikvService {
-        let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
-        handlers.splits = Some(splits);
-        self
-    }
-
-    /// Enables the flashback RPCs.
-    pub fn with_flashback(mut self, host: impl FlashbackHost + 'static) -> TikvService {
-        let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
-        handlers.flashback = Some(Box::new(host));
-        self
-    }
-
-    /// Replaces the default settings of the pool that runs coprocessor requests and long scans.
-    pub fn with_read_pool(mut self, config: ReadPoolConfig) -> TikvService {
-        let handlers = Arc::get_mut(&mut self.handlers).expect("the service is not shared before it starts");
-        handlers.read_pool = Arc::new(ReadPool::new(config));
-        handlers.raw.scans.set_pool(handlers.read_pool.clone());
-        handlers.txn.scans.set_pool(handlers.read_pool.clone());
-        self
+    /// Creates the service of a store that belongs to a cluster.
+    pub fn for_store(parts: StoreParts) -> TikvService {
+        TikvService {
+            handlers: Arc::new(Handlers::for_store(parts)),
+        }
     }
 
     fn with_admission(kv: Arc<dyn Kv>, txn: Arc<Txn>, identity: Identity, api: ApiVersion, admission: Admission) -> TikvService {

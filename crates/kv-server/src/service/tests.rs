@@ -198,6 +198,8 @@ fn transactions(kv: Arc<dyn Kv>, engine: Arc<dyn Engine>, api: ApiVersion) -> Ar
     let clock = Arc::new(AtomicU64::new(TSO));
     Arc::new(Txn::new(Parts {
         safe_point: Default::default(),
+        scans: Default::default(),
+        throttle: Default::default(),
         kv,
         engine,
         api,

@@ -72,6 +72,8 @@ impl Service {
                 ..scheduler_config(host.id())
             },
             safe_point: Default::default(),
+            scans: Default::default(),
+            throttle: Default::default(),
         }));
         executor.spawn(gc::run(txn.clone(), shared.clone()));
         let raw = (options.ingests || options.feeds).then(|| Arc::new(Raw::new(shared.clone(), options.api)));

@@ -78,21 +78,26 @@ pub struct Raw {
     /// Set if the store serves change feeds.
     stamper: OnceLock<Arc<Stamper>>,
     sweeps: expiry::Schedule,
-    pub scans: Scans,
-    pub throttle: Throttle,
+    scans: Scans,
+    throttle: Throttle,
 }
 
 impl Raw {
     /// `api` determines the storage format, so it must be the same on all stores of a cluster and can never change.
     pub fn new(kv: Arc<dyn Kv>, api: ApiVersion) -> Raw {
+        Raw::with_limits(kv, api, Scans::default(), Throttle::default())
+    }
+
+    /// As [`Raw::new`], with the read pool and the write limits of a store.
+    pub fn with_limits(kv: Arc<dyn Kv>, api: ApiVersion, scans: Scans, throttle: Throttle) -> Raw {
         Raw {
             kv,
             api,
             latches: Latches::default(),
             stamper: OnceLock::new(),
             sweeps: expiry::Schedule::default(),
-            scans: Scans::default(),
-            throttle: Throttle::default(),
+            scans,
+            throttle,
         }
     }
 

@@ -12,7 +12,7 @@ use proto::kvrpcpb::{self, Mutation, Op, PrewriteRequest};
 use super::*;
 use crate::ApiVersion;
 use crate::raw::{self, Raw};
-use crate::txn::tests::over;
+use crate::txn::tests::throttled;
 use crate::txn::{self as transaction, wire};
 
 /// One store limits all regions to this rate, unless it is 0.
@@ -43,15 +43,16 @@ fn call(time: Duration) -> Call {
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Connects the throttles to a bucket that is in debt for a day.
-async fn exhausted(throttles: &[&Throttle]) -> Rate {
-    let rate = Rate(Arc::new(AtomicU64::new(1)));
-    Throttle::connect(throttles, rate.clone());
-    throttles[0]
-        .admit(&call(LONG), || 86_400)
-        .await
-        .expect("there is no debt yet");
-    rate
+/// Returns a throttle that has no limit yet.
+fn unlimited() -> (Throttle, Rate) {
+    let rate = Rate(Arc::default());
+    (Throttle::new(rate.clone()), rate)
+}
+
+/// Puts the throttle's bucket in debt for a day.
+async fn exhaust(throttle: &Throttle, rate: &Rate) {
+    rate.0.store(1, Ordering::Relaxed);
+    throttle.admit(&call(LONG), || 86_400).await.expect("there is no debt yet");
 }
 
 #[test]
@@ -82,7 +83,9 @@ fn an_idle_bucket_saves_only_a_short_burst() {
 #[tokio::test]
 async fn puts_and_prewrites_are_rejected_while_deletes_commits_and_rollbacks_pass() {
     let memory = Arc::new(MemKv::whole());
-    let (raw, txn) = (Raw::new(memory.clone(), ApiVersion::V1), over(memory));
+    let (throttle, rate) = unlimited();
+    let raw = Raw::with_limits(memory.clone(), ApiVersion::V1, Default::default(), throttle.clone());
+    let txn = throttled(memory, throttle.clone());
     let (short, long, key) = (call(Duration::from_millis(10)), call(LONG), Bytes::from_static(b"k"));
     let keys = || txn.keys(&long).expect("API V1");
     let prewrite = |op: Op, start_version| {
@@ -100,7 +103,7 @@ async fn puts_and_prewrites_are_rejected_while_deletes_commits_and_rollbacks_pas
         Command::Prewrite(wire::prewrite(request, keys(), false).expect("valid"))
     };
     txn.run(&long, prewrite(Op::Put, 10)).await.expect("no limit yet");
-    exhausted(&[&raw.throttle, &txn.throttle]).await;
+    exhaust(&throttle, &rate).await;
 
     let put = raw.put(&short, "", key.clone(), key.clone(), 0).await;
     assert!(matches!(put, Err(raw::Error::Region { source: BUSY, .. })), "{put:?}");
@@ -136,9 +139,9 @@ async fn puts_and_prewrites_are_rejected_while_deletes_commits_and_rollbacks_pas
 
 #[tokio::test]
 async fn a_full_queue_rejects_only_its_priority_and_drains_when_the_limit_ends() {
-    let throttle = Throttle::default();
-    let rate = exhausted(&[&throttle]).await;
-    let buckets = throttle.0.get().expect("connected");
+    let (throttle, rate) = unlimited();
+    exhaust(&throttle, &rate).await;
+    let buckets = throttle.0.as_ref().expect("it has limits");
     let enter = |priority| buckets.enter(StoreId(1), priority, 1);
     let mut waiting: Vec<_> = (0..WAITING_MAX).map(|_| enter(Priority::Low)).collect();
     assert!(matches!(enter(Priority::Low), Err(BUSY)));

@@ -95,12 +95,14 @@ pub struct Parts {
     pub leaders: Arc<dyn replica::Leaders>,
     pub scheduler: Config,
     pub safe_point: txn::gc::SafePoint,
+    pub scans: Scans,
+    pub throttle: Throttle,
 }
 
 /// Transactions of one store.
 pub struct Txn {
-    pub scans: Scans,
-    pub throttle: Throttle,
+    scans: Scans,
+    throttle: Throttle,
     kv: Arc<dyn Kv>,
     engine: Arc<dyn Engine>,
     api: ApiVersion,
@@ -132,8 +134,8 @@ impl Txn {
         let reporter = deadlock::Reporter(Arc::downgrade(&shell));
         runtime::spawn(deadlock::run(deadlocks.clone(), inbox, reporter));
         Txn {
-            scans: Scans::default(),
-            throttle: Throttle::default(),
+            scans: parts.scans,
+            throttle: parts.throttle,
             kv: parts.kv,
             engine: parts.engine,
             api: parts.api,
@@ -329,6 +331,11 @@ pub(crate) mod tests {
         timed(kv, Arc::new(|_| ready(Some(Ts(1))).boxed()))
     }
 
+    /// As [`over`], with write limits.
+    pub fn throttled(kv: Arc<MemKv>, throttle: Throttle) -> Txn {
+        Txn { throttle, ..over(kv) }
+    }
+
     fn timed(kv: Arc<MemKv>, timestamps: Timestamps) -> Txn {
         configured(kv.engine().clone(), kv, timestamps, Config::default())
     }
@@ -336,6 +343,8 @@ pub(crate) mod tests {
     pub fn configured(engine: Arc<dyn Engine>, kv: Arc<dyn Kv>, timestamps: Timestamps, scheduler: Config) -> Txn {
         Txn::new(Parts {
             safe_point: Default::default(),
+            scans: Default::default(),
+            throttle: Default::default(),
             engine,
             kv,
             api: ApiVersion::V1,

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use net::security::Security;
+use pd::log::Stored;
 use pd::log::file::FileLog;
-use pd::{Handle, recovery};
+use pd::{Handle, MemberId, State, recovery};
 use pd_server::peers::Peers;
 use pd_server::peers::bootstrap::Bootstrap;
 use pd_server::peers::relocate::{Mover, Plan};
@@ -19,37 +20,33 @@ use crate::config::{Config, strip_scheme};
 use crate::encryption::Encryption;
 use crate::failure::Failure;
 
-/// Opens the log in `dir` for a member with the configured name and addresses of `me`. Other members reach it on `port`.
-pub(super) async fn open_at(
+/// Decides how a member continues that has the configured name and addresses of `me`. Returns `None` if it has not moved. Other
+/// members reach it on `port`. Changes nothing in `dir`, which holds `stored` and its `state`.
+pub(super) async fn plan(
     config: &Config,
     security: &Security,
-    encryption: &Arc<Encryption>,
     dir: &Path,
+    (stored, state): (&Stored, &State),
     port: &TcpListener,
     me: &Member,
-) -> anyhow::Result<FileLog> {
-    let log = open(dir, encryption).await?;
-    let (state, identity) = (recovery::state(log.stored())?, log.stored().identity.clone());
+) -> anyhow::Result<Option<Plan>> {
+    let identity = stored.identity.clone();
     let Some(old) = state
         .members
         .get(&identity.member)
         .filter(|old| !addresses(old).eq(addresses(me)))
     else {
-        return Ok(log);
+        return Ok(None);
     };
-    let mut me = Member {
-        id: old.id,
-        ..me.clone()
-    };
-    let (last, dialer) = (recovery::last(log.stored()), &security.dialer);
+    let (last, dialer) = (recovery::last(stored), &security.dialer);
     let mover = Mover {
-        me: &me,
+        me,
         group: identity.group,
         log_end: LogEnd {
             term: last.term,
             index: last.index,
         },
-        state: &state,
+        state,
     };
     let listed = match bootstrap_mode(config) {
         mode @ Bootstrap::InitialCluster(_) => mode.urls(dialer),
@@ -68,21 +65,34 @@ pub(super) async fn open_at(
         Plan::Stay
     };
     info!(old = ?old.peer_urls, new = ?me.peer_urls, ?plan, "PD member has a new address");
+    if plan == Plan::Stay && mover.is_copy_of_running(&old.peer_urls, dialer).await {
+        let (dir, address) = (dir.to_owned(), old.peer_urls.join(","));
+        return Err(Failure::OriginalRunning { dir, address }.into());
+    }
+    Ok(Some(plan))
+}
+
+/// Opens the log in `dir`, and carries out the result of [`plan`].
+pub(super) async fn open_with_plan(
+    config: &Config,
+    encryption: &Arc<Encryption>,
+    dir: &Path,
+    me: &Member,
+    plan: Option<Plan>,
+) -> anyhow::Result<FileLog> {
+    let log = open(dir, encryption).await?;
     match plan {
-        Plan::Stay if mover.is_copy_of_running(&old.peer_urls, dialer).await => Err(Failure::OriginalRunning {
-            dir: dir.to_owned(),
-            address: old.peer_urls.join(","),
-        }
-        .into()),
-        Plan::Stay => Ok(log),
-        Plan::Found => {
-            if listed.is_empty() && config.pd.name.is_empty() {
-                me.name.clone_from(&old.name);
+        None | Some(Plan::Stay) => Ok(log),
+        Some(Plan::Found) => {
+            let mut me = me.clone();
+            let is_named = !config.pd.name.is_empty() || matches!(bootstrap_mode(config), Bootstrap::InitialCluster(_));
+            if !is_named && let Some(old) = recovery::state(log.stored())?.members.remove(&MemberId(me.id)) {
+                me.name = old.name;
             }
             let moved = recovery::moved(log.stored(), me, random_id())?;
             write(log, moved).await
         }
-        Plan::Rejoin => {
+        Some(Plan::Rejoin) => {
             drop(log);
             let old_dir = dir.to_owned();
             blocking(move || set_aside(&old_dir).with_context(|| format!("set {} aside", old_dir.display()))).await?;

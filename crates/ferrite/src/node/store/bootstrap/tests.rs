@@ -12,9 +12,14 @@ async fn interrupted_bootstrap_reuses_its_regions() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut config = Config::default();
     config.pd.split_keys = vec!["m".into()];
-    let disk = Disk::open(&config, dir.path(), &Encryption::new(&config.security.encryption).into())
-        .await
-        .expect("open");
+    let disk = Disk::open(
+        &config,
+        dir.path(),
+        None,
+        &Encryption::new(&config.security.encryption).into(),
+    )
+    .await
+    .expect("open");
     let meta = Store {
         id: 1,
         address: "127.0.0.1:20160".to_owned(),
@@ -48,9 +53,14 @@ async fn interrupted_bootstrap_reuses_its_regions() {
 #[tokio::test]
 async fn a_rejected_store_joins_the_cluster_that_another_bootstraps() {
     let (dir, config, pd) = (tempfile::tempdir().unwrap(), Config::default(), TestPd::start().await);
-    let disk = Disk::open(&config, dir.path(), &Encryption::new(&config.security.encryption).into())
-        .await
-        .expect("open");
+    let disk = Disk::open(
+        &config,
+        dir.path(),
+        None,
+        &Encryption::new(&config.security.encryption).into(),
+    )
+    .await
+    .expect("open");
     let link = StorePd::local(pd.pd.handle().clone(), Arc::new(|_| {}));
     // Our PD rejects a store without an address in the same way.
     let rejected = Store {

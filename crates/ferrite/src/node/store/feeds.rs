@@ -1,0 +1,37 @@
+//! Builds a store's change feeds.
+
+use std::sync::Arc;
+
+use engine::Resources;
+use kv_server::adapters::feed::StoreReplicas;
+use kv_server::service::Identity;
+use storage::feed::{Feeds, Parts};
+
+use super::Base;
+use super::replication::Replication;
+use super::requests::Requests;
+
+pub(super) fn new(base: &Base<'_>, replication: &Replication, requests: &Requests) -> Arc<Feeds> {
+    let (Identity { cluster, store }, raft) = (base.identity(), &replication.raft);
+    Feeds::new(Parts {
+        cluster,
+        store,
+        api: base.config.server.api_version,
+        memory_bytes: memory_bytes(),
+        kv: Arc::new(raft.clone()),
+        engine: base.disk.engine.clone(),
+        tap: raft.tap().clone(),
+        replicas: Arc::new(StoreReplicas {
+            raft: raft.clone(),
+            resolved_ts: requests.resolved_ts.clone(),
+            resolver: requests.resolver.clone(),
+        }),
+        raw: requests.raw.clone(),
+        txn: requests.txn.clone(),
+    })
+}
+
+/// Returns the limit on the unsent events of change feeds: 1/32 of the machine's memory, from 64 MiB to 512 MiB.
+fn memory_bytes() -> usize {
+    (Resources::get().memory_bytes / 32).clamp(64 << 20, 512 << 20) as usize
+}

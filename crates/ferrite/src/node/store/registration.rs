@@ -1,0 +1,92 @@
+//! Registers an admitted store with PD, and loads what the store must know before it serves.
+
+use anyhow::Context;
+use base::{StoreId, WallTime};
+use kv_server::adapters::feed;
+use kv_server::pd_client::{PdLink, deadline};
+use proto::API_LABEL;
+use proto::metapb::{Store, StoreLabel};
+use txn::gc::SafePoint;
+
+use super::admission::ClusterView;
+use super::disk::{Disk, record_api_version};
+use super::prepared::{PreparedStore, id_max};
+use crate::config::Config;
+
+/// The context of an error that rejects a registration.
+pub const ACTION: &str = "register the store with the placement driver";
+
+pub struct Registration {
+    pub id: StoreId,
+    /// Whether change feeds must wait until no store of an old release is left.
+    pub is_upgrading: bool,
+    pub safe_point: SafePoint,
+}
+
+impl Registration {
+    /// Gives a new store its ID, bootstraps a new cluster, and registers the store.
+    pub async fn new(
+        config: &Config,
+        store: &PreparedStore,
+        view: &ClusterView,
+        disk: &Disk,
+        link: &dyn PdLink,
+    ) -> anyhow::Result<Registration> {
+        let id = match store.identity {
+            Some(identity) => identity.store,
+            None => disk.create_identity(link).await?,
+        };
+        // After a crash, the Raft log can have regions that the engine lacks.
+        view.check_pd_is_current(id_max(id, disk.log.regions()))?;
+        let meta = meta(config, id, &store.address);
+        record_api_version(&disk.dir, config.server.api_version)?;
+        disk.maybe_bootstrap(config, link, &meta).await?;
+        let is_upgrading = feed::upgrade::check(link, disk.engine.clone()).await?;
+        link.put_store(meta, deadline()).await.context(ACTION)?;
+
+        // Load the safe point before serving reads or receiving data, because a previous run may have garbage-collected up to it.
+        let safe_point = SafePoint::default();
+        safe_point.raise_each(&link.gc_safe_point(deadline()).await.context("get the GC safe point")?);
+        Ok(Registration {
+            id,
+            is_upgrading,
+            safe_point,
+        })
+    }
+}
+
+/// Returns the description that PD keeps of this store.
+pub fn meta(config: &Config, id: StoreId, address: &str) -> Store {
+    Store {
+        id: id.0,
+        address: address.to_owned(),
+        peer_address: address.to_owned(),
+        status_address: config.server.advertised_status_addr().to_owned(),
+        version: config.server.tikv_version.clone(),
+        git_hash: crate::COMMIT.to_owned(),
+        start_timestamp: WallTime::now().seconds() as i64,
+        labels: labels(config),
+        deploy_path: std::env::current_exe().map_or_else(|_| String::new(), |path| path.display().to_string()),
+        ..Store::default()
+    }
+}
+
+/// Returns the configured `key=value` labels, plus Ferrite's internal labels.
+fn labels(config: &Config) -> Vec<StoreLabel> {
+    let label = |(key, value): (&str, &str)| StoreLabel {
+        key: key.to_owned(),
+        value: value.to_owned(),
+    };
+    let given = config.server.labels.iter().filter_map(|text| text.split_once('='));
+    let own = [
+        (API_LABEL, config.server.api_version.name()),
+        (pd::upgrade::VERSION_LABEL, crate::VERSION),
+    ];
+    let labels = given.chain(own).map(label);
+    labels
+        .chain([
+            pd::lease_label(config.raft.lease.0, config.raft.lease_max()),
+            pd::upgrade::store_level_label(),
+        ])
+        .collect()
+}

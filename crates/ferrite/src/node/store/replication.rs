@@ -1,0 +1,80 @@
+//! Starts a store's Raft threads, and the transport that connects them to other stores.
+
+use std::sync::Arc;
+
+use kv_server::service::Identity;
+use kv_server::stats::load::LoadStats;
+use kv_server::tasks::stale_peers::StalePeers;
+use kv_server::transport::service::{BeginSnapshot, Deliver, Receiver};
+use kv_server::transport::{Network, addresses};
+use raftstore::Transport;
+use raftstore::shell::{Parts, RaftStore};
+
+use super::Base;
+use super::adapters::PdReporter;
+use crate::node::{STORE, blocking, exit_on_fatal_error, random_id};
+
+pub struct Replication {
+    pub raft: RaftStore,
+    /// Sends Raft messages and snapshots.
+    pub network: Network,
+    /// Receives them.
+    pub receiver: Receiver,
+    /// The load of each region, which its heartbeats report.
+    pub loads: Arc<LoadStats>,
+}
+
+impl Replication {
+    pub(super) async fn start(base: &Base<'_>) -> anyhow::Result<Replication> {
+        let Identity { cluster, store } = base.identity();
+        let (config, safe_point) = (&base.config.transport, &base.registration.safe_point);
+        let network = Network::new(
+            cluster,
+            safe_point.clone(),
+            config,
+            addresses::resolve(base.pd.link.clone()),
+            base.disk.snapshots.clone(),
+            base.security.dialer.clone(),
+        );
+        let loads: Arc<LoadStats> = Arc::default();
+        let parts = raft_parts(base, Arc::new(network.clone()), loads.clone());
+        let raft = blocking(move || Ok(RaftStore::start(parts)?)).await?;
+
+        let (for_messages, for_snapshots) = (raft.clone(), raft.clone());
+        let deliver: Deliver = Arc::new(move |messages| for_messages.on_messages(messages));
+        let begin: BeginSnapshot = Arc::new(move |message| for_snapshots.receive_snapshot(message));
+        Ok(Replication {
+            raft,
+            network,
+            receiver: Receiver::new(cluster, store, safe_point.clone(), deliver, begin, config),
+            loads,
+        })
+    }
+}
+
+fn raft_parts(base: &Base<'_>, transport: Arc<dyn Transport>, loads: Arc<LoadStats>) -> Parts {
+    let Base { config, disk, pd, .. } = base;
+    let Identity { cluster, store } = base.identity();
+    let runtime = tokio::runtime::Handle::current();
+    Parts {
+        store,
+        cluster,
+        config: config.raft.clone(),
+        engine: disk.engine.clone(),
+        log: disk.log.clone(),
+        snapshots: disk.snapshots.clone(),
+        staging: disk.staging.clone(),
+        space: disk.guard.space(),
+        transport: transport.clone(),
+        reporter: Arc::new(PdReporter {
+            link: pd.link.clone(),
+            splits: pd.splits.clone(),
+            stale: StalePeers::new(pd.link.clone(), transport),
+            loads,
+        }),
+        answer: Box::new(move |answer| drop(runtime.spawn(async move { answer() }))),
+        garbage: txn::gc::garbage_filter,
+        seed: random_id(),
+        fatal: Box::new(|error| exit_on_fatal_error(STORE, error)),
+    }
+}

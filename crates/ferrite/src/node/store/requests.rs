@@ -1,0 +1,69 @@
+//! Builds the layers that run raw and transactional requests on a store's regions.
+
+use std::sync::Arc;
+
+use engine::kv::Kv;
+use kv_server::adapters::write_limits::RaftWriteLimits;
+use kv_server::stats::load::LoadTrackingKv;
+use kv_server::store_client::leaders::LeaderStores;
+use kv_server::store_client::lock_resolver::LockResolver;
+use kv_server::tasks::resolved_ts::StoreResolvedTs;
+use storage::offload::Scans;
+use storage::raw::Raw;
+use storage::read_pool::ReadPool;
+use storage::throttle::Throttle;
+use storage::txn::{self, Txn};
+
+use super::Base;
+use super::adapters::{Cluster, timestamps};
+use super::replication::Replication;
+
+pub struct Requests {
+    /// The store's regions. Access through it counts as load.
+    pub kv: Arc<dyn Kv>,
+    pub raw: Arc<Raw>,
+    pub txn: Arc<Txn>,
+    pub read_pool: Arc<ReadPool>,
+    pub cluster: Arc<Cluster>,
+    pub leaders: Arc<LeaderStores>,
+    pub resolved_ts: Arc<StoreResolvedTs>,
+    pub resolver: Arc<LockResolver>,
+}
+
+impl Requests {
+    pub(super) fn start(base: &Base<'_>, replication: &Replication) -> Requests {
+        let (raft, link, dialer) = (&replication.raft, &base.pd.link, &base.security.dialer);
+        let api = base.config.server.api_version;
+        let cluster = Arc::new(Cluster {
+            raft: raft.clone(),
+            link: link.clone(),
+            dialer: dialer.clone(),
+        });
+        let kv: Arc<dyn Kv> = Arc::new(LoadTrackingKv::new(Arc::new(raft.clone()), replication.loads.clone()));
+        let leaders = Arc::new(LeaderStores::new(raft.clone(), link.clone(), dialer.clone()));
+        let read_pool = Arc::new(ReadPool::new(base.config.read_pool.clone()));
+        let (scans, throttle) = (Scans::new(read_pool.clone()), Throttle::new(RaftWriteLimits(raft.clone())));
+        let txn = Arc::new(Txn::new(txn::Parts {
+            kv: kv.clone(),
+            engine: base.disk.engine.clone(),
+            api,
+            timestamps: timestamps(link.clone()),
+            detectors: cluster.clone(),
+            leaders: leaders.clone(),
+            scheduler: Default::default(),
+            safe_point: base.registration.safe_point.clone(),
+            scans: scans.clone(),
+            throttle: throttle.clone(),
+        }));
+        Requests {
+            raw: Arc::new(Raw::with_limits(kv.clone(), api, scans, throttle)),
+            resolved_ts: StoreResolvedTs::new(raft.clone(), txn.clone(), link.clone(), leaders.clone()),
+            resolver: Arc::new(LockResolver::new(base.pd.client.clone(), base.security.client.clone(), api)),
+            kv,
+            txn,
+            read_pool,
+            cluster,
+            leaders,
+        }
+    }
+}

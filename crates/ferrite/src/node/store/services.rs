@@ -1,0 +1,87 @@
+//! Serves the gRPC services and HTTP routes of a store's port.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use anyhow::Context;
+use kv_server::adapters::flashback::StoreFlashbackHost;
+use kv_server::service::debug::DebugService;
+use kv_server::service::unsafe_recovery::UnsafeRecoveryService;
+use kv_server::service::{FeedService, StoreParts, TikvService, forward};
+use kv_server::tasks::tenants::Enforcer;
+use net::listen::{self, Listener};
+use storage::feed::Feeds;
+use storage::txn::deadlock::DeadlockService;
+
+use super::Base;
+use super::backups::Backups;
+use super::replication::Replication;
+use super::requests::Requests;
+
+pub(super) fn serve(
+    base: &Base<'_>,
+    replication: &Replication,
+    requests: &Requests,
+    enforcer: &Enforcer,
+    feeds: &Arc<Feeds>,
+    backups: &Backups,
+    port: TcpListener,
+) -> anyhow::Result<Listener> {
+    let Base {
+        config,
+        security,
+        status,
+        ..
+    } = base;
+    let (Replication { raft, receiver, .. }, link) = (replication, &base.pd.link);
+    let tikv = tikv_service(base, replication, requests, enforcer);
+    let feeds = FeedService::new(feeds.clone(), link.clone(), base.identity());
+    let routes = tonic::service::Routes::new(tikv.replica_reads())
+        .add_service(receiver.clone().into_service())
+        .add_service(backups.imports.server())
+        .add_service(backups.imports.peer_server())
+        .add_service(feeds.change_data_server())
+        .add_service(feeds.admin_server())
+        .add_service(crate::diagnostics::server())
+        .add_service(backups.service.server())
+        .add_service(backups.service.br_server())
+        .add_service(DeadlockService(requests.txn.clone()).into_server())
+        .add_service(UnsafeRecoveryService::new(raft.clone(), link.clone()).into_server())
+        .add_service(DebugService::server(raft.engine().clone()))
+        .add_service(status.grpc_health())
+        .add_service(net::tenants::confirm_server(security.tenants.clone()))
+        .into_axum_router()
+        .merge(status.node_routes())
+        .merge(base.disk.encrypted.register(&base.address, status))
+        .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
+        .fallback(listen::unknown_route);
+    let served = listen::Served {
+        routes,
+        tikv: Some(tikv.into_server()),
+        extra_protocol: Some(receiver.clone().into_protocol()),
+        policy: config.access_policy(security),
+    };
+    listen::serve(port, served, config.server.connections_max, security.acceptor.clone()).context("serve the store")
+}
+
+fn tikv_service(base: &Base<'_>, replication: &Replication, requests: &Requests, enforcer: &Enforcer) -> TikvService {
+    let splits = Arc::new(base.pd.splits.clone());
+    TikvService::for_store(StoreParts {
+        identity: base.identity(),
+        api: base.config.server.api_version,
+        raw: requests.raw.clone(),
+        txn: requests.txn.clone(),
+        read_pool: requests.read_pool.clone(),
+        splits: splits.clone(),
+        resolved_ts: requests.resolved_ts.clone(),
+        flashback: Box::new(StoreFlashbackHost {
+            raft: replication.raft.clone(),
+            pd: base.pd.client.clone(),
+            splits,
+            tls: base.security.client.clone(),
+        }),
+        tenants: base.security.tenants.clone(),
+        quotas: enforcer.quotas(),
+        resolver: requests.resolver.clone(),
+    })
+}

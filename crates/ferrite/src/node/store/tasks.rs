@@ -1,0 +1,120 @@
+//! Runs the background tasks of a store.
+
+use std::sync::Arc;
+
+use backup::store::BackupService;
+use base::WallTime;
+use kv_server::adapters::feed;
+use kv_server::disk::disk_space;
+use kv_server::stats::load;
+use kv_server::tasks::heartbeat::StoreHeartbeat;
+use kv_server::tasks::tenants::Enforcer;
+use storage::feed::Feeds;
+use storage::raw::expiry;
+use storage::txn::gc::{self, Source as _};
+use tokio::task::JoinHandle;
+
+use super::Base;
+use super::adapters::{hot_region_limits, split_hot_region};
+use super::backups::Backups;
+use super::replication::Replication;
+use super::requests::Requests;
+use crate::status::probes;
+
+pub struct Tasks {
+    heartbeat: StoreHeartbeat,
+    heartbeats: JoinHandle<()>,
+    others: Vec<JoinHandle<()>>,
+}
+
+impl Tasks {
+    pub(super) fn spawn(
+        base: &Base<'_>,
+        replication: &Replication,
+        requests: &Requests,
+        enforcer: Enforcer,
+        feeds: &Arc<Feeds>,
+        backups: Backups,
+    ) -> Tasks {
+        let link = &base.pd.link;
+        let heartbeat = StoreHeartbeat {
+            link: link.clone(),
+            raft: replication.raft.clone(),
+            dir: base.disk.dir.clone(),
+            capacity: base.config.server.capacity,
+            started: WallTime::now(),
+        };
+        let mut others = vec![
+            follow_rate_limits(base, replication, backups.service),
+            tokio::spawn(probes::watch_store(base.status.readiness.clone(), link.clone())),
+            tokio::spawn(gc::run(requests.txn.clone(), requests.cluster.clone())),
+            sweep_expired(base, requests),
+            split_hot_regions(base, replication),
+            watch_disk_space(base, replication),
+            tokio::spawn(feeds.clone().run()),
+            tokio::spawn(base.disk.encrypted.clone().maintain(base.status.clone())),
+            tokio::spawn(backups.imports.sweep()),
+            tokio::spawn(enforcer.run(requests.txn.clone())),
+        ];
+        if base.registration.is_upgrading {
+            others.push(tokio::spawn(feed::upgrade::wait(link.clone(), feeds.clone())));
+        }
+        Tasks {
+            heartbeats: tokio::spawn(heartbeat.clone().run()),
+            heartbeat,
+            others,
+        }
+    }
+
+    /// Sends the last heartbeat. Call it before transferring leaders away, or PD would transfer them back.
+    pub async fn end_heartbeats(&self) {
+        self.heartbeats.abort();
+        self.heartbeat.send_final().await;
+    }
+
+    pub fn abort(&self) {
+        self.heartbeats.abort();
+        self.others.iter().for_each(JoinHandle::abort);
+    }
+}
+
+/// Applies the rate limits of the configuration whenever it changes.
+fn follow_rate_limits(base: &Base<'_>, replication: &Replication, backups: BackupService) -> JoinHandle<()> {
+    let (outgoing, incoming) = (replication.network.clone(), replication.receiver.clone());
+    let mut changes = base.status.config();
+    tokio::spawn(async move {
+        changes.mark_changed();
+        while changes.changed().await.is_ok() {
+            let config = changes.borrow_and_update();
+            outgoing.set_snapshot_rate(config.transport.snapshot_rate);
+            incoming.set_snapshot_rate(config.transport.snapshot_rate);
+            backups.set_rate_limit(config.backup.rate_limit);
+        }
+    })
+}
+
+fn sweep_expired(base: &Base<'_>, requests: &Requests) -> JoinHandle<()> {
+    let cluster = requests.cluster.clone();
+    let led = move || cluster.regions().into_iter().map(|led| led.ctx).collect();
+    tokio::spawn(expiry::run(requests.raw.clone(), led, base.config.server.expired_sweep.0))
+}
+
+fn split_hot_regions(base: &Base<'_>, replication: &Replication) -> JoinHandle<()> {
+    let current = base.status.config();
+    tokio::spawn(load::split_hot_regions(
+        replication.loads.clone(),
+        move || hot_region_limits(&current.borrow()),
+        split_hot_region(replication.raft.clone(), base.pd.splits.clone()),
+    ))
+}
+
+fn watch_disk_space(base: &Base<'_>, replication: &Replication) -> JoinHandle<()> {
+    let watcher = disk_space::Watcher {
+        raft: replication.raft.clone(),
+        disk: base.disk.files.clone(),
+        guard: base.disk.guard.clone(),
+        reserve: base.config.server.disk_reserve,
+        capacity: base.config.server.capacity,
+    };
+    tokio::spawn(watcher.run())
+}
