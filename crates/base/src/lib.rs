@@ -11,6 +11,7 @@ pub mod codec;
 pub mod ids;
 pub mod injected_bugs;
 mod key_range;
+pub mod level;
 pub mod log;
 pub mod log_buffer;
 pub mod metrics;
@@ -25,6 +26,7 @@ pub mod token_bucket;
 
 pub use ids::{ClusterId, PeerId, RegionId, StoreId, Ts};
 pub use key_range::KeyRange;
+pub use level::{ClusterLevel, SharedLevel};
 pub use size::{ByteSize, Span};
 pub use time::{MonoTime, WallTime};
 

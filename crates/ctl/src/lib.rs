@@ -33,6 +33,7 @@ mod tikv;
 mod transfer;
 mod txn;
 mod unsafe_recovery;
+mod upgrade;
 mod watch;
 
 use std::io::{self, Write};
@@ -60,6 +61,7 @@ const EXAMPLES: &str = r#"Examples:
   ferrite ctl import users.csv               load CSV or JSON Lines; see also export and migrate
   ferrite ctl status                         the cluster's health
   ferrite ctl safe-to-stop db-2              whether a node can stop without an outage
+  ferrite ctl upgrade                        whether an upgrade is finished; see also upgrade finish
   ferrite ctl backup create --to DIR         an online backup; see also restore
   ferrite ctl store                          all stores
   ferrite ctl region --key greeting          the region and leader of a key
@@ -160,6 +162,7 @@ pub enum Command {
     /// Print the cluster's health and the reasons for it; exit code 1 unless it is healthy.
     Status,
     SafeToStop(safe_to_stop::SafeToStopArgs),
+    Upgrade(upgrade::UpgradeArgs),
     Backup(backups::BackupArgs),
     Restore(backups::RestoreArgs),
     Flashback(flashback::FlashbackArgs),
@@ -245,6 +248,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Status => return finish(status::run(&args, &mut out).await, out),
         Command::Encryption(keys) => return finish(encryption::run(&args, &mut out, keys).boxed_local().await, out),
         Command::SafeToStop(stop) => return finish(safe_to_stop::run(&args, &mut out, stop).boxed_local().await, out),
+        Command::Upgrade(upgrade) => return finish(upgrade::run(&args, &mut out, upgrade).boxed_local().await, out),
         Command::Watch(watch) => return finish(watch::run(&args, &mut out, watch).boxed_local().await, out),
         _ => {}
     }
@@ -317,6 +321,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         | Command::Mvcc { .. }
         | Command::Locks(_)
         | Command::Watch(_)
+        | Command::Upgrade(_)
         | Command::Offline(_)
         | Command::Certificates(_)
         | Command::SupportBundle(_) => {

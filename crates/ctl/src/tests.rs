@@ -98,6 +98,8 @@ fn command_lines() {
         "cas k v --expect-absent",
         "cas k --delete --expect v",
         "compact --store 1 --store 4",
+        "upgrade --json",
+        "upgrade finish --yes --wait 10m",
         "scan",
         "scan a b --limit 5 --reverse --keys-only",
         "scan --prefix p --keyspace 7",

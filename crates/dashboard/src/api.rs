@@ -57,6 +57,7 @@ impl Collector {
             .route(regions::LEADER_PATH, get(regions::list_on_leader))
             .route(keyspaces::LEADER_PATH, get(keyspaces::list_on_leader))
             .with_state(self.clone())
+            .merge(crate::upgrade::pd_routes(self))
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
+use base::ClusterLevel;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -14,12 +15,15 @@ use tonic::transport::Channel;
 use tower::ServiceExt;
 
 use crate::agent::{ENCRYPTION_PATH, REPORT_PATH, Report, STATE_PATH};
+use crate::upgrade::RAISE_PATH;
 use crate::{NodeState, Summary};
 
 /// For requests that a node serves from memory.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
 /// A node may run the command for its master key twice.
 const ROTATE_TIMEOUT: Duration = Duration::from_secs(150);
+/// The PD leader first asks every node for its levels.
+const RAISE_TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -119,6 +123,12 @@ impl Client {
     /// Makes a store or PD member rotate its keys, and returns them.
     pub async fn rotate_keys(&self, address: &str) -> Result<crypto::Report, Error> {
         self.call_encryption(Method::POST, address, ROTATE_TIMEOUT).await
+    }
+
+    /// Asks a PD member to raise the cluster level. The status 409 means that nothing was changed.
+    pub async fn raise_level(&self, address: &str, level: ClusterLevel) -> Result<(), Error> {
+        let path = format!("{RAISE_PATH}/{level}");
+        self.call(Method::POST, address, &path, RAISE_TIMEOUT).await.map(drop)
     }
 
     async fn call_encryption(&self, method: Method, address: &str, timeout: Duration) -> Result<crypto::Report, Error> {

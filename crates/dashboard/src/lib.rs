@@ -28,6 +28,7 @@ mod node_history;
 mod regions;
 mod sampler;
 mod topology;
+pub mod upgrade;
 
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::Ts;
+use base::{ClusterLevel, Ts};
 use pd::gc::{Gc, GcStates, Scope};
 use pd::rules::RuleSet;
 use pd::schedule::config::Scheduling;
@@ -48,6 +48,7 @@ pub struct Topology {
     /// Describes the placement rules for which there are too few stores.
     pub shortfalls: Vec<String>,
     pub jobs: JobsView,
+    pub cluster_level: ClusterLevel,
 }
 
 impl Topology {
@@ -184,6 +185,7 @@ impl Reader {
             safe_points: self.due_safe_points(&gc_states(pd).await?),
             shortfalls,
             jobs: JobsView::of(&pd_server::jobs::read(pd).await?),
+            cluster_level: pd.status().cluster_level,
         })
     }
 

@@ -9,7 +9,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, RegionId, StoreId, Ts};
+use base::{ClusterId, ClusterLevel, MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pd::{ClusterRequest, HeartbeatRequest, Lookup, Operator, RegionInfo, Reply, Request, TenantRequest};
@@ -77,6 +77,9 @@ pub type PdEventHandler = Arc<dyn Fn(PdEvent) + Send + Sync>;
 #[tonic::async_trait]
 pub trait PdLink: Send + Sync + 'static {
     fn cluster(&self) -> ClusterId;
+
+    /// Returns the cluster level. With TiKV's PD, it is always the lowest.
+    async fn cluster_level(&self, deadline: MonoTime) -> Result<ClusterLevel, Error>;
 
     async fn is_bootstrapped(&self, deadline: MonoTime) -> Result<bool, Error>;
 
@@ -227,6 +230,13 @@ fn mismatch(reply: Reply) -> ! {
 impl PdLink for StorePd {
     fn cluster(&self) -> ClusterId {
         self.cluster
+    }
+
+    async fn cluster_level(&self, deadline: MonoTime) -> Result<ClusterLevel, Error> {
+        match self.request_pd(Request::ClusterLevel, deadline).await? {
+            Reply::ClusterLevel(level) => Ok(level),
+            other => mismatch(other),
+        }
     }
 
     async fn is_bootstrapped(&self, deadline: MonoTime) -> Result<bool, Error> {

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId, WallTime};
+use base::{ClusterId, ClusterLevel, MonoTime, PeerId, RegionId, StoreId, WallTime};
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::command::Kind as Command;
 use proto::metapb::{Store, StoreState};
@@ -38,6 +38,7 @@ mod admin;
 mod cluster;
 mod etcd;
 mod gc;
+mod level;
 mod log;
 mod members;
 pub mod memory_log;
@@ -109,6 +110,8 @@ pub struct Status {
     pub removed: bool,
     /// As of the commands that this member has applied.
     pub tenants: Arc<proto::ferrite_tenant::Policy>,
+    /// As of the same commands, which are durable on this member.
+    pub cluster_level: ClusterLevel,
 }
 
 impl Status {
@@ -152,6 +155,8 @@ pub struct Options {
     pub max_peer_count_if_new: u32,
     /// The initial settings of a new cluster.
     pub settings_if_new: Option<record::SettingsPatch>,
+    /// The level of a new cluster. All initial members must support it.
+    pub level_if_new: ClusterLevel,
     /// How long a small region must be unchanged before it is merged. Zero disables merging.
     pub merge_after: Duration,
 }
@@ -161,6 +166,7 @@ pub struct Machine<T> {
     member: record::Member,
     /// The command that initializes a new cluster.
     init: record::Init,
+    level_if_new: ClusterLevel,
     state: State,
     /// Index of the last command in `state`.
     applied: u64,
@@ -213,6 +219,8 @@ pub struct Machine<T> {
     waiting: BTreeMap<ProposalId, T>,
     /// Replies to GC requests, by the proposal that publishes their txn safe point.
     held_replies: BTreeMap<ProposalId, Reply>,
+    /// The proposals that register a node or raise the cluster level. Those in `waiting` are in flight.
+    node_changes: Vec<ProposalId>,
 }
 
 impl<T> Machine<T> {
@@ -241,6 +249,7 @@ impl<T> Machine<T> {
                 settings: options.settings_if_new,
                 ..record::Init::default()
             },
+            level_if_new: options.level_if_new,
             state,
             applied,
             snapshot: applied,
@@ -278,6 +287,7 @@ impl<T> Machine<T> {
             proposals: 0,
             waiting: BTreeMap::new(),
             held_replies: BTreeMap::new(),
+            node_changes: Vec::new(),
         }
     }
 
@@ -305,6 +315,7 @@ impl<T> Machine<T> {
             members: self.state.members.values().cloned().collect(),
             removed: self.removed,
             tenants: self.state.tenants.clone(),
+            cluster_level: self.state.cluster_level(),
         }
     }
 
@@ -386,9 +397,11 @@ impl<T> Machine<T> {
             Request::Etcd(ask) => return self.on_etcd(now, token, ask, effects),
             Request::Members => Ok(Step::Reply(self.members())),
             Request::LeaderPriorities => Ok(Step::Reply(self.leader_priorities())),
-            Request::RegisterMember(member) => self.plan_registration(member),
+            Request::RegisterMember(member, supported) => self.plan_registration(member, supported),
             Request::RemoveMember(id) => Ok(members::plan_removal(id)),
             Request::TransferLeader(to) => self.on_transfer_leader(to, effects).map(Step::Reply),
+            Request::ClusterLevel => Ok(Step::Reply(Reply::ClusterLevel(self.state.cluster_level()))),
+            Request::RaiseClusterLevel { level, members } => self.plan_raise(level, &members),
             Request::IsBootstrapped => Ok(Step::Reply(Reply::Bootstrapped(self.state.is_bootstrapped()))),
             Request::Bootstrap { store, regions } => {
                 let store = Some(store);
@@ -551,6 +564,7 @@ impl<T> Machine<T> {
         };
         self.proposals += 1;
         let id = ProposalId(self.proposals);
+        self.maybe_track_node_change(id, &command);
         if let Some(token) = token {
             self.waiting.insert(id, token);
         }
@@ -593,7 +607,11 @@ impl<T> Machine<T> {
         }
         effects.status_changed |= matches!(
             command,
-            Command::Init(_) | Command::PutMember(_) | Command::ChangeMember(_) | Command::Tenants(_)
+            Command::Init(_)
+                | Command::PutMember(_)
+                | Command::ChangeMember(_)
+                | Command::Tenants(_)
+                | Command::RaiseClusterLevel(_)
         );
         if let Command::Etcd(write) = command {
             self.after_etcd(now, write, &outcome);
@@ -644,6 +662,10 @@ impl<T> Machine<T> {
         self.ids = 0..0;
         self.ids_in_flight = false;
         if !self.state.cluster.is_some() {
+            // The level comes first, so that no request sees a lower one.
+            if self.level_if_new > self.state.cluster_level() {
+                self.propose(Command::RaiseClusterLevel(self.level_if_new.into()), None, effects);
+            }
             let init = record::Init {
                 created_at_seconds: wall.seconds(),
                 ..self.init.clone()

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{RegionId, StoreId, Ts};
+use base::{ClusterLevel, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use proto::ferrite_pd as record;
 use proto::ferrite_tenant::{DescribeResponse, SyncRequest, SyncResponse, change};
@@ -41,12 +41,18 @@ pub enum Request {
     Members,
     /// Lists the members' leader priorities. Followers serve it too.
     LeaderPriorities,
-    /// Adds a member, or updates its name and addresses.
-    RegisterMember(record::Member),
+    /// Adds a member, or updates its name and addresses. The level is the highest that its binary supports.
+    RegisterMember(record::Member, ClusterLevel),
     /// Removes a member, if it is one. The reply comes when the other members no longer need it.
     RemoveMember(MemberId),
     /// Starts a leadership transfer. The reply does not wait for it.
     TransferLeader(MemberId),
+    ClusterLevel,
+    /// Raises the cluster level, unless it is that high already. The caller has verified that `members` support `level`.
+    RaiseClusterLevel {
+        level: ClusterLevel,
+        members: BTreeSet<MemberId>,
+    },
     IsBootstrapped,
     /// Creates the cluster with its first store and its first regions, which cover all keys in order.
     Bootstrap {
@@ -235,6 +241,7 @@ pub enum Reply {
         leader: Option<MemberId>,
     },
     LeaderPriorities(BTreeMap<MemberId, i32>),
+    ClusterLevel(ClusterLevel),
     Bootstrapped(bool),
     Store(Box<StoreView>),
     Stores(Vec<StoreView>),

@@ -10,7 +10,7 @@ mod tenants;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use base::{ClusterId, StoreId, Ts};
+use base::{ClusterId, ClusterLevel, StoreId, Ts};
 use proto::etcdserverpb::PutRequest;
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::change_member::Kind;
@@ -29,7 +29,7 @@ use crate::gc::clock::Gaps;
 use crate::gc::{Gc, Scope, Scopes};
 use crate::request::Reply;
 use crate::schedule::config::Scheduling;
-use crate::{Error, MemberId};
+use crate::{Error, MemberId, upgrade};
 
 const REPLICAS_MAX: u32 = 7;
 
@@ -93,6 +93,11 @@ impl State {
         !self.first_regions.is_empty()
     }
 
+    /// The formats and commands that the cluster may use.
+    pub fn cluster_level(&self) -> ClusterLevel {
+        self.feature_level.into()
+    }
+
     /// Returns the etcd write that publishes the txn safe point of `scope`, unless etcd is up to date.
     pub(crate) fn safe_point_to_publish(&self, scope: Scope) -> Option<PutRequest> {
         self.gc.safe_point_to_publish(&self.etcd, scope)
@@ -120,7 +125,9 @@ impl State {
                 let answer = self.etcd.apply(c).map_err(Error::Etcd);
                 return answer.map(|answer| Reply::Etcd(Box::new(answer)));
             }
-            Command::RaiseFeatureLevel(level) => self.feature_level = self.feature_level.max(*level),
+            Command::RaiseFeatureLevel(level) | Command::RaiseClusterLevel(level) => {
+                self.feature_level = self.feature_level.max(*level);
+            }
             Command::SetExternalTs(ts) => self.set_external_ts(Ts(*ts))?,
             Command::Tenants(c) => return self.change_tenants(c),
             Command::CreateKeyspace(c) => return self.keyspaces.create(c).map(|made| Reply::Keyspaces(vec![made])),
@@ -238,6 +245,10 @@ impl State {
     fn put_store_unchecked(&mut self, store: Option<&Store>) -> Result<Reply, Error> {
         let mut store = store.cloned().unwrap_or_default();
         check_store(&store)?;
+        if upgrade::is_older_than(&store, self.cluster_level()) {
+            let reason = upgrade::too_old(&format!("store {}", store.id), self.cluster_level());
+            return Err(Error::Invalid { reason });
+        }
         self.check_enforces_tenants(&store)?;
         let id = StoreId(store.id);
         let known = self.stores.get(&id);

@@ -10,12 +10,17 @@
 //!   patches, and the external timestamp.
 //! - Level 2 adds store weights, leader priorities, tombstones for unknown stores, and the settings for disk space, pending peers
 //!   and hot regions, and grants, quotas and the states of keyspaces.
+//!
+//! The higher levels are the [`ClusterLevel`]s, and only an operator raises them. They continue the same numbers, in the state, in
+//! Raft messages and in the stores' labels. The checks of the older releases therefore apply to them too.
 
+use base::ClusterLevel;
+use proto::API_LABEL;
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Schedule;
 use proto::metapb::{Store, StoreLabel, StoreState};
 
-/// The highest level that this binary supports.
+/// The highest level that the leader raises by itself.
 pub const FEATURE_LEVEL: u32 = 2;
 
 /// The settings that members of level 1 reject.
@@ -26,7 +31,8 @@ const LEVEL_2_SETTINGS: [&str; 4] = [
     "min-hot-byte-rate",
 ];
 
-/// Stores have levels of their own, which they register under this label. Releases 0.1.0 and 0.2.0 have level 0.
+/// Stores have levels of their own, which they register under this label. Releases 0.1.0 and 0.2.0 have level 0, and
+/// release 0.3.0 has level 1. Later releases register the highest cluster level that they support.
 pub(crate) const STORE_LEVEL_LABEL: &str = "store-level";
 /// From this level on, a store that lacks the files of an ingestion catches up by Raft snapshot.
 pub const STORE_LEVEL_REBUILD: u32 = 1;
@@ -45,7 +51,7 @@ pub const VERSION_LABEL: &str = "ferrite-version";
 pub fn store_level_label() -> StoreLabel {
     StoreLabel {
         key: STORE_LEVEL_LABEL.to_owned(),
-        value: STORE_LEVEL_REBUILD.to_string(),
+        value: ClusterLevel::NEWEST.to_string(),
     }
 }
 
@@ -53,6 +59,21 @@ pub fn store_level_label() -> StoreLabel {
 pub fn store_level(store: &Store) -> u32 {
     let label = store.labels.iter().find(|label| label.key == STORE_LEVEL_LABEL);
     label.and_then(|label| label.value.parse().ok()).unwrap_or(0)
+}
+
+/// Returns true if `store` takes part in the cluster level: it runs Ferrite, and has not been removed.
+pub fn has_cluster_level(store: &Store) -> bool {
+    store.state() != StoreState::Tombstone && store.labels.iter().any(|label| label.key == API_LABEL)
+}
+
+/// Returns true if `store` has registered with a release that does not support `level`.
+pub(crate) fn is_older_than(store: &Store, level: ClusterLevel) -> bool {
+    has_cluster_level(store) && ClusterLevel::from(store_level(store)) < level
+}
+
+/// Explains why `node` is rejected by a cluster at `level`.
+pub(crate) fn too_old(node: &str, level: ClusterLevel) -> String {
+    format!("{node} runs a release that does not support cluster level {level}; start it with the release of the other nodes")
 }
 
 /// Fails if a store would ignore the closing of a region. That includes stores without replicas, which may get one meanwhile.
@@ -108,7 +129,8 @@ pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
         | Command::Schedule(_)
         | Command::Etcd(_)
         | Command::CreateKeyspace(_)
-        | Command::RaiseFeatureLevel(_) => {}
+        | Command::RaiseFeatureLevel(_)
+        | Command::RaiseClusterLevel(_) => {}
     }
     Some(command)
 }

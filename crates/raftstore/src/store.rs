@@ -19,7 +19,7 @@ use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
 use crate::apply::Applier;
 use crate::config::Config;
-pub use crate::data::records::{FORMAT, read_ident, write_ident, write_regions};
+pub use crate::data::records::{raise_level, read_ident, read_level, write_ident, write_regions};
 use crate::data::records::{read, read_region_states};
 use crate::log::{INITIAL, LogPosition, RaftLog, initial_log};
 use crate::peer::log_cache::LogCache;

@@ -88,6 +88,7 @@ pub fn open_alone(dir: &Path, url: String) -> Pd {
         cluster_id_if_new: CLUSTER,
         max_peer_count_if_new: 3,
         settings_if_new: None,
+        level_if_new: base::ClusterLevel::NEWEST,
         merge_after: std::time::Duration::ZERO,
     };
     let mut log = FileLog::open(dir, id).expect("the test PD works");

@@ -44,6 +44,7 @@ pub fn found(
     let facts = disk.facts()?;
     let seen = recovery::Seen {
         cluster: disk.cluster,
+        level: raftstore::store::read_level(&*disk.engine)?,
         id: facts.iter().flat_map(ids).max().unwrap_or_default(),
         ts: newest(&*disk.engine)?,
         keyspace: last_keyspace(&*disk.engine)?,

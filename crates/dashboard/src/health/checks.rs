@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use base::ClusterLevel;
+
 use super::Condition::{self, *};
 use super::Finding;
 use super::readiness::is_crash_loop;
@@ -27,6 +29,7 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
         check_regions,
         check_gc,
         check_processes,
+        check_level,
         check_clocks,
         check_certificates,
         check_encryption,
@@ -160,6 +163,15 @@ fn check_processes(cluster: &Cluster, found: &mut Vec<Finding>) {
     }
     if versions.len() > 1 {
         found.push(Finding::with_detail(MixedVersions, Vec::from_iter(versions).join(", ")));
+    }
+}
+
+fn check_level(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let (level, newest) = (cluster.topology.cluster_level, ClusterLevel::NEWEST);
+    // A topology without stores has no level.
+    if level < newest && !cluster.topology.stores.is_empty() {
+        let detail = format!("the cluster has level {level}, and this release supports level {newest}");
+        found.push(Finding::with_detail(UpgradeUnfinished, detail));
     }
 }
 

@@ -68,7 +68,7 @@ conditions! {
         "Create a new CA, and issue new certificates with it.";
 
     PdOutdated: "pd_outdated", Warning, Cluster, "PD runs a release that does not report the cluster's health",
-        "Finish the upgrade.";
+        "Upgrade the PD members.";
     PdMemberDown: "pd_member_down", Warning, Cluster, "PD member down",
         "Start or replace it.";
     StoreDown: "store_down", Warning, Cluster, "Store down",
@@ -111,7 +111,9 @@ conditions! {
     StoreDraining: "store_draining", Notice, Cluster, "Draining",
         "Stop it once `ferrite ctl store` shows it as removed.";
     MixedVersions: "mixed_versions", Notice, Cluster, "Nodes run different versions",
-        "Finish the upgrade.";
+        "Upgrade the remaining nodes. See `ferrite ctl store`.";
+    UpgradeUnfinished: "upgrade_unfinished", Notice, Cluster, "The upgrade is unfinished",
+        "Run `ferrite ctl upgrade finish` to enable the new features. Nodes cannot return to the previous release after that.";
     SingleStore: "single_store", Notice, Cluster, "The data is on a single store",
         "Add two more to tolerate a failure.";
     JobRunning: "job_running", Notice, Cluster, "A job is running",

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use base::ClusterLevel;
+
 use super::condition::Scope;
 use super::readiness::is_crash_loop;
 use super::*;
@@ -19,6 +21,7 @@ pub fn healthy(stores: u64) -> Cluster {
         time_ms: 1_000_000,
         ..Cluster::default()
     };
+    cluster.topology.cluster_level = ClusterLevel::NEWEST;
     cluster.members.push(Member {
         name: "pd".into(),
         address: "db-0".into(),
@@ -119,6 +122,7 @@ fn health_with(condition: Condition) -> Health {
         CorruptionRepaired => report(c).gauges.corrupt_blocks = 1,
         StoreDraining => c.topology.stores[0].is_being_removed = true,
         MixedVersions => report(c).version = "0.1.0 (commit)".into(),
+        UpgradeUnfinished => c.topology.cluster_level = ClusterLevel::V0_3,
         SingleStore => c.topology.stores.truncate(1),
         JobRunning => add_job(c, "running", "restore"),
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use base::{ClusterId, MonoTime};
+use base::{ClusterId, ClusterLevel, MonoTime};
 use net::listen::{self, Listener, Served};
 use net::security::Security;
 use pd::log::file::FileLog;
@@ -125,6 +125,7 @@ impl PdNode {
             cluster_id_if_new: random_id(),
             max_peer_count_if_new: config.pd.replicas as u32,
             settings_if_new: config.pd.initial_settings()?,
+            level_if_new: level_if_new(log.stored(), &me, dialer).await?,
             merge_after: config.pd.merge_after.0,
         };
         let links = Links::new(group, dialer.url(&peer_address), dialer.clone());
@@ -295,6 +296,14 @@ async fn initial_log(config: &Config, cluster: Option<ClusterId>, me: &Member, d
         data_dir: config.server.data_dir.clone(),
         cluster: cluster.unwrap_or_default(),
     })
+}
+
+/// Returns the level of the cluster that this member may yet have to initialize.
+async fn level_if_new(stored: &Stored, me: &Member, dialer: &Dialer) -> anyhow::Result<ClusterLevel> {
+    if stored.is_empty() || pd::recovery::state(stored)?.cluster.is_some() {
+        return Ok(ClusterLevel::default());
+    }
+    Ok(bootstrap::founding_level(&stored.identity.founders, me, dialer).await)
 }
 
 async fn write(mut log: FileLog, stored: Stored) -> anyhow::Result<FileLog> {

@@ -8,6 +8,7 @@ mod connection;
 mod disk;
 mod duplicate;
 mod feeds;
+mod level;
 mod prepared;
 mod registration;
 mod replication;
@@ -40,6 +41,7 @@ use self::backups::Backups;
 use self::connection::PdConnection;
 pub use self::connection::PdLocation;
 use self::disk::Disk;
+use self::level::LevelFollower;
 pub use self::prepared::PreparedStore;
 pub(super) use self::prepared::stored_cluster;
 use self::registration::Registration;
@@ -74,6 +76,7 @@ struct Base<'a> {
     disk: Disk,
     pd: PdConnection,
     registration: Registration,
+    level: LevelFollower,
 }
 
 impl StoreNode {
@@ -93,6 +96,7 @@ impl StoreNode {
 
         let disk = Disk::open(config, &prepared.dir, prepared.staged.take(), &status.encryption).await?;
         let registration = Registration::new(config, &prepared, &view, &disk, &*pd.link).await?;
+        let level = LevelFollower::start(pd.link.clone(), disk.engine.clone()).await?;
         let base = Base {
             config,
             security,
@@ -101,6 +105,7 @@ impl StoreNode {
             disk,
             pd,
             registration,
+            level,
         };
         let enforcer = base.load_grants().await?;
         let replication = Replication::start(&base).await?;

@@ -1,8 +1,5 @@
 //! Data directories that the releases wrote open with every value intact.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
-
 use base::Ts;
 use bytes::Bytes;
 use client::{Keyspace, ScanOptions, Ttl, TxnOptions, WatchError, WatchOptions};
@@ -15,7 +12,7 @@ const CENTURY: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// The V1 server was killed once it had acknowledged this many writes of a continuous stream.
 const ACKNOWLEDGED: usize = 50;
 
-fn api(version: &str) -> Api {
+pub fn api(version: &str) -> Api {
     match version {
         "v2" => Api::V2(Keyspace::Name("shop".into())),
         _ => Api::V1,
@@ -38,22 +35,12 @@ fn expected(kind: &str) -> Vec<(Bytes, Bytes)> {
     latest.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
 }
 
-fn tar(flags: &str, release: &str, version: &str, dir: &Path) {
-    let mut tar = Command::new("tar");
-    tar.arg(flags)
-        .arg(fixture(&format!("{release}/{version}.tar.gz")))
-        .arg("-C")
-        .arg(dir)
-        .arg(".");
-    assert!(tar.status().unwrap().success());
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "rewrites the fixtures with the released binary"]
 async fn write_fixtures() {
     let release = std::env::var("FERRITE_RELEASE").expect("FERRITE_RELEASE is the version of FERRITE_RELEASED, such as 0.2.0");
     for version in ["v1", "v1ttl", "v2"] {
-        let mut cluster = released_cluster(1, version);
+        let mut cluster = released_cluster(&[Part::Both], version, "small.toml");
         if version == "v2" {
             ctl(&released(), &cluster, &["keyspace", "create", "shop"], "");
         }
@@ -98,16 +85,13 @@ async fn kill_during_writes(cluster: &mut Cluster, raw: RawClient, txn: TxnClien
 }
 
 async fn check_fixtures(version: &str) {
-    for release in ["0.1.0", "0.2.0"] {
+    for release in RELEASES {
         check_fixture(release, version).await;
     }
 }
 
 async fn check_fixture(release: &str, version: &str) {
-    let config = fixture("small.toml");
-    let args = ["--api-version", version, "--config", config.to_str().unwrap()];
-    let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &args);
-    std::fs::create_dir(cluster.nodes[0].data_dir()).unwrap();
+    let mut cluster = stopped_cluster(&[Part::Both], version, "small.toml");
     tar("-xzf", release, version, cluster.nodes[0].data_dir());
     // The second start reads what the migration wrote.
     for _start in 0..2 {
@@ -137,15 +121,16 @@ async fn check_fixture(release: &str, version: &str) {
             let ttl = raw.ttl("key-001").await.unwrap();
             assert!(matches!(ttl, Some(Ttl::Left(left)) if left > CENTURY / 2), "{ttl:?}");
         }
-        if version != "v1ttl" {
+        if version != "v1ttl" && release != "0.3.0" {
             check_watches(&txn).await;
         }
         assert_eq!(cluster.nodes[0].regions(), 2);
+        assert_eq!(level(&cluster), 3);
         cluster.nodes[0].kill();
     }
 }
 
-/// The releases record no range deletions, so a watch can start only after the upgrade.
+/// The releases before 0.3.0 record no range deletions, so a watch can start only after the upgrade.
 async fn check_watches(client: &TxnClient) {
     let first_batch = async |after| {
         let options = WatchOptions {
@@ -180,19 +165,6 @@ async fn v2_data_opens() {
     check_fixtures("v2").await;
 }
 
-/// The contents of all files below `dir`.
-fn read_all(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let read = |path: PathBuf| {
-        if path.is_dir() {
-            read_all(&path)
-        } else {
-            [(path.clone(), std::fs::read(path).unwrap())].into()
-        }
-    };
-    paths.flat_map(read).collect()
-}
-
 #[test]
 fn an_upgrade_without_disk_space_changes_nothing() {
     let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &[]);
@@ -219,7 +191,6 @@ fn an_upgrade_without_disk_space_changes_nothing() {
 fn an_upgrade_that_was_killed_between_its_renames_starts_again() {
     let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &[]);
     let dir = cluster.nodes[0].data_dir().to_owned();
-    std::fs::create_dir(&dir).unwrap();
     tar("-xzf", "0.1.0", "v1", &dir);
     std::fs::rename(dir.join("store/engine"), dir.join("store/engine.replaced")).unwrap();
     std::fs::create_dir(dir.join("store/engine.upgrading")).unwrap();

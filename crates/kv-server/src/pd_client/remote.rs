@@ -244,6 +244,10 @@ async fn call(channel: Channel, header: RequestHeader, request: Request) -> Resu
             let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
             check(response.header).map(|()| Reply::Bootstrapped(response.bootstrapped))
         }
+        Request::ClusterLevel => {
+            let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
+            check(response.header).map(|()| Reply::ClusterLevel(response.ferrite_cluster_level.into()))
+        }
         Request::Bootstrap { store, regions } => {
             let mut regions = regions.into_iter();
             let (store, region) = (Some(store), regions.next());

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::ClusterId;
+use base::{ClusterId, ClusterLevel, MonoTime};
 use net::addr::NamedAddr;
 use pd::log::Stored;
 use pd::{Handle, MemberId};
@@ -90,6 +90,22 @@ pub async fn initial_log(mode: &Bootstrap, me: &Member, cluster: Option<ClusterI
         tokio::time::sleep(PAUSE).await;
     }
     unreachable!("the loop never ends")
+}
+
+/// Returns the level of the cluster that `founders` are creating: the highest that all of them support. A founder that does not
+/// respond may run release 0.3.0, so the cluster then starts at that level.
+pub async fn founding_level(founders: &[Member], me: &Member, dialer: &Dialer) -> ClusterLevel {
+    let others = founders.iter().filter(|founder| founder.id != me.id);
+    let urls: Vec<String> = others.filter_map(|founder| founder.peer_urls.first().cloned()).collect();
+    let deadline = MonoTime::now() + REQUEST_TIMEOUT;
+    loop {
+        let responses = hello(&urls, me, dialer).await;
+        if responses.iter().all(|(_, response)| response.is_some()) || MonoTime::now() >= deadline {
+            let supported = |(_, response): (_, Option<HelloAnswer>)| response.unwrap_or_default().supported_level.into();
+            return responses.into_iter().map(supported).fold(ClusterLevel::NEWEST, Ord::min);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
 }
 
 /// Returns true if every member has responded, and none can be in a group of `cluster`.
@@ -195,6 +211,7 @@ async fn register_at(client: &mut PdPeersClient<Channel>, url: &str, group: u64,
     let mut request = tonic::Request::new(EnlistRequest {
         group,
         member: Some(me.clone()),
+        supported_level: ClusterLevel::NEWEST.into(),
     });
     request.metadata_mut().insert(FORWARD_HOST_HEADER, url.parse().ok()?);
     match tokio::time::timeout(REQUEST_TIMEOUT, client.enlist(request)).await {

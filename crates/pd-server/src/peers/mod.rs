@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use base::{ClusterId, RegionId, StoreId};
+use base::{ClusterId, ClusterLevel, RegionId, StoreId};
 use futures::StreamExt;
 use net::tenants::Caller;
 use parking_lot::Mutex;
@@ -121,15 +121,21 @@ impl PdPeers for Peers {
             founders,
             cluster_id: self.store_cluster.filter(|_| group == 0).unwrap_or(self.handle.cluster()).0,
             moving: self.moving,
+            supported_level: ClusterLevel::NEWEST.into(),
         }))
     }
 
     async fn enlist(&self, call: Call<EnlistRequest>) -> Result<Response<Done>, Status> {
-        let EnlistRequest { group, member } = call.into_inner();
+        let EnlistRequest {
+            group,
+            member,
+            supported_level,
+        } = call.into_inner();
         if group != self.identity.lock().group {
             return Err(Status::failed_precondition("this member belongs to another PD group"));
         }
-        self.done(Request::RegisterMember(member.unwrap_or_default())).await
+        self.done(Request::RegisterMember(member.unwrap_or_default(), supported_level.into()))
+            .await
     }
 
     async fn remove_member(&self, call: Call<RemoveMemberRequest>) -> Result<Response<Done>, Status> {

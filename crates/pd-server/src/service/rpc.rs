@@ -101,7 +101,9 @@ impl Pd for PdService {
 
     async fn is_bootstrapped(&self, call: Call<IsBootstrappedRequest>) -> Outcome<IsBootstrappedResponse> {
         let IsBootstrappedRequest { header } = call.into_inner();
-        let to_response = fill!(Reply::Bootstrapped(bootstrapped) => IsBootstrappedResponse { bootstrapped, header: None });
+        let to_response = fill!(Reply::Bootstrapped(bootstrapped) => {
+            IsBootstrappedResponse { bootstrapped, ferrite_cluster_level: self.handle.status().cluster_level.into(), header: None }
+        });
         self.answer(header, Request::IsBootstrapped, to_response).await
     }
 

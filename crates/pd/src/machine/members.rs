@@ -10,12 +10,13 @@ const MEMBERS_MAX: usize = 7;
 impl<T> Machine<T> {
     /// A new member starts as a learner. A member that lost its data has a new id but its old name or address, so its old record
     /// is removed first. The member repeats the request until it is listed.
-    pub(super) fn plan_registration(&self, member: record::Member) -> Result<Step, Error> {
+    pub(super) fn plan_registration(&self, member: record::Member, supported: ClusterLevel) -> Result<Step, Error> {
         let id = MemberId(member.id);
         if id.0 == 0 || member.name.is_empty() || member.client_urls.is_empty() || member.peer_urls.is_empty() {
             let reason = "a PD member requires an id, a name and addresses".to_owned();
             return Err(Error::Invalid { reason });
         }
+        self.check_member_level(&member.name, supported)?;
         let members = &self.state.members;
         if let Some(known) = members.get(&id) {
             let is_learner = known.is_learner;

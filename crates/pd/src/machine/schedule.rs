@@ -45,6 +45,7 @@ pub(super) fn affects_scheduling(command: &Command) -> bool {
         | Command::Etcd(_)
         | Command::CreateKeyspace(_)
         | Command::RaiseFeatureLevel(_)
+        | Command::RaiseClusterLevel(_)
         | Command::SetExternalTs(_)
         | Command::Tenants(_)
         | Command::ChangeMember(_) => false,

@@ -14,6 +14,7 @@ mod etcd;
 mod gc;
 mod keyspaces;
 mod labels;
+mod level;
 mod overload;
 mod placement;
 mod settings;

@@ -37,7 +37,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{ClusterLevel, MonoTime};
 use prost::Message as _;
 use proto::ferrite_pd::change_member::Kind;
 use proto::ferrite_pd::command::Kind as Command;
@@ -665,7 +665,7 @@ fn tombstone(from: MemberId, to: u64) -> GroupMessage {
     };
     GroupMessage {
         raft: Some(raft),
-        feature_level: FEATURE_LEVEL,
+        feature_level: ClusterLevel::NEWEST.into(),
         ..GroupMessage::default()
     }
 }

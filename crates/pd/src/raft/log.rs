@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 
+use base::ClusterLevel;
 use prost::Message;
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::command::Kind as Command;
@@ -158,6 +159,9 @@ pub(crate) fn command_of(entry: &Entry) -> Result<Option<Command>, Error> {
         return Ok(None);
     }
     let command = record::Command::decode(encoded).ok().and_then(|command| command.kind);
+    let is_newer =
+        |command: &Command| matches!(command, Command::RaiseClusterLevel(level) if *level > ClusterLevel::NEWEST.into());
+    let command = command.filter(|command| !is_newer(command));
     command.map(Some).ok_or(Error::UnknownCommand { index: entry.index })
 }
 
@@ -191,6 +195,8 @@ pub enum Error {
     Corrupt { path: String, at: u64, what: &'static str },
     #[error("{path} has format {found}, this version reads up to {wanted}")]
     Format { path: String, found: u32, wanted: u32 },
+    #[error("{path} has cluster level {level}, which this version does not support: start a newer version")]
+    Level { path: String, level: ClusterLevel },
     /// The checksums are valid, but the file needs another key or was modified.
     #[error("cannot open {path}")]
     Key { path: String, source: crypto::Error },

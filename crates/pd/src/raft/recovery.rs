@@ -1,6 +1,6 @@
 //! Restarts PD from one member: after most members are lost, after all are lost, and after the cluster moved to new addresses.
 
-use base::{ClusterId, Ts, WallTime};
+use base::{ClusterId, ClusterLevel, Ts, WallTime};
 use proto::ferrite_pd as record;
 use proto::metapb::Region;
 use raftstore::log::LogPosition;
@@ -76,6 +76,7 @@ fn skipped_time(last_known_ms: u64, now: WallTime) -> record::TsoGap {
 #[derive(Clone, Debug)]
 pub struct Seen {
     pub cluster: ClusterId,
+    pub level: ClusterLevel,
     /// The regions that have a peer on the store.
     pub regions: Vec<Region>,
     /// The highest id, timestamp and keyspace id.
@@ -108,6 +109,12 @@ pub fn rebuild_from_store(member: MemberId, seen: Seen, max_peer_count: u32, now
         tso_gaps: vec![gap],
         max_peer_count,
         keyspace_id_next: keyspaces.id_next(),
+        // The lower feature levels rise by themselves, as far as the new members allow.
+        feature_level: if seen.level > ClusterLevel::V0_3 {
+            seen.level.into()
+        } else {
+            0
+        },
         ..record::State::default()
     };
     // The member registers its name and addresses once it leads.
@@ -233,6 +240,7 @@ mod tests {
         };
         let seen = |regions| Seen {
             cluster: ClusterId(7),
+            level: ClusterLevel::V0_4,
             regions,
             id: 500,
             ts: Ts::compose(9_000, 3),
@@ -247,6 +255,7 @@ mod tests {
             [10, 14]
         );
         assert!(state.is_bootstrapped() && state.cluster == ClusterId(7));
+        assert_eq!(state.cluster_level(), ClusterLevel::V0_4);
         assert!(state.keyspaces.id_next() > 70_000);
         assert!(state.id_next > 500 && state.tso_bound_ms >= 9_000 + TIME_SKIPPED_MS);
     }

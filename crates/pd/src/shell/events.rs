@@ -46,6 +46,9 @@ pub(super) fn on_status(old: &Status, new: &Status, term: u64) {
     if *members != membership(old) && !old.members.is_empty() && count("membership") {
         info!(?voters, ?learners, "PD membership changed");
     }
+    if new.cluster_level > old.cluster_level && old.cluster.is_some() {
+        info!(level = %new.cluster_level, "the cluster level was raised");
+    }
 }
 
 pub(super) fn on_transfer(status: &Status, to: MemberId) {

@@ -1,6 +1,6 @@
 //! Reads and writes the store's own records in the engine: its identity, and the states of its regions.
 
-use base::{ClusterId, RegionId, StoreId};
+use base::{ClusterId, ClusterLevel, RegionId, StoreId};
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
 use proto::ferrite_raft::{ApplyState, RaftState, RegionState, StoreIdent, region_state};
@@ -9,7 +9,7 @@ use proto::metapb::Region;
 use crate::log::{INITIAL, RaftLog, RaftWrite};
 use crate::{Error, Result, region};
 
-/// Version of the data directory's layout. [`crate::data::legacy`] upgrades version 1.
+/// Version of the data directory's layout. [`crate::data::legacy`] upgrades version 1. Higher versions are cluster levels.
 pub const FORMAT: u32 = 2;
 
 pub(crate) fn read<M: Message + Default>(engine: &dyn Engine, key: &[u8], what: &'static str) -> Result<Option<M>> {
@@ -25,9 +25,9 @@ pub(crate) fn read<M: Message + Default>(engine: &dyn Engine, key: &[u8], what: 
 pub fn read_ident(engine: &dyn Engine) -> Result<Option<StoreIdent>> {
     let ident: Option<StoreIdent> = read(engine, keys::STORE_IDENT, "store identity")?;
     match ident {
-        Some(ident) if ident.format != FORMAT => Err(Error::Format {
+        Some(ident) if !(FORMAT..=ClusterLevel::NEWEST.into()).contains(&ident.format) => Err(Error::Format {
             found: ident.format,
-            wanted: FORMAT,
+            wanted: ClusterLevel::NEWEST.into(),
         }),
         ident => Ok(ident),
     }
@@ -40,6 +40,23 @@ pub fn write_ident(engine: &dyn Engine, cluster: ClusterId, store: StoreId) -> R
         store_id: store.0,
         format: FORMAT,
     };
+    put_ident(engine, ident)
+}
+
+/// Reads the highest cluster level that the store has recorded.
+pub fn read_level(engine: &dyn Engine) -> Result<ClusterLevel> {
+    Ok(read_ident(engine)?.unwrap_or_default().format.into())
+}
+
+/// Records a higher cluster level durably. It becomes the store's format, so a release that does not support it rejects the store.
+pub fn raise_level(engine: &dyn Engine, level: ClusterLevel) -> Result<()> {
+    let ident = read_ident(engine)?.expect("a store records its identity first");
+    assert!(level >= ident.format.into(), "level {level} is below format {}", ident.format);
+    let format = level.into();
+    put_ident(engine, StoreIdent { format, ..ident })
+}
+
+fn put_ident(engine: &dyn Engine, ident: StoreIdent) -> Result<()> {
     let mut batch = Batch::new();
     batch.put(Cf::Local, keys::STORE_IDENT, ident.encode_to_vec());
     engine

@@ -85,7 +85,7 @@ impl Members {
         out.wake.push((now + PAUSE, Timer::Fault(Fault::Register(slot_number))));
         if let Some(leader) = self.leader() {
             self.with(now, leader, out, |running, wall, out| {
-                running.ask_here(now, wall, Request::RegisterMember(me), out);
+                running.ask_here(now, wall, Request::RegisterMember(me, base::ClusterLevel::NEWEST), out);
             });
         }
     }

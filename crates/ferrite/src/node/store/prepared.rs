@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
-use base::{ClusterId, RegionId, StoreId};
+use base::{ClusterId, ClusterLevel, RegionId, StoreId};
 use engine::{Cf, Snapshot, keys};
 use kv_server::disk::migrate::{self, Staged};
 use prost::Message;
@@ -92,7 +92,7 @@ fn identity_in(local: &dyn Snapshot) -> anyhow::Result<Option<StoredIdentity>> {
         return Ok(None);
     };
     let ident = StoreIdent::decode(bytes).context("decode the store's identity")?;
-    let (found, wanted) = (ident.format, raftstore::store::FORMAT);
+    let (found, wanted) = (ident.format, u32::from(ClusterLevel::NEWEST));
     if found > wanted {
         return Err(raftstore::Error::Format { found, wanted }.into());
     }

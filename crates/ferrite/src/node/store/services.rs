@@ -52,6 +52,7 @@ pub(super) fn serve(
         .add_service(net::tenants::confirm_server(security.tenants.clone()))
         .into_axum_router()
         .merge(status.node_routes())
+        .merge(base.level.routes())
         .merge(base.disk.encrypted.register(&base.address, status))
         .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
         .fallback(listen::unknown_route);

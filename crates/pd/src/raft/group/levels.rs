@@ -16,7 +16,7 @@ impl Group {
         is_supported
     }
 
-    /// Notifies the machine, once per term, that all members are running and support this binary's level.
+    /// Notifies the machine, once per term, that all members are running and support [`FEATURE_LEVEL`].
     pub(super) fn maybe_report_upgrade(&mut self, fx: &mut Effects) {
         if !self.role.announced || self.role.reported_upgrade {
             return;

@@ -130,7 +130,7 @@ impl Group {
                 return;
             }
         };
-        if let Some(Command::RaiseFeatureLevel(level)) = command {
+        if let Some(Command::RaiseFeatureLevel(level) | Command::RaiseClusterLevel(level)) = command {
             self.feature_level = self.feature_level.max(level);
         }
         if entry.kind != 0 {
@@ -222,7 +222,7 @@ impl Group {
         to.push(GroupMessage {
             raft: Some(wire),
             state,
-            feature_level: FEATURE_LEVEL,
+            feature_level: ClusterLevel::NEWEST.into(),
         });
         if is_snapshot {
             // The `raft` crate waits for the result of every snapshot. This one is small, and a heartbeat response reveals its

@@ -20,8 +20,9 @@ struct Cluster {
     members: BTreeMap<u64, Member>,
     /// Members that can neither send nor receive.
     cut: BTreeSet<u64>,
-    /// Members whose messages carry no feature level, as in release 0.1.0.
+    /// Members whose messages carry `old_level`. That is zero by default, as in release 0.1.0.
     old: BTreeSet<u64>,
+    old_level: u32,
     now: MonoTime,
     wall: BTreeMap<u64, WallTime>,
     tokens: u64,
@@ -50,6 +51,7 @@ impl Cluster {
             members: BTreeMap::new(),
             cut: BTreeSet::new(),
             old: old.iter().copied().collect(),
+            old_level: 0,
             now: MonoTime(1_000_000_000_000),
             wall: BTreeMap::new(),
             tokens: 0,
@@ -81,6 +83,7 @@ impl Cluster {
             cluster_id_if_new: 70 + id.0,
             max_peer_count_if_new: 3,
             settings_if_new: None,
+            level_if_new: ClusterLevel::V0_3,
             merge_after: Duration::ZERO,
         };
         let state = State::from_record(disk.snapshot.state.clone());
@@ -135,7 +138,7 @@ impl Cluster {
             let raft = message.raft.as_ref().expect("every message has raft's part");
             let (from, to) = (raft.from.map_or(0, |peer| peer.id), raft.to.map_or(0, |peer| peer.id));
             if self.old.contains(&from) {
-                message.feature_level = 0;
+                message.feature_level = self.old_level;
             }
             if !self.cut.contains(&from) && !self.cut.contains(&to) && self.members.contains_key(&to) {
                 self.step(to, vec![Event::Message(Box::new(message))]);
@@ -304,7 +307,10 @@ fn members_join_are_promoted_and_are_removed() {
     for id in [2, 3] {
         cluster.start(Stored::joining(MemberId(id), group, founders.clone()));
         cluster.tick();
-        cluster.ask(1, Request::RegisterMember(record(id))).unwrap().unwrap();
+        cluster
+            .ask(1, Request::RegisterMember(record(id), ClusterLevel::NEWEST))
+            .unwrap()
+            .unwrap();
         for _ in 0..20 {
             cluster.tick();
         }
@@ -330,7 +336,7 @@ fn members_join_are_promoted_and_are_removed() {
         for _ in 0..60 {
             cluster.tick();
             let leader = cluster.must_lead();
-            let _not_yet = cluster.ask(leader, Request::RegisterMember(back.clone()));
+            let _not_yet = cluster.ask(leader, Request::RegisterMember(back.clone(), ClusterLevel::NEWEST));
         }
         assert_eq!(cluster.members_of(back.id), [(1, false), (2, false), (back.id, false)]);
     }
@@ -353,7 +359,10 @@ fn members_join_are_promoted_and_are_removed() {
 #[test]
 fn a_learner_that_never_responded_is_not_promoted() {
     let mut cluster = Cluster::found(&[1]);
-    cluster.ask(1, Request::RegisterMember(record(2))).unwrap().unwrap();
+    cluster
+        .ask(1, Request::RegisterMember(record(2), ClusterLevel::NEWEST))
+        .unwrap()
+        .unwrap();
     for _ in 0..40 {
         cluster.tick();
     }
@@ -441,7 +450,9 @@ fn a_running_member_is_not_replaced_by_its_namesake() {
         name: format!("pd-{other}"),
         ..record(9)
     };
-    let rejected = cluster.ask(leader, Request::RegisterMember(same_name)).unwrap();
+    let rejected = cluster
+        .ask(leader, Request::RegisterMember(same_name, ClusterLevel::NEWEST))
+        .unwrap();
     assert_eq!(
         rejected,
         Err(Error::MembershipRejected {
@@ -639,4 +650,27 @@ fn the_feature_level_rises_only_after_the_last_member_is_upgraded() {
         None,
         "a downgraded member neither votes nor wins an election"
     );
+}
+
+#[test]
+fn a_member_of_release_0_3_takes_part_until_the_cluster_level_is_raised() {
+    let mut cluster = Cluster::found(&[1, 2, 3]);
+    (cluster.old, cluster.old_level) = ([1, 2, 3].into(), FEATURE_LEVEL);
+    let elect_again = |cluster: &mut Cluster| {
+        (1..=3).for_each(|id| cluster.restart(id));
+        (0..60).for_each(|_| cluster.tick());
+        cluster.leader()
+    };
+    assert!(elect_again(&mut cluster).is_some());
+
+    cluster.old.clear();
+    let leader = elect_again(&mut cluster).expect("all members run");
+    assert_eq!(cluster.members[&leader].machine.state().feature_level, FEATURE_LEVEL);
+    let (level, members) = (ClusterLevel::V0_4, [1, 2, 3].map(MemberId).into());
+    let raised = cluster.ask(leader, Request::RaiseClusterLevel { level, members });
+    assert_eq!(raised, Some(Ok(Reply::Done)));
+    assert!(elect_again(&mut cluster).is_some());
+
+    cluster.old = [2, 3].into();
+    assert_eq!(elect_again(&mut cluster), None);
 }

@@ -15,8 +15,8 @@
 //!
 //! Data of format 1 is converted to format 2 when it is opened.
 //!
-//! A file has format 3 if its payloads are sealed. After the data key has changed, the next write replaces both files, and then
-//! retires the old keys.
+//! A file has format 3, or a snapshot format 6, if its payloads are sealed. After the data key has changed, the next write
+//! replaces both files, and then retires the old keys.
 
 mod seal;
 
@@ -24,13 +24,14 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use base::ClusterLevel;
 use crypto::{Key, KeyId, Keyring, Purpose, Usage};
 use prost::Message;
 use proto::ferrite_pd::{self as record, LogWrite, MemberSnapshot};
 use raftstore::log::LogPosition;
 use raftstore::shell::Ballast;
 
-use self::seal::{Opener, SEALED_FORMAT};
+use self::seal::{Opener, SEALED_FORMAT, SEALED_LEVEL_FORMAT};
 pub use self::seal::{is_encrypted, key_usage};
 use super::frame::{self, Frames, LOG_MAGIC, SNAPSHOT_MAGIC, corrupt, io_error, write_new};
 use super::{Error, HardState, Identity, Snapshot, Stored, Write, old};
@@ -39,6 +40,8 @@ use crate::MemberId;
 const FORMAT: u32 = 2;
 /// Format 2, for a snapshot that holds a tenant policy. Older releases would ignore the policy, so they must reject the file.
 const POLICY_FORMAT: u32 = 4;
+/// Format 2, for a snapshot above the cluster level of release 0.3.0, which must reject the file. Later releases check the level.
+const LEVEL_FORMAT: u32 = 5;
 /// Enough for several hours of timestamp bounds, which reads depend on.
 const BALLAST_BYTES: u64 = 1 << 20;
 
@@ -242,7 +245,10 @@ fn write_whole(dir: &Path, stored: &Stored, key: &Key) -> Result<(), Error> {
         conf_state: Some(stored.snapshot.conf_state.clone()),
         state: Some(stored.snapshot.state.clone()),
     };
+    let has_level = ClusterLevel::from(stored.snapshot.state.feature_level) > ClusterLevel::V0_3;
     let format = match seal::format(key) {
+        FORMAT if has_level => LEVEL_FORMAT,
+        SEALED_FORMAT if has_level => SEALED_LEVEL_FORMAT,
         FORMAT if stored.snapshot.state.tenants.is_some() => POLICY_FORMAT,
         format => format,
     };
@@ -326,6 +332,12 @@ fn read_snapshot(opener: &Opener<'_>, bytes: &[u8]) -> Result<Stored, Error> {
     let (index, payload) = frame::read_frame(&bytes[at..]).map_err(|what| corrupt(path, at, what))?;
     let (_, payload) = opener.open(index, payload)?;
     let read = MemberSnapshot::decode(&payload[..]).map_err(|_| corrupt(path, at, "the snapshot cannot be decoded"))?;
+    let state = read.state.unwrap_or_default();
+    let level = ClusterLevel::from(state.feature_level);
+    if level > ClusterLevel::NEWEST {
+        let path = path.display().to_string();
+        return Err(Error::Level { path, level });
+    }
     let position = LogPosition { index, term: read.term };
     Ok(Stored {
         identity: Identity {
@@ -336,7 +348,7 @@ fn read_snapshot(opener: &Opener<'_>, bytes: &[u8]) -> Result<Stored, Error> {
         snapshot: Snapshot {
             position,
             conf_state: read.conf_state.unwrap_or_default(),
-            state: read.state.unwrap_or_default(),
+            state,
         },
         hard_state: HardState {
             term: position.term,
@@ -424,7 +436,7 @@ fn read_file(path: &Path) -> Result<Option<Vec<u8>>, Error> {
 fn format(path: &Path, bytes: Option<&[u8]>, magic: &[u8; 8]) -> Result<Option<u32>, Error> {
     let Some(bytes) = bytes else { return Ok(None) };
     let wanted = if magic == SNAPSHOT_MAGIC {
-        POLICY_FORMAT
+        SEALED_LEVEL_FORMAT
     } else {
         SEALED_FORMAT
     };

@@ -12,6 +12,8 @@ use crate::raft::log::frame::{self, FRAME_HEAD_BYTES, HEAD_BYTES, LOG_MAGIC, SNA
 
 /// Format 2 with sealed payloads.
 pub const SEALED_FORMAT: u32 = 3;
+/// Format 5 with a sealed payload.
+pub const SEALED_LEVEL_FORMAT: u32 = 6;
 
 /// Opens the payloads of one file.
 pub struct Opener<'a> {
@@ -24,10 +26,10 @@ pub struct Opener<'a> {
 impl<'a> Opener<'a> {
     /// `format` is `None` if the file does not exist. Fails if it is plain and the keyring does not permit that.
     pub fn new(path: &'a Path, format: Option<u32>, purpose: Purpose, keyring: &'a Keyring) -> Result<Opener<'a>, Error> {
-        if format.is_some_and(|format| format != SEALED_FORMAT) {
+        if format.is_some_and(|format| !is_sealed(format)) {
             keyring.get(KeyId::PLAIN).map_err(key_error(path))?;
         }
-        let keyring = (format == Some(SEALED_FORMAT)).then_some(keyring);
+        let keyring = format.is_some_and(is_sealed).then_some(keyring);
         Ok(Opener { path, purpose, keyring })
     }
 
@@ -74,6 +76,10 @@ pub fn key_error(path: &Path) -> impl Fn(crypto::Error) -> Error {
     }
 }
 
+fn is_sealed(format: u32) -> bool {
+    matches!(format, SEALED_FORMAT | SEALED_LEVEL_FORMAT)
+}
+
 /// All frames of a file have the key of the first.
 fn key_and_size(path: &Path, magic: &[u8; 8]) -> Option<(KeyId, u64)> {
     const PAYLOAD_AT: usize = HEAD_BYTES + FRAME_HEAD_BYTES;
@@ -83,7 +89,7 @@ fn key_and_size(path: &Path, magic: &[u8; 8]) -> Option<(KeyId, u64)> {
         .read_to_end(&mut start)
         .ok()?;
     let key = match frame::format_of(path, &start, magic).ok()? {
-        SEALED_FORMAT => Header::split(start.get(PAYLOAD_AT..)?).ok()?.0.key,
+        format if is_sealed(format) => Header::split(start.get(PAYLOAD_AT..)?).ok()?.0.key,
         _ => KeyId::PLAIN,
     };
     Some((key, file.metadata().ok()?.len()))

@@ -238,6 +238,21 @@ fn a_snapshot_with_a_tenant_policy_has_a_format_that_older_releases_reject() {
     assert!(must_open(dir.path()).stored().snapshot.state.tenants.is_some());
 }
 
+#[test]
+fn a_newer_cluster_level_is_rejected_in_the_log_and_in_the_snapshot() {
+    let (dir, newer) = (tempfile::tempdir().unwrap(), u32::from(ClusterLevel::NEWEST) + 1);
+    let kind = Some(record::command::Kind::RaiseClusterLevel(newer));
+    let entry = proto::ferrite_raft::Entry {
+        data: record::Command { kind }.encode_to_vec().into(),
+        ..Default::default()
+    };
+    assert!(matches!(crate::log::command_of(&entry), Err(Error::UnknownCommand { .. })));
+    let mut write = snapshot(5, 2, true);
+    write.snapshot.as_mut().unwrap().state.feature_level = newer;
+    must_begin(dir.path()).write(&write).unwrap();
+    assert!(matches!(open_error(dir.path()), Error::Level { .. }));
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

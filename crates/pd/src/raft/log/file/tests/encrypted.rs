@@ -65,3 +65,16 @@ fn a_torn_write_corruption_and_forgery_differ() {
     let error = open(dir, true).unwrap_err();
     assert!(base::log::chain(&error).to_string().contains("authentication failed"));
 }
+
+#[test]
+fn a_snapshot_above_level_3_has_a_format_that_release_0_3_rejects() {
+    for (encrypts, level, format) in [(false, 2, 2), (true, 2, 3), (false, 4, 5), (true, 4, 6)] {
+        let temp = tempfile::tempdir().unwrap();
+        let (dir, mut stored) = (temp.path(), Stored::founding(ME, vec![founder()]));
+        stored.snapshot.state.feature_level = level;
+        open(dir, encrypts).unwrap().begin(stored.clone()).unwrap();
+        assert_eq!(fs::read(dir.join("snapshot")).unwrap()[8], format);
+        assert_eq!(key_usage(dir).is_only(KeyId::PLAIN), !encrypts);
+        assert_eq!(*open(dir, encrypts).unwrap().stored(), stored);
+    }
+}

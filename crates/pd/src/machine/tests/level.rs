@@ -1,0 +1,116 @@
+//! The cluster level, and its races with nodes of release 0.3.0.
+
+use proto::metapb::StoreLabel;
+
+use super::*;
+
+const OLD: ClusterLevel = ClusterLevel::V0_3;
+const NEW: ClusterLevel = ClusterLevel::V0_4;
+
+/// Registers a store as the release with this level does.
+fn put_store(id: u64, level: ClusterLevel) -> Request {
+    let number = if level == OLD { "1".to_owned() } else { level.to_string() };
+    let labels = [(proto::API_LABEL, "v1".to_owned()), (upgrade::STORE_LEVEL_LABEL, number)];
+    let labels = labels.map(|(key, value)| StoreLabel { key: key.into(), value });
+    Request::PutStore(Store {
+        labels: labels.into(),
+        ..store(id)
+    })
+}
+
+fn join(level: ClusterLevel) -> Request {
+    let urls = vec!["http://pd-2".to_owned()];
+    let member = record::Member {
+        id: 6,
+        name: "pd-2".to_owned(),
+        peer_urls: urls.clone(),
+        client_urls: urls,
+        is_learner: false,
+    };
+    Request::RegisterMember(member, level)
+}
+
+/// The caller has verified the first member.
+fn raise(level: ClusterLevel) -> Request {
+    let members = [options().member].into();
+    Request::RaiseClusterLevel { level, members }
+}
+
+fn must_reject(bench: &mut Bench, request: Request, reason: &str) {
+    let error = bench.ask(request).unwrap_err().to_string();
+    assert!(error.contains(reason), "{error}");
+}
+
+fn level(bench: &mut Bench) -> Reply {
+    bench.must_ask(Request::ClusterLevel)
+}
+
+#[test]
+fn only_a_new_cluster_starts_at_the_configured_level() {
+    let restart = |bench: &mut Bench| {
+        let options = Options {
+            level_if_new: NEW,
+            ..options()
+        };
+        bench.log.crash(0);
+        bench.machine = Machine::new(options, State::default(), 0);
+        bench.settle();
+    };
+    let mut bench = Bench::new();
+    restart(&mut bench);
+    assert_eq!(level(&mut bench), Reply::ClusterLevel(OLD));
+    bench.log = MemoryLog::new();
+    restart(&mut bench);
+    assert_eq!(level(&mut bench), Reply::ClusterLevel(NEW));
+}
+
+#[test]
+fn the_level_rises_once_every_store_is_upgraded_or_removed() {
+    let mut bench = Bench::bootstrapped();
+    for id in [1, 2] {
+        bench.must_ask(put_store(id, OLD));
+    }
+    must_reject(&mut bench, raise(NEW), "store 1 has not registered support");
+    bench.must_ask(put_store(1, NEW));
+    must_reject(&mut bench, raise(NEW), "store 2 has not registered support");
+    let kind = Some(record::schedule::Kind::LoseStore(2));
+    bench
+        .machine
+        .state
+        .apply(&Command::Schedule(record::Schedule { kind }))
+        .unwrap();
+    must_reject(&mut bench, raise(99.into()), "does not support cluster level 99");
+    assert_eq!(level(&mut bench), Reply::ClusterLevel(OLD));
+
+    for target in [NEW, NEW, OLD] {
+        assert_eq!(bench.must_ask(raise(target)), Reply::Done);
+    }
+    bench.snapshot();
+    bench.crash(0);
+    assert_eq!(level(&mut bench), Reply::ClusterLevel(NEW));
+    must_reject(&mut bench, put_store(3, OLD), "store 3 runs a release that does not support");
+    bench.must_ask(put_store(3, NEW));
+    bench.must_ask(join(NEW));
+}
+
+#[test]
+fn an_older_node_that_registers_first_prevents_the_raise() {
+    for (registration, reason) in [(put_store(1, OLD), "store 1"), (join(OLD), "pd-2 has just joined")] {
+        let mut bench = Bench::bootstrapped();
+        bench.send(registration);
+        assert_eq!(bench.ask(raise(NEW)), Err(Error::Busy));
+        must_reject(&mut bench, raise(NEW), reason);
+        assert_eq!(level(&mut bench), Reply::ClusterLevel(OLD));
+    }
+}
+
+#[test]
+fn an_older_node_that_registers_during_the_raise_is_rejected() {
+    for registration in [put_store(1, OLD), join(OLD)] {
+        let mut bench = Bench::bootstrapped();
+        let token = bench.send(raise(NEW));
+        assert!(bench.ask(registration.clone()).is_err());
+        assert_eq!(bench.take_reply(token), Some(Ok(Reply::Done)));
+        must_reject(&mut bench, registration, "does not support cluster level 4");
+    }
+}
