@@ -1,6 +1,6 @@
 //! `cluster`: chaos on real processes, real files and networks, real power cuts and full disks.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -126,7 +126,7 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
-    /// Upgrade a cluster from each release, 0.1.0 and 0.2.0, to this checkout.
+    /// Upgrade a cluster from each release to this checkout, and return it to release 0.3.0 before the upgrade is finished.
     ///
     /// Builds the releases from git once. If FERRITE_RELEASED is the path of a `ferrite` binary, upgrades only from that.
     Upgrade,
@@ -147,7 +147,9 @@ enum Chaos {
 }
 
 /// The releases and their commits.
-const RELEASES: [(&str, &str); 2] = [("0.1.0", "c9b6826"), ("0.2.0", "5c103c48")];
+const RELEASES: [(&str, &str); 3] = [("0.1.0", "c9b6826"), ("0.2.0", "5c103c48"), ("0.3.0", "616ad68f")];
+/// The release to which a node can return.
+const PREVIOUS: &str = "0.3.0";
 /// Tells the tests how much to load.
 const PRELOAD: &str = "FERRITE_CHAOS_PRELOAD_MIB";
 /// Data with which a store must serve again within 2 s.
@@ -244,34 +246,51 @@ pub fn run(args: &Args) -> Result<bool> {
 fn upgrade(args: &Args) -> Result<bool> {
     ensure!(!args.rocksdb, "the upgrade test does not support --rocksdb");
     let mut report = Report::new("cluster");
-    let mut upgrade_from = |stage: &str, binary: PathBuf| {
+    let binaries = match workspace::file_from_env("FERRITE_RELEASED")? {
+        Some(binary) => vec![("upgrade".to_owned(), binary)],
+        None => build_releases()?,
+    };
+    for (stage, binary) in binaries {
+        let version = Command::new(&binary).arg("--version").output();
+        let version = version.with_context(|| format!("run {}", binary.display()))?.stdout;
         let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", "compat"]);
         test.args(Profile::Dev.flags())
             .args(["--", "--include-ignored", "--nocapture", "upgrade::"]);
-        output::stage(&mut report, stage, test.env("FERRITE_RELEASED", binary));
-    };
-    match workspace::file_from_env("FERRITE_RELEASED")? {
-        Some(binary) => upgrade_from("upgrade", binary),
-        None => {
-            for (release, commit) in RELEASES {
-                upgrade_from(&format!("upgrade from {release}"), build_released(commit)?);
-            }
+        if String::from_utf8_lossy(&version).contains(PREVIOUS) {
+            test.args(["rollback::", "--skip", "a_release_rejects_an_encrypted_directory"]);
         }
+        output::stage(&mut report, &stage, test.env("FERRITE_RELEASED", binary));
     }
     Ok(report.finish())
 }
 
+/// Returns the stage name and the `ferrite` of each release. They are built once, and share their compiled dependencies.
+fn build_releases() -> Result<Vec<(String, PathBuf)>> {
+    let target = workspace::cache().join("released-target");
+    let build = |(release, commit): (&str, &str)| Ok((format!("upgrade from {release}"), build_released(commit, &target)?));
+    let binaries = RELEASES.into_iter().map(build).collect::<Result<_>>()?;
+    if target.exists() {
+        std::fs::remove_dir_all(&target)?;
+    }
+    Ok(binaries)
+}
+
 /// Builds the released `ferrite` in the cache, where this checkout's cargo configuration does not apply.
-fn build_released(commit: &str) -> Result<PathBuf> {
+fn build_released(commit: &str, target: &Path) -> Result<PathBuf> {
     let dir = tools::cached(&format!("ferrite-released-{commit}"), commit, |dir| {
         let source = workspace::empty_dir(dir.join("source"))?;
         let archive = source.join("source.tar");
         workspace::git(&["archive", "--output", &archive.to_string_lossy(), commit])
             .context("export the release; fetch the full git history or set FERRITE_RELEASED")?;
-        stage::must(Command::new("tar").arg("-xf").arg(archive).current_dir(&source))?;
+        // With the commit's modification times, cargo would take the crates of the previous release for current.
+        stage::must(Command::new("tar").arg("-xmf").arg(archive).current_dir(&source))?;
         let mut build = workspace::cargo(&["build", "--locked", "--package", "ferrite-server"]);
-        stage::must(build.current_dir(&source).env("CARGO_TARGET_DIR", source.join("target")))?;
-        std::fs::copy(source.join("target/debug/ferrite"), dir.join("ferrite"))?;
+        // The releases optimize every dependency, which takes most of their build time.
+        for setting in ["opt-level=0", "debug=false", "incremental=false", "package.\"*\".opt-level=0"] {
+            build.args(["--config", &format!("profile.dev.{setting}")]);
+        }
+        stage::must(build.current_dir(&source).env("CARGO_TARGET_DIR", target))?;
+        std::fs::copy(target.join("debug/ferrite"), dir.join("ferrite"))?;
         Ok(std::fs::remove_dir_all(source)?)
     })?;
     Ok(dir.join("ferrite"))
