@@ -15,6 +15,7 @@ from kubelet import Kubelet
 
 HERE = pathlib.Path(__file__).resolve().parent
 CHART = HERE.parents[1] / "packaging/helm/ferrite"
+OLD_DATA = HERE.parents[1] / "crates/ferrite/tests/compat/0.3.0/v1.tar.gz"
 MONITORING = "/apis/monitoring.coreos.com/v1/namespaces/default"
 LOG_LINES = 15
 
@@ -38,6 +39,7 @@ class ChartTest(unittest.TestCase):
             ("allowInsecure=true,pdMembers=2", "use 1, 3 or 5"),
             ("allowInsecure=true,resources.limits.memory=4", "use a unit"),
             ("allowInsecure=true,backup.schedule=@daily", "requires backup.url"),
+            ("allowInsecure=true,finishUpgrade=true,finishUpgradeSeconds=0", "use a positive number"),
             ("tls.secretName=a,monitoring.enabled=true", "requires monitoring.secretName"),
         ]:
             with self.subTest(values), self.assertRaisesRegex(AssertionError, message):
@@ -48,6 +50,23 @@ class ChartTest(unittest.TestCase):
             run("helm", "install", "one", CHART, "--wait", "--set", "allowInsecure=true,replicas=1,pdMembers=1")
             self.assertEqual(self.kubelet.pods["one-ferrite-0"].exec("ferrite", "ctl", "put", "a", "1").returncode, 0)
             run("helm", "uninstall", "one", "--wait")
+
+    def test_finish_upgrade(self) -> None:
+        data = self.kubelet.claim("default", "data-old-ferrite-0") / "data"
+        data.mkdir()
+        run("tar", "-xzf", OLD_DATA, "--no-same-owner", "-C", data)
+        upgrade = ["helm", "upgrade", "old", CHART, "--wait", f"--timeout={TIMEOUT}s"]
+        upgrade += ["--set", "allowInsecure=true,replicas=1,pdMembers=1"]
+        with self.step("start on the data of release 0.3.0"):
+            run(*upgrade, "--install")
+            run(*upgrade)
+            pod = self.kubelet.pods["old-ferrite-0"]
+            self.assertEqual(pod.exec("ferrite", "ctl", "upgrade").returncode, 1)
+        with self.step("finish the upgrade"):
+            run(*upgrade, "--set", "finishUpgrade=true")
+            self.assertIs(self.kubelet.pods[pod.name], pod)
+            self.assertEqual(pod.exec("ferrite", "ctl", "upgrade").returncode, 0)
+            run("helm", "uninstall", "old", "--wait")
 
     def test_life_cycle(self):
         for task in [

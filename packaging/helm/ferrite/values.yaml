@@ -55,6 +55,11 @@ placement:
 # How long a pod that must stop waits for the other replicas to catch up.
 safeToStopSeconds: 300
 
+# Run `ferrite ctl upgrade finish` after each `helm upgrade`. No pod can return to an earlier release afterwards.
+finishUpgrade: false
+# How long that job waits until all pods run the new image. `helm upgrade` fails after that.
+finishUpgradeSeconds: 240
+
 podAnnotations: {}
 # For a cloud identity, for example.
 serviceAccountAnnotations: {}

@@ -6,6 +6,9 @@
 {{- if not (has $members (list 1 3 5)) }}
 {{- fail (printf "pdMembers is %v; use 1, 3 or 5" .Values.pdMembers) }}
 {{- end }}
+{{- if and .Values.finishUpgrade (lt (int .Values.finishUpgradeSeconds) 1) }}
+{{- fail (printf "finishUpgradeSeconds is %v; use a positive number of seconds" .Values.finishUpgradeSeconds) }}
+{{- end }}
 {{- $least := max $members (include "ferrite.replicasPerRegion" .) }}
 {{- if lt (int64 .Values.replicas) $least }}
 {{- fail (printf "replicas is %v; the PD members and the replicas of a region need at least %d pods" .Values.replicas $least) }}
