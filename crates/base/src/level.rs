@@ -1,7 +1,7 @@
 //! The cluster level, behind which every new format and message waits (RFC 19).
 //!
-//! A binary reads the formats of all levels that it supports, but writes and sends only those of the cluster's level. Any node can
-//! therefore return to the previous release until `ferrite ctl upgrade finish` raises the level. The level never falls.
+//! A binary reads the formats of all levels that it supports, but writes and sends only those of the cluster's level. Any node
+//! can therefore return to the previous release until `ferrite ctl upgrade finish` raises the level. The level never falls.
 //!
 //! ```
 //! use base::ClusterLevel;

@@ -11,8 +11,8 @@
 //! - Level 2 adds store weights, leader priorities, tombstones for unknown stores, and the settings for disk space, pending peers
 //!   and hot regions, and grants, quotas and the states of keyspaces.
 //!
-//! The higher levels are the [`ClusterLevel`]s, and only an operator raises them. They continue the same numbers, in the state, in
-//! Raft messages and in the stores' labels. The checks of the older releases therefore apply to them too.
+//! The higher levels are the [`ClusterLevel`]s, and only an operator raises them. They continue the same numbers, in the state,
+//! in Raft messages and in the stores' labels. The checks of the older releases therefore apply to them too.
 
 use base::ClusterLevel;
 use proto::API_LABEL;

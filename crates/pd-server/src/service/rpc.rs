@@ -102,7 +102,8 @@ impl Pd for PdService {
     async fn is_bootstrapped(&self, call: Call<IsBootstrappedRequest>) -> Outcome<IsBootstrappedResponse> {
         let IsBootstrappedRequest { header } = call.into_inner();
         let to_response = fill!(Reply::Bootstrapped(bootstrapped) => {
-            IsBootstrappedResponse { bootstrapped, ferrite_cluster_level: self.handle.status().cluster_level.into(), header: None }
+            let ferrite_cluster_level = self.handle.status().cluster_level.into();
+            IsBootstrappedResponse { bootstrapped, ferrite_cluster_level, header: None }
         });
         self.answer(header, Request::IsBootstrapped, to_response).await
     }

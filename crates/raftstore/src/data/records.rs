@@ -48,7 +48,7 @@ pub fn read_level(engine: &dyn Engine) -> Result<ClusterLevel> {
     Ok(read_ident(engine)?.unwrap_or_default().format.into())
 }
 
-/// Records a higher cluster level durably. It becomes the store's format, so a release that does not support it rejects the store.
+/// Records a higher cluster level durably. It becomes the store's format, so that older releases reject the store.
 pub fn raise_level(engine: &dyn Engine, level: ClusterLevel) -> Result<()> {
     let ident = read_ident(engine)?.expect("a store records its identity first");
     assert!(level >= ident.format.into(), "level {level} is below format {}", ident.format);

@@ -79,7 +79,7 @@ fn the_level_rises_once_every_store_is_upgraded_or_removed() {
         .state
         .apply(&Command::Schedule(record::Schedule { kind }))
         .unwrap();
-    must_reject(&mut bench, raise(99.into()), "does not support cluster level 99");
+    must_reject(&mut bench, raise(ClusterLevel::from(99)), "does not support cluster level 99");
     assert_eq!(level(&mut bench), Reply::ClusterLevel(OLD));
 
     for target in [NEW, NEW, OLD] {
