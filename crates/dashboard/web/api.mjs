@@ -69,7 +69,7 @@ export const request = async (path, query, signal) => {
   const response = await fetch(`dashboard/${path}?${new URLSearchParams(query)}`, { signal }).catch(() => {
     throw new Error('This node does not respond. Every other node serves the same dashboard.');
   });
-  if (response.status === 404) throw new Error('The PD members run a release that lacks this page. Finish the upgrade.');
+  if (response.status === 404) throw new Error('The PD members run a release that lacks this page. Upgrade them.');
   if (!response.ok) throw new Error((await response.text()) || `HTTP status ${response.status}`);
   return response;
 };
