@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import warnings
+from collections.abc import Awaitable, Callable
 
 from ferrite_client import AbortedError, ClosedError, ConfigurationError, ExistsError, RawClient, Scan, TxnClient
 
@@ -181,6 +182,37 @@ def unseen(endpoint: str) -> None:
     asyncio.run(run())
 
 
+def wrapped(endpoint: str) -> None:
+    """A rejection that ends up in a wrapper counts as seen only if the program retrieves it from there."""
+
+    async def nested(write: Awaitable[None]) -> None:
+        await asyncio.gather(write)
+
+    wrappers: list[Callable[[Awaitable[None]], Awaitable[object]]] = [
+        asyncio.gather,
+        asyncio.shield,
+        lambda write: asyncio.wait_for(write, 60),
+        nested,
+    ]
+
+    async def run() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+        txns = await TxnClient.connect(endpoint)
+        for at, wrap in enumerate(wrappers):
+            for is_retrieved in (False, True):
+                key = f"idiom/wrapped/{at}/{is_retrieved}".encode()
+                with contextlib.suppress(ExistsError):
+                    async with txns.begin() as txn:
+                        await txn.put(key, b"")
+                        wrapper = asyncio.ensure_future(wrap(txn.insert(key, b"again")))
+                        await asyncio.wait([wrapper])
+                        assert not is_retrieved or isinstance(wrapper.exception(), ExistsError)
+                assert (await txns.snapshot().get(key) is not None) == is_retrieved, key
+
+    asyncio.run(run())
+
+
+wrapped(sys.argv[1])
 unseen(sys.argv[1])
 inherited(sys.argv[1])
 forgotten(sys.argv[1])
