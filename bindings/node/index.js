@@ -4,6 +4,7 @@ const { op, Arguments } = require('./lib/wire')
 const { start, quick, now, Held } = require('./lib/calls')
 const { FerriteError } = require('./lib/errors')
 const { optionsOf, known, signalOf, text } = require('./lib/options')
+const { ReadPromise } = require('./lib/reads')
 const { Scan } = require('./lib/scan')
 const { write } = require('./lib/writes')
 
@@ -37,12 +38,14 @@ function endWatches(client) {
 
 /** The changes of a range, batch by batch. */
 class Watch extends Held {
-  #received = 0
+  /** The number of batches that were read, and the checkpoint after them. */
+  #reached
+  #last
   #signal
 
   constructor({ handle, checkpoint }, signal) {
     super(handle)
-    this.checkpoint = checkpoint
+    this.#reached = { received: 0, checkpoint }
     this.#signal = signal
   }
 
@@ -57,12 +60,30 @@ class Watch extends Held {
     return new Watch(await start(client.handle, op.watch, args, options.signal), options.signal)
   }
 
-  async next(...rest) {
-    const received = this.#received
+  get checkpoint() {
+    return this.#position().checkpoint
+  }
+
+  next(...rest) {
+    const before = this.#position()
+    // The library repeats a batch that was missed, so the earlier read must no longer count it.
+    if (this.#last?.promise.isMissed) this.#last.isReplaced = true
+    const read = { before, isReplaced: false }
+    read.promise = ReadPromise.resolve(this.#read(read, rest))
+    this.#reached = before
+    this.#last = read
+    return read.promise
+  }
+
+  #position() {
+    return this.#last?.promise.isMissed ? this.#last.before : this.#reached
+  }
+
+  async #read(read, rest) {
+    const { received } = read.before
     const batch = await start(this.handle, op.nextBatch, new Arguments().u64(received), signalOf(rest) ?? this.#signal)
     // A read that starts while another is pending gets the same batch, which must count once.
-    this.#received = Math.max(this.#received, received + 1)
-    this.checkpoint = batch.checkpoint
+    if (!read.isReplaced && this.#reached.received === received) this.#reached = { received: received + 1, checkpoint: batch.checkpoint }
     return batch
   }
 

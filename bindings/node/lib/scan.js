@@ -2,7 +2,9 @@
 
 const { op, Arguments, bytes } = require('./wire')
 const { quick, now, Held } = require('./calls')
+const { chain } = require('./combinators')
 const { known } = require('./options')
+const { ReadPromise } = require('./reads')
 
 const AsyncIteratorPrototype = Object.getPrototypeOf(Object.getPrototypeOf(async function* () {}.prototype))
 
@@ -27,6 +29,8 @@ class Scan {
   #at = 0
   /** The read in flight, which concurrent calls of `next` share. */
   #reading
+  /** The last call of `next`, if it had to wait. */
+  #last
   #isEnded = false
 
   constructor(source, rest) {
@@ -39,21 +43,34 @@ class Scan {
     this.#signal = options.signal
   }
 
-  async next() {
-    while (this.#at === this.#page.length && !this.#isEnded) {
-      await (this.#reading ??= this.#read().finally(() => (this.#reading = undefined)))
+  next() {
+    const last = this.#last
+    this.#last = undefined
+    if (last?.isMissed) {
+      const again = (result) => (last.isMissed ? result : this.#take())
+      return (this.#last = ReadPromise.resolve(chain(last, again, () => this.#take())))
     }
-    return this.#isEnded ? { value: undefined, done: true } : { value: this.#page[this.#at++], done: false }
+    if (this.#at < this.#page.length) return this.#take()
+    return (this.#last = ReadPromise.resolve(this.#take()))
   }
 
   async return(value) {
+    this.#last = undefined
     this.#end()
     return { value: await value, done: true }
   }
 
   async throw(error) {
+    this.#last = undefined
     this.#end()
     throw error
+  }
+
+  async #take() {
+    while (this.#at === this.#page.length && !this.#isEnded) {
+      await (this.#reading ??= this.#read().finally(() => (this.#reading = undefined)))
+    }
+    return this.#isEnded ? { value: undefined, done: true } : { value: this.#page[this.#at++], done: false }
   }
 
   async #read() {

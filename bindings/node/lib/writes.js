@@ -3,6 +3,7 @@
 
 const { op, Arguments } = require('./wire')
 const { now } = require('./calls')
+const { observe, combinator, chain } = require('./combinators')
 const { receipts } = require('./errors')
 
 /** Records that the program has received `error`, so that its transaction can commit without the rejected write. */
@@ -12,6 +13,18 @@ function acknowledge(error) {
   receipts.delete(error)
   // The transaction may have been closed, and then there is nothing to record.
   quietly(receipt.handle, op.acknowledge, new Arguments().u64(receipt.number))
+}
+
+/** Acknowledges `error` when the program reads its kind. */
+function acknowledgeOnRead(error) {
+  if (!receipts.has(error) || Object.getOwnPropertyDescriptor(error, 'kind').get !== undefined) return
+  const { kind } = error
+  const set = (value) => Object.defineProperty(error, 'kind', { value, writable: true })
+  const get = () => {
+    acknowledge(error)
+    return set(kind).kind
+  }
+  Object.defineProperty(error, 'kind', { get, set })
 }
 
 function quietly(handle, operation, args) {
@@ -24,19 +37,42 @@ function quietly(handle, operation, args) {
 
 /** The promise of a write, or one that is derived from it. It notices when a handler or an `await` receives its error. */
 class WritePromise extends Promise {
+  #isPlain
+
+  constructor(executor) {
+    let hasSucceeded = false
+    super((resolve, reject) => {
+      const succeed = (value) => {
+        hasSucceeded = !(value instanceof Promise)
+        resolve(value)
+      }
+      executor(succeed, reject)
+    })
+    this.#isPlain = hasSucceeded
+  }
+
+  /** Whether the write succeeded at once, as most do. */
+  get isPlain() {
+    return #isPlain in this && this.#isPlain
+  }
+
   then(onFulfilled, onRejected) {
-    if (typeof onRejected !== 'function') return super.then(onFulfilled)
-    return super.then(onFulfilled, (error) => {
-      acknowledge(error)
+    // A combinator reports at most one error, and none after it has settled.
+    const receive = combinator() === undefined ? acknowledge : acknowledgeOnRead
+    if (typeof onRejected !== 'function') return chain(this, onFulfilled)
+    return chain(this, onFulfilled, (error) => {
+      receive(error)
       return onRejected(error)
     })
   }
 
   /** Unlike the inherited method, this does not count as handling the error. */
   finally(action) {
-    return WritePromise.resolve(new Promise((resolve, reject) => super.then(resolve, reject)).finally(action))
+    return WritePromise.resolve(new Promise((resolve, reject) => chain(this, resolve, reject)).finally(action))
   }
 }
+
+observe(WritePromise)
 
 /** Starts a write with `begin`, which is `start` or `quick`. If the signal is already aborted, the write counts as lost. */
 function write(begin, handle, operation, args, signal) {

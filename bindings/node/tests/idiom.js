@@ -83,6 +83,63 @@ async function failedScans(endpoint) {
   await Promise.all([...blocked, holder.rollback(), written, reader.rollback(), late.rollback()])
 }
 
+/** A rejection that a combinator has discarded fails the commit. */
+async function combined(endpoint) {
+  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  const expected = (error) => assert.equal(error.kind, 'exists')
+  const programs = [
+    [false, (insert) => Promise.race(['timeout', insert()])],
+    [false, (insert) => Promise.race(['timeout', insert().then(String).finally(String)])],
+    [false, (insert) => Promise.any([insert(), 'other'])],
+    [false, (insert) => Promise.all([insert(), insert()]).catch(expected)],
+    [true, (insert) => Promise.all([insert()]).catch(expected)],
+    [true, (insert) => Promise.race([insert()]).catch(expected)],
+    [true, (insert) => Promise.allSettled([insert(), insert()])],
+    [true, (insert) => Promise.all([1, 2].map(() => assert.rejects(insert())))],
+  ]
+  for (const [at, [commits, program]] of programs.entries()) {
+    const key = `idiom/combined/${at}`
+    const work = async (txn) => {
+      await txn.put(key, 'half')
+      await program(() => txn.insert(key, 'again'))
+      await txn.startTs()
+    }
+    await txns.transaction(work).catch(expected)
+    assert.equal((await (await txns.snapshot()).get(key)) !== undefined, commits, String(program))
+  }
+}
+
+/** The data of a read that lost a race goes to the next read, unless the program returned to its promise. */
+async function raced(endpoint) {
+  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  const prefix = 'idiom/raced/'
+  const watch = await txns.watch({ prefix, progressInterval: 600_000 })
+  const put = (name) => txns.transaction((txn) => txn.put(prefix + name, name))
+  const nextValues = async () => {
+    const { changes } = await Promise.race([watch.next()])
+    return changes.length === 0 ? nextValues() : changes.map((change) => String(change.value))
+  }
+  for (const name of ['a', 'b', 'c']) {
+    const { checkpoint } = watch
+    await Promise.race([watch.next(), 'timeout'])
+    await put(name)
+    await new Promise((resolve) => setTimeout(resolve, 300))
+    assert.equal(watch.checkpoint, checkpoint)
+    assert.deepEqual(await nextValues(), [name])
+  }
+  watch.close()
+
+  for (const returns of [false, true]) {
+    const scan = (await txns.snapshot()).scan({ prefix })
+    if (!returns) await Promise.race([scan.next(), 'timeout'])
+    const read = scan.next()
+    await Promise.race([read, 'timeout'])
+    const values = returns ? [(await read).value[1]] : []
+    for await (const [, value] of scan) values.push(value)
+    assert.equal(values.join(''), 'abc')
+  }
+}
+
 /** Takes a lock, and keeps calls in flight until the worker is terminated. */
 async function hold(endpoint) {
   const txns = await TxnClient.connect(endpoint)
@@ -106,7 +163,7 @@ async function workers(endpoint) {
 }
 
 async function main(endpoint) {
-  for (const test of [mistaken, inLine, inOrder, failedScans, workers]) await test(endpoint)
+  for (const test of [mistaken, inLine, inOrder, failedScans, combined, raced, workers]) await test(endpoint)
 }
 
 if (isMainThread) main(process.argv[2])
