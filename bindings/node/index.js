@@ -83,7 +83,9 @@ class Watch extends Held {
     const { received } = read.before
     const batch = await start(this.handle, op.nextBatch, new Arguments().u64(received), signalOf(rest) ?? this.#signal)
     // A read that starts while another is pending gets the same batch, which must count once.
-    if (!read.isReplaced && this.#reached.received === received) this.#reached = { received: received + 1, checkpoint: batch.checkpoint }
+    if (!read.isReplaced && this.#reached.received === received) {
+      this.#reached = { received: received + 1, checkpoint: batch.checkpoint }
+    }
     return batch
   }
 

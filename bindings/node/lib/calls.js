@@ -2,6 +2,7 @@
 // Starts calls and settles their promises. All queued results are fetched at once. Calls that are started in the same turn of the
 // event loop are submitted together.
 
+const { setImmediate } = require('node:timers')
 const native = require('../ferrite.node')
 const { Frame, readNumber, writeNumber } = require('./wire')
 const { failure } = require('./errors')
@@ -46,6 +47,7 @@ const together = Buffer.allocUnsafe(1 << 16)
 let length = 0
 /** The handles of those operations. */
 const batched = new Set()
+let isHeldBack = false
 
 /** Submits the batched operations. */
 function handOver() {
@@ -55,12 +57,31 @@ function handOver() {
   batched.clear()
 }
 
+function endTurn() {
+  if (!isHeldBack) handOver()
+}
+
+/** Holds the batch back until Node has reported this turn's unhandled rejections, and then calls `done`. */
+function holdBack(done) {
+  isHeldBack = true
+  setImmediate(() => {
+    isHeldBack = false
+    done()
+    handOver()
+  })
+}
+
+/** Submits an operation ahead of the batch, and discards its result. */
+function overtake(handle, operation, args) {
+  native.submit(handle, operation, 0, args.pack())
+}
+
 /** Adds an operation to the batch that is submitted at the end of this turn. */
 function gather(handle, operation, id, args) {
   const size = 21 + args.size
   if (size > together.length - length) handOver()
   if (size > together.length) return submit(handle, operation, id, args)
-  if (length === 0) process.nextTick(handOver)
+  if (length === 0) process.nextTick(endTurn)
   let at = writeNumber(together, handle, length)
   at = together.writeUInt8(operation, at)
   at = writeNumber(together, id, at)
@@ -161,4 +182,4 @@ class Held {
 /** Returns the number of live handles, for leak tests. */
 const held = () => Number(native.handles())
 
-module.exports = { start, quick, now, Held, held }
+module.exports = { start, quick, now, holdBack, overtake, Held, held }

@@ -2,15 +2,38 @@
 // Starts the writes of a transaction. Its commit fails unless the program has seen every rejection, such as `exists` or `locked`.
 
 const { op, Arguments } = require('./wire')
-const { now } = require('./calls')
+const { now, holdBack, overtake } = require('./calls')
 const { observe, combinator, chain } = require('./combinators')
 const { receipts } = require('./errors')
+
+/** The errors that were acknowledged in this turn, and the handles of their transactions. */
+const recent = new Map()
+
+/** Fails the commit if `error` was received, but only to be thrown on. It does so by abandoning a lock of no keys. */
+function onUnhandled(error) {
+  if (recent.has(error)) overtake(recent.get(error), op.abandon, new Arguments().byte(op.lockKeys).keys([]))
+}
+
+/** Listens for `error` to go unhandled in this turn, as it does after `forEach(async ...)`. A commit waits for that. */
+function follow(error, handle) {
+  if (recent.size === 0) {
+    // The first listener for unhandled rejections would stop Node from raising them.
+    const event = process.listenerCount('unhandledRejection') > 0 ? 'unhandledRejection' : 'uncaughtExceptionMonitor'
+    process.prependListener(event, onUnhandled)
+    holdBack(() => {
+      process.off(event, onUnhandled)
+      recent.clear()
+    })
+  }
+  recent.set(error, handle)
+}
 
 /** Records that the program has received `error`, so that its transaction can commit without the rejected write. */
 function acknowledge(error) {
   const receipt = receipts.get(error)
   if (receipt === undefined) return
   receipts.delete(error)
+  follow(error, receipt.handle)
   // The transaction may have been closed, and then there is nothing to record.
   quietly(receipt.handle, op.acknowledge, new Arguments().u64(receipt.number))
 }

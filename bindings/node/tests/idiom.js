@@ -109,6 +109,35 @@ async function combined(endpoint) {
   }
 }
 
+/** A rejection that an async function only throws on fails the commit, also if that starts in the same turn. */
+async function unhandled(endpoint) {
+  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  for (const event of ['unhandledRejection', 'uncaughtException']) {
+    for (const pause of [() => new Promise(setImmediate), async () => {}]) {
+      const logged = []
+      const log = (error) => logged.push(error)
+      process.on(event, log)
+      const work = async (txn) => {
+        await txn.put('idiom/unhandled', 'half')
+        await new Promise((resolve) => {
+          const insert = async () => {
+            try {
+              await txn.insert('idiom/unhandled', 'again')
+            } finally {
+              resolve()
+            }
+          }
+          insert()
+        })
+        await pause()
+      }
+      const outcome = await txns.transaction(work).catch((error) => error.kind)
+      process.off(event, log)
+      assert.deepEqual([outcome, ...logged.map((error) => error.kind)], ['aborted', 'exists'])
+    }
+  }
+}
+
 /** The data of a read that lost a race goes to the next read, unless the program returned to its promise. */
 async function raced(endpoint) {
   const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
@@ -163,7 +192,7 @@ async function workers(endpoint) {
 }
 
 async function main(endpoint) {
-  for (const test of [mistaken, inLine, inOrder, failedScans, combined, raced, workers]) await test(endpoint)
+  for (const test of [mistaken, inLine, inOrder, failedScans, combined, unhandled, raced, workers]) await test(endpoint)
 }
 
 if (isMainThread) main(process.argv[2])
