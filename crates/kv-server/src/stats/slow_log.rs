@@ -75,7 +75,9 @@ pub(crate) fn record(rpc: &'static str, region: RegionId, requests: usize, took:
     let (read_keys, read_bytes) = (trace.work.read.keys, trace.work.read.bytes);
     let key = trace.key.as_ref().map(|key| key.escape_ascii().to_string());
     let (region_id, took_ms) = (region.0, took.as_millis() as u64);
+    // Operators filter by this target, so it does not follow the module.
     tracing::warn!(
+        target: "kv_server::slow_log",
         rpc,
         region_id,
         took_ms,
