@@ -11,6 +11,7 @@ use base::StoreId;
 use bytes::Bytes;
 use pd::Handle;
 use pd::schedule::config::SHARE_ONE;
+use pd::stores::is_reserved_label;
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{SettingsPatch, StorePatch, StoreShares};
 use proto::metapb::{Store, StoreLabel, StoreState};
@@ -71,11 +72,10 @@ async fn remove_tombstones(State(handle): State<Handle>) -> Page {
     change_schedule(&handle, Kind::HideTombstones(true)).await
 }
 
-/// An empty value deletes its label, and `force` deletes all labels that the body does not name.
+/// An empty value deletes its label, and `force` deletes all labels that the body does not name, except the reserved ones.
 async fn set_labels(State(handle): State<Handle>, Path(store): Path<u64>, uri: Uri, body: Bytes) -> Page {
     let mut patch = StorePatch {
         store,
-        replace_labels: is_forced(&uri),
         ..StorePatch::default()
     };
     for (key, value) in parse_body::<BTreeMap<String, String>>(&body)? {
@@ -85,7 +85,14 @@ async fn set_labels(State(handle): State<Handle>, Path(store): Path<u64>, uri: U
             patch.set_labels.push(StoreLabel { key, value })
         }
     }
-    change_schedule(&handle, Kind::StorePatch(patch)).await
+    if is_forced(&uri) {
+        // `replace_labels` would delete the store's level and version, and every release must apply it in the same way.
+        let stores = live_stores(&handle).await?.into_iter();
+        let labels = stores.filter(|found| found.id == store).flat_map(|found| found.labels);
+        let keys = labels.map(|label| label.key);
+        patch.delete_labels.extend(keys.filter(|key| !is_reserved_label(key)));
+    }
+    change_labels(&handle, patch).await
 }
 
 async fn delete_label(State(handle): State<Handle>, Path(store): Path<u64>, body: Bytes) -> Page {
@@ -94,7 +101,15 @@ async fn delete_label(State(handle): State<Handle>, Path(store): Path<u64>, body
         delete_labels: vec![parse_body(&body)?],
         ..StorePatch::default()
     };
-    change_schedule(&handle, Kind::StorePatch(patch)).await
+    change_labels(&handle, patch).await
+}
+
+async fn change_labels(handle: &Handle, patch: StorePatch) -> Page {
+    let keys = patch.set_labels.iter().map(|label| &label.key);
+    if let Some(key) = keys.chain(&patch.delete_labels).find(|key| is_reserved_label(key)) {
+        return Err(bad_request(&format!("label {key:?} is reserved")));
+    }
+    change_schedule(handle, Kind::StorePatch(patch)).await
 }
 
 async fn set_weights(State(handle): State<Handle>, Path(store): Path<u64>, body: Bytes) -> Page {

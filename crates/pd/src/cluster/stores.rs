@@ -31,6 +31,11 @@ pub fn is_internal_label(key: &str) -> bool {
     [API_LABEL, leases::LABEL, upgrade::STORE_LEVEL_LABEL, upgrade::VERSION_LABEL].contains(&key)
 }
 
+/// Returns true for the labels that only the store itself may set. Check this before proposing a patch.
+pub fn is_reserved_label(key: &str) -> bool {
+    is_internal_label(key) || key == "engine"
+}
+
 const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 256;
 

@@ -67,6 +67,29 @@ async fn stores_show_weights_and_scores_but_no_internal_labels() {
 }
 
 #[tokio::test]
+async fn label_changes_keep_the_level_of_a_store() {
+    let (pd, routes) = upgraded().await;
+    let mut labelled = store(1);
+    labelled.labels.push(pd::upgrade::store_level_label());
+    ask(pd.pd.handle(), Request::PutStore(labelled)).await.unwrap();
+    for (code, request) in [
+        (200, r#"POST store/1/label {"rack":"r1","zone":"z0"}"#),
+        (200, r#"POST store/1/label?force=true {"zone":"z1"}"#),
+        (404, r#"POST store/9/label?force=true {"zone":"z1"}"#),
+        (400, r#"POST store/1/label {"store-level":"9"}"#),
+        (400, r#"POST store/1/label {"ferrite-version":""}"#),
+        (400, r#"DELETE store/1/label "store-level""#),
+    ] {
+        expect(&routes, code, request).await;
+    }
+    let labels = json!([{ "key": "zone", "value": "z1" }]);
+    assert_eq!(must_get(&routes, "store/1").await["store"]["labels"], labels);
+    let views = crate::http_api::stores::all_stores(pd.pd.handle()).await.unwrap();
+    let view = views.iter().find(|view| view.store.id == 1).unwrap();
+    assert!(view.store.labels.contains(&pd::upgrade::store_level_label()));
+}
+
+#[tokio::test]
 async fn settings_are_applied_or_rejected_with_the_reason() {
     let (_pd, routes) = upgraded().await;
     for request in [
