@@ -4,7 +4,7 @@
 //! only if the cluster has changed in between.
 
 use anyhow::Context;
-use base::{ClusterId, StoreId};
+use base::{ClusterId, ClusterLevel, StoreId};
 use bytes::Bytes;
 use kv_server::pd_client::{self, PdLink, deadline};
 use kv_server::tasks::tenants::check_can_enforce;
@@ -23,6 +23,7 @@ use crate::failure::Failure;
 #[derive(Default)]
 pub struct ClusterView {
     cluster: ClusterId,
+    level: ClusterLevel,
     /// The lowest ID that PD may still allocate. It is not requested for a new store.
     id_next: Option<u64>,
     /// Whether the store was permanently removed.
@@ -38,6 +39,7 @@ impl ClusterView {
     /// Asks the PD leader.
     pub async fn ask(link: &dyn PdLink, store: &PreparedStore) -> anyhow::Result<ClusterView> {
         let mut view = ClusterView::of_id(link.cluster());
+        view.level = link.cluster_level(deadline()).await.context("get the cluster level")?;
         let id = store.identity.map(|identity| identity.store);
         if id.is_some() {
             view.id_next = Some(link.alloc_ids(1, deadline()).await.context("allocate an id")?);
@@ -89,6 +91,7 @@ impl ClusterView {
         let first_peer = state.first_regions.first().and_then(|region| region.peers.first());
         ClusterView {
             cluster: state.cluster,
+            level: state.cluster_level(),
             id_next: Some(state.id_next),
             is_removed: own.is_some_and(is_tombstone),
             stores: state
@@ -131,6 +134,10 @@ impl ClusterView {
     fn check_registration(&self, meta: &Store) -> Result<(), pd_client::Error> {
         if self.is_removed {
             return Err(pd_client::Error::StoreTombstone);
+        }
+        if self.level > ClusterLevel::NEWEST {
+            let reason = format!("this release does not support cluster level {}", self.level);
+            return Err(pd_client::Error::Rejected { reason });
         }
         // TiKV's PD frees the address of a destroyed store before that becomes a tombstone.
         let others = self.stores.iter().filter(|other| !other.physically_destroyed);
@@ -182,5 +189,24 @@ async fn is_removed(link: &dyn PdLink, id: StoreId) -> Result<bool, pd_client::E
         Err(error @ pd_client::Error::Unreachable { .. }) => Err(error),
         // The store has never registered.
         Err(_) => Ok(false),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_above_the_newest_level_rejects_the_store() {
+        let check = |level: ClusterLevel| {
+            let view = ClusterView {
+                level,
+                ..ClusterView::default()
+            };
+            view.check_registration(&Store::default())
+        };
+        assert!(check(ClusterLevel::NEWEST).is_ok());
+        let next = ClusterLevel::from(u32::from(ClusterLevel::NEWEST) + 1);
+        assert!(matches!(check(next), Err(pd_client::Error::Rejected { .. })));
     }
 }
