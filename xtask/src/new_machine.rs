@@ -22,7 +22,7 @@ const TEST_COMMAND: &str = "cargo xtask test";
 ///
 /// Creates the system with debootstrap, and gives it only what the README requires: this Rust toolchain, a C
 /// compiler and make. It gets a clone of HEAD, so uncommitted changes are not tested. Requires root, and takes
-/// about an hour on two cores. The system shares the host's network, so port 2379 must be free.
+/// over an hour on two cores. The system shares the host's network, so port 2379 must be free.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
@@ -45,15 +45,17 @@ pub fn run(args: &Args) -> Result<bool> {
         return Ok(report.finish());
     }
     let is_selected = |part: &str| args.only.as_deref().is_none_or(|only| only == part);
-    // The tests come first, so that their time and disk space are those of a cold run.
+    // The installation comes first, because the tests install more packages than the README requires for it.
+    if is_selected("install") {
+        report.command("install and run", &mut enter(&root, &install)?);
+        // The tests' time and disk space must be those of a cold run.
+        stage::must(&mut enter(&root, "rm -rf target ferrite-data ~/.cargo")?)?;
+    }
     if is_selected("test") {
         report.command(TEST_COMMAND, &mut enter(&root, TEST_COMMAND)?);
         let mut du = Command::new("du");
         du.args(["--summarize", "--si", "--total", "ferrite/target", "root", "usr"]);
         report.notes.push(stage::output(du.current_dir(&root))?);
-    }
-    if is_selected("install") {
-        report.command("install and run", &mut enter(&root, &install)?);
     }
     if report.has_failed() {
         report.notes.push(format!("the system remains in {}", root.display()));
@@ -88,15 +90,8 @@ fn create(root: &Path, release: &str) -> Result<Outcome> {
 fn enter(root: &Path, script: &str) -> Result<Command> {
     let toolchain = PathBuf::from(stage::output(Command::new("rustc").arg("--print=sysroot"))?.trim());
     let mut command = Command::new("unshare");
-    command.args([
-        "--mount",
-        "--pid",
-        "--kill-child",
-        "bash",
-        "-c",
-        include_str!("new_machine.sh"),
-        "new_machine.sh",
-    ]);
+    command.args(["--mount", "--pid", "--kill-child", "bash"]);
+    command.arg(workspace::root().join("xtask/src/new_machine.sh"));
     command.arg(root).arg(toolchain).arg(script).stdin(Stdio::null());
     command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     command.envs(std::env::vars().filter(|(name, _)| NETWORK_VARIABLES.contains(&name.to_lowercase().as_str())));

@@ -22,6 +22,7 @@ hash -r
 umount --lazy /host
 
 cd /ferrite
-export HOME=/root PATH=/root/.cargo/bin:/opt/rust/bin:$PATH
+export HOME=~root
+export PATH=$HOME/.cargo/bin:/opt/rust/bin:$PATH
 # `|| exit` keeps this shell as process 1, which reaps the orphans of the tests.
 bash -e -c "$script" || exit
