@@ -220,7 +220,7 @@ pub struct Machine<T> {
     /// Replies to GC requests, by the proposal that publishes their txn safe point.
     held_replies: BTreeMap<ProposalId, Reply>,
     /// The proposals that register a node or raise the cluster level. Those in `waiting` are in flight.
-    node_changes: Vec<ProposalId>,
+    node_changes: VecDeque<ProposalId>,
 }
 
 impl<T> Machine<T> {
@@ -287,7 +287,7 @@ impl<T> Machine<T> {
             proposals: 0,
             waiting: BTreeMap::new(),
             held_replies: BTreeMap::new(),
-            node_changes: Vec::new(),
+            node_changes: VecDeque::new(),
         }
     }
 

@@ -54,8 +54,9 @@ impl<T> Machine<T> {
     /// Remembers the proposal `id` if it registers a node or raises the level.
     pub(super) fn maybe_track_node_change(&mut self, id: ProposalId, command: &Command) {
         if let Command::Bootstrap(_) | Command::PutStore(_) | Command::ChangeMember(_) | Command::RaiseClusterLevel(_) = command {
-            self.node_changes.retain(|earlier| self.waiting.contains_key(earlier));
-            self.node_changes.push(id);
+            // Proposals finish in order.
+            while self.node_changes.pop_front_if(|id| !self.waiting.contains_key(id)).is_some() {}
+            self.node_changes.push_back(id);
         }
     }
 
