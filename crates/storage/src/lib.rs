@@ -9,8 +9,8 @@
 //! | [`runtime`], [`trace`], `api_version`, [`injected_bugs`] | Clocks and tasks; where a request spends its time; [`ApiVersion`] |
 //! | [`call`], [`budget`], [`panic`](mod@panic), [`read_pool`], `inbox` | A request's context, memory and threads; events for feeds |
 //! | [`offload`], [`throttle`], `stamps` | The thread of a read; the delay of a write, and its timestamp for feeds |
-//! | [`raw`], [`txn`](self::txn) | Raw and transactional requests |
-//! | [`feed`](self::feed), [`import`] | Change feeds and ingestion, for both kinds of data |
+//! | [`raw`], [`txn`] | Raw and transactional requests |
+//! | [`feed`], [`import`] | Change feeds and ingestion, for both kinds of data |
 //! | [`error`] | The conversion of all their errors to wire errors |
 
 mod api_version;
