@@ -12,12 +12,12 @@ fn upgraded_cluster() -> Cluster {
     cluster
 }
 
-/// Waits until the cluster is healthy, and until its status has or lacks the notice.
-fn must_report_unfinished(cluster: &Cluster, is_unfinished: bool) {
+/// Waits until the status contains `expected`, and has or lacks the notice.
+fn must_report_unfinished(cluster: &Cluster, expected: &str, is_unfinished: bool) {
     wait_until("the status is current", || {
         let output = cluster.ctl(&["status"]);
         let text = String::from_utf8_lossy(&output.stdout);
-        output.status.success() && text.contains("ferrite ctl upgrade finish") == is_unfinished
+        text.contains(expected) && text.contains("ferrite ctl upgrade finish") == is_unfinished
     });
 }
 
@@ -32,7 +32,7 @@ fn a_new_cluster_starts_at_the_newest_level() {
 #[test]
 fn only_the_command_finishes_an_upgrade_and_only_while_all_nodes_are_up() {
     let mut cluster = upgraded_cluster();
-    must_report_unfinished(&cluster, true);
+    must_report_unfinished(&cluster, "verdict  healthy", true);
     must_exit(&cluster, &["upgrade", "finish"], 2, "pass --yes");
     cluster.add_store().must_be_ready();
     let down = format!("store {} is unavailable", cluster.nodes[1].store_id());
@@ -55,7 +55,7 @@ fn only_the_command_finishes_an_upgrade_and_only_while_all_nodes_are_up() {
     cluster.nodes.iter_mut().for_each(common::Node::kill);
     cluster.start_all();
     must_exit(&cluster, &["upgrade"], 0, "");
-    must_report_unfinished(&cluster, false);
+    must_report_unfinished(&cluster, "2 of 2 up", false);
 
     // The level is raised, but this store cannot confirm it.
     cluster.nodes[1].kill();
