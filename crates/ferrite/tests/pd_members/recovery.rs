@@ -176,10 +176,16 @@ fn two_of_three_machines_are_replaced() {
     let mut cluster = with_data(&[Part::Both; 3]);
     must_ctl(&cluster, "region --compare");
     let lost = format!("{},{}", cluster.nodes[1].store_id(), cluster.nodes[2].store_id());
+    let pre_votes = |cluster: &Cluster| cluster.nodes[0].log().matches("no PD leader is reachable").count();
+    let pre_votes_before = pre_votes(&cluster);
     for node in &mut cluster.nodes[1..] {
         node.kill();
         node.wipe();
     }
+    // While its lease lasts, a surviving leader would reject the replacement's address.
+    eventually(&cluster, "PD has lost its leader", || {
+        (pre_votes(&cluster) > pre_votes_before).then_some(())
+    });
     cluster.nodes[1].start();
     eventually(&cluster, "the replacement has joined the group without a quorum", || {
         let snapshot = std::fs::read(cluster.nodes[1].data_dir().join("pd/snapshot")).ok()?;
