@@ -107,8 +107,9 @@ impl<T> Machine<T> {
     fn on_store_heartbeat(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats) -> Result<Reply, Error> {
         let store = StoreId(stats.store_id);
         self.live_store(store)?;
-        // Regions may be waiting for a store that is new, was disconnected, or had reached its rate limit.
-        self.reports_due |= !self.is_up(now, store) || self.pacing.was_busy(now, store);
+        // Regions may be waiting for a store that is new, was disconnected, has restarted, or had reached its rate limit.
+        let has_restarted = !stats.is_busy && self.heartbeats.last(store).is_some_and(|last| last.stats.is_busy);
+        self.reports_due |= !self.is_up(now, store) || has_restarted || self.pacing.was_busy(now, store);
         let left = self.regions.take_left(store);
         self.heartbeats.put(now, wall, stats, self.regions.load(store), left);
         self.fleet.invalidate();

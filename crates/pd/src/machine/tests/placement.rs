@@ -276,6 +276,24 @@ fn a_store_that_is_about_to_stop_leads_no_more() {
     assert_eq!(bench.beat(info), Ok(None), "it has started again");
 }
 
+/// It never counted as disconnected. Its leaders must still return before the regions' regular heartbeats.
+#[test]
+fn heartbeats_are_requested_after_a_quick_restart_of_a_store() {
+    let (mut bench, _) = four_stores();
+    (1..=4).for_each(|id| beat_of_store(&mut bench, id, u32::from(id < 4)));
+    bench.must_ask(ClusterRequest::StoreHeartbeat(StoreStats {
+        store_id: 3,
+        region_count: 1,
+        is_busy: true,
+        ..StoreStats::default()
+    }));
+    bench.heartbeat_requests.clear();
+    for expected in [&[HeartbeatRequest::AllRegions][..], &[]] {
+        beat_of_store(&mut bench, 3, 1);
+        assert_eq!(std::mem::take(&mut bench.heartbeat_requests), expected);
+    }
+}
+
 #[test]
 fn undecodable_boundaries_are_rejected() {
     let (mut bench, _) = four_stores();
