@@ -15,6 +15,8 @@ use crate::{Args, connect};
 
 const TARGET: ClusterLevel = ClusterLevel::NEWEST;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// PD rejects the request while it raises the level for another command, whose result is then the result of this one too.
+const CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The least time that the nodes get to record a new level. Stores ask PD for it every second.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -77,6 +79,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, upgrade: &UpgradeArg
 /// Returns the survey that proves success, or `None` if the upgrade is unfinished. An error means that nothing was changed.
 async fn finish(args: &Args, wait: Duration) -> anyhow::Result<Option<Survey>> {
     let (mut deadline, mut may_be_raised) = (MonoTime::now() + wait, false);
+    let mut is_first_failure = true;
     loop {
         let (obstacle, has_begun) = match Cluster::read(args).await {
             Err(error) => (error, false),
@@ -90,6 +93,9 @@ async fn finish(args: &Args, wait: Duration) -> anyhow::Result<Option<Survey>> {
                     Ok(()) => (anyhow!("the nodes have not recorded the level yet"), true),
                     Err(error) if error.status() == 403 && !may_be_raised => bail!("nothing was changed: {error}"),
                     Err(error) => {
+                        if std::mem::take(&mut is_first_failure) {
+                            deadline = deadline.max(MonoTime::now() + CONFLICT_TIMEOUT);
+                        }
                         let is_undetermined = is_undetermined(&error);
                         (error.into(), is_undetermined)
                     }

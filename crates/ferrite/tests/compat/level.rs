@@ -63,6 +63,21 @@ fn only_the_command_finishes_an_upgrade_and_only_while_all_nodes_are_up() {
 }
 
 #[test]
+fn commands_that_finish_at_once_all_report_the_new_level() {
+    let cluster = upgraded_cluster();
+    must_report_unfinished(&cluster, "verdict  healthy", true);
+    let endpoint = &cluster.endpoints()[0];
+    let start = |_| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ferrite"));
+        command.args(["ctl", "--pd-addr", endpoint]).args(FINISH).spawn().unwrap()
+    };
+    let commands = Vec::from_iter((0..4).map(start));
+    let codes = Vec::from_iter(commands.into_iter().map(|mut command| command.wait().unwrap().code()));
+    assert_eq!(codes, [Some(0); 4]);
+    assert_eq!(level(&cluster), 4);
+}
+
+#[test]
 fn a_rebuilt_pd_has_the_level_of_its_store() {
     let mut cluster = upgraded_cluster();
     let dir = cluster.nodes[0].data_dir().to_owned();
