@@ -2,44 +2,38 @@
 //!
 //! If the location has a key, this is where files are encrypted and decrypted. Callers see only plain contents and their sizes.
 
-use std::collections::BTreeMap;
-use std::error::Error as _;
-use std::sync::Arc;
-use std::time::Duration;
+mod listing;
 
-use base::MonoTime;
+use std::sync::Arc;
+
+use base::WallTime;
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use object_store::path::Path;
-use object_store::{Attribute, ObjectStore, ObjectStoreExt, PutMode, PutOptions};
+use object_store::{Attribute, ObjectStoreExt, PutMode, PutOptions};
 use prost::Message;
 use proto::ferrite_backup::DataFile;
 
+pub use self::listing::{Consistency, Listing, Names};
 use crate::error::Defect;
-use crate::location::Clients;
+use crate::location::{Client, Clients, Rejection, describe};
 use crate::{Error, Location, Result, envelope, local};
 
 /// Files are read into memory. The manifest of a million regions is smaller than this.
 const FILE_BYTES_MAX: u64 = 1 << 30;
-const LIST_ATTEMPTS: usize = 3;
-/// A listing that has failed after this long has had the client's own retries.
-const LIST_RETRY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Every service with a request that deletes many objects accepts this many.
+const DELETES_PER_BATCH: usize = 256;
 
 #[derive(Clone)]
 pub struct Directory {
     pub location: Location,
-    store: Arc<dyn ObjectStore>,
+    client: Arc<Client>,
     prefix: Path,
-}
-
-pub struct Listing {
-    /// Sizes by name.
-    pub files: BTreeMap<String, u64>,
-    pub directories: Vec<String>,
 }
 
 impl Directory {
     pub fn open(location: Location) -> Result<Directory> {
-        Directory::new(location.connect()?, location)
+        Directory::new(Client::new(&location)?, location)
     }
 
     /// Like [`Directory::open`], but shares connections with other directories.
@@ -49,7 +43,7 @@ impl Directory {
 
     /// Follows a relative path, with the same connections.
     pub fn join(&self, relative: &str) -> Result<Directory> {
-        Directory::new(self.store.clone(), self.location.join(relative))
+        Directory::new(self.client.clone(), self.location.join(relative))
     }
 
     /// The same directory, for files in TiKV's format.
@@ -58,52 +52,82 @@ impl Directory {
         self
     }
 
-    fn new(store: Arc<dyn ObjectStore>, location: Location) -> Result<Directory> {
+    fn new(client: Arc<Client>, location: Location) -> Result<Directory> {
         let prefix = location.prefix()?;
-        Ok(Directory { location, store, prefix })
-    }
-
-    pub async fn list(&self) -> Result<Listing> {
-        let mut attempts = 1..;
-        // The client retries everything but a listing whose response breaks off.
-        let listed = loop {
-            let started = MonoTime::now();
-            let listed = self.store.list_with_delimiter(Some(&self.prefix)).await;
-            if listed.is_ok() || attempts.next() >= Some(LIST_ATTEMPTS) || MonoTime::now().since(started) > LIST_RETRY_TIMEOUT {
-                break listed;
-            }
-        };
-        let listed = listed.map_err(|error| self.failed("", error))?;
-        let name = |path: &Path| path.filename().unwrap_or_default().to_owned();
-        let overhead = self.location.key().map_or(0, |_| envelope::ENCRYPTION_BYTES);
-        Ok(Listing {
-            files: listed
-                .objects
-                .iter()
-                .map(|object| (name(&object.location), object.size.saturating_sub(overhead)))
-                .collect(),
-            directories: listed.common_prefixes.iter().map(name).collect(),
+        Ok(Directory {
+            location,
+            client,
+            prefix,
         })
     }
 
+    pub async fn list(&self) -> Result<Listing> {
+        let mut listed = match self.local_path() {
+            Some(path) => {
+                let listed = unblock(move || listing::list(&path)).await;
+                listed.map_err(|error| self.failed("", &error))?
+            }
+            None => self.list_bucket().await?,
+        };
+        let overhead = self.location.key().map_or(0, |_| envelope::ENCRYPTION_BYTES);
+        for size in listed.files.values_mut() {
+            *size = size.saturating_sub(overhead);
+        }
+        Ok(listed)
+    }
+
+    /// Like [`Directory::list`], for a directory whose files may be replaced faster than their sizes can be read.
+    pub async fn names(&self) -> Result<Names> {
+        let Some(path) = self.local_path() else {
+            return Ok(Names {
+                files: self.list_bucket().await?.files.into_keys().collect(),
+                consistency: Consistency::Ordered,
+            });
+        };
+        let listed = unblock(move || listing::names(&path)).await;
+        listed.map_err(|error| self.failed("", &error))
+    }
+
+    async fn list_bucket(&self) -> Result<Listing> {
+        let list = || async { self.client.store().list_with_delimiter(Some(&self.prefix)).await };
+        let listed = self.client.call(list).await.map_err(|error| self.failed("", &error))?;
+        let name = |path: &Path| path.filename().unwrap_or_default().to_owned();
+        let files = listed.objects.iter().map(|object| (name(&object.location), object.size));
+        let times = listed.objects.iter().map(|object| object.last_modified.timestamp_millis());
+        Ok(Listing {
+            files: files.collect(),
+            directories: listed.common_prefixes.iter().map(name).collect(),
+            modified: WallTime(u64::try_from(times.max().unwrap_or(0)).unwrap_or(0)),
+        })
+    }
+
+    /// Starts a download and drops it. The response to `HEAD` has no body, so it would not state the cause of a failure.
     pub async fn exists(&self, name: &str) -> Result<bool> {
-        match self.store.head(&self.path(name)?).await {
-            Ok(_) => Ok(true),
+        let path = self.path(name)?;
+        let open = || async { self.client.store().get(&path).await.map(drop) };
+        match self.client.call(open).await {
+            Ok(()) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.failed(name, error)),
+            Err(error) => Err(self.failed(name, &error)),
         }
     }
 
     /// Returns the content of a file of any format, without verifying more than its encryption.
     pub async fn download(&self, name: &str) -> Result<Bytes> {
-        let found = self.store.get(&self.path(name)?).await.map_err(|error| match error {
-            object_store::Error::NotFound { .. } => Error::Missing { path: self.show(name) },
-            error => self.failed(name, error),
-        })?;
-        if found.meta.size > FILE_BYTES_MAX {
-            return Err(self.defective(name, Defect::Corrupt("it is too large")));
-        }
-        let content = found.bytes().await.map_err(|error| self.failed(name, error))?;
+        let path = self.path(name)?;
+        let get = || async {
+            let found = self.client.store().get(&path).await?;
+            if found.meta.size > FILE_BYTES_MAX {
+                return Ok(None);
+            }
+            found.bytes().await.map(Some)
+        };
+        let content = match self.client.call(get).await {
+            Ok(Some(content)) => content,
+            Ok(None) => return Err(self.defective(name, Defect::Corrupt("it is too large"))),
+            Err(object_store::Error::NotFound { .. }) => return Err(Error::Missing { path: self.show(name) }),
+            Err(error) => return Err(self.failed(name, &error)),
+        };
         let (key, stored, owned_name) = (self.location.key().cloned(), content.clone(), name.to_owned());
         let decrypted = match key {
             Some(key) => unblock(move || envelope::decrypt(Some(&key), &owned_name, &stored)).await,
@@ -169,8 +193,12 @@ impl Directory {
             None => content,
         };
         let Some(directory) = self.location.local_path() else {
-            let written = self.store.put_opts(&path, content.into(), options).await;
-            return written.map(drop).map_err(|error| self.failed(name, error));
+            let put = || async {
+                let store = self.client.store();
+                store.put_opts(&path, content.clone().into(), options.clone()).await
+            };
+            let written = self.client.call(put).await;
+            return written.map(drop).map_err(|error| self.failed(name, &error));
         };
         let (path, replace) = (directory.join(name), options.mode != PutMode::Create);
         let written = unblock(move || local::write(&path, &content, replace)).await;
@@ -207,15 +235,62 @@ impl Directory {
 
     /// Deletes a file that is no longer needed. A failure is ignored, because buckets for backups often forbid deletes.
     pub async fn discard(&self, name: &str) {
-        let _left_behind = self.delete(name).await;
+        if let Ok(path) = self.path(name) {
+            let delete = || async { self.client.store().delete(&path).await };
+            let _left_behind = self.client.call(delete).await;
+        }
     }
 
-    /// Deletes a file if it exists.
-    pub async fn delete(&self, name: &str) -> Result<()> {
-        match self.store.delete(&self.path(name)?).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failed(name, error)),
+    /// Deletes those of the files that exist, and confirms that they are gone. Their order is kept, except within a batch of
+    /// objects.
+    pub async fn delete(&self, names: &[String]) -> Result<()> {
+        if names.is_empty() {
+            return Ok(());
         }
+        let not_deleted = |reason: String| Error::NotDeleted {
+            location: self.location.to_string(),
+            reason,
+        };
+        let deleted = match self.local_path() {
+            Some(path) => {
+                let names = names.to_vec();
+                let deleted = unblock(move || local::delete(&path, &names)).await;
+                deleted.map_err(|error| self.failed("", &error))
+            }
+            None => self.delete_objects(names).await,
+        };
+        match deleted {
+            Err(Error::Storage { reason, .. }) => return Err(not_deleted(reason)),
+            deleted => deleted?,
+        }
+        let left = self.names().await?.files;
+        match names.iter().find(|name| left.contains(*name)) {
+            Some(name) => Err(not_deleted(format!("{} still exists", name.escape_debug()))),
+            None => Ok(()),
+        }
+    }
+
+    async fn delete_objects(&self, names: &[String]) -> Result<()> {
+        for batch in names.chunks(DELETES_PER_BATCH) {
+            let paths = batch.iter().map(|name| self.path(name)).collect::<Result<Vec<_>>>()?;
+            let delete = || async {
+                let mut outcomes = self.client.store().delete_stream(stream::iter(paths.clone()).map(Ok).boxed());
+                while let Some(outcome) = outcomes.next().await {
+                    match outcome {
+                        Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                        Err(error) => return Err(error),
+                    }
+                }
+                Ok(())
+            };
+            self.client.call(delete).await.map_err(|error| self.failed("", &error))?;
+        }
+        Ok(())
+    }
+
+    /// The path of a local directory, for work on another thread.
+    pub fn local_path(&self) -> Option<std::path::PathBuf> {
+        self.location.local_path().map(ToOwned::to_owned)
     }
 
     /// The full name of a file, for messages.
@@ -232,24 +307,22 @@ impl Directory {
 
     /// Parsing rejects `..`, so a name cannot leave the directory.
     fn path(&self, name: &str) -> Result<Path> {
-        Path::parse(format!("{}/{name}", self.prefix)).map_err(|error| self.failed(name, error.into()))
+        Path::parse(format!("{}/{name}", self.prefix)).map_err(|error| self.failed(name, &error))
     }
 
-    fn failed(&self, name: &str, error: object_store::Error) -> Error {
-        // The client's message ends at "error sending request". A refused connection or a bad certificate is further down.
-        let mut reason = error.to_string();
-        for cause in std::iter::successors(error.source(), |cause| (*cause).source()).map(ToString::to_string) {
-            if !reason.contains(&cause) {
-                reason = format!("{reason}: {cause}");
-            }
+    /// Describes a failed access to the file `name`, or to the directory itself if that is empty.
+    pub fn failed(&self, name: &str, error: &dyn std::error::Error) -> Error {
+        let message = describe(error);
+        let (path, rejection, mut reason) = (self.show(name), Rejection::of(&message), self.location.redact(message));
+        match rejection {
+            Some(Rejection::Expired) => return Error::CredentialsExpired { path, reason },
+            Some(Rejection::Skewed) => reason += "; correct this machine's clock",
+            Some(Rejection::Transient) | None => {}
         }
         if self.location.local_path().is_some() && reason.contains("Permission denied") {
             reason += "; only its owner can read a local backup, so run the command and the stores as the same user";
         }
-        Error::Storage {
-            path: self.show(name),
-            reason: self.location.redact(reason),
-        }
+        Error::Storage { path, reason }
     }
 }
 

@@ -6,12 +6,24 @@ use crate::Coverage;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Identifies [`Error::CredentialsExpired`] in the response of a store, which carries only the message.
+const CREDENTIALS_EXPIRED: &str = "the storage credentials have expired";
+
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("invalid backup location: {0}")]
     Location(String),
     #[error("cannot access {path}: {reason}")]
     Storage { path: String, reason: String },
+    #[error(
+        "{}, and cannot be renewed; repeat the command with new ones (cannot access {path}: {reason})",
+        CREDENTIALS_EXPIRED
+    )]
+    CredentialsExpired { path: String, reason: String },
+    #[error("cannot delete from {location}: {reason}; check the permissions and retention rules, and repeat the command")]
+    NotDeleted { location: String, reason: String },
+    #[error("{location} changed while it was pruned: {reason}; repeat the command")]
+    Changed { location: String, reason: String },
     #[error("permission denied for {path}: {reason}")]
     Confined { path: String, reason: &'static str },
     #[error(
@@ -155,6 +167,15 @@ impl Error {
         )
     }
 
+    /// Returns true if this process or a store has credentials that have expired. No retry can succeed then.
+    pub fn has_expired_credentials(&self) -> bool {
+        match self {
+            Error::CredentialsExpired { .. } => true,
+            Error::Rpc { message, .. } => message.contains(CREDENTIALS_EXPIRED),
+            _ => false,
+        }
+    }
+
     /// Returns true if repeating the step may succeed.
     pub fn is_transient(&self) -> bool {
         match self {
@@ -166,6 +187,25 @@ impl Error {
             ),
             Error::Client(error) => !matches!(error.hint(), client::Hint::Configuration | client::Hint::Refused),
             _ => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expired_credentials_are_permanent_also_on_a_store() {
+        let (path, reason) = ("s3://bucket/file".to_owned(), "ExpiredToken".to_owned());
+        let local = Error::CredentialsExpired { path, reason };
+        let remote = Error::Rpc {
+            peer: "store 1".to_owned(),
+            code: Code::FailedPrecondition,
+            message: local.to_string(),
+        };
+        for error in [local, remote] {
+            assert!(error.has_expired_credentials() && !error.is_transient() && !error.is_bad_backup());
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Writes the files of a local backup. They may hold the whole database in plain text, so only their owner may read them.
+//! Writes and deletes the files of a local backup. They may hold the whole database in plain text, so only their owner may
+//! read them.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};
@@ -6,6 +7,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use tempfile::NamedTempFile;
+
+/// Part of the name of a file that is being written.
+pub const PARTIAL: &str = ".partial-";
 
 /// Writes a file atomically and durably, and creates its directory. Without `replace`, fails if the file exists. Blocks.
 pub fn write(path: &Path, content: &[u8], replace: bool) -> io::Result<()> {
@@ -16,7 +20,7 @@ pub fn write(path: &Path, content: &[u8], replace: bool) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     // The name starts with the backup's id, so that a file left by a crash is deleted with the backup's other unused files.
     let mut prefix = name.to_owned();
-    prefix.push(".partial-");
+    prefix.push(PARTIAL);
     let mut file = NamedTempFile::with_prefix_in(prefix, directory)?;
     file.write_all(content)?;
     file.as_file().sync_all()?;
@@ -27,4 +31,19 @@ pub fn write(path: &Path, content: &[u8], replace: bool) -> io::Result<()> {
     }?;
     let mut changed = directory.ancestors().take(missing + 1);
     changed.try_for_each(|directory| File::open(directory)?.sync_all())
+}
+
+/// Deletes those of the files that exist, in order and durably. A symbolic link is deleted, not its target. Blocks.
+pub fn delete(directory: &Path, names: &[String]) -> io::Result<()> {
+    let unless_absent = |outcome: io::Result<()>| outcome.or_else(|error| if is_absent(&error) { Ok(()) } else { Err(error) });
+    for name in names {
+        unless_absent(std::fs::remove_file(directory.join(name)))
+            .map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))?;
+    }
+    unless_absent(File::open(directory).and_then(|directory| directory.sync_all()))
+}
+
+/// Returns true if the error means that a path does not exist.
+pub fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }

@@ -1,8 +1,11 @@
 //! [`Location`]: where a backup is stored, the credentials for it, and the key of its files.
 
+mod acl;
+mod clients;
 mod connect;
 mod http;
 mod parse;
+mod response;
 mod role;
 #[cfg(test)]
 mod tests;
@@ -15,8 +18,9 @@ use crypto::MasterKey;
 use proto::backup::storage_backend::Backend;
 use proto::backup::{EncryptedStorage, StorageBackend};
 
-pub(crate) use self::connect::Clients;
+pub(crate) use self::clients::{Client, Clients, describe};
 pub use self::parse::redact_urls;
+pub(crate) use self::response::Rejection;
 use crate::{Error, Result};
 
 const MASK: &str = "[redacted]";
@@ -49,10 +53,13 @@ impl Location {
             .ok_or(Error::Unsupported("storage other than a local path, S3, GCS or Azure"))
     }
 
-    /// Makes explicit what BR means by omitting `force_path_style`.
+    /// Makes explicit what BR means where `ferrite ctl` means something else.
     pub(crate) fn adapt_from_br(storage: &mut Option<StorageBackend>) {
-        if let Some(Backend::S3(s3)) = storage.as_mut().and_then(|storage| storage.backend.as_mut()) {
-            s3.force_path_style.get_or_insert(false);
+        match storage.as_mut().and_then(|storage| storage.backend.as_mut()) {
+            Some(Backend::S3(s3)) => _ = s3.force_path_style.get_or_insert(false),
+            // BR prefers the SAS token to the key.
+            Some(Backend::AzureBlobStorage(azure)) if !azure.access_sig.is_empty() => azure.shared_key.clear(),
+            _ => {}
         }
     }
 

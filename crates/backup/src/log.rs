@@ -13,11 +13,12 @@
 
 pub(crate) mod changes;
 mod gaps;
+mod listing;
 pub(crate) mod name;
 mod verify;
 pub(crate) mod window;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt;
 
 use base::Ts;
@@ -79,7 +80,9 @@ pub(crate) struct Track {
     pub directory: Directory,
     /// The segments whose change files all exist, in ascending order of their start.
     pub segments: Vec<SegmentName>,
-    files: BTreeMap<String, u64>,
+    pub files: BTreeSet<String>,
+    /// If this is false, the track changed during every listing, and may be much longer than `segments`.
+    pub is_end_known: bool,
 }
 
 /// Describes the log below `location`, if there is one. `backups` is the result of [`crate::catalog::list`].
@@ -155,7 +158,6 @@ impl Log {
 
     /// Returns `None` if `directory` is not a log.
     pub async fn read(directory: Directory) -> Result<Option<Log>> {
-        // The client does not retry a "not found" response that breaks off, and most directories have no log.
         if !directory.list().await?.files.contains_key(HEADER) {
             return Ok(None);
         }
@@ -225,15 +227,17 @@ impl Log {
 
 impl Track {
     async fn list(directory: Directory, span: Span) -> Result<Track> {
-        let files = directory.list().await?.files;
-        let is_whole = |name: &SegmentName| name.change_files().all(|file| files.contains_key(&file));
-        let mut segments = Vec::from_iter(files.keys().filter_map(|name| SegmentName::parse(name)).filter(is_whole));
+        let listed = listing::read(&directory).await?;
+        let (files, is_end_known) = (listed.names, listed.is_end_known);
+        let is_whole = |name: &SegmentName| name.change_files().all(|file| files.contains(&file));
+        let mut segments = Vec::from_iter(files.iter().filter_map(|name| SegmentName::parse(name)).filter(is_whole));
         segments.sort_by_key(|name| (name.from, name.to));
         Ok(Track {
             span,
             directory,
             segments,
             files,
+            is_end_known,
         })
     }
 
@@ -270,7 +274,7 @@ impl Track {
             return Default::default();
         };
         let (mut segments, mut data) = (Vec::new(), Vec::new());
-        for file in self.files.keys() {
+        for file in &self.files {
             match SegmentName::parse(file) {
                 Some(name) if name.from < floor => segments.push(file.clone()),
                 None if name::timestamp(file).is_some_and(|ts| ts < floor) => data.push(file.clone()),

@@ -96,7 +96,7 @@ struct Session<'a> {
 }
 
 impl Follower<'_> {
-    /// Runs until it is stopped. Once it has started, only the loss of its lease to another follower is an error.
+    /// Runs until it is stopped. Once it has started, it fails only if another follower takes its lease or credentials expire.
     pub async fn run(&self) -> Result<Stopped> {
         let parent = Directory::open(self.options.to.clone())?;
         let header = self.header().await?;
@@ -120,7 +120,7 @@ impl Follower<'_> {
             match attempt.await {
                 Ok(is_caught_up) => break is_caught_up,
                 Err(error @ (Error::Busy { .. } | Error::LeaseLost)) => return Err(error),
-                Err(error) if !has_started.get() => return Err(error),
+                Err(error) if !has_started.get() || error.has_expired_credentials() => return Err(error),
                 Err(error) => (self.notify)(Notice::Retrying(error)),
             }
             if tokio::time::timeout(RESTART_PAUSE, self.stop.requested()).await.is_ok() {
@@ -222,7 +222,7 @@ impl Session<'_> {
             let outcome = tokio::select! {
                 recorded = try_join_all(recorders.into_iter().map(Recorder::run)) => recorded.map(drop),
                 error = self.keep_barrier() => Err(error),
-                never = self.keep_base() => never,
+                error = self.keep_base() => Err(error),
             };
             match outcome {
                 Err(Error::Feed(client::WatchError::CheckpointTooOld { checkpoint, .. })) => {
@@ -298,11 +298,13 @@ impl Session<'_> {
         }
     }
 
-    /// Takes a full backup whenever none leads to the end of the log. Its failures do not stop the log.
-    async fn keep_base<T>(&self) -> T {
+    /// Takes a full backup whenever none leads to the end of the log. Returns only if credentials have expired: other
+    /// failures do not stop the log.
+    async fn keep_base(&self) -> Error {
         loop {
             let pause = match self.ensure_base().await {
                 Ok(()) => BASE_CHECK_INTERVAL,
+                Err(error) if error.has_expired_credentials() => return error,
                 Err(error) => {
                     (self.follower.notify)(Notice::Retrying(error));
                     BASE_RETRY_PAUSE

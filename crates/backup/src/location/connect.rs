@@ -2,23 +2,24 @@
 //!
 //! A location without credentials uses the identity of the process. It cannot name an endpoint then, because a caller could
 //! otherwise direct the store's own tokens to any server.
+//!
+//! Every field of a backend is either used or rejected.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
-use parking_lot::Mutex;
 use proto::backup::storage_backend::Backend;
 use proto::backup::{AzureBlobStorage, Gcs, S3};
 use tonic::transport::Uri;
 
 use super::Location;
+use super::acl::Acl;
 use super::http::Connector;
 use super::parse::{invalid, is_plain_name};
 use super::role::AssumedRole;
@@ -31,11 +32,7 @@ pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// More than fit into [`RETRY_TIMEOUT`].
 const RETRIES_MAX: usize = 10_000;
-const CLIENTS_MAX: usize = 8;
-
-/// The clients of the latest buckets, with their open connections and temporary credentials.
-#[derive(Default)]
-pub struct Clients(Mutex<VecDeque<(Location, Arc<dyn ObjectStore>)>>);
+pub(super) const DEFAULT_REGION: &str = "us-east-1";
 
 /// Configures a builder with the settings that are not empty. The builders have the same methods, but no common trait.
 macro_rules! builder {
@@ -68,23 +65,9 @@ macro_rules! builder {
     }};
 }
 
-impl Clients {
-    /// Like [`Location::connect`], but reuses the client of the same bucket and credentials.
-    pub fn connect(&self, location: &Location) -> Result<Arc<dyn ObjectStore>> {
-        let bucket = location.with_path(String::new());
-        if let Some((_, client)) = self.0.lock().iter().find(|(known, _)| *known == bucket) {
-            return Ok(client.clone());
-        }
-        let (client, mut clients) = (location.connect()?, self.0.lock());
-        clients.push_front((bucket, client.clone()));
-        clients.truncate(CLIENTS_MAX);
-        Ok(client)
-    }
-}
-
 impl Location {
     /// Returns a client for the whole bucket or file system.
-    pub(crate) fn connect(&self) -> Result<Arc<dyn ObjectStore>> {
+    pub(super) fn connect(&self) -> Result<Arc<dyn ObjectStore>> {
         // The HTTP client uses the process's default TLS provider.
         let _already_installed = rustls::crypto::ring::default_provider().install_default();
         let store = match &self.0 {
@@ -106,18 +89,7 @@ impl Location {
 }
 
 fn s3(s3: &S3) -> Result<Arc<dyn ObjectStore>> {
-    check_names([&s3.bucket, &s3.region, &s3.storage_class])?;
-    // The client panics on a value that cannot be part of an HTTP header.
-    if !s3
-        .access_key
-        .bytes()
-        .chain(s3.session_token.bytes())
-        .all(|byte| byte.is_ascii_graphic())
-    {
-        return Err(invalid(
-            "the access key or session token contains whitespace or non-ASCII characters",
-        ));
-    }
+    check_s3(s3)?;
     let virtual_endpoint = virtual_hosted_endpoint(s3);
     let endpoint = virtual_endpoint.as_ref().unwrap_or(&s3.endpoint);
     let settings = [
@@ -131,7 +103,9 @@ fn s3(s3: &S3) -> Result<Arc<dyn ObjectStore>> {
         ("sse_kms_key_id", &s3.sse_kms_key_id),
     ];
     let builder = builder!(AmazonS3Builder, !s3.access_key.is_empty(), endpoint, settings);
-    // A bucket with Object Lock rejects an upload without a checksum. Signing computes this one anyway.
+    check_s3_environment(s3, &builder)?;
+    // A bucket with Object Lock rejects an upload without a checksum. Signing computes this one anyway, so every upload has it,
+    // whatever `object_lock_enabled` is.
     let mut builder = builder.with_checksum_algorithm(Checksum::SHA256);
     // An endpoint from the environment does not name the bucket.
     let has_other_endpoint = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint]
@@ -141,11 +115,60 @@ fn s3(s3: &S3) -> Result<Arc<dyn ObjectStore>> {
         builder = builder.with_virtual_hosted_style_request(true);
     }
     let client = builder.clone().build().map_err(|error| invalid(error.to_string()))?;
-    if s3.role_arn.is_empty() {
+    if s3.role_arn.is_empty() && s3.acl.is_empty() {
         return Ok(Arc::new(client));
     }
-    let role = AssumedRole::new(s3, client.credentials().clone())?;
-    shared(builder.with_credentials(Arc::new(role)).build())
+    let mut credentials: AwsCredentialProvider = client.credentials().clone();
+    if !s3.role_arn.is_empty() {
+        credentials = Arc::new(AssumedRole::new(s3, credentials)?);
+    }
+    if !s3.acl.is_empty() {
+        let region = builder.get_config_value(&AmazonS3ConfigKey::Region);
+        let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
+        builder = builder.with_http_connector(Acl::for_s3(&s3.acl, credentials.clone(), region)?);
+    }
+    shared(builder.with_credentials(credentials).build())
+}
+
+fn check_s3(s3: &S3) -> Result<()> {
+    check_names([&s3.bucket, &s3.region, &s3.storage_class, &s3.provider])?;
+    // The client panics on a value that cannot be part of an HTTP header.
+    let mut header_bytes = s3.access_key.bytes().chain(s3.session_token.bytes());
+    if !header_bytes.all(|byte| byte.is_ascii_graphic()) {
+        return Err(invalid(
+            "the access key or session token contains whitespace or non-ASCII characters",
+        ));
+    }
+    if s3.access_key.is_empty() && (!s3.secret_access_key.is_empty() || !s3.session_token.is_empty()) {
+        return Err(invalid("secret-access-key and session-token require access-key"));
+    }
+    // BR sends the credentials of the profile. Reading a store's own profiles would let a caller choose any of its identities.
+    if s3.access_key.is_empty() && !s3.profile.is_empty() {
+        return Err(invalid(
+            "a store does not read AWS profiles; remove `profile`, or set SEND_CREDENTIALS_TO_TIKV = TRUE",
+        ));
+    }
+    if s3.role_arn.is_empty() && !s3.external_id.is_empty() {
+        return Err(invalid("external-id requires role-arn"));
+    }
+    Ok(())
+}
+
+/// Checks the fields that depend on a setting which the environment may have supplied.
+fn check_s3_environment(s3: &S3, builder: &AmazonS3Builder) -> Result<()> {
+    let has = |key: &str| {
+        let key: AmazonS3ConfigKey = key.parse().expect("the builder knows the key");
+        builder.get_config_value(&key).is_some()
+    };
+    if !s3.sse_kms_key_id.is_empty() && !has("server_side_encryption") {
+        return Err(invalid("sse-kms-key-id requires sse=aws:kms"));
+    }
+    // The requests would go to AWS.
+    let is_aws = s3.provider.is_empty() || s3.provider.eq_ignore_ascii_case("aws");
+    if !is_aws && !has("endpoint") && !has("aws_endpoint_url_s3") {
+        return Err(invalid(format!("provider {} requires an endpoint", s3.provider)));
+    }
+    Ok(())
 }
 
 /// The endpoint with the bucket in its host name, which is empty for AWS itself. Returns `None` for path-style requests.
@@ -176,7 +199,11 @@ fn gcs(gcs: &Gcs) -> Result<Arc<dyn ObjectStore>> {
         ("service_account_key", &gcs.credentials_blob),
     ];
     let has_credentials = !gcs.credentials_blob.is_empty();
-    shared(builder!(GoogleCloudStorageBuilder, has_credentials, &gcs.endpoint, settings).build())
+    let mut builder = builder!(GoogleCloudStorageBuilder, has_credentials, &gcs.endpoint, settings);
+    if !gcs.predefined_acl.is_empty() {
+        builder = builder.with_http_connector(Acl::for_gcs(&gcs.predefined_acl)?);
+    }
+    shared(builder.build())
 }
 
 fn azure(azure: &AzureBlobStorage) -> Result<Arc<dyn ObjectStore>> {
@@ -200,7 +227,7 @@ fn check_names<const N: usize>(names: [&str; N]) -> Result<()> {
         Ok(())
     } else {
         Err(invalid(
-            "bucket, region, account and storage class names may contain only letters, digits, `-`, `_` and `.`",
+            "bucket, region, provider, account and storage class names may contain only letters, digits, `-`, `_` and `.`",
         ))
     }
 }

@@ -5,11 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::MonoTime;
+use bytes::Bytes;
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
-use reqwest::StatusCode;
+use reqwest::{Method, StatusCode};
+
+use super::response::{effective_status, is_cut_short};
 
 /// A server that has never responded is retried only for this long, because its address or certificate is probably wrong.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,21 +41,42 @@ impl HttpConnector for Connector {
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let first_request = *self.first_request.get_or_init(MonoTime::now);
-        let mut response = self.client.execute(request).await.map_err(|error| {
-            let is_hopeless =
-                !self.has_responded.load(Ordering::Relaxed) && MonoTime::now().since(first_request) > FIRST_CONTACT_TIMEOUT;
-            // This kind is never retried.
-            if is_hopeless {
+        self.exchange(request).await.map_err(|error| {
+            if self.has_responded.load(Ordering::Relaxed) {
+                // This kind is always retried. Every request of a backup is safe to repeat, also a conditional write.
+                HttpError::new(HttpErrorKind::Request, error)
+            } else if MonoTime::now().since(first_request) > FIRST_CONTACT_TIMEOUT {
+                // This kind is never retried.
                 HttpError::new(HttpErrorKind::Unknown, error)
             } else {
                 error
             }
-        })?;
-        self.has_responded.store(true, Ordering::Relaxed);
-        // Every 5xx status would be retried, but a service does not start to support conditional writes after a while.
-        if response.status() == StatusCode::NOT_IMPLEMENTED {
-            *response.status_mut() = StatusCode::BAD_REQUEST;
-        }
-        Ok(response)
+        })
     }
+}
+
+impl Service {
+    /// Reads the whole response unless it is a file, because its body may turn it into a failure or into a transient one.
+    async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_download = request.method() == Method::GET && !is_listing(request.uri().query().unwrap_or_default());
+        let response = self.client.execute(request).await?;
+        self.has_responded.store(true, Ordering::Relaxed);
+        if is_download && response.status().is_success() {
+            return Ok(response);
+        }
+        let (mut head, body) = response.into_parts();
+        let body = body.bytes().await?;
+        let text = String::from_utf8_lossy(&body).into_owned();
+        if is_cut_short(&text) {
+            head.status = StatusCode::BAD_REQUEST;
+            let reason = Bytes::from_static(b"the listing is incomplete, because the service does not support ListObjectsV2");
+            return Ok(HttpResponse::from_parts(head, reason.into()));
+        }
+        head.status = effective_status(head.status, &text);
+        Ok(HttpResponse::from_parts(head, body.into()))
+    }
+}
+
+fn is_listing(query: &str) -> bool {
+    query.split('&').any(|pair| matches!(pair, "list-type=2" | "comp=list"))
 }

@@ -83,13 +83,14 @@ fn local(path: &str) -> Result<Location> {
 }
 
 fn s3(bucket: String, parameters: &mut Parameters) -> Result<Backend> {
+    let has_key_in_url = parameters.given.contains_key("access-key");
+    let access_key = parameters.take("access-key", &["AWS_ACCESS_KEY_ID"]);
     // A session token belongs to the key that it was issued with.
-    let token_variables: &[&str] = if parameters.given.contains_key("access-key") {
+    let token_variables: &[&str] = if has_key_in_url || access_key.is_empty() {
         &[]
     } else {
         &["AWS_SESSION_TOKEN"]
     };
-    let access_key = parameters.take("access-key", &["AWS_ACCESS_KEY_ID"]);
     // These providers reject path-style requests.
     let needs_virtual_host = matches!(parameters.take("provider", &[]).as_str(), "alibaba" | "netease" | "tencent");
     let force_path_style = match parameters.take("force-path-style", &[]).to_ascii_lowercase().as_str() {

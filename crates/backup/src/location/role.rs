@@ -13,15 +13,15 @@ use reqwest::header::{CONTENT_TYPE, HeaderValue};
 use reqwest::{Method, StatusCode};
 use tonic::transport::Uri;
 
-use super::connect::{BACKOFF_MAX, RETRY_TIMEOUT};
+use super::connect::{BACKOFF_MAX, DEFAULT_REGION, RETRY_TIMEOUT};
 use super::http::Connector;
 use super::parse::invalid;
+use super::response::element;
 use crate::Result;
 
 /// STS issues credentials for an hour. They must outlast the retries of a request that was signed just before their renewal.
 const RENEW_AFTER: Duration = Duration::from_secs(45 * 60);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const DEFAULT_REGION: &str = "us-east-1";
 
 type Cause = Box<dyn std::error::Error + Send + Sync>;
 
@@ -88,8 +88,10 @@ impl AssumedRole {
                 Ok((status, body)) => {
                     let body = String::from_utf8_lossy(&body);
                     let [code, message] = ["Code", "Message"].map(|name| element(&body, name).unwrap_or_default());
-                    let is_busy = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS || code == "Throttling";
-                    (is_busy, format!("cannot assume the role: {status}: {code} {message}").into())
+                    let is_busy = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
+                    // The code keeps its tags, by which `Rejection::of` finds it.
+                    let reason = format!("cannot assume the role: {status}: <Code>{code}</Code> {message}");
+                    (is_busy, reason.into())
                 }
                 Err(error) => (error.kind() != HttpErrorKind::Unknown, error.into()),
             };
@@ -126,9 +128,4 @@ fn parse_credentials(xml: &str) -> Option<AwsCredential> {
         secret_key: text("SecretAccessKey")?.to_owned(),
         token: Some(text("SessionToken")?.to_owned()),
     })
-}
-
-fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-    Some(rest.split_once('<')?.0.trim())
 }

@@ -102,3 +102,35 @@ fn virtual_hosting_puts_the_bucket_into_the_host_name() {
         assert_eq!(connect::virtual_hosted_endpoint(&s3).as_deref(), expected, "{url}");
     }
 }
+
+#[test]
+fn a_setting_that_would_have_no_effect_is_rejected() {
+    type Change = fn(&mut proto::backup::S3);
+    let cases: [(Change, &str); 5] = [
+        (|s3| s3.external_id = "id".into(), "requires role-arn"),
+        (|s3| s3.sse_kms_key_id = "id".into(), "requires sse"),
+        (|s3| s3.access_key.clear(), "require access-key"),
+        (
+            |s3| (s3.endpoint, s3.provider) = (String::new(), "minio".into()),
+            "requires an endpoint",
+        ),
+        (
+            |s3| (s3.access_key, s3.secret_access_key, s3.profile) = (String::new(), String::new(), "work".into()),
+            "profile",
+        ),
+    ];
+    for (change, expected) in cases {
+        let mut location = parse(S3).unwrap();
+        let Backend::S3(s3) = &mut location.0 else { panic!("{S3}") };
+        change(s3);
+        let error = location.connect().map(drop).expect_err(expected);
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn br_prefers_a_sas_token_to_a_key() {
+    let mut storage = parse("azure://box?account-key=a2V5&sas-token=sig").unwrap().to_wire();
+    Location::adapt_from_br(&mut storage);
+    assert!(Location::from_wire(storage).unwrap() == parse("azure://box?sas-token=sig").unwrap());
+}

@@ -78,11 +78,11 @@ async fn verify_segment(track: &Track, name: &SegmentName) -> Result<Vec<DataFil
 }
 
 fn missing_files(track: &Track) -> Vec<Error> {
-    let mut listed = Vec::from_iter(track.files.keys().filter_map(|file| SegmentName::parse(file)));
+    let mut listed = Vec::from_iter(track.files.iter().filter_map(|file| SegmentName::parse(file)));
     listed.sort_by_key(|name| (name.from, name.to));
     let (mut paths, mut covered) = (Vec::<String>::new(), None::<Ts>);
     for name in listed {
-        let absent = name.change_files().find(|file| !track.files.contains_key(file));
+        let absent = name.change_files().find(|file| !track.files.contains(file));
         paths.extend(absent.map(|file| track.directory.show(&file)));
         if let Some(covered) = covered.filter(|covered| name.from > *covered && !name.is_start()) {
             let (directory, from, to) = (&track.directory.location, super::time(covered), super::time(name.from));
