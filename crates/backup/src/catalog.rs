@@ -20,6 +20,8 @@ pub(crate) const MANIFEST: &str = "MANIFEST";
 pub(crate) const STARTED: &str = "STARTED";
 /// Replaces the manifest in TiKV's format.
 pub(crate) const BR_INDEX: &str = "backupmeta";
+/// The top directory of an ext4 volume has this one, which only root can read.
+const LOST_AND_FOUND: &str = "lost+found";
 const FILES_AT_ONCE: usize = 4;
 
 /// A description of one backup.
@@ -71,15 +73,27 @@ pub(crate) struct Backup {
 /// Describes the backup at `location`, or else those directly below it, oldest first. Reads no data file.
 pub async fn list(location: &Location, options: &ReadOptions) -> Result<Vec<Entry>> {
     let parent = Directory::open(location.clone())?;
-    let children = parent.list().await?.directories;
-    let mut entries = Vec::from_iter(Entry::read(parent.clone(), options).await);
-    if entries.is_empty() {
-        let children = children.iter().map(|name| parent.join(name)).collect::<Result<Vec<_>>>()?;
-        let read = stream::iter(children)
-            .map(|child| Entry::read(child, options))
-            .buffered(FILES_AT_ONCE);
-        entries = read.flat_map(stream::iter).collect().await;
+    let below = children(&parent).await?;
+    let entries = describe(vec![parent], options).await;
+    if !entries.is_empty() {
+        return Ok(entries);
     }
+    Ok(describe(below, options).await)
+}
+
+/// The directories directly below `parent` that may have a backup.
+pub(crate) async fn children(parent: &Directory) -> Result<Vec<Directory>> {
+    let names = parent.list().await?.directories;
+    let names = names.iter().filter(|name| *name != LOST_AND_FOUND);
+    names.map(|name| parent.join(name)).collect()
+}
+
+/// Describes the backups in `directories`, oldest first.
+pub(crate) async fn describe(directories: Vec<Directory>, options: &ReadOptions) -> Vec<Entry> {
+    let read = stream::iter(directories)
+        .map(|directory| Entry::read(directory, options))
+        .buffered(FILES_AT_ONCE);
+    let mut entries: Vec<Entry> = read.flat_map(stream::iter).collect().await;
     entries.sort_by_key(|entry| entry.summary.as_ref().map_or(Ts::MAX, |summary| summary.snapshot_ts));
     // Bases come before their increments, so a chain is read again only if it is broken or leaves the directory.
     let mut restorable = BTreeMap::new();
@@ -97,7 +111,7 @@ pub async fn list(location: &Location, options: &ReadOptions) -> Result<Vec<Entr
             restorable.insert(entry.location.to_string(), header.id.clone());
         }
     }
-    Ok(entries)
+    entries
 }
 
 /// Reads every pair of a backup and of its bases. Returns a summary with the totals of all of them, and the bad files.
@@ -163,17 +177,22 @@ impl Entry {
 
     /// Returns `None` if the directory has no backup.
     async fn read(directory: Directory, options: &ReadOptions) -> Option<Entry> {
-        let (summary, broken, header) = match Backup::read(directory.clone()).await {
-            Err(Error::Missing { .. }) => return None,
-            Err(error @ Error::Incomplete { .. }) => {
-                let started = directory.read_message(STARTED).await;
-                (Err(error), None, started.ok().map(|(header, _)| header))
+        let (mut read, mut started) = (Backup::read(directory.clone()).await, None);
+        if matches!(read, Err(Error::Incomplete { .. })) {
+            match directory.read_message::<Manifest>(STARTED).await {
+                Ok((header, _)) => started = Some(header),
+                // It has just been finished or deleted.
+                Err(Error::Missing { .. }) => read = Backup::read(directory.clone()).await,
+                Err(error) => read = Err(error),
             }
+        }
+        let (summary, broken, header) = match read {
+            Err(Error::Missing { .. }) => return None,
             Err(Error::WrittenByBr { .. }) => match TikvBackup::read(directory.clone(), options).await {
                 Ok(backup) => (Ok(backup.summary()), backup.check_files_exist().await.err(), None),
                 Err(error) => (Err(error), None, None),
             },
-            Err(error) => (Err(error), None, None),
+            Err(error) => (Err(error), None, started),
             Ok(backup) => {
                 let (summary, broken, pieces) = (backup.summary(), backup.check_files_exist().await.err(), Vec::new());
                 (
@@ -218,6 +237,8 @@ impl Backup {
         let (mut manifest, manifest_file) = match directory.read_message::<Manifest>(MANIFEST).await {
             Err(Error::Missing { .. }) if directory.exists(BR_INDEX).await? => return Err(Error::WrittenByBr { location }),
             Err(Error::Missing { .. }) if directory.exists(STARTED).await? => return Err(Error::Incomplete { location }),
+            // A backup that finishes between these requests has neither file at the moment when it is asked for.
+            Err(Error::Missing { .. }) => directory.read_message::<Manifest>(MANIFEST).await?,
             read => read?,
         };
         let pieces = manifest.pieces.len();
@@ -297,13 +318,19 @@ impl Backup {
 
     async fn check_files_exist(&self) -> Result<()> {
         let sizes = self.directory.list().await?.files;
-        self.files().try_for_each(|(_, file)| match sizes.get(&file.name) {
-            Some(size) if *size == file.size => Ok(()),
-            Some(_) => Err(self.directory.defective(&file.name, Defect::Corrupt("it has the wrong size"))),
-            None => Err(Error::Missing {
-                path: self.directory.show(&file.name),
-            }),
-        })
+        let is_bad = |file: &&DataFile| sizes.get(&file.name) != Some(&file.size);
+        let Some(name) = self.files().map(|(_, file)| file).find(is_bad).map(|file| &file.name) else {
+            return Ok(());
+        };
+        if sizes.contains_key(name) {
+            return Err(self.directory.defective(name, Defect::Corrupt("it has the wrong size")));
+        }
+        let path = self.directory.show(name);
+        if self.directory.exists(name).await? {
+            let reason = "it exists, but the listing of its directory omits it".to_owned();
+            return Err(Error::Storage { path, reason });
+        }
+        Err(Error::Missing { path })
     }
 }
 

@@ -319,6 +319,10 @@ impl<'a> Job<'a> {
                 ));
             }
         }
+        // A prune that had not seen this backup yet may have deleted its base.
+        if let (Some(base), Some(link)) = (&self.base, &self.header.base) {
+            check_base(base, self.directory.join(&link.path)?).await?;
+        }
         let files = self.directory.list().await?.files;
         if let Some(name) = pieces.iter().find_map(|piece| missing_file(piece, &files)) {
             return Err(Error::Missing {

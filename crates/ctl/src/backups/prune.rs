@@ -3,17 +3,21 @@
 use std::io::Write;
 
 use anyhow::{Result, ensure};
-use backup::prune::{self, Verdict};
+use backup::prune::{self, Decision, LogDecision, Plan, Verdict};
+use backup::{Error, Location};
 use base::{Span, WallTime};
 use serde_json::Value;
 
 use crate::backup_key::KeyArgs;
-use crate::output::{Output, time};
+use crate::output::{Field, Output, time};
+
+/// A backup or a follower that runs at the same time can outdate a plan.
+const PLANS_MAX: usize = 3;
 
 /// Delete the old backups in a directory; exit code 1 if it has no backups. Needs no cluster.
 ///
-/// The newest restorable backup of each cluster and key range is always kept, and so are the bases of all kept backups.
-/// Increments in other directories are not seen. With a log, every time within --keep stays restorable.
+/// A backup is deleted only if a newer one of the same cluster and key range has all its files, and no kept backup is based on
+/// it. Increments in other directories are not seen. With a log, every time within --keep stays restorable.
 #[derive(Debug, clap::Args)]
 pub struct PruneArgs {
     /// The directory or prefix that contains the backups.
@@ -33,46 +37,24 @@ pub struct PruneArgs {
 
 pub async fn run(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool> {
     let (location, _) = args.key.location_to_read(&args.url)?;
-    let plan = prune::plan(&location, args.keep.0, WallTime::now()).await?;
+    // Deleting comes first, because a closed pipe ends the command without an error.
+    let plan = plan_and_apply(&location, args).await?;
     let decisions = &plan.decisions;
     if decisions.is_empty() && plan.log.is_none() {
         eprintln!("no backups in {location}");
         return Ok(false);
     }
-    let rows = decisions.iter().map(|decision| {
-        let (action, reason) = match decision.verdict {
-            Verdict::Delete => ("delete", "old"),
-            Verdict::KeepRecent => ("keep", "recent"),
-            Verdict::KeepLatest => ("keep", "latest"),
-            Verdict::KeepBase => ("keep", "base"),
-            Verdict::KeepWindow => ("keep", "window"),
-            Verdict::KeepUnreadable => ("keep", "unreadable"),
-            Verdict::KeepTikv => ("keep", "tikv-format"),
-        };
-        vec![
-            ("location", decision.entry.location.to_string().into()),
-            ("time", decision.snapshot_ts.map(time).into()),
-            ("action", action.into()),
-            ("reason", reason.into()),
-        ]
-    });
+    for Decision { entry, verdict, .. } in decisions {
+        if let Some(error) = entry.broken.as_ref().filter(|_| *verdict != Verdict::Delete) {
+            eprintln!("warning: {} is kept, but cannot be restored: {error}", entry.location);
+        }
+    }
     let old_log = plan.log.as_ref().filter(|log| log.files() > 0);
-    let rows = rows.chain(old_log.map(|log| {
-        vec![
-            ("location", log.location.to_string().into()),
-            ("time", Value::Null),
-            ("action", "trim".into()),
-            ("reason", "old".into()),
-        ]
-    }));
+    let rows = decisions.iter().map(backup_row).chain(plan.log.as_ref().and_then(log_row));
     let count = decisions
         .iter()
         .filter(|decision| decision.verdict == Verdict::Delete)
         .count();
-    // Deleting comes first, because a closed pipe ends the command without an error.
-    if args.yes && !args.dry_run {
-        prune::apply(&plan).await?;
-    }
     out.table(rows.collect())?;
     out.flush()?;
     let of_log = old_log.map_or(String::new(), |log| format!(" and {} files of their log", log.files()));
@@ -81,4 +63,56 @@ pub async fn run(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool>
         "nothing was deleted: pass --yes to delete {count} of these backups{of_log}"
     );
     Ok(true)
+}
+
+/// Applies the plan only if the deletion is confirmed.
+async fn plan_and_apply(location: &Location, args: &PruneArgs) -> Result<Plan> {
+    let mut plans = 0;
+    loop {
+        let plan = prune::plan(location, args.keep.0, WallTime::now()).await?;
+        plans += 1;
+        if !args.yes || args.dry_run {
+            return Ok(plan);
+        }
+        match prune::apply(&plan).await {
+            Ok(()) => return Ok(plan),
+            Err(Error::Changed { reason, .. }) if plans < PLANS_MAX => eprintln!("warning: starting again, because {reason}"),
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+fn backup_row(decision: &Decision) -> Vec<Field> {
+    let (action, reason) = match decision.verdict {
+        Verdict::Delete => ("delete", "old"),
+        Verdict::KeepRecent => ("keep", "recent"),
+        Verdict::KeepLatest => ("keep", "latest"),
+        Verdict::KeepBase => ("keep", "base"),
+        Verdict::KeepWindow => ("keep", "window"),
+        Verdict::KeepBroken => ("keep", "broken"),
+        Verdict::KeepLink => ("keep", "link"),
+        Verdict::KeepUnreadable => ("keep", "unreadable"),
+        Verdict::KeepTikv => ("keep", "tikv-format"),
+    };
+    vec![
+        ("location", decision.entry.location.to_string().into()),
+        ("time", decision.snapshot_ts.map(time).into()),
+        ("action", action.into()),
+        ("reason", reason.into()),
+    ]
+}
+
+/// Returns `None` if the kept backups need the whole log.
+fn log_row(log: &LogDecision) -> Option<Vec<Field>> {
+    let (action, reason) = match log.files() {
+        0 if log.is_link => ("keep", "link"),
+        0 => return None,
+        _ => ("trim", "old"),
+    };
+    Some(vec![
+        ("location", log.location.to_string().into()),
+        ("time", Value::Null),
+        ("action", action.into()),
+        ("reason", reason.into()),
+    ])
 }

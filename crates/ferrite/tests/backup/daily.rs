@@ -19,7 +19,7 @@ async fn broken_chains_are_reported_and_pruning_keeps_whole_ones() {
     assert_eq!(prune("14d", "--yes"), ["recent"; 4]);
     must_fail(&cluster, &["backup", "prune", &root, "--keep", "0"], 2, "--yes");
 
-    // A broken chain is no reason to delete the last whole one.
+    // A broken chain is no reason to delete the last whole one, and may still be repaired.
     let data = files(&full, ".data").remove(0);
     let content = std::fs::read(&data).unwrap();
     std::fs::remove_file(&data).unwrap();
@@ -31,7 +31,7 @@ async fn broken_chains_are_reported_and_pruning_keeps_whole_ones() {
         2,
         "is missing",
     );
-    assert_eq!(prune("0", "--dry-run"), ["base", "latest", "old", "old"]);
+    assert_eq!(prune("0", "--dry-run"), ["base", "latest", "broken", "broken"]);
 
     std::fs::write(&data, content).unwrap();
     std::fs::write(backups.at("1/notes"), "").unwrap();

@@ -4,6 +4,9 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use proto::backup::backup_client::BackupClient;
+use proto::backup::storage_backend::Backend;
+use proto::backup::{BackupRequest, StorageBackend};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -14,6 +17,7 @@ use super::*;
 const ACCESS_KEY: &str = "test-access-key";
 pub const SECRET: &str = "test-secret-key";
 pub const REGIONS: usize = 6;
+const EXPIRED: Fault = Fault::Code(400, "ExpiredToken");
 
 pub struct S3 {
     _server: Background,
@@ -34,6 +38,8 @@ pub enum Fault {
     /// No response until the client gives up.
     Hold,
     Forbidden,
+    /// An error document with this status and code.
+    Code(u16, &'static str),
     /// The response of STS, with credentials that the server accepts.
     AssumedRole,
 }
@@ -144,7 +150,7 @@ async fn uploads_use_the_role_and_storage_class_and_outlast_an_outage() {
             return Some(Fault::AssumedRole);
         }
         let mut uploads = seen.lock().unwrap();
-        let is_upload = request.starts_with("PUT") && request.contains(".data");
+        let is_upload = is_data_upload(request);
         uploads.extend(is_upload.then(|| request.to_owned()));
         // The client's default is ten retries.
         (is_upload && uploads.len() <= 11).then_some(Fault::Unavailable)
@@ -178,6 +184,95 @@ async fn a_file_that_spans_regions_is_downloaded_once_for_staging() {
         must_succeed(&cluster, &["restore", "--from", &url, "--yes"])["verified_pairs"],
         4
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn error_codes_decide_about_retries_and_a_rejected_deletion_fails_a_prune() {
+    let Some(s3) = S3::start().await else { return };
+    let (cluster, root) = (Cluster::one(&[]), s3.url(SECRET));
+    Clients::of(&cluster).await.commit(&[("key", Some("1"))]).await;
+    let mut faults = vec![Fault::Code(403, "RequestTimeTooSkewed"), Fault::Code(400, "RequestTimeout")];
+    s3.set_policy(move |request| if is_data_upload(request) { faults.pop() } else { None });
+    for name in ["/one/old?", "/one/new?"] {
+        must_succeed(&cluster, &["backup", "create", "--to", &root.replace("/one?", name)]);
+    }
+
+    // This one would otherwise be read as an empty listing.
+    let mut fault = Some(Fault::Code(200, "InternalError"));
+    s3.set_policy(move |request| fault.take_if(|_| request.contains("list-type")));
+    assert_eq!(column(&cluster, &["backup", "list", &root], "state"), ["complete"; 2]);
+
+    let prune = ["backup", "prune", &root, "--keep", "0", "--yes"];
+    s3.set_policy(|request| request.starts_with("POST").then_some(Fault::Code(403, "AccessDenied")));
+    must_fail(&cluster, &prune, 2, "cannot delete from s3://bucket/one/old");
+    s3.set_policy(|_| None);
+    assert_eq!(column(&cluster, &prune, "reason"), ["old", "latest"]);
+    assert!(files(s3.root.at("bucket/one/old"), "").is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_credentials_are_renewed_or_end_the_follower() {
+    let Some(s3) = S3::start().await else { return };
+    let (cluster, url) = (Cluster::one(&[]), s3.url(SECRET));
+    let clients = Clients::of(&cluster).await;
+    clients.commit(&[("key", Some("1"))]).await;
+
+    // The command and the store each assume the role once. Uploads succeed only after the store has done so again.
+    let mut roles = 0;
+    s3.set_policy(move |request| {
+        if request.starts_with("POST / ") {
+            roles += 1;
+            return Some(Fault::AssumedRole);
+        }
+        (is_data_upload(request) && roles < 3).then_some(EXPIRED)
+    });
+    let with_role = url.replace("/one?", "/two?") + "&role-arn=arn:aws:iam::1:role/backup";
+    must_succeed(&cluster, &["backup", "create", "--to", &with_role]);
+
+    // Only the store notices, when it writes the follower's full backup.
+    s3.set_policy(|request| is_data_upload(request).then_some(EXPIRED));
+    let follow = ["backup", "follow", "--to", &url, "--txn", "--interval", "200ms"];
+    must_fail(&cluster, &follow, 2, "credentials have expired");
+
+    s3.set_policy(|_| None);
+    let mut follower = Background::ctl(&cluster, &follow);
+    must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+    s3.set_policy(|_| Some(EXPIRED));
+    wait_until("the follower to exit", async || follower.0.try_wait().unwrap().is_some()).await;
+    assert_eq!(follower.0.wait().unwrap().code(), Some(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_tables_of_br_get_its_acl() {
+    let Some(s3) = S3::start().await else { return };
+    let cluster = Cluster::one(&[]);
+    let clients = Clients::of(&cluster).await;
+    clients.commit(&[("key", Some("1"))]).await;
+    s3.set_policy(|request| (!request.contains("x-amz-acl: private")).then_some(Fault::Forbidden));
+    let backend = Backend::S3(proto::backup::S3 {
+        endpoint: format!("http://{}", s3.proxy),
+        bucket: "bucket".into(),
+        access_key: ACCESS_KEY.into(),
+        secret_access_key: SECRET.into(),
+        acl: "private".into(),
+        profile: "resolved-by-br".into(),
+        ..Default::default()
+    });
+    let pd = clients.txn.pd();
+    let request = BackupRequest {
+        cluster_id: pd.cluster_id(),
+        end_version: pd.timestamp().await.unwrap().0,
+        storage_backend: Some(StorageBackend {
+            backend: Some(backend),
+            encrypted: None,
+        }),
+        ..BackupRequest::default()
+    };
+    let address = pd.stores(true).await.unwrap().remove(0).address;
+    let channel = pd.dialer().connect_lazy(pd.dialer().endpoint(&address).unwrap());
+    let responses = BackupClient::new(channel).backup(request).await.unwrap();
+    let response = responses.into_inner().message().await.unwrap().unwrap();
+    assert!(response.error.is_none() && !response.files.is_empty(), "{response:?}");
 }
 
 #[test]
@@ -216,6 +311,10 @@ async fn a_base_at_another_service_is_rejected() {
         2,
         "same service",
     );
+}
+
+fn is_data_upload(request: &str) -> bool {
+    request.starts_with("PUT") && request.contains(".data")
 }
 
 pub async fn loaded_cluster() -> Cluster {
@@ -310,6 +409,14 @@ async fn relay(mut client: BufReader<TcpStream>, server: SocketAddr, policy: Arc
     match fault {
         Some(Fault::Unavailable) => return client.write_all(status(503).as_bytes()).await,
         Some(Fault::Forbidden) => return client.write_all(status(403).as_bytes()).await,
+        Some(Fault::Code(status, code)) => {
+            let xml = format!("<Error><Code>{code}</Code></Error>");
+            let response = format!(
+                "HTTP/1.1 {status} Injected\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{xml}",
+                xml.len()
+            );
+            return client.write_all(response.as_bytes()).await;
+        }
         Some(Fault::AssumedRole) => {
             let keys = format!("<AccessKeyId>{ACCESS_KEY}</AccessKeyId><SecretAccessKey>{SECRET}</SecretAccessKey>");
             let xml = format!("<Credentials>{keys}<SessionToken>token</SessionToken></Credentials>");

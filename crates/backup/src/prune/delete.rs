@@ -1,0 +1,134 @@
+//! Carries out a [`Plan`], after checking that it still holds.
+//!
+//! The order makes an interruption harmless. Increments go before their bases, backups before their log, and a backup's manifest
+//! after its data. A half-deleted backup is therefore listed as broken, and the next run finds the rest of it.
+
+use std::collections::BTreeSet;
+
+use proto::ferrite_backup::Manifest;
+
+use super::{Decision, LogDecision, Place, Plan, survey};
+use crate::catalog::{Entry, MANIFEST, STARTED};
+use crate::directory::{Directory, unblock};
+use crate::{Error, Result};
+
+/// Deletes the backups that `plan` does not keep, and then the log's old files. It is safe to interrupt and to repeat.
+///
+/// Fails with [`Error::Changed`] if the plan no longer holds, and with [`Error::NotDeleted`] if a deletion is rejected.
+pub async fn apply(plan: &Plan) -> Result<()> {
+    if plan.decisions.iter().all(Decision::is_kept) && plan.log.as_ref().is_none_or(|log| log.files() == 0) {
+        return Ok(());
+    }
+    confirm(plan, &Plan::new(plan.directory.clone(), plan.keep, plan.now).await?)?;
+    delete_backups(plan).await?;
+    if let Some(decision) = &plan.log {
+        for (track, groups) in decision.log.tracks.iter().zip(&decision.old_files) {
+            for files in groups {
+                track.directory.delete(files).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `fresh` needs anything that `plan` deletes. Either listing may have been incomplete, or the directory has changed.
+fn confirm(plan: &Plan, fresh: &Plan) -> Result<()> {
+    let mut needed = BTreeSet::<&str>::new();
+    for kept in fresh.decisions.iter().filter(|decision| decision.is_kept()) {
+        needed.extend(kept.id());
+        needed.extend(kept.needs.keys().map(String::as_str));
+    }
+    let mut deleted = plan.decisions.iter().filter(|decision| !decision.is_kept());
+    if let Some(decision) = deleted.find(|decision| decision.id().is_some_and(|id| needed.contains(id))) {
+        return Err(changed(&plan.directory, format!("{} is needed now", decision.entry.location)));
+    }
+    match (&plan.log, &fresh.log) {
+        (Some(log), None) if log.files() > 0 => Err(changed(&plan.directory, "the log has disappeared".to_owned())),
+        (Some(log), Some(fresh)) if needs_old_file(log, fresh) => {
+            Err(changed(&plan.directory, "more of the log is needed now".to_owned()))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn needs_old_file(planned: &LogDecision, fresh: &LogDecision) -> bool {
+    let mut tracks = fresh.log.tracks.iter().zip(&fresh.old_files).zip(&planned.old_files);
+    tracks.any(|((track, still_old), old)| {
+        let still_old = BTreeSet::from_iter(still_old.iter().flatten());
+        let mut old = old.iter().flatten();
+        old.any(|file| track.files.contains(file) && !still_old.contains(file))
+    })
+}
+
+/// A retention rule rejects the newest deletions first, so a rejection stops only those that would break the rejected backup.
+async fn delete_backups(plan: &Plan) -> Result<()> {
+    let mut known = BTreeSet::from_iter(plan.decisions.iter().map(|decision| decision.entry.location.to_string()));
+    let (mut still_needed, mut rejection) = (BTreeSet::<&str>::new(), None);
+    let is_deleted = |decision: &&Decision| !decision.is_kept() && decision.place == Place::Here;
+    for decision in plan.decisions.iter().rev().filter(is_deleted) {
+        let Some(id) = decision.id() else { continue };
+        if !still_needed.contains(id) {
+            check_directory(plan, &known, id).await?;
+            match delete_backup(&decision.entry, id).await {
+                Ok(()) => {
+                    // A new backup may take the name.
+                    known.remove(&decision.entry.location.to_string());
+                    continue;
+                }
+                Err(error @ Error::NotDeleted { .. }) => rejection = rejection.or(Some(error)),
+                Err(error) => return Err(error),
+            }
+        }
+        still_needed.extend(decision.needs.keys().map(String::as_str));
+    }
+    rejection.map_or(Ok(()), Err)
+}
+
+/// Deleting can take hours. Fails if a latest backup has gone since the plan, or a backup that is not `known` is based on `id`.
+async fn check_directory(plan: &Plan, known: &BTreeSet<String>, id: &str) -> Result<()> {
+    let mut directories = survey::candidates(&plan.directory).await?;
+    for latest in plan.decisions.iter().filter(|decision| decision.is_latest) {
+        let location = &latest.entry.location;
+        if !directories.iter().any(|directory| directory.location == *location) {
+            return Err(changed(&plan.directory, format!("{location} has disappeared")));
+        }
+    }
+    directories.retain(|directory| !known.contains(&directory.location.to_string()));
+    for entry in survey::read(directories).await? {
+        let base = entry.header.as_ref().and_then(|header| header.base.as_ref());
+        if base.is_some_and(|base| base.id == id) {
+            return Err(changed(&plan.directory, format!("{} needs an old backup", entry.location)));
+        }
+    }
+    Ok(())
+}
+
+/// Deletes only the files with this ID, so those of other programs stay, and so does a new backup with the same name.
+async fn delete_backup(entry: &Entry, id: &str) -> Result<()> {
+    let (directory, prefix) = (&entry.directory, format!("{id}_"));
+    let mut files = directory.names().await?.files;
+    if entry.summary.is_err() && files.contains(MANIFEST) {
+        return Err(changed(directory, format!("{} has been finished", entry.location)));
+    }
+    files.retain(|name| name.starts_with(&prefix));
+    directory.delete(&Vec::from_iter(files)).await?;
+
+    let mut markers = Vec::new();
+    for name in [STARTED, MANIFEST] {
+        match directory.read_message::<Manifest>(name).await {
+            Ok((manifest, _)) => markers.extend((manifest.id == id).then(|| name.to_owned())),
+            Err(Error::Missing { .. } | Error::File { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    directory.delete(&markers).await?;
+    if let Some(path) = directory.local_path() {
+        let _not_empty = unblock(move || std::fs::remove_dir(path)).await;
+    }
+    Ok(())
+}
+
+fn changed(directory: &Directory, reason: String) -> Error {
+    let location = directory.location.to_string();
+    Error::Changed { location, reason }
+}

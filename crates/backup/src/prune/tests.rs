@@ -1,0 +1,303 @@
+//! Prunes local directories of made-up backups. All times are in days.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
+
+use proto::ferrite_backup::{Base, DataFile, LogHeader, Manifest, Piece, Span};
+
+use super::Verdict::{Delete, KeepBase, KeepBroken, KeepLatest, KeepLink, KeepRecent, KeepWindow};
+use super::*;
+use crate::catalog::{MANIFEST, STARTED};
+use crate::log::name::{SegmentKind, SegmentName};
+use crate::{Error, envelope};
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+/// Everything before day 90 is old.
+const NOW: WallTime = WallTime(100 * DAY_MS);
+const KEEP: Duration = Duration::from_millis(10 * DAY_MS);
+
+/// Names are relative to the pruned directory, which is one level below the temporary one.
+struct Backups(tempfile::TempDir);
+
+fn ts(day: u64) -> Ts {
+    Ts::compose(day * DAY_MS, 0)
+}
+
+fn verdicts(plan: &Plan) -> Vec<Verdict> {
+    plan.decisions.iter().map(|decision| decision.verdict).collect()
+}
+
+impl Backups {
+    fn new() -> Backups {
+        let backups = Backups(tempfile::tempdir().unwrap());
+        fs::create_dir(backups.path("")).unwrap();
+        backups
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join("backups").join(name)
+    }
+
+    fn write(&self, name: &str, content: &[u8]) {
+        let path = self.path(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+
+    fn write_message(&self, name: &str, message: &impl prost::Message) {
+        let mut content = [envelope::begin(), message.encode_to_vec()].concat();
+        envelope::seal(&mut content);
+        self.write(name, &content);
+    }
+
+    /// Writes a backup whose ID is its day, with the file `DAY_0.data`. `base` is a day and a relative path.
+    fn add_as(&self, marker: &str, name: &str, day: u64, base: Option<(u64, &str)>) {
+        let file = DataFile {
+            name: format!("{day}_0.data"),
+            size: 4,
+            ..DataFile::default()
+        };
+        self.write(&format!("{name}/{}", file.name), b"data");
+        let manifest = Manifest {
+            id: day.to_string(),
+            snapshot_ts: ts(day).0,
+            finished_ts: ts(day).0 + 1,
+            base: base.map(|(day, path)| Base {
+                id: day.to_string(),
+                path: path.to_owned(),
+            }),
+            spans: vec![Span::default()],
+            pieces: vec![Piece {
+                span: Some(Span::default()),
+                file: Some(file),
+                ..Piece::default()
+            }],
+            ..Manifest::default()
+        };
+        self.write_message(&format!("{name}/{marker}"), &manifest);
+    }
+
+    fn add(&self, name: &str, day: u64) {
+        self.add_as(MANIFEST, name, day, None);
+    }
+
+    /// Writes one segment for each day up to `end`.
+    fn add_log(&self, name: &str, end: u64) {
+        let header = LogHeader {
+            spans: vec![Span::default()],
+            ..LogHeader::default()
+        };
+        self.write_message(&format!("{name}/LOG"), &header);
+        for day in 1..=end {
+            let segment = SegmentName {
+                from: ts(day - 1),
+                to: ts(day),
+                confirmed: Ts(ts(day).0 - 1),
+                id: "a".to_owned(),
+                files: 0,
+                kind: SegmentKind::Plain,
+            };
+            self.write(&format!("{name}/txn/{segment}"), b"");
+        }
+    }
+
+    fn link(&self, name: &str, target: &str) {
+        let _may_be_absent = fs::remove_file(self.path(name));
+        symlink(target, self.path(name)).unwrap();
+    }
+
+    fn names(&self, directory: &str) -> Vec<String> {
+        let entries = fs::read_dir(self.path(directory)).unwrap();
+        let mut names = Vec::from_iter(entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()));
+        names.sort();
+        names
+    }
+
+    async fn plan(&self) -> Plan {
+        let location = Location::parse(self.path("").to_str().unwrap()).unwrap();
+        plan(&location, KEEP, NOW).await.unwrap()
+    }
+
+    async fn prune(&self) -> Vec<Verdict> {
+        let plan = self.plan().await;
+        apply(&plan).await.unwrap();
+        verdicts(&plan)
+    }
+}
+
+#[tokio::test]
+async fn all_names_of_a_backup_share_its_verdict() {
+    let backups = Backups::new();
+    for (name, day) in [("mon", 1), ("mon-copy", 1), ("tue", 2), ("tue-copy", 2)] {
+        backups.add(name, day);
+    }
+    backups.link("first", "mon");
+    backups.link("latest", "tue");
+    backups.link("yesterday", "tue");
+    assert_eq!(
+        backups.prune().await,
+        [[Delete; 3].as_slice(), [KeepLatest; 4].as_slice()].concat()
+    );
+    assert_eq!(backups.names(""), ["first", "latest", "tue", "tue-copy", "yesterday"]);
+    assert_eq!(backups.names("tue"), ["2_0.data", MANIFEST]);
+}
+
+#[tokio::test]
+async fn a_link_that_leaves_the_directory_is_neither_deleted_nor_relied_on() {
+    let backups = Backups::new();
+    for (name, day) in [("../old", 1), ("mon", 2), ("tue", 3), ("../new", 4)] {
+        backups.add(name, day);
+    }
+    backups.add_log("../log", 3);
+    for name in ["old", "new", "log"] {
+        backups.link(name, &format!("../{name}"));
+    }
+    assert_eq!(backups.prune().await, [KeepLink, Delete, KeepLatest, KeepLink]);
+    assert_eq!(backups.names("../old").len(), 2);
+    assert!(backups.plan().await.log.unwrap().is_link);
+}
+
+#[tokio::test]
+async fn the_targets_of_links_inside_a_kept_backup_are_kept() {
+    let backups = Backups::new();
+    for day in 1..=4 {
+        backups.add(&day.to_string(), day);
+    }
+    backups.link("4/4_0.data", "../3/3_0.data");
+    backups.link("3/3_0.data", "../2/2_0.data");
+    backups.link("1/1_0.data", "../2/2_0.data");
+    assert_eq!(backups.prune().await, [Delete, KeepLink, KeepLink, KeepLatest]);
+    assert_eq!(fs::read(backups.path("4/4_0.data")).unwrap(), b"data");
+}
+
+#[tokio::test]
+async fn a_chain_may_leave_the_directory_and_return() {
+    let backups = Backups::new();
+    backups.add("full", 1);
+    backups.add_as(MANIFEST, "../middle", 2, Some((1, "../backups/full")));
+    backups.add_as(MANIFEST, "last", 3, Some((2, "../../middle")));
+    assert_eq!(backups.prune().await, [KeepBase, KeepLatest]);
+}
+
+#[tokio::test]
+async fn a_backup_is_deleted_only_for_a_newer_one_that_has_all_its_files() {
+    let backups = Backups::new();
+    backups.add("mon", 1);
+    backups.add("tue", 2);
+    backups.add("lost+found", 3);
+    backups.write("tue/2_0.data", b"cut");
+    assert_eq!(backups.prune().await, [KeepLatest, KeepBroken]);
+    fs::remove_file(backups.path("mon/1_0.data")).unwrap();
+    assert_eq!(backups.prune().await, [KeepBroken, KeepBroken]);
+
+    // This is also what an interrupted run leaves.
+    backups.add("wed", 4);
+    assert_eq!(backups.prune().await, [Delete, Delete, KeepLatest]);
+    assert_eq!(backups.names(""), ["lost+found", "wed"]);
+}
+
+#[tokio::test]
+async fn an_incomplete_backup_and_its_base_are_kept_while_it_is_written() {
+    let backups = Backups::new();
+    backups.add("base", 1);
+    backups.add_as(STARTED, "running", 2, Some((1, "../base")));
+    backups.add("full", 3);
+    assert_eq!(backups.prune().await, [KeepBase, KeepRecent, KeepLatest]);
+    for name in ["running/STARTED", "running/2_0.data"] {
+        File::open(backups.path(name)).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    }
+    assert_eq!(backups.prune().await, [Delete, Delete, KeepLatest]);
+    assert_eq!(backups.names(""), ["full"]);
+}
+
+#[tokio::test]
+async fn nothing_is_deleted_if_the_plan_no_longer_holds() {
+    let changes: [fn(&Backups); 4] = [
+        |backups| backups.add_as(STARTED, "new", 99, Some((1, "../mon"))),
+        |backups| fs::remove_file(backups.path("wed/3_0.data")).unwrap(),
+        |backups| fs::remove_dir_all(backups.path("wed")).unwrap(),
+        |backups| backups.link("wed/3_0.data", "../mon/1_0.data"),
+    ];
+    for change in changes {
+        let backups = Backups::new();
+        for (name, day) in [("mon", 1), ("tue", 2), ("wed", 3)] {
+            backups.add(name, day);
+        }
+        let plan = backups.plan().await;
+        change(&backups);
+        assert!(matches!(apply(&plan).await, Err(Error::Changed { .. })));
+        assert_eq!([backups.names("mon").len(), backups.names("tue").len()], [2, 2]);
+    }
+}
+
+#[tokio::test]
+async fn an_unmounted_directory_is_not_reported_as_pruned() {
+    let backups = Backups::new();
+    backups.add("mon", 1);
+    backups.add("tue", 2);
+    let plan = backups.plan().await;
+    fs::rename(backups.0.path().join("backups"), backups.0.path().join("away")).unwrap();
+    assert!(matches!(apply(&plan).await, Err(Error::Changed { .. })));
+}
+
+#[tokio::test]
+async fn a_second_prune_spares_a_new_backup_with_a_deleted_name() {
+    let backups = Backups::new();
+    backups.add("mon", 1);
+    backups.add("tue", 2);
+    let slow = backups.plan().await;
+    backups.prune().await;
+    backups.add("mon", 99);
+    apply(&slow).await.unwrap();
+    assert_eq!(backups.names("mon"), ["99_0.data", MANIFEST]);
+}
+
+#[tokio::test]
+async fn the_log_is_trimmed_only_if_both_listings_agree() {
+    let backups = Backups::new();
+    backups.add_log("log", 99);
+    backups.add("mon", 80);
+    backups.add("tue", 95);
+    let plan = backups.plan().await;
+    assert_eq!(verdicts(&plan), [KeepWindow, KeepRecent]);
+    backups.add_as(STARTED, "unseen", 70, None);
+    assert!(matches!(apply(&plan).await, Err(Error::Changed { .. })));
+    assert_eq!(backups.names("log/txn").len(), 99);
+
+    fs::remove_dir_all(backups.path("unseen")).unwrap();
+    apply(&plan).await.unwrap();
+    assert_eq!(backups.names("log/txn").len(), 20);
+    assert_eq!(backups.prune().await, [KeepWindow, KeepRecent]);
+}
+
+#[tokio::test]
+async fn a_log_whose_end_is_unknown_may_reach_the_recent_times() {
+    let backups = Backups::new();
+    backups.add_log("log", 85);
+    backups.add("mon", 80);
+    backups.add("tue", 95);
+    let mut plan = backups.plan().await;
+    assert_eq!(verdicts(&plan), [Delete, KeepRecent]);
+    let mut log = plan.log.take().unwrap().log;
+    log.tracks[0].is_end_known = false;
+    decide::backups(&mut plan.decisions, Some(&log), ts(90));
+    assert_eq!(verdicts(&plan), [KeepWindow, KeepRecent]);
+}
+
+#[tokio::test]
+async fn the_end_of_the_log_stays_restorable_until_a_backup_is_newer() {
+    let backups = Backups::new();
+    backups.add_log("log", 50);
+    backups.add("mon", 40);
+    // The log has not confirmed the end of this backup, but it ends later than its snapshot.
+    backups.add("tue", 49);
+    let directory = backups.plan().await.directory.join("tue").unwrap();
+    let (mut manifest, _) = directory.read_message::<Manifest>(MANIFEST).await.unwrap();
+    manifest.finished_ts = ts(51).0;
+    backups.write_message("tue/MANIFEST", &manifest);
+    assert_eq!(backups.prune().await, [KeepWindow, KeepLatest]);
+    backups.add("wed", 60);
+    assert_eq!(backups.prune().await, [Delete, Delete, KeepLatest]);
+}
