@@ -45,7 +45,7 @@ impl Ts {
         Ts((physical_ms << Self::LOGICAL_BITS) | logical)
     }
 
-    /// Milliseconds since 1970.
+    /// Milliseconds since 1970. This may be hours ahead of the clock: [`ClockMap`](crate::ClockMap) gives the time.
     pub fn physical_ms(self) -> u64 {
         self.0 >> Self::LOGICAL_BITS
     }

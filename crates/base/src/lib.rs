@@ -7,6 +7,7 @@
 //! - Each kind of id has its own newtype.
 //! - Only [`codec`] encodes and decodes memcomparable keys.
 
+pub mod clock_map;
 pub mod codec;
 pub mod ids;
 pub mod injected_bugs;
@@ -24,6 +25,7 @@ pub mod thread;
 pub mod time;
 pub mod token_bucket;
 
+pub use clock_map::ClockMap;
 pub use ids::{ClusterId, PeerId, RegionId, StoreId, Ts};
 pub use key_range::KeyRange;
 pub use level::{ClusterLevel, SharedLevel};
