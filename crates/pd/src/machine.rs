@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, ClusterLevel, MonoTime, PeerId, RegionId, StoreId, WallTime};
+use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, PeerId, RegionId, StoreId, WallTime};
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::command::Kind as Command;
 use proto::metapb::{Store, StoreState};
@@ -238,7 +238,7 @@ impl<T> Machine<T> {
             client_urls: options.client_urls,
             is_learner: false,
         };
-        let tso = Tso::new(state.tso_bound_ms);
+        let tso = Tso::new(state.tso_bound_ms, state.clock_map.jumps());
         let regions = first_regions(&state);
         let rules = state.scheduling.rules(state.max_peer_count);
         Machine {
@@ -389,12 +389,13 @@ impl<T> Machine<T> {
         let step = match request {
             // These keep the token, because they may have to wait for something other than one proposal.
             Request::Tso { count } => return self.on_tso(now, wall, token, count, effects),
-            Request::RaiseTso { above } => match self.tso.raise(above) {
+            Request::RaiseTso { above } => match self.tso.raise(now, wall, above) {
                 Ok(()) => return self.on_tso(now, wall, token, 1, effects),
                 Err(error) => Err(error),
             },
             Request::AllocIds { count } => return self.on_alloc_ids(token, count, effects),
             Request::Etcd(ask) => return self.on_etcd(now, token, ask, effects),
+            Request::ClockMap => Ok(Step::Reply(Reply::ClockMap(self.clock_map()))),
             Request::Members => Ok(Step::Reply(self.members())),
             Request::LeaderPriorities => Ok(Step::Reply(self.leader_priorities())),
             Request::RegisterMember(member, supported) => self.plan_registration(member, supported),
@@ -432,6 +433,7 @@ impl<T> Machine<T> {
     fn any_member_serves(&self, request: &Request) -> bool {
         match request {
             Request::Members | Request::LeaderPriorities => self.state.cluster.is_some(),
+            Request::ClockMap => true,
             Request::Etcd(ask) => ask.any_member_serves(),
             _ => false,
         }
@@ -479,6 +481,16 @@ impl<T> Machine<T> {
     fn members(&self) -> Reply {
         let Status { members, leader, .. } = self.status();
         Reply::Members { all: members, leader }
+    }
+
+    /// The leader includes the jumps that are not durable yet, because it may have issued their timestamps.
+    fn clock_map(&self) -> ClockMap {
+        let unrecorded = self.tso.unrecorded();
+        if !self.leads || unrecorded.is_empty() {
+            return self.state.clock_map.clone();
+        }
+        let safe_point = self.state.gc.lowest_gc_safe_point();
+        self.state.clock_map.with(unrecorded.iter().copied(), safe_point)
     }
 
     fn on_tso(&mut self, now: MonoTime, wall: WallTime, token: T, count: u32, effects: &mut Effects<T>) {
@@ -534,7 +546,9 @@ impl<T> Machine<T> {
         }
         if let Some(bound_ms) = self.tso.take_due_bound() {
             let gap = crate::gc::clock::gap_between(self.state.tso_bound_ms, bound_ms);
-            self.propose(Command::ReserveTso(record::ReserveTso { bound_ms, gap }), None, effects);
+            let jumps = tso::encode_jumps(self.tso.unrecorded());
+            let reserve = record::ReserveTso { bound_ms, gap, jumps };
+            self.propose(Command::ReserveTso(reserve), None, effects);
         }
         // Operators cannot wait for ids, so some are always kept in reserve.
         let needed = self.ids_waiting.front().map_or(ID_LEFT_MIN, |&(_, count)| count);
@@ -621,8 +635,9 @@ impl<T> Machine<T> {
         }
         let Some(id) = proposal else { return };
         match (command, &outcome) {
-            (Command::ReserveTso(_), _) => {
+            (Command::ReserveTso(reserve), _) => {
                 self.tso.on_bound(self.state.tso_bound_ms);
+                self.tso.on_recorded(&tso::decode_jumps(&reserve.jumps));
                 self.serve_tso(now, wall, effects);
             }
             (Command::ReserveIds(_), Ok(_)) if injected_bugs::on(Bug::IdsNotReserved) => self.ids_in_flight = false,
@@ -658,7 +673,7 @@ impl<T> Machine<T> {
         self.fleet.invalidate();
         self.forget_leases();
         self.republish_safe_points();
-        self.tso = Tso::new(self.state.tso_bound_ms);
+        self.tso = Tso::new(self.state.tso_bound_ms, self.state.clock_map.jumps());
         self.ids = 0..0;
         self.ids_in_flight = false;
         if !self.state.cluster.is_some() {

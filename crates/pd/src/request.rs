@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterLevel, RegionId, StoreId, Ts};
+use base::{ClockMap, ClusterLevel, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use proto::ferrite_pd as record;
 use proto::ferrite_tenant::{DescribeResponse, SyncRequest, SyncResponse, change};
@@ -33,6 +33,8 @@ pub enum Request {
     RaiseTso {
         above: Ts,
     },
+    /// Returns the jumps of the TSO. Followers serve it too, and may lack the latest ones.
+    ClockMap,
     /// Issues `count` ids, up to [`ID_COUNT_MAX`](crate::machine::ID_COUNT_MAX), for regions, peers and stores.
     AllocIds {
         count: u64,
@@ -230,6 +232,7 @@ pub enum Reply {
         last: Ts,
         count: u32,
     },
+    ClockMap(ClockMap),
     /// `first..first + count`.
     Ids {
         first: u64,

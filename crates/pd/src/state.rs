@@ -10,7 +10,8 @@ mod tenants;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use base::{ClusterId, ClusterLevel, StoreId, Ts};
+use base::clock_map::Jump;
+use base::{ClockMap, ClusterId, ClusterLevel, StoreId, Ts};
 use proto::etcdserverpb::PutRequest;
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::change_member::Kind;
@@ -29,7 +30,7 @@ use crate::gc::clock::Gaps;
 use crate::gc::{Gc, Scope, Scopes};
 use crate::request::Reply;
 use crate::schedule::config::Scheduling;
-use crate::{Error, MemberId, upgrade};
+use crate::{Error, MemberId, tso, upgrade};
 
 const REPLICAS_MAX: u32 = 7;
 
@@ -49,6 +50,8 @@ pub struct State {
     pub id_next: u64,
     /// No timestamp at or above this millisecond was issued.
     pub tso_bound_ms: u64,
+    /// The jumps of the TSO. No command depends on them, so a member that ran release 0.3.0 may lack some.
+    pub clock_map: ClockMap,
     /// The default replica count.
     pub max_peer_count: u32,
     /// The safe points and pins of all scopes.
@@ -76,6 +79,7 @@ impl Default for State {
             first_regions: Vec::new(),
             id_next: 1,
             tso_bound_ms: 0,
+            clock_map: ClockMap::default(),
             max_peer_count: 0,
             gc: Scopes::default(),
             scheduling: Scheduling::default(),
@@ -272,6 +276,13 @@ impl State {
             self.gc.skip_time(gap);
         }
         self.tso_bound_ms = self.tso_bound_ms.max(command.bound_ms);
+        if !command.jumps.is_empty() {
+            self.record_jumps(tso::decode_jumps(&command.jumps));
+        }
+    }
+
+    pub(crate) fn record_jumps(&mut self, jumps: impl IntoIterator<Item = Jump>) {
+        self.clock_map = self.clock_map.with(jumps, self.gc.lowest_gc_safe_point());
     }
 
     fn set_external_ts(&mut self, ts: Ts) -> Result<(), Error> {
@@ -318,6 +329,7 @@ impl State {
             client_until_seconds: self.gc.shared.client_until_seconds.unwrap_or(0),
             keyspace_gc: self.gc.keyspaces.iter().map(keyspace_gc).collect(),
             tso_gaps: self.gc.gaps.0.clone(),
+            tso_jumps: tso::encode_jumps(self.clock_map.jumps()),
             scheduling: Some(self.scheduling.to_record()),
             etcd: Some(self.etcd.to_record()),
             keyspaces: self.keyspaces.to_record(),
@@ -333,6 +345,12 @@ impl State {
             let state = Gc::new(Ts(gc.gc_safe_point), Ts(gc.txn_safe_point), gc.client_until_seconds, gc.pins);
             (gc.keyspace, state)
         };
+        let gaps = Gaps(record.tso_gaps);
+        let jumps = if record.tso_jumps.is_empty() {
+            gaps.recoveries()
+        } else {
+            tso::decode_jumps(&record.tso_jumps)
+        };
         State {
             cluster: ClusterId(record.cluster_id),
             created_at_seconds: record.created_at_seconds,
@@ -346,6 +364,7 @@ impl State {
             first_regions: record.first_regions,
             id_next: record.id_next,
             tso_bound_ms: record.tso_bound_ms,
+            clock_map: ClockMap::new(jumps),
             max_peer_count: record.max_peer_count,
             gc: Scopes {
                 shared: Gc::new(
@@ -355,7 +374,7 @@ impl State {
                     record.pins,
                 ),
                 keyspaces: record.keyspace_gc.into_iter().map(keyspace_gc).collect(),
-                gaps: Gaps(record.tso_gaps),
+                gaps,
             },
             scheduling: Scheduling::from_record(record.scheduling.unwrap_or_default()),
             etcd: Etcd::from_record(record.etcd.unwrap_or_default()),

@@ -15,8 +15,13 @@
 //! Every issued timestamp is below a bound that was already committed, so a new leader starts above all of them. The machine
 //! calls [`Tso::grant`] only under the leader lease, so the old leader has stopped by then.
 //!
-//! While a clock that was set back catches up, timestamps advance at 7/8 of real time. They must keep advancing, because locks
-//! expire by them.
+//! While the clock is behind, timestamps advance at 7/8 of real time. They must keep advancing, because locks expire by them.
+//!
+//! # Jumps
+//!
+//! The TSO compares each timestamp's time in the [`ClockMap`](base::ClockMap) with the clock. If they differ, or if the TSO is
+//! raised, it notes a [`Jump`], which the next bound makes durable. No request waits for that. But a jump beyond the bound is
+//! durable before its first timestamp, and a new leader notes a jump of its own if a smaller one was lost.
 //!
 //! # Example
 //!
@@ -26,7 +31,9 @@
 
 use std::time::Duration;
 
+use base::clock_map::{Jump, JumpCause, STEP_CLOCK_MS, STEP_TS_MS};
 use base::{MonoTime, Ts, WallTime};
+use proto::ferrite_clock;
 
 use crate::Error;
 
@@ -38,6 +45,13 @@ const BOUND_LEFT_MIN_MS: u64 = BOUND_AHEAD_MS / 2;
 pub const BATCH_MAX: u32 = 1 << Ts::LOGICAL_BITS;
 /// The TSO cannot be raised beyond the year 2527, so that timestamps always fit the signed integers of clients.
 const RAISE_MAX_MS: u64 = 1 << 44;
+/// The time that a recovery of PD skips. Timestamps may be ahead of a clock that was set back, and the surviving member may have
+/// missed the latest bounds.
+pub(crate) const RECOVERY_SKIP_MS: u64 = 3_600_000;
+/// A greater difference between a timestamp's mapped time and the clock is a jump.
+const DRIFT_MS_MAX: u64 = 100;
+/// While this many jumps wait for the log, further drift is not noted and raises are rejected.
+const UNRECORDED_MAX: usize = 16;
 
 /// Issues timestamps. It does no I/O: the caller passes in the time and makes the bound durable.
 #[derive(Debug)]
@@ -51,11 +65,15 @@ pub struct Tso {
     bound_ms: u64,
     /// The highest requested bound. It is above `bound_ms` while a request is in flight.
     asked_ms: u64,
+    /// The jump that maps the next timestamp.
+    last_jump: Option<Jump>,
+    /// The jumps that are not durable yet, in ascending order.
+    unrecorded: Vec<Jump>,
 }
 
 impl Tso {
-    /// Starts at the durable bound, at or above which no timestamp was issued.
-    pub fn new(bound_ms: u64) -> Tso {
+    /// Starts at the durable bound, at or above which no timestamp was issued. `jumps` are the durable ones.
+    pub fn new(bound_ms: u64, jumps: &[Jump]) -> Tso {
         // Not zero: a timestamp of zero means "none" on the wire.
         Tso {
             physical_ms: bound_ms.max(1),
@@ -63,6 +81,8 @@ impl Tso {
             followed: None,
             bound_ms,
             asked_ms: bound_ms,
+            last_jump: jumps.last().copied(),
+            unrecorded: Vec::new(),
         }
     }
 
@@ -83,26 +103,44 @@ impl Tso {
     }
 
     /// Skips all timestamps up to `above`. This is durable once the next one has been granted.
-    pub fn raise(&mut self, above: Ts) -> Result<(), Error> {
+    pub fn raise(&mut self, now: MonoTime, wall: WallTime, above: Ts) -> Result<(), Error> {
         let above_ms = above.0 >> Ts::LOGICAL_BITS;
         if above_ms >= RAISE_MAX_MS {
             let reason = format!("timestamp {above} is too far in the future");
             return Err(Error::Invalid { reason });
         }
+        if self.unrecorded.len() >= UNRECORDED_MAX {
+            return Err(Error::Busy);
+        }
+        self.follow(now, wall);
         if above_ms >= self.physical_ms {
+            let from_ms = self.physical_ms + 1;
             (self.physical_ms, self.logical) = (above_ms + 1, 0);
+            self.note_jump(from_ms, wall, JumpCause::Raise);
         }
         Ok(())
     }
 
-    /// Returns the next bound to persist, if one is due and none is in flight. The caller then passes it to [`Tso::on_bound`].
+    /// Returns the next bound to persist, if one is due and none is in flight. The caller persists [`Tso::unrecorded`] with it,
+    /// and then calls [`Tso::on_bound`] and [`Tso::on_recorded`].
     pub fn take_due_bound(&mut self) -> Option<u64> {
         let is_in_flight = self.asked_ms > self.bound_ms;
-        if is_in_flight || self.bound_ms >= self.physical_ms + BOUND_LEFT_MIN_MS {
+        let is_due = self.bound_ms < self.physical_ms + BOUND_LEFT_MIN_MS || !self.unrecorded.is_empty();
+        if is_in_flight || !is_due {
             return None;
         }
-        self.asked_ms = self.physical_ms + BOUND_AHEAD_MS;
+        self.asked_ms = (self.physical_ms + BOUND_AHEAD_MS).max(self.bound_ms + 1);
         Some(self.asked_ms)
+    }
+
+    /// The jumps that are not durable yet.
+    pub fn unrecorded(&self) -> &[Jump] {
+        &self.unrecorded
+    }
+
+    /// Records that `jumps` are durable.
+    pub fn on_recorded(&mut self, jumps: &[Jump]) {
+        self.unrecorded.retain(|jump| !jumps.contains(jump));
     }
 
     /// Forgets the bound in flight, which may be lost, so that [`Tso::take_due_bound`] returns a new one.
@@ -116,19 +154,63 @@ impl Tso {
         self.asked_ms = self.asked_ms.max(self.bound_ms);
     }
 
+    /// Advances with the clocks, and notes a jump if the last one no longer predicts the result.
     fn follow(&mut self, now: MonoTime, wall: WallTime) {
+        let unused_ms = self.physical_ms + 1;
+        self.advance(now, wall);
+        let physical_ms = self.physical_ms;
+        let mapped_ms = self.last_jump.map_or(physical_ms, |jump| jump.time_of_ms(physical_ms).0);
+        if mapped_ms.abs_diff(wall.0) > DRIFT_MS_MAX && self.unrecorded.len() < UNRECORDED_MAX {
+            self.note_jump(unused_ms.min(physical_ms), wall, JumpCause::Clock);
+        }
+    }
+
+    fn note_jump(&mut self, from_ms: u64, time: WallTime, cause: JumpCause) {
+        let jump = Jump {
+            from_ms,
+            to_ms: self.physical_ms,
+            time,
+            cause,
+        };
+        self.last_jump = Some(jump);
+        self.unrecorded.push(jump);
+    }
+
+    fn advance(&mut self, now: MonoTime, wall: WallTime) {
         let followed = *self.followed.get_or_insert(now);
         // Advance at 7/8 of real time, so that the wall clock eventually catches up.
-        let steps = now.since(followed).as_millis() as u64 / 8;
-        let passed = self.physical_ms + 7 * steps;
+        let steps = now.since(followed).as_millis() as u64 / STEP_CLOCK_MS;
+        let passed = self.physical_ms + STEP_TS_MS * steps;
         if wall.0 > passed {
             (self.physical_ms, self.logical) = (wall.0, 0);
             self.followed = Some(now);
         } else if steps > 0 {
             (self.physical_ms, self.logical) = (passed, 0);
-            self.followed = Some(followed + Duration::from_millis(8 * steps));
+            self.followed = Some(followed + Duration::from_millis(STEP_CLOCK_MS * steps));
         }
     }
+}
+
+/// Converts jumps to their stored form.
+pub fn encode_jumps(jumps: &[Jump]) -> Vec<ferrite_clock::Jump> {
+    let encode = |jump: &Jump| ferrite_clock::Jump {
+        from_ms: jump.from_ms,
+        to_ms: jump.to_ms,
+        time_ms: jump.time.0,
+        cause: jump.cause as i32,
+    };
+    jumps.iter().map(encode).collect()
+}
+
+/// Converts jumps from their stored form. [`ClockMap::new`](base::ClockMap::new) validates them.
+pub fn decode_jumps(jumps: &[ferrite_clock::Jump]) -> Vec<Jump> {
+    let decode = |jump: &ferrite_clock::Jump| Jump {
+        from_ms: jump.from_ms,
+        to_ms: jump.to_ms,
+        time: WallTime(jump.time_ms),
+        cause: jump.cause.into(),
+    };
+    jumps.iter().map(decode).collect()
 }
 
 #[cfg(test)]
@@ -156,7 +238,7 @@ mod tests {
 
     #[test]
     fn no_timestamp_is_issued_before_a_bound_is_durable() {
-        let mut tso = Tso::new(0);
+        let mut tso = Tso::new(0, &[]);
         assert_eq!(tso.grant(START, WallTime(5_000), 1), None);
         let bound = tso.take_due_bound().expect("a first bound");
         assert_eq!(bound, 5_000 + BOUND_AHEAD_MS);
@@ -168,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_batch_returns_its_last_timestamp_and_spills_into_the_next_millisecond() {
-        let mut tso = Tso::new(0);
+        let mut tso = Tso::new(0, &[]);
         assert_eq!(must_grant(&mut tso, 100, 64), Ts::compose(100, 63));
         assert_eq!(
             must_grant(&mut tso, 100, BATCH_MAX - 64),
@@ -184,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_clock_set_back_is_ignored_until_it_catches_up() {
-        let mut tso = Tso::new(0);
+        let mut tso = Tso::new(0, &[]);
         let before = must_grant(&mut tso, 3_600_000, 1);
         let after = must_grant(&mut tso, 0, 1);
         assert_eq!((before, after), (Ts::compose(3_600_000, 0), Ts::compose(3_600_000, 1)));
@@ -194,7 +276,7 @@ mod tests {
     /// Otherwise the lock of a dead client would last for as long as the clock was set back.
     #[test]
     fn timestamps_advance_while_a_clock_set_back_catches_up() {
-        let mut tso = Tso::new(0);
+        let mut tso = Tso::new(0, &[]);
         must_grant(&mut tso, 3_600_000, 1);
         let after = |ms| START + Duration::from_millis(ms);
         for (passed, wall, expected) in [
@@ -211,9 +293,9 @@ mod tests {
 
     #[test]
     fn a_restart_with_the_clock_set_back_starts_at_the_bound() {
-        let mut tso = Tso::new(0);
+        let mut tso = Tso::new(0, &[]);
         let before = must_grant(&mut tso, 3_600_000, 1);
-        let mut tso = Tso::new(3_600_000 + BOUND_AHEAD_MS);
+        let mut tso = Tso::new(3_600_000 + BOUND_AHEAD_MS, &[]);
         let after = must_grant(&mut tso, 17, 1);
         assert!(after > before);
         assert_eq!(after.physical_ms(), 3_600_000 + BOUND_AHEAD_MS);
@@ -221,11 +303,25 @@ mod tests {
 
     #[test]
     fn the_bound_is_renewed_while_half_of_it_is_left() {
-        let mut tso = Tso::new(0);
+        let mut tso = Tso::new(0, &[]);
         must_grant(&mut tso, 10_000, 1);
         assert!(tso.grant(START, WallTime(11_400), 1).is_some());
         assert_eq!(tso.take_due_bound(), None);
         assert!(tso.grant(START, WallTime(11_600), 1).is_some());
         assert_eq!(tso.take_due_bound(), Some(11_600 + BOUND_AHEAD_MS));
+    }
+
+    #[test]
+    fn jumps_that_wait_for_the_log_are_limited() {
+        let mut tso = Tso::new(0, &[]);
+        for seconds in (900..1000).rev() {
+            must_grant(&mut tso, seconds * 1000, 1);
+        }
+        let waiting = tso.unrecorded().to_vec();
+        assert_eq!(waiting.len(), UNRECORDED_MAX);
+        assert_eq!(tso.raise(START, WallTime(900_000), Ts(1)), Err(Error::Busy));
+        tso.on_recorded(&waiting);
+        must_grant(&mut tso, 900_000, 1);
+        assert_eq!(tso.unrecorded()[0].time, WallTime(900_000), "the drift is noted late");
     }
 }

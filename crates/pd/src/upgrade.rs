@@ -11,6 +11,8 @@
 //! - Level 2 adds store weights, leader priorities, tombstones for unknown stores, and the settings for disk space, pending peers
 //!   and hot regions, and grants, quotas and the states of keyspaces.
 //!
+//! The jumps of the TSO need no level: an older member drops them, and no command depends on them.
+//!
 //! The higher levels are the [`ClusterLevel`]s, and only an operator raises them. They continue the same numbers, in the state,
 //! in Raft messages and in the stores' labels. The checks of the older releases therefore apply to them too.
 

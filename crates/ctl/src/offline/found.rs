@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use base::{Ts, WallTime, codec};
+use base::{ClockMap, Ts, WallTime, codec};
 use engine::{Cf, Engine, keys};
 use net::random_id;
 use pd::log::file::FileLog;
@@ -48,6 +48,7 @@ pub fn found(
         id: facts.iter().flat_map(ids).max().unwrap_or_default(),
         ts: newest(&*disk.engine)?,
         keyspace: last_keyspace(&*disk.engine)?,
+        clock_map: ClockMap::default(),
         regions: facts
             .into_iter()
             .filter(|facts| facts.state.holds_range() && !facts.is_removed())

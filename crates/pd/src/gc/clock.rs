@@ -2,20 +2,26 @@
 //!
 //! PD cannot distinguish a clock that jumped ahead from a cluster that was down. It records both as a *gap*, and neither makes
 //! versions older or lets a barrier expire.
+//!
+//! Gaps measure how long the cluster has run, so they include downtime. To convert between timestamps and times, use the jumps
+//! of [`base::ClockMap`] instead.
 
+use base::clock_map::{Jump, JumpCause, LARGE_JUMP_MS};
 use base::{Ts, WallTime};
 use proto::ferrite_pd::TsoGap;
 
-use crate::tso::BOUND_AHEAD_MS;
+use crate::tso::{BOUND_AHEAD_MS, RECOVERY_SKIP_MS};
 
 /// A longer step of the TSO is a gap. Every running store requests a timestamp far more often.
-pub const GAP_MIN_MS: u64 = 60_000;
+pub const GAP_MIN_MS: u64 = LARGE_JUMP_MS;
 /// Older gaps are forgotten.
 const GAPS_MAX: usize = 256;
 
 /// The gap that the TSO leaves if its durable bound moves from `old_bound_ms` to `new_bound_ms`.
 pub fn gap_between(old_bound_ms: u64, new_bound_ms: u64) -> Option<TsoGap> {
     let to_ms = new_bound_ms.saturating_sub(BOUND_AHEAD_MS);
+    // Only a recovery leaves a gap of this length.
+    let to_ms = to_ms - u64::from(to_ms == old_bound_ms + RECOVERY_SKIP_MS);
     (has_started(old_bound_ms) && to_ms > old_bound_ms + GAP_MIN_MS).then_some(TsoGap {
         from_ms: old_bound_ms,
         to_ms,
@@ -46,6 +52,19 @@ impl Gaps {
             self.0.remove(0);
         }
         self.0.push(gap);
+    }
+
+    /// The recoveries of PD, for a state that release 0.3.0 has written without jumps. A gap lacks the time of its recovery. Its
+    /// start is that time, unless the TSO was ahead already.
+    pub fn recoveries(&self) -> Vec<Jump> {
+        let is_recovery = |gap: &&TsoGap| gap.to_ms.checked_sub(gap.from_ms) == Some(RECOVERY_SKIP_MS);
+        let jump = |gap: &TsoGap| Jump {
+            from_ms: gap.from_ms,
+            to_ms: gap.to_ms,
+            time: WallTime(gap.from_ms),
+            cause: JumpCause::Recovery,
+        };
+        self.0.iter().filter(is_recovery).map(jump).collect()
     }
 
     /// The timestamp that was current `age_ms` of running time before `now`.
@@ -88,5 +107,11 @@ mod tests {
         assert_eq!(before, [905, 900, 510, 90, 0]);
         let corrected = [905, 890, 870, 510, 50].map(|target| gaps.correct(ms(target)).physical_ms());
         assert_eq!(corrected, [905, 510, 90, 510, 50]);
+    }
+
+    #[test]
+    fn an_hour_of_downtime_is_not_a_recovery() {
+        let gap = gap_between(1_000_000, 1_000_000 + RECOVERY_SKIP_MS + BOUND_AHEAD_MS).unwrap();
+        assert!(Gaps(vec![gap]).recoveries().is_empty());
     }
 }

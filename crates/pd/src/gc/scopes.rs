@@ -24,6 +24,12 @@ impl Scopes {
         scope.and_then(|id| self.keyspaces.get(&id)).unwrap_or(&self.shared)
     }
 
+    /// The GC safe point that holds for every key.
+    pub(crate) fn lowest_gc_safe_point(&self) -> Ts {
+        let of_keyspaces = self.keyspaces.values().map(|gc| gc.gc_safe_point);
+        of_keyspaces.fold(self.shared.gc_safe_point, Ts::min)
+    }
+
     /// A keyspace gets its own state with the first change, starting from the shared safe points.
     fn of_mut(&mut self, scope: Scope) -> &mut Gc {
         match scope {

@@ -1,6 +1,7 @@
 //! Restarts PD from one member: after most members are lost, after all are lost, and after the cluster moved to new addresses.
 
-use base::{ClusterId, ClusterLevel, Ts, WallTime};
+use base::clock_map::{Jump, JumpCause};
+use base::{ClockMap, ClusterId, ClusterLevel, Ts, WallTime};
 use proto::ferrite_pd as record;
 use proto::metapb::Region;
 use raftstore::log::LogPosition;
@@ -10,14 +11,12 @@ use crate::cluster::keyspaces::Keyspaces;
 use crate::cluster::regions::{Directory, KeyRange, RegionInfo};
 use crate::raft::log::{Error, FOUNDING, Stored, command_of};
 use crate::state::State;
+use crate::tso::{RECOVERY_SKIP_MS, encode_jumps};
 
 /// The first of the ids that offline recovery gives to new regions. PD's own ids count from 1.
 pub const OFFLINE_IDS: u64 = 1 << 52;
 /// The number of ids to skip, because lost members may have issued them. It is far more than a cluster uses while a member lags.
 const IDS_SKIPPED: u64 = 1 << 30;
-/// The time to skip, in milliseconds. Timestamps may be ahead of a clock that was set back, and this member may have missed the
-/// latest bounds.
-const TIME_SKIPPED_MS: u64 = 3_600_000;
 
 /// Returns the log with which this member continues as the only one. All its entries are applied, committed or not, because no
 /// other member is left to consult. Returns `None` if its own log says that it is not a member.
@@ -33,7 +32,8 @@ pub fn alone(stored: &Stored, now: WallTime) -> Result<Option<Stored>, Error> {
     state.members = [(id, me.clone())].into();
     state.id_next += IDS_SKIPPED;
     state.keyspaces.skip_ids(0);
-    let gap = skipped_time(state.tso_bound_ms, now);
+    let (jump, gap) = skipped_time(state.tso_bound_ms, now);
+    state.record_jumps([jump]);
     state.gc.skip_time(gap);
     state.tso_bound_ms = gap.to_ms;
     Ok(Some(restart_alone(stored, me, &state)))
@@ -63,13 +63,17 @@ fn restart_alone(stored: &Stored, me: record::Member, state: &State) -> Stored {
     Stored::beginning(id, vec![me], vec![id.0], position, state.to_record())
 }
 
-/// The interval that recovery skips. It is recorded as a gap, so that GC does not count it.
-fn skipped_time(last_known_ms: u64, now: WallTime) -> record::TsoGap {
+/// The interval that recovery skips. It is also recorded as a gap, so that GC does not count it.
+fn skipped_time(last_known_ms: u64, now: WallTime) -> (Jump, record::TsoGap) {
     let from_ms = last_known_ms.max(now.0);
-    record::TsoGap {
+    let to_ms = from_ms + RECOVERY_SKIP_MS;
+    let jump = Jump {
         from_ms,
-        to_ms: from_ms + TIME_SKIPPED_MS,
-    }
+        to_ms,
+        time: now,
+        cause: JumpCause::Recovery,
+    };
+    (jump, record::TsoGap { from_ms, to_ms })
 }
 
 /// What a store knows about its cluster.
@@ -83,6 +87,8 @@ pub struct Seen {
     pub id: u64,
     pub ts: Ts,
     pub keyspace: u32,
+    /// The jumps of the lost PD that the store remembers.
+    pub clock_map: ClockMap,
 }
 
 /// Returns the log of the first member of a new group, built from one store after all PD data was lost. PD learns the other
@@ -99,7 +105,10 @@ pub fn rebuild_from_store(member: MemberId, seen: Seen, max_peer_count: u32, now
     keyspaces.skip_ids(seen.keyspace);
     let all_keys = KeyRange::default();
     let first_regions = known.scan(&all_keys, usize::MAX);
-    let gap = skipped_time(seen.ts.physical_ms(), now);
+    // The lost PD may have been ahead of the store's last write.
+    let jumped_ms = seen.clock_map.jumps().last().map_or(0, |jump| jump.to_ms);
+    let reached_ms = seen.ts.max(seen.clock_map.ts_at(now)).physical_ms();
+    let (jump, gap) = skipped_time(reached_ms.max(jumped_ms), now);
     let state = record::State {
         cluster_id: seen.cluster.0,
         created_at_seconds: now.seconds(),
@@ -107,6 +116,7 @@ pub fn rebuild_from_store(member: MemberId, seen: Seen, max_peer_count: u32, now
         id_next: seen.id + IDS_SKIPPED,
         tso_bound_ms: gap.to_ms,
         tso_gaps: vec![gap],
+        tso_jumps: encode_jumps(seen.clock_map.with([jump], Ts::default()).jumps()),
         max_peer_count,
         keyspace_id_next: keyspaces.id_next(),
         // The lower feature levels rise by themselves, as far as the new members allow.
@@ -167,6 +177,15 @@ mod tests {
         }
     }
 
+    fn recovery(from_ms: u64, time_ms: u64) -> Jump {
+        Jump {
+            from_ms,
+            to_ms: from_ms + RECOVERY_SKIP_MS,
+            time: WallTime(time_ms),
+            cause: JumpCause::Recovery,
+        }
+    }
+
     fn entry(index: u64, command: Command) -> Entry {
         let changes_members = matches!(command, Command::ChangeMember(_));
         let encoded = record::Command { kind: Some(command) }.encode_to_vec();
@@ -196,7 +215,7 @@ mod tests {
             Command::ReserveIds(ReserveIds { count: 500 }),
             Command::ReserveTso(ReserveTso {
                 bound_ms: 9_000,
-                gap: None,
+                ..ReserveTso::default()
             }),
         ];
         stored.entries = (2..).zip(reserves).map(|(index, command)| entry(index, command)).collect();
@@ -205,7 +224,9 @@ mod tests {
             let alone = alone(&stored, WallTime(now)).unwrap().expect("it is a member");
             assert_eq!(alone.snapshot.conf_state.voters, [1]);
             assert_eq!(alone.snapshot.state.members, [member(1)]);
-            assert_eq!(alone.snapshot.state.tso_bound_ms, bound + TIME_SKIPPED_MS);
+            assert_eq!(alone.snapshot.state.tso_bound_ms, bound + RECOVERY_SKIP_MS);
+            let clock_map = State::from_record(alone.snapshot.state.clone()).clock_map;
+            assert_eq!(clock_map.jumps(), [recovery(bound, now)]);
             assert!(alone.snapshot.state.id_next > 500 + IDS_SKIPPED);
             assert_eq!(alone.snapshot.position, LogPosition { index: 4, term: 5 });
             let mut keyspaces = State::from_record(alone.snapshot.state).keyspaces;
@@ -245,6 +266,7 @@ mod tests {
             id: 500,
             ts: Ts::compose(9_000, 3),
             keyspace: 70_000,
+            clock_map: ClockMap::default(),
         };
         assert_eq!(rebuild_from_store(MemberId(1), seen(Vec::new()), 3, WallTime(1)), None);
         let regions = vec![region(10, "a", "m", 3), region(12, "c", "f", 2), region(14, "m", "", 2)];
@@ -257,7 +279,30 @@ mod tests {
         assert!(state.is_bootstrapped() && state.cluster == ClusterId(7));
         assert_eq!(state.cluster_level(), ClusterLevel::V0_4);
         assert!(state.keyspaces.id_next() > 70_000);
-        assert!(state.id_next > 500 && state.tso_bound_ms >= 9_000 + TIME_SKIPPED_MS);
+        assert!(state.id_next > 500 && state.tso_bound_ms >= 9_000 + RECOVERY_SKIP_MS);
+        assert_eq!(state.clock_map.jumps(), [recovery(9_000, 2_000)]);
+
+        // The store remembers an earlier recovery, and has had no write since.
+        let earlier = recovery(10_000, 10_000);
+        let remembers = Seen {
+            clock_map: ClockMap::new([earlier]),
+            ..seen(vec![region(10, "", "", 1)])
+        };
+        let begun = rebuild_from_store(MemberId(1), remembers, 3, WallTime(18_000)).expect("there is a region");
+        let clock_map = State::from_record(begun.snapshot.state).clock_map;
+        assert_eq!(clock_map.jumps(), [earlier, recovery(earlier.to_ms + 7_000, 18_000)]);
+    }
+
+    #[test]
+    fn a_recovery_is_still_known_after_release_0_3_has_dropped_the_jumps() {
+        let stored = Stored::founding(MemberId(1), vec![member(1), member(2)]);
+        let mut record = alone(&stored, WallTime(5_000))
+            .unwrap()
+            .expect("it is a member")
+            .snapshot
+            .state;
+        record.tso_jumps.clear();
+        assert_eq!(State::from_record(record).clock_map.jumps(), [recovery(5_000, 5_000)]);
     }
 
     #[test]
