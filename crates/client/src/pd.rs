@@ -1,5 +1,6 @@
 //! The client of the placement driver (PD): regions, stores, keyspaces and timestamps.
 
+mod clock;
 mod connection;
 mod gc;
 mod response;

@@ -11,6 +11,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use parking_lot::RwLock;
+use proto::ferrite_clock::clock_client::ClockClient;
 use proto::keyspacepb::keyspace_client::KeyspaceClient;
 use proto::pdpb;
 use proto::pdpb::pd_client::PdClient;
@@ -53,6 +54,7 @@ pub(crate) struct Link {
     pub client: PdClient<Channel>,
     /// True if the member serves timestamps over plain frames in addition to gRPC.
     pub has_tso_frames: bool,
+    pub(super) clock: ClockClient<Channel>,
     pub(super) keyspaces: KeyspaceClient<Channel>,
     members: Vec<String>,
 }
@@ -322,6 +324,7 @@ async fn connect_to_leader(dialer: &Dialer, address: &str, reply: pdpb::GetMembe
         url,
         client: PdClient::new(channel.clone()),
         has_tso_frames: reply.leader.is_some_and(|leader| leader.ferrite_tso_frames),
+        clock: ClockClient::new(channel.clone()),
         keyspaces: KeyspaceClient::new(channel),
         members: reply.members.into_iter().flat_map(|member| member.client_urls).collect(),
     };

@@ -1,6 +1,6 @@
 //! The header of PD's responses, and the errors that it reports.
 
-use proto::{keyspacepb, pdpb};
+use proto::{ferrite_clock, keyspacepb, pdpb};
 
 use crate::Error;
 use crate::error::PdError;
@@ -68,4 +68,5 @@ responses!(
     pdpb::UpdateGcSafePointV2Response,
     pdpb::GetAllKeyspacesGcStatesResponse,
     keyspacepb::LoadKeyspaceResponse,
+    ferrite_clock::GetJumpsResponse,
 );

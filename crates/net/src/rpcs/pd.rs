@@ -118,6 +118,9 @@ pub(super) const SERVICES: &[Service] = &[
         rpc("Raft",           Peer,   Denied,   Unlogged).endless(),
         rpc("Enlist",         Peer,   Denied,   Routine(message::<ferrite_pd::EnlistRequest>, message::<ferrite_pd::Done>)),
     ]),
+    ("ferrite_clock.Clock", &[
+        rpc("GetJumps", Client, Allowed,  Unlogged),
+    ]),
     ("ferrite_backup.RestorePd", &[
         rpc("RaiseTso",        Admin,  Denied,   Rare(
             message::<ferrite_backup::RaiseTsoRequest>, message::<ferrite_backup::Done>,

@@ -1,4 +1,4 @@
-//! PD's gRPC services over a [`pd::Handle`]: `pdpb.PD`, keyspaces, the meta storage, resource groups and `grpc.health.v1`.
+//! PD's gRPC services over a [`pd::Handle`]: `pdpb.PD`, keyspaces, the meta storage, resource groups, the clock and health.
 //!
 //! A `pdpb` response starts with a header that names the cluster. Errors that clients must distinguish are in that header, under
 //! an OK status. A follower serves `GetMembers` and watches, and otherwise returns UNAVAILABLE with the text "not leader". A
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use axum::Router;
 use base::ClusterId;
 use pd::{Handle, HeartbeatRequest, Reply, Request};
+use proto::ferrite_clock::clock_server::ClockServer;
 use proto::keyspacepb::keyspace_server::KeyspaceServer;
 use proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use proto::pdpb::pd_server::PdServer;
@@ -17,6 +18,7 @@ use proto::resource_manager::resource_manager_server::ResourceManagerServer;
 use tokio::sync::{broadcast, oneshot, watch};
 use tonic::{Response, Status};
 
+mod clock;
 mod convert;
 pub(crate) mod error;
 pub mod forward;
@@ -36,6 +38,7 @@ mod txn_view;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use clock::clock_map;
 pub use gc::gc_states;
 
 /// The largest request. Heartbeats and lookup batches are far smaller.
@@ -78,6 +81,7 @@ pub fn services(handle: Handle) -> tonic::service::Routes {
     };
     let pd = PdServer::new(service.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
     tonic::service::Routes::new(pd)
+        .add_service(ClockServer::new(service.clone()))
         .add_service(KeyspaceServer::new(service))
         .add_service(meta_storage)
         .add_service(resource_groups)
@@ -91,7 +95,7 @@ pub async fn ask(handle: &Handle, request: impl Into<Request>) -> Result<Reply, 
     receiver.await.unwrap_or(Err(pd::Error::Stopped))
 }
 
-/// Implements `pdpb.PD` and the keyspace service.
+/// Implements `pdpb.PD`, the keyspace service and the clock service.
 #[derive(Clone)]
 struct PdService {
     handle: Handle,

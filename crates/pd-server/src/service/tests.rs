@@ -20,6 +20,7 @@ use tonic::transport::Channel;
 
 use super::*;
 
+mod clock;
 mod meta_storage;
 mod resource_groups;
 mod safe_points;

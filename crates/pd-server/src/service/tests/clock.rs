@@ -1,0 +1,52 @@
+//! The map between timestamps and clock times, as the Rust client gets it.
+
+use std::time::Duration;
+
+use base::clock_map::JumpCause;
+use base::{ClockMap, WallTime};
+
+use super::*;
+
+async fn must_connect(address: std::net::SocketAddr) -> client::Pd {
+    let endpoints = [address.to_string()];
+    client::Pd::connect(&endpoints, Duration::from_secs(60)).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_raised_tso_is_a_break_and_its_timestamps_have_clock_times() {
+    let pd = TestPd::start().await;
+    let client = must_connect(pd.address).await;
+    let before = WallTime::now();
+    let above = Ts::compose(before.0 + 3_600_000, 0);
+    let Ok(pd::Reply::Timestamps { last: ts, .. }) = ask(pd.pd.handle(), pd::Request::RaiseTso { above }).await else {
+        panic!("a raise issues a timestamp")
+    };
+    let map = client.clock_map().await.unwrap();
+    assert!(
+        (before.0 - 500..WallTime::now().0 + 500).contains(&map.time_of(ts).0),
+        "{map:?}"
+    );
+    let raise = map.jumps().iter().find(|jump| jump.is_break()).unwrap();
+    assert!(
+        raise.cause == JumpCause::Raise && raise.skipped().contains(&above),
+        "{raise:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_pd_without_the_service_has_no_jumps() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, dir) = (listener.local_addr().unwrap(), tempfile::tempdir().unwrap());
+    let pd = open_alone(&dir.path().join("pd"), format!("http://{address}"));
+    let service = PdService {
+        handle: pd.handle().clone(),
+        reports_wanted: Arc::new(broadcast::Sender::new(1)),
+        role_changed: Arc::new(watch::Sender::new(())),
+    };
+    let serve = tonic::transport::Server::builder()
+        .add_routes(tonic::service::Routes::new(PdServer::new(service)))
+        .serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener));
+    let server = tokio::spawn(serve);
+    assert_eq!(must_connect(address).await.clock_map().await.unwrap(), ClockMap::default());
+    server.abort();
+}
