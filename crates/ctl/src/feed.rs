@@ -112,11 +112,12 @@ async fn ranges(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Res
         [] => key.to_vec(),
         prefix => codec::first_key_from(key).strip_prefix(prefix).unwrap_or_default().to_vec(),
     };
+    let clock = client.pd().clock_map().await?;
     let row = |range: JournaledRange| {
         vec![
             ("start", out.form.value(&user_key(&range.start))),
             ("end", out.form.value(&user_key(&range.end))),
-            ("since", output::time(Ts(range.since_ts)).into()),
+            ("since", output::clock_time(clock.time_of(Ts(range.since_ts))).into()),
             ("since_ts", range.since_ts.into()),
         ]
     };
@@ -126,7 +127,10 @@ async fn ranges(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Res
 
 async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<()> {
     let (stores, mut rows, mut failed) = (client.pd().stores(true).await?, Vec::new(), 0);
+    let clock = client.pd().clock_map().await?;
     for store in &stores {
+        // The store's own `lag_ms` is too low while timestamps are ahead of the clock.
+        let now = clock.time_of(client.pd().timestamp().await?);
         let feeds = match connect(client, &store.address)?.list(ListRequest {}).await {
             Ok(response) => response.into_inner().feeds,
             // An older store serves no feeds.
@@ -145,7 +149,7 @@ async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resul
                 ("keys", if feed.raw { "raw" } else { "txn" }.into()),
                 ("subscriptions", feed.subscriptions.into()),
                 ("scanning", feed.scanning.into()),
-                ("lag_ms", feed.lag_ms.into()),
+                ("lag_ms", now.0.saturating_sub(clock.time_of(Ts(feed.resolved_ts)).0).into()),
                 ("queued_bytes", feed.queued_bytes.into()),
             ]
         }));

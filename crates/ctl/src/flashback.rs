@@ -4,10 +4,11 @@ use std::io::Write;
 
 use anyhow::{Result, ensure};
 use backup::job::{self, Cluster, Selection};
-use base::{MonoTime, Ts};
+use base::{MonoTime, Ts, WallTime};
 
 use super::backups::{SelectionArgs, progress_bars};
-use super::output::{Output, time};
+use super::output::{Output, clock_time};
+use super::point_in_time::PointInTime;
 use super::{Args, endpoints, options, point_in_time};
 
 const EXAMPLES: &str = "\
@@ -26,7 +27,7 @@ For TiDB's data, use its FLASHBACK CLUSTER statement instead.";
 pub struct FlashbackArgs {
     /// A time with a zone, such as '2026-12-28 14:03:07Z', or a timestamp. GC must not have passed it.
     #[arg(long, value_name = "TIME", value_parser = point_in_time::parse, required_unless_present = "cancel")]
-    to_time: Option<Ts>,
+    to_time: Option<PointInTime>,
     #[command(flatten)]
     keys: SelectionArgs,
     /// Run all checks and compare the keys with their state at that time, without changing anything.
@@ -43,32 +44,40 @@ pub struct FlashbackArgs {
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &FlashbackArgs) -> Result<bool> {
     let selection = args.keys.parse(global, out)?;
     let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
-    match args.to_time {
-        Some(to_ts) if args.yes && !args.dry_run => execute(&cluster, out, &selection, to_ts).await?,
-        Some(to_ts) => {
-            print_plan(&cluster, out, &selection, to_ts).await?;
-            ensure!(
-                args.dry_run,
-                "nothing was changed: pass --yes to undo all writes to these keys since that time"
-            );
-        }
-        None => {
-            ensure!(
-                args.yes,
-                "cancelling a flashback that TiDB still runs would leave its tables half reverted: pass --yes to confirm"
-            );
-            let regions = job::cancel_flashback(&cluster, &selection, &progress_bars()).await?;
-            out.card(vec![("reopened_regions", regions.into())])?;
-        }
+    let Some(point) = args.to_time else {
+        ensure!(
+            args.yes,
+            "cancelling a flashback that TiDB still runs would leave its tables half reverted: pass --yes to confirm"
+        );
+        let regions = job::cancel_flashback(&cluster, &selection, &progress_bars()).await?;
+        out.card(vec![("reopened_regions", regions.into())])?;
+        return Ok(true);
+    };
+    let clock = cluster.pd().clock_map().await?;
+    let (to_time, to_ts) = (point.time(&clock), point.ts(&clock));
+    if args.yes && !args.dry_run {
+        execute(&cluster, out, &selection, to_time, to_ts).await?;
+    } else {
+        print_plan(&cluster, out, &selection, to_time, to_ts).await?;
+        ensure!(
+            args.dry_run,
+            "nothing was changed: pass --yes to undo all writes to these keys since that time"
+        );
     }
     Ok(true)
 }
 
-async fn print_plan(cluster: &Cluster, out: &mut Output<impl Write>, selection: &Selection, to_ts: Ts) -> Result<()> {
+async fn print_plan(
+    cluster: &Cluster,
+    out: &mut Output<impl Write>,
+    selection: &Selection,
+    to_time: WallTime,
+    to_ts: Ts,
+) -> Result<()> {
     let plan = job::plan_flashback(cluster, selection, to_ts, &progress_bars()).await?;
     out.card(vec![
         ("keys", plan.target.to_string().into()),
-        ("to_time", time(to_ts).into()),
+        ("to_time", clock_time(to_time).into()),
         ("to_ts", to_ts.0.into()),
         ("regions", plan.regions.into()),
         ("pairs_then", plan.pairs_then.into()),
@@ -79,12 +88,18 @@ async fn print_plan(cluster: &Cluster, out: &mut Output<impl Write>, selection: 
     Ok(out.flush()?)
 }
 
-async fn execute(cluster: &Cluster, out: &mut Output<impl Write>, selection: &Selection, to_ts: Ts) -> Result<()> {
+async fn execute(
+    cluster: &Cluster,
+    out: &mut Output<impl Write>,
+    selection: &Selection,
+    to_time: WallTime,
+    to_ts: Ts,
+) -> Result<()> {
     let started = MonoTime::now();
     let outcome = job::flashback(cluster, selection, to_ts, &progress_bars()).await?;
     out.card(vec![
         ("keys", outcome.target.to_string().into()),
-        ("to_time", time(to_ts).into()),
+        ("to_time", clock_time(to_time).into()),
         ("to_ts", to_ts.0.into()),
         ("undo_ts", outcome.undo_ts.0.into()),
         ("commit_ts", outcome.commit_ts.0.into()),

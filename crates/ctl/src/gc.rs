@@ -4,7 +4,7 @@ use std::io::Write;
 
 use anyhow::{Result, bail, ensure};
 use backup::job::Connections;
-use base::Ts;
+use base::{ClockMap, Ts};
 use client::RawClient;
 use pd::gc::TTL_FOREVER;
 use proto::NULL_KEYSPACE;
@@ -15,7 +15,7 @@ use proto::pdpb::{
     DeleteGcBarrierRequest, DeleteGlobalGcBarrierRequest, GetAllKeyspacesGcStatesRequest, KeyspaceScope, ResponseHeader,
 };
 
-use super::output::{Field, Output, time};
+use super::output::{Field, Output, clock_time};
 
 /// Each TiDB server reports its oldest transaction below this etcd prefix. In a keyspace, `TIDB_KEYSPACES` and the id precede it.
 const TIDB_READERS: &str = "/tidb/server/minstartts/";
@@ -70,10 +70,11 @@ struct Point {
 pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &GcArgs) -> Result<bool> {
     let connections = Connections::new(client.pd());
     let mut points = safe_points(&connections).await?;
+    let clock = client.pd().clock_map().await?;
     let Some(Action::Release { name, yes }) = &args.action else {
         points.extend(tidb_transactions(&connections).await?);
         points.sort_by_key(|point| (point.name.is_some(), point.ts));
-        out.table(points.iter().map(|point| fields(out, point)).collect())?;
+        out.table(points.iter().map(|point| fields(out, &clock, point)).collect())?;
         return Ok(true);
     };
     points.retain(|point| point.name.as_ref() == Some(name));
@@ -84,7 +85,7 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &GcArgs
     ensure!(
         *yes,
         "{name} protects the versions since {}, which a backup, an export or a client may still need: pass --yes to release it",
-        time(oldest)
+        clock_time(clock.time_of(oldest))
     );
     for point in &points {
         release(&connections, point, name).await?;
@@ -185,7 +186,7 @@ fn check(header: Option<ResponseHeader>) -> Result<()> {
     }
 }
 
-fn fields(out: &Output<impl Write>, point: &Point) -> Vec<Field> {
+fn fields(out: &Output<impl Write>, clock: &ClockMap, point: &Point) -> Vec<Field> {
     let kind = match point.kind {
         Kind::GcSafePoint => "gc_safe_point",
         Kind::TxnSafePoint => "txn_safe_point",
@@ -206,7 +207,7 @@ fn fields(out: &Output<impl Write>, point: &Point) -> Vec<Field> {
         ),
         ("keyspace", point.keyspace.into()),
         ("ts", point.ts.0.into()),
-        ("time", (point.ts > Ts(0)).then(|| time(point.ts)).into()),
+        ("time", (point.ts > Ts(0)).then(|| clock_time(clock.time_of(point.ts))).into()),
         expiry,
     ]
 }

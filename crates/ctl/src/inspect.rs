@@ -13,7 +13,7 @@ use proto::{metapb, pdpb};
 use serde_json::{Value, json};
 
 use super::compare;
-use super::output::{Field, Output, size};
+use super::output::{Field, Output, precise_time, size};
 use super::text::Form;
 
 /// The number of regions per request to PD.
@@ -197,10 +197,12 @@ async fn split(
 
 pub async fn tso(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
     let ts = client.pd().timestamp().await?;
+    let time = client.pd().clock_map().await?.time_of(ts);
     out.card(vec![
         ("ts", ts.0.into()),
         ("physical_ms", ts.physical_ms().into()),
         ("logical", ts.logical().into()),
+        ("time", precise_time(time).into()),
     ])?;
     Ok(true)
 }

@@ -5,11 +5,11 @@ use std::io::Write;
 use anyhow::{Result, ensure};
 use backup::Coverage;
 use backup::job::{Cluster, lease};
-use base::{Ts, WallTime};
+use base::{ClockMap, WallTime};
 use proto::ferrite_backup::{Family, Job};
 use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, STANDBY};
 
-use super::output::{Field, Output, time};
+use super::output::{Field, Output, clock_time};
 use super::{Args, endpoints, options};
 
 /// List the running and unfinished backups, restores and migrations, and the latest successful one of each kind.
@@ -36,6 +36,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
     let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
     let jobs = lease::list(&cluster).await?;
     let Some(Action::Forget { id, yes }) = &args.action else {
+        let clock = cluster.pd().clock_map().await?;
         let states = [
             ("running", jobs.running),
             ("unfinished", jobs.unfinished),
@@ -43,7 +44,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
         ];
         let rows = states
             .iter()
-            .flat_map(|(state, jobs)| jobs.iter().map(|job| fields(&cluster, state, job)));
+            .flat_map(|(state, jobs)| jobs.iter().map(|job| fields(&cluster, &clock, state, job)));
         out.table(rows.collect())?;
         return Ok(true);
     };
@@ -74,10 +75,10 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) ->
     Ok(true)
 }
 
-fn fields(cluster: &Cluster, state: &str, job: &Job) -> Vec<Field> {
+fn fields(cluster: &Cluster, clock: &ClockMap, state: &str, job: &Job) -> Vec<Field> {
     let text = |text: &str| (!text.is_empty()).then(|| text.replace(char::is_control, " ")).into();
-    let at = |ms: u64| (ms > 0).then(|| time(Ts(ms.saturating_mul(Ts::compose(1, 0).0)))).into();
-    let lag = pd_server::jobs::lag(job, WallTime::now());
+    let at = |ms: u64| (ms > 0).then(|| clock_time(clock.time_of_ms(ms))).into();
+    let lag = pd_server::jobs::lag(job, clock, WallTime::now());
     vec![
         ("id", text(&job.id)),
         ("kind", text(&job.kind)),

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use base::{MonoTime, RegionId, StoreId, Ts, codec};
+use base::{ClockMap, MonoTime, RegionId, StoreId, Ts, codec};
 use bytes::Bytes;
 use client::TxnClient;
 use proto::kvrpcpb::{self, LockInfo, MvccInfo, MvccLock, Op};
@@ -91,7 +91,8 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
         // An empty start key means the start of the region.
         (from, start) = (region.end_key, Bytes::new());
     }
-    let rows: Vec<_> = found.iter().map(|lock| lock_row(lock, &prefix, out.form)).collect();
+    let clock = client.pd().clock_map().await?;
+    let rows: Vec<_> = found.iter().map(|lock| lock_row(lock, &clock, &prefix, out.form)).collect();
     if rows.is_empty() {
         eprintln!("no key is locked");
     }
@@ -266,14 +267,14 @@ fn lock_note(lock: &MvccLock, form: Form) -> String {
     notes.join(", ")
 }
 
-fn lock_row(lock: &LockInfo, prefix: &Bytes, form: Form) -> Vec<Field> {
+fn lock_row(lock: &LockInfo, clock: &ClockMap, prefix: &Bytes, form: Form) -> Vec<Field> {
     let user = |key: &Bytes| form.value(key.strip_prefix(&prefix[..]).unwrap_or(key));
     let some = |ts: u64| if ts == 0 { Value::Null } else { ts.into() };
     vec![
         ("key", user(&lock.key)),
         ("type", op_name(lock.lock_type()).into()),
         ("start_ts", lock.lock_version.into()),
-        ("began_ms", Ts(lock.lock_version).physical_ms().into()),
+        ("began_ms", clock.time_of(Ts(lock.lock_version)).0.into()),
         ("ttl_ms", lock.lock_ttl.into()),
         ("primary", user(&lock.primary_lock)),
         ("for_update_ts", some(lock.lock_for_update_ts)),

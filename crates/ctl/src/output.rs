@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use base::WallTime;
 use serde_json::{Map, Value};
 
 use super::text::Form;
@@ -129,11 +130,25 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Formats the physical part of a timestamp, such as `2026-03-01T12:00:00Z`.
+/// Formats the physical part of a timestamp, which may be hours ahead of the clock. If its cluster's [`base::ClockMap`] is
+/// available, use [`clock_time`] instead.
 pub fn time(ts: base::Ts) -> String {
-    let time = jiff::Timestamp::from_second((ts.physical_ms() / 1000) as i64);
-    time.expect("the physical part of a timestamp ends before the year 9999")
-        .to_string()
+    clock_time(WallTime(ts.physical_ms()))
+}
+
+/// Formats a time in seconds, such as `2026-03-01T12:00:00Z`.
+pub fn clock_time(time: WallTime) -> String {
+    instant(WallTime(time.seconds() * 1000)).to_string()
+}
+
+/// Formats a time in milliseconds, such as `2026-03-01T12:00:00.250Z`.
+pub fn precise_time(time: WallTime) -> String {
+    format!("{:.3}", instant(time))
+}
+
+fn instant(time: WallTime) -> jiff::Timestamp {
+    let ms = i64::try_from(time.0).unwrap_or(i64::MAX);
+    jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX)
 }
 
 /// Turns IDs and timestamps into strings, and also any other integer that a double would round.

@@ -1,6 +1,6 @@
 //! Parses the value of `--to-time`.
 
-use base::Ts;
+use base::{ClockMap, Ts, WallTime};
 
 /// The first millisecond of the year 2000. An earlier timestamp is most likely a Unix time or a typing error.
 const MS_MIN: u64 = 946_684_800_000;
@@ -9,20 +9,44 @@ const MS_MAX: u64 = 64_060_588_800_000;
 const EXPECTED: &str = "expected a time with a zone, such as '2026-12-28 14:03:07Z' or 2026-12-28T15:03:07.250+01:00, \
                         or a timestamp from `ferrite ctl tso`";
 
-/// Parses an RFC 3339 time or a TSO timestamp. A time selects the first timestamp of its millisecond, as in TiDB.
-pub fn parse(text: &str) -> Result<Ts, String> {
+/// A moment in a cluster's history, as the operator has named it. Only that cluster's [`ClockMap`] relates the two forms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PointInTime {
+    Time(WallTime),
+    Ts(Ts),
+}
+
+impl PointInTime {
+    /// A time selects the first timestamp of its millisecond, as in TiDB.
+    pub fn ts(self, clock: &ClockMap) -> Ts {
+        match self {
+            PointInTime::Time(time) => clock.ts_at(time),
+            PointInTime::Ts(ts) => ts,
+        }
+    }
+
+    pub fn time(self, clock: &ClockMap) -> WallTime {
+        match self {
+            PointInTime::Time(time) => time,
+            PointInTime::Ts(ts) => clock.time_of(ts),
+        }
+    }
+}
+
+/// Parses an RFC 3339 time or a TSO timestamp.
+pub fn parse(text: &str) -> Result<PointInTime, String> {
     let text = text.trim();
     if let Ok(ts) = text.parse().map(Ts) {
         let is_plausible = (MS_MIN..MS_MAX).contains(&ts.physical_ms());
         return is_plausible
-            .then_some(ts)
+            .then_some(PointInTime::Ts(ts))
             .ok_or_else(|| format!("{text} is not a TSO timestamp: {EXPECTED}"));
     }
     match text.parse::<jiff::Timestamp>() {
         Ok(time) => u64::try_from(time.as_millisecond())
             .ok()
             .filter(|ms| (MS_MIN..MS_MAX).contains(ms))
-            .map(|ms| Ts::compose(ms, 0))
+            .map(|ms| PointInTime::Time(WallTime(ms)))
             .ok_or_else(|| "the year must be between 2000 and 3999".to_owned()),
         Err(_) if text.contains(':') && text.parse::<jiff::civil::DateTime>().is_ok() => {
             Err("the time has no zone: append Z for UTC, or an offset such as +01:00".to_owned())
@@ -40,10 +64,10 @@ mod tests {
     #[test]
     fn times_and_timestamps_are_accepted() {
         for (text, expected) in [
-            ("2026-12-28 14:03:07Z", Ts::compose(MS, 0)),
-            ("2026-12-28T14:03:07Z", Ts::compose(MS, 0)),
-            (" 2026-12-28T15:03:07.2509+01:00\n", Ts::compose(MS + 250, 0)),
-            (&Ts::compose(MS, 7).0.to_string(), Ts::compose(MS, 7)),
+            ("2026-12-28 14:03:07Z", PointInTime::Time(WallTime(MS))),
+            ("2026-12-28T14:03:07Z", PointInTime::Time(WallTime(MS))),
+            (" 2026-12-28T15:03:07.2509+01:00\n", PointInTime::Time(WallTime(MS + 250))),
+            (&Ts::compose(MS, 7).0.to_string(), PointInTime::Ts(Ts::compose(MS, 7))),
         ] {
             assert_eq!(parse(text), Ok(expected), "{text}");
         }

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use base::{Span, Ts};
+use base::{Span, Ts, WallTime};
 use client::{Change, ChangeBatch, ChangeKind, KeyRange, WatchError, WatchOptions};
 use futures::TryStreamExt;
 use serde_json::Value;
@@ -87,17 +87,22 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
         eprintln!("watching after {}", watch.checkpoint());
     }
     let mut left = if watch_args.limit == 0 { usize::MAX } else { watch_args.limit };
+    let mut progressed = WallTime::now();
     while left > 0 {
         let Ok(next) = tokio::time::timeout(progress_interval.saturating_add(STALLED_AFTER), watch.try_next()).await else {
             match watch.checkpoint() {
                 Ts(0) => eprintln!("waiting for the cluster: see `ferrite ctl status`"),
-                checkpoint => eprintln!("no progress since {}: see `ferrite ctl status`", output::time(checkpoint)),
+                _ => eprintln!(
+                    "no progress since {}: see `ferrite ctl status`",
+                    output::clock_time(progressed)
+                ),
             }
             continue;
         };
         let Some(batch) = next.map_err(unwrap_client_error)? else {
             break;
         };
+        progressed = WallTime::now();
         if batch.changes.is_empty() && watch_args.progress.is_some() {
             out.row(vec![
                 ("kind", "progress".into()),

@@ -95,7 +95,19 @@ pub struct Feed {
     scanning: u64,
     /// The age of the lowest resolved timestamp.
     pub lag_ms: u64,
+    /// The physical part of that timestamp. Release 0.3.0 does not report it.
+    resolved_ms: Option<u64>,
     queued_bytes: u64,
+}
+
+impl Feed {
+    /// Corrects the lag, which the store measures as if timestamps were never ahead of the clock.
+    pub(crate) fn with_true_lag(mut self, clock: &base::ClockMap, now: WallTime) -> Feed {
+        if let Some(resolved_ms) = self.resolved_ms {
+            self.lag_ms = now.0.saturating_sub(clock.time_of_ms(resolved_ms).0);
+        }
+        self
+    }
 }
 
 impl From<proto::ferrite_feed::Feed> for Feed {
@@ -107,6 +119,7 @@ impl From<proto::ferrite_feed::Feed> for Feed {
             registrations: feed.subscriptions,
             scanning: feed.scanning,
             lag_ms: feed.lag_ms,
+            resolved_ms: Some(base::Ts(feed.resolved_ts).physical_ms()),
             queued_bytes: feed.queued_bytes,
         }
     }

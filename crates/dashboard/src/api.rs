@@ -8,7 +8,9 @@ use std::sync::Arc;
 use axum::extract::{Query, State};
 use axum::routing::get;
 use axum::{Json, Router};
+use base::{ClockMap, WallTime};
 use futures::future::join_all;
+use pd_server::service::clock_map;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tower::limit::GlobalConcurrencyLimitLayer;
@@ -157,17 +159,27 @@ async fn activity(State(collector): Shared) -> Result<Json<Value>, Error> {
         .processes()
         .map(|(address, ..)| address.clone())
         .collect();
+    let clock = clock_map(&collector.pd).await.unwrap_or_default();
+    // A slow node must not add to the lag of the others' feeds.
+    let now = WallTime::now();
     let bodies = join_all(
         addresses
             .iter()
             .map(|address| collector.client.get(address, ACTIVITY_PATH, TIMEOUT)),
     )
     .await;
-    let merge = move || merge_activity(addresses.iter().zip(bodies.into_iter().map(|body| client::parse(&body?))));
+    let merge = move || {
+        let activities = bodies.into_iter().map(|body| client::parse(&body?));
+        merge_activity(addresses.iter().zip(activities), &clock, now)
+    };
     Ok(Json(blocking(merge).await))
 }
 
-fn merge_activity<'a>(nodes: impl Iterator<Item = (&'a String, Result<Activity, Error>)>) -> Value {
+fn merge_activity<'a>(
+    nodes: impl Iterator<Item = (&'a String, Result<Activity, Error>)>,
+    clock: &ClockMap,
+    now: WallTime,
+) -> Value {
     let (mut slow, mut waits, mut deadlocks, mut errors) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let mut feeds = Vec::new();
     for (address, activity) in nodes {
@@ -177,7 +189,12 @@ fn merge_activity<'a>(nodes: impl Iterator<Item = (&'a String, Result<Activity, 
         slow.extend(activity.slow_requests.into_iter().map(|request| (address, request)));
         waits.extend(activity.lock_waits.into_iter().map(|wait| (address, wait)));
         deadlocks.extend(activity.deadlocks);
-        feeds.extend(activity.feeds.into_iter().map(|feed| (address, feed)));
+        feeds.extend(
+            activity
+                .feeds
+                .into_iter()
+                .map(|feed| (address, feed.with_true_lag(clock, now))),
+        );
     }
     slow.sort_by_key(|(_, request)| Reverse(request.time_ms));
     deadlocks.sort_by_key(|deadlock| Reverse(deadlock.time_ms));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::{Ts, WallTime};
+use base::{ClockMap, WallTime};
 use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, Jobs, STANDBY};
 use serde::{Deserialize, Serialize};
 
@@ -31,17 +31,17 @@ struct Job {
 }
 
 impl JobsView {
-    pub fn of(jobs: &Jobs) -> JobsView {
+    pub fn of(jobs: &Jobs, clock: &ClockMap) -> JobsView {
         let [running, unfinished] = [&jobs.running, &jobs.unfinished].map(|jobs| {
             let view = jobs.iter().take(JOBS_MAX).map(|job| Job {
                 id: job.id.clone(),
                 kind: job.kind.clone(),
-                is_lagging: pd_server::jobs::lag(job, WallTime::now()).is_some_and(|lag| lag > LAG_MAX),
+                is_lagging: pd_server::jobs::lag(job, clock, WallTime::now()).is_some_and(|lag| lag > LAG_MAX),
             });
             view.collect()
         });
         JobsView {
-            last_backup_ms: jobs.last_backup().map(|job| Ts(job.snapshot_ts).physical_ms()),
+            last_backup_ms: pd_server::jobs::last_backup_time(jobs, clock).map(|time| time.0),
             running,
             unfinished,
         }

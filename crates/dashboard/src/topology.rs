@@ -10,7 +10,7 @@ use pd::schedule::config::Scheduling;
 use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, StoreView};
 use pd_server::health::{Faults, LatestSurvey};
 use pd_server::peers::convert;
-use pd_server::service::{ask, gc_states};
+use pd_server::service::{ask, clock_map, gc_states};
 use proto::metapb::{self, StoreState};
 use serde::{Deserialize, Serialize};
 
@@ -184,7 +184,7 @@ impl Reader {
             operators: operators.collect(),
             safe_points: self.due_safe_points(&gc_states(pd).await?),
             shortfalls,
-            jobs: JobsView::of(&pd_server::jobs::read(pd).await?),
+            jobs: JobsView::of(&pd_server::jobs::read(pd).await?, &clock_map(pd).await?),
             cluster_level: pd.status().cluster_level,
         })
     }

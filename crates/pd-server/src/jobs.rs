@@ -3,19 +3,20 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use base::{Ts, WallTime};
+use base::{ClockMap, Ts, WallTime};
 use futures::StreamExt;
 use pd::Handle;
 use prometheus::{IntGauge, IntGaugeVec};
 use prost::Message;
 use proto::etcdserverpb::RangeRequest;
-use proto::ferrite_backup::Job;
-use proto::jobs::{FOLLOWERS, Jobs, RUNNING};
+use proto::ferrite_backup::{Job, StandbyCheckpoint};
+use proto::jobs::{FOLLOWERS, Jobs, RUNNING, STANDBY};
 use proto::mvccpb::Event;
 use proto::mvccpb::event::EventType;
 use tracing::{info, warn};
 
 use crate::etcd::local;
+use crate::service::clock_map;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The lag grows even if no record changes.
@@ -44,12 +45,31 @@ static LAG: LazyLock<IntGaugeVec> = LazyLock::new(|| {
 });
 
 /// Returns the lag of a continuous backup or a standby: the age of the latest time that it can recover, or else its own age.
-pub fn lag(job: &Job, now: WallTime) -> Option<Duration> {
-    let since_ms = match job.recoverable_ts {
-        0 => job.started_ms,
-        ts => Ts(ts).physical_ms(),
+/// `clock` is that of the cluster that stores the job.
+pub fn lag(job: &Job, clock: &ClockMap, now: WallTime) -> Option<Duration> {
+    let since = match job.recoverable_ts {
+        0 => clock.time_of_ms(job.started_ms),
+        _ if job.kind == STANDBY => standby_time(job, clock),
+        ts => clock.time_of(Ts(ts)),
     };
-    is_follower(job).then(|| Duration::from_millis(now.0.saturating_sub(since_ms)))
+    is_follower(job).then(|| Duration::from_millis(now.0.saturating_sub(since.0)))
+}
+
+/// Returns the time of the snapshot of the latest successful backup.
+pub fn last_backup_time(jobs: &Jobs, clock: &ClockMap) -> Option<WallTime> {
+    jobs.last_backup().map(|job| clock.time_of(Ts(job.snapshot_ts)))
+}
+
+/// Returns the time of a standby's recovery point. Its timestamp is the source's, so `clock` does not apply to it.
+fn standby_time(job: &Job, clock: &ClockMap) -> WallTime {
+    let checkpoint = StandbyCheckpoint::decode(job.checkpoint.clone()).unwrap_or_default();
+    let physical = WallTime(Ts(job.recoverable_ts).physical_ms());
+    match (checkpoint.source_time_ms, checkpoint.target_ts) {
+        // Release 0.3.0 records no time. The point is no later than either of its timestamps, but raw data has only one.
+        (0, 0) => physical,
+        (0, target_ts) => physical.min(clock.time_of(Ts(target_ts))),
+        (time_ms, _) => WallTime(time_ms),
+    }
 }
 
 fn is_follower(job: &Job) -> bool {
@@ -80,8 +100,9 @@ async fn follow(handle: &Handle) -> Result<(), pd::Error> {
             Err(_) => Vec::new(),
         };
         let status = handle.status();
-        if status.leader == Some(status.me) {
-            events.iter().for_each(log);
+        if status.leader == Some(status.me) && !events.is_empty() {
+            let clock = clock_map(handle).await.unwrap_or_default();
+            events.iter().for_each(|event| log(event, &clock));
         }
         update_metrics(handle).await?;
     }
@@ -99,11 +120,12 @@ async fn read_with_revision(handle: &Handle) -> Result<(Jobs, i64), pd::Error> {
 /// Returns the revision that the metrics reflect.
 async fn update_metrics(handle: &Handle) -> Result<i64, pd::Error> {
     let (jobs, revision) = read_with_revision(handle).await?;
-    LAST_BACKUP.set(jobs.last_backup().map_or(0, |job| Ts(job.snapshot_ts).physical_ms() / 1000) as i64);
+    let clock = clock_map(handle).await?;
+    LAST_BACKUP.set(last_backup_time(&jobs, &clock).map_or(0, WallTime::seconds) as i64);
     UNFINISHED.set(jobs.unfinished.iter().filter(|job| !is_follower(job)).count() as i64);
     for kind in FOLLOWERS {
         let of_kind = jobs.running.iter().chain(&jobs.unfinished).filter(|job| job.kind == kind);
-        let highest = of_kind.filter_map(|job| lag(job, WallTime::now())).max();
+        let highest = of_kind.filter_map(|job| lag(job, &clock, WallTime::now())).max();
         LAG.with_label_values(&[kind])
             .set(highest.unwrap_or_default().as_secs() as i64);
     }
@@ -111,7 +133,7 @@ async fn update_metrics(handle: &Handle) -> Result<i64, pd::Error> {
 }
 
 /// Logs the creation and the deletion of a running record. Its last value holds the job's result.
-fn log(event: &Event) {
+fn log(event: &Event, clock: &ClockMap) {
     let is_deleted = event.r#type() == EventType::Delete;
     let pair = if is_deleted { &event.prev_kv } else { &event.kv };
     let pair = pair.as_ref().filter(|pair| pair.key.starts_with(RUNNING.as_bytes()));
@@ -119,7 +141,8 @@ fn log(event: &Event) {
     let Some(job) = pair.and_then(|pair| Job::decode(pair.value.clone()).ok()) else {
         return;
     };
-    let seconds = job.ended_ms.saturating_sub(job.started_ms) / 1000;
+    let [started, ended] = [job.started_ms, job.ended_ms].map(|ms| clock.time_of_ms(ms));
+    let seconds = ended.0.saturating_sub(started.0) / 1000;
     let Job { id, kind, subject, .. } = &job;
     match (is_deleted, job.ended_ms, job.error.as_str()) {
         (false, ..) => info!(id, kind, subject, "job started"),
@@ -141,7 +164,47 @@ fn without_keys(error: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use base::clock_map::{Jump, JumpCause};
+    use proto::jobs::{BACKUP, CONTINUOUS_BACKUP};
+
     use super::*;
+
+    #[test]
+    fn lags_are_measured_on_the_clock() {
+        // This cluster's TSO jumped at 100 s. Its timestamp of 3,707 s has the time 108 s.
+        let clock = ClockMap::new([Jump {
+            from_ms: 100_000,
+            to_ms: 3_700_000,
+            time: WallTime(100_000),
+            cause: JumpCause::Recovery,
+        }]);
+        let ts = |seconds: u64| Ts::compose(seconds * 1000, 0).0;
+        for (kind, recoverable_ts, source_time_ms, target_ts, expected) in [
+            (BACKUP, 0, 0, 0, None),
+            (CONTINUOUS_BACKUP, 0, 0, 0, Some(20)),
+            (CONTINUOUS_BACKUP, ts(3_707), 0, 0, Some(12)),
+            (STANDBY, ts(9_000), 115_000, ts(3_714), Some(5)),
+            // Records of release 0.3.0.
+            (STANDBY, ts(107), 0, ts(3_707), Some(13)),
+            (STANDBY, ts(9_000), 0, ts(3_707), Some(12)),
+            (STANDBY, ts(117), 0, 0, Some(3)),
+        ] {
+            let checkpoint = StandbyCheckpoint {
+                source_time_ms,
+                target_ts,
+                ..StandbyCheckpoint::default()
+            };
+            let job = Job {
+                kind: kind.to_owned(),
+                started_ms: 3_700_000,
+                recoverable_ts,
+                checkpoint: checkpoint.encode_to_vec().into(),
+                ..Job::default()
+            };
+            let seconds = lag(&job, &clock, WallTime(120_000)).map(|lag| lag.as_secs());
+            assert_eq!(seconds, expected, "{job:?}");
+        }
+    }
 
     #[test]
     fn logged_errors_have_no_keys() {

@@ -143,7 +143,8 @@ impl<'a> Target<'a> {
         let safe_point = barrier::safe_point(self.cluster, self.coverage.keyspace_id).await?;
         let is_later_restore =
             |job: &Job| job.kind == RESTORE && job.ended_ms > to_ts.physical_ms() && span::overlap(&job.spans, self.spans());
-        let seconds = |from: Ts, to: Ts| (to.physical_ms() - from.physical_ms()).div_ceil(1000);
+        let clock = retry(async || Ok(self.cluster.pd().clock_map().await?)).await?;
+        let seconds = |from: Ts, to: Ts| (clock.time_of(to).0 - clock.time_of(from).0).div_ceil(1000);
         Err(Error::Flashback(if to_ts > now {
             format!("the time is {} s in the future; check its zone", seconds(now, to_ts))
         } else if to_ts < safe_point {

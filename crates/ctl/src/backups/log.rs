@@ -90,7 +90,7 @@ pub fn parse_time(text: &str) -> Result<Ts, String> {
     if text == "latest" {
         Ok(Ts::MAX)
     } else {
-        point_in_time::parse(text)
+        Ok(point_in_time::parse(text)?.ts(&base::ClockMap::default()))
     }
 }
 

@@ -21,18 +21,19 @@
 pub mod compare;
 pub mod follow;
 pub mod promote;
+mod source_clock;
 mod writes;
 
 use std::time::Duration;
 
-use base::Ts;
+use base::{Ts, WallTime};
 use client::{KeyRange, Watch, WatchError, WatchOptions};
 use prost::Message;
 use proto::cdcpb::Follower;
 use proto::ferrite_backup::{Job, Span, StandbyCheckpoint};
 
 use super::{Client, Cluster};
-use crate::output::Field;
+use crate::output::{Field, precise_time};
 
 /// The two clusters of a migration, and its keys.
 pub(super) struct Route<'a> {
@@ -72,9 +73,14 @@ fn safe_point_name(checkpoint: &StandbyCheckpoint) -> String {
 
 fn point_fields(checkpoint: &StandbyCheckpoint) -> Vec<Field> {
     let ts = Some(Ts(checkpoint.source_ts)).filter(|ts| *ts > Ts(0));
+    let time = match checkpoint.source_time_ms {
+        // Release 0.3.0 records no time.
+        0 => ts.map(Ts::physical_ms),
+        time_ms => Some(time_ms),
+    };
     vec![
         ("source_cluster_id", checkpoint.source_cluster_id.into()),
-        ("source_time", ts.map(backup::log::time).into()),
+        ("source_time", time.map(WallTime).map(precise_time).into()),
         ("source_ts", ts.map(|ts| ts.0).into()),
     ]
 }

@@ -2,6 +2,7 @@
 
 mod bank;
 mod br;
+mod clock;
 #[path = "../common/mod.rs"]
 mod common;
 mod contents;

@@ -8,7 +8,6 @@ use anyhow::{Context, Result, bail, ensure};
 use backup::job::follower::{PROGRESS_INTERVAL, Pending, RESTART_PAUSE, Stop};
 use backup::job::lease::{self, Lease};
 use backup::job::{Connections, barrier};
-use backup::log::time;
 use base::{Ts, WallTime};
 use bytes::Bytes;
 use client::{Change, ChangeKind, KeyRange, WatchError};
@@ -16,6 +15,7 @@ use futures::{FutureExt, StreamExt};
 use prost::Message;
 use proto::ferrite_backup::StandbyCheckpoint;
 
+use super::source_clock::{self, SourceClock};
 use super::writes::Writes;
 use super::{Route, point_fields, safe_point_name, watch};
 use crate::output::Output;
@@ -124,7 +124,8 @@ impl<'a> Follower<'a> {
             state: RefCell::new(resumed.clone().unwrap_or_default()),
         };
         if let Some(state) = resumed {
-            eprintln!("resuming at {}", time(Ts(state.applied_ts)));
+            let since = source_clock::describe(route.from.pd(), Ts(state.applied_ts)).await;
+            eprintln!("resuming at {since}");
         } else {
             // Nor may it overwrite the standby with an empty cluster that has taken the address of the lost source.
             lease::check_no_recovery_point(&predecessors).context("the standby follows another source or key range")?;
@@ -154,7 +155,8 @@ impl<'a> Follower<'a> {
             let Err(mut error) = self.attempt().await else { return };
             let is_too_old = |error: &WatchError| matches!(error, WatchError::CheckpointTooOld { .. } | WatchError::FeedDisabled);
             if error.is::<Collected>() || error.downcast_ref().is_some_and(is_too_old) {
-                let since = time(Ts(self.state.borrow().applied_ts));
+                let applied = Ts(self.state.borrow().applied_ts);
+                let since = source_clock::describe(self.route.from.pd(), applied).await;
                 eprintln!("warning: the source no longer has the changes after {since}; copying the differences");
                 match self.restart_copy().await {
                     Ok(()) => continue,
@@ -226,7 +228,7 @@ impl<'a> Follower<'a> {
             watch(from, range, Some(applied), PROGRESS_INTERVAL).await?,
             Pending::default(),
         );
-        let mut is_announced = false;
+        let (mut clock, mut is_announced) = (SourceClock::new(from.pd()).await?, false);
         while !self.stop.is_reached(Ts(self.state.borrow().source_ts)) {
             let (mut next, mut batches) = (Some(feed.next().await), 0);
             while let Some(batch) = next {
@@ -247,12 +249,13 @@ impl<'a> Follower<'a> {
             } else {
                 Some((checkpoint, Ts(0)))
             };
-            self.update(|state| {
-                state.applied_ts = checkpoint.0;
-                if let Some((source_ts, target_ts)) = point {
-                    (state.source_ts, state.target_ts) = (source_ts.0, target_ts.0);
-                }
-            });
+            self.update(|state| state.applied_ts = checkpoint.0);
+            if let Some((source_ts, target_ts)) = point {
+                let time = clock.time_of(source_ts).await;
+                self.update(|state| {
+                    (state.source_ts, state.source_time_ms, state.target_ts) = (source_ts.0, time.0, target_ts.0);
+                });
+            }
             if point.is_some() && !std::mem::replace(&mut is_announced, true) {
                 eprintln!("following the source; stop this command and run `ferrite ctl promote` to switch over");
             }
