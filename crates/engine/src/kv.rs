@@ -4,6 +4,8 @@
 //! Keys here are region keys (see [`crate::keys`]), without the engine's prefix. `raftstore` has the replicated implementation,
 //! and [`MemKv`] is a synchronous one for tests.
 
+pub mod breaks;
+pub mod claims;
 pub mod feed_state;
 pub mod journal;
 pub mod memory;
@@ -48,6 +50,12 @@ pub struct Context {
     pub stamp: Ts,
     /// Whether a read leaves an awake region's idle time running.
     pub allows_hibernation: bool,
+    /// The owner of the [fence](claims) that must cover a write, or zero if none may.
+    pub fence_token: u64,
+    /// Whether a write ignores fences, because it only ends a transaction or removes garbage.
+    pub passes_fences: bool,
+    /// The result of [`Tap::check_fences`] for a write. Its entry applies only while the region has these fences.
+    pub checked_fences: u32,
 }
 
 /// One change.
@@ -62,7 +70,19 @@ pub enum Modify {
     DeleteRange { cf: Cf, start: Bytes, end: Bytes },
 }
 
-/// The reason that a region did not serve a request. The server converts each variant to a region error.
+impl Modify {
+    /// Returns the keys that the change writes.
+    pub fn target(&self) -> claims::Target {
+        let (cf, range) = match self {
+            Modify::Put { cf, key, .. } | Modify::Delete { cf, key } => (cf, Range::key(key.clone())),
+            Modify::DeleteRange { cf, start, end } => (cf, Range::new(start, end)),
+        };
+        let raw = cf.is_raw();
+        claims::Target { raw, range }
+    }
+}
+
+/// The reason that a region did not serve a request. The server converts each variant to a region error, except those of fences.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// This peer is not the leader. Retry on `leader`, if it is known.
@@ -106,6 +126,12 @@ pub enum Error {
     /// The second phase of a flashback found the region open.
     #[error("region {region} is not prepared for the flashback")]
     FlashbackNotPrepared { region: RegionId },
+    /// The keys are fenced, and the write has no token. Clients match the command's name in this text and the next.
+    #[error("the keys belong to a standby, which only its follower may write: run `ferrite ctl promote` first")]
+    Fenced,
+    /// The write has a token, but no fence with that owner covers its keys.
+    #[error("this job may no longer write the keys: `ferrite ctl promote` or another job has taken them over")]
+    FenceLost,
     #[error("disk of store {store} is full")]
     DiskFull { store: u64 },
     /// The deadline passed. The outcome of a write is unknown.
@@ -127,6 +153,8 @@ pub trait RegionSnapshot: Send + Sync {
     fn term(&self) -> u64;
     /// Returns the index of the last log entry in the snapshot, or zero without replication.
     fn applied(&self) -> EngineResult<u64>;
+    /// Reads the region's state, together with the store's breaks in its range.
+    fn feed_state(&self) -> EngineResult<FeedState>;
     /// Reads a key. A key outside the region is a caller error, and reads as absent.
     fn get(&self, cf: Cf, key: &[u8]) -> EngineResult<Option<Bytes>>;
     /// Returns a cursor over `[start, end)`, clipped to the region. An empty `end` means the region's end. Keys have no engine

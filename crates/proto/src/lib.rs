@@ -5,6 +5,7 @@
 //!
 //! Names and field numbers are never changed or reused. An RPC that a server does not implement returns UNIMPLEMENTED.
 
+mod cause;
 pub mod jobs;
 mod rpc;
 

@@ -1,22 +1,38 @@
-//! [`FeedState`]: what change feeds need to know about a region besides its pairs.
+//! [`FeedState`]: what a region stores about its history besides its pairs.
 //!
-//! It lists the raw ranges that are [journaled](super::journal), and the range deletions and ingestions, which leave no record
-//! per key. A region without either stores nothing. [`STORE`] has the ranges that were destroyed without Raft.
+//! It lists the raw ranges that are [journaled](super::journal), the [`breaks`] in its history, and the [`claims`] of jobs. A
+//! region without any stores nothing. [`STORE`] has the breaks that were recorded without Raft.
 
 use base::{RegionId, Ts};
 use bytes::Bytes;
 use prost::Message;
+use proto::ferrite_raft::break_update::Action;
 use proto::ferrite_raft::range_event::Kind;
-use proto::ferrite_raft::{self as wire, JournaledRange, RangeEvent};
+use proto::ferrite_raft::{self as wire, BreakUpdate, Cause, Claim, JournaledRange, RangeEvent, SetJournal};
 
-use super::{Modify, Range, journal};
+use super::{Modify, Range, breaks, claims, journal};
 use crate::{Batch, Cf, Error, Result, Snapshot, keys};
 
-/// Takes the place of a region ID for the events that concern the whole store.
+/// Takes the place of a region ID for the breaks that the store has recorded by itself. Raft snapshots pass them on.
 pub const STORE: RegionId = RegionId(0);
+/// Takes the place of a region ID for the breaks of a stopped store, which get their timestamp at its next start.
+pub const UNDATED: RegionId = RegionId(u64::MAX);
 
-/// Beyond this size, the oldest events are replaced by a [`Kind::Forgotten`] that covers them.
-const EVENT_BYTES_MAX: usize = 128 << 10;
+/// A command that changes a region's state.
+#[derive(Clone, Debug)]
+pub enum Change {
+    Journal(SetJournal),
+    Breaks(BreakUpdate),
+}
+
+/// How far a state reflects a [`BreakUpdate`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    Needed,
+    Done,
+    /// A later job has taken a part of the range over, or has finished on it.
+    Superseded,
+}
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FeedState(wire::FeedState);
@@ -26,7 +42,7 @@ impl FeedState {
         FeedState::decode(&snapshot.get(Cf::Local, &keys::feed_state(region))?.unwrap_or_default())
     }
 
-    /// Reads a region's state together with the store's events in its range.
+    /// Reads a region's state together with the store's breaks in its range.
     pub fn read_with_store_events(snapshot: &dyn Snapshot, region: RegionId, range: &Range) -> Result<FeedState> {
         let mut state = FeedState::read(snapshot, region)?;
         state.absorb(FeedState::read(snapshot, STORE)?.clipped(range));
@@ -47,13 +63,15 @@ impl FeedState {
 
     /// Copies the keys, so that the state pins no block of the engine.
     pub fn decode(bytes: &[u8]) -> Result<FeedState> {
-        wire::FeedState::decode(bytes).map(FeedState).map_err(|error| Error::Corrupt {
+        let mut state = wire::FeedState::decode(bytes).map_err(|error| Error::Corrupt {
             what: format!("feed state of a region: {error}"),
-        })
+        })?;
+        state.events.iter_mut().for_each(breaks::infer_cause);
+        Ok(FeedState(state))
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.journaled.is_empty() && self.0.events.is_empty()
+        self.0.journaled.is_empty() && self.0.events.is_empty() && self.0.restores.is_empty() && self.0.fences.is_empty()
     }
 
     /// Returns the journaled ranges, in order.
@@ -61,9 +79,49 @@ impl FeedState {
         &self.0.journaled
     }
 
-    /// Returns the events, from old to new.
+    /// Returns the breaks that have ended, from old to new.
     pub fn events(&self) -> &[RangeEvent] {
         &self.0.events
+    }
+
+    /// Returns the breaks that have ended, and then the open ones.
+    pub fn breaks(&self) -> impl Iterator<Item = RangeEvent> {
+        let open = self.0.restores.iter().map(|claim| breaks::of_restore(claim, None));
+        self.0.events.iter().cloned().chain(open)
+    }
+
+    pub fn fences(&self) -> &[Claim] {
+        &self.0.fences
+    }
+
+    /// Returns the number of open restores and fences.
+    pub fn claim_count(&self) -> usize {
+        self.0.restores.len() + self.0.fences.len()
+    }
+
+    /// Returns the timestamp from which no break prevents a read.
+    pub fn readable_from(&self) -> Ts {
+        let of_reads = self
+            .breaks()
+            .filter(|event| !event.raw && breaks::affects_reads(event.cause()));
+        Ts(of_reads.map(|event| event.ts).max().unwrap_or(0))
+    }
+
+    /// Returns the break that prevents a transactional read of `ranges` at `ts`.
+    ///
+    /// A feed's consumer reads an ingested range at the ingestion's own timestamp. That is always allowed, because its feed
+    /// reports the later breaks too.
+    pub fn break_for_read(&self, ranges: &[Range], ts: Ts) -> Option<RangeEvent> {
+        let is_own = |event: &RangeEvent| event.ts == ts.0 && event.kind() == Kind::Ingest && !event.raw;
+        if self.0.events.iter().any(is_own) {
+            return None;
+        }
+        self.find_break(ranges, |event| breaks::prevents_read(event, ts))
+    }
+
+    /// Returns the break that an incremental backup of transactional `ranges` would miss.
+    pub fn break_for_increment(&self, ranges: &[Range], base_ts: Ts) -> Option<RangeEvent> {
+        self.find_break(ranges, |event| breaks::prevents_increment(event, base_ts))
     }
 
     /// Returns true if the change is a raw write that touches a journaled range.
@@ -115,23 +173,107 @@ impl FeedState {
         self.normalize();
     }
 
+    /// Drops the breaks that end at or below the GC safe point. Each replica does so by itself, so applying an entry must not
+    /// depend on breaks that have ended.
+    pub fn drop_collected(&mut self, safe_point: Ts) {
+        self.0.events.retain(|event| event.ts > safe_point.0);
+    }
+
+    /// Decides whether the leader proposes an update, whose range must be within the region.
+    pub fn progress_of(&self, update: &BreakUpdate) -> Progress {
+        let (target, owner) = (claims::target_of(update.raw, &update.start, &update.end), update.owner);
+        let later = |cause: Cause| {
+            let is_later = |event: &&RangeEvent| event.raw == update.raw && event.cause() == cause && event.ts > owner;
+            let parts = self.0.events.iter().filter(is_later);
+            Vec::from_iter(parts.filter_map(|event| breaks::range_of(event).intersection(&target.range)))
+        };
+        let is_done = match update.action() {
+            _ if self.has_later_owner(update) => return Progress::Superseded,
+            Action::OpenRestore if !later(Cause::Restore).is_empty() => return Progress::Superseded,
+            Action::Fence if !later(Cause::Promotion).is_empty() => return Progress::Superseded,
+            Action::OpenRestore | Action::Fence => claims::is_owned(self.claims_of(update), &target, owner),
+            Action::EndRestore | Action::Unfence => claims::within(self.claims_of(update), &target).is_empty(),
+            Action::Record => claims::uncovered(&target.range, later(update.cause())).is_empty(),
+            Action::Unknown => true,
+        };
+        if is_done { Progress::Done } else { Progress::Needed }
+    }
+
+    /// Applies an update with the timestamp `ts`, and returns the breaks that it has opened or ended.
+    pub fn update(&mut self, update: &BreakUpdate, ts: Ts) -> Vec<RangeEvent> {
+        if self.has_later_owner(update) {
+            return Vec::new();
+        }
+        let (target, owner) = (claims::target_of(update.raw, &update.start, &update.end), update.owner);
+        let changed = match update.action() {
+            Action::OpenRestore => {
+                let opened = claims::acquire(&mut self.0.restores, &target, owner, ts.0);
+                Vec::from_iter(opened.iter().map(|claim| breaks::of_restore(claim, None)))
+            }
+            Action::EndRestore => {
+                let ended = claims::release(&mut self.0.restores, &target);
+                Vec::from_iter(ended.iter().map(|claim| breaks::of_restore(claim, Some(ts))))
+            }
+            Action::Record => vec![breaks::new(update.cause(), target.raw, &target.range, ts)],
+            Action::Fence => {
+                claims::acquire(&mut self.0.fences, &target, owner, ts.0);
+                Vec::new()
+            }
+            Action::Unfence => {
+                claims::release(&mut self.0.fences, &target);
+                Vec::new()
+            }
+            Action::Unknown => Vec::new(),
+        };
+        self.0.events.extend(changed.iter().filter(|event| !event.is_open).cloned());
+        self.normalize();
+        changed
+    }
+
     /// Returns the part that concerns `range`, for a split.
     pub fn clipped(&self, range: &Range) -> FeedState {
-        let clip = |event: &RangeEvent| {
-            let Range { start, end } = range_of(event).intersection(range)?;
-            Some(RangeEvent { start, end, ..*event })
-        };
+        let clip = |all: &[Claim]| Vec::from_iter(all.iter().filter_map(|claim| claims::clip(claim, range)));
         FeedState(wire::FeedState {
             journaled: self.journaled_parts(range).collect(),
-            events: self.0.events.iter().filter_map(clip).collect(),
+            events: self.0.events.iter().filter_map(|event| breaks::clip(event, range)).collect(),
+            restores: clip(&self.0.restores),
+            fences: clip(&self.0.fences),
         })
     }
 
-    /// Adds another state, for a merge. The journaled ranges of the two must not overlap.
+    /// Adds another state, for a merge. The journaled ranges and the claims of the two must not overlap.
     pub fn absorb(&mut self, other: FeedState) {
         self.0.journaled.extend(other.0.journaled);
         self.0.events.extend(other.0.events);
+        self.0.restores.extend(other.0.restores);
+        self.0.fences.extend(other.0.fences);
         self.normalize();
+    }
+
+    fn find_break(&self, ranges: &[Range], prevents: impl Fn(&RangeEvent) -> bool) -> Option<RangeEvent> {
+        let overlaps = |event: &RangeEvent| {
+            let broken = breaks::range_of(event);
+            ranges.iter().any(|range| range.intersection(&broken).is_some())
+        };
+        let found = self.breaks().filter(|event| !event.raw && prevents(event) && overlaps(event));
+        found.max_by_key(breaks::rank)
+    }
+
+    /// Returns the list that an update changes.
+    fn claims_of(&self, update: &BreakUpdate) -> &[Claim] {
+        match update.action() {
+            Action::OpenRestore | Action::EndRestore => &self.0.restores,
+            Action::Fence | Action::Unfence => &self.0.fences,
+            Action::Record | Action::Unknown => &[],
+        }
+    }
+
+    fn has_later_owner(&self, update: &BreakUpdate) -> bool {
+        let parts = claims::within(
+            self.claims_of(update),
+            &claims::target_of(update.raw, &update.start, &update.end),
+        );
+        parts.iter().any(|part| part.owner > update.owner)
     }
 
     fn journaled_parts(&self, range: &Range) -> impl Iterator<Item = JournaledRange> {
@@ -154,9 +296,9 @@ impl FeedState {
         gaps
     }
 
-    /// Sorts both lists, joins what splits have cut, and limits the size of the events.
+    /// Sorts the lists, joins what splits have cut, and limits the size of the breaks.
     fn normalize(&mut self) {
-        let wire::FeedState { journaled, events } = &mut self.0;
+        let journaled = &mut self.0.journaled;
         journaled.sort_by(|left, right| left.start.cmp(&right.start));
         journaled.dedup_by(|next, kept| {
             let continues = kept.end == next.start && kept.since_ts == next.since_ts;
@@ -165,45 +307,10 @@ impl FeedState {
             }
             continues
         });
-        let identity = |event: &RangeEvent| (event.ts, event.raw, event.kind);
-        events.sort_by(|left, right| (identity(left), &left.start).cmp(&(identity(right), &right.start)));
-        events.dedup_by(|next, kept| {
-            let continues = identity(kept) == identity(next) && (kept.end.is_empty() || next.start <= kept.end);
-            if continues {
-                kept.end = range_of(kept).hull(&range_of(next)).end;
-            }
-            continues
-        });
-        let mut bytes: usize = events.iter().map(Message::encoded_len).sum();
-        let is_excess = |event: &&RangeEvent| {
-            let is_over = bytes > EVENT_BYTES_MAX;
-            bytes -= event.encoded_len();
-            is_over
-        };
-        let excess = events.iter().take_while(is_excess).count();
-        let forgotten = [false, true].map(|raw| {
-            let of_kind = events[..excess].iter().filter(move |event| event.raw == raw);
-            let range = of_kind.clone().map(range_of).reduce(|all, next| all.hull(&next))?;
-            Some(event(Kind::Forgotten, raw, &range, Ts(of_kind.map(|event| event.ts).max()?)))
-        });
-        events.splice(..excess, forgotten.into_iter().flatten());
-        events.sort_by_key(|event| event.ts);
+        breaks::normalize(&mut self.0.events);
+        claims::normalize(&mut self.0.restores);
+        claims::normalize(&mut self.0.fences);
     }
-}
-
-/// Creates an event with copies of the keys.
-pub fn event(kind: Kind, raw: bool, range: &Range, ts: Ts) -> RangeEvent {
-    RangeEvent {
-        kind: kind.into(),
-        raw,
-        start: Bytes::copy_from_slice(&range.start),
-        end: Bytes::copy_from_slice(&range.end),
-        ts: ts.0,
-    }
-}
-
-pub fn range_of(event: &RangeEvent) -> Range {
-    Range::new(&event.start, &event.end)
 }
 
 fn journaled(range: &Range, since_ts: u64) -> JournaledRange {
@@ -215,53 +322,4 @@ fn journaled(range: &Range, since_ts: u64) -> JournaledRange {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn range(start: &'static str, end: &'static str) -> Range {
-        Range::new(&start.into(), &end.into())
-    }
-
-    #[test]
-    fn a_range_is_journaled_since_its_last_part_opted_in() {
-        let mut state = FeedState::default();
-        state.enable_journal(&range("b", "d"), Ts(10));
-        assert_eq!(state.journaled_since(&range("a", "c")), None);
-        state.enable_journal(&range("a", ""), Ts::MAX);
-        assert!(state.journals_key(b"a") && state.journaled_since(&range("a", "c")).is_none());
-        state.enable_journal(&range("a", ""), Ts(20));
-        assert_eq!(state.journaled_since(&range("b", "c")), Some(Ts(10)));
-        assert_eq!(state.journaled_since(&range("c", "")), Some(Ts(20)));
-        state.disable_journal(&range("c", "e"));
-        let journals = |key: &str| state.journals_key(key.as_bytes());
-        assert_eq!(
-            ["", "a", "b", "c", "d", "e"].map(journals),
-            [false, true, true, false, false, true]
-        );
-        assert!(state.journals_part_of(&range("c", "f")) && !state.journals_part_of(&range("c", "e")));
-    }
-
-    #[test]
-    fn a_merge_restores_the_state_from_before_a_split() {
-        let mut state = FeedState::default();
-        state.enable_journal(&range("b", ""), Ts(10));
-        state.record(event(Kind::Delete, false, &range("a", "x"), Ts(20)));
-        state.record(event(Kind::Ingest, true, &range("x", "y"), Ts(15)));
-        let (left, mut right) = (state.clipped(&range("", "m")), state.clipped(&range("m", "")));
-        assert_eq!(left.events(), [event(Kind::Delete, false, &range("a", "m"), Ts(20))]);
-        right.absorb(left);
-        assert_eq!(FeedState::decode(&right.encode()).expect("own encoding"), state);
-    }
-
-    #[test]
-    fn dropped_events_are_covered_by_one_marker() {
-        let mut state = FeedState::default();
-        let of = |number: u8| Range::new(&vec![number; 1000].into(), &vec![number; 1001].into());
-        (1..=200).for_each(|number| state.record(event(Kind::Delete, false, &of(number), Ts(number.into()))));
-        assert!(state.encode().len() < EVENT_BYTES_MAX + 4096);
-        let (marker, kept) = state.events().split_first().expect("has events");
-        assert_eq!((marker.kind(), marker.ts), (Kind::Forgotten, 200 - kept.len() as u64));
-        assert_eq!(range_of(marker), of(1).hull(&of(marker.ts as u8)));
-        assert!(kept.iter().all(|event| event.kind() == Kind::Delete));
-    }
-}
+mod tests;

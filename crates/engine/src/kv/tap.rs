@@ -1,18 +1,19 @@
-//! [`Tap`]: passes what a store's appliers write to its change feeds.
+//! [`Tap`]: passes what a store's appliers write to its change feeds, and publishes their [`FeedState`]s to its requests.
 //!
 //! An applier looks for an observer *after* it has written a batch. A feed takes its snapshot *after* it has started to observe.
 //! So each batch is in the snapshot or is delivered, and its log index tells whether it is both.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use base::RegionId;
-use parking_lot::RwLock;
-use proto::ferrite_raft::RangeEvent;
+use base::{RegionId, Ts};
+use parking_lot::{Mutex, RwLock};
+use proto::ferrite_raft::{Claim, RangeEvent};
 
-use super::FeedState;
-use crate::{Batch, Snapshot};
+use super::claims::{self, Target};
+use super::{Context, Error, FeedState, feed_state};
+use crate::{Batch, Engine, Snapshot};
 
 /// A batch that a region's applier has written.
 pub struct AppliedBatch {
@@ -21,7 +22,7 @@ pub struct AppliedBatch {
     pub index: u64,
     /// Has engine keys.
     pub batch: Batch,
-    /// The range deletions and ingestions that it completes.
+    /// The breaks that it opens or ends.
     pub events: Vec<RangeEvent>,
     /// Taken before the region's next write.
     pub snapshot: Arc<dyn Snapshot>,
@@ -41,10 +42,24 @@ pub struct Tap {
     observed: RwLock<BTreeSet<RegionId>>,
     /// Whether `observed` has an element. A store without feeds reads only this.
     is_observing: AtomicBool,
-    /// The states of the regions that have a journaled range.
-    journals: RwLock<BTreeMap<RegionId, Arc<FeedState>>>,
-    /// Whether `journals` has an element.
-    has_journals: AtomicBool,
+    /// The regions that have a journaled range.
+    journals: Published,
+    /// The regions that have a fence.
+    fences: Published,
+    /// No break on this store prevents a read at or above this timestamp.
+    readable_from: AtomicU64,
+    /// The lowest GC safe point of any key.
+    collected: AtomicU64,
+    /// Held while the store's own state changes.
+    store_state: Mutex<()>,
+}
+
+/// The states of some regions, each as of its applied index.
+#[derive(Default)]
+struct Published {
+    states: RwLock<BTreeMap<RegionId, Arc<FeedState>>>,
+    /// Whether `states` has an element. Most stores read only this.
+    is_used: AtomicBool,
 }
 
 impl Tap {
@@ -72,26 +87,96 @@ impl Tap {
         self.observer.get().filter(|_| is_observed).map(|observer| &**observer)
     }
 
-    /// Publishes a region's journaled ranges as of its applied index.
-    pub fn publish_journal(&self, region: RegionId, state: &Arc<FeedState>) {
-        if state.journaled().is_empty() && !self.has_journals() {
-            return;
-        }
-        let mut journals = self.journals.write();
-        if state.journaled().is_empty() {
-            journals.remove(&region);
-        } else {
-            journals.insert(region, state.clone());
-        }
-        self.has_journals.store(!journals.is_empty(), Ordering::Release);
+    /// Publishes a region's state as of its applied index. A new break must be published before it changes any data.
+    pub fn publish(&self, region: RegionId, state: &Arc<FeedState>) {
+        self.journals.set(region, (!state.journaled().is_empty()).then_some(state));
+        self.fences.set(region, (!state.fences().is_empty()).then_some(state));
+        self.readable_from.fetch_max(state.readable_from().0, Ordering::SeqCst);
     }
 
     pub fn has_journals(&self) -> bool {
-        self.has_journals.load(Ordering::Acquire)
+        self.journals.is_used.load(Ordering::Acquire)
     }
 
     /// Returns the state of a region that has a journaled range. It may be outdated by the time that a write is applied.
     pub fn journal_of(&self, region: RegionId) -> Option<Arc<FeedState>> {
-        self.has_journals().then(|| self.journals.read().get(&region).cloned())?
+        self.journals.get(region)
+    }
+
+    /// Returns false if no break prevents a read at `ts`. Call it after taking the read's snapshot.
+    pub fn may_prevent_read(&self, ts: Ts) -> bool {
+        ts.0 < self.readable_from.load(Ordering::SeqCst)
+    }
+
+    /// Checks a write of `targets` against the region's fences, and returns the value for [`Context::checked_fences`].
+    ///
+    /// This replica may lag, so an error is final only if it occurs again after a linearizable read.
+    pub fn check_fences(&self, ctx: &Context, targets: impl IntoIterator<Item = Target>) -> Result<u32, Error> {
+        let state = self.fences.get(ctx.region);
+        let fences: &[Claim] = state.as_deref().map(FeedState::fences).unwrap_or_default();
+        if !ctx.passes_fences && (ctx.fence_token != 0 || !fences.is_empty()) {
+            for target in targets {
+                claims::check_write(fences, ctx.fence_token, &target)?;
+            }
+        }
+        Ok(claims::digest(fences))
+    }
+
+    /// Returns true if a replica on this store has a fence in `target`.
+    pub fn has_fence_in(&self, target: &Target) -> bool {
+        let states = self.fences.states.read();
+        states
+            .values()
+            .any(|state| !claims::within(state.fences(), target).is_empty())
+    }
+
+    /// Lets the states drop the breaks that end at or below `safe_point`, which must hold for every key.
+    pub fn set_collected(&self, safe_point: Ts) {
+        self.collected.fetch_max(safe_point.0, Ordering::Relaxed);
+    }
+
+    pub fn collected(&self) -> Ts {
+        Ts(self.collected.load(Ordering::Relaxed))
+    }
+
+    /// Adds breaks to the store's own state, atomically with `batch`, and syncs. Returns true if it has changed. May block.
+    pub fn record_on_store(&self, engine: &dyn Engine, events: &[RangeEvent], mut batch: Batch) -> crate::Result<bool> {
+        let _exclusive = self.store_state.lock();
+        let old = FeedState::read(&*engine.snapshot(), feed_state::STORE)?;
+        let mut state = old.clone();
+        events.iter().for_each(|event| state.record(event.clone()));
+        state.drop_collected(self.collected());
+        let has_changed = state != old;
+        if has_changed {
+            state.write(feed_state::STORE, &mut batch);
+            self.publish(feed_state::STORE, &Arc::new(state));
+        }
+        if !batch.is_empty() {
+            engine.write(batch)?;
+        }
+        // An earlier call may have written these events, and then failed to sync.
+        if has_changed || !events.is_empty() {
+            engine.sync()?;
+        }
+        Ok(has_changed)
+    }
+}
+
+impl Published {
+    fn set(&self, region: RegionId, state: Option<&Arc<FeedState>>) {
+        if state.is_none() && !self.is_used.load(Ordering::Acquire) {
+            return;
+        }
+        let mut states = self.states.write();
+        match state {
+            Some(state) => states.insert(region, state.clone()),
+            None => states.remove(&region),
+        };
+        self.is_used.store(!states.is_empty(), Ordering::Release);
+    }
+
+    fn get(&self, region: RegionId) -> Option<Arc<FeedState>> {
+        let is_used = self.is_used.load(Ordering::Acquire);
+        is_used.then(|| self.states.read().get(&region).cloned())?
     }
 }

@@ -8,7 +8,7 @@ use prost::Message;
 use proto::ferrite_raft::ApplyState;
 use proto::metapb::Region;
 
-use super::{Context, Error, Modify, RegionSnapshot};
+use super::{Context, Error, FeedState, Modify, RegionSnapshot, region_range};
 use crate::{Cf, Cursor, Result as EngineResult, Snapshot, keys};
 
 /// Returns true if `region` contains a region key.
@@ -108,6 +108,10 @@ impl RegionSnapshot for RegionView {
                 what: format!("apply state of region {}: {error}", self.region.id),
             })?;
         Ok(state.map_or(0, |state| state.applied_index))
+    }
+
+    fn feed_state(&self) -> EngineResult<FeedState> {
+        FeedState::read_with_store_events(&*self.snapshot, RegionId(self.region.id), &region_range(&self.region))
     }
 
     fn get(&self, cf: Cf, key: &[u8]) -> EngineResult<Option<Bytes>> {

@@ -142,8 +142,7 @@ impl Encoder {
 pub struct Loaded {
     pub keys: u64,
     pub bytes: u64,
-    /// From the first to the last key of its commit records, and of its raw puts and deletes that feeds report.
-    pub txn_range: Option<Range>,
+    /// From the first to the last key of its raw puts and deletes that feeds report.
     pub raw_range: Option<Range>,
 }
 
@@ -157,15 +156,34 @@ pub enum LoadError {
     Engine(#[from] Error),
 }
 
+impl LoadError {
+    fn of_file(pin: Pin, source: io::Error) -> LoadError {
+        let name = dir::name(pin);
+        LoadError::File { name, source }
+    }
+}
+
+/// Returns the range from the first to the last key of a pinned file's commit records, if it has any.
+pub fn txn_range(staging: &dyn Staging, pin: Pin) -> Result<Option<Range>, LoadError> {
+    let read = || -> io::Result<Option<Range>> {
+        let (mut source, mut range) = (staging.open(pin)?, None);
+        let chunks = index(&mut *source)?.remove(&(Cf::Write as u8)).unwrap_or_default();
+        // The last chunk of a stream may be empty.
+        let chunks = Vec::from_iter(chunks.iter().filter(|chunk| chunk.len > 0));
+        for chunk in [chunks.first(), chunks.last()].into_iter().flatten() {
+            extend(&mut range, &chunk.read(&mut *source, 0)?, size_of::<u64>());
+        }
+        Ok(range)
+    };
+    read().map_err(|source| LoadError::of_file(pin, source))
+}
+
 /// Loads a pinned file into the engine. TTLs count from `now_seconds`.
 ///
 /// This is idempotent but not atomic. Column families are loaded in the order of their numbers, so a reader never finds a commit
 /// record without its value.
 pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engine) -> Result<Loaded, LoadError> {
-    let unreadable = |source| LoadError::File {
-        name: dir::name(pin),
-        source,
-    };
+    let unreadable = |source| LoadError::of_file(pin, source);
     let mut source = staging.open(pin).map_err(unreadable)?;
     let mut loaded = Loaded::default();
     for (stream, chunks) in index(&mut *source).map_err(unreadable)? {
@@ -175,10 +193,8 @@ pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engi
         let chunks = chunks.iter().map_while(|chunk| {
             let pairs = chunk.read(&mut *source, now_seconds);
             let pairs = pairs.map_err(|error| failure = Some(error)).ok()?;
-            match cf {
-                Cf::Write => extend(&mut loaded.txn_range, &pairs, size_of::<u64>()),
-                journal::SOURCE_CF => extend(&mut loaded.raw_range, &pairs, 0),
-                _ => {}
+            if cf == journal::SOURCE_CF {
+                extend(&mut loaded.raw_range, &pairs, 0);
             }
             Some(pairs)
         });

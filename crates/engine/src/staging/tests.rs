@@ -211,3 +211,16 @@ fn an_encrypted_file_has_the_checksum_of_a_plain_one_and_holds_its_key() {
     retire();
     assert!(!keyring.ids().contains(&key));
 }
+
+#[test]
+fn the_range_of_the_commit_records_is_known_before_loading() {
+    let staging = MemStaging::default();
+    let mut encoder = encoder(&staging);
+    for number in 0..2000u32 {
+        let versioned = [&number.to_be_bytes()[..], &[0; 8][..]].concat();
+        encoder.add(Cf::Write, &versioned, Value::Put(&[0; 300])).expect("add");
+    }
+    encoder.finish().expect("finish").expect("not empty").0.pin(PIN).expect("pin");
+    let range = txn_range(&staging, PIN).expect("read").expect("it has commit records");
+    assert_eq!(range, (vec![0u8, 0, 0, 0]..vec![0u8, 0, 7, 207, 0]).into());
+}

@@ -61,9 +61,11 @@ pub(super) const SERVICES: &[Service] = &[
         rpc("EventFeedV2", Client, Feed,     Unlogged).checks_admin(),
     ]),
     ("ferrite_feed.Feeds", &[
-        rpc("List",       Client, Denied,   Unlogged),
-        rpc("GetRawFeed", Client, Denied,   Unlogged),
-        rpc("SetRawFeed", Admin,  Denied,   Routine(message::<ferrite_feed::SetRawFeedRequest>, opaque)),
+        rpc("List",         Client, Denied,   Unlogged),
+        rpc("GetRawFeed",   Client, Denied,   Unlogged),
+        rpc("SetRawFeed",   Admin,  Denied,   Routine(message::<ferrite_feed::SetRawFeedRequest>, opaque)),
+        rpc("ListBreaks",   Client, Denied,   Unlogged),
+        rpc("UpdateBreaks", Admin,  Denied,   Routine(message::<ferrite_feed::UpdateBreaksRequest>, opaque)),
     ]),
     ("backup.Backup", &[
         rpc("backup", Admin,  Denied,   Routine(opaque, opaque)),
