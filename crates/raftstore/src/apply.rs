@@ -381,7 +381,7 @@ impl Applier {
                     .digests
                     .push(self.digest(position, digest::Request { number, safe_point })?);
             } else if let Some(ingest) = command.ingest {
-                let Some(ingested) = self.apply_ingest(position, epoch, ingest, &command.stamps)? else {
+                let Some(ingested) = self.apply_ingest(position, ingest, &command)? else {
                     applied.is_ingest_paused = true;
                     outcome.wakes = self.registry.set_paused(self.region_id(), true).or(outcome.wakes);
                     return Ok(Some(entry));
@@ -391,6 +391,8 @@ impl Applier {
                 result = self.apply_flashback(epoch, Ts(flashback.start_ts), applied);
             } else if let Some(change) = &command.set_journal {
                 result = self.apply_set_journal(epoch, change)?;
+            } else if let Some(update) = &command.update_breaks {
+                result = self.apply_break_update(epoch, update, command::own_stamp(&command));
             } else if is_merge(&command) {
                 admin_result = self.apply_merge(position, command, applied, outcome)?;
             } else {
@@ -448,6 +450,9 @@ impl Applier {
         if !is_current && !injected_bugs::on(Bug::WriteOverSplit) {
             return Ok(Err(self.epoch_not_match()));
         }
+        if let Err(error) = self.check_fences(&command) {
+            return Ok(Err(error));
+        }
         let stamps = std::mem::take(&mut command.stamps);
         let changes = command::changes_of(command).ok_or_else(|| Error::Inconsistent {
             region: RegionId(self.region.id),
@@ -461,7 +466,7 @@ impl Applier {
             self.replay.extend(changes.iter().cloned());
             self.replay.drain(..self.replay.len().saturating_sub(8));
         }
-        self.announce_deletions(&feed_records)?;
+        self.announce_breaks(&feed_records)?;
         // One more for the apply state.
         self.batch.reserve(changes.len() + 1);
         for change in changes {

@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use engine::Cf;
-use engine::kv::Modify;
+use engine::kv::{Context, Modify, feed_state};
 use prost::Message;
-use proto::ferrite_raft::{Change, Command, ConfChange, Ingest, SetJournal, Stamp, change, conf_change};
+use proto::ferrite_raft::{Change, Command, ConfChange, Ingest, Stamp, change, conf_change};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
@@ -103,16 +103,17 @@ pub fn context_of(changes: &[Modify]) -> Vec<u8> {
 
 /// Encodes a batch of changes that were checked under `epoch`. Propose it with their [context](context_of).
 pub fn encode_changes(epoch: RegionEpoch, changes: Vec<Modify>) -> Vec<u8> {
-    encode_stamped_changes(epoch, changes, Vec::new())
+    encode_stamped_changes(epoch, changes, Vec::new(), 0)
 }
 
-/// Like [`encode_changes`], with the timestamps of some of the changes.
-pub fn encode_stamped_changes(epoch: RegionEpoch, changes: Vec<Modify>, stamps: Vec<Stamp>) -> Vec<u8> {
+/// Like [`encode_changes`], with the timestamps of some of the changes, and [`Context::checked_fences`].
+pub fn encode_stamped_changes(epoch: RegionEpoch, changes: Vec<Modify>, stamps: Vec<Stamp>, checked_fences: u32) -> Vec<u8> {
     let changes = changes.into_iter().map(change_to_wire).collect();
     Command {
         epoch: Some(epoch),
         changes,
         stamps,
+        checked_fences,
         marks_raw: true,
         ..Command::default()
     }
@@ -120,11 +121,12 @@ pub fn encode_stamped_changes(epoch: RegionEpoch, changes: Vec<Modify>, stamps: 
 }
 
 /// Encodes an ingest command. Propose it with [`RANGE_CONTEXT`].
-pub fn encode_ingest(epoch: RegionEpoch, ingest: Ingest, stamp: base::Ts) -> Vec<u8> {
+pub fn encode_ingest(ctx: &Context, ingest: Ingest) -> Vec<u8> {
     Command {
-        epoch: Some(epoch),
+        epoch: Some(ctx.epoch),
         ingest: Some(ingest),
-        stamps: stamp_of(0..0, stamp).into_iter().collect(),
+        stamps: stamp_of(0..0, ctx.stamp).into_iter().collect(),
+        checked_fences: ctx.checked_fences,
         ..Command::default()
     }
     .encode_to_vec()
@@ -139,14 +141,23 @@ pub fn stamp_of(positions: std::ops::Range<usize>, ts: base::Ts) -> Option<Stamp
     })
 }
 
-/// Encodes a command that opts a raw range in to change feeds, or out.
-pub fn encode_set_journal(epoch: RegionEpoch, change: SetJournal) -> Vec<u8> {
-    Command {
+/// Encodes a command that changes a region's journaled ranges, breaks or fences.
+pub fn encode_feed_state(epoch: RegionEpoch, change: feed_state::Change, stamp: base::Ts) -> Vec<u8> {
+    let mut command = Command {
         epoch: Some(epoch),
-        set_journal: Some(change),
+        stamps: stamp_of(0..0, stamp).into_iter().collect(),
         ..Command::default()
+    };
+    match change {
+        feed_state::Change::Journal(change) => command.set_journal = Some(change),
+        feed_state::Change::Breaks(update) => command.update_breaks = Some(update),
     }
-    .encode_to_vec()
+    command.encode_to_vec()
+}
+
+/// Returns the timestamp of a command that has no changes, or zero.
+pub(crate) fn own_stamp(command: &Command) -> base::Ts {
+    base::Ts(command.stamps.first().map_or(0, |stamp| stamp.ts))
 }
 
 /// Encodes a command that makes every replica compute a digest at this entry.

@@ -235,7 +235,7 @@ impl Peer {
                 deadline,
                 reply,
             } => self.on_write(now, ctx, changes, deadline, reply, fx),
-            Event::SetJournal { ctx, change, reply } => self.on_set_journal(now, &ctx, *change, reply, fx),
+            Event::FeedState { ctx, change, reply } => self.on_feed_state(now, &ctx, *change, reply, fx),
             Event::Ingest { ctx, ingest, reply } => self.on_ingest(now, &ctx, ingest, reply, fx),
             Event::Read { ctx, at, reply } => self.on_read(now, ctx, at, reply, fx),
             Event::ConfChange { epoch, changes, reply } => self.on_conf_change(now, epoch, changes, reply, fx),
@@ -423,7 +423,7 @@ fn reject(event: Event, region: RegionId, fx: &mut Effects) {
         Event::Write { reply, .. }
         | Event::Ingest { reply, .. }
         | Event::Flashback { reply, .. }
-        | Event::SetJournal { reply, .. } => fx.write_results.push((reply, Err(error))),
+        | Event::FeedState { reply, .. } => fx.write_results.push((reply, Err(error))),
         Event::Read { reply, .. } => fx.read_errors.push((reply, error)),
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }

@@ -644,7 +644,7 @@ pub(crate) fn answer_error(event: Event, error: KvError) {
         Event::Write { reply, .. }
         | Event::Ingest { reply, .. }
         | Event::Flashback { reply, .. }
-        | Event::SetJournal { reply, .. } => reply(Err(error)),
+        | Event::FeedState { reply, .. } => reply(Err(error)),
         Event::Read { reply, .. } => reply(Err(error)),
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }
@@ -723,10 +723,16 @@ impl Kv for RaftStore {
         if let Some(store) = self.shared.full_store(ctx, &changes) {
             return reply(Err(KvError::DiskFull { store: store.0 }));
         }
+        let Ok(checked_fences) = self.tap().check_fences(ctx, changes.iter().map(Modify::target)) else {
+            return self.reject_fenced(ctx, changes, reply);
+        };
         self.shared.send_request(
             ctx.region,
             Event::Write {
-                ctx: ctx.clone(),
+                ctx: Context {
+                    checked_fences,
+                    ..ctx.clone()
+                },
                 changes,
                 deadline,
                 reply,

@@ -10,7 +10,7 @@ pub mod repair;
 use std::sync::Arc;
 
 use base::{MonoTime, PeerId, RegionId, StoreId};
-use engine::kv::{journal, region_range};
+use engine::kv::{FeedState, feed_state, journal, region_range};
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
@@ -120,6 +120,9 @@ impl Store {
 
     /// Loads all peers at startup, and finishes any work that a crash interrupted.
     pub fn recover(&mut self, now: MonoTime) -> Result<Vec<(Peer, Applier)>> {
+        let own = FeedState::read(&*self.engine.snapshot(), feed_state::STORE);
+        let own = own.map_err(|source| Error::Engine { act: "read", source })?;
+        self.registry.tap().publish(feed_state::STORE, &Arc::new(own));
         let mut peers = Vec::new();
         for state in read_region_states(&*self.engine)? {
             let gone = state.state() == region_state::State::Tombstone;
@@ -615,7 +618,7 @@ impl Store {
         batch.delete(Cf::Local, keys::apply_state(id));
         if read::<proto::ferrite_raft::FeedState>(&*self.engine, &keys::feed_state(id), "feed state")?.is_some() {
             batch.delete(Cf::Local, keys::feed_state(id));
-            self.registry.tap().publish_journal(id, &Arc::default());
+            self.registry.tap().publish(id, &Arc::default());
         }
         self.space
             .retry(Need::Bulk, || self.engine.write(batch.clone()))

@@ -8,18 +8,20 @@
 //! 2. It becomes the only voter, with an epoch and a term above any that the lost peers can have reached.
 //! 3. It elects itself at its next start. The other surviving peers learn that they were removed, and PD adds new ones.
 //!
-//! Writes that only the lost peers had are lost. Writes that were never acknowledged may appear.
+//! Writes that only the lost peers had are lost. Writes that were never acknowledged may appear. The store therefore notes a
+//! break in the range's history, which gets its timestamp when the store next starts.
 
 mod plan;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::{MonoTime, PeerId, RegionId, StoreId};
+use base::{MonoTime, PeerId, RegionId, StoreId, Ts};
+use engine::kv::{FeedState, breaks, feed_state, region_range};
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
-use proto::ferrite_raft::{RaftState, RegionState, region_state};
+use proto::ferrite_raft::{Cause, RaftState, RegionState, region_state};
 use proto::metapb::{Region, RegionEpoch};
 use raft::eraftpb::Entry;
 
@@ -155,7 +157,7 @@ impl UnsafeRecovery {
             ..found.state
         };
         self.write_state(id, state)?;
-        let mut batch = Batch::new();
+        let mut batch = self.break_of(&region)?;
         batch.put(Cf::Local, keys::region_state(id), record.encode_to_vec());
         self.engine
             .write(batch)
@@ -207,10 +209,24 @@ impl UnsafeRecovery {
             truncated_index: INITIAL.index,
             truncated_term: INITIAL.term,
         };
+        let noted = self.engine.write(self.break_of(&made)?);
+        noted.map_err(|source| Error::Engine { act: "write", source })?;
+        self.sync()?;
         self.clear(&made)?;
         store::write_regions(&*self.engine, &*self.log, self.store.id(), std::slice::from_ref(&made))?;
         self.write_state(id, state)?;
         Ok(made)
+    }
+
+    /// Returns a batch that notes an undated break for all data of a region.
+    fn break_of(&self, region: &Region) -> Result<Batch> {
+        let state = FeedState::read(&*self.engine.snapshot(), feed_state::UNDATED);
+        let (mut state, mut batch) = (state.map_err(|source| Error::Engine { act: "read", source })?, Batch::new());
+        for event in breaks::of_all_data(Cause::UnsafeRecovery, &region_range(region), Ts(0)..Ts(0)) {
+            state.record(event);
+        }
+        state.write(feed_state::UNDATED, &mut batch);
+        Ok(batch)
     }
 
     /// Deletes any log and data that an earlier region left in this unowned range.

@@ -1,25 +1,25 @@
-//! The applier's part in change feeds: it journals raw writes, records range events, and keeps the region's [`FeedState`].
+//! Keeps the region's [`FeedState`]: the applier journals raw writes, records breaks in history, and enforces write fences.
 //!
 //! A write to a journaled range must carry a timestamp. A leader that did not know of the range has proposed it without one.
-//! Every replica then rejects the entry, and the writer retries.
+//! Every replica then rejects the entry, and the writer retries. The same happens to a write that was checked against other
+//! fences than the region has now.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base::{RegionId, Ts};
 use bytes::Bytes;
-use engine::kv::{AppliedBatch, Error as KvError, FeedState, Modify, Range, feed_state, journal, region_range};
+use engine::kv::{AppliedBatch, Error as KvError, FeedState, Modify, Range, breaks, claims, journal, region_range};
 use engine::staging::Loaded;
 use engine::{Batch, Cf};
-use proto::ferrite_raft::range_event::Kind;
-use proto::ferrite_raft::{RangeEvent, SetJournal, Stamp};
+use proto::ferrite_raft::{BreakUpdate, Cause, Command, RangeEvent, SetJournal, Stamp};
 use proto::metapb::RegionEpoch;
 
 use super::Applier;
 use crate::space::Need;
 use crate::{Error, Result, region};
 
-/// What one entry adds to the journal and to the region's events.
+/// What one entry adds to the journal and to the region's breaks.
 #[derive(Default)]
 pub(super) struct FeedRecords {
     /// By key and timestamp. If a request repeats a key, only its last value is a change.
@@ -31,8 +31,15 @@ impl Applier {
     /// Reads the region's state from the engine.
     pub(crate) fn load_feed_state(&mut self) -> Result<()> {
         self.feed_state = Arc::new(self.read_feed_state(self.region_id())?);
-        self.registry.tap().publish_journal(self.region_id(), &self.feed_state);
+        self.registry.tap().publish(self.region_id(), &self.feed_state);
         Ok(())
+    }
+
+    /// Fails if the fences have changed since the leader checked the entry's writes against them.
+    pub(super) fn check_fences(&self, entry: &Command) -> std::result::Result<(), KvError> {
+        let is_current = entry.checked_fences == claims::digest(self.feed_state.fences());
+        let reason = "the write fences of the region have just changed";
+        is_current.then_some(()).ok_or(KvError::Busy { reason })
     }
 
     /// Returns the records for an entry's changes, or fails if one lacks its timestamp.
@@ -58,13 +65,13 @@ impl Applier {
                     start,
                     end,
                 } => {
-                    let event = |(range, ts)| feed_state::event(Kind::Delete, false, &range, ts);
+                    let event = |(range, ts)| breaks::new(Cause::RangeDeletion, false, &range, ts);
                     records.events.extend(self.clip(start, end).zip(ts).map(event));
                 }
                 _ if !self.feed_state.journals(change) => {}
                 Modify::DeleteRange { start, end, .. } => {
                     let ts = required_ts()?;
-                    let event = |range| feed_state::event(Kind::Delete, true, &range, ts);
+                    let event = |range| breaks::new(Cause::RangeDeletion, true, &range, ts);
                     records.events.extend(self.clip(start, end).map(event));
                 }
                 Modify::Put { key, value, .. } => records.add_entry(key, required_ts()?, Some(value)),
@@ -74,25 +81,26 @@ impl Applier {
         Ok(records)
     }
 
-    /// Returns the records for an ingestion.
-    pub(super) fn ingestion_records(&self, files: &[Loaded], ts: Ts) -> FeedRecords {
-        let event = |raw: bool| {
-            let ranges = files
-                .iter()
-                .filter_map(|file| if raw { file.raw_range.clone() } else { file.txn_range.clone() });
-            let range = ranges.reduce(|all, next| all.hull(&next))?;
-            let is_needed = ts.is_some() && (!raw || self.feed_state.journals_part_of(&range));
-            is_needed.then(|| feed_state::event(Kind::Ingest, raw, &range, ts))
-        };
-        FeedRecords {
-            entries: BTreeMap::new(),
-            events: [false, true].into_iter().filter_map(event).collect(),
-        }
+    /// Returns the records for an ingestion at `ts`, given the range of each file's commit records.
+    pub(super) fn txn_ingestion_records(&self, ranges: Vec<Option<Range>>, commit_ts_min: Ts, ts: Ts) -> FeedRecords {
+        let range = ranges.into_iter().flatten().reduce(|all, next| all.hull(&next));
+        FeedRecords::of(range.filter(|_| ts.is_some()).map(|range| RangeEvent {
+            from_ts: commit_ts_min.0,
+            ..breaks::new(breaks::cause_of_ingestion(&range), false, &range, ts)
+        }))
     }
 
-    /// Stores the events of an entry before it deletes their ranges. A scan whose snapshot lacks the deleted versions must find
-    /// the reason there.
-    pub(super) fn announce_deletions(&mut self, records: &FeedRecords) -> Result<()> {
+    /// Returns the records for the raw pairs of an ingestion at `ts`.
+    pub(super) fn raw_ingestion_records(&self, files: &[Loaded], ts: Ts) -> FeedRecords {
+        let ranges = files.iter().filter_map(|file| file.raw_range.clone());
+        let range = ranges.reduce(|all, next| all.hull(&next));
+        let range = range.filter(|range| ts.is_some() && self.feed_state.journals_part_of(range));
+        FeedRecords::of(range.map(|range| breaks::new(Cause::Ingestion, true, &range, ts)))
+    }
+
+    /// Stores the breaks of an entry before it changes their ranges. A read whose snapshot lacks deleted versions, or has
+    /// ingested ones, must find the reason there.
+    pub(super) fn announce_breaks(&mut self, records: &FeedRecords) -> Result<()> {
         if records.events.is_empty() {
             return Ok(());
         }
@@ -102,6 +110,7 @@ impl Applier {
         let (mut state, mut batch) = (FeedState::clone(&self.feed_state), Batch::new());
         records.events.iter().for_each(|event| state.record(event.clone()));
         state.write(self.region_id(), &mut batch);
+        self.registry.tap().publish(self.region_id(), &Arc::new(state));
         // On a full disk, the deletion may be what frees space.
         let written = self.space.retry(Need::Urgent, || self.engine.write(batch.clone()));
         written.map_err(|source| Error::Engine { act: "write", source })
@@ -126,12 +135,8 @@ impl Applier {
         epoch: RegionEpoch,
         change: &SetJournal,
     ) -> Result<std::result::Result<(), KvError>> {
-        let region = self.region_id();
-        if epoch.version != region::epoch(&self.region).version {
-            return Ok(Err(self.epoch_not_match()));
-        }
-        if self.merging.is_some() {
-            return Ok(Err(KvError::Merging { region }));
+        if let Err(error) = self.check_may_change_state(epoch) {
+            return Ok(Err(error));
         }
         match self.clip(&change.start, &change.end) {
             Some(range) if change.enable => self.change_feed_state(|state| state.enable_journal(&range, Ts(change.ts))),
@@ -149,6 +154,20 @@ impl Applier {
             None => {}
         }
         Ok(Ok(()))
+    }
+
+    /// Applies an update with the timestamp `ts`. The leader has clipped its range to the region.
+    pub(super) fn apply_break_update(
+        &mut self,
+        epoch: RegionEpoch,
+        update: &BreakUpdate,
+        ts: Ts,
+    ) -> std::result::Result<(), KvError> {
+        self.check_may_change_state(epoch)?;
+        let mut changed = Vec::new();
+        self.change_feed_state(|state| changed = state.update(update, ts));
+        self.range_events.extend(changed);
+        Ok(())
     }
 
     /// Adds the states of a split's new regions, and the remaining state of this one, to the batch.
@@ -172,7 +191,7 @@ impl Applier {
         let absorbed = self.read_feed_state(source)?;
         if !absorbed.is_empty() {
             FeedState::default().write(source, &mut self.batch);
-            self.registry.tap().publish_journal(source, &Arc::default());
+            self.registry.tap().publish(source, &Arc::default());
             self.change_feed_state(|state| state.absorb(absorbed));
         }
         Ok(())
@@ -195,10 +214,20 @@ impl Applier {
         }
     }
 
+    fn check_may_change_state(&self, epoch: RegionEpoch) -> std::result::Result<(), KvError> {
+        if epoch.version != region::epoch(&self.region).version {
+            return Err(self.epoch_not_match());
+        }
+        let region = self.region_id();
+        self.merging.is_none().then_some(()).ok_or(KvError::Merging { region })
+    }
+
     fn change_feed_state(&mut self, change: impl FnOnce(&mut FeedState)) {
-        change(Arc::make_mut(&mut self.feed_state));
+        let state = Arc::make_mut(&mut self.feed_state);
+        change(state);
+        state.drop_collected(self.registry.tap().collected());
         self.feed_state.write(self.region_id(), &mut self.batch);
-        self.registry.tap().publish_journal(self.region_id(), &self.feed_state);
+        self.registry.tap().publish(self.region_id(), &self.feed_state);
     }
 
     fn read_feed_state(&self, region: RegionId) -> Result<FeedState> {
@@ -211,6 +240,13 @@ impl Applier {
 }
 
 impl FeedRecords {
+    fn of(event: Option<RangeEvent>) -> FeedRecords {
+        FeedRecords {
+            entries: BTreeMap::new(),
+            events: Vec::from_iter(event),
+        }
+    }
+
     fn add_entry(&mut self, key: &Bytes, ts: Ts, value: Option<&Bytes>) {
         self.entries.insert((key.clone(), ts), value.cloned());
     }

@@ -4,25 +4,23 @@
 
 use engine::kv::{Error as KvError, view};
 use engine::staging::{self, LoadError, Loaded, Pin};
-use proto::ferrite_raft::{Ingest, Stamp};
-use proto::metapb::RegionEpoch;
+use proto::ferrite_raft::{Command, Ingest};
 use tracing::warn;
 
 use super::Applier;
 use crate::injected_bugs::{self, Bug};
 use crate::log::LogPosition;
-use crate::{Error, Result, region};
+use crate::{Error, Result, command, region};
 
 impl Applier {
     /// Returns the entry's result, or `None` if it cannot be applied now.
     pub(super) fn apply_ingest(
         &mut self,
         position: LogPosition,
-        epoch: RegionEpoch,
         ingest: Ingest,
-        stamps: &[Stamp],
+        entry: &Command,
     ) -> Result<Option<std::result::Result<(), KvError>>> {
-        let region = self.region_id();
+        let (region, epoch) = (self.region_id(), entry.epoch.unwrap_or_default());
         assert_eq!(position.term, ingest.term, "region {region}: files are pinned for one term");
         // Both parts of the epoch count: a new range may exclude some keys, and new members may all lack the files.
         if epoch != region::epoch(&self.region) && !injected_bugs::on(Bug::IngestOverEpoch) {
@@ -31,21 +29,29 @@ impl Applier {
         if self.merging.is_some() {
             return Ok(Some(Err(KvError::Merging { region })));
         }
-        if let Err(error) = view::check_open(&self.region) {
+        if let Err(error) = view::check_open(&self.region).and_then(|()| self.check_fences(entry)) {
             return Ok(Some(Err(error)));
         }
         // Earlier entries must not overwrite the files' pairs.
         self.write_batch()?;
-        let load = |pin| staging::load(&*self.staging, pin, ingest.now_seconds, &*self.engine);
-        match Pin::all(region, epoch, ingest)
-            .map(load)
-            .collect::<std::result::Result<Vec<Loaded>, _>>()
-        {
-            Ok(files) => {
+        let (ts, pins) = (command::own_stamp(entry), Vec::from_iter(Pin::all(region, epoch, ingest)));
+        let ranges = pins.iter().map(|pin| staging::txn_range(&*self.staging, *pin));
+        let loaded = match ranges.collect::<std::result::Result<Vec<_>, _>>() {
+            Ok(ranges) => {
+                let records = self.txn_ingestion_records(ranges, base::Ts(ingest.commit_ts_min), ts);
+                self.announce_breaks(&records)?;
+                let load = |pin: &Pin| staging::load(&*self.staging, *pin, ingest.now_seconds, &*self.engine);
+                let files: std::result::Result<Vec<Loaded>, _> = pins.iter().map(load).collect();
+                files.map(|files| (files, records))
+            }
+            Err(error) => Err(error),
+        };
+        match loaded {
+            Ok((files, records)) => {
                 self.put_bytes += files.iter().map(|file| file.bytes).sum::<u64>();
                 self.put_keys += files.iter().map(|file| file.keys).sum::<u64>();
-                let ts = base::Ts(stamps.first().map_or(0, |stamp| stamp.ts));
-                self.put_feed_records(self.ingestion_records(&files, ts));
+                self.put_feed_records(records);
+                self.put_feed_records(self.raw_ingestion_records(&files, ts));
             }
             Err(LoadError::Engine(source)) if !source.is_transient() => {
                 let act = "ingest into";
@@ -64,7 +70,7 @@ impl Applier {
         if !injected_bugs::on(Bug::IngestedFileRemovedBeforeSync) {
             self.sync()?;
         }
-        Pin::all(region, epoch, ingest).for_each(|pin| self.staging.remove(pin));
+        pins.into_iter().for_each(|pin| self.staging.remove(pin));
         Ok(Some(Ok(())))
     }
 }

@@ -49,10 +49,10 @@ pub enum Event {
         start_ts: base::Ts,
         reply: Reply<()>,
     },
-    /// Opt a raw range in to change feeds, or out.
-    SetJournal {
+    /// Change the region's journaled ranges, breaks or fences.
+    FeedState {
         ctx: Context,
-        change: Box<proto::ferrite_raft::SetJournal>,
+        change: Box<engine::kv::feed_state::Change>,
         reply: Reply<()>,
     },
     Read {

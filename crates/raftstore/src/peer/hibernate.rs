@@ -158,7 +158,7 @@ impl Peer {
             | Event::Write { .. }
             | Event::Ingest { .. }
             | Event::Flashback { .. }
-            | Event::SetJournal { .. }
+            | Event::FeedState { .. }
             | Event::ConfChange { .. }
             | Event::Split { .. }
             | Event::Merge { .. }
@@ -499,7 +499,7 @@ fn is_request(event: &Event) -> bool {
             | Event::Write { .. }
             | Event::Ingest { .. }
             | Event::Flashback { .. }
-            | Event::SetJournal { .. }
+            | Event::FeedState { .. }
             | Event::ConfChange { .. }
             | Event::Split { .. }
             | Event::Merge { .. }

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use base::{MonoTime, PeerId};
-use engine::kv::{Context, Error, Modify, Reply};
-use proto::ferrite_raft::{Ingest, SetJournal, Stamp};
+use engine::kv::{Context, Error, Modify, Reply, feed_state};
+use proto::ferrite_raft::{Ingest, Stamp};
 use proto::metapb::RegionEpoch;
 
 use super::{Effects, Peer, Transition};
@@ -49,7 +49,7 @@ pub(super) struct Proposal {
     pub admin: Option<AdminReply>,
 }
 
-/// Writes that will share an entry. They were checked under one epoch and one leadership.
+/// Writes that will share an entry. They were checked under one epoch, one leadership and the same fences.
 #[derive(Default)]
 pub(super) struct Batch {
     changes: Vec<Modify>,
@@ -58,6 +58,7 @@ pub(super) struct Batch {
     bytes: usize,
     epoch: RegionEpoch,
     term: u64,
+    checked_fences: u32,
 }
 
 impl Batch {
@@ -97,10 +98,12 @@ impl Peer {
         if is_alone
             || self.proposals.batch.bytes + bytes > BATCH_BYTES_MAX
             || (self.proposals.batch.epoch, self.proposals.batch.term) != under
+            || self.proposals.batch.checked_fences != ctx.checked_fences
         {
             self.flush_writes(now, fx);
         }
         (self.proposals.batch.epoch, self.proposals.batch.term) = under;
+        self.proposals.batch.checked_fences = ctx.checked_fences;
         self.proposals.batch.bytes += bytes;
         let first = self.proposals.batch.changes.len();
         let stamp = command::stamp_of(first..first + changes.len(), ctx.stamp);
@@ -119,10 +122,7 @@ impl Peer {
             if ingest.term != self.term() {
                 return Err(Error::StaleCommand);
             }
-            let (context, data) = (
-                command::RANGE_CONTEXT.to_vec(),
-                command::encode_ingest(ctx.epoch, ingest, ctx.stamp),
-            );
+            let (context, data) = (command::RANGE_CONTEXT.to_vec(), command::encode_ingest(ctx, ingest));
             self.node.propose(context, data).map_err(|_| self.dropped_proposal_error())
         });
         match proposed {
@@ -131,17 +131,17 @@ impl Peer {
         }
     }
 
-    pub(super) fn on_set_journal(
+    pub(super) fn on_feed_state(
         &mut self,
         now: MonoTime,
         ctx: &Context,
-        change: SetJournal,
+        change: feed_state::Change,
         reply: Reply<()>,
         fx: &mut Effects,
     ) {
         self.flush_writes(now, fx);
         let proposed = self.check_leader(ctx).and_then(|()| {
-            let data = command::encode_set_journal(ctx.epoch, change);
+            let data = command::encode_feed_state(ctx.epoch, change, ctx.stamp);
             self.node.propose(Vec::new(), data).map_err(|_| self.dropped_proposal_error())
         });
         match proposed {
@@ -216,6 +216,7 @@ impl Peer {
             replies,
             epoch,
             term,
+            checked_fences,
             ..
         } = std::mem::take(&mut self.proposals.batch);
         // The leadership under which the writes were checked may have ended. The crate would forward them to the new leader.
@@ -227,7 +228,7 @@ impl Peer {
         }
         let (context, data) = (
             command::context_of(&changes),
-            command::encode_stamped_changes(epoch, changes, stamps),
+            command::encode_stamped_changes(epoch, changes, stamps, checked_fences),
         );
         match self.node.propose(context, data) {
             Ok(()) => self.track_proposal(now, replies, None),

@@ -1,10 +1,9 @@
-//! What a store offers to its change feeds.
+//! What a store offers to its change feeds, and its check of write fences.
 
 use std::sync::Arc;
 
-use base::RegionId;
-use engine::kv::{Context, Reply, Tap};
-use proto::ferrite_raft::SetJournal;
+use base::{MonoTime, RegionId};
+use engine::kv::{Context, Error, Kv, Modify, Reply, SnapshotRef, Tap, feed_state, view};
 use proto::metapb::Region;
 
 use super::RaftStore;
@@ -23,9 +22,34 @@ impl RaftStore {
             .get(region, |delegate| (delegate.region.clone(), delegate.term))
     }
 
-    /// Opts a raw range of a region that this store leads in to the journal, or out.
-    pub fn set_journal(&self, ctx: Context, change: SetJournal, reply: Reply<()>) {
+    /// Changes the journaled ranges, the breaks or the fences of a region that this store leads.
+    pub fn change_feed_state(&self, ctx: Context, change: feed_state::Change, reply: Reply<()>) {
         let change = Box::new(change);
-        self.shared.send_request(ctx.region, Event::SetJournal { ctx, change, reply });
+        self.shared.send_request(ctx.region, Event::FeedState { ctx, change, reply });
+    }
+
+    /// Fails a write that a fence seems to reject. Clients do not retry that error, so only a confirmed leader may return it.
+    pub(super) fn reject_fenced(&self, ctx: &Context, changes: Vec<Modify>, reply: Reply<()>) {
+        let read = Context {
+            replica_read: false,
+            ..ctx.clone()
+        };
+        let (registry, ctx) = (self.shared.registry.clone(), ctx.clone());
+        let check_again = move |snapshot: Result<SnapshotRef, Error>| {
+            let checked = registry.tap().check_fences(&ctx, changes.iter().map(Modify::target));
+            // The applier publishes the fences of a split before the peer learns of it.
+            let applied = registry.held(ctx.region).and_then(|(_, region)| region);
+            let is_current = applied.is_some_and(|region| view::check_epoch(&region, &ctx).is_ok());
+            reply(Err(match (snapshot, checked) {
+                // To the writer, these would mean that the outcome is unknown.
+                (Err(Error::Deadline | Error::Shutdown), _) => Error::StaleCommand,
+                (Err(error), _) => error,
+                (Ok(_), Err(error)) if is_current => error,
+                (Ok(_), _) => Error::Busy {
+                    reason: "the write fences of the region have just changed",
+                },
+            }));
+        };
+        self.snapshot(&read, MonoTime::now(), Box::new(check_again));
     }
 }

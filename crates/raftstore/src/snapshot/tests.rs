@@ -175,8 +175,8 @@ fn resuming_fails_after_data_changes() {
 
 #[test]
 fn the_journal_and_the_feed_state_move_with_their_region() {
-    use engine::kv::feed_state;
-    use proto::ferrite_raft::range_event::Kind;
+    use engine::kv::{breaks, feed_state};
+    use proto::ferrite_raft::Cause;
 
     let (source, target, mut batch) = (filled(1), MemEngine::new(), Batch::new());
     let entry = |key: &'static str| {
@@ -189,8 +189,8 @@ fn the_journal_and_the_feed_state_move_with_their_region() {
     let (mut own, mut of_store) = (FeedState::default(), FeedState::default());
     own.enable_journal(&region_range(&region()), base::Ts(1));
     own.write(KEY.region, &mut batch);
-    of_store.record(feed_state::event(
-        Kind::Delete,
+    of_store.record(breaks::new(
+        Cause::Destruction,
         false,
         &base::KeyRange::default(),
         base::Ts(3),

@@ -419,3 +419,18 @@ fn removed_replica_is_ignored_before_it_is_destroyed() {
     assert_eq!((disk.fact(1).log.term, disk.value("a")), (6 + RAISE, None));
     assert_eq!(disk.faults(), []);
 }
+
+#[test]
+fn recovered_and_created_ranges_get_undated_breaks() {
+    let disk = Disk::default().with(&range(1, "a", "c"), entries(vec![put("a", 2), put("b", 2)]));
+    disk.open().make_only_voter(ID, NOW, false).expect("recovery succeeds");
+    let lost = Region {
+        peers: vec![peer(21, 1)],
+        ..range(2, "m", "")
+    };
+    disk.open().create(lost, &disk.facts()).expect("the range is free");
+    let undated = FeedState::read(&*disk.engine.snapshot(), feed_state::UNDATED).expect("memory reads");
+    let expected = [(false, "a", "c"), (false, "m", ""), (true, "a", "c"), (true, "m", "")];
+    let expected = expected.map(|(raw, start, end)| breaks::new(Cause::UnsafeRecovery, raw, &(start..end).into(), Ts(0)));
+    assert_eq!(undated.events(), expected);
+}

@@ -1,12 +1,14 @@
-//! Applies journaled writes and range deletions to a region that covers all keys.
+//! Applies journaled writes, range deletions and updates of breaks to a region that covers all keys.
 
+use engine::kv::feed_state::Change;
 use engine::kv::{Observer, memory};
 use engine::{Batch, Engine, MemEngine, keys};
 use parking_lot::Mutex;
+use proto::ferrite_raft::break_update::Action;
 
 use super::*;
 use crate::apply::{ApplyTask, Committed};
-use crate::command::{encode_set_journal, encode_stamped_changes, stamp_of};
+use crate::command::{encode_feed_state, encode_stamped_changes, stamp_of};
 use crate::data::size::{self, Limits};
 use crate::log::INITIAL;
 use crate::registry::Registry;
@@ -72,22 +74,40 @@ impl Fixture {
 
     fn set_journal(&mut self, start: &'static str, end: &'static str, enable: bool) {
         let (start, end) = (start.into(), end.into());
-        self.apply(|epoch| {
-            encode_set_journal(
-                epoch,
-                SetJournal {
-                    start,
-                    end,
-                    enable,
-                    ts: 1,
-                },
-            )
-        });
+        let change = SetJournal {
+            start,
+            end,
+            enable,
+            ts: 1,
+        };
+        self.apply(|epoch| encode_feed_state(epoch, Change::Journal(change), Ts(0)));
+    }
+
+    /// Updates all raw keys.
+    fn update_breaks(&mut self, action: Action, owner: u64, ts: u64) {
+        let update = BreakUpdate {
+            action: action.into(),
+            raw: true,
+            owner,
+            ..BreakUpdate::default()
+        };
+        self.apply(|epoch| encode_feed_state(epoch, Change::Breaks(update), Ts(ts)));
+    }
+
+    /// Checks a put with a token as the leader does, and returns its entry.
+    fn check_put(&self, key: &'static str, fence_token: u64) -> std::result::Result<Vec<u8>, KvError> {
+        let ctx = engine::kv::Context {
+            fence_token,
+            ..memory::context(REGION.0)
+        };
+        let (change, stamps) = (put(key, "v"), Vec::from_iter(stamp_of(0..1, Ts(100))));
+        let checked_fences = self.applier.registry.tap().check_fences(&ctx, [change.target()])?;
+        Ok(encode_stamped_changes(ctx.epoch, vec![change], stamps, checked_fences))
     }
 
     fn write(&mut self, ts: u64, changes: Vec<Modify>) -> u64 {
         let stamps = Vec::from_iter(stamp_of(0..changes.len(), Ts(ts)));
-        self.apply(|epoch| encode_stamped_changes(epoch, changes, stamps))
+        self.apply(|epoch| encode_stamped_changes(epoch, changes, stamps, 0))
     }
 
     fn journaled_keys(&self) -> Vec<Bytes> {
@@ -167,4 +187,43 @@ fn a_range_deletion_is_recorded_before_it_removes_anything() {
         }
         assert!(kept_writes < 10, "the version is never deleted");
     }
+}
+
+#[test]
+fn a_write_that_was_checked_against_other_fences_does_not_apply() {
+    let mut fixture = Fixture::new();
+    let of_application = fixture.check_put("a", 0).expect("there is no fence");
+    fixture.update_breaks(Action::Fence, 10, 11);
+    fixture.apply(|_| of_application);
+    assert_eq!(fixture.check_put("a", 0), Err(KvError::Fenced));
+
+    let [in_time, late, very_late] = ["b", "c", "d"].map(|key| fixture.check_put(key, 10).expect("it owns the fence"));
+    fixture.apply(|_| in_time);
+    fixture.update_breaks(Action::Fence, 20, 21);
+    fixture.apply(|_| late);
+    fixture.update_breaks(Action::Unfence, 20, 22);
+    fixture.apply(|_| very_late);
+    assert_eq!(fixture.check_put("e", 10), Err(KvError::FenceLost));
+
+    let after_promotion = fixture.check_put("f", 0).expect("there is no fence");
+    fixture.apply(|_| after_promotion);
+    assert_eq!(fixture.journaled_keys(), ["b", "f"]);
+}
+
+#[test]
+fn the_observer_learns_when_a_restore_opens_and_ends_and_gc_drops_it() {
+    let mut fixture = Fixture::new();
+    fixture.update_breaks(Action::OpenRestore, 10, 11);
+    fixture.update_breaks(Action::EndRestore, 10, 12);
+    let batches = std::mem::take(&mut *fixture.batches.0.lock());
+    let events = batches.iter().flat_map(|applied| &applied.events);
+    assert_eq!(
+        Vec::from_iter(events.map(|event| (event.is_open, event.ts))),
+        [(true, 11), (false, 12)]
+    );
+
+    fixture.applier.registry.tap().set_collected(Ts(12));
+    fixture.update_breaks(Action::Fence, 20, 21);
+    let state = FeedState::read(&*fixture.engine.snapshot(), REGION).expect("memory");
+    assert_eq!((state.breaks().count(), state.fences().len()), (0, 1));
 }
