@@ -2,6 +2,7 @@
 
 use base::{ClusterId, RegionId, Ts};
 use engine::kv;
+use proto::ferrite_raft::Cause;
 use proto::{cdcpb, errorpb};
 
 use crate::Dialect;
@@ -16,6 +17,10 @@ pub enum Error {
     Read { reason: String },
     #[error("the changes after checkpoint {checkpoint} are no longer available; the oldest valid checkpoint is {oldest}")]
     CheckpointTooOld { checkpoint: Ts, oldest: Ts },
+    #[error("the changes after checkpoint {checkpoint} are incomplete because of {cause}; copy the range again")]
+    Broken { checkpoint: Ts, oldest: Ts, cause: Cause },
+    #[error("checkpoint {checkpoint} is ahead of this cluster's timestamp {now}; copy the range again")]
+    CheckpointAhead { checkpoint: Ts, now: Ts },
     /// A client chose a commit timestamp that the TSO had issued before its prewrite.
     #[error("a transaction committed at {commit_ts}, below the resolved timestamp {resolved}; copy the range again")]
     LateCommit { commit_ts: Ts, resolved: Ts },
@@ -90,7 +95,9 @@ impl Error {
                 wire.congested = Some(cdcpb::Congested { region_id });
                 "congested"
             }
-            Error::CheckpointTooOld { checkpoint, oldest } => {
+            Error::CheckpointTooOld { checkpoint, oldest }
+            | Error::Broken { checkpoint, oldest, .. }
+            | Error::CheckpointAhead { checkpoint, now: oldest } => {
                 wire.checkpoint_too_old = Some(too_old(checkpoint, oldest));
                 "checkpoint_too_old"
             }

@@ -110,8 +110,8 @@ pub enum Event {
     Reset(RegionId),
     /// Batches of the region were dropped, because the hub is behind.
     Overflowed(RegionId),
-    /// A range was destroyed on this store, without Raft.
-    Destroyed(RangeEvent),
+    /// This store has recorded a break without Raft.
+    StoreBreak(RangeEvent),
     Scanned {
         subscription: SubscriptionId,
         chunk: Result<Chunk, Error>,
@@ -301,7 +301,7 @@ impl Hub {
             Event::Applied(applied) => self.on_applied(&applied),
             Event::Reset(region) => self.fail_region(region, &Error::region_changed()),
             Event::Overflowed(region) => self.fail_region(region, &Error::Congested),
-            Event::Destroyed(event) => self.on_destroyed(&event),
+            Event::StoreBreak(event) => self.on_store_break(&event),
             Event::Scanned { subscription, chunk } => self.on_scanned(now, subscription, chunk),
             Event::Checked(checks) => self.on_checked(checks, fx),
             Event::Sweep => self.on_sweep(),

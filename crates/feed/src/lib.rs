@@ -30,6 +30,7 @@
 //!
 //! The crate has no threads, sockets or clocks. `storage::feed` runs it, in the server and in the simulator.
 
+mod breaks;
 mod error;
 mod hibernated;
 mod hub;

@@ -57,6 +57,8 @@ pub struct Registration {
     pub needs_old_values: bool,
     pub name: String,
     pub follower: Follower,
+    /// Whether most breaks in history are rows, instead of the end of the subscription.
+    pub accepts_breaks: bool,
     pub resolve_interval: Option<Duration>,
 }
 
@@ -80,6 +82,7 @@ impl Registration {
             needs_old_values: !is_raw && request.extra_op() == ExtraOp::ReadOldValue,
             name: extensions.name[..extensions.name.floor_char_boundary(NAME_BYTES_MAX)].to_owned(),
             follower: extensions.follower(),
+            accepts_breaks: extensions.accepts_breaks,
             resolve_interval: interval_ms.map(|ms| Duration::from_millis(ms.into())),
         }
     }

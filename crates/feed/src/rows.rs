@@ -8,7 +8,7 @@ use std::sync::Arc;
 use base::{Ts, codec};
 use bytes::Bytes;
 use engine::Cf;
-use engine::kv::{Range, RegionSnapshot, feed_state, journal};
+use engine::kv::{Range, RegionSnapshot, breaks, journal};
 use proto::cdcpb::event::row::OpType;
 use proto::cdcpb::event::{LogType, Row};
 use proto::ferrite_raft::RangeEvent;
@@ -79,7 +79,7 @@ pub fn of_journal(format: &RawFormat, entry: journal::Entry) -> Result<Row, Erro
     })
 }
 
-/// Returns the row of a range event if it concerns the subscription.
+/// Returns the row of a range deletion or an ingestion if it concerns the subscription.
 ///
 /// `is_caught_up` says that the subscription has sent every earlier change of the range. Otherwise a transactional deletion may
 /// have erased some. Its row then has the checkpoint as its `start_ts`, and is sent even if it is above `end_ts`.
@@ -91,11 +91,7 @@ pub fn of_range_event(format: &RawFormat, event: &RangeEvent, subscribed: &Regis
         Kind::Ingest => OpType::Ingest,
         Kind::Forgotten => return None,
     };
-    let range = if event.raw && !format.encodes_keys {
-        range
-    } else {
-        user_range(&range)?
-    };
+    let range = user_keys(format, event.raw, range)?;
     let has_gap = erases_history(event) && !is_caught_up;
     (has_gap || subscribed.covers(ts)).then(|| Row {
         start_ts: if has_gap { checkpoint.0 } else { ts.0 },
@@ -106,8 +102,8 @@ pub fn of_range_event(format: &RawFormat, event: &RangeEvent, subscribed: &Regis
 }
 
 /// Returns the region keys of a subscription that an event concerns.
-pub fn overlap(event: &RangeEvent, subscribed: &Registration) -> Option<Range> {
-    let range = feed_state::range_of(event).intersection(&subscribed.range);
+fn overlap(event: &RangeEvent, subscribed: &Registration) -> Option<Range> {
+    let range = breaks::range_of(event).intersection(&subscribed.range);
     range.filter(|_| event.raw == subscribed.is_raw)
 }
 
@@ -127,13 +123,16 @@ pub fn memory_of(row: &Row) -> usize {
     size_of::<Row>() + row.key.len() + row.value.len() + row.old_value.len() + row.end_key.len()
 }
 
-/// Returns the user keys whose encodings are in `range`, or `None` if there are none.
-fn user_range(range: &Range) -> Option<Range> {
+/// Returns the user keys of a range of region keys, or `None` if there are none.
+pub fn user_keys(format: &RawFormat, is_raw: bool, range: Range) -> Option<Range> {
+    if is_raw && !format.encodes_keys {
+        return Some(range);
+    }
     let [start, end] = [&range.start, &range.end].map(|bound| Bytes::from(codec::first_key_from(bound)));
     (range.end.is_empty() || start < end).then_some(Range { start, end })
 }
 
-fn committed(op: OpType, ts: Ts) -> Row {
+pub fn committed(op: OpType, ts: Ts) -> Row {
     Row {
         start_ts: ts.0,
         commit_ts: ts.0,

@@ -108,6 +108,8 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
         | E::NoTransactions
         | E::KeyMode
         | E::Flashback(_)
+        | E::BrokenHistory { .. }
+        | E::BrokenIncrement { .. }
         | E::Panicked(_)
         | E::LimitExceeded(_)
         | E::InvertedRange => WireError::Text(error.to_string()),
@@ -250,6 +252,8 @@ pub fn of_region(error: kv::Error, kind: OpKind) -> WireError {
         E::FlashbackNotPrepared { region } => {
             wire.flashback_not_prepared = Some(errorpb::FlashbackNotPrepared { region_id: region.0 });
         }
+        // Every client would retry a region error.
+        E::Fenced | E::FenceLost => return WireError::Text(wire.message),
         E::DiskFull { store } => {
             wire.disk_full = Some(errorpb::DiskFull {
                 store_id: vec![store],

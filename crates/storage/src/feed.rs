@@ -2,8 +2,9 @@
 //!
 //! Appliers, sessions and tasks post events to the `Inbox`, which never makes them wait. One task steps the hub, on a thread that
 //! may block. `check` confirms leaders for resolved timestamps, `scans` runs incremental scans, `journal` maintains the raw
-//! journal, and [`upgrade`] waits for the stores of older releases.
+//! journal, `breaks` maintains the breaks in history, and [`upgrade`] waits for the stores of older releases.
 
+mod breaks;
 mod check;
 mod journal;
 mod scans;
@@ -14,15 +15,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, RegionId, StoreId, Ts, WallTime};
+use base::{ClusterId, RegionId, SharedLevel, StoreId, Ts, WallTime};
 use bytes::Bytes;
 use engine::Engine;
-use engine::kv::{self, Kv, Reply, Tap};
+use engine::kv::{self, Kv, Reply, Tap, feed_state};
 use feed::{Effects, Event, Hibernated, Hub, Leadership, Quota, RawFormat};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::ferrite_feed::Feed;
-use proto::ferrite_raft::SetJournal;
 use proto::ferrite_read::{ProgressRequest, ProgressResponse};
 use proto::kvrpcpb::LockInfo;
 
@@ -47,7 +47,7 @@ pub trait Replicas: Send + Sync + 'static {
     /// Sends the request to the store that it names, which may be this one. A failure is an empty response.
     fn progress(&self, request: ProgressRequest) -> BoxFuture<'_, ProgressResponse>;
     /// Proposes the command, and replies once it is applied on this store.
-    fn set_journal(&self, ctx: &kv::Context, change: SetJournal, reply: Reply<()>);
+    fn change_feed_state(&self, ctx: &kv::Context, change: feed_state::Change, reply: Reply<()>);
     /// Handles a lock as a read at `ts` would: releases it if its transaction has ended or expired, and otherwise pushes the
     /// transaction. Returns true if that can now commit only above `ts`.
     fn push_lock(&self, lock: LockInfo, ts: Ts) -> BoxFuture<'_, bool>;
@@ -58,6 +58,7 @@ pub struct Parts {
     pub cluster: ClusterId,
     pub store: StoreId,
     pub api: ApiVersion,
+    pub level: SharedLevel,
     /// The limit on unsent events. Tracked locks, and batches that wait for the hub, may each use as much again.
     pub memory_bytes: usize,
     pub kv: Arc<dyn Kv>,

@@ -24,7 +24,8 @@ use std::time::Duration;
 
 use base::{MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
-use engine::kv::{self, Kv, Reply, view};
+use engine::kv::claims::Target;
+use engine::kv::{self, Kv, Range, Reply, view};
 use engine::staging::{self, Pin, Staged, Staging, Summary};
 use futures::future::{self, BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -150,9 +151,26 @@ type StagedFiles = Arc<Mutex<BTreeMap<(RegionId, Bytes), Entry>>>;
 struct Entry {
     file: Box<dyn Staged>,
     summary: Summary,
-    commit_ts_max: Ts,
+    content: Content,
     expires: MonoTime,
     _slot: OwnedSemaphorePermit,
+}
+
+/// What a staged file holds.
+#[derive(Clone, Copy, Default)]
+struct Content {
+    has_txn: bool,
+    has_raw: bool,
+    /// The lowest and the highest commit timestamp, if it has commit records.
+    commits: Option<(Ts, Ts)>,
+}
+
+/// The leader's copies of the files of one ingestion.
+#[derive(Default)]
+struct Checked {
+    files: Vec<StagedFile>,
+    targets: Vec<Target>,
+    commits: Option<(Ts, Ts)>,
 }
 
 impl Importer {
@@ -185,13 +203,17 @@ impl Importer {
             (snapshot.map(|snapshot| (snapshot.region().clone(), snapshot.term()))).map_err(Error::not_proposed)?;
         call.ctx.epoch = region.region_epoch.unwrap_or_default();
 
-        let (files, commit_ts_max) = self.check_files(&region, metas)?;
+        let Checked { files, targets, commits } = self.check_files(&region, metas)?;
+        let (commit_ts_min, commit_ts_max) = commits.unwrap_or_default();
         self.parts.txn.check_issued(commit_ts_max).await?;
+        let checked_fences = self.parts.txn.check_fences(&call, targets).await;
+        call.ctx.checked_fences = checked_fences.map_err(Error::not_proposed)?;
         let ingest = Ingest {
             term,
             first_file: self.next_file.fetch_add(files.len() as u64, Ordering::Relaxed),
             files: files.len() as u32,
             now_seconds: call.wall.seconds(),
+            commit_ts_min: commit_ts_min.0,
         };
         let mut request = PinRequest {
             region_id: region.id,
@@ -306,10 +328,9 @@ impl Importer {
         runtime::timeout_at(runtime::now() + timeout, receiver).await?.ok()
     }
 
-    /// Describes the leader's copies of the files, and returns their greatest commit timestamp.
-    fn check_files(&self, region: &Region, metas: &[SstMeta]) -> Result<(Vec<StagedFile>, Ts)> {
+    fn check_files(&self, region: &Region, metas: &[SstMeta]) -> Result<Checked> {
         let staged = self.staged.lock();
-        let (mut files, mut commit_ts_max) = (Vec::<StagedFile>::new(), Ts(0));
+        let mut checked = Checked::default();
         let mut seen = BTreeSet::new();
         // Tools list a UUID once per column family, but one file holds all of them.
         for meta in metas.iter().filter(|meta| seen.insert(&meta.uuid)) {
@@ -326,10 +347,11 @@ impl Importer {
             for key in [&entry.summary.first, &entry.summary.last] {
                 view::check_key(region, key).map_err(Error::not_proposed)?;
             }
-            commit_ts_max = commit_ts_max.max(entry.commit_ts_max);
-            files.push(entry.describe(&meta.uuid));
+            checked.commits = widen(checked.commits, entry.content.commits);
+            checked.targets.extend(entry.targets());
+            checked.files.push(entry.describe(&meta.uuid));
         }
-        Ok((files, commit_ts_max))
+        Ok(checked)
     }
 
     async fn pin_on(&self, store: StoreId, mut request: PinRequest, deadline: MonoTime) -> Result<()> {
@@ -390,6 +412,23 @@ impl Entry {
             checksum: self.summary.checksum,
         }
     }
+
+    /// Returns the ranges that the file writes.
+    fn targets(&self) -> Vec<Target> {
+        let range = Range::new(&self.summary.first, &Range::key(self.summary.last.clone()).end);
+        let kinds = [self.content.has_txn.then_some(false), self.content.has_raw.then_some(true)];
+        let target = |raw| Target {
+            raw,
+            range: range.clone(),
+        };
+        kinds.into_iter().flatten().map(target).collect()
+    }
+}
+
+/// Returns the lowest and the highest timestamp of two such pairs.
+fn widen(known: Option<(Ts, Ts)>, more: Option<(Ts, Ts)>) -> Option<(Ts, Ts)> {
+    let both = known.into_iter().chain(more);
+    both.reduce(|(min, max), (other_min, other_max)| (min.min(other_min), max.max(other_max)))
 }
 
 /// Runs a job that may block, such as the methods of [`Writer`], off the network threads.

@@ -1,4 +1,4 @@
-//! [`Stamper`]: gives timestamps to the writes that have none: range deletions, ingestions and journaled raw writes.
+//! [`Stamper`]: gives timestamps to the writes that have none: journaled raw writes, and the breaks in history.
 //!
 //! # Rule
 //!
@@ -16,13 +16,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use base::{MonoTime, RegionId, Ts};
-use engine::kv::{self, FeedState, Kv, Range, Tap, feed_state};
+use engine::kv::{self, Kv, Range, Tap, breaks, feed_state};
 use engine::{Batch, Engine};
 use feed::Event;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use proto::ferrite_raft::RangeEvent;
-use proto::ferrite_raft::range_event::Kind;
+use proto::ferrite_raft::Cause;
 use txn::concurrency::ConcurrencyManager;
 
 use crate::inbox::Inbox;
@@ -46,8 +45,6 @@ pub struct Stamper {
     requests: AtomicU64,
     /// The number and the result of the last successful request. Held during a request.
     last: tokio::sync::Mutex<(u64, Ts)>,
-    /// Held while the store's own [`FeedState`] changes.
-    store_state: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -90,7 +87,6 @@ impl Stamper {
             in_flight: Mutex::default(),
             requests: AtomicU64::new(0),
             last: tokio::sync::Mutex::default(),
-            store_state: Mutex::default(),
         }
     }
 
@@ -133,13 +129,9 @@ impl Stamper {
         self.in_flight.lock().writes.values().copied().collect()
     }
 
-    /// Adds events to the store's own [`FeedState`], atomically with `batch`, and syncs. May block.
-    pub(crate) fn record_store_events(&self, engine: &dyn Engine, events: &[RangeEvent], mut batch: Batch) -> engine::Result<()> {
-        let _exclusive = self.store_state.lock();
-        let mut state = FeedState::read(&*engine.snapshot(), feed_state::STORE)?;
-        events.iter().for_each(|event| state.record(event.clone()));
-        state.write(feed_state::STORE, &mut batch);
-        engine.write(batch).and_then(|()| engine.sync())
+    /// Returns the latest timestamp that the TSO has issued to this stamper.
+    pub(crate) fn issued(&self) -> Ts {
+        self.in_flight.lock().issued
     }
 
     async fn begin(self: &Arc<Self>, region: RegionId, deadline: MonoTime) -> Result<Stamp, kv::Error> {
@@ -161,6 +153,7 @@ impl Stamp {
     pub fn record_destruction(
         self,
         engine: &dyn Engine,
+        cause: Cause,
         range: &Range,
         includes_raw: bool,
         destroy: impl FnOnce() -> engine::Result<()>,
@@ -168,17 +161,15 @@ impl Stamp {
         let kinds = [false]
             .into_iter()
             .chain((includes_raw && self.stamper.tap.has_journals()).then_some(true));
-        let events: Vec<_> = kinds
-            .map(|raw| feed_state::event(Kind::Delete, raw, range, self.ts))
-            .collect();
-        let record = || self.stamper.record_store_events(engine, &events, Batch::new());
+        let events: Vec<_> = kinds.map(|raw| breaks::new(cause, raw, range, self.ts)).collect();
+        let record = || self.stamper.tap.record_on_store(engine, &events, Batch::new()).map(drop);
         let result = match record() {
             Ok(()) => destroy(),
             // The disk is full, and the deletion may free the space for the record.
             Err(error) if error.is_transient() => destroy().and_then(|()| record()),
             Err(error) => return Err(error),
         };
-        self.stamper.inbox.post(events.into_iter().map(Event::Destroyed));
+        self.stamper.inbox.post(events.into_iter().map(Event::StoreBreak));
         result
     }
 }

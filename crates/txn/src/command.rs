@@ -111,6 +111,15 @@ impl Command {
         }
     }
 
+    /// Whether the command starts new work. The others only end transactions or remove garbage, which a flashback or a write
+    /// fence must allow.
+    pub fn starts_work(&self) -> bool {
+        matches!(
+            self,
+            Command::Prewrite(_) | Command::PessimisticLock(_) | Command::DeleteRange { .. }
+        )
+    }
+
     /// The greatest of the timestamps that the command reads at or stores. PD must have issued it.
     pub fn max_ts(&self) -> Ts {
         // In these fields, the maximum timestamp stands for "now" or "all".

@@ -258,6 +258,10 @@ impl RegionSnapshot for View {
         self.inner.applied()
     }
 
+    fn feed_state(&self) -> engine::Result<engine::kv::FeedState> {
+        self.inner.feed_state()
+    }
+
     fn get(&self, cf: Cf, key: &[u8]) -> engine::Result<Option<Bytes>> {
         self.inner.get(cf, key)
     }

@@ -69,11 +69,10 @@ pub struct Batch {
 
 /// Fails if `region` is closed and `command` would start new work. Commands that end a transaction are always allowed.
 pub fn check_command(region: &Region, command: &Command) -> Result<()> {
-    match command {
-        Command::Prewrite(_) | Command::PessimisticLock(_) | Command::DeleteRange { .. } => {
-            view::check_open(region).map_err(rejected)
-        }
-        _ => Ok(()),
+    if command.starts_work() {
+        view::check_open(region).map_err(rejected)
+    } else {
+        Ok(())
     }
 }
 

@@ -303,6 +303,8 @@ fn is_retryable(error: &Error) -> bool {
         | kv::Error::EntryTooLarge { .. }
         | kv::Error::FlashbackInProgress { .. }
         | kv::Error::FlashbackNotPrepared { .. }
+        | kv::Error::Fenced
+        | kv::Error::FenceLost
         | kv::Error::Shutdown => false,
         kv::Error::StaleCommand
         | kv::Error::Busy { .. }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base::{RegionId, Ts};
 use bytes::Bytes;
-use engine::kv::{AppliedBatch, RegionView, feed_state, journal};
+use engine::kv::{self, AppliedBatch, RegionView, journal};
 use engine::{Cf, Op, keys};
 use proto::cdcpb::event::Row;
 use proto::ferrite_raft::RangeEvent;
@@ -12,7 +12,7 @@ use txn::{Key, Write};
 
 use super::{Hub, Observed, Parts, Stream, StreamId, Subscription, SubscriptionId};
 use crate::index::RangeIndex;
-use crate::{Error, rows};
+use crate::{Error, breaks, rows};
 
 /// Delivers one batch of one region.
 struct Delivery<'a> {
@@ -49,7 +49,7 @@ impl Hub {
         });
     }
 
-    pub(super) fn on_destroyed(&mut self, event: &RangeEvent) {
+    pub(super) fn on_store_break(&mut self, event: &RangeEvent) {
         for region in self.regions.keys().copied().collect::<Vec<_>>() {
             self.deliver(region, u64::MAX, |delivery| {
                 delivery.on_range_event(event);
@@ -141,11 +141,27 @@ impl Delivery<'_> {
     }
 
     fn on_range_event(&mut self, event: &RangeEvent) {
-        let range = feed_state::range_of(event);
+        let range = kv::breaks::range_of(event);
+        let resolved = if event.raw {
+            self.observed.resolved_raw
+        } else {
+            self.observed.resolved_txn
+        };
         for id in self.observed.subscriptions.clone() {
             let subscription = &self.subscriptions[&id];
-            if self.index <= subscription.scanned_index || !self.streams[&subscription.stream].dialect.has_extensions {
+            if self.index <= subscription.scanned_index || self.failed.contains_key(&id) {
                 continue;
+            }
+            let dialect = self.streams[&subscription.stream].dialect;
+            if let Some(error) = breaks::ending(event, &subscription.subscribed, dialect, Ts(event.ts) > resolved) {
+                self.failed.insert(id, error);
+                continue;
+            }
+            if !dialect.has_extensions {
+                continue;
+            }
+            for row in breaks::rows_of(&self.parts.raw_format, event, &subscription.subscribed, true) {
+                self.send(&[id], &row);
             }
             // A lock is a change that was not sent yet, if its transaction has committed at the primary key.
             let is_locked = |part| self.observed.locks.has_any_in(&part);

@@ -7,8 +7,6 @@ use base::{MonoTime, RegionId, Ts};
 use engine::kv::{self, FeedState, RegionSnapshot, RegionView, region_range};
 use engine::{Cf, Snapshot, keys, staging};
 use proto::cdcpb::event::{Event as Payload, Row};
-use proto::ferrite_raft::RangeEvent;
-use proto::ferrite_raft::range_event::Kind;
 use tracing::{debug, warn};
 
 use super::{
@@ -16,7 +14,7 @@ use super::{
     SubscriptionId, Target,
 };
 use crate::locks::Locks;
-use crate::{Chunk, Dialect, Error, Outbox, Registration, Scan, metrics, rows};
+use crate::{Chunk, Dialect, Error, Outbox, Registration, Scan, breaks, metrics, rows};
 
 pub(super) const SUBSCRIPTIONS_MAX: usize = 200_000;
 
@@ -211,7 +209,7 @@ impl Hub {
         Ok((snapshot, applied))
     }
 
-    /// Checks that `snapshot` has every change above the checkpoint, and returns the range events among them.
+    /// Checks that `snapshot` has every change above the checkpoint, and returns the rows of the breaks among them.
     fn read_history(&self, snapshot: &dyn Snapshot, subscribed: &Registration, dialect: Dialect) -> Result<Vec<Row>, Error> {
         if dialect.has_extensions && !subscribed.is_raw && snapshot.get(Cf::Local, keys::FEED_UPGRADE)?.is_some() {
             let reason = "change feeds start once all stores run release 0.3.0 or later; upgrade or remove the others";
@@ -224,18 +222,22 @@ impl Hub {
         if subscribed.is_raw {
             oldest = oldest.max(state.journaled_since(range).ok_or(Error::RawFeedDisabled)?);
         }
-        let events = if dialect.has_extensions { state.events() } else { &[] };
-        let is_forgotten = |event: &&RangeEvent| event.kind() == Kind::Forgotten && rows::overlap(event, subscribed).is_some();
-        oldest = events
-            .iter()
-            .filter(is_forgotten)
-            .map(|event| Ts(event.ts))
-            .fold(oldest, Ts::max);
+        let mut events = Vec::from_iter(state.breaks());
+        // The latest break decides which checkpoints are valid.
+        events.sort_by_key(|event| (event.is_open, event.ts));
+        let mut endings = events.iter().rev().filter(|event| event.is_open || Ts(event.ts) > oldest);
+        if let Some(error) = endings.find_map(|event| breaks::ending(event, subscribed, dialect, true)) {
+            return Err(error);
+        }
         if checkpoint < oldest {
             return Err(Error::CheckpointTooOld { checkpoint, oldest });
         }
-        let row_of = |event| rows::of_range_event(&self.parts.raw_format, event, subscribed, false);
-        Ok(events.iter().filter_map(row_of).collect())
+        let (format, mut found) = (&self.parts.raw_format, Vec::new());
+        for event in events.iter().filter(|_| dialect.has_extensions) {
+            found.extend(rows::of_range_event(format, event, subscribed, false));
+            found.extend(breaks::rows_of(format, event, subscribed, false));
+        }
+        Ok(found)
     }
 
     fn remove(&mut self, id: SubscriptionId) -> Option<Subscription> {

@@ -1,15 +1,16 @@
 //! Drives a hub over an engine in memory, as the appliers and the shell would.
 
+mod history;
+
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use engine::kv::{FeedState, Range, feed_state, journal, memory};
+use engine::kv::{FeedState, Range, breaks, journal, memory};
 use engine::{Batch, Cf, MemEngine, keys};
 use prost::Message;
 use proto::cdcpb::event::row::OpType;
 use proto::cdcpb::event::{Event as Payload, LogType};
-use proto::ferrite_raft::range_event::Kind;
-use proto::ferrite_raft::{ApplyState, RegionState};
+use proto::ferrite_raft::{ApplyState, Cause, RegionState};
 use txn::{Key, Lock, LockKind, Write, WriteKind};
 
 use super::*;
@@ -181,6 +182,7 @@ fn describe(payload: Payload) -> Vec<String> {
             (LogType::Initialized, _) => "initialized".to_owned(),
             (_, OpType::Put) => format!("{}={}@{}{old}", text(&row.key), text(&row.value), row.commit_ts),
             (_, OpType::Delete) => format!("delete {}@{}{old}", text(&row.key), row.commit_ts),
+            (_, op @ (OpType::Break | OpType::BreakOpened)) => format!("{op:?} {:?}@{}", row.cause(), row.commit_ts),
             (_, op) => {
                 let erased = if row.start_ts < row.commit_ts { " with a gap" } else { "" };
                 format!("{op:?} {}..{}@{}{erased}", text(&row.key), text(&row.end_key), row.commit_ts)
@@ -363,7 +365,7 @@ fn tikv_clients_get_their_own_forms() {
         let mut fixture = Fixture::new(dialect);
         fixture.subscribe(from(1, 5));
         fixture.subscribe(from(2, 5));
-        fixture.change_state(vec![feed_state::event(Kind::Ingest, false, &Range::default(), Ts(7))], |_| {});
+        fixture.change_state(vec![breaks::new(Cause::Ingestion, false, &Range::default(), Ts(7))], |_| {});
         let resolved = fixture.resolve(10);
         fixture.step(Event::Reset(REGION));
         [resolved, fixture.received()].concat()
@@ -419,10 +421,7 @@ fn missing_history_is_an_error() {
     let mut fixture = Fixture::new(FERRITE);
     fixture.hub.parts.safe_point.raise(Ts(10));
     assert_eq!(fixture.subscribe(from(1, 9)), ["1 too old, oldest 10"]);
-    fixture.change_state(
-        vec![feed_state::event(Kind::Forgotten, false, &encoded("a", "b"), Ts(20))],
-        |_| {},
-    );
+    fixture.change_state(vec![breaks::new(Cause::Forgotten, false, &encoded("a", "b"), Ts(20))], |_| {});
     assert_eq!(fixture.subscribe(from(1, 9)), ["1 too old, oldest 20"]);
     assert_eq!(fixture.subscribe(from(1, 19)), ["1 too old, oldest 20"]);
     assert_eq!(fixture.subscribe(from(1, 20)), ["1 initialized"]);
@@ -447,13 +446,10 @@ fn range_events_are_sent_live_and_to_later_subscriptions() {
     fixture.apply(lock("b", Ts(6)));
     fixture.subscribe(narrow(1, 5));
     fixture.change_state(
-        vec![feed_state::event(Kind::Delete, false, &encoded("a", "e"), Ts(10))],
+        vec![breaks::new(Cause::RangeDeletion, false, &encoded("a", "e"), Ts(10))],
         |_| {},
     );
-    fixture.change_state(
-        vec![feed_state::event(Kind::Ingest, false, &encoded("f", "z"), Ts(20))],
-        |_| {},
-    );
+    fixture.change_state(vec![breaks::new(Cause::Ingestion, false, &encoded("f", "z"), Ts(20))], |_| {});
     assert_eq!(
         fixture.resolve(30),
         ["1 DeleteRange c..e@10", "1 Ingest f..x@20", "0 resolved 30"]
@@ -472,7 +468,7 @@ fn a_range_deletion_reports_that_it_may_have_erased_changes() {
     fixture.subscribe(narrow(2, "c", "e"));
     // Its transaction may have committed at the primary key.
     fixture.apply(lock("d", Ts(6)));
-    let deletion = feed_state::event(Kind::Delete, false, &encoded("a", "e"), Ts(10));
+    let deletion = breaks::new(Cause::RangeDeletion, false, &encoded("a", "e"), Ts(10));
     fixture.change_state(vec![deletion], |_| {});
     assert_eq!(
         fixture.received(),
@@ -492,7 +488,7 @@ fn a_range_deletion_reports_that_it_may_have_erased_changes() {
 fn a_lock_that_follows_a_range_deletion_in_its_batch_holds_the_resolved_ts() {
     let mut fixture = Fixture::new(FERRITE);
     fixture.subscribe(from(1, 5));
-    let deletion = feed_state::event(Kind::Delete, false, &encoded("a", "e"), Ts(10));
+    let deletion = breaks::new(Cause::RangeDeletion, false, &encoded("a", "e"), Ts(10));
     let applied = fixture.write(vec![deletion], lock("b", Ts(20)));
     fixture.step(applied);
     assert_eq!(fixture.resolve(30), ["1 DeleteRange a..e@10", "0 resolved 19"]);

@@ -4,6 +4,7 @@ mod adapters;
 mod admission;
 mod backups;
 mod bootstrap;
+mod breaks;
 mod connection;
 mod disk;
 mod duplicate;
@@ -97,6 +98,7 @@ impl StoreNode {
         let disk = Disk::open(config, &prepared.dir, prepared.staged.take(), &status.encryption).await?;
         let registration = Registration::new(config, &prepared, &view, &disk, &*pd.link).await?;
         let level = LevelFollower::start(pd.link.clone(), disk.engine.clone()).await?;
+        breaks::date_offline_breaks(&*pd.link, disk.engine.clone()).await?;
         let base = Base {
             config,
             security,

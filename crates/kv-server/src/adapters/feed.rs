@@ -9,7 +9,6 @@ use engine::kv;
 use feed::Leadership;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use proto::ferrite_raft::SetJournal;
 use proto::ferrite_read::{ProgressRequest, ProgressResponse};
 use proto::kvrpcpb::LockInfo;
 use raftstore::shell::RaftStore;
@@ -41,8 +40,8 @@ impl Replicas for StoreReplicas {
         self.resolved_ts.ask(request).map(|(_, response)| response).boxed()
     }
 
-    fn set_journal(&self, ctx: &kv::Context, change: SetJournal, reply: kv::Reply<()>) {
-        self.raft.set_journal(ctx.clone(), change, reply);
+    fn change_feed_state(&self, ctx: &kv::Context, change: kv::feed_state::Change, reply: kv::Reply<()>) {
+        self.raft.change_feed_state(ctx.clone(), change, reply);
     }
 
     fn push_lock(&self, lock: LockInfo, ts: Ts) -> BoxFuture<'_, bool> {

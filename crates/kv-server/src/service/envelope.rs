@@ -34,6 +34,7 @@ impl Envelope {
                 allow_almost_full: context.disk_full_opt() != DiskFullOpt::NotAllowedOnFull,
                 cluster: ClusterId(context.cluster_id),
                 priority: priority_of(context),
+                fence_token: context.ferrite_fence_token,
                 ..kv::Context::default()
             },
             store: peer.store_id,

@@ -1,9 +1,9 @@
-//! TiKV's `ChangeData` service, and Ferrite's service that administers feeds. See [`storage::feed`].
+//! TiKV's `ChangeData` service, and Ferrite's service for feeds, breaks in history and fences. See [`storage::feed`].
 
 use std::sync::Arc;
 use std::task::Poll;
 
-use base::StoreId;
+use base::{StoreId, Ts};
 use engine::kv::{self, Range};
 use feed::Registration;
 use futures::{StreamExt, stream};
@@ -11,9 +11,14 @@ use net::tenants::Caller;
 use net::{limits, listen};
 use proto::cdcpb::change_data_server::{ChangeData, ChangeDataServer};
 use proto::cdcpb::{ChangeDataEvent, ChangeDataRequest, Follower};
+use proto::errorpb;
 use proto::ferrite_feed::feeds_server::{self, FeedsServer};
-use proto::ferrite_feed::{GetRawFeedRequest, ListRequest, ListResponse, RawFeedResponse, SetRawFeedRequest};
-use proto::ferrite_raft::JournaledRange;
+use proto::ferrite_feed::{
+    GetRawFeedRequest, ListBreaksRequest, ListBreaksResponse, ListRequest, ListResponse, RawFeedResponse, SetRawFeedRequest,
+    UpdateBreaksRequest, UpdateBreaksResponse,
+};
+use proto::ferrite_raft::break_update::Action;
+use proto::ferrite_raft::{BreakUpdate, Cause, JournaledRange};
 use proto::kvrpcpb::Context;
 use storage::ApiVersion;
 use storage::call::{Call, OpKind};
@@ -24,7 +29,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::envelope::Envelope;
-use super::{Arrival, Identity};
+use super::{Arrival, Identity, error_response};
 use crate::adapters::feed::upgrade::find_old_store;
 use crate::pd_client::PdLink;
 
@@ -178,6 +183,56 @@ impl feeds_server::Feeds for FeedService {
         let call = self.call(&request, request.get_ref().context.as_deref())?;
         Ok(response(self.feeds.raw_feed_ranges(&call).await))
     }
+
+    async fn update_breaks(&self, request: Request<UpdateBreaksRequest>) -> Result<Response<UpdateBreaksResponse>, Status> {
+        let call = self.call(&request, request.get_ref().context.as_deref())?;
+        let update = request.into_inner().update.unwrap_or_default();
+        check_update(&update).map_err(Status::invalid_argument)?;
+        let outcome = match self.feeds.is_issued(Ts(update.owner), call.deadline).await {
+            Ok(true) => self.feeds.update_breaks(&call, update).await,
+            // No later job could take the range over.
+            Ok(false) => return Err(Status::invalid_argument("the owner must be a timestamp that PD has issued")),
+            Err(error) => Err(error),
+        };
+        let mut response = UpdateBreaksResponse::default();
+        match outcome {
+            Ok(outcome) => response.set_outcome(outcome),
+            Err(error) => response.region_error = region_error(error),
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn list_breaks(&self, request: Request<ListBreaksRequest>) -> Result<Response<ListBreaksResponse>, Status> {
+        let call = self.call(&request, request.get_ref().context.as_deref())?;
+        let listed = self.feeds.list_breaks(&call).await;
+        Ok(Response::new(listed.unwrap_or_else(|error| ListBreaksResponse {
+            region_error: region_error(error),
+            ..ListBreaksResponse::default()
+        })))
+    }
+}
+
+/// Returns why no store accepts the update.
+fn check_update(update: &BreakUpdate) -> Result<(), String> {
+    feed::check_bounds(&Range::new(&update.start, &update.end)).map_err(|error| error.to_string())?;
+    // The other causes stand for changes that the stores make and record themselves.
+    let is_recordable = matches!(
+        update.cause(),
+        Cause::Restore | Cause::UnsafeRecovery | Cause::PdRecovery | Cause::Promotion
+    );
+    match update.action() {
+        Action::Unknown => Err(format!("unknown action {}", update.action)),
+        Action::Record if !is_recordable => Err(format!("cannot record {} as a break", update.cause())),
+        _ if update.owner == 0 => Err("the owner must be a timestamp that PD has issued".to_owned()),
+        _ => Ok(()),
+    }
+}
+
+/// The calls are idempotent, so an unknown outcome is reported as for a read.
+fn region_error(error: kv::Error) -> Option<Box<errorpb::Error>> {
+    let mut wire = None;
+    error_response::region_only(of_region(error, OpKind::Read), &mut wire);
+    wire
 }
 
 fn response(result: Result<Vec<JournaledRange>, kv::Error>) -> Response<RawFeedResponse> {

@@ -157,6 +157,14 @@ impl ImportSst for ImportService {
         // Spawned, so that a client that disconnects does not leave pinned files behind.
         let result = tokio::spawn(async move { importer.ingest(&call?, &ssts).await }).await;
         let result = result.map_err(|_| Status::unavailable("the store is shutting down"))?;
+        // Tools retry every error in the response.
+        if let Err(import::Error::Region {
+            source: source @ (kv::Error::Fenced | kv::Error::FenceLost),
+            ..
+        }) = &result
+        {
+            return Err(Status::failed_precondition(source.to_string()));
+        }
         let error = result.err().map(wire_error).map(|Error { message, store_error }| {
             store_error.unwrap_or_else(|| {
                 Box::new(errorpb::Error {

@@ -6,13 +6,17 @@
 //!
 //! - PD has removed the stores that are listed as lost, so they can never return.
 //! - The region has no majority without them.
+//!
+//! Before a replica becomes the only voter, the store records a break in the history of its range. Every other replica is then
+//! created from this store's Raft snapshots, which pass the break on.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, PeerId, RegionId, StoreId};
-use proto::ferrite_raft::{ApplyState, RaftState, RegionState, region_state};
+use base::{MonoTime, PeerId, RegionId, StoreId, Ts};
+use engine::kv::region_range;
+use proto::ferrite_raft::{ApplyState, Cause, RaftState, RegionState, region_state};
 use proto::ferrite_rescue::rescue_server::{Rescue, RescueServer};
 use proto::ferrite_rescue::{
     DigestAnswer, DigestRequest, FamilyDigest, GoOnAnswer, GoOnRequest, RegionFacts, ReportAnswer, ReportRequest,
@@ -24,6 +28,7 @@ use raftstore::offline::{self, Facts, LogFacts, State};
 use raftstore::region::merge::Merging;
 use raftstore::shell::RaftStore;
 use raftstore::unsafe_recovery::{RecoveryStep, lost_voters};
+use storage::feed::Feeds;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, async_trait};
 use tracing::warn;
@@ -39,11 +44,12 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub struct UnsafeRecoveryService {
     raft: RaftStore,
     link: Arc<dyn PdLink>,
+    feeds: Arc<Feeds>,
 }
 
 impl UnsafeRecoveryService {
-    pub fn new(raft: RaftStore, link: Arc<dyn PdLink>) -> UnsafeRecoveryService {
-        UnsafeRecoveryService { raft, link }
+    pub fn new(raft: RaftStore, link: Arc<dyn PdLink>, feeds: Arc<Feeds>) -> UnsafeRecoveryService {
+        UnsafeRecoveryService { raft, link, feeds }
     }
 
     /// Returns the gRPC server.
@@ -67,8 +73,8 @@ impl UnsafeRecoveryService {
         facts.map_err(|error| Status::internal(base::log::chain(&error).to_string()))
     }
 
-    /// Checks the two safety conditions. Returns the reason if the step must not be executed.
-    async fn check(&self, request: &GoOnRequest) -> Result<(), String> {
+    /// Checks the two safety conditions. Returns the replica's state, or the reason why the step must not be executed.
+    async fn check(&self, request: &GoOnRequest) -> Result<Facts, String> {
         let lost: BTreeSet<StoreId> = request.lost_stores.iter().copied().map(StoreId).collect();
         for &store in &lost {
             self.link.forget_store(store);
@@ -84,13 +90,29 @@ impl UnsafeRecoveryService {
         let facts = facts.iter().find(|facts| facts.id() == id && facts.state.holds_range());
         let facts = facts.ok_or_else(|| "this store has no data for the region".to_owned())?;
         match lost_voters(&facts.known, &lost) {
-            Some(_) => Ok(()),
+            Some(_) => Ok(facts.clone()),
             None => Err("the region still has a majority of its voters".to_owned()),
         }
     }
 
+    /// The lost writes can have any earlier timestamp.
+    async fn record_break(&self, facts: &Facts) -> Result<(), String> {
+        // The rest of the log may change the range.
+        if facts.applied.index != facts.log.last.index {
+            return Err("its log is not applied yet: try again".to_owned());
+        }
+        let now = self.link.timestamp(MonoTime::now() + TIMEOUT).await;
+        let now = now.map_err(|error| base::log::chain(&error).to_string())?;
+        let range = region_range(&facts.region);
+        let recorded = self.feeds.record_store_break(Cause::UnsafeRecovery, &range, Ts(0)..now).await;
+        recorded.map_err(|error| base::log::chain(&error).to_string())
+    }
+
     async fn execute(&self, request: &GoOnRequest) -> Result<(), String> {
-        self.check(request).await?;
+        let facts = self.check(request).await?;
+        if request.above.is_some() {
+            self.record_break(&facts).await?;
+        }
         let step = match request.above {
             None => RecoveryStep::ApplyLog,
             Some(above) => RecoveryStep::OnlyVoter {
@@ -144,7 +166,7 @@ impl Rescue for UnsafeRecoveryService {
         let region = RegionId(request.region_id);
         let selected = digest::Request {
             number: request.number,
-            safe_point: base::Ts(request.safe_point),
+            safe_point: Ts(request.safe_point),
         };
         if request.begins
             && let Err(refused) = self.begin_digest(region, selected).await

@@ -308,6 +308,10 @@ impl RegionSnapshot for TrackingSnapshot {
         self.inner.applied()
     }
 
+    fn feed_state(&self) -> EngineResult<engine::kv::FeedState> {
+        self.inner.feed_state()
+    }
+
     fn get(&self, cf: Cf, key: &[u8]) -> EngineResult<Option<Bytes>> {
         self.begin();
         let found = self.inner.get(cf, key)?;

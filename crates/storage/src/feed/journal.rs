@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base::{Ts, codec};
 use bytes::Bytes;
+use engine::kv::feed_state::Change;
 use engine::kv::{self, FeedState, Range, journal, region_range};
 use engine::{Batch, Engine};
 use proto::ferrite_raft::{JournaledRange, SetJournal};
@@ -71,7 +72,7 @@ impl Feeds {
                 ts: ts.0,
             };
             let reply = Box::new(move |result| drop(sender.send(result)));
-            self.parts.replicas.set_journal(&ctx, change, reply);
+            self.parts.replicas.change_feed_state(&ctx, Change::Journal(change), reply);
             call::await_reply(call, receiver).await.flatten()
         };
         propose(Ts::MAX).await?;
@@ -81,7 +82,7 @@ impl Feeds {
         Ok(())
     }
 
-    /// Deletes the entries at or below the safe point from all replicas on this store, until aborted. Each store does so by itself.
+    /// Deletes the entries and the breaks at or below the safe point until aborted. Each store does so by itself.
     pub(super) async fn trim_journal(&self) {
         let mut trimmed = SafePoints::default();
         loop {
@@ -90,6 +91,7 @@ impl Feeds {
             if !safe_points.exceeds(&trimmed) {
                 continue;
             }
+            self.drop_collected_breaks(safe_points.lowest()).await;
             let mut next = Some(journal::engine_range(&Range::default()).0);
             while let Some(from) = next.take() {
                 let (engine, up_to) = (self.parts.engine.clone(), safe_points.clone());

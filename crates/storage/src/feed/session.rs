@@ -14,7 +14,7 @@ use super::{Feeds, STOPPING};
 use crate::{call, runtime};
 
 const STREAMS_MAX: usize = 16_384;
-/// How long a registration waits for a region whose leader is not known to be this store.
+/// How long a registration waits for the TSO, and for a region whose leader is not known to be this store.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const CONGESTION_POLL: Duration = Duration::from_millis(20);
 
@@ -58,6 +58,12 @@ impl Feeds {
         let own = self.parts.cluster;
         if requested.is_some() && requested != own {
             return Err(Error::ClusterMismatch { own, requested });
+        }
+        // The subscription would silently skip the changes up to such a checkpoint.
+        let checkpoint = registration.checkpoint;
+        if !self.is_issued(checkpoint, runtime::now() + LEADER_TIMEOUT).await? {
+            let now = self.stamper.issued();
+            return Err(Error::CheckpointAhead { checkpoint, now });
         }
         let (region, epoch) = (RegionId(request.region_id), request.region_epoch.unwrap_or_default());
         // A deposed leader sends no resolved timestamp, so local knowledge suffices and the region can stay hibernated. But only a

@@ -5,9 +5,9 @@
 //! that makes all earlier checkpoints too old. Raft snapshots carry that event to stores that join later.
 
 use base::Ts;
-use engine::kv::{Range, feed_state};
+use engine::kv::{Range, breaks};
 use engine::{Batch, Cf, Engine, keys};
-use proto::ferrite_raft::range_event::Kind;
+use proto::ferrite_raft::Cause;
 
 use super::Feeds;
 use crate::runtime;
@@ -28,12 +28,12 @@ pub fn is_pending(engine: &dyn Engine) -> engine::Result<bool> {
 impl Feeds {
     /// Accepts subscriptions whose checkpoints are from `now` on. Take `now` from the TSO after the last old store has gone.
     pub async fn finish_upgrade(&self, now: Ts) -> engine::Result<()> {
-        let (engine, stamper) = (self.parts.engine.clone(), self.stamper.clone());
+        let (engine, tap) = (self.parts.engine.clone(), self.parts.tap.clone());
         let finish = move || {
             let mut batch = Batch::new();
             batch.delete(Cf::Local, keys::FEED_UPGRADE);
-            let forgotten = feed_state::event(Kind::Forgotten, false, &Range::default(), now);
-            stamper.record_store_events(&*engine, &[forgotten], batch)
+            let unrecorded = breaks::new(Cause::Unrecorded, false, &Range::default(), now);
+            tap.record_on_store(&*engine, &[unrecorded], batch).map(drop)
         };
         // During a shutdown, the next start finishes it.
         runtime::unblock(finish).await.unwrap_or(Ok(()))

@@ -10,7 +10,7 @@ use proto::import_sstpb::SstMeta;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use txn::{SHORT_VALUE_MAX, Write, WriteKind};
 
-use super::{Entry, Error, Importer, Result, STAGED_LIFETIME, StagedFiles};
+use super::{Content, Entry, Error, Importer, Result, STAGED_LIFETIME, StagedFiles, widen};
 use crate::raw::{self, api};
 use crate::txn::keys::Keys;
 use crate::{ApiVersion, runtime};
@@ -24,7 +24,7 @@ pub struct Writer {
     api: ApiVersion,
     meta: SstMeta,
     encoder: Encoder,
-    commit_ts_max: Ts,
+    content: Content,
     /// Reused for each versioned key.
     key: Vec<u8>,
     staged: StagedFiles,
@@ -55,7 +55,7 @@ impl Writer {
                 ..meta.clone()
             },
             encoder: encoder.map_err(|error| Error::of_file(store, error))?,
-            commit_ts_max: Ts(0),
+            content: Content::default(),
             key: Vec::new(),
             staged: importer.staged.clone(),
             slot,
@@ -129,7 +129,11 @@ impl Writer {
         let Some((file, summary)) = self.encoder.finish().map_err(|error| Error::of_file(self.store, error))? else {
             return Ok(None);
         };
-        let cf = if self.commit_ts_max == Ts(0) { Cf::Default } else { Cf::Write };
+        let cf = if self.content.commits.is_none() {
+            Cf::Default
+        } else {
+            Cf::Write
+        };
         let meta = SstMeta {
             cf_name: cf.name().to_owned(),
             crc32: summary.checksum,
@@ -139,7 +143,7 @@ impl Writer {
         let entry = Entry {
             file,
             summary,
-            commit_ts_max: self.commit_ts_max,
+            content: self.content,
             expires: runtime::now() + STAGED_LIFETIME,
             _slot: self.slot,
         };
@@ -155,7 +159,7 @@ impl Writer {
         if start_ts == Ts(0) || commit_ts < start_ts {
             return Err(Error::Invalid("a version requires 0 < start_ts <= commit_ts"));
         }
-        self.commit_ts_max = self.commit_ts_max.max(commit_ts);
+        self.content.commits = widen(self.content.commits, Some((commit_ts, commit_ts)));
         Ok(())
     }
 
@@ -178,6 +182,8 @@ impl Writer {
         if self.encoder.file_bytes() > FILE_BYTES_MAX {
             return Err(Error::Invalid("a file exceeds 4 GiB; split the region first"));
         }
+        self.content.has_raw |= cf.is_raw();
+        self.content.has_txn |= !cf.is_raw();
         self.encoder
             .add(cf, key, value)
             .map_err(|error| Error::of_file(self.store, error))

@@ -235,7 +235,9 @@ impl Raw {
         let changes = offload::blocking(call.deadline, read).await.map_err(read_failed)??;
         let removed = changes.len();
         if removed > 0 {
-            self.write_after(call, &*snapshot, OpKind::Swap, changes, held).await?;
+            let mut call = call.clone();
+            call.ctx.passes_fences = true;
+            self.write_after(&call, &*snapshot, OpKind::Swap, changes, held).await?;
             EXPIRED_REMOVED.inc_by(removed as u64);
         }
         Ok(removed)

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
-use engine::kv::{self, Range, RegionView};
+use engine::kv::claims::Target;
+use engine::kv::{self, Range, RegionView, breaks};
 use engine::{Cf, Engine, keys as engine_keys};
 use limits::ResponseQuota;
+use proto::ferrite_raft::Cause;
 use proto::kvrpcpb::LockInfo;
 use proto::metapb::Region;
 use txn::Error as TxnError;
@@ -35,7 +37,25 @@ impl Txn {
         if start > end {
             return Err(Error::InvertedRange);
         }
-        let (start, end) = (encode_boundary(start), encode_boundary(end));
+        let range = Range::from(encode_boundary(start)..encode_boundary(end));
+        let is_fenced = |raw: bool| {
+            let range = range.clone();
+            self.stamper()
+                .is_some_and(|stamper| stamper.tap.has_fence_in(&Target { raw, range }))
+        };
+        if is_fenced(false) || (self.api != ApiVersion::V1 && is_fenced(true)) {
+            return Err(region(kv::Error::Fenced));
+        }
+        self.destroy(breaks::cause_of_destruction(&range), range).await
+    }
+
+    /// Like [`Txn::destroy_range`], for the keys of a deleted keyspace. Backups and flashbacks of earlier times do not need them.
+    pub async fn destroy_deleted_keyspace(&self, start: &[u8], end: &[u8]) -> Result<()> {
+        let range = Range::from(encode_boundary(start)..encode_boundary(end));
+        self.destroy(Cause::Drop, range).await
+    }
+
+    async fn destroy(&self, cause: Cause, Range { start, end }: Range) -> Result<()> {
         let families: &[Cf] = match self.api {
             ApiVersion::V1 => &Cf::TXN,
             ApiVersion::V1Ttl | ApiVersion::V2 => &Cf::DATA,
@@ -52,7 +72,7 @@ impl Txn {
             };
             let includes_raw = families.contains(&Cf::RawDefault);
             let destroyed = match stamp.filter(|_| start < end) {
-                Some(stamp) => stamp.record_destruction(engine, &Range::new(&start, &end), includes_raw, destroy),
+                Some(stamp) => stamp.record_destruction(engine, cause, &Range::new(&start, &end), includes_raw, destroy),
                 None => destroy(),
             };
             Ok(destroyed.map_err(TxnError::from)?)

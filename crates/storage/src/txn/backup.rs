@@ -5,13 +5,13 @@ use engine::kv::SnapshotRef;
 use proto::kvrpcpb::KeyRange;
 use txn::mvcc::ReadOptions;
 
-use super::{Result, Txn};
+use super::{Result, Txn, breaks};
 use crate::call::Call;
 
 impl Txn {
     /// Prepares a read of a range of region keys. The caller must check the locks in the snapshot.
     ///
-    /// Fails if GC has passed the timestamp of `options`, or `base_ts` unless that is zero.
+    /// Fails if GC or a break in history has passed the timestamp of `options`, or `base_ts` unless that is zero.
     pub async fn view_for_backup(
         &self,
         call: &Call,
@@ -26,6 +26,7 @@ impl Txn {
         let snapshot = self.read_view(call, options, ranges).await?;
         if base_ts != Ts(0) {
             self.concurrency.check_ranges_safe_point(ranges, base_ts)?;
+            breaks::check_increment(call, snapshot.clone(), ranges(), base_ts).await?;
         }
         Ok(snapshot)
     }

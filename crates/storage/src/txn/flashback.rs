@@ -5,7 +5,8 @@
 use base::{MonoTime, RegionId, Ts, codec};
 use bytes::Bytes;
 use engine::Cf;
-use engine::kv::{self, Modify, Reply, SnapshotRef, view};
+use engine::kv::claims::Target;
+use engine::kv::{self, Modify, Range, Reply, SnapshotRef, view};
 use futures::future::BoxFuture;
 use proto::kvrpcpb::KeyRange;
 use proto::metapb::Region;
@@ -58,6 +59,9 @@ impl Txn {
             let split_keys = split_keys(snapshot.region(), &start, &end).map_err(region)?;
             let range = || vec![range_of(&start, &end)];
             self.concurrency.check_ranges_safe_point(range, to_ts)?;
+            // Breaks in history are the coordinator's to check, because TiDB cannot cancel a flashback from here on.
+            let (raw, range) = (false, Range::new(&start, &end));
+            self.check_fences(&call, vec![Target { raw, range }]).await.map_err(region)?;
             host.check_stores(call.deadline).await?;
             if !split_keys.is_empty() {
                 let current = host.split(call.ctx.clone(), split_keys, call.deadline).await?;

@@ -9,6 +9,7 @@
 
 mod admin;
 mod backup;
+mod breaks;
 mod contention;
 pub mod deadlock;
 #[cfg(test)]
@@ -31,6 +32,7 @@ use engine::Engine;
 use engine::kv::{self, Kv};
 use limits::LimitExceeded;
 use proto::deadlock::WaitForEntry;
+use proto::ferrite_raft::Cause;
 use proto::metapb::Region;
 use tokio::sync::oneshot;
 use tracing::debug;
@@ -73,6 +75,17 @@ pub enum Error {
     InvertedRange,
     #[error("cannot flash back the region: {0}")]
     Flashback(String),
+    // Clients match "changed their history". Released ones match "begin anew", after which they run a transaction again.
+    #[error(
+        "the keys cannot be read at timestamp {ts}, because {cause} at {at} has changed their history: begin anew with a newer \
+         timestamp"
+    )]
+    BrokenHistory { ts: Ts, cause: Cause, at: Ts },
+    #[error(
+        "the changes of the keys since timestamp {base_ts} are unknown, because {cause} at {at} has changed their history: take \
+         a full backup"
+    )]
+    BrokenIncrement { base_ts: Ts, cause: Cause, at: Ts },
 }
 
 impl BudgetError for Error {
@@ -180,6 +193,9 @@ impl Txn {
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
     pub async fn run(&self, call: &Call, command: Command) -> Result<Output> {
         self.ts_validator.validate(command.max_ts()).await?;
+        if let Some(targets) = self.fenced_lock_keys(call, &command) {
+            Box::pin(self.check_fences(call, targets)).await.map_err(read::region)?;
+        }
         self.throttle
             .admit(call, || throttle::command_cost(&command))
             .await

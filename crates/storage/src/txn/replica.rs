@@ -29,7 +29,7 @@ use txn::mvcc::{Isolation, ReadOptions};
 use txn::resolved_ts::ResolvedTs;
 
 use super::read::{region, run_blocking_read};
-use super::{Error, Result, Txn};
+use super::{Error, Result, Txn, breaks};
 use crate::call::{self, Call, with_deadline};
 use crate::injected_bugs::{self, Bug};
 use crate::runtime;
@@ -152,7 +152,11 @@ impl Txn {
             self.current_view(call, options, &ranges).await?
         };
         txn::flashback::check_read(view.region(), options.ts)?;
-        self.concurrency.check_ranges_safe_point(ranges, options.ts)?;
+        self.concurrency.check_ranges_safe_point(&ranges, options.ts)?;
+        if self.may_prevent_read(options.ts) {
+            // Boxed, so that this rare path does not enlarge every request.
+            Box::pin(breaks::check_read(call, view.clone(), ranges(), options.ts)).await?;
+        }
         Ok(view)
     }
 

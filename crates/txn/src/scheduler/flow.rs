@@ -243,6 +243,7 @@ impl Scheduler {
             ctx: kv::Context {
                 term: term_epoch.term,
                 allow_almost_full: task.ctx.allow_almost_full || !task.command.adds_data(),
+                passes_fences: !task.command.starts_work(),
                 ..task.ctx.clone()
             },
             changes,

@@ -17,6 +17,7 @@ use raftstore::log::RaftLog;
 use raftstore::store;
 use tracing::info;
 
+use super::breaks;
 use super::disk::{Disk, sync_dir};
 use crate::config::{ApiVersion, Config};
 use crate::node::blocking;
@@ -46,6 +47,7 @@ impl Disk {
         let mut regions = if was_interrupted { self.written().await? } else { Vec::new() };
         if regions.is_empty() {
             regions = first_regions(config, link, id).await?;
+            breaks::record_creation(link, self.engine.clone()).await?;
             self.write(id, regions.clone()).await?;
         }
         match link.bootstrap(meta.clone(), regions, deadline()).await {

@@ -17,6 +17,7 @@ pub(super) fn new(base: &Base<'_>, replication: &Replication, requests: &Request
         cluster,
         store,
         api: base.config.server.api_version,
+        level: base.level.shared(),
         memory_bytes: memory_bytes(),
         kv: Arc::new(raft.clone()),
         engine: base.disk.engine.clone(),

@@ -35,6 +35,7 @@ pub(super) fn serve(
     } = base;
     let (Replication { raft, receiver, .. }, link) = (replication, &base.pd.link);
     let tikv = tikv_service(base, replication, requests, enforcer);
+    let unsafe_recovery = UnsafeRecoveryService::new(raft.clone(), link.clone(), feeds.clone());
     let feeds = FeedService::new(feeds.clone(), link.clone(), base.identity());
     let routes = tonic::service::Routes::new(tikv.replica_reads())
         .add_service(receiver.clone().into_service())
@@ -46,7 +47,7 @@ pub(super) fn serve(
         .add_service(backups.service.server())
         .add_service(backups.service.br_server())
         .add_service(DeadlockService(requests.txn.clone()).into_server())
-        .add_service(UnsafeRecoveryService::new(raft.clone(), link.clone()).into_server())
+        .add_service(unsafe_recovery.into_server())
         .add_service(DebugService::server(raft.engine().clone()))
         .add_service(status.grpc_health())
         .add_service(net::tenants::confirm_server(security.tenants.clone()))

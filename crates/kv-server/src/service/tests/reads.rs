@@ -137,6 +137,10 @@ impl RegionSnapshot for PanickingKv {
         Ok(1)
     }
 
+    fn feed_state(&self) -> engine::Result<kv::FeedState> {
+        Ok(kv::FeedState::default())
+    }
+
     fn get(&self, _: Cf, _: &[u8]) -> engine::Result<Option<Bytes>> {
         panic!("a bug in a get")
     }

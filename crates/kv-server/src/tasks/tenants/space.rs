@@ -132,7 +132,7 @@ async fn destroy(engine: &Arc<dyn Engine>, txn: &Txn, keyspace: u32) -> anyhow::
     }
     // Feeds must learn of the deletion, or they would wait forever for the locks that it removes.
     for range in keyspace_ranges(keyspace) {
-        txn.destroy_range(&range.start, &range.end).await?;
+        txn.destroy_deleted_keyspace(&range.start, &range.end).await?;
     }
     let compact = move || {
         occupied

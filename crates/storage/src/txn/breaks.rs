@@ -1,0 +1,75 @@
+//! Rejects the reads that a [break in history](engine::kv::breaks) prevents, and checks [write fences](engine::kv::claims) for
+//! requests that do not go straight to [`kv::Kv::write`].
+//!
+//! A break is stored and published before it changes any data. A read compares its timestamp with the store's newest break
+//! after it has taken its snapshot. Only an older read looks for the breaks of its keys, and finds them in that same snapshot.
+
+use base::Ts;
+use engine::kv::claims::Target;
+use engine::kv::{self, FeedState, Range, SnapshotRef};
+use proto::kvrpcpb::KeyRange;
+use txn::{Command, Error as TxnError};
+
+use super::read::region;
+use super::{Error, Result, Txn};
+use crate::call::{self, Call};
+use crate::{offload, runtime};
+
+impl Txn {
+    /// Returns false if a read at `ts` needs no [`check_read`]. Call it after taking the snapshot.
+    pub(super) fn may_prevent_read(&self, ts: Ts) -> bool {
+        self.stamper().is_some_and(|stamper| stamper.tap.may_prevent_read(ts))
+    }
+
+    /// Returns the keys of a pessimistic lock request if a fence may reject them. Its locks may stay in memory, without a write.
+    pub(super) fn fenced_lock_keys(&self, call: &Call, command: &Command) -> Option<Vec<Target>> {
+        let stamper = self.stamper().filter(|_| matches!(command, Command::PessimisticLock(_)))?;
+        let targets = || {
+            command.keys().map(|key| Target {
+                raw: false,
+                range: Range::key(key.encoded().clone()),
+            })
+        };
+        let is_rejected = stamper.tap.check_fences(&call.ctx, targets()).is_err();
+        is_rejected.then(|| targets().collect())
+    }
+
+    /// Checks a write of `targets` as the confirmed leader, and returns the value for [`kv::Context::checked_fences`].
+    pub(crate) async fn check_fences(&self, call: &Call, targets: Vec<Target>) -> std::result::Result<u32, kv::Error> {
+        let Some(stamper) = self.stamper() else { return Ok(0) };
+        if let Ok(checked) = stamper.tap.check_fences(&call.ctx, targets.clone()) {
+            return Ok(checked);
+        }
+        let mut call = call.clone();
+        call.ctx.replica_read = false;
+        call::snapshot(&*self.kv, &call, runtime::now()).await?;
+        stamper.tap.check_fences(&call.ctx, targets)
+    }
+}
+
+/// Fails if the encoded `ranges` of `view` cannot be reproduced at `ts`.
+pub(super) async fn check_read(call: &Call, view: SnapshotRef, ranges: Vec<KeyRange>, ts: Ts) -> Result<()> {
+    let Some(event) = read_state(call, view).await?.break_for_read(&ranges_of(ranges), ts) else {
+        return Ok(());
+    };
+    let (cause, at) = (event.cause(), Ts(event.ts));
+    Err(Error::BrokenHistory { ts, cause, at })
+}
+
+/// Fails if the versions above `base_ts` may not describe all changes of the encoded `ranges` of `view`.
+pub(super) async fn check_increment(call: &Call, view: SnapshotRef, ranges: Vec<KeyRange>, base_ts: Ts) -> Result<()> {
+    let Some(event) = read_state(call, view).await?.break_for_increment(&ranges_of(ranges), base_ts) else {
+        return Ok(());
+    };
+    let (cause, at) = (event.cause(), Ts(event.ts));
+    Err(Error::BrokenIncrement { base_ts, cause, at })
+}
+
+async fn read_state(call: &Call, view: SnapshotRef) -> Result<FeedState> {
+    let state = offload::point(call.deadline, move || view.feed_state()).await;
+    Ok(state.map_err(region)?.map_err(TxnError::from)?)
+}
+
+fn ranges_of(ranges: Vec<KeyRange>) -> Vec<Range> {
+    Vec::from_iter(ranges.into_iter().map(|range| Range::from(range.start_key..range.end_key)))
+}
