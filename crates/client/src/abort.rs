@@ -22,13 +22,19 @@ pub enum AbortKind {
     ApiVersionMismatch,
     /// The store's API version has no transactions.
     NoTransactions,
+    /// A range deletion, a restore or another break in history has made the timestamp unreadable. A new transaction may succeed.
+    BrokenHistory,
+    /// The keys belong to a standby that has not been promoted, or the writer is a follower that has been replaced.
+    Fenced,
     /// Any other error, usually an invalid request.
     Other,
 }
 
-const MARKERS: [(&str, AbortKind); 8] = [
+const MARKERS: [(&str, AbortKind); 10] = [
     ("PessimisticLock", AbortKind::LockLost),
     ("LockTypeNotMatch", AbortKind::LockLost),
+    ("changed their history", AbortKind::BrokenHistory),
+    ("`ferrite ctl promote`", AbortKind::Fenced),
     ("begin anew", AbortKind::BelowSafePoint),
     ("result is undetermined", AbortKind::Undetermined),
     ("storage engine failed", AbortKind::StoreFailure),

@@ -52,4 +52,6 @@ pub use raw::{Checksum, RawClient, Swap, Ttl};
 pub use scan::{Pair, ScanOptions};
 pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
 pub use txn::{GcPolicy, LockWait, ReadFrom, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions};
+#[doc(hidden)]
+pub use watch::Break;
 pub use watch::{Change, ChangeBatch, ChangeKind, Watch, WatchError, WatchOptions};

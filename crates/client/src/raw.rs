@@ -360,10 +360,18 @@ impl RawClient {
         self.closer.close();
     }
 
-    /// For Ferrite's own tools: declares the watches of this client and its clones to be those of `follower`.
+    /// For Ferrite's own tools: declares the watches of this client and its clones to be those of `follower`. Breaks in
+    /// history then do not end them, so the caller must handle `Watch::breaks` after each batch.
     #[doc(hidden)]
     pub fn watch_as(&self, follower: proto::cdcpb::Follower) {
         *self.router().watches.follower.lock() = follower;
+    }
+
+    /// For Ferrite's own tools: the writes of this client and its clones succeed only while `owner` has fenced their keys. Zero
+    /// makes them ordinary writes again.
+    #[doc(hidden)]
+    pub fn set_fence_token(&self, owner: base::Ts) {
+        self.router().fence_token.store(owner.0, std::sync::atomic::Ordering::Relaxed);
     }
 
     pub(crate) fn router(&self) -> &Router {

@@ -5,6 +5,7 @@ mod feed;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use base::MonoTime;
 use bytes::Bytes;
@@ -35,6 +36,8 @@ pub(crate) struct Router {
     pub options: Arc<ClientOptions>,
     pub jitter: Seeds,
     pub watches: HubSlot,
+    /// Sent with every request. Zero is none.
+    pub fence_token: AtomicU64,
     stores: Stores,
     cache: Mutex<RegionCache>,
     /// Held while asking PD for a region's new leader, so that waiting requests share the result.
@@ -58,6 +61,7 @@ impl Router {
             form,
             options,
             watches: HubSlot::default(),
+            fence_token: AtomicU64::new(0),
             stores,
             cache: Mutex::default(),
             looking: Default::default(),

@@ -5,6 +5,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base::{MonoTime, StoreId};
@@ -294,6 +295,7 @@ impl Router {
         context.cluster_id = self.pd.cluster_id();
         context.max_execution_duration_ms = call.left().as_millis().max(1) as u64;
         context.is_retry_request = call.on_send();
+        context.ferrite_fence_token = self.fence_token.load(Ordering::Relaxed);
     }
 
     async fn on_region_error(

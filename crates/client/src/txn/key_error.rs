@@ -62,7 +62,7 @@ impl KeyFailure {
         match error.assertion_failed {
             Some(failed) => KeyFailure::Aborted(format!("an assertion failed: {:?}", failed.assertion())),
             None => match AbortKind::decode(&error.abort) {
-                AbortKind::LockLost | AbortKind::BelowSafePoint => KeyFailure::Aborted(error.abort),
+                AbortKind::LockLost | AbortKind::BelowSafePoint | AbortKind::BrokenHistory => KeyFailure::Aborted(error.abort),
                 _ => KeyFailure::Refused(error.abort),
             },
         }

@@ -2,6 +2,7 @@
 
 use base::Ts;
 use bytes::Bytes;
+use proto::ferrite_raft::Cause;
 
 /// The kind of a [`Change`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,4 +87,28 @@ pub struct ChangeBatch {
     pub checkpoint: Ts,
     /// True if the changes are the initial values that [`WatchOptions::snapshot`](super::WatchOptions::snapshot) asked for.
     pub snapshot: bool,
+}
+
+/// For Ferrite's own tools: a break in history that no [`Change`] describes. The consumer must copy its keys again.
+///
+/// Each region reports its own part, and a part can repeat. A restore is reported when it begins and when it has ended.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Break {
+    /// Its place among the changes. If it has ended, the keys can be read from this timestamp on.
+    pub ts: Ts,
+    /// False if a restore has begun. The keys have no valid state until it has ended.
+    pub has_ended: bool,
+    pub key: Bytes,
+    /// Exclusive. Empty means unbounded.
+    pub end_key: Bytes,
+    pub cause: Cause,
+    /// If it has ended, the first timestamp that cannot be read. Otherwise, when the restore began.
+    pub from_ts: Ts,
+}
+
+impl Break {
+    /// Estimates the memory that the break occupies in a buffer.
+    pub(super) fn size(&self) -> usize {
+        2 * size_of::<Break>() + self.key.len() + self.end_key.len()
+    }
 }

@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 
 use super::order::{Effect, Machine, SpanId, WatchId};
 use super::wire::{self, Ending};
-use super::{ChangeBatch, Source, WatchError, WatchOptions};
+use super::{Break, ChangeBatch, Source, WatchError, WatchOptions};
 use crate::cache::Region;
 use crate::error::is_rejection;
 use crate::keys::KeyRange;
@@ -121,10 +121,14 @@ impl Subscription {
         }
     }
 
-    /// Waits for the next batch, whose keys are wire keys. It is cancel-safe.
-    pub async fn next(&self) -> Result<ChangeBatch, WatchError> {
+    /// Waits for the next batch, and returns it with the breaks that follow its changes. Keys are wire keys. It is cancel-safe.
+    pub async fn next(&self) -> Result<(ChangeBatch, Vec<Break>), WatchError> {
+        let take = |state: &mut State| {
+            let next = state.machine.take(MonoTime::now(), self.id)?;
+            Some(next.map(|batch| (batch, state.machine.take_breaks(self.id))))
+        };
         loop {
-            if let Some(next) = self.owner.hub.step(|state| state.machine.take(MonoTime::now(), self.id)) {
+            if let Some(next) = self.owner.hub.step(take) {
                 return next;
             }
             self.waker.notified().await;
@@ -350,7 +354,10 @@ impl Hub {
                 let last = self.source.router().on_feed_error(&region, &error);
                 state.on_failure(span, last);
             }
-            Ending::TooOld(oldest) => state.machine.on_too_old(span, oldest),
+            Ending::TooOld(oldest, reason) => {
+                tracing::warn!(reason, "a watch cannot continue from its checkpoint");
+                state.machine.on_too_old(span, oldest);
+            }
             Ending::Fatal(error) => state.machine.on_fatal(span, error),
         }
     }

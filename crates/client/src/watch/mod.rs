@@ -15,10 +15,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use base::Ts;
+use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
 
-pub use change::{Change, ChangeBatch, ChangeKind};
+pub use change::{Break, Change, ChangeBatch, ChangeKind};
 pub(crate) use closer::Closer;
 pub(crate) use hub::HubSlot;
 use hub::Subscription;
@@ -82,7 +83,8 @@ impl Default for WatchOptions {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// GC has removed changes after the checkpoint, or the checkpoint is from before the range could be watched.
+    /// GC has removed changes after the checkpoint, or the checkpoint is from before the range could be watched. A restore, a
+    /// recovery or a promotion after the checkpoint has the same effect. The client logs the cause as a warning.
     #[error("checkpoint {checkpoint} is too old, because changes are kept only from {oldest}: start again with a snapshot")]
     CheckpointTooOld { checkpoint: Ts, oldest: Ts },
     /// A deletion of a transactional range removed versions that the watch may not have received. See
@@ -135,9 +137,13 @@ impl WatchError {
 /// TiKV serves only transactional watches. It reports no range deletions or ingestions, and omits keys that start with `r`.
 pub struct Watch {
     /// `None` after an error.
-    batches: Option<BoxStream<'static, Result<ChangeBatch, WatchError>>>,
+    batches: Option<BoxStream<'static, Result<Delivery, WatchError>>>,
     checkpoint: Ts,
+    breaks: Vec<Break>,
 }
+
+/// A batch, and the breaks that follow its changes.
+type Delivery = (ChangeBatch, Vec<Break>);
 
 /// The client that a watch belongs to.
 #[derive(Clone)]
@@ -150,6 +156,13 @@ impl Watch {
     /// Returns the checkpoint of the last batch. Before the first, it is the start timestamp, or zero if a snapshot comes first.
     pub fn checkpoint(&self) -> Ts {
         self.checkpoint
+    }
+
+    /// For Ferrite's own tools, after `watch_as`: returns the breaks that follow the changes of the last batch, in order. Handle
+    /// them before storing its checkpoint. They are replaced by those of the next batch.
+    #[doc(hidden)]
+    pub fn breaks(&self) -> &[Break] {
+        &self.breaks
     }
 
     /// Starts a watch. One that starts now is registered with all its regions when this returns.
@@ -177,15 +190,22 @@ impl Watch {
         let changes = stream::unfold(subscription, |subscription| async {
             Some((subscription.next().await, subscription))
         });
-        let changes = changes.map_ok(move |mut batch| {
+        let changes = changes.map_ok(move |(mut batch, mut breaks): Delivery| {
             if let Some(form) = &form {
-                batch.changes.iter_mut().for_each(|change| strip_prefix(form, change));
+                for change in &mut batch.changes {
+                    strip_prefix(form, &mut change.key, &mut change.end_key);
+                }
+                for found in &mut breaks {
+                    strip_prefix(form, &mut found.key, &mut found.end_key);
+                }
             }
-            batch
+            (batch, breaks)
         });
+        let snapshot = snapshot.map(|batches| batches.map_ok(|batch| (batch, Vec::<Break>::new())));
         Ok(Watch {
             checkpoint: if snapshot.is_some() { Ts(0) } else { start },
             batches: Some(stream::iter(snapshot).flatten().chain(changes).take_until(closed).boxed()),
+            breaks: Vec::new(),
         })
     }
 }
@@ -197,12 +217,18 @@ impl Stream for Watch {
         let Some(batches) = &mut self.batches else {
             return Poll::Ready(None);
         };
-        let next = ready!(batches.poll_next_unpin(context));
-        match &next {
-            Some(Ok(batch)) => self.checkpoint = batch.checkpoint,
-            _ => self.batches = None,
-        }
-        Poll::Ready(next)
+        Poll::Ready(match ready!(batches.poll_next_unpin(context)) {
+            Some(Ok((batch, breaks))) => {
+                self.checkpoint = batch.checkpoint;
+                self.breaks = breaks;
+                Some(Ok(batch))
+            }
+            end => {
+                self.batches = None;
+                self.breaks.clear();
+                end.and_then(Result::err).map(Err)
+            }
+        })
     }
 }
 
@@ -253,9 +279,9 @@ fn wire_range(form: &KeyForm, range: KeyRange, options: &WatchOptions) -> Result
     Ok(range)
 }
 
-/// Converts the wire keys of a change to user keys.
-fn strip_prefix(form: &KeyForm, change: &mut Change) {
-    change.key = form.user(&change.key).expect("changes are clipped to the watched range");
+/// Converts the wire keys of a change or a break to user keys.
+fn strip_prefix(form: &KeyForm, key: &mut Bytes, end_key: &mut Bytes) {
+    *key = form.user(key).expect("changes are clipped to the watched range");
     // The end of the keyspace lacks the prefix, and becomes an unbounded end.
-    change.end_key = form.user(&change.end_key).unwrap_or_default();
+    *end_key = form.user(end_key).unwrap_or_default();
 }

@@ -9,7 +9,7 @@ use futures::stream::{self, BoxStream};
 use super::{BATCH_BYTES, Change, ChangeBatch, ChangeKind, Source, WatchError};
 use crate::keys::KeyForm;
 use crate::route::Router;
-use crate::{Error, Hint, KeyRange, Pair, ScanOptions};
+use crate::{AbortKind, Error, Hint, KeyRange, Pair, ScanOptions};
 
 /// The pause before a failed page is read again.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -62,14 +62,18 @@ async fn read_batch(pairs: &mut Pairs, ts: Ts) -> Result<(Vec<Change>, bool), Er
     Ok((changes, false))
 }
 
-/// Reports a failed read as a checkpoint that is too old, if GC has passed it.
+/// Reports a failed read as a checkpoint that is too old, if GC or a break in history has passed it.
 async fn explain(source: &Source, checkpoint: Ts, error: Error) -> WatchError {
     let Router { pd, form, .. } = source.router();
-    let safe_point = match form {
+    let oldest = match form {
+        _ if error.abort_kind() == Some(AbortKind::BrokenHistory) => {
+            tracing::warn!(%error, "a watch cannot read its snapshot");
+            pd.timestamp().await
+        }
         KeyForm::V2 { .. } if pd.is_ferrite() => pd.keyspace_safe_point(form.keyspace_id()).await,
         _ => pd.gc_safe_point().await,
     };
-    match safe_point {
+    match oldest {
         Ok(oldest) if checkpoint < oldest => WatchError::CheckpointTooOld { checkpoint, oldest },
         _ => error.into(),
     }

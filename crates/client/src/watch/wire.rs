@@ -9,7 +9,7 @@ use proto::cdcpb::{self, ChangeDataRequest};
 use proto::{errorpb, kvrpcpb};
 
 use super::order::{Outcome, Request, Row, SpanId};
-use super::{Change, ChangeKind, Source, WatchError};
+use super::{Break, Change, ChangeKind, Source, WatchError};
 use crate::Error;
 use crate::cache::Region;
 
@@ -23,8 +23,8 @@ const RESOLVE_INTERVAL_MS_MIN: u128 = 100;
 pub(super) enum Ending {
     /// Register again, after updating the region cache with this error.
     Retry(errorpb::Error),
-    /// The lowest checkpoint that the store accepts.
-    TooOld(Ts),
+    /// The lowest checkpoint that the store accepts, and its reason.
+    TooOld(Ts, String),
     Fatal(WatchError),
 }
 
@@ -43,6 +43,7 @@ pub(super) fn register(source: &Source, request: &Request) -> ChangeDataRequest 
         RESOLVE_INTERVAL_MS.. => 0,
         millis => millis.max(RESOLVE_INTERVAL_MS_MIN) as u32,
     };
+    let follower = *source.router().watches.follower.lock();
     ChangeDataRequest {
         region_id: region.meta.id,
         region_epoch: region.meta.region_epoch,
@@ -54,7 +55,8 @@ pub(super) fn register(source: &Source, request: &Request) -> ChangeDataRequest 
         extra_op: extra_op.into(),
         extensions: Some(cdcpb::Extensions {
             name: options.name.clone(),
-            follower: (*source.router().watches.follower.lock()).into(),
+            follower: follower.into(),
+            accepts_breaks: follower != cdcpb::Follower::None,
             resolve_interval_ms,
             end_ts: request.end_ts.map_or(0, |ts| ts.0),
         }),
@@ -83,6 +85,14 @@ pub(super) fn row(row: &cdcpb::event::Row) -> Result<Row, String> {
     };
     Ok(match row.r#type() {
         LogType::Committed if row.op_type() == OpType::DeleteRange && row.start_ts < row.commit_ts => Row::Erasure(change(row)?),
+        LogType::Committed if matches!(row.op_type(), OpType::Break | OpType::BreakOpened) => Row::Break(Break {
+            ts: Ts(row.commit_ts),
+            has_ended: row.op_type() == OpType::Break,
+            key: copy(&row.key),
+            end_key: copy(&row.end_key),
+            cause: row.cause(),
+            from_ts: Ts(row.start_ts),
+        }),
         LogType::Committed => Row::Committed(change(row)?),
         LogType::Prewrite => Row::Prewrite {
             change: change(row)?,
@@ -97,7 +107,7 @@ pub(super) fn row(row: &cdcpb::event::Row) -> Result<Row, String> {
 
 pub(super) fn ending(address: &str, expected_cluster: u64, error: cdcpb::Error) -> Ending {
     if let Some(too_old) = error.checkpoint_too_old {
-        return Ending::TooOld(Ts(too_old.oldest_ts));
+        return Ending::TooOld(Ts(too_old.oldest_ts), error.message);
     }
     if error.raw_feed_disabled.is_some() {
         return Ending::Fatal(WatchError::FeedDisabled);
@@ -146,7 +156,9 @@ fn change(row: &cdcpb::event::Row) -> Result<Change, String> {
         OpType::Delete => ChangeKind::Delete,
         OpType::DeleteRange => ChangeKind::DeleteRange,
         OpType::Ingest => ChangeKind::Ingest,
-        OpType::Unknown => return Err(format!("a change feed sent a change of unknown kind {}", row.op_type)),
+        OpType::Unknown | OpType::Break | OpType::BreakOpened => {
+            return Err(format!("a change feed sent a change of unknown kind {}", row.op_type));
+        }
     };
     Ok(Change {
         kind,

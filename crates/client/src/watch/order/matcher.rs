@@ -7,7 +7,7 @@ use base::Ts;
 use bytes::Bytes;
 
 use super::sorter::{Sorter, TooLarge};
-use crate::watch::Change;
+use crate::watch::{Break, Change};
 
 /// A row that a store sent for a registration.
 #[derive(Clone, Debug)]
@@ -20,6 +20,8 @@ pub(in crate::watch) enum Row {
     Committed(Change),
     /// A range deletion that may have removed changes before the registration could send them.
     Erasure(Change),
+    /// A break in history, which bypasses the sorter.
+    Break(Break),
     /// The incremental scan has ended.
     Initialized,
 }
@@ -73,6 +75,7 @@ impl Matcher {
                 self.early.push(outcome);
             }
             Row::Committed(change) | Row::Erasure(change) => sorter.insert(change)?,
+            Row::Break(_) => {}
             Row::Initialized => {
                 self.is_initialized = true;
                 self.flush_early(sorter)?;

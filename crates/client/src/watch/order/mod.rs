@@ -13,6 +13,7 @@
 //! - The spans of a watch cover its range exactly, unless it has none because it failed or waits for its consumer.
 //! - A span's ID is the request ID of at most one registration, so events of an earlier registration are ignored.
 
+mod breaks;
 mod matcher;
 mod sorter;
 mod spans;
@@ -24,11 +25,12 @@ use std::time::Duration;
 use base::{MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 
+use breaks::Breaks;
 use matcher::Matcher;
 pub(super) use matcher::{Outcome, Row};
 use sorter::{Sorter, TooLarge};
 
-use super::{ChangeBatch, WatchError, WatchOptions};
+use super::{Break, ChangeBatch, WatchError, WatchOptions};
 use crate::cache::Region;
 use crate::keys::KeyRange;
 
@@ -101,6 +103,7 @@ struct WatchState {
     range: KeyRange,
     options: Arc<WatchOptions>,
     sorter: Sorter,
+    breaks: Breaks,
     /// The spans by start key.
     spans: BTreeMap<Bytes, SpanId>,
     /// The spans by [`Span::resolved`].
@@ -161,6 +164,7 @@ impl Machine {
         let watch = WatchState {
             range: range.clone(),
             sorter: Sorter::new(checkpoint, options.buffer_bytes_max, options.split_transactions),
+            breaks: Breaks::default(),
             options: Arc::new(options),
             spans: BTreeMap::new(),
             by_resolved: BTreeSet::new(),
@@ -201,7 +205,7 @@ impl Machine {
         if !watch.has_batch() {
             return watch.failure.take().map(Err);
         }
-        let (changes, checkpoint) = watch.sorter.take();
+        let (changes, checkpoint) = watch.sorter.take(watch.breaks.first_after(watch.reported));
         assert!(checkpoint >= watch.reported, "a checkpoint moved backwards");
         watch.reported = checkpoint;
         self.schedule_progress(now, id);
@@ -211,6 +215,12 @@ impl Machine {
             checkpoint,
             snapshot: false,
         }))
+    }
+
+    /// Returns the breaks up to the checkpoint of the last batch.
+    pub fn take_breaks(&mut self, id: WatchId) -> Vec<Break> {
+        let watch = self.watch(id);
+        watch.breaks.take_up_to(watch.reported)
     }
 
     /// Handles the rows of a registration. `oldest` is a GC safe point that was read after they arrived, or zero if the store
@@ -225,6 +235,14 @@ impl Machine {
         let rows = Vec::from_iter(rows.into_iter().filter_map(|row| spans::clip(row, &span.range)));
         if let Some(commit_ts) = rows.iter().find_map(|row| watch.gap_before(row)) {
             return self.fail(watch_id, WatchError::HistoryErased { commit_ts });
+        }
+        for row in &rows {
+            if let Row::Break(found) = row
+                && found.ts > watch.reported
+                && watch.breaks.insert(found.clone()) > watch.options.buffer_bytes_max.max(breaks::BYTES_MIN)
+            {
+                return self.on_too_old(id, found.ts);
+            }
         }
         if registration.initialized_at.is_none() && rows.iter().any(|row| matches!(row, Row::Initialized)) {
             if registration.checkpoint < oldest {
@@ -348,7 +366,7 @@ impl Machine {
                 .extend(watch.stores.keys().map(|store| Effect::Resolve(*store, ts)));
         }
         let has_batch = watch.has_batch();
-        let awaits_batch = !has_batch && (!watch.sorter.is_empty() || watch.progress_at.is_none());
+        let awaits_batch = !has_batch && (!watch.sorter.is_empty() || !watch.breaks.is_empty() || watch.progress_at.is_none());
         if !watch.spans.is_empty() && (awaits_batch || watch.sorter.pass_end().is_some()) {
             self.active.insert(id);
         } else {
@@ -425,7 +443,8 @@ impl WatchState {
     }
 
     fn has_batch(&self) -> bool {
-        self.sorter.has_ready() || (self.progress_at.is_none() && self.sorter.ready_checkpoint() > self.reported)
+        let has_break = || (self.breaks.first_after(self.reported)).is_some_and(|ts| ts <= self.sorter.ready_checkpoint());
+        self.sorter.has_ready() || (self.progress_at.is_none() && self.sorter.ready_checkpoint() > self.reported) || has_break()
     }
 }
 

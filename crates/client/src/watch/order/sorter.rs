@@ -187,9 +187,13 @@ impl Sorter {
     }
 
     /// Removes about [`BATCH_BYTES`] of ready changes, in whole commit timestamps, and returns them with their checkpoint.
-    pub fn take(&mut self) -> (Vec<Change>, Ts) {
+    /// None of them is above `limit`.
+    pub fn take(&mut self, limit: Option<Ts>) -> (Vec<Change>, Ts) {
         let (mut taken, mut bytes) = (Vec::<Change>::new(), 0);
         let mut end = self.ready_end();
+        if let Some(limit) = limit {
+            end = end.min(Position::after(limit)).max(self.floor.clone());
+        }
         while let Some(entry) = self.changes.first_entry().filter(|entry| *entry.key() < end) {
             let commit_ts = entry.key().commit_ts;
             if bytes >= BATCH_BYTES && taken.last().is_some_and(|last| last.commit_ts < commit_ts) {

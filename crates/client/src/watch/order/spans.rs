@@ -208,17 +208,23 @@ pub(super) fn clip(mut row: Row, range: &KeyRange) -> Option<Row> {
     let contains = |key: &Bytes| range.start <= key && (range.end.is_empty() || *key < range.end);
     let is_inside = match &mut row {
         Row::Committed(change) | Row::Erasure(change) if change.kind.is_range() => {
-            let part = KeyRange {
-                start: change.key.clone().max(range.start.clone()),
-                end: min_end(&change.end_key, &range.end),
-            };
-            let is_inside = !is_empty(&part);
-            (change.key, change.end_key) = (part.start, part.end);
-            is_inside
+            clip_range(&mut change.key, &mut change.end_key, range)
         }
+        Row::Break(found) => clip_range(&mut found.key, &mut found.end_key, range),
         Row::Prewrite { change, .. } | Row::Committed(change) | Row::Erasure(change) => contains(&change.key),
         Row::Outcome(outcome) => contains(&outcome.key),
         Row::Initialized => true,
     };
     is_inside.then_some(row)
+}
+
+/// Limits the bounds to `range`, and returns false if no key is left.
+fn clip_range(start: &mut Bytes, end: &mut Bytes, range: &KeyRange) -> bool {
+    let part = KeyRange {
+        start: start.clone().max(range.start.clone()),
+        end: min_end(end, &range.end),
+    };
+    let is_inside = !is_empty(&part);
+    (*start, *end) = (part.start, part.end);
+    is_inside
 }

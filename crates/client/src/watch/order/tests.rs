@@ -389,3 +389,36 @@ fn stalled_region_is_checked_and_follows_its_leader() {
     }
     assert_eq!(script.locate(1, "").checkpoint, START);
 }
+
+#[test]
+fn a_batch_ends_at_a_break_and_no_checkpoint_passes_it() {
+    let mut script = Script::new(WatchOptions::default());
+    let span = script.register(1, "");
+    let restore = |ts, has_ended| Break {
+        ts: Ts(ts),
+        has_ended,
+        key: "m".into(),
+        end_key: Bytes::new(),
+        cause: proto::ferrite_raft::Cause::Restore,
+        from_ts: Ts(0),
+    };
+    let (before, during) = (put("a", 20), put("x", 40));
+    script.commit(span, &[&before, &during]);
+    script.rows(
+        span,
+        [restore(50, true), restore(30, false), restore(30, false)].map(Row::Break),
+    );
+    script.resolve(&[1], 60);
+    for (change, ts, has_ended) in [(&before, 30, false), (&during, 50, true)] {
+        script.must_deliver(&[change], ts);
+        let clipped = Break {
+            end_key: "z".into(),
+            ..restore(ts, has_ended)
+        };
+        assert_eq!(script.machine.take_breaks(script.watch), [clipped]);
+    }
+    assert!(script.take().is_none());
+    script.rows(span, [Row::Break(restore(70, false))]);
+    script.resolve(&[1], 80);
+    script.must_deliver(&[], 70);
+}
