@@ -1,6 +1,7 @@
 //! The coordinators of a backup and of a restore. Both can be interrupted at any point, and resume when they are run again.
 
 pub mod barrier;
+pub mod breaks;
 mod cluster;
 mod connections;
 mod create;

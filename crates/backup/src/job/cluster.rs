@@ -79,10 +79,6 @@ impl Cluster {
         self.api
     }
 
-    pub(super) fn id(&self) -> u64 {
-        self.pd().cluster_id()
-    }
-
     /// The number of calls in flight that keeps all stores busy.
     pub(super) fn concurrency(&self) -> usize {
         CALLS_PER_STORE * self.stores.len()
@@ -94,17 +90,6 @@ impl Cluster {
             region_id: route.region.id,
             epoch: route.region.region_epoch,
             span: Some(route.span.clone()),
-        }
-    }
-
-    /// Addresses the route's leader in a request of TiKV's protocol.
-    pub(super) fn context(&self, route: &Route) -> Context {
-        Context {
-            cluster_id: self.id(),
-            region_id: route.region.id,
-            region_epoch: route.region.region_epoch,
-            peer: Some(route.leader),
-            ..Context::default()
         }
     }
 
@@ -177,6 +162,40 @@ impl Cluster {
         .await
     }
 
+    /// Runs `visit` for each region's part of `spans`, in parallel and with retries.
+    pub(super) async fn for_each_region(&self, spans: &[Span], visit: impl AsyncFn(&Route) -> Result<()>) -> Result<()> {
+        self.visit_regions(spans, self.concurrency(), visit).await
+    }
+
+    /// Returns the transactions whose locks a read at `ts` may bypass.
+    pub(super) async fn resolve_locks(&self, locks: Vec<LockInfo>, ts: Ts) -> Result<Vec<Ts>> {
+        // TiDB's keys use API V1 even in a V2 cluster.
+        let (of_keyspaces, others) = locks
+            .into_iter()
+            .partition(|lock| self.api == ApiVersion::V2 && lock.key.starts_with(b"x"));
+        let mut pushed = self.client.resolve_locks_for_read(others, ts).await?;
+        pushed.extend(self.keyspace_client.resolve_locks_for_read(of_keyspaces, ts).await?);
+        Ok(pushed)
+    }
+}
+
+/// Routing requires only PD, so it also works with TiKV.
+impl Connections {
+    pub(super) fn id(&self) -> u64 {
+        self.pd().cluster_id()
+    }
+
+    /// Addresses the route's leader in a request of TiKV's protocol.
+    pub(super) fn context(&self, route: &Route) -> Context {
+        Context {
+            cluster_id: self.id(),
+            region_id: route.region.id,
+            region_epoch: route.region.region_epoch,
+            peer: Some(route.leader),
+            ..Context::default()
+        }
+    }
+
     /// Passes the regions that overlap `span` to `visit`, in key order.
     pub(super) async fn scan_regions(&self, span: &Span, mut visit: impl FnMut(pdpb::Region) -> Result<()>) -> Result<()> {
         let mut start = span.start.clone();
@@ -229,22 +248,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs `visit` for each region's part of `spans`, in parallel and with retries.
-    pub(super) async fn for_each_region(&self, spans: &[Span], visit: impl AsyncFn(&Route) -> Result<()>) -> Result<()> {
+    /// Runs `visit` for each region's part of `spans`, with retries, for `concurrency` regions at a time.
+    pub(super) async fn visit_regions(
+        &self,
+        spans: &[Span],
+        concurrency: usize,
+        visit: impl AsyncFn(&Route) -> Result<()>,
+    ) -> Result<()> {
         let step = async |route| visit(&route).await.map(|()| route.span.end);
         let walks = stream::iter(self.partition(spans).await?).map(|part| self.walk(part, &step));
-        walks.buffer_unordered(self.concurrency()).try_collect().await
-    }
-
-    /// Returns the transactions whose locks a read at `ts` may bypass.
-    pub(super) async fn resolve_locks(&self, locks: Vec<LockInfo>, ts: Ts) -> Result<Vec<Ts>> {
-        // TiDB's keys use API V1 even in a V2 cluster.
-        let (of_keyspaces, others) = locks
-            .into_iter()
-            .partition(|lock| self.api == ApiVersion::V2 && lock.key.starts_with(b"x"));
-        let mut pushed = self.client.resolve_locks_for_read(others, ts).await?;
-        pushed.extend(self.keyspace_client.resolve_locks_for_read(of_keyspaces, ts).await?);
-        Ok(pushed)
+        walks.buffer_unordered(concurrency).try_collect().await
     }
 
     async fn route(&self, span: &Span) -> Result<Route> {

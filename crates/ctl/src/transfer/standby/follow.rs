@@ -205,12 +205,12 @@ impl<'a> Follower<'a> {
     }
 
     async fn copy(&self, writes: &mut Writes<'_>) -> Result<()> {
-        let StandbyCheckpoint {
-            uncopied, applied_ts, ..
-        } = self.state.borrow().clone();
+        let uncopied = self.state.borrow().uncopied.clone();
         let Some(start) = uncopied else { return Ok(()) };
+        // A range deletion or an ingestion makes earlier snapshots unreadable. A later one is as good, because the feed follows.
+        let now = self.route.from.pd().timestamp().await?;
         self.lease.set_progress(backup::Progress::phase("copy"));
-        let (source, end) = (self.source_at(Ts(applied_ts)), self.route.range.end.clone());
+        let (source, end) = (self.source_at(now), self.route.range.end.clone());
         let on_progress = |key: &Bytes| self.update(|state| state.uncopied = Some(key.clone()));
         writes
             .copy(&source, KeyRange { start, end }, Some("copy"), on_progress)
