@@ -269,6 +269,8 @@ fn is_outcome_unknown(error: &Error) -> bool {
         | Error::Merging { .. }
         | Error::FlashbackInProgress { .. }
         | Error::FlashbackNotPrepared { .. }
+        | Error::Fenced
+        | Error::FenceLost
         | Error::DiskFull { .. } => false,
     }
 }

@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, Ts};
-use engine::kv::{Context, Range, Reply, Tap};
+use base::{ClusterLevel, MonoTime, RegionId, SharedLevel, Ts};
+use engine::kv::{Context, Range, Reply, Tap, feed_state};
 use feed::{Leadership, Outbox};
 use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use proto::cdcpb::ChangeDataRequest;
-use proto::ferrite_raft::SetJournal;
 use proto::ferrite_read::{ProgressRequest, ProgressResponse, ReplicaProgress, WakeCursor, WokenRegions};
 use proto::kvrpcpb::LockInfo;
 use raftstore::peer::{Activity, Event};
@@ -58,10 +57,13 @@ impl FeedService {
             host: host.clone(),
             hibernating: Mutex::default(),
         });
+        let level = SharedLevel::default();
+        level.raise(ClusterLevel::NEWEST);
         let feeds = Feeds::new(Parts {
             cluster: CLUSTER,
             store: host.id(),
             api: options.api,
+            level,
             memory_bytes: MEMORY_BYTES,
             kv: Arc::new(host.clone()),
             engine: data.engine.clone(),
@@ -231,8 +233,8 @@ impl Replicas for FeedHost {
         }))
     }
 
-    fn set_journal(&self, ctx: &Context, change: SetJournal, reply: Reply<()>) {
-        let event = Event::SetJournal {
+    fn change_feed_state(&self, ctx: &Context, change: feed_state::Change, reply: Reply<()>) {
+        let event = Event::FeedState {
             ctx: ctx.clone(),
             change: Box::new(change),
             reply: self.host.defer(reply),

@@ -292,7 +292,7 @@ impl Store {
                 Event::Write { reply, .. }
                 | Event::Ingest { reply, .. }
                 | Event::Flashback { reply, .. }
-                | Event::SetJournal { reply, .. },
+                | Event::FeedState { reply, .. },
             ) => reply(Err(kv::Error::RegionNotFound { region })),
             Action::Post(..) => {}
             Action::Call(callback) => callback(),

@@ -172,6 +172,7 @@ impl From<storage::txn::Error> for TableError {
         match error {
             storage::txn::Error::Txn(txn::Error::Region { source, .. }) => TableError::Region(source),
             storage::txn::Error::Txn(txn::Error::Engine(engine::Error::Corrupt { .. })) => TableError::Region(CORRUPT),
+            storage::txn::Error::BrokenHistory { .. } => TableError::BrokenHistory,
             other => TableError::Unexpected(base::log::chain(&other).to_string()),
         }
     }

@@ -60,6 +60,8 @@ pub type Pairs = Vec<(Bytes, Bytes)>;
 pub enum TableError {
     /// The client retries.
     Region(kv::Error),
+    /// A range deletion or an ingestion has made the read's timestamp unreadable. Only stores with feeds record those.
+    BrokenHistory,
     /// No correct store returns this error for a valid request.
     Unexpected(String),
 }

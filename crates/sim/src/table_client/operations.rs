@@ -52,6 +52,8 @@ pub struct Operations {
     pins: Pins,
     /// An earlier timestamp that is protected from GC, for reads of old versions.
     snapshot: Option<(Ts, Rc<Pin>)>,
+    /// The rows that were deleted or ingested since `snapshot` was taken. Reading them at its timestamp may fail.
+    broken: Vec<Range<usize>>,
     /// The number of values generated so far.
     values: u64,
     status: Rc<Status>,
@@ -66,6 +68,7 @@ impl Operations {
             model: Model::default(),
             pins,
             snapshot: None,
+            broken: Vec::new(),
             values: 0,
             status,
             rng,
@@ -155,6 +158,7 @@ impl Operations {
     }
 
     async fn delete_range(&mut self, rows: Range<usize>) {
+        self.note_break(&rows);
         let action = |rows: &Range<usize>| match (self.table.kind, self.table.range(rows)) {
             (Kind::Raw, range) => TableAction::RawDeleteRange(range),
             (Kind::Txn, range) => TableAction::Command(Command::DeleteRange {
@@ -184,6 +188,7 @@ impl Operations {
     /// Ingests over whatever the rows contain: at one new timestamp if `is_recent`, as `ADD INDEX` does, and otherwise at old
     /// ones.
     async fn ingest(&mut self, mut rows: Range<usize>, is_recent: bool) {
+        self.note_break(&rows);
         let recent = match (self.table.kind, is_recent) {
             (Kind::Raw, _) => Some(Ts(0)),
             (Kind::Txn, true) => Some(self.session.timestamp().await),
@@ -228,7 +233,9 @@ impl Operations {
                 let keys = rows.clone().map(|row| self.table.key(row)).collect();
                 TableAction::Get { keys, ts }
             };
-            let served = self.session.call(&rows, End::First, access, action).await;
+            let Some(served) = self.session.call(&rows, End::First, access, action).await else {
+                return self.check_broken(&rows, ts);
+            };
             rows.start = served.rows.end;
             self.check(served.rows.clone().collect(), &served, ts, started, false);
         }
@@ -253,7 +260,9 @@ impl Operations {
                 let range = range.clone();
                 TableAction::Scan { range, options, ts }
             };
-            let served = self.session.call(&rows, end, access, action).await;
+            let Some(served) = self.session.call(&rows, end, access, action).await else {
+                return self.check_broken(&rows, ts);
+            };
             self.status.count("scan_crossed_regions", usize::from(served.rows != rows));
             let mut page: Vec<usize> = served.rows.clone().collect();
             if options.reverse {
@@ -291,6 +300,7 @@ impl Operations {
     }
 
     async fn toggle_snapshot(&mut self) {
+        self.broken.clear();
         if self.snapshot.take().is_none() && self.table.kind == Kind::Txn {
             self.snapshot = Some(self.pinned_timestamp().await);
         }
@@ -324,6 +334,22 @@ impl Operations {
         match self.model.check(&read) {
             Ok(expired) => self.status.count("expired_value_hidden", expired),
             Err(violation) => self.session.port.report_violation(violation.to_string()),
+        }
+    }
+
+    fn note_break(&mut self, rows: &Range<usize>) {
+        if self.snapshot.is_some() {
+            self.broken.push(rows.clone());
+        }
+    }
+
+    /// Checks that a store was right to reject a read of `rows` because of a break in history.
+    fn check_broken(&self, rows: &Range<usize>, ts: Option<Ts>) {
+        let is_old = self.snapshot.as_ref().is_some_and(|(old, _)| Some(*old) == ts);
+        let overlaps = |broken: &Range<usize>| broken.start < rows.end && rows.start < broken.end;
+        if !(is_old && self.broken.iter().any(overlaps)) {
+            let violation = format!("rows {rows:?} are unreadable at {ts:?}, although no later operation has changed them");
+            self.session.port.report_violation(violation);
         }
     }
 

@@ -50,6 +50,8 @@ pub struct Served {
 pub enum Failed {
     NotApplied,
     MaybeApplied,
+    /// The read's timestamp is no longer readable.
+    BrokenHistory,
 }
 
 pub struct Session {
@@ -89,21 +91,24 @@ impl Session {
     /// Sends a request to each region of `rows` in turn, until it succeeds there.
     pub async fn write(&mut self, mut rows: Range<usize>, action: impl Fn(&Range<usize>) -> TableAction) {
         while !rows.is_empty() {
-            rows.start = self.call(&rows, End::First, Access::Leader, &action).await.rows.end;
+            let served = self.call(&rows, End::First, Access::Leader, &action).await;
+            rows.start = served.expect("only reads fail at a break").rows.end;
         }
     }
 
-    /// Repeats [`Session::attempt`] until it succeeds.
+    /// Repeats [`Session::attempt`] until it succeeds. Returns `None` if a break in history prevents the read.
     pub async fn call(
         &mut self,
         rows: &Range<usize>,
         end: End,
         access: Access,
         action: impl Fn(&Range<usize>) -> TableAction,
-    ) -> Served {
+    ) -> Option<Served> {
         loop {
-            if let Ok(served) = self.attempt(rows, end, access, &action).await {
-                return served;
+            match self.attempt(rows, end, access, &action).await {
+                Ok(served) => return Some(served),
+                Err(Failed::BrokenHistory) => return None,
+                Err(Failed::NotApplied | Failed::MaybeApplied) => {}
             }
         }
     }
@@ -170,6 +175,7 @@ impl Session {
                 self.routes.on_region_error(route, error);
                 failed
             }
+            TableError::BrokenHistory => Failed::BrokenHistory,
             TableError::Unexpected(error) => {
                 self.port
                     .report_violation(format!("store {} failed a valid request: {error}", peer.store_id));

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use base::{RegionId, Ts, WallTime, codec};
 use bytes::Bytes;
-use engine::kv::{FeedState, Range, RegionSnapshot, RegionView, feed_state, journal, region_range};
+use engine::kv::{FeedState, Range, RegionSnapshot, RegionView, breaks, journal, region_range};
 use engine::{Cf, Snapshot};
 use proto::cdcpb::event::Row;
 use proto::cdcpb::event::row::OpType;
@@ -94,7 +94,7 @@ impl Replay {
             .events()
             .iter()
             .filter(|event| event.raw == self.is_raw && event.ts > resolved.0);
-        let overwritten: Vec<Range> = later_events.map(feed_state::range_of).collect();
+        let overwritten: Vec<Range> = later_events.map(breaks::range_of).collect();
         for (key, stored) in stored
             .iter()
             .filter(|(key, _)| !overwritten.iter().any(|range| range.contains(key)))
