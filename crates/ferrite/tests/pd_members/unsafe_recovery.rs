@@ -5,8 +5,9 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::Output;
 
+use backup::job::{Connections, Selection, breaks};
 use base::MonoTime;
-use client::RawClient;
+use client::{KeyRange, RawClient};
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, keys};
 use serde_json::{Value, json};
 
@@ -106,6 +107,17 @@ async fn write(client: &RawClient, written: &mut Written, round: &str, count: us
     }
 }
 
+/// Checks that the current leaders know of the recovery, for both kinds of keys.
+async fn must_have_breaks(client: &RawClient) {
+    let jobs = Connections::new(client.pd());
+    for (prefix, is_txn) in REGIONS.into_iter().flat_map(|prefix| [(prefix, false), (prefix, true)]) {
+        let span = Selection::client_span(None, &KeyRange::prefix(prefix), is_txn);
+        let history = breaks::list(&jobs, &[span]).await.expect("the cluster serves");
+        let cause = history.unreadable_at(base::Ts(1)).map(breaks::Break::cause);
+        assert_eq!(cause, Some(breaks::Cause::UnsafeRecovery), "{prefix}");
+    }
+}
+
 async fn must_read_all(client: &RawClient, written: &Written) {
     for (key, value) in written {
         let found = client.get(key.clone()).await.expect("the cluster serves");
@@ -177,6 +189,7 @@ async fn offline_recovery_keeps_the_most_up_to_date_replica() {
     }
     replace_three(&mut cluster, &ids[..2]);
     must_read_all(&client, &written).await;
+    must_have_breaks(&client).await;
     write(&client, &mut written, "whole", 5).await;
     (1..=5).for_each(|node| cluster.nodes[node].kill());
     for node in 2..=5 {
@@ -341,6 +354,7 @@ async fn online_recovery_survives_the_loss_of_most_stores() {
     (3..=5).for_each(|node| cluster.nodes[node].wipe());
     replace_three(&mut cluster, &ids[..2]);
     must_read_all(&client, &written).await;
+    must_have_breaks(&client).await;
 }
 
 /// All stores are intact, but PD's record of allocated IDs and timestamps is lost. A new PD is built from one store's data.

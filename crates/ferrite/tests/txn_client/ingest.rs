@@ -2,7 +2,7 @@
 
 use base::{MonoTime, Ts};
 use bytes::Bytes;
-use client::{ClientOptions, RawClient, TxnClient, TxnOptions};
+use client::{AbortKind, ClientOptions, RawClient, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use proto::errorpb;
 use proto::import_sstpb::import_sst_client::ImportSstClient;
@@ -145,9 +145,16 @@ async fn ingested_versions_are_durable_conflict_and_show_as_duplicates() {
         setup.cluster.nodes[node].start();
     }
     assert_eq!(client.snapshot(before).get("a0001").await.expect("get"), None);
-    assert_eq!(client.snapshot(second).get("a0001").await.expect("get"), None);
-    for pair in pairs.into_iter().step_by(111) {
-        assert_eq!(client.snapshot(first).get(pair.key).await.expect("get"), Some(pair.value));
+    let changed = client
+        .snapshot(second)
+        .get("a0001")
+        .await
+        .expect_err("it was absent at that time");
+    assert_eq!(changed.abort_kind(), Some(AbortKind::BrokenHistory), "{changed}");
+    let current = client.snapshot(now(&client).await);
+    assert_eq!(current.get("a0001").await.expect("get"), None);
+    for pair in pairs.into_iter().step_by(110) {
+        assert_eq!(current.get(pair.key).await.expect("get"), Some(pair.value));
     }
     must_be_equal_without_files(&setup).await;
 }
@@ -216,7 +223,8 @@ async fn a_replica_without_the_file_catches_up_by_snapshot() {
             assert_eq!(tool.write(store, ts, &[put(key, "1")]).await.error, None);
         }
         tool.ingest().await.expect("a majority has the file");
-        assert_eq!(client.snapshot(ts).get(key).await.expect("get"), Some("1".into()));
+        let current = client.snapshot(now(&client).await);
+        assert_eq!(current.get(key).await.expect("get"), Some("1".into()));
         if is_down {
             setup.cluster.nodes[absent].start();
             setup.cluster.nodes[absent].must_be_ready();
