@@ -178,6 +178,11 @@ impl<'a> Lease<'a> {
         self.update(|job| job.recoverable_ts = ts.0);
     }
 
+    /// Reports the error after which a follower retries, or `None` once it works again. Take the text from [`Describe`].
+    pub fn set_retrying(&self, error: Option<String>) {
+        self.update(|job| job.retrying = shorten(error));
+    }
+
     /// Names a barrier to release when the job is forgotten, or when a job with another barrier replaces it.
     pub fn set_gc_barrier(&self, name: String) {
         self.update(|job| job.gc_barrier = name);
@@ -302,8 +307,7 @@ impl<'a> Lease<'a> {
 
     async fn end(&self, error: Option<String>) -> Result<()> {
         let (ended_ms, has_failed) = (now_ms(self.connections).await?, error.is_some());
-        let error = error.unwrap_or_default().chars().take(ERROR_CHARS_MAX).collect();
-        self.update(|job| (job.ended_ms, job.error) = (ended_ms, error));
+        self.update(|job| (job.ended_ms, job.error, job.retrying) = (ended_ms, shorten(error), String::new()));
         let ops = |job: &Job| {
             if has_failed || FOLLOWERS.contains(&job.kind.as_str()) {
                 return self.unfinished_record(job);
@@ -394,6 +398,10 @@ fn conflict(job: &Job, other: &Job) -> bool {
         _ => false,
     };
     job.id != other.id && !are_compatible && span::overlap(&job.spans, &other.spans)
+}
+
+fn shorten(error: Option<String>) -> String {
+    error.unwrap_or_default().chars().take(ERROR_CHARS_MAX).collect()
 }
 
 async fn now_ms(connections: &Connections) -> Result<u64> {
