@@ -1,7 +1,7 @@
 //! All features at once, on real processes, checked against a model.
 //!
 //! [`workloads`] run transactions, raw writes, imports, backups and restores, while GC, compactions, splits, merges and moves
-//! rearrange the data. [`faults`] kills and pauses processes, fills disks and flips bits. Each read must match the [`model`], and
+//! rearrange the data. [`faults`] kills and pauses processes, fills disks and flips bits. Each read must match the model, and
 //! no process may exit. In the end the cluster must be healthy, with equal replicas and no corrupt file. The nodes of the run on
 //! API V2 are encrypted, and rotate their data keys every few seconds.
 //!
@@ -9,7 +9,6 @@
 
 mod continuous_backup;
 mod faults;
-mod model;
 mod table;
 mod workloads;
 
@@ -29,11 +28,12 @@ use tokio::task::JoinSet;
 
 use crate::bank::Bank;
 use crate::common::{Cluster, Host, Part};
+use crate::model::Kind;
 use crate::watch::Mirrors;
 use crate::{count, runtime};
 use continuous_backup::ContinuousBackup;
 use faults::Faults;
-use table::{Kind, Table};
+use table::Table;
 use workloads::{Expiry, Imports, Maintenance, Restores, Writes};
 
 /// Four stores, so that a replica has somewhere to move.

@@ -13,6 +13,7 @@ mod disk;
 mod elastic;
 mod everything;
 mod load;
+mod model;
 mod network;
 mod process;
 mod value;

@@ -9,9 +9,9 @@ use rand::rngs::StdRng;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
-use super::model::Model;
-use super::table::{Kind, Table, if_available};
+use super::table::{Table, if_available};
 use super::{RECOVERY_TIMEOUT, RETRY_INTERVAL, Run, Workload};
+use crate::model::{Kind, Model};
 
 const DIRECTORY: &str = "continuous";
 const JOB_KIND: &str = "continuous-backup";

@@ -11,8 +11,8 @@ use futures::TryStreamExt;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::model::Model;
 use super::{RECOVERY_TIMEOUT, RETRY_INTERVAL, Run};
+use crate::model::{Kind, Model};
 use crate::value;
 
 /// Few enough that keys are often overwritten and deleted.
@@ -20,12 +20,6 @@ pub const KEYS: u32 = 300;
 
 /// New values by key. `None` deletes the key.
 pub type Changes = BTreeMap<String, Option<Bytes>>;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Raw,
-    Txn,
-}
 
 pub struct Table {
     pub kind: Kind,

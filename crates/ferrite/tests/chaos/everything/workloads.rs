@@ -10,9 +10,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use serde_json::json;
 
-use super::model::Model;
-use super::table::{self, KEYS, Kind, Table, if_available};
+use super::table::{self, KEYS, Table, if_available};
 use super::{Run, Workload};
+use crate::model::{Kind, Model};
 use crate::value;
 
 /// Writes and reads through the client.

@@ -15,6 +15,12 @@ const REQUEST_LIFETIME: Duration = Duration::from_secs(90);
 /// The name of a value, or `None` for an absent key.
 pub type Value = Option<String>;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Raw,
+    Txn,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Model(BTreeMap<String, Register>);
 
