@@ -116,9 +116,14 @@ impl Node {
 
     /// Like [`Node::start`], but returns a failure.
     pub fn try_start(&mut self) -> Result<()> {
+        self.try_start_with(&[])
+    }
+
+    /// Like [`Node::try_start`], with additional arguments for this start only.
+    pub fn try_start_with(&mut self, args: &[&str]) -> Result<()> {
         ensure!(self.process.is_none(), "{} is already running", self.name);
         let mut command = Command::new(&self.line[0]);
-        command.args(&self.line[1..]).env_remove("FERRITE_CONFIG");
+        command.args(&self.line[1..]).args(args).env_remove("FERRITE_CONFIG");
         command.envs(self.launch.config.iter().map(|file| ("FERRITE_CONFIG", file)));
         self.process = Some(Process::start(&self.name, &mut command, &self.log_dir)?);
         Ok(())
