@@ -16,6 +16,7 @@ mod load;
 mod model;
 mod network;
 mod process;
+mod recovery;
 mod value;
 mod watch;
 

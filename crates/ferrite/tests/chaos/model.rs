@@ -1,7 +1,9 @@
-//! The values that keys with a single writer may have.
+//! The values that keys with a single writer may have. [`Model`] knows the current ones, and [`timeline`] those of any past time.
 //!
 //! A write with an unknown outcome may take effect late, even after a later write was acknowledged. It therefore stays possible
 //! until a read returns it, or until it is so old that no connection can still hold its request.
+
+pub mod timeline;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
