@@ -126,6 +126,33 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
+    /// Run random sequences of backups, restores, flashbacks, recoveries and promotions, with kills, against a model.
+    ///
+    /// Each command must succeed with a state that the manual allows, or fail and change nothing, or be completed by its
+    /// repetition. A failure is shrunk, and prints the command that replays it. See docs/design/testing.md.
+    Recovery {
+        /// How long, in seconds. A run of 1800 or more must reach every ordered pair of actions.
+        #[arg(long, default_value_t = 1800)]
+        seconds: u32,
+        /// How many independent pairs of clusters run at once.
+        #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
+        worlds: u32,
+        /// The seed of the actions and writes [default: random]. Every run prints its seed.
+        #[arg(long)]
+        seed: Option<u32>,
+        /// Run only these steps, such as `backup,delete-txn:keys=a,restore`. Repeat it to run several sequences at once.
+        #[arg(long, value_name = "STEPS", conflicts_with_all = ["seconds", "worlds", "shrink_seconds", "keep_going"])]
+        replay: Vec<String>,
+        /// How long to search for a shorter sequence after a failure, in seconds.
+        #[arg(long, default_value_t = 600)]
+        shrink_seconds: u32,
+        /// Continue after a failure, and shrink none.
+        #[arg(long)]
+        keep_going: bool,
+        /// Use the debug build.
+        #[arg(long)]
+        dev: bool,
+    },
     /// Upgrade a cluster from each release to this checkout, and return it to release 0.3.0 before the upgrade is finished.
     ///
     /// Builds the releases from git once. If FERRITE_RELEASED is the path of a `ferrite` binary, upgrades only from that.
@@ -215,6 +242,24 @@ pub fn run(args: &Args) -> Result<bool> {
             let name = "failover::random_times_and_a_promoted_standby_have_the_exact_total";
             (name, *dev, vec![("FERRITE_CHAOS_FAILOVER_ROUNDS", *rounds), seed])
         }
+        Chaos::Recovery {
+            seconds,
+            worlds,
+            seed,
+            shrink_seconds,
+            keep_going,
+            dev,
+            ..
+        } => {
+            let variables = vec![
+                ("FERRITE_CHAOS_RECOVERY_SECONDS", *seconds),
+                ("FERRITE_CHAOS_WORLDS", *worlds),
+                ("FERRITE_CHAOS_SEED", seed.unwrap_or_else(std::process::id)),
+                ("FERRITE_CHAOS_SHRINK_SECONDS", *shrink_seconds),
+                ("FERRITE_CHAOS_KEEP_GOING", u32::from(*keep_going)),
+            ];
+            ("recovery::recovery", *dev, variables)
+        }
         Chaos::Network { seconds, seed, dev } => {
             let seed = seed.map(|seed| ("FERRITE_CHAOS_SEED", seed));
             let seconds = ("FERRITE_CHAOS_NETWORK_SECONDS", *seconds);
@@ -238,6 +283,11 @@ pub fn run(args: &Args) -> Result<bool> {
         eprintln!("{mib} MiB are loaded first, which takes a while");
     }
     test.envs(variables.into_iter().map(|(variable, value)| (variable, value.to_string())));
+    if let Chaos::Recovery { replay, .. } = &args.chaos
+        && !replay.is_empty()
+    {
+        test.env("FERRITE_CHAOS_REPLAY", replay.join(" "));
+    }
     let mut report = Report::new("cluster");
     output::stage(&mut report, name, &mut test);
     Ok(report.finish())
