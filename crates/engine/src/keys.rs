@@ -5,6 +5,7 @@
 //!   versioned.
 //! - In the local column family, `s` holds the store identity. `r`, a big-endian region ID, and `m` or `a` hold the region state
 //!   or the apply state. `f` and a region ID hold the [feed state](crate::kv::FeedState), and `u` is [`FEED_UPGRADE`].
+//!   `c` and `g` are [`CLOCK_MAP`] and [`GC_SAFE_POINTS`].
 //! - The [raw journal](crate::kv::journal) has the prefix `j`.
 
 use base::RegionId;
@@ -58,6 +59,12 @@ pub const STORE_IDENT: &[u8] = b"s";
 
 /// Key in the local family that exists while the cluster may have a store that records no range events. Its value is empty.
 pub const FEED_UPGRADE: &[u8] = b"u";
+
+/// Key in the local family of the store's copy of PD's jumps.
+pub const CLOCK_MAP: &[u8] = b"c";
+
+/// Key in the local family of the highest GC safe points that the store has learned.
+pub const GC_SAFE_POINTS: &[u8] = b"g";
 
 fn region_local(region: RegionId, what: u8) -> Bytes {
     let mut key = [0u8; 10];

@@ -9,7 +9,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, ClusterLevel, MonoTime, RegionId, StoreId, Ts};
+use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pd::{ClusterRequest, HeartbeatRequest, Lookup, Operator, RegionInfo, Reply, Request, TenantRequest};
@@ -109,6 +109,9 @@ pub trait PdLink: Send + Sync + 'static {
 
     /// Returns a timestamp that is allocated after this call starts.
     async fn timestamp(&self, deadline: MonoTime) -> Result<Ts, Error>;
+
+    /// Returns the jumps of the TSO, which cover the timestamps issued before the call. TiKV's PD and release 0.3.0 have none.
+    async fn clock_map(&self, deadline: MonoTime) -> Result<Option<ClockMap>, Error>;
 
     /// Returns the GC safe points. No snapshot below them is read any more, so old versions may be collected.
     async fn gc_safe_point(&self, deadline: MonoTime) -> Result<txn::gc::SafePoints, Error>;
@@ -319,6 +322,14 @@ impl PdLink for StorePd {
     async fn timestamp(&self, deadline: MonoTime) -> Result<Ts, Error> {
         match self.request_pd(Request::Tso { count: 1 }, deadline).await? {
             Reply::Timestamps { last, .. } => Ok(last),
+            other => mismatch(other),
+        }
+    }
+
+    async fn clock_map(&self, deadline: MonoTime) -> Result<Option<ClockMap>, Error> {
+        match self.request_pd(Request::ClockMap, deadline).await? {
+            Reply::ClockMap(map) => Ok(Some(map)),
+            Reply::Done => Ok(None),
             other => mismatch(other),
         }
     }

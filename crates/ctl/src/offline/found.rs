@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use base::{ClockMap, Ts, WallTime, codec};
+use base::{Ts, WallTime, codec};
 use engine::{Cf, Engine, keys};
+use kv_server::disk::pd_copy;
 use net::random_id;
 use pd::log::file::FileLog;
 use pd::{MemberId, recovery};
@@ -48,7 +49,9 @@ pub fn found(
         id: facts.iter().flat_map(ids).max().unwrap_or_default(),
         ts: newest(&*disk.engine)?,
         keyspace: last_keyspace(&*disk.engine)?,
-        clock_map: ClockMap::default(),
+        clock_map: pd_copy::read_clock_map(&*disk.engine)?,
+        // A higher one would let GC pass locks that are not resolved yet.
+        safe_point: pd_copy::read_safe_points(&*disk.engine)?.lowest(),
         regions: facts
             .into_iter()
             .filter(|facts| facts.state.holds_range() && !facts.is_removed())

@@ -5,6 +5,7 @@ mod admission;
 mod backups;
 mod bootstrap;
 mod breaks;
+mod clock;
 mod connection;
 mod disk;
 mod duplicate;
@@ -22,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use base::StoreId;
+use base::{ClusterLevel, StoreId};
 use engine::Resources;
 use kv_server::disk::data_dir::free_bytes;
 use kv_server::disk::disk_space::SpaceGuard;
@@ -39,6 +40,7 @@ use tracing::info;
 
 pub(super) use self::admission::{ClusterView, check as check_admission};
 use self::backups::Backups;
+use self::clock::ClockFollower;
 use self::connection::PdConnection;
 pub use self::connection::PdLocation;
 use self::disk::Disk;
@@ -78,6 +80,7 @@ struct Base<'a> {
     pd: PdConnection,
     registration: Registration,
     level: LevelFollower,
+    clock: Arc<ClockFollower>,
 }
 
 impl StoreNode {
@@ -99,6 +102,10 @@ impl StoreNode {
         let registration = Registration::new(config, &prepared, &view, &disk, &*pd.link).await?;
         let level = LevelFollower::start(pd.link.clone(), disk.engine.clone()).await?;
         breaks::date_offline_breaks(&*pd.link, disk.engine.clone()).await?;
+        // Below this level, release 0.3.0 may have collected versions without updating the store's copy of the safe point.
+        let knows_safe_point = prepared.identity.is_none() || level.shared().get() >= ClusterLevel::V0_4;
+        let safe_point = registration.safe_point.clone();
+        let clock = ClockFollower::start(pd.link.clone(), disk.engine.clone(), safe_point.clone(), knows_safe_point).await?;
         let base = Base {
             config,
             security,
@@ -108,13 +115,15 @@ impl StoreNode {
             pd,
             registration,
             level,
+            clock,
         };
         let enforcer = base.load_grants().await?;
         let replication = Replication::start(&base).await?;
-        let metrics = StoreMetrics::export(replication.raft.clone(), base.registration.safe_point.clone());
+        let metrics = StoreMetrics::export(replication.raft.clone(), safe_point, base.clock.shared());
         let requests = Requests::start(&base, &replication);
         let running = base.pd.attach(&replication.raft, &requests.txn);
         let feeds = feeds::new(&base, &replication, &requests);
+        base.clock.attach(&feeds);
         let backups = Backups::new(&base, &replication, &requests, prepared.port.local_addr()?);
         let listener = services::serve(&base, &replication, &requests, &enforcer, &feeds, &backups, prepared.port)?;
         let tasks = Tasks::spawn(&base, &replication, &requests, enforcer, &feeds, backups);

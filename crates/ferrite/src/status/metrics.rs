@@ -2,7 +2,9 @@
 
 use std::sync::{Arc, LazyLock};
 
+use base::ClockMap;
 use base::metrics::{gauge, gauges, on_gather};
+use parking_lot::Mutex;
 use prometheus::{IntGauge, IntGaugeVec};
 use raftstore::shell::RaftStore;
 use txn::gc::SafePoint;
@@ -51,20 +53,24 @@ static BACKLOG: LazyLock<IntGaugeVec> = LazyLock::new(|| {
 
 /// Exports the gauges of a store until it is dropped.
 pub struct StoreMetrics {
-    _source: Arc<(RaftStore, SafePoint)>,
+    _source: Arc<(RaftStore, SafePoint, Arc<Mutex<ClockMap>>)>,
 }
 
 impl StoreMetrics {
-    pub fn export(raft: RaftStore, safe_point: SafePoint) -> StoreMetrics {
+    pub fn export(raft: RaftStore, safe_point: SafePoint, clock: Arc<Mutex<ClockMap>>) -> StoreMetrics {
         CORES.set(engine::Resources::get().cores as i64);
-        let source = Arc::new((raft, safe_point));
+        let source = Arc::new((raft, safe_point, clock));
         let weak = Arc::downgrade(&source);
-        on_gather(move || weak.upgrade().inspect(|source| update(&source.0, &source.1)).is_some());
+        on_gather(move || {
+            weak.upgrade()
+                .inspect(|source| update(&source.0, &source.1, &source.2))
+                .is_some()
+        });
         StoreMetrics { _source: source }
     }
 }
 
-fn update(raft: &RaftStore, safe_point: &SafePoint) {
+fn update(raft: &RaftStore, safe_point: &SafePoint, clock: &Mutex<ClockMap>) {
     let store = raft.store_id().to_string();
     let set = |gauge: &IntGaugeVec, value: u64| gauge.with_label_values(&[&store]).set(value as i64);
     let (regions, leaders) = raft.counts();
@@ -73,7 +79,7 @@ fn update(raft: &RaftStore, safe_point: &SafePoint) {
     for (kind, count) in [("region", regions), ("leader", leaders)] {
         TIKV_REGIONS.with_label_values(&[store.as_str(), kind]).set(count as i64);
     }
-    set(&SAFE_POINT, safe_point.lowest().physical_ms() / 1000);
+    set(&SAFE_POINT, clock.lock().time_of(safe_point.lowest()).seconds());
     if let Some(bytes) = raft.engine().compaction_backlog() {
         set(&BACKLOG, bytes);
     }

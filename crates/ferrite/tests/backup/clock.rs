@@ -1,6 +1,8 @@
-//! Times and lags while timestamps are ahead of the clock.
+//! Times, lags and old snapshots while timestamps are ahead of the clock.
 
+use backup::job;
 use base::WallTime;
+use client::{AbortKind, WatchError, WatchOptions};
 
 use super::follower::*;
 use super::*;
@@ -27,16 +29,85 @@ fn must_be_since(start: WallTime, printed: &Value) {
     );
 }
 
+fn rebuild_pd(cluster: &mut Cluster) {
+    cluster.nodes[0].stop();
+    let dir = cluster.nodes[0].data_dir().to_owned();
+    std::fs::remove_dir_all(dir.join("pd")).unwrap();
+    run(cluster, &["offline", "found-pd", dir.to_str().unwrap(), "--yes"], 0);
+    cluster.nodes[0].start();
+    cluster.nodes[0].must_be_ready();
+}
+
+/// Returns why a read at `ts` fails.
+async fn rejection(clients: &Clients, ts: Ts) -> Option<AbortKind> {
+    let error = clients.txn.snapshot(ts).get("key").await.err()?;
+    Some(error.abort_kind().unwrap_or_else(|| panic!("{error}")))
+}
+
+/// Returns the error that ends a watch from `checkpoint` on.
+async fn end_of_watch(clients: &Clients, checkpoint: Ts) -> WatchError {
+    let options = WatchOptions {
+        after: Some(checkpoint),
+        ..WatchOptions::default()
+    };
+    let read_all = async {
+        let mut watch = clients.txn.watch(client::KeyRange::prefix("key"), options).await?;
+        while watch.try_next().await?.is_some() {}
+        Ok::<(), WatchError>(())
+    };
+    tokio::time::timeout(TIMEOUT, read_all).await.unwrap().unwrap_err()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn jumps_are_breaks_and_survive_the_loss_of_pd_with_the_safe_point() {
+    let minutes_after = |ts: Ts, minutes: u64| Ts::compose(ts.physical_ms() + minutes * 60_000, 0);
+    let mut cluster = Cluster::one(&[]);
+    let clients = Clients::of(&cluster).await;
+    clients.commit(&[("key", Some("collected"))]).await;
+    let collected = clients.txn.timestamp().await.unwrap();
+    clients.commit(&[("key", Some("kept"))]).await;
+    let kept = clients.txn.timestamp().await.unwrap();
+    clients.txn.gc(kept).await.unwrap();
+    let is_collected = async || rejection(&clients, collected).await == Some(AbortKind::BelowSafePoint);
+    wait_until("the store to learn the safe point", is_collected).await;
+
+    // The store learns of this jump while it runs.
+    let address = cluster.nodes[0].pd_addr.to_string();
+    let jobs = job::Cluster::connect(&[address.as_str()], ClientOptions::default())
+        .await
+        .unwrap();
+    job::raise_tso(&jobs, minutes_after(kept, 600).0).await.unwrap();
+    let skipped = minutes_after(kept, 300);
+    assert_eq!(rejection(&clients, skipped).await, Some(AbortKind::BrokenHistory));
+    let error = end_of_watch(&clients, kept).await;
+    assert!(matches!(error, WatchError::CheckpointTooOld { .. }), "{error}");
+    let (raised, before) = (
+        clients.txn.timestamp().await.unwrap(),
+        clients.txn.pd().clock_map().await.unwrap(),
+    );
+
+    rebuild_pd(&mut cluster);
+    let clients = Clients::of(&cluster).await;
+    assert_eq!(rejection(&clients, collected).await, Some(AbortKind::BelowSafePoint));
+    for ts in [skipped, minutes_after(raised, 30)] {
+        assert_eq!(rejection(&clients, ts).await, Some(AbortKind::BrokenHistory));
+    }
+    for ts in [kept, raised] {
+        assert_eq!(clients.txn_pairs_at(ts).await, pairs(&[("key", "kept")]));
+    }
+    let error = end_of_watch(&clients, raised).await;
+    assert!(matches!(error, WatchError::CheckpointTooOld { .. }), "{error}");
+    let after = clients.txn.pd().clock_map().await.unwrap();
+    assert_eq!(after.time_of(raised), before.time_of(raised));
+    let flashback = ["flashback", "--to-time", &collected.0.to_string(), "--yes"];
+    must_fail(&cluster, &flashback, 2, "GC safe point");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn times_and_lags_follow_the_clock_after_a_recovery_of_pd() {
     let (start, mut source, target) = (WallTime::now(), Cluster::one(&[]), Cluster::one(&[]));
     Clients::of(&source).await.commit(&[("old", Some("paid"))]).await;
-    source.nodes[0].stop();
-    let dir = source.nodes[0].data_dir().to_owned();
-    std::fs::remove_dir_all(dir.join("pd")).unwrap();
-    run(&source, &["offline", "found-pd", dir.to_str().unwrap(), "--yes"], 0);
-    source.nodes[0].start();
-    source.nodes[0].must_be_ready();
+    rebuild_pd(&mut source);
 
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
     primary.commit(&[("new", Some("paid"))]).await;

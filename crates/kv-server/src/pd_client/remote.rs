@@ -5,11 +5,13 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, RegionId, Ts};
+use base::{ClockMap, ClusterId, MonoTime, RegionId, Ts};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use pd::wire::{heartbeat_to_wire, operator_of_wire};
 use pd::{ClusterRequest, Liveness, RegionInfo, Reply, Request, StoreView};
+use proto::ferrite_clock::GetJumpsRequest;
+use proto::ferrite_clock::clock_client::ClockClient;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
 use proto::metapb::Store;
 use proto::pdpb::pd_client::PdClient;
@@ -352,6 +354,16 @@ async fn call(channel: Channel, header: RequestHeader, request: Request) -> Resu
                 count: response.count,
             })
         }
+        Request::ClockMap => match ClockClient::new(channel).get_jumps(GetJumpsRequest { header }).await {
+            Ok(response) => {
+                let response = response.into_inner();
+                check(response.header)?;
+                Ok(Reply::ClockMap(ClockMap::new(pd::tso::decode_jumps(&response.jumps))))
+            }
+            // TiKV's PD, or release 0.3.0.
+            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Reply::Done),
+            Err(status) => Err(status.into()),
+        },
         Request::Gc(pd::GcRequest::SafePoints) => {
             let request = GetAllKeyspacesGcStatesRequest { header: header.clone() };
             let mut all = proto::ferrite_raft::SafePoints::default();

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use base::{MonoTime, RegionId, StoreId, Ts, WallTime};
 use bytes::Bytes;
 use engine::kv::{self, RegionSnapshot, RegionView};
@@ -39,15 +39,14 @@ use proto::ferrite_read::{
 use proto::metapb::Region;
 use raftstore::shell::RaftStore;
 use storage::call::Call;
-use storage::txn::Txn;
 use storage::txn::replica::Leaders;
+use storage::txn::{Timestamps, Txn};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::debug;
 use txn::resolved_ts::{MinCommitTsCache, ResolvedTs};
 
 use self::tracker::{Local, Pass, Tracker};
-use crate::pd_client::PdLink;
 use crate::store_client::leaders::LeaderStores;
 
 /// The pause after a round is a multiple of its duration, which limits its share of CPU time.
@@ -63,7 +62,7 @@ const LEADER_REQUESTS_MAX: usize = 64;
 pub struct StoreResolvedTs {
     raft: RaftStore,
     txn: Arc<Txn>,
-    link: Arc<dyn PdLink>,
+    timestamps: Timestamps,
     stores: Arc<LeaderStores>,
     resolved: AtomicU64,
     /// Held during a round.
@@ -77,11 +76,11 @@ struct Rounds {
 }
 
 impl StoreResolvedTs {
-    pub fn new(raft: RaftStore, txn: Arc<Txn>, link: Arc<dyn PdLink>, stores: Arc<LeaderStores>) -> Arc<StoreResolvedTs> {
+    pub fn new(raft: RaftStore, txn: Arc<Txn>, timestamps: Timestamps, stores: Arc<LeaderStores>) -> Arc<StoreResolvedTs> {
         Arc::new(StoreResolvedTs {
             raft,
             txn,
-            link,
+            timestamps,
             stores,
             resolved: AtomicU64::new(0),
             rounds: Arc::default(),
@@ -200,10 +199,8 @@ impl StoreResolvedTs {
 
     /// Runs steps 1 to 3. If it fails or is cancelled, the tracker is still valid, but may have to start over.
     async fn run_pass(&self, tracker: &mut Tracker) -> anyhow::Result<Pass> {
-        let (own, now) = (
-            self.raft.store_id().0,
-            self.link.timestamp(MonoTime::now() + STEP_TIMEOUT).await?,
-        );
+        let now = (self.timestamps)(MonoTime::now() + STEP_TIMEOUT).await;
+        let (own, now) = (self.raft.store_id().0, now.context("get a timestamp")?);
         let (raft, cache, mut moved) = (
             self.raft.clone(),
             self.txn.min_commit_ts_cache().clone(),

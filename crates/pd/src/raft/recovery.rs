@@ -9,6 +9,7 @@ use raftstore::log::LogPosition;
 use crate::MemberId;
 use crate::cluster::keyspaces::Keyspaces;
 use crate::cluster::regions::{Directory, KeyRange, RegionInfo};
+use crate::gc::clock::{GAP_MIN_MS, Gaps};
 use crate::raft::log::{Error, FOUNDING, Stored, command_of};
 use crate::state::State;
 use crate::tso::{RECOVERY_SKIP_MS, encode_jumps};
@@ -89,6 +90,8 @@ pub struct Seen {
     pub keyspace: u32,
     /// The jumps of the lost PD that the store remembers.
     pub clock_map: ClockMap,
+    /// A GC safe point that the lost PD had reached for every key.
+    pub safe_point: Ts,
 }
 
 /// Returns the log of the first member of a new group, built from one store after all PD data was lost. PD learns the other
@@ -107,16 +110,19 @@ pub fn rebuild_from_store(member: MemberId, seen: Seen, max_peer_count: u32, now
     let first_regions = known.scan(&all_keys, usize::MAX);
     // The lost PD may have been ahead of the store's last write.
     let jumped_ms = seen.clock_map.jumps().last().map_or(0, |jump| jump.to_ms);
-    let reached_ms = seen.ts.max(seen.clock_map.ts_at(now)).physical_ms();
+    let reached_ms = seen.ts.max(seen.safe_point).max(seen.clock_map.ts_at(now)).physical_ms();
     let (jump, gap) = skipped_time(reached_ms.max(jumped_ms), now);
+    let clock_map = seen.clock_map.with([jump], Ts::default());
     let state = record::State {
         cluster_id: seen.cluster.0,
         created_at_seconds: now.seconds(),
         first_regions: first_regions.map(|info| info.region.clone()).collect(),
         id_next: seen.id + IDS_SKIPPED,
         tso_bound_ms: gap.to_ms,
-        tso_gaps: vec![gap],
-        tso_jumps: encode_jumps(seen.clock_map.with([jump], Ts::default()).jumps()),
+        tso_gaps: gaps_of(&clock_map).0,
+        tso_jumps: encode_jumps(clock_map.jumps()),
+        gc_safe_point: seen.safe_point.0,
+        txn_safe_point: seen.safe_point.0,
         max_peer_count,
         keyspace_id_next: keyspaces.id_next(),
         // The lower feature levels rise by themselves, as far as the new members allow.
@@ -133,6 +139,17 @@ pub fn rebuild_from_store(member: MemberId, seen: Seen, max_peer_count: u32, now
         ..record::Member::default()
     };
     (!known.is_empty()).then(|| Stored::beginning(member, vec![me], vec![member.0], FOUNDING, state))
+}
+
+/// Returns the large jumps as gaps. Otherwise GC would count them as age, and collect versions within their life time.
+fn gaps_of(map: &ClockMap) -> Gaps {
+    let mut gaps = Gaps::default();
+    for &Jump { from_ms, to_ms, .. } in map.jumps() {
+        if to_ms - from_ms >= GAP_MIN_MS {
+            gaps.push(record::TsoGap { from_ms, to_ms });
+        }
+    }
+    gaps
 }
 
 /// Returns the state after applying the member's whole log, including uncommitted entries.
@@ -267,6 +284,7 @@ mod tests {
             ts: Ts::compose(9_000, 3),
             keyspace: 70_000,
             clock_map: ClockMap::default(),
+            safe_point: Ts(40),
         };
         assert_eq!(rebuild_from_store(MemberId(1), seen(Vec::new()), 3, WallTime(1)), None);
         let regions = vec![region(10, "a", "m", 3), region(12, "c", "f", 2), region(14, "m", "", 2)];
@@ -279,6 +297,7 @@ mod tests {
         assert!(state.is_bootstrapped() && state.cluster == ClusterId(7));
         assert_eq!(state.cluster_level(), ClusterLevel::V0_4);
         assert!(state.keyspaces.id_next() > 70_000);
+        assert_eq!(state.gc.lowest_gc_safe_point(), Ts(40));
         assert!(state.id_next > 500 && state.tso_bound_ms >= 9_000 + RECOVERY_SKIP_MS);
         assert_eq!(state.clock_map.jumps(), [recovery(9_000, 2_000)]);
 
@@ -289,8 +308,10 @@ mod tests {
             ..seen(vec![region(10, "", "", 1)])
         };
         let begun = rebuild_from_store(MemberId(1), remembers, 3, WallTime(18_000)).expect("there is a region");
-        let clock_map = State::from_record(begun.snapshot.state).clock_map;
+        let State { clock_map, gc, .. } = State::from_record(begun.snapshot.state);
         assert_eq!(clock_map.jumps(), [earlier, recovery(earlier.to_ms + 7_000, 18_000)]);
+        let now = clock_map.jumps()[1].skipped().end;
+        assert_eq!(gc.gaps.before(now, 8_000), Ts::compose(9_000, 0), "GC counts neither jump");
     }
 
     #[test]

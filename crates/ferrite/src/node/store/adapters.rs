@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
-use ::txn::gc::{LeaderRegion, SafePoints};
+use ::txn::gc::{LeaderRegion, SafePoint, SafePoints};
 use base::RegionId;
 use bytes::Bytes;
 use engine::kv::{self, RegionView, SnapshotRef};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use kv_server::disk::pd_copy;
 use kv_server::pd_client::{PdLink, deadline};
 use kv_server::stats::load::{self, LoadStats};
 use kv_server::tasks::split::Splitter;
 use kv_server::tasks::stale_peers::StalePeers;
+use parking_lot::Mutex;
 use pd::{Flow, RegionInfo};
 use proto::metapb::Region;
 use raftstore::RaftMessage;
@@ -23,20 +25,7 @@ use tls::Dialer;
 use tracing::warn;
 
 use crate::config::Config;
-
-/// Returns a source of PD timestamps, for callers that must know that the TSO has passed a given point.
-pub fn timestamps(link: Arc<dyn PdLink>) -> txn::Timestamps {
-    Arc::new(move |deadline| {
-        let link = link.clone();
-        async move {
-            let asked = link.timestamp(deadline).await;
-            asked
-                .inspect_err(|error| warn!(error = %base::log::chain(error), "get a timestamp"))
-                .ok()
-        }
-        .boxed()
-    })
-}
+use crate::node::blocking;
 
 /// Gives the transaction layer its view of the cluster: the GC safe point, and the location of the deadlock detector, which runs
 /// on the leader of the first region.
@@ -44,6 +33,24 @@ pub struct Cluster {
     pub raft: RaftStore,
     pub link: Arc<dyn PdLink>,
     pub dialer: Dialer,
+    /// The store's safe points, which the messages of other stores raise too.
+    pub safe_point: SafePoint,
+    /// What this run has made durable.
+    pub saved_safe_points: Mutex<SafePoints>,
+}
+
+impl Cluster {
+    /// Makes `of_pd` and the store's safe points durable, so that it still rejects older reads if PD loses them.
+    async fn save_safe_points(&self, of_pd: &SafePoints) -> anyhow::Result<()> {
+        let learned = [of_pd.clone(), self.safe_point.all()];
+        let saved = self.saved_safe_points.lock().clone();
+        if learned.iter().any(|points| points.exceeds(&saved)) {
+            let engine = self.raft.engine().clone();
+            let saved = blocking(move || pd_copy::raise_safe_points(&*engine, &learned)).await?;
+            *self.saved_safe_points.lock() = saved;
+        }
+        Ok(())
+    }
 }
 
 impl DetectorLocator for Cluster {
@@ -69,8 +76,18 @@ impl DetectorLocator for Cluster {
 
 impl txn::gc::Source for Cluster {
     fn safe_point(&self) -> BoxFuture<'_, SafePoints> {
-        // An error can be ignored, because the caller polls again soon.
-        async { self.link.gc_safe_point(deadline()).await.unwrap_or_default() }.boxed()
+        // After an error, the caller polls again soon.
+        async {
+            let of_pd = self.link.gc_safe_point(deadline()).await.unwrap_or_default();
+            match self.save_safe_points(&of_pd).await {
+                Ok(()) => of_pd,
+                Err(error) => {
+                    warn!(error = format!("{error:#}"), "GC waits until its safe point is durable");
+                    SafePoints::default()
+                }
+            }
+        }
+        .boxed()
     }
 
     fn regions(&self) -> Vec<LeaderRegion> {

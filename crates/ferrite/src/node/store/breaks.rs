@@ -44,7 +44,8 @@ pub async fn date_offline_breaks(link: &dyn PdLink, engine: Arc<dyn Engine>) -> 
     Ok(())
 }
 
-async fn record(engine: Arc<dyn Engine>, events: Vec<RangeEvent>, batch: Batch) -> anyhow::Result<()> {
+/// Records breaks before Raft starts, atomically with `batch`.
+pub async fn record(engine: Arc<dyn Engine>, events: Vec<RangeEvent>, batch: Batch) -> anyhow::Result<()> {
     // The store's own tap does not exist yet. It loads these breaks when Raft starts.
     let record = move || Tap::default().record_on_store(&*engine, &events, batch);
     blocking(move || record().map(drop).context("record a break in history")).await

@@ -3,6 +3,7 @@
 use anyhow::Context;
 use base::{StoreId, WallTime};
 use kv_server::adapters::feed;
+use kv_server::disk::pd_copy;
 use kv_server::pd_client::{PdLink, deadline};
 use proto::API_LABEL;
 use proto::metapb::{Store, StoreLabel};
@@ -12,6 +13,7 @@ use super::admission::ClusterView;
 use super::disk::{Disk, record_api_version};
 use super::prepared::{PreparedStore, id_max};
 use crate::config::Config;
+use crate::node::blocking;
 
 /// The context of an error that rejects a registration.
 pub const ACTION: &str = "register the store with the placement driver";
@@ -47,6 +49,9 @@ impl Registration {
         // Load the safe point before serving reads or receiving data, because a previous run may have garbage-collected up to it.
         let safe_point = SafePoint::default();
         safe_point.raise_each(&link.gc_safe_point(deadline()).await.context("get the GC safe point")?);
+        // PD's is lower after a recovery.
+        let engine = disk.engine.clone();
+        safe_point.raise_each(&blocking(move || pd_copy::read_safe_points(&*engine)).await?);
         Ok(Registration {
             id,
             is_upgrading,

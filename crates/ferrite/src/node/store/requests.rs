@@ -15,7 +15,7 @@ use storage::throttle::Throttle;
 use storage::txn::{self, Txn};
 
 use super::Base;
-use super::adapters::{Cluster, timestamps};
+use super::adapters::Cluster;
 use super::replication::Replication;
 
 pub struct Requests {
@@ -38,6 +38,8 @@ impl Requests {
             raft: raft.clone(),
             link: link.clone(),
             dialer: dialer.clone(),
+            safe_point: base.registration.safe_point.clone(),
+            saved_safe_points: Default::default(),
         });
         let kv: Arc<dyn Kv> = Arc::new(LoadTrackingKv::new(Arc::new(raft.clone()), replication.loads.clone()));
         let leaders = Arc::new(LeaderStores::new(raft.clone(), link.clone(), dialer.clone()));
@@ -47,7 +49,7 @@ impl Requests {
             kv: kv.clone(),
             engine: base.disk.engine.clone(),
             api,
-            timestamps: timestamps(link.clone()),
+            timestamps: base.clock.timestamps(),
             detectors: cluster.clone(),
             leaders: leaders.clone(),
             scheduler: Default::default(),
@@ -57,7 +59,7 @@ impl Requests {
         }));
         Requests {
             raw: Arc::new(Raw::with_limits(kv.clone(), api, scans, throttle)),
-            resolved_ts: StoreResolvedTs::new(raft.clone(), txn.clone(), link.clone(), leaders.clone()),
+            resolved_ts: StoreResolvedTs::new(raft.clone(), txn.clone(), base.clock.timestamps(), leaders.clone()),
             resolver: Arc::new(LockResolver::new(base.pd.client.clone(), base.security.client.clone(), api)),
             kv,
             txn,

@@ -53,6 +53,7 @@ impl Tasks {
             watch_disk_space(base, replication),
             tokio::spawn(feeds.clone().run()),
             tokio::spawn(base.level.clone().run()),
+            tokio::spawn(base.clock.clone().run()),
             tokio::spawn(base.disk.encrypted.clone().maintain(base.status.clone())),
             tokio::spawn(backups.imports.sweep()),
             tokio::spawn(enforcer.run(requests.txn.clone())),
