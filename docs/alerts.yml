@@ -39,6 +39,12 @@ groups:
           severity: critical
         annotations:
           summary: "Regions have no quorum: see `ferrite ctl status` and `ferrite ctl rule check`"
+      - alert: FerriteRegionsClosed
+        expr: avg by (job) (ferrite_health_condition{code="regions_closed", severity="critical"}) >= 0.5
+        labels:
+          severity: critical
+        annotations:
+          summary: "A flashback has closed regions, and makes no progress: see `ferrite ctl status`"
       - alert: FerriteDiskFull
         expr: ferrite_health_condition{code="disk_full", severity="critical"} == 1
         labels:
@@ -186,6 +192,13 @@ groups:
           severity: warning
         annotations:
           summary: "A restore or migration has left its keys partly written: see `ferrite ctl job`"
+      - alert: FerriteJobRetrying
+        expr: avg by (job) (ferrite_health_condition{code="job_retrying", severity="warning"}) >= 0.5
+        for: 15s
+        labels:
+          severity: warning
+        annotations:
+          summary: "A continuous backup or a standby is retrying after an error: see `ferrite ctl status`"
       - alert: FerriteJobLagging
         expr: avg by (job) (ferrite_health_condition{code="job_lagging", severity="warning"}) >= 0.5
         for: 5m

@@ -77,11 +77,11 @@ async fn events(State(collector): Shared) -> Result<Json<Vec<Event>>, Error> {
 }
 
 async fn summary(State(collector): Shared) -> Result<Json<Summary>, Error> {
-    Ok(Json(collector.cluster()?.summary()))
+    Ok(Json(collector.cluster_with_current_jobs().await?.summary()))
 }
 
 async fn overview(State(collector): Shared) -> Result<Json<Value>, Error> {
-    let cluster = collector.cluster()?;
+    let cluster = collector.cluster_with_current_jobs().await?;
     let topology = &cluster.topology;
     let stores = topology
         .stores

@@ -20,7 +20,8 @@ use crate::agent::{CLOCK_PATH, REPORT_PATH, Report};
 use crate::client::{self, TIMEOUT};
 use crate::heat::{Heat, KeyLoad};
 use crate::history::{History, Point};
-use crate::journal::Journal;
+use crate::jobs::JobsView;
+use crate::journal::{Journal, Progress};
 use crate::node_history::NodeHistory;
 use crate::topology::{Reader, Store, Topology};
 use crate::{CRASH_LOOP_CRASHES, Client, Error, Health, INTERVAL, STARTUP_INTERVAL, blocking, health};
@@ -34,6 +35,8 @@ pub const JOURNAL_PATH: &str = "/dashboard/node/journal";
 const CONFIRM_AFTER: Duration = Duration::from_secs(2);
 /// A starting member waits this many of its short rounds for a leader before it records events.
 const STARTUP_ROUNDS: u32 = 10;
+/// A request waits this long for the current jobs, and otherwise shows those of the last round.
+const JOBS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The journal is saved at least this often, because it counts rounds.
 const SAVE_ROUNDS: u64 = 60;
 
@@ -164,6 +167,14 @@ impl Cluster {
     pub fn labels(&self) -> impl Iterator<Item = (&String, String)> {
         let stores = self.topology.stores.iter().map(|store| (&store.address, store.label()));
         stores.chain(self.members.iter().map(|member| (&member.address, member.label())))
+    }
+
+    /// While regions are closed, returns a value that changes with each step of a flashback.
+    pub fn flashback_progress(&self) -> Option<Progress> {
+        let closed = self.topology.regions_closed as u64;
+        let reports = self.nodes.values().filter_map(|node| node.report.as_ref());
+        let steps = reports.map(|report| report.gauges.flashback_steps).fold(0, u64::wrapping_add);
+        (closed > 0).then(|| Progress("flashback".to_owned(), (closed << 32) ^ steps))
     }
 
     pub fn health(&self) -> Health {
@@ -302,6 +313,17 @@ impl Collector {
             cluster if cluster.time_ms == 0 => Err(Error::unavailable("this PD member is starting")),
             cluster => Ok(cluster),
         }
+    }
+
+    /// Like [`Collector::cluster`], with the jobs as they are now. Advice about a job must not outlast its record.
+    pub(crate) async fn cluster_with_current_jobs(&self) -> Result<Arc<Cluster>, Error> {
+        let mut cluster = self.cluster()?;
+        if let Ok(Ok(jobs)) = tokio::time::timeout(JOBS_TIMEOUT, JobsView::read(&self.pd)).await
+            && jobs != cluster.topology.jobs
+        {
+            Arc::make_mut(&mut cluster).topology.jobs = jobs;
+        }
+        Ok(cluster)
     }
 
     /// Sends a request to the PD leader, which may be this member.

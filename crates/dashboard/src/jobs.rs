@@ -1,9 +1,12 @@
-//! The backups, restores and migrations that the dashboard and `ferrite ctl status` show. Their keys and locations are left out.
+//! The backups, restores and migrations that the dashboard and `ferrite ctl status` show. Their keys are left out.
 
 use std::time::Duration;
 
 use base::{ClockMap, WallTime};
-use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, Jobs, STANDBY};
+use pd::Handle;
+use pd_server::service::clock_map;
+use proto::ferrite_backup as record;
+use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, FLASHBACK, Jobs, PROMOTE, STANDBY};
 use serde::{Deserialize, Serialize};
 
 use crate::health::{Condition, Finding};
@@ -13,7 +16,7 @@ const JOBS_MAX: usize = 10;
 /// A continuous backup or a standby that is further behind needs attention.
 const LAG_MAX: Duration = Duration::from_secs(300);
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobsView {
     /// The time of the snapshot of the latest successful backup.
@@ -22,37 +25,59 @@ pub struct JobsView {
     unfinished: Vec<Job>,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Job {
     id: String,
     kind: String,
     #[serde(default)]
     is_lagging: bool,
+    /// The error after which it is retrying, or empty.
+    #[serde(default)]
+    retrying: String,
 }
 
 impl JobsView {
-    pub fn of(jobs: &Jobs, clock: &ClockMap) -> JobsView {
-        let [running, unfinished] = [&jobs.running, &jobs.unfinished].map(|jobs| {
-            let view = jobs.iter().take(JOBS_MAX).map(|job| Job {
-                id: job.id.clone(),
-                kind: job.kind.clone(),
-                is_lagging: pd_server::jobs::lag(job, clock, WallTime::now()).is_some_and(|lag| lag > LAG_MAX),
-            });
-            view.collect()
-        });
+    /// Returns the jobs as this member knows them.
+    pub async fn read(pd: &Handle) -> Result<JobsView, pd::Error> {
+        let (jobs, clock) = (pd_server::jobs::read(pd).await?, clock_map(pd).await?);
+        Ok(JobsView::of(&jobs, &clock, WallTime::now()))
+    }
+
+    fn of(jobs: &Jobs, clock: &ClockMap, now: WallTime) -> JobsView {
+        let view = |job: &record::Job| Job {
+            id: job.id.clone(),
+            kind: job.kind.clone(),
+            is_lagging: pd_server::jobs::lag(job, clock, now).is_some_and(|lag| lag > LAG_MAX),
+            retrying: pd_server::jobs::without_keys(&job.retrying),
+        };
+        let mut running: Vec<Job> = jobs.running.iter().map(view).collect();
+        // The limit must not hide the jobs that affect the verdict.
+        running.sort_by_key(|job| (job.kind != FLASHBACK, job.retrying.is_empty(), !job.is_lagging));
+        running.truncate(JOBS_MAX);
+        let is_abandoned = |job: &&record::Job| !jobs.running.iter().any(|other| continues(other, job));
         JobsView {
             last_backup_ms: pd_server::jobs::last_backup_time(jobs, clock).map(|time| time.0),
             running,
-            unfinished,
+            unfinished: jobs.unfinished.iter().filter(is_abandoned).take(JOBS_MAX).map(view).collect(),
         }
+    }
+
+    pub(crate) fn has_running_flashback(&self) -> bool {
+        self.running.iter().any(|job| job.kind == FLASHBACK)
+    }
+
+    pub(crate) fn has_unfinished_flashback(&self) -> bool {
+        self.unfinished.iter().any(|job| job.kind == FLASHBACK)
     }
 
     /// The jobs' part of the health model.
     pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
-        let running = self.running.iter().filter(|job| job.kind != BACKUP);
+        let running = self.running.iter();
+        let running = running.filter(|job| job.kind != BACKUP && (job.is_lagging || job.retrying.is_empty()));
         self.unfinished
             .iter()
             .map(Job::while_unfinished)
+            .chain(self.running.iter().filter_map(Job::while_retrying))
             .chain(running.map(Job::while_running))
     }
 }
@@ -80,6 +105,12 @@ impl Job {
         }
     }
 
+    fn while_retrying(&self) -> Option<Finding> {
+        let Job { id, kind, retrying, .. } = self;
+        let message = format!("The {kind} job {id} is retrying after an error: {retrying}");
+        (!retrying.is_empty()).then(|| Finding::with_message(Condition::JobRetrying, message))
+    }
+
     fn while_running(&self) -> Finding {
         let kind = &self.kind;
         if self.is_lagging {
@@ -90,6 +121,58 @@ impl Job {
             // It does not write to the cluster, so clients need not keep away.
             action: (kind == CONTINUOUS_BACKUP).then(|| "See `ferrite ctl job` for its lag.".to_owned()),
             ..Finding::with_message(Condition::JobRunning, format!("A {kind} job is running"))
+        }
+    }
+}
+
+/// Returns true if `running` repeats the command of `unfinished`, or promotes it. It replaces that record only once it begins.
+fn continues(running: &record::Job, unfinished: &record::Job) -> bool {
+    let is_successor = match (running.kind.as_str(), unfinished.kind.as_str()) {
+        (CONTINUOUS_BACKUP, CONTINUOUS_BACKUP) => running.subject == unfinished.subject,
+        (PROMOTE, STANDBY) => true,
+        (new, old) => new == old,
+    };
+    is_successor && running.spans == unfinished.spans
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn log(id: &str, subject: &str, retrying: &str) -> record::Job {
+        record::Job {
+            id: id.to_owned(),
+            kind: CONTINUOUS_BACKUP.to_owned(),
+            subject: subject.to_owned(),
+            retrying: retrying.to_owned(),
+            ..record::Job::default()
+        }
+    }
+
+    fn findings(running: Vec<record::Job>, unfinished: Vec<record::Job>) -> Vec<Finding> {
+        let jobs = Jobs {
+            running,
+            unfinished,
+            ..Jobs::default()
+        };
+        JobsView::of(&jobs, &ClockMap::default(), WallTime(0)).findings().collect()
+    }
+
+    #[test]
+    fn a_retrying_follower_shows_its_error_without_keys_among_many_jobs() {
+        let mut running = vec![log("1", "a", ""); JOBS_MAX];
+        running.push(log("2", "b", r#"403 at "secret""#));
+        let found = findings(running, Vec::new());
+        assert_eq!((found[0].condition, &found[0].action), (Condition::JobRetrying, &None));
+        assert!(found[0].text.ends_with("job 2 is retrying after an error: 403 at <hidden>"));
+    }
+
+    #[test]
+    fn a_job_that_is_being_repeated_is_not_reported_as_stopped() {
+        for (subject, is_stopped) in [("a", false), ("b", true)] {
+            let found = findings(vec![log("2", subject, "403")], vec![log("1", "a", "")]);
+            let mut actions = found.iter().filter_map(|finding| finding.action.as_ref());
+            assert_eq!(actions.any(|action| action.contains("job forget 1")), is_stopped);
         }
     }
 }

@@ -152,7 +152,8 @@ impl Journal {
                 let unchanged = self.progress.get(&name).filter(|(known, _)| *known == value).copied();
                 (name, unchanged.unwrap_or((value, self.rounds)))
             };
-            self.progress = cluster.topology.progress().map(since).collect();
+            let values = cluster.topology.progress().chain(cluster.flashback_progress());
+            self.progress = values.map(since).collect();
         }
     }
 

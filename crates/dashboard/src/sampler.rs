@@ -109,6 +109,8 @@ pub struct Gauges {
     pub ca_expiry: Option<u64>,
     pub tso_ahead_seconds: u64,
     pub queued_regions: u64,
+    /// Since the process started.
+    pub flashback_steps: u64,
     pub memory_bytes: Option<u64>,
     pub open_files: Option<u64>,
     pub compaction_backlog_bytes: Option<u64>,
@@ -142,6 +144,7 @@ pub fn read(families: &[MetricFamily]) -> (Counters, Gauges) {
                 "ferrite_pd_tso_ahead_seconds" => gauges.tso_ahead_seconds = level as u64,
                 "ferrite_server_ca_end_timestamp_seconds" if level > 0.0 => gauges.ca_expiry = Some(level as u64),
                 "ferrite_raftstore_queued_regions" => gauges.queued_regions = level as u64,
+                "ferrite_txn_flashback_steps_total" => gauges.flashback_steps = count as u64,
                 "ferrite_pd_tso_seconds" => counters.timestamps.add_metric(metric),
                 "ferrite_engine_cache_lookups_total" if label == "block" => {
                     if metric.get_label().iter().any(|label| label.get_value() == "hit") {

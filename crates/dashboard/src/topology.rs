@@ -10,7 +10,7 @@ use pd::schedule::config::Scheduling;
 use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, StoreView};
 use pd_server::health::{Faults, LatestSurvey};
 use pd_server::peers::convert;
-use pd_server::service::{ask, clock_map, gc_states};
+use pd_server::service::{ask, gc_states};
 use proto::metapb::{self, StoreState};
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +37,8 @@ pub struct Topology {
     pub regions: usize,
     pub regions_down: usize,
     pub regions_lacking: usize,
+    /// Closed by a flashback.
+    pub regions_closed: usize,
     pub faults: Vec<RegionFault>,
     /// Evenly spaced region keys, in hexadecimal.
     pub boundaries: Vec<String>,
@@ -173,6 +175,7 @@ impl Reader {
             stores,
             regions_down: down.count,
             regions_lacking: lacking.count,
+            regions_closed: survey.closed,
             faults: down
                 .examples
                 .iter()
@@ -184,7 +187,7 @@ impl Reader {
             operators: operators.collect(),
             safe_points: self.due_safe_points(&gc_states(pd).await?),
             shortfalls,
-            jobs: JobsView::of(&pd_server::jobs::read(pd).await?, &clock_map(pd).await?),
+            jobs: JobsView::read(pd).await?,
             cluster_level: pd.status().cluster_level,
         })
     }

@@ -13,6 +13,7 @@ use proto::metapb::StoreState;
 use tracing::{info, warn};
 
 use crate::service::ask;
+use crate::walk::Walk;
 
 /// A survey visits every region, so the pause after it grows with their number.
 const PAUSE_PER_PAGE: Duration = Duration::from_secs(2);
@@ -28,6 +29,8 @@ pub struct Survey {
     pub down: Faults,
     /// Available regions with a missing or lagging replica.
     pub lacking: Faults,
+    /// The number of regions that a flashback has closed.
+    pub closed: usize,
     /// Region keys that divide the regions into groups of equal number, ascending.
     pub boundaries: Vec<Bytes>,
 }
@@ -125,5 +128,8 @@ async fn survey(handle: &Handle) -> Result<(Vec<StoreView>, Survey), pd::Error> 
         found.boundaries.extend(report.next.clone());
         next = report.next;
     }
+    let all = Walk::new(handle.clone(), Bytes::new(), Bytes::new());
+    all.for_each(|info| found.closed += usize::from(info.region.is_in_flashback))
+        .await?;
     Ok((stores, found))
 }

@@ -153,8 +153,8 @@ fn log(event: &Event, clock: &ClockMap) {
     }
 }
 
-/// The errors of jobs put keys in double quotes. The log is not encrypted, so it gets none.
-fn without_keys(error: &str) -> String {
+/// Hides the keys in a job's error, which are in double quotes. The log and the dashboard's events are not encrypted.
+pub fn without_keys(error: &str) -> String {
     let Some((before, rest)) = error.split_once('"') else {
         return error.to_owned();
     };

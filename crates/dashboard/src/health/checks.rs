@@ -19,6 +19,8 @@ const CERTIFICATE_SECONDS_MIN: u64 = 30 * 24 * 3600;
 const STALL_SHARE_MAX: f64 = 0.1;
 /// A drain is stuck if no replica has left the store for this long.
 const DRAIN_STALL: Duration = Duration::from_secs(10 * 60);
+/// A flashback is lost if no store has done a step of it for this long.
+const FLASHBACK_STALL: Duration = Duration::from_secs(15);
 
 pub fn findings(cluster: &Cluster) -> Vec<Finding> {
     let mut found: Vec<_> = cluster.topology.jobs.findings().collect();
@@ -27,6 +29,7 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
         check_stores,
         check_drains,
         check_regions,
+        check_flashback,
         check_gc,
         check_processes,
         check_level,
@@ -122,6 +125,22 @@ fn check_regions(cluster: &Cluster, found: &mut Vec<Finding>) {
     if !topology.shortfalls.is_empty() {
         found.push(Finding::with_detail(RuleUnsatisfiable, topology.shortfalls.join("; ")));
     }
+}
+
+fn check_flashback(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let (topology, progress) = (&cluster.topology, cluster.flashback_progress());
+    let is_stalled = progress.is_some_and(|progress| cluster.journal.unchanged_for(&progress) >= FLASHBACK_STALL);
+    // Without a PD leader, the number of closed regions is out of date.
+    if !is_stalled || cluster.leader_failures > 0 || topology.jobs.has_running_flashback() {
+        return;
+    }
+    let regions = count(topology.regions_closed, "region");
+    let message = format!("A flashback has closed {regions} to transactions, and makes no progress");
+    let repeat = "Repeat `ferrite ctl flashback`, or pass --cancel if it has not changed a key yet. See `ferrite ctl job`.";
+    found.push(Finding {
+        action: topology.jobs.has_unfinished_flashback().then(|| repeat.to_owned()),
+        ..Finding::with_message(RegionsClosed, message)
+    });
 }
 
 fn check_gc(cluster: &Cluster, found: &mut Vec<Finding>) {

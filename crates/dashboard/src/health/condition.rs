@@ -58,6 +58,9 @@ conditions! {
         "No store is up. Start them.";
     RegionsUnavailable: "regions_unavailable", Critical, Cluster, "Regions without a quorum",
         "Start the stores that are down. See `ferrite ctl rule check`.";
+    RegionsClosed: "regions_closed", Critical, Cluster, "Regions are closed by a flashback that makes no progress",
+        "If TiDB's FLASHBACK CLUSTER closed them, start a TiDB server, which finishes it. \
+         Only if none ever will, reopen them with `ferrite ctl flashback --cancel --yes`.";
     DiskFull: "disk_full", Critical, Node, "Disk full",
         "Free up space, enlarge the disk or add a store.";
     AllStoresCorrupt: "corrupt_replicas", Critical, Cluster, "Corrupt replicas",
@@ -103,6 +106,8 @@ conditions! {
         "Give it a master key in `[security.encryption]`. See `ferrite ctl encryption`.";
     JobUnfinished: "job_unfinished", Warning, Cluster, "A job is unfinished",
         "Repeat its command, or run `ferrite ctl job forget`. See `ferrite ctl job`.";
+    JobRetrying: "job_retrying", Warning, Cluster, "A continuous backup or a standby is retrying",
+        "Fix the cause. Its command is still running, and continues by itself. See `ferrite ctl job`.";
     JobLagging: "job_lagging", Warning, Cluster, "A continuous backup or a standby is behind",
         "Read the output of its command. See `ferrite ctl job`.";
 

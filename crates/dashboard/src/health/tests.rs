@@ -74,6 +74,12 @@ fn hold_gc(cluster: &mut Cluster, minutes: u64) {
     wait_minutes(cluster, minutes);
 }
 
+fn close_regions(cluster: &mut Cluster, seconds: u64) {
+    cluster.topology.regions_closed = 2;
+    cluster.update_journal();
+    cluster.journal.rounds += seconds / crate::INTERVAL.as_secs();
+}
+
 fn add_job(cluster: &mut Cluster, list: &str, kind: &str) {
     cluster.topology.jobs = serde_json::from_value(serde_json::json!({ list: [{ "id": "1", "kind": kind }] })).unwrap();
 }
@@ -93,6 +99,7 @@ fn health_with(condition: Condition) -> Health {
         NoStores => c.topology.stores.clear(),
         AllStoresDown => (1..=3).for_each(|id| node(c, id).failures = 2),
         RegionsUnavailable => c.topology.regions_down = 1,
+        RegionsClosed => close_regions(c, 15),
         DiskFull => report(c).gauges.is_disk_full = true,
         AllStoresCorrupt => (1..=3).for_each(|id| node(c, id).report.as_mut().unwrap().gauges.corrupt_replicas = 1),
         CertificateExpired => report(c).gauges.certificate_expiry = Some(999),
@@ -118,6 +125,10 @@ fn health_with(condition: Condition) -> Health {
         CaExpiring => report(c).gauges.ca_expiry = Some(2000),
         NodeUnencrypted => (1..=3).for_each(|id| set_data_key(c, id, (id > 1).then_some("key"))),
         JobUnfinished => add_job(c, "unfinished", "restore"),
+        JobRetrying => {
+            let jobs = serde_json::json!({ "running": [{ "id": "1", "kind": "standby", "retrying": "no route" }] });
+            c.topology.jobs = serde_json::from_value(jobs).unwrap();
+        }
         JobLagging => add_job(c, "unfinished", "continuous-backup"),
         CorruptionRepaired => report(c).gauges.corrupt_blocks = 1,
         StoreDraining => c.topology.stores[0].is_being_removed = true,
@@ -221,6 +232,25 @@ fn gc_and_drains_are_stalled_only_without_progress() {
         };
         assert_eq!(codes_after(drain), code);
     }
+}
+
+#[test]
+fn closed_regions_are_reported_only_if_their_flashback_is_lost() {
+    assert_eq!(codes_after(|c| close_regions(c, 10)), "");
+    let codes_after_stall = |change: fn(&mut Cluster)| {
+        codes_after(|c| {
+            close_regions(c, 60);
+            change(c);
+        })
+    };
+    assert_eq!(codes_after_stall(|c| c.topology.regions_closed = 1), "");
+    assert_eq!(codes_after_stall(|c| report(c).gauges.flashback_steps = 1), "");
+    assert_eq!(codes_after_stall(|c| c.leader_failures = 1), "");
+    assert_eq!(codes_after_stall(|c| add_job(c, "running", "flashback")), "job_running");
+    assert_eq!(
+        codes_after_stall(|c| add_job(c, "unfinished", "flashback")),
+        "regions_closed job_unfinished"
+    );
 }
 
 #[test]
