@@ -26,6 +26,7 @@ mod safe_to_stop;
 mod schedule;
 mod signals;
 mod status;
+mod store_removal;
 mod support;
 mod tenants;
 mod text;
@@ -302,7 +303,13 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         }
         Command::Store(schedule::StoreArgs {
             action: Some(action), ..
-        }) => schedule::change(&client, action.change()?, time).await,
+        }) => {
+            let change = action.change()?;
+            if let schedule::StoreAction::Remove { id, .. } = action {
+                store_removal::check(&client, id).boxed_local().await?;
+            }
+            schedule::change(&client, change, time).await
+        }
         Command::Store(schedule::StoreArgs { id: None, .. }) => inspect::stores(&client, &mut out).await,
         Command::Store(schedule::StoreArgs { id: Some(id), .. }) => inspect::store(&client, &mut out, id).await,
         Command::Scheduler(action) => schedule::scheduler(&client, &mut out, &action, time).await,

@@ -65,8 +65,8 @@ pub enum StoreAction {
     Keep { id: u64 },
     /// Permanently remove a store whose disk is lost.
     ///
-    /// It must have been down for 20 s. Its replicas are recreated elsewhere. Regions that lost their majority need
-    /// `ferrite ctl unsafe-recover`.
+    /// It must have been down for 20 s. Its replicas are recreated elsewhere. It is rejected if a region could then have no
+    /// quorum, which needs `ferrite ctl unsafe-recover` instead.
     Remove {
         id: u64,
         /// Confirm the change.

@@ -187,14 +187,28 @@ impl UnsafeRecovery {
             return reject(id, "its only peer must be on this store");
         };
         let overlaps = |facts: &&Facts| facts.id() == id || region::overlap(&facts.region, &region);
-        for removed in all.iter().filter(|facts| facts.is_removed()).filter(overlaps) {
-            self.destroy(removed)?;
+        let (id_taken, range_taken) = (
+            "it must have an id that does not exist on this store",
+            "another region on this store overlaps its range",
+        );
+        // Check before destroying anything, because a removed replica may be the last one with the data.
+        let mut live = all.iter().filter(|facts| facts.state.holds_range() && !facts.is_removed());
+        if !id.is_some() || live.clone().any(|facts| facts.id() == id) {
+            return reject(id, id_taken);
         }
-        if !id.is_some() || self.appliers.contains_key(&id) {
-            return reject(id, "it must have an id that does not exist on this store");
+        if live.any(|facts| region::overlap(&facts.region, &region)) {
+            return reject(id, range_taken);
+        }
+        let removed = Vec::from_iter(all.iter().filter(|facts| facts.is_removed()).filter(overlaps));
+        if removed.iter().any(|facts| !region::overlap(&facts.region, &region)) {
+            return reject(id, id_taken);
+        }
+        removed.into_iter().try_for_each(|facts| self.destroy(facts))?;
+        if self.appliers.contains_key(&id) {
+            return reject(id, id_taken);
         }
         if self.store.registry().is_taken(&region) {
-            return reject(id, "another region on this store overlaps its range");
+            return reject(id, range_taken);
         }
         let highest = |of: fn(&Facts) -> u64| all.iter().map(of).max().unwrap_or_default();
         let above = RegionEpoch {

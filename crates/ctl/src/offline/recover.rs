@@ -319,8 +319,13 @@ pub fn destroy(args: &DestroyArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>)
         return Ok(false);
     };
     if !args.yes {
+        let stores = facts.known.peers.iter().map(|peer| peer.store_id);
+        let others = match Vec::from_iter(stores.filter(|store| *store != disk.id.0)) {
+            others if others.is_empty() => "it is the only one".to_owned(),
+            others => format!("the others were on stores {others:?}"),
+        };
         bail!(
-            "this destroys store {}'s replica of region {id} with all its data: pass --yes to confirm",
+            "this destroys store {}'s replica of region {id} with all its data, and {others}: pass --yes to confirm",
             disk.id
         );
     }

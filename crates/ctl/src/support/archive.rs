@@ -82,3 +82,18 @@ impl Archive {
 fn failed(path: &Path, error: &io::Error) -> anyhow::Error {
     anyhow!("write {}: {error}", path.display())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bundle_replaces_no_file_even_if_it_appears_meanwhile() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("bundle.tar.gz");
+        let archive = Archive::create(&path, "bundle".to_owned(), 0).unwrap();
+        std::fs::write(&path, "other").unwrap();
+        assert!(archive.finish().is_err() && Archive::create(&path, "bundle".to_owned(), 0).is_err());
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "other");
+    }
+}

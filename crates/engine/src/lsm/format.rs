@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::hash::{BuildHasher, Hasher};
-use std::io::{ErrorKind, Write};
+use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
 use crypto::Key;
@@ -88,7 +88,7 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<(&'static str, u32)>> {
     let found = match fs::read(dir.join(FORMAT_FILE)) {
         Ok(found) => String::from_utf8_lossy(&found).into_owned(),
         Err(e) if e.kind() != ErrorKind::NotFound => return Err(Error::from_io("read format", dir, e)),
-        Err(_) if holds_data(dir) => String::new(),
+        Err(_) if holds_data(dir).map_err(|e| Error::from_io("look for data", dir, e))? => String::new(),
         Err(_) => return Ok(None),
     };
     let parse = |format: &'static str| {
@@ -109,9 +109,26 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<(&'static str, u32)>> {
 }
 
 /// Returns true if anything was ever written. A missing `FORMAT` file is then corruption.
-fn holds_data(dir: &Path) -> bool {
-    let has_tables = |cf: Cf| fs::read_dir(tables_dir(dir, cf)).is_ok_and(|mut tables| tables.next().is_some());
-    log::disk_bytes(&dir.join("log")) > 0 || Cf::ALL.into_iter().any(has_tables)
+fn holds_data(dir: &Path) -> io::Result<bool> {
+    for cf in Cf::ALL {
+        if !list(&tables_dir(dir, cf))?.is_empty() {
+            return Ok(true);
+        }
+    }
+    for segment in list(&dir.join("log"))? {
+        if segment.metadata()?.len() > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// A missing directory is empty, but one that cannot be read is not.
+fn list(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
+    match fs::read_dir(dir) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed?.collect(),
+    }
 }
 
 fn format_line(format: &str, key: u32) -> String {
@@ -147,4 +164,22 @@ pub(super) fn write_format(dir: &Path, format: &str, key: u32) -> Result<()> {
         .map_err(io)?;
     fs::rename(dir.join("FORMAT.new"), dir.join(FORMAT_FILE)).map_err(io)?;
     opened.sync_all().map_err(|e| fatal("sync directory", dir, e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_new_only_if_it_is_known_to_be_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("log");
+        assert!(matches!(read_format(dir.path()), Ok(None)));
+        fs::write(&log, "").unwrap();
+        assert!(read_format(dir.path()).is_err(), "the WAL cannot be listed");
+        fs::remove_file(&log).unwrap();
+        fs::create_dir(&log).unwrap();
+        fs::write(log.join("1"), "records").unwrap();
+        assert!(matches!(read_format(dir.path()), Err(Error::Format { .. })));
+    }
 }

@@ -87,6 +87,11 @@ fn clean_up(dir: &Path) -> io::Result<()> {
     if is_between_renames(dir) {
         fs::rename(dir.join(REPLACED), dir.join(ENGINE))?;
     }
+    // A complete commit leaves no copy. So something else has created the engine's directory between the renames.
+    if dir.join(REPLACED).exists() && dir.join(COPY).try_exists()? {
+        let reason = format!("the store's data is in `{REPLACED}`; move `{ENGINE}` aside and start again");
+        return Err(io::Error::other(reason));
+    }
     for path in [COPY, REPLACED].map(|name| dir.join(name)) {
         if path.exists() {
             // The renames must be durable before either directory is deleted.
@@ -129,4 +134,27 @@ pub fn run(engine: &dyn Engine, dir: &Path) -> anyhow::Result<()> {
     let pairs = legacy::migrate(engine)?;
     info!(pairs, "store format migration finished");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_original_is_deleted_only_after_its_copy_has_replaced_it() {
+        let left_of = |names: &[&str]| {
+            let dir = tempfile::tempdir().unwrap();
+            for name in names {
+                fs::create_dir_all(dir.path().join(name).join(name)).unwrap();
+            }
+            let is_ok = clean_up(dir.path()).is_ok();
+            let has_original = [ENGINE, REPLACED]
+                .iter()
+                .any(|name| dir.path().join(name).join(REPLACED).exists());
+            (is_ok, has_original)
+        };
+        assert_eq!(left_of(&[REPLACED, COPY]), (true, true));
+        assert_eq!(left_of(&[REPLACED, COPY, ENGINE]), (false, true));
+        assert_eq!(left_of(&[REPLACED, ENGINE]), (true, false));
+    }
 }

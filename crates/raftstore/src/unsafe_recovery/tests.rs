@@ -421,6 +421,22 @@ fn removed_replica_is_ignored_before_it_is_destroyed() {
 }
 
 #[test]
+fn a_rejected_empty_region_destroys_no_removed_replica() {
+    let log = entries(vec![put("a", 2), conf_change(ConfKind::Remove, peer(11, 1))]);
+    let disk = Disk::default()
+        .with(&range(1, "", "m"), log)
+        .with(&range(2, "m", "t"), entries(vec![put("n", 2), put("o", 2)]));
+    for (id, start, end) in [(3, "", "p"), (2, "", "m"), (0, "", "m"), (1, "t", "")] {
+        let empty = Region {
+            peers: vec![peer(1, 1)],
+            ..range(id, start, end)
+        };
+        assert!(disk.open().create(empty, &disk.facts()).is_err(), "region {id}");
+        assert!(disk.fact(1).is_removed(), "region {id}");
+    }
+}
+
+#[test]
 fn recovered_and_created_ranges_get_undated_breaks() {
     let disk = Disk::default().with(&range(1, "a", "c"), entries(vec![put("a", 2), put("b", 2)]));
     disk.open().make_only_voter(ID, NOW, false).expect("recovery succeeds");

@@ -1,7 +1,7 @@
 //! Prepares the data of a PD member that starts at a new address. [`pd_server::peers::relocate`] explains the protocol.
 
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -110,14 +110,47 @@ fn addresses(member: &Member) -> impl Iterator<Item = &str> {
         .map(|url| strip_scheme(url))
 }
 
-/// Renames `dir` to `dir.before-move` and leaves an empty directory, with which the member joins even after a crash.
+/// Renames `dir` to `dir.before-move` and leaves an empty directory, with which the member joins even after a crash. If that
+/// name is taken, it gets a number.
 fn set_aside(dir: &Path) -> std::io::Result<()> {
     let dir = dir.canonicalize()?;
-    let aside = dir.with_extension("before-move");
-    if aside.exists() {
-        std::fs::remove_dir_all(&aside)?;
+    let with_suffix = |suffix: &str| {
+        let mut name = dir.clone().into_os_string();
+        name.push(suffix);
+        PathBuf::from(name)
+    };
+    let (mut aside, mut number) = (with_suffix(".before-move"), 1);
+    while aside.try_exists()? {
+        number += 1;
+        aside = with_suffix(&format!(".before-move.{number}"));
     }
     std::fs::rename(&dir, aside)?;
     kv_server::disk::private_dir::create(&dir)?;
     std::fs::File::open(dir.join(".."))?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn setting_a_directory_aside_deletes_no_other() {
+        let root = tempfile::tempdir().unwrap();
+        let moves = [
+            ("pd", "pd.before-move"),
+            ("pd", "pd.before-move.2"),
+            ("pd.1", "pd.1.before-move"),
+        ];
+        for (name, aside) in moves {
+            let dir = root.path().join(name);
+            fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join("log"), aside).unwrap();
+            set_aside(&dir).unwrap();
+        }
+        for (_, aside) in moves {
+            assert_eq!(fs::read_to_string(root.path().join(aside).join("log")).unwrap(), aside);
+        }
+    }
 }
