@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::Ts;
+use base::{Ts, WallTime};
 use futures::{StreamExt, stream};
 use proto::ferrite_backup::{DataFile, Family, Manifest, Span};
 use storage::ApiVersion;
@@ -32,6 +32,8 @@ pub struct Summary {
     pub format: &'static str,
     /// Zero in a raw backup of BR.
     pub snapshot_ts: Ts,
+    /// The time of `snapshot_ts` on the clock, or its physical part if the backup does not state that.
+    pub snapshot_time: WallTime,
     pub api_version: String,
     /// The location of the base, for an incremental backup.
     pub base: Option<String>,
@@ -169,7 +171,20 @@ async fn run_checks(
     Ok((summary, bad_files))
 }
 
+/// Releases before 0.4.0 record only the timestamp.
+pub(crate) fn snapshot_time(manifest: &Manifest) -> WallTime {
+    match manifest.snapshot_time_ms {
+        0 => WallTime(Ts(manifest.snapshot_ts).physical_ms()),
+        time_ms => WallTime(time_ms),
+    }
+}
+
 impl Entry {
+    /// Returns `None` for an unreadable backup, and for a finished one in TiKV's format.
+    pub fn snapshot_time(&self) -> Option<WallTime> {
+        self.header.as_ref().map(snapshot_time)
+    }
+
     /// The manifest without its pieces, if the backup is in Ferrite's format and can be restored.
     pub(crate) fn restorable_header(&self) -> Option<&Manifest> {
         self.header.as_ref().filter(|_| self.summary.is_ok() && self.broken.is_none())
@@ -307,6 +322,7 @@ impl Backup {
             location: location.to_string(),
             format: "ferrite",
             snapshot_ts: Ts(self.manifest.snapshot_ts),
+            snapshot_time: snapshot_time(&self.manifest),
             api_version: self.manifest.api_version.clone(),
             base: self.manifest.base.as_ref().map(|base| location.join(&base.path).to_string()),
             totals: Totals::of(self.files().map(|(_, file)| file)),

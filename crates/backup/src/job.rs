@@ -9,6 +9,8 @@ mod export;
 mod flashback;
 mod follow;
 pub mod follower;
+mod forget;
+mod history;
 mod kind;
 mod layout;
 pub mod lease;
@@ -22,6 +24,8 @@ pub use connections::Connections;
 pub use create::{CreateOptions, create};
 pub use flashback::{FlashbackOutcome, FlashbackPlan, cancel_flashback, flashback, plan_flashback};
 pub use follow::{Feeds, FollowOptions, Follower, Notice, Stopped};
+pub use forget::{LostJobs, forget};
+pub use history::flashback_obstacle;
 pub use kind::Kind;
 pub use metadata::raise_tso;
 pub use restore::{Destination, Plan, RestoreOptions, plan_restore, restore};
@@ -35,6 +39,8 @@ pub struct Outcome {
     pub summary: Summary,
     /// If the job resumed an interrupted run, the number of files that it did not have to repeat.
     pub resumed_files: Option<u64>,
+    /// For a restore, the number of live pairs that the backup has for the selected keys.
+    pub selected_pairs: Option<u64>,
     /// For a restore, the number of pairs that were found to match the backup.
     pub verified_pairs: Option<u64>,
     pub warnings: Vec<String>,

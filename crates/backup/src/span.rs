@@ -68,6 +68,12 @@ pub fn after(span: &Span, end: &Bytes) -> Option<Span> {
     clip(span, end, &span.end).filter(|_| !end.is_empty())
 }
 
+/// The parts of `span` outside the range of `other`, whatever its family.
+pub fn without(span: &Span, other: &Span) -> Vec<Span> {
+    let before = clip(span, &span.start, &other.start).filter(|_| !other.start.is_empty());
+    before.into_iter().chain(after(span, &other.end)).collect()
+}
+
 /// Sorts `pieces`, drops those that overlap an earlier one or exceed `spans`, and returns the gaps that the others leave.
 pub fn arrange(spans: &[Span], pieces: &mut Vec<Piece>) -> Vec<Span> {
     let mut candidates = std::mem::take(pieces);

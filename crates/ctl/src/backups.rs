@@ -9,6 +9,7 @@ use std::io::Write;
 use anyhow::{Result, ensure};
 use backup::catalog::{self, Summary};
 use backup::job::{self, Cluster, CreateOptions, Destination, Kind, Outcome, Plan, RestoreOptions, Selection};
+use backup::log::Target;
 use backup::{BackupConfig, Error, Location, ReadOptions, Report};
 use base::{ByteSize, MonoTime, Span, Ts};
 use client::{Api, Keyspace};
@@ -17,7 +18,7 @@ use serde_json::Value;
 use storage::ApiVersion;
 
 use super::backup_key::KeyArgs;
-use super::output::{Field, Output, size, time};
+use super::output::{Field, Output, clock_time, size};
 use super::progress::Progress;
 use super::{Args, data, endpoints, options};
 
@@ -115,7 +116,7 @@ enum FormatArg {
 
 /// Restore a backup, or a keyspace or key range of it.
 ///
-/// The command first checks that it can finish, and ends by comparing the restored keys with the backup.
+/// The command first checks that it can finish and counts the selected pairs. It ends by comparing the restored keys with the backup.
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
     /// The backup, which may be a raw or transactional one of BR. An incremental one is restored together with its bases.
@@ -124,7 +125,7 @@ pub struct RestoreArgs {
     /// Restore the state at this time, such as '2026-12-28 14:03:07Z', a TSO timestamp or `latest`. --from is then the directory
     /// of `backup follow`.
     #[arg(long, value_name = "TIME", value_parser = log::parse_time)]
-    to_time: Option<Ts>,
+    to_time: Option<Target>,
     /// Restore that time even if `backup list` shows a gap there. The keys of the gap may then be incomplete.
     #[arg(long, requires = "to_time")]
     allow_gaps: bool,
@@ -138,7 +139,7 @@ pub struct RestoreArgs {
     /// Restore under this prefix, next to the live data. It replaces --prefix, or else is put before every key.
     #[arg(long, value_name = "PREFIX")]
     into_prefix: Option<String>,
-    /// Run all checks and print the plan, without changing anything.
+    /// Run all checks, and print the plan and the number of selected pairs, without changing anything.
     #[arg(long)]
     dry_run: bool,
     /// Delete the existing data in the restored range. For a backup of a whole cluster, that is all data.
@@ -156,7 +157,7 @@ pub struct RestoreArgs {
     /// Proceed even if the data does not seem to fit on the stores' disks.
     #[arg(long)]
     skip_space_check: bool,
-    /// Proceed even if the backup has no data for the selected keys.
+    /// Proceed even if the backup has no live pairs for the selected keys, which deletes all of them.
     #[arg(long)]
     allow_empty: bool,
 }
@@ -211,10 +212,11 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
     };
     if args.dry_run {
         let cluster = Cluster::connect(&endpoints(global), super::options(global)).await?;
-        let plan = job::plan_restore(&cluster, &options, &progress_bars()).await?;
+        let (plan, selected_pairs) = job::plan_restore(&cluster, &options, &progress_bars()).await?;
         let mut fields = fields(out, &plan.summary);
         fields.extend([
             ("target", plan.target.to_string().into()),
+            ("selected_pairs", selected_pairs.into()),
             ("regions_to_clear", plan.regions_with_data.into()),
             ("resumed_files", plan.resumed_files.into()),
             ("new_keyspaces", plan.new_keyspaces.clone().into()),
@@ -252,6 +254,7 @@ async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) 
         rate_limit: args.rate_limit,
         keep_history: args.keep_history.map(|span| span.0),
         allow_empty: args.allow_empty,
+        is_log_base: false,
     };
     run_job(global, out, async |cluster, report| {
         job::create(cluster, &options, report).await
@@ -269,6 +272,7 @@ async fn run_job(
     let outcome = job(&cluster, &progress_bars()).await?;
     let mut fields = fields(out, &outcome.summary);
     fields.push(("resumed_files", outcome.resumed_files.into()));
+    fields.extend(outcome.selected_pairs.map(|pairs| ("selected_pairs", pairs.into())));
     fields.extend(outcome.verified_pairs.map(|pairs| ("verified_pairs", pairs.into())));
     outcome.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     fields.push(("seconds", (MonoTime::now().since(started).as_millis() as f64 / 1000.0).into()));
@@ -429,7 +433,7 @@ fn fields(out: &Output<impl Write>, summary: &Summary) -> Vec<Field> {
 
 /// BR's raw backups have no timestamp.
 fn snapshot_time(summary: &Summary) -> Option<String> {
-    (summary.snapshot_ts != Ts(0)).then(|| time(summary.snapshot_ts))
+    (summary.snapshot_ts != Ts(0)).then(|| clock_time(summary.snapshot_time))
 }
 
 /// Shows one bar for each phase that has work to do.

@@ -4,11 +4,12 @@ use std::io::Write;
 
 use anyhow::{Result, ensure};
 use backup::Coverage;
-use backup::job::{Cluster, lease};
+use backup::job::{Cluster, LostJobs, Selection, forget, lease};
 use base::{ClockMap, WallTime};
 use proto::ferrite_backup::{Family, Job};
-use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, STANDBY};
+use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, RESTORE, STANDBY};
 
+use super::backups::SelectionArgs;
 use super::output::{Field, Output, clock_time};
 use super::{Args, endpoints, options};
 
@@ -24,8 +25,17 @@ enum Action {
     /// List jobs (the default).
     List,
     /// Stop reporting an unfinished job or a promotion; exit code 1 if there is none with this id. Its keys stay as they are.
+    ///
+    /// The keys of a restore can then be backed up and watched again, and those of a standby accept writes.
     Forget {
-        id: String,
+        /// The id that `ferrite ctl job` shows.
+        #[arg(required_unless_present = "lost", conflicts_with_all = ["lost", "start", "end", "prefix"])]
+        id: Option<String>,
+        /// Forget the unfinished restores and the standbys that have no id, because PD has lost their records.
+        #[arg(long)]
+        lost: bool,
+        #[command(flatten)]
+        keys: SelectionArgs,
         /// Confirm that the job is given up, and that its keys may stay partly written.
         #[arg(long)]
         yes: bool,
@@ -34,38 +44,73 @@ enum Action {
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) -> Result<bool> {
     let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
-    let jobs = lease::list(&cluster).await?;
-    let Some(Action::Forget { id, yes }) = &args.action else {
-        let clock = cluster.pd().clock_map().await?;
-        let states = [
-            ("running", jobs.running),
-            ("unfinished", jobs.unfinished),
-            ("succeeded", jobs.succeeded),
-        ];
-        let rows = states
-            .iter()
-            .flat_map(|(state, jobs)| jobs.iter().map(|job| fields(&cluster, &clock, state, job)));
-        out.table(rows.collect())?;
-        return Ok(true);
+    match &args.action {
+        None | Some(Action::List) => list(&cluster, out).await,
+        Some(Action::Forget { id: Some(id), yes, .. }) => forget_one(&cluster, id, *yes).await,
+        Some(Action::Forget { keys, yes, .. }) => {
+            let selection = keys.parse(global, out)?;
+            forget_lost(&cluster, out, &selection, *yes).await
+        }
+    }
+}
+
+async fn list(cluster: &Cluster, out: &mut Output<impl Write>) -> Result<bool> {
+    let (jobs, clock) = (lease::list(cluster).await?, cluster.clock_map().await?);
+    let states = [
+        ("running", jobs.running),
+        ("unfinished", jobs.unfinished),
+        ("succeeded", jobs.succeeded),
+    ];
+    let rows = states
+        .iter()
+        .flat_map(|(state, jobs)| jobs.iter().map(|job| fields(cluster, &clock, state, job)));
+    out.table(rows.collect())?;
+    Ok(true)
+}
+
+async fn forget_lost(cluster: &Cluster, out: &mut Output<impl Write>, selection: &Selection, yes: bool) -> Result<bool> {
+    let lost = LostJobs::find(cluster, selection).await?;
+    let row = |(kind, keys, is_txn): (&str, Coverage, bool)| -> Vec<Field> {
+        let data = if is_txn { "txn" } else { "raw" };
+        vec![
+            ("kind", kind.into()),
+            ("keys", keys.to_string().into()),
+            ("data", data.into()),
+        ]
     };
+    let rows = Vec::from_iter(lost.describe(cluster).into_iter().map(row));
+    if rows.is_empty() {
+        eprintln!("these keys have no restore or standby without a record");
+        return Ok(false);
+    }
+    // This comes first, because a closed pipe ends the command without an error.
+    if yes {
+        lost.forget(cluster).await?;
+    }
+    out.table(rows)?;
+    out.flush()?;
+    ensure!(yes, "these keys may be written only in part: pass --yes to forget their jobs");
+    Ok(true)
+}
+
+async fn forget_one(cluster: &Cluster, id: &str, yes: bool) -> Result<bool> {
+    let jobs = lease::list(cluster).await?;
     let promotions = jobs.succeeded.iter().filter(|job| job.kind == PROMOTE);
     let mut candidates = jobs.unfinished.iter().chain(&jobs.running).chain(promotions);
-    let Some(job) = candidates.find(|job| job.id == *id) else {
-        eprintln!("there is no unfinished job {id}");
+    let Some(job) = candidates.find(|job| job.id == id) else {
+        eprintln!("there is no unfinished job {id}; if PD has lost its record, pass --lost instead");
         return Ok(false);
     };
     let keys = Coverage::of(cluster.api(), &job.spans);
     let consequence = match job.kind.as_str() {
         CONTINUOUS_BACKUP => "GC may then remove the changes that the continuous backup has not written".to_owned(),
         STANDBY => format!("the standby of {keys} can then no longer be promoted, and may keep parts of transactions"),
+        RESTORE => format!("the restore job may have written {keys} only in part, and backups would then copy that state"),
         PROMOTE if jobs.succeeded.contains(job) => format!("`migrate --follow --yes` may then overwrite {keys}"),
         kind => format!("the {kind} job may have written {keys} only in part"),
     };
-    ensure!(*yes, "{consequence}: pass --yes to forget it");
-    ensure!(
-        lease::forget(&cluster, job).await?,
-        "job {id} is running: stop its command first"
-    );
+    ensure!(yes, "{consequence}: pass --yes to forget it");
+    ensure!(forget(cluster, job).await?, "job {id} is running: stop its command first");
     if job.kind == CONTINUOUS_BACKUP && job.spans.iter().any(|span| span.family() != Family::Txn) {
         eprintln!(
             "raw writes to {keys} are still journaled; unless something else watches them, run `ferrite ctl feed disable` for \
@@ -90,6 +135,7 @@ fn fields(cluster: &Cluster, clock: &ClockMap, state: &str, job: &Job) -> Vec<Fi
         ("lag_seconds", lag.map(|lag| lag.as_millis() as f64 / 1000.0).into()),
         ("keys", Coverage::of(cluster.api(), &job.spans).to_string().into()),
         ("subject", text(&job.subject)),
+        ("retrying", text(&job.retrying)),
         ("error", text(&job.error)),
     ]
 }

@@ -130,12 +130,6 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Formats the physical part of a timestamp, which may be hours ahead of the clock. If its cluster's [`base::ClockMap`] is
-/// available, use [`clock_time`] instead.
-pub fn time(ts: base::Ts) -> String {
-    clock_time(WallTime(ts.physical_ms()))
-}
-
 /// Formats a time in seconds, such as `2026-03-01T12:00:00Z`.
 pub fn clock_time(time: WallTime) -> String {
     instant(WallTime(time.seconds() * 1000)).to_string()

@@ -23,7 +23,7 @@ impl<'a> Barrier<'a> {
     pub async fn set(cluster: &'a Cluster, backup_id: &str, ts: Ts) -> Result<Barrier<'a>> {
         let barrier = Barrier {
             cluster,
-            name: format!("backup-{backup_id}"),
+            name: name_of_backup(backup_id),
             ts,
         };
         barrier.hold(ts, TTL).await?;
@@ -47,6 +47,10 @@ impl<'a> Barrier<'a> {
     pub async fn release(self) {
         release(self.cluster, &self.name).await;
     }
+}
+
+pub(super) fn name_of_backup(id: &str) -> String {
+    format!("backup-{id}")
 }
 
 /// Sets or moves a barrier for all keyspaces. Fails with [`Error::Collected`] if GC has passed `ts`.

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use base::{MonoTime, StoreId};
+use base::{ClockMap, MonoTime, StoreId, Ts};
 use client::Pd;
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -46,6 +46,16 @@ impl Connections {
             cluster_id: self.pd.cluster_id(),
             ..Default::default()
         })
+    }
+
+    /// Takes a timestamp, with retries.
+    pub async fn timestamp(&self) -> Result<Ts> {
+        retry(async || Ok(self.pd().timestamp().await?)).await
+    }
+
+    /// Fetches the times of all timestamps that were issued before the call, with retries.
+    pub async fn clock_map(&self) -> Result<ClockMap> {
+        retry(async || Ok(self.pd().clock_map().await?)).await
     }
 
     /// Calls PD's leader, with retries.

@@ -1,4 +1,6 @@
-//! Takes a backup.
+//! Takes a backup. If a break in history makes its snapshot unreadable, it starts over at a new one.
+
+mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,13 +11,13 @@ use parking_lot::Mutex;
 use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Format, Manifest, Piece, Span};
 use tokio::sync::Notify;
 
-use super::barrier::Barrier;
+use self::snapshot::Survey;
+use super::barrier::{self, Barrier};
 use super::cluster::Route;
-use super::connections::retry;
 use super::kind::{self, Kind};
-use super::lease::{self, Lease};
+use super::lease::Lease;
 use super::metadata::Metadata;
-use super::{Cluster, Outcome, Selection, export};
+use super::{Cluster, Outcome, Selection, export, history};
 use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED, Summary};
 use crate::data_file::stored_files;
 use crate::directory::Directory;
@@ -25,6 +27,8 @@ use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, in
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 const CHECKPOINT_SUFFIX: &str = ".checkpoint";
 const REQUESTS_AT_ONCE: usize = 16;
+/// One command gives up after this many broken snapshots.
+const SNAPSHOTS_MAX: usize = 4;
 
 pub struct CreateOptions {
     pub to: Location,
@@ -41,6 +45,8 @@ pub struct CreateOptions {
     pub keep_history: Option<Duration>,
     /// Succeeds even if the selected keys have no data.
     pub allow_empty: bool,
+    /// The backup starts a change log, so it reads the present even where a standby has an earlier recovery point.
+    pub is_log_base: bool,
 }
 
 struct Job<'a> {
@@ -51,6 +57,8 @@ struct Job<'a> {
     /// Without pieces.
     header: Manifest,
     pieces: Mutex<Vec<Piece>>,
+    /// The IDs of the snapshots that were given up. A store may still write a file for one.
+    abandoned: Vec<String>,
 }
 
 /// Takes a backup, or finishes the one that was interrupted at the same location.
@@ -70,36 +78,65 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
     };
     let (subject, spans) = (options.to.to_string(), job.header.spans.clone());
     Lease::hold(cluster, proto::jobs::BACKUP, subject, spans, async |lease| {
-        // The wait for the lease may have outlasted a restore, which the earlier snapshot would read in part.
-        match resumed_files {
-            None => job.header.snapshot_ts = cluster.pd().timestamp().await?.0,
-            Some(_) => job.check_not_restored().await?,
-        }
-        lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
-        let warn = |other: proto::ferrite_backup::Job| {
-            format!(
-                "the backup includes keys that an unfinished {} job has written in part; see `ferrite ctl job`",
-                other.kind
-            )
-        };
-        let warnings = lease.predecessors().await?.into_iter().map(warn).collect();
-        let report = |progress| {
+        let report = |progress: Progress| {
             lease.set_progress(progress);
             report(progress);
         };
-        Ok(Outcome {
-            summary: run(&job, resumed_files.is_some(), &report).await?,
-            resumed_files,
-            verified_pairs: None,
-            warnings,
-        })
+        run_until_readable(&mut job, lease, resumed_files, &report).await
     })
     .await
 }
 
+async fn run_until_readable(
+    job: &mut Job<'_>,
+    lease: &Lease<'_>,
+    mut resumed_files: Option<u64>,
+    report: Report<'_>,
+) -> Result<Outcome> {
+    let mut warnings = Vec::new();
+    loop {
+        let survey = Survey::take(job.cluster, &job.header.spans).await?;
+        if resumed_files.is_none() {
+            survey.choose(&mut job.header, !job.options.is_log_base).await?;
+            if let Some(base) = &job.base {
+                survey.check_increment(&job.header, base)?;
+            }
+        }
+        lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
+        let reason = if resumed_files.is_some() && survey.is_restored_since(snapshot::oldest_ts(&job.header)) {
+            "a restore has changed its keys since it started".to_owned()
+        } else {
+            match run(job, resumed_files.is_some(), report).await {
+                Ok(summary) => {
+                    warnings.extend(survey.warnings(&job.header));
+                    return Ok(Outcome {
+                        summary,
+                        resumed_files,
+                        selected_pairs: None,
+                        verified_pairs: None,
+                        warnings,
+                    });
+                }
+                Err(error) if history::is_broken_read(&error) => error.to_string(),
+                Err(error) => return Err(error),
+            }
+        };
+        job.start_over(&reason).await?;
+        if job.abandoned.len() == SNAPSHOTS_MAX {
+            return Err(Error::Unfinished(format!(
+                "the backup has lost {SNAPSHOTS_MAX} snapshots in a row ({reason}); repeat the command when no range deletion or \
+                 ingestion is running"
+            )));
+        }
+        warnings.push(format!("the backup started over at a new snapshot ({reason})"));
+        resumed_files = None;
+    }
+}
+
 async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summary> {
-    let (cluster, options, snapshot_ts) = (job.cluster, job.options, Ts(job.header.snapshot_ts));
-    let barrier = Barrier::set(cluster, &job.header.id, job.base_ts().unwrap_or(snapshot_ts)).await;
+    let (cluster, options, oldest_ts) = (job.cluster, job.options, snapshot::oldest_ts(&job.header));
+    let base_ts = job.base.as_ref().map(|base| snapshot::oldest_ts(&base.manifest));
+    let barrier = Barrier::set(cluster, &job.header.id, base_ts.unwrap_or(oldest_ts)).await;
     let barrier = barrier.map_err(|error| match (&error, &job.base) {
         (Error::Collected(_), _) if is_resumed => job.cannot_resume(error.to_string()),
         (Error::Collected(_), Some(base)) => bad_base(base, format!("{error}; take a full backup with --keep-history")),
@@ -118,7 +155,7 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
         return Err(error);
     }
     match options.keep_history {
-        Some(time) => barrier.hold(snapshot_ts, time).await?,
+        Some(time) => barrier.hold(oldest_ts, time).await?,
         None => barrier.release().await,
     }
     Ok(match options.format {
@@ -130,8 +167,9 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
 }
 
 impl<'a> Job<'a> {
+    /// The header gets its snapshot later, because the wait for the lease may outlast a restore.
     async fn plan(cluster: &'a Cluster, options: &'a CreateOptions, directory: Directory) -> Result<Job<'a>> {
-        let snapshot_ts = cluster.pd().timestamp().await?.0;
+        let now = cluster.timestamp().await?;
         let mut metadata = Metadata::of_cluster(cluster).await?;
         let mut spans = options.selection.spans(cluster.api, &metadata.keyspaces)?;
         if options.format == Format::Tikv {
@@ -146,7 +184,7 @@ impl<'a> Job<'a> {
         let (mut base, mut link) = (None, None);
         if let Some(location) = &options.base {
             let base = base.insert(Backup::open(location).await?);
-            if base.manifest.cluster_id != cluster.id() || base.manifest.snapshot_ts >= snapshot_ts {
+            if base.manifest.cluster_id != cluster.id() || base.manifest.snapshot_ts >= now.0 {
                 return Err(bad_base(base, "it is a backup of another cluster"));
             }
             if !options.selection.is_everything() && spans != base.manifest.spans {
@@ -168,15 +206,13 @@ impl<'a> Job<'a> {
             id: random_id(),
             cluster_id: cluster.id(),
             api_version: cluster.api.name().to_owned(),
-            snapshot_ts,
             base: link,
             spans,
-            pieces: Vec::new(),
             keyspaces: metadata.keyspaces,
             rules: metadata.rules,
             rule_groups: metadata.rule_groups,
             format: options.format.into(),
-            finished_ts: 0,
+            ..Manifest::default()
         };
         Ok(Job {
             cluster,
@@ -185,6 +221,7 @@ impl<'a> Job<'a> {
             base,
             header,
             pieces: Mutex::default(),
+            abandoned: Vec::new(),
         })
     }
 
@@ -217,19 +254,16 @@ impl<'a> Job<'a> {
         Ok(self.files_written())
     }
 
-    /// A restore changes what the snapshot reads, so the remaining pieces would not match the earlier ones.
-    async fn check_not_restored(&self) -> Result<()> {
-        let (jobs, snapshot_ms) = (lease::list(self.cluster).await?, Ts(self.header.snapshot_ts).physical_ms());
-        let mut restores = jobs
-            .succeeded
-            .iter()
-            .chain(&jobs.unfinished)
-            .filter(|job| job.kind == proto::jobs::RESTORE);
-        if restores.any(|job| job.started_ms > snapshot_ms && span::overlap(&job.spans, &self.header.spans)) {
-            Err(self.cannot_resume("a restore has changed its keys since it started".to_owned()))
-        } else {
-            Ok(())
+    /// Deletes what was written, and takes a new ID, so that no checkpoint of the old snapshot can be adopted.
+    async fn start_over(&mut self, reason: &str) -> Result<()> {
+        self.abandon().await;
+        barrier::release(self.cluster, &barrier::name_of_backup(&self.header.id)).await;
+        if self.directory.exists(STARTED).await? {
+            return Err(self.cannot_resume(reason.to_owned()));
         }
+        self.abandoned.push(std::mem::replace(&mut self.header.id, random_id()));
+        self.pieces.get_mut().clear();
+        Ok(())
     }
 
     async fn write(&self, is_new: bool, report: Report<'_>) -> Result<()> {
@@ -241,36 +275,38 @@ impl<'a> Job<'a> {
         let gaps = span::arrange(&self.header.spans, &mut self.pieces.lock());
         let saved = self.pieces.lock().len();
         let finished = Notify::new();
-        let export = async { self.export_all(&gaps, report).await.map(|()| finished.notify_one()) };
+        let export = async { self.export_all(gaps, report).await.map(|()| finished.notify_one()) };
         tokio::try_join!(export, self.save_checkpoints(saved, &finished))?;
         self.commit().await
     }
 
-    async fn export_all(&self, gaps: &[Span], report: Report<'_>) -> Result<()> {
-        let parts = self.cluster.partition(gaps).await?;
+    async fn export_all(&self, gaps: Vec<Span>, report: Report<'_>) -> Result<()> {
+        let base = self.base.as_ref().map(|base| &base.manifest);
+        let backups = Vec::from_iter(base.into_iter().chain([&self.header]));
+        let parts = self.cluster.partition(&snapshot::cut(gaps, &backups)).await?;
         let progress = Mutex::new(Progress::start("backup", parts.len() as u64, report));
         // The families of a region count as done together, since most of them are empty.
         let exports = stream::iter(parts.chunk_by(|a, b| a.start == b.start)).map(async |families| {
-            let mut request = ExportRequest {
-                storage: self.options.to.to_wire(),
-                backup_id: self.header.id.clone(),
-                snapshot_ts: self.header.snapshot_ts,
-                base_ts: self.base_ts().unwrap_or_default().0,
-                rate_limit: self.options.rate_limit,
-                format: self.header.format,
-                ..ExportRequest::default()
-            };
-            let mut step = async |route| {
-                let piece = self.export(&route, &mut request).await?;
-                progress
-                    .lock()
-                    .advance(0, piece.file.as_ref().map_or(0, |file| file.bytes), report);
-                let end = span::of(&piece).end;
-                self.pieces.lock().push(piece);
-                Ok(end)
-            };
             for part in families {
-                self.cluster.walk(part.clone(), &mut step).await?;
+                let mut request = ExportRequest {
+                    storage: self.options.to.to_wire(),
+                    backup_id: self.header.id.clone(),
+                    snapshot_ts: snapshot::ts_of(&self.header, part).0,
+                    base_ts: base.map_or(0, |base| snapshot::ts_of(base, part).0),
+                    rate_limit: self.options.rate_limit,
+                    format: self.header.format,
+                    ..ExportRequest::default()
+                };
+                let step = async |route: Route| {
+                    let piece = self.export(&route, &mut request).await?;
+                    progress
+                        .lock()
+                        .advance(0, piece.file.as_ref().map_or(0, |file| file.bytes), report);
+                    let end = span::of(&piece).end;
+                    self.pieces.lock().push(piece);
+                    Ok(end)
+                };
+                self.cluster.walk(part.clone(), step).await?;
             }
             progress.lock().advance(families.len() as u64, 0, report);
             Ok(())
@@ -309,7 +345,7 @@ impl<'a> Job<'a> {
         if !self.options.allow_empty && pieces.iter().all(|piece| piece.file.is_none() && piece.digest == 0) {
             return Err(Error::NoData(Coverage::of(self.cluster.api, &self.header.spans)));
         }
-        // Range deletions and ingested files leave no newer versions, but they change what the base's snapshot reads.
+        // Stores of release 0.3.0 report no breaks, but a range deletion or an ingestion changes what the base's snapshot reads.
         if let Some(base) = &self.base {
             let then = base.manifest.pieces.iter().fold(0, |sum, piece| sum ^ piece.digest);
             if then != pieces.iter().fold(0, |sum, piece| sum ^ piece.base_digest) {
@@ -334,9 +370,15 @@ impl<'a> Job<'a> {
                 location: self.options.to.to_string(),
             });
         }
+        // A log is replayed from `snapshot_ts`, so it cannot continue keys that were read earlier. It requires a `finished_ts`.
+        let is_one_snapshot = snapshot::oldest_ts(&self.header).0 == self.header.snapshot_ts;
         let manifest = Manifest {
             pieces,
-            finished_ts: retry(async || Ok(self.cluster.pd().timestamp().await?)).await?.0,
+            finished_ts: if is_one_snapshot {
+                self.cluster.timestamp().await?.0
+            } else {
+                0
+            },
             ..self.header.clone()
         };
         match self.options.format {
@@ -368,11 +410,14 @@ impl<'a> Job<'a> {
         }
     }
 
+    /// Deletes the marker last, so that an interrupted call leaves a backup that can be listed and pruned.
     async fn clean_up(&self, unused: impl Iterator<Item = &String>) {
-        let own = unused.filter(|name| self.owns(name) || *name == STARTED);
+        let is_abandoned = |name: &str| self.abandoned.iter().any(|id| name.starts_with(id.as_str()));
+        let own = unused.filter(|name| self.owns(name) || is_abandoned(name));
         stream::iter(own)
             .for_each_concurrent(REQUESTS_AT_ONCE, |name| self.directory.discard(name))
             .await;
+        self.directory.discard(STARTED).await;
     }
 
     fn owns(&self, name: &str) -> bool {
@@ -381,10 +426,6 @@ impl<'a> Job<'a> {
 
     fn files_written(&self) -> u64 {
         self.pieces.lock().iter().filter(|piece| piece.file.is_some()).count() as u64
-    }
-
-    fn base_ts(&self) -> Option<Ts> {
-        self.base.as_ref().map(|base| Ts(base.manifest.snapshot_ts))
     }
 
     fn cannot_resume(&self, reason: String) -> Error {

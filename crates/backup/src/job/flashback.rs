@@ -1,7 +1,8 @@
 //! Coordinates a flashback of a transactional range. `txn::flashback` describes the protocol.
 //!
-//! 1. **Plan** checks the stores, the time, GC and other jobs. It changes nothing.
-//! 2. **Act** closes all regions, and then reverts and reopens each.
+//! 1. **Plan** checks the stores, the time, GC, other jobs and the breaks in history. It changes nothing.
+//! 2. **Act** closes all regions, and checks the breaks again, because a closed region accepts no range deletion or ingestion. It
+//!    then reverts and reopens each region, or only reopens them if it has found a break.
 //! 3. **Verify** compares the snapshots at the target time and at the flashback's commit, by checksums that the stores compute.
 //!
 //! The job stores each timestamp in its record in PD before a store sees it. A repeated command therefore continues the same
@@ -10,6 +11,8 @@
 
 mod barrier;
 mod regions;
+
+use std::cell::Cell;
 
 use base::Ts;
 use bytes::Bytes;
@@ -24,7 +27,7 @@ use self::regions::Regions;
 use super::connections::retry;
 use super::lease::{self, Lease};
 use super::metadata::Metadata;
-use super::{Cluster, Selection};
+use super::{Cluster, Selection, breaks, history};
 use crate::{Coverage, Error, Progress, Report, Result, span};
 
 /// What a flashback would do.
@@ -59,6 +62,14 @@ struct Target<'a> {
     coverage: Coverage,
 }
 
+/// How a run has left all regions open, with the flashback's `start_ts`. Its barrier expires by itself from then on.
+#[derive(Clone, Copy)]
+enum Ended {
+    Verified(Ts),
+    /// It has found a break, and changed no key.
+    Reopened(Ts),
+}
+
 /// Runs the checks of [`flashback`], and compares the range with its state at `to_ts`.
 pub async fn plan_flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts, report: Report<'_>) -> Result<FlashbackPlan> {
     let target = Target::select(cluster, selection).await?;
@@ -66,7 +77,7 @@ pub async fn plan_flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts,
     // A closed region serves no later read.
     let now = match interrupted {
         Some(saved) => Ts(saved.start_ts),
-        None => timestamp(cluster).await?,
+        None => cluster.timestamp().await?,
     };
     let [then, now] = target.regions(report).checksums("compare", [to_ts, now]).await?;
     Ok(FlashbackPlan {
@@ -82,11 +93,15 @@ pub async fn plan_flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts,
 /// Returns the selected transactional keys to their state at `to_ts`, or continues an interrupted run with the same arguments.
 pub async fn flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts, report: Report<'_>) -> Result<FlashbackOutcome> {
     let target = Target::select(cluster, selection).await?;
-    let subject = format!("--to-time {to_ts}");
-    let run = async |lease: &Lease<'_>| target.run(lease, to_ts, report).await;
-    let (outcome, start_ts) = Lease::hold(cluster, FLASHBACK, subject, target.spans().to_vec(), run).await?;
-    let _expires_anyway = target.barrier(start_ts).release().await;
-    Ok(outcome)
+    let (subject, ended) = (format!("--to-time {to_ts}"), Cell::new(None));
+    let run = async |lease: &Lease<'_>| target.run(lease, to_ts, &ended, report).await;
+    let outcome = Lease::hold(cluster, FLASHBACK, subject, target.spans().to_vec(), run).await;
+    match ended.get() {
+        Some(Ended::Verified(start_ts)) if outcome.is_ok() => _ = target.barrier(start_ts).release().await,
+        Some(Ended::Reopened(start_ts)) => target.forget(start_ts).await?,
+        _ => {}
+    }
+    outcome
 }
 
 /// Reopens the closed regions of the selected range without changing a key, and returns their number.
@@ -134,39 +149,54 @@ impl<'a> Target<'a> {
         self.check_time(to_ts).await?;
         let regions = self.regions(&|_| {});
         regions.check_open().await?;
-        regions.check_role().await.map(|()| None)
+        regions.check_role().await?;
+        match self.find_obstacle(to_ts).await? {
+            Some(reason) => Err(Error::Flashback(reason)),
+            None => Ok(None),
+        }
     }
 
     async fn check_time(&self, to_ts: Ts) -> Result<()> {
-        let mut succeeded = lease::list(self.cluster).await?.succeeded.into_iter();
-        let now = timestamp(self.cluster).await?;
+        let now = self.cluster.timestamp().await?;
         let safe_point = barrier::safe_point(self.cluster, self.coverage.keyspace_id).await?;
-        let is_later_restore =
-            |job: &Job| job.kind == RESTORE && job.ended_ms > to_ts.physical_ms() && span::overlap(&job.spans, self.spans());
-        let clock = retry(async || Ok(self.cluster.pd().clock_map().await?)).await?;
-        let seconds = |from: Ts, to: Ts| (clock.time_of(to).0 - clock.time_of(from).0).div_ceil(1000);
+        let clock = self.cluster.clock_map().await?;
+        let seconds = |from: Ts, to: Ts| clock.time_of(to).0.saturating_sub(clock.time_of(from).0).div_ceil(1000);
         Err(Error::Flashback(if to_ts > now {
             format!("the time is {} s in the future; check its zone", seconds(now, to_ts))
         } else if to_ts < safe_point {
             let seconds = seconds(to_ts, safe_point);
             format!("the time is {seconds} s before the GC safe point (see `ferrite ctl gc`); restore a backup instead")
-        } else if let Some(job) = succeeded.find(is_later_restore) {
-            format!(
-                "restore job {} has replaced the history of these keys since that time",
-                job.id
-            )
         } else {
             return Ok(());
         }))
     }
 
-    /// Returns the outcome and the flashback's `start_ts`.
-    async fn run(&self, lease: &Lease<'_>, to_ts: Ts, report: Report<'_>) -> Result<(FlashbackOutcome, Ts)> {
+    /// Returns the break or the fence that prevents the flashback.
+    async fn find_obstacle(&self, to_ts: Ts) -> Result<Option<String>> {
+        let found = breaks::list(self.cluster, self.spans()).await?;
+        let obstacle = history::flashback_obstacle(self.cluster.api, &found, to_ts);
+        if obstacle.is_some() || !found.is_partial {
+            return Ok(obstacle);
+        }
+        // Stores of release 0.3.0 list no breaks, and PD knows only the latest restore.
+        let is_later_restore =
+            |job: &Job| job.kind == RESTORE && job.ended_ms > to_ts.physical_ms() && span::overlap(&job.spans, self.spans());
+        let restore = lease::list(self.cluster).await?.succeeded.into_iter().find(is_later_restore);
+        Ok(restore.map(|Job { id, .. }| format!("restore job {id} has replaced the history of these keys since that time")))
+    }
+
+    async fn run(
+        &self,
+        lease: &Lease<'_>,
+        to_ts: Ts,
+        ended: &Cell<Option<Ended>>,
+        report: Report<'_>,
+    ) -> Result<FlashbackOutcome> {
         let interrupted = self.check(to_ts).await?;
-        let saved = match interrupted {
+        let mut saved = match interrupted {
             Some(saved) => saved,
             None => {
-                let start_ts = timestamp(self.cluster).await?;
+                let start_ts = self.cluster.timestamp().await?;
                 self.barrier(start_ts).hold_briefly(to_ts).await?;
                 FlashbackCheckpoint {
                     start_ts: start_ts.0,
@@ -179,58 +209,90 @@ impl<'a> Target<'a> {
             lease.set_progress(progress);
             report(progress);
         };
-        let finished = self.act_and_verify(lease, to_ts, saved, &report).await;
-        let (commit_ts, verified_pairs) = finished.map_err(|error| match error {
-            Error::FlashbackMismatch { .. } => {
-                // All regions are open, so there is nothing to resume.
-                lease.set_checkpoint(Bytes::new());
-                error
-            }
-            Error::LeaseLost => error,
-            _ => Error::PartialFlashback(Box::new(error)),
-        })?;
-        let outcome = FlashbackOutcome {
-            target: self.coverage.clone(),
-            undo_ts: Ts(commit_ts.0 - 1),
-            commit_ts,
-            verified_pairs,
-            resumed: interrupted.is_some(),
-        };
-        Ok((outcome, Ts(saved.start_ts)))
-    }
-
-    /// Returns the commit timestamp and the number of verified pairs.
-    async fn act_and_verify(
-        &self,
-        lease: &Lease<'_>,
-        to_ts: Ts,
-        mut saved: FlashbackCheckpoint,
-        report: Report<'_>,
-    ) -> Result<(Ts, u64)> {
         let start_ts = Ts(saved.start_ts);
-        let (regions, barrier) = (self.regions(report), self.barrier(start_ts));
-        barrier.hold_until_released(to_ts).await?;
-        if saved.commit_ts == 0 {
-            regions.prepare(lease, to_ts, start_ts).await?;
-            saved.commit_ts = timestamp(self.cluster).await?.0;
-            lease.set_checkpoint(saved.encode_to_vec().into());
-            lease.save().await?;
+        if let Some(reason) = self.close(lease, to_ts, &mut saved, &report).await.map_err(partial)? {
+            ended.set(Some(Ended::Reopened(start_ts)));
+            return Err(Error::Flashback(reason));
         }
-        let commit_ts = Ts(saved.commit_ts);
         let flashback = Flashback {
             to_ts,
             start_ts,
-            commit_ts,
+            commit_ts: Ts(saved.commit_ts),
         };
-        regions.revert(lease, flashback).await?;
-        // Clients may write again, but they commit later.
-        let [expected, found] = regions.checksums("verify", [to_ts, commit_ts]).await?;
-        barrier.hold_briefly(to_ts).await?;
-        if found != expected {
-            let (found, expected) = (found.pairs, expected.pairs);
-            return Err(Error::FlashbackMismatch { found, expected });
+        self.regions(&report).revert(lease, flashback).await.map_err(partial)?;
+        let verified_pairs = self.verify(lease, flashback, &report).await?;
+        ended.set(Some(Ended::Verified(start_ts)));
+        Ok(FlashbackOutcome {
+            target: self.coverage.clone(),
+            undo_ts: Ts(saved.commit_ts - 1),
+            commit_ts: flashback.commit_ts,
+            verified_pairs,
+            resumed: interrupted.is_some(),
+        })
+    }
+
+    /// Closes all regions and stores a `commit_ts`, unless `saved` has one. If an obstacle has appeared since the first check,
+    /// reopens them and returns it.
+    async fn close(
+        &self,
+        lease: &Lease<'_>,
+        to_ts: Ts,
+        saved: &mut FlashbackCheckpoint,
+        report: Report<'_>,
+    ) -> Result<Option<String>> {
+        let start_ts = Ts(saved.start_ts);
+        let (regions, barrier) = (self.regions(report), self.barrier(start_ts));
+        barrier.hold_until_released(to_ts).await?;
+        if saved.commit_ts != 0 {
+            return Ok(None);
         }
-        Ok((commit_ts, found.pairs))
+        regions.prepare(lease, to_ts, start_ts).await?;
+        if let Some(reason) = self.find_obstacle(to_ts).await? {
+            regions.reopen(lease, Some(start_ts)).await?;
+            barrier.hold_briefly(to_ts).await?;
+            return Ok(Some(reason));
+        }
+        saved.commit_ts = self.cluster.timestamp().await?.0;
+        lease.set_checkpoint(saved.encode_to_vec().into());
+        lease.save().await.map(|()| None)
+    }
+
+    /// Returns the number of verified pairs.
+    async fn verify(&self, lease: &Lease<'_>, flashback: Flashback, report: Report<'_>) -> Result<u64> {
+        // Clients may write again, but they commit later.
+        let timestamps = [flashback.to_ts, flashback.commit_ts];
+        let verdict = match self.regions(report).checksums("verify", timestamps).await {
+            Ok([expected, found]) if found == expected => Ok(found.pairs),
+            Ok([expected, found]) => Err(Error::FlashbackMismatch {
+                found: found.pairs,
+                expected: expected.pairs,
+            }),
+            Err(error) if history::is_broken_read(&error) => Err(Error::Flashback(format!(
+                "the keys were reverted, but their history broke meanwhile, so they may be wrong ({error}); check them or \
+                 restore a backup, and run `ferrite ctl job forget`"
+            ))),
+            Err(error) => return Err(partial(error)),
+        };
+        let barrier = self.barrier(flashback.start_ts);
+        barrier.hold_briefly(flashback.to_ts).await.map_err(partial)?;
+        if verdict.is_err() {
+            // All regions are open, so there is nothing to resume.
+            lease.set_checkpoint(Bytes::new());
+        }
+        verdict
+    }
+
+    /// Deletes the record and the barrier of a flashback that has changed nothing.
+    async fn forget(&self, start_ts: Ts) -> Result<()> {
+        let is_own = |job: &Job| checkpoint(job).is_some_and(|saved| saved.start_ts == start_ts.0 && saved.commit_ts == 0);
+        if let Some(job) = lease::unfinished(self.cluster, self.spans()).await?.into_iter().find(is_own)
+            // A repeated command may have taken the record over, and been killed with closed regions.
+            && job.ended_ms != 0
+            && lease::forget(self.cluster, &job).await?
+        {
+            self.barrier(start_ts).release().await?;
+        }
+        Ok(())
     }
 
     async fn cancel(&self, lease: &Lease<'_>, report: Report<'_>) -> Result<u64> {
@@ -296,6 +358,10 @@ fn checkpoint(job: &Job) -> Option<FlashbackCheckpoint> {
     (job.kind == FLASHBACK && saved.start_ts != 0).then_some(saved)
 }
 
-async fn timestamp(cluster: &Cluster) -> Result<Ts> {
-    retry(async || Ok(cluster.pd().timestamp().await?)).await
+/// Wraps an error after which regions may be closed.
+fn partial(error: Error) -> Error {
+    match error {
+        Error::LeaseLost => error,
+        _ => Error::PartialFlashback(Box::new(error)),
+    }
 }

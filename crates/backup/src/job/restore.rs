@@ -1,8 +1,12 @@
 //! Restores a backup in three steps.
 //!
-//! 1. **Plan** (`plan`) checks the stores, the disk space, the keyspaces, the placement rules and every file. It changes nothing.
+//! 1. **Plan** (`plan`) checks the stores, the disk space, the keyspaces, the placement rules and the fences. It reads every
+//!    file, and counts the pairs that the restore will leave. It changes nothing.
 //! 2. **Act** (`ingest`) clears the target range and ingests the files.
 //! 3. **Verify** (`verify`) compares the range with the backup, by checksums that the stores compute.
+//!
+//! A [break in history](super::breaks) is open from before the second step until the third has succeeded. The job is recorded as
+//! unfinished for longer than that, so `job forget` finds every open break. Each attempt takes the break over.
 //!
 //! The job holds a [`Lease`] on the range throughout. No step depends on the backup's format: they all work on a
 //! `source::Source`. For a restore to a time, `replay` adds the log of a continuous backup to it.
@@ -15,23 +19,24 @@ mod source;
 mod verify;
 mod work;
 
-use base::Ts;
 use bytes::Bytes;
 use client::Keyspace;
 use prost::Message;
 use proto::ferrite_backup::{Job, RestoreCheckpoint};
 
 pub use self::plan::Plan;
+use self::verify::Expected;
 use self::work::Work;
 use super::lease::{self, Lease};
-use super::metadata::raise_tso;
-use super::{Cluster, Outcome, Selection};
+use super::metadata::{Metadata, raise_tso};
+use super::{Cluster, Outcome, Selection, breaks};
+use crate::log::Target;
 use crate::{Error, Location, ReadOptions, Report, Result};
 
 pub struct RestoreOptions {
     pub from: Location,
-    /// Restores this time from the log of a continuous backup. [`Ts::MAX`] is the latest one that the log has.
-    pub to_time: Option<Ts>,
+    /// Restores this time from the log of a continuous backup.
+    pub to_time: Option<Target>,
     /// Restores `to_time` even if the log does not determine all keys at that time.
     pub allow_gaps: bool,
     pub read: ReadOptions,
@@ -46,7 +51,7 @@ pub struct RestoreOptions {
     /// Installs placement rules even if they lower the replica count or cannot be met.
     pub force_rules: bool,
     pub skip_space_check: bool,
-    /// Proceeds even if the backup has no data in the selected range.
+    /// Proceeds even if the backup has no live pairs in the selected range.
     pub allow_empty: bool,
 }
 
@@ -59,13 +64,12 @@ pub struct Destination {
     pub new_prefix: Bytes,
 }
 
-/// Runs all checks of [`restore`], and returns what it would do.
-pub async fn plan_restore(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<Plan> {
+/// Runs all checks of [`restore`]. Returns what it would do, and the number of pairs that it would leave in the target range.
+pub async fn plan_restore(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<(Plan, u64)> {
     let work = Box::pin(Work::select(cluster, options, report)).await?;
     let resumed_files = check_earlier(options, &work, &lease::unfinished(cluster, &work.spans).await?)?;
     let (plan, _) = plan::make(cluster, options, &work, resumed_files).await?;
-    plan::check_files(cluster, &work, resumed_files, report).await?;
-    Ok(plan)
+    Ok((plan, plan::check_files(cluster, options, &work, report).await?.pairs()))
 }
 
 /// Makes the selected keys equal to the backup. Passes the plan to `announce` before anything is changed.
@@ -90,9 +94,14 @@ pub async fn restore(
             },
         };
         let resumed_files = check_earlier(options, &work, &lease.predecessors().await?)?;
-        match run.attempt(resumed_files, announce).await {
+        announce(&run.plan(resumed_files).await?.0);
+        let expected = plan::check_files(cluster, options, &work, run.report).await?;
+        match run.attempt(resumed_files, &expected).await {
             // The range has changed since the interruption.
-            Err(Error::Mismatch { .. }) if resumed_files.is_some() && options.replace => run.attempt(None, announce).await,
+            Err(Error::Mismatch { .. }) if resumed_files.is_some() && options.replace => {
+                announce(&run.plan(None).await?.0);
+                run.attempt(None, &expected).await
+            }
             outcome => outcome,
         }
     })
@@ -109,36 +118,27 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    async fn attempt(&self, resumed_files: Option<usize>, announce: &dyn Fn(&Plan)) -> Result<Outcome> {
-        let Run {
-            cluster, options, work, ..
-        } = *self;
-        let make_plan = async || {
-            let (plan, metadata) = plan::make(cluster, options, work, resumed_files).await?;
-            if plan.regions_with_data > 0 && !options.replace {
-                Err(Error::NotEmpty(plan.target))
-            } else {
-                Ok((plan, metadata))
-            }
-        };
-        announce(&make_plan().await?.0);
-        plan::check_files(cluster, work, resumed_files, self.report).await?;
+    /// Also fails if the restore would delete data without permission.
+    async fn plan(&self, resumed_files: Option<usize>) -> Result<(Plan, Metadata)> {
+        let (plan, metadata) = plan::make(self.cluster, self.options, self.work, resumed_files).await?;
+        if plan.regions_with_data > 0 && !self.options.replace {
+            return Err(Error::NotEmpty(plan.target));
+        }
+        Ok((plan, metadata))
+    }
+
+    async fn attempt(&self, resumed_files: Option<usize>, expected: &Expected) -> Result<Outcome> {
+        let (cluster, work) = (self.cluster, self.work);
         // Reading the files can take hours, in which stores fail and clients write.
-        let (_, metadata) = make_plan().await?;
+        let (_, metadata) = self.plan(resumed_files).await?;
 
         self.lease.check().await?;
         metadata.apply(cluster).await?;
         raise_tso(cluster, work.summary.snapshot_ts.0).await?;
         self.set_checkpoint(resumed_files);
         self.lease.begin().await?;
-        let act = async {
-            if resumed_files.is_none() {
-                self.prepare().await?;
-            }
-            let staged = self.ingest_all(resumed_files.unwrap_or(0)).await?;
-            verify::compare(cluster, work, &staged, self.report).await
-        };
-        let verified_pairs = act.await.map_err(|error| match error {
+        let verified = self.act_and_verify(resumed_files, expected).await;
+        let verified_pairs = verified.map_err(|error| match error {
             Error::Mismatch { .. } => {
                 self.set_checkpoint(None);
                 error
@@ -146,13 +146,30 @@ impl Run<'_> {
             Error::LeaseLost => error,
             _ => Error::PartialRestore(Box::new(error)),
         })?;
-        let warning = (verified_pairs == 0).then(|| format!("the backup has no pairs for {}", work.coverage()));
+        let warning = (expected.pairs() == 0).then(|| format!("the backup has no pairs for {}", work.coverage()));
         Ok(Outcome {
             summary: work.summary.clone(),
             resumed_files: resumed_files.map(|files| files as u64),
+            selected_pairs: Some(expected.pairs()),
             verified_pairs: Some(verified_pairs),
             warnings: work.warnings.iter().cloned().chain(warning).collect(),
         })
+    }
+
+    /// Returns the number of compared pairs. After a failure, the break stays open.
+    async fn act_and_verify(&self, resumed_files: Option<usize>, expected: &Expected) -> Result<u64> {
+        let (cluster, work) = (self.cluster, self.work);
+        let owner = cluster.timestamp().await?;
+        self.lease.check().await?;
+        breaks::open(cluster, &work.spans, owner).await?;
+        if resumed_files.is_none() {
+            self.prepare().await?;
+        }
+        self.ingest_all(resumed_files.unwrap_or(0)).await?;
+        let pairs = expected.compare(cluster, work, self.report).await?;
+        self.lease.check().await?;
+        breaks::end(cluster, &work.spans, owner).await?;
+        Ok(pairs)
     }
 
     /// `None` means that the range has to be cleared again.
@@ -171,7 +188,7 @@ fn check_earlier(options: &RestoreOptions, work: &Work, earlier: &[Job]) -> Resu
     // If the log follows this cluster, its latest time now shows the half restored keys.
     let (subject, ts) = (options.from.to_string(), work.summary.snapshot_ts.0);
     let has_moved = |job: &&Job| job.kind == proto::jobs::RESTORE && job.subject == subject && job.snapshot_ts != ts;
-    if options.to_time == Some(Ts::MAX)
+    if matches!(options.to_time, Some(Target::Latest))
         && let Some(Job { id, snapshot_ts, .. }) = earlier.iter().find(has_moved)
     {
         return Err(Error::Unfinished(format!(

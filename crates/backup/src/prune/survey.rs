@@ -121,7 +121,7 @@ impl Stored {
 async fn judge(entry: &Entry, place: Place, keep: Duration, now: WallTime) -> Result<Verdict> {
     let age = |millis: u64| Duration::from_millis(now.0.saturating_sub(millis));
     let snapshot_age = match &entry.header {
-        Some(header) => age(Ts(header.snapshot_ts).physical_ms()),
+        Some(header) => age(catalog::snapshot_time(header).0),
         None if entry.summary.is_ok() => return Ok(Verdict::KeepTikv),
         None => return Ok(Verdict::KeepUnreadable),
     };

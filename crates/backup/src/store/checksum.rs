@@ -82,7 +82,7 @@ impl BackupService {
 
 impl Sum {
     fn new(api: ApiVersion, span: &Span, cutoff_seconds: u64) -> Sum {
-        let applies = cutoff_seconds > 0 && span.family() != Family::Txn;
+        let applies = cutoff_seconds > 0 && api != ApiVersion::V1 && span.family() != Family::Txn;
         Sum {
             checksum: Checksum::default(),
             api,

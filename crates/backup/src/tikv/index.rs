@@ -133,6 +133,7 @@ impl TikvBackup {
                 Kind::Tidb => "tidb",
             },
             snapshot_ts: Ts(self.meta.end_version),
+            snapshot_time: base::WallTime(Ts(self.meta.end_version).physical_ms()),
             api_version: self.api.name().to_owned(),
             base: None,
             totals: Totals::of(self.files().map(|(_, file)| file)),

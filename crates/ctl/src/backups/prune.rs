@@ -9,7 +9,7 @@ use base::{Span, WallTime};
 use serde_json::Value;
 
 use crate::backup_key::KeyArgs;
-use crate::output::{Field, Output, time};
+use crate::output::{Field, Output, clock_time};
 
 /// A backup or a follower that runs at the same time can outdate a plan.
 const PLANS_MAX: usize = 3;
@@ -96,7 +96,7 @@ fn backup_row(decision: &Decision) -> Vec<Field> {
     };
     vec![
         ("location", decision.entry.location.to_string().into()),
-        ("time", decision.snapshot_ts.map(time).into()),
+        ("time", decision.entry.snapshot_time().map(clock_time).into()),
         ("action", action.into()),
         ("reason", reason.into()),
     ]

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
-use proto::ferrite_backup::{Checksum, StageRequest, StageResponse};
+use proto::ferrite_backup::{StageRequest, StageResponse};
 use proto::import_sstpb::MultiIngestRequest;
 use proto::import_sstpb::import_sst_client::ImportSstClient;
 use proto::metapb::{Peer, PeerRole};
@@ -17,7 +17,7 @@ use super::Run;
 use super::source::Part;
 use crate::job::cluster::Route;
 use crate::job::layout::{Extent, split_and_scatter};
-use crate::{Error, Progress, Result, checksum, random_id};
+use crate::{Error, Progress, Result, random_id};
 
 /// A region usually has at least this many files, and ingests them one at a time.
 const FILES_PER_REGION: usize = 2;
@@ -43,37 +43,31 @@ impl Run<'_> {
         self.lease.save().await
     }
 
-    /// Ingests the parts after the first `skipped`. Returns the checksum of each part, or `None` for a skipped one.
-    pub(super) async fn ingest_all(&self, skipped: usize) -> Result<Vec<Option<Checksum>>> {
-        let (parts, mut checksums) = (&self.work.parts[skipped..], vec![None; skipped]);
+    /// Ingests the parts after the first `done`.
+    pub(super) async fn ingest_all(&self, mut done: usize) -> Result<()> {
+        let parts = &self.work.parts[done..];
         let mut progress = Progress::start("restore", parts.iter().map(|part| part.file.bytes).sum(), self.report);
         for layer in parts.chunk_by(|a, b| a.layer == b.layer) {
-            let ingests = stream::iter(layer).map(async |part| self.ingest_part(part).await.map(|sum| (part.file.bytes, sum)));
+            let ingests = stream::iter(layer).map(async |part| self.ingest_part(part).await.map(|()| part.file.bytes));
             let mut ingests = ingests.buffered(FILES_PER_REGION * self.cluster.concurrency());
-            while let Some((bytes, sum)) = ingests.try_next().await? {
-                checksums.push(Some(sum));
-                self.set_checkpoint(Some(checksums.len()));
+            while let Some(bytes) = ingests.try_next().await? {
+                done += 1;
+                self.set_checkpoint(Some(done));
                 progress.advance(bytes, bytes, self.report);
             }
             self.lease.save().await?;
         }
-        Ok(checksums)
+        Ok(())
     }
 
-    async fn ingest_part(&self, part: &Part) -> Result<Checksum> {
-        let mut sum = Checksum::default();
-        let step = async |route: Route| {
-            checksum::add(&mut sum, self.ingest(part, &route).await?);
-            Ok(route.span.end)
-        };
-        self.cluster.walk(part.span.clone(), step).await?;
-        Ok(sum)
+    async fn ingest_part(&self, part: &Part) -> Result<()> {
+        let step = async |route: Route| self.ingest(part, &route).await.map(|()| route.span.end);
+        self.cluster.walk(part.span.clone(), step).await
     }
 
-    async fn ingest(&self, part: &Part, route: &Route) -> Result<Checksum> {
+    async fn ingest(&self, part: &Part, route: &Route) -> Result<()> {
         let (cluster, response) = (self.cluster, self.stage(part, route).await?);
-        let sum = response.checksum.unwrap_or_default();
-        let Some(staged) = response.staged else { return Ok(sum) };
+        let Some(staged) = response.staged else { return Ok(()) };
         let request = MultiIngestRequest {
             context: Some(Box::new(cluster.context(route))),
             ssts: vec![staged],
@@ -85,7 +79,7 @@ impl Run<'_> {
                 region: route.region.id,
                 reason: error.message,
             }),
-            None => Ok(sum),
+            None => Ok(()),
         }
     }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use base::ByteSize;
 use futures::future::join_all;
-use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{Limits, Span};
@@ -13,13 +12,14 @@ use proto::metapb::{PeerRole, Store, StoreState};
 use proto::pdpb;
 
 use super::RestoreOptions;
+use super::verify::Expected;
 use super::work::Work;
 use crate::catalog::{Summary, Totals};
-use crate::job::Cluster;
 use crate::job::connections::retry;
 use crate::job::metadata::Metadata;
 use crate::job::rules::RuleChanges;
-use crate::{Coverage, Error, Progress, Report, Result};
+use crate::job::{Cluster, breaks, history};
+use crate::{Coverage, Error, Report, Result};
 
 /// A store that takes longer to respond counts as down.
 const STORE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -74,6 +74,7 @@ pub async fn make(
     }
     // The probes also wait for each region to have a leader.
     let regions_with_data = count_regions_with_data(cluster, &work.spans).await?;
+    check_writable(cluster, &work.spans).await?;
     let plan = Plan {
         summary: work.summary.clone(),
         target: work.coverage(),
@@ -87,23 +88,29 @@ pub async fn make(
     Ok((plan, metadata))
 }
 
-/// Has the stores verify the files that are left to ingest, in parallel.
-pub async fn check_files(cluster: &Cluster, work: &Work, resumed_files: Option<usize>, report: Report<'_>) -> Result<()> {
+/// Has the stores verify every file, and sum the pairs that the restore will leave. Fails if there are none.
+pub async fn check_files(cluster: &Cluster, options: &RestoreOptions, work: &Work, report: Report<'_>) -> Result<Expected> {
     for (location, file) in &work.probes {
         cluster.check_access(location, file).await?;
     }
-    let parts = work.parts[resumed_files.unwrap_or(0)..].iter();
-    let parts = Vec::from_iter(parts.filter(|part| part.chunk.is_none()));
-    let mut progress = Progress::start("check", parts.iter().map(|part| part.file.bytes).sum(), report);
-    let checks = stream::iter(parts).enumerate().map(async |(turn, part)| {
-        let check = async |store| cluster.check_file(store, &part.location, &part.file).await;
-        cluster.call_any_store(turn, check).await.map(|()| part.file.bytes)
-    });
-    let mut checks = checks.buffer_unordered(cluster.concurrency());
-    while let Some(bytes) = checks.try_next().await? {
-        progress.advance(bytes, bytes, report);
+    let expected = Expected::read(cluster, work, report).await?;
+    if expected.pairs() == 0 && !options.allow_empty {
+        return Err(Error::NoData(work.selected.clone()));
     }
-    Ok(())
+    Ok(expected)
+}
+
+/// Fails if some regions would reject the restore, after others have been cleared.
+async fn check_writable(cluster: &Cluster, spans: &[Span]) -> Result<()> {
+    let found = breaks::list(cluster, spans).await?;
+    let reason = if !found.fences.is_empty() {
+        history::FENCED
+    } else if !found.closed.is_empty() {
+        "a flashback has closed some of the keys; finish it, or run `ferrite ctl flashback --cancel`"
+    } else {
+        return Ok(());
+    };
+    Err(Error::Infeasible(reason.to_owned()))
 }
 
 /// Fails if a store's version cannot verify a restore.

@@ -1,8 +1,8 @@
-//! Compares the target range with the backup, one segment at a time.
+//! [`Expected`]: the checksums that the target range must have after a restore, one segment at a time.
 //!
-//! A segment's expected checksum is usually known from staging, so the comparison costs one scan on the leaders. The files are
-//! read again only if an increment overlaps them, if an earlier run has ingested them, or if the checksums differ. The last case
-//! includes raw pairs that have expired in the meantime, which the second comparison leaves out on both sides.
+//! The stores compute them from the files before anything is deleted. That also verifies the files, and counts the live pairs.
+//! The final comparison then costs one scan on the leaders. A segment's files are read again only if its checksums differ. That
+//! happens if raw pairs have expired in the meantime, which the second comparison leaves out on both sides.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,6 @@ use proto::ferrite_backup::{Checksum, ChecksumFilesRequest, ChecksumRegionReques
 use super::work::Work;
 use crate::job::Cluster;
 use crate::job::cluster::Route;
-use crate::job::connections::retry;
 use crate::{Coverage, Error, Progress, Report, Result, checksum, span};
 
 /// Pairs that expire within this time are not compared. It covers the scan of one segment, and the skew of the stores' clocks.
@@ -27,45 +26,90 @@ struct Segment {
     parts: Vec<usize>,
 }
 
-/// Returns the number of compared pairs, or fails with [`Error::Mismatch`]. `staged` has an entry for each part.
-pub async fn compare(cluster: &Cluster, work: &Work, staged: &[Option<Checksum>], report: Report<'_>) -> Result<u64> {
-    let extents = Vec::from_iter(work.parts.iter().map(|part| (part.layer, &part.span)));
-    let mut segments = Vec::new();
-    for segment in work.spans.iter().flat_map(|span| cut(span, &extents)) {
-        if !segment.parts.is_empty() {
-            segments.push(segment);
-            continue;
+pub struct Expected {
+    segments: Vec<(Segment, Checksum)>,
+    /// The sums leave out the raw pairs that had expired by this Unix time.
+    expiry_cutoff_seconds: u64,
+}
+
+impl Expected {
+    /// Has the stores read the files, in parallel.
+    pub async fn read(cluster: &Cluster, work: &Work, report: Report<'_>) -> Result<Expected> {
+        let expiry_cutoff_seconds = now_seconds(cluster).await?;
+        let extents = Vec::from_iter(work.parts.iter().map(|part| (part.layer, &part.span)));
+        let mut progress = Progress::start("check", work.summary.totals.bytes, report);
+        let all = Vec::from_iter(work.spans.iter().flat_map(|span| cut(span, &extents)));
+        let sums = stream::iter(all).enumerate().map(async |(turn, segment)| {
+            let sum = sum_files(cluster, work, &segment, expiry_cutoff_seconds, turn).await;
+            sum.map(|sum| (segment, sum))
+        });
+        let (mut sums, mut segments) = (sums.buffer_unordered(cluster.concurrency()), Vec::new());
+        while let Some((segment, sum)) = sums.try_next().await? {
+            let parts = segment.parts.iter().map(|index| &work.parts[*index]);
+            let starting = parts.filter(|part| span::contains(&segment.span, &part.span.start));
+            let bytes: u64 = starting.map(|part| part.file.bytes).sum();
+            progress.advance(bytes, bytes, report);
+            if segment.parts.is_empty() {
+                // Its regions can be compared in parallel.
+                let spans = cluster.partition(&[segment.span]).await?;
+                segments.extend(spans.into_iter().map(|span| (Segment { span, parts: Vec::new() }, sum)));
+            } else {
+                segments.push((segment, sum));
+            }
         }
-        let spans = cluster.partition(&[segment.span]).await?;
-        segments.extend(spans.into_iter().map(|span| Segment { span, parts: Vec::new() }));
+        Ok(Expected {
+            segments,
+            expiry_cutoff_seconds,
+        })
     }
-    let mut progress = Progress::start("verify", segments.len() as u64, report);
-    let comparisons = stream::iter(&segments).enumerate().map(async |(turn, segment)| {
-        let known = match segment.parts[..] {
-            [] => Some(Checksum::default()),
-            [only] => staged[only].filter(|_| contains(&segment.span, &work.parts[only].span)),
-            _ => None,
-        };
-        if let Some(expected) = known
-            && sum_target(cluster, &segment.span, 0).await? == expected
-        {
-            return Ok(expected.pairs);
+
+    /// The number of selected pairs that no later layer deletes, and that have not expired.
+    pub fn pairs(&self) -> u64 {
+        self.segments.iter().map(|(_, sum)| sum.pairs).sum()
+    }
+
+    /// Returns the number of compared pairs, or fails with [`Error::Mismatch`].
+    pub async fn compare(&self, cluster: &Cluster, work: &Work, report: Report<'_>) -> Result<u64> {
+        let mut progress = Progress::start("verify", self.segments.len() as u64, report);
+        let comparisons = stream::iter(0..self.segments.len()).map(async |turn| {
+            let (segment, expected) = &self.segments[turn];
+            if sum_target(cluster, &segment.span, self.expiry_cutoff_seconds).await? == *expected {
+                return Ok(expected.pairs);
+            }
+            compare_with_files(cluster, work, segment, turn).await
+        });
+        let (mut comparisons, mut pairs) = (comparisons.buffer_unordered(cluster.concurrency()), 0);
+        while let Some(compared) = comparisons.try_next().await? {
+            pairs += compared;
+            progress.advance(1, 0, report);
         }
-        compare_with_files(cluster, work, segment, turn).await
-    });
-    let (mut comparisons, mut pairs) = (comparisons.buffer_unordered(cluster.concurrency()), 0);
-    while let Some(compared) = comparisons.try_next().await? {
-        pairs += compared;
-        progress.advance(1, 0, report);
+        Ok(pairs)
     }
-    Ok(pairs)
 }
 
 async fn compare_with_files(cluster: &Cluster, work: &Work, segment: &Segment, turn: usize) -> Result<u64> {
-    // PD's timestamps may be ahead of the clocks, which only widens the margin.
-    let now = retry(async || Ok(cluster.pd().timestamp().await?)).await?;
-    let expiry_cutoff_seconds = now.physical_ms() / 1000 + EXPIRY_MARGIN.as_secs();
+    let expiry_cutoff_seconds = now_seconds(cluster).await? + EXPIRY_MARGIN.as_secs();
     let found = sum_target(cluster, &segment.span, expiry_cutoff_seconds).await?;
+    match sum_files(cluster, work, segment, expiry_cutoff_seconds, turn).await? {
+        expected if expected == found => Ok(found.pairs),
+        expected => Err(Error::Mismatch {
+            keys: Coverage::of(cluster.api, std::slice::from_ref(&segment.span)),
+            found: found.pairs,
+            expected: expected.pairs,
+        }),
+    }
+}
+
+async fn sum_files(
+    cluster: &Cluster,
+    work: &Work,
+    segment: &Segment,
+    expiry_cutoff_seconds: u64,
+    turn: usize,
+) -> Result<Checksum> {
+    if segment.parts.is_empty() {
+        return Ok(Checksum::default());
+    }
     let mut parts = Vec::from_iter(segment.parts.iter().map(|index| &work.parts[*index]));
     parts.sort_by_key(|part| std::cmp::Reverse(part.layer));
     let request = ChecksumFilesRequest {
@@ -75,15 +119,9 @@ async fn compare_with_files(cluster: &Cluster, work: &Work, segment: &Segment, t
         expiry_cutoff_seconds,
     };
     let call = async |channel| BackupStoreClient::new(channel).checksum_files(request.clone()).await;
-    let expected = cluster.call_any_store(turn, async |store| cluster.call_store(store, &call).await);
-    match expected.await? {
-        expected if expected == found => Ok(found.pairs),
-        expected => Err(Error::Mismatch {
-            keys: Coverage::of(cluster.api, std::slice::from_ref(&segment.span)),
-            found: found.pairs,
-            expected: expected.pairs,
-        }),
-    }
+    cluster
+        .call_any_store(turn, async |store| cluster.call_store(store, &call).await)
+        .await
 }
 
 async fn sum_target(cluster: &Cluster, span: &Span, expiry_cutoff_seconds: u64) -> Result<Checksum> {
@@ -102,8 +140,10 @@ async fn sum_target(cluster: &Cluster, span: &Span, expiry_cutoff_seconds: u64) 
     Ok(sum)
 }
 
-fn contains(outer: &Span, inner: &Span) -> bool {
-    span::clip(inner, &outer.start, &outer.end).as_ref() == Some(inner)
+/// Pairs expire by the clock, and timestamps can be hours ahead of it.
+async fn now_seconds(cluster: &Cluster) -> Result<u64> {
+    let now = cluster.timestamp().await?;
+    Ok(cluster.clock_map().await?.time_of(now).seconds())
 }
 
 /// Cuts `span` wherever a second part of one layer starts, so that a segment overlaps at most two parts of each layer.

@@ -19,6 +19,8 @@ pub struct Work {
     backup_id: String,
     /// With the totals of `parts`.
     pub summary: Summary,
+    /// The selected keys of the backup.
+    pub selected: Coverage,
     /// The target range.
     pub spans: Vec<Span>,
     pub rewrite: Option<Rewrite>,
@@ -33,7 +35,7 @@ pub struct Work {
 impl Work {
     pub async fn select(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<Work> {
         let mut source = match options.to_time {
-            Some(ts) => replay::open(&options.from, ts).await?,
+            Some(target) => replay::open(&options.from, target).await?,
             None => Source::open(&options.from, &options.read).await?,
         };
         let api = cluster.api;
@@ -101,6 +103,7 @@ impl Work {
                 totals: Totals::of(parts.iter().map(|part| &part.file)),
                 ..source.summary
             },
+            selected: coverage,
             spans,
             rewrite,
             metadata,
