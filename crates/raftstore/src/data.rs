@@ -4,3 +4,5 @@ pub mod digest;
 pub mod legacy;
 pub(crate) mod records;
 pub mod size;
+
+pub use records::read_region_states;

@@ -74,7 +74,7 @@ pub struct Handlers {
     /// Absent without Raft.
     pub(super) resolved_ts: Option<Arc<crate::tasks::resolved_ts::StoreResolvedTs>>,
     /// Absent without Raft.
-    pub(super) flashback: Option<Box<dyn storage::txn::flashback::FlashbackHost>>,
+    flashbacks: Option<flashback::Flashbacks>,
 }
 
 impl Handlers {
@@ -89,7 +89,7 @@ impl Handlers {
             guard: Guard::default(),
             splits: None,
             resolved_ts: None,
-            flashback: None,
+            flashbacks: None,
         }
     }
 
@@ -108,7 +108,7 @@ impl Handlers {
             },
             splits: Some(parts.splits),
             resolved_ts: Some(parts.resolved_ts),
-            flashback: Some(parts.flashback),
+            flashbacks: Some(flashback::Flashbacks::new(parts.flashback, parts.api)),
         }
     }
 

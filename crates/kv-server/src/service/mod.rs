@@ -24,6 +24,7 @@ mod methods;
 mod metrics;
 #[cfg(test)]
 mod tests;
+mod tidb_flashback;
 pub mod unsafe_recovery;
 
 use std::sync::Arc;
@@ -43,10 +44,10 @@ use storage::ApiVersion;
 use storage::raw::Raw;
 use storage::read_pool::ReadPool;
 use storage::txn::Txn;
-use storage::txn::flashback::FlashbackHost;
 use tonic::{Request, Response, Status, async_trait};
 
 pub use self::feed::FeedService;
+use crate::adapters::flashback::StoreFlashbackHost;
 use crate::store_client::lock_resolver::LockResolver;
 use crate::tasks::resolved_ts::StoreResolvedTs;
 use crate::tasks::split::Splits;
@@ -71,7 +72,7 @@ pub struct StoreParts {
     pub read_pool: Arc<ReadPool>,
     pub splits: Arc<dyn Splits>,
     pub resolved_ts: Arc<StoreResolvedTs>,
-    pub flashback: Box<dyn FlashbackHost>,
+    pub flashback: Box<StoreFlashbackHost>,
     /// The grants and the states of keyspaces.
     pub tenants: Registry,
     pub quotas: Arc<Quotas>,

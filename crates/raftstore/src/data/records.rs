@@ -115,7 +115,7 @@ pub fn write_regions(engine: &dyn Engine, log: &dyn RaftLog, store: StoreId, reg
 }
 
 /// Reads the states of all regions, including tombstones.
-pub(crate) fn read_region_states(engine: &dyn Engine) -> Result<Vec<RegionState>> {
+pub fn read_region_states(engine: &dyn Engine) -> Result<Vec<RegionState>> {
     let failed = |source| Error::Engine { act: "scan", source };
     let (start, end) = keys::REGION_LOCAL;
     let mut cursor = engine.snapshot().cursor(Cf::Local, start, end).map_err(failed)?;

@@ -2,6 +2,8 @@
 //!
 //! They bypass the scheduler. No command can write a version in a prepared region, and two attempts write the same bytes.
 
+use std::sync::LazyLock;
+
 use base::{MonoTime, RegionId, Ts, codec};
 use bytes::Bytes;
 use engine::Cf;
@@ -21,6 +23,14 @@ use crate::runtime;
 
 /// The size of a Raft entry with reverted keys.
 const BATCH_BYTES_MAX: u64 = 256 << 10;
+
+/// The health model takes closed regions for abandoned while this stands still.
+static STEPS: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
+    base::metrics::counter(
+        "ferrite_txn_flashback_steps_total",
+        "Regions that flashbacks have closed, and batches of keys that they have reverted.",
+    )
+});
 
 /// What a flashback needs from the rest of the cluster.
 pub trait FlashbackHost: Send + Sync {
@@ -68,6 +78,7 @@ impl Txn {
                 return Err(region(kv::Error::EpochNotMatch { current }));
             }
             set_state(host, &call, start_ts).await?;
+            STEPS.inc();
             call.ctx.epoch.version += 1;
             snapshot = self.snapshot_after_closing(&call).await?;
         }
@@ -114,7 +125,10 @@ impl Txn {
             self.concurrency.check_ranges_safe_point(range, flashback.to_ts)?;
             let batch = run_blocking_read(move || Ok(flashback.revert(&*snapshot, &start, bytes_max)?)).await?;
             match self.write_batch(call, batch.changes).await {
-                Ok(()) => next = batch.next,
+                Ok(()) => {
+                    STEPS.inc();
+                    next = batch.next;
+                }
                 // `raft.entry-max` may be set below the size of a batch.
                 Err(kv::Error::EntryTooLarge { .. }) if bytes_max > 0 => bytes_max /= 4,
                 Err(error) => return Err(region(error)),

@@ -320,8 +320,7 @@ impl Handler for UnsafeDestroyRangeRequest {
         } = self;
         let work = |_| async move {
             handlers
-                .txn
-                .destroy_range(&start_key, &end_key)
+                .destroy_open_range(&start_key, &end_key)
                 .await
                 .map(|()| Default::default())
         };

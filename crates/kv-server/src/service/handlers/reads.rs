@@ -6,6 +6,7 @@ use base::Ts;
 use net::tenants::Rights;
 use proto::ferrite_tenant::Access;
 use proto::kvrpcpb::*;
+use storage::error::WireError;
 use storage::txn::read::Scan;
 use storage::txn::{Error, wire};
 use tonic::Status;
@@ -14,6 +15,7 @@ use super::{Confined, Handler, Handlers};
 use crate::service::Arrival;
 use crate::service::guard::Use::{Read, Resolve};
 use crate::service::guard::{Check, Verdict, may_read};
+use crate::service::tidb_flashback::SchemaRead;
 
 impl Handler for GetRequest {
     fn check(&self, check: &mut Check<'_>) -> Verdict {
@@ -32,7 +34,7 @@ impl Handler for GetRequest {
             options.require_commit_ts();
         }
         let work = |call| async move {
-            let mut response = GetResponse::default();
+            let (mut response, schema_read) = (GetResponse::default(), SchemaRead::of(handlers.api, &key, Ts(version)));
             match handlers.txn.get(&call, key, options).await? {
                 Some(found) => {
                     response.value = found.value;
@@ -40,7 +42,11 @@ impl Handler for GetRequest {
                 }
                 None => response.not_found = true,
             }
-            Ok::<_, Error>(response)
+            if let Some(read) = schema_read {
+                // Boxed, so that this rare path does not enlarge every request.
+                Box::pin(handlers.check_schema_read(&call, read)).await?;
+            }
+            Ok::<_, WireError>(response)
         };
         handlers.run_txn(context, arrival, work).await
     }
