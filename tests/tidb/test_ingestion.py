@@ -44,6 +44,19 @@ def concurrent_writes(sql: Sql) -> Iterator[None]:
         assert rounds.result() > 1
 
 
+def destroy_dropped_table(sql: Sql, job: int) -> None:
+    """Waits until TiDB's GC has sent UnsafeDestroyRange for the table that a DDL job has dropped."""
+
+    def is_collected() -> bool:
+        # TiDB keeps a dropped table for at least ten minutes and collects every ten minutes, so backdate both.
+        sql(f"UPDATE mysql.gc_delete_range SET ts = 1 WHERE job_id = {job}")
+        sql("DELETE FROM mysql.tidb WHERE variable_name = 'tikv_gc_last_run_time'")
+        sql("DO SLEEP(2)")
+        return not sql(f"SELECT 1 FROM mysql.gc_delete_range WHERE job_id = {job}")
+
+    wait_until(is_collected, "TiDB's GC", 400)
+
+
 @pytest.mark.parametrize("index", ["INDEX i (kind, name)", "UNIQUE INDEX i (name)"], ids=["plain", "unique"])
 def test_add_index_under_concurrent_writes(sql: Sql, index: str) -> None:
     fill(sql)
@@ -84,15 +97,8 @@ def test_gc_releases_the_space_of_a_dropped_table(cluster: Cluster, sql: Sql, tm
     job = sql("ADMIN SHOW DDL JOBS 1")[0][0]
     before = [node.engine_bytes() for node in cluster.nodes]
 
-    def is_collected() -> bool:
-        # TiDB keeps a dropped table for at least ten minutes and collects every ten minutes, so backdate both.
-        sql(f"UPDATE mysql.gc_delete_range SET ts = 1 WHERE job_id = {job}")
-        sql("DELETE FROM mysql.tidb WHERE variable_name = 'tikv_gc_last_run_time'")
-        sql("DO SLEEP(2)")
-        return not sql(f"SELECT 1 FROM mysql.gc_delete_range WHERE job_id = {job}")
-
     def released() -> int:
         return min(used - node.engine_bytes() for used, node in zip(before, cluster.nodes, strict=True))
 
-    wait_until(is_collected, "TiDB's GC", 400)
+    destroy_dropped_table(sql, job)
     wait_until(lambda: released() > 0.75 * size, "every store to release the space", 300)

@@ -1,4 +1,4 @@
-"""Recovery of the whole cluster to a point in time, as docs/how-to/point-in-time-recovery.md describes it."""
+"""Recovery of the whole cluster to a point in time, from a continuous backup and by a flashback."""
 
 import json
 import os
@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pymysql
+import pytest
 from conftest import BOOT_SECONDS, free_ports, running, tidb_command
 from harness import Cluster, Node, Sql, wait_until
-from test_ingestion import concurrent_writes, fill
+from test_ingestion import ROWS, concurrent_writes, destroy_dropped_table, fill
+from test_pd import resolved_time
 
 
 def ctl(pd: str, *args: str) -> list[dict[str, Any]]:
@@ -64,6 +66,65 @@ def recovered(backups: Path, ts: int, directory: Path, database: str | None) -> 
                 yield sql
     finally:
         node.kill()
+
+
+@contextmanager
+def flashback_allowed(sql: Sql) -> Iterator[None]:
+    """Waits until TiDB accepts a flashback, and checks afterwards that writes and DDL work."""
+    wait_until(lambda: sql("SELECT 1 FROM mysql.tidb WHERE variable_name = 'tikv_gc_safe_point'"), "TiDB's first GC round")
+    # TiDB's setting stays off after a flashback.
+    ttl_jobs = sql.value("SELECT @@global.tidb_ttl_job_enable")
+    yield
+    assert sql("SELECT @@global.tidb_gc_enable, @@global.tidb_super_read_only") == [(1, 0)]
+    sql(f"SET GLOBAL tidb_ttl_job_enable = {ttl_jobs}")
+    sql("CREATE TABLE afterwards (id INT)")
+    sql("INSERT INTO afterwards VALUES (1)")
+    sql("ALTER TABLE afterwards ADD INDEX i (id)")
+    sql("ADMIN CHECK TABLE afterwards")
+
+
+def test_a_flashback_across_the_restore_of_one_table_is_cancelled(cluster: Cluster, sql: Sql, tmp_path: Path) -> None:
+    pd = cluster.nodes[0].pd
+    with flashback_allowed(sql):
+        for table in ["restored", "untouched"]:
+            sql(f"CREATE TABLE {table} (id INT PRIMARY KEY, v INT)")
+            sql(f"INSERT INTO {table} VALUES (1, 1)")
+        target = resolved_time(sql)
+        sql("UPDATE restored SET v = 2")
+        sql("UPDATE untouched SET v = 2")
+        where = f"table_schema = '{sql.database}' AND table_name = 'restored'"
+        table_id = sql.value(f"SELECT tidb_table_id FROM information_schema.tables WHERE {where}")
+        keys = ["--hex", f"--prefix=74{table_id | 1 << 63:016x}"]
+        ctl(pd, "backup", "create", f"--to={tmp_path}/table", *keys)
+        ctl(pd, "restore", f"--from={tmp_path}/table", "--skip-rules", "--yes")
+
+        with pytest.raises(pymysql.MySQLError, match="cannot flash back.*a restore of"):
+            sql(f"FLASHBACK CLUSTER TO TIMESTAMP '{target}'")
+        assert sql("SELECT v FROM restored UNION ALL SELECT v FROM untouched") == [(2,), (2,)]
+        assert sql(f"SELECT v FROM untouched AS OF TIMESTAMP '{target}'") == [(1,)]
+        with pytest.raises(pymysql.MySQLError, match="changed their history"):
+            sql(f"SELECT v FROM restored AS OF TIMESTAMP '{target}'")
+
+
+def test_a_flashback_passes_destroyed_tables_and_undoes_ingestions(sql: Sql) -> None:
+    with flashback_allowed(sql):
+        fill(sql)
+        sql("CREATE TABLE imported LIKE t")
+        sql("CREATE TABLE dropped (id INT)")
+        sql("INSERT INTO dropped VALUES (1)")
+        sql("DROP TABLE dropped")
+        job, target = sql("ADMIN SHOW DDL JOBS 1")[0][0], resolved_time(sql)
+
+        destroy_dropped_table(sql, job)
+        sql("ALTER TABLE t ADD INDEX i (kind, name)")
+        assert "ingest" in str(sql("ADMIN SHOW DDL JOBS 1"))
+        sql("IMPORT INTO imported FROM SELECT * FROM t")
+        sql("DELETE FROM t WHERE kind = 1")
+        sql(f"FLASHBACK CLUSTER TO TIMESTAMP '{target}'")
+
+        assert sql("SELECT (SELECT COUNT(*) FROM t), (SELECT COUNT(*) FROM imported)") == [(ROWS, 0)]
+        assert "i" not in {row[2] for row in sql("SHOW INDEX FROM t")}
+        sql("ADMIN CHECK TABLE t")
 
 
 def test_a_cluster_is_recovered_with_its_ingested_indexes(cluster: Cluster, sql: Sql, tmp_path: Path) -> None:

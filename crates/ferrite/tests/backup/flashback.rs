@@ -3,9 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use proto::etcdserverpb::DeleteRangeRequest;
+use backup::job::Selection;
+use prost::Message;
 use proto::etcdserverpb::kv_client::KvClient;
-use proto::kvrpcpb::{CommitRequest, Context, Mutation, PrewriteRequest};
+use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use proto::ferrite_backup::{FlashbackCheckpoint, Job};
+use proto::kvrpcpb::{
+    CommitRequest, Context, DeleteRangeRequest as DeleteKeysRequest, Mutation, PrewriteRequest, UnsafeDestroyRangeRequest,
+};
 use proto::metapb::Region;
 use proto::tikvpb::tikv_client::TikvClient;
 use tonic::transport::Channel;
@@ -14,12 +19,12 @@ use super::common::Part;
 use super::*;
 
 impl Clients {
-    async fn now(&self) -> Ts {
+    pub(super) async fn now(&self) -> Ts {
         self.txn.timestamp().await.unwrap()
     }
 
     /// Returns PD's view of a key's region.
-    async fn region_of(&self, key: &str) -> Region {
+    pub(super) async fn region_of(&self, key: &str) -> Region {
         let found = self.txn.pd().region(self.txn.border(bytes(key))).await;
         found.unwrap().region.unwrap()
     }
@@ -30,7 +35,7 @@ impl Clients {
     }
 
     /// Connects to the store of a region with one replica.
-    async fn store_of(&self, key: &str) -> (TikvClient<Channel>, Option<Box<Context>>) {
+    pub(super) async fn store_of(&self, key: &str) -> (TikvClient<Channel>, Option<Box<Context>>) {
         let region = self.region_of(key).await;
         let (store, _) = self.txn.pd().store(base::StoreId(region.peers[0].store_id)).await.unwrap();
         let context = Context {
@@ -40,6 +45,30 @@ impl Clients {
         };
         let client = TikvClient::connect(format!("http://{}", store.address)).await.unwrap();
         (client, Some(Box::new(context)))
+    }
+
+    /// Deletes a transactional range within one region. Returns false if the store rejects that.
+    pub(super) async fn delete_range(&self, start: &str, end: &str) -> bool {
+        let (mut store, context) = self.store_of(start).await;
+        let request = DeleteKeysRequest {
+            context,
+            start_key: bytes(start),
+            end_key: bytes(end),
+            ..DeleteKeysRequest::default()
+        };
+        let response = store.kv_delete_range(request).await.unwrap().into_inner();
+        response.region_error.is_none() && response.error.is_empty()
+    }
+
+    /// Sends UnsafeDestroyRange to the store of the key `near`, and returns its error.
+    pub(super) async fn destroy_range(&self, near: &str, start: &[u8], end: &[u8]) -> String {
+        let request = UnsafeDestroyRangeRequest {
+            context: None,
+            start_key: start.to_vec().into(),
+            end_key: end.to_vec().into(),
+        };
+        let mut store = self.store_of(near).await.0;
+        store.unsafe_destroy_range(request).await.unwrap().into_inner().error
     }
 
     /// Prewrites two keys of one region, as a client does that then crashes. The first is the primary. Returns the `start_ts`.
@@ -98,6 +127,26 @@ async fn crash(cluster: &Cluster, command: Background) {
         column(cluster, &["job"], "state").iter().all(|state| state != "running")
     };
     wait_until("the lease to end", is_gone).await;
+}
+
+/// Stores the record of a flashback of all keys that was killed right after its checks, which need every region.
+async fn record_first_check(cluster: &Cluster, clients: &Clients, to_ts: Ts) {
+    let (start_ts, commit_ts) = (clients.now().await.0, 0);
+    let job = Job {
+        id: start_ts.to_string(),
+        kind: proto::jobs::FLASHBACK.to_owned(),
+        spans: vec![Selection::client_span(None, &client::KeyRange::default(), true)],
+        snapshot_ts: to_ts.0,
+        checkpoint: FlashbackCheckpoint { start_ts, commit_ts }.encode_to_vec().into(),
+        ..Job::default()
+    };
+    let request = PutRequest {
+        key: format!("{}{}", proto::jobs::UNFINISHED, job.id).into(),
+        value: job.encode_to_vec().into(),
+        ..PutRequest::default()
+    };
+    let mut etcd = KvClient::connect(format!("http://{}", cluster.endpoints()[0])).await.unwrap();
+    etcd.put(request).await.unwrap();
 }
 
 fn restart(cluster: &mut Cluster, node: usize) {
@@ -179,7 +228,11 @@ async fn a_keyspace_is_reverted_alone_and_only_to_a_time_that_it_can_reach() {
     let url = backups.at("shop");
     must_succeed(&cluster, &["backup", "create", "--to", &url, "--keyspace", "shop"]);
     must_succeed(&cluster, &["restore", "--from", &url, "--keyspace", "shop", "--yes"]);
-    must_fail(&cluster, &flashback(&to_time), 2, "has replaced the history");
+    must_fail(&cluster, &flashback(&to_time), 2, "because of a restore of");
+    // A later restore of other keys does not hide it.
+    let copy = ["--keyspace", "shop", "--into-keyspace", "DEFAULT", "--yes"];
+    must_succeed(&cluster, &[&["restore", "--from", &url][..], &copy].concat());
+    must_fail(&cluster, &flashback(&to_time), 2, "because of a restore of");
 }
 
 /// Each of two stores has the only replica of one region, so a store that is down stops the command at a known step.
@@ -216,17 +269,26 @@ async fn a_flashback_survives_a_crash_of_every_process_at_every_step() {
     let cancel = ["flashback", "--cancel", "--yes"];
 
     // The first phase is interrupted, and then cancelled.
+    record_first_check(&cluster, &clients, to_ts).await;
     cluster.nodes[z].kill();
     let command = Background::ctl(&cluster, &flashback);
     clients.wait_until_closed("a", true).await;
     crash(&cluster, command).await;
     restart(&mut cluster, z);
     must_succeed(&cluster, &["put", "a", "raw keys stay available"]);
+    assert!(!clients.delete_range("a", "b").await);
+    assert!(
+        clients
+            .destroy_range("a", b"a", b"b")
+            .await
+            .contains("a flashback has closed")
+    );
     assert!(clients.txn_pairs_at(to_ts).await == old);
     assert_eq!(must_succeed(&cluster, &cancel)["reopened_regions"], 1);
     assert!(clients.txn_pairs().await == new && !has_barrier(&cluster));
 
     // The first phase is interrupted together with PD.
+    record_first_check(&cluster, &clients, to_ts).await;
     cluster.nodes[z].kill();
     let command = Background::ctl(&cluster, &flashback);
     clients.wait_until_closed("a", true).await;
@@ -285,6 +347,16 @@ async fn a_flashback_survives_a_crash_of_every_process_at_every_step() {
     assert!(clients.txn_pairs().await == [&old[..4], &later].concat());
     assert_eq!(column(&cluster, &["job"], "state"), ["succeeded"]);
     assert!(!has_barrier(&cluster));
+
+    // A range is deleted after the first check, so the flashback reopens the regions and gives up.
+    let (before, to_ts) = (clients.txn_pairs().await, clients.now().await);
+    record_first_check(&cluster, &clients, to_ts).await;
+    wait_until("a range deletion", async || clients.delete_range("n", "o").await).await;
+    let to_time = to_ts.to_string();
+    let flashback = ["flashback", "--to-time", &to_time, "--yes"];
+    must_fail(&cluster, &flashback, 2, "because of a range deletion");
+    assert!(clients.txn_pairs().await == before && !has_barrier(&cluster));
+    assert_eq!(column(&cluster, &["job"], "state"), ["succeeded"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

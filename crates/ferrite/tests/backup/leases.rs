@@ -1,5 +1,6 @@
 //! A restore holds its range, is reported until it has finished, and succeeds only if the range equals the backup.
 
+use super::restore_checks::has_open_restore;
 use super::s3::{Fault, REGIONS, S3, SECRET, loaded_cluster, must_be_equal};
 use super::*;
 
@@ -25,14 +26,24 @@ async fn a_resumed_restore_notices_changes_since_the_interruption() {
     let is_reported = async || String::from_utf8_lossy(&target.ctl(&["status"]).stdout).contains("restore job is unfinished");
     wait_until("the status to report the restore", is_reported).await;
     let id = must_succeed(&target, &["job"])["id"].clone();
+    assert!(has_open_restore(&clients).await);
+    let backups = Backups::new();
+    must_fail(
+        &target,
+        &["backup", "create", "--to", &backups.at("full")],
+        2,
+        "is unfinished",
+    );
+    must_fail(&target, &["job", "forget", "--lost", "--yes"], 1, "no restore or standby");
     must_fail(&target, &["job", "forget", id.as_str().unwrap()], 2, "--yes");
     must_succeed(&target, &["job", "forget", id.as_str().unwrap(), "--yes"]);
-    assert!(column(&target, &["job"], "state").is_empty());
+    assert!(column(&target, &["job"], "state").is_empty() && !has_open_restore(&clients).await);
 
     interrupt_and_change().await;
     assert_eq!(must_succeed(&target, &restore)["verified_pairs"], 2 * REGIONS);
     must_be_equal(&source, &target).await;
     assert_eq!(column(&target, &["job"], "state"), ["succeeded"]);
+    assert!(!has_open_restore(&clients).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,5 +78,6 @@ async fn a_second_job_is_rejected_until_the_first_has_died() {
     .await;
     assert!(must_succeed(&target, &restore)["resumed_files"].is_u64());
     must_be_equal(&source, &target).await;
+    assert!(!has_open_restore(&Clients::of(&target).await).await);
     assert!(target.logs().contains("job was interrupted"));
 }

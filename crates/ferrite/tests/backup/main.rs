@@ -14,13 +14,17 @@ mod follower;
 mod keyspaces;
 mod kills;
 mod leases;
+mod log_recovery;
 mod oracle;
 mod plan;
 mod point_in_time;
 mod rejections;
+mod restore_checks;
 mod roles;
 mod s3;
+mod snapshots;
 mod standby;
+mod tidb_flashback;
 mod tikv;
 
 use std::path::{Path, PathBuf};

@@ -79,8 +79,9 @@ async fn an_increment_is_rejected_if_it_would_miss_changes() {
         &cluster,
         &["backup", "create", "--to", &rejected, "--base", &next],
         2,
-        "range deletion",
+        "because of a restore of all keys",
     );
+    assert!(files(&rejected, "").is_empty());
     must_succeed(&cluster, &["backup", "create", "--to", &rejected]);
 }
 

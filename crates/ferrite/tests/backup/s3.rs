@@ -10,7 +10,7 @@ use proto::backup::{BackupRequest, StorageBackend};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::follower::{CONTINUOUS_BACKUP, follow_log, must_catch_up, must_stop};
+use super::follower::{CONTINUOUS_BACKUP, follow_log, must_catch_up, stop};
 use super::point_in_time::restore;
 use super::*;
 
@@ -21,7 +21,7 @@ const EXPIRED: Fault = Fault::Code(400, "ExpiredToken");
 
 pub struct S3 {
     _server: Background,
-    root: Backups,
+    pub(super) root: Backups,
     proxy: SocketAddr,
     policy: Arc<Mutex<Policy>>,
 }
@@ -130,10 +130,15 @@ async fn an_interrupted_restore_of_the_latest_time_does_not_restore_its_own_chan
     let latest = restore(&url, "latest", &["--yes", "--allow-empty"]);
     must_fail(&cluster, &latest, 2, "the restore is incomplete");
     s3.set_policy(|_| None);
-    must_stop(follower);
-    let message = must_fail(&cluster, &latest, 2, "resume it with --to-time");
-    let time = message.split([' ', ',']).skip_while(|word| *word != "--to-time").nth(1);
-    assert_eq!(must_succeed(&cluster, &restore(&url, time.unwrap(), &[]))["resumed_files"], 0);
+    assert_eq!(stop(follower), Some(1));
+    // The last time before the restore is usually later than the one that it restores.
+    let repeated = command(&cluster, &latest).output().unwrap();
+    if !repeated.status.success() {
+        let message = String::from_utf8(repeated.stderr).unwrap();
+        assert!(message.contains("resume it with --to-time"), "{message}");
+        let time = message.split([' ', ',']).skip_while(|word| *word != "--to-time").nth(1);
+        assert_eq!(must_succeed(&cluster, &restore(&url, time.unwrap(), &[]))["resumed_files"], 0);
+    }
     assert_eq!(clients.txn_pairs().await, pairs(&[("base", "1"), ("log", "2")]));
 }
 
