@@ -1,5 +1,6 @@
 //! The errors of backups and restores. None of them contains a credential.
 
+use base::Ts;
 use tonic::Code;
 
 use crate::Coverage;
@@ -8,6 +9,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Identifies [`Error::CredentialsExpired`] in the response of a store, which carries only the message.
 const CREDENTIALS_EXPIRED: &str = "the storage credentials have expired";
+/// Identifies a store's rejection of a read that a break in history prevents.
+const BROKEN_HISTORY: &str = "changed their history";
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -94,6 +97,13 @@ pub enum Error {
     FlashbackMismatch { found: u64, expected: u64 },
     #[error("cannot follow the cluster to {location}: {reason}")]
     CannotFollow { location: String, reason: String },
+    #[error("the log in {location} is incomplete: {reason}; check that its storage is mounted, and was not rolled back")]
+    LogLost { location: String, reason: &'static str },
+    #[error(
+        "cannot back up a standby continuously, because its keys may hold parts of transactions; follow its source, select \
+         other keys, or run `ferrite ctl promote` first"
+    )]
+    Standby,
     #[error("cannot enable the feed of the raw data: {0}; pass --txn to follow only the transactional data")]
     RawFeed(String),
     #[error("{location} has no log; --to-time requires the directory that `ferrite ctl backup follow` writes to")]
@@ -106,11 +116,18 @@ pub enum Error {
     NoWindow { location: String },
     #[error("{time} is outside the window that can be restored: {windows}")]
     OutsideWindow { time: String, windows: String },
+    #[error("the log has a gap for {keys} at this time, because of {cause}; {advice}select other keys, or pass --allow-gaps")]
+    Gap { keys: Coverage, cause: String, advice: String },
     #[error(
-        "the log has a gap at this time, because {keys} were deleted or ingested before it had their changes; restore \
-         {before} or {after}, select other keys, or pass --allow-gaps"
+        "the log has a hole from {times}, because of {cause}, so `latest` would leave out later changes; restore the last \
+         time before it with --to-time {time}, or exactly with --to-time {ts}"
     )]
-    Gap { keys: Coverage, before: String, after: String },
+    Hole {
+        times: String,
+        cause: &'static str,
+        time: String,
+        ts: Ts,
+    },
     #[error("cannot sort the log in a temporary file; set TMPDIR to a directory with enough free space")]
     TemporaryFile(#[source] std::io::Error),
     #[error("the change feed failed")]
@@ -174,6 +191,11 @@ impl Error {
             Error::Rpc { message, .. } => message.contains(CREDENTIALS_EXPIRED),
             _ => false,
         }
+    }
+
+    /// Returns true if a store has rejected a read, because a break in history has made its timestamp unreadable.
+    pub fn is_broken_history(&self) -> bool {
+        matches!(self, Error::Rpc { message, .. } if message.contains(BROKEN_HISTORY))
     }
 
     /// Returns true if repeating the step may succeed.

@@ -49,6 +49,11 @@ pub fn check_segment(name: &SegmentName, segment: &LogSegment, [written, confirm
             && name.files as usize == segment.changes.len(),
         "the name of segment {name} does not describe its contents"
     );
+    // A restore reads only the segments that start before its time.
+    assert!(
+        segment.replacements.iter().all(|replacement| replacement.ts <= name.to.0),
+        "segment {name} must not end before one of its replacements"
+    );
     assert!(
         replaced.is_none_or(|old| old.kind == SegmentKind::Idle && name.from <= old.from && old.to <= name.to),
         "segment {name} may replace only an idle one that it covers"

@@ -90,6 +90,16 @@ impl Location {
         }
     }
 
+    /// The address of the storage service, or an empty string for the provider's default.
+    pub(crate) fn endpoint(&self) -> &str {
+        match &self.0 {
+            Backend::Local(_) => "",
+            Backend::S3(s3) => &s3.endpoint,
+            Backend::Gcs(gcs) => &gcs.endpoint,
+            Backend::AzureBlobStorage(azure) => &azure.endpoint,
+        }
+    }
+
     /// Follows a relative path within the same bucket or file system.
     pub(crate) fn join(&self, relative: &str) -> Location {
         self.with_path(segments(&format!("{}/{relative}", self.path())).join("/"))

@@ -3,42 +3,61 @@
 //! The log has one *track* for transactional data and one for raw data. A track is a sequence of immutable *segments*, each
 //! with all changes in an interval of timestamps. The state at a time is a backup (the *base*) plus the segments up to that time.
 //!
-//! Range deletions and ingestions create no versions, so a segment records them as *replacements* of their range. For an
-//! ingestion, the stores export the range again. Two cases leave a *gap*, an interval in which the log does not determine a range:
+//! Range deletions, ingestions and the other breaks in history create no versions, so a segment records them as *replacements*
+//! of their range, which the stores export again. These cases leave a *gap*, an interval in which the log does not determine a
+//! range:
 //!
-//! - A transactional range deletion also destroys the versions that the follower has not read yet.
+//! - A transactional range deletion also destroys the versions that the follower has not read yet. A recovery may lose some.
 //! - Raw data has no snapshots, so an exported range is exact only once the changes made during the export are applied.
+//! - The keys have no valid state during a restore, or while they are a standby.
+//!
+//! A *hole* is an interval that a whole track lacks. It ends the window, and the next one needs another base.
 //!
 //! `window` computes what can be restored from the names of the files alone. `docs/reference/formats.md` describes them.
 
 pub(crate) mod changes;
-mod gaps;
+pub(crate) mod clock;
+pub(crate) mod gaps;
+mod holes;
 mod listing;
 pub(crate) mod name;
 mod verify;
 pub(crate) mod window;
 
 use std::collections::BTreeSet;
-use std::fmt;
 
-use base::Ts;
+use base::{ClockMap, Ts, WallTime};
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::ferrite_backup::{self, Family, LogHeader, LogSegment, Manifest, Span};
+use proto::ferrite_backup::{self, Family, LogHeader, LogIdentity, LogSegment, Manifest, Span};
 use storage::ApiVersion;
 
+pub use self::clock::time;
+pub use self::holes::Hole;
 use self::name::{SegmentKind, SegmentName};
 pub use self::verify::{LogSummary, verify};
 use self::window::Reach;
 use crate::catalog::Entry;
 use crate::directory::Directory;
 use crate::error::Defect;
-use crate::{Coverage, Location, Result, span};
+use crate::{Coverage, Error, Location, Result, span};
 
 /// The name of the log's directory.
 pub(crate) const DIRECTORY: &str = "log";
 /// The file with the [`LogHeader`].
 pub(crate) const HEADER: &str = "LOG";
-const REQUESTS_AT_ONCE: usize = 16;
+/// The file with the [`LogIdentity`].
+pub(crate) const IDENTITY: &str = "ID";
+pub(crate) const REQUESTS_AT_ONCE: usize = 16;
+
+/// The moment that a restore returns to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// The end of the log, or the last moment before a restore that is unfinished there.
+    Latest,
+    Ts(Ts),
+    /// A time on the clock of the followed cluster.
+    Time(WallTime),
+}
 
 /// The times from `from` to `to`, both inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +76,11 @@ pub struct Windows {
     pub windows: Vec<Interval>,
     /// The exceptions within the windows.
     pub gaps: Vec<Gap>,
+    /// Those after the start of the first window.
+    pub holes: Vec<Hole>,
+    pub clock: ClockMap,
+    /// Why `clock` lacks the jumps.
+    pub clock_error: Option<Error>,
 }
 
 /// Times at which the log does not determine some keys.
@@ -65,6 +89,8 @@ pub struct Gap {
     pub keys: Coverage,
     /// `txn` or `raw`.
     pub data: &'static str,
+    /// Such as `a restore`.
+    pub cause: String,
 }
 
 /// A log as it was when its files were listed.
@@ -72,6 +98,9 @@ pub(crate) struct Log {
     pub directory: Directory,
     pub header: LogHeader,
     pub tracks: Vec<Track>,
+    /// It has no jumps if its file is corrupt or missing, which is `clock_error`.
+    pub clock: ClockMap,
+    pub clock_error: Option<Error>,
 }
 
 /// The part of a log that follows one family.
@@ -93,30 +122,36 @@ pub async fn windows(location: &Location, backups: &[Entry]) -> Result<Option<Wi
     let windows = log.windows(backups);
     let mut gaps = Vec::<Gap>::new();
     let recorded = log.gaps(windows.first().map_or(Ts::MAX, |window| window.from)).await?;
-    for (times, span) in gaps::merge(recorded) {
+    for (times, cause, span) in gaps::merge(recorded) {
         gaps.extend(windows.iter().filter_map(|window| window.intersect(times)).map(|times| Gap {
             times,
             keys: Coverage::of_any(log.api(), &span),
             data: track_name(&span),
+            cause: cause.clone(),
         }));
     }
     gaps.sort_by_key(|gap| gap.times.from);
+    // An interrupted prune can leave holes before every base.
+    let mut holes = log.holes();
+    holes.retain(|hole| windows.first().is_none_or(|first| hole.times.from > first.from));
     Ok(Some(Windows {
         location: log.directory.location.to_string(),
         keys: Coverage::of(log.api(), &log.header.spans),
         data: log.header.spans.iter().map(track_name).collect(),
         windows,
         gaps,
+        holes,
+        clock: log.clock,
+        clock_error: log.clock_error,
     }))
 }
 
-/// Formats the physical part of a timestamp, such as `2026-03-01T12:00:00.250Z`.
-pub fn time(ts: Ts) -> String {
-    let time = jiff::Timestamp::from_millisecond(ts.physical_ms() as i64);
-    format!(
-        "{:.3}",
-        time.expect("the physical part of a timestamp ends before the year 9999")
-    )
+/// Returns the ID of the log in `directory`, or an empty string if it has none that can be read.
+pub(crate) async fn read_id(directory: &Directory) -> Result<String> {
+    match directory.read_message::<LogIdentity>(IDENTITY).await {
+        Err(error) if error.is_bad_backup() => Ok(String::new()),
+        read => Ok(read?.0.id),
+    }
 }
 
 impl Interval {
@@ -127,26 +162,30 @@ impl Interval {
         }
     }
 
+    /// The times that are in one of the gaps, as the result of [`window::union`].
+    pub(crate) fn of_gaps(gaps: &[ferrite_backup::Gap]) -> Vec<Interval> {
+        let times = gaps.iter().map(Interval::of_gap);
+        window::union(times.filter(|times| times.from <= times.to).collect())
+    }
+
     pub fn contains(self, ts: Ts) -> bool {
         self.from <= ts && ts <= self.to
     }
 
     /// The first and the last whole millisecond, so that `--to-time` with either one is within the interval.
-    pub fn times(self) -> [String; 2] {
-        let first = Ts(self.from.0.saturating_add(Ts::compose(1, 0).0 - 1));
-        [time(first.min(self.to)), time(self.to)]
+    pub fn times(self, map: &ClockMap) -> [String; 2] {
+        let last = time(map, self.to);
+        [clock::time_from(map, self.from).min(last.clone()), last]
+    }
+
+    /// Formats the interval as `TIME to TIME`.
+    pub fn display(self, map: &ClockMap) -> String {
+        self.times(map).join(" to ")
     }
 
     fn intersect(self, other: Interval) -> Option<Interval> {
         let (from, to) = (self.from.max(other.from), self.to.min(other.to));
         (from <= to).then_some(Interval { from, to })
-    }
-}
-
-impl fmt::Display for Interval {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [from, to] = self.times();
-        write!(f, "{from} to {to}")
     }
 }
 
@@ -171,10 +210,17 @@ impl Log {
         for span in &header.spans {
             tracks.push(Track::list(directory.join(track_name(span))?, span.clone()).await?);
         }
+        // The follower stores a jump before the segments after it, so the clock is read last.
+        let (clock, clock_error) = match clock::read(&directory).await {
+            Err(error) if error.is_bad_backup() => (ClockMap::default(), Some(error)),
+            read => (read?, None),
+        };
         Ok(Some(Log {
             directory,
             header,
             tracks,
+            clock,
+            clock_error,
         }))
     }
 
@@ -223,6 +269,26 @@ impl Log {
         }
         Ok(gaps)
     }
+
+    /// Returns the latest time up to `ts` at which the `selected` keys have no gap.
+    pub async fn last_outside_gaps(&self, mut ts: Ts, selected: &[Span]) -> Result<Ts> {
+        loop {
+            let mut gaps = self.gaps(ts).await?;
+            gaps.retain(|gap| span::overlap(gap.span.as_slice(), selected));
+            let outside = window::last_outside(ts, &Interval::of_gaps(&gaps));
+            if outside == ts {
+                return Ok(ts);
+            }
+            ts = outside;
+        }
+    }
+
+    /// The holes of all tracks, in ascending order.
+    pub fn holes(&self) -> Vec<Hole> {
+        let mut holes = Vec::from_iter(self.tracks.iter().flat_map(Track::holes));
+        holes.sort_by_key(|hole| hole.times.from);
+        holes
+    }
 }
 
 impl Track {
@@ -244,6 +310,18 @@ impl Track {
     /// The segment after which the follower resumes.
     pub fn last(&self) -> Option<&SegmentName> {
         self.segments.iter().max_by_key(|name| (name.to, name.confirmed))
+    }
+
+    pub fn holes(&self) -> Vec<Hole> {
+        let last = self.files.iter().rev().find_map(|file| SegmentName::parse(file));
+        holes::find(&self.segments, last.map_or(Ts(0), |name| name.to), track_name(&self.span))
+    }
+
+    /// The segment before the first hole after `ts`.
+    pub fn last_before_hole(&self, ts: Ts) -> Option<&SegmentName> {
+        let hole = self.holes().into_iter().find(|hole| hole.times.from > ts)?;
+        let earlier = self.segments.iter().filter(|name| name.to < hole.times.from);
+        earlier.max_by_key(|name| (name.to, name.confirmed))
     }
 
     /// An idle segment is not read, because the follower may have replaced it since it was listed.

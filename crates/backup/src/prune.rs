@@ -16,7 +16,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::{Ts, WallTime};
+use base::{ClockMap, Ts, WallTime};
 
 pub use self::delete::apply;
 use crate::catalog::Entry;
@@ -97,8 +97,10 @@ impl Plan {
     async fn new(directory: Directory, keep: Duration, now: WallTime) -> Result<Plan> {
         // The log comes first. Whatever is written to it later only extends the windows.
         let log = Log::open(&directory).await?;
+        // Without its jumps, a timestamp seems younger than it is, which only keeps more.
+        let clock = log.as_ref().map(|log| log.clock.clone()).unwrap_or_default();
         let mut decisions = survey::backups(&directory, keep, now).await?;
-        decide::backups(&mut decisions, log.as_ref(), before(now, keep));
+        decide::backups(&mut decisions, log.as_ref(), before(&clock, now, keep));
         let log = match log {
             Some(log) => {
                 let is_link = survey::is_behind_link(&log).await?;
@@ -106,7 +108,7 @@ impl Plan {
                     log,
                     is_link,
                     &decisions,
-                    before(now, keep.max(INCOMPLETE_AGE_MIN)),
+                    before(&clock, now, keep.max(INCOMPLETE_AGE_MIN)),
                 ))
             }
             None => None,
@@ -144,6 +146,6 @@ impl LogDecision {
     }
 }
 
-fn before(now: WallTime, age: Duration) -> Ts {
-    Ts::compose(now.0.saturating_sub(age.as_millis().try_into().unwrap_or(u64::MAX)), 0)
+fn before(clock: &ClockMap, now: WallTime, age: Duration) -> Ts {
+    clock.ts_at(WallTime(now.0.saturating_sub(age.as_millis().try_into().unwrap_or(u64::MAX))))
 }

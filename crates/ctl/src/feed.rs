@@ -34,7 +34,7 @@ pub enum FeedAction {
     List,
     /// Let a range of raw keys be watched. Each write to it then takes a timestamp from PD, and is also kept in a journal.
     Enable(RangeArgs),
-    /// Stop journaling a range of raw keys. Its watches and continuous backups fail.
+    /// Stop journaling a range of raw keys. Its watches fail. A continuous backup enables it again, and has a gap for it.
     Disable {
         #[command(flatten)]
         range: RangeArgs,
@@ -70,7 +70,7 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, action: &Feed
             let range = parse(range)?;
             ensure!(
                 *yes,
-                "this ends the watches and continuous backups of the range: pass --yes to confirm"
+                "this ends the watches of the range, and leaves a gap in its continuous backups: pass --yes to confirm"
             );
             set_raw_feed(client, range, false).await?;
         }

@@ -9,7 +9,7 @@
 use std::cell::{Cell, RefCell};
 use std::fmt;
 
-use base::Ts;
+use base::{ClockMap, Ts, WallTime};
 use bytes::Bytes;
 use engine::kv::{Range, breaks, claims};
 use proto::ferrite_backup::{Family, Span};
@@ -24,15 +24,15 @@ use tonic::Code;
 
 use super::Connections;
 use super::cluster::Route;
-use crate::log::time;
+use crate::log::clock;
 use crate::{Coverage, Error, Result, span};
 
 /// The number of regions that are visited at a time.
 const CONCURRENCY: usize = 16;
 
-/// A break within one region.
+/// A break within one region, and the bounds of its time span on the clock.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Break(RangeEvent);
+pub struct Break(RangeEvent, [WallTime; 2]);
 
 /// Keys that only the owner of a fence may write.
 #[derive(Clone, Debug, PartialEq)]
@@ -81,6 +81,7 @@ pub async fn unfence(cluster: &Connections, spans: &[Span], owner: Ts) -> Result
 /// Asks the leaders, which wakes their regions.
 pub async fn list(cluster: &Connections, spans: &[Span]) -> Result<History> {
     let (history, spans) = (RefCell::new(History::default()), distinct(spans));
+    let map = cluster.clock_map().await?;
     let visit = async |route: &Route| {
         let request = ListBreaksRequest {
             context: Some(Box::new(cluster.context(route))),
@@ -89,7 +90,7 @@ pub async fn list(cluster: &Connections, spans: &[Span]) -> Result<History> {
         match if_implemented(cluster.call_store(route.leader.store_id, call).await)? {
             Some(response) => {
                 check_region(route, response.region_error.as_deref())?;
-                history.borrow_mut().add(&route.span, &response);
+                history.borrow_mut().add(&route.span, &response, &map);
             }
             None => history.borrow_mut().is_partial = true,
         }
@@ -113,11 +114,13 @@ impl History {
         self.breaks.iter().find(|found| found.is_open())
     }
 
-    fn add(&mut self, part: &Span, response: &ListBreaksResponse) {
+    fn add(&mut self, part: &Span, response: &ListBreaksResponse, map: &ClockMap) {
         let (raw, range) = (part.family() != Family::Txn, Range::new(&part.start, &part.end));
         let of_kind = response.breaks.iter().filter(|event| event.raw == raw);
-        self.breaks
-            .extend(of_kind.filter_map(|event| breaks::clip(event, &range)).map(Break));
+        for event in of_kind.filter_map(|event| breaks::clip(event, &range)) {
+            let times = [event.from_ts, event.ts].map(|ts| map.time_of(Ts(ts)));
+            self.breaks.push(Break(event, times));
+        }
         for claim in claims::within(&response.fences, &claims::Target { raw, range }) {
             let (span, owner) = (span_of(raw, &claim.start, &claim.end), Ts(claim.owner));
             self.fences.push(Fence { span, owner });
@@ -150,14 +153,11 @@ impl Break {
     /// Names the cause, the keys and the times, such as `a restore of all keys, which broke their history before TIME`.
     pub fn display(&self, api: ApiVersion) -> impl fmt::Display + use<> {
         let (cause, keys, times) = (self.cause(), Coverage::of_any(api, &self.span()), self.times());
-        let end = time(times.end);
+        let [start, end] = self.1.map(clock::format);
         if self.is_open() {
             format!("{cause} of {keys}, which began at {end} and is unfinished")
         } else if times.start.is_some() {
-            format!(
-                "{cause} of {keys}, which broke their history from {} to {end}",
-                time(times.start)
-            )
+            format!("{cause} of {keys}, which broke their history from {start} to {end}")
         } else {
             format!("{cause} of {keys}, which broke their history before {end}")
         }
@@ -255,7 +255,7 @@ mod tests {
             ..ListBreaksResponse::default()
         };
         let mut history = History::default();
-        history.add(&span_of(false, &start, &end), &response);
+        history.add(&span_of(false, &start, &end), &response, &ClockMap::default());
         assert_eq!(
             [1, 2, 3].map(|seconds| history.unreadable_at(at(seconds)).map(Break::cause)),
             [Some(Cause::Restore), Some(Cause::RangeDeletion), None]

@@ -30,7 +30,7 @@ use tokio::sync::Semaphore;
 use tonic::{Code, Response};
 
 use super::{Connections, barrier};
-use crate::{Error, Progress, Result, random_id, span};
+use crate::{Error, Progress, Result, random_id, redact_urls, span};
 
 /// A killed command blocks its range for this long.
 const TTL: Duration = Duration::from_secs(10);
@@ -71,12 +71,27 @@ impl<'a> Lease<'a> {
         E: From<Error> + Describe,
     {
         let job = Job {
-            id: random_id(),
             kind: kind.to_owned(),
             subject,
             spans,
-            started_ms: now_ms(connections).await?,
             ..Job::default()
+        };
+        Lease::hold_job(connections, job, work).await
+    }
+
+    /// Like [`Lease::hold`], for a job whose record needs more fields from the start.
+    pub(super) async fn hold_job<T, E>(
+        connections: &'a Connections,
+        job: Job,
+        work: impl AsyncFnOnce(&Lease<'a>) -> Result<T, E>,
+    ) -> Result<T, E>
+    where
+        E: From<Error> + Describe,
+    {
+        let job = Job {
+            id: random_id(),
+            started_ms: now_ms(connections).await?,
+            ..job
         };
         let lease = Lease {
             connections,
@@ -106,8 +121,24 @@ impl<'a> Lease<'a> {
             return unfinished(self.connections, &job.spans).await;
         }
         let mut jobs = list(self.connections).await?.unfinished;
-        jobs.retain(|other| other.kind == job.kind && other.subject == job.subject && span::overlap(&other.spans, &job.spans));
+        jobs.retain(|other| other.kind == job.kind && is_same_log(&job, other) && span::overlap(&other.spans, &job.spans));
         Ok(jobs)
+    }
+
+    /// Records which log a continuous backup writes. Fails with [`Error::Busy`] if another running job writes it too.
+    pub(super) async fn claim_log(&self, id: &str) -> Result<()> {
+        self.update(|job| id.clone_into(&mut job.log_id));
+        self.save().await?;
+        let job = self.state.lock().job.clone();
+        match list(self.connections)
+            .await?
+            .running
+            .into_iter()
+            .find(|other| conflict(&job, other))
+        {
+            Some(Job { kind, subject, .. }) => Err(Error::Busy { kind, subject }),
+            None => Ok(()),
+        }
     }
 
     /// Records the job as unfinished. Call this before the first change to the data.
@@ -339,13 +370,22 @@ impl Describe for Error {
             Error::NotEmpty(_) => "the target range is not empty".to_owned(),
             Error::NoData(_) => "the selected range has no data".to_owned(),
             Error::Mismatch { .. } => "the restored data differs from the backup".to_owned(),
-            other => base::log::chain(other).to_string(),
+            Error::CannotFollow { location, .. } => format!("{location} holds the log of another cluster or of other keys"),
+            other => redact_urls(&base::log::chain(other).to_string()),
         }
     }
 }
 
 pub async fn list(connections: &Connections) -> Result<Jobs> {
     Ok(read(connections).await?.0)
+}
+
+/// Like [`list`], but a running job that has begun counts as unfinished, and the other running ones are left out.
+pub(super) async fn recorded(connections: &Connections) -> Result<Jobs> {
+    let range = async |channel| KvClient::new(channel).range(Jobs::request()).await;
+    let mut pairs = connections.call_pd(range).await?.kvs;
+    pairs.retain(|pair| !pair.key.starts_with(RUNNING.as_bytes()));
+    Ok(Jobs::decode(&pairs))
 }
 
 /// Returns the jobs that have left some keys of `spans` partly written.
@@ -390,7 +430,9 @@ pub async fn forget(connections: &Connections, job: &Job) -> Result<bool> {
 
 fn conflict(job: &Job, other: &Job) -> bool {
     let are_compatible = match [job.kind.as_str(), other.kind.as_str()] {
-        [CONTINUOUS_BACKUP, CONTINUOUS_BACKUP] => false,
+        // A follower of release 0.3.0 does not identify its log, which it may know by another name.
+        [CONTINUOUS_BACKUP, CONTINUOUS_BACKUP] if other.log_place == 0 => false,
+        [CONTINUOUS_BACKUP, CONTINUOUS_BACKUP] => return job.id != other.id && is_same_log(job, other),
         // It records what any other job does.
         [CONTINUOUS_BACKUP, _] | [_, CONTINUOUS_BACKUP] => true,
         // A backup only reads, and these jobs write like any client, which a backup tolerates.
@@ -398,6 +440,14 @@ fn conflict(job: &Job, other: &Job) -> bool {
         _ => false,
     };
     job.id != other.id && !are_compatible && span::overlap(&job.spans, &other.spans)
+}
+
+/// Returns true if two continuous backups write to one place, or to one log under two names.
+fn is_same_log(job: &Job, other: &Job) -> bool {
+    if other.log_place == 0 {
+        return job.subject == other.subject;
+    }
+    job.log_place == other.log_place || (!job.log_id.is_empty() && job.log_id == other.log_id)
 }
 
 fn shorten(error: Option<String>) -> String {
@@ -450,4 +500,25 @@ fn delete(prefix: &str, name: &str) -> Op {
         key: format!("{prefix}{name}").into(),
         ..DeleteRangeRequest::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_followers_of_one_log_conflict() {
+        let follower = |log_id: &str, log_place| Job {
+            id: random_id(),
+            kind: CONTINUOUS_BACKUP.to_owned(),
+            spans: vec![Span::default()],
+            log_id: log_id.to_owned(),
+            log_place,
+            ..Job::default()
+        };
+        let others = [("b", 2), ("", 2), ("b", 1), ("a", 2), ("", 0)];
+        let conflicts = others.map(|(id, place)| conflict(&follower("a", 1), &follower(id, place)));
+        assert_eq!(conflicts, [false, false, true, true, true]);
+        assert!(!conflict(&follower("", 1), &follower("", 2)));
+    }
 }

@@ -1,20 +1,30 @@
-//! Merges gaps for display. The log has one for each region that a range deletion or an ingestion has covered.
+//! Describes gaps for the operator. The log has one for each region and segment that an event has covered.
 
-use proto::ferrite_backup::{Gap, Span};
+use proto::ferrite_backup::{Family, Gap, Span};
 
-use super::{Interval, window};
+use super::Interval;
 use crate::span;
 
-/// Joins the gaps that overlap in time and whose keys overlap or touch. The result covers them, and may cover slightly more.
-pub fn merge(gaps: Vec<Gap>) -> Vec<(Interval, Span)> {
-    let with_times = |gap: Gap| (Interval::of_gap(&gap), gap.span.unwrap_or_default());
-    let mut gaps = Vec::from_iter(gaps.into_iter().map(with_times).filter(|(times, _)| times.from <= times.to));
-    let periods = window::union(gaps.iter().map(|(times, _)| *times).collect());
+/// Names what has caused a gap, such as `a restore`. Release 0.3.0 knew one cause for each family, and did not record it.
+pub fn cause(gap: &Gap) -> String {
+    match gap.span.as_ref().map(Span::family) {
+        _ if !gap.cause.is_empty() => gap.cause.clone(),
+        Some(Family::Txn) => "a range deletion".to_owned(),
+        _ => "an ingestion".to_owned(),
+    }
+}
+
+/// Joins the gaps of one cause that overlap in time and whose keys overlap or touch. The result covers them, and may cover
+/// slightly more.
+pub fn merge(gaps: Vec<Gap>) -> Vec<(Interval, String, Span)> {
+    let periods = Interval::of_gaps(&gaps);
+    let describe = |gap: Gap| (Interval::of_gap(&gap), cause(&gap), gap.span.unwrap_or_default());
+    let mut gaps = Vec::from_iter(gaps.into_iter().map(describe).filter(|(times, ..)| times.from <= times.to));
     let period = |times: &Interval| periods.partition_point(|period| period.to < times.from);
-    gaps.sort_by_cached_key(|(times, span)| (period(times), span.family, span.start.clone()));
-    gaps.dedup_by(|(times, span), (merged_times, merged)| {
+    gaps.sort_by_cached_key(|(times, cause, span)| (period(times), cause.clone(), span.family, span.start.clone()));
+    gaps.dedup_by(|(times, cause, span), (merged_times, merged_cause, merged)| {
         let touches = span.family == merged.family && (merged.end.is_empty() || span.start <= merged.end);
-        let joins = touches && period(times) == period(merged_times);
+        let joins = touches && cause == merged_cause && period(times) == period(merged_times);
         if joins {
             (merged_times.from, merged_times.to) = (merged_times.from.min(times.from), merged_times.to.max(times.to));
             if !merged.end.is_empty() && span::is_before(&merged.end, &span.end) {
@@ -41,6 +51,7 @@ mod tests {
             span,
             after_ts,
             before_ts,
+            ..Gap::default()
         }
     }
 
@@ -56,7 +67,7 @@ mod tests {
         let expected = [("a-e", 10, 21), ("x-", 10, 22), ("b-d", 30, 40)].map(gap);
         assert_eq!(
             merge(recorded.map(gap).into()),
-            expected.map(|gap| (Interval::of_gap(&gap), gap.span.unwrap()))
+            expected.map(|gap| (Interval::of_gap(&gap), "a range deletion".to_owned(), gap.span.unwrap()))
         );
     }
 }

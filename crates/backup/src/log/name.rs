@@ -67,6 +67,11 @@ impl SegmentName {
     pub fn change_files(&self) -> impl Iterator<Item = String> {
         (0..self.files).map(|index| change_file(self.from, &self.id, index))
     }
+
+    /// The segment's own file, and its change files.
+    pub fn all_files(&self) -> Vec<String> {
+        self.change_files().chain([self.to_string()]).collect()
+    }
 }
 
 impl fmt::Display for SegmentName {
@@ -89,6 +94,11 @@ pub fn prefix(ts: Ts) -> String {
 /// The name of a change file of the segment that starts after `from`.
 pub fn change_file(from: Ts, id: &str, index: u32) -> String {
     format!("{}_{id}_{index}.changes", prefix(from))
+}
+
+/// The name of the file that states that a standby has written to the keys after the track had confirmed this time.
+pub fn standby_marker(confirmed: Ts) -> String {
+    format!("{}_standby", prefix(confirmed))
 }
 
 /// The timestamp at the start of a name. Files of other programs have none.

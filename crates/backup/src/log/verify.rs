@@ -1,11 +1,11 @@
 //! Reads every file of a log.
 
-use base::Ts;
+use base::{ClockMap, Ts};
 use futures::{StreamExt, stream};
 use proto::ferrite_backup::DataFile;
 
 use super::name::SegmentName;
-use super::{Log, Track, changes};
+use super::{Hole, Log, Track, changes};
 use crate::catalog::{self, Totals};
 use crate::directory::{Directory, unblock};
 use crate::error::Defect;
@@ -16,6 +16,11 @@ const SEGMENTS_AT_ONCE: usize = 4;
 /// The result of [`verify`].
 #[derive(Default)]
 pub struct LogSummary {
+    /// Empty if only release 0.3.0 has written the log.
+    pub id: String,
+    pub clock: ClockMap,
+    /// Those of lost files are among the errors too.
+    pub holes: Vec<Hole>,
     pub segments: u64,
     /// Of the changes and of the ranges that were exported again.
     pub totals: Totals,
@@ -25,14 +30,15 @@ pub struct LogSummary {
 
 /// Checks the files of the log at `location`, and that no segment is missing between them. Returns `None` if it is not a log.
 pub async fn verify(location: &Location, report: Report<'_>) -> Result<Option<LogSummary>> {
-    let Some(log) = Log::read(Directory::open(location.clone())?).await? else {
+    let Some(mut log) = Log::read(Directory::open(location.clone())?).await? else {
         return Ok(None);
     };
     let (mut summary, mut files) = (LogSummary::default(), Vec::new());
+    summary.errors.extend(log.clock_error.take());
     let total = log.tracks.iter().map(|track| track.segments.len() as u64).sum();
     let mut progress = Progress::start("verify", total, report);
     for track in &log.tracks {
-        summary.errors.extend(missing_files(track));
+        summary.errors.extend(missing_files(track, &log.clock));
         let mut checks = stream::iter(&track.segments)
             .map(|name| verify_segment(track, name))
             .buffered(SEGMENTS_AT_ONCE);
@@ -45,6 +51,8 @@ pub async fn verify(location: &Location, report: Report<'_>) -> Result<Option<Lo
         }
     }
     (summary.segments, summary.totals) = (total, Totals::of(files.iter()));
+    (summary.id, summary.holes) = (super::read_id(&log.directory).await?, log.holes());
+    summary.clock = log.clock;
     Ok(Some(summary))
 }
 
@@ -77,18 +85,22 @@ async fn verify_segment(track: &Track, name: &SegmentName) -> Result<Vec<DataFil
     Ok(files)
 }
 
-fn missing_files(track: &Track) -> Vec<Error> {
-    let mut listed = Vec::from_iter(track.files.iter().filter_map(|file| SegmentName::parse(file)));
-    listed.sort_by_key(|name| (name.from, name.to));
-    let (mut paths, mut covered) = (Vec::<String>::new(), None::<Ts>);
-    for name in listed {
+fn missing_files(track: &Track, clock: &ClockMap) -> Vec<Error> {
+    let mut paths = Vec::new();
+    for name in track.files.iter().filter_map(|file| SegmentName::parse(file)) {
         let absent = name.change_files().find(|file| !track.files.contains(file));
-        paths.extend(absent.map(|file| track.directory.show(&file)));
-        if let Some(covered) = covered.filter(|covered| name.from > *covered && !name.is_start()) {
-            let (directory, from, to) = (&track.directory.location, super::time(covered), super::time(name.from));
-            paths.push(format!("the segment of {directory} from {from} to {to}"));
-        }
-        covered = covered.max(Some(name.to));
+        // The follower may have written its changes again.
+        let is_replaced = || {
+            track
+                .segments
+                .iter()
+                .any(|whole| whole.from <= name.from && name.to <= whole.to)
+        };
+        paths.extend(absent.filter(|_| !is_replaced()).map(|file| track.directory.show(&file)));
+    }
+    for hole in track.holes().iter().filter(|hole| !hole.is_interruption) {
+        let (directory, times) = (&track.directory.location, hole.times.display(clock));
+        paths.push(format!("the part of {directory} from {times}"));
     }
     paths.into_iter().map(|path| Error::Missing { path }).collect()
 }

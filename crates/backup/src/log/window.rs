@@ -50,6 +50,30 @@ pub fn union(mut intervals: Vec<Interval>) -> Vec<Interval> {
     intervals
 }
 
+/// Returns the latest time up to `ts` that is in none of the `gaps`, which are the result of [`union`].
+pub fn last_outside(ts: Ts, gaps: &[Interval]) -> Ts {
+    let step = |ts, gap: &Interval| {
+        if gap.contains(ts) {
+            Ts(gap.from.0.saturating_sub(1))
+        } else {
+            ts
+        }
+    };
+    gaps.iter().rev().fold(ts, step)
+}
+
+/// Like [`last_outside`], for the earliest time from `ts` on.
+pub fn first_outside(ts: Ts, gaps: &[Interval]) -> Ts {
+    let step = |ts, gap: &Interval| {
+        if gap.contains(ts) {
+            Ts(gap.to.0.saturating_add(1))
+        } else {
+            ts
+        }
+    };
+    gaps.iter().fold(ts, step)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -89,6 +113,16 @@ mod tests {
     fn segments_of_a_replaced_follower_may_overlap() {
         let log = [[10, 20, 18], [20, 25, 23], [20, 30, 28], [30, 40, 38]];
         assert_eq!(reach_of(&log, 21), Some((18, 38)));
+    }
+
+    #[test]
+    fn the_nearest_times_skip_gaps_that_touch() {
+        let gaps = [(3, 5), (6, 8), (10, 12)].map(|(from, to)| Interval {
+            from: Ts(from),
+            to: Ts(to),
+        });
+        let around = [4, 7, 9, 12].map(|ts| (last_outside(Ts(ts), &gaps).0, first_outside(Ts(ts), &gaps).0));
+        assert_eq!(around, [(2, 9), (2, 9), (9, 9), (9, 13)]);
     }
 
     #[test]

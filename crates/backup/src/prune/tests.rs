@@ -301,3 +301,25 @@ async fn the_end_of_the_log_stays_restorable_until_a_backup_is_newer() {
     backups.add("wed", 60);
     assert_eq!(backups.prune().await, [Delete, Delete, KeepLatest]);
 }
+
+#[tokio::test]
+async fn the_kept_times_are_those_of_the_clock() {
+    let backups = Backups::new();
+    backups.add_log("log", 99);
+    backups.add("mon", 80);
+    backups.add("tue", 91);
+    let plan = backups.plan().await;
+    assert_eq!(verdicts(&plan), [KeepWindow, KeepRecent]);
+    // Timestamps jumped by 3 days on day 85, so the second backup had finished before day 90.
+    let jump = base::clock_map::Jump {
+        from_ms: 85 * DAY_MS,
+        to_ms: 88 * DAY_MS,
+        time: WallTime(85 * DAY_MS),
+        cause: base::clock_map::JumpCause::Raise,
+    };
+    let directory = plan.directory.join("log").unwrap();
+    crate::log::clock::write(&directory, &ClockMap::new([jump]), ts(99))
+        .await
+        .unwrap();
+    assert_eq!(backups.prune().await, [Delete, KeepRecent]);
+}

@@ -6,15 +6,16 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use backup::job::follower::Stop;
 use backup::job::{Cluster, Feeds, FollowOptions, Follower, Kind, Notice};
-use backup::log::{self, Interval, LogSummary, Windows};
+use backup::log::{Interval, LogSummary, Target, Windows};
 use backup::{Coverage, Location};
 use base::{Span, Ts};
 
 use super::{SelectionArgs, bytes, parse_rate, progress_bars};
 use crate::backup_key::KeyArgs;
 use crate::output::Output;
+use crate::point_in_time::{self, PointInTime};
 use crate::signals::stop_at_signal;
-use crate::{Args, endpoints, options, point_in_time};
+use crate::{Args, endpoints, options};
 
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The follower renews its GC barrier several times within this.
@@ -78,7 +79,7 @@ pub async fn follow(global: &Args, out: &mut Output<impl Write>, args: &FollowAr
     let ts = Some(stopped.recoverable_ts).filter(|ts| *ts > Ts(0));
     out.card(vec![
         ("location", follow.to.to_string().into()),
-        ("recoverable_time", ts.map(log::time).into()),
+        ("recoverable_time", stopped.recoverable_time.into()),
         ("recoverable_ts", ts.map(|ts| ts.0).into()),
         ("caught_up", stopped.is_caught_up.into()),
     ])?;
@@ -86,12 +87,14 @@ pub async fn follow(global: &Args, out: &mut Output<impl Write>, args: &FollowAr
 }
 
 /// Parses the value of `restore --to-time`.
-pub fn parse_time(text: &str) -> Result<Ts, String> {
+pub fn parse_time(text: &str) -> Result<Target, String> {
     if text == "latest" {
-        Ok(Ts::MAX)
-    } else {
-        Ok(point_in_time::parse(text)?.ts(&base::ClockMap::default()))
+        return Ok(Target::Latest);
     }
+    Ok(match point_in_time::parse(text)? {
+        PointInTime::Time(time) => Target::Time(time),
+        PointInTime::Ts(ts) => Target::Ts(ts),
+    })
 }
 
 /// Prints a second table after the backups.
@@ -102,8 +105,11 @@ pub fn print_windows(out: &mut Output<impl Write>, log: &Windows) -> Result<()> 
             log.location
         );
     }
-    let row = |state: &str, times: Interval, keys: &Coverage, data: &[&str]| {
-        let [from, to] = times.times();
+    if let Some(error) = &log.clock_error {
+        eprintln!("warning: {error}; these times may be too late, so pass a timestamp or `latest` to --to-time");
+    }
+    let row = |state: &str, times: Interval, keys: &Coverage, data: &[&str], cause: Option<&str>| {
+        let [from, to] = times.times(&log.clock);
         vec![
             ("location", log.location.clone().into()),
             ("state", state.into()),
@@ -113,25 +119,42 @@ pub fn print_windows(out: &mut Output<impl Write>, log: &Windows) -> Result<()> 
             ("to_ts", times.to.0.into()),
             ("data", data.to_vec().into()),
             ("range", keys.to_string().into()),
+            ("cause", cause.into()),
         ]
     };
-    let windows = log.windows.iter().map(|window| row("window", *window, &log.keys, &log.data));
-    let gaps = log.gaps.iter().map(|gap| row("gap", gap.times, &gap.keys, &[gap.data]));
+    let windows = log
+        .windows
+        .iter()
+        .map(|window| row("window", *window, &log.keys, &log.data, None));
+    let gaps = log
+        .gaps
+        .iter()
+        .map(|gap| row("gap", gap.times, &gap.keys, &[gap.data], Some(gap.cause.as_str())));
+    let holes = log
+        .holes
+        .iter()
+        .map(|hole| row("hole", hole.times, &log.keys, &[hole.data], Some(hole.cause())));
     if !out.is_json() {
         out.row(Vec::new())?;
     }
-    Ok(out.table(windows.chain(gaps).collect())?)
+    Ok(out.table(windows.chain(gaps).chain(holes).collect())?)
 }
 
 pub fn print_verified(out: &mut Output<impl Write>, location: &Location, summary: &LogSummary) -> Result<bool> {
     summary.errors.iter().for_each(|error| eprintln!("{error}"));
+    for hole in &summary.holes {
+        let (data, times, cause) = (hole.data, hole.times.display(&summary.clock), hole.cause());
+        eprintln!("the log has a hole in its {data} data from {times}, because of {cause}");
+    }
     out.card(vec![
         ("location", location.to_string().into()),
+        ("id", Some(summary.id.as_str()).filter(|id| !id.is_empty()).into()),
         ("segments", summary.segments.into()),
         ("files", summary.totals.files.into()),
         ("pairs", summary.totals.pairs.into()),
         ("bytes", bytes(out, summary.totals.bytes)),
         ("stored_bytes", bytes(out, summary.totals.stored_bytes)),
+        ("holes", summary.holes.len().into()),
         ("valid", summary.errors.is_empty().into()),
     ])?;
     Ok(summary.errors.is_empty())
@@ -141,14 +164,18 @@ fn print_notice(notice: Notice) {
     let text = match notice {
         Notice::Following { after, is_resumed } => {
             let verb = if is_resumed { "resuming" } else { "starting" };
-            format!("{verb} the log at {}", log::time(after))
+            format!("{verb} the log at {after}")
         }
-        Notice::Interrupted(ts) => format!(
-            "warning: the cluster no longer has the changes after {}; the times until the next full backup cannot be restored",
-            log::time(ts)
+        Notice::Interrupted(time) => format!(
+            "warning: the cluster no longer has the changes after {time}; the times until the next full backup cannot be restored"
         ),
+        Notice::Restoring => "warning: a restore of followed keys is unfinished; the lag grows until it has ended".to_owned(),
+        Notice::Copying(cause) => {
+            format!("warning: copying keys again because of {cause}; `ferrite ctl backup list` shows their gap")
+        }
+        Notice::JobLost => "warning: PD no longer has the record of this job; starting a new job for the same log".to_owned(),
         Notice::TakingBase(location) => format!("taking a full backup in {location}"),
-        Notice::Restorable(ts) => format!("the times after {} can be restored", log::time(ts)),
+        Notice::Restorable(time) => format!("the times after {time} can be restored"),
         Notice::Retrying(error) => format!("warning: will retry: {}", base::log::chain(&error)),
     };
     eprintln!("{}", backup::redact_urls(&text));

@@ -1,17 +1,22 @@
 //! [`Feeds`]: opens the change feeds of a log, and converts their changes to the stored form.
 
+use std::cell::RefCell;
+
 use base::Ts;
 use bytes::Bytes;
 use client::{Api, ChangeKind, ClientOptions, KeyRange, Keyspace, RawClient, TxnClient, Watch, WatchOptions};
 use proto::cdcpb::Follower;
 use proto::ferrite_backup::{Family, Span};
-use proto::ferrite_feed::SetRawFeedRequest;
 use proto::ferrite_feed::feeds_client::FeedsClient;
+use proto::ferrite_feed::{GetRawFeedRequest, RawFeedResponse, SetRawFeedRequest};
+use proto::ferrite_raft::JournaledRange;
 use storage::ApiVersion;
 use storage::raw::api;
 use storage::txn::keys::encode_boundary;
 
+use super::spans::SpanSet;
 use crate::job::Cluster;
+use crate::job::cluster::Route;
 use crate::job::follower::PROGRESS_INTERVAL;
 use crate::log::changes::Change;
 use crate::{Error, Result, span};
@@ -72,14 +77,7 @@ fn watch_options(after: Option<Ts>, all_keyspaces: bool) -> WatchOptions {
 
 /// Makes the stores record the changes of a raw span.
 pub(super) async fn enable_raw(cluster: &Cluster, span: &Span) -> Result<()> {
-    // In API v2, the raw keys end where the keyspace after the last one would start.
-    let bounds: [&[u8]; 2] = if cluster.api == ApiVersion::V2 {
-        [b"r", b"s\0\0\0"]
-    } else {
-        [b"", b""]
-    };
-    let [start, end] = bounds.map(encode_boundary);
-    let spans = Vec::from_iter(span::clip(span, &start, &end));
+    let spans = [raw_keys(cluster.api, span)];
     let enabled = cluster.for_each_region(&spans, async |route| {
         let request = SetRawFeedRequest {
             context: Some(Box::new(cluster.context(route))),
@@ -88,17 +86,50 @@ pub(super) async fn enable_raw(cluster: &Cluster, span: &Span) -> Result<()> {
             enable: true,
         };
         let call = async |channel| FeedsClient::new(channel).set_raw_feed(request).await;
-        let response = cluster.call_store(route.leader.store_id, call).await?;
-        match response.region_error {
-            Some(error) => Err(Error::Region {
-                region: route.region.id,
-                reason: error.message,
-            }),
-            None if response.error.is_empty() => Ok(()),
-            None => Err(Error::RawFeed(response.error)),
-        }
+        journaled(route, cluster.call_store(route.leader.store_id, call).await?).map(drop)
     });
     enabled.await
+}
+
+/// Returns the parts of an enabled raw span whose journal has started later than `after`.
+pub(super) async fn unjournaled(cluster: &Cluster, span: &Span, after: Ts) -> Result<SpanSet> {
+    let (spans, late) = ([raw_keys(cluster.api, span)], RefCell::new(SpanSet::default()));
+    let visit = async |route: &Route| {
+        let context = Some(Box::new(cluster.context(route)));
+        let call = async |channel| FeedsClient::new(channel).get_raw_feed(GetRawFeedRequest { context }).await;
+        let ranges = journaled(route, cluster.call_store(route.leader.store_id, call).await?)?;
+        for range in ranges.iter().filter(|range| range.since_ts > after.0) {
+            if let Some(part) = span::clip(&route.span, &range.start, &range.end) {
+                late.borrow_mut().insert(part, Ts(range.since_ts));
+            }
+        }
+        Ok::<(), Error>(())
+    };
+    cluster.for_each_region(&spans, visit).await?;
+    Ok(late.into_inner())
+}
+
+/// The part of a followed raw span that can hold raw keys.
+pub(super) fn raw_keys(api: ApiVersion, span: &Span) -> Span {
+    // In API v2, the raw keys end where the keyspace after the last one would start.
+    let bounds: [&[u8]; 2] = if api == ApiVersion::V2 {
+        [b"r", b"s\0\0\0"]
+    } else {
+        [b"", b""]
+    };
+    let [start, end] = bounds.map(encode_boundary);
+    span::clip(span, &start, &end).unwrap_or_else(|| span.clone())
+}
+
+fn journaled(route: &Route, response: RawFeedResponse) -> Result<Vec<JournaledRange>> {
+    match response.region_error {
+        Some(error) => Err(Error::Region {
+            region: route.region.id,
+            reason: error.message,
+        }),
+        None if response.error.is_empty() => Ok(response.ranges),
+        None => Err(Error::RawFeed(response.error)),
+    }
 }
 
 /// Converts a put or a delete.
@@ -120,8 +151,8 @@ pub(super) fn stored_change(api: ApiVersion, family: Family, change: client::Cha
     }
 }
 
-/// The part of `followed` that a range deletion or an ingestion affects.
-pub(super) fn changed_span(api: ApiVersion, followed: &Span, change: &client::Change) -> Option<Span> {
+/// The part of `followed` that is between the user keys of a range deletion, an ingestion or a break.
+pub(super) fn changed_span(api: ApiVersion, followed: &Span, [start, end]: [&Bytes; 2]) -> Option<Span> {
     let bound = |key: &Bytes| {
         if span::is_encoded(api, followed.family()) {
             encode_boundary(key)
@@ -129,7 +160,7 @@ pub(super) fn changed_span(api: ApiVersion, followed: &Span, change: &client::Ch
             key.clone()
         }
     };
-    span::clip(followed, &bound(&change.key), &bound(&change.end_key))
+    span::clip(followed, &bound(start), &bound(end))
 }
 
 #[cfg(test)]

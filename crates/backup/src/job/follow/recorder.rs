@@ -1,29 +1,40 @@
 //! [`Recorder`]: writes one feed to one track of the log.
 
+mod ranges;
+
 use std::cell::Cell;
 use std::time::Duration;
 
 use base::{MonoTime, Ts};
-use client::{ChangeBatch, ChangeKind, Watch};
-use futures::{StreamExt, TryStreamExt, stream};
-use proto::ferrite_backup::{ExportRequest, Family, Gap, LogSegment, Replacement, Span};
+use client::{ChangeBatch, ChangeKind, Watch, WatchError};
+use futures::StreamExt;
+use proto::ferrite_backup::{Family, LogSegment, Span};
 use proto::keyspacepb::KeyspaceMeta;
 use storage::ApiVersion;
 
-use super::{Session, feeds};
+use self::ranges::{Bridge, Recopy};
+use super::destination::PD_TIMEOUT;
+use super::session::Session;
+use super::spans::SpanSet;
+use super::{feeds, standby};
 use crate::directory::unblock;
-use crate::job::export;
+use crate::job::breaks::Cause;
 use crate::job::follower::Pending;
 use crate::job::metadata::Metadata;
 use crate::log::Track;
 use crate::log::changes::{self, Change};
 use crate::log::name::{self, SegmentKind, SegmentName};
-use crate::{Result, invariants, random_id, span};
+use crate::{Error, Result, invariants, random_id};
 
 /// Buffered changes are written to a file at this size.
 const FILE_BYTES: usize = 32 << 20;
-/// What has been received must reach the log even if the cluster is lost, so PD is not awaited for long.
-const PD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Ranges are copied once this many are owed, and before a segment ends.
+const OWED_MAX: usize = 256;
+/// If the cluster is lost, the changes since the last check for a standby cannot be confirmed.
+const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The end of the track is confirmed with each segment, and at least this often.
+const END_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+const FORMER_STANDBY: &str = "a standby";
 
 /// How far a track is written.
 #[derive(Clone, Copy, Default)]
@@ -33,23 +44,46 @@ pub struct Position {
     pub confirmed: Ts,
     /// A backup that starts now can be continued by this track. See [`crate::log::window::reach`].
     pub can_have_base: bool,
+    /// The recorder has extended the track since it started.
+    pub has_advanced: bool,
+    /// The last segment ends inside a restore.
+    pub is_in_restore: bool,
+    /// The cluster cannot continue a segment that ends by this time.
+    pub too_old: Ts,
 }
 
-pub struct Recorder<'a> {
+pub(super) struct Recorder<'a> {
     session: &'a Session<'a>,
     track: &'a Track,
     position: &'a Cell<Position>,
     watch: Watch,
+    bridge: Option<Bridge>,
+    /// The first checkpoint.
+    started: Ts,
     checkpoint: Ts,
-    /// The latest change. It is above the checkpoint while a large transaction arrives.
+    /// The latest change or copy. It is above the checkpoint while a large transaction arrives.
     latest_ts: Ts,
     confirmed: Ts,
     pending: Pending<Ts>,
+    /// The end of the segments behind the hole that the recorder fills, or zero. Closing the hole makes their times restorable,
+    /// so the next segment must have all gaps up to there.
+    refill_to: Ts,
+    /// No standby has written to the keys up to this time, except those in `former_standbys`.
+    checked: Ts,
+    /// Each with the time by which it had ended, and the cause of its gap.
+    former_standbys: Vec<(Span, Ts, String)>,
+    /// The keys of unfinished restores, and since when.
+    restores: SpanSet,
+    owed: Vec<Recopy>,
+    /// The cause of the copies that the operator was last notified of.
+    announced: Option<String>,
     /// The next segment, its id, and its changes that are not in a file yet.
     segment: LogSegment,
     id: String,
     buffer: Vec<Change>,
     buffer_bytes: usize,
+    /// The last segment and its change files.
+    end_files: Vec<String>,
     /// The last segment, if it is idle.
     idle: Option<SegmentName>,
     keyspaces: Vec<KeyspaceMeta>,
@@ -63,29 +97,51 @@ impl<'a> Recorder<'a> {
         last: Option<&SegmentName>,
         position: &'a Cell<Position>,
     ) -> Result<Recorder<'a>> {
+        let (cluster, after) = (session.follower.cluster, last.map(|last| last.to));
+        let confirmed = last.map_or(Ts(0), |last| last.confirmed);
+        mark_standby(track, confirmed, standby::check(cluster, &track.span).await).await?;
+        let mut lost = SpanSet::default();
         if track.span.family() != Family::Txn {
-            feeds::enable_raw(session.follower.cluster, &track.span).await?;
+            feeds::enable_raw(cluster, &track.span).await?;
+            if let Some(after) = after {
+                lost = feeds::unjournaled(cluster, &track.span, after).await?;
+            }
         }
-        let watch = session.follower.feeds.watch(&track.span, last.map(|last| last.to)).await?;
-        let (checkpoint, confirmed) = (watch.checkpoint(), last.map_or(Ts(0), |last| last.confirmed));
+        let now = cluster.pd().timestamp().await?;
+        let bridge = (!lost.is_empty()).then_some(Bridge { lost, until: now });
+        let watched_after = bridge.as_ref().map(|bridge| bridge.until).or(after);
+        let watch = session.follower.feeds.watch(&track.span, watched_after).await?;
+        let checkpoint = after.unwrap_or(watch.checkpoint());
         position.set(Position {
             written: checkpoint,
             confirmed,
-            can_have_base: false,
+            too_old: position.get().too_old,
+            ..Position::default()
         });
+        let was_standby = track.files.contains(&name::standby_marker(confirmed));
+        let end = track.last().map(|last| last.to);
         let mut recorder = Recorder {
             session,
             track,
             position,
             watch,
+            bridge,
+            started: checkpoint,
             checkpoint,
             latest_ts: checkpoint,
             confirmed,
             pending: Pending::default(),
+            refill_to: end.filter(|end| *end > checkpoint).unwrap_or_default(),
+            checked: checkpoint,
+            former_standbys: Vec::from_iter(was_standby.then(|| (track.span.clone(), now, FORMER_STANDBY.to_owned()))),
+            restores: SpanSet::default(),
+            owed: Vec::new(),
+            announced: None,
             segment: LogSegment::default(),
             id: random_id(),
             buffer: Vec::new(),
             buffer_bytes: 0,
+            end_files: last.map(SegmentName::all_files).unwrap_or_default(),
             idle: None,
             keyspaces: Vec::new(),
         };
@@ -97,114 +153,143 @@ impl<'a> Recorder<'a> {
 
     /// Returns once a request to stop is fulfilled.
     pub async fn run(mut self) -> Result<()> {
-        let follower = self.session.follower;
-        let mut due = MonoTime::now() + follower.options.interval;
-        loop {
-            let wait = due.since(MonoTime::now()).max(follower.options.interval / 10);
+        let outcome = self.record().await;
+        if matches!(outcome, Err(Error::Feed(WatchError::CheckpointTooOld { .. }))) {
+            let position = self.position.get();
+            self.position.set(Position {
+                too_old: position.written,
+                ..position
+            });
+        }
+        outcome
+    }
+
+    async fn record(&mut self) -> Result<()> {
+        if let Some(bridge) = self.bridge.take() {
+            self.cross(bridge).await?;
+        }
+        let (session, now) = (self.session, MonoTime::now());
+        let interval = session.follower.options.interval;
+        let (mut due, mut standby_due, mut end_due) = (now + interval, now, now + END_CHECK_INTERVAL);
+        while !session.is_done() {
+            let wait = due.since(MonoTime::now()).max(interval / 10).min(END_CHECK_INTERVAL);
             if let Ok(batch) = tokio::time::timeout(wait, self.watch.next()).await {
                 self.on_batch(batch.expect("a feed ends only after an error")?).await?;
             }
-            let (position, is_done) = (self.position.get(), follower.stop.is_reached(self.confirmed));
-            let is_urgent = is_done || (!position.can_have_base && self.confirmed > position.confirmed);
-            let is_between_transactions = self.latest_ts <= self.checkpoint;
-            if (is_urgent || MonoTime::now() >= due) && is_between_transactions && self.checkpoint > position.written {
-                self.write_segment().await?;
-                due = MonoTime::now() + follower.options.interval;
+            if (self.is_urgent() || MonoTime::now() >= due) && self.try_end_segment().await? {
+                (due, end_due) = (MonoTime::now() + interval, MonoTime::now() + END_CHECK_INTERVAL);
             }
-            if follower.stop.is_reached(self.position.get().confirmed) {
-                return Ok(());
+            if MonoTime::now() >= standby_due && self.checked < self.checkpoint {
+                self.check_standby().await?;
+                standby_due = MonoTime::now() + STANDBY_CHECK_INTERVAL;
+            }
+            if MonoTime::now() >= end_due {
+                session.destination.confirm_files(self.track, &self.end_files).await?;
+                end_due = MonoTime::now() + END_CHECK_INTERVAL;
             }
         }
+        Ok(())
+    }
+
+    /// Returns true if a request to stop or a base waits for the next segment.
+    fn is_urgent(&self) -> bool {
+        let position = self.position.get();
+        self.session.follower.stop.is_reached(self.confirmed) || (!position.can_have_base && self.confirmed > position.confirmed)
     }
 
     async fn on_batch(&mut self, batch: ChangeBatch) -> Result<()> {
-        let (cluster, followed) = (self.session.follower.cluster, &self.track.span);
+        self.on_changes(batch.changes).await?;
+        let breaks = self.watch.breaks().to_vec();
+        breaks.iter().for_each(|found| self.on_break(found));
+        self.checkpoint = batch.checkpoint;
+        self.confirmed = self.pending.confirm(self.checkpoint).unwrap_or(self.confirmed);
+        let pd = self.session.follower.cluster.pd();
+        if let Ok(Ok(now)) = tokio::time::timeout(PD_TIMEOUT, pd.timestamp()).await {
+            self.pending.push(self.checkpoint, now);
+        }
+        if self.owed.len() >= OWED_MAX {
+            self.copy_owed().await?;
+        }
+        Ok(())
+    }
+
+    async fn on_changes(&mut self, changes: Vec<client::Change>) -> Result<()> {
+        let (api, track) = (self.session.follower.cluster.api, self.track);
+        let changed = |change: &client::Change| feeds::changed_span(api, &track.span, [&change.key, &change.end_key]);
         let mut ingested = Vec::new();
-        for change in batch.changes {
+        for change in changes {
             let ts = change.commit_ts;
             self.latest_ts = self.latest_ts.max(ts);
             match change.kind {
                 ChangeKind::Put | ChangeKind::Delete => {
-                    let change = feeds::stored_change(cluster.api, followed.family(), change);
+                    let change = feeds::stored_change(api, track.span.family(), change);
                     self.buffer_bytes += change.memory_bytes();
                     self.buffer.push(change);
                 }
                 ChangeKind::DeleteRange => {
-                    if let Some(span) = feeds::changed_span(cluster.api, followed, &change) {
+                    if let Some(span) = changed(&change) {
                         self.on_deletion(span, ts);
                     }
                 }
-                ChangeKind::Ingest => ingested.extend(feeds::changed_span(cluster.api, followed, &change).map(|span| (span, ts))),
+                ChangeKind::Ingest => ingested.extend(changed(&change).map(|span| (span, ts))),
             }
         }
-        if !ingested.is_empty() {
-            self.on_ingestions(ingested).await?;
-        }
-        self.checkpoint = batch.checkpoint;
-        self.confirmed = self.pending.confirm(self.checkpoint).unwrap_or(self.confirmed);
-        if let Ok(Ok(now)) = tokio::time::timeout(PD_TIMEOUT, cluster.pd().timestamp()).await {
-            self.pending.push(self.checkpoint, now);
-        }
+        self.on_ingestions(ingested).await?;
         if self.buffer_bytes >= FILE_BYTES {
             self.write_changes().await?;
         }
         Ok(())
     }
 
-    fn on_deletion(&mut self, span: Span, ts: Ts) {
-        // Raw changes come from the journal, which a deletion leaves alone.
-        if span.family() == Family::Txn {
-            self.segment.gaps.push(Gap {
-                span: Some(span.clone()),
-                after_ts: self.confirmed.0,
-                before_ts: ts.0,
-            });
-        }
-        self.segment.replacements.push(Replacement {
-            span: Some(span),
-            ts: ts.0,
-            pieces: Vec::new(),
-        });
+    /// Returns the time after which a gap starts. A track that has confirmed nothing must not cover the times before its start.
+    fn trusted(&self, confirmed: Ts) -> Ts {
+        if confirmed > Ts(0) { confirmed } else { self.started }
     }
 
-    async fn on_ingestions(&mut self, ingested: Vec<(Span, Ts)>) -> Result<()> {
-        let cluster = self.session.follower.cluster;
-        let exports = stream::iter(ingested).map(|(span, ts)| self.export(span, ts));
-        let replacements: Vec<Replacement> = exports.buffered(cluster.concurrency()).try_collect().await?;
-        if self.track.span.family() != Family::Txn {
-            let now = cluster.pd().timestamp().await?;
-            self.segment.gaps.extend(replacements.iter().map(|replacement| Gap {
-                span: replacement.span.clone(),
-                after_ts: replacement.ts - 1,
-                before_ts: now.0,
-            }));
+    /// Fails if a standby has begun. If PD does not respond, no later time is confirmed.
+    async fn check_standby(&mut self) -> Result<()> {
+        let (cluster, track, confirmed) = (self.session.follower.cluster, self.track, self.position.get().confirmed);
+        let Ok(found) = tokio::time::timeout(PD_TIMEOUT, standby::check_jobs(cluster, &track.span)).await else {
+            return Ok(());
+        };
+        for (span, until) in mark_standby(track, confirmed, found).await? {
+            let former = (span, until, Cause::Promotion.to_string());
+            if until > self.trusted(confirmed) && !self.former_standbys.contains(&former) {
+                self.former_standbys.push(former);
+            }
         }
-        self.segment.replacements.extend(replacements);
+        self.checked = self.checkpoint;
         Ok(())
     }
 
-    /// Has the stores write `span` to the track, as it was at `ts`.
-    async fn export(&self, span: Span, ts: Ts) -> Result<Replacement> {
-        let (follower, mut pieces) = (self.session.follower, Vec::new());
-        let mut request = ExportRequest {
-            storage: self.track.directory.location.to_wire(),
-            backup_id: name::prefix(ts),
-            snapshot_ts: ts.0,
-            rate_limit: follower.options.rate_limit,
-            ..ExportRequest::default()
-        };
-        let step = async |route| {
-            let piece = export::piece(follower.cluster, &route, &mut request).await?;
-            let end = span::of(&piece).end;
-            pieces.extend(piece.file.is_some().then_some(piece));
-            Ok(end)
-        };
-        follower.cluster.walk(span.clone(), step).await?;
-        Ok(Replacement {
-            span: Some(span),
-            ts: ts.0,
-            pieces,
-        })
+    /// Repeats the gap of a former standby in each segment, until the track has confirmed its end.
+    fn note_former_standbys(&mut self) {
+        let after = self.trusted(self.position.get().confirmed);
+        self.former_standbys.retain(|(_, until, _)| *until > after);
+        for (span, until, cause) in self.former_standbys.clone() {
+            self.add_gap(span, after, until, cause);
+        }
+    }
+
+    fn can_end_segment(&self) -> bool {
+        self.latest_ts <= self.checkpoint && self.checkpoint > self.position.get().written && self.confirmed >= self.refill_to
+    }
+
+    /// Returns false if the segment has to wait for the feed.
+    async fn try_end_segment(&mut self) -> Result<bool> {
+        if self.can_end_segment() {
+            self.copy_owed().await?;
+        }
+        if !self.can_end_segment() {
+            return Ok(false);
+        }
+        if self.checked < self.confirmed {
+            self.check_standby().await?;
+        }
+        self.note_former_standbys();
+        self.note_restores();
+        self.write_segment().await?;
+        Ok(true)
     }
 
     async fn write_changes(&mut self) -> Result<()> {
@@ -224,13 +309,47 @@ impl<'a> Recorder<'a> {
 
     /// Ends the segment at the checkpoint. Its own file is written last, so a crash leaves only unused data.
     async fn write_segment(&mut self) -> Result<()> {
-        self.session.check_log().await?;
+        let (destination, track) = (self.session.destination, self.track);
+        destination.confirm_header().await?;
+        destination.confirm_files(track, &self.end_files).await?;
         self.write_changes().await?;
-        self.note_keyspaces().await;
-        let (segment, position) = (std::mem::take(&mut self.segment), self.position.get());
+        let (clock, ()) = tokio::join!(destination.update_clock(), self.note_keyspaces());
+        clock?;
+        let segment = std::mem::take(&mut self.segment);
+        let (name, replaced) = self.name_segment(&segment);
+        destination.confirm_files(track, &data_files(&segment)).await?;
+        track.directory.create_message(&name.to_string(), &segment).await?;
+        // The directory may have been replaced since the first check.
+        destination.confirm_files(track, &self.end_files).await?;
+
+        let position = self.position.get();
+        self.position.set(Position {
+            written: name.to,
+            confirmed: name.confirmed,
+            can_have_base: position.can_have_base || (name.kind != SegmentKind::Idle && name.confirmed > position.confirmed),
+            has_advanced: name.to > self.started,
+            is_in_restore: !self.restores.is_empty(),
+            too_old: position.too_old,
+        });
+        self.session.add_gaps(&segment.gaps);
+        self.session.publish();
+        if segment.gaps.is_empty() {
+            self.announced = None;
+        }
+        self.end_files = name.all_files();
+        if let Some(replaced) = replaced {
+            track.directory.discard(&replaced.to_string()).await;
+        }
+        self.idle = (name.kind == SegmentKind::Idle).then_some(name);
+        Ok(())
+    }
+
+    /// Returns the name of the next segment, and the idle segment that it replaces.
+    fn name_segment(&mut self, segment: &LogSegment) -> (SegmentName, Option<SegmentName>) {
+        let position = self.position.get();
         let kind = if !segment.gaps.is_empty() {
             SegmentKind::Gaps
-        } else if segment == LogSegment::default() && position.can_have_base {
+        } else if *segment == LogSegment::default() && position.can_have_base {
             SegmentKind::Idle
         } else {
             SegmentKind::Plain
@@ -239,24 +358,13 @@ impl<'a> Recorder<'a> {
         let name = SegmentName {
             from: replaced.as_ref().map_or(position.written, |idle| idle.from),
             to: self.checkpoint,
-            confirmed: self.confirmed,
+            confirmed: self.confirmed.min(self.checked),
             id: std::mem::replace(&mut self.id, random_id()),
             files: segment.changes.len() as u32,
             kind,
         };
-        invariants::check_segment(&name, &segment, [position.written, position.confirmed], replaced.as_ref());
-        self.track.directory.create_message(&name.to_string(), &segment).await?;
-        self.position.set(Position {
-            written: name.to,
-            confirmed: name.confirmed,
-            can_have_base: position.can_have_base || name.confirmed > position.confirmed,
-        });
-        self.session.publish();
-        if let Some(replaced) = replaced {
-            self.track.directory.discard(&replaced.to_string()).await;
-        }
-        self.idle = (kind == SegmentKind::Idle).then_some(name);
-        Ok(())
+        invariants::check_segment(&name, segment, [position.written, position.confirmed], replaced.as_ref());
+        (name, replaced)
     }
 
     /// Adds the keyspaces to the segment if they have changed. If PD does not respond, the next segment has them.
@@ -272,4 +380,19 @@ impl<'a> Recorder<'a> {
             }
         }
     }
+}
+
+/// Passes on the result of a check for a standby. If there is one, the track remembers it, because its job may be forgotten.
+async fn mark_standby<T>(track: &Track, confirmed: Ts, checked: Result<T>) -> Result<T> {
+    if matches!(checked, Err(Error::Standby)) && confirmed > Ts(0) {
+        let marker = name::standby_marker(confirmed);
+        track.directory.create_message(&marker, &LogSegment::default()).await?;
+    }
+    checked
+}
+
+fn data_files(segment: &LogSegment) -> Vec<String> {
+    let pieces = segment.replacements.iter().flat_map(|replacement| &replacement.pieces);
+    let files = segment.changes.iter().chain(pieces.filter_map(|piece| piece.file.as_ref()));
+    files.map(|file| file.name.clone()).collect()
 }

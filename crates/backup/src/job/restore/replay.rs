@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::Ts;
+use base::{Ts, WallTime};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::{LogSegment, Replacement, Span};
@@ -17,7 +17,7 @@ use super::sorter::{MEMORY_BYTES, Sorter};
 use super::source::{Part, Source};
 use crate::catalog::{self, Backup, Entry};
 use crate::directory::{Directory, unblock};
-use crate::log::{self, Interval, Log, Track, changes};
+use crate::log::{self, Interval, Log, Target, Track, changes, clock, gaps, window};
 use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, span};
 
 const FILES_AT_ONCE: usize = 4;
@@ -25,6 +25,7 @@ const FILES_AT_ONCE: usize = 4;
 pub struct Replay {
     log: Log,
     ts: Ts,
+    windows: Vec<Interval>,
     /// For each track, the timestamp after which its changes apply, and the segments that have them.
     segments: Vec<(Ts, Vec<LogSegment>)>,
 }
@@ -33,19 +34,28 @@ pub struct Replay {
 #[derive(Default)]
 struct Replaced(BTreeMap<Bytes, (Span, Ts)>);
 
-/// Describes the state at `ts`, or at the end of the log if that is [`Ts::MAX`]. `location` is a directory with a log and its
-/// bases, or one of those bases.
-pub async fn open(location: &Location, ts: Ts) -> Result<Source> {
+/// Describes the state at `target`. `location` is a directory with a log and its bases, or one of those bases.
+pub async fn open(location: &Location, target: Target) -> Result<Source> {
     let (directory, backups) = (
         Directory::open(location.clone())?,
         catalog::list(location, &ReadOptions::default()).await?,
     );
     let is_base = backups.iter().any(|entry| entry.location == *location);
     let parent = if is_base { directory.join("..")? } else { directory };
-    let log = Log::open(&parent).await?.ok_or_else(|| Error::NoLog {
+    let mut log = Log::open(&parent).await?.ok_or_else(|| Error::NoLog {
         location: parent.location.to_string(),
     })?;
-    let (base, ts) = choose_base(&log, &backups, ts)?;
+    let windows = log.windows(&backups);
+    let Some(end) = windows.last().map(|window| window.to) else {
+        let location = log.directory.location.to_string();
+        return Err(Error::NoWindow { location });
+    };
+    let (ts, warning) = match target {
+        Target::Latest => latest(&log, &windows, end).await?,
+        Target::Ts(ts) => (ts, None),
+        Target::Time(time) => (log.clock_error.take().map_or(Ok(log.clock.ts_at(time)), Err)?, None),
+    };
+    let base = choose_base(&log, &backups, &windows, ts)?;
     let chain = Backup::open_chain(&base.location).await?;
     let (mut source, manifest) = (Source::of_chain(&chain), &chain[0].manifest);
     let reaches = log.reaches(manifest).ok_or_else(|| Error::Base {
@@ -62,7 +72,8 @@ pub async fn open(location: &Location, ts: Ts) -> Result<Source> {
         .iter()
         .flat_map(|(_, read)| read)
         .flat_map(|segment| &segment.keyspaces);
-    source.metadata.keyspaces = keyspaces_at(ts, manifest.keyspaces.iter().chain(logged));
+    source.metadata.keyspaces = keyspaces_at(log.clock.time_of(ts), manifest.keyspaces.iter().chain(logged));
+    source.warnings.extend(warning);
     let is_followed = |part: &Part| log.header.spans.iter().any(|span| span.family == part.span.family);
     if !source.parts.iter().all(is_followed) {
         let base = &base.location;
@@ -74,41 +85,62 @@ pub async fn open(location: &Location, ts: Ts) -> Result<Source> {
     source.id = format!("{}@{}", source.id, ts.0);
     source.spans.clone_from(&log.header.spans);
     source.summary.base = Some(std::mem::replace(&mut source.summary.location, parent.location.to_string()));
-    source.summary.snapshot_ts = ts;
+    (source.summary.snapshot_ts, source.summary.snapshot_time) = (ts, log.clock.time_of(ts));
     source.summary.coverage = Coverage::of(log.api(), &source.spans);
     source.summary.keyspaces = Vec::from_iter(source.metadata.keyspaces.iter().map(|keyspace| keyspace.name.clone()));
-    source.replay = Some(Replay { log, ts, segments });
+    source.replay = Some(Replay {
+        log,
+        ts,
+        windows,
+        segments,
+    });
     Ok(source)
 }
 
-/// Returns the newest base, which leaves the least to replay, and the time to restore.
-fn choose_base<'a>(log: &Log, backups: &'a [Entry], requested: Ts) -> Result<(&'a Entry, Ts)> {
-    let windows = log.windows(backups);
-    let ts = windows
-        .last()
-        .filter(|_| requested == Ts::MAX)
-        .map_or(requested, |last| last.to);
-    let leads_there = |base: &&Entry| log.window(base).is_some_and(|window| window.contains(ts));
-    if let Some(base) = backups.iter().rfind(leads_there) {
-        return Ok((base, ts));
-    }
-    if windows.is_empty() {
-        return Err(Error::NoWindow {
-            location: log.directory.location.to_string(),
+/// Returns the latest time at which all keys have a valid state, and a warning if some have later ones. `end` is the end of the
+/// last window.
+async fn latest(log: &Log, windows: &[Interval], end: Ts) -> Result<(Ts, Option<String>)> {
+    let found = log.gaps(end).await?;
+    let is_in_restore = found
+        .iter()
+        .any(|gap| gap.is_unfinished && Interval::of_gap(gap).contains(end));
+    let outside = log.last_outside_gaps(end, &log.header.spans).await?;
+    let outside = Some(outside).filter(|ts| windows.iter().any(|window| window.contains(*ts)));
+    if let Some(hole) = log.holes().into_iter().find(|hole| hole.times.from > end) {
+        let ts = outside.unwrap_or(end);
+        return Err(Error::Hole {
+            times: hole.times.display(&log.clock),
+            cause: hole.cause(),
+            time: log::time(&log.clock, ts),
+            ts,
         });
     }
-    Err(Error::OutsideWindow {
-        time: log::time(ts),
-        windows: Vec::from_iter(windows.iter().map(ToString::to_string)).join(", and "),
+    let Some(ts) = outside.filter(|_| is_in_restore) else {
+        return Ok((end, None));
+    };
+    let [time, end] = [ts, end].map(|ts| log::time(&log.clock, ts));
+    let warning = format!(
+        "the log ends inside an unfinished restore, so the latest time is {time}; keys outside of that restore can be restored \
+         up to {end}"
+    );
+    Ok((ts, Some(warning)))
+}
+
+/// Returns the newest base that leads to `ts`, which leaves the least to replay.
+fn choose_base<'a>(log: &Log, backups: &'a [Entry], windows: &[Interval], ts: Ts) -> Result<&'a Entry> {
+    let leads_there = |base: &&Entry| log.window(base).is_some_and(|window| window.contains(ts));
+    backups.iter().rfind(leads_there).ok_or_else(|| Error::OutsideWindow {
+        time: clock::format(log.clock.time_of(ts)),
+        windows: Vec::from_iter(windows.iter().map(|window| window.display(&log.clock))).join(", and "),
     })
 }
 
-/// Returns the keyspaces as they were at `ts`, from their recorded `versions`, oldest first.
+/// Returns the keyspaces as they were at `time`, from their recorded `versions`, oldest first.
 ///
 /// A segment has the keyspaces of the moment when it was written. That is later than its changes, by hours if the follower was
 /// catching up, so a version may show a deletion that had not happened yet.
-fn keyspaces_at<'a>(ts: Ts, versions: impl Iterator<Item = &'a KeyspaceMeta>) -> Vec<KeyspaceMeta> {
-    let (seconds, mut keyspaces) = ((ts.physical_ms() / 1000) as i64, BTreeMap::<u32, KeyspaceMeta>::new());
+fn keyspaces_at<'a>(time: WallTime, versions: impl Iterator<Item = &'a KeyspaceMeta>) -> Vec<KeyspaceMeta> {
+    let (seconds, mut keyspaces) = (time.seconds() as i64, BTreeMap::<u32, KeyspaceMeta>::new());
     for version in versions {
         let known = keyspaces.entry(version.id).or_insert_with(|| KeyspaceMeta {
             state: KeyspaceState::Enabled.into(),
@@ -125,18 +157,21 @@ fn keyspaces_at<'a>(ts: Ts, versions: impl Iterator<Item = &'a KeyspaceMeta>) ->
 impl Replay {
     /// Returns an error if the log does not determine all of the `selected` keys.
     pub async fn find_gap(&self, selected: &[Span]) -> Result<Option<Error>> {
-        let mut gaps = self.log.gaps(self.ts).await?;
-        gaps.retain(|gap| span::overlap(gap.span.as_slice(), selected));
-        let Some(gap) = gaps.iter().find(|gap| Interval::of_gap(gap).contains(self.ts)) else {
+        let (log, mut found) = (&self.log, self.log.gaps(self.ts).await?);
+        found.retain(|gap| span::overlap(gap.span.as_slice(), selected));
+        let Some(gap) = found.iter().rfind(|gap| Interval::of_gap(gap).contains(self.ts)) else {
             return Ok(None);
         };
-        let merged = log::window::union(gaps.iter().map(Interval::of_gap).collect());
-        let around = merged.into_iter().find(|times| times.contains(self.ts));
-        let around = around.expect("a union contains its parts");
+        let is_in_window = |ts: &Ts| self.windows.iter().any(|window| window.contains(*ts));
+        let before = Some(log.last_outside_gaps(self.ts, selected).await?).filter(is_in_window);
+        let after = Some(window::first_outside(self.ts, &Interval::of_gaps(&found))).filter(is_in_window);
+        let mut nearest = Vec::from_iter(before.map(|ts| log::time(&log.clock, ts)));
+        nearest.extend(after.map(|ts| clock::time_from(&log.clock, ts)));
+        let advice = (!nearest.is_empty()).then(|| format!("restore {}, ", nearest.join(" or ")));
         Ok(Some(Error::Gap {
-            keys: Coverage::of_any(self.log.api(), &gap.span.clone().unwrap_or_default()),
-            before: log::time(Ts(around.from.0 - 1)),
-            after: log::time(Ts(around.to.0.saturating_add(Ts::compose(1, 0).0))),
+            keys: Coverage::of_any(log.api(), &gap.span.clone().unwrap_or_default()),
+            cause: gaps::cause(gap),
+            advice: advice.unwrap_or_default(),
         }))
     }
 
@@ -309,7 +344,7 @@ mod tests {
             ..KeyspaceMeta::default()
         });
         for (seconds, expected) in [(10, [Enabled; 2]), (11, [Disabled, Enabled]), (21, [Tombstone; 2])] {
-            let keyspaces = keyspaces_at(Ts::compose(seconds * 1000, 0), versions.iter());
+            let keyspaces = keyspaces_at(WallTime(seconds * 1000), versions.iter());
             assert_eq!(
                 Vec::from_iter(keyspaces.iter().map(KeyspaceMeta::state)),
                 expected,

@@ -1,0 +1,130 @@
+//! The log's copy of the jumps of the TSO, which relates its timestamps to the times on the source's clock.
+//!
+//! The newest file `CLOCK_TS` has all jumps. The follower writes another one whenever they change, and deletes the older ones.
+
+use base::clock_map::Jump;
+use base::{ClockMap, Ts, WallTime};
+use proto::ferrite_backup::LogClock;
+
+use super::{IDENTITY, name};
+use crate::directory::Directory;
+use crate::{Error, Result};
+
+const PREFIX: &str = "CLOCK_";
+/// The follower may replace a file between the listing and the read.
+const READS_MAX: usize = 3;
+
+/// Formats the time of a timestamp, such as `2026-03-01T12:00:00.250Z`. As a `--to-time`, it selects `ts` or an earlier one.
+pub fn time(clock: &ClockMap, ts: Ts) -> String {
+    format(last_time(clock, ts))
+}
+
+/// Like [`time`], but the result selects `ts` or a later one.
+pub(crate) fn time_from(clock: &ClockMap, ts: Ts) -> String {
+    format(clock.time_of(Ts(ts.0.saturating_add(Ts::compose(1, 0).0 - 1))))
+}
+
+pub(crate) fn format(time: WallTime) -> String {
+    let time = jiff::Timestamp::from_millisecond(i64::try_from(time.0).unwrap_or(i64::MAX));
+    format!("{:.3}", time.unwrap_or(jiff::Timestamp::MAX))
+}
+
+/// Returns the map of the log in `directory`. A log that only release 0.3.0 has written has no jumps.
+pub(crate) async fn read(directory: &Directory) -> Result<ClockMap> {
+    let mut reads = 0;
+    loop {
+        let files = directory.names().await?.files;
+        let read = match files.iter().rfind(|file| is_clock(file)) {
+            Some(file) => directory.read_message::<LogClock>(file).await,
+            None if files.contains(IDENTITY) => Err(Error::Missing {
+                path: directory.show(&format!("{PREFIX}*")),
+            }),
+            None => return Ok(ClockMap::default()),
+        };
+        reads += 1;
+        if reads == READS_MAX || !matches!(read, Err(Error::Missing { .. })) {
+            return read.map(|(stored, _)| ClockMap::new(pd::tso::decode_jumps(&stored.jumps)));
+        }
+    }
+}
+
+/// Replaces the map of the log in `directory`. `now` is a new timestamp.
+pub(crate) async fn write(directory: &Directory, clock: &ClockMap, now: Ts) -> Result<()> {
+    let (newest, jumps) = (format!("{PREFIX}{}", name::prefix(now)), pd::tso::encode_jumps(clock.jumps()));
+    directory.create_message(&newest, &LogClock { jumps }).await?;
+    let files = directory.names().await?.files;
+    for file in files.iter().filter(|file| is_clock(file) && **file < newest) {
+        directory.discard(file).await;
+    }
+    Ok(())
+}
+
+/// Returns PD's jumps, and those of the log that PD has forgotten or lost.
+pub(crate) fn merge(logged: &ClockMap, of_pd: &ClockMap) -> ClockMap {
+    let overlaps = |old: &Jump, new: &Jump| old.from_ms < new.to_ms && new.from_ms < old.to_ms;
+    let is_kept = |old: &Jump| !of_pd.jumps().iter().any(|new| overlaps(old, new));
+    of_pd.with(logged.jumps().iter().copied().filter(is_kept), Ts(0))
+}
+
+/// All timestamps that a jump has skipped share one time, which selects the last of them.
+fn last_time(clock: &ClockMap, ts: Ts) -> WallTime {
+    let time = clock.time_of(ts);
+    if clock.ts_at(time) <= ts {
+        time
+    } else {
+        WallTime(time.0.saturating_sub(1))
+    }
+}
+
+fn is_clock(file: &str) -> bool {
+    let digits = file.strip_prefix(PREFIX).unwrap_or_default();
+    digits.parse::<u64>().is_ok_and(|ts| name::prefix(Ts(ts)) == digits)
+}
+
+#[cfg(test)]
+mod tests {
+    use base::clock_map::JumpCause;
+
+    use super::*;
+    use crate::Location;
+
+    fn jump(from_ms: u64, to_ms: u64) -> Jump {
+        Jump {
+            from_ms,
+            to_ms,
+            time: WallTime(from_ms),
+            cause: JumpCause::Recovery,
+        }
+    }
+
+    #[test]
+    fn a_printed_time_selects_no_later_timestamp() {
+        let clock = ClockMap::new([jump(1_000, 9_000)]);
+        for ts in [500, 999, 1_000, 5_000, 9_000, 9_001, 9_700, 70_000].map(|ms| Ts::compose(ms, 3)) {
+            assert!(clock.ts_at(last_time(&clock, ts)) <= ts, "{ts}");
+        }
+        assert_eq!(time(&clock, Ts::compose(9_700, 3)), "1970-01-01T00:00:01.800Z");
+    }
+
+    #[test]
+    fn the_log_keeps_the_jumps_that_pd_has_lost() {
+        let logged = ClockMap::new([jump(10, 20), jump(30, 40), jump(70, 80)]);
+        let merged = merge(&logged, &ClockMap::new([jump(35, 50), jump(70, 80)]));
+        assert_eq!(merged.jumps(), [jump(10, 20), jump(35, 50), jump(70, 80)]);
+    }
+
+    #[tokio::test]
+    async fn only_a_log_without_an_identity_may_lack_its_clock() {
+        let path = tempfile::tempdir().unwrap();
+        let directory = Directory::open(Location::parse(path.path().to_str().unwrap()).unwrap()).unwrap();
+        assert_eq!(read(&directory).await.unwrap(), ClockMap::default());
+        std::fs::write(path.path().join(IDENTITY), "").unwrap();
+        assert!(matches!(read(&directory).await, Err(Error::Missing { .. })));
+
+        let clock = ClockMap::new([jump(10, 20)]);
+        write(&directory, &ClockMap::default(), Ts(9)).await.unwrap();
+        write(&directory, &clock, Ts(10)).await.unwrap();
+        assert_eq!(read(&directory).await.unwrap(), clock);
+        assert_eq!(directory.names().await.unwrap().files.len(), 2);
+    }
+}
