@@ -32,6 +32,12 @@ pub fn must_stop(follower: Background) -> Value {
     follower.must_succeed()
 }
 
+/// Sends SIGTERM, and returns the exit code.
+pub fn stop(mut follower: Background) -> Option<i32> {
+    rustix::process::kill_process(Pid::from_child(&follower.0), Signal::TERM).unwrap();
+    follower.0.wait().unwrap().code()
+}
+
 /// Waits until a running job of this kind can recover the current time of `source`, and returns that time. `host` has the job.
 pub async fn must_catch_up(kind: &str, host: &Clients, source: &Clients) -> Ts {
     let (now, connections) = (source.txn.timestamp().await.unwrap(), Connections::new(host.txn.pd()));

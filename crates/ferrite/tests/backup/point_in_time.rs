@@ -133,9 +133,9 @@ async fn a_follower_outlives_its_stores_and_notices_a_lost_or_foreign_log() {
     wait_until("another log", async || Path::new(&header).exists()).await;
     std::fs::copy(&header, backups.at("header")).unwrap();
     std::fs::rename(backups.at("header"), format!("{url}/log/LOG")).unwrap();
-    let is_rejected = |error: &Value| error.as_str().is_some_and(|error| error.contains("follows the raw data"));
+    let is_rejected = |error: &Value| error.as_str().is_some_and(|error| error.contains("of other keys"));
     wait_until("an error", async || {
-        column(&cluster, &["job"], "error").iter().any(is_rejected)
+        column(&cluster, &["job"], "retrying").iter().any(is_rejected)
     })
     .await;
 }
@@ -153,12 +153,20 @@ async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
     let follower = follow_log(&cluster, &url, &["--txn"]);
     must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
     must_report(&cluster, "job_running", CONTINUOUS_BACKUP).await;
-    must_fail(
-        &cluster,
-        &["backup", "follow", "--to", &backups.at("second")],
-        2,
-        "is running",
-    );
+    // Another log of the same keys can run, but not this one under another name.
+    let (second, alias) = (backups.at("second"), backups.at("alias"));
+    let other = follow_log(&cluster, &second, &["--txn"]);
+    let both_follow = async || {
+        column(&cluster, &["job"], "phase")
+            .iter()
+            .filter(|phase| *phase == "follow")
+            .count()
+            == 2
+    };
+    wait_until("the second log", both_follow).await;
+    must_stop(other);
+    std::os::unix::fs::symlink(&url, &alias).unwrap();
+    must_fail(&cluster, &["backup", "follow", "--to", &alias, "--txn"], 2, "is running");
     must_fail(&cluster, &["backup", "follow", "--to", &url], 2, "follows the txn data");
     let first = write("1").await;
     write("2").await;
