@@ -9,8 +9,6 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Identifies [`Error::CredentialsExpired`] in the response of a store, which carries only the message.
 const CREDENTIALS_EXPIRED: &str = "the storage credentials have expired";
-/// Identifies a store's rejection of a read that a break in history prevents.
-const BROKEN_HISTORY: &str = "changed their history";
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -191,11 +189,6 @@ impl Error {
             Error::Rpc { message, .. } => message.contains(CREDENTIALS_EXPIRED),
             _ => false,
         }
-    }
-
-    /// Returns true if a store has rejected a read, because a break in history has made its timestamp unreadable.
-    pub fn is_broken_history(&self) -> bool {
-        matches!(self, Error::Rpc { message, .. } if message.contains(BROKEN_HISTORY))
     }
 
     /// Returns true if repeating the step may succeed.

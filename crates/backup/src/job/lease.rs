@@ -370,6 +370,9 @@ impl Describe for Error {
             Error::NotEmpty(_) => "the target range is not empty".to_owned(),
             Error::NoData(_) => "the selected range has no data".to_owned(),
             Error::Mismatch { .. } => "the restored data differs from the backup".to_owned(),
+            Error::Flashback(_) => "the flashback was rejected or cannot be verified; see the command's output".to_owned(),
+            Error::Unfinished(_) => "an unfinished job or a break in history is in the way; see the command's output".to_owned(),
+            Error::Base { location, .. } => format!("cannot use {location} as the base; see the command's output"),
             Error::CannotFollow { location, .. } => format!("{location} holds the log of another cluster or of other keys"),
             other => redact_urls(&base::log::chain(other).to_string()),
         }

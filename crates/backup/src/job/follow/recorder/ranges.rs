@@ -18,9 +18,9 @@ use proto::ferrite_backup::{ExportRequest, Family, Gap, Piece, Replacement, Span
 
 use super::Recorder;
 use crate::job::breaks::Cause;
-use crate::job::export;
 use crate::job::follow::spans::SpanSet;
 use crate::job::follow::{Notice, feeds};
+use crate::job::{export, history};
 use crate::log::name;
 use crate::{Error, Result, span};
 
@@ -194,7 +194,7 @@ impl Recorder<'_> {
         let mut attempts = 1;
         let pieces = loop {
             match self.export(span, ts).await {
-                Err(error) if error.is_broken_history() && attempts < COPY_ATTEMPTS_MAX => attempts += 1,
+                Err(error) if history::is_broken_read(&error) && attempts < COPY_ATTEMPTS_MAX => attempts += 1,
                 exported => break exported?,
             }
             ts = self.session.follower.cluster.pd().timestamp().await?;
