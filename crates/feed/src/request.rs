@@ -14,6 +14,10 @@ use crate::Error;
 const NAME_BYTES_MAX: usize = 128;
 /// Above the encoded length of any key.
 const BOUND_BYTES_MAX: usize = 16 << 10;
+/// The bits of a transaction's source with which TiCDC marks the writes that it replicates.
+const REPLICATED_SOURCES: u64 = 0xff;
+/// The other bits. TiDB sets bits 8 to 15 when a DDL statement rewrites a column, and Lightning's physical import sets bit 16.
+const REWRITING_SOURCES: u64 = !REPLICATED_SOURCES;
 
 /// The protocol features of a stream. Its first request decides them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,6 +59,8 @@ pub struct Registration {
     pub checkpoint: Ts,
     pub end_ts: Ts,
     pub needs_old_values: bool,
+    /// The subscription does not receive a transaction whose source has one of these bits.
+    pub omitted_sources: u64,
     pub name: String,
     pub follower: Follower,
     /// Whether most breaks in history are rows, instead of the end of the subscription.
@@ -80,6 +86,7 @@ impl Registration {
             checkpoint: Ts(request.checkpoint_ts),
             end_ts: Some(Ts(extensions.end_ts)).filter(|ts| ts.is_some()).unwrap_or(Ts::MAX),
             needs_old_values: !is_raw && request.extra_op() == ExtraOp::ReadOldValue,
+            omitted_sources: omitted_sources(request),
             name: extensions.name[..extensions.name.floor_char_boundary(NAME_BYTES_MAX)].to_owned(),
             follower: extensions.follower(),
             accepts_breaks: extensions.accepts_breaks,
@@ -90,6 +97,11 @@ impl Registration {
     /// Returns true if the subscription receives the changes at `ts`.
     pub(crate) fn covers(&self, ts: Ts) -> bool {
         self.checkpoint < ts && ts <= self.end_ts
+    }
+
+    /// Returns true if the subscription receives the transactions of this source.
+    pub(crate) fn accepts_source(&self, txn_source: u64) -> bool {
+        txn_source & self.omitted_sources == 0
     }
 }
 
@@ -102,6 +114,14 @@ pub fn check_bounds(range: &Range) -> Result<(), Error> {
     } else {
         Ok(())
     }
+}
+
+/// TiCDC replicates the statement that rewrites a table, instead of its rows. Ferrite's clients keep exact copies, so they need
+/// them.
+fn omitted_sources(request: &ChangeDataRequest) -> u64 {
+    let rewriting = if request.extensions.is_some() { 0 } else { REWRITING_SOURCES };
+    let replicated = if request.filter_loop { REPLICATED_SOURCES } else { 0 };
+    rewriting | replicated
 }
 
 #[cfg(test)]
@@ -130,6 +150,21 @@ mod tests {
         assert_eq!(of("5.0.0", None), (false, true));
         assert_eq!(of("v8.5.1-release", None), (false, false));
         assert_eq!(of("", Some(Extensions::default())), (false, false));
+    }
+
+    #[test]
+    fn only_tikvs_clients_lose_rewrites_and_only_the_loop_filter_omits_replicated_writes() {
+        let accepted = |extensions, filter_loop| {
+            let registration = Registration::of(&ChangeDataRequest {
+                extensions,
+                filter_loop,
+                ..ChangeDataRequest::default()
+            });
+            [0, 1, 1 << 8, 1 << 16].map(|source| registration.accepts_source(source))
+        };
+        assert_eq!(accepted(None, false), [true, true, false, false]);
+        assert_eq!(accepted(None, true), [true, false, false, false]);
+        assert_eq!(accepted(Some(Extensions::default()), false), [true; 4]);
     }
 
     #[test]

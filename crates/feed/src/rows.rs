@@ -38,6 +38,7 @@ pub fn of_commit(snapshot: &dyn RegionSnapshot, key: &Key, commit_ts: Ts, write:
     };
     Ok(Row {
         start_ts: write.start_ts.0,
+        txn_source: write.txn_source,
         key: key.user()?,
         value: Bytes::copy_from_slice(&value),
         ..committed(if is_put { OpType::Put } else { OpType::Delete }, commit_ts)

@@ -102,7 +102,7 @@ impl Scan {
             return rows::of_journal(&self.raw_format, journal::Entry::decode(versioned, value)?).map(Some);
         }
         let write = Write::decode(value)?;
-        if !write.is_version() {
+        if !write.is_version() || !self.subscribed.accepts_source(write.txn_source) {
             return Ok(None);
         }
         let row = rows::of_commit(&self.view, &key, ts, &write)?;

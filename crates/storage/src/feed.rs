@@ -104,6 +104,7 @@ impl Feeds {
         ));
         parts.raw.set_stamper(stamper.clone());
         parts.txn.set_stamper(stamper.clone());
+        parts.txn.set_level(parts.level.clone());
         let hub = Hub::new(feed::Parts {
             engine: parts.engine.clone(),
             tap: parts.tap.clone(),

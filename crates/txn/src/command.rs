@@ -209,6 +209,9 @@ pub struct Prewrite {
     /// The number of this flush in a pipelined transaction, and otherwise zero. Such a transaction is optimistic and flushes its
     /// writes while it runs. A later flush replaces the writes of an earlier one.
     pub generation: u64,
+    /// Marks writes that a change feed may omit, such as those of TiCDC itself, or is zero. It is stored in the locks and commit
+    /// records, so it must be zero below cluster level 4.
+    pub txn_source: u64,
 }
 
 impl Prewrite {

@@ -299,6 +299,7 @@ pub fn prewrite(start_ts: u64, users: &[&str]) -> Prewrite {
         assertion_level: AssertionLevel::Off,
         is_retry: false,
         generation: 0,
+        txn_source: 0,
     }
 }
 

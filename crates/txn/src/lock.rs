@@ -44,6 +44,8 @@ pub struct Lock {
     pub locked_with_conflict: bool,
     /// In a pipelined transaction, the number of the flush that last wrote the key, starting at 1. Otherwise zero.
     pub generation: u64,
+    /// See [`Prewrite::txn_source`](crate::command::Prewrite::txn_source). The commit record inherits it.
+    pub txn_source: u64,
     /// Other transactions may hold the key too. Such a lock has no data.
     pub is_shared: bool,
     /// The other holders of a shared lock, in ascending order of `start_ts`. Their own lists are empty.
@@ -66,6 +68,7 @@ impl Lock {
             secondaries: Vec::new(),
             locked_with_conflict: false,
             generation: 0,
+            txn_source: 0,
             is_shared: false,
             co_holders: Vec::new(),
         }
@@ -131,6 +134,10 @@ impl Lock {
             out.push(TXN_SIZE);
             fields::put_number(&mut out, self.txn_size);
         }
+        if self.txn_source > 0 {
+            out.push(TXN_SOURCE);
+            fields::put_number(&mut out, self.txn_source);
+        }
         if let Some(value) = &self.short_value {
             out.push(SHORT_VALUE);
             fields::put_bytes(&mut out, value);
@@ -170,6 +177,7 @@ impl Lock {
                 GENERATION => lock.generation = fields.number()?,
                 MIN_COMMIT_TS => lock.min_commit_ts = fields.ts()?,
                 TXN_SIZE => lock.txn_size = fields.number()?,
+                TXN_SOURCE => lock.txn_source = fields.number()?,
                 SHORT_VALUE => lock.short_value = Some(fields.bytes()?),
                 WITH_CONFLICT => lock.locked_with_conflict = true,
                 SHARED => (lock.is_shared, lock.co_holders) = (true, fields.list(co_holder)?),
@@ -185,6 +193,7 @@ const FOR_UPDATE_TS: u8 = b'f';
 const GENERATION: u8 = b'g';
 const MIN_COMMIT_TS: u8 = b'm';
 const TXN_SIZE: u8 = b's';
+const TXN_SOURCE: u8 = b't';
 const SHORT_VALUE: u8 = b'v';
 const WITH_CONFLICT: u8 = b'w';
 const SHARED: u8 = b'x';
@@ -270,6 +279,11 @@ mod tests {
                 ..put()
             },
             Lock::of_holders(vec![shared(LockKind::Lock, 5), shared(LockKind::Pessimistic, 6)]).unwrap(),
+            Lock {
+                txn_size: 1,
+                txn_source: 256,
+                ..put()
+            },
         ];
         let golden = crate::golden::lines(include_str!("../golden/locks.hex"));
         assert_eq!(golden, locks.each_ref().map(Lock::encode));

@@ -33,6 +33,8 @@ pub struct Write {
     /// primary keys, pessimistic transactions and async commits. Other rollback records may be dropped once a newer record causes
     /// the conflict.
     pub protected: bool,
+    /// See [`Prewrite::txn_source`](crate::command::Prewrite::txn_source). Zero in a rollback record.
+    pub txn_source: u64,
 }
 
 impl Write {
@@ -44,6 +46,7 @@ impl Write {
             last_version: None,
             overlapped_rollback: false,
             protected: false,
+            txn_source: 0,
         }
     }
 
@@ -83,6 +86,10 @@ impl Write {
         if self.protected {
             out.push(PROTECTED);
         }
+        if self.txn_source > 0 {
+            out.push(TXN_SOURCE);
+            fields::put_number(&mut out, self.txn_source);
+        }
         if let Some(value) = &self.short_value {
             out.push(SHORT_VALUE);
             fields::put_bytes(&mut out, value);
@@ -100,6 +107,7 @@ impl Write {
                 LAST_VERSION => write.last_version = Some(fields.ts()?),
                 OVERLAPPED_ROLLBACK => write.overlapped_rollback = true,
                 PROTECTED => write.protected = true,
+                TXN_SOURCE => write.txn_source = fields.number()?,
                 SHORT_VALUE => write.short_value = Some(fields.bytes()?),
                 _ => return Err(fields.corrupt()),
             }
@@ -111,6 +119,7 @@ impl Write {
 const LAST_VERSION: u8 = b'l';
 const OVERLAPPED_ROLLBACK: u8 = b'o';
 const PROTECTED: u8 = b'p';
+const TXN_SOURCE: u8 = b't';
 const SHORT_VALUE: u8 = b'v';
 
 impl WriteKind {
@@ -142,6 +151,10 @@ mod tests {
             overlapped_rollback: true,
             ..put.clone()
         };
+        let with_source = Write {
+            txn_source: 256,
+            ..marked.clone()
+        };
         let far = Write {
             last_version: Some(Ts(3)),
             ..Write::new(WriteKind::Lock, Ts(5), None)
@@ -156,6 +169,7 @@ mod tests {
             Write::new(WriteKind::Lock, Ts(5), None),
             Write::rollback(Ts(5), false),
             Write::rollback(Ts(5), true),
+            with_source,
         ];
         let golden = crate::golden::lines(include_str!("../golden/records.hex"));
         assert_eq!(golden, records.each_ref().map(Write::encode));

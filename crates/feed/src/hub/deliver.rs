@@ -109,7 +109,8 @@ impl Delivery<'_> {
         if !write.is_version() {
             return Ok(());
         }
-        let (receivers, resolved) = (self.receivers(key.encoded(), commit_ts, false), self.observed.resolved_txn);
+        let (mut receivers, resolved) = (self.receivers(key.encoded(), commit_ts, false), self.observed.resolved_txn);
+        receivers.retain(|id| self.subscriptions[id].subscribed.accepts_source(write.txn_source));
         if commit_ts <= resolved {
             // A rollback at the timestamp of an old commit rewrites that record.
             if !write.overlapped_rollback {

@@ -308,6 +308,22 @@ fn a_subscription_receives_only_its_keys_and_timestamps() {
 }
 
 #[test]
+fn omitted_sources_are_left_out_live_and_in_the_scan() {
+    let mut fixture = Fixture::new(FERRITE);
+    let filtered = |request_id| Registration {
+        omitted_sources: 0xff,
+        ..from(request_id, 10)
+    };
+    fixture.subscribe(filtered(1));
+    for (key, txn_source) in [("a", 1), ("b", 1 << 8)] {
+        let write = Write::new(WriteKind::Put, Ts(14), Some("v".into()));
+        fixture.apply(record(key, 15, Write { txn_source, ..write }));
+    }
+    assert_eq!(fixture.subscribe(filtered(2)), ["1 b=v@15", "2 b=v@15", "2 initialized"]);
+    assert_eq!(fixture.subscribe(from(3, 10)), ["3 a=v@15", "3 b=v@15", "3 initialized"]);
+}
+
+#[test]
 fn locks_hold_the_resolved_ts_until_they_are_released_or_pushed() {
     let (mut fixture, at) = (Fixture::new(FERRITE), |ms| Ts::compose(ms, 0));
     fixture.apply(lock("a", Ts(10)));

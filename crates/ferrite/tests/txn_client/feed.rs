@@ -10,7 +10,7 @@ use futures::channel::mpsc;
 use proto::cdcpb::change_data_client::ChangeDataClient;
 use proto::cdcpb::event::{Event, LogType, Row};
 use proto::cdcpb::{self, ChangeDataEvent, ChangeDataRequest};
-use proto::kvrpcpb::{ExtraOp, Mutation, PrewriteRequest, UnsafeDestroyRangeRequest};
+use proto::kvrpcpb::{CommitRequest, ExtraOp, FlushRequest, Mutation, PrewriteRequest, UnsafeDestroyRangeRequest};
 use tonic::{Code, Request, Status, Streaming};
 
 use super::replica::{ReadMode, Replicas};
@@ -83,6 +83,52 @@ async fn put(client: &TxnClient, key: &'static str, value: impl Into<Bytes>, opt
     committed.expect("commit").expect("it wrote")
 }
 
+/// Commits a key as TiDB does for a transaction with a source, and returns the commit timestamp.
+async fn put_from(setup: &Setup, client: &TxnClient, key: &'static str, txn_source: u64, is_pipelined: bool) -> Ts {
+    let mut replicas = Replicas::of(setup, key).await;
+    let mut context = replicas.context(0, ReadMode::Leader);
+    context.as_mut().expect("a context").txn_source = txn_source;
+    let (store, start) = (&mut replicas.peers[0].1, client.timestamp().await.expect("a timestamp"));
+    let mutations = vec![Mutation {
+        key: key.into(),
+        value: "v".into(),
+        ..Mutation::default()
+    }];
+    if is_pipelined {
+        let request = FlushRequest {
+            context: context.clone(),
+            mutations,
+            primary_key: key.into(),
+            start_ts: start.0,
+            generation: 1,
+            lock_ttl: 60_000,
+            ..FlushRequest::default()
+        };
+        store.kv_flush(request).await.expect("a response");
+    } else {
+        let request = PrewriteRequest {
+            context: context.clone(),
+            mutations,
+            primary_lock: key.into(),
+            start_version: start.0,
+            lock_ttl: 60_000,
+            ..PrewriteRequest::default()
+        };
+        store.kv_prewrite(request).await.expect("a response");
+    }
+    let commit_ts = client.timestamp().await.expect("a timestamp");
+    let request = CommitRequest {
+        context,
+        keys: vec![key.into()],
+        start_version: start.0,
+        commit_version: commit_ts.0,
+        ..CommitRequest::default()
+    };
+    let response = store.kv_commit(request).await.expect("a response").into_inner();
+    assert!(response.region_error.is_none() && response.error.is_none(), "{response:?}");
+    commit_ts
+}
+
 fn after(ts: Ts) -> WatchOptions {
     WatchOptions {
         after: Some(ts),
@@ -147,6 +193,22 @@ async fn ticdc_gets_versions_old_values_and_errors_by_request() {
     );
     let listed = setup.cluster.ctl_json(&["feed", "list"]);
     assert!(listed.len() == 1 && listed[0]["subscriptions"] == 1, "{listed:?}");
+
+    put_from(&setup, &client, "a1", 1 << 8, false).await;
+    put_from(&setup, &client, "a2", 1 << 16, true).await;
+    let replicated = put_from(&setup, &client, "a3", 1, false).await;
+    let sources = |rows: Vec<Row>| Vec::from_iter(rows.iter().filter(|row| !row.key.is_empty()).map(|row| row.txn_source));
+    assert_eq!(sources(stream.read_until(7, replicated).await.expect("rows")), [1]);
+    for (request_id, filter_loop, expected) in [(10, false, &[1][..]), (11, true, &[][..])] {
+        stream.register(request_id, third, |request| request.filter_loop = filter_loop);
+        assert_eq!(
+            sources(stream.read_until(request_id, replicated).await.expect("rows")),
+            expected
+        );
+    }
+    let mut watch = client.watch("a".."b", after(third)).await.expect("watch");
+    let watched = changes_until(&mut watch, replicated).await.expect("changes");
+    assert_eq!(watched, ["a1=v", "a2=v", "a3=v"]);
 
     stream.register(8, third, |request| request.header.as_mut().expect("set").cluster_id ^= 1);
     let error = stream.read_until(8, Ts::MAX).await.expect_err("another cluster");

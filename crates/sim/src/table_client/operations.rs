@@ -449,6 +449,7 @@ fn prewrite(mutations: Vec<Mutation>, primary: Bytes, start_ts: Ts) -> TableActi
         assertion_level: AssertionLevel::Off,
         is_retry: false,
         generation: 0,
+        txn_source: 0,
     }))
 }
 

@@ -25,9 +25,9 @@ mod shell;
 mod ts_validator;
 pub mod wire;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use base::{MonoTime, RegionId, Ts};
+use base::{ClusterLevel, MonoTime, RegionId, SharedLevel, Ts};
 use engine::Engine;
 use engine::kv::{self, Kv};
 use limits::LimitExceeded;
@@ -127,6 +127,8 @@ pub struct Txn {
     leaders: Arc<dyn replica::Leaders>,
     resolved_ts_cache: replica::ResolvedTsCache,
     min_commit_ts_cache: Arc<MinCommitTsCache>,
+    /// Set if the store serves change feeds, which are the only readers of a transaction's source.
+    level: OnceLock<SharedLevel>,
 }
 
 impl Txn {
@@ -160,6 +162,7 @@ impl Txn {
             leaders: parts.leaders,
             resolved_ts_cache: replica::ResolvedTsCache::default(),
             min_commit_ts_cache: Arc::default(),
+            level: OnceLock::new(),
         }
     }
 
@@ -191,7 +194,14 @@ impl Txn {
     }
 
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
-    pub async fn run(&self, call: &Call, command: Command) -> Result<Output> {
+    pub async fn run(&self, call: &Call, mut command: Command) -> Result<Output> {
+        // Release 0.3.0 cannot read a lock or a record that has a source.
+        if let Command::Prewrite(prewrite) = &mut command
+            && prewrite.txn_source > 0
+            && self.level.get().is_none_or(|level| level.get() < ClusterLevel::V0_4)
+        {
+            prewrite.txn_source = 0;
+        }
         self.ts_validator.validate(command.max_ts()).await?;
         if let Some(targets) = self.fenced_lock_keys(call, &command) {
             Box::pin(self.check_fences(call, targets)).await.map_err(read::region)?;
@@ -303,6 +313,10 @@ impl Txn {
         assert!(self.shell.stamper.set(stamper).is_ok(), "a store has one stamper");
     }
 
+    pub(crate) fn set_level(&self, level: SharedLevel) {
+        assert!(self.level.set(level).is_ok(), "a store has one level");
+    }
+
     /// Returns the stamper, if the store serves change feeds.
     pub(crate) fn stamper(&self) -> Option<&Arc<Stamper>> {
         self.shell.stamper.get()
@@ -380,6 +394,25 @@ pub(crate) mod tests {
             now,
             wall: WallTime::now(),
             deadline: now + time,
+        }
+    }
+
+    #[tokio::test]
+    async fn the_source_of_a_transaction_is_stored_from_level_4_on() {
+        let (store, level) = (fixture::Store::start(Config::default()).await, SharedLevel::default());
+        store.txn.set_level(level.clone());
+        for (key, current, expected) in [("a", ClusterLevel::V0_3, 0), ("b", ClusterLevel::V0_4, 7)] {
+            level.raise(current);
+            let prewrite = Prewrite {
+                txn_source: 7,
+                ..fixture::put(key, "v", store.timestamp())
+            };
+            let call = call(Duration::from_secs(10));
+            store.txn.run(&call, Command::Prewrite(prewrite)).await.expect("prewrite");
+            let snapshot = crate::call::snapshot(&*store.kv, &call, call.now).await.expect("a snapshot");
+            let stored = snapshot.get(Cf::Lock, Key::from_user(key.as_bytes()).encoded());
+            let lock = Lock::decode(&stored.expect("memory").expect("a lock")).expect("well-formed");
+            assert_eq!(lock.txn_source, expected);
         }
     }
 

@@ -103,6 +103,7 @@ pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> R
         assertion_level,
         is_retry,
         generation: 0,
+        txn_source: 0,
     })
 }
 

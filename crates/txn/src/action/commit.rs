@@ -62,7 +62,10 @@ impl Action<'_> {
                 key: key.clone(),
             });
         }
-        let write = Write::new(record_kind(lock.kind), start_ts, lock.short_value);
+        let write = Write {
+            txn_source: lock.txn_source,
+            ..Write::new(record_kind(lock.kind), start_ts, lock.short_value)
+        };
         self.put_commit(key, commit_ts, write, lock.use_async_commit)?;
         self.unlock(key, start_ts, Some(commit_ts));
         Ok(())

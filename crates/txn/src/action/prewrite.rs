@@ -78,6 +78,7 @@ impl<'a> Planned<'a> {
         lock.for_update_ts = prewrite.for_update_ts;
         lock.min_commit_ts = prewrite.min_commit_ts;
         lock.generation = prewrite.generation;
+        lock.txn_source = prewrite.txn_source;
         if let Some(held) = &held {
             lock.is_shared = held.is_shared;
             lock.ttl_ms = lock.ttl_ms.max(held.ttl_ms);
@@ -498,7 +499,10 @@ impl Action<'_> {
     fn commit_one_phase(&mut self, plan: Plan, commit_ts: Ts) -> Result<()> {
         for Planned { mutation, lock, held } in plan.locks {
             let value = self.write_value(mutation, lock.start_ts);
-            let write = Write::new(record_kind(lock.kind), lock.start_ts, value);
+            let write = Write {
+                txn_source: lock.txn_source,
+                ..Write::new(record_kind(lock.kind), lock.start_ts, value)
+            };
             self.put_commit(&mutation.key, commit_ts, write, true)?;
             if held {
                 self.unlock(&mutation.key, lock.start_ts, Some(commit_ts));

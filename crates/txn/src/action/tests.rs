@@ -81,6 +81,7 @@ fn prewrite(start_ts: u64, mutations: Vec<Mutation>) -> Prewrite {
         assertion_level: AssertionLevel::Off,
         is_retry: false,
         generation: 0,
+        txn_source: 0,
     }
 }
 

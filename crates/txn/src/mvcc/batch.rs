@@ -366,7 +366,8 @@ fn reaches(versioned: &[u8], lock_key: &[u8], scan: Scan) -> bool {
     if scan.reverse { key <= lock_key } else { key >= lock_key }
 }
 
-/// Reads a put or a delete that has no optional field but a short value, which nearly all are. The format is [`Write::encode`]'s.
+/// Reads a put or a delete whose only optional fields are a source of up to three bytes and a short value, which nearly all are.
+/// The format is [`Write::encode`]'s.
 #[inline]
 pub(super) fn peek(record: &[u8]) -> Option<(WriteKind, Ts, Option<&[u8]>)> {
     let (kind, rest) = match record {
@@ -375,6 +376,12 @@ pub(super) fn peek(record: &[u8]) -> Option<(WriteKind, Ts, Option<&[u8]>)> {
         _ => return None,
     };
     let (start_ts, fields) = rest.split_first_chunk()?;
+    let fields = match fields {
+        [b't', 0..0x80, rest @ ..]
+        | [b't', 0x80..=0xFF, 1..0x80, rest @ ..]
+        | [b't', 0x80..=0xFF, 0x80..=0xFF, 1..0x80, rest @ ..] => rest,
+        _ => fields,
+    };
     let short_value = match fields {
         [] => None,
         [b'v', len @ 0..0x80, value @ ..] if value.len() == usize::from(*len) => Some(value),
@@ -542,6 +549,13 @@ mod tests {
             let value = Bytes::from(vec![7; len]);
             let record = Write::new(WriteKind::Put, Ts(5), Some(value.clone())).encode();
             assert_eq!(peek(&record), Some((WriteKind::Put, Ts(5), Some(&value[..]))));
+        }
+        for txn_source in [1, 1 << 8, 1 << 16] {
+            let write = Write {
+                txn_source,
+                ..Write::new(WriteKind::Put, Ts(5), Some("v".into()))
+            };
+            assert_eq!(peek(&write.encode()), Some((WriteKind::Put, Ts(5), Some(&b"v"[..]))));
         }
         for kind in [WriteKind::Put, WriteKind::Delete] {
             assert_eq!(peek(&Write::new(kind, Ts(5), None).encode()), Some((kind, Ts(5), None)));

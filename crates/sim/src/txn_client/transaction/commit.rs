@@ -181,6 +181,7 @@ impl Transaction {
             skip_constraint_check: false,
             assertion_level: self.mode.assertion_level,
             generation: self.generation,
+            txn_source: 0,
             is_retry,
         }
     }

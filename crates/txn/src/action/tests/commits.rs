@@ -306,3 +306,45 @@ fn delete_range_removes_all_versions() {
     store.must_be_locked("c", 7);
     assert_eq!(store.must_get("c", 6), Some(long(1)));
 }
+
+#[test]
+fn the_source_reaches_the_commit_record_on_every_path() {
+    const SOURCE: u64 = 1 << 8;
+    let mut store = Store::new();
+    let marked = |user: &str| Prewrite {
+        txn_source: SOURCE,
+        ..prewrite(5, vec![put(user, "1")])
+    };
+    let changed = |user: &str, change: fn(&mut Prewrite)| {
+        let mut request = marked(user);
+        change(&mut request);
+        request
+    };
+    store.must_lock(&["pessimistic"], 5, 5);
+    let requests = [
+        marked("2pc"),
+        marked("resolved"),
+        changed("1pc", |it| it.one_phase = true),
+        changed("async", |it| it.secondaries = Some(Vec::new())),
+        changed("pessimistic", |it| it.for_update_ts = Ts(5)),
+        changed("flushed", |it| it.generation = 1),
+        changed("flushed", |it| it.generation = 2),
+    ];
+    for request in requests {
+        store.prewrite(request).unwrap();
+    }
+    store.must_commit(&["2pc", "async", "pessimistic", "flushed"], 5, 90);
+    let resolve = ResolveLock::Lite {
+        start_ts: Ts(5),
+        commit_ts: Ts(90),
+        keys: keys(&["resolved"]),
+    };
+    store.run(Command::ResolveLock(resolve)).unwrap();
+    // This rewrites the record.
+    store.run(rollback(&["2pc"], 90)).unwrap();
+    for user in ["2pc", "resolved", "1pc", "async", "pessimistic", "flushed"] {
+        let sources = Vec::from_iter(store.records(user).into_iter().map(|(_, write)| write.txn_source));
+        assert_eq!(sources, [SOURCE], "{user}");
+        assert_eq!(store.must_get(user, 90), Some("1".into()));
+    }
+}
