@@ -46,6 +46,9 @@ pub struct WatchArgs {
     /// Continue if a range deletion has erased changes that were not printed yet, instead of failing.
     #[arg(long, requires = "txn")]
     skip_erased: bool,
+    /// Keep a backlog in an encrypted file in TMPDIR, instead of fetching it again for every 64 MiB.
+    #[arg(long)]
+    spill_to_disk: bool,
     /// Print a checkpoint after this time without a change, such as 5s.
     #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
     progress: Option<Span>,
@@ -73,6 +76,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
         progress_interval,
         // Each line has its own checkpoint, so batches are not visible.
         split_transactions: true,
+        spill_to_disk: watch_args.spill_to_disk,
         skip_erased: watch_args.skip_erased,
         name: watch_args.name.clone(),
         ..defaults

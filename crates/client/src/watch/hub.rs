@@ -1,10 +1,10 @@
 //! Runs the state machine of a client's watches, with one stream per store.
 //!
-//! Each stream has a connection and a task of its own. The task always reads, so a slow watch does not delay the others. The
-//! lock on [`State`] is taken before the region cache's.
+//! Each stream has a connection and a task of its own. The task always reads, so a slow watch does not delay the others. It
+//! pauses only while a watch writes to its temporary file. The lock on [`State`] is taken before the region cache's.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 
 use base::{MonoTime, StoreId, Ts};
@@ -20,7 +20,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-use super::order::{Effect, Machine, SpanId, WatchId};
+use super::order::{Effect, Machine, SpanId, SpillJob, WatchId};
+use super::spill_file::SpillFile;
 use super::wire::{self, Ending};
 use super::{Break, ChangeBatch, Source, WatchError, WatchOptions};
 use crate::cache::Region;
@@ -54,6 +55,8 @@ struct Hub {
     source: Source,
     state: Mutex<State>,
     lookups: Semaphore,
+    /// Notified after each job on a temporary file.
+    spilled: Notify,
     /// A watch may be dropped outside the runtime.
     runtime: Handle,
     stop: CancellationToken,
@@ -63,6 +66,8 @@ struct Hub {
 struct State {
     machine: Machine,
     wakers: BTreeMap<WatchId, Arc<Notify>>,
+    /// Only the watch's one running job locks its file.
+    files: BTreeMap<WatchId, Arc<Mutex<SpillFile>>>,
     streams: BTreeMap<StoreId, FeedStream>,
     /// The last failure that was retried. It explains a watch that does not register in time.
     last_failure: Option<Error>,
@@ -86,7 +91,8 @@ pub(super) struct Subscription {
 
 impl Subscription {
     /// Starts a watch of the changes after `checkpoint` in a wire range.
-    pub fn open(source: &Source, range: KeyRange, checkpoint: Ts, options: WatchOptions) -> Subscription {
+    pub fn open(source: &Source, range: KeyRange, checkpoint: Ts, mut options: WatchOptions) -> Subscription {
+        options.spill_to_disk |= *source.router().watches.follower.lock() != Follower::None;
         let owner = source.router().watches.get_or_start(source);
         let waker = Arc::new(Notify::new());
         let id = owner.hub.step(|state| {
@@ -138,10 +144,16 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.owner.hub.step(|state| {
+        let hub = &self.owner.hub;
+        let file = hub.step(|state| {
             state.machine.close(self.id);
             state.wakers.remove(&self.id);
+            state.files.remove(&self.id)
         });
+        // Closing a large file can block.
+        if let Some(file) = file {
+            hub.runtime.spawn_blocking(move || drop(file));
+        }
     }
 }
 
@@ -155,6 +167,7 @@ impl HubSlot {
             source: source.clone(),
             state: Mutex::default(),
             lookups: Semaphore::new(LOOKUPS_MAX),
+            spilled: Notify::new(),
             runtime: Handle::current(),
             stop: CancellationToken::new(),
         });
@@ -187,6 +200,7 @@ impl Hub {
                     let is_ferrite = state.streams.get(&region.store()).is_none_or(|it| it.store.is_ferrite);
                     self.spawn(self.clone().check(region, is_ferrite));
                 }
+                Effect::Spill(id, job) => self.start_spill_job(id, state.files.entry(id).or_default().clone(), job),
                 Effect::Wake(id) => {
                     if let Some(waker) = state.wakers.get(&id) {
                         waker.notify_one();
@@ -199,6 +213,26 @@ impl Hub {
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(self.stop.clone().run_until_cancelled_owned(task));
+    }
+
+    fn start_spill_job(self: &Arc<Hub>, id: WatchId, file: Arc<Mutex<SpillFile>>, job: SpillJob) {
+        let hub = self.clone();
+        self.runtime.spawn_blocking(move || {
+            let result = file.lock().run(job);
+            hub.step(|state| state.machine.on_spilled(id, result));
+            hub.spilled.notify_waiters();
+        });
+    }
+
+    /// Applies backpressure to the stores until the watches have written what exceeds their buffers.
+    async fn wait_for_spills(&self) {
+        loop {
+            let spilled = self.spilled.notified();
+            if !self.state.lock().machine.is_spilling() {
+                return;
+            }
+            spilled.await;
+        }
     }
 
     async fn run_timer(self: Arc<Hub>) {
@@ -314,6 +348,7 @@ impl Hub {
                 Ts(0)
             };
             self.on_message(id, &store.address, message, oldest);
+            self.wait_for_spills().await;
         }
         Err(Status::unavailable("the store ended the change feed"))
     }
@@ -324,7 +359,7 @@ impl Hub {
             for event in message.events {
                 let span = SpanId(event.request_id);
                 match event.event {
-                    Some(Event::Entries(rows)) => match rows.entries.iter().map(wire::row).collect() {
+                    Some(Event::Entries(rows)) => match wire::rows(&rows.entries) {
                         Ok(rows) => state.machine.on_rows(span, rows, oldest),
                         Err(what) => {
                             let address = address.to_owned();
@@ -399,20 +434,30 @@ fn ends_scan(message: &ChangeDataEvent) -> bool {
     })
 }
 
-/// Rejects a wire range for which TiKV would report nothing, and warns about one that it reports in part.
+/// Rejects a watch that TiKV does not serve, and warns about the changes that it omits from a wire range without notice.
 fn check_tikv_serves(source: &Source, range: &KeyRange) -> Result<(), Error> {
-    let reject = |message: &str| Err(Error::Refused { message: message.into() });
+    static RAW_PREFIX: Once = Once::new();
+    static REWRITES: Once = Once::new();
     if source.is_raw() {
-        return reject("only Ferrite stores support watches of raw keys");
+        let message = "only Ferrite stores support watches of raw keys".into();
+        return Err(Error::Refused { message });
     }
-    let omitted = KeyRange::prefix("r");
-    let reaches = |key| range.end.is_empty() || range.end > key;
-    if range.start >= omitted.start && !reaches(omitted.end.clone()) {
-        return reject("TiKV omits keys that start with `r` from its change feed: watch another prefix");
+    let overlaps = |prefix: &'static str| {
+        let keys = KeyRange::prefix(prefix);
+        range.start < keys.end && (range.end.is_empty() || range.end > keys.start)
+    };
+    // TiKV decodes a live write of such a key as a raw pair, whose last byte has flags. That usually fails and ends the
+    // registration, so the next scan sends the change.
+    if overlaps("r") {
+        RAW_PREFIX.call_once(|| {
+            tracing::warn!("TiKV's feed can omit a change of a key that starts with `r` if its value ends in a byte below 4");
+        });
     }
-    if range.start < omitted.end && reaches(omitted.start) {
-        static WARNING: std::sync::Once = std::sync::Once::new();
-        WARNING.call_once(|| tracing::warn!("a watched range includes keys that start with `r`, which TiKV omits"));
+    // TiDB's tables start with `t`, or with `x` in a keyspace.
+    if overlaps("t") || overlaps("x") {
+        REWRITES.call_once(|| {
+            tracing::warn!("TiKV's feed omits the rows that TiDB rewrites for a DDL statement, and those of Lightning's imports");
+        });
     }
     Ok(())
 }

@@ -1,13 +1,15 @@
 //! Watches: the changes of a range, in commit order.
 //!
 //! All watches of a client share a `hub`, which keeps one `ChangeData` stream per store. `wire` translates the messages, and the
-//! pure state machine in `order` decides what to register and what to deliver. `snapshot` reads the initial values.
+//! pure state machine in `order` decides what to register and what to deliver. `snapshot` reads the initial values, and
+//! `spill_file` stores a backlog that exceeds the memory.
 
 mod change;
 mod closer;
 mod hub;
 mod order;
 mod snapshot;
+mod spill_file;
 mod wire;
 
 use std::pin::Pin;
@@ -49,6 +51,9 @@ pub struct WatchOptions {
     /// The memory for changes that were not delivered yet. Changes that do not fit are fetched again later. Default 64 MiB.
     /// With TiKV, uncommitted changes may take the same amount again.
     pub buffer_bytes_max: usize,
+    /// Keeps the changes that exceed the buffer in an encrypted temporary file, so that a backlog is fetched once instead of once
+    /// per buffer. The file is in `TMPDIR`, and takes at most half of the free space there. Default false.
+    pub spill_to_disk: bool,
     /// Delivers a transaction that exceeds the buffer in several batches, instead of failing. All but the last have a
     /// checkpoint below its commit timestamp. Default false.
     pub split_transactions: bool,
@@ -71,6 +76,7 @@ impl Default for WatchOptions {
             old_values: false,
             progress_interval: Duration::from_secs(5),
             buffer_bytes_max: 64 << 20,
+            spill_to_disk: false,
             split_transactions: false,
             skip_erased: false,
             all_keyspaces: false,
@@ -134,7 +140,8 @@ impl WatchError {
 /// - It does not hold back GC. A consumer that falls behind the GC safe point gets [`WatchError::CheckpointTooOld`].
 /// - Cancelling a call of `next` loses nothing.
 ///
-/// TiKV serves only transactional watches. It reports no range deletions or ingestions, and omits keys that start with `r`.
+/// TiKV serves only transactional watches. It reports no range deletions or ingestions, and omits the rows that TiDB rewrites for
+/// a DDL statement. It can also omit a change of a key that starts with `r`.
 pub struct Watch {
     /// `None` after an error.
     batches: Option<BoxStream<'static, Result<Delivery, WatchError>>>,

@@ -76,12 +76,41 @@ pub(super) fn resolve(source: &Source, ts: Ts) -> ChangeDataRequest {
     envelope(source, request::Request::Resolve(request::Resolve { ts: ts.0 }))
 }
 
-/// Decodes a row. The error describes how it violates the protocol.
-pub(super) fn row(row: &cdcpb::event::Row) -> Result<Row, String> {
-    let outcome = |commit_ts| Outcome {
+/// Decodes rows. The error describes how one violates the protocol.
+pub(super) fn rows(rows: &[cdcpb::event::Row]) -> Result<Vec<Row>, String> {
+    // TiKV sends an empty row when a transaction commits a key that it has locked but not written.
+    let is_empty = |sent: &cdcpb::event::Row| sent.r#type == i32::from(LogType::Unknown) && sent.key.is_empty();
+    rows.iter().filter(|sent| !is_empty(sent)).map(row).collect()
+}
+
+/// Encodes a change as the row that [`change`] decodes.
+pub(super) fn committed(change: &Change) -> cdcpb::event::Row {
+    let op_type = match change.kind {
+        ChangeKind::Put => OpType::Put,
+        ChangeKind::Delete => OpType::Delete,
+        ChangeKind::DeleteRange => OpType::DeleteRange,
+        ChangeKind::Ingest => OpType::Ingest,
+    };
+    cdcpb::event::Row {
+        r#type: LogType::Committed.into(),
+        op_type: op_type.into(),
+        key: change.key.clone(),
+        end_key: change.end_key.clone(),
+        value: change.value.clone(),
+        has_old_value: change.old_value.is_some(),
+        old_value: change.old_value.clone().unwrap_or_default(),
+        commit_ts: change.commit_ts.0,
+        start_ts: change.start_ts.0,
+        expire_ts_unix_secs: change.expires_at.unwrap_or(0),
+        ..Default::default()
+    }
+}
+
+fn row(row: &cdcpb::event::Row) -> Result<Row, String> {
+    let outcome = |commit| Outcome {
         key: copy(&row.key),
         start_ts: Ts(row.start_ts),
-        commit_ts,
+        commit,
     };
     Ok(match row.r#type() {
         LogType::Committed if row.op_type() == OpType::DeleteRange && row.start_ts < row.commit_ts => Row::Erasure(change(row)?),
@@ -98,7 +127,7 @@ pub(super) fn row(row: &cdcpb::event::Row) -> Result<Row, String> {
             change: change(row)?,
             generation: row.generation,
         },
-        LogType::Commit => Row::Outcome(outcome(Some(Ts(row.commit_ts)))),
+        LogType::Commit => Row::Outcome(outcome(Some(change(row)?))),
         LogType::Rollback => Row::Outcome(outcome(None)),
         LogType::Initialized => Row::Initialized,
         LogType::Unknown => return Err(format!("a change feed sent a row of unknown type {}", row.r#type)),
@@ -150,7 +179,7 @@ fn envelope(source: &Source, request: request::Request) -> ChangeDataRequest {
     }
 }
 
-fn change(row: &cdcpb::event::Row) -> Result<Change, String> {
+pub(super) fn change(row: &cdcpb::event::Row) -> Result<Change, String> {
     let kind = match row.op_type() {
         OpType::Put => ChangeKind::Put,
         OpType::Delete => ChangeKind::Delete,

@@ -136,6 +136,19 @@ async fn watch_of_tikv_joins_both_phases_across_a_leader_change() {
 }
 
 #[tokio::test]
+async fn watch_of_tikv_accepts_the_prefix_r_and_empty_rows() {
+    let (fake, client) = start_tikv().await;
+    let mut watch = watch_after_100(&client, KeyRange::prefix("row/")).await;
+    let mut feed = fake.next_feed().await;
+    let request = feed.request().await;
+    let rows = vec![initialized(), Row::default(), row(LogType::Committed, b"row/1", 105)];
+    feed.rows(&request, rows).await;
+    feed.resolve(&request, 110).await;
+    let batch = watch.try_next().await.expect("a batch").expect("the watch is open");
+    assert_eq!(Vec::from_iter(batch.changes.iter().map(|change| &change.key)), ["row/1"]);
+}
+
+#[tokio::test]
 async fn watch_of_tikv_checks_the_safe_point() {
     let (fake, client) = start_tikv().await;
     fake.safe_point.store(150, Ordering::SeqCst);
@@ -180,8 +193,7 @@ async fn invalid_watches_are_rejected() {
         ..Default::default()
     };
     for (range, options, expected) in [
-        (KeyRange::prefix("row/"), WatchOptions::default(), "TiKV omits"),
-        (("b".."a").into(), WatchOptions::default(), "is empty"),
+        (KeyRange::from("b".."a"), WatchOptions::default(), "is empty"),
         (("a".."b").into(), future, "is after the current timestamp"),
     ] {
         let error = client.watch(range, options).await.expect_err(expected);

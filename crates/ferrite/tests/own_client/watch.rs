@@ -54,9 +54,17 @@ async fn backlog_and_large_transaction_pass_through_a_small_buffer() {
         ..Default::default()
     };
 
-    let mut watch = client.watch(.., options(true)).await.expect("watch");
-    let keys = Vec::from_iter(read(&mut watch, 140).await.into_iter().map(|change| change.key));
-    assert_eq!(keys, Vec::from_iter((0..100).rev().chain(0..40).map(key)));
+    let follower = connect(&cluster, Api::V1).await;
+    follower.watch_as(proto::cdcpb::Follower::Backup);
+    for (client, scans_once) in [(&follower, true), (&client, false)] {
+        let scanned = || cluster.nodes[0].metric("ferrite_feed_scanned_records_total");
+        let before = scanned();
+        let mut watch = client.watch(.., options(true)).await.expect("watch");
+        let keys = Vec::from_iter(read(&mut watch, 140).await.into_iter().map(|change| change.key));
+        assert_eq!(keys, Vec::from_iter((0..100).rev().chain(0..40).map(key)));
+        let records = scanned() - before;
+        assert_eq!(records < 2.0 * 140.0, scans_once, "{records} records were scanned");
+    }
 
     let mut watch = client.watch(.., options(false)).await.expect("watch");
     assert_eq!(read(&mut watch, 100).await.len(), 100);

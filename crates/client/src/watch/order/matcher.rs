@@ -1,4 +1,8 @@
 //! Joins the prewrites of one registration, which carry the values, with their commits.
+//!
+//! A pipelined transaction prewrites a key once for each flush that changes it. TiKV may send no generation with these rows, and
+//! its scan can send an earlier flush after a later one. A commit has the kind of the change and a short value, so it decides
+//! where it can. If the value is still in doubt, the sorter fetches the committed change again.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +11,7 @@ use base::Ts;
 use bytes::Bytes;
 
 use super::sorter::{Sorter, TooLarge};
-use crate::watch::{Break, Change};
+use crate::watch::{Break, Change, ChangeKind};
 
 /// A row that a store sent for a registration.
 #[derive(Clone, Debug)]
@@ -26,24 +30,48 @@ pub(in crate::watch) enum Row {
     Initialized,
 }
 
-/// A commit, or a rollback if `commit_ts` is `None`.
+/// A commit, or a rollback if `commit` is `None`.
 #[derive(Clone, Debug)]
 pub(in crate::watch) struct Outcome {
     pub key: Bytes,
     pub start_ts: Ts,
-    pub commit_ts: Option<Ts>,
+    /// It has no old value, and its value is empty unless that is short.
+    pub commit: Option<Change>,
 }
 
 impl Outcome {
     fn size(&self) -> usize {
-        size_of::<Outcome>() + self.key.len()
+        size_of::<Outcome>() + self.key.len() + self.commit.as_ref().map_or(0, |it| it.key.len() + it.value.len())
     }
 }
 
-/// The prewrites of one transaction by key, with their generations.
+struct Prewrite {
+    change: Change,
+    generation: u64,
+    /// False if an earlier row of the key may have had the value that commits.
+    is_certain: bool,
+}
+
+impl Prewrite {
+    /// Returns the committed change, unless its value is unknown.
+    fn complete(self, commit: &Change) -> Option<Change> {
+        if commit.kind == ChangeKind::Delete || !commit.value.is_empty() {
+            return Some(Change {
+                old_value: self.change.old_value,
+                ..commit.clone()
+            });
+        }
+        (self.is_certain && self.change.kind == commit.kind).then_some(Change {
+            commit_ts: commit.commit_ts,
+            ..self.change
+        })
+    }
+}
+
+/// The prewrites of one transaction by key.
 #[derive(Default)]
 struct Prewrites {
-    rows: BTreeMap<Bytes, (Change, u64)>,
+    rows: BTreeMap<Bytes, Prewrite>,
     bytes: usize,
 }
 
@@ -101,39 +129,49 @@ impl Matcher {
             return;
         }
         let txn = self.txns.entry(change.start_ts).or_default();
-        let mut freed = 0;
-        if let Some((known, known_generation)) = txn.rows.get(&change.key) {
-            // A heartbeat rewrites the lock, which TiKV reports as a prewrite without a value.
-            if generation < *known_generation || (generation == *known_generation && change.value.is_empty()) {
+        let (mut freed, mut is_certain) = (0, true);
+        if let Some(known) = txn.rows.get(&change.key) {
+            // A heartbeat rewrites the lock. TiKV then repeats the prewrite, possibly without its value.
+            let is_repeated = (change.kind, &change.value) == (known.change.kind, &known.change.value);
+            let may_be_heartbeat = change.kind == ChangeKind::Put && change.value.is_empty();
+            let adds_nothing = is_repeated || (may_be_heartbeat && generation > 0);
+            if generation < known.generation || (generation == known.generation && adds_nothing) {
                 return;
             }
-            freed = known.size();
+            is_certain = generation > 0 || (self.is_initialized && !may_be_heartbeat);
+            freed = known.change.size();
         }
         txn.bytes = txn.bytes + change.size() - freed;
         self.bytes = self.bytes + change.size() - freed;
-        txn.rows.insert(change.key.clone(), (change, generation));
+        let prewrite = Prewrite {
+            change,
+            generation,
+            is_certain,
+        };
+        txn.rows.insert(prewrite.change.key.clone(), prewrite);
     }
 
     fn on_outcome(&mut self, outcome: Outcome, sorter: &mut Sorter) -> Result<(), TooLarge> {
-        match (self.take_prewrite(outcome.start_ts, &outcome.key), outcome.commit_ts) {
-            (Some(change), Some(commit_ts)) => sorter.insert(Change { commit_ts, ..change })?,
-            (None, Some(commit_ts)) => sorter.on_missing(commit_ts, outcome.start_ts, outcome.key),
-            (_, None) => {}
+        let prewrite = self.take_prewrite(outcome.start_ts, &outcome.key);
+        let Some(commit) = outcome.commit else { return Ok(()) };
+        match prewrite.and_then(|prewrite| prewrite.complete(&commit)) {
+            Some(change) => sorter.insert(change)?,
+            None => sorter.on_missing(commit.commit_ts, outcome.start_ts, outcome.key),
         }
         Ok(())
     }
 
-    fn take_prewrite(&mut self, start_ts: Ts, key: &Bytes) -> Option<Change> {
+    fn take_prewrite(&mut self, start_ts: Ts, key: &Bytes) -> Option<Prewrite> {
         let Entry::Occupied(mut txn) = self.txns.entry(start_ts) else {
             return None;
         };
-        let (change, _) = txn.get_mut().rows.remove(key)?;
-        txn.get_mut().bytes -= change.size();
-        self.bytes -= change.size();
+        let prewrite = txn.get_mut().rows.remove(key)?;
+        txn.get_mut().bytes -= prewrite.change.size();
+        self.bytes -= prewrite.change.size();
         if txn.get().rows.is_empty() {
             txn.remove();
         }
-        Some(change)
+        Some(prewrite)
     }
 
     fn flush_early(&mut self, sorter: &mut Sorter) -> Result<(), TooLarge> {

@@ -28,6 +28,7 @@ use bytes::Bytes;
 use breaks::Breaks;
 use matcher::Matcher;
 pub(super) use matcher::{Outcome, Row};
+pub(super) use sorter::{Chunk, ChunkId, SpillJob, Spilled};
 use sorter::{Sorter, TooLarge};
 
 use super::{Break, ChangeBatch, WatchError, WatchOptions};
@@ -68,6 +69,8 @@ pub(super) enum Effect {
     Resolve(StoreId, Ts),
     /// Resolve the region's locks, look up its leader, and call [`Machine::on_checked`].
     Check(Arc<Region>),
+    /// Run the job on the watch's temporary file, and call [`Machine::on_spilled`].
+    Spill(WatchId, SpillJob),
     /// The watch is registered, has a batch, or has failed.
     Wake(WatchId),
 }
@@ -92,6 +95,8 @@ pub(super) struct Machine {
     feeds: BTreeMap<FeedId, Feed>,
     /// The watches that wait for their frontier to advance.
     active: BTreeSet<WatchId>,
+    /// The watches that have changes on the way to their file.
+    spilling: BTreeSet<WatchId>,
     /// When each watch next reports progress.
     timers: BTreeSet<(MonoTime, WatchId)>,
     checks_in_flight: usize,
@@ -163,7 +168,7 @@ impl Machine {
         let id = WatchId(self.next_id());
         let watch = WatchState {
             range: range.clone(),
-            sorter: Sorter::new(checkpoint, options.buffer_bytes_max, options.split_transactions),
+            sorter: Sorter::new(checkpoint, &options),
             breaks: Breaks::default(),
             options: Arc::new(options),
             spans: BTreeMap::new(),
@@ -187,6 +192,7 @@ impl Machine {
     pub fn close(&mut self, id: WatchId) {
         self.cancel_spans(id);
         self.active.remove(&id);
+        self.spilling.remove(&id);
         if let Some(at) = self.watches.remove(&id).and_then(|watch| watch.progress_at) {
             self.timers.remove(&(at, id));
         }
@@ -203,6 +209,10 @@ impl Machine {
         self.advance_frontier(id);
         let watch = self.watch(id);
         if !watch.has_batch() {
+            if watch.sorter.has_resolved_chunk() {
+                self.maybe_start_spill_job(id);
+                return None;
+            }
             return watch.failure.take().map(Err);
         }
         let (changes, checkpoint) = watch.sorter.take(watch.breaks.first_after(watch.reported));
@@ -257,13 +267,24 @@ impl Machine {
         watch.pending_bytes -= registration.matcher.bytes();
         let result = (rows.into_iter()).try_for_each(|row| registration.matcher.on_row(row, &mut watch.sorter));
         watch.pending_bytes += registration.matcher.bytes();
-        match result.and_then(|()| self.limit_pending(watch_id)) {
-            Ok(()) => self.update(watch_id),
-            Err(TooLarge(commit_ts)) => {
-                let bytes_max = self.watch(watch_id).options.buffer_bytes_max;
-                self.fail(watch_id, WatchError::TransactionTooLarge { commit_ts, bytes_max });
-            }
+        let result = result.and_then(|()| self.limit_pending(watch_id));
+        self.on_sorted(watch_id, result);
+    }
+
+    /// Returns true if the shell must not read more rows yet, because the changes of a watch exceed its memory until a job ends.
+    pub fn is_spilling(&self) -> bool {
+        !self.spilling.is_empty()
+    }
+
+    /// Ends the job of an [`Effect::Spill`].
+    pub fn on_spilled(&mut self, id: WatchId, result: Spilled) {
+        let Some(watch) = self.watches.get_mut(&id) else { return };
+        let result = watch.sorter.on_spilled(result);
+        // The error may have waited for this job.
+        if watch.failure.is_some() {
+            self.effects.push(Effect::Wake(id));
         }
+        self.on_sorted(id, result);
     }
 
     /// Handles a resolved timestamp for all initialized registrations of `regions` on a store.
@@ -346,6 +367,26 @@ impl Machine {
         }
     }
 
+    fn on_sorted(&mut self, id: WatchId, result: Result<(), TooLarge>) {
+        match result {
+            Ok(()) => self.update(id),
+            Err(TooLarge(commit_ts)) => {
+                let bytes_max = self.watch(id).options.buffer_bytes_max;
+                self.fail(id, WatchError::TransactionTooLarge { commit_ts, bytes_max });
+            }
+        }
+    }
+
+    fn maybe_start_spill_job(&mut self, id: WatchId) {
+        let sorter = &mut self.watches.get_mut(&id).expect("the watch is open").sorter;
+        self.effects.extend(sorter.next_spill_job().map(|job| Effect::Spill(id, job)));
+        if sorter.is_spilling() {
+            self.spilling.insert(id);
+        } else {
+            self.spilling.remove(&id);
+        }
+    }
+
     /// Advances a watch after any change of its state.
     fn update(&mut self, id: WatchId) {
         self.advance_frontier(id);
@@ -358,6 +399,7 @@ impl Machine {
                 self.locate(id, range, checkpoint, 1);
             }
         }
+        self.maybe_start_spill_job(id);
         let watch = self.watches.get_mut(&id).expect("the watch is open");
         // One request is outstanding at a time. The next one covers all changes that arrive meanwhile.
         if let Some(ts) = watch.sorter.awaited().filter(|_| watch.requested <= watch.sorter.resolved()) {
@@ -421,6 +463,7 @@ impl Machine {
         self.cancel_spans(id);
         self.active.remove(&id);
         self.watch(id).failure = Some(error);
+        self.maybe_start_spill_job(id);
         self.effects.push(Effect::Wake(id));
     }
 

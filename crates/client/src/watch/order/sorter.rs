@@ -7,13 +7,20 @@
 //!
 //! For example, with capacity for two changes and arrivals at timestamps 30, 10 and 20, the first pass delivers 10 and 20. The
 //! second pass starts after 29 and delivers 30.
+//!
+//! Every pass makes the stores scan the rest of the backlog again. A watch with a temporary file avoids that; see `spill`.
+
+mod spill;
 
 use std::collections::BTreeMap;
 
 use base::Ts;
 use bytes::Bytes;
 
-use crate::watch::{BATCH_BYTES, Change, ChangeKind};
+use spill::Spill;
+pub(in crate::watch) use spill::{Chunk, ChunkId, SpillJob, Spilled};
+
+use crate::watch::{BATCH_BYTES, Change, ChangeKind, WatchOptions};
 
 /// The shortest window of a pass: one millisecond.
 const WINDOW_MIN: u64 = 1 << Ts::LOGICAL_BITS;
@@ -78,40 +85,30 @@ pub(super) struct Sorter {
     pass_start: Ts,
     /// True from an overflow until a pass starts close enough to the present to need no ceiling.
     is_catching_up: bool,
+    spill: Spill,
 }
 
 impl Sorter {
     /// Creates a sorter for the changes after `checkpoint`.
-    pub fn new(checkpoint: Ts, bytes_max: usize, may_split: bool) -> Sorter {
+    pub fn new(checkpoint: Ts, options: &WatchOptions) -> Sorter {
         Sorter {
             changes: BTreeMap::new(),
             bytes: 0,
-            bytes_max,
-            may_split,
+            bytes_max: options.buffer_bytes_max,
+            may_split: options.split_transactions,
             floor: Position::after(checkpoint),
             ceiling: None,
             resolved: checkpoint,
             pass_start: checkpoint,
             is_catching_up: false,
+            spill: Spill::new(options.spill_to_disk),
         }
     }
 
     /// Adds a change, unless it is a duplicate or outside this pass.
     pub fn insert(&mut self, change: Change) -> Result<(), TooLarge> {
-        let position = Position::of(&change);
-        if !self.is_in_pass(&position) {
-            return Ok(());
-        }
-        if let Some(known) = self.changes.get(&position) {
-            // Each region reports its own part of a range, so a repetition after a merge can reach further.
-            if !change.kind.is_range() || !ends_later(&change.end_key, &known.end_key) {
-                return Ok(());
-            }
-            self.bytes -= known.size();
-        }
-        self.bytes += change.size();
-        self.changes.insert(position, change);
-        self.evict()
+        self.add(change);
+        self.shrink()
     }
 
     /// Records a commit whose value is unknown. The next pass fetches it.
@@ -147,15 +144,15 @@ impl Sorter {
         false
     }
 
-    /// Returns true if no change is buffered.
+    /// Returns true if no change is buffered or spilled.
     pub fn is_empty(&self) -> bool {
-        self.changes.is_empty()
+        self.changes.is_empty() && self.spill.is_empty()
     }
 
     /// Returns true if [`Sorter::take`] would return changes.
     pub fn has_ready(&self) -> bool {
         let first = self.changes.first_key_value();
-        first.is_some_and(|(position, _)| position.commit_ts <= self.resolved)
+        first.is_some_and(|(position, _)| *position < self.ready_end())
     }
 
     /// Returns the resolved timestamp at which all buffered changes are ready, unless it has been reached.
@@ -228,25 +225,43 @@ impl Sorter {
         let end = Ts(checkpoint.0.saturating_add(window));
         self.is_catching_up &= end < self.resolved;
         self.ceiling = self.is_catching_up.then(|| Position::after(end));
+        self.spill.start_next_pass();
         (self.resolved, self.pass_start) = (checkpoint, checkpoint);
         checkpoint
+    }
+
+    /// Adds a change without regard to the memory limit.
+    fn add(&mut self, change: Change) {
+        let position = Position::of(&change);
+        if !self.is_in_pass(&position) {
+            return;
+        }
+        if let Some(known) = self.changes.get(&position) {
+            // Each region reports its own part of a range, so a repetition after a merge can reach further.
+            if !change.kind.is_range() || !ends_later(&change.end_key, &known.end_key) {
+                return;
+            }
+            self.bytes -= known.size();
+        }
+        self.bytes += change.size();
+        self.changes.insert(position, change);
     }
 
     fn is_in_pass(&self, position: &Position) -> bool {
         *position >= self.floor && self.ceiling.as_ref().is_none_or(|ceiling| position < ceiling)
     }
 
-    /// Returns the position below which all changes have arrived.
+    /// Returns the position below which all changes have arrived and are in the buffer.
     fn ready_end(&self) -> Position {
-        let resolved = Position::after(self.resolved).max(self.floor.clone());
-        match &self.ceiling {
-            Some(ceiling) => resolved.min(ceiling.clone()),
-            None => resolved,
-        }
+        let limits = self.ceiling.clone().into_iter().chain(self.spill.barrier());
+        limits
+            .fold(Position::after(self.resolved), Position::min)
+            .max(self.floor.clone())
     }
 
-    /// Drops the newest changes until the rest fits.
-    fn evict(&mut self) -> Result<(), TooLarge> {
+    /// Spills or drops the newest changes until the rest fits.
+    fn shrink(&mut self) -> Result<(), TooLarge> {
+        self.maybe_spill();
         while self.bytes > self.bytes_max {
             let (last, _) = self.changes.last_key_value().expect("the buffer is over its limit");
             let (first, _) = self.changes.first_key_value().expect("the buffer is over its limit");
@@ -255,7 +270,10 @@ impl Sorter {
                 _ if commit_ts > self.floor.commit_ts => Position::before(commit_ts),
                 // The parts of a range stay together, because their boundaries may differ in the next pass.
                 (Place::Range(..), _) => break,
-                _ if !self.may_split => return Err(TooLarge(commit_ts)),
+                _ if !self.may_split => {
+                    self.lower_ceiling(self.floor.clone());
+                    return Err(TooLarge(commit_ts));
+                }
                 _ if first == last => break,
                 (_, Place::Range(..)) => Position {
                     commit_ts,
@@ -271,6 +289,7 @@ impl Sorter {
 
     fn lower_ceiling(&mut self, ceiling: Position) {
         self.bytes -= self.changes.split_off(&ceiling).values().map(Change::size).sum::<usize>();
+        self.spill.drop_from(&ceiling);
         self.ceiling = Some(ceiling);
     }
 }

@@ -49,12 +49,24 @@ fn prewrite(change: &Change, generation: u64) -> Row {
     Row::Prewrite { change, generation }
 }
 
+/// Returns the commit of a long value, or a rollback.
 fn outcome(change: &Change, is_committed: bool) -> Row {
+    outcome_with(change, is_committed.then(|| with_value(change, "")))
+}
+
+fn outcome_with(change: &Change, commit: Option<Change>) -> Row {
     Row::Outcome(Outcome {
         key: change.key.clone(),
         start_ts: change.start_ts,
-        commit_ts: is_committed.then_some(change.commit_ts),
+        commit,
     })
+}
+
+fn with_value(change: &Change, value: &'static str) -> Change {
+    Change {
+        value: value.into(),
+        ..change.clone()
+    }
 }
 
 /// Returns options whose buffer holds this many changes of [`put`].
@@ -250,12 +262,14 @@ fn prewrites_are_matched_as_tikv_sends_them() {
     let mut script = Script::new(WatchOptions::default());
     let span = script.locate(1, "").span;
     let (raced, pipelined, aborted) = (put("a", 20), put("b", 30), put("c", 40));
-    let with_value = |change: &Change, value: &'static str| Change {
-        value: value.into(),
-        ..change.clone()
-    };
     // A heartbeat and the commit overtake the scan's prewrite.
-    script.rows(span, [prewrite(&with_value(&raced, ""), 0), outcome(&raced, true)]);
+    script.rows(
+        span,
+        [
+            prewrite(&with_value(&raced, ""), 0),
+            outcome_with(&raced, Some(raced.clone())),
+        ],
+    );
     script.rows(span, [prewrite(&raced, 0), Row::Initialized]);
     script.rows(span, [prewrite(&pipelined, 2), prewrite(&with_value(&pipelined, "older"), 1)]);
     script.rows(span, [prewrite(&with_value(&pipelined, ""), 2), outcome(&pipelined, true)]);
@@ -263,6 +277,27 @@ fn prewrites_are_matched_as_tikv_sends_them() {
     script.resolve(&[1], 50);
     script.must_deliver(&[&raced, &pipelined], 50);
     assert_eq!(script.machine.watch(script.watch).pending_bytes, 0);
+}
+
+#[test]
+fn without_generations_the_last_flush_wins_or_the_change_is_fetched_again() {
+    let mut script = Script::new(WatchOptions::default());
+    let span = script.locate(1, "").span;
+    let (written, overwritten, overtaken) = (put("a", 20), put("b", 20), put("c", 30));
+    let deleted = Change {
+        kind: ChangeKind::Delete,
+        ..with_value(&written, "")
+    };
+    // The scan's prewrite follows that of a later flush.
+    let stale = with_value(&overtaken, "older");
+    script.rows(span, [prewrite(&overtaken, 0), prewrite(&stale, 0), Row::Initialized]);
+    for change in [&written, &with_value(&overwritten, "older"), &deleted, &overwritten] {
+        script.rows(span, [prewrite(change, 0)]);
+    }
+    script.rows(span, [&deleted, &overwritten, &overtaken].map(|change| outcome(change, true)));
+    script.resolve(&[1], 40);
+    script.must_deliver(&[&deleted, &overwritten], 29);
+    assert_eq!(script.locate(1, "").checkpoint, Ts(29));
 }
 
 #[test]

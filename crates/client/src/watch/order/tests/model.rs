@@ -1,21 +1,30 @@
-//! Runs watches against a model cluster with random splits, merges, moves, broken streams and slow consumers. Each watch must
-//! deliver exactly the log of its range.
+//! Runs watches against a model cluster with random splits, merges, moves, broken streams, slow consumers and failing disks.
+//! Each watch must deliver exactly the log of its range.
+//!
+//! The stores send rows as Ferrite does, and as TiKV does: in two phases, without generations, and with an empty row for a key
+//! that was locked but not written.
 
 use std::collections::VecDeque;
 
+use proto::cdcpb::event::{LogType, Row as WireRow};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::keys::min_end;
+use crate::watch::wire;
 
 const KEYS: u8 = 16;
 const STORES: u64 = 3;
 const TXN_KEYS_MAX: usize = 4;
+/// A commit row has a value up to this length.
+const SHORT_VALUE_MAX: usize = 2;
+/// What a flush can write. `None` deletes.
+const VALUES: [Option<&str>; 6] = [None, Some(""), Some("s1"), Some("s2"), Some("long1"), Some("long2")];
 
 enum Message {
-    Rows(SpanId, Vec<Row>),
+    Rows(SpanId, Vec<WireRow>),
     Error(SpanId),
     Resolved(Vec<u64>, Ts),
 }
@@ -24,7 +33,7 @@ enum Message {
 struct Served {
     request: Request,
     /// The rest of the incremental scan, in reverse order.
-    scan: Vec<Row>,
+    scan: Vec<WireRow>,
 }
 
 struct Consumer {
@@ -48,6 +57,64 @@ struct Model {
     streams: BTreeMap<StoreId, VecDeque<Message>>,
     lookups: Vec<(SpanId, Bytes)>,
     consumers: Vec<Consumer>,
+    /// The locks of the pipelined transaction in flight.
+    flushed: BTreeMap<Bytes, Change>,
+    disk: Disk,
+    /// The number of changes that the scans have read.
+    scanned: usize,
+}
+
+/// The temporary files of all watches.
+#[derive(Default)]
+struct Disk {
+    jobs: VecDeque<(WatchId, SpillJob)>,
+    chunks: BTreeMap<(WatchId, ChunkId), Chunk>,
+    changes_max: Option<usize>,
+    /// The number of changes that were written.
+    written: usize,
+}
+
+impl Disk {
+    fn run(&mut self, watch: WatchId, job: SpillJob, fails: bool) -> Spilled {
+        match job {
+            SpillJob::Write { released, chunks } => {
+                for id in released {
+                    self.chunks.remove(&(watch, id));
+                }
+                let changes: usize = self.chunks.values().chain(&chunks).map(|chunk| chunk.changes.len()).sum();
+                if !chunks.is_empty() && (fails || self.changes_max.is_some_and(|max| changes > max)) {
+                    return Spilled::NotWritten(chunks);
+                }
+                for chunk in chunks {
+                    self.written += chunk.changes.len();
+                    assert!(self.chunks.insert((watch, chunk.id), chunk).is_none());
+                }
+                Spilled::Written
+            }
+            SpillJob::Read(_) if fails => Spilled::NotRead,
+            SpillJob::Read(ids) => {
+                let take = |id| self.chunks.remove(&(watch, id)).expect("the chunk was written");
+                Spilled::Read(ids.into_iter().map(take).collect())
+            }
+        }
+    }
+}
+
+fn prewrite_row(change: &Change) -> WireRow {
+    WireRow {
+        r#type: LogType::Prewrite.into(),
+        commit_ts: 0,
+        ..wire::committed(change)
+    }
+}
+
+fn commit_row(change: &Change) -> WireRow {
+    let is_short = change.value.len() <= SHORT_VALUE_MAX;
+    WireRow {
+        r#type: LogType::Commit.into(),
+        value: if is_short { change.value.clone() } else { Bytes::new() },
+        ..wire::committed(change)
+    }
 }
 
 fn contains(range: &KeyRange, key: &Bytes) -> bool {
@@ -68,6 +135,9 @@ impl Model {
             streams: (1..=STORES).map(|id| (StoreId(id), VecDeque::new())).collect(),
             lookups: Vec::new(),
             consumers: Vec::new(),
+            flushed: BTreeMap::new(),
+            disk: Disk::default(),
+            scanned: 0,
         }
     }
 
@@ -86,9 +156,15 @@ impl Model {
         let may_split = self.random.random_bool(0.5);
         let options = WatchOptions {
             split_transactions: may_split,
-            progress_interval: Duration::ZERO,
+            spill_to_disk: self.random.random_bool(0.6),
             ..buffer_for(self.random.random_range(if may_split { 1 } else { TXN_KEYS_MAX }..30))
         };
+        self.open_with(range, options);
+    }
+
+    fn open_with(&mut self, range: KeyRange, mut options: WatchOptions) {
+        options.progress_interval = Duration::ZERO;
+        let may_split = options.split_transactions;
         self.consumers.push(Consumer {
             id: self.machine.open(self.now, range.clone(), START, options),
             range,
@@ -102,8 +178,51 @@ impl Model {
         self.streams.get_mut(&store).expect("a store").push_back(message);
     }
 
-    fn commit(&mut self) {
+    fn advance_ts(&mut self) {
         self.ts = Ts(self.ts.0 + self.random.random_range(2..1 << 20));
+    }
+
+    /// Sends a row to the registrations of a key.
+    fn publish(&mut self, key: &Bytes, row: &WireRow) {
+        for Served { request, .. } in self.served.values().filter(|served| contains(&served.request.range, key)) {
+            let stream = self.streams.get_mut(&request.region.store()).expect("a store");
+            stream.push_back(Message::Rows(request.span, vec![row.clone()]));
+        }
+    }
+
+    /// Writes one of a few keys in the pipelined transaction, so that most are written more than once.
+    fn flush(&mut self) {
+        self.advance_ts();
+        let key = Bytes::from(vec![self.random.random_range(0..TXN_KEYS_MAX as u8) * 5]);
+        let value = VALUES[self.random.random_range(0..VALUES.len())];
+        let kind = if value.is_some() {
+            ChangeKind::Put
+        } else {
+            ChangeKind::Delete
+        };
+        let change = Change {
+            value: value.unwrap_or_default().into(),
+            start_ts: self.flushed.values().next().map_or(self.ts, |lock| lock.start_ts),
+            ..Change::new(kind, key.clone(), Ts(0))
+        };
+        self.publish(&key, &prewrite_row(&change));
+        self.flushed.insert(key, change);
+    }
+
+    /// Commits the pipelined transaction, with one more key that it has only locked.
+    fn commit_flushed(&mut self) {
+        self.advance_ts();
+        let (locked, commit_ts) = (self.key(), self.ts);
+        self.publish(&locked, &WireRow::default());
+        for (key, lock) in std::mem::take(&mut self.flushed) {
+            let change = Change { commit_ts, ..lock };
+            self.publish(&key, &commit_row(&change));
+            self.log.push(change);
+        }
+    }
+
+    fn commit(&mut self) {
+        self.advance_ts();
         let keys: BTreeSet<_> = (0..self.random.random_range(1..=TXN_KEYS_MAX)).map(|_| self.key()).collect();
         let changes = keys.into_iter().map(|key| Change {
             key,
@@ -118,10 +237,9 @@ impl Model {
             };
             let changes = changes.iter().filter(is_served);
             let rows = if is_two_phase {
-                let prewrites = changes.clone().map(|change| prewrite(change, 0));
-                prewrites.chain(changes.map(|change| outcome(change, true))).collect()
+                Vec::from_iter(changes.clone().map(prewrite_row).chain(changes.map(commit_row)))
             } else {
-                Vec::from_iter(changes.cloned().map(Row::Committed))
+                Vec::from_iter(changes.map(wire::committed))
             };
             let stream = self.streams.get_mut(&request.region.store()).expect("a store");
             stream.extend(rows.into_iter().map(|row| Message::Rows(request.span, vec![row])));
@@ -182,8 +300,11 @@ impl Model {
     fn receive(&mut self) {
         let store = self.store();
         for _ in 0..self.random.random_range(1..60) {
+            if self.machine.is_spilling() {
+                break;
+            }
             match self.streams.get_mut(&store).and_then(VecDeque::pop_front) {
-                Some(Message::Rows(span, rows)) => self.machine.on_rows(span, rows, Ts(0)),
+                Some(Message::Rows(span, rows)) => self.machine.on_rows(span, wire::rows(&rows).expect("valid rows"), Ts(0)),
                 Some(Message::Error(span)) => self.machine.retry(span),
                 Some(Message::Resolved(regions, ts)) => self.machine.on_regions_resolved(self.now, store, &regions, ts),
                 None => break,
@@ -217,21 +338,38 @@ impl Model {
         assert!(consumer.may_split || delivered.len() == complete, "a transaction was split");
     }
 
+    fn run_spill_job(&mut self, has_faults: bool) {
+        let Some((watch, job)) = self.disk.jobs.pop_front() else {
+            return;
+        };
+        let fails = has_faults && self.random.random_bool(0.1);
+        let result = self.disk.run(watch, job, fails);
+        self.machine.on_spilled(watch, result);
+    }
+
+    fn register(&mut self, request: Request) {
+        let is_read = |change: &&Change| change.commit_ts > request.checkpoint && contains(&request.range, &change.key);
+        let read = Vec::from_iter(self.log.iter().filter(is_read));
+        self.scanned += read.len();
+        let end_ts = request.end_ts.unwrap_or(Ts::MAX);
+        let committed = read.into_iter().filter(|change| change.commit_ts <= end_ts);
+        let locks = self.flushed.values().filter(|lock| contains(&request.range, &lock.key));
+        let mut scan = Vec::from_iter(committed.map(wire::committed).chain(locks.map(prewrite_row)));
+        scan.shuffle(&mut self.random);
+        let initialized = WireRow {
+            r#type: LogType::Initialized.into(),
+            ..WireRow::default()
+        };
+        scan.insert(0, initialized);
+        self.served.insert(request.span, Served { request, scan });
+    }
+
     fn run_effects(&mut self) {
         for effect in self.machine.take_effects() {
             match effect {
                 Effect::Locate { span, range, .. } => self.lookups.push((span, range.start)),
-                Effect::Register(request) => {
-                    let is_served = |change: &&Change| {
-                        let is_in_time =
-                            (request.checkpoint.0 + 1..=request.end_ts.unwrap_or(Ts::MAX).0).contains(&change.commit_ts.0);
-                        is_in_time && contains(&request.range, &change.key)
-                    };
-                    let mut scan = Vec::from_iter(self.log.iter().filter(is_served).cloned().map(Row::Committed));
-                    scan.shuffle(&mut self.random);
-                    scan.insert(0, Row::Initialized);
-                    self.served.insert(request.span, Served { request, scan });
-                }
+                Effect::Register(request) => self.register(request),
+                Effect::Spill(watch, job) => self.disk.jobs.push_back((watch, job)),
                 Effect::Deregister { span, .. } => drop(self.served.remove(&span)),
                 Effect::Resolve(..) | Effect::Check(_) | Effect::Wake(_) => {}
             }
@@ -253,18 +391,30 @@ impl Model {
     }
 
     fn step(&mut self, has_faults: bool) {
-        match self.random.random_range(if has_faults { 0 } else { 22 }..100) {
+        match self.random.random_range(if has_faults { 0 } else { 40 }..140) {
             0..18 => self.commit(),
-            18..21 => self.change_regions(),
-            21 => self.break_stream(),
-            22..35 => self.advance_scans(),
-            35..50 => self.resolve(),
-            50..75 => self.receive(),
-            75..88 => self.locate(),
+            18..33 => self.flush(),
+            33..36 => self.commit_flushed(),
+            36..39 => self.change_regions(),
+            39 => self.break_stream(),
+            40..53 => self.advance_scans(),
+            53..68 => self.resolve(),
+            68..93 => self.receive(),
+            93..106 => self.locate(),
+            106..128 => self.run_spill_job(has_faults),
             _ => self.consume(),
         }
         self.run_effects();
         self.check_invariants();
+    }
+
+    fn must_catch_up(&mut self) {
+        let mut steps = 0;
+        while self.consumers.iter().any(|consumer| consumer.checkpoint < self.ts) {
+            self.step(false);
+            steps += 1;
+            assert!(steps < 400_000, "the watches do not catch up");
+        }
     }
 }
 
@@ -273,16 +423,12 @@ fn watches_deliver_exactly_the_log() {
     for seed in 0..60 {
         println!("seed {seed}");
         let mut model = Model::new(seed);
+        model.disk.changes_max = [None, Some(0), Some(30)][seed as usize % 3];
         for _ in 0..3 {
             model.open();
-            (0..120).for_each(|_| model.step(true));
+            (0..160).for_each(|_| model.step(true));
         }
-        let mut steps = 0;
-        while model.consumers.iter().any(|consumer| consumer.checkpoint < model.ts) {
-            model.step(false);
-            steps += 1;
-            assert!(steps < 200_000, "the watches do not catch up");
-        }
+        model.must_catch_up();
         for consumer in &model.consumers {
             model.machine.close(consumer.id);
         }
@@ -291,4 +437,30 @@ fn watches_deliver_exactly_the_log() {
         assert!(model.served.is_empty(), "a registration was left on a store");
         assert!(machine.spans.is_empty() && machine.feeds.is_empty() && machine.active.is_empty() && machine.timers.is_empty());
     }
+}
+
+/// Returns how often each change of a backlog of about 20 buffers is scanned, and how often it is written to the file.
+fn costs_of_a_backlog(spill_to_disk: bool, disk_changes_max: Option<usize>) -> (f64, f64) {
+    let mut model = Model::new(1);
+    model.disk.changes_max = disk_changes_max;
+    (0..8).for_each(|_| model.change_regions());
+    (0..1000).for_each(|_| model.commit());
+    let options = WatchOptions {
+        spill_to_disk,
+        ..buffer_for(128)
+    };
+    model.open_with(KeyRange::from(..), options);
+    model.must_catch_up();
+    let changes = model.log.len() as f64;
+    (model.scanned as f64 / changes, model.disk.written as f64 / changes)
+}
+
+#[test]
+fn with_a_file_a_backlog_is_scanned_once() {
+    let (without_file, _) = costs_of_a_backlog(false, None);
+    assert!(without_file > 5.0, "{without_file}");
+    let (scans, writes) = costs_of_a_backlog(true, None);
+    assert!(scans == 1.0 && writes < 3.0, "{scans} scans, {writes} writes");
+    let (on_small_disk, _) = costs_of_a_backlog(true, Some(1200));
+    assert!(on_small_disk < without_file, "{on_small_disk}");
 }
