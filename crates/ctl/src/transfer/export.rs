@@ -6,12 +6,13 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{Context, anyhow};
 use base::MonoTime;
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
 
 use super::file::{self, Format};
+use super::origin::Origin;
 use super::safe_point::SafePoint;
 use super::source::Source;
 use super::{Cluster, Record, Selection};
@@ -58,7 +59,9 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
         }
     };
     let cluster = Cluster::from_args(global, args.selection.txn).await?;
-    let source = Source::new(&cluster, args.selection.ttl).await?;
+    let origin = Origin::new(&cluster, &range).await?;
+    let mut source = Source::new(&cluster, args.selection.ttl).await?;
+    source.ts = origin.snapshot().await?.ts;
     let mut destination = if is_stdout {
         Destination::stdout()?
     } else {
@@ -76,7 +79,9 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
     let outcome = safe_point.hold(source.copy(label, range, write)).await;
     safe_point.release().await;
     let totals = outcome?;
-    destination.finish().await.map_err(failed)?;
+    let checked = origin.check_since(source.ts).await;
+    checked.context("the exported data may be wrong; repeat the command")?;
+    destination.finish(args.yes).await.map_err(failed)?;
 
     if totals.pairs == 0 && !out.is_json() {
         args.selection.report_empty();
@@ -128,11 +133,31 @@ impl Destination {
         self.file.flush().await
     }
 
-    async fn finish(self) -> io::Result<()> {
+    async fn finish(self, replace: bool) -> io::Result<()> {
         if let Some((partial, path)) = self.rename {
             self.file.sync_all().await?;
+            if !replace && path.metadata().is_ok_and(|metadata| metadata.len() > 0) {
+                return Err(io::Error::other(
+                    "the file was created during the export; pass --yes to replace it",
+                ));
+            }
             partial.persist(path)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_file_that_appears_during_an_export_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("out.csv");
+        let destination = Destination::create(&path, false).unwrap();
+        std::fs::write(&path, "other").unwrap();
+        assert!(destination.finish(false).await.is_err());
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "other");
     }
 }

@@ -9,10 +9,11 @@ use backup::Progress;
 use backup::job::Connections;
 use backup::job::lease::{Describe, Lease};
 use base::{MonoTime, Ts};
-use client::{ClientOptions, KeyRange};
+use client::{AbortKind, ClientOptions, KeyRange};
 use futures::TryStreamExt;
 
 use super::checkpoint::{Checkpoint, Job};
+use super::origin::Origin;
 use super::safe_point::SafePoint;
 use super::source::Source;
 use super::standby::{self, Route};
@@ -23,6 +24,8 @@ use crate::text::{Form, excerpt};
 
 /// How long the source keeps the snapshot of an interrupted migration.
 const SAFE_POINT_TTL: Duration = Duration::from_secs(6 * 3600);
+/// Stands in for an error in a job's record, because the errors of a transfer quote keys.
+pub(super) const SEE_OUTPUT: &str = "see the command's output";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -97,8 +100,7 @@ impl<E: Into<anyhow::Error>> From<E> for JobError {
 
 impl Describe for JobError {
     fn describe(&self) -> String {
-        // The errors of a transfer quote keys.
-        "see the command's output".to_owned()
+        SEE_OUTPUT.to_owned()
     }
 }
 
@@ -221,7 +223,10 @@ async fn migrate(
     to: &Cluster,
     range: &KeyRange,
 ) -> anyhow::Result<Migrated> {
+    Origin::new(to, range).await?.check_no_open_restore().await?;
+    let origin = Origin::new(from, range).await?;
     let mut source = Source::new(from, args.selection.ttl).await?;
+    source.ts = origin.snapshot().await?.ts;
     let (mut checkpoint, resumed) = start_or_resume(args, &source, to, range).await?;
     source.ts = Ts(checkpoint.snapshot_ts);
     lease.set_snapshot_ts(source.ts);
@@ -232,9 +237,10 @@ async fn migrate(
         lease.begin().await?;
         let totals = copy(args, lease, &source, to, &mut checkpoint).await?;
         lease.set_progress(Progress::phase("verify"));
-        // The copied snapshot may be hours old, so the comparison reads both clusters as they are now.
+        // The copied snapshot may be hours old, so the comparison reads both clusters as they are now. That also finds
+        // whatever a restore has changed during the copy.
         let current = Source {
-            ts: from.pd().timestamp().await?,
+            ts: origin.snapshot().await?.ts,
             ..source
         };
         let target = Source {
@@ -242,14 +248,19 @@ async fn migrate(
             ts: to.pd().timestamp().await?,
             reads_ttl: source.reads_ttl && to.supports_ttl().await? == Some(true),
         };
-        Ok((totals, verify::compare(&current, &target, range).await?))
+        let comparison = verify::compare(&current, &target, range).await?;
+        origin.check_since(current.ts).await?;
+        Ok((totals, comparison))
     });
     let (outcome, path) = (work.await, args.checkpoint.display());
     let has_checkpoint = args.checkpoint.exists();
-    if outcome.is_err() && has_checkpoint {
-        eprintln!("the migration is incomplete: run the same command to resume, or delete {path} to start over");
-    } else {
-        safe_point.release().await;
+    match outcome.as_ref().err().filter(|_| has_checkpoint) {
+        Some(error) if is_snapshot_broken(error) => {
+            eprintln!("the migration cannot resume at its snapshot: delete {path}, and pass --yes to start over");
+            safe_point.release().await;
+        }
+        Some(_) => eprintln!("the migration is incomplete: run the same command to resume, or delete {path} to start over"),
+        None => safe_point.release().await,
     }
     let (totals, comparison) = outcome?;
     if has_checkpoint {
@@ -261,6 +272,10 @@ async fn migrate(
         snapshot_ts: source.ts,
         resumed,
     })
+}
+
+fn is_snapshot_broken(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<client::Error>().and_then(client::Error::abort_kind) == Some(AbortKind::BrokenHistory)
 }
 
 async fn connect_source(args: &MigrateArgs, deadline: Duration) -> anyhow::Result<Cluster> {

@@ -1,13 +1,14 @@
 //! `import`, `export`, `migrate` and `promote`: bulk transfers through the ordinary client.
 //!
 //! Records come from a file (`file`) or a cluster (`source`) and go to a file or a cluster (`target`). They move in chunks
-//! of bounded size, and the next chunk is read while the current one is written.
+//! of bounded size, and the next chunk is read while the current one is written. `origin` chooses the snapshot to read.
 
 mod checkpoint;
 pub mod export;
 mod file;
 pub mod import;
 pub mod migrate;
+mod origin;
 mod safe_point;
 mod source;
 pub mod standby;
@@ -16,7 +17,7 @@ mod verify;
 
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{MonoTime, Ts};
 use bytes::Bytes;
 use client::{Api, ClientOptions, KeyRange, Keyspace, Pd, RawClient, TxnClient};
 
@@ -177,6 +178,14 @@ impl Cluster {
 
     fn is_txn(&self) -> bool {
         matches!(self.client, Client::Txn(_))
+    }
+
+    /// Zero clears the token.
+    fn set_fence_token(&self, owner: Ts) {
+        match &self.client {
+            Client::Raw(client) => client.set_fence_token(owner),
+            Client::Txn(client) => client.set_fence_token(owner),
+        }
     }
 
     /// Encodes `key` as a region boundary.

@@ -14,23 +14,32 @@
 //! The job's record in the target's PD has the latest point, and a GC barrier keeps its snapshot. The follower deletes ranges key
 //! by key, so that everything it does can be undone. Raw data has no snapshots and no transactions, and nothing is undone.
 //!
-//! A follower that is paused or cut off may outlive its lease. Its transactions commit at timestamps within the lease or not at
-//! all. The promotion starts after the lease, and its feed raises `max_ts` and resolves the locks in the range. So each such
+//! A write `fence` rejects all other clients, and also a follower that was paused or cut off and has outlived its lease.
+//!
+//! Without a fence, the lease protects transactional data. A follower's transactions commit at timestamps within the lease or not
+//! at all. The promotion starts after the lease, and its feed raises `max_ts` and resolves the locks in the range. So each such
 //! transaction is either undone or can no longer commit.
 
 pub mod compare;
+pub(super) mod damage;
+mod fence;
 pub mod follow;
+mod key_set;
 pub mod promote;
 mod source_clock;
+mod undo;
+mod unlisted;
 mod writes;
 
 use std::time::Duration;
 
+use backup::Coverage;
+use backup::job::lease::Lease;
 use base::{Ts, WallTime};
 use client::{KeyRange, Watch, WatchError, WatchOptions};
 use prost::Message;
 use proto::cdcpb::Follower;
-use proto::ferrite_backup::{Job, Span, StandbyCheckpoint};
+use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
 
 use super::{Client, Cluster};
 use crate::output::{Field, precise_time};
@@ -45,6 +54,11 @@ pub(super) struct Route<'a> {
 }
 
 impl Route<'_> {
+    /// The subject of the standby's job.
+    fn subject(&self) -> String {
+        format!("cluster {}", self.from.pd().cluster_id())
+    }
+
     /// Returns the latest checkpoint of this migration among `jobs`.
     fn find_checkpoint<'j>(&self, jobs: impl IntoIterator<Item = &'j Job>) -> Option<StandbyCheckpoint> {
         let source = (self.from.pd().cluster_id(), self.from.keyspace_id);
@@ -53,7 +67,7 @@ impl Route<'_> {
 }
 
 /// Returns the checkpoint of the latest standby or promotion on exactly these keys.
-fn latest_checkpoint<'j>(jobs: impl IntoIterator<Item = &'j Job>, span: &Span) -> Option<StandbyCheckpoint> {
+pub(super) fn latest_checkpoint<'j>(jobs: impl IntoIterator<Item = &'j Job>, span: &Span) -> Option<StandbyCheckpoint> {
     let on_span = jobs
         .into_iter()
         .filter(|job| is_standby(job) && job.spans == std::slice::from_ref(span));
@@ -62,13 +76,30 @@ fn latest_checkpoint<'j>(jobs: impl IntoIterator<Item = &'j Job>, span: &Span) -
     (!checkpoint.id.is_empty()).then_some(checkpoint)
 }
 
-fn is_standby(job: &Job) -> bool {
+pub(super) fn is_standby(job: &Job) -> bool {
     [proto::jobs::STANDBY, proto::jobs::PROMOTE].contains(&job.kind.as_str())
 }
 
 /// The name of the standby's GC barrier in the target, and of its service safe point in the source.
 fn safe_point_name(checkpoint: &StandbyCheckpoint) -> String {
     format!("ferrite-standby-{}", checkpoint.id)
+}
+
+fn set_state(lease: &Lease<'_>, state: &StandbyCheckpoint) {
+    lease.set_checkpoint(state.encode_to_vec().into());
+    lease.set_recoverable_ts(Ts(state.source_ts));
+}
+
+/// Drops the recovery point of a standby that differs from its source, and schedules a copy.
+fn invalidate(state: &mut StandbyCheckpoint, range: &KeyRange) {
+    (state.source_ts, state.source_time_ms, state.target_ts) = (0, 0, 0);
+    state.uncopied = Some(range.start.clone());
+}
+
+fn span_fields(cluster: &backup::job::Cluster, span: &Span) -> Vec<Field> {
+    let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
+    let data = if span.family() == Family::Txn { "txn" } else { "raw" };
+    vec![("keys", keys.to_string().into()), ("data", data.into())]
 }
 
 fn point_fields(checkpoint: &StandbyCheckpoint) -> Vec<Field> {
@@ -85,8 +116,8 @@ fn point_fields(checkpoint: &StandbyCheckpoint) -> Vec<Field> {
     ]
 }
 
-async fn watch(cluster: &Cluster, range: &KeyRange, after: Option<Ts>, progress_interval: Duration) -> Result<Watch, WatchError> {
-    let options = WatchOptions {
+fn watch_options(after: Option<Ts>, progress_interval: Duration) -> WatchOptions {
+    WatchOptions {
         after,
         progress_interval,
         split_transactions: true,
@@ -94,7 +125,10 @@ async fn watch(cluster: &Cluster, range: &KeyRange, after: Option<Ts>, progress_
         skip_erased: true,
         name: "standby".to_owned(),
         ..WatchOptions::default()
-    };
+    }
+}
+
+async fn watch(cluster: &Cluster, range: &KeyRange, options: WatchOptions) -> Result<Watch, WatchError> {
     match &cluster.client {
         Client::Raw(client) => {
             client.watch_as(Follower::Standby);

@@ -1,8 +1,11 @@
 //! Writes chunks to a cluster in concurrent batches.
 
+use std::time::Duration;
+
 use anyhow::Context;
 use backup::job::lease::Lease;
 use base::Ts;
+use base::clock_map::{STEP_CLOCK_MS, STEP_TS_MS};
 use bytes::Bytes;
 use client::{Hint, RawClient, TxnOptions};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -122,7 +125,7 @@ async fn write_fenced_batch(client: &Client, lease: &Lease<'_>, operation: Opera
                 let mut txn = client.begin(TxnOptions::default());
                 // In this order, a pause between the two calls only lowers the limit.
                 let (start_ts, left) = (txn.start_ts().await?, lease.time_left().await?);
-                txn.limit_commit_ts(Ts::compose(start_ts.physical_ms() + left.as_millis() as u64, 0));
+                txn.limit_commit_ts(earliest_ts_after(start_ts, left));
                 for Record { key, value, .. } in batch {
                     match operation {
                         Operation::Put => txn.put(key.clone(), value.clone()).await?,
@@ -142,6 +145,11 @@ async fn write_fenced_batch(client: &Client, lease: &Lease<'_>, operation: Opera
     }
 }
 
+/// Returns a timestamp that the TSO has reached `time` after it issued `ts`. It runs slower while it is ahead of the clock.
+fn earliest_ts_after(ts: Ts, time: Duration) -> Ts {
+    Ts::compose(ts.physical_ms() + time.as_millis() as u64 * STEP_TS_MS / STEP_CLOCK_MS, 0)
+}
+
 async fn write_raw(client: &RawClient, operation: Operation, batch: &[&Record]) -> Result<(), client::Error> {
     let entries = batch
         .iter()
@@ -155,6 +163,12 @@ async fn write_raw(client: &RawClient, operation: Operation, batch: &[&Record]) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_commit_limit_is_within_the_lease_even_if_the_tso_is_ahead() {
+        let limit = earliest_ts_after(Ts::compose(1000, 5), Duration::from_secs(8));
+        assert_eq!(limit, Ts::compose(8000, 0));
+    }
 
     #[test]
     fn batches_keep_the_last_value_and_isolate_large_ones() {

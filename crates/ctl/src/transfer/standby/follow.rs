@@ -1,74 +1,107 @@
 //! `migrate --follow`: keeps the standby up to date.
+//!
+//! After `start`, the follower makes attempts until it is stopped. Each one prepares the `target`, copies what remains to be
+//! copied, and then runs the `replay` of the feed.
 
-use std::cell::RefCell;
+mod backlog;
+mod lineage;
+mod replay;
+mod start;
+mod target;
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use backup::job::follower::{PROGRESS_INTERVAL, Pending, RESTART_PAUSE, Stop};
-use backup::job::lease::{self, Lease};
-use backup::job::{Connections, barrier};
-use base::{Ts, WallTime};
+use anyhow::{Context, Result, ensure};
+use backup::job::Connections;
+use backup::job::follower::{RESTART_PAUSE, Stop};
+use backup::job::lease::Lease;
+use base::Ts;
 use bytes::Bytes;
-use client::{Change, ChangeKind, KeyRange, WatchError};
-use futures::{FutureExt, StreamExt};
-use prost::Message;
-use proto::ferrite_backup::StandbyCheckpoint;
+use client::{KeyRange, WatchError};
+use futures::StreamExt;
+use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
 
-use super::source_clock::{self, SourceClock};
+use self::lineage::Cycle;
+use super::fence::Fence;
 use super::writes::Writes;
-use super::{Route, point_fields, safe_point_name, watch};
+use super::{Route, compare, point_fields, safe_point_name, set_state, source_clock, watch, watch_options};
 use crate::output::Output;
 use crate::signals::stop_at_signal;
-use crate::transfer::migrate::{JobError, MigrateArgs};
+use crate::transfer::migrate::{JobError, MigrateArgs, SEE_OUTPUT};
+use crate::transfer::origin::{Origin, Snapshot, Survey, Unready};
 use crate::transfer::source::Source;
-use crate::transfer::{Client, Record, safe_point};
+use crate::transfer::{Client, safe_point};
 
 /// How long the source keeps the changes for a follower that has stopped.
 const SOURCE_HISTORY: Duration = Duration::from_secs(24 * 3600);
-/// The recovery point must outlast any outage. Promoting or forgetting the job releases it.
-const TARGET_HISTORY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const SAFE_POINT_INTERVAL: Duration = Duration::from_secs(15);
-/// A backlog is written in large batches, with a recovery point after at most this many of the feed's.
-const BATCHES_PER_POINT: usize = 16;
+/// The pauses while the source has no valid state.
+const WAIT_MIN: Duration = Duration::from_millis(100);
+const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The source's GC has passed the follower.
 #[derive(Debug)]
 struct Collected;
 
-impl std::fmt::Display for Collected {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+/// The follower must copy all differences, for this reason.
+#[derive(Debug)]
+struct Recopy(&'static str);
+
+impl fmt::Display for Collected {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the source no longer has the changes")
+    }
+}
+
+impl fmt::Display for Recopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
     }
 }
 
 impl std::error::Error for Collected {}
 
+impl std::error::Error for Recopy {}
+
 struct Follower<'a> {
     route: &'a Route<'a>,
+    origin: &'a Origin,
+    /// To the target.
     connections: &'a Connections,
     lease: &'a Lease<'a>,
     stop: &'a Stop,
     state: RefCell<StandbyCheckpoint>,
+    phase: Cell<&'static str>,
+    /// `None` before the first attempt.
+    fence: Cell<Option<Fence>>,
+    /// A survey has found a job that makes some states of the source invalid.
+    was_unsettled: Cell<bool>,
 }
 
 /// Returns true if the standby had caught up when it was stopped.
 pub(in crate::transfer) async fn run(out: &mut Output<impl Write>, args: &MigrateArgs, route: &Route<'_>) -> Result<bool> {
-    if crate::inspect::api_version(route.from.pd()).await?.is_none() {
+    let origin = Origin::new(route.from, route.range).await?;
+    if !origin.is_ferrite() {
         ensure!(
             route.from.is_txn(),
             "TiKV's raw data cannot be followed; stop its writers, and migrate without --follow"
         );
         eprintln!(
-            "warning: TiKV's feed omits range deletions, ingestions and keys that start with `r`; run `migrate --compare` \
-             before you promote"
+            "warning: TiKV's feed omits some changes, such as range deletions, so this command compares all data when it stops"
         );
     }
     let (connections, stop) = (Connections::new(route.to.pd()), Stop::default());
-    let (state, is_caught_up) = stop_at_signal(&stop, hold_lease(args, route, &connections, &stop)).await?;
-    let mut fields = point_fields(&state);
+    let (state, mut is_caught_up) = stop_at_signal(&stop, hold_lease(args, route, &origin, &connections, &stop)).await?;
+    let (mut fields, mut compared) = (point_fields(&state), Vec::new());
+    if is_caught_up && !origin.is_ferrite() {
+        let comparison = Box::pin(compare::record(route, &connections, state)).await?;
+        (is_caught_up, compared) = (comparison.differences == 0, comparison.summary());
+    }
     fields.push(("caught_up", is_caught_up.into()));
-    out.card(fields)?;
+    out.card([fields, compared].concat())?;
     Ok(is_caught_up)
 }
 
@@ -76,15 +109,27 @@ pub(in crate::transfer) async fn run(out: &mut Output<impl Write>, args: &Migrat
 async fn hold_lease(
     args: &MigrateArgs,
     route: &Route<'_>,
+    origin: &Origin,
     connections: &Connections,
     stop: &Stop,
 ) -> Result<(StandbyCheckpoint, bool)> {
     loop {
-        let (subject, spans) = (format!("cluster {}", route.from.pd().cluster_id()), vec![route.span.clone()]);
+        let (subject, spans) = (route.subject(), vec![route.span.clone()]);
         let job = Lease::hold(connections, proto::jobs::STANDBY, subject, spans, async |lease| {
-            let follower = Follower::begin(args, route, connections, lease, stop).await?;
-            let is_caught_up = stop.drain(route.from.pd(), follower.run().map(Ok::<(), JobError>)).await?;
-            Ok((follower.state.take(), is_caught_up))
+            let follower = Follower {
+                route,
+                origin,
+                connections,
+                lease,
+                stop,
+                state: RefCell::default(),
+                phase: Cell::new(""),
+                fence: Cell::new(None),
+                was_unsettled: Cell::new(false),
+            };
+            Box::pin(follower.begin(args)).await?;
+            let is_caught_up = stop.drain(route.from.pd(), Box::pin(follower.run())).await?;
+            Ok::<_, JobError>((follower.state.take(), is_caught_up))
         });
         match job.await {
             Err(JobError(error)) if error.downcast_ref().is_some_and(backup::Error::is_transient) && !stop.is_requested() => {
@@ -95,101 +140,52 @@ async fn hold_lease(
     }
 }
 
-impl<'a> Follower<'a> {
-    async fn begin(
-        args: &MigrateArgs,
-        route: &'a Route<'a>,
-        connections: &'a Connections,
-        lease: &'a Lease<'a>,
-        stop: &'a Stop,
-    ) -> Result<Follower<'a>> {
-        // A supervisor may restart this command after a failover. Even --yes must not overwrite the new primary.
-        if let Some(promotion) = lease::promotions(connections, std::slice::from_ref(&route.span))
-            .await?
-            .first()
-        {
-            bail!(
-                "these keys were promoted, and no longer follow a source; to make them a standby again, run \
-                 `ferrite ctl job forget {} --yes` first",
-                promotion.id
-            );
-        }
-        let predecessors = lease.predecessors().await?;
-        let resumed = route.find_checkpoint(&predecessors);
-        let follower = Follower {
-            route,
-            connections,
-            lease,
-            stop,
-            state: RefCell::new(resumed.clone().unwrap_or_default()),
-        };
-        if let Some(state) = resumed {
-            let since = source_clock::describe(route.from.pd(), Ts(state.applied_ts)).await;
-            eprintln!("resuming at {since}");
-        } else {
-            // Nor may it overwrite the standby with an empty cluster that has taken the address of the lost source.
-            lease::check_no_recovery_point(&predecessors).context("the standby follows another source or key range")?;
-            let source = Source::new(route.from, args.ttl_policy()).await?;
-            args.check_ranges(&source, route.to, route.range).await?;
-            let now = route.to.pd().timestamp().await?;
-            follower.state.replace(StandbyCheckpoint {
-                id: now.0.to_string(),
-                source_cluster_id: route.from.pd().cluster_id(),
-                source_keyspace_id: route.from.keyspace_id,
-                keeps_ttl: source.reads_ttl,
-                ..StandbyCheckpoint::default()
-            });
-            follower.restart_copy().await?;
-        }
-        if route.to.is_txn() {
-            lease.set_gc_barrier(safe_point_name(&follower.state.borrow()));
-        }
-        follower.update(|_| {});
-        lease.begin().await?;
-        Ok(follower)
-    }
-
-    /// Returns once a request to stop is fulfilled. Every failure is retried.
-    async fn run(&self) {
+impl Follower<'_> {
+    /// Returns once a request to stop is fulfilled. Every failure but a [`Cycle`] is retried.
+    async fn run(&self) -> Result<()> {
         loop {
-            let Err(mut error) = self.attempt().await else { return };
-            let is_too_old = |error: &WatchError| matches!(error, WatchError::CheckpointTooOld { .. } | WatchError::FeedDisabled);
-            if error.is::<Collected>() || error.downcast_ref().is_some_and(is_too_old) {
-                let applied = Ts(self.state.borrow().applied_ts);
-                let since = source_clock::describe(self.route.from.pd(), applied).await;
-                eprintln!("warning: the source no longer has the changes after {since}; copying the differences");
+            let Err(mut error) = self.attempt().await else { return Ok(()) };
+            if error.is::<Cycle>() {
+                return Err(error);
+            }
+            if let Some(reason) = self.reason_to_copy(&error).await {
+                eprintln!("warning: {reason}; copying the differences");
                 match self.restart_copy().await {
                     Ok(()) => continue,
                     Err(failure) => error = failure,
                 }
             }
+            self.lease.set_retrying(Some(without_keys(&error)));
             pause_after(&error).await;
         }
     }
 
-    async fn attempt(&self) -> Result<()> {
-        match self.hold_target(Some(self.route.to.pd().timestamp().await?)).await {
-            // The barrier was released by hand. Following leads to a new point.
-            Err(error) if matches!(error.downcast_ref(), Some(backup::Error::Collected(_))) => {
-                eprintln!(
-                    "warning: GC in the target has passed the recovery point; do not promote before the follower has caught up"
-                );
-            }
-            held => held?,
+    async fn reason_to_copy(&self, error: &anyhow::Error) -> Option<String> {
+        let is_too_old = |error: &WatchError| matches!(error, WatchError::CheckpointTooOld { .. } | WatchError::FeedDisabled);
+        if !error.is::<Collected>() && !error.downcast_ref().is_some_and(is_too_old) {
+            return error.downcast_ref::<Recopy>().map(Recopy::to_string);
         }
-        self.hold_source().await?;
-        let work = async {
-            let mut writes = Writes::new(self.route.to, self.lease);
-            self.copy(&mut writes).await?;
-            self.follow(&mut writes).await
-        };
-        tokio::select! {
-            outcome = Box::pin(work) => outcome,
-            error = Box::pin(self.keep_safe_points()) => Err(error),
-        }
+        let applied = Ts(self.state.borrow().applied_ts);
+        let since = source_clock::describe(self.route.from.pd(), applied).await;
+        Some(format!("the source no longer has the changes after {since}"))
     }
 
-    /// Chooses a new snapshot to copy. The recovery point stays valid.
+    async fn attempt(&self) -> Result<()> {
+        Box::pin(self.prepare_target()).await?;
+        self.hold_source().await?;
+        let work = async {
+            let copied = Box::pin(self.copy()).await?;
+            replay::run(self, copied).await
+        };
+        tokio::select! {
+            outcome = Box::pin(work) => outcome?,
+            error = Box::pin(self.keep_safe_points()) => return Err(error),
+            error = Box::pin(self.keep_checking_target()) => return Err(error),
+        }
+        self.check_target().await
+    }
+
+    /// Chooses a new start for the feed, and schedules a copy. The recovery point stays valid.
     async fn restart_copy(&self) -> Result<()> {
         let Route { from, range, .. } = *self.route;
         if let Client::Raw(client) = &from.client {
@@ -197,90 +193,126 @@ impl<'a> Follower<'a> {
             enabled.context("enable the raw feed of the source")?;
         }
         // This proves that the source has a feed. Its first batch also proves that no earlier raw write is still in flight.
-        let mut probe = watch(from, range, None, Duration::ZERO).await.context("watch the source")?;
+        let options = watch_options(None, Duration::ZERO);
+        let mut probe = watch(from, range, options).await.context("watch the source")?;
         let start = probe.checkpoint();
         probe.next().await.transpose().context("watch the source")?;
         self.update(|state| (state.applied_ts, state.uncopied) = (start.0, Some(range.start.clone())));
         Ok(())
     }
 
-    async fn copy(&self, writes: &mut Writes<'_>) -> Result<()> {
+    /// Copies the keys that remain. Returns the snapshot if those were all keys.
+    async fn copy(&self) -> Result<Option<Snapshot>> {
         let uncopied = self.state.borrow().uncopied.clone();
-        let Some(start) = uncopied else { return Ok(()) };
-        // A range deletion or an ingestion makes earlier snapshots unreadable. A later one is as good, because the feed follows.
-        let now = self.route.from.pd().timestamp().await?;
-        self.lease.set_progress(backup::Progress::phase("copy"));
-        let (source, end) = (self.source_at(now), self.route.range.end.clone());
-        let on_progress = |key: &Bytes| self.update(|state| state.uncopied = Some(key.clone()));
-        writes
-            .copy(&source, KeyRange { start, end }, Some("copy"), on_progress)
+        let Some(mut start) = uncopied else { return Ok(None) };
+        // A break makes earlier snapshots unreadable. A later one is as good, because the feed follows.
+        let (snapshot, range) = (self.wait_for_snapshot().await?, self.route.range);
+        let applied = Ts(self.state.borrow().applied_ts);
+        if snapshot.ts < applied {
+            // The source is a standby. The feed must start at its recovery point.
+            start = range.start.clone();
+            self.update(|state| (state.applied_ts, state.uncopied) = (snapshot.ts.0, Some(start.clone())));
+            self.hold_source().await?;
+        }
+        self.set_phase("copy");
+        let on_progress = |key: &Bytes| {
+            self.update(|state| state.uncopied = Some(key.clone()));
+            self.lease.set_retrying(None);
+        };
+        let (mut writes, rest) = (Writes::new(self.route.to, self.lease), KeyRange::new(&start, &range.end));
+        self.copy_range(&mut writes, snapshot.ts, rest, Some("copy"), on_progress)
             .await?;
         self.update(|state| state.uncopied = None);
-        Ok(())
+        Ok((start == range.start).then_some(snapshot))
     }
 
-    async fn follow(&self, writes: &mut Writes<'_>) -> Result<()> {
-        let (Route { from, to, range, .. }, applied) = (self.route, Ts(self.state.borrow().applied_ts));
-        self.lease.set_progress(backup::Progress::phase("follow"));
-        // The target is ahead of the checkpoint up to this time: an earlier run may have written any change until now.
-        let mut written_ts = from.pd().timestamp().await?;
-        let (mut feed, mut pending) = (
-            watch(from, range, Some(applied), PROGRESS_INTERVAL).await?,
-            Pending::default(),
-        );
-        let (mut clock, mut is_announced) = (SourceClock::new(from.pd()).await?, false);
-        while !self.stop.is_reached(Ts(self.state.borrow().source_ts)) {
-            let (mut next, mut batches) = (Some(feed.next().await), 0);
-            while let Some(batch) = next {
-                for change in batch.context("the feed has ended")??.changes {
-                    written_ts = written_ts.max(change.commit_ts);
-                    if change.kind == ChangeKind::DeleteRange {
-                        pending = Pending::default();
-                    }
-                    self.apply(change, writes).await?;
-                }
-                batches += 1;
-                next = (batches < BATCHES_PER_POINT).then(|| feed.next().now_or_never()).flatten();
+    /// Raw writes cannot be undone, so a raw copy fails before it writes anything that it has read during a restore.
+    async fn copy_range(
+        &self,
+        writes: &mut Writes<'_>,
+        ts: Ts,
+        range: KeyRange,
+        label: Option<&str>,
+        on_progress: impl Fn(&Bytes),
+    ) -> Result<()> {
+        let source = Source {
+            cluster: self.route.from,
+            ts,
+            reads_ttl: self.state.borrow().keeps_ttl,
+        };
+        let started = self.route.from.pd().timestamp().await?;
+        let check = async || {
+            if !self.route.from.is_txn() {
+                self.survey().await?.check_since(started)?;
             }
-            writes.flush().await?;
-            let checkpoint = feed.checkpoint();
-            let point = if to.is_txn() {
-                pending.confirm(checkpoint)
-            } else {
-                Some((checkpoint, Ts(0)))
-            };
-            self.update(|state| state.applied_ts = checkpoint.0);
-            if let Some((source_ts, target_ts)) = point {
-                let time = clock.time_of(source_ts).await;
-                self.update(|state| {
-                    (state.source_ts, state.source_time_ms, state.target_ts) = (source_ts.0, time.0, target_ts.0);
-                });
-            }
-            if point.is_some() && !std::mem::replace(&mut is_announced, true) {
-                eprintln!("following the source; stop this command and run `ferrite ctl promote` to switch over");
-            }
-            if to.is_txn()
-                && written_ts <= checkpoint
-                && let Ok((read_ts, target_ts)) = futures::try_join!(from.pd().timestamp(), to.pd().timestamp())
-            {
-                pending.push((checkpoint, target_ts), read_ts);
-            }
+            anyhow::Ok(())
+        };
+        Box::pin(writes.copy(&source, range, label, check, on_progress)).await
+    }
+
+    /// Reads the source's jobs. Fails with [`Cycle`] if they follow the target.
+    async fn survey(&self) -> Result<Survey> {
+        let survey = self.origin.survey().await?;
+        self.store_upstream(&survey.begun).await?;
+        if !survey.is_settled() {
+            self.was_unsettled.set(true);
+        }
+        Ok(survey)
+    }
+
+    async fn store_upstream<'j>(&self, jobs: impl IntoIterator<Item = &'j Job>) -> Result<()> {
+        let target = StandbySource {
+            cluster_id: self.route.to.pd().cluster_id(),
+            keyspace_id: self.route.to.keyspace_id,
+        };
+        let upstream = lineage::upstream(jobs, &target)?;
+        let has_changed = self.state.borrow().upstream != upstream;
+        if has_changed {
+            self.update(|state| state.upstream = upstream);
+            self.lease.save().await?;
         }
         Ok(())
     }
 
-    async fn apply(&self, change: Change, writes: &mut Writes<'_>) -> Result<()> {
-        let Change { key, value, end_key, .. } = change;
-        let expiry = change.expires_at.filter(|_| self.state.borrow().keeps_ttl);
-        let ttl = expiry.map(|expiry| Duration::from_secs(expiry.saturating_sub(WallTime::now().seconds())));
-        match change.kind {
-            ChangeKind::Put if ttl != Some(Duration::ZERO) => writes.put(Record { key, value, ttl }).await,
-            ChangeKind::Put | ChangeKind::Delete => writes.delete(key).await,
-            ChangeKind::DeleteRange => writes.clear((key..end_key).into()).await,
-            ChangeKind::Ingest => {
-                let source = self.source_at(change.commit_ts);
-                writes.copy(&source, (key..end_key).into(), None, |_| {}).await
+    /// Waits until the source's jobs and breaks show a valid state.
+    async fn wait_for_snapshot(&self) -> Result<Snapshot> {
+        let snapshot = async || {
+            self.survey().await?;
+            self.origin.snapshot().await
+        };
+        Box::pin(self.wait_for(snapshot)).await
+    }
+
+    /// Waits until the source's jobs show a valid state.
+    async fn wait_for_jobs(&self) -> Result<Snapshot> {
+        let snapshot = async || {
+            let now = self.route.from.pd().timestamp().await?;
+            anyhow::Ok(self.survey().await?.snapshot(now)?)
+        };
+        Box::pin(self.wait_for(snapshot)).await
+    }
+
+    /// Repeats `check` while it fails with [`Unready`]. A short wait is not reported.
+    async fn wait_for<T>(&self, check: impl AsyncFn() -> Result<T>) -> Result<T> {
+        let (mut pause, mut is_reported) = (WAIT_MIN, false);
+        loop {
+            let error = match check().await {
+                Err(error) if error.is::<Unready>() => error,
+                outcome => {
+                    if is_reported {
+                        self.set_phase(self.phase.get());
+                        self.lease.set_retrying(None);
+                    }
+                    return outcome;
+                }
+            };
+            if pause == WAIT_MAX && !std::mem::replace(&mut is_reported, true) {
+                eprintln!("waiting for the source: {error}");
+                self.lease.set_progress(backup::Progress::phase("wait"));
+                self.lease.set_retrying(Some(error.to_string()));
             }
+            tokio::time::sleep(pause).await;
+            pause = WAIT_MAX.min(2 * pause);
         }
     }
 
@@ -288,25 +320,18 @@ impl<'a> Follower<'a> {
     async fn keep_safe_points(&self) -> anyhow::Error {
         loop {
             tokio::time::sleep(SAFE_POINT_INTERVAL).await;
-            for (cluster, held) in [("target", self.hold_target(None).await), ("source", self.hold_source().await)] {
+            let of_target = self.hold_target(false).await.map_err(anyhow::Error::new);
+            for (cluster, held) in [("target", of_target), ("source", self.hold_source().await)] {
                 match held {
                     Err(error) if error.is::<Collected>() => return error,
-                    Err(error) => eprintln!("warning: cannot hold back GC in the {cluster}: {error:#}"),
+                    Err(error) => {
+                        eprintln!("warning: cannot hold back GC in the {cluster}: {error:#}");
+                        // The feed waits for a lost source without an error.
+                        self.lease.set_retrying(Some(without_keys(&error)));
+                    }
                     Ok(()) => {}
                 }
             }
-        }
-    }
-
-    /// Holds GC at the recovery point that PD has stored. Without one, holds it at `fallback`, or leaves the barrier as it is.
-    async fn hold_target(&self, fallback: Option<Ts>) -> Result<()> {
-        let state = self.state.borrow().clone();
-        self.lease.save().await?;
-        match Some(Ts(state.target_ts)).filter(|ts| *ts > Ts(0)).or(fallback) {
-            Some(ts) if self.route.to.is_txn() => {
-                Ok(barrier::hold(self.connections, &safe_point_name(&state), ts, TARGET_HISTORY).await?)
-            }
-            _ => Ok(()),
         }
     }
 
@@ -322,24 +347,46 @@ impl<'a> Follower<'a> {
         Err(Collected.into())
     }
 
-    fn source_at(&self, ts: Ts) -> Source<'a> {
-        Source {
-            cluster: self.route.from,
-            ts,
-            reads_ttl: self.state.borrow().keeps_ttl,
-        }
+    fn source_ts(&self) -> Ts {
+        Ts(self.state.borrow().source_ts)
+    }
+
+    fn set_phase(&self, phase: &'static str) {
+        self.phase.set(phase);
+        self.lease.set_progress(backup::Progress::phase(phase));
     }
 
     /// The lease stores the change in PD within seconds. An earlier state is valid too, since changes can be applied again.
     fn update(&self, change: impl FnOnce(&mut StandbyCheckpoint)) {
         let mut state = self.state.borrow_mut();
         change(&mut state);
-        self.lease.set_checkpoint(state.encode_to_vec().into());
-        self.lease.set_recoverable_ts(Ts(state.source_ts));
+        set_state(self.lease, &state);
     }
 }
 
 async fn pause_after(error: &anyhow::Error) {
     eprintln!("warning: will retry: {error:#}");
     tokio::time::sleep(RESTART_PAUSE).await;
+}
+
+/// Describes an error for the job's record. The outer layers are left out, because they may quote keys.
+fn without_keys(error: &anyhow::Error) -> String {
+    let causes = error.chain().skip_while(|cause| {
+        !(cause.is::<client::Error>() || cause.is::<WatchError>() || cause.is::<backup::Error>() || cause.is::<Unready>())
+    });
+    let text = Vec::from_iter(causes.map(ToString::to_string)).join(": ");
+    if text.is_empty() { SEE_OUTPUT.to_owned() } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_of_a_retrying_follower_has_the_cause_but_no_key() {
+        let message = "disk is full".to_owned();
+        let error = anyhow::Error::new(client::Error::Refused { message }).context("write a batch that starts at key secret");
+        assert_eq!(without_keys(&error), "store rejected the request: disk is full");
+        assert_eq!(without_keys(&anyhow::anyhow!("key secret")), SEE_OUTPUT);
+    }
 }

@@ -1,40 +1,46 @@
 //! `promote`: returns a standby to its recovery point, and ends its job. It does not contact the source.
+//!
+//! It takes the fence over, undoes the changes after the point, records the promotion as a break, and lifts the fence. The break
+//! makes the point unreadable, so a repetition that finds it skips the undo. Applications may have written by then.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use backup::Coverage;
+use backup::job::breaks::{self, Break, Cause, History};
 use backup::job::lease::{self, Lease};
 use backup::job::{barrier, raise_tso};
 use base::Ts;
-use bytes::Bytes;
-use client::{Api, ChangeKind, ClientOptions, KeyRange, Keyspace, TxnClient};
-use futures::StreamExt;
+use client::{Api, ClientOptions, KeyRange, Keyspace};
 use prost::Message;
 use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
+use proto::jobs::{PROMOTE, STANDBY};
 
-use super::writes::Writes;
-use super::{is_standby, latest_checkpoint, point_fields, safe_point_name, watch};
+use super::damage::{checked_ts, find_damage};
+use super::{fence, is_standby, latest_checkpoint, point_fields, safe_point_name, span_fields, undo, unlisted};
 use crate::output::{Field, Output};
+use crate::transfer::Cluster;
 use crate::transfer::migrate::JobError;
-use crate::transfer::{Client, Cluster, Record};
 use crate::{Args, endpoints, options};
 
-/// One pass undoes the changes, and the next one finds nothing. More are needed only if something still writes.
-const PASSES_MAX: usize = 4;
-const KEYS_PER_READ: usize = 256;
+/// The raw writes of a follower without a fence look like an application's. The promotion rejects all writes for this long.
+const LATE_WRITES_GRACE: Duration = Duration::from_secs(3);
+/// The lower limit of `--timeout` for the preview's count. The locks of a killed follower must expire first.
+const COUNT_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
 /// Make a standby a consistent snapshot of its source, and end its job; exit code 1 if there is no standby.
 ///
 /// Stop `migrate --follow` first. The source may be unreachable. Without --yes, the command only prints the source's time that
-/// each standby has reached. See docs/how-to/standby.md.
+/// each standby has reached, and the number of keys that it would undo. See docs/how-to/standby.md.
 #[derive(Debug, clap::Args)]
 pub struct PromoteArgs {
     /// Promote only these jobs of `ferrite ctl job` [default: every standby].
     #[arg(value_name = "JOB")]
     ids: Vec<String>,
+    /// Promote only the standbys whose jobs were lost with PD. Nothing is undone, so they may hold part of a transaction.
+    #[arg(long, conflicts_with = "ids")]
+    as_is: bool,
     /// Confirm that the source's later changes are given up.
     #[arg(long)]
     yes: bool,
@@ -42,34 +48,34 @@ pub struct PromoteArgs {
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs) -> Result<bool> {
     let cluster = backup::job::Cluster::connect(&endpoints(global), options(global)).await?;
-    let jobs = lease::list(&cluster).await?;
-    let mut jobs = [jobs.running, jobs.unfinished].concat();
-    jobs.retain(|job| is_standby(job) && (args.ids.is_empty() || args.ids.contains(&job.id)));
-    if let Some(id) = args.ids.iter().find(|id| jobs.iter().all(|job| job.id != **id)) {
-        bail!("there is no standby job {id}; each run of its command has a new id, see `ferrite ctl job`");
+    if args.as_is {
+        return unlisted::run(&cluster, out, args.yes).await;
     }
-    let mut standbys: Vec<(&Span, StandbyCheckpoint)> = Vec::new();
-    for span in jobs.iter().flat_map(|job| &job.spans) {
-        if standbys.iter().all(|(known, _)| *known != span) {
-            standbys.push((span, latest_checkpoint(&jobs, span).unwrap_or_default()));
-        }
-    }
+    let standbys = select(&cluster, &args.ids).await?;
     if standbys.is_empty() {
+        ensure!(
+            unlisted::find(&cluster).await?.is_empty(),
+            "this cluster has a standby whose job was lost, so its recovery point is unknown; see `ferrite ctl promote --as-is`, \
+             or copy the source again with `ferrite ctl migrate --follow --yes`"
+        );
         eprintln!("this cluster has no standby; see `ferrite ctl job`");
         return Ok(false);
     }
+    let mut rows = Vec::new();
     if !args.yes {
-        out.table(Vec::from_iter(
-            standbys.iter().map(|(span, state)| fields(&cluster, span, state)),
-        ))?;
+        for (span, state) in &standbys {
+            let count = count_undo(global, &cluster, span, state).await;
+            let count = count.inspect_err(|error| eprintln!("warning: {error:#}")).ok();
+            rows.push([fields(&cluster, span, state), vec![("keys_to_undo", count.into())]].concat());
+        }
+        out.table(rows)?;
         out.flush()?;
         bail!("nothing was promoted: pass --yes to give up the changes that the source has made after these times");
     }
     for (span, state) in &standbys {
-        check_point(&cluster, span, state)?;
+        check_point(&cluster, span, state).await.context("nothing was promoted")?;
     }
-    let mut rows = Vec::new();
-    for (span, _) in standbys {
+    for (span, _) in &standbys {
         let (state, undone) = promote(global, &cluster, span).await?;
         let name = safe_point_name(&state);
         eprintln!("if the source stays in use, let its GC continue: `ferrite ctl gc release {name} --yes` there");
@@ -82,40 +88,47 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
     Ok(true)
 }
 
+/// Returns the standbys of the jobs with these IDs, or all of them if there is no ID.
+async fn select(cluster: &backup::job::Cluster, ids: &[String]) -> Result<Vec<(Span, StandbyCheckpoint)>> {
+    let jobs = lease::list(cluster).await?;
+    let mut jobs = [jobs.running, jobs.unfinished].concat();
+    jobs.retain(|job| is_standby(job) && (ids.is_empty() || ids.contains(&job.id)));
+    if let Some(id) = ids.iter().find(|id| jobs.iter().all(|job| job.id != **id)) {
+        bail!("there is no standby job {id}; each run of its command has a new id, see `ferrite ctl job`");
+    }
+    let mut standbys: Vec<(Span, StandbyCheckpoint)> = Vec::new();
+    for span in jobs.iter().flat_map(|job| &job.spans) {
+        if standbys.iter().all(|(known, _)| known != span) {
+            standbys.push((span.clone(), latest_checkpoint(&jobs, span).unwrap_or_default()));
+        }
+    }
+    Ok(standbys)
+}
+
+/// The preview's times need only PD, so an unavailable region must not hold it up for long.
+async fn count_undo(global: &Args, cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Result<u64> {
+    let count = async {
+        if promoted_at(&check_point(cluster, span, state).await?, state).is_some() {
+            return Ok(0);
+        }
+        let (target, range) = connect(global, cluster, span).await?;
+        undo::count(&target, &range, Ts(state.target_ts)).await
+    };
+    let counted = tokio::time::timeout(global.timeout.0.max(COUNT_TIMEOUT_MIN), Box::pin(count)).await;
+    counted.context("cannot count the keys to undo; check `ferrite ctl status`, or raise --timeout")?
+}
+
 /// Returns the standby's last state, and the number of keys that were returned to it.
 async fn promote(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> Result<(StandbyCheckpoint, u64)> {
-    let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
-    let options = ClientOptions {
-        api: keys.keyspace_id.map(Keyspace::Id).map_or(Api::V1, Api::V2),
-        ..options(global)
-    };
-    let target = Cluster::connect(&endpoints(global), options, span.family() == Family::Txn).await?;
-    let job = Lease::hold(
-        cluster,
-        proto::jobs::PROMOTE,
-        String::new(),
-        vec![span.clone()],
-        async |lease| {
-            let state = latest_checkpoint(&lease.predecessors().await?, span).unwrap_or_default();
-            check_point(cluster, span, &state)?;
-            // Applications may have stored the source's timestamps. This comes first, because it requires the admin role.
-            raise_tso(cluster, state.applied_ts).await?;
-            // This replaces the follower's record, so that it cannot resume, while this command can be repeated.
-            lease.set_checkpoint(state.encode_to_vec().into());
-            lease.set_snapshot_ts(Ts(state.source_ts));
-            lease.set_gc_barrier(safe_point_name(&state));
-            lease.begin().await?;
-            let Client::Txn(client) = &target.client else {
-                return Ok((state, 0));
-            };
-            let undone = undo(client, &target, &keys.range, Ts(state.target_ts), lease).await?;
-            Ok((state, undone))
-        },
-    );
+    let (target, range) = connect(global, cluster, span).await?;
+    let job = Lease::hold(cluster, PROMOTE, String::new(), vec![span.clone()], async |lease| {
+        Ok::<_, JobError>(promote_with_lease(cluster, &target, span, &range, lease).await?)
+    });
     let (state, undone) = job
         .await
         .map_err(|JobError(error)| match error.downcast_ref::<backup::Error>() {
-            Some(backup::Error::Busy { kind, .. }) if kind == proto::jobs::STANDBY => {
+            Some(backup::Error::Busy { kind, .. }) if kind == STANDBY => {
+                let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
                 anyhow!("the standby of {keys} is still following its source: stop `ferrite ctl migrate --follow` first")
             }
             _ => error,
@@ -124,68 +137,87 @@ async fn promote(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> 
     Ok((state, undone))
 }
 
-fn check_point(cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Result<()> {
-    ensure!(
-        state.source_ts > 0,
-        "the standby of {} has no complete copy of its source, so nothing was promoted; let `migrate --follow` catch up, or give \
-         it up with `ferrite ctl job forget`",
-        Coverage::of(cluster.api(), std::slice::from_ref(span))
-    );
-    Ok(())
-}
+async fn promote_with_lease(
+    cluster: &backup::job::Cluster,
+    target: &Cluster,
+    span: &Span,
+    range: &KeyRange,
+    lease: &Lease<'_>,
+) -> Result<(StandbyCheckpoint, u64)> {
+    let (predecessors, spans) = (lease.predecessors().await?, std::slice::from_ref(span));
+    let mut state = latest_checkpoint(&predecessors, span).unwrap_or_default();
+    let history = check_point(cluster, span, &state).await?;
+    // Applications may have stored the source's timestamps. This comes first, because it requires the admin role.
+    raise_tso(cluster, state.applied_ts).await?;
+    // This replaces the follower's record, so that it cannot resume, while this command can be repeated.
+    lease.set_checkpoint(state.encode_to_vec().into());
+    lease.set_snapshot_ts(Ts(state.source_ts));
+    lease.set_gc_barrier(safe_point_name(&state));
+    lease.begin().await?;
 
-/// Makes the range equal to its snapshot at `ts`. The target's own feed names the keys, so the cost does not grow with the range.
-async fn undo(client: &TxnClient, target: &Cluster, range: &KeyRange, ts: Ts, lease: &Lease<'_>) -> Result<u64> {
-    let (mut writes, mut undone) = (Writes::new(target, lease), 0);
-    for _ in 0..PASSES_MAX {
-        let (now, undone_before) = (client.timestamp().await?, undone);
-        let mut feed = watch(target, range, Some(ts), Duration::ZERO).await?;
-        while feed.checkpoint() < now {
-            let changes = feed.next().await.context("the feed has ended")??.changes;
-            let is_point = |kind| matches!(kind, ChangeKind::Put | ChangeKind::Delete);
-            ensure!(
-                changes.iter().all(|change| is_point(change.kind)),
-                "a range deletion or an ingestion in this cluster has destroyed the standby's recovery point; to use the keys as \
-                 they are, run `ferrite ctl job forget`"
-            );
-            let keys = Vec::from_iter(BTreeSet::from_iter(changes.into_iter().map(|change| change.key)));
-            for keys in keys.chunks(KEYS_PER_READ) {
-                // A key that changes again later in the feed must be found equal by then.
-                writes.flush().await?;
-                let latest = client.timestamp().await?;
-                let (mut old, current) = futures::try_join!(read(client, keys, ts), read(client, keys, latest))?;
-                for key in keys {
-                    let value = old.remove(key);
-                    if value.as_ref() == current.get(key) {
-                        continue;
-                    }
-                    let key = key.clone();
-                    match value {
-                        Some(value) => writes.put(Record { key, value, ttl: None }).await?,
-                        None => writes.delete(key).await?,
-                    }
-                    undone += 1;
-                }
-            }
+    let (recorded, mut undone) = (promoted_at(&history, &state), 0);
+    // Once the point has moved past the break, an earlier run may have lifted the fence.
+    if recorded.is_none_or(|ts| ts > Ts(state.target_ts)) {
+        let is_fenced = fence::take(cluster, target, span, lease).await?;
+        if recorded.is_none() {
+            undone = Box::pin(undo::run(target, range, Ts(state.target_ts), lease)).await?;
         }
-        writes.flush().await?;
-        if undone == undone_before {
-            return Ok(undone);
+        let was_killed = predecessors.iter().any(|job| job.kind == STANDBY && job.ended_ms == 0);
+        if is_fenced && was_killed && history.fences.is_empty() && !target.is_txn() {
+            tokio::time::sleep(LATE_WRITES_GRACE).await;
+        }
+        let owner = fence::new_owner(cluster, lease).await?;
+        if breaks::record(cluster, spans, Cause::Promotion, owner).await? {
+            // The keys have the same values at this time, at which `migrate --compare` can still read them.
+            state.target_ts = cluster.pd().timestamp().await?.0;
+            lease.set_checkpoint(state.encode_to_vec().into());
+            lease.save().await?;
         }
     }
-    bail!("clients keep writing to the standby; stop them, and repeat the command")
+    breaks::unfence(cluster, spans, fence::new_owner(cluster, lease).await?).await?;
+    Ok((state, undone))
 }
 
-async fn read(client: &TxnClient, keys: &[Bytes], ts: Ts) -> Result<BTreeMap<Bytes, Bytes>> {
-    Ok(BTreeMap::from_iter(client.snapshot(ts).batch_get(keys.to_vec()).await?))
+/// Fails unless the standby can be promoted. Returns the history of its keys.
+async fn check_point(cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Result<History> {
+    const ADVICE: &str = "let `migrate --follow` catch up, or use the keys as they are with `ferrite ctl job forget`";
+    let spans = std::slice::from_ref(span);
+    let keys = Coverage::of(cluster.api(), spans);
+    ensure!(
+        state.source_ts > 0,
+        "the standby of {keys} has no complete copy of its source; {ADVICE}"
+    );
+    let history = breaks::list(cluster, spans).await?;
+    if promoted_at(&history, state).is_none()
+        && let Some(cause) = find_damage(&history, state, span.family() == Family::Txn).map(Break::cause)
+    {
+        bail!("{cause} in this cluster has destroyed the recovery point of the standby of {keys}; {ADVICE}");
+    }
+    Ok(history)
+}
+
+/// Returns when an interrupted run last recorded its break in a region.
+fn promoted_at(history: &History, state: &StandbyCheckpoint) -> Option<Ts> {
+    let promotions = history.breaks.iter().filter(|found| found.cause() == Cause::Promotion);
+    promotions
+        .map(|found| found.times().end)
+        .max()
+        .filter(|ts| *ts > checked_ts(state))
+}
+
+/// Returns a client for the span, and its user keys.
+async fn connect(global: &Args, cluster: &backup::job::Cluster, span: &Span) -> Result<(Cluster, KeyRange)> {
+    let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
+    let options = ClientOptions {
+        api: keys.keyspace_id.map(Keyspace::Id).map_or(Api::V1, Api::V2),
+        ..options(global)
+    };
+    let target = Cluster::connect(&endpoints(global), options, span.family() == Family::Txn).await?;
+    Ok((target, keys.range))
 }
 
 fn fields(cluster: &backup::job::Cluster, span: &Span, state: &StandbyCheckpoint) -> Vec<Field> {
-    let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
-    let data = if span.family() == Family::Txn { "txn" } else { "raw" };
-    [
-        vec![("keys", keys.to_string().into()), ("data", data.into())],
-        point_fields(state),
-    ]
-    .concat()
+    let is_compared = state.compared_ts > 0 && state.compared_ts == state.source_ts;
+    let compared: Vec<Field> = vec![("compared", is_compared.into())];
+    [span_fields(cluster, span), point_fields(state), compared].concat()
 }

@@ -72,11 +72,13 @@ impl<'a> Writes<'a> {
     }
 
     /// Makes a range equal to the source's, and writes only what differs. Calls `on_progress` with a key below which it is done.
+    /// Nothing that was read from the source is written before `check` has passed.
     pub async fn copy(
         &mut self,
         source: &Source<'_>,
         range: KeyRange,
         label: Option<&str>,
+        check: impl AsyncFn() -> Result<()>,
         on_progress: impl Fn(&Bytes),
     ) -> Result<()> {
         self.flush().await?;
@@ -84,6 +86,7 @@ impl<'a> Writes<'a> {
         // A scan does not show TTLs, so equal values prove nothing if there can be any.
         let compares = !source.reads_ttl;
         let write = async |records: &[Record]| {
+            check().await?;
             for record in records {
                 self.delete_before(&mut existing, Some(&record.key)).await?;
                 let old = existing.next_if(|key| *key == record.key).await?;
@@ -98,6 +101,7 @@ impl<'a> Writes<'a> {
             Ok(())
         };
         source.copy(label, range, write).await?;
+        check().await?;
         self.delete_before(&mut existing, None).await?;
         self.flush().await
     }

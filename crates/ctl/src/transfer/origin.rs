@@ -1,0 +1,228 @@
+//! [`Origin`]: decides which state of a range is safe to copy.
+//!
+//! Some states are readable, but no application has produced them: those during a restore, and those of a standby between its
+//! recovery points. PD's job records show both at every cluster level. The stores' breaks and fences show them even if PD was
+//! lost, but listing those asks every region.
+
+use std::fmt;
+
+use anyhow::{Result, ensure};
+use backup::job::breaks::{self, Break, Cause, History};
+use backup::job::{Connections, Selection};
+use base::Ts;
+use client::KeyRange;
+use proto::etcdserverpb::kv_client::KvClient;
+use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
+use proto::jobs::{Jobs, PROMOTE, RESTORE, RUNNING};
+use proto::mvccpb::KeyValue;
+use tonic::Code;
+
+use super::Cluster;
+use super::standby::damage::{checked_ts, find_damage};
+use super::standby::{is_standby, latest_checkpoint};
+
+/// A range of a cluster. TiKV has no jobs and breaks, and a tenant may not list them, so all of their states count as valid.
+pub(super) struct Origin {
+    connections: Connections,
+    span: Span,
+    is_ferrite: bool,
+}
+
+/// The jobs on a range at one moment.
+pub(super) struct Survey {
+    is_txn: bool,
+    /// Running or not, these may have changed the keys.
+    pub begun: Vec<Job>,
+    /// These are running, and have changed nothing yet.
+    pub starting: Vec<Job>,
+    succeeded: Vec<Job>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Snapshot {
+    /// For raw data, the time at which the keys were found valid.
+    pub ts: Ts,
+    /// The range has a transactional standby, so `ts` is in the past.
+    pub is_recovery_point: bool,
+}
+
+/// The keys have no valid state now. The text names no key.
+#[derive(Debug)]
+pub(super) struct Unready(pub String);
+
+impl fmt::Display for Unready {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Unready {}
+
+impl Origin {
+    pub async fn new(cluster: &Cluster, range: &KeyRange) -> Result<Origin> {
+        Ok(Origin {
+            connections: Connections::new(cluster.pd()),
+            span: Selection::client_span(cluster.keyspace_id, range, cluster.is_txn()),
+            is_ferrite: crate::inspect::api_version(cluster.pd()).await?.is_some(),
+        })
+    }
+
+    pub fn is_ferrite(&self) -> bool {
+        self.is_ferrite
+    }
+
+    /// Costs one request to PD.
+    pub async fn survey(&self) -> Result<Survey> {
+        let mut records = Vec::new();
+        if self.is_ferrite {
+            let range = async |channel| KvClient::new(channel).range(Jobs::request()).await;
+            records = or_empty(self.connections.call_pd(range).await)?.kvs;
+        }
+        Ok(Survey::new(records, &self.span))
+    }
+
+    /// Returns the latest valid state, or fails with [`Unready`]. Call [`Origin::check_since`] after reading it.
+    pub async fn snapshot(&self) -> Result<Snapshot> {
+        let now = self.connections.pd().timestamp().await?;
+        let survey = self.survey().await?;
+        let (snapshot, history) = (survey.snapshot(now)?, self.history().await?);
+        check_history(&history, now)?;
+        let reason = match survey.standby()? {
+            Some(state) => find_damage(&history, &state, survey.is_txn).map(|found| {
+                let cause = found.cause();
+                format!("the keys to read are a standby, and {cause} has destroyed its recovery point; let its follower catch up")
+            }),
+            None => history.fences.first().map(|_| {
+                "the keys to read are a standby whose job was lost; run `ferrite ctl promote --as-is` in its cluster".to_owned()
+            }),
+        };
+        reason.map_or(Ok(snapshot), |reason| Err(Unready(reason).into()))
+    }
+
+    /// Fails with [`Unready`] if reads that began at `ts` may have returned a part of a restore, or lost writes.
+    pub async fn check_since(&self, ts: Ts) -> Result<()> {
+        self.survey().await?.check_since(ts)?;
+        Ok(check_history(&self.history().await?, ts)?)
+    }
+
+    /// Checks a range that a job is about to write. The job would replace the restore's record, but could not end its break.
+    pub async fn check_no_open_restore(&self) -> Result<()> {
+        ensure!(
+            self.history().await?.open_restore().is_none(),
+            "a restore of the target range is unfinished; repeat it, or give it up with `ferrite ctl job forget`"
+        );
+        Ok(())
+    }
+
+    async fn history(&self) -> Result<History> {
+        if !self.is_ferrite {
+            return Ok(History::default());
+        }
+        or_empty(breaks::list(&self.connections, std::slice::from_ref(&self.span)).await)
+    }
+}
+
+impl Survey {
+    pub fn new(mut records: Vec<KeyValue>, span: &Span) -> Survey {
+        let mut starting = Jobs::decode(&records).running;
+        // Otherwise the running jobs would be left out of the unfinished ones.
+        records.retain(|record| !record.key.starts_with(RUNNING.as_bytes()));
+        let stored = Jobs::decode(&records);
+        starting.retain(|job| stored.unfinished.iter().all(|other| other.id != job.id));
+        let range = KeyRange::new(&span.start, &span.end);
+        let overlaps =
+            |other: &Span| other.family == span.family && KeyRange::new(&other.start, &other.end).intersection(&range).is_some();
+        let on_span = |jobs: Vec<Job>| Vec::from_iter(jobs.into_iter().filter(|job| job.spans.iter().any(overlaps)));
+        Survey {
+            is_txn: span.family() == Family::Txn,
+            begun: on_span(stored.unfinished),
+            starting: on_span(starting),
+            succeeded: on_span(stored.succeeded),
+        }
+    }
+
+    /// Returns the latest valid state. `now` was taken before the survey.
+    pub fn snapshot(&self, now: Ts) -> Result<Snapshot, Unready> {
+        self.check_since(now)?;
+        let point = self.recovery_point()?;
+        Ok(Snapshot {
+            ts: point.unwrap_or(now),
+            is_recovery_point: point.is_some(),
+        })
+    }
+
+    /// Returns the only valid snapshot if the range has a transactional standby.
+    pub fn recovery_point(&self) -> Result<Option<Ts>, Unready> {
+        Ok(self.standby()?.filter(|_| self.is_txn).map(|state| Ts(state.target_ts)))
+    }
+
+    /// Returns true if the keys are valid at every time, until another job begins.
+    pub fn is_settled(&self) -> bool {
+        self.begun.iter().all(|job| job.kind != RESTORE) && matches!(self.recovery_point(), Ok(None))
+    }
+
+    /// Fails if a restore is unfinished, or if a restore or a promotion has ended after `ts`.
+    pub fn check_since(&self, ts: Ts) -> Result<(), Unready> {
+        if let Some(Job { id, .. }) = self.begun.iter().find(|job| job.kind == RESTORE) {
+            return Err(Unready(format!(
+                "restore job {id} of the keys to read is unfinished; see `ferrite ctl job` in their cluster"
+            )));
+        }
+        let is_later = |job: &&Job| [RESTORE, PROMOTE].contains(&job.kind.as_str()) && job.ended_ms > ts.physical_ms();
+        match self.succeeded.iter().find(is_later) {
+            Some(Job { kind, id, .. }) => Err(Unready(format!(
+                "{kind} job {id} has changed the keys to read since timestamp {ts}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the state of the range's standby. Of several raw ones, returns the one that was checked first.
+    fn standby(&self) -> Result<Option<StandbyCheckpoint>, Unready> {
+        let mut states = Vec::new();
+        for job in self.begun.iter().filter(|job| is_standby(job)) {
+            let state = job.spans.first().and_then(|span| latest_checkpoint(&self.begun, span));
+            let Some(state) = state.filter(|state| state.source_ts > 0) else {
+                return Err(Unready(format!(
+                    "the keys to read are a standby without a complete copy; see job {} of `ferrite ctl job` in its cluster",
+                    job.id
+                )));
+            };
+            if !states.contains(&state) {
+                states.push(state);
+            }
+        }
+        if self.is_txn && states.len() > 1 {
+            let reason = "the keys to read are several standbys with different recovery points; select the keys of one";
+            return Err(Unready(reason.to_owned()));
+        }
+        Ok(states.into_iter().min_by_key(checked_ts))
+    }
+}
+
+fn check_history(history: &History, since: Ts) -> Result<(), Unready> {
+    if history.open_restore().is_some() {
+        return Err(Unready("a restore of the keys to read is unfinished".to_owned()));
+    }
+    let is_later = |found: &&Break| matches!(found.cause(), Cause::Restore | Cause::UnsafeRecovery) && found.times().end > since;
+    match history.breaks.iter().find(is_later).map(Break::cause) {
+        Some(cause) => Err(Unready(format!(
+            "{cause} has changed the keys to read since timestamp {since}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Treats a list that the cluster does not serve to this client as empty.
+fn or_empty<T: Default>(response: backup::Result<T>) -> Result<T> {
+    match response {
+        Err(backup::Error::Rpc {
+            code: Code::PermissionDenied | Code::Unimplemented,
+            ..
+        }) => Ok(T::default()),
+        other => Ok(other?),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

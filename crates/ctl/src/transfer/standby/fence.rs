@@ -1,0 +1,70 @@
+//! Sets the write fence of a standby. A job does that only after it has begun, so that its record explains the fence.
+
+use anyhow::{Result, ensure};
+use backup::job::lease::Lease;
+use backup::job::{Connections, breaks};
+use base::Ts;
+use client::KeyRange;
+use proto::ferrite_backup::Span;
+use tonic::Code;
+
+use super::key_set::KeySet;
+use crate::transfer::Cluster;
+
+/// The result of a follower's attempt to fence its keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fence {
+    Held,
+    /// The target's cluster level is too low.
+    Unsupported,
+    /// The follower lacks the admin role.
+    Denied,
+}
+
+/// Returns a timestamp that is later than those of all earlier jobs on the keys, and earlier than those of all later ones.
+pub(super) async fn new_owner(connections: &Connections, lease: &Lease<'_>) -> backup::Result<Ts> {
+    let owner = connections.pd().timestamp().await?;
+    lease.check().await?;
+    Ok(owner)
+}
+
+/// Makes `to` the only client that can write the keys. Returns false, and leaves no fence, if the cluster does not support that.
+pub(super) async fn take(connections: &Connections, to: &Cluster, span: &Span, lease: &Lease<'_>) -> backup::Result<bool> {
+    let (owner, spans) = (new_owner(connections, lease).await?, std::slice::from_ref(span));
+    let is_fenced = breaks::fence(connections, spans, owner).await?;
+    to.set_fence_token(if is_fenced { owner } else { Ts(0) });
+    if !is_fenced {
+        breaks::unfence(connections, spans, owner).await?;
+    }
+    Ok(is_fenced)
+}
+
+/// Like [`take`]. Without the admin role, uses the fence that an earlier follower has left.
+pub(super) async fn take_or_share(connections: &Connections, to: &Cluster, span: &Span, lease: &Lease<'_>) -> Result<Fence> {
+    match take(connections, to, span, lease).await {
+        Ok(true) => return Ok(Fence::Held),
+        Ok(false) => return Ok(Fence::Unsupported),
+        Err(backup::Error::Rpc {
+            code: Code::PermissionDenied,
+            ..
+        }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let fences = breaks::list(connections, std::slice::from_ref(span)).await?.fences;
+    // This proves that the fence does not belong to a later job.
+    lease.check().await?;
+    let Some(owner) = fences.first().map(|fence| fence.owner) else {
+        to.set_fence_token(Ts(0));
+        return Ok(Fence::Denied);
+    };
+    let mut owned = KeySet::default();
+    for fence in fences.iter().filter(|fence| fence.owner == owner) {
+        owned.insert(&KeyRange::new(&fence.span.start, &fence.span.end));
+    }
+    ensure!(
+        owned.outside(KeyRange::new(&span.start, &span.end)).is_empty(),
+        "the standby's write fence is incomplete; run this command once with the admin role in the target"
+    );
+    to.set_fence_token(owner);
+    Ok(Fence::Held)
+}

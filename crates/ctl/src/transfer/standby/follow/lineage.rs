@@ -1,0 +1,74 @@
+//! Keeps standbys from following each other in a cycle.
+//!
+//! A follower can reach only its source. So each one stores which clusters its source follows, directly or not, and reads the
+//! same from its source's jobs. A new follower stores its record before it reads. So of two that start at once, at least one sees
+//! the other.
+
+use std::fmt;
+
+use prost::Message;
+use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
+
+use crate::transfer::standby::is_standby;
+
+const UPSTREAM_MAX: usize = 64;
+
+/// The source follows the target.
+#[derive(Debug)]
+pub(super) struct Cycle;
+
+impl fmt::Display for Cycle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            "the source is itself a standby of this cluster, directly or through others; check that --from names the source, or \
+             run `ferrite ctl promote` there first",
+        )
+    }
+}
+
+impl std::error::Error for Cycle {}
+
+/// Returns the clusters that these jobs of the source follow. Fails if `target` is one of them.
+pub(super) fn upstream<'j>(jobs: impl IntoIterator<Item = &'j Job>, target: &StandbySource) -> Result<Vec<StandbySource>, Cycle> {
+    let standbys = jobs.into_iter().filter(|job| is_standby(job));
+    let states = standbys.filter_map(|job| StandbyCheckpoint::decode(job.checkpoint.clone()).ok());
+    let mut found = Vec::new();
+    for state in states.filter(|state| !state.id.is_empty()) {
+        found.push(StandbySource {
+            cluster_id: state.source_cluster_id,
+            keyspace_id: state.source_keyspace_id,
+        });
+        found.extend(state.upstream);
+    }
+    if found.contains(target) {
+        return Err(Cycle);
+    }
+    found.sort_by_key(|source| (source.cluster_id, source.keyspace_id));
+    found.dedup();
+    found.truncate(UPSTREAM_MAX);
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::jobs::{STANDBY, UNFINISHED};
+
+    use super::*;
+    use crate::transfer::origin::tests::{job, survey};
+
+    #[test]
+    fn a_cycle_needs_the_same_keyspace_and_common_keys() {
+        let source = |cluster_id, keyspace_id| StandbySource { cluster_id, keyspace_id };
+        let state = StandbyCheckpoint {
+            id: "1".to_owned(),
+            source_cluster_id: 2,
+            upstream: vec![source(1, None)],
+            ..StandbyCheckpoint::default()
+        };
+        let follow = |prefix, target| upstream(&survey(&[(UNFINISHED, &job(STANDBY, prefix, &state))]).begun, &target).ok();
+        assert_eq!(follow("a", source(2, None)), None);
+        assert_eq!(follow("a", source(1, None)), None);
+        assert_eq!(follow("a", source(1, Some(7))), Some(vec![source(1, None), source(2, None)]));
+        assert_eq!(follow("b", source(2, None)), Some(Vec::new()));
+    }
+}

@@ -1,0 +1,259 @@
+//! Applies the source's feed, and decides which of the resulting states are recovery points.
+//!
+//! Each round takes some batches of the feed, and only then reads the source's jobs. So the follower knows every restore and
+//! standby that had begun by the time of those changes, also if the source's cluster level records no breaks.
+//!
+//! - The changes of an unfinished restore are skipped, and its keys are copied when it has ended. No point lies in between.
+//! - If the source is a transactional standby, the changes after its recovery point wait, so that both have the same points.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use backup::job::breaks::Cause;
+use backup::job::follower::{PROGRESS_INTERVAL, Pending};
+use base::{MonoTime, Ts, WallTime};
+use client::{Break, Change, ChangeKind, KeyRange, Watch};
+use futures::{FutureExt, StreamExt};
+
+use super::backlog::{Backlog, Event};
+use super::{Follower, Recopy};
+use crate::transfer::Record;
+use crate::transfer::origin::{Snapshot, Survey};
+use crate::transfer::standby::key_set::KeySet;
+use crate::transfer::standby::source_clock::SourceClock;
+use crate::transfer::standby::writes::Writes;
+use crate::transfer::standby::{watch, watch_options};
+
+/// A backlog is written in large batches, with a recovery point after at most this many of the feed's.
+const BATCHES_PER_ROUND: usize = 16;
+/// A standby that is following stores a new recovery point every two seconds.
+const STALLED_AFTER: Duration = Duration::from_secs(6);
+
+struct Replay<'a> {
+    follower: &'a Follower<'a>,
+    feed: Watch,
+    backlog: Backlog,
+    writes: Writes<'a>,
+    clock: SourceClock<'a>,
+    /// Timestamps of the source and of the target.
+    pending: Pending<(Ts, Ts)>,
+    /// No earlier state of the source can be a recovery point, usually because the target has later changes.
+    earliest: Ts,
+    /// The keys of the restores that have begun and not ended.
+    restoring: KeySet,
+    /// The keys to copy at the end of this round, and whether a break other than a restore is among the reasons.
+    stale: KeySet,
+    is_recovered: bool,
+    /// The source's own recovery point, and when it was first seen.
+    source_point: (Ts, MonoTime),
+    is_announced: bool,
+}
+
+/// Returns once a request to stop is fulfilled. `copied` is the snapshot of which the target has just become a whole copy.
+pub(super) async fn run(follower: &Follower<'_>, copied: Option<Snapshot>) -> Result<()> {
+    let (route, applied) = (follower.route, Ts(follower.state.borrow().applied_ts));
+    follower.set_phase("follow");
+    let mut replay = Replay {
+        follower,
+        // An earlier run may have written any change until now.
+        earliest: earliest_after(follower, copied).await?,
+        feed: watch(route.from, route.range, watch_options(Some(applied), PROGRESS_INTERVAL)).await?,
+        backlog: Backlog::new(applied),
+        writes: Writes::new(route.to, follower.lease),
+        clock: SourceClock::new(route.from.pd()).await?,
+        pending: Pending::default(),
+        restoring: KeySet::default(),
+        stale: KeySet::default(),
+        is_recovered: false,
+        source_point: (Ts(0), MonoTime::now()),
+        is_announced: false,
+    };
+    while !follower.stop.is_reached(follower.source_ts()) {
+        let source_point = replay.round().await?;
+        follower.lease.set_retrying(None);
+        if let Some(ts) = source_point
+            && replay.settle(ts).await?
+            && follower.stop.is_requested()
+        {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the first timestamp that can be a recovery point after a copy.
+async fn earliest_after(follower: &Follower<'_>, copied: Option<Snapshot>) -> Result<Ts> {
+    match copied.filter(|snapshot| snapshot.is_recovery_point) {
+        Some(snapshot) => Ok(snapshot.ts),
+        // A raw scan, or a store of release 0.3.0, may have returned later data.
+        None => Ok(follower.route.from.pd().timestamp().await?),
+    }
+}
+
+impl Replay<'_> {
+    /// Returns the source's own recovery point, if it has one.
+    async fn round(&mut self) -> Result<Option<Ts>> {
+        let follower = self.follower;
+        self.fill().await?;
+        let read_jobs = async || {
+            let survey = follower.survey().await?;
+            let source_point = survey.recovery_point()?;
+            anyhow::Ok((survey, source_point))
+        };
+        let (survey, source_point) = follower.wait_for(read_jobs).await?;
+        // A job that was forgotten leaves no record of its end.
+        if survey.is_settled() && follower.was_unsettled.take() {
+            self.earliest = self.earliest.max(follower.route.from.pd().timestamp().await?);
+        }
+        while let Some(event) = self.backlog.pop(source_point.unwrap_or(Ts::MAX)) {
+            self.earliest = self.earliest.max(event.ts());
+            match event {
+                Event::Change(change) if change.kind.is_range() => self.apply_range(change, &survey).await?,
+                Event::Change(change) => self.apply_key(change).await?,
+                Event::Break(found) => self.on_break(&found),
+            }
+        }
+        self.writes.flush().await?;
+        self.copy_stale().await?;
+        let position = self.backlog.position();
+        follower.update(|state| state.applied_ts = position.0);
+        if let Some(point) = self.pending.confirm(position) {
+            self.publish(point).await?;
+        }
+        let ts = source_point.unwrap_or(position);
+        let is_exact = (self.earliest..=position).contains(&ts) && self.restoring.is_empty() && survey.check_since(ts).is_ok();
+        let (from, to) = (follower.route.from.pd(), follower.route.to.pd());
+        if is_exact && let Ok((read_ts, target_ts)) = futures::try_join!(from.timestamp(), to.timestamp()) {
+            self.pending.push((ts, target_ts), read_ts);
+        }
+        Ok(source_point)
+    }
+
+    async fn fill(&mut self) -> Result<()> {
+        if !self.backlog.is_empty() {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            return Ok(());
+        }
+        let (mut next, mut batches) = (Some(self.feed.next().await), 0);
+        while let Some(batch) = next {
+            self.backlog.push(batch.context("the feed has ended")??, self.feed.breaks());
+            batches += 1;
+            next = (batches < BATCHES_PER_ROUND)
+                .then(|| self.feed.next().now_or_never())
+                .flatten();
+        }
+        Ok(())
+    }
+
+    async fn apply_key(&mut self, change: Change) -> Result<()> {
+        let Change { key, value, .. } = change;
+        if self.restoring.contains(&key) {
+            return Ok(());
+        }
+        let expiry = change.expires_at.filter(|_| self.follower.state.borrow().keeps_ttl);
+        let ttl = expiry.map(|expiry| Duration::from_secs(expiry.saturating_sub(WallTime::now().seconds())));
+        if change.kind == ChangeKind::Put && ttl != Some(Duration::ZERO) {
+            self.writes.put(Record { key, value, ttl }).await
+        } else {
+            self.writes.delete(key).await
+        }
+    }
+
+    async fn apply_range(&mut self, change: Change, survey: &Survey) -> Result<()> {
+        let follower = self.follower;
+        // This may be a step of a restore that has recorded no break. Raw writes could not be undone if it never ended.
+        if !follower.route.to.is_txn() && self.restoring.is_empty() && survey.check_since(change.commit_ts).is_err() {
+            follower.wait_for_jobs().await?;
+            return Err(Recopy("the source was restored").into());
+        }
+        if change.kind == ChangeKind::DeleteRange {
+            self.pending = Pending::default();
+        }
+        for range in self.restoring.outside(KeyRange::new(&change.key, &change.end_key)) {
+            if change.kind == ChangeKind::DeleteRange {
+                self.writes.clear(range).await?;
+            } else {
+                follower
+                    .copy_range(&mut self.writes, change.commit_ts, range, None, |_| {})
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn on_break(&mut self, found: &Break) {
+        // What the feed delivered shortly before the break may lack writes.
+        self.pending = Pending::default();
+        let range = KeyRange::new(&found.key, &found.end_key);
+        if !found.has_ended {
+            return self.restoring.insert(&range);
+        }
+        self.stale.insert(&range);
+        if found.cause == Cause::Restore {
+            self.restoring.remove(&range);
+        } else {
+            self.is_recovered = true;
+        }
+    }
+
+    /// The feed's position is not stored before this has finished, so that an interrupted run gets the breaks again.
+    async fn copy_stale(&mut self) -> Result<()> {
+        let (follower, stale) = (self.follower, std::mem::take(&mut self.stale));
+        if stale.is_empty() {
+            return Ok(());
+        }
+        // A recovery may have lost the source's jobs or damaged its standby. A restore ends region by region, so it would be too
+        // expensive to list the breaks each time.
+        let snapshot = if std::mem::take(&mut self.is_recovered) {
+            follower.wait_for_snapshot().await?
+        } else {
+            follower.wait_for_jobs().await?
+        };
+        follower.set_phase("copy");
+        for range in stale.ranges() {
+            follower
+                .copy_range(&mut self.writes, snapshot.ts, range.clone(), None, |_| {})
+                .await?;
+        }
+        self.earliest = self.earliest.max(earliest_after(follower, Some(snapshot)).await?);
+        follower.set_phase("follow");
+        Ok(())
+    }
+
+    /// Reaches the source's recovery point `ts` if that has stopped advancing, and then returns true.
+    ///
+    /// The feed cannot confirm such a point while later changes wait in the backlog, so the source's breaks are listed instead.
+    async fn settle(&mut self, ts: Ts) -> Result<bool> {
+        let follower = self.follower;
+        if self.source_point.0 != ts {
+            self.source_point = (ts, MonoTime::now());
+        }
+        if MonoTime::now().since(self.source_point.1) < STALLED_AFTER || self.backlog.position() < ts {
+            return Ok(false);
+        }
+        if follower.source_ts() < ts {
+            if self.earliest > ts {
+                return Err(Recopy("the source is a standby that has stopped, and this one may be ahead of it").into());
+            }
+            if follower.wait_for_snapshot().await?.ts != ts {
+                return Ok(false);
+            }
+            let target_ts = follower.route.to.pd().timestamp().await?;
+            self.publish((ts, target_ts)).await?;
+        }
+        Ok(true)
+    }
+
+    async fn publish(&mut self, (source_ts, target_ts): (Ts, Ts)) -> Result<()> {
+        let time = self.clock.time_of(source_ts).await;
+        let target_ts = if self.follower.route.to.is_txn() { target_ts } else { Ts(0) };
+        self.follower.update(|state| {
+            (state.source_ts, state.source_time_ms, state.target_ts) = (source_ts.0, time.0, target_ts.0);
+        });
+        if !std::mem::replace(&mut self.is_announced, true) {
+            self.follower.lease.save().await?;
+            eprintln!("following the source; stop this command and run `ferrite ctl promote` to switch over");
+        }
+        Ok(())
+    }
+}
