@@ -1,7 +1,49 @@
 //! `migrate --follow` and `promote`.
 
+mod chains;
+mod fences;
+mod history;
+
+use backup::job::lease::{self, Lease};
+use backup::job::{Connections, Selection, breaks};
+use client::KeyRange;
+use proto::ferrite_backup::{Family, Span};
+
 use super::follower::*;
 use super::*;
+
+/// The transactional and the raw keys of a cluster with API V1.
+fn all_keys() -> [Span; 2] {
+    [true, false].map(|is_txn| Selection::client_span(None, &KeyRange::default(), is_txn))
+}
+
+fn follow_both(target: &Cluster, source: &Cluster) -> [Background; 2] {
+    [follow_source(target, source, &["--txn"]), follow_source(target, source, &[])]
+}
+
+/// Waits until two running followers can recover the current time of `primary`.
+async fn must_both_catch_up(standby: &Clients, primary: &Clients) {
+    let (now, connections) = (primary.txn.timestamp().await.unwrap(), Connections::new(standby.txn.pd()));
+    wait_until("both followers", async || {
+        let running = lease::list(&connections).await.unwrap().running;
+        running.iter().filter(|job| Ts(job.recoverable_ts) >= now).count() == 2
+    })
+    .await;
+}
+
+/// Returns clients that write with the tokens of the cluster's latest followers.
+async fn as_follower(target: &Cluster) -> Clients {
+    let clients = Clients::of(target).await;
+    let history = breaks::list(&Connections::new(clients.txn.pd()), &all_keys()).await.unwrap();
+    for fence in history.fences {
+        if fence.span.family() == Family::Txn {
+            clients.txn.set_fence_token(fence.owner);
+        } else {
+            clients.raw.set_fence_token(fence.owner);
+        }
+    }
+    clients
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
@@ -51,10 +93,17 @@ async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
     let stopped = must_stop(follower);
 
     // As if the follower had been killed in the middle of a transaction.
-    standby
-        .commit(&[("a", None), ("m1", Some("half")), ("new", Some("half"))])
+    let killed = as_follower(&target).await;
+    killed.commit(&[("m1", Some("other")), ("m2", Some("other"))]).await;
+    killed
+        .commit(&[
+            ("a", None),
+            ("m1", Some("half")),
+            ("m2", Some("after")),
+            ("new", Some("half")),
+        ])
         .await;
-    must_fail(&target, &["promote"], 2, "--yes");
+    assert_eq!(common::rows(&run(&target, &["promote"], 2))[0]["keys_to_undo"], 3);
     let promoted = must_succeed(&target, &["promote", "--yes"]);
     assert_eq!(
         (&promoted["source_ts"], &promoted["undone_keys"]),

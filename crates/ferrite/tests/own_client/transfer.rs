@@ -3,6 +3,8 @@
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
+use backup::job::breaks::{self, Cause};
+use backup::job::{Connections, Selection};
 use base::Ts;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -187,6 +189,19 @@ async fn migrate_resumes_at_its_snapshot_and_compares_with_the_current_source() 
     assert!(!path.exists());
     target.must(&format!("{migrate} --yes"));
     assert_eq!(target.must("job")[0]["state"], "succeeded");
+
+    std::fs::write(&path, &checkpoint).unwrap();
+    let pd = client::Pd::connect(&source.cluster.endpoints(), TIMEOUT).await.unwrap();
+    let (spans, now) = (
+        [Selection::client_span(None, &(..).into(), true)],
+        pd.timestamp().await.unwrap(),
+    );
+    assert!(
+        breaks::record(&Connections::new(&pd), &spans, Cause::Restore, now)
+            .await
+            .unwrap()
+    );
+    target.must_fail(&migrate, 2, "cannot resume at its snapshot");
 
     assert!(source.advance_gc().await > held, "the safe point is released");
     std::fs::write(&path, checkpoint).unwrap();

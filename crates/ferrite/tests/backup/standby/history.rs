@@ -1,0 +1,130 @@
+//! Breaks in the history of the source and of the standby, and changes that the source's feed omits.
+
+use backup::job::breaks::Cause;
+use prost::Message;
+use proto::ferrite_backup::{Job, StandbyCheckpoint};
+use proto::pdpb::PutStoreRequest;
+use proto::pdpb::pd_client::PdClient;
+use rustix::process::{Pid, Signal};
+
+use super::*;
+
+/// Waits until the followers have stored that they have read the feed up to now, or are waiting. Returns their jobs.
+async fn must_read_feed(standby: &Clients, primary: &Clients) -> Vec<Job> {
+    let (now, connections) = (primary.txn.timestamp().await.unwrap(), Connections::new(standby.txn.pd()));
+    let running = async || lease::list(&connections).await.unwrap().running;
+    let has_read = |job: &Job| {
+        let state = StandbyCheckpoint::decode(job.checkpoint.clone()).unwrap();
+        Ts(state.applied_ts) >= now || (job.phase == "wait" && job.retrying.contains("is unfinished"))
+    };
+    wait_until("the feed", async || running().await.iter().all(has_read)).await;
+    running().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn nothing_copies_an_unfinished_restore_whether_or_not_it_records_a_break() {
+    let (source, target) = (Cluster::one(&[]), Cluster::one(&[]));
+    let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
+    let (connections, spans) = (Connections::new(primary.txn.pd()), all_keys());
+    primary.put_both("a", "old").await;
+    let _followers = follow_both(&target, &source);
+    must_both_catch_up(&standby, &primary).await;
+
+    for (has_break, old, new) in [(true, "old", "first"), (false, "first", "second")] {
+        let restore = Lease::hold(&connections, "restore", String::new(), spans.to_vec(), async |lease| {
+            lease.begin().await?;
+            let began = primary.txn.timestamp().await?;
+            if has_break {
+                assert!(breaks::open(&connections, &spans, began).await?);
+            }
+            primary.raw.delete_range("a".."b").await?;
+            primary.commit(&[("a", None)]).await;
+            let deleted = primary.txn.timestamp().await?;
+            must_fail(&source, &["export", "--txn"], 2, "is unfinished");
+            must_fail(&source, &["export"], 2, "is unfinished");
+            // The second wait outlasts the confirmation of a point.
+            must_read_feed(&standby, &primary).await;
+            let jobs = must_read_feed(&standby, &primary).await;
+            assert!(jobs.iter().all(|job| Ts(job.recoverable_ts) < deleted), "{jobs:?}");
+            assert_eq!(standby.raw_pairs().await, pairs(&[("a", old)]));
+            assert_eq!(column(&target, &["export", "--txn"], "value"), [old]);
+            primary.put_both("a", new).await;
+            breaks::end(&connections, &spans, began).await
+        });
+        restore.await.unwrap();
+        must_both_catch_up(&standby, &primary).await;
+        standby.must_both_be(&[("a", new)]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
+    let (source, target) = (Cluster::one(&[]), Cluster::one(&[]));
+    let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
+    primary.put_both("a", "1").await;
+    let followers = follow_both(&target, &source);
+    must_both_catch_up(&standby, &primary).await;
+    // No feed of the source reports this difference.
+    let diverge_and_recover = async |recovered: &Clients| {
+        as_follower(&target).await.put_both("a", "lost").await;
+        let (connections, now) = (Connections::new(recovered.txn.pd()), recovered.txn.timestamp().await.unwrap());
+        assert!(
+            breaks::record(&connections, &all_keys(), Cause::UnsafeRecovery, now)
+                .await
+                .unwrap()
+        );
+    };
+    diverge_and_recover(&primary).await;
+    must_both_catch_up(&standby, &primary).await;
+    standby.must_both_be(&[("a", "1")]).await;
+    for follower in followers {
+        must_stop(follower);
+    }
+
+    diverge_and_recover(&standby).await;
+    for command in [&["promote", "--yes"][..], &["export", "--txn"], &["export"]] {
+        must_fail(&target, command, 2, "an unsafe recovery");
+    }
+    let followers = follow_both(&target, &source);
+    must_both_catch_up(&standby, &primary).await;
+    for follower in followers {
+        must_stop(follower);
+    }
+    must_succeed(&target, &["promote", "--yes"]);
+    standby.must_both_be(&[("a", "1")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_follower_of_tikv_compares_the_data_when_it_stops() {
+    let (source, target) = (Cluster::one(&[]), Cluster::one(&[]));
+    let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
+    primary.commit(&[("a", Some("1"))]).await;
+    // Clients take a store without this label for TiKV.
+    let (connections, mut store) = (
+        Connections::new(primary.txn.pd()),
+        primary.txn.pd().stores(true).await.unwrap().remove(0),
+    );
+    store.labels.retain(|label| label.key != proto::API_LABEL);
+    let request = PutStoreRequest {
+        header: connections.header(),
+        store: Some(store),
+    };
+    let put = async |channel| PdClient::new(channel).put_store(request.clone()).await;
+    assert_eq!(connections.call_pd(put).await.unwrap().header.unwrap().error, None);
+
+    let mut follower = follow_source(&target, &source, &["--txn"]);
+    must_catch_up(STANDBY, &standby, &primary).await;
+    as_follower(&target).await.commit(&[("deleted", Some("kept"))]).await;
+    rustix::process::kill_process(Pid::from_child(&follower.0), Signal::TERM).unwrap();
+    assert_eq!(follower.0.wait().unwrap().code(), Some(1));
+    let summary: Value = serde_json::from_reader(follower.0.stdout.take().unwrap()).unwrap();
+    assert!(summary["caught_up"] == false && summary["differences"] == 1, "{summary}");
+    must_fail(&target, &["promote", "--yes"], 2, "no complete copy");
+
+    let follower = follow_source(&target, &source, &["--txn"]);
+    must_catch_up(STANDBY, &standby, &primary).await;
+    assert_eq!(must_stop(follower)["differences"], 0);
+    drop(source);
+    assert_eq!(must_succeed(&target, &["promote", "--yes"])["compared"], true);
+    assert_eq!(standby.txn_pairs().await, pairs(&[("a", "1")]));
+}
