@@ -12,6 +12,7 @@ use storage::txn::keys::Keys;
 use storage::txn::wire::{self, LockResponseOptions};
 use storage::txn::{Error, Result as TxnResult};
 use tonic::Status;
+use txn::command::Prewrite;
 use txn::{Command, Error as TxnError, Output};
 
 use super::{Confined, Handler, Handlers};
@@ -30,7 +31,9 @@ impl Handler for PrewriteRequest {
     async fn handle(mut self, handlers: &Handlers, arrival: Arrival) -> Result<PrewriteResponse, Status> {
         let context = self.context.take();
         let is_retry = context.as_ref().is_some_and(|context| context.is_retry_request);
-        let command = |keys| wire::prewrite(self, keys, is_retry).map(Command::Prewrite);
+        let txn_source = context.as_ref().map_or(0, |context| context.txn_source);
+        let with_source = move |prewrite| Command::Prewrite(Prewrite { txn_source, ..prewrite });
+        let command = |keys| wire::prewrite(self, keys, is_retry).map(with_source);
         handlers.command(context, arrival, command, wire::prewritten).await
     }
 
@@ -46,7 +49,9 @@ impl Handler for FlushRequest {
 
     async fn handle(mut self, handlers: &Handlers, arrival: Arrival) -> Result<FlushResponse, Status> {
         let context = self.context.take();
-        let command = |keys| wire::flush(self, keys).map(Command::Prewrite);
+        let txn_source = context.as_ref().map_or(0, |context| context.txn_source);
+        let with_source = move |prewrite| Command::Prewrite(Prewrite { txn_source, ..prewrite });
+        let command = |keys| wire::flush(self, keys).map(with_source);
         handlers.command(context, arrival, command, wire::flushed).await
     }
 }
