@@ -399,11 +399,18 @@ pub async fn unfinished(connections: &Connections, spans: &[Span]) -> Result<Vec
 }
 
 /// Fails if replacing one of the unfinished `jobs` would drop the recovery point of a standby, which may be the only consistent
-/// copy of its source.
+/// copy of its source, or the record that explains its fence.
 pub fn check_no_recovery_point(jobs: &[Job]) -> Result<()> {
-    let has_point = |job: &&Job| job.kind == PROMOTE || (job.kind == STANDBY && job.recoverable_ts > 0);
-    match jobs.iter().find(has_point) {
+    match jobs.iter().find(|job| job.kind == PROMOTE || job.kind == STANDBY) {
         None => Ok(()),
+        Some(Job {
+            kind,
+            id,
+            recoverable_ts: 0,
+            ..
+        }) if kind == STANDBY => Err(Error::Unfinished(format!(
+            "these keys belong to standby job {id}; give it up with `ferrite ctl job forget {id} --yes`"
+        ))),
         Some(Job { kind, id, .. }) => Err(Error::Unfinished(format!(
             "{kind} job {id} has a recovery point for these keys; run `ferrite ctl promote`, or give it up with \
              `ferrite ctl job forget {id} --yes`"

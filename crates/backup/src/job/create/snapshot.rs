@@ -24,8 +24,10 @@ pub struct Survey<'a> {
     /// Taken first, so that a job which the lists lack has written nothing before it.
     now: Ts,
     history: History,
-    /// Only those on some of the keys.
+    /// Of the unfinished and succeeded ones, only those on some of the keys.
     jobs: Jobs,
+    /// The standbys and promotions on some of the keys. One that has not begun has written nothing, and is left out.
+    standbys: Vec<Job>,
 }
 
 impl<'a> Survey<'a> {
@@ -33,7 +35,9 @@ impl<'a> Survey<'a> {
     pub async fn take(cluster: &'a Cluster, spans: &[Span]) -> Result<Survey<'a>> {
         let now = cluster.timestamp().await?;
         let (history, mut jobs) = (breaks::list(cluster, spans).await?, lease::list(cluster).await?);
-        for list in [&mut jobs.running, &mut jobs.unfinished, &mut jobs.succeeded] {
+        let mut standbys = lease::recorded(cluster).await?.unfinished;
+        standbys.retain(|job| Claim::of(job) == Some(Claim::Fence));
+        for list in [&mut standbys, &mut jobs.unfinished, &mut jobs.succeeded] {
             list.retain(|job| span::overlap(&job.spans, spans));
         }
         // Below cluster level 4, only the job's record shows a restore.
@@ -50,6 +54,7 @@ impl<'a> Survey<'a> {
             now,
             history,
             jobs,
+            standbys,
         })
     }
 
@@ -120,35 +125,39 @@ impl<'a> Survey<'a> {
 
     /// Returns the recovery points of the transactional standbys in `spans`. Fails if any standby has no readable point.
     fn standby_points(&self, spans: &[Span]) -> Result<Vec<StandbyPoint>> {
-        let (api, mut jobs) = (self.cluster.api, [&self.jobs.running[..], &self.jobs.unfinished[..]].concat());
-        if !Claim::Fence.unrecorded(Claim::Fence.spans(&self.history), &jobs).is_empty() {
+        let (api, jobs) = (self.cluster.api, self.standbys.as_slice());
+        if !Claim::Fence.unrecorded(Claim::Fence.spans(&self.history), jobs).is_empty() {
             return Err(Error::Unfinished(
                 "some of the keys belong to a standby whose recovery point PD has lost; run `migrate --follow` again, or use the \
                  keys as they are with `ferrite ctl promote --as-is`"
                     .to_owned(),
             ));
         }
-        // A command that has just started has no checkpoint, and has written nothing.
-        let has_begun = |job: &Job| !job.checkpoint.is_empty() || self.jobs.unfinished.contains(job);
-        jobs.retain(|job| Claim::of(job) == Some(Claim::Fence) && has_begun(job));
-        let points = latest_points(&jobs, spans).map_err(|job| {
+        let points = latest_points(jobs, spans).map_err(|job| {
             Error::Unfinished(format!(
                 "standby job {} has no complete copy of its source yet; let `migrate --follow` catch up, or select other keys",
                 job.id
             ))
         })?;
-        for point in &points {
-            let prevents = |found: &&Break| {
-                span::select(&found.span(), point.span.as_slice()).is_some()
-                    && kv::breaks::prevents_read(&event_of(found), Ts(point.ts))
-            };
-            if let Some(found) = self.history.breaks.iter().find(prevents) {
-                let found = found.display(api);
-                return Err(Error::Unfinished(format!(
-                    "a standby has lost its recovery point because of {found}; let `migrate --follow` catch up, or finish \
-                     `ferrite ctl promote`"
-                )));
-            }
+        let prevents = |found: &Break, point: &StandbyPoint| {
+            span::select(&found.span(), point.span.as_slice()).is_some()
+                && kv::breaks::prevents_read(&event_of(found), Ts(point.ts))
+        };
+        // Until its follower notices an unsafe recovery, a standby lacks the lost writes at its later points too.
+        let is_unrepaired = |found: &Break, job: &Job| {
+            found.cause() == Cause::UnsafeRecovery
+                && span::select(&found.span(), &job.spans).is_some()
+                && found.times().end > checked_ts(jobs, job)
+        };
+        let is_damage = |found: &&Break| {
+            points.iter().any(|point| prevents(found, point)) || jobs.iter().any(|job| is_unrepaired(found, job))
+        };
+        if let Some(found) = self.history.breaks.iter().find(is_damage) {
+            let found = found.display(api);
+            return Err(Error::Unfinished(format!(
+                "a standby has lost its recovery point because of {found}; let `migrate --follow` catch up, or finish \
+                 `ferrite ctl promote`"
+            )));
         }
         Ok(points)
     }
@@ -180,15 +189,12 @@ pub fn cut(mut spans: Vec<Span>, backups: &[&Manifest]) -> Vec<Span> {
     spans
 }
 
-/// Returns the latest point of each transactional standby, clipped to `spans`, or else a job whose standby has none. One standby
-/// has two records while a run takes over from another.
+/// Returns the latest point of each transactional standby, clipped to `spans`, or else a job whose standby has none.
 fn latest_points<'j>(jobs: &'j [Job], spans: &[Span]) -> Result<Vec<StandbyPoint>, &'j Job> {
     let mut points = Vec::new();
     for job in jobs {
-        let runs = jobs.iter().filter(|other| other.spans == job.spans);
-        let saved = runs.filter_map(|run| StandbyCheckpoint::decode(run.checkpoint.clone()).ok());
-        let latest = saved.filter(|saved| saved.source_ts > 0).max_by_key(|saved| saved.target_ts);
-        let latest = latest.ok_or(job)?;
+        let saved = checkpoints(jobs, job).into_iter().filter(|saved| saved.source_ts > 0);
+        let latest = saved.max_by_key(|saved| saved.target_ts).ok_or(job)?;
         for own in job.spans.iter().filter(|own| own.family() == Family::Txn) {
             let point = StandbyPoint {
                 span: span::select(own, spans),
@@ -201,6 +207,22 @@ fn latest_points<'j>(jobs: &'j [Job], spans: &[Span]) -> Result<Vec<StandbyPoint
         }
     }
     Ok(points)
+}
+
+/// Returns the timestamp up to which the standby of `job` has repaired what the breaks in this cluster have damaged.
+fn checked_ts(jobs: &[Job], job: &Job) -> Ts {
+    let checked = checkpoints(jobs, job).into_iter().map(|saved| match saved.checked_ts {
+        // Release 0.3.0 checks nothing. The ID is the timestamp at which the standby was created.
+        0 => saved.id.parse().unwrap_or(0),
+        ts => ts,
+    });
+    Ts(checked.max().unwrap_or(0))
+}
+
+/// One standby has two records while a run takes over from another.
+fn checkpoints(jobs: &[Job], job: &Job) -> Vec<StandbyCheckpoint> {
+    let runs = jobs.iter().filter(|other| other.spans == job.spans);
+    Vec::from_iter(runs.filter_map(|run| StandbyCheckpoint::decode(run.checkpoint.clone()).ok()))
 }
 
 /// Returns a break without its keys, in the form that the stores' rules take.
@@ -255,6 +277,24 @@ mod tests {
             [50, 20, 50, 30]
         );
         assert_eq!(oldest_ts(&header), Ts(20));
+    }
+
+    #[test]
+    fn a_standby_of_an_old_release_is_checked_up_to_its_creation() {
+        let run = |checked_ts| {
+            let checkpoint = StandbyCheckpoint {
+                id: "7".to_owned(),
+                checked_ts,
+                ..StandbyCheckpoint::default()
+            };
+            Job {
+                checkpoint: checkpoint.encode_to_vec().into(),
+                ..Job::default()
+            }
+        };
+        let jobs = [run(0), run(9)];
+        assert_eq!(checked_ts(&jobs[..1], &jobs[0]), Ts(7));
+        assert_eq!(checked_ts(&jobs, &jobs[0]), Ts(9));
     }
 
     #[test]
