@@ -171,6 +171,11 @@ async fn run_checks(
     Ok((summary, bad_files))
 }
 
+/// The name of the file with which a prune announces that it deletes the backup with this ID.
+pub(crate) fn pruning_marker(id: &str) -> String {
+    format!("PRUNING_{id}")
+}
+
 /// Releases before 0.4.0 record only the timestamp.
 pub(crate) fn snapshot_time(manifest: &Manifest) -> WallTime {
     match manifest.snapshot_time_ms {

@@ -3,8 +3,8 @@
 //! A finished backup is deleted only if a newer one of the same cluster and keys is kept, and all files of its chain exist.
 //! Decisions are about IDs, because links, copies and bind mounts give one backup several names.
 //!
-//! Pruning takes no lock and writes no file, so it works without a cluster and on a full disk. It reads the directory twice
-//! instead, and deletes nothing if the second [`plan`] needs anything that the first one would delete.
+//! Pruning takes no lock and needs no write to succeed, so it works without a cluster and on a full disk. It reads the directory
+//! twice instead, and deletes nothing if the second [`plan`] needs anything that the first one would delete.
 
 mod decide;
 mod delete;

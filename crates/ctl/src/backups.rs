@@ -116,7 +116,8 @@ enum FormatArg {
 
 /// Restore a backup, or a keyspace or key range of it.
 ///
-/// The command first checks that it can finish and counts the selected pairs. It ends by comparing the restored keys with the backup.
+/// The command first checks that it can finish and counts the selected pairs. It ends by comparing the restored keys with the
+/// backup.
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
     /// The backup, which may be a raw or transactional one of BR. An incremental one is restored together with its bases.

@@ -18,7 +18,7 @@ use super::kind::{self, Kind};
 use super::lease::Lease;
 use super::metadata::Metadata;
 use super::{Cluster, Outcome, Selection, export, history};
-use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED, Summary};
+use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED, Summary, pruning_marker};
 use crate::data_file::stored_files;
 use crate::directory::Directory;
 use crate::tikv::{self, TikvBackup};
@@ -355,7 +355,7 @@ impl<'a> Job<'a> {
                 ));
             }
         }
-        // A prune that had not seen this backup yet may have deleted its base.
+        // A prune that had not seen this backup yet may delete its base.
         if let (Some(base), Some(link)) = (&self.base, &self.header.base) {
             check_base(base, self.directory.join(&link.path)?).await?;
         }
@@ -439,6 +439,13 @@ impl<'a> Job<'a> {
 /// Opens `base` as a restore of the new backup would: through `linked`, which has that backup's service and credentials.
 async fn check_base(base: &Backup, linked: Directory) -> Result<()> {
     const ADVICE: &str = "it must be complete, and in the same bucket of the same service as the new backup";
+    // This comes first, because a prune removes its marker after the backup's files.
+    let marker = pruning_marker(&base.manifest.id);
+    if linked.exists(&marker).await? {
+        let path = linked.show(&marker);
+        let reason = format!("`backup prune` is deleting it; take a full backup, or delete {path} if no prune is running");
+        return Err(bad_base(base, reason));
+    }
     match Backup::open_whole_chain(linked).await {
         Ok(chain) if chain[0].manifest.id == base.manifest.id => Ok(()),
         Ok(_) => Err(bad_base(base, ADVICE)),

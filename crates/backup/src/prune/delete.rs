@@ -2,13 +2,16 @@
 //!
 //! The order makes an interruption harmless. Increments go before their bases, backups before their log, and a backup's manifest
 //! after its data. A half-deleted backup is therefore listed as broken, and the next run finds the rest of it.
+//!
+//! A prune marks a backup before it last looks for increments of it, and an increment looks for that mark after it has written
+//! its `STARTED`. One of the two therefore sees the other.
 
 use std::collections::BTreeSet;
 
 use proto::ferrite_backup::Manifest;
 
 use super::{Decision, LogDecision, Place, Plan, survey};
-use crate::catalog::{Entry, MANIFEST, STARTED};
+use crate::catalog::{Entry, MANIFEST, STARTED, pruning_marker};
 use crate::directory::{Directory, unblock};
 use crate::{Error, Result};
 
@@ -68,8 +71,7 @@ async fn delete_backups(plan: &Plan) -> Result<()> {
     for decision in plan.decisions.iter().rev().filter(is_deleted) {
         let Some(id) = decision.id() else { continue };
         if !still_needed.contains(id) {
-            check_directory(plan, &known, id).await?;
-            match delete_backup(&decision.entry, id).await {
+            match mark_and_delete(plan, &known, &decision.entry, id).await {
                 Ok(()) => {
                     // A new backup may take the name.
                     known.remove(&decision.entry.location.to_string());
@@ -82,6 +84,23 @@ async fn delete_backups(plan: &Plan) -> Result<()> {
         still_needed.extend(decision.needs.keys().map(String::as_str));
     }
     rejection.map_or(Ok(()), Err)
+}
+
+async fn mark_and_delete(plan: &Plan, known: &BTreeSet<String>, entry: &Entry, id: &str) -> Result<()> {
+    let (directory, marker) = (&entry.directory, pruning_marker(id));
+    if directory.exists(MANIFEST).await? {
+        // Pruning must also work on a full disk, and with credentials that cannot write.
+        let _may_fail = directory.create_message(&marker, &()).await;
+    }
+    let deleted = match check_directory(plan, known, id).await {
+        Ok(()) => delete_backup(entry, id).await,
+        Err(error) => Err(error),
+    };
+    directory.discard(&marker).await;
+    if let Some(path) = directory.local_path() {
+        let _not_empty = unblock(move || std::fs::remove_dir(path)).await;
+    }
+    deleted
 }
 
 /// Deleting can take hours. Fails if a latest backup has gone since the plan, or a backup that is not `known` is based on `id`.
@@ -121,11 +140,7 @@ async fn delete_backup(entry: &Entry, id: &str) -> Result<()> {
             Err(error) => return Err(error),
         }
     }
-    directory.delete(&markers).await?;
-    if let Some(path) = directory.local_path() {
-        let _not_empty = unblock(move || std::fs::remove_dir(path)).await;
-    }
-    Ok(())
+    directory.delete(&markers).await
 }
 
 fn changed(directory: &Directory, reason: String) -> Error {

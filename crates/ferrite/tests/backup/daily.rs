@@ -19,6 +19,15 @@ async fn broken_chains_are_reported_and_pruning_keeps_whole_ones() {
     assert_eq!(prune("14d", "--yes"), ["recent"; 4]);
     must_fail(&cluster, &["backup", "prune", &root, "--keep", "0"], 2, "--yes");
 
+    // A prune that has marked a backup may have looked for its increments already.
+    let data_name = files(&full, ".data").remove(0).file_name().unwrap().to_owned();
+    let (id, _) = data_name.to_str().unwrap().split_once('_').unwrap();
+    let marker = format!("{full}/PRUNING_{id}");
+    std::fs::write(&marker, "").unwrap();
+    let increment = ["backup", "create", "--to", &backups.at("late"), "--base", &full];
+    must_fail(&cluster, &increment, 2, "is deleting it");
+    std::fs::remove_file(marker).unwrap();
+
     // A broken chain is no reason to delete the last whole one, and may still be repaired.
     let data = files(&full, ".data").remove(0);
     let content = std::fs::read(&data).unwrap();
