@@ -76,15 +76,22 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
         progress_interval,
         // Each line has its own checkpoint, so batches are not visible.
         split_transactions: true,
-        spill_to_disk: watch_args.spill_to_disk,
         skip_erased: watch_args.skip_erased,
         name: watch_args.name.clone(),
         ..defaults
     };
     let opened = if watch_args.txn {
-        super::connect_txn(args).await?.watch(range, options).await
+        let client = super::connect_txn(args).await?;
+        if watch_args.spill_to_disk {
+            client.spill_watches_to_disk();
+        }
+        client.watch(range, options).await
     } else {
-        super::connect(args).await?.watch(range, options).await
+        let client = super::connect(args).await?;
+        if watch_args.spill_to_disk {
+            client.spill_watches_to_disk();
+        }
+        client.watch(range, options).await
     };
     let mut watch = opened.map_err(unwrap_client_error)?;
     if !watch_args.snapshot {

@@ -4,6 +4,7 @@
 //! pauses only while a watch writes to its temporary file. The lock on [`State`] is taken before the region cache's.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 
@@ -43,6 +44,8 @@ pub(crate) struct HubSlot {
     owner: Mutex<Weak<Owner>>,
     /// Sent with the registrations of all the client's watches.
     pub follower: Mutex<Follower>,
+    /// True if new watches may use a temporary file.
+    may_spill: AtomicBool,
 }
 
 /// Stops the hub's tasks when the last watch ends.
@@ -91,12 +94,13 @@ pub(super) struct Subscription {
 
 impl Subscription {
     /// Starts a watch of the changes after `checkpoint` in a wire range.
-    pub fn open(source: &Source, range: KeyRange, checkpoint: Ts, mut options: WatchOptions) -> Subscription {
-        options.spill_to_disk |= *source.router().watches.follower.lock() != Follower::None;
-        let owner = source.router().watches.get_or_start(source);
+    pub fn open(source: &Source, range: KeyRange, checkpoint: Ts, options: WatchOptions) -> Subscription {
+        let slot = &source.router().watches;
+        let may_spill = slot.may_spill.load(Ordering::Relaxed) || *slot.follower.lock() != Follower::None;
+        let owner = slot.get_or_start(source);
         let waker = Arc::new(Notify::new());
         let id = owner.hub.step(|state| {
-            let id = state.machine.open(MonoTime::now(), range, checkpoint, options);
+            let id = state.machine.open(MonoTime::now(), range, checkpoint, options, may_spill);
             state.wakers.insert(id, waker.clone());
             id
         });
@@ -158,6 +162,10 @@ impl Drop for Subscription {
 }
 
 impl HubSlot {
+    pub fn allow_spilling(&self) {
+        self.may_spill.store(true, Ordering::Relaxed);
+    }
+
     fn get_or_start(&self, source: &Source) -> Arc<Owner> {
         let mut slot = self.owner.lock();
         if let Some(owner) = slot.upgrade() {

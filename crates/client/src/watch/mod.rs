@@ -49,11 +49,8 @@ pub struct WatchOptions {
     /// After this time without a batch, an empty one reports a newer checkpoint. Zero reports every advance. Default 5 s.
     pub progress_interval: Duration,
     /// The memory for changes that were not delivered yet. Changes that do not fit are fetched again later. Default 64 MiB.
-    /// With TiKV, uncommitted changes may take the same amount again.
+    /// With TiKV, uncommitted changes may take the same amount again. See also [`TxnClient::spill_watches_to_disk`].
     pub buffer_bytes_max: usize,
-    /// Keeps the changes that exceed the buffer in an encrypted temporary file, so that a backlog is fetched once instead of once
-    /// per buffer. The file is in `TMPDIR`, and takes at most half of the free space there. Default false.
-    pub spill_to_disk: bool,
     /// Delivers a transaction that exceeds the buffer in several batches, instead of failing. All but the last have a
     /// checkpoint below its commit timestamp. Default false.
     pub split_transactions: bool,
@@ -76,7 +73,6 @@ impl Default for WatchOptions {
             old_values: false,
             progress_interval: Duration::from_secs(5),
             buffer_bytes_max: 64 << 20,
-            spill_to_disk: false,
             split_transactions: false,
             skip_erased: false,
             all_keyspaces: false,

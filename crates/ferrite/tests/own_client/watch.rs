@@ -56,7 +56,9 @@ async fn backlog_and_large_transaction_pass_through_a_small_buffer() {
 
     let follower = connect(&cluster, Api::V1).await;
     follower.watch_as(proto::cdcpb::Follower::Backup);
-    for (client, scans_once) in [(&follower, true), (&client, false)] {
+    let spilling = connect(&cluster, Api::V1).await;
+    spilling.spill_watches_to_disk();
+    for (client, scans_once) in [(&follower, true), (&spilling, true), (&client, false)] {
         let scanned = || cluster.nodes[0].metric("ferrite_feed_scanned_records_total");
         let before = scanned();
         let mut watch = client.watch(.., options(true)).await.expect("watch");

@@ -164,11 +164,11 @@ impl Machine {
     }
 
     /// Starts a watch of the changes after `checkpoint` in a range that is not empty.
-    pub fn open(&mut self, now: MonoTime, range: KeyRange, checkpoint: Ts, options: WatchOptions) -> WatchId {
+    pub fn open(&mut self, now: MonoTime, range: KeyRange, checkpoint: Ts, options: WatchOptions, may_spill: bool) -> WatchId {
         let id = WatchId(self.next_id());
         let watch = WatchState {
             range: range.clone(),
-            sorter: Sorter::new(checkpoint, &options),
+            sorter: Sorter::new(checkpoint, &options, may_spill),
             breaks: Breaks::default(),
             options: Arc::new(options),
             spans: BTreeMap::new(),

@@ -90,7 +90,7 @@ pub(super) struct Sorter {
 
 impl Sorter {
     /// Creates a sorter for the changes after `checkpoint`.
-    pub fn new(checkpoint: Ts, options: &WatchOptions) -> Sorter {
+    pub fn new(checkpoint: Ts, options: &WatchOptions, may_spill: bool) -> Sorter {
         Sorter {
             changes: BTreeMap::new(),
             bytes: 0,
@@ -101,7 +101,7 @@ impl Sorter {
             resolved: checkpoint,
             pass_start: checkpoint,
             is_catching_up: false,
-            spill: Spill::new(options.spill_to_disk),
+            spill: Spill::new(may_spill),
         }
     }
 

@@ -87,7 +87,7 @@ struct Script {
 impl Script {
     fn new(options: WatchOptions) -> Script {
         let (mut machine, now) = (Machine::default(), MonoTime(0));
-        let watch = machine.open(now, ("a".."z").into(), START, options);
+        let watch = machine.open(now, ("a".."z").into(), START, options, false);
         Script { machine, watch, now }
     }
 

@@ -156,17 +156,17 @@ impl Model {
         let may_split = self.random.random_bool(0.5);
         let options = WatchOptions {
             split_transactions: may_split,
-            spill_to_disk: self.random.random_bool(0.6),
             ..buffer_for(self.random.random_range(if may_split { 1 } else { TXN_KEYS_MAX }..30))
         };
-        self.open_with(range, options);
+        let may_spill = self.random.random_bool(0.6);
+        self.open_with(range, options, may_spill);
     }
 
-    fn open_with(&mut self, range: KeyRange, mut options: WatchOptions) {
+    fn open_with(&mut self, range: KeyRange, mut options: WatchOptions, may_spill: bool) {
         options.progress_interval = Duration::ZERO;
         let may_split = options.split_transactions;
         self.consumers.push(Consumer {
-            id: self.machine.open(self.now, range.clone(), START, options),
+            id: self.machine.open(self.now, range.clone(), START, options, may_spill),
             range,
             may_split,
             delivered: Vec::new(),
@@ -440,16 +440,12 @@ fn watches_deliver_exactly_the_log() {
 }
 
 /// Returns how often each change of a backlog of about 20 buffers is scanned, and how often it is written to the file.
-fn costs_of_a_backlog(spill_to_disk: bool, disk_changes_max: Option<usize>) -> (f64, f64) {
+fn costs_of_a_backlog(may_spill: bool, disk_changes_max: Option<usize>) -> (f64, f64) {
     let mut model = Model::new(1);
     model.disk.changes_max = disk_changes_max;
     (0..8).for_each(|_| model.change_regions());
     (0..1000).for_each(|_| model.commit());
-    let options = WatchOptions {
-        spill_to_disk,
-        ..buffer_for(128)
-    };
-    model.open_with(KeyRange::from(..), options);
+    model.open_with(KeyRange::from(..), buffer_for(128), may_spill);
     model.must_catch_up();
     let changes = model.log.len() as f64;
     (model.scanned as f64 / changes, model.disk.written as f64 / changes)
